@@ -43,9 +43,7 @@ class CheckpointError(HpcaiError):
 
 
 class LaunchError(HpcaiError, RuntimeError):
-    """MPI cannot start: its library is absent or does not belong to the launcher; or new ranks
-    cannot be started.
-    """
+    """MPI or new ranks cannot start, e.g. if the library is absent or not the launcher's."""
 
 
 class FolderTaken(HpcaiError):
@@ -58,9 +56,7 @@ class FolderTaken(HpcaiError):
 
 
 class RankMismatch(HpcaiError, RuntimeError):
-    """Ranks called different collectives, or the same one with different shapes, dtypes or
-    operations.
-    """
+    """Ranks called different collectives, or one with different shapes, dtypes or operations."""
 
 
 class RankFailed(HpcaiError, RuntimeError):
@@ -68,9 +64,7 @@ class RankFailed(HpcaiError, RuntimeError):
 
 
 class RanksLost(HpcaiError):
-    """The ranks that failed had the only copies of some state, so the run can continue only from a
-    checkpoint.
-    """
+    """Failed ranks had the only copies of some state, so the run must resume from a checkpoint."""
 
     exit_code = 85
 
@@ -97,11 +91,11 @@ class SilentCorruption(HpcaiError):
 
 
 class StallError(HpcaiError, RuntimeError):
-    """Another rank did not enter a collective, or send or receive a message, within the time limit."""
+    """Another rank did not enter a collective, or send or receive a message, in time."""
 
 
 class IntegrityError(HpcaiError, RuntimeError):
-    """A message of an encrypted job was changed, cut, replayed or reordered on its way."""
+    """A message of an encrypted job was changed, truncated, replayed or reordered in transit."""
 
 
 class Preempted(HpcaiError):

@@ -38,15 +38,17 @@ A tied model has only the first.
 
 
 def places_of(base: CheckpointReader, given: str) -> list[str]:
-    """Return where readers look for a base model: at its absolute path, then under the name that
-    the user gave.
+    """Return where readers look for a base model: its absolute path, then the name as `given`.
 
     A name on the hub gets its commit, since the owner may change the model later.
     """
     if hub.is_name(base.path):
-        place = f"{base.path.partition('@')[0]}@{base.name}"
+        repository, _, _ = base.path.partition("@")
+        place = f"{repository}@{base.name}"
+    elif "://" in base.path:
+        place = base.path
     else:
-        place = base.path if "://" in base.path else os.path.abspath(base.path)
+        place = os.path.abspath(base.path)
     return list(dict.fromkeys([place, given]))
 
 
@@ -57,13 +59,16 @@ def base_of(source: CheckpointReader) -> CheckpointReader | None:
     and send the reader on.
     Raises: CheckpointError if that model is gone or has changed.
     """
-    if source.base is not None or (stored := source.described.adapters) is None:
+    if source.base is not None:
         return source.base
+    stored = source.described.adapters
+    if stored is None:
+        return None
     places = source.record.base_places or ("an unknown model",)
     problem = "is not there"
     for place in places:
         if place != places[0] and not os.path.exists(place):
-            # a relative path from another folder is no name on the hub
+            # A relative path from another working folder must not be taken for a name on the hub.
             continue
         try:
             base = finding.newest(place)
@@ -88,10 +93,11 @@ def merged_identity(source: CheckpointReader) -> dict[str, Any]:
     Raises: CheckpointError.
     """
     identity: dict[str, Any] = source.meta["identity"]
-    if (base := base_of(source)) is None:
+    base = base_of(source)
+    if base is None:
         return identity
-    own = {name: value for name, value in identity.items() if name not in IDENTITY}
-    return own | {"parameters": merged_identity(base)["parameters"]}
+    without_lora = {name: value for name, value in identity.items() if name not in IDENTITY}
+    return without_lora | {"parameters": merged_identity(base)["parameters"]}
 
 
 def merged_model(source: CheckpointReader) -> StoredModel:
@@ -124,20 +130,20 @@ def merged_array(source: CheckpointReader, name: str) -> Array:
 def fill_merged(
     into: Array, target: FlatLayout, slices: Sequence[slice], source: CheckpointReader
 ) -> None:
-    """Fill these slices of a flat array with a checkpoint's parameters, and add its adapters'
-    terms, if it has adapters.
+    """Fill these slices of a flat array with a checkpoint's parameters, with its adapters merged.
 
     Raises: CheckpointError.
     """
-    if (base := base_of(source)) is None:
+    base = base_of(source)
+    if base is None:
         format.fill(into, "params", target, slices, source)
         return
     fill_merged(into, target, slices, base)
-    by_name = factors(source)
+    adapter_arrays = factors(source)
     stored = source.described.adapters
     assert stored is not None
-    _add_terms(into, target, by_name, stored, source.path)
-    _add_token_rows(into, target, by_name, stored, source.path)
+    _add_low_rank_updates(into, target, adapter_arrays, stored, source.path)
+    _add_token_rows(into, target, adapter_arrays, stored, source.path)
 
 
 def rows_name(matrix: str) -> str:
@@ -146,13 +152,18 @@ def rows_name(matrix: str) -> str:
 
 
 def _add_token_rows(
-    into: Array, target: FlatLayout, by_name: Mapping[str, Array], stored: StoredAdapters, path: str
+    into: Array,
+    target: FlatLayout,
+    adapter_arrays: Mapping[str, Array],
+    stored: StoredAdapters,
+    path: str,
 ) -> None:
+    """Add the trained changes of new tokens' rows to the embedding and the head."""
     tokens = np.array(stored.tokens, np.int64)
     for part in target.parts:
         if part.name not in TOKEN_MATRICES or not len(tokens):
             continue
-        rows = by_name.get(rows_name(part.name))
+        rows = adapter_arrays.get(rows_name(part.name))
         if (
             rows is None
             or rows.shape != (len(tokens), part.shape[1])
@@ -161,19 +172,25 @@ def _add_token_rows(
             raise CheckpointError(
                 f"{path} has rows of tokens that do not fit {part.name} of its base model"
             )
-        (first, stop), columns = part.box
-        is_own = (first <= tokens) & (tokens < stop)
-        part.view(into, part.box)[tokens[is_own] - first] += rows[is_own, slice(*columns)]
+        (first_token, stop_token), columns = part.box
+        in_part = (first_token <= tokens) & (tokens < stop_token)
+        matrix = part.view(into, part.box)
+        matrix[tokens[in_part] - first_token] += rows[in_part, slice(*columns)]
 
 
-def _add_terms(
-    into: Array, target: FlatLayout, by_name: Mapping[str, Array], stored: StoredAdapters, path: str
+def _add_low_rank_updates(
+    into: Array,
+    target: FlatLayout,
+    adapter_arrays: Mapping[str, Array],
+    stored: StoredAdapters,
+    path: str,
 ) -> None:
+    """Add alpha / rank * left @ right to each weight that has an adapter."""
     scale = stored.alpha / stored.rank
     for name, shape, box, start in target.parts:
         layer, _, key = name.rpartition(".")
-        left = by_name.get(f"{layer}.lora_left")
-        right = by_name.get(f"{layer}.lora_right")
+        left = adapter_arrays.get(f"{layer}.lora_left")
+        right = adapter_arrays.get(f"{layer}.lora_right")
         if key != "weight" or left is None:
             continue
         if (
@@ -185,5 +202,6 @@ def _add_terms(
                 f"{path} has an adapter that does not fit {name} of its base model"
             )
         *rows, columns = (slice(*span) for span in box)
-        term = (scale * left[tuple(rows)].reshape(-1, len(right))) @ right[:, columns]
+        left_rows = left[tuple(rows)].reshape(-1, len(right))
+        term = (scale * left_rows) @ right[:, columns]
         into[start : start + term.size] += term.reshape(-1)

@@ -18,23 +18,22 @@ from hpcai.checkpoint.contents import FlatLayout, Shard
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.shards import StoredRun, name_and_copy
 from hpcai.comm import votes
-from hpcai.comm.algorithms.schedule import ceil_div
 from hpcai.comm.communicator import Communicator
+from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, namespace, to_library
 
 MIN_PORTION_BYTES = 1 << 24
-"""A further rank reads from a shard only if each of them gets this many bytes of the array."""
+"""Several ranks read from one shard only if each of them gets this many bytes of the array."""
 
 MIN_PORTION_HEADERS = 16
-"""And only if each gets this many times the shard's header, which all of them read."""
+"""Each must also get this many times the size of the shard's header, which all of them read."""
 
 WINDOW_BYTES = 1 << 23
-"""Shares are summed in pieces of this size, so that a rank needs no memory for elements of others.
-"""
+"""Shares are summed in windows of this size, so that a rank need not hold others' elements."""
 
 
 class Readers(NamedTuple):
-    """The ranks that read together: this rank's number among them, and their number."""
+    """The ranks that read together: this rank's index among them, and how many they are."""
 
     rank: int
     size: int
@@ -46,7 +45,7 @@ ALONE = Readers(0, 1)
 class Destination(NamedTuple):
     """An array, on the host or a GPU, that takes the elements of the flat layout from `start` on.
 
-    weight: for `add_sum`.
+    `add_sum` multiplies the values by `weight`.
     """
 
     start: int
@@ -74,24 +73,26 @@ def read_share(
         like: the checkpoint's layout to prefer, if several equal `target`.
     Raises: BrokenCheckpoint.
     """
-    dtype = (
-        np.dtype(np.float64)
-        if has_copies(source, array)
-        else source.dtypes[name_and_copy(array)[0]]
-    )
+    if has_copies(source, array):
+        dtype = np.dtype(np.float64)
+    else:
+        name, _ = name_and_copy(array)
+        dtype = source.dtypes[name]
     everything = [slice(0, target.size)]
     same = source.same_layout(target, like)
     if same is not None:
-        return _read_dealt(source, array, same, everything, readers, dtype)[0]
+        share, _ = _read_assigned_runs(source, array, same, everything, readers, dtype)
+        return share
+
     share = np.zeros(target.size, dtype)
     for layout, pieces in source.intersections(target, everything).items():
-        # not the same rank for all small layouts
-        in_turn = Readers((readers.rank + layout) % readers.size, readers.size)
-        stored, filled = _read_dealt(
-            source, array, layout, [piece.run for piece in pieces], in_turn, dtype
-        )
+        # Rotate the ranks, so that small layouts are not all read by the same one.
+        rotated = Readers((readers.rank + layout) % readers.size, readers.size)
+        runs = [piece.run for piece in pieces]
+        stored, filled = _read_assigned_runs(source, array, layout, runs, rotated, dtype)
         for piece in pieces:
-            for rows in piece.source.rows(boxes.within(filled, piece.run.start, piece.run.stop)):
+            filled_here = boxes.within(filled, piece.run.start, piece.run.stop)
+            for rows in piece.source.rows(filled_here):
                 if common := piece.restricted(rows):
                     common.copy(stored, share)
     return share
@@ -99,10 +100,11 @@ def read_share(
 
 def has_copies(source: CheckpointReader, array: str) -> bool:
     """Return whether this name stands for the copies of several ranks or nodes together."""
-    return array in source.dtypes and name_and_copy(f"{array}.0")[1] is not None
+    _, copy = name_and_copy(f"{array}.0")
+    return array in source.dtypes and copy is not None
 
 
-def _read_dealt(
+def _read_assigned_runs(
     source: CheckpointReader,
     array: str,
     layout: int,
@@ -110,18 +112,20 @@ def _read_dealt(
     readers: Readers,
     dtype: np.dtype,
 ) -> tuple[Array, list[slice]]:
-    """Return a flat array of that layout with this rank's runs that reach into these slices, and
-    where it has filled it.
+    """Read those of this rank's runs that reach into these slices.
+
+    Returns: a flat array of that layout, and the slices of it that were filled.
     """
     flat = np.zeros(source.layouts[layout].size, dtype)
     wanted = boxes.merged(slices)
-    adds = has_copies(source, array)
+    sums_copies = has_copies(source, array)
     filled = []
     for shard, runs in dealt(source, array, layout, readers):
         needed = [run for run in runs if boxes.within(wanted, run.start, run.stop)]
         for run, values in source.values(shard, needed):
-            filled.append(slice(run.start, run.stop))
-            flat[filled[-1]] = flat[filled[-1]] + values if adds else values
+            where = slice(run.start, run.stop)
+            filled.append(where)
+            flat[where] = (flat[where] + values) if sums_copies else values
     return flat, boxes.merged(filled)
 
 
@@ -137,20 +141,22 @@ def dealt(
     """
     spans = source.spans(array, layout)
     max_portions = max(1, readers.size // max(1, len(spans)))
-    counts = []
+    portion_counts = []
     for shard, span in spans:
-        worthwhile = span.nbytes // max(MIN_PORTION_BYTES, MIN_PORTION_HEADERS * shard.header_bytes)
-        counts.append(max(1, min(max_portions, worthwhile)))
-    portions = sum(counts)
-    first = ceil_div(readers.rank * portions, readers.size)
-    after = ceil_div((readers.rank + 1) * portions, readers.size)
-    before = 0
-    for (shard, _), count in zip(spans, counts, strict=True):
-        own = boxes.overlap(slice(first - before, after - before), slice(0, count))
-        before += count
-        if own.start < own.stop:
+        min_bytes = max(MIN_PORTION_BYTES, MIN_PORTION_HEADERS * shard.header_bytes)
+        portion_counts.append(max(1, min(max_portions, span.nbytes // min_bytes)))
+
+    # This rank reads the portions `start` to `stop`, numbered through all shards.
+    total = sum(portion_counts)
+    start = ceil_div(readers.rank * total, readers.size)
+    stop = ceil_div((readers.rank + 1) * total, readers.size)
+    offset = 0
+    for (shard, _), count in zip(spans, portion_counts, strict=True):
+        local = boxes.overlap(slice(start - offset, stop - offset), slice(0, count))
+        offset += count
+        if local.start < local.stop:
             runs = source.runs(shard, array, layout)
-            yield shard, runs[len(runs) * own.start // count : len(runs) * own.stop // count]
+            yield shard, runs[len(runs) * local.start // count : len(runs) * local.stop // count]
 
 
 def assemble(comm: Communicator, share: Array, destinations: Sequence[Destination]) -> None:
@@ -168,14 +174,12 @@ def assemble(comm: Communicator, share: Array, destinations: Sequence[Destinatio
 def add_sum(
     comm: Communicator, size: int, terms: Sequence[Summand], destinations: Sequence[Destination]
 ) -> None:
-    """Add the sum of all ranks' terms, flat arrays of this size, to the destinations, times their
-    weights.
+    """Add the sum of all ranks' terms to the destinations, times their weights. Collective.
 
-    Collective.
+    The terms are flat arrays of `size` elements.
     """
-    if not votes.any_true(
-        comm, any(share[part].any() for share, slices in terms for part in slices)
-    ):
+    has_values = any(share[part].any() for share, slices in terms for part in slices)
+    if not votes.any_true(comm, has_values):
         return
     for window in _windows(size, np.dtype(np.float64).itemsize):
         total = np.zeros(window.stop - window.start, np.float64)
@@ -185,9 +189,8 @@ def add_sum(
         comm.allreduce(total)
         for destination in destinations:
             for into, part in _overlaps([destination], window):
-                into += to_library(
-                    (destination.weight * total[part]).astype(into.dtype), namespace(into)
-                )
+                weighted = (destination.weight * total[part]).astype(into.dtype)
+                into += to_library(weighted, namespace(into))
 
 
 def _windows(size: int, itemsize: int) -> list[slice]:
@@ -196,9 +199,7 @@ def _windows(size: int, itemsize: int) -> list[slice]:
 
 
 def _overlaps(destinations: Sequence[Destination], window: slice) -> Iterator[tuple[Array, slice]]:
-    """Yield the pieces of the destinations that lie in a window of the flat layout, each with its
-    place in the window.
-    """
+    """Yield each destination's view within a window, with its slice of that window."""
     for start, array, _ in destinations:
         common = boxes.overlap(window, slice(start, start + array.size))
         if common.start < common.stop:

@@ -10,8 +10,9 @@ import bisect
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from math import prod
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array
 
 Box = tuple[tuple[int, int], ...]
@@ -21,7 +22,7 @@ Box = tuple[tuple[int, int], ...]
 class ArrayPart(NamedTuple):
     """A box of a whole array, which has this name and shape.
 
-    start: the part's offset in the flat array.
+    `start` is the part's offset in the flat array.
     """
 
     name: str
@@ -32,7 +33,7 @@ class ArrayPart(NamedTuple):
     @property
     def extent(self) -> tuple[int, ...]:
         """The box's own shape."""
-        return tuple(b - a for a, b in self.box)
+        return tuple(stop - start for start, stop in self.box)
 
     @property
     def stop(self) -> int:
@@ -40,51 +41,48 @@ class ArrayPart(NamedTuple):
         return self.start + prod(self.extent)
 
     def run(self, box: Box) -> slice:
-        """Return the shortest run of the flat array that contains a box.
-
-        box: within this part's box, not empty.
-        """
-        last = self.start + sum(
-            (b - 1 - at) * step
-            for (_, b), (at, _), step in zip(box, self.box, self._steps(), strict=True)
-        )
-        first = self.start + sum(
-            (a - at) * step
-            for (a, _), (at, _), step in zip(box, self.box, self._steps(), strict=True)
-        )
+        """Return the shortest run of the flat array that contains a non-empty box of this part."""
+        first = last = self.start
+        for index, stride in zip(self.index_of(box), self._strides(), strict=True):
+            first += index.start * stride
+            last += (index.stop - 1) * stride
         return slice(first, last + 1)
+
+    def index_of(self, box: Box) -> tuple[slice, ...]:
+        """Return the slices that select a box from this part's own array, of the shape `extent`."""
+        return tuple(
+            slice(start - origin, stop - origin)
+            for (start, stop), (origin, _) in zip(box, self.box, strict=True)
+        )
 
     def view(self, flat: Array, box: Box) -> Array:
         """Return a box within this part's box, as a view of the flat array."""
-        own = flat[self.start : self.stop].reshape(self.extent)
-        cuts = [slice(a - at, b - at) for (a, b), (at, _) in zip(box, self.box, strict=True)]
-        view: Array = own[(*cuts, ...)]  # type: ignore[arg-type]  # a view even where there is no dim
+        local = flat[self.start : self.stop].reshape(self.extent)
+        index: Any = (*self.index_of(box), ...)  # the Ellipsis gives a view even of a 0-d array
+        view: Array = local[index]
         return view
 
     def rows(self, slices: Sequence[slice]) -> Iterator[Box]:
-        """Yield the rows (along the first dim) that have elements in these slices of the flat
-        array, as boxes.
-        """
-        if not self.box:
-            yield from ((),) * any(part.start <= self.start < part.stop for part in slices)
+        """Yield as boxes the rows (along dim 0) that overlap these slices of the flat array."""
+        if not self.box:  # a scalar
+            if any(part.start <= self.start < part.stop for part in slices):
+                yield ()
             return
-        (top, bottom), *others = self.box
-        length = prod(self.extent[1:])
+        (top, bottom), *other_dims = self.box
+        row_size = prod(self.extent[1:])
         for part in slices:
-            if length and part.start < self.stop and part.stop > self.start:
-                first = (max(part.start, self.start) - self.start) // length
-                after = -(-(min(part.stop, self.stop) - self.start) // length)
-                yield ((top + first, min(bottom, top + after)), *others)
+            if row_size and part.start < self.stop and part.stop > self.start:
+                first_row = (max(part.start, self.start) - self.start) // row_size
+                stop_row = ceil_div(min(part.stop, self.stop) - self.start, row_size)
+                yield ((top + first_row, min(bottom, top + stop_row)), *other_dims)
 
-    def _steps(self) -> list[int]:
+    def _strides(self) -> list[int]:
         """Return the stride of each dim, in elements."""
         return [prod(self.extent[dim + 1 :]) for dim in range(len(self.box))]
 
 
 class Intersection(NamedTuple):
-    """The box that a part in the writer's layout (source) and a part in the reader's layout
-    (target) have in common.
-    """
+    """The box common to a part of the writer's layout (source) and of the reader's (target)."""
 
     source: ArrayPart
     target: ArrayPart
@@ -97,7 +95,7 @@ class Intersection(NamedTuple):
 
     def restricted(self, box: Box) -> Intersection | None:
         """Return the part of this intersection that lies in a box; None if there is none."""
-        common = _common(self.box, box)
+        common = _intersect_boxes(self.box, box)
         return None if common is None else self._replace(box=common)
 
     def copy(self, source: Array, target: Array) -> None:
@@ -113,8 +111,9 @@ def part(name: str, shape: Sequence[int], box: Iterable[Sequence[int]], start: i
 def intersections(
     sources: Sequence[ArrayPart], targets: Sequence[ArrayPart], slices: Sequence[slice]
 ) -> list[Intersection]:
-    """Return the intersections of source and target parts, in the rows that have elements in these
-    slices of the target's array.
+    """Return the intersections of source and target parts.
+
+    Only rows that have elements in these slices of the target's flat array are included.
 
     >>> four = part("w", (4, 2), [(0, 4), (0, 2)], 0)
     >>> below = part("w", (4, 2), [(2, 4), (0, 2)], 16)
@@ -127,13 +126,13 @@ def intersections(
     pieces = []
     for target in targets:
         for rows, source in itertools.product(target.rows(slices), by_name.get(target.name, [])):
-            box = _common(rows, source.box)
+            box = _intersect_boxes(rows, source.box)
             if box is not None:
                 pieces.append(Intersection(source, target, box))
     return pieces
 
 
-def _common(one: Box, other: Box) -> Box | None:
+def _intersect_boxes(one: Box, other: Box) -> Box | None:
     box = tuple((max(a, c), min(b, d)) for (a, b), (c, d) in zip(one, other, strict=True))
     return box if all(start < stop for start, stop in box) else None
 
@@ -149,9 +148,9 @@ def within(runs: Sequence[slice], start: int, stop: int) -> list[slice]:
     >>> within([slice(0, 2), slice(4, 6), slice(8, 9)], 2, 5)
     [slice(4, 5, None)]
     """
-    first = bisect.bisect_right(runs, start, key=lambda run: run.stop)
-    after = bisect.bisect_left(runs, stop, key=lambda run: run.start)
-    return [overlap(run, slice(start, stop)) for run in runs[first:after]]
+    first_index = bisect.bisect_right(runs, start, key=lambda run: run.stop)
+    stop_index = bisect.bisect_left(runs, stop, key=lambda run: run.start)
+    return [overlap(run, slice(start, stop)) for run in runs[first_index:stop_index]]
 
 
 def merged(runs: Iterable[slice]) -> list[slice]:

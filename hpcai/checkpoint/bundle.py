@@ -17,9 +17,7 @@ from hpcai.core.xp import Array
 from hpcai.errors import CheckpointError
 
 UNTRAINED = "untrained"
-"""The name of the bundle in which a checkpoint holds a model's untrained state (see
-nn/untrained.py).
-"""
+"""The name of the bundle that holds a model's untrained state (see nn/untrained.py)."""
 
 _LENGTH_BYTES = 8
 
@@ -30,12 +28,11 @@ def pack(arrays: Mapping[str, Array]) -> Array:
     >>> unpack(pack({"mask": np.array([True, False]), "calls": np.array(7)}))
     {'mask': array([ True, False]), 'calls': array(7)}
     """
-    header = json.dumps(
-        [[name, array.dtype.name, array.shape] for name, array in arrays.items()]
-    ).encode()
-    start = np.frombuffer(len(header).to_bytes(_LENGTH_BYTES, "little") + header, np.int8)
+    entries = [[name, array.dtype.name, array.shape] for name, array in arrays.items()]
+    header = json.dumps(entries).encode()
+    prefix = np.frombuffer(len(header).to_bytes(_LENGTH_BYTES, "little") + header, np.int8)
     contents = [np.ascontiguousarray(array).reshape(-1).view(np.int8) for array in arrays.values()]
-    return np.concatenate([start, *contents])
+    return np.concatenate([prefix, *contents])
 
 
 def unpack(bundle: Array) -> dict[str, Array]:

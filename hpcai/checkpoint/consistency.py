@@ -1,8 +1,7 @@
-"""Checks of a manifest's fields against each other and against the files of its checkpoint, on
-integers and names only.
+"""Checks a manifest's fields against each other and against the files of its checkpoint.
 
-All checks run before an array is allocated or a shard is opened. Their time grows like that of
-sorting the manifest's entries.
+All checks work on integers and names, before an array is allocated or a shard is opened. Their time
+grows like that of sorting the manifest's entries.
 """
 
 from __future__ import annotations
@@ -20,14 +19,14 @@ from hpcai.checkpoint.contents import ArraySpan, Manifest, Shard
 from hpcai.checkpoint.schema import SchemaError, describe_json
 from hpcai.checkpoint.shards import itemsize
 from hpcai.core.arena import ALIGN
+from hpcai.core.integers import ceil_div, round_up
 from hpcai.core.text import counted
 
 PARTIAL = ("memory", "residual", "owed")
-"""The arrays that may lack elements: the residuals of compression, which only some parameters have.
-"""
+"""The arrays that may lack elements: compression residuals, which only some parameters have."""
 
 WITHOUT_LAYOUT = ("reducer.", "levels", "untrained", "state.")
-"""The beginnings of the names of arrays that are not laid out like the parameters."""
+"""Prefixes of the names of arrays that are not laid out like the parameters."""
 
 REQUIRED_FIELDS: dict[str, tuple[str, ...]] = {
     "number": ("mean", "deviation"),
@@ -41,9 +40,9 @@ Other kinds need "values".
 
 
 def check(fields: dict[str, Any], name: str) -> None:
-    """Check that the fields of a manifest that fits the schema are consistent, but for its shards.
+    """Check that a manifest that fits the schema is consistent, apart from its shards.
 
-    name: the checkpoint's. Raises: SchemaError.
+    `name` is the checkpoint's name. Raises: SchemaError.
     """
     meta = fields["meta"]
     layouts = fields["layouts"]
@@ -51,27 +50,25 @@ def check(fields: dict[str, Any], name: str) -> None:
     if naming.in_order([name]) and name != naming.name_of(step):
         raise SchemaError(f"is {step}, in a checkpoint that is called {name}", "step")
     if fields.get("kind", "training") == "training":
-        _progress(step, meta["progress"])
-        _mesh(meta, len(layouts))
+        _check_progress(step, meta["progress"])
+        _check_mesh(meta, len(layouts))
     elif len(layouts) != 1:
         raise SchemaError(
             f"has {len(layouts)}; expected 1 in a checkpoint of the kind {fields['kind']}",
             "layouts",
         )
-    _encoding(meta.get("encoding") or {"label": None})
-    if (
-        "base" in meta["identity"]
-        and not {"lora_rank", "lora_alpha", "lora_targets"} <= meta["identity"].keys()
-    ):
+    _check_encoding(meta.get("encoding") or {"label": None})
+    lora_settings = {"lora_rank", "lora_alpha", "lora_targets"}
+    if "base" in meta["identity"] and not lora_settings <= meta["identity"].keys():
         raise SchemaError(
             "names a base model, but lacks the settings of its adapters", "meta.identity"
         )
-    shapes = _shapes(meta["identity"]["parameters"])
-    shared: dict[str, set[Box]] = {name: set() for name in shapes}
+    shapes = _parameter_shapes(meta["identity"]["parameters"])
+    boxes_by_name: dict[str, set[Box]] = {name: set() for name in shapes}
     for i, (size, parts) in enumerate(layouts):
-        _parts(f"layouts[{i}]", size, parts, shapes, shared)
+        _check_parts(f"layouts[{i}]", size, parts, shapes, boxes_by_name)
     for name, shape in shapes.items():
-        if not _tiled(sorted(shared[name]), shape):
+        if not _tiled(sorted(boxes_by_name[name]), shape):
             raise SchemaError(
                 f"do not have each element of the parameter {describe_json(name)} of shape "
                 f"{shape} exactly once",
@@ -94,32 +91,33 @@ def check_shards(manifest: Manifest) -> None:
                 f"shards[{i}].file",
             )
         seen.add(shard.file)
-        _shard(f"shards[{i}]", shard, len(manifest.layouts))
+        _check_shard(f"shards[{i}]", shard, len(manifest.layouts))
         for span in shard.spans:
             if dtypes.setdefault(span.array, span.dtype) != span.dtype:
                 raise SchemaError(
                     f"have {span.array} as {span.dtype} and as {dtypes[span.array]}", "shards"
                 )
             spans.setdefault((span.layout, span.array), []).append(span)
-    for (layout, _), of_array in spans.items():
-        copies = _copies(of_array, learners(manifest.meta))
-        _elements(of_array, copies, manifest.layouts[layout].size)
+    for (layout, _), array_spans in spans.items():
+        copies = _count_copies(array_spans, learners(manifest.meta))
+        _check_elements(array_spans, copies, manifest.layouts[layout].size)
     layout_counts = Counter(array for _, array in spans)
-    filled = sum(layout.size > 0 for layout in manifest.layouts)
+    nonempty_layouts = sum(layout.size > 0 for layout in manifest.layouts)
     for array in {"params", *dtypes}:
-        if array.startswith(("params", "optimizer.")) and layout_counts[array] != filled:
+        if array.startswith(("params", "optimizer.")) and layout_counts[array] != nonempty_layouts:
             raise SchemaError(
-                f"have {array} of {layout_counts[array]} layouts instead of {filled}", "shards"
+                f"have {array} of {layout_counts[array]} layouts instead of {nonempty_layouts}",
+                "shards",
             )
-    _levels(manifest)
+    _check_levels(manifest)
     if manifest.kind == "state":
-        _state(manifest.meta["state"]["index"], dtypes, spans.get((0, "state.shared"), []))
+        _check_state(manifest.meta["state"]["index"], dtypes, spans.get((0, "state.shared"), []))
 
 
 def files(shards: Sequence[Shard], sizes: dict[str, int]) -> str:
     """Return what is wrong with the shards' files; empty if they match the manifest.
 
-    sizes: bytes by name (`Store.files`).
+    `sizes` maps names to bytes, as from `Store.files`.
     """
     for shard in shards:
         file = shard.file
@@ -134,20 +132,22 @@ def files(shards: Sequence[Shard], sizes: dict[str, int]) -> str:
     return ""
 
 
-def _progress(step: int, progress: dict[str, Any]) -> None:
+def _check_progress(step: int, progress: dict[str, Any]) -> None:
+    """Check that the progress is at `step`, and that the steps of its history ascend."""
     if progress["step"] != step:
         raise SchemaError(f"is {progress['step']}, where step is {step}", "meta.progress.step")
-    before = 0
+    previous_step = 0
     for i, record in enumerate(progress["history"]):
-        if not before < record["step"] <= step:
+        if not previous_step < record["step"] <= step:
             raise SchemaError(
-                f"is {record['step']}; expected a step after {before}, up to {step}",
+                f"is {record['step']}; expected a step after {previous_step}, up to {step}",
                 f"meta.progress.history[{i}].step",
             )
-        before = record["step"]
+        previous_step = record["step"]
 
 
-def _mesh(meta: dict[str, Any], layouts: int) -> None:
+def _check_mesh(meta: dict[str, Any], layouts: int) -> None:
+    """Check the mesh against the numbers of ranks, layouts, counters and pipeline stages."""
     mesh = meta["mesh"]
     if mesh["dp"] * mesh["tp"] * mesh["pp"] != meta["ranks"]:
         raise SchemaError(
@@ -177,36 +177,31 @@ def _mesh(meta: dict[str, Any], layouts: int) -> None:
         )
 
 
-def _encoding(encoding: dict[str, Any]) -> None:
-    if (
-        any(column and column["kind"] == "hashed" for column in encoding.get("columns") or [])
-        and "hash_bits" not in encoding
-    ):
+def _check_encoding(encoding: dict[str, Any]) -> None:
+    """Check that each column and the label are described by the fields that their kind needs."""
+    columns = encoding.get("columns") or []
+    has_hashed = any(column and column["kind"] == "hashed" for column in columns)
+    if has_hashed and "hash_bits" not in encoding:
         raise SchemaError("is missing, but there are hashed columns", "meta.encoding.hash_bits")
-    columns = [(f"columns[{i}]", column) for i, column in enumerate(encoding.get("columns") or [])]
-    columns += [
-        (f"label.columns[{i}]", column)
-        for i, column in enumerate((encoding["label"] or {}).get("columns", []))
-    ]
-    for field, meaning in (
-        *columns,
-        *([("label", encoding["label"])] if encoding["label"] else []),
-    ):
-        required = REQUIRED_FIELDS.get((meaning or {}).get("kind", ""), ("values",))
-        if (
-            meaning is None
-            or (field != "label" and "name" not in meaning)
-            or not all(name in meaning for name in required)
-        ):
-            raise SchemaError(
-                f"is not described by {' and '.join(('a name', *required))}",
-                f"meta.encoding.{field}",
-            )
-        if "date" in meaning and "part" not in meaning:
+
+    label = encoding["label"]
+    entries = [(f"columns[{i}]", column) for i, column in enumerate(columns)]
+    if label:
+        for i, column in enumerate(label.get("columns", [])):
+            entries.append((f"label.columns[{i}]", column))
+        entries.append(("label", label))
+    for field, column in entries:
+        kind = "" if column is None else column.get("kind", "")
+        required = REQUIRED_FIELDS.get(kind, ("values",))
+        keys = required if field == "label" else ("name", *required)
+        if column is None or not all(key in column for key in keys):
+            expected = " and ".join(("a name", *required))
+            raise SchemaError(f"is not described by {expected}", f"meta.encoding.{field}")
+        if "date" in column and "part" not in column:
             raise SchemaError("is of a date, but does not name its part", f"meta.encoding.{field}")
 
 
-def _shapes(parameters: list[Any]) -> dict[str, list[int]]:
+def _parameter_shapes(parameters: list[Any]) -> dict[str, list[int]]:
     shapes: dict[str, list[int]] = {}
     for i, (name, shape) in enumerate(parameters):
         if name in shapes:
@@ -218,11 +213,12 @@ def _shapes(parameters: list[Any]) -> dict[str, list[int]]:
     return shapes
 
 
-def _parts(
+def _check_parts(
     field: str, size: int, parts: list[Any], shapes: dict[str, list[int]], into: dict[str, set[Box]]
 ) -> None:
-    """Check that a layout's parts are boxes of existing parameters, placed as an arena places them;
-    add the boxes to `into`.
+    """Check that a layout's parts are boxes of existing parameters, placed as in an arena.
+
+    The boxes are added to `into`, by the parameter's name.
     """
     end = 0
     for i, (name, shape, box, start) in enumerate(parts):
@@ -234,21 +230,26 @@ def _parts(
                 "meta.identity.parameters",
                 part_field,
             )
-        if len(box) != len(shape) or not all(
-            a <= b <= n for (a, b), n in zip(box, shape, strict=True)
-        ):
+        if not _is_within(box, shape):
             raise SchemaError(f"is {box}, of shape {shape}", f"{part_field}[2]")
         if start != end:
             raise SchemaError(f"is {start}; the part before ends at {end}", f"{part_field}[3]")
-        end += -(-prod(b - a for a, b in box) // ALIGN) * ALIGN
-        into[name].add(tuple((a, b) for a, b in box))
+        end += round_up(prod(high - low for low, high in box), ALIGN)
+        into[name].add(tuple((low, high) for low, high in box))
     if size != end:
         raise SchemaError(f"is {size}; its parts end at {end}", f"{field}[0]")
 
 
-def _tiled(cut: Sequence[Box], shape: Sequence[int]) -> bool:
-    """Return whether sorted boxes cover each element of an array of this shape exactly once, cut
-    along one dim after the other.
+def _is_within(box: Box, shape: Sequence[int]) -> bool:
+    if len(box) != len(shape):
+        return False
+    return all(start <= stop <= length for (start, stop), length in zip(box, shape, strict=True))
+
+
+def _tiled(boxes: Sequence[Box], shape: Sequence[int]) -> bool:
+    """Return whether sorted boxes cover each element of an array of this shape exactly once.
+
+    The array must be split along one dim after the other.
 
     >>> _tiled([((0, 2), (0, 1)), ((0, 2), (1, 3)), ((2, 4), (0, 3))], (4, 3))
     True
@@ -258,19 +259,17 @@ def _tiled(cut: Sequence[Box], shape: Sequence[int]) -> bool:
     (False, False, False)
     """
     if not shape:
-        return len(cut) == 1
+        return len(boxes) == 1
     end = 0
-    for (start, stop), group in groupby(cut, key=itemgetter(0)):
+    for (start, stop), group in groupby(boxes, key=itemgetter(0)):
         if start != end or not _tiled([box[1:] for box in group], shape[1:]):
             return False
         end = stop
-    return bool(cut) and end == shape[0]
+    return bool(boxes) and end == shape[0]
 
 
-def _shard(field: str, shard: Shard, layouts: int) -> None:
-    """Check that a shard's spans fill its file, and that each has as many bytes as its elements
-    need.
-    """
+def _check_shard(field: str, shard: Shard, layouts: int) -> None:
+    """Check that a shard's spans fill its file, and that each has the bytes for its elements."""
     for i, span in enumerate(shard.spans):
         span_field = f"{field}.spans[{i}]"
         if span.layout >= layouts:
@@ -282,13 +281,14 @@ def _shard(field: str, shard: Shard, layouts: int) -> None:
             raise SchemaError(
                 f"does not number the copies of {span.array} rightly", f"{span_field}[8]"
             )
-        if span.elements > (span.stop - span.start) * max(1, sum(map(len, span.copies))):
+        copies = max(1, sum(map(len, span.copies)))
+        if span.elements > (span.stop - span.start) * copies:
             raise SchemaError(
                 f"has {counted(span.elements, 'element')} from {span.start} to {span.stop}",
                 span_field,
             )
-        fewest_bytes = (span.elements - span.zeros) * itemsize(span.dtype) + span.zeros // 8
-        if span.zeros > span.elements or span.nbytes < fewest_bytes:
+        min_bytes = (span.elements - span.zeros) * itemsize(span.dtype) + span.zeros // 8
+        if span.zeros > span.elements or span.nbytes < min_bytes:
             raise SchemaError(
                 f"has {counted(span.nbytes, 'byte')} for {counted(span.elements, 'element')}",
                 span_field,
@@ -298,9 +298,10 @@ def _shard(field: str, shard: Shard, layouts: int) -> None:
         raise SchemaError(f"is {shard.nbytes}; its runs end at {end}", f"{field}.bytes")
 
 
-def _copies(spans: Sequence[ArraySpan], ranks: int) -> int:
-    """Return the number of copies of one array of one layout: one, or one for each node, or for
-    each rank that computes.
+def _count_copies(spans: Sequence[ArraySpan], ranks: int) -> int:
+    """Return the number of copies of one array of one layout, and check their numbering.
+
+    There is one copy, or one for each node, or one for each rank that computes gradients.
     """
     numbers = [copies for span in spans for copies in span.copies]
     if not numbers:
@@ -309,16 +310,18 @@ def _copies(spans: Sequence[ArraySpan], ranks: int) -> int:
     layout = spans[0].layout
     count = 1 + max(copies[-1] for copies in numbers)
     listed = sum(map(len, numbers))  # several shards may have parts of a node's copy
-    fits = count <= min(listed, ranks) if array == "residual" else count == listed == ranks
+    is_per_node = array == "residual"
+    fits = (count <= min(listed, ranks)) if is_per_node else (count == listed == ranks)
     if not fits:
         found = f"{listed} copies of {array} of layout {layout}, numbered up to {count - 1}"
         raise SchemaError(f"have {found}, where {ranks} compute gradients", "shards")
     return count
 
 
-def _elements(spans: Sequence[ArraySpan], copies: int, size: int) -> None:
-    """Check that all copies of one array have equally many elements, and all of a layout of this
-    size unless it is partial.
+def _check_elements(spans: Sequence[ArraySpan], copies: int, size: int) -> None:
+    """Check that each copy of an array fills a layout of this size.
+
+    The copies of a partial array need only have equally many elements.
     """
     array = spans[0].array
     layout = spans[0].layout
@@ -330,11 +333,10 @@ def _elements(spans: Sequence[ArraySpan], copies: int, size: int) -> None:
         raise SchemaError(
             f"have {array} up to element {end}, where layout {layout} has {size}", "shards"
         )
-    fits = (
-        elements <= copies * size and elements % copies == 0
-        if array in PARTIAL
-        else elements == copies * size
-    )
+    if array in PARTIAL:
+        fits = elements <= copies * size and elements % copies == 0
+    else:
+        fits = elements == copies * size
     if not fits:
         each = f" in each of {copies} copies" if copies > 1 else ""
         raise SchemaError(
@@ -344,7 +346,7 @@ def _elements(spans: Sequence[ArraySpan], copies: int, size: int) -> None:
         )
 
 
-def _levels(manifest: Manifest) -> None:
+def _check_levels(manifest: Manifest) -> None:
     """Check that the array `levels` has the bytes of the quantized parameters."""
     expected = sum(level_bytes(shape, dtype) for _, shape, dtype in manifest.meta.get("levels", []))
     stored = sum(
@@ -356,7 +358,7 @@ def _levels(manifest: Manifest) -> None:
         )
 
 
-def _state(index: int, dtypes: dict[str, str], shared: Sequence[ArraySpan]) -> None:
+def _check_state(index: int, dtypes: dict[str, str], shared: Sequence[ArraySpan]) -> None:
     """Check that the arrays of tracked state are bytes, and that its index begins within them."""
     for array, dtype in dtypes.items():
         if not array.startswith("state.") or dtype != "int8":
@@ -372,10 +374,12 @@ def _state(index: int, dtypes: dict[str, str], shared: Sequence[ArraySpan]) -> N
 
 def level_bytes(shape: Sequence[int], dtype: str) -> int:
     """Return the bytes of a quantized parameter; two levels of int4 are a byte."""
-    return prod(shape) if dtype == "int8" else -(-prod(shape) // 2)
+    return prod(shape) if dtype == "int8" else ceil_div(prod(shape), 2)
 
 
 def learners(meta: dict[str, Any]) -> int:
-    """Return the number of data-parallel ranks that compute gradients: all but parameter servers."""
-    count: int = meta["mesh"]["dp"] - meta.get("servers", 0) if "mesh" in meta else 1
+    """Return the number of data-parallel ranks that compute gradients: all but the servers."""
+    if "mesh" not in meta:
+        return 1
+    count: int = meta["mesh"]["dp"] - meta.get("servers", 0)
     return count

@@ -1,4 +1,4 @@
-"""What a manifest says, as types.
+"""The contents of a manifest, as types.
 
 Its size grows with the nodes and the arrays, not with the ranks or the runs.
 """
@@ -39,20 +39,21 @@ KINDS: dict[Kind, KindWords] = {
 
 
 class FlatLayout(NamedTuple):
-    """The layout of a writer's flat arrays: their length in elements, and the parts of whole arrays
-    in them.
-    """
+    """The layout of a writer's flat arrays: their length in elements, and the parts in them."""
 
     size: int
     parts: tuple[ArrayPart, ...]
 
 
 class ArraySpan(NamedTuple):
-    """The sum of a shard's runs of one array in one layout.
+    """A summary of a shard's runs of one array in one layout.
 
-    start, stop: the elements between which the runs lie. Other shards may have elements there too.
-    elements, nbytes, zeros: of all these runs; zeros are the elements that bitmasks leave out.
-    copies: if each rank or node has a copy of its own, the numbers of those that the shard has.
+    Attributes:
+        start, stop: the elements between which the runs lie. Other shards may have elements there
+            too.
+        elements, nbytes: the totals of these runs.
+        zeros: the number of elements that bitmasks leave out.
+        copies: if each rank or node has its own copy, the numbers of those in this shard.
     """
 
     array: str
@@ -69,7 +70,7 @@ class ArraySpan(NamedTuple):
 class Shard(NamedTuple):
     """A file of a checkpoint.
 
-    runs: only in formats 2 to 5, whose manifests list them; else the file's header has them.
+    `runs` is set only in formats 2 to 5, whose manifests list them; else the header has them.
     """
 
     file: str
@@ -83,8 +84,9 @@ class Shard(NamedTuple):
 class Manifest(NamedTuple):
     """The description of a checkpoint.
 
-    meta: JSON with all that is not an array. layouts: one for each position along the pipeline and
-    tensor axes.
+    Attributes:
+        meta: JSON with everything that is not an array.
+        layouts: one for each position along the pipeline and tensor axes.
     """
 
     kind: Kind
@@ -100,7 +102,7 @@ def spans_of(runs: Iterable[StoredRun]) -> tuple[ArraySpan, ...]:
     for run in runs:
         name, _ = name_and_copy(run.array)
         grouped.setdefault((name, run.layout, run.dtype), []).append(run)
-    return tuple(_span(*key, of_array) for key, of_array in grouped.items())
+    return tuple(_span(*key, array_runs) for key, array_runs in grouped.items())
 
 
 def _span(array: str, layout: int, dtype: str, runs: list[StoredRun]) -> ArraySpan:
@@ -121,17 +123,18 @@ def _span(array: str, layout: int, dtype: str, runs: list[StoredRun]) -> ArraySp
 def _as_ranges(numbers: list[int]) -> tuple[range, ...]:
     """Return ascending numbers as ranges.
 
-    The ranks of a node are one range, whether they are placed in blocks or in turn.
+    The ranks of a node are one range, whether they are placed in blocks or round-robin.
 
     >>> _as_ranges([1, 4, 7, 8])
     (range(1, 8, 3), range(8, 9))
     """
     ranges: list[range] = []
     for number in numbers:
-        if ranges and len(ranges[-1]) == 1:
-            ranges[-1] = range(ranges[-1].start, number + 1, number - ranges[-1].start)
-        elif ranges and number == ranges[-1][-1] + ranges[-1].step:
-            ranges[-1] = range(ranges[-1].start, number + 1, ranges[-1].step)
+        last = ranges[-1] if ranges else range(0)
+        if len(last) == 1:  # the second number sets the step
+            ranges[-1] = range(last.start, number + 1, number - last.start)
+        elif last and number == last[-1] + last.step:
+            ranges[-1] = range(last.start, number + 1, last.step)
         else:
             ranges.append(range(number, number + 1))
     return tuple(ranges)

@@ -1,7 +1,6 @@
-"""Typed views of what a manifest's `meta` says: the model, its inputs and its adapters, and the run
-that made it.
+"""Typed views of a manifest's `meta`: the model, its inputs and adapters, and the run that made it.
 
-manifest.schema.json has checked the fields. What an earlier version did not store gets its default
+manifest.schema.json has checked the fields. Fields that old checkpoints lack get their defaults
 here.
 """
 
@@ -21,9 +20,10 @@ from hpcai.nn.transformer import BYTE_TOKENS, Transformer
 class ModelInputs(NamedTuple):
     """The samples that a model takes. The first eight fields are those of data.Dataset.inputs.
 
-    own_model: the user's function built the model, so hpcai cannot build it from the manifest.
-    eos_token_ids: the tokens that end a text.
-    config: the config.json of a model that came from transformers.
+    Attributes:
+        own_model: the user's function built the model, so hpcai cannot build it from the manifest.
+        eos_token_ids: the tokens that end a text.
+        config: the config.json of a model that came from transformers.
     """
 
     shape: tuple[int, ...] = ()
@@ -57,7 +57,9 @@ class ModelInputs(NamedTuple):
 class StoredAdapters(NamedTuple):
     """The adapters of a LoRA run.
 
-    tokens: those whose rows are trained. base_digest: of the model that was frozen.
+    Attributes:
+        tokens: the tokens whose rows are trained.
+        base_digest: the digest of the frozen model.
     """
 
     rank: int
@@ -70,14 +72,15 @@ class StoredAdapters(NamedTuple):
 class StoredModel:
     """The model of a checkpoint.
 
-    name: the value of --model, or the name that the user's own model has.
-    dtype: the value of --dtype.
-    inputs: of a manifest without any, the defaults; data/older.py finds out the rest.
-    quantized: "int8" or "int4" if the weights are levels, else "".
-    group: how many levels of int4 share a scale; 0 in other models.
-    trained_quantized: the value of --quantize in training, else "".
-    adapters: None without LoRA.
-    identity: as stored, for code that passes the options on.
+    Attributes:
+        name: the value of --model, or the name of the user's own model.
+        dtype: the value of --dtype.
+        inputs: the defaults if the manifest has none; data/older.py then finds out the rest.
+        quantized: "int8" or "int4" if the weights are quantized, else "".
+        group: how many levels of int4 share a scale; 0 in other models.
+        trained_quantized: the value of --quantize in training, else "".
+        adapters: None without LoRA.
+        identity: as stored, for code that passes the options on.
     """
 
     name: str
@@ -93,7 +96,7 @@ class StoredModel:
     def parse(cls, identity: Mapping[str, Any], inputs: Mapping[str, Any] | None) -> StoredModel:
         """Return the view of a manifest's `identity` and `inputs`."""
         name = identity["model"]
-        if inputs is None:  # of a version whose only language models were models of bytes
+        if inputs is None:  # in checkpoints without `inputs`, all language models are byte-level
             inputs = {"classes": BYTE_TOKENS} if name in LANGUAGE else {}
         adapters = None
         if "base" in identity:
@@ -128,15 +131,13 @@ class StoredModel:
     @property
     def label(self) -> str:
         """The model's name, for messages."""
-        return (
-            f"{self.name} (your own)"
-            if self.inputs.own_model and self.name in MODELS
-            else self.name
-        )
+        if self.inputs.own_model and self.name in MODELS:
+            return f"{self.name} (your own)"
+        return self.name
 
     @cached_property
     def shapes(self) -> dict[str, tuple[int, ...]]:
-        """The shape of each stored parameter, in their order. A LoRA run stores only its adapters."""
+        """The shape of each stored parameter, in order. A LoRA run stores only its adapters."""
         return {name: tuple(shape) for name, shape in self.identity["parameters"]}
 
     @cached_property
@@ -160,9 +161,8 @@ class StoredModel:
         """Return a language model for windows of another length. It keeps its positions."""
         architecture = self.transformer.with_context(context).architecture
         identity = {**self.identity, "context": context, "architecture": architecture.to_json()}
-        return replace(
-            self, identity=identity, inputs=self.inputs._replace(context=context, shape=(context,))
-        )
+        inputs = self.inputs._replace(context=context, shape=(context,))
+        return replace(self, identity=identity, inputs=inputs)
 
 
 class StoredMesh(NamedTuple):
@@ -185,14 +185,15 @@ class RunMetadata(NamedTuple):
 
     A model without a run has one rank, and nothing in the other fields.
 
-    parents: the checkpoints from which this one was made, each with `relation`, `digest` and
-    `path`.
-    cut: start and stop of the layers of each pipeline stage; empty without a pipeline.
-    buckets: how the gradient was cut; None in versions that did not record it.
-    base_places: of a LoRA run, where its base model was; see adapters.places_of.
-    provenance: all options, the versions of packages, the code's commit, the machine and the user.
-    data: the fingerprint of the data set.
-    history: a record of each epoch.
+    Attributes:
+        parents: the checkpoints from which this one was made, each with `relation`, `digest` and
+            `path`.
+        cut: start and stop of the layers of each pipeline stage; empty without a pipeline.
+        buckets: how the gradient was split; None if the checkpoint does not record it.
+        base_places: where the base model of a LoRA run was; see adapters.places_of.
+        provenance: all options, the versions of packages, the commit, the machine and the user.
+        data: the fingerprint of the data set.
+        history: a record of each epoch.
     """
 
     ranks: int
@@ -209,14 +210,15 @@ class RunMetadata(NamedTuple):
     def parse(cls, meta: Mapping[str, Any]) -> RunMetadata:
         """Return the view of a manifest's `meta`."""
         ranks = meta.get("ranks", 1)
+        buckets = None
+        if "buckets" in meta:
+            buckets = StoredBuckets(meta["buckets"]["bytes"], meta["buckets"]["layout"])
         return cls(
             ranks=ranks,
             mesh=StoredMesh(**meta["mesh"]) if "mesh" in meta else StoredMesh(ranks, 1, 1),
             parents=tuple(meta.get("parents") or ()),
             cut=meta.get("cut") or (),
-            buckets=StoredBuckets(meta["buckets"]["bytes"], meta["buckets"]["layout"])
-            if "buckets" in meta
-            else None,
+            buckets=buckets,
             base_places=tuple(meta.get("base") or ()),
             provenance=meta.get("provenance") or {},
             data=meta.get("data"),

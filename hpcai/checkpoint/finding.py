@@ -1,7 +1,7 @@
-"""Finds the checkpoint that a path or URL means: a run's folder, a folder of checkpoints, one
-checkpoint, or a pretrained model.
+"""Finds the checkpoint that a path or URL refers to.
 
-If there is no checkpoint, the error says what the folder contains instead.
+The path may be a run's folder, a folder of checkpoints, one checkpoint, or a pretrained model. If
+there is no checkpoint, the error says what the folder contains instead.
 """
 
 from __future__ import annotations
@@ -34,11 +34,10 @@ ADVICE = "give a run's folder, its folder of checkpoints or one checkpoint (step
 
 
 def resolve(path: str) -> tuple[Store, str]:
-    """Return the store that a path or URL means, and the name of the checkpoint in it; an empty
-    name means any.
-    """
+    """Return the store that a path or URL refers to, and the checkpoint's name, or "" for any."""
     for candidate in (path.rstrip("/") + "/checkpoints", path):
-        if (store := storage.open_store(candidate)).names():
+        store = storage.open_store(candidate)
+        if store.names():
             return store, ""
     return storage.locate(path)
 
@@ -71,11 +70,11 @@ def search(
     comm: Communicator | None = None,
     warns: bool = True,
 ) -> T | None:
-    """Return the result of `use` for the newest checkpoint that is not broken; None if the store
-    has no checkpoints.
+    """Return the result of `use` for the newest intact checkpoint; None if the store has none.
 
     Args:
-        name: the only checkpoint to try; empty for all of the store.
+        store: where to search.
+        name: the only checkpoint to try; empty to try all.
         use: reads what the caller needs. If it raises BrokenCheckpoint on any rank, the checkpoint
             before is tried.
         comm: the ranks that call, and all run `use`. Only rank 0 lists the store and reads
@@ -113,72 +112,64 @@ def search(
 
 
 def find_file(checkpoint: str, file: str) -> Path | None:
-    """Return the nearest file of that name in a checkpoint's folder or its two parents; None if
-    there is none, or for a URL.
+    """Return the nearest file of that name in a checkpoint's folder or its two parents.
 
-    Of a pretrained model only its own folder counts.
+    For a pretrained model only its own folder counts. Returns None if there is none, or for a URL.
     """
     if "://" in checkpoint:
         return None
-    if own := hub.folder_of(checkpoint):
-        return own / file if (own / file).is_file() else None
-    path = Path(checkpoint).absolute()
-    return next(
-        (
-            folder / file
-            for folder in (path, path.parent, path.parent.parent)
-            if (folder / file).is_file()
-        ),
-        None,
-    )
+    if pretrained_folder := hub.folder_of(checkpoint):
+        folders = [pretrained_folder]
+    else:
+        path = Path(checkpoint).absolute()
+        folders = [path, path.parent, path.parent.parent]
+    for folder in folders:
+        if (folder / file).is_file():
+            return folder / file
+    return None
 
 
 def why_absent(store: Store, name: str) -> str:
-    """Return why there is no checkpoint of that name; empty if there is a checkpoint, even an
-    incomplete one.
-    """
+    """Return why there is no checkpoint of that name; "" if there is one, even incomplete."""
     try:
         if isinstance(store, LocalStore):
-            return _of_folder(store, store.folder / name)
-        return "" if store.files(name) else f"has nothing{_others(store)}"
+            return _why_absent_locally(store, store.folder / name)
+        return "" if store.files(name) else f"has nothing{_describe_siblings(store)}"
     except OSError:
         return ""  # the code that reads the checkpoint reports the error
 
 
-def _of_folder(store: LocalStore, folder: Path) -> str:
+def _why_absent_locally(store: LocalStore, folder: Path) -> str:
     if not os.path.lexists(folder):
-        return f"does not exist{_others(store) or _nearest(folder)}"
+        return f"does not exist{_describe_siblings(store) or _describe_parent(folder)}"
     if not folder.is_dir():
-        return f"is not a folder{_others(store)}"
+        return f"is not a folder{_describe_siblings(store)}"
     if (folder / MANIFEST).exists() or (NAMED.fullmatch(folder.name) and any(folder.iterdir())):
         return ""
-    return f"holds no checkpoint: it has {_listed(folder)}"
+    return f"holds no checkpoint: it has {_list_entries(folder)}"
 
 
-def _others(store: Store) -> str:
+def _describe_siblings(store: Store) -> str:
     """Return a phrase about the other checkpoints in the store; empty if there are none."""
     names = store.names()
-    several = (
-        f"{len(names)} checkpoints, {names[0]} to {names[-1]}"
-        if names[1:]
-        else f"the checkpoint {names[0]}"
-        if names
-        else ""
-    )
-    return f", but beside it there {'are' if names[1:] else 'is'} {several}" if names else ""
+    if not names:
+        return ""
+    if len(names) == 1:
+        return f", but beside it there is the checkpoint {names[0]}"
+    return f", but beside it there are {len(names)} checkpoints, {names[0]} to {names[-1]}"
 
 
-def _nearest(folder: Path) -> str:
+def _describe_parent(folder: Path) -> str:
     """Return a phrase about the nearest existing parent of a path and its contents."""
     parent = next((path for path in folder.absolute().parents if path.is_dir()), Path("/"))
-    return f"; {parent} has {_listed(parent)}"
+    return f"; {parent} has {_list_entries(parent)}"
 
 
-def _listed(folder: Path) -> str:
+def _list_entries(folder: Path) -> str:
     names = sorted(itertools.islice((entry.name for entry in os.scandir(folder)), 1000))
-    more = f" and {len(names) - MAX_LISTED} more" if len(names) > MAX_LISTED else ""
-    return (
-        f"{', '.join(describe_json(name) for name in names[:MAX_LISTED])}{more}"
-        if names
-        else "nothing"
-    )
+    if not names:
+        return "nothing"
+    text = ", ".join(describe_json(name) for name in names[:MAX_LISTED])
+    if len(names) > MAX_LISTED:
+        text += f" and {len(names) - MAX_LISTED} more"
+    return text

@@ -1,5 +1,6 @@
-"""The format of checkpoints, and their reader: a folder step-N with a manifest, and a shard for
-each node that wrote something.
+"""The format of checkpoints, and their reader.
+
+A checkpoint is a folder step-N with a manifest, and a shard for each node that wrote something.
 
 A shard (see shards.py) holds runs, that is contiguous ranges, of flat arrays. The manifest (see
 contents.py) records the layout of the flat arrays, one for each position along the pipeline and
@@ -46,9 +47,7 @@ class NewerCheckpoint(BrokenCheckpoint):
 
 
 class Checkpoint(NamedTuple):
-    """Flat arrays by name, in the layout of one process, and the other data that a run needs to
-    resume (`meta`, JSON).
-    """
+    """Flat arrays by name, in the layout of one process, and the JSON that resuming needs."""
 
     arrays: dict[str, Array]
     meta: dict[str, Any]
@@ -75,9 +74,9 @@ class CheckpointReader:
                 self._spans.setdefault((span.layout, span.array), []).append((shard, span))
         self._runs: dict[str, dict[tuple[int, str], list[StoredRun]]] = {}
         self.base: CheckpointReader | None = None
-        """Of a LoRA run: its base model, once `adapters.base_of` has checked it.
+        """The base model of a LoRA run, once `adapters.base_of` has checked it.
 
-        It goes along to other ranks.
+        It is pickled with the reader, so other ranks need not check it again.
         """
 
     @property
@@ -101,7 +100,7 @@ class CheckpointReader:
         return digest(self.path)
 
     def has_digest(self, digest: str) -> bool:
-        """Return whether a digest that some version has stored is that of this model."""
+        """Return whether a stored digest is that of this model."""
         return digest == self.digest
 
     def fetch(self) -> CheckpointReader:
@@ -121,16 +120,12 @@ class CheckpointReader:
             )
 
     def require_model(self) -> None:
-        """Raise CheckpointError for tracked state, the one kind of checkpoint that has no
-        parameters.
-        """
+        """Raise CheckpointError for tracked state, the only kind that has no parameters."""
         if self.kind == "state":
             self.require_kind("training")
 
     def spans(self, array: str, layout: int) -> list[tuple[Shard, ArraySpan]]:
-        """Return the shards that have a part of an array, or of one copy of it, each with its span
-        of that array.
-        """
+        """Return the shards that have a part of an array or of one copy, each with its span."""
         name, copy = name_and_copy(array)
         found = self._spans.get((layout, name), [])
         if copy is None:
@@ -142,17 +137,12 @@ class CheckpointReader:
         ]
 
     def copies(self, array: str, layout: int) -> int:
-        """Return how many ranks or nodes of a layout have written a copy of their own of this
-        array.
-        """
-        return max(
-            (numbers[-1] + 1 for _, span in self.spans(array, layout) for numbers in span.copies),
-            default=0,
-        )
+        """Return how many ranks or nodes of a layout have written their own copy of this array."""
+        ends = [numbers[-1] + 1 for _, span in self.spans(array, layout) for numbers in span.copies]
+        return max(ends, default=0)
 
     def runs(self, shard: Shard, array: str, layout: int) -> list[StoredRun]:
-        """Return a shard's runs of an array, of one copy or of all copies, in the order of the
-        file.
+        """Return a shard's runs of an array, of one copy or of all, in the order of the file.
 
         Raises: BrokenCheckpoint.
         """
@@ -160,11 +150,13 @@ class CheckpointReader:
 
     def values(self, shard: Shard, runs: Iterable[StoredRun]) -> Iterator[tuple[StoredRun, Array]]:
         """Yield runs of a shard with their values, checked. Raises: BrokenCheckpoint."""
-        for request in _requests(runs):
+        for request in _group_requests(runs):
             begin = request[0].at
-            raw = memoryview(self._bytes(shard.file, begin, request[-1].at + request[-1].nbytes))
+            end = request[-1].at + request[-1].nbytes
+            raw = memoryview(self._read_bytes(shard.file, begin, end))
             for run in request:
-                yield run, self._decoded(shard.file, run, raw[run.at - begin :][: run.nbytes])
+                offset = run.at - begin
+                yield run, self._decode_run(shard.file, run, raw[offset : offset + run.nbytes])
 
     def read_into(
         self,
@@ -177,9 +169,9 @@ class CheckpointReader:
     ) -> None:
         """Fill these slices of `into`, a flat array of that layout.
 
-        partial: leave elements that no run has unchanged.
-
-        offset: `into` is only the part of the flat array from this element on.
+        Args:
+            partial: leave elements that no run has unchanged.
+            offset: `into` is only the part of the flat array from this element on.
         Raises: BrokenCheckpoint if bytes are missing or differ from their checksum.
         """
         wanted = boxes.merged(slices)
@@ -194,9 +186,8 @@ class CheckpointReader:
             ]
             for run, values in self.values(shard, runs):
                 for part in boxes.within(wanted, run.start, run.stop):
-                    into[part.start - offset : part.stop - offset] = values[
-                        part.start - run.start : part.stop - run.start
-                    ]
+                    in_run = slice(part.start - run.start, part.stop - run.start)
+                    into[part.start - offset : part.stop - offset] = values[in_run]
                     filled.append(part)
         if not partial and not boxes.covered(slices, filled):
             raise self._broken(f"the shards in {MANIFEST} lack a part of {array}")
@@ -223,9 +214,7 @@ class CheckpointReader:
                 piece.copy(stored, into)
 
     def same_layout(self, target: FlatLayout, like: int = 0) -> int | None:
-        """Return the index of a layout that equals `target`, preferably `like`; None if there is
-        none.
-        """
+        """Return the index of a layout that equals `target`, preferably `like`, or None."""
         if like < len(self.layouts) and self.layouts[like] == target:
             return like
         return self.layouts.index(target) if target in self.layouts else None
@@ -238,14 +227,14 @@ class CheckpointReader:
         A part that several layouts have, such as a norm under tensor parallelism, is taken from the
         last of them.
         """
-        last = {
+        last_layout = {
             (part.name, part.box): i
             for i, layout in enumerate(self.layouts)
             for part in layout.parts
         }
         found = {}
         for i, layout in enumerate(self.layouts):
-            parts = [part for part in layout.parts if last[part.name, part.box] == i]
+            parts = [part for part in layout.parts if last_layout[part.name, part.box] == i]
             if pieces := boxes.intersections(parts, target.parts, slices):
                 found[i] = pieces
         return found
@@ -257,11 +246,10 @@ class CheckpointReader:
         """
         parts = []
         for shard, _ in self.spans(array, layout):
-            parts += [
-                (run.start, values)
-                for run, values in self.values(shard, self.runs(shard, array, layout))
-            ]
-        return np.concatenate([values for _, values in sorted(parts, key=lambda part: part[0])])
+            for run, values in self.values(shard, self.runs(shard, array, layout)):
+                parts.append((run.start, values))
+        parts.sort(key=lambda part: part[0])
+        return np.concatenate([values for _, values in parts])
 
     def check_headers(self) -> None:
         """Read the headers of all shards, and compare them with the manifest.
@@ -281,7 +269,7 @@ class CheckpointReader:
     def _index(self, shard: Shard) -> dict[tuple[int, str], list[StoredRun]]:
         """Return a shard's runs by layout and array.
 
-        The run of a copy stands under NAME and under NAME.NUMBER.
+        The run of a copy is listed under both NAME and NAME.NUMBER.
         """
         if shard.file not in self._runs:
             index: dict[tuple[int, str], list[StoredRun]] = {}
@@ -292,23 +280,23 @@ class CheckpointReader:
         return self._runs[shard.file]
 
     def _read_header(self, shard: Shard) -> Sequence[StoredRun]:
-        raw = self._bytes(shard.file, 0, shard.header_bytes)
+        raw = self._read_bytes(shard.file, 0, shard.header_bytes)
         if checksum(raw) != shard.header_checksum:
             raise self._broken(f"{shard.file} differs from its checksum")
-        differs = self._broken(f"{shard.file} has a header that differs from {MANIFEST}")
+        mismatch = self._broken(f"{shard.file} has a header that differs from {MANIFEST}")
         if shard.runs:
             if not rank_shards.is_header(raw, shard.runs):
-                raise differs
+                raise mismatch
             return shard.runs
         try:
             runs = shards.read_header(raw)
         except ValueError:
-            raise differs from None
+            raise mismatch from None
         if spans_of(runs) != shard.spans:
-            raise differs
+            raise mismatch
         return runs
 
-    def _decoded(self, file: str, run: StoredRun, raw: memoryview) -> Array:
+    def _decode_run(self, file: str, run: StoredRun, raw: memoryview) -> Array:
         where = f"{run.array}[{run.start}:{run.stop}]"
         if checksum(raw) != run.checksum:
             raise self._broken(f"{file} differs from its checksum, in {where}")
@@ -321,7 +309,7 @@ class CheckpointReader:
                 f"{file} has another number of elements than its bitmask, in {where}"
             ) from None
 
-    def _bytes(self, file: str, start: int, stop: int) -> bytes:
+    def _read_bytes(self, file: str, start: int, stop: int) -> bytes:
         try:
             raw = self.store.read(self.name, file, start, stop)
         except FileNotFoundError:
@@ -336,7 +324,7 @@ class CheckpointReader:
         return BrokenCheckpoint(f"checkpoint {self.path} is corrupt: {problem}")
 
 
-def _requests(runs: Iterable[StoredRun]) -> list[list[StoredRun]]:
+def _group_requests(runs: Iterable[StoredRun]) -> list[list[StoredRun]]:
     """Group runs that follow each other in their file, so that one request reads each group."""
     requests: list[list[StoredRun]] = []
     begin = end = -1
@@ -350,11 +338,10 @@ def _requests(runs: Iterable[StoredRun]) -> list[list[StoredRun]]:
 
 
 def open_checkpoint(place: Readable, name: str) -> CheckpointReader:
-    """Open the checkpoint of that name, and check its manifest as far as possible without reading
-    shards.
+    """Open the checkpoint of that name, and check its manifest without reading any shard.
 
-    Raises: Broken, which names file and field, if it is absent, incomplete, damaged, or of another
-        format; Newer if a newer version has written it.
+    Raises: BrokenCheckpoint, which names file and field, if it is absent, incomplete, damaged, or
+        of another format; NewerCheckpoint if a newer version has written it.
     """
     path = place.path(name)
     try:
@@ -373,9 +360,10 @@ def open_checkpoint(place: Readable, name: str) -> CheckpointReader:
             f"checkpoint {path} was written by a newer version of hpcai: {MANIFEST} {newer}; "
             "update hpcai"
         ) from None
-    except SchemaError as refused:
+    except SchemaError as error:
+        separator = ": " if error.field else " "
         raise BrokenCheckpoint(
-            f"checkpoint {path} is corrupt: {MANIFEST}{': ' if refused.field else ' '}{refused}"
+            f"checkpoint {path} is corrupt: {MANIFEST}{separator}{error}"
         ) from None
     if problem := consistency.files(manifest.shards, sizes):
         raise BrokenCheckpoint(f"checkpoint {path} is corrupt: {problem}")
@@ -383,8 +371,9 @@ def open_checkpoint(place: Readable, name: str) -> CheckpointReader:
 
 
 def complete(place: Store, name: str) -> bool:
-    """Return whether there is a checkpoint of this format whose shards have the right length; their
-    bytes are not checked.
+    """Return whether there is a checkpoint of this format whose shards have the right length.
+
+    Their bytes are not checked.
     """
     try:
         open_checkpoint(place, name)
@@ -402,8 +391,7 @@ def fill(
     partial: bool = False,
     like: int = 0,
 ) -> None:
-    """Fill these slices of `into`, a flat array with the layout `target`, from a checkpoint's runs
-    in any layout.
+    """Fill these slices of `into`, which has the layout `target`, from a checkpoint of any layout.
 
     If a writer's layout equals `target`, its bytes are copied, including the padding between
     arrays; `like` is the layout to prefer if several are equal. Otherwise each array is copied box
@@ -455,39 +443,42 @@ def content(reader: CheckpointReader) -> Checkpoint:
 
 def _joined_arrays(reader: CheckpointReader) -> dict[str, Array]:
     """Return a checkpoint's arrays in the layout of one process."""
-    whole = whole_layout(arena.layout(reader.described.shapes))
+    layout = whole_layout(arena.layout(reader.described.shapes))
     arrays: dict[str, Array] = {}
-    everything = [slice(0, whole.size)]
+    everything = [slice(0, layout.size)]
     residuals = [name for name in ("memory", "residual") if name in reader.dtypes]
     for name, dtype in reader.dtypes.items():
         if name.startswith(consistency.WITHOUT_LAYOUT):
             if len(reader.layouts) == 1:
                 arrays[name] = reader.whole(name, 0)
         elif name not in residuals and not name.startswith("replica."):
-            arrays[name] = np.zeros(whole.size, dtype)
-            fill(arrays[name], name, whole, everything, reader, partial=name == "owed")
+            arrays[name] = np.zeros(layout.size, dtype)
+            fill(arrays[name], name, layout, everything, reader, partial=name == "owed")
     if residuals:
-        arrays["memories"] = np.zeros(
-            (consistency.learners(reader.meta), whole.size), reader.dtypes[residuals[0]]
-        )
-    for name in residuals:
-        for copy in range(
-            max(reader.copies(name, layout) for layout in range(len(reader.layouts)))
-        ):
-            row = np.zeros(whole.size, reader.dtypes[name])
-            fill(row, f"{name}.{copy}", whole, everything, reader, partial=True)
-            arrays["memories"][copy] += row
+        arrays["memories"] = _residual_rows(reader, residuals, layout)
     return arrays
+
+
+def _residual_rows(reader: CheckpointReader, names: Sequence[str], layout: FlatLayout) -> Array:
+    """Return the residuals of compression, with one row for each rank that computes gradients."""
+    rows = np.zeros((consistency.learners(reader.meta), layout.size), reader.dtypes[names[0]])
+    everything = [slice(0, layout.size)]
+    for name in names:
+        copies = max(reader.copies(name, i) for i in range(len(reader.layouts)))
+        for copy in range(copies):
+            row = np.zeros(layout.size, reader.dtypes[name])
+            fill(row, f"{name}.{copy}", layout, everything, reader, partial=True)
+            rows[copy] += row
+    return rows
 
 
 def whole_layout(where: arena.Layout) -> FlatLayout:
     """Return the layout of a model that one rank holds whole."""
-    return FlatLayout(
-        where.size,
-        tuple(
-            ArrayPart(s.name, s.shape, tuple((0, n) for n in s.shape), s.start) for s in where.slots
-        ),
-    )
+    parts = []
+    for slot in where.slots:
+        box = tuple((0, length) for length in slot.shape)
+        parts.append(ArrayPart(slot.name, slot.shape, box, slot.start))
+    return FlatLayout(where.size, tuple(parts))
 
 
 def all_in(folder: Path) -> list[Path]:

@@ -50,14 +50,13 @@ class ShardPlan(NamedTuple):
 
 
 def plan(extents: Sequence[Extent]) -> tuple[ShardPlan, list[int]]:
-    """Return the plan of a shard with these extents, which are not empty, and the byte at which
-    each of them lies.
+    """Return the plan of a shard with these non-empty extents, and the byte offset of each.
 
     Extents that touch become one run. So a node of consecutive ranks has one run for each bucket,
     however many ranks it has.
     Raises: CheckpointError if the header would be too long.
     """
-    order = sorted(range(len(extents)), key=lambda i: _position(extents[i]))
+    order = sorted(range(len(extents)), key=lambda i: _file_order(extents[i]))
     offsets = [0] * len(extents)
     joined: list[Extent] = []
     nbytes = 0
@@ -65,33 +64,42 @@ def plan(extents: Sequence[Extent]) -> tuple[ShardPlan, list[int]]:
         extent = extents[i]
         offsets[i] = nbytes
         nbytes += (extent.stop - extent.start) * itemsize(extent.dtype)
-        if joined and joined[-1][:3] == extent[:3] and joined[-1].stop == extent.start:
+        if joined and _continues(joined[-1], extent):
             joined[-1] = joined[-1]._replace(stop=extent.stop)
         else:
             joined.append(extent)
     run_bytes = min(max(RUN_BYTES, nbytes // MAX_CUT_RUNS), shards.LONGEST_BYTES)
-    runs = [run for extent in joined for run in _cut(extent, run_bytes)]
-    begin = len(shards.header(runs))
-    if begin > shards.MAX_HEADER_BYTES:
+    runs = [run for extent in joined for run in _split_into_runs(extent, run_bytes)]
+    header_bytes = len(shards.header(runs))
+    if header_bytes > shards.MAX_HEADER_BYTES:
         raise CheckpointError(
-            f"a checkpoint's shard would have a header of {begin:,} bytes for "
+            f"a checkpoint's shard would have a header of {header_bytes:,} bytes for "
             f"{counted(len(runs), 'run')}; expected at most {shards.MAX_HEADER_BYTES:,}: place "
             "consecutive ranks on each node, or give a larger --bucket-bytes"
         )
-    return ShardPlan(shards.placed(runs, begin), begin + nbytes), [
-        begin + offset for offset in offsets
-    ]
+    shard_plan = ShardPlan(shards.placed(runs, header_bytes), header_bytes + nbytes)
+    return shard_plan, [header_bytes + offset for offset in offsets]
 
 
-def _position(extent: Extent) -> tuple[int, int, str, int]:
+def _continues(previous: Extent, extent: Extent) -> bool:
+    """Return whether `extent` begins where `previous` ends, in the same flat array."""
+    return (
+        previous.array == extent.array
+        and previous.layout == extent.layout
+        and previous.dtype == extent.dtype
+        and previous.stop == extent.start
+    )
+
+
+def _file_order(extent: Extent) -> tuple[int, int, str, int]:
     """Return the key by which extents are ordered in a file.
 
-    Long elements come first, which aligns all runs.
+    Wide dtypes come first, which aligns all runs.
     """
     return -itemsize(extent.dtype), extent.layout, extent.array, extent.start
 
 
-def _cut(extent: Extent, run_bytes: int) -> list[StoredRun]:
+def _split_into_runs(extent: Extent, run_bytes: int) -> list[StoredRun]:
     step = max(1, run_bytes // itemsize(extent.dtype))
     bounds = [*range(extent.start, extent.stop, step), extent.stop]
     return [
@@ -126,9 +134,7 @@ class ShardImage(NamedTuple):
         return self.plan.describe(self.file)._replace(header_checksum=checksum(header))
 
     def sparse(self) -> ShardImage:
-        """Return an image of the same runs in other memory, in which runs that are mostly 0 have a
-        bitmask.
-        """
+        """Return a copy of the image in which runs that are mostly 0 are packed with a bitmask."""
         runs = []
         contents = []
         for run in self.plan.runs:
@@ -136,8 +142,8 @@ class ShardImage(NamedTuple):
             content, nonzero = shards.packed(dense.view(run.dtype)) or (dense, None)
             runs.append(run._replace(nonzero=nonzero))
             contents.append(content)
-        begin = len(shards.header(runs))
-        nbytes = begin + sum(content.nbytes for content in contents)
+        header_bytes = len(shards.header(runs))
+        nbytes = header_bytes + sum(content.nbytes for content in contents)
         memory = local.buffer(nbytes)
-        np.concatenate(contents, out=memory[begin:nbytes])
-        return ShardImage(self.file, ShardPlan(shards.placed(runs, begin), nbytes), memory)
+        np.concatenate(contents, out=memory[header_bytes:nbytes])
+        return ShardImage(self.file, ShardPlan(shards.placed(runs, header_bytes), nbytes), memory)

@@ -18,13 +18,14 @@ from pathlib import Path
 import numpy as np
 
 from hpcai.checkpoint.naming import MANIFEST, OWN_FILES, in_order, next_previous
+from hpcai.core.integers import round_up
 from hpcai.core.xp import Array
 
-ALIGNED, HUGE = 4096, 1 << 21
-"""Direct writes (O_DIRECT) need lengths and addresses that are multiples of ALIGNED.
+ALIGNED = 4096
+"""Direct writes (O_DIRECT) need lengths and addresses that are multiples of this."""
 
-HUGE: bytes of a huge page.
-"""
+HUGE = 1 << 21
+"""The bytes of a huge page."""
 
 
 class LocalStore:
@@ -43,11 +44,8 @@ class LocalStore:
     def names(self) -> list[str]:
         """List the names of all checkpoints, oldest first."""
         try:
-            return in_order(
-                entry.name
-                for entry in os.scandir(self.folder)
-                if entry.is_dir(follow_symlinks=False)
-            )
+            entries = os.scandir(self.folder)
+            return in_order(entry.name for entry in entries if entry.is_dir(follow_symlinks=False))
         except (FileNotFoundError, NotADirectoryError):
             return []
 
@@ -56,11 +54,9 @@ class LocalStore:
         return str(self.folder / name)
 
     def files(self, name: str) -> dict[str, int]:
-        """List the checkpoint's files with their sizes in bytes; -1 for anything that is not a
-        regular file.
-        """
+        """List the checkpoint's files with their sizes in bytes; -1 if one is no regular file."""
         try:
-            with _opened(self.folder / name) as folder:
+            with _open_folder(self.folder / name) as folder:
                 return {
                     entry.name: _regular_size(entry.stat(follow_symlinks=False))
                     for entry in os.scandir(folder)
@@ -70,16 +66,16 @@ class LocalStore:
 
     def read(self, name: str, file: str, start: int = 0, stop: int | None = None) -> bytes:
         """Return a file's bytes from start to stop (None: to its end). Raises: OSError."""
-        with _opened(self.folder / name) as folder:
-            handle = os.open(
-                file, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, dir_fd=folder
-            )
+        flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
+        with _open_folder(self.folder / name) as folder:
+            handle = os.open(file, flags, dir_fd=folder)
         with open(handle, "rb") as opened:
             size = _regular_size(os.fstat(handle))
             if size < 0:
                 raise OSError(errno.EINVAL, "it is no regular file", file)
+            end = size if stop is None else min(size, stop)
             opened.seek(start)
-            return opened.read(max(0, min(size, size if stop is None else stop) - start))
+            return opened.read(max(0, end - start))
 
     def write(self, name: str, file: str, content: memoryview) -> None:
         """Write a file of the checkpoint under way, in a hidden folder, and sync it."""
@@ -96,7 +92,7 @@ class LocalStore:
     def commit(self, name: str, manifest: bytes, superseded: Sequence[str] = ()) -> list[str]:
         """Write the manifest, sync, and rename.
 
-        The same sync of the folder hides superseded checkpoints; returns their names.
+        The same sync of the folder also removes superseded checkpoints. Returns their names.
         """
         staging = self._staging(name)
         path = self.folder / name
@@ -110,15 +106,15 @@ class LocalStore:
                 )
             _move(path, replaced)
         staging.rename(path)
-        gone = []
+        removed = []
         for old in superseded:
             with contextlib.suppress(OSError):
                 self._drop(old)
-                gone.append(old)
+                removed.append(old)
         _sync_folder(self.folder)
         if replaced:
             self._delete_replaced(replaced)
-        return gone
+        return removed
 
     def replace_manifest(self, name: str, manifest: bytes) -> None:
         """Write a complete checkpoint's new manifest in a hidden folder, and rename it."""
@@ -129,8 +125,9 @@ class LocalStore:
         _delete(staging)
 
     def remove(self, name: str) -> None:
-        """Hide a checkpoint, and sync that before its files are written over, so that half a
-        checkpoint is never found.
+        """Remove a checkpoint.
+
+        That is synced before its files are overwritten, so half a checkpoint is never found.
         """
         self._drop(name)
         _sync_folder(self.folder)
@@ -167,32 +164,32 @@ class LocalStore:
             _delete(path)
 
     def free_bytes(self) -> int | None:
-        """Return the free bytes of the folder's file system, whatever the user's quota; None if it
-        reports no size.
-        """
+        """Return the file system's free bytes, ignoring quotas; None if it reports no size."""
         folder = self.folder.absolute()
-        status = os.statvfs(next(path for path in (folder, *folder.parents) if path.exists()))
+        existing = next(path for path in (folder, *folder.parents) if path.exists())
+        status = os.statvfs(existing)
         return status.f_bavail * status.f_frsize if status.f_blocks else None
 
     def probe(self) -> None:
         """Create and delete a file, and the folder if there was none. Raises: OSError."""
-        fresh = not self.folder.exists()
+        is_new = not self.folder.exists()
         self.folder.mkdir(parents=True, exist_ok=True)
         trial = self.folder / ".writable"
         with contextlib.suppress(OSError):
             trial.unlink()
         trial.touch(exist_ok=False)
         trial.unlink()
-        if fresh:
+        if is_new:
             self.folder.rmdir()
 
     def _write_over_spare(self, name: str, file: str, content: memoryview) -> None:
+        """Write a file of the checkpoint under way, over the spare file of that name if any."""
         path = self._staging(name) / file
         spare = self._spare / file
         with contextlib.suppress(OSError):
             status = spare.lstat()
+            # A file with more hard links is somebody's backup too.
             if stat.S_ISREG(status.st_mode) and status.st_nlink == 1:
-                # with more links it is somebody's backup too
                 spare.rename(path)
         _write_synced(path, content)
 
@@ -204,25 +201,26 @@ class LocalStore:
         path = self.folder / name
         files = self.files(name)
         ours = [file for file in files if OWN_FILES.fullmatch(file)]
-        if len(ours) == len(files):
-            # the spare files may be another user's, who lets nobody delete them
+        are_all_ours = len(ours) == len(files)
+        if are_all_ours:
+            # This fails if the spare files are another user's, who lets nobody delete them.
             with contextlib.suppress(OSError):
                 _move(path, self._spare)
                 return
-        for file in sorted(ours, key=lambda file: file != MANIFEST):
+        for file in sorted(ours, key=lambda file: file != MANIFEST):  # the manifest first
             (path / file).unlink()
-        if len(ours) == len(files):
+        if are_all_ours:
             path.rmdir()
 
     def _delete_replaced(self, old: Path) -> None:
-        """Remove a checkpoint that another one has replaced; files that others put into it move to
-        the new one.
-        """
+        """Delete a replaced checkpoint. Files that others put into it move to the new one."""
         path = self.folder / old.name.removeprefix(".replaced-")
         with contextlib.suppress(OSError):
-            for entry in os.scandir(old) if _is_folder(old) and _is_folder(path) else ():
-                if not OWN_FILES.fullmatch(entry.name) and not os.path.lexists(path / entry.name):
-                    os.rename(entry.path, path / entry.name)
+            if _is_folder(old) and _is_folder(path):
+                for entry in os.scandir(old):
+                    target = path / entry.name
+                    if not OWN_FILES.fullmatch(entry.name) and not os.path.lexists(target):
+                        os.rename(entry.path, target)
         _delete(old)
 
     def _leftovers(self, prefix: str) -> list[Path]:
@@ -238,7 +236,7 @@ class LocalStore:
 
 
 @contextlib.contextmanager
-def _opened(folder: Path) -> Iterator[int]:
+def _open_folder(folder: Path) -> Iterator[int]:
     """Open a folder that is not a link, and yield its descriptor."""
     handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
     try:
@@ -258,10 +256,11 @@ def _regular_size(status: os.stat_result) -> int:
 
 
 def buffer(nbytes: int) -> Array:
-    """Return a u8 array of at least `nbytes` for direct writes: whole pages, and huge pages where
-    available, since the kernel looks up each page that goes to disk.
+    """Return a page-aligned u8 array of at least `nbytes` for direct writes.
+
+    It uses huge pages where available, since the kernel looks up each page that goes to disk.
     """
-    size = max(1, -(-nbytes // HUGE)) * HUGE
+    size = max(HUGE, round_up(nbytes, HUGE))
     mapped = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     with contextlib.suppress(OSError, AttributeError):
         mapped.madvise(mmap.MADV_HUGEPAGE)
@@ -274,34 +273,32 @@ def _write_synced(path: Path, content: memoryview) -> None:
     Whole pages bypass the page cache if the file system allows it; that takes a fifth of the
     processor time, which training steps need.
     """
-    pages = len(content) // ALIGNED * ALIGNED
+    aligned_bytes = len(content) // ALIGNED * ALIGNED
     handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK, 0o666)
     try:
         if os.fstat(handle).st_size > len(content):
             os.ftruncate(handle, len(content))
-        done = _write_direct(handle, content[:pages]) if pages else 0
-        while done < len(content):
-            done += os.write(handle, content[done:])
+        written = _write_direct(handle, content[:aligned_bytes]) if aligned_bytes else 0
+        while written < len(content):
+            written += os.write(handle, content[written:])
         getattr(os, "fdatasync", os.fsync)(handle)  # overwriting changes no metadata except times
     finally:
         os.close(handle)
 
 
 def _write_direct(handle: int, content: memoryview) -> int:
-    """Write past the page cache, and return the bytes written: 0 if memory or file system do not
-    allow direct writes.
-    """
+    """Write past the page cache, and return the bytes written; 0 if that is not possible."""
     direct = getattr(os, "O_DIRECT", 0)
-    done = 0
+    written = 0
     try:
         fcntl.fcntl(handle, fcntl.F_SETFL, direct)
-        while done < len(content) and done % ALIGNED == 0:
-            done += os.write(handle, content[done:])
+        while written < len(content) and written % ALIGNED == 0:
+            written += os.write(handle, content[written:])
     except OSError as error:
         if error.errno != errno.EINVAL:
             raise
     fcntl.fcntl(handle, fcntl.F_SETFL, 0)
-    return done
+    return written
 
 
 def _move(path: Path, to: Path) -> None:

@@ -25,7 +25,7 @@ FORMAT = 6
 """The format that this version writes."""
 
 OLDEST_FORMAT = 2
-"""The oldest format that it reads. rank_shards.py describes those before FORMAT."""
+"""The oldest format that it reads. rank_shards.py describes the formats before FORMAT."""
 
 LARGEST_BYTES = 1 << 24
 MAX_VALUES = 1_000_000
@@ -34,9 +34,9 @@ MAX_VALUES = 1_000_000
 A shard takes 12 values and 11 for each array, and the record of an epoch about 12.
 """
 
-_SEAL = ',\n "checksum": "'
-_SEALED = re.compile(rb',\n "checksum": "([0-9a-f]{32})"}\n')
-_SEAL_BYTES = len(_SEAL) + 32 + 3
+_TRAILER = ',\n "checksum": "'
+_TRAILER_PATTERN = re.compile(rb',\n "checksum": "([0-9a-f]{32})"}\n')
+_TRAILER_BYTES = len(_TRAILER) + 32 + 3
 _BEGINNING = re.compile(rb'\s*\{\s*"format"\s*:\s*([0-9]{1,9})\b')
 
 
@@ -47,16 +47,23 @@ class NewerFormat(SchemaError):
 def encode(manifest: Manifest) -> bytes:
     """Return the bytes of a manifest's file. Raises: CheckpointError, as `write`."""
     layouts = [[layout.size, layout.parts] for layout in manifest.layouts]
-    fields = {"format": FORMAT, "kind": manifest.kind, "step": manifest.step, "meta": manifest.meta}
-    return write(
-        fields | {"layouts": layouts, "shards": [_entry(shard) for shard in manifest.shards]}
-    )
+    fields = {
+        "format": FORMAT,
+        "kind": manifest.kind,
+        "step": manifest.step,
+        "meta": manifest.meta,
+        "layouts": layouts,
+        "shards": [_encode_shard(shard) for shard in manifest.shards],
+    }
+    return write(fields)
 
 
 def decode(raw: bytes, name: str) -> Manifest:
-    """Return the manifest of a file of any format that this version reads, checked.
+    """Parse and check a manifest of any format that this version reads.
 
-    raw: the file's first LARGEST_BYTES + 1 bytes; name: the checkpoint's.
+    Args:
+        raw: the file's first LARGEST_BYTES + 1 bytes.
+        name: the checkpoint's name.
     Raises: SchemaError, which names the field.
     """
     fields = read(raw)
@@ -67,7 +74,7 @@ def decode(raw: bytes, name: str) -> Manifest:
     ]
     if fields["format"] == FORMAT:
         kind = fields["kind"]
-        shards = [_shard(entry) for entry in fields["shards"]]
+        shards = [_decode_shard(entry) for entry in fields["shards"]]
     else:
         rank_shards.check(fields)
         kind = rank_shards.kind_of(fields)
@@ -77,11 +84,11 @@ def decode(raw: bytes, name: str) -> Manifest:
     return manifest
 
 
-def _entry(shard: Shard) -> dict[str, Any]:
-    spans = [
-        [*span[:-1], [[copies.start, copies.stop, copies.step] for copies in span.copies]]
-        for span in shard.spans
-    ]
+def _encode_shard(shard: Shard) -> dict[str, Any]:
+    spans = []
+    for *fields, copies in shard.spans:
+        bounds = [[numbers.start, numbers.stop, numbers.step] for numbers in copies]
+        spans.append([*fields, bounds])
     return {
         "file": shard.file,
         "bytes": shard.nbytes,
@@ -90,11 +97,11 @@ def _entry(shard: Shard) -> dict[str, Any]:
     }
 
 
-def _shard(entry: dict[str, Any]) -> Shard:
-    spans = [
-        ArraySpan(*fields)._replace(copies=tuple(range(*bounds) for bounds in copies))
-        for *fields, copies in entry["spans"]
-    ]
+def _decode_shard(entry: dict[str, Any]) -> Shard:
+    spans = []
+    for *fields, bounds in entry["spans"]:
+        copies = tuple(range(*numbers) for numbers in bounds)
+        spans.append(ArraySpan(*fields)._replace(copies=copies))
     header_bytes, header_checksum = entry["header"]
     return Shard(entry["file"], entry["bytes"], header_bytes, header_checksum, tuple(spans))
 
@@ -105,13 +112,13 @@ def write(fields: dict[str, Any]) -> bytes:
     Raises: CheckpointError if `read` would refuse the file.
     """
     try:
-        text = json.dumps(fields, allow_nan=False)[:-1]
+        text = json.dumps(fields, allow_nan=False).removesuffix("}")
     except ValueError as error:
         raise CheckpointError(f"{MANIFEST} cannot be written: {error}") from None
-    raw = f'{text}{_SEAL}{checksum(text.encode())}"}}\n'.encode()
-    if len(raw) > LARGEST_BYTES or _values(raw) > MAX_VALUES:
+    raw = f'{text}{_TRAILER}{checksum(text.encode())}"}}\n'.encode()
+    if len(raw) > LARGEST_BYTES or _count_values(raw) > MAX_VALUES:
         size = (
-            f"{len(raw):,} bytes and {_values(raw):,} values for "
+            f"{len(raw):,} bytes and {_count_values(raw):,} values for "
             f"{counted(len(fields['shards']), 'shard')}"
         )
         raise CheckpointError(
@@ -125,12 +132,12 @@ def read(raw: bytes) -> dict[str, Any]:
 
     Raises: SchemaError, which names the field.
     """
-    fields = _parsed(raw)
+    fields = _parse(raw)
     if schema.depth(fields.get("meta")) > schema.MAX_DEPTH:
         raise SchemaError(
             f"has more than {schema.MAX_DEPTH} levels of nested lists and objects", "meta"
         )
-    _check()(fields)
+    _schema_validator()(fields)
     return fields
 
 
@@ -141,38 +148,38 @@ def schema_file() -> dict[str, Any]:
 
 
 @functools.cache
-def _check() -> schema.Check:
+def _schema_validator() -> schema.Check:
     return schema.check(schema_file())
 
 
-def _values(raw: bytes) -> int:
-    """Return an upper bound of the number of JSON values, mostly exact: it bounds the cost of
-    parsing before parsing.
-    """
+def _count_values(raw: bytes) -> int:
+    """Return a tight upper bound on the number of JSON values, which limits the cost of parsing."""
     return raw.count(b",") + raw.count(b":") + raw.count(b"[") + raw.count(b"{")
 
 
-def _parsed(raw: bytes) -> dict[str, Any]:
+def _parse(raw: bytes) -> dict[str, Any]:
     """Return the parsed JSON, after checks of its size, checksum and format.
 
     Raises: SchemaError.
     """
-    sealed = _SEALED.fullmatch(raw, max(0, len(raw) - _SEAL_BYTES))
-    is_damaged = sealed is not None and checksum(raw[:-_SEAL_BYTES]) != sealed[1].decode()
-    if (begins := _BEGINNING.match(raw)) and int(begins[1]) > FORMAT and not is_damaged:
-        raise NewerFormat(f"has format {int(begins[1])}; this version reads formats up to {FORMAT}")
+    trailer = _TRAILER_PATTERN.fullmatch(raw, max(0, len(raw) - _TRAILER_BYTES))
+    is_damaged = trailer is not None and checksum(raw[:-_TRAILER_BYTES]) != trailer[1].decode()
+    beginning = _BEGINNING.match(raw)
+    if beginning and int(beginning[1]) > FORMAT and not is_damaged:
+        version = int(beginning[1])
+        raise NewerFormat(f"has format {version}; this version reads formats up to {FORMAT}")
     if len(raw) > LARGEST_BYTES:
         raise SchemaError(f"has more than {LARGEST_BYTES:,} bytes")
     if not raw.isascii():
         raise SchemaError("has bytes that are not ASCII")
-    if sealed is None:
+    if trailer is None:
         raise SchemaError(
             "is damaged or of another version: it does not end with a checksum as format "
             f"{OLDEST_FORMAT} does"
         )
     if is_damaged:
         raise SchemaError("differs from its checksum")
-    if _values(raw) > MAX_VALUES:
+    if _count_values(raw) > MAX_VALUES:
         raise SchemaError(f"has more than {MAX_VALUES:,} values")
     try:
         fields = json.loads(
@@ -187,11 +194,7 @@ def _parsed(raw: bytes) -> dict[str, Any]:
     except ValueError:
         raise SchemaError("has a number of thousands of digits") from None
     if not isinstance(fields, dict) or fields.get("format") not in range(OLDEST_FORMAT, FORMAT + 1):
-        stated = (
-            schema.describe_json(fields.get("format"))
-            if isinstance(fields, dict)
-            else schema.describe_json(fields)
-        )
+        stated = schema.describe_json(fields.get("format") if isinstance(fields, dict) else fields)
         raise SchemaError(
             f"is of another version: its manifest does not say format {OLDEST_FORMAT} to {FORMAT} "
             f"but {stated}"
@@ -204,8 +207,6 @@ def _unique_fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     fields = dict(pairs)
     if len(fields) != len(pairs):
         names = [name for name, _ in pairs]
-        raise SchemaError(
-            "has the field "
-            f"{schema.describe_json(next(name for name in names if names.count(name) > 1))} twice"
-        )
+        duplicate = next(name for name in names if names.count(name) > 1)
+        raise SchemaError(f"has the field {schema.describe_json(duplicate)} twice")
     return fields

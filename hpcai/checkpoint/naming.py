@@ -8,8 +8,9 @@ from collections.abc import Iterable
 MANIFEST = "manifest.json"
 
 NAMED = re.compile(r"step-([0-9]{9}|[1-9][0-9]{9,15})")
-"""The name of a checkpoint's folder, as `name_of` makes it: 16 digits at most, so that every JSON
-parser reads the same step.
+"""The name of a checkpoint's folder, as `name_of` makes it.
+
+It has 16 digits at most, so that every JSON parser reads the same step.
 """
 
 PREVIOUS = re.compile(r"previous-[0-9]{1,15}")
@@ -28,7 +29,9 @@ def split(where: str) -> tuple[str, str]:
     ('s3://bucket/run', 'step-000000020')
     """
     head, _, tail = where.rstrip("/").rpartition("/")
-    return (head or ("/" if where.startswith("/") else ".")), tail
+    if not head:
+        head = "/" if where.startswith("/") else "."
+    return head, tail
 
 
 def name_of(step: int) -> str:
@@ -52,15 +55,14 @@ def in_order(names: Iterable[str]) -> list[str]:
 
 def step_of(name: str) -> int:
     """Return the step of a checkpoint from its name."""
-    return int(name[5:])
+    return int(name.removeprefix("step-"))
 
 
 def next_previous(names: Iterable[str]) -> str:
-    """Return a new name previous-N for checkpoints that are set aside: N follows the largest in
-    `names`.
+    """Return the next unused name previous-N, for checkpoints that are set aside.
 
     >>> next_previous(["previous-2", "previous-one", "step-000000003"])
     'previous-3'
     """
-    numbers = [int(name[9:]) for name in names if PREVIOUS.fullmatch(name)]
+    numbers = [int(name.removeprefix("previous-")) for name in names if PREVIOUS.fullmatch(name)]
     return f"previous-{max(numbers, default=0) + 1}"

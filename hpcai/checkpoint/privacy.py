@@ -1,4 +1,4 @@
-"""The private steps that a model's weights have seen, and how this count goes with the weights.
+"""The private (DP-SGD) steps that a model's weights have seen, and how checkpoints record them.
 
 A private run's checkpoints hold its ledger (see train/private/ledger.py). Any other checkpoint that
 descends from them has the ledger's starts in the record of its parent. A folder of another library
@@ -26,9 +26,7 @@ MIN_NOISE_MULTIPLIER = 0.3
 MAX_NOISE_MULTIPLIER = 1000.0
 
 Start = dict[str, Any]
-"""One start of a private run: its id, its number of steps, and their sample rate and noise
-multiplier.
-"""
+"""One start of a private run: its id, number of steps, sample rate and noise multiplier."""
 
 
 def read(path: Path | None) -> list[Start]:
@@ -50,15 +48,7 @@ def starts_of(ledger: Any, path: str) -> list[Start]:
     Raises: CheckpointError if it is no ledger.
     """
     try:
-        is_valid = all(
-            isinstance(start["id"], str)
-            and type(start["steps"]) is int
-            and 0 <= start["steps"] < 2**53
-            and 0 < start["sample_rate"] <= 1
-            and MIN_NOISE_MULTIPLIER <= start["noise_multiplier"] <= MAX_NOISE_MULTIPLIER
-            and "plan" in start
-            for start in ledger["starts"]
-        )
+        is_valid = all(map(_is_valid_start, ledger["starts"]))
     except (KeyError, TypeError):
         is_valid = False
     if not is_valid or not ledger["starts"]:
@@ -69,15 +59,25 @@ def starts_of(ledger: Any, path: str) -> list[Start]:
     return list(ledger["starts"])
 
 
+def _is_valid_start(start: Any) -> bool:
+    return (
+        isinstance(start["id"], str)
+        and type(start["steps"]) is int
+        and 0 <= start["steps"] < 2**53
+        and 0 < start["sample_rate"] <= 1
+        and MIN_NOISE_MULTIPLIER <= start["noise_multiplier"] <= MAX_NOISE_MULTIPLIER
+        and "plan" in start
+    )
+
+
 def merged(*lists: Sequence[Start]) -> list[Start]:
-    """Return every start of these lists once, with the largest number of steps that a list has for
-    it.
-    """
+    """Return every start of these lists once, in the version with the most steps."""
     by_id: dict[str, Start] = {}
-    for start in (start for starts in lists for start in starts):
-        by_id[start["id"]] = max(
-            start, by_id.get(start["id"], start), key=lambda entry: entry["steps"]
-        )
+    for starts in lists:
+        for start in starts:
+            known = by_id.get(start["id"])
+            if known is None or start["steps"] >= known["steps"]:
+                by_id[start["id"]] = start
     return list(by_id.values())
 
 

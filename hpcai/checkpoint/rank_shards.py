@@ -1,5 +1,4 @@
-"""Checkpoints of formats 2 to 5, in which each rank wrote a shard, and the manifest lists every
-run.
+"""Checkpoints of formats 2 to 5, which have a shard per rank and list every run in the manifest.
 
 Their manifests are checked here and converted, so that the reader knows one format.
 """
@@ -16,12 +15,11 @@ from hpcai.checkpoint.schema import SchemaError, describe_json
 from hpcai.checkpoint.shards import LONGEST_BYTES, StoredRun, itemsize
 from hpcai.core.text import counted
 
-LARGEST_PADDING_BYTES, LARGEST_ENTRY_BYTES = 4096 + 64, 200
-"""Limits of a shard's header: bytes around all entries, and of one run's entry without the array's
-name.
+LARGEST_PADDING_BYTES = 4096 + 64
+"""The most bytes that a shard's header has besides its entries."""
 
-The header's content is compared when it is read.
-"""
+LARGEST_ENTRY_BYTES = 200
+"""The most bytes of one entry in a shard's header, without the array's name."""
 
 Runs = dict[tuple[int, str], list[tuple[int, StoredRun]]]
 """For each (layout, array): pairs of a rank and a run that the rank wrote."""
@@ -35,16 +33,16 @@ def check(fields: dict[str, Any]) -> None:
     runs: Runs = {}
     ranks = set[int]()
     for i, shard in enumerate(fields["shards"]):
-        _shard(f"shards[{i}]", shard, meta, runs)
+        _check_shard(f"shards[{i}]", shard, meta, runs)
         if shard["rank"] in ranks:
             raise SchemaError(
                 f"is {shard['rank']}, which is also the rank of an earlier shard",
                 f"shards[{i}].rank",
             )
         ranks.add(shard["rank"])
-    _arrays(runs, meta["mesh"])
-    _per_rank_arrays(runs, consistency.learners(meta))
-    _per_node_arrays(runs, consistency.learners(meta))
+    _check_arrays(runs, meta["mesh"])
+    _check_per_rank_arrays(runs, consistency.learners(meta))
+    _check_per_node_arrays(runs, consistency.learners(meta))
 
 
 def kind_of(fields: dict[str, Any]) -> Kind:
@@ -71,9 +69,10 @@ def is_header(raw: bytes, runs: Sequence[StoredRun]) -> bool:
     return int.from_bytes(raw[:8], "little") == len(raw) - 8 and raw[8:].rstrip(b" ") == expected
 
 
-def _shard(field: str, shard: dict[str, Any], meta: dict[str, Any], into: Runs) -> None:
-    """Check that a shard's file name and layout belong to its rank, and that its runs fill the
-    file; add the runs to `into`.
+def _check_shard(field: str, shard: dict[str, Any], meta: dict[str, Any], into: Runs) -> None:
+    """Check that a shard's file name and layout fit its rank, and that its runs fill the file.
+
+    The runs are added to `into`.
     """
     rank = shard["rank"]
     file = shard["file"]
@@ -86,16 +85,18 @@ def _shard(field: str, shard: dict[str, Any], meta: dict[str, Any], into: Runs) 
             f"is {describe_json(file)}; the file of rank {rank} is {naming.shard(rank, ranks)}",
             f"{field}.file",
         )
-    layout = rank // (mesh["dp"] * mesh["tp"]) * mesh["tp"] + rank % mesh["tp"]
+    stage = rank // (mesh["dp"] * mesh["tp"])
+    layout = stage * mesh["tp"] + rank % mesh["tp"]
     if shard["layout"] != layout:
         raise SchemaError(
             f"is {shard['layout']}; the layout of rank {rank} is {layout}", f"{field}.layout"
         )
     runs = [StoredRun(*run) for run in shard["runs"]]
     end = shard["header"][0]
-    limit = LARGEST_PADDING_BYTES + sum(
-        (LARGEST_ENTRY_BYTES + len(run.array)) * (1 + (run.nonzero is not None)) for run in runs
-    )
+    limit = LARGEST_PADDING_BYTES
+    for run in runs:
+        entries = 1 if run.nonzero is None else 2  # a bitmask has its own entry
+        limit += entries * (LARGEST_ENTRY_BYTES + len(run.array))
     if end > limit:
         raise SchemaError(
             f"is {counted(end, 'byte')}; expected {limit} at most for its runs",
@@ -122,15 +123,14 @@ def _shard(field: str, shard: dict[str, Any], meta: dict[str, Any], into: Runs) 
         raise SchemaError(f"is {shard['bytes']}; its runs end at {end}", f"{field}.bytes")
 
 
-def _arrays(runs: Runs, mesh: dict[str, int]) -> None:
-    """Check that runs of an array do not overlap, have one dtype, and come from ranks that may
-    write them.
-    """
+def _check_arrays(runs: Runs, mesh: dict[str, int]) -> None:
+    """Check that an array's runs do not overlap, have one dtype, and come from the right ranks."""
     dtypes: dict[str, str] = {}
     for (layout, array), array_runs in runs.items():
         end = 0
         for _, run in sorted(array_runs, key=lambda pair: pair[1].start):
-            if run.start < end or (run.start > end and not array.startswith(consistency.PARTIAL)):
+            has_illegal_gap = run.start > end and not array.startswith(consistency.PARTIAL)
+            if run.start < end or has_illegal_gap:
                 raise SchemaError(
                     f"have {array} of layout {layout} from element {run.start}, where the run "
                     f"before ends at {end}",
@@ -140,20 +140,22 @@ def _arrays(runs: Runs, mesh: dict[str, int]) -> None:
                 raise SchemaError(f"have {array} as {run.dtype} and as {dtypes[array]}", "shards")
             end = run.stop
         for rank in {rank for rank, _ in array_runs}:
-            _writer(array, rank // mesh["tp"] % mesh["dp"], rank)
+            dp_rank = rank // mesh["tp"] % mesh["dp"]
+            _check_writer(array, dp_rank, rank)
 
 
-def _per_rank_arrays(runs: Runs, ranks: int) -> None:
-    """Check per-rank arrays, such as residuals: either no rank of a layout has such an array, or
-    all ranks that compute gradients have it, with the same elements.
+def _check_per_rank_arrays(runs: Runs, ranks: int) -> None:
+    """Check per-rank arrays, such as residuals.
+
+    Either no rank of a layout has such an array, or all ranks that compute gradients have it, with
+    the same elements.
     """
     spans: dict[tuple[int, str], list[list[slice]]] = {}
     for (layout, array), array_runs in runs.items():
         if array.startswith(("memory.", "replica.")):
             name = "memories" if array.startswith("memory.") else array.rpartition(".")[0]
-            spans.setdefault((layout, name), []).append(
-                boxes.merged(slice(run.start, run.stop) for _, run in array_runs)
-            )
+            covered = boxes.merged(slice(run.start, run.stop) for _, run in array_runs)
+            spans.setdefault((layout, name), []).append(covered)
     for (layout, name), rank_spans in spans.items():
         if len(rank_spans) != ranks:
             raise SchemaError(
@@ -168,17 +170,14 @@ def _per_rank_arrays(runs: Runs, ranks: int) -> None:
             )
 
 
-def _per_node_arrays(runs: Runs, ranks: int) -> None:
-    """Check the residuals of nodes: in each layout the nodes are numbered from 0 on, and all have
-    the same elements.
-    """
+def _check_per_node_arrays(runs: Runs, ranks: int) -> None:
+    """Check that nodes with residuals are numbered from 0, and all have the same elements."""
     spans: dict[int, dict[int, list[slice]]] = {}
     for (layout, array), array_runs in runs.items():
         kind, _, node = array.partition(".")
         if kind == "residual":
-            spans.setdefault(layout, {})[int(node)] = boxes.merged(
-                slice(run.start, run.stop) for _, run in array_runs
-            )
+            covered = boxes.merged(slice(run.start, run.stop) for _, run in array_runs)
+            spans.setdefault(layout, {})[int(node)] = covered
     for layout, by_node in spans.items():
         last = max(by_node)
         if last >= min(len(by_node), ranks):
@@ -194,17 +193,21 @@ def _per_node_arrays(runs: Runs, ranks: int) -> None:
             )
 
 
-def _writer(array: str, data_parallel: int, rank: int) -> None:
-    """Check that this rank may write the array: its own residual, or a reducer's state if its index
-    along dp is 0.
+def _check_writer(array: str, dp_rank: int, rank: int) -> None:
+    """Check that this rank may write the array.
+
+    A rank writes only its own residual and replica, and a reducer's state only if its dp rank is 0.
     """
     kind, _, number = array.partition(".")
-    owner = {
-        "memory": number.split(".")[0],
-        "reducer": "0",
-        "replica": number.rpartition(".")[2],
-    }.get(kind, str(data_parallel))
-    if owner != str(data_parallel):
+    if kind == "memory":
+        owner = number.split(".")[0]
+    elif kind == "replica":
+        owner = number.rpartition(".")[2]
+    elif kind == "reducer":
+        owner = "0"
+    else:
+        return
+    if owner != str(dp_rank):
         raise SchemaError(
-            f"have {array} from rank {rank}, which is rank {data_parallel} along dp", "shards"
+            f"have {array} from rank {rank}, which is rank {dp_rank} along dp", "shards"
         )

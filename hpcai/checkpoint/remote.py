@@ -14,14 +14,13 @@ BUCKETS = frozenset(("s3", "gs", "gcs", "abfs", "az", "oci", "oss"))
 
 
 class RemoteStore:
-    """Checkpoints below a URL that fsspec knows, such as s3://bucket/run (with s3fs;
-    $AWS_ENDPOINT_URL: the address of S3).
+    """Checkpoints below a URL that fsspec knows, such as s3://bucket/run.
+
+    S3 needs s3fs, which takes the server's address from $AWS_ENDPOINT_URL.
     """
 
     def __init__(self, url: str):
-        """Raises: CheckpointError if fsspec, or the package that it needs for this scheme, is not
-        installed.
-        """
+        """Raises: CheckpointError if fsspec, or its package for this scheme, is not installed."""
         try:
             from fsspec.core import url_to_fs
         except ImportError:
@@ -47,10 +46,8 @@ class RemoteStore:
         return f"{self.url}/{name}"
 
     def files(self, name: str) -> dict[str, int]:
-        """List the checkpoint's objects with their sizes in bytes; -1 for anything that is not a
-        file.
-        """
-        entries = self._listed(self._key(name))
+        """List the checkpoint's objects with their sizes in bytes; -1 if one is not a file."""
+        entries = self._list_folder(self._key(name))
         return {file: info["size"] if _is_file(info) else -1 for file, info in entries.items()}
 
     def read(self, name: str, file: str, start: int = 0, stop: int | None = None) -> bytes:
@@ -103,7 +100,8 @@ class RemoteStore:
         aside = next_previous(self._names_in(self.root))
         for name in reversed(in_order(names)):
             self._make_folder(self._key(f"{aside}/{name}"))
-            for file in sorted(self._own_files(name), key=lambda file: file == MANIFEST):
+            manifest_last = sorted(self._own_files(name), key=lambda file: file == MANIFEST)
+            for file in manifest_last:
                 self._call("cp_file", self._key(name, file), self._key(f"{aside}/{name}", file))
             self.remove(name)
         return self.path(aside)
@@ -113,7 +111,8 @@ class RemoteStore:
 
         Objects of other programs stay.
         """
-        for checkpoint in in_order(self._names_in(self.root)) if name is None else [name]:
+        checkpoints = in_order(self._names_in(self.root)) if name is None else [name]
+        for checkpoint in checkpoints:
             shards = self._own_files(checkpoint)
             if shards and MANIFEST not in shards:
                 for file in shards:
@@ -135,12 +134,10 @@ class RemoteStore:
 
     def _names_in(self, folder: str) -> list[str]:
         """List the names in a folder."""
-        return list(self._listed(folder))
+        return list(self._list_folder(folder))
 
-    def _listed(self, folder: str) -> dict[str, dict[str, Any]]:
-        """Return fsspec's description of each entry of a folder, by name; empty if there is no such
-        folder.
-        """
+    def _list_folder(self, folder: str) -> dict[str, dict[str, Any]]:
+        """Return fsspec's description of each entry of a folder, by name; empty if it is absent."""
         try:
             entries = self._call("ls", folder, detail=True)
         except FileNotFoundError:

@@ -1,6 +1,4 @@
-"""The series of a run's checkpoints in one store: completes the next checkpoint, and removes older
-ones.
-"""
+"""The series of a run's checkpoints in one store: commits the next one, and removes older ones."""
 
 from __future__ import annotations
 
@@ -26,9 +24,10 @@ class Retention:
 
     It has no communicator, so it outlives lost ranks.
 
-    keep: how many checkpoints stay, besides the best; None: all. warns: whether a checkpoint that
-    fails is also a warning, for a run that goes on. last: a message that names the last good
-    checkpoint.
+    Attributes:
+        keep: how many checkpoints stay, besides the best; None: all.
+        warns: whether a checkpoint that fails is also logged as a warning, for a run that goes on.
+        last: a message that names the last good checkpoint.
     """
 
     def __init__(self, store: Store, keep: int | None, warns: bool = True):
@@ -42,12 +41,10 @@ class Retention:
     @property
     def best(self) -> str:
         """The path or URL of the checkpoint that is kept as the best; empty if there is none."""
-        return self._best and self.store.path(self._best)
+        return self.store.path(self._best) if self._best else ""
 
     def scan(self) -> None:
-        """Find the last good checkpoint from before this process, and the best one that its
-        manifest names.
-        """
+        """Find the last good checkpoint in the store, and the best one that its manifest names."""
         complete = [name for name in self.store.names() if self.has(name)]
         if complete:
             self._mark_good(complete[-1])
@@ -56,32 +53,32 @@ class Retention:
     def commit_and_prune(self, manifest: Manifest, failed: Sequence[tuple[int, str]] = ()) -> None:
         """Write the manifest if all its shards are there, and remove superseded checkpoints.
 
-        failed: (rank, reason) for each rank that could not write.
+        `failed` has (rank, reason) for each rank that could not write.
         Raises: CheckpointError, after a warning.
         """
         name = naming.name_of(manifest.step)
         meta = manifest.meta
         try:
-            if failed:
-                others = (
-                    f" (and {counted(len(failed) - 1, 'more rank')})" if len(failed) > 1 else ""
-                )
-                raise CheckpointError(f"rank {failed[0][0]}: {failed[0][1]}{others}")
+            _require_no_failure(failed)
             require_visible(self.store, name, manifest.shards)
             best = attempt(lambda: self._best_after(name, meta)) or ""
             if best not in ("", name) and "privacy" in meta:
                 self._update_guarantee(best, meta)
             if meta.get("keeps_best"):
-                manifest = manifest._replace(
-                    meta=meta | {"best_kept": naming.step_of(best) if best else None}
-                )
+                best_step = naming.step_of(best) if best else None
+                manifest = manifest._replace(meta=meta | {"best_kept": best_step})
             raw = manifests.encode(manifest)
             superseded = attempt(lambda: self._superseded({name, best})) or []
-            at_once = [old for old in superseded if old != self._best] if self.keep != 1 else []
-            gone = self.store.commit(name, raw, at_once)
+            # A crash may keep these removals and lose the commit. So they must leave the previous
+            # best and at least one other checkpoint.
+            remove_with_commit = []
+            if self.keep != 1:
+                remove_with_commit = [old for old in superseded if old != self._best]
+            removed = self.store.commit(name, raw, remove_with_commit)
         except BaseException as error:
             attempt(lambda: self.store.discard(name))
-            path, reason = self.store.path(name), " ".join(str(error).split())
+            path = self.store.path(name)
+            reason = " ".join(str(error).split())
             message = f"checkpoint {path} could not be written: {reason}"
             if self.warns:
                 log.warn(f"{message}; the run goes on; {self.last}")
@@ -90,13 +87,11 @@ class Retention:
         self._best = best
         self._complete.difference_update(superseded)
         for old in superseded:
-            if old not in gone:
+            if old not in removed:
                 attempt(functools.partial(self.store.remove, old))
 
     def has(self, name: str) -> bool:
-        """Return whether that checkpoint is complete: its manifest has this format, and all its
-        shards have the right length.
-        """
+        """Return whether that checkpoint has a readable manifest and shards of the right length."""
         if name not in self._complete and format.complete(self.store, name):
             self._complete.add(name)
         return name in self._complete
@@ -105,9 +100,8 @@ class Retention:
         self.last = f"the last good checkpoint is {self.store.path(name)}"
         self._complete.add(name)
 
-    def _best_after(self, following: str, meta: dict[str, Any]) -> str:
-        """Return the name of the best checkpoint once `following` is complete; empty if none is
-        kept.
+    def _best_after(self, pending: str, meta: dict[str, Any]) -> str:
+        """Return the name of the best checkpoint once `pending` is complete; "" if none is kept.
 
         If the best epoch's checkpoint could not be written, the one that was kept before stays.
         """
@@ -115,7 +109,7 @@ class Retention:
         if best is None:
             return ""
         name = naming.name_of(best["step"])
-        return name if name == following or self.has(name) else self._best
+        return name if name == pending or self.has(name) else self._best
 
     def _update_guarantee(self, best: str, latest: dict[str, Any]) -> None:
         """Give the best checkpoint of a private run the ledger and the guarantee of the latest one.
@@ -124,29 +118,28 @@ class Retention:
         failure is a warning; the next checkpoint tries again.
         """
         try:
-            fields = manifests.read(
-                self.store.read(best, naming.MANIFEST, 0, manifests.LARGEST_BYTES + 1)
-            )
+            raw = self.store.read(best, naming.MANIFEST, 0, manifests.LARGEST_BYTES + 1)
+            fields = manifests.read(raw)
             fields.pop("checksum", None)
             fields["meta"]["privacy"] = latest["privacy"]
             fields["meta"]["progress"]["privacy"] = latest["progress"]["privacy"]
             self.store.replace_manifest(best, manifests.write(fields))
         except (OSError, SchemaError, CheckpointError) as error:
-            warning = (
+            log.warn(
                 f"the best checkpoint {self.store.path(best)} states too small an epsilon, since "
-                "it could not be updated"
+                f"it could not be updated: {error}"
             )
-            log.warn(f"{warning}: {error}")
 
     def _best_named_in(self, name: str) -> str:
-        """Return the name of the best checkpoint according to this one's manifest; empty if it is
-        not there.
-        """
+        """Return the best checkpoint's name according to this one's manifest; "" if it is gone."""
         try:
             step = format.open_checkpoint(self.store, name).meta.get("best_kept")
         except BrokenCheckpoint:
             return ""
-        return naming.name_of(step) if step is not None and self.has(naming.name_of(step)) else ""
+        if step is None:
+            return ""
+        best = naming.name_of(step)
+        return best if self.has(best) else ""
 
     def _superseded(self, spared: set[str]) -> list[str]:
         """List the checkpoints beyond `keep` once the next one is complete.
@@ -159,10 +152,19 @@ class Retention:
         return others[: max(0, len(others) - (self.keep - 1))]
 
 
+def _require_no_failure(failed: Sequence[tuple[int, str]]) -> None:
+    """Raise CheckpointError with the first reason if any rank could not write."""
+    if not failed:
+        return
+    rank, reason = failed[0]
+    message = f"rank {rank}: {reason}"
+    if len(failed) > 1:
+        message += f" (and {counted(len(failed) - 1, 'more rank')})"
+    raise CheckpointError(message)
+
+
 def require_visible(store: Store, name: str, shards: Sequence[Shard]) -> None:
-    """Raise CheckpointError unless this process sees the shards of the checkpoint under way, which
-    other nodes have written.
-    """
+    """Raise CheckpointError unless this process sees the shards that other nodes have written."""
     sizes = store.sizes(name)
     for shard in shards:
         if sizes.get(shard.file) != shard.nbytes:

@@ -1,21 +1,20 @@
-"""Checks of JSON values against a JSON Schema (draft 2020-12), with the keywords that the
-manifest's schema uses.
+"""Validates JSON values against a JSON Schema (draft 2020-12).
 
-The checks are stricter than the standard: 1.0 is not an integer, numbers are finite, and a pattern
-must match the whole text.
+Only the keywords that the manifest's schema uses are supported. The checks are stricter than the
+standard: 1.0 is not an integer, numbers are finite, and a pattern must match the whole text.
 """
 
 from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any
 
 from hpcai.core.text import counted
 
 Check = Callable[[Any], None]
-"""A function of a value: returns if the value fits the schema, else raises Refused."""
+"""A function that raises SchemaError unless a value fits the schema."""
 
 MAX_DEPTH = 32
 """The limit for levels of nested arrays and objects."""
@@ -30,13 +29,15 @@ _TYPES: dict[str, Callable[[Any], bool]] = {
     "array": lambda value: type(value) is list,
     "object": lambda value: type(value) is dict,
 }
-_PLAIN = {"integer": "an integer", "array": "a list", "string": "text"}
+_TYPE_WORDS = {"integer": "an integer", "array": "a list", "string": "text"}
 
 
 class SchemaError(ValueError):
     """A value does not fit the schema.
 
-    field: the value's path; problem: what is wrong with the value.
+    Attributes:
+        problem: what is wrong with the value.
+        field: the value's path.
     """
 
     def __init__(self, problem: str, field: str = ""):
@@ -55,104 +56,115 @@ def check(schema: dict[str, Any]) -> Check:
     Raises: KeyError for an unknown keyword.
     """
     definitions: dict[str, Check] = {}
-    return _compiled(schema, schema, definitions)
+    return _compile(schema, schema, definitions)
 
 
 def depth(value: Any, limit: int = MAX_DEPTH) -> int:
     """Return how deep arrays and objects are nested, looking no deeper than limit + 1."""
     level = [value]
-    deep = 0
-    while deep <= limit and (
-        level := [element for element in level if isinstance(element, (list, dict))]
-    ):
-        deep += 1
-        level = [
-            inner
-            for element in level
-            for inner in (element.values() if isinstance(element, dict) else element)
-        ]
-    return deep
+    levels = 0
+    while levels <= limit:
+        containers = [element for element in level if isinstance(element, (list, dict))]
+        if not containers:
+            break
+        levels += 1
+        level = []
+        for container in containers:
+            level.extend(container.values() if isinstance(container, dict) else container)
+    return levels
 
 
 def describe_json(value: Any) -> str:
     """Return a value for a message: short, and on one line."""
-    if isinstance(value, (list, dict)):
-        return f"{'a list' if isinstance(value, list) else 'an object'} of {len(value)}"
+    if isinstance(value, list):
+        return f"a list of {len(value)}"
+    if isinstance(value, dict):
+        return f"an object of {len(value)}"
+    if value is None:
+        return "null"
+    if type(value) is bool:
+        return "true" if value else "false"
     if type(value) is int and value.bit_length() > 100:
         return f"a number of {value.bit_length()} bits"
-    text = (
-        {True: "true", False: "false", None: "null"}[value]
-        if value is None or type(value) is bool
-        else repr(value)
-    )
+    text = repr(value)
     return text if len(text) <= 60 else f"{text[:50]}... ({len(text)} characters)"
 
 
-def _compiled(schema: dict[str, Any], root: dict[str, Any], definitions: dict[str, Check]) -> Check:
+def _compile(schema: dict[str, Any], root: dict[str, Any], definitions: dict[str, Check]) -> Check:
     """Return the check of a schema.
 
-    definitions: the checks of `$defs` by name, which may refer to themselves.
+    `definitions` caches the checks of `$defs` by name, which may refer to themselves.
     """
+
+    def compile_inner(subschema: dict[str, Any]) -> Check:
+        return _compile(subschema, root, definitions)
+
     if set(schema) == {"$ref"}:
-        return _referred(schema["$ref"], root, definitions)
-    checks = [_typed(schema["type"])] if "type" in schema else []
+        return _compile_reference(schema["$ref"], root, definitions)
+    checks = [_type_check(schema["type"])] if "type" in schema else []
     for keyword, rule in schema.items():
         if keyword in _ANNOTATIONS or keyword in ("type", "then", "else"):
             continue
         if keyword in _RULES:
             checks.append(_RULES[keyword](rule))
-        elif keyword in ("items", "prefixItems"):
-            inner = [
-                _compiled(subschema, root, definitions)
-                for subschema in (rule if keyword == "prefixItems" else [rule])
-            ]
-            checks.append(_each(inner, keyword == "items"))
+        elif keyword == "items":
+            checks.append(_items_check([compile_inner(rule)], repeated=True))
+        elif keyword == "prefixItems":
+            checks.append(_items_check([compile_inner(item) for item in rule], repeated=False))
         elif keyword == "properties":
             checks.append(
-                _fields(
-                    {
-                        name: _compiled(subschema, root, definitions)
-                        for name, subschema in rule.items()
-                    }
-                )
+                _properties_check({name: compile_inner(field) for name, field in rule.items()})
             )
         elif keyword == "allOf":
-            checks += [_compiled(subschema, root, definitions) for subschema in rule]
+            checks += [compile_inner(subschema) for subschema in rule]
         elif keyword == "if":
-            branches = (rule, schema.get("then", {}), schema.get("else", {}))
-            checks.append(
-                _conditional(*(_compiled(branch, root, definitions) for branch in branches))
-            )
+            condition = compile_inner(rule)
+            then = compile_inner(schema.get("then", {}))
+            otherwise = compile_inner(schema.get("else", {}))
+            checks.append(_conditional_check(condition, then, otherwise))
         elif keyword == "additionalProperties" and rule is False:
-            checks.append(_no_others(frozenset(schema["properties"])))
+            checks.append(_no_other_fields_check(frozenset(schema["properties"])))
         else:
             raise KeyError(f"no rule for {keyword}: {rule}")
-    return _quick(schema, checks)
+    return _combine(schema, checks)
 
 
-def _quick(schema: dict[str, Any], checks: list[Check]) -> Check:
+def _combine(schema: dict[str, Any], checks: list[Check]) -> Check:
     """Return one check that runs all checks.
 
-    The commonest rules, which a manifest needs thousands of times, take one call.
+    Plain integers and strings, of which a manifest has thousands, get a fast path. Only if that
+    fails do the single checks run, to name the problem.
     """
     if schema.get("type") == "integer" and schema.keys() <= {"type", "minimum", "maximum"}:
         low = schema.get("minimum", -math.inf)
         high = schema.get("maximum", math.inf)
-        return lambda value: (
-            None if type(value) is int and low <= value <= high else _every(checks, value)
-        )
+
+        def check_integer(value: Any) -> None:
+            if not (type(value) is int and low <= value <= high):
+                _run_all(checks, value)
+
+        return check_integer
+
     if schema.get("type") == "string" and schema.keys() <= {"type", "pattern", "description"}:
-        whole = _whole(schema.get("pattern", "^(?s:.)*$")).fullmatch
-        return lambda value: None if type(value) is str and whole(value) else _every(checks, value)
-    return checks[0] if len(checks) == 1 else lambda value: _every(checks, value)
+        fullmatch = _compile_pattern(schema.get("pattern", "^(?s:.)*$")).fullmatch
+
+        def check_string(value: Any) -> None:
+            if not (type(value) is str and fullmatch(value)):
+                _run_all(checks, value)
+
+        return check_string
+
+    if len(checks) == 1:
+        return checks[0]
+    return lambda value: _run_all(checks, value)
 
 
-def _every(checks: list[Check], value: Any) -> None:
+def _run_all(checks: list[Check], value: Any) -> None:
     for check_value in checks:
         check_value(value)
 
 
-def _conditional(condition: Check, then: Check, otherwise: Check) -> Check:
+def _conditional_check(condition: Check, then: Check, otherwise: Check) -> Check:
     def check_value(value: Any) -> None:
         branch = then
         try:
@@ -164,35 +176,38 @@ def _conditional(condition: Check, then: Check, otherwise: Check) -> Check:
     return check_value
 
 
-def _referred(reference: str, root: dict[str, Any], definitions: dict[str, Check]) -> Check:
+def _compile_reference(
+    reference: str, root: dict[str, Any], definitions: dict[str, Check]
+) -> Check:
     name = reference.removeprefix("#/$defs/")
     if name not in definitions:
-        definitions[name] = lambda value: definitions[name](value)  # until the check is made
-        definitions[name] = _compiled(root["$defs"][name], root, definitions)
+        # A forwarding stub serves references to the definition while it is being compiled.
+        definitions[name] = lambda value: definitions[name](value)
+        definitions[name] = _compile(root["$defs"][name], root, definitions)
     return definitions[name]
 
 
-def _typed(names: str | list[str]) -> Check:
+def _type_check(names: str | list[str]) -> Check:
     allowed = [names] if isinstance(names, str) else names
-    kinds = [_TYPES[name] for name in allowed]
-    expected = " or ".join(_PLAIN.get(name, name) for name in allowed)
-    only = kinds[0]
+    predicates = [_TYPES[name] for name in allowed]
+    expected = " or ".join(_TYPE_WORDS.get(name, name) for name in allowed)
+    first_predicate = predicates[0]
 
-    def check_value(value: Any) -> None:
-        if not only(value):
+    def check_single_type(value: Any) -> None:
+        if not first_predicate(value):
             raise SchemaError(f"is {describe_json(value)}; expected {expected}")
 
-    def check_any(value: Any) -> None:
-        if not any(kind(value) for kind in kinds):
+    def check_any_type(value: Any) -> None:
+        if not any(predicate(value) for predicate in predicates):
             raise SchemaError(f"is {describe_json(value)}; expected {expected}")
 
-    return check_value if len(kinds) == 1 else check_any
+    return check_single_type if len(predicates) == 1 else check_any_type
 
 
-def _ruled(types: tuple[type, ...], holds: Callable[[Any], bool], expected: str) -> Check:
-    """Return the check of a rule for values of these types, or of all types (empty).
+def _rule_check(types: tuple[type, ...], holds: Callable[[Any], bool], expected: str) -> Check:
+    """Return the check of a rule that applies to values of these types; to all if there are none.
 
-    The keyword `type` refuses other types.
+    Values of other types pass, since the keyword `type` is there to reject them.
     """
 
     def check_value(value: Any) -> None:
@@ -202,18 +217,17 @@ def _ruled(types: tuple[type, ...], holds: Callable[[Any], bool], expected: str)
     return check_value
 
 
-def _patterned(rule: str) -> Check:
-    whole = _whole(rule)
-    return _ruled(
-        (str,), lambda value: whole.fullmatch(value) is not None, f"text like {whole.pattern}"
-    )
+def _pattern_check(rule: str) -> Check:
+    pattern = _compile_pattern(rule)
+    expected = f"text like {pattern.pattern}"
+    return _rule_check((str,), lambda value: pattern.fullmatch(value) is not None, expected)
 
 
-def _whole(rule: str) -> re.Pattern[str]:
+def _compile_pattern(rule: str) -> re.Pattern[str]:
     return re.compile(rule.removeprefix("^").removesuffix("$"))
 
 
-def _required(names: list[str]) -> Check:
+def _required_check(names: list[str]) -> Check:
     def check_value(value: Any) -> None:
         if type(value) is dict:
             for name in names:
@@ -223,7 +237,7 @@ def _required(names: list[str]) -> Check:
     return check_value
 
 
-def _no_others(known: frozenset[str]) -> Check:
+def _no_other_fields_check(known: frozenset[str]) -> Check:
     def check_value(value: Any) -> None:
         if type(value) is dict and not value.keys() <= known:
             raise SchemaError(f"has the unknown field {describe_json(min(value.keys() - known))}")
@@ -231,34 +245,33 @@ def _no_others(known: frozenset[str]) -> Check:
     return check_value
 
 
-def _fields(checks: dict[str, Check]) -> Check:
+def _properties_check(checks: dict[str, Check]) -> Check:
     def check_value(value: Any) -> None:
         if type(value) is dict:
             for name, inner in value.items():
                 if name in checks:
-                    _within(checks[name], inner, f".{name}")
+                    _check_field(checks[name], inner, f".{name}")
 
     return check_value
 
 
-def _each(checks: list[Check], repeated: bool) -> Check:
+def _items_check(checks: list[Check], repeated: bool) -> Check:
+    """Return the check of a list: one check `repeated` for all items, or one for each position."""
+
     def check_value(value: Any) -> None:
         if type(value) is not list:
             return
-        at = 0
-        try:
-            pairs: Iterable[tuple[Check, Any]] = zip(
-                checks * len(value) if repeated else checks, value, strict=False
-            )
-            for at, (inner, element) in enumerate(pairs):  # noqa: B007
-                inner(element)
-        except SchemaError as error:
-            raise error.within(f"[{at}]") from None
+        item_checks = checks * len(value) if repeated else checks
+        for index, (check_item, item) in enumerate(zip(item_checks, value, strict=False)):
+            try:
+                check_item(item)
+            except SchemaError as error:
+                raise error.within(f"[{index}]") from None
 
     return check_value
 
 
-def _within(inner: Check, value: Any, where: str) -> None:
+def _check_field(inner: Check, value: Any, where: str) -> None:
     try:
         inner(value)
     except SchemaError as error:
@@ -267,27 +280,27 @@ def _within(inner: Check, value: Any, where: str) -> None:
 
 _NUMBERS = (int, float)
 _RULES: dict[str, Callable[[Any], Check]] = {
-    "const": lambda rule: _ruled(
+    "const": lambda rule: _rule_check(
         (), lambda v: type(v) is type(rule) and v == rule, describe_json(rule)
     ),
-    "enum": lambda rule: _ruled(
+    "enum": lambda rule: _rule_check(
         (), lambda v: type(v) is type(rule[0]) and v in rule, " or ".join(map(str, rule))
     ),
-    "minimum": lambda rule: _ruled(_NUMBERS, lambda v: v >= rule, f"{rule} or more"),
-    "exclusiveMinimum": lambda rule: _ruled(_NUMBERS, lambda v: v > rule, f"more than {rule}"),
-    "maximum": lambda rule: _ruled(_NUMBERS, lambda v: v <= rule, f"{rule} or less"),
-    "minLength": lambda rule: _ruled(
+    "minimum": lambda rule: _rule_check(_NUMBERS, lambda v: v >= rule, f"{rule} or more"),
+    "exclusiveMinimum": lambda rule: _rule_check(_NUMBERS, lambda v: v > rule, f"more than {rule}"),
+    "maximum": lambda rule: _rule_check(_NUMBERS, lambda v: v <= rule, f"{rule} or less"),
+    "minLength": lambda rule: _rule_check(
         (str,), lambda v: len(v) >= rule, f"text of at least {counted(rule, 'character')}"
     ),
-    "maxLength": lambda rule: _ruled(
+    "maxLength": lambda rule: _rule_check(
         (str,), lambda v: len(v) <= rule, f"text of at most {counted(rule, 'character')}"
     ),
-    "pattern": _patterned,
-    "minItems": lambda rule: _ruled(
+    "pattern": _pattern_check,
+    "minItems": lambda rule: _rule_check(
         (list,), lambda v: len(v) >= rule, f"at least {counted(rule, 'item')}"
     ),
-    "maxItems": lambda rule: _ruled(
+    "maxItems": lambda rule: _rule_check(
         (list,), lambda v: len(v) <= rule, f"at most {counted(rule, 'item')}"
     ),
-    "required": _required,
+    "required": _required_check,
 }

@@ -1,5 +1,4 @@
-"""A shard of a checkpoint: runs of flat arrays in one safetensors file, which the ranks of a node
-write together.
+"""A checkpoint's shard: one safetensors file with the runs of flat arrays of a node's ranks.
 
 The header lists the runs with their checksums, so that a reader can read and check a single run.
 That list is a text in the header's metadata. A reader rebuilds the whole header from it and
@@ -21,6 +20,7 @@ import numpy as np
 import xxhash
 
 from hpcai.checkpoint.local import ALIGNED
+from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array
 
 LONGEST_BYTES = 1 << 26
@@ -51,7 +51,11 @@ _LENGTH_BYTES = 8
 _LIST_BEGINS = b'{"__metadata__":{"runs":"'
 _NUMBER = "(0|[1-9][0-9]{0,15})"
 _LISTED_RUN = re.compile(
-    rf"([a-z][a-z0-9_.]{{0,149}}) {_NUMBER} {_NUMBER} {_NUMBER} ({'|'.join(_TYPES)}) ([0-9a-f]{{32}})(?: {_NUMBER})?"
+    r"([a-z][a-z0-9_.]{0,149})"  # array
+    f" {_NUMBER} {_NUMBER} {_NUMBER}"  # layout, start, stop
+    f" ({'|'.join(_TYPES)})"  # dtype
+    r" ([0-9a-f]{32})"  # checksum
+    f"(?: {_NUMBER})?"  # nonzero
 )
 _NUMBERED = re.compile(r"(memory|residual|replica\..+)\.([0-9]+)")
 
@@ -65,11 +69,13 @@ class ArrayRun(NamedTuple):
 
 
 class StoredRun(NamedTuple):
-    """A run in a shard's file: elements `start` to `stop` of an array, from byte `at` of the file,
-    and their checksum.
+    """A run in a shard's file: the elements `start` to `stop` of an array.
 
-    nonzero: the number of stored elements, if the run has a bitmask; None: all elements are stored.
-    layout: the index of the flat layout in the manifest.
+    Attributes:
+        at: the run's offset in the file, in bytes.
+        checksum: the checksum of its bytes.
+        nonzero: the number of stored elements, if the run has a bitmask; None if all are stored.
+        layout: the index of the flat layout in the manifest.
     """
 
     array: str
@@ -85,8 +91,9 @@ class StoredRun(NamedTuple):
     def nbytes(self) -> int:
         """The run's bytes in the file."""
         size = self.stop - self.start
-        each = itemsize(self.dtype)
-        return size * each if self.nonzero is None else nbytes(size, each, self.nonzero)
+        if self.nonzero is None:
+            return size * itemsize(self.dtype)
+        return nbytes(size, itemsize(self.dtype), self.nonzero)
 
 
 def checksum(content: Any) -> str:
@@ -117,13 +124,14 @@ def header(runs: Sequence[StoredRun]) -> bytes:
     Their positions and checksums do not change its length, and it pads the file to whole pages,
     which bypass the page cache.
     """
-    listed = ",".join(map(_listed, runs))
-    text = json.dumps(
-        {"__metadata__": {"runs": listed}} | tensors(runs), separators=(",", ":")
-    ).encode()
+    listed = ",".join(map(_format_run, runs))
+    entries = {"__metadata__": {"runs": listed}} | tensors(runs)
+    text = json.dumps(entries, separators=(",", ":")).encode()
+    # Pad with spaces: to a multiple of 8 bytes, then in steps of 8 toward a whole last page.
     text += b" " * (-len(text) % 8)
     file_bytes = _LENGTH_BYTES + len(text) + sum(run.nbytes for run in runs)
-    text += b" " * (-file_bytes % ALIGNED // 8 * 8)
+    page_padding = -file_bytes % ALIGNED
+    text += b" " * (page_padding // 8 * 8)
     return len(text).to_bytes(_LENGTH_BYTES, "little") + text
 
 
@@ -133,8 +141,9 @@ def read_header(raw: bytes) -> list[StoredRun]:
     Raises: ValueError unless `header` has made them.
     """
     begin = _LENGTH_BYTES + len(_LIST_BEGINS)
+    end = raw.index(b'"', begin)
     runs = []
-    for text in raw[begin : raw.index(b'"', begin)].decode("ascii").split(","):
+    for text in raw[begin:end].decode("ascii").split(","):
         fields = _LISTED_RUN.fullmatch(text)
         if fields is None:
             raise ValueError("not a run")
@@ -144,10 +153,10 @@ def read_header(raw: bytes) -> list[StoredRun]:
             int(start),
             int(stop),
             dtype,
-            0,
-            digest,
-            None if nonzero is None else int(nonzero),
-            int(layout),
+            at=0,
+            checksum=digest,
+            nonzero=None if nonzero is None else int(nonzero),
+            layout=int(layout),
         )
         size = run.stop - run.start
         if not 0 < size * itemsize(dtype) <= LONGEST_BYTES or (run.nonzero or 0) > size:
@@ -159,9 +168,7 @@ def read_header(raw: bytes) -> list[StoredRun]:
 
 
 def placed(runs: Iterable[StoredRun], at: int) -> list[StoredRun]:
-    """Return the runs with their positions in a file that has them one after the other, from byte
-    `at`.
-    """
+    """Return the runs with their offsets if they lie one after the other from byte `at`."""
     in_file = []
     for run in runs:
         in_file.append(run._replace(at=at))
@@ -176,25 +183,27 @@ def tensors(runs: Iterable[StoredRun]) -> dict[str, Any]:
     """
     entries = {}
     for run in placed(runs, 0):
-        name = f"{run.array}/{run.start}@{run.layout}" if run.layout else f"{run.array}/{run.start}"
-        kind, each = _TYPES[run.dtype]
+        name = f"{run.array}/{run.start}"
+        if run.layout:
+            name += f"@{run.layout}"
+        dtype, element_bytes = _TYPES[run.dtype]
         end = run.at + run.nbytes
         if run.nonzero is None:
-            entries[name] = _tensor(kind, run.stop - run.start, run.at, end)
+            entries[name] = _tensor_entry(dtype, run.stop - run.start, run.at, end)
         else:
-            bits = run.at + run.nonzero * each
-            entries[f"{name}.compressed"] = _tensor(kind, run.nonzero, run.at, bits)
-            entries[f"{name}.bitmask"] = _tensor("U8", end - bits, bits, end)
+            mask_start = run.at + run.nonzero * element_bytes
+            entries[f"{name}.compressed"] = _tensor_entry(dtype, run.nonzero, run.at, mask_start)
+            entries[f"{name}.bitmask"] = _tensor_entry("U8", end - mask_start, mask_start, end)
     return entries
 
 
-def _listed(run: StoredRun) -> str:
+def _format_run(run: StoredRun) -> str:
     text = f"{run.array} {run.layout} {run.start} {run.stop} {run.dtype} {run.checksum}"
     return text if run.nonzero is None else f"{text} {run.nonzero}"
 
 
-def _tensor(kind: str, size: int, at: int, end: int) -> dict[str, Any]:
-    return {"dtype": kind, "shape": [size], "data_offsets": [at, end]}
+def _tensor_entry(dtype: str, size: int, at: int, end: int) -> dict[str, Any]:
+    return {"dtype": dtype, "shape": [size], "data_offsets": [at, end]}
 
 
 def nbytes(size: int, itemsize: int, count: int) -> int:
@@ -205,16 +214,16 @@ def nbytes(size: int, itemsize: int, count: int) -> int:
     >>> nbytes(64, 4, 32), nbytes(65, 4, 0)
     (136, 12)
     """
-    return itemsize * (count + -(-size // (8 * itemsize)))
+    mask_elements = ceil_div(size, 8 * itemsize)
+    return itemsize * (count + mask_elements)
 
 
 def packed(values: Array) -> tuple[Array, int] | None:
-    """Return a run's bytes with a bitmask, and its number of nonzero elements; None if there are
-    too few zeros.
-
-    values: a numpy array.
+    """Pack a numpy array as its nonzero elements and a bitmask.
 
     -0.0 counts as nonzero, so that all bits are restored.
+
+    Returns: the bytes and the number of nonzero elements; None if there are too few zeros.
     """
     nonzero = values.view(f"u{values.itemsize}") != 0
     count = int(np.count_nonzero(nonzero))
@@ -223,9 +232,9 @@ def packed(values: Array) -> tuple[Array, int] | None:
         return None
     content = np.zeros(size, np.uint8)
     bits = np.packbits(nonzero, bitorder="little")
-    kept = count * values.itemsize
-    content[:kept] = values[nonzero].view(np.uint8)
-    content[kept : kept + bits.size] = bits
+    value_bytes = count * values.itemsize
+    content[:value_bytes] = values[nonzero].view(np.uint8)
+    content[value_bytes : value_bytes + bits.size] = bits
     return content, count
 
 
@@ -234,9 +243,8 @@ def unpacked(raw: bytes | memoryview, size: int, dtype: np.dtype, count: int) ->
 
     Raises: ValueError if its bits are not those of `count` elements.
     """
-    nonzero = np.unpackbits(
-        np.frombuffer(raw, np.uint8, offset=count * dtype.itemsize), count=size, bitorder="little"
-    )
+    mask_bytes = np.frombuffer(raw, np.uint8, offset=count * dtype.itemsize)
+    nonzero = np.unpackbits(mask_bytes, count=size, bitorder="little")
     if np.count_nonzero(nonzero) != count:
         raise ValueError
     values = np.zeros(size, dtype)

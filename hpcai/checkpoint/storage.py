@@ -30,9 +30,7 @@ class Readable(Protocol):
         """
 
     def read(self, name: str, file: str, start: int = 0, stop: int | None = None) -> bytes:
-        """Return a file's bytes from start to stop (None: to its end); fewer if the file ends
-        earlier.
-        """
+        """Return a file's bytes from start to stop (None: to its end); fewer if it is shorter."""
 
 
 class Store(Readable, Protocol):
@@ -64,11 +62,12 @@ class Store(Readable, Protocol):
         """Delete a checkpoint."""
 
     def set_aside(self, names: list[str]) -> str:
-        """Move checkpoints to a new folder that `names` does not list, and return its path or URL."""
+        """Move checkpoints to a new folder, out of sight of `names()`; return its path or URL."""
 
     def discard(self, name: str | None = None) -> None:
-        """Delete the files of the unfinished checkpoint `name`; None: of all unfinished ones, and
-        files kept for reuse.
+        """Delete the files of the unfinished checkpoint `name`.
+
+        With None, delete those of all unfinished checkpoints, and the files kept for reuse.
         """
 
     def free_bytes(self) -> int | None:
@@ -88,11 +87,12 @@ def open_store(where: str | Path) -> Store:
 
 
 def local(where: str | Path) -> Path | None:
-    """Return the local folder that a path or URL names, with the home folder for ~; None for a URL
-    elsewhere.
+    """Return the local folder that a path or URL names, with ~ expanded; None for a remote URL.
 
-    >>> local("file:///scratch/run") == local("/scratch/run") == Path("/scratch/run"), local("s3://bucket/run")
-    (True, None)
+    >>> local("file:///scratch/run") == local("/scratch/run") == Path("/scratch/run")
+    True
+    >>> local("s3://bucket/run") is None
+    True
     """
     path = str(where).removeprefix("file://").removeprefix("local://")
     return None if "://" in path else Path(os.path.expanduser(path))

@@ -27,13 +27,16 @@ from hpcai.errors import CheckpointError
 class Weights(NamedTuple):
     """A model's parameters, with what is needed to rebuild the model.
 
-    arrays: by name, in the shapes of the whole model; a quantised model also has levels of int8 or
-    int4 (nn/quantised.py).
-    identity: the options that define the model. inputs: see data.Dataset. path: the checkpoint's.
-    encoding: how a table's columns and label were encoded; None if unknown. parents: the
-    checkpoints that this one was made from, each {"relation", "digest", "path"}. ranges: the ranges
-    of the matrices' inputs, if training measured them (nn/quantising.py). untrained: a PyTorch
-    module's buffers, frozen parameters and extra state.
+    Attributes:
+        arrays: by name, in the shapes of the whole model. A quantized model also has levels of int8
+            or int4 (nn/quantised.py).
+        identity: the options that define the model.
+        inputs: see data.Dataset.
+        path: the checkpoint's path.
+        encoding: how a table's columns and label were encoded; None if unknown.
+        parents: the checkpoints that this one was made from, each {"relation", "digest", "path"}.
+        ranges: the ranges of the matrices' inputs, if training measured them (nn/quantising.py).
+        untrained: a PyTorch module's buffers, frozen parameters and extra state.
     """
 
     arrays: dict[str, Array]
@@ -51,11 +54,11 @@ class Weights(NamedTuple):
         return StoredModel.parse(self.identity, self.inputs)
 
     def require_unquantised(self, action: str) -> None:
-        """Raise CheckpointError for a quantized model. action: completes "which cannot be"."""
-        _require_unquantised(self.path, self.described, self.parents, action)
+        """Raise CheckpointError for a quantized model, "which cannot be {action}"."""
+        _require_unquantized(self.path, self.described, self.parents, action)
 
 
-def _as_written(meta: Mapping[str, Any], path: str) -> Mapping[str, Any]:
+def _require_inputs(meta: Mapping[str, Any], path: str) -> Mapping[str, Any]:
     if "inputs" not in meta:
         raise CheckpointError(
             f"{path} is of an earlier version, which did not store the form and scale of samples"
@@ -64,13 +67,14 @@ def _as_written(meta: Mapping[str, Any], path: str) -> Mapping[str, Any]:
 
 
 def read(
-    path: str, completed: Callable[[Mapping[str, Any], str], Mapping[str, Any]] = _as_written
+    path: str, completed: Callable[[Mapping[str, Any], str], Mapping[str, Any]] = _require_inputs
 ) -> Weights:
-    """Return the parameters of a checkpoint, whatever mesh wrote it; of a LoRA run, the merged
-    parameters.
+    """Return the parameters of a checkpoint, whatever mesh wrote it. LoRA adapters are merged.
 
-    completed: data.older.completed, which adds what manifests of earlier versions lack; without it
-    these are refused.
+    Args:
+        path: as for `finding.newest`.
+        completed: data.older.completed, which adds what old manifests lack. Without it these are
+            rejected.
     Raises: CheckpointError.
     """
     reader = finding.newest(path).fetch()
@@ -80,14 +84,14 @@ def read(
     ranges = (meta.get("strategy") or {}).get("ranges", {})
     identity = adapters.merged_identity(reader) if reader.described.adapters else meta["identity"]
     return Weights(
-        arrays,
-        identity,
-        meta["inputs"],
-        reader.path,
-        meta.get("encoding"),
-        parents,
-        ranges,
-        bundle.untrained_of(reader),
+        arrays=arrays,
+        identity=identity,
+        inputs=meta["inputs"],
+        path=reader.path,
+        encoding=meta.get("encoding"),
+        parents=parents,
+        ranges=ranges,
+        untrained=bundle.untrained_of(reader),
     )
 
 
@@ -103,27 +107,24 @@ def arrays_of(reader: CheckpointReader) -> dict[str, Array]:
 def levels_of(meta: dict[str, Any], levels: Array) -> dict[str, Array]:
     """Return the levels of quantized parameters by name, of a checkpoint's flat array `levels`."""
     arrays = dict[str, Array]()
-    at = 0
+    start = 0
     for name, shape, dtype in meta.get("levels", []):
-        stop = at + consistency.level_bytes(shape, dtype)
-        arrays[name] = (
-            levels[at:stop] if dtype == "int8" else _unpack_int4(levels[at:stop], prod(shape))
-        ).reshape(shape)
-        at = stop
+        stop = start + consistency.level_bytes(shape, dtype)
+        flat = levels[start:stop]
+        if dtype != "int8":
+            flat = _unpack_int4(flat, prod(shape))
+        arrays[name] = flat.reshape(shape)
+        start = stop
     return arrays
 
 
 def require_unquantised(path: str, meta: Mapping[str, Any], action: str) -> None:
-    """Raise CheckpointError for a quantized model.
-
-    meta: its manifest's. action: completes "which cannot be".
-    """
-    _require_unquantised(
-        path, StoredModel.parse(meta["identity"], None), RunMetadata.parse(meta).parents, action
-    )
+    """Raise CheckpointError if `meta` describes a quantized model, "which cannot be {action}"."""
+    model = StoredModel.parse(meta["identity"], None)
+    _require_unquantized(path, model, RunMetadata.parse(meta).parents, action)
 
 
-def _require_unquantised(
+def _require_unquantized(
     path: str, model: StoredModel, parents: Sequence[Mapping[str, str]], action: str
 ) -> None:
     if model.quantized:
@@ -134,9 +135,7 @@ def _require_unquantised(
 
 
 def require_run(checkpoint: CheckpointReader) -> None:
-    """Raise CheckpointError unless the checkpoint has the state of a training, which a run can
-    resume.
-    """
+    """Raise CheckpointError unless the checkpoint has a training state that a run can resume."""
     if checkpoint.kind == "model":
         raise CheckpointError(
             f"{checkpoint.path} has parameters alone, as hpcai.shrink writes them, and no run to "
@@ -171,7 +170,9 @@ def _pack_levels(levels: Array) -> Array:
 
 def _unpack_int4(packed: Array, count: int) -> Array:
     """Return `count` int4 levels from the bytes that `_pack_levels` made."""
-    return np.stack([packed << 4 >> 4, packed >> 4], 1).reshape(-1)[:count].astype(int4)
+    low = packed << 4 >> 4  # the shifts extend the sign
+    high = packed >> 4
+    return np.stack([low, high], 1).reshape(-1)[:count].astype(int4)
 
 
 def write(weights: Weights, folder: Path) -> str:
@@ -193,9 +194,9 @@ def write(weights: Weights, folder: Path) -> str:
     runs = [ArrayRun("params", 0, flat), ArrayRun("levels", 0, packed)]
     if weights.untrained:
         runs.append(ArrayRun(bundle.UNTRAINED, 0, bundle.pack(weights.untrained)))
+    parameters = [[key, list(shape)] for key, shape in shapes.items()]
     meta: dict[str, Any] = {
-        "identity": weights.identity
-        | {"parameters": [[key, list(shape)] for key, shape in shapes.items()]},
+        "identity": weights.identity | {"parameters": parameters},
         "inputs": weights.inputs,
     }
     described = [[key, list(array.shape), str(array.dtype)] for key, array in levels.items()]
@@ -204,4 +205,5 @@ def write(weights: Weights, folder: Path) -> str:
     store = LocalStore(folder / "checkpoints")
     store.probe()
     writer = CheckpointWriter(threads.alone(), Retention(store, keep=None, warns=False))
-    return writer.save(Manifest("model", 0, meta, [format.whole_layout(layout)]), runs, sparse=True)
+    manifest = Manifest("model", 0, meta, [format.whole_layout(layout)])
+    return writer.save(manifest, runs, sparse=True)

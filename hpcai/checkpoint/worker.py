@@ -12,7 +12,7 @@ from typing import Any
 class WriteTask:
     """A function that the writer thread runs.
 
-    then: called with the task after the function, before the task counts as done.
+    `then` is called with the task after the function, before the task counts as done.
     """
 
     def __init__(
@@ -41,7 +41,7 @@ class WriteTask:
         return self._finished.wait(seconds)
 
     def wait(self) -> str:
-        """Wait until the task is done; return the reason of its failure, empty if it did not fail."""
+        """Wait until the task is done, and return why it failed; "" if it did not."""
         self._finished.wait()
         return self.failure
 
@@ -79,4 +79,4 @@ class WriterThread:
 def _run_tasks(tasks: queue.SimpleQueue[WriteTask | None]) -> None:
     while (task := tasks.get()) is not None:
         task.run()
-        del task
+        del task  # do not keep its result alive while waiting for the next one

@@ -22,21 +22,18 @@ from hpcai.checkpoint.retention import Retention, require_visible
 from hpcai.checkpoint.schema import SchemaError
 from hpcai.checkpoint.shards import ArrayRun
 from hpcai.comm import votes
-from hpcai.comm.algorithms.schedule import ceil_div
 from hpcai.comm.communicator import Communicator
+from hpcai.core.integers import ceil_div
 from hpcai.core.text import counted, in_bytes, one_line
 from hpcai.core.xp import Array, copy_into
 from hpcai.errors import CheckpointError
 
 TRIAL = naming.name_of(10**15)
-"""The name of a checkpoint that is never completed. Nodes write a byte into it, to try the store.
-"""
+"""The name of a checkpoint that is never completed. Nodes write into it to test the store."""
 
 
 class Outcome(NamedTuple):
-    """On rank 0: the shards that were written, and (rank, reason) for each rank that could not
-    write.
-    """
+    """On rank 0: the shards that were written, and (rank, reason) for each rank that failed."""
 
     shards: list[Shard]
     failed: list[tuple[int, str]]
@@ -45,7 +42,7 @@ class Outcome(NamedTuple):
 class NodePlan(NamedTuple):
     """A node's file, which only its first rank knows.
 
-    offsets: for each rank, the byte at which each of its extents lies.
+    `offsets` has, for each rank, the byte offset of each of its extents.
     """
 
     shard: ShardPlan
@@ -55,10 +52,11 @@ class NodePlan(NamedTuple):
 class CheckpointWriter:
     """Writes the checkpoints of some ranks into one store. All methods are collective.
 
-    memory: this rank's view of its shard's file, which the next checkpoint uses again; None if the
-    shard is empty.
-    image: on a rank that writes a file, that file. It holds no communicator, so a thread may write
-    it.
+    Attributes:
+        memory: this rank's view of its shard's file, which the next checkpoint reuses; None if the
+            shard is empty.
+        image: on a rank that writes a file, that file. It holds no communicator, so a thread may
+            write it.
     """
 
     def __init__(self, comm: Communicator, retention: Retention):
@@ -73,8 +71,8 @@ class CheckpointWriter:
         """Write a checkpoint of one layout, remove superseded ones, and return its path.
 
         Args:
-            manifest: without shards; that of rank 0 counts.
-            runs: this rank's.
+            manifest: without shards; only that of rank 0 is used.
+            runs: this rank's runs.
             sparse: whether runs that are mostly 0 get a bitmask.
         Raises: CheckpointError, on all ranks.
         """
@@ -88,11 +86,13 @@ class CheckpointWriter:
             if self.image is None:
                 return None, ""
             try:
-                return (self.image.sparse() if sparse else self.image).write(store, name), ""
+                shard_image = self.image.sparse() if sparse else self.image
+                return shard_image.write(store, name), ""
             except (OSError, MemoryError) as error:
                 return None, one_line(error)
 
-        outcome = self.gather(*self.comm.on_all(write, slow=True))
+        shard, failure = self.comm.on_all(write, slow=True)
+        outcome = self.gather(shard, failure)
         complete = manifest._replace(shards=outcome.shards)
         self.comm.on_root(
             lambda: self.retention.commit_and_prune(complete, outcome.failed), slow=True
@@ -102,7 +102,7 @@ class CheckpointWriter:
     def prepare(self, runs: Sequence[ArrayRun], layout: int = 0) -> None:
         """Plan the shards and allocate their memory, unless all ranks have the same runs as before.
 
-        layout: the index of this rank's flat layout. Raises: CheckpointError, on all ranks.
+        `layout` is the index of this rank's flat layout. Raises: CheckpointError, on all ranks.
         """
         extents = [Extent.of(run, layout) for run in runs if run.values.size]
         if votes.any_true(self.comm, extents != self._extents):
@@ -128,39 +128,45 @@ class CheckpointWriter:
 
         Other ranks get an empty outcome.
         """
-        reports = self.comm.gather_object((shard, failure) if shard or failure else None) or []
+        local_report = (shard, failure) if shard or failure else None
+        reports = self.comm.gather_object(local_report) or []
         outcome = Outcome([], [])
         for rank, report in enumerate(reports):
-            if report is not None and report[0] is not None:
-                outcome.shards.append(report[0])
-            elif report is not None:
-                outcome.failed.append((rank, report[1]))
+            if report is None:
+                continue
+            written, reason = report
+            if written is not None:
+                outcome.shards.append(written)
+            else:
+                outcome.failed.append((rank, reason))
         return outcome
 
     def require_possible(self, manifest: Manifest, count: int) -> None:
-        """Raise CheckpointError, on all ranks, unless the prepared checkpoint can be written and
-        read again.
+        """Check that the prepared checkpoint can be written and read again.
 
-        manifest: without shards; that of rank 0 counts. count: for how many checkpoints the store
-        must have room;
-        0 if their size is unknown.
+        Args:
+            manifest: without shards; only that of rank 0 is used.
+            count: for how many checkpoints the store must have room; 0 if their size is unknown.
+        Raises: CheckpointError, on all ranks.
         """
         store = self.retention.store
-        shards = self.gather(self.image and self.image.plan.describe(self.image.file), "").shards
+        planned = None if self.image is None else self.image.plan.describe(self.image.file)
+        shards = self.gather(planned, "").shards
 
         def check() -> None:
             try:
                 manifests.decode(manifests.encode(manifest._replace(shards=shards)), "")
             except (SchemaError, CheckpointError) as error:
                 raise CheckpointError(f"this run could not save a checkpoint: {error}") from None
-            each = sum(shard.nbytes for shard in shards)
+            checkpoint_bytes = sum(shard.nbytes for shard in shards)
             free = store.free_bytes()
-            if free is not None and free < count * each:
-                fewer = "lower --keep-checkpoints, " if count > 2 else ""
+            if free is not None and free < count * checkpoint_bytes:
+                keep_advice = "lower --keep-checkpoints, " if count > 2 else ""
                 raise CheckpointError(
-                    f"expected room for {counted(count, 'checkpoint')} of {in_bytes(each)} in "
-                    f"{store.path('').rstrip('/')}, got {in_bytes(free)} free; make room, "
-                    f"{fewer}or give another --checkpoint-dir"
+                    f"expected room for {counted(count, 'checkpoint')} of "
+                    f"{in_bytes(checkpoint_bytes)} in {store.path('').rstrip('/')}, got "
+                    f"{in_bytes(free)} free; make room, {keep_advice}or give another "
+                    "--checkpoint-dir"
                 )
 
         self.comm.on_root(check)
@@ -207,9 +213,8 @@ class CheckpointWriter:
         """
         by_rank = node.gather_object(extents) or []
         planned = node.on_all(lambda: _plan_for_node(by_rank))
-        nbytes, offsets = node.broadcast_object(
-            (planned.shard.nbytes, planned.offsets) if planned else (0, [])
-        )
+        placement = (planned.shard.nbytes, planned.offsets) if planned else (0, [])
+        nbytes, offsets = node.broadcast_object(placement)
         if not nbytes:
             self._offsets = []
             return
@@ -235,15 +240,14 @@ def _plan_for_node(by_rank: Sequence[Sequence[Extent]]) -> NodePlan | None:
     """Return the plan of one file for these ranks' extents; None if there are none."""
     if not any(by_rank):
         return None
-    shard, offsets = image.plan([extent for of_rank in by_rank for extent in of_rank])
+    shard, offsets = image.plan(list(itertools.chain.from_iterable(by_rank)))
     remaining = iter(offsets)
-    return NodePlan(shard, [list(itertools.islice(remaining, len(of_rank))) for of_rank in by_rank])
+    offsets_by_rank = [list(itertools.islice(remaining, len(extents))) for extents in by_rank]
+    return NodePlan(shard, offsets_by_rank)
 
 
 def _node_memory(node: Communicator, nbytes: int) -> Array | None:
-    """Return bytes that all ranks of a node address, from the start of a page; None on all of them
-    if that is impossible.
-    """
+    """Return page-aligned memory that all ranks of a node share; None on all if there is none."""
     if node.size == 1:
         return _private_memory(nbytes)
     if not node.shares_memory:

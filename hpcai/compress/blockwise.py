@@ -1,5 +1,6 @@
-"""Codecs on the block kernels of hpcai.ops.blocks; a payload is one buffer with scales, then
-levels.
+"""Codecs built on the block kernels of hpcai.ops.blocks.
+
+A payload is one buffer: the scales of all blocks, then their quantized levels.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from hpcai.ops.signature import takes
 
 
 def blockwise(form: str, stochastic: bool, seed: int) -> Codec:
-    """Return a codec of format `form`.
+    """Return a codec that quantizes each block to the format `form`, such as "int8".
 
     With stochastic rounding its state counts the encoded arrays, so that each array gets new random
     bits. Otherwise the state does not change, and so stays equal on ranks that encode different
@@ -23,23 +24,22 @@ def blockwise(form: str, stochastic: bool, seed: int) -> Codec:
     """
     random.check_seed(seed)
 
-    def size(n: int) -> int:
+    def payload_size(n: int) -> int:
         return 4 * ops.block_count(n) + ops.packed_bytes(n, form)
 
-    def parts(payload: Payload, x: Array) -> tuple[Array, Array]:
+    def payload_views(payload: Payload, x: Array) -> tuple[Array, Array]:
         """Return views of scales and levels in the payload of an array like x."""
-        (buffer,), cut = (
-            opened(form, payload, (np.uint8, (size(x.size),)), into=x),
-            4 * ops.block_count(x.size),
-        )
-        return buffer[:cut].view(np.float32), buffer[cut:]
+        (buffer,) = opened(form, payload, (np.uint8, (payload_size(x.size),)), into=x)
+        scale_bytes = 4 * ops.block_count(x.size)
+        return buffer[:scale_bytes].view(np.float32), buffer[scale_bytes:]
 
     @takes(x="f32 n", memory="f32 n", writes="memory")
     def keep(x: Array, memory: Array | None, state: State) -> tuple[Payload, State]:
-        payload = (namespace(x).empty(size(x.size), np.uint8),)
+        payload = (namespace(x).empty(payload_size(x.size), np.uint8),)
         key = int(random.sequence(seed, state).generate_state(1)[0]) if stochastic else None
-        ops.encode_blocks_into.trusted(*parts(payload, x), x, form, memory, key)
-        return payload, state + 1 if stochastic else state
+        ops.encode_blocks_into.trusted(*payload_views(payload, x), x, form, memory, key)
+        next_state = state + 1 if stochastic else state
+        return payload, next_state
 
     def encode(x: Array, state: State) -> tuple[Payload, State]:
         return keep(x, None, state)
@@ -49,15 +49,15 @@ def blockwise(form: str, stochastic: bool, seed: int) -> Codec:
 
     @takes(out="f32 n", writes="out")
     def put(out: Array, payload: Payload, weight: float) -> Array:
-        return ops.decode_blocks_into.trusted(out, *parts(payload, out), form, weight)
+        return ops.decode_blocks_into.trusted(out, *payload_views(payload, out), form, weight)
 
     @takes(acc="f32 n", writes="acc")
     def add(acc: Array, payload: Payload, weight: float) -> Array:
-        return ops.add_blocks_into.trusted(acc, *parts(payload, acc), form, weight)
+        return ops.add_blocks_into.trusted(acc, *payload_views(payload, acc), form, weight)
 
     codec = Codec(
         form, encode, decode, init=lambda x: 0, keep=keep, add=add, put=put, cut=ops.BLOCK
     )
     if not stochastic:
-        row_coder.mark_row_coder(codec, row_coder.of_format(form, size))
+        row_coder.mark_row_coder(codec, row_coder.of_format(form, payload_size))
     return codec

@@ -36,7 +36,8 @@ def _cast(short_name: str) -> Codec:
 
     @takes(x="f32 n")
     def encode(x: Array, state: State) -> tuple[Payload, State]:
-        return (ops.cast_into.trusted(namespace(x).empty(x.size, dtype), x),), state
+        encoded = namespace(x).empty(x.size, dtype)
+        return (ops.cast_into.trusted(encoded, x),), state
 
     def decode(payload: Payload, n: int) -> Array:
         out = payload_library(payload).empty(n, np.float32)
@@ -44,7 +45,8 @@ def _cast(short_name: str) -> Codec:
 
     @takes(x="f32 n", memory="f32 n", writes="memory")
     def keep(x: Array, memory: Array, state: State) -> tuple[Payload, State]:
-        return (ops.cast_keeping_into.trusted(namespace(x).empty(x.size, dtype), x, memory),), state
+        encoded = namespace(x).empty(x.size, dtype)
+        return (ops.cast_keeping_into.trusted(encoded, x, memory),), state
 
     @takes(out="f32 n", writes="out")
     def put(out: Array, payload: Payload, weight: float) -> Array:

@@ -39,19 +39,22 @@ def stateless(x: Array) -> State:
 class Codec(NamedTuple):
     """A codec encodes an array in fewer bytes.
 
-    encode(x, state) -> (payload, state): x is flat f32 and is not changed. decode(payload, n) ->
-    (n,) f32.
-    init(x) -> the state for arrays like x. summable: the payload's first array, summed over ranks,
-    decodes to the sum of the ranks' decoded arrays, and the payload's other arrays are the same on
-    all ranks.
+    Attributes:
+        name: the codec's name in reports and error messages.
+        encode: `encode(x, state) -> (payload, state)`. x is flat f32 and is not changed.
+        decode: `decode(payload, n) -> (n,) f32`.
+        init: `init(x) -> state`, the initial state for arrays like x.
+        summable: whether the payload's first array, summed over ranks, decodes to the sum of the
+            ranks' decoded arrays. The payload's other arrays must be the same on all ranks.
+        keep: `keep(x, residual, state) -> (payload, state)` encodes x + residual, and updates the
+            error-feedback residual in place.
+        add: `add(acc, payload, weight)` adds weight * the decoded array to acc.
+        put: `put(out, payload, weight)` writes weight * the decoded array to out.
+        cut: an array may be split at multiples of `cut` elements and encoded part by part, with
+            the same result except for stochastic rounding. 0: the array may not be split.
 
-    Three optional functions do in one pass what otherwise takes several calls of encode and decode.
-    keep(x, residual, state) -> (payload, state) encodes x + residual, and updates the residual of
-    error feedback in place. add(acc, payload, weight) adds weight * the decoded array to acc.
-    put(out, payload, weight) writes weight * the decoded array to out.
-
-    cut: an array may be split at multiples of `cut` elements and encoded part by part, with the
-    same result except for stochastic rounding; 0: the array may not be split.
+    `keep`, `add` and `put` are optional fused kernels: each does in one pass what otherwise takes
+    several calls of `encode` and `decode`.
     """
 
     name: str
@@ -66,8 +69,9 @@ class Codec(NamedTuple):
 
 
 def encode_keeping(codec: Codec, x: Array, memory: Array, state: State) -> tuple[Payload, State]:
-    """Encode x + memory with error feedback: return the payload and the new state, and leave the
-    new residual in `memory`.
+    """Encode x + memory with error feedback, and leave the new residual in `memory`.
+
+    Returns: the payload and the new state.
     """
     if codec.keep is not None:
         return codec.keep(x, memory, state)
@@ -78,7 +82,7 @@ def encode_keeping(codec: Codec, x: Array, memory: Array, state: State) -> tuple
 
 
 def add_decoded(codec: Codec, acc: Array, payload: Payload, weight: float) -> Array:
-    """acc += weight * the decoded payload, in place. Returns acc."""
+    """Add weight * the decoded payload to `acc` in place, and return `acc`."""
     if codec.add is not None:
         return codec.add(acc, payload, weight)
     acc += np.float32(weight) * codec.decode(payload, acc.size)
@@ -88,9 +92,13 @@ def add_decoded(codec: Codec, acc: Array, payload: Payload, weight: float) -> Ar
 def opened(
     name: str, payload: Payload, *form: tuple[Any, tuple[int, ...]], into: Array | None = None
 ) -> Payload:
-    """Check a received payload and return it: its arrays must have these dtypes and shapes, and
-    must not overlap `into`.
+    """Validate a received payload and return it.
 
+    Args:
+        name: the codec's name, for error messages.
+        payload: what was received.
+        form: the expected (dtype, shape) of each of its arrays.
+        into: the array that it will be decoded into, which it must not overlap.
     Raises: TypeError (no such tuple, wrong dtype), ValueError (wrong shape or memory).
     """
     if not isinstance(payload, tuple) or len(payload) != len(form):
@@ -104,9 +112,8 @@ def opened(
                 f"a payload of {name} needs an array of {np.dtype(dtype)}{list(shape)}, got "
                 f"{signature.described(part)}"
             )
-        if part.shape != shape or not (
-            part.flags.c_contiguous and (namespace(part) is not np or part.flags.aligned)
-        ):
+        is_aligned = namespace(part) is not np or part.flags.aligned
+        if part.shape != shape or not part.flags.c_contiguous or not is_aligned:
             raise ValueError(
                 f"a payload of {name} needs a contiguous array of shape {shape}, got "
                 f"{signature.described(part)}"
@@ -120,7 +127,7 @@ def opened(
 
 
 def payload_library(payload: Payload) -> Any:
-    """Return the array library of a payload, which also decodes it; numpy for an invalid payload."""
+    """Return the array library of a payload; numpy for an invalid payload."""
     return namespace(payload[0]) if isinstance(payload, tuple) and payload else np
 
 

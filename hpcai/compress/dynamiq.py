@@ -1,5 +1,6 @@
-"""A fixed number of bits per element on average, of which blocks with large values get more than
-blocks with small values.
+"""Variable-width quantization with a fixed average number of bits per element.
+
+Blocks with large values get more bits than blocks with small values.
 
 Source: Han, Vargaftik, Mitzenmacher & Ben Basat, arXiv:2602.08923, for the scales on two levels and
     the variable widths. Here each sender chooses its own widths, so ranks exchange no statistics
@@ -24,29 +25,25 @@ BITS = range(3, 9)
 DEFAULT_BITS = 5
 
 SPAN = payload_launches.SPAN_BLOCKS * BLOCK
-"""The elements that share their bits."""
+"""The number of elements that share one bit budget."""
 
 HEAD_BYTES = 4 + groups.GROUPS + 1
-"""The bytes of a block's top, shares and width."""
+"""The bytes of a block's header: its absmax, the scales of its groups, and its width."""
 
 _ERRORS = [(2 ** (width - 1) - 1) ** -2.0 for width in range(2, 9)]
 GAINS = tuple(np.subtract(_ERRORS[:-1], _ERRORS[1:]).tolist())
-"""The fall of a block's squared error with its 3rd to 8th bit, in units of the squares of its
-groups' scales.
+"""How much the 3rd to 8th bit each lower a block's squared error.
+
+The unit is the sum of the squared scales of the block's groups.
 """
 
-_scales, _encode, _decode = (
-    operation.trusted  # type: ignore[union-attr]
-    for operation in (
-        groups.group_scales_into,
-        groups.encode_groups_into,
-        groups.decode_groups_into,
-    )
-)
+_scales = groups.group_scales_into.trusted  # type: ignore[attr-defined]
+_encode = groups.encode_groups_into.trusted  # type: ignore[attr-defined]
+_decode = groups.decode_groups_into.trusted  # type: ignore[attr-defined]
 
 
 def dynamiq(bits: int = DEFAULT_BITS) -> Codec:
-    """Levels of 2 to 8 bits with a scale for each 16 elements.
+    """Quantize to levels of 2 to 8 bits, with a scale for each 16 elements.
 
     Payload: `bits` bits an element, with the scales.
 
@@ -59,39 +56,42 @@ def dynamiq(bits: int = DEFAULT_BITS) -> Codec:
         raise ValueError(
             f"dynamiq: expected bits to be an integer from {BITS[0]} to {BITS[-1]}, got {bits!r}"
         )
-    bits, name = int(bits), f"dynamiq:{bits}"
+    name = f"dynamiq:{bits}"
+    bits = int(bits)
 
     def plane_count(blocks: int) -> int:
         return blocks * (bits * BLOCK // 8 - HEAD_BYTES) // groups.PLANE_BYTES
 
-    def size(n: int) -> int:
-        return block_count(n) * HEAD_BYTES + plane_count(block_count(n)) * groups.PLANE_BYTES
+    def payload_size(n: int) -> int:
+        blocks = block_count(n)
+        return blocks * HEAD_BYTES + plane_count(blocks) * groups.PLANE_BYTES
 
-    def parts(payload: Payload, x: Array) -> tuple[Array, Array, Array, Array]:
-        """Return views of the planes, tops, shares and widths in the payload of an array like x."""
-        (buffer,), blocks = (
-            opened(name, payload, (np.uint8, (size(x.size),)), into=x),
-            block_count(x.size),
-        )
-        tops = plane_count(blocks) * groups.PLANE_BYTES
-        shares = tops + 4 * blocks
-        widths = buffer.size - blocks
+    def payload_views(payload: Payload, x: Array) -> tuple[Array, Array, Array, Array]:
+        """Return views of the bit planes, absmax, group scales and widths for an array like x."""
+        (buffer,) = opened(name, payload, (np.uint8, (payload_size(x.size),)), into=x)
+        blocks = block_count(x.size)
+        absmax_start = plane_count(blocks) * groups.PLANE_BYTES
+        scales_start = absmax_start + 4 * blocks
+        widths_start = buffer.size - blocks
         return (
-            buffer[:tops].reshape(plane_count(blocks), groups.PLANE_BYTES),
-            buffer[tops:shares].view(np.float32),
-            buffer[shares:widths].reshape(blocks, groups.GROUPS),
-            buffer[widths:],
+            buffer[:absmax_start].reshape(plane_count(blocks), groups.PLANE_BYTES),
+            buffer[absmax_start:scales_start].view(np.float32),
+            buffer[scales_start:widths_start].reshape(blocks, groups.GROUPS),
+            buffer[widths_start:],
         )
 
     @takes(x="f32 n", memory="f32 n", writes="memory")
     def keep(x: Array, memory: Array | None, state: State) -> tuple[Payload, State]:
-        payload = (namespace(x).zeros(size(x.size), np.uint8),)
-        planes, tops, shares, widths = parts(payload, x)
-        _scales(tops, shares, x, memory)
-        for start in range(0, len(tops), SPAN // BLOCK):
+        payload = (namespace(x).zeros(payload_size(x.size), np.uint8),)
+        planes, absmax, group_scales, widths = payload_views(payload, x)
+        _scales(absmax, group_scales, x, memory)
+        for start in range(0, len(absmax), SPAN // BLOCK):
             span = slice(start, start + SPAN // BLOCK)
-            widths[span] = _widths(tops[span], shares[span], plane_count(len(tops[span])))
-        _encode(planes, tops, shares, widths, x if memory is None else memory, memory is not None)
+            plane_budget = plane_count(len(absmax[span]))
+            widths[span] = _widths(absmax[span], group_scales[span], plane_budget)
+        feedback = memory is not None
+        source = x if memory is None else memory  # `_scales` has added x to the residual
+        _encode(planes, absmax, group_scales, widths, source, feedback)
         return payload, state
 
     def encode(x: Array, state: State) -> tuple[Payload, State]:
@@ -102,14 +102,14 @@ def dynamiq(bits: int = DEFAULT_BITS) -> Codec:
 
     @takes(out="f32 n", writes="out")
     def put(out: Array, payload: Payload, weight: float) -> Array:
-        return _decode(out, *parts(payload, out), weight, False)
+        return _decode(out, *payload_views(payload, out), weight, False)
 
     @takes(acc="f32 n", writes="acc")
     def add(acc: Array, payload: Payload, weight: float) -> Array:
-        return _decode(acc, *parts(payload, acc), weight, True)
+        return _decode(acc, *payload_views(payload, acc), weight, True)
 
     coder = RowCoder(
-        size,
+        payload_size,
         encode=partial(payload_launches.encode_group_rows, bits, GAINS),
         average=partial(payload_launches.average_rows, "groups", bits=bits),
         decode=partial(payload_launches.decode_rows, "groups", bits=bits),
@@ -119,23 +119,26 @@ def dynamiq(bits: int = DEFAULT_BITS) -> Codec:
     return codec
 
 
-def _widths(tops: Array, shares: Array, planes: int) -> Array:
+def _widths(absmax: Array, group_scales: Array, planes: int) -> Array:
     """Return the blocks' widths, whose sum is at most `planes`.
 
     Each block that is not zero gets 2 bits, and each further bit goes where it lowers the squared
     error most; among equal gains to the lower bit, then to the first block.
     """
-    xp = namespace(tops)
-    used = tops > 0
-    squares = xp.where(
-        used, tops.astype(np.float64) ** 2 * (shares.astype(np.float64) ** 2).sum(1), 0.0
-    )
-    gains = xp.concatenate([gain * squares for gain in GAINS])
-    spare = min(planes - 2 * int(used.sum()), gains.size)
-    if not spare:
-        return 2 * used
-    least = xp.partition(gains, gains.size - spare)[gains.size - spare]
-    above = gains > least
-    ties = gains == least
-    granted = above | (ties & (xp.cumsum(ties) <= spare - above.sum()))
-    return (2 + granted.reshape(len(GAINS), -1).sum(0)) * used
+    xp = namespace(absmax)
+    is_nonzero = absmax > 0
+    squared_scales = absmax.astype(np.float64) ** 2 * (group_scales.astype(np.float64) ** 2).sum(1)
+    squared_scales = xp.where(is_nonzero, squared_scales, 0.0)
+    gains = xp.concatenate([gain * squared_scales for gain in GAINS])
+    spare_bits = min(planes - 2 * int(is_nonzero.sum()), gains.size)
+    if not spare_bits:
+        return 2 * is_nonzero
+
+    # Grant the `spare_bits` largest gains.
+    kth = gains.size - spare_bits
+    min_gain = xp.partition(gains, kth)[kth]
+    above = gains > min_gain
+    ties = gains == min_gain
+    granted_ties = ties & (xp.cumsum(ties) <= spare_bits - above.sum())
+    extra_bits = (above | granted_ties).reshape(len(GAINS), -1).sum(0)
+    return (2 + extra_bits) * is_nonzero

@@ -11,6 +11,7 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.compress.codec import Codec, Payload, State, opened, payload_library
+from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, namespace, to_library
 from hpcai.ops import random, signature
 from hpcai.ops.signature import takes
@@ -19,11 +20,14 @@ BLOCK = 64
 
 
 def random_k(ratio: float, seed: int = 0) -> Codec:
-    """About ratio * n elements in blocks of 64, drawn anew for each array from (seed, number of
-    earlier arrays).
+    """Keep about ratio * n elements, in random blocks of 64.
 
-    seed: must be the same on all ranks.
-    Payload: 4 bytes for each sent element (its value) and 4 for each block (its number).
+    The blocks are drawn anew for each array, from the seed and the number of arrays encoded so far.
+    Payload: 4 bytes for each sent element (its value) and 4 for each block (its index).
+
+    Args:
+        ratio: the fraction of the blocks that is sent.
+        seed: must be the same on all ranks.
     """
     signature.require_fraction(random_k, ratio=ratio)
     random.check_seed(seed)
@@ -34,14 +38,14 @@ def random_k(ratio: float, seed: int = 0) -> Codec:
 
     @takes(x="f32 n")
     def encode(x: Array, state: State) -> tuple[Payload, State]:
-        blocks = -(-x.size // BLOCK)
+        blocks = ceil_div(x.size, BLOCK)
         rng = random.generator(seed, state)
-        chosen: Any = (
-            rng.choice(blocks, kept_count(blocks), replace=False, shuffle=False) if blocks else []
-        )
-        drawn = to_library(np.sort(np.asarray(chosen, np.uint32)), namespace(x))
-        values = namespace(x).empty((len(drawn), BLOCK), np.float32)
-        return (ops.gather_rows_into.trusted(values, x, drawn), drawn), state + 1
+        chosen: Any = []
+        if blocks:
+            chosen = rng.choice(blocks, kept_count(blocks), replace=False, shuffle=False)
+        indices = to_library(np.sort(np.asarray(chosen, np.uint32)), namespace(x))
+        values = namespace(x).empty((len(indices), BLOCK), np.float32)
+        return (ops.gather_rows_into.trusted(values, x, indices), indices), state + 1
 
     @takes(x="f32 n", memory="f32 n", writes="memory")
     def keep(x: Array, memory: Array, state: State) -> tuple[Payload, State]:
@@ -55,15 +59,12 @@ def random_k(ratio: float, seed: int = 0) -> Codec:
 
     @takes(acc="f32 n", writes="acc")
     def add(acc: Array, payload: Payload, weight: float) -> Array:
-        blocks = -(-acc.size // BLOCK)
-        values, drawn = opened(
-            name,
-            payload,
-            (np.float32, (kept_count(blocks), BLOCK)),
-            (np.uint32, (kept_count(blocks),)),
-            into=acc,
+        blocks = ceil_div(acc.size, BLOCK)
+        k = kept_count(blocks)
+        values, indices = opened(
+            name, payload, (np.float32, (k, BLOCK)), (np.uint32, (k,)), into=acc
         )
-        signature.require_indices(name, "block", drawn, blocks)
-        return ops.scatter_add_rows_into.trusted(acc, values, drawn, weight)
+        signature.require_indices(name, "block", indices, blocks)
+        return ops.scatter_add_rows_into.trusted(acc, values, indices, weight)
 
     return Codec(name, encode, decode, init=lambda x: 0, summable=True, keep=keep, add=add)

@@ -1,6 +1,4 @@
-"""A codec's kernels for whole collectives on a GPU: they write and read the rows of all ranks at
-once, however many there are.
-"""
+"""A codec's GPU kernels for collectives, which encode or decode the rows of all ranks at once."""
 
 from __future__ import annotations
 
@@ -16,16 +14,19 @@ from hpcai.ops.gpu import payload_launches
 
 
 class RowCoder(NamedTuple):
-    """Functions that give the codec's bits.
+    """GPU functions whose results equal the codec's, bit for bit.
 
     `rows` is a matrix on the GPU, whose rows begin at multiples of 8 bytes.
 
-    payload_bytes(n): the bytes that n elements take in a row.
-    encode(rows, x, residual, feedback, scale): cut x into one chunk for each row, at blocks of 256
-        elements, and encode each into its row. What is encoded is scale * x, plus scale * residual
-        with `feedback`. The residual becomes the error / scale. average(out, rows): write the mean
-        of the decoded rows to `out`; they are added in their order.
-    decode(out, rows): decode each row into its chunk of `out`. None if `encode` takes only one row.
+    Attributes:
+        payload_bytes: `payload_bytes(n)` returns the bytes that n elements take in a row.
+        encode: `encode(rows, x, residual, feedback, scale)` splits x into one chunk per row, at
+            blocks of 256 elements, and encodes each into its row. It encodes scale * x, plus
+            scale * residual with `feedback`. The residual becomes the error / scale.
+        average: `average(out, rows)` writes the mean of the decoded rows to `out`. The rows are
+            added in order.
+        decode: `decode(out, rows)` decodes each row into its chunk of `out`. None if `encode`
+            takes only one row.
     """
 
     payload_bytes: Callable[[int], int]
@@ -35,7 +36,7 @@ class RowCoder(NamedTuple):
 
 
 def of_format(form: str, payload_bytes: Callable[[int], int]) -> RowCoder:
-    """Return the row coder of a format of blocks, of "bf16" or of "f16"."""
+    """Return the row coder of a block format, of "bf16" or of "f16"."""
     return RowCoder(
         payload_bytes,
         encode=partial(payload_launches.encode_rows, form),
@@ -45,18 +46,21 @@ def of_format(form: str, payload_bytes: Callable[[int], int]) -> RowCoder:
 
 
 def mark_row_coder(codec: Codec, coder: RowCoder) -> None:
-    """Mark a codec whose state never changes as having this coder.
+    """Attach a row coder to a codec whose state never changes.
 
-    The mark is no field, since programs unpack codecs.
+    It is not a field of `Codec`, because programs unpack that tuple.
     """
     vars(codec.encode)["row_coder"] = codec, coder
 
 
 def row_coder_for(codec: Codec, x: Array) -> RowCoder | None:
-    """Return the codec's row coder if x is on a GPU; None also if a program has replaced some of
-    the codec's fields.
+    """Return the codec's row coder, or None if it has none or x is not on a GPU.
+
+    A codec in which a program has replaced any field but the name has none.
     """
     if namespace(x) is np:
         return None
-    marked, coder = getattr(codec.encode, "row_coder", (None, None))
-    return coder if marked is not None and marked._replace(name=codec.name) == codec else None
+    original, coder = getattr(codec.encode, "row_coder", (None, None))
+    if original is None or original._replace(name=codec.name) != codec:
+        return None
+    return coder

@@ -11,8 +11,8 @@ from hpcai.compress.codec import Codec
 
 
 def sign() -> Codec:
-    """Signs, scaled by a block's mean magnitude. Payload: n/8 bytes and 4 bytes a block.
+    """Keep only the signs, scaled by a block's mean magnitude.
 
-    A block with a value that is not finite decodes to NaN.
+    Payload: n/8 bytes and 4 bytes a block. A block with a value that is not finite decodes to NaN.
     """
     return blockwise("sign", stochastic=False, seed=0)

@@ -18,10 +18,11 @@ from hpcai.ops import signature
 from hpcai.ops.gpu import payload_launches
 from hpcai.ops.signature import takes
 
-SAMPLE, LINE = 1 << 14, 16
-"""Elements in the sample that estimates the threshold, and elements in a row of the sample: a cache
-line is one memory access.
-"""
+SAMPLE = 1 << 14
+"""The number of elements in the sample that estimates the threshold."""
+
+LINE = 16
+"""The number of consecutive elements sampled together: one cache line, so one memory access."""
 
 
 def top_k(ratio: float) -> Codec:
@@ -73,54 +74,65 @@ def top_k(ratio: float) -> Codec:
 
 @takes(x="f32 n", memory="f32 n", writes="memory")
 def largest(x: Array, k: int, memory: Array | None = None) -> tuple[Array, Array]:
-    """Return indices (k,) u32, ascending, and values (k,) f32 of the k elements of x (n,) f32 with
-    the largest magnitudes.
+    """Select the k elements of x, (n,) f32, with the largest magnitudes.
 
-    With a residual `memory`, (n,) f32: memory += x, and elements of that sum are chosen.
+    With a residual `memory`, (n,) f32: memory += x, and elements of that sum are selected.
+
+    Returns: their indices, (k,) u32 in ascending order, and their values, (k,) f32.
     """
     index, value = _candidates(x, k, memory)
     if k == len(index):
         return index.copy(), value.copy()
     magnitude = np.abs(value)
     magnitude[np.isnan(magnitude)] = np.inf
-    least = np.partition(magnitude, len(index) - k)[len(index) - k] if k else np.float32(np.inf)
-    chosen = magnitude >= least
+    if k:
+        kth = len(index) - k
+        threshold = np.partition(magnitude, kth)[kth]
+    else:
+        threshold = np.float32(np.inf)
+    chosen = magnitude >= threshold
     surplus = np.count_nonzero(chosen) - k
     if surplus:  # of equal magnitudes, drop those of highest index
-        chosen[np.flatnonzero(magnitude == least)[-surplus:]] = False
+        chosen[np.flatnonzero(magnitude == threshold)[-surplus:]] = False
     return index[chosen], value[chosen]
 
 
 def _candidates(x: Array, k: int, memory: Array | None) -> tuple[Array, Array]:
-    """Return at least k elements, by ascending index, among them the k largest; few more than k if
-    the sample is typical.
+    """Return indices, ascending, and values of at least k elements that include the k largest.
+
+    There are only a few more than k if the sample is typical. x is added to `memory` exactly once.
     """
     if x.size > max(4 * k, 1000):
-        sample = np.abs(_sampled(x) if memory is None else _sampled(x) + _sampled(memory))
+        sample = _subsample(x)
+        if memory is not None:
+            sample = sample + _subsample(memory)
+        sample = np.abs(sample)
         fraction = k / x.size
         # Four standard deviations above k: a sample of this size gives too few candidates once in
         # many thousands.
-        target = fraction + 4 * math.sqrt(fraction / sample.size)
-        while target < 0.5:
-            position = sample.size - 1 - int(target * sample.size)
-            threshold = float(np.partition(sample, position)[position])
+        target_fraction = fraction + 4 * math.sqrt(fraction / sample.size)
+        while target_fraction < 0.5:
+            kth = sample.size - 1 - int(target_fraction * sample.size)
+            threshold = float(np.partition(sample, kth)[kth])
             if not threshold > 0:
                 break
-            index, value, count = ops.select_above(
-                x, threshold, max(64, int(1.5 * target * x.size)), memory
-            )
+            capacity = max(64, int(1.5 * target_fraction * x.size))
+            index, value, count = ops.select_above(x, threshold, capacity, memory)
             if k <= count == len(index):
                 return index, value
-            x = x if memory is None else memory
-            memory = None
-            target = 2 * target
+            if memory is not None:  # it holds the sum now
+                x = memory
+                memory = None
+            target_fraction = 2 * target_fraction
+
+    # Fall back to all elements.
     if memory is not None:
         memory += x
         x = memory
     return np.arange(x.size, dtype=np.uint32), x
 
 
-def _sampled(x: Array) -> Array:
+def _subsample(x: Array) -> Array:
     """Return about SAMPLE elements, spread over x."""
     lines = x[: x.size // LINE * LINE].reshape(-1, LINE)
     return lines[:: max(1, len(lines) * LINE // SAMPLE)].reshape(-1)

@@ -1,5 +1,4 @@
-"""Helpers that every package may use: flat buffers, array libraries, files, output, environment
-variables and text.
+"""Helpers for all packages: flat buffers, array libraries, files, output, environment and text.
 
 Every command imports this package, so it also reports a mixed installation. PyPI's `hpcai` is
 another project with the same import name. pip normally replaces one project by the other, and then

@@ -12,12 +12,11 @@ from typing import NamedTuple
 
 import numpy as np
 
+from hpcai.core.integers import round_up
 from hpcai.core.xp import Array
 
 ALIGN = 16
-"""Every view starts at a multiple of this many elements (64 bytes of f32): one cache line, one
-vector.
-"""
+"""Every view starts at a multiple of this many elements: 64 bytes of f32, one cache line."""
 
 
 class Slot(NamedTuple):
@@ -30,9 +29,7 @@ class Slot(NamedTuple):
 
 
 class Layout(NamedTuple):
-    """The order and position of all named arrays; `size` counts elements, including the gaps that
-    alignment leaves.
-    """
+    """The order and position of all named arrays. `size` counts elements, including padding."""
 
     slots: tuple[Slot, ...]
     size: int
@@ -41,15 +38,16 @@ class Layout(NamedTuple):
 def layout(shapes: Mapping[str, tuple[int, ...]]) -> Layout:
     """Return the layout of arrays of these shapes, one after the other in the given order.
 
-    >>> layout({"weight": (3, 2), "bias": (2,)})
-    Layout(slots=(Slot(name='weight', shape=(3, 2), start=0, stop=6), Slot(name='bias', shape=(2,), start=16, stop=18)), size=32)
+    >>> slots, size = layout({"weight": (3, 2), "bias": (2,)})
+    >>> [(slot.name, slot.start, slot.stop) for slot in slots], size
+    ([('weight', 0, 6), ('bias', 16, 18)], 32)
     """
     slots = []
     end = 0
     for name, shape in shapes.items():
         count = int(np.prod(shape, dtype=np.int64))
         slots.append(Slot(name, tuple(shape), end, end + count))
-        end += -(-count // ALIGN) * ALIGN
+        end += round_up(count, ALIGN)
     return Layout(tuple(slots), end)
 
 
@@ -64,29 +62,33 @@ def buckets(
     bucket_bytes: int,
     whole: Callable[[str], Hashable] = lambda name: name,
 ) -> list[slice]:
-    """Cut the flat buffer into contiguous slices, the last first, since backward fills the buffer
-    from its end.
+    """Split the flat buffer into buckets, the last first, since backward fills it from its end.
 
-    A slice ends with the array by which it reaches `bucket_bytes`. The slices cover `[0, size)`
+    A bucket ends with the array by which it reaches `bucket_bytes`. The buckets cover `[0, size)`
     once.
 
     Args:
-        itemsize: bytes of an element.
-        whole: maps the name of an array to its group; neighbours of the same group stay in one
-            slice.
+        where: the buffer's layout.
+        itemsize: the bytes of an element.
+        bucket_bytes: the minimum size of every bucket but the last.
+        whole: maps the name of an array to its group; neighbors of the same group stay in one
+            bucket.
 
     >>> buckets(layout({"a": (32,), "b": (16,), "c": (16,)}), itemsize=4, bucket_bytes=128)
     [slice(32, 64, None), slice(0, 32, None)]
     """
-    cuts = []
+    slices = []
     stop = where.size
-    names = [None, *(whole(slot.name) for slot in where.slots)]
+    groups = [whole(slot.name) for slot in where.slots]
     for i, slot in reversed(list(enumerate(where.slots))):
-        full = (stop - slot.start) * itemsize >= bucket_bytes and names[i] != names[i + 1]
-        if full or (i == 0 and stop > 0):
-            cuts.append(slice(slot.start, stop))
+        is_full = (stop - slot.start) * itemsize >= bucket_bytes
+        previous_group = groups[i - 1] if i > 0 else None
+        starts_group = previous_group != groups[i]
+        is_remainder = i == 0 and stop > 0
+        if (is_full and starts_group) or is_remainder:
+            slices.append(slice(slot.start, stop))
             stop = slot.start
-    return cuts
+    return slices
 
 
 def gaps(where: Layout) -> list[slice]:
@@ -95,7 +97,7 @@ def gaps(where: Layout) -> list[slice]:
     >>> gaps(layout({"weight": (3, 2), "bias": (16,)}))
     [slice(6, 16, None)]
     """
-    ends = [*(slot.start for slot in where.slots[1:]), where.size]
+    ends = [slot.start for slot in where.slots[1:]] + [where.size]
     return [
         slice(slot.stop, end)
         for slot, end in zip(where.slots, ends, strict=False)

@@ -1,5 +1,4 @@
-"""Rows of the tables of optimizers, models, codecs and strategies, and the requirements that a row
-has of other options.
+"""Rows of the tables of optimizers, models, codecs and strategies, and their requirements.
 
 The parser, --help and the documentation's tables are generated from the rows.
 train/options/compatibility.py enforces the requirements.
@@ -11,9 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 Requirements = Mapping[str, Any]
-"""Name of an option, or of a mesh axis (dp, tp, pp) -> the allowed values: a single value, a tuple
-of values, or an `Allowed`.
-"""
+"""Name of an option or mesh axis (dp, tp, pp) -> one allowed value, a tuple, or an `Allowed`."""
 
 
 class Choice(NamedTuple):
@@ -23,8 +20,8 @@ class Choice(NamedTuple):
         about: a description in a few words.
         make: the function that builds the object; each table documents the arguments.
         options: the names of the options that configure this choice, each with its default.
-        requires: the values that other options must have, as in {"dtype": ("f32", "f64"), "device":
-            "cpu", "zero": 0}.
+        requires: the values that other options must have, as in
+            {"dtype": ("f32", "f64"), "device": "cpu", "zero": 0}.
         source: the paper, if there is one.
         sizes: for a model, the options that set its numbers of units, which `hpcai.shrink
             --structured` reduces. For a sequence of layers they are in the order of the hidden
@@ -40,11 +37,13 @@ class Choice(NamedTuple):
 
 
 class Allowed(NamedTuple):
-    """The allowed values of an option: a predicate, the values in words, and a reason or advice to
-    append to the error.
+    """The allowed values of an option.
 
-    Without `words`, the error names the forbidden value ("does not work with ...") instead of the
-    allowed ones ("needs ...").
+    Args:
+        test: returns whether a value is allowed.
+        words: describes the allowed values. Without it, the error names the forbidden value
+            ("does not work with ...") instead of the allowed ones ("needs ...").
+        reason: a reason or advice to append to the error.
     """
 
     test: Callable[[Any], bool]
@@ -69,9 +68,8 @@ def allowed(values: Any) -> Allowed:
         return values
     listed = values if isinstance(values, tuple) else (values,)
     *others, last = map(str, listed)
-    return Allowed(
-        lambda value: value in listed, f"{', '.join(others)} or {last}" if others else last
-    )
+    words = f"{', '.join(others)} or {last}" if others else last
+    return Allowed(lambda value: value in listed, words)
 
 
 def other_than(*forbidden: Any) -> Allowed:
@@ -107,7 +105,8 @@ def taking(table: Mapping[str, Choice], option: str) -> tuple[str, ...]:
 def defaults(table: Mapping[str, Choice], option: str) -> str:
     """Describe the default of an option in each row that has the option, for --help.
 
-    >>> defaults({"a": Choice("", int, {"lr": 0.1}), "b": Choice("", int, {"lr": 0.1}), "c": Choice("", int, {"lr": 1})}, "lr")
+    >>> rates = {"a": 0.1, "b": 0.1, "c": 1}
+    >>> defaults({name: Choice("", int, {"lr": lr}) for name, lr in rates.items()}, "lr")
     'a, b 0.1; c 1'
     """
     by_default: dict[Any, list[str]] = {}
@@ -121,8 +120,8 @@ def values(choice: Choice, options: Any) -> dict[str, Any]:
 
     Options of an older version may lack some.
     """
-    chosen = {name: getattr(options, name, None) for name in choice.options}
-    return {
-        name: default if chosen[name] is None else chosen[name]
-        for name, default in choice.options.items()
-    }
+    resolved = {}
+    for name, default in choice.options.items():
+        value = getattr(options, name, None)
+        resolved[name] = default if value is None else value
+    return resolved

@@ -1,5 +1,6 @@
-"""The commands, and the three equal ways to start one: `hpcai train`, `python -m hpcai train` and
-`python -m hpcai.train`.
+"""The commands of hpcai, and how they are started.
+
+`hpcai train`, `python -m hpcai train` and `python -m hpcai.train` are equivalent.
 """
 
 from __future__ import annotations
@@ -35,8 +36,11 @@ COMMANDS = {
 
 
 class Invocation(NamedTuple):
-    """How a process was started through `hpcai` or `python -m hpcai`: those words, and the
-    command's module.
+    """How a process was started.
+
+    Attributes:
+        prefix: "hpcai" or "python -m hpcai".
+        module: the command's module.
     """
 
     prefix: str
@@ -51,8 +55,9 @@ hpcai/__main__.py sets it.
 
 
 def as_typed(command: str) -> str:
-    """Return a command of hpcai in the form by which the user has started this process, and any
-    other text unchanged.
+    """Return a command in the form in which the user started this process.
+
+    Text that is not a command of hpcai is returned unchanged.
 
     >>> as_typed("hpcai.data inspect")
     'python -m hpcai.data inspect'
@@ -69,8 +74,12 @@ def module_of(words: Sequence[str]) -> tuple[str, Sequence[str]]:
 
     The module is empty for other command lines.
 
-    >>> module_of("hpcai train --lr 1".split()), module_of("python3 -m hpcai train".split()), module_of("-m mine 1".split())
-    (('hpcai.train', ['--lr', '1']), ('hpcai.train', []), ('mine', ['1']))
+    >>> module_of("hpcai train --lr 1".split())
+    ('hpcai.train', ['--lr', '1'])
+    >>> module_of("python3 -m hpcai train".split())
+    ('hpcai.train', [])
+    >>> module_of("-m mine 1".split())
+    ('mine', ['1'])
     """
     if words and re.fullmatch(r"python[\d.]*", os.path.basename(words[0])):
         words = words[1:]
@@ -88,22 +97,20 @@ def module_of(words: Sequence[str]) -> tuple[str, Sequence[str]]:
 
 
 def is_shadowed() -> bool:
-    """Return whether `python -m` would import another hpcai from the working folder, such as a
-    checkout without kernels.
+    """Return whether `python -m` would import another hpcai from the working folder.
+
+    That may be a checkout without kernels.
     """
     return os.path.isfile("hpcai/__init__.py") and not os.path.samefile("hpcai", PACKAGE_DIR)
 
 
 def python() -> list[str]:
-    """Return the words that start another Python, which imports this hpcai and not one in the
-    working folder.
-    """
+    """Return the command that starts a Python which imports this hpcai, even if it is shadowed."""
     return [sys.executable, "-P"] if is_shadowed() else [sys.executable]
 
 
 def add_working_folder() -> None:
-    """Put the working folder into sys.path: first, as `python -m` does, or last if it has another
-    hpcai.
+    """Add the working folder to sys.path: first, like `python -m`, or last if it shadows hpcai.
 
     Processes that multiprocessing spawns inherit sys.path, and import hpcai anew.
     """

@@ -1,8 +1,8 @@
-"""The HPCAI_ environment variables: their valid values, which a program checks at its start, and a
-warning about unknown ones.
+"""The HPCAI_ environment variables: their valid values, and a warning about unknown ones.
 
-Code that reads a variable may rely on a valid value. An empty variable counts as not set, but is an
-error for those of NEVER_EMPTY and for training options (see train/options/parser.py).
+A program checks them at its start, so code that reads a variable may rely on a valid value. An
+empty variable counts as not set, but is an error for those of NEVER_EMPTY and for training options
+(see train/options/parser.py).
 """
 
 from __future__ import annotations
@@ -28,36 +28,35 @@ nccl is only for arrays on GPUs, so HPCAI_ALGORITHM, which applies to all arrays
 """
 
 BARRIERS = ("flat", "cache", "numa", "one")
-"""The values of HPCAI_BARRIER: no leaders at the barrier of a node, a leader for each last-level
-cache or NUMA node, or one.
+"""The values of HPCAI_BARRIER, which selects the leaders at the barrier of a node.
+
+They mean no leaders, one per last-level cache, one per NUMA node, and a single one.
 """
 
 LANES = ("v3", "none")
-"""The values of HPCAI_LANES: limit the kernels to the vector instructions of older processors (v3),
-or to none.
+"""The values of HPCAI_LANES, which limits the kernels' vector instructions.
+
+"v3" allows those of older processors, and "none" allows none.
 """
 
 
 class Variable(NamedTuple):
-    """The valid values of a variable: a predicate on its text, and the values in words, for
-    messages.
-    """
+    """The valid values of a variable: a predicate on its text, and a description for messages."""
 
     is_valid: Callable[[str], bool]
     expected: str
 
 
 def _one_of(*values: str) -> Variable:
-    return Variable(
-        lambda text: text in values,
-        f"{', '.join(values[:-1])} or {values[-1]}" if values[1:] else values[0],
-    )
+    *others, last = values
+    expected = f"{', '.join(others)} or {last}" if others else last
+    return Variable(lambda text: text in values, expected)
 
 
-def _count(least: int) -> Variable:
+def _integer(minimum: int) -> Variable:
     return Variable(
-        lambda text: text.isascii() and text.isdigit() and int(text) >= least,
-        f"an integer from {least}",
+        lambda text: text.isascii() and text.isdigit() and int(text) >= minimum,
+        f"an integer from {minimum}",
     )
 
 
@@ -101,31 +100,31 @@ VARIABLES: dict[str, Variable] = {
     "NODE": _one_of("0", "1"),
     "PROGRAM": _TEXT,
     "PROGRAM_SIZES": Variable(
-        lambda text: all(map(_count(1).is_valid, text.split(","))),
+        lambda text: all(map(_integer(1).is_valid, text.split(","))),
         "the number of ranks of each program, such as 1,10",
     ),
-    "RANKS_PER_NODE": _count(1),
+    "RANKS_PER_NODE": _integer(1),
     "REACH": _one_of("0", "1"),
-    "RESTARTS": _count(0),
+    "RESTARTS": _integer(0),
     "SITE": _TEXT,
     "STAGE": _TEXT,
-    "STAGED_BYTES": _count(0),
-    "SWEEP_INDEX": _count(0),
+    "STAGED_BYTES": _integer(0),
+    "SWEEP_INDEX": _integer(0),
     "TIMEOUT_S": Variable(_is_timeout, VALID_TIMEOUTS),
     "ZERO_COPY": _one_of("0", "1"),
     # For the project's own tests.
     "ALL": _TEXT,
     "CUPY": _one_of("real", "required"),
-    "FUZZ": _count(1),
-    "FUZZ_SEED": _count(0),
-    "PREDICTED_ROWS": _count(1),
-    "PROMPTS": _count(1),
+    "FUZZ": _integer(1),
+    "FUZZ_SEED": _integer(0),
+    "PREDICTED_ROWS": _integer(1),
+    "PROMPTS": _integer(1),
     "SHARE": _TEXT,
     "SHARE_AFTER_QUICK": _TEXT,
     "SHARE_SEED": _TEXT,
     "SHARE_WHOLE": _TEXT,
-    "TORTURE": _count(1),
-    "TORTURE_SEED": _count(0),
+    "TORTURE": _integer(1),
+    "TORTURE_SEED": _integer(0),
 }
 """All variables except TRAIN_OPTIONS, by their names without the prefix."""
 
@@ -136,24 +135,27 @@ An empty value, as from a shell variable that is not set, must not select their 
 """
 
 _TRAIN_OPTIONS = """
-    data data_dir label_column columns ignore_columns categorical_columns impute missing_values decimal encoding no_header
-    group_column time_column weight_column auto_options task hash_bits tokenizer validation augment
-    data_memory skip_broken batch model
-    weights teacher temperature teacher_weight hidden channels blocks image_channels activation factors layers width heads context
-    head_width hidden_width norm tied gelu dropout tf32 sample_bytes loss_reduction class_weights seed optimizer lr momentum
-    weight_decay find_lr lr_schedule lr_warmup_steps lr_decay_steps clip_norm prune prune_importance prune_begin prune_end
-    prune_every prune_ranking prune_arrays quantize epochs steps patience mesh micro_batches pipeline_schedule pipeline_chunks
-    balance zero recompute dtype device overlap bucket_bytes allreduce_algorithm strategy strategy_warmup_steps fragments
-    delay alpha outer_lr outer_momentum global_every gossip_rate pulls servers compress compress_layers compress_warmup_steps
-    compress_smallest no_error_feedback fixed_micro_batch run_dir dry_run metrics_file metrics_textfile metrics_port
-    tensorboard carbon_intensity plot trace_file resume checkpoint_steps checkpoint_dir keep_best keep_checkpoints signals
-    kv_heads architecture lora_rank lora_alpha lora_targets
-    elastic spare_ranks redundancy stall_timeout private guard guard_every guard_action robust robust_momentum
-    run checkpoints keep clip schedule warmup decay_steps metrics trace label ignore categorical chunks pipeline spares sample
-    grain reduction algorithm compress_warmup config
+    data data_dir label_column columns ignore_columns categorical_columns impute missing_values
+    decimal encoding no_header group_column time_column weight_column auto_options task hash_bits
+    tokenizer validation augment data_memory skip_broken batch model weights teacher temperature
+    teacher_weight hidden channels blocks image_channels activation factors layers width heads
+    context head_width hidden_width norm tied gelu dropout tf32 sample_bytes loss_reduction
+    class_weights seed optimizer lr momentum weight_decay find_lr lr_schedule lr_warmup_steps
+    lr_decay_steps clip_norm prune prune_importance prune_begin prune_end prune_every prune_ranking
+    prune_arrays quantize epochs steps patience mesh micro_batches pipeline_schedule pipeline_chunks
+    balance zero recompute dtype device overlap bucket_bytes allreduce_algorithm strategy
+    strategy_warmup_steps fragments delay alpha outer_lr outer_momentum global_every gossip_rate
+    pulls servers compress compress_layers compress_warmup_steps compress_smallest no_error_feedback
+    fixed_micro_batch run_dir dry_run metrics_file metrics_textfile metrics_port tensorboard
+    carbon_intensity plot trace_file resume checkpoint_steps checkpoint_dir keep_best
+    keep_checkpoints signals kv_heads architecture lora_rank lora_alpha lora_targets elastic
+    spare_ranks redundancy stall_timeout private guard guard_every guard_action robust
+    robust_momentum
+    run checkpoints keep clip schedule warmup decay_steps metrics trace label ignore categorical
+    chunks pipeline spares sample grain reduction algorithm compress_warmup config
 """
 TRAIN_OPTIONS = tuple(_TRAIN_OPTIONS.split())
-"""The options of hpcai.train and their earlier names; each may be a variable (HPCAI_LR).
+"""The options of hpcai.train and their aliases; each may be a variable (HPCAI_LR).
 
 A test compares them with Options.
 """
@@ -171,7 +173,7 @@ def value_of(name: str, environment: Mapping[str, str] = os.environ) -> str:
     Raises: UsageError if it is invalid.
     """
     value = environment.get(PREFIX + name, "")
-    (is_valid, expected) = VARIABLES[name]
+    is_valid, expected = VARIABLES[name]
     if name in NEVER_EMPTY and environment.get(PREFIX + name) == "":
         raise UsageError(
             f"{PREFIX}{name} is empty; expected {expected}: give it a value or unset it"
@@ -182,8 +184,7 @@ def value_of(name: str, environment: Mapping[str, str] = os.environ) -> str:
 
 
 def unknown(environment: Mapping[str, str] = os.environ) -> str:
-    """Return a line that lists unknown HPCAI_ variables, each with the nearest known name; "" if
-    there are none.
+    """Return a line that lists unknown HPCAI_ variables with the closest known names, or "".
 
     >>> unknown({"HPCAI_TIMEOUTS": "3", "HPCAI_LR": "0.1"})
     'nothing reads HPCAI_TIMEOUTS (HPCAI_TIMEOUT_S?)'
@@ -195,9 +196,11 @@ def unknown(environment: Mapping[str, str] = os.environ) -> str:
         return ""
     import difflib  # here, since every rank imports this module
 
-    nearest = {name: difflib.get_close_matches(name, known, 1) for name in unread}
-    shown = [f"{name} ({near[0]}?)" if near else name for name, near in nearest.items()]
-    return f"nothing reads {', '.join(shown)}"
+    entries = []
+    for name in unread:
+        matches = difflib.get_close_matches(name, known, 1)
+        entries.append(f"{name} ({matches[0]}?)" if matches else name)
+    return f"nothing reads {', '.join(entries)}"
 
 
 @functools.cache

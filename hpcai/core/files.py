@@ -1,4 +1,4 @@
-"""Atomic writing of files, and the folder of cached ones."""
+"""Atomic writing of files, and the cache folder."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from pathlib import Path
 
 def cache_folder() -> Path:
     """Return $HPCAI_CACHE, else $XDG_CACHE_HOME/hpcai, else ~/.cache/hpcai."""
-    base = os.environ.get("HPCAI_CACHE") or os.path.join(
-        os.environ.get("XDG_CACHE_HOME") or "~/.cache", "hpcai"
-    )
+    base = os.environ.get("HPCAI_CACHE")
+    if not base:
+        base = os.path.join(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "hpcai")
     return Path(os.path.expanduser(base))
 
 

@@ -27,15 +27,11 @@ RANK_VARIABLES = (
 """Slurm's comes last: a launcher inside an allocation passes on that of its own daemon."""
 
 STAGED_MODULE = "_hpcai_staged"
-"""The module that Python imports at its start in an environment that hpcai.stage has copied to the
-node's disk.
-"""
+"""A module that Python imports at startup if hpcai.stage has copied the environment to the node."""
 
 
 class ListedFolder(machinery.FileFinder):
-    """Finds Python files in one listing of a folder, and leaves everything else to Python's own
-    search.
-    """
+    """Finds Python files in a cached listing of a folder, and falls back to Python's search."""
 
     def __init__(self, path: str):
         super().__init__(
@@ -64,9 +60,8 @@ class ListedFolder(machinery.FileFinder):
             is_found = f"{name}.py" in self._names
         if not is_found:
             return super().find_spec(fullname, target)
-        return spec_from_file_location(
-            fullname, source, loader=machinery.SourceFileLoader(fullname, source)
-        )
+        loader = machinery.SourceFileLoader(fullname, source)
+        return spec_from_file_location(fullname, source, loader=loader)
 
 
 def _finder_for(path: str) -> ListedFolder:

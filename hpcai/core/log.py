@@ -22,7 +22,7 @@ ROOT = "hpcai"
 def warn(message: str, program: str = ROOT) -> None:
     """Log a warning of one line.
 
-    program: the logger's name, such as "hpcai.export". Never raises for a broken stderr.
+    `program` is the logger's name, such as "hpcai.export". Never raises for a broken stderr.
     """
     _log(message, program, f"{program}: warning: {message}\n")
 
@@ -36,18 +36,16 @@ def notice(message: str, program: str = ROOT) -> None:
 
 
 def _log(message: str, program: str, line: str) -> None:
-    # a closed stderr, on which logging also reports a handler that failed
+    # stderr may be closed. logging writes there too, when a handler fails.
     with contextlib.suppress(OSError, ValueError):
         if not _offer_to_logging(message, program):
             output.write_stderr(line)
 
 
 def _offer_to_logging(message: str, program: str) -> bool:
-    """Return whether the program's configuration has dealt with the warning, by a handler, a level
-    or a filter.
-    """
+    """Return whether the program's logging configuration has handled or suppressed the warning."""
     if "logging" not in sys.modules:
-        # then nobody has configured it, and a rank's start saves the import
+        # Nobody has configured it, and not importing it shortens a rank's start.
         return False
     import logging
 
@@ -58,7 +56,8 @@ def _offer_to_logging(message: str, program: str) -> bool:
         logger.warning(message, stacklevel=4)
         return True
     record = logger.makeRecord(program, logging.WARNING, "", 0, message, (), None)
-    return not (logger.isEnabledFor(logging.WARNING) and logger.filter(record))
+    passes_filters = logger.isEnabledFor(logging.WARNING) and logger.filter(record)
+    return not passes_filters
 
 
 def _has_handler(logger: logging.Logger | None, level: int) -> bool:

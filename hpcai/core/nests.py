@@ -65,7 +65,7 @@ def with_leaves(nest: Any, replacements: Mapping[KeyPath, Any], path: KeyPath = 
 
 
 def spelled(name: str, path: KeyPath) -> str:
-    """Return how a program would write the leaf at this path, for messages.
+    """Return the Python expression for the leaf at this path, for messages.
 
     >>> spelled("params", ("w", 0))
     "params['w'][0]"

@@ -1,4 +1,4 @@
-"""A private folder on the node's own disk, and locks by which the processes of a node take turns."""
+"""A private folder on the node's local disk, and file locks for the processes of a node."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SHARED_FILE_SYSTEMS = (
     "panfs",
     "wekafs",
 )
-"""How the types of file systems begin that other nodes may see too."""
+"""Prefixes of the types of file systems that other nodes may see too."""
 
 UNMAPPED_UID = 65534
 """The owner that root's folders have in a container without privileges."""
@@ -37,23 +37,22 @@ COMPILE_WAIT_S = 60.0
 
 
 def file_system(path: Path, mounts: Path = MOUNTS) -> str:
-    """Return the kernel's name of the file system that holds a path, such as "lustre"; empty if it
-    is unknown.
-    """
+    """Return the type of the file system that holds a path, such as "lustre"; "" if unknown."""
     try:
         entries = re.findall(r"^\S+ (\S+) (\S+)", os.fsdecode(mounts.read_bytes()), re.MULTILINE)
     except OSError:
         return ""
-    # a later mount hides an earlier one
-    kinds = {Path(point.replace("\\040", " ")): kind for point, kind in entries}
+    # A later mount hides an earlier one. The kernel writes a space in a path as \040.
+    type_by_mount = {Path(point.replace("\\040", " ")): fs_type for point, fs_type in entries}
     real = Path(os.path.realpath(path))
-    return next((kinds[folder] for folder in (real, *real.parents) if folder in kinds), "")
+    for folder in (real, *real.parents):
+        if folder in type_by_mount:
+            return type_by_mount[folder]
+    return ""
 
 
 def is_shared(folder: Path, mounts: Path = MOUNTS) -> bool:
-    """Return whether a folder is on a file system that other nodes may see; False if that is
-    unknown.
-    """
+    """Return whether a folder is on a file system that other nodes may see; False if unknown."""
     return file_system(folder, mounts).startswith(SHARED_FILE_SYSTEMS)
 
 
@@ -70,26 +69,25 @@ def private_folder(parent: Path) -> Path:
     Raises: OSError.
     """
     parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    around = parent.stat()
-    is_open = around.st_mode & (stat.S_IWGRP | stat.S_IWOTH) and not around.st_mode & stat.S_ISVTX
-    if is_open or around.st_uid not in (0, UNMAPPED_UID, os.geteuid()):
+    parent_status = parent.stat()
+    others_can_write = parent_status.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+    is_sticky = parent_status.st_mode & stat.S_ISVTX
+    has_trusted_owner = parent_status.st_uid in (0, UNMAPPED_UID, os.geteuid())
+    if (others_can_write and not is_sticky) or not has_trusted_owner:
         raise PermissionError(f"other users may replace what is in {parent}")
+
     folder = private_path(parent)
     with contextlib.suppress(FileExistsError):
         folder.mkdir(mode=0o700)
     status = folder.lstat()
-    is_private = status.st_uid == os.geteuid() and not status.st_mode & (
-        stat.S_IRWXG | stat.S_IRWXO
-    )
-    if not (stat.S_ISDIR(status.st_mode) and is_private):
+    others_have_access = status.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
+    if not stat.S_ISDIR(status.st_mode) or status.st_uid != os.geteuid() or others_have_access:
         raise PermissionError(f"{folder} is not a private folder of this user")
     return folder
 
 
 def scratch_folder() -> Path | None:
-    """Return the private folder in the first of $TMPDIR, /tmp and /dev/shm that is local and allows
-    one.
-    """
+    """Return a private folder in the first of $TMPDIR, /tmp and /dev/shm that is local and safe."""
     for parent in (os.environ.get("TMPDIR", ""), "/tmp", "/dev/shm"):
         if os.path.isabs(parent) and os.path.isdir(parent) and not is_shared(Path(parent)):
             with contextlib.suppress(OSError):
@@ -103,7 +101,7 @@ def locked(path: Path, wait_s: float) -> Iterator[bool]:
 
     The kernel releases it if the process is killed.
 
-    Yields: False if the lock was not had within `wait_s`, or if the file cannot be made or locked.
+    Yields: whether the lock is held. False after `wait_s`, or if the file cannot be made or locked.
     """
     try:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
@@ -134,9 +132,7 @@ def _acquire(descriptor: int, wait_s: float) -> bool:
 
 
 def turn_to_compile(name: str) -> contextlib.AbstractContextManager[bool]:
-    """Return a context in which no other process of this user and node compiles the code of this
-    name.
-    """
+    """Return a context in which no other process of this user and node compiles this code."""
     folder = scratch_folder()
     if folder is None:
         return contextlib.nullcontext(False)

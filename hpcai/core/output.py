@@ -1,5 +1,7 @@
-"""Standard output and error that never end or block a program: a terminal may be closed or stopped
-(Ctrl-S), a log's disk may be full, and a pipe's reader may be gone or asleep.
+"""Standard output and error that never end or block a program.
+
+A terminal may be closed or stopped (Ctrl-S), a log's disk may be full, and a pipe's reader may be
+gone or asleep.
 """
 
 from __future__ import annotations
@@ -13,8 +15,9 @@ from pathlib import Path
 from typing import Any
 
 WRITE_TIMEOUT_S = 5.0
-"""How long a write waits for a pipe or terminal. After a timeout, writes are dropped without
-waiting until the file is writable.
+"""How long a write waits for a pipe or terminal.
+
+After a timeout, writes are dropped without waiting, until the file is writable again.
 """
 
 PIECE = 1024
@@ -22,10 +25,12 @@ PIECE = 1024
 
 
 class _Unfailing:
-    """A text file whose writes never fail. Text that the underlying file does not accept is lost."""
+    """A text file whose writes never fail. Text that the wrapped file does not accept is lost."""
 
     def __init__(self, file: Any):
-        self._file = Path(os.devnull).open("w") if file is None else file  # noqa: SIM115 (None: it was closed)
+        if file is None:  # the stream was closed when Python started
+            file = Path(os.devnull).open("w")  # noqa: SIM115
+        self._file = file
         self._is_standard = self._file is sys.__stdout__ or self._file is sys.__stderr__
         self._timeout_s = WRITE_TIMEOUT_S
 
@@ -43,7 +48,7 @@ class _Unfailing:
     def _write_piece(self, piece: str) -> None:
         file = self._file
         if self._is_standard:
-            # text that stayed in its buffer would turn the program's exit code into 120
+            # Bypass the buffer: text left in it would turn the program's exit code into 120.
             file.flush()
             os.write(file.fileno(), piece.encode(file.encoding, file.errors or "strict"))
         else:
@@ -57,30 +62,32 @@ class _Unfailing:
 
     def _is_writable(self) -> bool:
         try:
-            writable = bool(select.select([], [self._file], [], self._timeout_s)[1])
+            _, ready, _ = select.select([], [self._file], [], self._timeout_s)
         except (OSError, ValueError):  # a file in memory
             return True
-        self._timeout_s = WRITE_TIMEOUT_S if writable else 0.0
-        return writable
+        self._timeout_s = WRITE_TIMEOUT_S if ready else 0.0
+        return bool(ready)
 
 
 @contextlib.contextmanager
 def unfailing(*names: str) -> Iterator[None]:
-    """Keep `print` from failing within this context. names: "stdout", "stderr" or both.
+    """Keep `print` from failing within this context. `names` are "stdout", "stderr" or both.
 
     >>> with unfailing("stdout"):
     ...     print("hello")
     hello
     """
-    before = {name: getattr(sys, name) for name in names}
-    # or another thread's rank did it
-    before = {name: file for name, file in before.items() if not isinstance(file, _Unfailing)}
-    for name, file in before.items():
+    originals = {}
+    for name in names:
+        file = getattr(sys, name)
+        if not isinstance(file, _Unfailing):  # a rank in another thread may have wrapped it
+            originals[name] = file
+    for name, file in originals.items():
         setattr(sys, name, _Unfailing(file))
     try:
         yield
     finally:
-        for name, file in before.items():
+        for name, file in originals.items():
             setattr(sys, name, file)
 
 
@@ -89,8 +96,12 @@ def write_stderr(text: str) -> None:
 
     Unlike `unfailing` it leaves sys.stderr alone, so any thread may call it.
     """
-    if sys.stderr is not None:
-        (sys.stderr if isinstance(sys.stderr, _Unfailing) else _Unfailing(sys.stderr)).write(text)
+    stderr: Any = sys.stderr
+    if stderr is None:
+        return
+    if not isinstance(stderr, _Unfailing):
+        stderr = _Unfailing(stderr)
+    stderr.write(text)
 
 
 def flush() -> None:

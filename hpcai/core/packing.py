@@ -11,14 +11,19 @@ import numpy as np
 
 from hpcai.core.xp import Array, namespace, to_host
 
-IGNORED, END = -1, -2
-"""Targets that the loss does not count. END also marks the last token of a sequence."""
+IGNORED = -1
+"""A target that the loss does not count."""
+
+END = -2
+"""A target that marks the last token of a sequence. The loss does not count it either."""
 
 
 class Packing(NamedTuple):
-    """sequences: the rows of each sequence.
+    """How sequences are packed into a batch of windows, whose tokens are numbered as rows.
 
-    counted: (n,) i64, the rows that have a target; only these get scores.
+    Attributes:
+        sequences: the rows of each sequence.
+        counted: (n,) i64, the rows that have a target; logits are computed only for these.
     """
 
     sequences: list[slice]
@@ -30,8 +35,11 @@ def packing_of(target: Array) -> Packing:
 
     The end of a window ends a sequence too.
 
-    >>> packing_of(np.array([[7, END, 7], [IGNORED, 7, END]]))
-    Packing(sequences=[slice(0, 2, None), slice(2, 3, None), slice(3, 6, None)], counted=array([0, 2, 4]))
+    >>> packing = packing_of(np.array([[7, END, 7], [IGNORED, 7, END]]))
+    >>> packing.sequences
+    [slice(0, 2, None), slice(2, 3, None), slice(3, 6, None)]
+    >>> packing.counted
+    array([0, 2, 4])
     """
     is_last = to_host(target) == END
     is_last[:, -1] = True

@@ -1,6 +1,6 @@
-"""Signs that loading advances, and the lines that show it.
+"""Progress reports of slow work such as loading, and the lines that show them.
 
-comm/patience.py waits for a rank while it gives such signs.
+comm/patience.py waits for a rank as long as it reports progress.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ awaited: list[str] = []
 """What the threads of this process are `waiting_for`."""
 
 cancelled: set[int] = set()
-"""The threads whose work is of no use any more, since another rank has failed."""
+"""The threads whose work is no longer needed, since another rank has failed."""
 
 
 class WorkCancelled(BaseException):
-    """Ends such work. It is not an Exception, which a reader would take for a broken file."""
+    """Ends canceled work. It is not an Exception, which a reader would take for a broken file."""
 
 
 def advance(nbytes: int = 0) -> None:
@@ -45,8 +45,9 @@ def advance(nbytes: int = 0) -> None:
 
 @contextlib.contextmanager
 def waiting_for(name: str) -> Iterator[None]:
-    """Let the body take any time without progress: a user's function, or a request that has its own
-    timeout.
+    """Let the `with` block take any time without reporting progress.
+
+    Use it for a user's function, or for a request that has its own timeout.
     """
     awaited.append(name)
     try:
@@ -56,16 +57,16 @@ def waiting_for(name: str) -> Iterator[None]:
 
 
 class ProgressLines:
-    """Prints the state of an activity, such as "loading the data", on stderr at growing intervals."""
+    """Prints the state of an activity such as "loading the data" on stderr, ever less often."""
 
     def __init__(self, activity: str, first_s: float = FIRST_LINE_S):
         self._activity = activity
-        self._began = time.monotonic()
+        self._start_time = time.monotonic()
         self._due_s = first_s
 
     def update(self, state: str) -> None:
         """Print a line if one is due."""
-        elapsed_s = time.monotonic() - self._began
+        elapsed_s = time.monotonic() - self._start_time
         if elapsed_s >= self._due_s:
             self._due_s = elapsed_s + min(elapsed_s, MAX_LINE_INTERVAL_S)
             log.notice(f"{self._activity} for {duration(elapsed_s)}: {state}")

@@ -19,26 +19,24 @@ LISTED_NAMES = 5
 
 
 def one_line(error: BaseException) -> str:
-    """Return an error's message as commands print it: one line of printable characters, shortened
-    beyond LONGEST_LINE.
-    """
+    """Return an error's message as one printable line, shortened beyond LONGEST_LINE."""
     text = str(error)
     if isinstance(error, MemoryError):
+        detail = f" ({text})" if text else ""
         text = (
-            f"memory ran out{f' ({text})' if text else ''}; take less data or a smaller model, "
-            "more ranks, or more memory"
+            f"memory ran out{detail}; take less data or a smaller model, more ranks, or more memory"
         )
-    line = " ".join("".join(char if char.isprintable() else " " for char in text).split())
-    return (
-        line
-        if len(line) <= LONGEST_LINE
-        else f"{line[: LONGEST_LINE // 2]} ... {line[-LONGEST_LINE // 3 :]}"
-    )
+    text = "".join(char if char.isprintable() else " " for char in text)
+    line = " ".join(text.split())
+    if len(line) <= LONGEST_LINE:
+        return line
+    head = line[: LONGEST_LINE // 2]
+    tail = line[-LONGEST_LINE // 3 :]
+    return f"{head} ... {tail}"
 
 
 def printable(text: str) -> str:
-    """Return a text on one line and without control characters, which could move a terminal's
-    cursor or change its colors.
+    """Escape control characters, which could move a terminal's cursor or change its colors.
 
     >>> print(printable("Zürich"), printable("a\x1b[2Jb"))
     Zürich a\\x1b[2Jb
@@ -47,18 +45,15 @@ def printable(text: str) -> str:
 
 
 def short_repr(value: Any) -> str:
-    """Return a value from the user for a message: a string in quotes, and shortened beyond
-    LONGEST_VALUE.
+    """Format a user's value for a message: a string in quotes, shortened beyond LONGEST_VALUE.
 
     >>> print(short_repr("adam"), short_repr(0.5))
     'adam' 0.5
     """
     text = repr(value) if isinstance(value, str) else str(value)
-    return (
-        text
-        if len(text) <= LONGEST_VALUE
-        else f"{text[: LONGEST_VALUE - 20]}... ({len(text):,} characters)"
-    )
+    if len(text) <= LONGEST_VALUE:
+        return text
+    return f"{text[: LONGEST_VALUE - 20]}... ({len(text):,} characters)"
 
 
 def name_list(names: Sequence[str]) -> str:
@@ -67,14 +62,11 @@ def name_list(names: Sequence[str]) -> str:
     >>> name_list("abcdefg")
     'a, b, c, d, e and 2 more'
     """
-    more = f" and {len(names) - LISTED_NAMES:,} more" if len(names) > LISTED_NAMES else ""
-    return (
-        ", ".join(
-            printable(name if len(name) < 40 else f"{name[:36]}...")
-            for name in names[:LISTED_NAMES]
-        )
-        + more
-    )
+    shortened = [name if len(name) < 40 else f"{name[:36]}..." for name in names[:LISTED_NAMES]]
+    text = ", ".join(map(printable, shortened))
+    if len(names) > LISTED_NAMES:
+        text += f" and {len(names) - LISTED_NAMES:,} more"
+    return text
 
 
 def quoted(*names: str) -> str:
@@ -94,7 +86,9 @@ def counted(count: int, noun: str, plural: str = "") -> str:
     >>> counted(1, "rank"), counted(0, "rank"), counted(1000, "class", "classes")
     ('1 rank', '0 ranks', '1,000 classes')
     """
-    return f"{count:,} {noun if count == 1 else plural or noun + 's'}"
+    if count != 1:
+        noun = plural or noun + "s"
+    return f"{count:,} {noun}"
 
 
 def in_bytes(count: float) -> str:
@@ -103,8 +97,10 @@ def in_bytes(count: float) -> str:
     >>> in_bytes(12), in_bytes(204e6), in_bytes(2.34e9)
     ('12 B', '204 MB', '2.34 GB')
     """
-    power = next((power for power in range(5) if count < 999.5 * 1000**power), 5)
-    return f"{count / 1000**power:.3g} {('B', 'kB', 'MB', 'GB', 'TB', 'PB')[power]}"
+    for power, unit in enumerate(("B", "kB", "MB", "GB", "TB")):
+        if count < 999.5 * 1000**power:  # from 999.5 on, three digits would round to 1e+03
+            return f"{count / 1000**power:.3g} {unit}"
+    return f"{count / 1000**5:.3g} PB"
 
 
 def duration(seconds: float) -> str:
@@ -115,17 +111,15 @@ def duration(seconds: float) -> str:
     """
     if seconds < 60:
         return f"{seconds:.0f} s"
-    minutes, rest = divmod(int(seconds), 60)
-    return (
-        f"{minutes // 60}:{minutes % 60:02d}:{rest:02d}"
-        if minutes >= 60
-        else f"{minutes}:{rest:02d}"
-    )
+    minutes, seconds = divmod(int(seconds), 60)
+    hours, minutes = divmod(minutes, 60)
+    if hours:
+        return f"{hours}:{minutes:02d}:{seconds:02d}"
+    return f"{minutes}:{seconds:02d}"
 
 
 def did_you_mean(word: str, words: Iterable[str]) -> str:
-    """Return a suffix for an error message that suggests the closest of `words`; empty if no word
-    is close.
+    """Return a suffix for an error message that suggests the closest of `words`, or "".
 
     >>> did_you_mean("Adamm", ["adam", "sgd"]), did_you_mean("other", ["adam", "sgd"])
     (' (is adam meant?)', '')

@@ -26,9 +26,7 @@ DTYPES: dict[str, np.dtype] = {
     "i32": np.dtype(np.int32),
     "i64": np.dtype(np.int64),
 }
-"""The element types that collectives and kernels support, on the CPU and on GPUs, by their short
-names.
-"""
+"""The element types that collectives and kernels support on CPUs and GPUs, by short name."""
 
 CPU_DTYPES: dict[str, np.dtype] = {
     "i8": np.dtype(np.int8),
@@ -40,7 +38,7 @@ CPU_DTYPES: dict[str, np.dtype] = {
     "c64": np.dtype(np.complex64),
     "c128": np.dtype(np.complex128),
 }
-"""The further element types that collectives reduce, in host memory."""
+"""Additional element types that collectives reduce in host memory only."""
 
 CODES: dict[np.dtype, int] = {dtype: code for code, dtype in enumerate(DTYPES.values())}
 """The number of each element type, the same as in `Type` of kernels/cpu/fold.hpp."""
@@ -67,21 +65,21 @@ def namespace(x: Any) -> Any:
 
 
 def to_host(x: Array) -> Array:
-    """Return `x` in host memory: `x` itself if it is a numpy array, else a copy, which waits for
-    the device.
-    """
+    """Return `x` itself if it is a numpy array, else a host copy, which waits for the device."""
     return x if namespace(x) is np else x.get()  # type: ignore[attr-defined]
 
 
 def to_library(x: Array, xp: Any) -> Array:
-    """Return `x` as an array of the library `xp`: `x` itself if possible, else a copy between host
-    and device.
-    """
-    return x if namespace(x) is xp else to_host(x) if xp is np else xp.asarray(x)
+    """Return `x` as an array of the library `xp`, copied between host and device if necessary."""
+    if namespace(x) is xp:
+        return x
+    if xp is np:
+        return to_host(x)
+    return xp.asarray(x)
 
 
 def copy_into(out: Array, x: Array) -> None:
-    """out[...] = x for arrays of one shape and dtype, each on a device or in the host's memory."""
+    """Copy `x` into `out`, of the same shape and dtype. Each may be on a device or on the host."""
     if namespace(out) is np and namespace(x) is not np and out.flags.c_contiguous:
         # cupy refuses a strided `out`
         x.get(out=out)  # type: ignore[attr-defined]
@@ -90,5 +88,5 @@ def copy_into(out: Array, x: Array) -> None:
 
 
 def accumulation_dtype(dtype: np.dtype) -> np.dtype:
-    """Return the dtype in which values of `dtype` are summed: f32 for 16-bit floats, else the same."""
+    """Return the dtype in which values are summed: f32 for 16-bit floats, else `dtype` itself."""
     return np.dtype(np.float32) if dtype.itemsize == 2 and dtype.kind not in "iu" else dtype

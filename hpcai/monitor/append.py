@@ -1,5 +1,7 @@
-"""An append-only file of lines that tolerates being moved or emptied, as by logrotate, and a disk
-that is full or unavailable for a while.
+"""An append-only file of lines.
+
+It tolerates being moved or emptied, as by logrotate, and a disk that is full or unavailable for a
+while.
 """
 
 from __future__ import annotations
@@ -12,8 +14,7 @@ from typing import BinaryIO
 from hpcai.core import log
 
 MAX_BUFFERED_BYTES = 1 << 26
-"""The largest number of bytes that are buffered for an unavailable disk; later lines are dropped.
-"""
+"""At most this many bytes are buffered for an unavailable disk; later lines are dropped."""
 
 
 class AppendFile:
@@ -27,7 +28,8 @@ class AppendFile:
         self.path = path
         self._file: BinaryIO | None = None
         self._waiting = bytearray()
-        self._warned = self._closed = False
+        self._warned = False
+        self._closed = False
 
     def open(self) -> None:
         """Open the file, and create its folder if it is missing. Raises: OSError."""
@@ -47,14 +49,14 @@ class AppendFile:
                 self.open()
             assert self._file is not None
             while self._waiting:
-                del self._waiting[: self._file.write(self._waiting)]
+                written = self._file.write(self._waiting)
+                del self._waiting[:written]
         except OSError as error:
             if not self._warned:
-                warning = (
+                log.warn(
                     f"{self.path} cannot be written: {error.strerror or error}; the run continues, "
                     "and its lines wait"
                 )
-                log.warn(warning)
             self._warned = True
             self.release()  # after an outage, a file server rejects old file handles
 

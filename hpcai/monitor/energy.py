@@ -35,8 +35,11 @@ PACKAGE = re.compile(r"package-\d+(-die-\d+)?")
 class Counter(NamedTuple):
     """A counter of energy.
 
-    source: "processors", "memory" or "gpus". name: unique on its machine. read: returns
-    microjoules, or raises OSError. range_uj: where the counter wraps around; None if it never does.
+    Attributes:
+        source: "processors", "memory" or "gpus".
+        name: unique on its machine.
+        read: returns microjoules, or raises OSError.
+        range_uj: where the counter wraps around; None if it never does.
     """
 
     source: str
@@ -48,7 +51,9 @@ class Counter(NamedTuple):
 class Reading(NamedTuple):
     """A meter's totals.
 
-    joules: by source and name of the counter. why_not: why energy is not measured; empty if it is.
+    Attributes:
+        joules: by source and name of the counter.
+        why_not: why energy is not measured; empty if it is.
     """
 
     joules: Mapping[tuple[str, str], float]
@@ -66,45 +71,37 @@ def rapl(folder: Path = POWERCAP) -> list[Counter]:
 
     Raises: Unmeasured if there are no counters, or if they cannot be read.
     """
-    # a machine may have two interfaces to the same counters
+    # A machine may have two interfaces to the same counters.
     by_interface: dict[str, list[Counter]] = {}
-    for zone in sorted(folder.glob("*:*")) if folder.is_dir() else []:
+    zones = sorted(folder.glob("*:*")) if folder.is_dir() else []
+    for zone in zones:
         try:
             name = (zone / "name").read_text().strip()
             if PACKAGE.fullmatch(name) or name == "dram":
-                by_interface.setdefault(zone.name.partition(":")[0], []).append(
-                    _counter(zone, name)
-                )
+                interface, _, _ = zone.name.partition(":")
+                by_interface.setdefault(interface, []).append(_counter(zone, name))
         except PermissionError:
             raise Unmeasured(
                 f"only root may read {zone}/energy_uj; an administrator can allow it: chmod a+r"
             ) from None
         except (OSError, ValueError) as error:
             raise Unmeasured(f"{zone} cannot be read: {error}") from None
-    counters = next(
-        (
-            group
-            for _, group in sorted(by_interface.items())
-            if any(counter.source == "processors" for counter in group)
-        ),
-        None,
+    for _, counters in sorted(by_interface.items()):
+        if any(counter.source == "processors" for counter in counters):
+            return counters
+    raise Unmeasured(
+        f"this machine shows no counters of energy in {folder}, as is usual for virtual machines"
     )
-    if counters is None:
-        raise Unmeasured(
-            f"this machine shows no counters of energy in {folder}, as is usual for virtual "
-            "machines"
-        )
-    return counters
 
 
 def _counter(zone: Path, name: str) -> Counter:
     counter = Counter(
-        "memory" if name == "dram" else "processors",
-        zone.name,
-        lambda: int((zone / "energy_uj").read_text()),
-        int((zone / "max_energy_range_uj").read_text()),
+        source="memory" if name == "dram" else "processors",
+        name=zone.name,
+        read=lambda: int((zone / "energy_uj").read_text()),
+        range_uj=int((zone / "max_energy_range_uj").read_text()),
     )
-    counter.read()
+    counter.read()  # fail now if it cannot be read
     return counter
 
 
@@ -125,7 +122,8 @@ class Meter:
         self._closed = threading.Event()
         try:
             self._counters = [counter for find in kinds for counter in find()]
-            self._last, self._read_at = [counter.read() for counter in self._counters], clock()
+            self._last = [counter.read() for counter in self._counters]
+            self._read_at = clock()
         except (Unmeasured, OSError, ValueError) as error:
             self.why_not = str(error)
             return
@@ -155,25 +153,28 @@ class Meter:
         self._closed.set()
 
     def _poll(self) -> None:
-        while not self._closed.wait(READ_S) and not self.read().why_not:
-            pass
+        while not self._closed.wait(READ_S):
+            if self.read().why_not:
+                return
 
     def _advance(self) -> None:
+        """Add each counter's increase since the last reading. Raises: Unmeasured."""
         now = self.clock()
+        elapsed_s = now - self._read_at
+        max_increase_uj = elapsed_s * MAX_WATTS * 1e6
         for i, counter in enumerate(self._counters):
             current = counter.read()
-            before = self._last[i]
-            if (
-                counter.range_uj is not None
-                and (now - self._read_at) * MAX_WATTS * 1e6 > counter.range_uj
-            ):
+            if counter.range_uj is not None and max_increase_uj > counter.range_uj:
                 raise Unmeasured(
-                    f"for {now - self._read_at:.0f} s no counter was read, so one may have "
-                    "wrapped around twice"
+                    f"for {elapsed_s:.0f} s no counter was read, so one may have wrapped around "
+                    "twice"
                 )
-            if current < before and counter.range_uj is None:
-                raise Unmeasured(f"the counter of {counter.name} was set back")
-            self._used_uj[i] += current - before + (counter.range_uj or 0) * (current < before)
+            increase = current - self._last[i]
+            if increase < 0:
+                if counter.range_uj is None:
+                    raise Unmeasured(f"the counter of {counter.name} was set back")
+                increase += counter.range_uj  # it has wrapped around
+            self._used_uj[i] += increase
             self._last[i] = current
         self._read_at = now
 
@@ -181,17 +182,15 @@ class Meter:
 def merge_by_machine(a: Mapping[str, Reading], b: Mapping[str, Reading]) -> dict[str, Reading]:
     """Return the readings of two sets of ranks as one for each machine.
 
-    If any is no measurement, only such a one is left.
+    If any reading is not a measurement, the result has only one such reading.
 
-    >>> merge_by_machine({"a": Reading({("gpus", "0"): 5.0})}, {"a": Reading({("gpus", "0"): 6.0, ("gpus", "1"): 2.0})})
+    >>> first = {"a": Reading({("gpus", "0"): 5.0})}
+    >>> merge_by_machine(first, {"a": Reading({("gpus", "0"): 6.0, ("gpus", "1"): 2.0})})
     {'a': Reading(joules={('gpus', '0'): 6.0, ('gpus', '1'): 2.0}, why_not='')}
     """
-    if reasons := [
-        (reading.why_not, machine)
-        for side in (a, b)
-        for machine, reading in side.items()
-        if reading.why_not
-    ]:
+    readings = [*a.items(), *b.items()]
+    reasons = [(reading.why_not, machine) for machine, reading in readings if reading.why_not]
+    if reasons:
         why_not, machine = min(reasons)
         return {machine: Reading({}, why_not)}
     merged = {**a, **b}
@@ -204,49 +203,43 @@ def merge_by_machine(a: Mapping[str, Reading], b: Mapping[str, Reading]) -> dict
 
 
 def sum_over_machines(readings: Sequence[tuple[str, Reading]]) -> dict[str, Any]:
-    """Return the energy of all machines: "joules" by source, or the reason under "not_measured" if
-    any machine has no measurement.
+    """Return the energy of all machines, as "joules" by source.
 
-    readings: each rank's machine name and reading. Ranks of a machine read the same counters, which
-    count once.
+    If any machine has no measurement, the result has the reason under "not_measured" instead.
+    `readings` has each rank's machine name and reading. Ranks of a machine read the same counters,
+    which count once.
 
-    >>> one, other = Reading({("processors", "package-0"): 5.0}), Reading({}, "there are no counters")
+    >>> one = Reading({("processors", "package-0"): 5.0})
     >>> sum_over_machines([("a", one), ("a", one), ("b", one)])
     {'joules': {'processors': 10.0}}
-    >>> sum_over_machines([("a", one), ("b", other)])
+    >>> sum_over_machines([("a", one), ("b", Reading({}, "there are no counters"))])
     {'not_measured': 'there are no counters'}
     """
-    if why_not := next((reading.why_not for _, reading in readings if reading.why_not), ""):
-        return {"not_measured": why_not}
-    counters: dict[tuple[str, str, str], float] = {}
+    for _, reading in readings:
+        if reading.why_not:
+            return {"not_measured": reading.why_not}
+    by_source: dict[str, dict[tuple[str, str], float]] = {}
     for machine, reading in readings:
         for (source, name), joules in reading.joules.items():
-            counters[source, machine, name] = max(
-                joules, counters.get((source, machine, name), 0.0)
-            )
-    sources = dict.fromkeys(source for source, _, _ in counters)
-    return {
-        "joules": {
-            kind: sum(joules for (source, *_), joules in counters.items() if source == kind)
-            for kind in sources
-        }
-    }
+            counters = by_source.setdefault(source, {})
+            counters[machine, name] = max(joules, counters.get((machine, name), 0.0))
+    return {"joules": {source: sum(counters.values()) for source, counters in by_source.items()}}
 
 
 def with_rates(
     totals: dict[str, Any], steps: int, samples: float, grams_per_kwh: float | None = None
 ) -> dict[str, Any]:
-    """Return the result of `sum_over_machines` with joules per step and per sample, and with grams
-    of carbon dioxide if the carbon
-    intensity of the electricity is given.
+    """Return the result of `sum_over_machines` with joules per step and per sample.
+
+    If the carbon intensity of the electricity is given, it also has grams of carbon dioxide.
     """
     if "joules" not in totals:
         return totals
     joules = sum(totals["joules"].values())
-    rates = (
-        {"joules_per_step": joules / steps, "joules_per_sample": joules / samples}
-        if steps and samples
-        else {}
-    )
-    carbon = {} if grams_per_kwh is None else {"grams_co2": joules / 3.6e6 * grams_per_kwh}
-    return totals | {"whole_joules": joules} | rates | carbon
+    result = totals | {"whole_joules": joules}
+    if steps and samples:
+        result["joules_per_step"] = joules / steps
+        result["joules_per_sample"] = joules / samples
+    if grams_per_kwh is not None:
+        result["grams_co2"] = joules / 3.6e6 * grams_per_kwh
+    return result

@@ -14,16 +14,24 @@ class Event(NamedTuple):
     """An event of all ranks, reported on rank 0.
 
     Args:
-        kind: "step" (loss, lr, grad_norm, samples_per_s, step_ms, comm_ms, epoch), "epoch" (loss,
-            test_loss, test_accuracy, epoch; in regression test_mae, test_rmse, test_r2), "ranks"
-            (every few seconds: waiting_share, late_rank, waited_s by rank since the last such
-            event, energy, residual, free_bytes), "checkpoint" (complete; its step is `saved`),
-            "recovery" (lost, of, ranks, seconds), "corruption" (found by --guard, and the run goes
-            on: ranks, hosts, action, message), "end" (the summary) or "failure" (error, its class;
-            message). In a loop of your own, a "step" has step_ms and the names that were logged in
-            it, and there are no "epoch", "ranks" and "corruption".
+        kind: one of the kinds below.
         step: the number of steps done.
         values: JSON values by name.
+
+    The kinds, with their values:
+
+    - "step": loss, lr, grad_norm, samples_per_s, step_ms, comm_ms, epoch.
+    - "epoch": loss, test_loss, test_accuracy, epoch; in regression test_mae, test_rmse, test_r2.
+    - "ranks", every few seconds: waiting_share, late_rank, waited_s (by rank, since the last such
+      event), energy, residual, free_bytes.
+    - "checkpoint", when one is complete: saved (its step).
+    - "recovery": lost, of, ranks, seconds.
+    - "corruption", when --guard has found one and the run goes on: ranks, hosts, action, message.
+    - "end": the summary.
+    - "failure": error (its class), message.
+
+    In a loop of your own, a "step" has step_ms and the names that were logged in it, and there are
+    no "epoch", "ranks" and "corruption".
     """
 
     kind: Kind
@@ -42,8 +50,9 @@ def is_training(options: Mapping[str, Any]) -> bool:
 class Wait(NamedTuple):
     """Rank 0's current wait.
 
-    seconds: its duration so far; 0 if rank 0 is not waiting. missing: the ranks that have not
-    arrived, if known.
+    Attributes:
+        seconds: its duration so far; 0 if rank 0 is not waiting.
+        missing: the ranks that have not arrived, if known.
     """
 
     seconds: float
@@ -86,9 +95,8 @@ def require_sinks(sinks: Any) -> None:
             "close"
         )
     for sink in sinks:
-        if not all(
-            callable(getattr(sink, name, None)) for name in ("open", "event", "close")
-        ) or isinstance(sink, type):
+        methods = (getattr(sink, name, None) for name in ("open", "event", "close"))
+        if not all(map(callable, methods)) or isinstance(sink, type):
             raise UsageError(
                 f"a sink is {type(sink).__name__}; expected an object with open(about), "
                 "event(event) and close()"

@@ -31,17 +31,19 @@ SECONDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120,
 class Exposition:
     """The metrics of a table, as objects of prometheus_client by name.
 
-    always: labels that all metrics have, with their values.
-
     A metric with labels is absent until it has a value.
+
+    Args:
+        table: the metrics by name.
+        always: labels that all metrics have, with their values.
     """
 
     def __init__(self, table: Mapping[str, Metric], always: Mapping[str, str] | None = None):
-        self.always = tuple((always or {}).values())
+        always = always or {}
+        self.always = tuple(always.values())
         self.registry = CollectorRegistry()
         self._metrics = {
-            name: self._register(name, metric, tuple(always or ()))
-            for name, metric in table.items()
+            name: self._register(name, metric, tuple(always)) for name, metric in table.items()
         }
         self._bound: dict[tuple[str, ...], Any] = {}
 
@@ -49,18 +51,19 @@ class Exposition:
         labels = (*always, *metric.labels)
         if metric.kind == "histogram":
             return Histogram(name, metric.about, labels, buckets=SECONDS, registry=self.registry)
-        return {"counter": Counter, "gauge": Gauge}[metric.kind](
-            name, metric.about, labels, registry=self.registry
-        )
+        metric_class = {"counter": Counter, "gauge": Gauge}[metric.kind]
+        return metric_class(name, metric.about, labels, registry=self.registry)
 
     def of(self, name: str, *labels: str) -> Any:
         """Return the metric with these values of its own labels."""
         key = (name, *labels)
-        if (metric := self._bound.get(key)) is None:
+        metric = self._bound.get(key)
+        if metric is None:
+            metric = self._metrics[name]
             values = (*self.always, *labels)
-            metric = self._bound[key] = (
-                self._metrics[name].labels(*values) if values else self._metrics[name]
-            )
+            if values:
+                metric = metric.labels(*values)
+            self._bound[key] = metric
         return metric
 
     def forget(self, name: str) -> None:
@@ -79,10 +82,9 @@ class Exposition:
         write_to_textfile(str(path), self.registry)
 
     def listen(self, host: str, port: int) -> tuple[int, Any]:
-        """Serve the metrics on a thread.
+        """Serve the metrics on a thread. Port 0 means any free port.
 
-        port: 0 for any free port. Returns the port, and a function that stops the server.
-
+        Returns: the port, and a function that stops the server.
         Raises: UsageError if the port cannot be used.
         """
         try:
@@ -90,20 +92,19 @@ class Exposition:
         except OSError as error:
             raise port_error(host, port, error) from None
 
-        def end() -> None:
+        def stop() -> None:
             server.shutdown()
             server.server_close()
             thread.join()
 
-        return server.server_port, end
+        return server.server_port, stop
 
 
 def require_free(host: str, port: int) -> None:
     """Raise UsageError if the port cannot be used."""
     try:
-        family, kind, _, _, address = socket.getaddrinfo(
-            host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
-        )[0]
+        addresses = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        family, kind, _, _, address = addresses[0]
         with socket.socket(family, kind) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             probe.bind(address)
@@ -113,11 +114,10 @@ def require_free(host: str, port: int) -> None:
 
 def port_error(host: str, port: int, error: OSError) -> UsageError:
     """Return the error for a port that cannot be used."""
-    why = (
-        "another program listens there"
-        if error.errno == errno.EADDRINUSE
-        else error.strerror or str(error)
-    )
+    if error.errno == errno.EADDRINUSE:
+        reason = "another program listens there"
+    else:
+        reason = error.strerror or str(error)
     return UsageError(
-        f"--metrics-port {host}:{port} cannot be used: {why}; choose another port, or 0 for any"
+        f"--metrics-port {host}:{port} cannot be used: {reason}; choose another port, or 0 for any"
     )

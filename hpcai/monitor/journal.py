@@ -1,7 +1,7 @@
-"""The journal of a run: events.jsonl has a JSON line for each event except steps, which go to the
-metrics file.
+"""The journal of a run, events.jsonl: a JSON line for each event except steps.
 
-A resumed run appends to the file, so the journal also shows the events that a later start repeated.
+Steps go to the metrics file. A resumed run appends to the journal, so it also shows the events that
+a later start repeated.
 """
 
 from __future__ import annotations
@@ -40,13 +40,12 @@ class Journal:
             self._write(event.kind, event.step, {} if event.kind == "end" else event.values)
 
     def close(self) -> None:
-        """Write the lines that are still buffered. The file is open only while lines are written."""
+        """Write the lines that are still buffered. The file is open only during a write."""
         self._lines.close()
 
     def _write(self, kind: str, step: int, values: dict[str, Any]) -> None:
-        self._lines.add(
-            strict_json.dumps({"kind": kind, "at": time(), **values, "step": step}).encode() + b"\n"
-        )
+        record = {"kind": kind, "at": time(), **values, "step": step}
+        self._lines.add(strict_json.dumps(record).encode() + b"\n")
         self._lines.flush()
         self._lines.release()
 

@@ -11,8 +11,10 @@ from typing import Literal, NamedTuple
 class Metric(NamedTuple):
     """A metric.
 
-    kind: its Prometheus type. about: its help text. labels: besides `run`, which all training
-    metrics have.
+    Attributes:
+        kind: its Prometheus type.
+        about: its help text.
+        labels: its labels besides `run`, which all training metrics have.
     """
 
     kind: Literal["counter", "gauge", "histogram"]

@@ -1,6 +1,4 @@
-"""The sink that exports a run's metrics to Prometheus: in a file for node_exporter's textfile
-collector, and on a port.
-"""
+"""The sink that exports metrics to Prometheus: in a textfile for node_exporter, and on a port."""
 
 from __future__ import annotations
 
@@ -45,7 +43,7 @@ GAUGES = {
 
 @dataclasses.dataclass
 class _StepSums:
-    """Sums over steps. sampled_s: the time of those that tell their samples."""
+    """Sums over steps. `sampled_s` is the time of those steps that report their samples."""
 
     steps: int = 0
     step_s: float = 0.0
@@ -62,6 +60,12 @@ class Prometheus:
     A run that succeeds, or stops in order to continue later, removes its file. After an error the
     file stays and names the error. A killed run leaves its file too; the alert rules recognize it
     by its timestamp.
+
+    Args:
+        run: the value of the label `run`.
+        textfile: the file to write, if any.
+        address: the host and port to listen on, if any.
+        wait: returns rank 0's current wait.
     """
 
     def __init__(
@@ -71,24 +75,23 @@ class Prometheus:
         address: tuple[str, int] | None,
         wait: Callable[[], Wait],
     ):
-        """run: the value of the label `run`.
-
-        address: the host and port to listen on. wait: returns rank 0's current wait.
-        """
         self.textfile = textfile
         self.address = address
         self.wait = wait
         self.failed = False
         self._exposition = Exposition(TRAINING, {"run": run})
         self._handlers = {
-            "ranks": self._compare, "epoch": self._evaluate, "checkpoint": self._save, "recovery": self._recover,
-            "failure": self._fail,
-        }  # fmt: skip
+            "ranks": self._on_ranks,
+            "epoch": self._on_epoch,
+            "checkpoint": self._on_checkpoint,
+            "recovery": self._on_recovery,
+            "failure": self._on_failure,
+        }
         self._steps = deque[Event]()
-        self._counting = threading.Lock()
-        self._closed, self._thread = (
-            threading.Event(),
-            threading.Thread(target=self._write_periodically, name="hpcai metrics", daemon=True),
+        self._sums_lock = threading.Lock()
+        self._closed = threading.Event()
+        self._thread = threading.Thread(
+            target=self._write_periodically, name="hpcai metrics", daemon=True
         )
         self._stop_server: Callable[[], None] = lambda: None
         self._warned = False
@@ -111,13 +114,13 @@ class Prometheus:
         self._thread.start()
 
     def event(self, event: Event) -> None:
-        """Update the metrics. A step is only queued, to keep it fast; the writer thread counts it."""
+        """Update the metrics. A step is only queued, for speed; the writer thread counts it."""
         if event.kind == "step":
             self._steps.append(event)
             if len(self._steps) >= MAX_QUEUED_STEPS:
                 self._count()
-        elif (handler := self._handlers.get(event.kind)) is not None:
-            handler(event.step, event.values)
+        elif event.kind in self._handlers:
+            self._handlers[event.kind](event.step, event.values)
 
     def close(self) -> None:
         """Stop the server, and write the file for the last time or remove it."""
@@ -136,7 +139,8 @@ class Prometheus:
     def _listen(self, host: str, port: int) -> None:
         try:
             port, self._stop_server = self._exposition.listen(host, port)
-            _print(f"metrics are at http://{f'[{host}]' if ':' in host else host}:{port}/metrics")
+            url_host = f"[{host}]" if ":" in host else host  # IPv6
+            _print(f"metrics are at http://{url_host}:{port}/metrics")
         except UsageError as error:  # the port was free on the machine of the first rank 0
             log.warn(str(error))
 
@@ -176,7 +180,7 @@ class Prometheus:
 
     def _count(self) -> None:
         """Add the queued steps to the sums, and keep the last value of each field."""
-        with self._counting:
+        with self._sums_lock:
             sums = self._sums
             while self._steps:
                 _, self._step, values = self._steps.popleft()
@@ -184,28 +188,32 @@ class Prometheus:
                 seconds = values["step_ms"] / 1e3
                 sums.steps += 1
                 sums.step_s += seconds
-                if 0 <= (speed := values.get("samples_per_s", -1)) < math.inf:
-                    # a loop may log anything
-                    sums.samples += speed * seconds
+                # A loop may log anything under these names.
+                samples_per_s = values.get("samples_per_s", -1)
+                if 0 <= samples_per_s < math.inf:
+                    sums.samples += samples_per_s * seconds
                     sums.sampled_s += seconds
-                if 0 <= (comm_ms := values.get("comm_ms", -1)) < math.inf:
+                comm_ms = values.get("comm_ms", -1)
+                if 0 <= comm_ms < math.inf:
                     sums.comm_s += comm_ms / 1e3
 
     def _publish(self) -> None:
+        """Update the metrics of steps, with rates over the time since the last call."""
         self._count()
-        with self._counting:
+        with self._sums_lock:
             sums = dataclasses.replace(self._sums)
             last = dict(self._last)
-        before = self._published
+        previous = self._published
         self._published = sums
-        if sums.steps == before.steps:
+        if sums.steps == previous.steps:
             return
         self._advance(self._step, "steps_total")
         self._advance(sums.step_s, "step_seconds_total")
-        if sums.sampled_s > before.sampled_s:
-            self._metric("samples_per_second").set(
-                (sums.samples - before.samples) / (sums.sampled_s - before.sampled_s)
+        if sums.sampled_s > previous.sampled_s:
+            samples_per_s = (sums.samples - previous.samples) / (
+                sums.sampled_s - previous.sampled_s
             )
+            self._metric("samples_per_second").set(samples_per_s)
             self._advance(sums.samples, "samples_total")
         if "comm_ms" in last:
             self._advance(sums.comm_s, "communication_seconds_total")
@@ -214,20 +222,19 @@ class Prometheus:
                 self._metric(name).set(last[key])
         if self._is_training:
             return
-        if sums.step_s > before.step_s:
-            self._metric("steps_per_second").set(
-                (sums.steps - before.steps) / (sums.step_s - before.step_s)
-            )
+        if sums.step_s > previous.step_s:
+            steps_per_s = (sums.steps - previous.steps) / (sums.step_s - previous.step_s)
+            self._metric("steps_per_second").set(steps_per_s)
         for name, value in last.items():
             if name not in ("step", "step_ms") and value is not None:
                 self._metric("logged", name).set(value)
 
     def _advance(self, total: float, *name: str) -> None:
-        """Advance a counter to this total. name: the metric's name, then the values of its labels."""
+        """Advance a counter to this total. `name` is the metric's name, then its labels' values."""
         self._metric(*name).inc(max(0.0, total - self._totals.get(name, 0.0)))
         self._totals[name] = total
 
-    def _compare(self, step: int, values: dict[str, Any]) -> None:
+    def _on_ranks(self, step: int, values: dict[str, Any]) -> None:
         for name in ("waiting_share", "late_rank", "residual", "free_bytes"):
             if values.get(name) is not None:
                 self._metric(name).set(values[name])
@@ -237,23 +244,23 @@ class Prometheus:
         for source, total in joules.items():
             self._advance(total, "joules_total", source)
         if not joules:
-            # counters that have vanished leave no old number
+            # Counters that have vanished must not leave a stale value.
             self._exposition.forget("hpcai_train_joules_total")
 
-    def _evaluate(self, step: int, values: dict[str, Any]) -> None:
+    def _on_epoch(self, step: int, values: dict[str, Any]) -> None:
         for name in ("test_loss", "test_accuracy"):
             if values.get(name) is not None:
                 self._metric(name).set(values[name])
 
-    def _save(self, step: int, values: dict[str, Any]) -> None:
+    def _on_checkpoint(self, step: int, values: dict[str, Any]) -> None:
         self._metric("checkpoint_timestamp_seconds").set(time.time())
 
-    def _recover(self, step: int, values: dict[str, Any]) -> None:
+    def _on_recovery(self, step: int, values: dict[str, Any]) -> None:
         self._metric("recoveries_total").inc()
         self._metric("lost_ranks_total").inc(len(values["lost"]))
         self._metric("ranks").set(values["ranks"])
 
-    def _fail(self, step: int, values: dict[str, Any]) -> None:
+    def _on_failure(self, step: int, values: dict[str, Any]) -> None:
         self.failed = True
         self._metric("failed", values["error"]).set(1)
 

@@ -50,26 +50,23 @@ class MetricsFile(AppendFile):
         if self._begun:
             super().open()
             return
-        valid_bytes, last = (
-            _find_resume_point(self.path, self.after_step)
-            if self.after_step and self.path.is_file()
-            else (0, 0)
-        )
+        valid_bytes = last_step = 0
+        if self.after_step and self.path.is_file():
+            valid_bytes, last_step = _find_resume_point(self.path, self.after_step)
         super().open()
         if valid_bytes:
             os.truncate(self.path, valid_bytes)
         else:
             self.path.open("wb").close()
-        self._waiting[:0] = b"".join(
-            _line(record) for record in self._backlog if record["step"] > last
-        )
+        missing = [record for record in self._backlog if record["step"] > last_step]
+        self._waiting[:0] = b"".join(map(_format_line, missing))  # before all other buffered lines
         self._begun = True
 
     def write(self, record: dict[str, Any]) -> None:
         """Add one line.
 
-        The caller leaves the dict unchanged. Lines are flushed about once a second, when a line is
-        added.
+        The caller must not change the dict afterwards. Lines are flushed about once a second, when
+        a line is added.
         """
         self._records.append(record)
         if len(self._records) >= KEPT_STEPS // 2 or perf_counter() - self.flushed > FLUSH_S:
@@ -80,19 +77,20 @@ class MetricsFile(AppendFile):
         self.flushed = perf_counter()
         records = self._records
         self._records = []
-        self.add(_lines(records))
+        self.add(_format_lines(records))
         super().flush()
 
 
-def _lines(records: list[dict[str, Any]]) -> bytes:
+def _format_lines(records: list[dict[str, Any]]) -> bytes:
     """Return a line for each record.
 
     Records of plain numbers fill a template, which is faster than the encoder.
     """
     values = tuple(itertools.chain.from_iterable(map(dict.values, records)))
     if set(map(type, values)) <= {int, float} and math.isfinite(sum(values)):
-        return ("".join(map(_template, map(tuple, records))) % values).encode()
-    return b"".join(map(_line, records))
+        template = "".join(map(_template, map(tuple, records)))  # by each record's keys
+        return (template % values).encode()
+    return b"".join(map(_format_line, records))
 
 
 @functools.lru_cache(maxsize=256)
@@ -101,35 +99,37 @@ def _template(names: tuple[str, ...]) -> str:
     return "{" + ", ".join(fields) + "}\n"
 
 
-def _line(record: dict[str, Any]) -> bytes:
+def _format_line(record: dict[str, Any]) -> bytes:
     return strict_json.dumps(record).encode() + b"\n"
 
 
 def _find_resume_point(path: Path, after_step: int) -> tuple[int, int]:
-    """Return where the last complete line of a step up to `after_step` ends, in bytes, and its
-    step; (0, 0) if there is none.
+    """Find the last complete line of a step up to `after_step`.
 
     The search begins at the end, since a long run has a long file.
+
+    Returns: the offset at which that line ends, and its step; (0, 0) if there is none.
     """
     with path.open("rb") as file:
         size = file.seek(0, os.SEEK_END)
-        tail = TAIL_BYTES
+        tail_bytes = TAIL_BYTES
         while True:
-            begin = file.seek(max(0, size - tail))
+            begin = file.seek(max(0, size - tail_bytes))
             end = size
             tail_lines = file.read(size - begin).splitlines(keepends=True)
-            # the first line may be incomplete
-            for line in reversed(tail_lines[1 if begin else 0 :]):
-                step = _step(line) if line.endswith(b"\n") else None
+            if begin:
+                del tail_lines[:1]  # the first line may be incomplete
+            for line in reversed(tail_lines):
+                step = _parse_step(line) if line.endswith(b"\n") else None
                 if step is not None and step <= after_step:
                     return end, step
                 end -= len(line)
             if not begin:
                 return 0, 0
-            tail *= 4
+            tail_bytes *= 4
 
 
-def _step(line: bytes) -> int | None:
+def _parse_step(line: bytes) -> int | None:
     """Return the step of a line of metrics; None if the line is not valid."""
     try:
         return int(json.loads(line)["step"])
@@ -138,7 +138,7 @@ def _step(line: bytes) -> int | None:
 
 
 def lines(path: Path) -> list[str]:
-    """Return the complete lines of a metrics file. A last line that a crash cut short is left out."""
+    """Return the complete lines of a metrics file, without one that a crash has cut short."""
     if not path.exists():
         return []
     with path.open(encoding="utf-8") as file:

@@ -30,8 +30,10 @@ The metrics file has all steps.
 """
 
 NAMES = {
-    "step": {"loss": "train/loss", "lr": "train/learning_rate", "grad_norm": "train/gradient_norm"}
-    | {
+    "step": {
+        "loss": "train/loss",
+        "lr": "train/learning_rate",
+        "grad_norm": "train/gradient_norm",
         "samples_per_s": "speed/samples_per_s",
         "step_ms": "speed/step_ms",
         "comm_ms": "speed/communication_ms",
@@ -41,8 +43,9 @@ NAMES = {
         "test_accuracy": "test/accuracy",
         "test_mae": "test/mae",
         "test_rmse": "test/rmse",
-    }
-    | {"validation_loss": "validation/loss", "validation_accuracy": "validation/accuracy"},
+        "validation_loss": "validation/loss",
+        "validation_accuracy": "validation/accuracy",
+    },
     "ranks": {"waiting_share": "speed/waiting_share", "residual": "train/residual"},
 }
 """Event kind -> key of a value -> the tag of its scalar, for hpcai.train.
@@ -60,7 +63,7 @@ class TensorBoard:
 
     def __init__(self, folder: Path):
         self.folder = folder
-        self._shown = 0.0
+        self._last_write_time = 0.0
         self._size = 0
         self._warned = False
         self._file: BinaryIO | None = None
@@ -81,19 +84,19 @@ class TensorBoard:
         self._size = self._file.tell()
         self._write(Record(file_version="brain.Event:2"))
         if about["step"]:
-            self._write(
-                Record(step=about["step"] + 1, session_log=SessionLog(status=SessionLog.START))
-            )
+            # This record makes TensorBoard hide what earlier files have from that step on.
+            restart = SessionLog(status=SessionLog.START)
+            self._write(Record(step=about["step"] + 1, session_log=restart))
 
     def event(self, event: Event) -> None:
         """Write the event's numbers.
 
-        Of a step only note them, until STEP_S have passed or another event comes.
+        Those of a step are only noted, until STEP_S have passed or another event comes.
         """
         if event.kind == "step":
             for key in event.values:
                 self._unwritten[key] = event
-            if perf_counter() - self._shown >= STEP_S:
+            if perf_counter() - self._last_write_time >= STEP_S:
                 self._write_steps()
             return
         self._write_steps()
@@ -116,7 +119,7 @@ class TensorBoard:
 
     def _write_steps(self) -> None:
         """Write the newest value of each name, under its own step."""
-        self._shown = perf_counter()
+        self._last_write_time = perf_counter()
         unwritten = self._unwritten
         self._unwritten = {}
         by_step = defaultdict[int, dict[str, Any]](dict)
@@ -127,37 +130,29 @@ class TensorBoard:
             self._write_scalars("step", step, by_step[step])
 
     def _write_scalars(self, kind: str, step: int, values: dict[str, Any]) -> None:
-        tags = (
-            NAMES.get(kind, {})
-            if self._is_training
-            else {name: name for name in values if name != "step"}
-        )
-        named = ((tag, values.get(key)) for key, tag in tags.items())
-        if scalars := [
-            Summary.Value(tag=tag, simple_value=float(number))
-            for tag, number in named
-            if number is not None
-        ]:
+        if self._is_training:
+            tags = NAMES.get(kind, {})
+        else:
+            tags = {name: name for name in values if name != "step"}
+        scalars = [
+            Summary.Value(tag=tag, simple_value=float(values[key]))
+            for key, tag in tags.items()
+            if values.get(key) is not None
+        ]
+        if scalars:
             self._write(Record(step=step, summary=Summary(value=scalars)))
 
     def _write(self, record: Record) -> None:
-        """Append a record: its length, the length's checksum, its content, and the content's
-        checksum.
-        """
+        """Append a record in the TFRecord format: its length and content, each with a checksum."""
         if self._file is None:
             return
         record.wall_time = time()
         content = record.SerializeToString()
         length = struct.pack("<Q", len(content))
-        raw = (
-            length
-            + struct.pack("<I", masked_crc32c(length))
-            + content
-            + struct.pack("<I", masked_crc32c(content))
-        )
+        raw = _with_checksum(length) + _with_checksum(content)
         try:
             if self._file.write(raw) != len(raw):
-                # TensorBoard reads nothing after a part of a record
+                # TensorBoard reads nothing after a partial record.
                 self._file.truncate(self._size)
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
             self._size += len(raw)
@@ -166,6 +161,9 @@ class TensorBoard:
 
     def _warn(self, path: Path, error: OSError) -> None:
         if not self._warned:
-            warning = f"{path} cannot be written: {error.strerror or error}; the run continues"
-            log.warn(warning)
+            log.warn(f"{path} cannot be written: {error.strerror or error}; the run continues")
         self._warned = True
+
+
+def _with_checksum(data: bytes) -> bytes:
+    return data + struct.pack("<I", masked_crc32c(data))

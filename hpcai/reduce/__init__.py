@@ -1,5 +1,4 @@
-"""Reducers join codecs and collectives: they compute the mean of an array over all ranks with fewer
-bytes.
+"""Reducers combine codecs and collectives to average an array over all ranks with fewer bytes.
 
 Programs use `GradientReducer` (gradients.py). It and `hpcai.train` get their reducers from
 compression.py.

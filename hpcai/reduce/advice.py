@@ -1,5 +1,4 @@
-"""Predicts the time of each way to reduce a gradient on this machine, from the measured times of
-communication and of coding.
+"""Predicts the time of each way to reduce a gradient, from measurements on this machine.
 
 For each collective, a curve of seconds over bytes is measured, up to sizes that take a tenth of a
 second. Beyond these sizes, a byte costs as much as in the curve's last segment. Coding is timed on
@@ -23,6 +22,7 @@ import numpy as np
 from hpcai.comm.background import Background
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.levels import Levels, layout_of, levels_of
+from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array
 from hpcai.reduce.bucket import BucketPart, BucketReducer
 from hpcai.reduce.counting import Counting, Sent, SilentRank, node_bytes, sent_bytes
@@ -43,10 +43,10 @@ class TimeCurve(NamedTuple):
     seconds: tuple[float, ...]
 
     def at(self, nbytes: int) -> float:
-        """Return the seconds for an array of `nbytes` bytes: linear between the measured points and
-        beyond the last.
+        """Return the seconds for an array of `nbytes` bytes, by linear inter- or extrapolation.
 
-        >>> TimeCurve((0, 100, 200), (1.0, 2.0, 4.0)).at(50), TimeCurve((0, 100, 200), (1.0, 2.0, 4.0)).at(300)
+        >>> curve = TimeCurve((0, 100, 200), (1.0, 2.0, 4.0))
+        >>> curve.at(50), curve.at(300)
         (1.5, 6.0)
         """
         last = self.sizes[-1]
@@ -59,10 +59,14 @@ class TimeCurve(NamedTuple):
 class LinkModel(NamedTuple):
     """The measured speed of the connection between ranks.
 
-    curves: one for each kind of collective; with two levels also for those on a node, as "node
-    allgather". The other fields describe `allgather_each`, with two levels along a rail while all
-    rails send. call_s: seconds of a call, in which the core is busy. byte_s: seconds per byte.
-    hidden: the fraction of the bytes' time that can overlap with coding.
+    Attributes:
+        curves: one for each kind of collective; with two levels also for those within a node,
+            under keys such as "node allgather".
+        call_s: the seconds per call, during which the core is busy.
+        byte_s: the seconds per byte.
+        hidden: the fraction of the transfer time that can overlap with coding.
+
+    The last three describe `allgather_each`; with two levels, along a rail while all rails send.
     """
 
     curves: dict[str, TimeCurve]
@@ -74,10 +78,13 @@ class LinkModel(NamedTuple):
 class Prediction(NamedTuple):
     """The predicted cost of one --compress choice, summed over all buckets.
 
-    coding_s: seconds of coding that communication does not hide. wire_s: seconds of communication.
-    sent: bytes that a rank sends; on several nodes, bytes that leave a node. last_s: seconds of
-    communication for the last bucket. hidden_s: seconds of communication that the backward pass
-    hides (see `with_overlap`).
+    Attributes:
+        name: the reducer's name.
+        coding_s: seconds of coding that communication does not hide.
+        wire_s: seconds of communication.
+        sent: bytes that a rank sends; on several nodes, bytes that leave a node.
+        last_s: seconds of communication for the last bucket.
+        hidden_s: seconds of communication that the backward pass hides (see `with_overlap`).
     """
 
     name: str
@@ -98,16 +105,18 @@ def measure_link(comm: Communicator, largest: int, algorithm: str = "auto") -> L
 
     The result is the same on all ranks. Collective.
 
-    algorithm: used for all-reduces. Gradients have their own curve, since they are symmetric
-    arrays, which are faster on a node.
+    All-reduces use `algorithm`. Gradients have their own curve, since they are symmetric arrays,
+    which are faster on a node.
     """
     allreduce = partial(comm.allreduce, op="mean", algorithm=algorithm)
+
+    def allgather_bytes(x: Array) -> Array:
+        return comm.allgather(x.view(np.uint8))
+
     curves = {
         "gradient": _measure_curve(comm, allreduce, comm.symmetric_empty, largest),
         "allreduce": _measure_curve(comm, allreduce, np.empty, largest),
-        "allgather": _measure_curve(
-            comm, lambda x: comm.allgather(x.view(np.uint8)), np.empty, largest
-        ),
+        "allgather": _measure_curve(comm, allgather_bytes, np.empty, largest),
         "alltoall": _measure_curve(comm, comm.alltoall, np.empty, largest),
     }
     levels = comm.levels()
@@ -133,11 +142,10 @@ def predict(
     levels = levels_of(comm)
     for n, reducer in reducers:
         gradient = np.random.default_rng([comm.rank, n]).standard_normal(n, np.float32)
-        bucket = (
-            reducer
-            if isinstance(reducer, BucketReducer)
-            else BucketReducer([BucketPart(slice(0, n), reducer)])
-        )
+        if isinstance(reducer, BucketReducer):
+            bucket = reducer
+        else:
+            bucket = BucketReducer([BucketPart(slice(0, n), reducer)])
         counting = Counting(SilentRank(comm.rank, comm.size, layout), gradient=gradient)
         timings = _measure_coding(bucket, gradient, comm, counting)
         if levels is None:
@@ -151,14 +159,17 @@ def predict(
         last_s = traffic.calls_s + stream_s
         comm_s += last_s
         sent += traffic.sent
-    return Prediction(reducers[0][1].name, coding_s, comm_s, sent, last_s)
+    _, first_reducer = reducers[0]
+    return Prediction(first_reducer.name, coding_s, comm_s, sent, last_s)
 
 
 class _Traffic(NamedTuple):
     """The communication of one reduction.
 
-    calls_s: the seconds that coding cannot overlap. streamed_bytes: of the arrays in streams. sent:
-    as in `Prediction`.
+    Attributes:
+        calls_s: the seconds that coding cannot overlap.
+        streamed_bytes: the bytes of the arrays in streams.
+        sent: as in `Prediction`.
     """
 
     calls_s: float
@@ -169,9 +180,8 @@ class _Traffic(NamedTuple):
 def _traffic(calls: Sequence[Sent], link: LinkModel, ranks: int) -> _Traffic:
     """Return the traffic of a rank's calls on one level."""
     streamed_bytes = sum(call.nbytes for call in calls if call.beside)
-    return _Traffic(
-        _calls_s(calls, link), streamed_bytes, sum(sent_bytes(call, ranks) for call in calls)
-    )
+    sent = sum(sent_bytes(call, ranks) for call in calls)
+    return _Traffic(_calls_s(calls, link), streamed_bytes, sent)
 
 
 def _traffic_by_node(
@@ -181,11 +191,15 @@ def _traffic_by_node(
     streamed_bytes = sum(call.nbytes for call in calls if call.beside)
     along_rail = sum(node_bytes(call, comm.layout) for call in calls if call.level == "rail")
     among_all = sum(node_bytes(call, comm.layout) for call in calls if call.level == "all")
-    node_streamed, along_rails = levels.node.allreduce(
-        np.array([streamed_bytes, along_rail], np.float64)
+    node_sums = levels.node.allreduce(np.array([streamed_bytes, along_rail], np.float64))
+    node_streamed, along_rails = node_sums
+    local = _Traffic(
+        calls_s=_calls_s(calls, link),
+        streamed_bytes=node_streamed / levels.rails,
+        sent=along_rails + among_all,
     )
-    own = _Traffic(_calls_s(calls, link), node_streamed / levels.rails, along_rails + among_all)
-    return _Traffic(*comm.allreduce(np.array(own, np.float64), "max").tolist())
+    maxima = comm.allreduce(np.array(local, np.float64), "max")
+    return _Traffic(*maxima.tolist())
 
 
 def _calls_s(calls: Sequence[Sent], link: LinkModel) -> float:
@@ -195,21 +209,23 @@ def _calls_s(calls: Sequence[Sent], link: LinkModel) -> float:
         if call.beside:
             seconds += link.call_s
         else:
-            seconds += link.curves[f"node {call.kind}" if call.level == "node" else call.kind].at(
-                call.nbytes
-            )
+            kind = f"node {call.kind}" if call.level == "node" else call.kind
+            seconds += link.curves[kind].at(call.nbytes)
     return seconds
 
 
 def with_overlap(
     predictions: Sequence[Prediction], share: float, backward_s: float
 ) -> list[Prediction]:
-    """Return the predictions for a run that reduces buckets while the backward pass computes the
-    next ones.
+    """Return the predictions for a run that overlaps reductions with the backward pass.
 
-    share: the fraction of the overlapping time that is saved (see `measure_overlap`). The last
-    bucket is full only when the backward pass ends. Coding takes the core from the backward pass,
-    so overlapping these two saves nothing.
+    The last bucket is full only when the backward pass ends, so it is never hidden. Coding takes
+    the core from the backward pass, so overlapping these two saves nothing.
+
+    Args:
+        predictions: without overlap.
+        share: the fraction of the overlapping time that is saved (see `measure_overlap`).
+        backward_s: the seconds of the backward pass.
     """
     return [
         prediction._replace(hidden_s=share * min(prediction.wire_s - prediction.last_s, backward_s))
@@ -225,15 +241,16 @@ def measure_overlap(comm: Communicator, nbytes: int) -> float:
     Returns: the saved fraction of the shorter of both times, 0 to 1; the same on all ranks.
     """
     x = comm.symmetric_empty(max(1, nbytes // 4))
-    factor = np.zeros((256, 256), np.float32)
+    matrix = np.zeros((256, 256), np.float32)
     background = Background()
     _fill(x)
     reducing_s = measure_seconds(comm, partial(comm.allreduce, x, "mean"))
-    products = max(1, round(reducing_s / measure_seconds(comm, lambda: factor @ factor)))
+    matmul_s = measure_seconds(comm, lambda: matrix @ matrix)
+    matmuls = max(1, round(reducing_s / matmul_s))
 
     def compute() -> None:
-        for _ in range(products):
-            factor @ factor
+        for _ in range(matmuls):
+            matrix @ matrix
 
     def both() -> None:
         background.start(comm.allreduce, x, "mean")
@@ -242,17 +259,15 @@ def measure_overlap(comm: Communicator, nbytes: int) -> float:
 
     computing_s = measure_seconds(comm, compute)
     both_s = measure_seconds(comm, both)
-    return float(
-        np.clip((reducing_s + computing_s - both_s) / min(reducing_s, computing_s), 0.0, 1.0)
-    )
+    saved_s = reducing_s + computing_s - both_s
+    return float(np.clip(saved_s / min(reducing_s, computing_s), 0.0, 1.0))
 
 
 def best(predictions: Sequence[Prediction], gain: float = 1.05) -> Prediction:
-    """Return the fastest prediction if it is faster than the first by a factor of `gain`; otherwise
-    the first.
-    """
-    quickest = min(predictions, key=lambda prediction: prediction.seconds)
-    return quickest if predictions[0].seconds > gain * quickest.seconds else predictions[0]
+    """Return the fastest prediction if it beats the first by a factor of `gain`, else the first."""
+    baseline = predictions[0]
+    fastest = min(predictions, key=lambda prediction: prediction.seconds)
+    return fastest if baseline.seconds > gain * fastest.seconds else baseline
 
 
 def _fill(x: Array) -> None:
@@ -266,10 +281,12 @@ def _measure_curve(
     allocate: Callable[..., Array],
     largest: int,
 ) -> TimeCurve:
+    """Time `call` on arrays that grow fourfold, up to `largest` bytes or LONGEST_S seconds."""
     sizes: list[int] = []
     seconds: list[float] = []
     width = 16
     max_bytes = max(largest, 1024)
+    max_width = ceil_div(max_bytes, 4 * comm.size)
     while True:
         x = allocate((comm.size, width), np.float32)
         _fill(x)
@@ -277,19 +294,18 @@ def _measure_curve(
         seconds.append(measure_seconds(comm, partial(call, x)))
         if x.nbytes >= max_bytes or seconds[-1] > LONGEST_S:
             return TimeCurve(tuple(sizes), tuple(seconds))
-        width = min(4 * width, max(width + 1, -(-max_bytes // (4 * comm.size))))
+        width = min(4 * width, max(width + 1, max_width))
 
 
 def _measure_stream(comm: Communicator, levels: Levels | None = None) -> tuple[float, float, float]:
-    """Return the seconds per call and per byte of a stream of all-gathers, and the fraction of
-    copying that the bytes hide.
+    """Measure `call_s`, `byte_s` and `hidden` of `LinkModel` on a stream of all-gathers.
 
     Three streams are timed: long arrays, long arrays with copies, short arrays with copies. The
     copies for an array take about as long as its all-gather. That time is measured on long arrays:
     a curve of small arrays, extended to long arrays, would turn a disturbance of its last points
     into thousands of copies.
 
-    levels: if given, the streams run along all rails at once.
+    If `levels` is given, the streams run along all rails at once.
     """
     group = comm if levels is None else levels.rail
     source = np.zeros(4 * PART_BYTES, np.uint8)
@@ -315,10 +331,9 @@ def _measure_stream(comm: Communicator, levels: Levels | None = None) -> tuple[f
     copying_s = measure_seconds(comm, lambda: sum(1 for _ in with_copies([source] * count, copies)))
     calls_s = max(0.0, stream_s(8 * group.size, copies) - copying_s)
     bytes_s = max(1e-9, stream_s(PART_BYTES, 0) - calls_s)
-    hidden = (bytes_s + copying_s + calls_s - stream_s(PART_BYTES, copies)) / min(
-        bytes_s, copying_s
-    )
-    return calls_s / count, bytes_s / (count * PART_BYTES), min(1.0, max(0.0, hidden))
+    saved_s = bytes_s + copying_s + calls_s - stream_s(PART_BYTES, copies)
+    hidden = min(1.0, max(0.0, saved_s / min(bytes_s, copying_s)))
+    return calls_s / count, bytes_s / (count * PART_BYTES), hidden
 
 
 def _measure_coding(
@@ -339,24 +354,25 @@ def _measure_coding(
         comm.barrier()
         begin = perf_counter()
         reducer.reduce(gradient, counting)
-        timing[:] = (
-            perf_counter() - begin - sum(call.seconds for call in counting.calls),
-            counting.beside_s,
-        )
+        coding_s = perf_counter() - begin - sum(call.seconds for call in counting.calls)
+        timing[:] = (coding_s, counting.beside_s)
     comm.allreduce(timings, "max")
     return [(spent, min(spent, overlap_s)) for spent, overlap_s in timings[1:].tolist()]
 
 
 def measure_seconds(comm: Communicator, call: Callable[[], object]) -> float:
-    """Return the lower quartile of the times of 5 calls (3 if they take long), after one warm-up
-    call.
+    """Return the lower quartile of the times of 5 calls (3 if they are slow), after a warm-up.
 
     The slowest rank's time counts. Disturbances, above all lost packets, only make a call longer.
     """
     times: list[float] = []
-    while len(times) <= REPEATS and not (len(times) > 3 and sum(times) > 2 * LONGEST_S):
+    while len(times) <= REPEATS:
         comm.barrier()
         begin = perf_counter()
         call()
-        times.append(float(comm.allreduce(np.array([perf_counter() - begin]), "max")[0]))
-    return sorted(times[1:])[len(times[1:]) // 4]
+        elapsed = np.array([perf_counter() - begin])
+        times.append(float(comm.allreduce(elapsed, "max")[0]))
+        if len(times) > 3 and sum(times) > 2 * LONGEST_S:
+            break
+    after_warmup = sorted(times[1:])
+    return after_warmup[len(after_warmup) // 4]

@@ -1,5 +1,6 @@
-"""Moves the blocks of one payload into a row for each rank and back, in a few numpy calls for any
-number of ranks.
+"""Distributes the blocks of one payload to one row per rank, and collects them again.
+
+This takes a few numpy calls for any number of ranks.
 
 It serves codecs that encode each block of 256 elements by itself, without random numbers, into one
 array of *fields*: for int8, 4 bytes of each block (the scales), then 256 bytes of each block (the
@@ -20,9 +21,9 @@ from hpcai.ops.blocks import block_count
 
 
 def mark_fields(codec: Codec, field_bytes: Sequence[int]) -> None:
-    """Mark a codec as being of this kind. The mark is no field, since programs unpack codecs.
+    """Record the bytes that one block takes in each field of a codec's payload.
 
-    field_bytes: what a block has in each field.
+    This is not a field of `Codec`, because programs unpack that tuple.
     """
     vars(codec.put)["field_bytes"] = field_bytes
 
@@ -33,10 +34,12 @@ def fields_of(codec: Codec) -> Sequence[int]:
 
 
 class BlockRows:
-    """The place of each block of n elements: in the row of the rank that owns it (see `owned_chunk`
-    of combine.py).
+    """Maps each block of n elements to a position in the row of the rank that owns it.
 
-    row_bytes: the bytes that a row needs.
+    Ownership is as in `owned_chunk` of combine.py.
+
+    Attributes:
+        row_bytes: the bytes that a row needs.
 
     >>> table, rows = BlockRows(3 * 256, ranks=2, field_bytes=(1, 2)), np.zeros((2, 6), np.uint8)
     >>> table.pack(rows, np.uint8([1, 2, 3, 10, 11, 20, 21, 30, 31]))
@@ -47,15 +50,14 @@ class BlockRows:
     """
 
     def __init__(self, n: int, ranks: int, field_bytes: Sequence[int]):
-        """field_bytes: what a block has in each field."""
+        """field_bytes: the bytes that one block takes in each field."""
         blocks = block_count(n)
         starts = blocks * np.arange(ranks + 1) // ranks
         counts = np.diff(starts)
         self._row_of = np.repeat(np.arange(ranks), counts)
         self._column_of = np.arange(blocks) - starts[self._row_of]
-        self._fields = [
-            slice(*ends) for ends in itertools.pairwise([0, *itertools.accumulate(field_bytes)])
-        ]
+        offsets = [0, *itertools.accumulate(field_bytes)]
+        self._fields = [slice(start, stop) for start, stop in itertools.pairwise(offsets)]
         self._block_bytes = sum(field_bytes)
         self.row_bytes = int(counts.max()) * self._block_bytes
 
@@ -65,13 +67,13 @@ class BlockRows:
         column_of = self._column_of[blocks]
         count = len(row_of)
         flat = encoded.view(np.uint8)
-        if missing := count * self._block_bytes - flat.size:
-            flat = np.concatenate([flat, np.zeros(missing, np.uint8)])
+        padding = count * self._block_bytes - flat.size
+        if padding:
+            flat = np.concatenate([flat, np.zeros(padding, np.uint8)])
         cells = self._cells(rows)
         for field in self._fields:
-            cells[row_of, column_of, field] = flat[
-                count * field.start : count * field.stop
-            ].reshape(count, -1)
+            values = flat[count * field.start : count * field.stop]
+            cells[row_of, column_of, field] = values.reshape(count, -1)
 
     def unpack(self, rows: Array) -> Array:
         """Return the bytes of the payload of all blocks; a short last block is padded."""

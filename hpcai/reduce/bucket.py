@@ -36,9 +36,12 @@ from hpcai.reduce.reducer import Reducer, State, chunks_of
 class BucketPart:
     """Neighboring arrays of a bucket that use the same codec and are reduced together.
 
-    where: the part's slice of the bucket. reducer: the codec and its collective, without error
-    feedback. feedback: whether to use error feedback. residual: this rank's residual; None without
-    feedback or compression. state: the reducer's state.
+    Attributes:
+        where: the part's slice of the bucket.
+        reducer: the codec and its collective, without error feedback.
+        feedback: whether to use error feedback.
+        residual: this rank's residual; None without feedback or compression.
+        state: the reducer's state.
     """
 
     where: slice
@@ -49,18 +52,15 @@ class BucketPart:
 
     @property
     def owner_residual(self) -> Array | None:
-        """This rank's residual as the owner of a chunk (see `by_scatter`); None if the part has no
-        such residual.
-        """
-        return (
-            self.state.owed
-            if self.residual is not None and isinstance(self.state, ScatterState)
-            else None
-        )
+        """This rank's residual as the owner of a chunk (see `by_scatter`), or None."""
+        if self.residual is not None and isinstance(self.state, ScatterState):
+            return self.state.owed
+        return None
 
     def rail_chunk(self, layout: NodeLayout, rank: int) -> slice | None:
-        """Return the slice of the part for which `rank` holds its node's residual; None if every
-        rank has its own residual.
+        """Return the slice of the part for which `rank` holds its node's residual.
+
+        Returns None if every rank has its own residual.
         """
         chunks = chunks_of(self.reducer)
         if self.residual is None or chunks is None or not has_two_levels(layout):
@@ -72,18 +72,22 @@ class BucketPart:
 class BucketReducer:
     """Replaces one bucket of gradients by its mean over ranks, step after step.
 
-    parts: consecutive, they cover the bucket. smallest: parts with fewer elements are not
-    compressed, since only latency matters for them. warmup: the number of first steps that are not
-    compressed, since their gradients vary widely.
+    Args:
+        parts: consecutive parts that cover the bucket.
+        smallest: parts with fewer elements are not compressed, since only latency matters for them.
+        warmup: the number of first steps that are not compressed, since their gradients vary
+            widely.
     """
 
     def __init__(self, parts: Sequence[BucketPart], smallest: int = 0, warmup: int = 0):
         self.parts = parts
         self.smallest = smallest
         self.warmup = warmup
-        self.name = " and ".join(
-            dict.fromkeys(part.reducer.name + ", error feedback" * part.feedback for part in parts)
-        )
+        names = [
+            f"{part.reducer.name}, error feedback" if part.feedback else part.reducer.name
+            for part in parts
+        ]
+        self.name = " and ".join(dict.fromkeys(names))
         self.steps = 0
         self.cost = CostRecord()
         self._last_layout: NodeLayout | None = None  # of the last compressed reduction on a GPU
@@ -131,28 +135,27 @@ class BucketReducer:
             self.reduce(x, counting)
 
     def residual_norm(self, comm: Collectives) -> float | None:
-        """Return the norm of this rank's total residual (see `total_residual`); None without error
-        feedback.
+        """Return the norm of this rank's `total_residual`; None without error feedback.
 
-        A node's residual belongs to a sum over the node's ranks, so it is divided by their average
-        number.
+        A node's residual belongs to a sum over the node's ranks, so it is divided by the average
+        number of ranks per node.
         """
         layout = layout_of(comm)
         squares = []
         for part in self.parts:
             if part.residual is None:
                 continue
-            norm = float(
-                np.linalg.norm(total_residual(ErrorFeedbackState(part.residual, part.state), comm))
-            )
+            state = ErrorFeedbackState(part.residual, part.state)
+            norm = float(np.linalg.norm(total_residual(state, comm)))
             if part.rail_chunk(layout, comm.rank) is not None:
                 norm *= len(layout.nodes) / layout.size
             squares.append(norm**2)
         return math.sqrt(sum(squares)) if squares else None
 
     def encoded_norm(self, x: Array, comm: Collectives) -> float:
-        """Return the norm of the bucket x without the chunks of other rails: of the elements that
-        `residual_norm` covers.
+        """Return the norm of those elements of the bucket x that `residual_norm` covers.
+
+        The chunks of other rails are left out.
         """
         layout = layout_of(comm)
         norms = []
@@ -164,9 +167,7 @@ class BucketReducer:
     def bytes_between_nodes(self, layout: NodeLayout, xp: Any = np) -> float:
         """Return the bytes that left the busiest node of this layout in the last reduction.
 
-        Not collective.
-
-        xp: the array library that the codecs take.
+        Not collective. `xp` is the array library that the codecs take.
         """
         if not self.cost.count:
             return 0.0
@@ -174,19 +175,16 @@ class BucketReducer:
         for part in self.parts:
             n = part.where.stop - part.where.start
             is_exact = n < self.smallest or self.steps <= self.warmup
-            sent += bytes_between_nodes(layout, exact() if is_exact else part.reducer, n, xp)
+            reducer = exact() if is_exact else part.reducer
+            sent += bytes_between_nodes(layout, reducer, n, xp)
         return sent
 
     def shared_arrays(self) -> list[Array]:
-        """Return the arrays of the reducers' states that are equal on all ranks, such as PowerSGD's
-        factors.
-        """
+        """Return the state arrays that are equal on all ranks, such as PowerSGD's factors."""
         return [array for part in self.parts for array in shared_arrays(part.state)]
 
     def counters(self) -> Any:
-        """Return the step count and the codecs' counters as JSON, in the format of a checkpoint's
-        manifest.
-        """
+        """Return the step count and the codecs' counters, as JSON for a checkpoint's manifest."""
         return counters(self._stored_form())
 
     def load_counters(self, saved: Any) -> None:
@@ -195,29 +193,27 @@ class BucketReducer:
         Counters of another shape, as after another --compress, are ignored.
         """
         restored = with_counters(self._stored_form(), saved)
-        for part, (steps, state) in zip(
-            self.parts, restored if len(self.parts) > 1 else [restored], strict=True
-        ):
+        if len(self.parts) <= 1:
+            restored = [restored]
+        for part, (steps, state) in zip(self.parts, restored, strict=True):
             self.steps = steps
             part.state = state if part.residual is None else state[1]
 
     def _stored_form(self) -> tuple[Any, ...]:
-        """Return the states nested as manifests store them: (steps, state) for each part, or
-        (steps, (None, state)) with error feedback.
+        """Return the states, nested as manifests store them.
 
-        A single part is not wrapped in a list of parts.
+        Each part is (steps, state), or (steps, (None, state)) with error feedback. A single part is
+        not wrapped in a tuple of parts.
         """
-        forms = tuple(
-            (self.steps, part.state if part.residual is None else (None, part.state))
-            for part in self.parts
-        )
-        return forms if len(forms) > 1 else forms[0]
+        forms = []
+        for part in self.parts:
+            state = part.state if part.residual is None else (None, part.state)
+            forms.append((self.steps, state))
+        return tuple(forms) if len(forms) > 1 else forms[0]
 
 
 def shared_arrays(state: State) -> list[Array]:
-    """Return the arrays in a reducer's state, which may be nested tuples, except for the owner's
-    residual.
-    """
+    """Return the arrays in a reducer's state of nested tuples, except for the owner's residual."""
     if isinstance(state, ScatterState):
         return shared_arrays((state.first, state.second))
     if isinstance(state, tuple):

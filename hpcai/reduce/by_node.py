@@ -1,5 +1,4 @@
-"""Compression by node: sum exactly on each node, compress only between nodes, and spread the mean
-on each node.
+"""Compression by node: sum exactly within each node, and compress only between nodes.
 
 The array is cut into one chunk for each rail in use (see comm/levels.py). Only a rail's ranks
 encode and send its chunk, so one encoded array leaves a node, however many ranks it has. A node has
@@ -65,11 +64,11 @@ def own_chunk(chunks: list[slice], local_rank: int) -> slice:
 
 @contextmanager
 def repeated(is_repeated: bool) -> Iterator[None]:
-    """Within this context, tell reducers whether all ranks have reduced with these states on this
-    communicator before.
+    """Tell reducers within this context whether the reduction repeats an earlier one.
 
-    Then their lengths are equal, and their residuals are zero outside of their chunks, so `prepare`
-    has nothing to do.
+    It does if all ranks have reduced with these states on this communicator before. Then their
+    lengths are equal, and their residuals are zero outside of their chunks, so `prepare` has
+    nothing to do.
     """
     token = _is_repeated.set(is_repeated)
     try:
@@ -79,12 +78,10 @@ def repeated(is_repeated: bool) -> Iterator[None]:
 
 
 def prepare(x: Array, comm: Collectives, residuals: Sequence[tuple[Array, slice, int]]) -> None:
-    """Compare the ranks' lengths, and move to x what residuals from another layout hold outside of
-    their chunks.
+    """Check that all ranks reduce the same length, and adapt residuals to this layout. Collective.
 
-    Collective.
-
-    residuals: each with its chunk and its weight, as for `move_outside`.
+    A residual from another layout may hold values outside of its chunk; these are moved to x.
+    `residuals` lists (residual, chunk, weight), as for `move_outside`.
     """
     if _is_repeated.get():
         return
@@ -108,8 +105,7 @@ def require_equal_length(n: int, comm: Collectives) -> None:
 
 
 def move_outside(source: Array, kept: slice, target: Array, weight: int = 1) -> None:
-    """Add weight times the elements of `source` outside of `kept` to `target`, and zero them in
-    `source`.
+    """Add weight * `source` to `target` outside of the slice `kept`, and zero `source` there.
 
     These elements are zeros, which are only read, unless the residual comes from another layout.
     """
@@ -118,8 +114,8 @@ def move_outside(source: Array, kept: slice, target: Array, weight: int = 1) -> 
         return
     for outside in (slice(0, kept.start), slice(kept.stop, source.size)):
         values = source[outside]
+        # The maximum of the bits is several times faster than any() of floats.
         if values.size and values.view(np.uint32).max():
-            # several times faster than any() of floats
             target[outside] += np.float32(weight) * values
             values[:] = 0
 
@@ -131,7 +127,8 @@ def reduce_by_node(
 
     Args:
         x: (n,) f32.
-        levels, chunks: this rank's communicators, and the chunks of the rails.
+        levels: this rank's communicators.
+        chunks: the chunks of the rails.
         along_rail: takes the node's sum of this rank's chunk, that chunk's slice, and a scale. It
             replaces the sum by the mean over the rail of the scaled sums.
     Returns: the result of `along_rail`; None on a rank without a chunk.
@@ -143,15 +140,21 @@ def reduce_by_node(
     chunk = own_chunk(chunks, node.rank)
     rows = _padded_chunks(x, node.size, chunks)
     result = None
+
+    # 1. Sum within the node.
     with levels.phase():
         if rows is None:
             _sum_on_node(x, levels, chunks)
         else:
             node.reduce_scatter(rows.reshape(-1))
+
+    # 2. Average each chunk between nodes.
     with levels.phase():
         if node.rank < len(chunks):
             node_sum = x[chunk] if rows is None else rows[node.rank, : chunk.stop - chunk.start]
             result = along_rail(node_sum, chunk, scale)
+
+    # 3. Distribute the means within the node.
     with levels.phase():
         if rows is None:
             _spread_on_node(x, levels, chunks)
@@ -173,10 +176,10 @@ def scaled(x: Array, residual: Array, scale: float) -> Iterator[None]:
 
 
 def _padded_chunks(x: Array, ranks: int, chunks: list[slice]) -> Array | None:
-    """Return a copy of a GPU's array with one row for each of the node's ranks, if its chunks would
-    need more than one collective each way; else None.
+    """Copy the uneven chunks of a GPU array into equal rows, one for each rank of the node.
 
-    On a GPU two copies are expected to cost less than further collectives.
+    On a GPU two copies are expected to cost less than further collectives. Returns None on a CPU,
+    and where one collective each way is enough anyway.
     """
     is_even = len(chunks) == ranks and ranks * chunks[0].stop == x.size
     if namespace(x) is np or len(chunks) == 1 or is_even:
@@ -195,10 +198,10 @@ def _sum_on_node(x: Array, levels: Levels, chunks: list[slice]) -> None:
     if node.size > len(chunks):
         node.allreduce(x)
         return
-    even = node.size * chunks[0].stop
-    node.reduce_scatter(x[:even])
-    if even < x.size:
-        node.allreduce(x[even:])
+    even_length = node.size * chunks[0].stop
+    node.reduce_scatter(x[:even_length])
+    if even_length < x.size:
+        node.allreduce(x[even_length:])
 
 
 def _spread_on_node(x: Array, levels: Levels, chunks: list[slice]) -> None:
@@ -210,7 +213,7 @@ def _spread_on_node(x: Array, levels: Levels, chunks: list[slice]) -> None:
         for rail, chunk in enumerate(chunks):
             node.broadcast(x[chunk], rail)
         return
-    even = node.size * chunks[0].stop
-    node.allgather(x[:even])
-    if even < x.size:
-        node.broadcast(x[even:], node.size - 1)
+    even_length = node.size * chunks[0].stop
+    node.allgather(x[:even_length])
+    if even_length < x.size:
+        node.broadcast(x[even_length:], node.size - 1)

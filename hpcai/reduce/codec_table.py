@@ -48,11 +48,12 @@ def reducer_of(codec: Codec, ranks: int) -> Reducer:
 
 @dataclass(frozen=True)
 class _PlainCodec:
-    """Makes the reducer of a codec without an argument, with the cheapest collective for the number
-    of ranks.
+    """Makes the reducer of a codec without an argument, with the cheapest collective.
 
-    bits: of each element in a payload. has_scales: whether an f32 for each block comes before the
-    elements.
+    Attributes:
+        codec: the function that creates the codec.
+        bits: the bits of each element in a payload.
+        has_scales: whether an f32 scale for each block precedes the elements.
     """
 
     codec: Callable[[], Codec]
@@ -79,10 +80,9 @@ class _RatioCodec:
     def __call__(
         self, argument: str, ranks: int, places: Sequence[ArraySpec], seed: int
     ) -> Reducer:
+        ratio = float(argument) if _RATIO.fullmatch(argument) else 0.0  # codecs reject 0
         try:
-            return self.collective(
-                self.codec(float(argument) if _RATIO.fullmatch(argument) else 0.0, seed)
-            )
+            return self.collective(self.codec(ratio, seed))
         except ValueError:
             text = f"{self.name}:{argument}".rstrip(":")
             raise UsageError(
@@ -92,7 +92,7 @@ class _RatioCodec:
 
 
 def _fixed(reducer: Callable[[], Reducer]) -> MakeReducer:
-    """Return the `make` of a reducer that has no argument and is the same for any number of ranks."""
+    """Return the `make` of a reducer that has no argument and suits any number of ranks."""
     return lambda argument, ranks, places, seed: reducer()
 
 
@@ -205,10 +205,10 @@ def row(name: str) -> Choice:
     Raises: UsageError, which names the choices.
     """
     base, colon, _ = name.partition(":")
-    full = _BY_BASE.get(base, "")
-    if not full or (colon and ":" not in full):
-        near = did_you_mean(base, list(_BY_BASE))
+    row_name = _BY_BASE.get(base, "")
+    if not row_name or (colon and ":" not in row_name):
+        suggestion = did_you_mean(base, list(_BY_BASE))
         raise UsageError(
-            f"--compress: expected one of {', '.join(CODECS)}; got {name[:60]!r}{near}"
+            f"--compress: expected one of {', '.join(CODECS)}; got {name[:60]!r}{suggestion}"
         )
-    return CODECS[full]
+    return CODECS[row_name]

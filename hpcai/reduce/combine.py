@@ -20,6 +20,7 @@ from hpcai.comm.protocols import Collectives
 from hpcai.compress.codec import Codec, Payload, add_decoded, encode_keeping, payload_bytes
 from hpcai.compress.row_coder import row_coder_for
 from hpcai.core import log
+from hpcai.core.integers import round_up
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import blocks
 from hpcai.ops.signature import takes
@@ -48,10 +49,9 @@ MAX_CODED_IN_TURN = 8
 """Up to this many ranks or nodes, `by_scatter` calls the codec for each one's chunk."""
 
 SHORT_CHUNK = 1 << 16
-"""Chunks of up to this many elements are coded all at once, which trades calls from Python for
-copies.
+"""Chunks of up to this many elements are coded all at once. The value is an estimate.
 
-It is an estimate.
+Coding them at once trades calls from Python for copies.
 """
 
 MAX_GATHERING = 2
@@ -68,11 +68,11 @@ _thread_buffers = threading.local()
 
 def exact() -> Reducer:
     """Return the plain all-reduce as a reducer. Cost: 8(P-1)/P bytes an element sent per rank."""
-    return Reducer(
-        "none",
-        lambda x: None,
-        lambda x, comm, state: Reduced(comm.allreduce(x, "mean"), None, state),
-    )
+
+    def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
+        return Reduced(comm.allreduce(x, "mean"), None, state)
+
+    return Reducer("none", lambda x: None, reduce)
 
 
 def by_sum(codec: Codec) -> Reducer:
@@ -103,8 +103,7 @@ def by_sum(codec: Codec) -> Reducer:
 
 
 def by_gather(codec: Codec) -> Reducer:
-    """Return a reducer in which every rank gets every payload and adds the decoded arrays, in the
-    order of ranks.
+    """Return a reducer in which every rank gathers all payloads and adds them in rank order.
 
     It suits few ranks, and payloads whose sum needs as many bytes as all of them together. If the
     codec can cut arrays, they are sent in parts of 1 MiB, which stay in the cache. A GPU sends one
@@ -135,34 +134,31 @@ def by_gather(codec: Codec) -> Reducer:
     ) -> Reduced:
         levels = levels_of(comm)
         if levels is None:
-            return _finish(
-                codec, x, residual, comm, state, _gather(codec, x, residual, comm, state, feedback)
-            )
+            exchanged = _gather(codec, x, residual, comm, state, feedback)
+            return _finish(codec, x, residual, comm, state, exchanged)
 
         def along_rail(node_sum: Array, chunk: slice, scale: float) -> _Exchanged:
             return _gather(codec, node_sum, residual[chunk], levels.rail, state, feedback, scale)
 
         rail_chunks = chunks(layout_of(comm), x.size)
-        residuals = [(residual, by_node.own_chunk(rail_chunks, levels.node.rank), 1)]
-        by_node.prepare(x, comm, residuals if feedback else [])
-        return _finish(
-            codec,
-            x,
-            residual,
-            comm,
-            state,
-            by_node.reduce_by_node(x, levels, rail_chunks, along_rail),
-        )
+        local_chunk = by_node.own_chunk(rail_chunks, levels.node.rank)
+        residuals = [(residual, local_chunk, 1)] if feedback else []
+        by_node.prepare(x, comm, residuals)
+        along_rails = by_node.reduce_by_node(x, levels, rail_chunks, along_rail)
+        return _finish(codec, x, residual, comm, state, along_rails)
 
-    return with_chunks(in_default_float_mode(Reducer(codec.name, codec.init, reduce, keep)), chunks)
+    reducer = in_default_float_mode(Reducer(codec.name, codec.init, reduce, keep))
+    return with_chunks(reducer, chunks)
 
 
 class ScatterState(NamedTuple):
     """The state of `by_scatter`.
 
-    first, second: the codec's states for the first and the second encoding. owed: this rank's
-    residual as the owner of a chunk, (n,) f32, in units of the mean, zero outside that chunk (see
-    `owner_chunk`).
+    Attributes:
+        first: the codec's state for encoding this rank's array.
+        second: the codec's state for encoding the mean of the chunk that this rank owns.
+        owed: the residual of that second encoding, (n,) f32, in units of the mean. It is zero
+            outside of the owned chunk (see `owner_chunk`).
     """
 
     first: State
@@ -195,21 +191,19 @@ def by_scatter(codec: Codec) -> Reducer:
     def exchange(
         x: Array, residual: Array, comm: Collectives, state: ScatterState, scale: float = 1.0
     ) -> _Exchanged:
+        """Scatter, average and gather on one communicator, by the fastest way that applies."""
         coder = row_coder_for(codec, x)
         if coder is not None and coder.decode is not None:
             owned = owned_chunk(x.size, comm.size, comm.rank)
-            return _Exchanged(
-                state,
-                gpu_rows.scatter(coder, x, residual, state.owed, owned, comm, scale) - 2 * x.nbytes,
-            )
+            nbytes = gpu_rows.scatter(coder, x, residual, state.owed, owned, comm, scale)
+            return _Exchanged(state, nbytes - 2 * x.nbytes)
         has_short_chunks = (
             comm.size > MAX_CODED_IN_TURN and blocks.BLOCK <= x.size <= comm.size * SHORT_CHUNK
         )
         with by_node.scaled(x, residual, scale):
             if field_bytes and has_short_chunks and namespace(x) is np:
-                return _scatter_at_once(
-                    codec, BlockRows(x.size, comm.size, field_bytes), x, residual, comm, state
-                )
+                table = BlockRows(x.size, comm.size, field_bytes)
+                return _scatter_at_once(codec, table, x, residual, comm, state)
             return _scatter(codec, x, residual, comm, state)
 
     def init(x: Array) -> State:
@@ -217,6 +211,7 @@ def by_scatter(codec: Codec) -> Reducer:
 
     @takes(x="f32 n", writes="x")
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
+        # Without error feedback, start from zero residuals and report both errors as one.
         residual = zero_residual(x)
         owed = zero_residual(x)
         reduced = scatter(x, residual, comm, state._replace(owed=owed), feedback=False)
@@ -233,28 +228,22 @@ def by_scatter(codec: Codec) -> Reducer:
     ) -> Reduced:
         levels = levels_of(comm)
         if levels is None:
-            return _finish(codec, x, residual, comm, state, exchange(x, residual, comm, state))
+            exchanged = exchange(x, residual, comm, state)
+            return _finish(codec, x, residual, comm, state, exchanged)
 
         def along_rail(node_sum: Array, chunk: slice, scale: float) -> _Exchanged:
+            chunk_residual = residual[chunk]
+            rail = levels.rail
             if levels.nodes <= MAX_GATHERING:
-                gathered = _gather(
-                    codec,
-                    node_sum,
-                    residual[chunk],
-                    levels.rail,
-                    state.first,
-                    feedback=True,
-                    scale=scale,
+                first, surplus_bytes = _gather(
+                    codec, node_sum, chunk_residual, rail, state.first, feedback=True, scale=scale
                 )
-                return gathered._replace(state=state._replace(first=gathered.state))
-            scattered = exchange(
-                node_sum,
-                residual[chunk],
-                levels.rail,
-                state._replace(owed=state.owed[chunk]),
-                scale,
+                return _Exchanged(state._replace(first=first), surplus_bytes)
+            chunk_state = state._replace(owed=state.owed[chunk])
+            chunk_state, surplus_bytes = exchange(
+                node_sum, chunk_residual, rail, chunk_state, scale
             )
-            return scattered._replace(state=scattered.state._replace(owed=state.owed))
+            return _Exchanged(chunk_state._replace(owed=state.owed), surplus_bytes)
 
         layout = layout_of(comm)
         rail_chunks = by_node.rail_chunks(layout, x.size)
@@ -263,26 +252,20 @@ def by_scatter(codec: Codec) -> Reducer:
             (state.owed, owner_chunk(layout, x.size, comm.rank), comm.size),
         ]
         by_node.prepare(x, comm, residuals if feedback else [])
-        return _finish(
-            codec,
-            x,
-            residual,
-            comm,
-            state,
-            by_node.reduce_by_node(x, levels, rail_chunks, along_rail),
-        )
+        along_rails = by_node.reduce_by_node(x, levels, rail_chunks, along_rail)
+        return _finish(codec, x, residual, comm, state, along_rails)
 
-    return with_chunks(
-        in_default_float_mode(Reducer(codec.name, init, reduce, keep)), by_node.rail_chunks
-    )
+    reducer = in_default_float_mode(Reducer(codec.name, init, reduce, keep))
+    return with_chunks(reducer, by_node.rail_chunks)
 
 
 class _Exchanged(NamedTuple):
     """The result of `_gather` and `_scatter`.
 
-    state: the next state.
-    surplus_bytes: by how much the rows of their collectives exceed those of an uncompressed
-    all-reduce; negative if they save.
+    Attributes:
+        state: the next state.
+        surplus_bytes: by how much the rows of their collectives exceed those of an uncompressed
+            all-reduce; negative if compression saves bytes.
     """
 
     state: State
@@ -298,27 +281,31 @@ def _gather(
     feedback: bool,
     scale: float = 1.0,
 ) -> _Exchanged:
-    """Replace x by the mean of all ranks' payloads of scale * x, or with `feedback` of scale * (x +
-    residual).
+    """Replace x by the mean of all ranks' payloads.
+
+    Each rank encodes scale * x, or with `feedback` scale * (x + residual).
     """
-    if (coder := row_coder_for(codec, x)) is not None:
-        return _Exchanged(
-            state, gpu_rows.gather(coder, x, residual, comm, feedback, scale) - 2 * x.nbytes
-        )
+    coder = row_coder_for(codec, x)
+    if coder is not None:
+        nbytes = gpu_rows.gather(coder, x, residual, comm, feedback, scale)
+        return _Exchanged(state, nbytes - 2 * x.nbytes)
     with by_node.scaled(x, residual, scale):
         return _gather_in_parts(codec, x, residual, comm, state, feedback)
 
 
-def _encode_alone(codec: Codec, x: Array, residual: Array, state: State) -> tuple[Payload, State]:
-    """As `encode_keeping`, but the residual is only written."""
+def _encode_without_feedback(
+    codec: Codec, x: Array, residual: Array, state: State
+) -> tuple[Payload, State]:
+    """Encode x alone, and overwrite `residual` with the error."""
     payload, state = codec.encode(x, state)
     namespace(x).subtract(x, codec.decode(payload, x.size), out=residual)
     return payload, state
 
 
 def _cut_for(codec: Codec, x: Array, state: State) -> int:
-    """Return where x may be cut for a CPU's cache; 0 on a GPU, unless the codec has a state, which
-    may count the pieces.
+    """Return the granularity at which x is split to fit a CPU's cache, or 0 for no split.
+
+    GPU arrays are not split, unless the codec has a state, which may count the pieces.
     """
     return codec.cut if namespace(x) is np or state is not None else 0
 
@@ -326,28 +313,26 @@ def _cut_for(codec: Codec, x: Array, state: State) -> int:
 def _gather_in_parts(
     codec: Codec, x: Array, residual: Array, comm: Collectives, state: State, feedback: bool
 ) -> _Exchanged:
-    """As `_gather`, by the codec's own functions."""
-    encode = encode_keeping if feedback else _encode_alone
+    """Do `_gather` without a row coder, in parts that stay in the cache."""
+    encode = encode_keeping if feedback else _encode_without_feedback
     parts = gather_parts(x.size, _cut_for(codec, x, state))
     layouts: list[PayloadLayout] = []
 
-    def rows() -> Iterator[Array]:
+    def encode_parts() -> Iterator[Array]:
         nonlocal state
-        # two buffers are enough: a part is decoded before the next but one is encoded
-        for part in parts:
+        for i, part in enumerate(parts):
             payload, state = encode(codec, x[part], residual[part], state)
-            rows = _row_buffer(
-                namespace(x), comm.size, payload_bytes(payload), turn=len(layouts) % 2
-            )
+            # Two buffers are enough: part i is decoded before part i + 2 is encoded.
+            rows = _row_buffer(namespace(x), comm.size, payload_bytes(payload), turn=i % 2)
             _pack_into(rows[comm.rank], payload)
             layouts.append(_payload_layout(payload))
             del payload  # the next payload uses its memory
             yield rows
             if codec.put is None:
-                x[part] = 0
+                x[part] = 0  # as `_decode_mean` requires
 
     nbytes = 0
-    for i, received in enumerate(comm.allgather_each(rows())):
+    for i, received in enumerate(comm.allgather_each(encode_parts())):
         _decode_mean(codec, x[parts[i]], [_unpack(row, layouts[i]) for row in received])
         nbytes += received.nbytes
     return _Exchanged(state, nbytes - 2 * x.nbytes)
@@ -356,15 +341,14 @@ def _gather_in_parts(
 def _scatter(
     codec: Codec, x: Array, residual: Array, comm: Collectives, state: ScatterState
 ) -> _Exchanged:
-    """Replace x by the mean of x + residual over the ranks of `comm`, each of which averages one
-    chunk.
-    """
+    """Replace x by the mean of x + residual over all ranks, each of which averages one chunk."""
     first, second, owner_residual = state
     rounds = scatter_rounds(x.size, comm.size, _cut_for(codec, x, first))
     layouts: list[list[PayloadLayout]] = []
     round_numbers = itertools.count()
 
     def encode_rounds() -> Iterator[Array]:
+        """Yield for each round one row per rank: the encoded piece of that rank's chunk."""
         nonlocal first
         for pieces in rounds:
             payloads = []
@@ -372,21 +356,22 @@ def _scatter(
                 payload, first = encode_keeping(codec, x[piece], residual[piece], first)
                 payloads.append(payload)
             layouts.append([_payload_layout(payload) for payload in payloads])
-            rows = _row_buffer(
-                namespace(x), comm.size, max(map(payload_bytes, payloads)), turn=len(layouts) % 2
-            )
+            row_bytes = max(map(payload_bytes, payloads))
+            rows = _row_buffer(namespace(x), comm.size, row_bytes, turn=len(layouts) % 2)
             for row, payload in zip(rows, payloads, strict=True):
                 _pack_into(row, payload)
             yield rows
 
     def average_owned(received: Array) -> Array:
+        """Average the received payloads of this rank's piece, and encode the mean to gather it."""
         nonlocal second
         step = next(round_numbers)
         owned_piece = rounds[step][comm.rank]
         mean = x[owned_piece]
         if codec.put is None:
             mean[:] = 0
-        _decode_mean(codec, mean, [_unpack(row, layouts[step][comm.rank]) for row in received])
+        layout = layouts[step][comm.rank]
+        _decode_mean(codec, mean, [_unpack(row, layout) for row in received])
         payload, second = encode_keeping(codec, mean, owner_residual[owned_piece], second)
         rows = _row_buffer(namespace(x), comm.size, received.shape[1], turn=2 + step % 2)
         _pack_into(rows[comm.rank], payload)
@@ -408,7 +393,7 @@ def _scatter_at_once(
     comm: Collectives,
     state: ScatterState,
 ) -> _Exchanged:
-    """As `_scatter`, with the same few calls of the codec for any number of ranks."""
+    """Do `_scatter` with the same few calls of the codec for any number of ranks."""
     (encoded,), first = encode_keeping(codec, x, residual, state.first)
     second = state.second
     owned = owned_chunk(x.size, comm.size, comm.rank)
@@ -424,24 +409,19 @@ def _scatter_at_once(
         block_count = blocks.block_count(mean.size)
         terms = np.empty((comm.size, block_count * blocks.BLOCK), np.float32)
         assert codec.put is not None
-        codec.put(
-            terms.reshape(-1),
-            (table.unpack_equal(received, block_count).view(encoded.dtype),),
-            1.0 / comm.size,
-        )
+        all_encoded = table.unpack_equal(received, block_count).view(encoded.dtype)
+        codec.put(terms.reshape(-1), (all_encoded,), 1.0 / comm.size)
         with np.errstate(all="ignore"):
-            # adds row after row, as `_decode_mean` does
+            # This adds row after row, as `_decode_mean` does.
             mean[:] = np.add.reduce(terms, axis=0, initial=-0.0)[: mean.size]
         (encoded_mean,), second = encode_keeping(codec, mean, state.owed[owned], second)
-        table.pack(
-            rows,
-            encoded_mean,
-            blocks=slice(owned.start // blocks.BLOCK, blocks.block_count(owned.stop)),
-        )
+        owned_blocks = slice(owned.start // blocks.BLOCK, blocks.block_count(owned.stop))
+        table.pack(rows, encoded_mean, owned_blocks)
         return rows
 
     for rows in comm.exchange_each([sent], average_owned):
-        decode_into(x, codec, (table.unpack(rows)[: encoded.nbytes].view(encoded.dtype),))
+        gathered = table.unpack(rows)[: encoded.nbytes].view(encoded.dtype)
+        decode_into(x, codec, (gathered,))
     return _Exchanged(ScatterState(first, second, state.owed), 2 * sent.nbytes - 2 * x.nbytes)
 
 
@@ -453,19 +433,16 @@ def _finish(
     state: State,
     exchanged: _Exchanged | None,
 ) -> Reduced:
-    """Return the result of a reduction, and warn on rank 0 if it sent more between nodes than no
-    compression would.
+    """Return the result of a reduction, and warn on rank 0 if compression increased the traffic.
 
-    exchanged: None on a rank that encoded nothing, and so keeps `state`.
+    `exchanged` is None on a rank that encoded nothing, and so keeps `state`.
     """
     if exchanged is None:
         return Reduced(x, residual, state)
-    if (
-        comm.rank == 0
-        and exchanged.surplus_bytes > NEGLIGIBLE_BYTES
-        and (nodes := len(layout_of(comm).nodes)) > 1
-    ):
-        _warn_of_surplus(codec.name, nodes)
+    if comm.rank == 0 and exchanged.surplus_bytes > NEGLIGIBLE_BYTES:
+        nodes = len(layout_of(comm).nodes)
+        if nodes > 1:
+            _warn_of_surplus(codec.name, nodes)
     return Reduced(x, residual, exchanged.state)
 
 
@@ -481,7 +458,9 @@ def _warn_of_surplus(codec_name: str, nodes: int) -> None:
 class ErrorFeedbackState(NamedTuple):
     """The state of `error_feedback`.
 
-    memory: this rank's residual, (n,) f32. inner: the state of the wrapped reducer.
+    Attributes:
+        memory: this rank's residual, (n,) f32.
+        inner: the state of the wrapped reducer.
     """
 
     memory: Array
@@ -489,8 +468,7 @@ class ErrorFeedbackState(NamedTuple):
 
 
 def error_feedback(reducer: Reducer) -> Reducer:
-    """Return a reducer that adds the residual of each array to the next array, so that nothing is
-    lost over time.
+    """Return a reducer that adds each array's residual to the next, so that nothing is lost.
 
     State: ErrorFeedbackState.
 
@@ -506,10 +484,8 @@ def error_feedback(reducer: Reducer) -> Reducer:
         mean, _, inner = reduce_with_residual(reducer, x, residual, comm, inner)
         return Reduced(mean, residual, ErrorFeedbackState(residual, inner))
 
-    return with_chunks(
-        taking_foreign_arrays(Reducer(f"{reducer.name}, error feedback", init, reduce)),
-        chunks_of(reducer),
-    )
+    wrapper = taking_foreign_arrays(Reducer(f"{reducer.name}, error feedback", init, reduce))
+    return with_chunks(wrapper, chunks_of(reducer))
 
 
 def zero_residual(x: Array) -> Array:
@@ -566,10 +542,9 @@ def _decode_mean(codec: Codec, x: Array, payloads: list[Payload]) -> None:
 
 
 def gather_parts(n: int, cut: int) -> list[slice]:
-    """Return the parts into which `by_gather` cuts n elements: at most PART elements each, cut at
-    multiples of `cut`.
+    """Return the parts into which `by_gather` splits n elements.
 
-    If `cut` is 0, there is one part.
+    A part has at most PART elements and ends at a multiple of `cut`. If `cut` is 0, there is one.
     """
     step = max(cut, PART // cut * cut) if cut else max(1, n)
     return [slice(start, min(n, start + step)) for start in range(0, max(1, n), step)]
@@ -580,8 +555,10 @@ def owned_chunk(n: int, ranks: int, rank: int) -> slice:
 
     Chunks end at block boundaries, so that they have the same scales as the whole array.
     """
-    cut = schedule.split(blocks.block_count(n), ranks, rank)
-    return slice(min(n, cut.start * blocks.BLOCK), min(n, cut.stop * blocks.BLOCK))
+    owned_blocks = schedule.split(blocks.block_count(n), ranks, rank)
+    start = min(n, owned_blocks.start * blocks.BLOCK)
+    stop = min(n, owned_blocks.stop * blocks.BLOCK)
+    return slice(start, stop)
 
 
 def owner_chunk(layout: NodeLayout, n: int, rank: int) -> slice:
@@ -594,9 +571,9 @@ def owner_chunk(layout: NodeLayout, n: int, rank: int) -> slice:
     if len(layout.nodes) <= MAX_GATHERING:
         return by_node.EMPTY
     node, local_rank = layout.locate(rank)
-    of_rail = by_node.own_chunk(by_node.rail_chunks(layout, n), local_rank)
-    owned = owned_chunk(of_rail.stop - of_rail.start, len(layout.nodes), node)
-    return slice(of_rail.start + owned.start, of_rail.start + owned.stop)
+    rail_chunk = by_node.own_chunk(by_node.rail_chunks(layout, n), local_rank)
+    owned = owned_chunk(rail_chunk.stop - rail_chunk.start, len(layout.nodes), node)
+    return slice(rail_chunk.start + owned.start, rail_chunk.start + owned.stop)
 
 
 def scatter_rounds(n: int, ranks: int, cut: int) -> list[list[slice]]:
@@ -608,16 +585,14 @@ def scatter_rounds(n: int, ranks: int, cut: int) -> list[list[slice]]:
     chunks = [owned_chunk(n, ranks, rank) for rank in range(ranks)]
     longest = max(chunk.stop - chunk.start for chunk in chunks)
     step = max(cut, PIECE // cut * cut) if cut else max(1, longest)
-    starts = range(0, max(1, longest), step)
-    return [
-        [
-            slice(
-                min(chunk.stop, chunk.start + offset), min(chunk.stop, chunk.start + offset + step)
-            )
-            for chunk in chunks
-        ]
-        for offset in starts
-    ]
+    rounds = []
+    for offset in range(0, max(1, longest), step):
+        pieces = []
+        for chunk in chunks:
+            start = chunk.start + offset
+            pieces.append(slice(min(chunk.stop, start), min(chunk.stop, start + step)))
+        rounds.append(pieces)
+    return rounds
 
 
 def _pack_into(row: Array, payload: Payload) -> None:
@@ -645,12 +620,13 @@ def _unpack(row: Array, layout: PayloadLayout) -> Payload:
 
 
 def _row_buffer(xp: Any, ranks: int, nbytes: int, turn: int) -> Array:
-    """Return (P, bytes) uint8, uninitialized.
+    """Return an uninitialized uint8 matrix with one row of at least `nbytes` for each rank.
 
-    It is one of this thread's four buffers, which are reused so that their pages and requests
-    already exist. On a GPU it comes from cupy's pool, which knows the stream and the device.
+    `turn` selects one of this thread's four buffers, which are reused so that their pages and
+    requests already exist. On a GPU the matrix comes from cupy's pool, which knows the stream and
+    the device.
     """
-    row_bytes = _padded(nbytes)
+    row_bytes = round_up(nbytes, 8)  # aligns the rows for every dtype
     if xp is not np:
         return xp.empty((ranks, row_bytes), np.uint8)
     buffers = _thread_buffers.__dict__.setdefault("rows", {})
@@ -658,10 +634,3 @@ def _row_buffer(xp: Any, ranks: int, nbytes: int, turn: int) -> Array:
     if buffer is None or len(buffer) < ranks * row_bytes:
         buffer = buffers[turn] = np.empty(ranks * row_bytes, np.uint8)
     return buffer[: ranks * row_bytes].reshape(ranks, row_bytes)
-
-
-def _padded(nbytes: int) -> int:
-    """Return the bytes of a row, padded to a multiple of 8, so that rows are aligned for every
-    dtype.
-    """
-    return -(-nbytes // 8) * 8

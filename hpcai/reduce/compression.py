@@ -1,6 +1,4 @@
-"""From the choice of codecs to a reducer for each bucket of a flat gradient, for `hpcai.train` and
-`GradientReducer`.
-"""
+"""Builds a reducer for each bucket of a flat gradient, for `hpcai.train` and `GradientReducer`."""
 
 from __future__ import annotations
 
@@ -24,11 +22,12 @@ MIN_ELEMENTS = 4096
 class BucketCompression(NamedTuple):
     """How buckets are compressed.
 
-    codec_of: the name of an array -> a name that --compress accepts, or the user's own codec.
-    min_elements: parts of a bucket with fewer elements are not compressed.
-    warmup_steps: the number of first steps that are not compressed.
-    error_feedback: whether residuals are added to the next gradient.
-    seed: of the codecs' random choices.
+    Attributes:
+        codec_of: maps an array's name to a name that --compress accepts, or to the user's codec.
+        min_elements: parts of a bucket with fewer elements are not compressed.
+        warmup_steps: the number of first steps that are not compressed.
+        error_feedback: whether residuals are added to the next gradient.
+        seed: the seed of the codecs' random choices.
     """
 
     codec_of: Callable[[str], str | Codec]
@@ -48,7 +47,7 @@ def bucket_reducers(
 def _bucket_reducer(
     compression: BucketCompression, layout: Layout, bucket: slice, ranks: int
 ) -> BucketReducer:
-    """Neighboring arrays with the same codec form one part, and a part is reduced together."""
+    """Return one bucket's reducer, in which neighboring arrays with the same codec form a part."""
     slots = [
         slot for slot in layout.slots if bucket.start <= slot.start and slot.stop <= bucket.stop
     ]
@@ -56,7 +55,7 @@ def _bucket_reducer(
         (codec, list(members))
         for codec, members in groupby(slots, lambda slot: compression.codec_of(slot.name))
     ]
-    bounds = [*(members[0].start for _, members in groups), bucket.stop]
+    bounds = [members[0].start for _, members in groups] + [bucket.stop]
     parts = []
     for (codec, members), start, stop in zip(groups, bounds, bounds[1:], strict=False):
         if isinstance(codec, Codec):
@@ -65,7 +64,6 @@ def _bucket_reducer(
             places = [(slot.start - start, slot.shape) for slot in members]
             reducer = by_name(codec, ranks, places=places, seed=compression.seed, feedback=False)
         feedback = compression.error_feedback and codec not in WITHOUT_RESIDUAL
-        parts.append(
-            BucketPart(slice(start - bucket.start, stop - bucket.start), reducer, feedback)
-        )
+        where = slice(start - bucket.start, stop - bucket.start)
+        parts.append(BucketPart(where, reducer, feedback))
     return BucketReducer(parts, compression.min_elements, compression.warmup_steps)

@@ -6,7 +6,7 @@ alone; `bytes_between_nodes` counts what leaves a node, for any layout.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -28,10 +28,14 @@ Level = Literal["all", "node", "rail"]
 
 
 class Sent(NamedTuple):
-    """A call of a collective: its kind, the bytes of its array, its seconds, and whether coding
-    overlapped with it (`beside`).
+    """The record of one call of a collective.
 
-    level: whether all ranks take part, or those of this rank's node or rail.
+    Attributes:
+        kind: the collective, such as "allreduce".
+        nbytes: the bytes of its array.
+        seconds: the time that it took.
+        beside: whether coding overlapped with it.
+        level: whether all ranks took part, or those of this rank's node or rail.
     """
 
     kind: str
@@ -47,7 +51,8 @@ def sent_bytes(sent: Sent, ranks: int) -> float:
     >>> sent_bytes(Sent("allreduce", 1000), 2), sent_bytes(Sent("allgather", 1000), 4)
     (1000.0, 750.0)
     """
-    return (2 if sent.kind in ("allreduce", "gradient") else 1) * sent.nbytes * (ranks - 1) / ranks
+    passes = 2 if sent.kind in ("allreduce", "gradient") else 1
+    return passes * sent.nbytes * (ranks - 1) / ranks
 
 
 def node_bytes(sent: Sent, layout: NodeLayout) -> float:
@@ -56,8 +61,10 @@ def node_bytes(sent: Sent, layout: NodeLayout) -> float:
     A call along a rail counts for that rail alone.
 
     >>> two_nodes = NodeLayout.of_sizes([6, 6])
-    >>> node_bytes(Sent("allreduce", 1000), two_nodes), node_bytes(Sent("allreduce", 1000, level="node"), two_nodes)
-    (1000.0, 0.0)
+    >>> node_bytes(Sent("allreduce", 1000), two_nodes)
+    1000.0
+    >>> node_bytes(Sent("allreduce", 1000, level="node"), two_nodes)
+    0.0
     """
     if sent.level == "node":
         return 0.0
@@ -72,8 +79,7 @@ def node_bytes(sent: Sent, layout: NodeLayout) -> float:
 
 
 def bytes_between_nodes(layout: NodeLayout, reducer: Reducer | str, n: int, xp: Any = np) -> float:
-    """Return the bytes that leave the busiest node when the ranks of `layout` reduce n elements of
-    f32.
+    """Return the bytes that leave the busiest node when `layout` reduces n elements of f32.
 
     Nothing is sent.
 
@@ -103,18 +109,18 @@ def bytes_between_nodes(layout: NodeLayout, reducer: Reducer | str, n: int, xp: 
     total = sum(node_bytes(call, layout) for call in first_calls if call.level == "all")
     if not any(call.level == "rail" for call in first_calls):
         return total
-    # Rails whose chunks are equally long send the same bytes.
+    # Rails whose chunks are equally long send the same bytes, so one of them is simulated.
     chunks = chunks_of(reducer)
-    classes = (
-        range(layout.smallest) if chunks is None else [c.stop - c.start for c in chunks(layout, n)]
-    )
-    calls_by_class = {classes[0]: first_calls}
-    for rank, rail_class in zip(ranks, classes, strict=False):
-        if rail_class not in calls_by_class:
-            calls_by_class[rail_class] = _silent_calls(reducer, n, layout, rank, xp)
-        total += sum(
-            node_bytes(call, layout) for call in calls_by_class[rail_class] if call.level == "rail"
-        )
+    rail_keys: Sequence[int]
+    if chunks is None:
+        rail_keys = range(layout.smallest)
+    else:
+        rail_keys = [chunk.stop - chunk.start for chunk in chunks(layout, n)]
+    calls_by_key = {rail_keys[0]: first_calls}
+    for rank, key in zip(ranks, rail_keys, strict=False):
+        if key not in calls_by_key:
+            calls_by_key[key] = _silent_calls(reducer, n, layout, rank, xp)
+        total += sum(node_bytes(call, layout) for call in calls_by_key[key] if call.level == "rail")
     return total
 
 
@@ -132,7 +138,9 @@ def _silent_calls(reducer: Reducer, n: int, layout: NodeLayout, rank: int, xp: A
 class _Stopwatch:
     """Times the producer of a stream.
 
-    first: seconds until the first array. total: all seconds, including `timed_call`.
+    Attributes:
+        first: the seconds until the first array.
+        total: all seconds, including those of `timed_call`.
     """
 
     def __init__(self) -> None:
@@ -162,14 +170,16 @@ class _Stopwatch:
 class Counting:
     """A wrapper of a communicator that records its calls in `calls`.
 
-    beside_s: the seconds of coding that overlapped with a collective.
+    Args:
+        comm: the communicator to wrap.
+        algorithm: used for all-reduces.
+        gradient: all-reduces of this array or its parts are recorded as kind "gradient".
+
+    Attributes:
+        beside_s: the seconds of coding that overlapped with a collective.
     """
 
     def __init__(self, comm: Collectives, algorithm: str = "auto", gradient: Array | None = None):
-        """algorithm: used for all-reduces.
-
-        gradient: all-reduces of this array or its parts are recorded as kind "gradient".
-        """
         self.comm = comm
         self.rank = comm.rank
         self.size = comm.size
@@ -185,9 +195,7 @@ class Counting:
         return layout_of(self.comm)
 
     def levels(self) -> Levels | None:
-        """Return this rank's node and rail, whose calls are recorded here too; None if there is
-        only one level.
-        """
+        """Return this rank's node and rail, which record here too; None with only one level."""
         levels = levels_of(self.comm)
         if levels is None:
             return None
@@ -210,20 +218,15 @@ class Counting:
         return self._record("allgather", x, begin)
 
     def allgather_each(self, arrays: Iterable[Array]) -> Iterator[Array]:
-        """Call Communicator.allgather_each and record it, without the time of producing and
-        consuming arrays.
-        """
+        """Call Communicator.allgather_each and record the time of its communication alone."""
         producer = _Stopwatch()
-        yield from self._record_stream(
-            ("allgather",), self.comm.allgather_each(producer.each(arrays)), producer
-        )
+        stream = self.comm.allgather_each(producer.each(arrays))
+        yield from self._record_stream(("allgather",), stream, producer)
 
     def exchange_each(
         self, arrays: Iterable[Array], own: Callable[[Array], Array]
     ) -> Iterator[Array]:
-        """Call Communicator.exchange_each and record it, without the time of `own` and of producing
-        and consuming arrays.
-        """
+        """Call Communicator.exchange_each and record the time of its communication alone."""
         producer = _Stopwatch()
         stream = self.comm.exchange_each(producer.each(arrays), partial(producer.timed_call, own))
         yield from self._record_stream(("alltoall", "allgather"), stream, producer)
@@ -240,13 +243,13 @@ class Counting:
         count = 0
         while True:
             begin = perf_counter()
-            before = producer.total
+            produced_before = producer.total
             x = next(stream, None)
-            spent = perf_counter() - begin - (producer.total - before)
+            comm_s = perf_counter() - begin - (producer.total - produced_before)
             if x is None:
                 break
             self.calls += [
-                Sent(kind, x.nbytes, spent / len(kinds), beside=True, level=self.level)
+                Sent(kind, x.nbytes, comm_s / len(kinds), beside=True, level=self.level)
                 for kind in kinds
             ]
             self._add_overlap(consume_s)
@@ -301,8 +304,12 @@ class _CountingLevel(Counting):
 
 @dataclass
 class CostRecord:
-    """The cost of one bucket's reductions: their number, seconds of coding, and the calls of the
-    last one.
+    """The cost of one bucket's reductions.
+
+    Attributes:
+        count: the number of reductions.
+        coding_s: their total seconds of coding.
+        calls: the calls of the last one.
     """
 
     count: int = 0
@@ -311,9 +318,7 @@ class CostRecord:
 
     @contextmanager
     def of(self, comm: Collectives, algorithm: str) -> Iterator[Counting]:
-        """Yield `comm` wrapped in `Counting`, and record the body of the `with` statement as one
-        reduction.
-        """
+        """Yield `comm` wrapped in `Counting`, and record the `with` block as one reduction."""
         counting = Counting(comm, algorithm)
         begin = perf_counter()
         yield counting
@@ -323,20 +328,20 @@ class CostRecord:
 
 
 class SilentRank:
-    """One rank that simulates `size` ranks: every other rank is assumed to send this rank's data,
-    and nothing is sent.
+    """A communicator that simulates `size` ranks and sends nothing.
 
-    A reducer on this communicator takes only the time of coding on `size` ranks.
+    Every other rank is assumed to send this rank's data. A reducer on this communicator takes only
+    the time of coding on `size` ranks.
     """
 
     def __init__(self, rank: int, size: int, layout: NodeLayout | None = None):
-        """layout: of the simulated ranks; by default they share one node."""
+        """layout: the layout of the simulated ranks; by default they share one node."""
         self.rank = rank
         self.size = size
         self.layout = layout or NodeLayout.of_sizes([size])
 
     def levels(self) -> Levels | None:
-        """Return this rank's node and rail, which are silent too; None if there is only one level."""
+        """Return this rank's node and rail, which are silent too; None with only one level."""
         if not has_two_levels(self.layout):
             return None
         node, local_rank = self.layout.locate(self.rank)
@@ -369,11 +374,10 @@ class SilentRank:
     def exchange_each(
         self, arrays: Iterable[Array], own: Callable[[Array], Array]
     ) -> Iterator[Array]:
-        """Give `own` this rank's row of each array in all rows.
+        """Call `own` with this rank's row of each array in all rows.
 
-        Every other rank returns the row that it was sent.
-
-        This rank's result could not stand for theirs, since their chunks may have other lengths.
+        Every other rank returns the row that it was sent. This rank's result cannot stand in for
+        theirs, since their chunks may have other lengths.
         """
         for x in arrays:
             sent = x.copy()

@@ -1,7 +1,7 @@
-"""The exchanges of `by_gather` and `by_scatter` on GPUs: the whole array in one piece, with the
-same few calls on any number of ranks.
+"""The exchanges of `by_gather` and `by_scatter` on GPUs.
 
-The host waits for nothing.
+They send the whole array in one piece, with the same few calls on any number of ranks. The host
+never waits for the GPU.
 
 Rows come from cupy's pool at each call. The pool keeps the memory of each stream apart, so
 reductions on different streams and devices share none, and a repeated reduction asks the driver for
@@ -12,9 +12,9 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcai.comm.algorithms.schedule import ceil_div
 from hpcai.comm.protocols import Collectives
 from hpcai.compress.row_coder import RowCoder
+from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, namespace
 from hpcai.ops.blocks import BLOCK, block_count
 
@@ -42,10 +42,10 @@ def scatter(
     comm: Collectives,
     scale: float,
 ) -> int:
-    """Replace x by the mean of scale * (x + residual), and return the bytes of the rows of both
-    collectives.
+    """Replace x by the mean of scale * (x + residual), and return the bytes of both collectives.
 
-    owed, owned: this rank's residual as an owner, like x, and the chunk that it averages.
+    `owned` is the chunk that this rank averages. `owed`, shaped like x, is its residual as the
+    owner of that chunk.
     """
     assert coder.decode is not None
     longest = min(x.size, ceil_div(block_count(x.size), comm.size) * BLOCK)
@@ -65,8 +65,8 @@ def scatter(
 
 
 def _empty_rows(like: Array, ranks: int, nbytes: int) -> Array:
-    """Return rows of words.
+    """Return uninitialized rows of 64-bit words.
 
-    A rank with an array on its CPU sends bytes, cut in another way, and so gets a RankMismatch.
+    A rank whose array is on its CPU sends bytes, split differently, and so gets a RankMismatch.
     """
     return namespace(like).empty((ranks, ceil_div(nbytes, 8)), np.uint64)

@@ -1,5 +1,6 @@
-"""The leaves of a nest of gradients as arrays of numpy or cupy: views where a leaf is mutable, and
-copies for JAX.
+"""Converts the leaves of a nest of gradients to arrays of numpy or cupy.
+
+Mutable leaves become views, and JAX's arrays become copies.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ FLOAT_NAMES = {DTYPES[name]: name for name in ("f16", "bf16", "f32", "f64")}
 class GradientSpec(NamedTuple):
     """What one leaf must be in every call and on all ranks.
 
-    same_as: the name of an earlier leaf that is the same object.
+    `same_as` is the name of an earlier leaf that is the same object, if there is one.
     """
 
     name: str
@@ -43,14 +44,15 @@ class GradientSpec(NamedTuple):
 class GradientArrays:
     """The leaves of one call.
 
-    arrays: for each leaf, an array that will hold its mean; valid after `pack` or `describe`.
+    Attributes:
+        arrays: for each leaf, an array that will hold its mean; valid after `pack` or `describe`.
     """
 
     def __init__(self, names: list[str], leaves: list[Any]):
         self.arrays = _torch_views(leaves) or leaves.copy()
         self._names = names
         self._leaves = leaves
-        self._same_as = _repeated(names, leaves)
+        self._same_as = _find_repeated_leaves(names, leaves)
         self._borrowed: list[foreign.Borrowed] = []
         self._copied: list[int] = []
 
@@ -61,11 +63,15 @@ class GradientArrays:
     def pack(self, slots: list[Any], specs: list[GradientSpec], repeated: list[int]) -> None:
         """Copy each leaf to its slot, unless that is None.
 
+        Args:
+            slots: for each leaf, its place in a flat buffer, or None.
+            specs: the specs of the first call.
+            repeated: the indices of the specs that have `same_as`.
         Raises: UsageError for a leaf that differs from its spec.
-
-        repeated: the indices of the specs that have `same_as`.
         """
-        for index in sorted({*_copy_plain_arrays(slots, self.arrays), *repeated, *self._same_as}):
+        not_copied = _copy_plain_arrays(slots, self.arrays)
+        # Leaves that are repeated, now or in the first call, must be checked even if copied.
+        for index in sorted({*not_copied, *repeated, *self._same_as}):
             spec = self._convert(index)
             if spec != specs[index]:
                 raise UsageError(
@@ -91,12 +97,11 @@ class GradientArrays:
         if not self._copied:
             return None
         leaves = self._leaves.copy()
-        places = [
+        shardings = [
             leaves[index].sharding if leaves[index].committed else None for index in self._copied
         ]
-        means = sys.modules["jax"].device_put(
-            [self.arrays[index] for index in self._copied], places
-        )
+        host_means = [self.arrays[index] for index in self._copied]
+        means = sys.modules["jax"].device_put(host_means, shardings)
         for index, mean in zip(self._copied, means, strict=True):
             leaves[index] = mean
         return leaves
@@ -117,12 +122,11 @@ class GradientArrays:
                 "comm.allreduce"
             )
         self.arrays[index] = array
-        return GradientSpec(
-            name, array.shape, array.dtype, namespace(array) is not np, self._same_as.get(index, "")
-        )
+        on_gpu = namespace(array) is not np
+        return GradientSpec(name, array.shape, array.dtype, on_gpu, self._same_as.get(index, ""))
 
     def _array_of(self, index: int) -> Array:
-        """Raises: one of EXPORT_ERRORS, with advice."""
+        """Return a leaf as a writable array. Raises: one of EXPORT_ERRORS, with advice."""
         leaf = self.arrays[index]
         if isinstance(leaf, np.ndarray) or namespace(leaf) is not np:
             array = leaf
@@ -134,8 +138,9 @@ class GradientArrays:
         elif foreign.is_torch(leaf) and leaf.is_sparse:
             raise TypeError("it is sparse; pass its .to_dense()")
         elif foreign.is_foreign(leaf):
-            self._borrowed.append(foreign.Borrowed(leaf))
-            array = self._borrowed[-1].view
+            borrowed = foreign.Borrowed(leaf)
+            self._borrowed.append(borrowed)
+            array = borrowed.view
         elif leaf is None:
             raise TypeError("give zeros for a missing gradient")
         elif isinstance(leaf, (int, float, np.generic)):
@@ -146,17 +151,21 @@ class GradientArrays:
             raise TypeError("pass arrays in dicts, lists and tuples")
         if namespace(array) is np and not array.flags.writeable:
             raise TypeError("it is read-only; pass a copy")
-        if (
-            0 in array.strides
-            and array.size
-            and any(n > 1 and not step for n, step in zip(array.shape, array.strides, strict=True))
-        ):
+        if 0 in array.strides and _is_broadcast(array):
             raise TypeError("it is broadcast, so its elements share memory; pass a contiguous copy")
         return array
 
 
+def _is_broadcast(array: Array) -> bool:
+    """Return whether several elements of an array lie at the same address."""
+    if not array.size:
+        return False
+    axes = zip(array.shape, array.strides, strict=True)
+    return any(length > 1 and stride == 0 for length, stride in axes)
+
+
 def assign(target: Array, source: Array) -> None:
-    """target[...] = source, between any float types and devices."""
+    """Copy `source` into `target`, between any float types and devices."""
     target[...] = to_library(source, namespace(target))
 
 
@@ -169,15 +178,16 @@ def _copy_plain_arrays(targets: list[Any], sources: list[Any]) -> Any:
     return range(len(targets)) if copy_arrays is None else copy_arrays(targets, sources)
 
 
-def _repeated(names: list[str], leaves: list[Any]) -> dict[int, str]:
+def _find_repeated_leaves(names: list[str], leaves: list[Any]) -> dict[int, str]:
     """Return, for each mutable leaf that has occurred before, the name of its first occurrence."""
     if len(set(map(id, leaves))) == len(leaves):
         return {}
     first_names: dict[int, str] = {}
     repeated = {}
     for index, (name, leaf) in enumerate(zip(names, leaves, strict=True)):
-        if first_names.setdefault(id(leaf), name) != name and not foreign.is_jax(leaf):
-            repeated[index] = first_names[id(leaf)]
+        first_name = first_names.setdefault(id(leaf), name)
+        if first_name != name and not foreign.is_jax(leaf):
+            repeated[index] = first_name
     return repeated
 
 

@@ -1,4 +1,4 @@
-"""The two ways to the mean of many arrays: exact, and compressed.
+"""The exact and the compressed mean of many arrays over all ranks.
 
 Both pack the arrays into flat buffers that they keep.
 """
@@ -30,10 +30,12 @@ It is an estimate.
 class MeanVotes(NamedTuple):
     """What the ranks tell each other in each call, as numbers that an all-reduce averages.
 
-    refused: whether this rank's arguments are wrong.
-    weighted, unweighted: whether this rank gave a weight, or none.
-    weight: that weight.
-    nonfinite: whether a gradient of this rank has a NaN or an infinity.
+    Attributes:
+        refused: whether this rank's arguments are invalid.
+        weighted: whether this rank gave a weight.
+        unweighted: whether it gave none.
+        weight: that weight.
+        nonfinite: whether a gradient of this rank has a NaN or an infinity.
     """
 
     refused: float
@@ -45,7 +47,13 @@ class MeanVotes(NamedTuple):
     @classmethod
     def of_rank(cls, problem: str, weight: float | None, nonfinite: bool = False) -> MeanVotes:
         """Return this rank's votes."""
-        return cls(bool(problem), weight is not None, weight is None, weight or 0.0, nonfinite)
+        return cls(
+            refused=bool(problem),
+            weighted=weight is not None,
+            unweighted=weight is None,
+            weight=weight or 0.0,
+            nonfinite=nonfinite,
+        )
 
     def require_agreement(self, comm: Communicator, problem: str) -> None:
         """Raise UsageError on all ranks if these averaged votes show a mistake on any rank."""
@@ -68,8 +76,10 @@ VOTES = len(MeanVotes._fields)
 
 def refuse(comm: Communicator, problem: str) -> None:
     """Raise the lowest rank's problem on all ranks, if any rank has one. Collective."""
-    if first := votes.first(comm, problem and f"rank {comm.rank}: {problem}"):
-        raise UsageError(first)
+    message = f"rank {comm.rank}: {problem}" if problem else ""
+    first_message = votes.first(comm, message)
+    if first_message:
+        raise UsageError(first_message)
 
 
 def flat_layout(specs: Sequence[GradientSpec]) -> arena.Layout:
@@ -82,11 +92,12 @@ class ExactMean:
 
     Short arrays and the votes share one all-reduce for f64, and one for the other types.
 
-    slots: for each leaf, its place in a buffer; None for a long array.
+    Attributes:
+        slots: for each leaf, its place in a buffer; None for a long array.
     """
 
     def __init__(self, comm: Communicator, specs: Sequence[GradientSpec], xp: Any):
-        """Collective."""
+        """Allocate the buffers. Collective."""
         self._comm = comm
         self._long = [
             index for index, spec in enumerate(specs) if prod(spec.shape) > MAX_PACKED_ELEMENTS
@@ -97,12 +108,11 @@ class ExactMean:
             self._add_buffer(specs, dtype, xp)
 
     def _add_buffer(self, specs: Sequence[GradientSpec], dtype: np.dtype, xp: Any) -> None:
-        sizes = {
-            index: prod(spec.shape)
-            for index, spec in enumerate(specs)
-            if accumulation_dtype(spec.dtype) == dtype
-        }
-        packed = {index: size for index, size in sizes.items() if size <= MAX_PACKED_ELEMENTS}
+        packed = {}
+        for index, spec in enumerate(specs):
+            size = prod(spec.shape)
+            if accumulation_dtype(spec.dtype) == dtype and size <= MAX_PACKED_ELEMENTS:
+                packed[index] = size
         buffer = self._comm.symmetric_empty(sum(packed.values()) + VOTES, dtype, xp)
         buffer[:] = 0
         start = 0
@@ -116,14 +126,14 @@ class ExactMean:
 
         Raises: UsageError, before any array changes.
         """
-        own_votes = MeanVotes.of_rank(problem, weight)
+        local_votes = MeanVotes.of_rank(problem, weight)
         mean_weight = 0.0
         # f64 comes last, so the long arrays get the most precise weight
         for buffer in self._buffers:
             values = buffer[:-VOTES]
             if weight is not None:
                 _scale(values, weight)
-            assign(buffer[-VOTES:], np.array(own_votes, buffer.dtype))
+            assign(buffer[-VOTES:], np.array(local_votes, buffer.dtype))
             self._comm.allreduce(buffer, "mean")
             mean_votes = MeanVotes(*buffer[-VOTES:].tolist())
             mean_votes.require_agreement(self._comm, problem)
@@ -131,7 +141,8 @@ class ExactMean:
             if weight is not None:
                 values /= mean_weight
         for index in self._long:
-            self._reduce_long(arrays[index], None if weight is None else weight / mean_weight)
+            factor = None if weight is None else weight / mean_weight
+            self._reduce_long(arrays[index], factor)
 
     def _reduce_long(self, array: Array, factor: float | None) -> None:
         xp = namespace(array)
@@ -149,8 +160,10 @@ class ExactMean:
 class CompressedMean:
     """Averages one flat f32 gradient, bucket by bucket, with the reducers that `hpcai.train` uses.
 
-    slots: for each leaf, its place in the flat gradient. buckets, reducers: the slices of that
-    gradient, and their reducers.
+    Attributes:
+        slots: for each leaf, its place in the flat gradient.
+        buckets: the slices of the flat gradient.
+        reducers: one for each bucket.
     """
 
     def __init__(
@@ -161,7 +174,7 @@ class CompressedMean:
         compression: BucketCompression,
         bucket_bytes: int,
     ):
-        """Collective."""
+        """Allocate the flat gradient and the residuals. Collective."""
         layout = flat_layout(specs)
         self._comm = comm
         self.flat = comm.symmetric_empty(layout.size, np.float32, xp)
@@ -176,23 +189,22 @@ class CompressedMean:
         self._has_warned = False
 
     def weigh(self, weight: float | None, problem: str) -> bool:
-        """Scale the slots so that their plain mean is the weighted mean.
+        """Scale the slots so that their plain mean is the weighted mean. Collective.
 
-        Return whether all ranks' are finite. Collective.
-
+        Returns: whether the gradients of all ranks are finite.
         Raises: UsageError, on all ranks.
         """
         self.flat[self._gaps] = 0  # decoding may have written there
         nonfinite = weight != 0 and not _is_finite(self.flat)
-        own_votes = np.array(MeanVotes.of_rank(problem, weight, nonfinite), np.float64)
-        mean_votes = MeanVotes(*self._comm.allreduce(own_votes, "mean").tolist())
+        local_votes = np.array(MeanVotes.of_rank(problem, weight, nonfinite), np.float64)
+        mean_votes = MeanVotes(*self._comm.allreduce(local_votes, "mean").tolist())
         mean_votes.require_agreement(self._comm, problem)
         if weight is not None:
             _scale(self.flat, weight / mean_votes.weight)
         return not mean_votes.nonfinite
 
     def reduce_exactly(self) -> None:
-        """Replace the slots by their exact means, and leave the residuals as they are. Collective."""
+        """Replace the slots by their exact means, without changing the residuals. Collective."""
         self._comm.allreduce(self.flat, "mean")
 
     def reduce(self) -> None:
@@ -214,7 +226,7 @@ class CompressedMean:
 
 
 def _scale(x: Array, factor: float) -> None:
-    """x *= factor. A rank without samples counts for nothing, even if its gradient is NaN."""
+    """Multiply x by `factor` in place. A factor of 0 also clears NaN: that rank has no samples."""
     if factor == 0:
         x[...] = 0
     elif factor != 1:

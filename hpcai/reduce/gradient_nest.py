@@ -25,18 +25,19 @@ UNCHANGED_ADVICE = "give zeros for a missing gradient, and take another reducer 
 class GradientNest:
     """The structure of the first nest that a reducer got.
 
-    names: of its leaves that are not None, sorted.
+    Attributes:
+        names: the sorted names of its leaves that are not None.
     """
 
     def __init__(self, grads: Any):
-        """Raises: UsageError."""
+        """Record the structure of `grads`. Raises: UsageError."""
         self.names = sorted(named_leaves(grads))
         if not self.names:
             raise UsageError(
                 f"{ROOT}: expected at least one array, got none; compute the gradients first"
             )
-        self._numbers = {name: number for number, name in enumerate(self.names)}
-        self._skeleton = map_leaves(grads, lambda name, _: self._numbers[name])
+        self._index_of = {name: index for index, name in enumerate(self.names)}
+        self._skeleton = map_leaves(grads, lambda name, _: self._index_of[name])
 
     def leaves(self, grads: Any) -> list[Any]:
         """Return the leaves of a nest in the order of `names`.
@@ -48,21 +49,21 @@ class GradientNest:
         if match_nest is not None and match_nest(self._skeleton, grads, leaves):
             return leaves
         by_name = named_leaves(grads)
-        if by_name.keys() != self._numbers.keys():
-            name = min(by_name.keys() ^ self._numbers.keys())
-            expected, got = ("nothing", "a value") if name in by_name else ("an array", "nothing")
+        if by_name.keys() != self._index_of.keys():
+            name = min(by_name.keys() ^ self._index_of.keys())
+            if name in by_name:
+                expected, got = "nothing", "a value"
+            else:
+                expected, got = "an array", "nothing"
             raise UsageError(
                 f"{name}: expected {expected}, as in the first call, got {got}; {UNCHANGED_ADVICE}"
             )
         return [by_name[name] for name in self.names]
 
     def with_leaves(self, leaves: list[Any], like: Any = None) -> Any:
-        """Return a new nest of these leaves, with the containers of `like`, or else of the first
-        nest.
-        """
-        return map_leaves(
-            self._skeleton if like is None else like, lambda name, _: leaves[self._numbers[name]]
-        )
+        """Return a new nest of these leaves, with the containers of `like` or the first nest."""
+        template = self._skeleton if like is None else like
+        return map_leaves(template, lambda name, _: leaves[self._index_of[name]])
 
 
 def named_leaves(grads: Any) -> dict[str, Any]:
@@ -81,10 +82,9 @@ def named_leaves(grads: Any) -> dict[str, Any]:
                 )
         name = nests.spelled(ROOT, path)
         if _is_pytree(node):
-            trees = sys.modules["jax"].tree_util
-            by_name |= {
-                name + trees.keystr(keys): leaf for keys, leaf in trees.tree_leaves_with_path(node)
-            }
+            tree_util = sys.modules["jax"].tree_util
+            for keys, leaf in tree_util.tree_leaves_with_path(node):
+                by_name[name + tree_util.keystr(keys)] = leaf
         elif node is not None:
             by_name[name] = node
     return by_name
@@ -93,16 +93,16 @@ def named_leaves(grads: Any) -> dict[str, Any]:
 def map_leaves(grads: Any, function: Callable[[str, Any], Any]) -> Any:
     """Return a new nest with function(name, leaf) in place of each leaf that is not None."""
 
-    def mapped(name: str, node: Any) -> Any:
+    def map_node(name: str, node: Any) -> Any:
         if not _is_pytree(node):
             return function(name, node)
-        trees = sys.modules["jax"].tree_util
-        return trees.tree_map_with_path(
-            lambda keys, leaf: function(name + trees.keystr(keys), leaf), node
+        tree_util = sys.modules["jax"].tree_util
+        return tree_util.tree_map_with_path(
+            lambda keys, leaf: function(name + tree_util.keystr(keys), leaf), node
         )
 
     nodes = {
-        path: mapped(nests.spelled(ROOT, path), node)
+        path: map_node(nests.spelled(ROOT, path), node)
         for path, node in nests.leaves(grads)
         if node is not None
     }

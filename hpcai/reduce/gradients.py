@@ -1,6 +1,4 @@
-"""`GradientReducer`: the mean of a nest of gradients over all ranks, for a program's own training
-loop.
-"""
+"""`GradientReducer`: averages a nest of gradients over all ranks, in a user's training loop."""
 
 from __future__ import annotations
 
@@ -34,8 +32,12 @@ MAX_WEIGHT = 1e15
 class _AgreedGradients(NamedTuple):
     """What all ranks have agreed on in the first call.
 
-    repeated: the indices of the leaves that are the same object as an earlier leaf.
-    xp, device: the library of the buffers, and a context in which their GPU is current.
+    Attributes:
+        nest: the structure of the gradients.
+        specs: what each leaf must be.
+        repeated: the indices of the leaves that are the same object as an earlier leaf.
+        xp: the array library of the buffers.
+        device: a context in which their GPU is current.
     """
 
     nest: GradientNest
@@ -46,8 +48,9 @@ class _AgreedGradients(NamedTuple):
 
 
 class GradientReducer:
-    """Averages gradients over the ranks, in few collectives, and keeps what compression leaves out
-    for the next step.
+    """Averages gradients over the ranks in few collectives, optionally with compression.
+
+    What compression leaves out is kept and added in the next step (error feedback).
 
     Args:
         comm: the ranks, as for `hpcai.fit`; by default those of `hpcai.init()`.
@@ -56,7 +59,7 @@ class GradientReducer:
         min_elements: a bucket with fewer elements is not compressed.
         warmup_steps: the number of first calls that are not compressed.
         bucket_bytes: arrays are compressed together until they reach this size in f32.
-        seed: of the codec's random choices.
+        seed: the seed of the codec's random choices.
     Raises: UsageError.
 
     >>> import hpcai
@@ -78,11 +81,8 @@ class GradientReducer:
         bucket_bytes: int = BUCKET_BYTES,
         seed: int = 0,
     ):
-        if (
-            comm is not None
-            and not isinstance(comm, Communicator)
-            and not handles.is_communicator(comm)
-        ):
+        is_valid = comm is None or isinstance(comm, Communicator) or handles.is_communicator(comm)
+        if not is_valid:
             raise UsageError(
                 f"comm: expected a communicator of hpcai or mpi4py, got {type(comm).__name__}; "
                 'pass a codec as compress="int8"'
@@ -104,7 +104,7 @@ class GradientReducer:
         }
         self._gradients: _AgreedGradients | None = None
         self._mean: ExactMean | CompressedMean | None = None
-        self._restored: SavedReducer | None = None  # until a mean has taken it over
+        self._restored: SavedReducer | None = None  # set until the next `mean` applies it
         self._remembered: SavedReducer | None = None
 
     def __repr__(self) -> str:
@@ -139,6 +139,7 @@ class GradientReducer:
         return grads if leaves is None else gradients.nest.with_leaves(leaves, grads)
 
     def _reduce(self, gradients: _AgreedGradients, grads: Any, weight: Any) -> GradientArrays:
+        """Pack the gradients, average them, and write the means to the returned arrays."""
         mean = self._mean
         assert mean is not None
         arrays = None
@@ -153,32 +154,40 @@ class GradientReducer:
 
         if isinstance(mean, ExactMean):
             mean.reduce([] if arrays is None else arrays.arrays, weight, problem)
-        elif mean.weigh(weight, problem):
-            if self._restored is not None:
-                states.continue_from(self._restored, mean, self._settings, self.comm)
-                self._restored = None
-            mean.reduce()
         else:
-            mean.reduce_exactly()
+            all_finite = mean.weigh(weight, problem)
+            if all_finite:
+                self._apply_restored_state(mean)
+                mean.reduce()
+            else:
+                mean.reduce_exactly()
 
         assert arrays is not None
         arrays.unpack(mean.slots)
         if self.compress == "none" and isinstance(mean, CompressedMean) and self._restored is None:
-            self._mean = self._new_mean(gradients)  # what a compressed run was owed is delivered
+            # The residuals restored from a compressed run are delivered, so switch to ExactMean.
+            self._mean = self._new_mean(gradients)
         return arrays
+
+    def _apply_restored_state(self, mean: CompressedMean) -> None:
+        """Load the state from `restore` into the buckets, if one is pending. Collective."""
+        if self._restored is not None:
+            states.continue_from(self._restored, mean, self._settings, self.comm)
+            self._restored = None
 
     def _start(self, grads: Any) -> _AgreedGradients:
         """Agree on the gradients and the settings, and allocate the buffers. Collective."""
-        gradients = self._agreed(grads)
+        gradients = self._agree_on(grads)
         with gradients.device:
             self._mean = self._new_mean(gradients)
         self._gradients = gradients
         return gradients
 
-    def _agreed(self, grads: Any) -> _AgreedGradients:
+    def _agree_on(self, grads: Any) -> _AgreedGradients:
+        """Describe the gradients, and check that all ranks have the same. Collective."""
         problem = ""
         try:
-            gradients = _described(grads)
+            gradients = _describe_gradients(grads)
             if self._restored is not None:
                 states.require_shapes(self._restored, gradients.specs)
         except UsageError as error:
@@ -210,24 +219,21 @@ class GradientReducer:
         mean = CompressedMean(
             self.comm, gradients.specs, gradients.xp, compression, settings["bucket_bytes"]
         )
-        if isinstance(compress, Codec) and any(
-            reducer.shared_arrays() for reducer in mean.reducers
-        ):
+        is_user_codec = isinstance(compress, Codec)
+        if is_user_codec and any(reducer.shared_arrays() for reducer in mean.reducers):
             raise UsageError(
-                f"compress: expected None or integers as the state of {compress.name}, got arrays; "
-                "the reducer keeps the residual itself"
+                f"compress: expected None or integers as the state of {settings['compress']}, got "
+                "arrays; the reducer keeps the residual itself"
             )
         return mean
 
     def owed(self, like: Any = None) -> Any:
-        """Return what compression has left out of the means so far: a nest of f32 numpy arrays,
-        equal on all ranks.
-
-        Collective.
+        """Return what compression has left out of the means so far. Collective.
 
         Args:
             like: a nest with the gradients' structure; needed only if no `mean` came before, or
                 since a restore.
+        Returns: a nest of f32 numpy arrays, equal on all ranks.
         Raises: UsageError, on all ranks.
         """
         if like is None and self._gradients is None:
@@ -235,9 +241,11 @@ class GradientReducer:
                 "owed: expected a call of mean before, got none; pass like=, a nest such as the "
                 "gradients"
             )
-        gradients = self._gradients or self._agreed(
-            list(like) if isinstance(like, (Iterator, ValuesView)) else like
-        )
+        gradients = self._gradients
+        if gradients is None:
+            if isinstance(like, (Iterator, ValuesView)):
+                like = list(like)
+            gradients = self._agree_on(like)
         layout = flat_layout(gradients.specs)
         total = states.owed(self.save(), layout.size, self.comm)
         return gradients.nest.with_leaves(list(arena.views(total, layout).values()))
@@ -263,8 +271,8 @@ class GradientReducer:
                 f"expected the state_dict of a GradientReducer, got {short_repr(state)}"
             )
         loaded = self.read(state["meta"], state["shared"], lambda rank: state["own"])
-        is_own = (state["rank"], state["meta"]["ranks"]) == (self.comm.rank, self.comm.size)
-        if not is_own and loaded.meta["shapes"] is not None:
+        is_this_rank = (state["rank"], state["meta"]["ranks"]) == (self.comm.rank, self.comm.size)
+        if not is_this_rank and loaded.meta["shapes"] is not None:
             raise CheckpointError(
                 f"expected the reducer's state of rank {self.comm.rank} of {self.comm.size}, got "
                 f"that of rank {state['rank']} of {counted(state['meta']['ranks'], 'rank')}; load "
@@ -291,17 +299,17 @@ class GradientReducer:
     ) -> SavedReducer:
         """Return this rank's share of what any number of ranks have saved, for `restore`.
 
-        Raises: CheckpointError.
         Args:
             meta, shared: as `save` returned them.
             read_own: returns `own` of one of those ranks.
+        Raises: CheckpointError.
         """
         return states.read(meta, shared, read_own, self.comm)
 
     def restore(self, loaded: SavedReducer) -> None:
         """Continue from what `read` returned.
 
-        The next `mean` takes the state over, since only it knows the arrays' device.
+        The next `mean` applies the state, since only it knows the arrays' device.
         """
         self._restored = None if loaded.meta["shapes"] is None else loaded
         self._gradients = None
@@ -312,13 +320,13 @@ class GradientReducer:
         self._remembered = self.save()
 
     def recover(self, comm: Communicator) -> None:
-        """Return to the remembered state, on other ranks. The residuals of failed ranks are lost."""
+        """Return to the remembered state on new ranks. The residuals of failed ranks are lost."""
         remembered = self._remembered or states.empty(comm.size)
         self.comm = comm
         self.restore(remembered._replace(meta={**remembered.meta, "ranks": comm.size}))
 
 
-def _described(grads: Any) -> _AgreedGradients:
+def _describe_gradients(grads: Any) -> _AgreedGradients:
     """Return the structure of this rank's gradients. Raises: UsageError."""
     nest = GradientNest(grads)
     arrays = GradientArrays(nest.names, nest.leaves(grads))
@@ -361,9 +369,8 @@ def _checked_weight(weight: Any) -> float | None:
         return None
     with contextlib.suppress(TypeError, ValueError, RuntimeError, OverflowError):
         value = float(weight)
-        if not isinstance(weight, (str, bytes)) and (
-            value == 0 or MIN_WEIGHT <= value <= MAX_WEIGHT
-        ):
+        is_in_range = value == 0 or MIN_WEIGHT <= value <= MAX_WEIGHT
+        if is_in_range and not isinstance(weight, (str, bytes)):
             return value
     raise UsageError(
         f"weight: expected 0, or a number from {MIN_WEIGHT:g} to {MAX_WEIGHT:g}, got "

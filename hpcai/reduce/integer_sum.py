@@ -1,5 +1,7 @@
-"""Homomorphic int8: ranks agree on scales first, so that any all-reduce can sum the integer levels;
-the sum is decoded once.
+"""Homomorphic int8 quantization.
+
+Ranks agree on scales first, so that any all-reduce can sum the integer levels. The sum is decoded
+once.
 
 Sources: Li et al., NSDI 2024, arXiv:2302.08545 (sums of compressed gradients); Mishchenko et al.,
     arXiv:2102.08374 (integer sums). Here each block of 256 elements has a scale, and four lanes of
@@ -11,6 +13,7 @@ from __future__ import annotations
 import numpy as np
 
 from hpcai.comm.protocols import Collectives
+from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import integers
 from hpcai.ops.blocks import block_count
@@ -25,8 +28,9 @@ MAX_RANKS = 32767
 
 
 def integer_sum() -> Reducer:
-    """Return a reducer of levels -limit..limit; a block's largest magnitude on any rank has the
-    level limit = 127 // P.
+    """Return a reducer that quantizes to the levels -limit..limit, where limit = 127 // P.
+
+    A block's largest magnitude on any rank gets the level `limit`.
 
     The sum is exact, with the same bits for any topology: only each rank's own rounding is lost,
     and stays in its residual. From 32 ranks on, where 8 bits would leave at most 3 levels on either
@@ -41,7 +45,7 @@ def integer_sum() -> Reducer:
     @takes(x="f32 n", residual="f32 n", writes="x residual")
     def keep(x: Array, residual: Array, comm: Collectives, state: State) -> Reduced:
         xp = namespace(x)
-        (limit, lane) = lanes_for(comm.size)
+        limit, lane_dtype = lanes_for(comm.size)
         scales = integers.block_tops_into(xp.empty(block_count(x.size), np.float32), x, residual)
         comm.allreduce(scales, "max")
         if xp is np:
@@ -49,13 +53,12 @@ def integer_sum() -> Reducer:
             scales[scales < SMALLEST_SCALE] = 0
         else:
             payload_launches.divide_tops(scales, limit)
-        words = xp.zeros(-(-x.size * lane.itemsize // 4), np.int32)
-        lanes = words.view(lane)[: x.size]
+        words = xp.zeros(ceil_div(x.size * lane_dtype.itemsize, 4), np.int32)
+        lanes = words.view(lane_dtype)[: x.size]
         integers.encode_lanes_into(lanes, scales, residual, limit)
         comm.allreduce(words, "sum")
-        return Reduced(
-            integers.decode_lanes_into(x, lanes, scales, limit, comm.size), residual, state
-        )
+        mean = integers.decode_lanes_into(x, lanes, scales, limit, comm.size)
+        return Reduced(mean, residual, state)
 
     return in_default_float_mode(Reducer("int8sum", lambda x: None, reduce, keep))
 

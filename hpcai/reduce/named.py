@@ -17,29 +17,30 @@ CHOICES = tuple(CODECS)
 def by_name(
     name: str, ranks: int, places: Sequence[ArraySpec] = (), seed: int = 0, feedback: bool = True
 ) -> Reducer:
-    """Return the reducer of that name, with the cheapest collective for this number of ranks (see
-    combine.py).
+    """Return the reducer of that name, with the cheapest collective for this number of ranks.
 
     The reducer learns from the communicator of each call which ranks share a node, and then
     compresses only between nodes.
 
-    places: for powersgd, the start and shape of each array in the flat array. seed: of random
-    choices. feedback: use error feedback, except for "none" and "reproducible".
+    Args:
+        name: a value of --compress.
+        ranks: the number of ranks that will reduce.
+        places: for powersgd, the start and shape of each array in the flat array.
+        seed: the seed of random choices.
+        feedback: use error feedback, except for "none" and "reproducible".
     Raises: UsageError, which names the choices.
     """
-    reducer: Reducer = row(name).make(name.partition(":")[2], ranks, places, seed)
-    return error_feedback(reducer) if feedback and name not in WITHOUT_RESIDUAL else reducer
-
-
-named = by_name
-"""The earlier name of `by_name`."""
+    _, _, argument = name.partition(":")
+    reducer: Reducer = row(name).make(argument, ranks, places, seed)
+    if feedback and name not in WITHOUT_RESIDUAL:
+        return error_feedback(reducer)
+    return reducer
 
 
 def codec_by_name(name: str, *, seed: int = 0) -> Codec | None:
     """Return the codec of that name without a collective, for messages between two ranks.
 
-    seed: of random choices. Returns None for choices that only reduce: none, int8sum, powersgd and
-    reproducible.
+    Returns None for choices that only reduce: none, int8sum, powersgd and reproducible.
     """
     base, _, argument = name.partition(":")
     if base == "dynamiq":

@@ -21,8 +21,12 @@ from hpcai.reduce.reducer import Reduced, Reducer, State, taking_foreign_arrays
 
 
 def policy(reducer: Reducer, smallest: int = 0, warmup: int = 0) -> Reducer:
-    """Use `reducer` for arrays of at least `smallest` elements after the first `warmup` arrays, and
-    otherwise the exact mean.
+    """Use `reducer` for large arrays after a warm-up, and otherwise the exact mean.
+
+    Args:
+        reducer: the reducer to wrap.
+        smallest: arrays with fewer elements are not compressed.
+        warmup: the number of first arrays that are not compressed.
 
     State: (arrays so far, the reducer's own state, or None for a small array).
     """
@@ -30,7 +34,8 @@ def policy(reducer: Reducer, smallest: int = 0, warmup: int = 0) -> Reducer:
     plain = exact()
 
     def init(x: Array) -> State:
-        return 0, reducer.init(x) if x.size >= smallest else None
+        inner = reducer.init(x) if x.size >= smallest else None
+        return 0, inner
 
     @takes(x="f32 n", writes="x")
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
@@ -58,17 +63,15 @@ def by_parts(parts: Sequence[tuple[slice, Reducer]]) -> Reducer:
     Cost: the sum of the parts' costs; each part has its own calls.
     """
     names = list(dict.fromkeys(reducer.name for _, reducer in parts))
-    ends = [0, *(where.stop for where, _ in parts)]
-    if not parts or [where.start for where, _ in parts] != ends[:-1]:
-        raise ValueError(
-            f"by_parts expected consecutive slices from 0 on, got {[where for where, _ in parts]}"
-        )
+    slices = [where for where, _ in parts]
+    starts = [where.start for where in slices]
+    ends = [0] + [where.stop for where in slices]
+    if not parts or starts != ends[:-1]:
+        raise ValueError(f"by_parts expected consecutive slices from 0 on, got {slices}")
 
     def init(x: Array) -> State:
-        return Parts(
-            tuple(where.start for where, _ in parts),
-            tuple(reducer.init(x[where]) for where, reducer in parts),
-        )
+        states = tuple(reducer.init(x[where]) for where, reducer in parts)
+        return Parts(tuple(starts), states)
 
     @takes(x="f32 n", writes="x")
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
@@ -83,7 +86,8 @@ def by_parts(parts: Sequence[tuple[slice, Reducer]]) -> Reducer:
             x[where] = reduced.mean
             states.append(reduced.state)
             if reduced.residual is not None:
-                residual = namespace(x).zeros_like(x) if residual is None else residual
+                if residual is None:
+                    residual = namespace(x).zeros_like(x)
                 residual[where] = reduced.residual
         return Reduced(x, residual, Parts(state.starts, tuple(states)))
 

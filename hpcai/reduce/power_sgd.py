@@ -1,11 +1,12 @@
-"""PowerSGD: matrices are sent as the two thin factors of a low-rank approximation, found by one
-step of subspace iteration.
+"""PowerSGD: sends matrices as the two thin factors of a low-rank approximation.
+
+The factors are found by one step of subspace iteration.
 
 M is a gradient matrix (n, m), r the approximation rank. P = M Q (n, r) is averaged and
 orthonormalized. Then Q = M^T P (m, r) is averaged, and P Q^T is the mean that all ranks get. Q
 starts the next step, since the subspace changes little (warm start).
 
-Source: Vogels, Karimireddy & Jaggi, arXiv:1905.13727. Here Cholesky QR in f64 orthonormalises each
+Source: Vogels, Karimireddy & Jaggi, arXiv:1905.13727. Here Cholesky QR in f64 orthonormalizes each
     P.
 """
 
@@ -36,11 +37,14 @@ BLOCK_ELEMENTS = 1 << 16
 
 
 def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 0) -> Reducer:
-    """Return a reducer of two all-reduces: one of all P's, one of all Q's and of all elements that
-    are not factored.
+    """Return a reducer that sends low-rank factors of matrices. It needs error feedback.
 
-    places: the arrays in the flat array; matrices with r(n+m) < nm are sent as factors. Needs error
-    feedback.
+    It makes two all-reduces: one of all P's, and one of all Q's and the unfactored elements.
+
+    Args:
+        approximation_rank: r.
+        places: the arrays in the flat array; matrices with r(n+m) < nm are sent as factors.
+        seed: the seed of the first Q's.
     State: the Q's, the same on all ranks; on a GPU they change in place.
     Cost: 8(P-1)/P bytes sent per rank for each of the r(n+m) elements of factors.
     """
@@ -52,97 +56,104 @@ def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 
         for start, shape in places
         if len(shape) == 2 and r * sum(shape) < prod(shape)
     ]
-    q_shapes = [(columns, r) for _, (_, columns) in matrices]
+    row_counts = [shape[0] for _, shape in matrices]
+    p_shapes = [(rows, r) for rows in row_counts]
+    q_shapes = [(shape[1], r) for _, shape in matrices]
+    matrix_starts = [start for start, _ in matrices]
+    matrix_ends = [start + prod(shape) for start, shape in matrices]
 
     def init(x: Array) -> State:
         rng = random.generator(seed, x.size)
         qs = tuple(rng.normal(size=shape).astype(np.float32) for shape in q_shapes)
-        return qs if namespace(x) is np else _stacked(qs, q_shapes, namespace(x))
+        return qs if namespace(x) is np else _make_adjacent(qs, q_shapes, namespace(x))
 
-    def views(x: Array) -> list[Array]:
+    def matrix_views(x: Array) -> list[Array]:
         return [x[start : start + prod(shape)].reshape(shape) for start, shape in matrices]
 
     def unfactored(n: int) -> list[slice]:
-        ends = [0, *(start + prod(shape) for start, shape in matrices)]
-        starts = [*(start for start, _ in matrices), n]
-        return [slice(end, start) for end, start in zip(ends, starts, strict=True) if end < start]
+        """Return the slices before, between and after the matrices."""
+        gaps = zip([0, *matrix_ends], [*matrix_starts, n], strict=True)
+        return [slice(start, stop) for start, stop in gaps if start < stop]
 
     @cache
     def kernels_for(n: int) -> LowRank:
-        ends = [0, *(start + prod(shape) for start, shape in matrices)]
-        if max(ends) > n:
+        min_length = max([0, *matrix_ends])
+        if min_length > n:
             raise ValueError(
-                f"powersgd: expected an array of length {max(ends)} or more, the end of its "
+                f"powersgd: expected an array of length {min_length} or more, the end of its "
                 f"matrices, got {n}"
             )
         return LowRank(matrices, unfactored(n), r)
 
     def keep_on_gpu(x: Array, residual: Array, comm: Collectives, state: State) -> Reduced:
-        """As `keep`, in the same few kernels for any number of matrices.
+        """Do `keep` in the same few kernels for any number of matrices.
 
         The state changes in place: a state that was dropped could go back to another stream's pool
         before it has been read.
         """
         xp = namespace(x)
         kernels = kernels_for(x.size)
-        state = _stacked(state, q_shapes, xp)
-        kept = state[0] if state else x[:0]  # kernels take its address for that of all
+        state = _make_adjacent(state, q_shapes, xp)
+        # The Q's are adjacent, so the kernels find all of them from the address of the first.
+        previous_qs = state[0] if state else x[:0]
 
         ps = xp.empty(kernels.p_size, np.float32)
-        kernels.left_factors(ps, residual, x, kept)
+        kernels.left_factors(ps, residual, x, previous_qs)
         comm.allreduce(ps, "mean")
-        ops.orthonormalise_into.trusted(ps.reshape(-1, r), [rows for _, (rows, _) in matrices])
+        ops.orthonormalise_into.trusted(ps.reshape(-1, r), row_counts)
 
         qs = xp.empty(kernels.q_size + kernels.tail_size, np.float32)
         kernels.right_factors(qs, residual, x, ps)
         comm.allreduce(qs, "mean")
 
         kernels.approximate(x, residual, ps, qs)
-        kernels.keep_columns(kept, qs)
+        kernels.keep_columns(previous_qs, qs)
         return Reduced(x, residual, state)
 
     @takes(x="f32 n", residual="f32 n", writes="x residual")
     def keep(x: Array, residual: Array, comm: Collectives, state: State) -> Reduced:
         if namespace(x) is not np:
             return keep_on_gpu(x, residual, comm, state)
-        means = views(x)
-        ms = views(residual)
-        rest = unfactored(x.size)
-        for s in rest:
-            residual[s] += x[s]
+        xs = matrix_views(x)  # the gradient's matrices, and in the end their means
+        ms = matrix_views(residual)  # gradient + residual, and in the end the new residual
+        gaps = unfactored(x.size)
+        for gap in gaps:
+            residual[gap] += x[gap]
 
-        ps, flat = _allocate_factors(np, [(len(M), r) for M in ms])
-        for X, M, Q, P in zip(means, ms, state, ps, strict=True):
+        # P = orthonormalize(mean(M Q))
+        ps, flat = _allocate_factors(np, p_shapes)
+        for X, M, Q, P in zip(xs, ms, state, ps, strict=True):
             for rows in _row_blocks(M):
                 M[rows] += X[rows]
                 np.matmul(M[rows], Q, out=P[rows])
         comm.allreduce(flat, "mean")
-        ops.orthonormalise_into.trusted(flat.reshape(-1, r), [len(M) for M in ms])
+        ops.orthonormalise_into.trusted(flat.reshape(-1, r), row_counts)
 
-        qs, flat = _allocate_factors(
-            np, [(M.shape[1], r) for M in ms], sum(s.stop - s.start for s in rest)
-        )
+        # Q = mean(M^T P). The unfactored elements travel at the tail of the same all-reduce.
+        tail_size = sum(gap.stop - gap.start for gap in gaps)
+        qs, flat = _allocate_factors(np, q_shapes, tail_size)
         for M, P, Q in zip(ms, ps, qs, strict=True):
             np.matmul(M.T, P, out=Q)
-        tail = flat[flat.size - sum(s.stop - s.start for s in rest) :]
-        np.concatenate([residual[s] for s in rest], out=tail) if rest else None
+        tail = flat[flat.size - tail_size :]
+        if gaps:
+            np.concatenate([residual[gap] for gap in gaps], out=tail)
         comm.allreduce(flat, "mean")
 
-        for mean, M, P, Q in zip(means, ms, ps, qs, strict=True):
+        # The mean is P Q^T, and the rest of M stays in the residual.
+        for X, M, P, Q in zip(xs, ms, ps, qs, strict=True):
             for rows in _row_blocks(M):
-                np.matmul(P[rows], Q.T, out=mean[rows])
-                M[rows] -= mean[rows]
+                np.matmul(P[rows], Q.T, out=X[rows])
+                M[rows] -= X[rows]
         offset = 0
-        for s in rest:
-            x[s] = tail[offset : offset + s.stop - s.start]
-            residual[s] = 0
-            offset += s.stop - s.start
+        for gap in gaps:
+            length = gap.stop - gap.start
+            x[gap] = tail[offset : offset + length]
+            residual[gap] = 0
+            offset += length
+
         # A column of Q that became zero keeps its old value, since a zero column would stay zero.
-        return Reduced(
-            x,
-            residual,
-            tuple(np.where(Q.any(0), Q, previous) for Q, previous in zip(qs, state, strict=True)),
-        )
+        next_qs = tuple(np.where(Q.any(0), Q, old_Q) for Q, old_Q in zip(qs, state, strict=True))
+        return Reduced(x, residual, next_qs)
 
     @takes(x="f32 n", writes="x")
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
@@ -151,20 +162,20 @@ def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 
     return in_default_float_mode(Reducer(f"powersgd:{r}", init, reduce, keep))
 
 
-def _stacked(factors: Sequence[Array], shapes: list[tuple[int, int]], xp: Any) -> tuple[Array, ...]:
-    """Return the factors as neighbors in a GPU's memory; themselves if they lie so already."""
-    if [(factor.shape, factor.dtype) for factor in factors] != [
-        (shape, np.float32) for shape in shapes
-    ]:
+def _make_adjacent(
+    factors: Sequence[Array], shapes: list[tuple[int, int]], xp: Any
+) -> tuple[Array, ...]:
+    """Return the factors adjacent in GPU memory. They are copied only if they are not yet."""
+    expected = [(shape, np.float32) for shape in shapes]
+    if [(factor.shape, factor.dtype) for factor in factors] != expected:
         got = [described(factor) for factor in factors]
         raise ValueError(
             f"powersgd: expected a state of f32 factors of the shapes {shapes}, got {got}; use "
             "the reducer's init"
         )
     are_adjacent = all(address(a) + a.nbytes == address(b) for a, b in pairwise(factors))
-    if are_adjacent and all(
-        namespace(factor) is xp and factor.flags.c_contiguous for factor in factors
-    ):
+    are_usable = (namespace(factor) is xp and factor.flags.c_contiguous for factor in factors)
+    if are_adjacent and all(are_usable):
         return tuple(factors)
     copies, _ = _allocate_factors(xp, shapes)
     for copy, factor in zip(copies, factors, strict=True):

@@ -19,8 +19,10 @@ State = Any
 class Reduced(NamedTuple):
     """The result of a reduction.
 
-    mean: the mean over all ranks, with the same bytes on each. residual: the part of this rank's
-    array that compression left out, or None. state: the reducer's next state.
+    Attributes:
+        mean: the mean over all ranks, with the same bytes on each.
+        residual: the part of this rank's array that compression left out, or None.
+        state: the reducer's next state.
 
     Nothing is lost: the mean over ranks of (x - residual) is `mean`. A reducer that compresses by
     node leaves the residual of the node's sum with the ranks that encoded it.
@@ -37,10 +39,14 @@ Chunks = Callable[[NodeLayout, int], list[slice]]
 class Reducer(NamedTuple):
     """Functions that compute the mean of an array over all ranks.
 
-    init(x) -> the state for arrays like x. reduce(x, comm, state) -> Reduced; x is flat f32, may be
-    overwritten, and may become the mean. keep(x, residual, comm, state) -> Reduced: the mean of x +
-    residual; the same pass writes the new residual to `residual`. If `keep` is None,
-    `error_feedback` adds the residual to x, calls `reduce` and copies the new residual.
+    Attributes:
+        name: the reducer's name in reports.
+        init: `init(x) -> state`, the initial state for arrays like x.
+        reduce: `reduce(x, comm, state) -> Reduced`. x is flat f32, may be overwritten, and may
+            become the mean.
+        keep: `keep(x, residual, comm, state) -> Reduced` averages x + residual, and writes the new
+            residual to `residual` in the same pass. If it is None, `error_feedback` adds the
+            residual to x, calls `reduce` and copies the new residual.
     """
 
     name: str
@@ -52,7 +58,7 @@ class Reducer(NamedTuple):
 def with_chunks(reducer: Reducer, chunks: Chunks | None) -> Reducer:
     """Mark a reducer as compressing by node, and return it.
 
-    The mark is no field, since programs unpack the four fields.
+    The mark is not a field of `Reducer`, because programs unpack that tuple.
 
     chunks(layout, n) -> the slices that the first ranks of each node encode, and outside of which
     their residuals are zero. It applies to several nodes with several ranks. None: every rank
@@ -68,10 +74,10 @@ def chunks_of(reducer: Reducer) -> Chunks | None:
 
 
 def taking_foreign_arrays(reducer: Reducer) -> Reducer:
-    """Return a reducer whose `init` and `reduce` also take an array of another library (see
-    ops/foreign.py), and leave the mean in it.
+    """Return a reducer whose `init` and `reduce` also accept arrays of other libraries.
 
-    Residual and state are arrays of numpy or cupy.
+    The mean is written into such an array (see ops/foreign.py). Residual and state are arrays of
+    numpy or cupy.
     """
 
     def init(x: Array) -> State:
@@ -103,10 +109,9 @@ def taking_foreign_arrays(reducer: Reducer) -> Reducer:
 
 
 def in_default_float_mode(reducer: Reducer) -> Reducer:
-    """Return a reducer that ignores the rank's floating-point mode, so that all ranks decode the
-    same mean.
+    """Return a reducer that runs in the default floating-point mode, whatever the rank has set.
 
-    It takes foreign arrays too, as all of hpcai's reducers do.
+    All ranks then decode the same mean. Like all built-in reducers, it accepts foreign arrays.
     """
 
     def wrapped(function: Callable[..., Reduced]) -> Callable[..., Reduced]:

@@ -1,10 +1,9 @@
-"""Sums that have the same bits for any number of ranks, any topology and any way of cutting into
-pieces: sums of integers.
+"""Sums in fixed point, whose bits do not depend on the number of ranks, topology or chunking.
 
-All contributions are rounded to whole units of one power of two and added as i64. The largest
-magnitude of all contributions decides the unit, so neither unit nor sum depends on order. A
-contribution is an array that is computed in one piece: one rank's, or that of a *grain* (a fixed
-micro-batch), if the result must be the same for any number of ranks (see train/grains.py).
+All contributions are rounded to integer multiples of one power of two, the unit, and added as i64.
+The largest magnitude of all contributions decides the unit, so neither unit nor sum depends on
+order. A contribution is an array that is computed in one piece: one rank's, or that of a fixed
+micro-batch if the result must be the same for any number of ranks (see train/grains.py).
 
 Source: the idea of Demmel & Nguyen, ARITH 2013, doi:10.1109/ARITH.2013.9, with one bin, which the
     maximum chooses.
@@ -31,8 +30,7 @@ MAX_CONTRIBUTIONS = 1 << 16
 
 
 def reproducible() -> Reducer:
-    """Return a reducer that sums one contribution per rank in i64, exact to 2**-46 of the largest
-    magnitude.
+    """Return a reducer that sums in i64, exact to 2**-46 of the largest magnitude.
 
     Only that rounding and the last rounding to f32 lose anything, so there is no residual. A NaN or
     infinity makes the whole mean NaN.
@@ -88,11 +86,13 @@ def largest_magnitude(x: Array) -> float:
         largest = namespace(x).zeros(1, np.float64)
         payload_launches.raise_to_largest_magnitude(largest, x)
         return float(largest[0])
-    return max(abs(float(x.max())), abs(float(x.min()))) if x.size else 0.0
+    if not x.size:
+        return 0.0
+    return max(abs(float(x.max())), abs(float(x.min())))
 
 
 def exponent_of(largest: float) -> int:
-    """Return the least e with largest < 2**e; -149 for 0.
+    """Return the smallest e with largest < 2**e; -149 for 0.
 
     >>> exponent_of(1.0), exponent_of(0.75), exponent_of(0.0)
     (1, 0, -149)

@@ -26,14 +26,11 @@ SEGMENT = 1 << 18
 """Elements that are exchanged and sorted at a time, so that they stay in the cache."""
 
 MAX_NETWORK_ROWS = 16
-"""Up to this many ranks, a sorting network on whole rows is faster than numpy's sort of each
-column.
-"""
+"""Up to this many ranks, a sorting network on rows is faster than numpy's sort of each column."""
 
 
 def clip(limit: float | None = None) -> Reducer:
-    """Return a reducer that shortens each rank's array to a norm of at most `limit`, and takes the
-    mean.
+    """Return a reducer that clips each rank's array to a norm of `limit`, and takes the mean.
 
     Args:
         limit: above 0; None: the median of the ranks' norms. An array that is not finite counts as
@@ -44,7 +41,10 @@ def clip(limit: float | None = None) -> Reducer:
     Source: Sun et al., arXiv:1911.07963.
 
     >>> from hpcai.comm import threads
-    >>> threads.run(3, lambda comm: clip().reduce(np.float32([(1, 1, -1e9)[comm.rank]]), comm, None).mean.round(3))[0]
+    >>> def program(comm):
+    ...     x = np.float32([-1e9 if comm.rank == 2 else 1])
+    ...     return clip().reduce(x, comm, None).mean.round(3)
+    >>> threads.run(3, program)[0]
     array([0.333], dtype=float32)
     """
     _require_limit(clip, limit)
@@ -57,11 +57,12 @@ def clip(limit: float | None = None) -> Reducer:
 
 
 def centered(limit: float | None = None) -> Reducer:
-    """Return a reducer that clips each rank's difference from the previous result, and adds the
-    mean to that result.
+    """Return a reducer that does centered clipping.
+
+    It clips each rank's difference from the previous result, and adds their mean to that result.
 
     Args:
-        limit: of the difference's norm, above 0; None: the median of the ranks' norms.
+        limit: the maximum norm of the difference, above 0; None: the median of the ranks' norms.
     Returns: the reducer. Its state is the previous result, equal on all ranks, and 0 at first.
     Cost: that of `clip`, and three more passes.
     Source: Karimireddy, He & Jaggi, arXiv:2012.10333.
@@ -90,10 +91,10 @@ def _clipped_mean_into(x: Array, comm: Collectives, limit: float | None) -> Arra
     norms[comm.rank] = math.sqrt(ops.sum_of_squares(x))
     comm.allgather(norms)
     norms[np.isnan(norms)] = math.inf
-    middle = float(np.median(norms))
+    median_norm = float(np.median(norms))
     norm = float(norms[comm.rank])
-    limit = middle if limit is None else limit
-    if middle == math.inf:
+    limit = median_norm if limit is None else limit
+    if median_norm == math.inf:
         x[:] = np.nan
         return x
     if norm == math.inf:
@@ -104,8 +105,9 @@ def _clipped_mean_into(x: Array, comm: Collectives, limit: float | None) -> Arra
 
 
 def trimmed(f: int) -> Reducer:
-    """Return a reducer that drops the `f` smallest and the `f` largest values of each element, and
-    takes the mean of the rest.
+    """Return a reducer that takes the trimmed mean of each element over the ranks.
+
+    It drops the `f` smallest and the `f` largest values, and averages the rest.
 
     Args:
         f: the number of ranks that may be wrong. With 2f ranks or fewer the result is the median.
@@ -116,7 +118,10 @@ def trimmed(f: int) -> Reducer:
     Source: Yin et al., arXiv:1803.01498.
 
     >>> from hpcai.comm import threads
-    >>> threads.run(4, lambda comm: trimmed(1).reduce(np.float32([(1, 2, 4, 99)[comm.rank]]), comm, None).mean)[0]
+    >>> def program(comm):
+    ...     x = np.float32([(1, 2, 4, 99)[comm.rank]])
+    ...     return trimmed(1).reduce(x, comm, None).mean
+    >>> threads.run(4, program)[0]
     array([3.], dtype=float32)
     """
     signature.require_counts(trimmed, 0, f=f)
@@ -128,10 +133,12 @@ def median() -> Reducer:
 
     Cost and source: as `trimmed`.
     """
-    return _by_sorting("median", 1 << 62)
+    return _by_sorting("median", f=1 << 62)  # trims all but the middle one or two values
 
 
 def _by_sorting(name: str, f: int) -> Reducer:
+    """Return a reducer in which each rank sorts and trims one chunk of all ranks' arrays."""
+
     @takes(x="T n", writes="x")
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
         size = comm.size
@@ -139,18 +146,16 @@ def _by_sorting(name: str, f: int) -> Reducer:
         dropped = min(f, (size - 1) // 2)
         for start in range(0, x.size, length):
             segment = x[start : start + length]
-            missing = -segment.size % size
-            padded = (
-                np.concatenate([segment, namespace(x).zeros(missing, x.dtype)])
-                if missing
-                else segment
-            )
+            padding = -segment.size % size
+            padded = segment
+            if padding:
+                padded = np.concatenate([segment, namespace(x).zeros(padding, x.dtype)])
             rows = comm.alltoall(padded.reshape(size, -1))
-            first, *others = _sorted_rows(rows)[dropped : size - dropped]
+            total, *others = _sorted_rows(rows)[dropped : size - dropped]
             with np.errstate(all="ignore"):
                 for row in others:
-                    first += row
-                np.divide(first, 1 + len(others), out=rows[comm.rank])
+                    total += row
+                np.divide(total, 1 + len(others), out=rows[comm.rank])
             comm.allgather(rows)
             if padded is not segment:
                 segment[:] = padded[: segment.size]
@@ -160,18 +165,19 @@ def _by_sorting(name: str, f: int) -> Reducer:
 
 
 def _sorted_rows(rows: Array) -> list[Array]:
-    """Return rows in which each column rises, with NaN last. `rows` is overwritten."""
+    """Return the rows with each column sorted, NaN last. `rows` is overwritten."""
     count = len(rows)
     if count > MAX_NETWORK_ROWS:
         rows.sort(axis=0)
         return list(rows)
     ordered = list(rows)
     spare = np.empty_like(rows[0])
-    # odd-even transposition
-    for i in (i for turn in range(count) for i in range(turn % 2, count - 1, 2)):
-        np.fmin(ordered[i], ordered[i + 1], out=spare)
-        np.maximum(ordered[i], ordered[i + 1], out=ordered[i + 1])
-        ordered[i], spare = spare, ordered[i]
+    # Odd-even transposition sort. fmin ignores NaN and maximum propagates it, so NaN moves last.
+    for phase in range(count):
+        for i in range(phase % 2, count - 1, 2):
+            np.fmin(ordered[i], ordered[i + 1], out=spare)
+            np.maximum(ordered[i], ordered[i + 1], out=ordered[i + 1])
+            ordered[i], spare = spare, ordered[i]
     return ordered
 
 
@@ -209,6 +215,7 @@ _ARGUMENTS = {
         "the number of ranks that may be wrong, from 1, as in trimmed:2",
     ),
 }
+"""Rule -> a pattern for its argument, including the colon, and what an error says was expected."""
 
 
 def by_name(name: str) -> Reducer:
@@ -218,24 +225,27 @@ def by_name(name: str) -> Reducer:
     """
     base, colon, argument = name.partition(":")
     if base not in _ARGUMENTS:
+        suggestion = did_you_mean(base, list(_ARGUMENTS))
         raise UsageError(
-            f"--robust: expected one of {', '.join(RULES)}; got "
-            f"{name[:60]!r}{did_you_mean(base, list(_ARGUMENTS))}"
+            f"--robust: expected one of {', '.join(RULES)}; got {name[:60]!r}{suggestion}"
         )
     pattern, expected = _ARGUMENTS[base]
-    if not re.fullmatch(pattern, colon + argument) or (
-        colon and not 0 < float(argument) < math.inf
-    ):
+    is_valid = re.fullmatch(pattern, colon + argument) is not None
+    if is_valid and colon:
+        is_valid = 0 < float(argument) < math.inf
+    if not is_valid:
         raise UsageError(f"--robust {base}: expected {expected}; got {name[:60]!r}")
-    reducer: Reducer = (RULES.get(base) or RULES[f"{base}:F"]).make(argument)
+    rule = RULES.get(base) or RULES[f"{base}:F"]
+    reducer: Reducer = rule.make(argument)
     return reducer
 
 
 def least_ranks(name: str) -> int:
-    """Return the least number of ranks in which the right ranks are a majority, for a valid value
-    of --robust.
+    """Return the fewest ranks with which the correct ones are a majority, for a valid --robust.
 
     >>> least_ranks("median"), least_ranks("trimmed:2")
     (3, 5)
     """
-    return 2 * int(name.partition(":")[2]) + 1 if name.startswith("trimmed") else 3
+    base, _, argument = name.partition(":")
+    faulty = int(argument) if base.startswith("trimmed") else 1
+    return 2 * faulty + 1

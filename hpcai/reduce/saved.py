@@ -1,5 +1,4 @@
-"""The state of a `GradientReducer` outside of its buckets: in a checkpoint, and on its way to other
-ranks.
+"""The saved state of a `GradientReducer`, for checkpoints and for a change of ranks.
 
 A rank's residuals are *spans* of the flat gradient, each with a divisor. The mean gradient is
 *owed* the sum, over all ranks and spans, of the values divided by their divisor. That sum is the
@@ -34,10 +33,11 @@ MAX_ELEMENTS = 1 << 40
 class SavedReducer(NamedTuple):
     """One rank's state of a `GradientReducer`. All arrays are flat and in host memory.
 
-    meta: JSON, equal on all ranks. "shapes" is None if there is no state.
-    shared: arrays that are equal on all ranks, such as PowerSGD's factors.
-    own: this rank's residuals: "spans", (start, stop, divisor) for each span, and their "values",
-    one after the other.
+    Attributes:
+        meta: JSON, equal on all ranks. "shapes" is None if there is no state.
+        shared: arrays that are equal on all ranks, such as PowerSGD's factors.
+        own: this rank's residuals. "spans" has (start, stop, divisor) for each span, and "values"
+            their concatenated values.
     """
 
     meta: dict[str, Any]
@@ -46,7 +46,7 @@ class SavedReducer(NamedTuple):
 
 
 class ResidualSpan(NamedTuple):
-    """Residuals of the flat gradient from `start` on. The mean gradient is owed values / divisor."""
+    """Residuals of the flat gradient from `start` on. The mean is owed values / divisor."""
 
     start: int
     values: Array
@@ -55,7 +55,7 @@ class ResidualSpan(NamedTuple):
 
 def empty(ranks: int) -> SavedReducer:
     """Return the state of a reducer that has nothing to keep."""
-    return SavedReducer({"format": FORMAT, "ranks": ranks, "shapes": None}, {}, _stored([]))
+    return SavedReducer({"format": FORMAT, "ranks": ranks, "shapes": None}, {}, _pack_spans([]))
 
 
 def of_mean(
@@ -75,7 +75,7 @@ def of_mean(
     shared = {
         name: to_host(array).flatten() for name, array in _shared_arrays(mean.reducers).items()
     }
-    return SavedReducer(meta, shared, _stored(_live_spans(mean, comm)))
+    return SavedReducer(meta, shared, _pack_spans(_live_spans(mean, comm)))
 
 
 def read(
@@ -96,14 +96,14 @@ def read(
     if len(old_ranks) > 1:
         total = np.zeros(size, np.float32)
         for old_rank in old_ranks:
-            _add(total, _checked_spans(read_own(old_rank), size))
+            _accumulate(total, _checked_spans(read_own(old_rank), size))
         spans = [ResidualSpan(0, total, 1)]
     else:
-        spans = [
-            span for old_rank in old_ranks for span in _checked_spans(read_own(old_rank), size)
-        ]
+        spans = []
+        for old_rank in old_ranks:
+            spans.extend(_checked_spans(read_own(old_rank), size))
     copies = {name: np.array(array, np.float32).reshape(-1) for name, array in shared.items()}
-    return SavedReducer({**meta, "ranks": comm.size}, copies, _stored(spans))
+    return SavedReducer({**meta, "ranks": comm.size}, copies, _pack_spans(spans))
 
 
 def require_shapes(saved: SavedReducer, specs: Sequence[GradientSpec]) -> None:
@@ -122,7 +122,7 @@ def require_shapes(saved: SavedReducer, specs: Sequence[GradientSpec]) -> None:
 def continue_from(
     saved: SavedReducer, mean: CompressedMean, settings: dict[str, Any], comm: Communicator
 ) -> None:
-    """Give the state to new buckets, whose slots hold this step's gradient. Collective.
+    """Load the state into new buckets, whose slots hold this step's gradient. Collective.
 
     If every rank has the same spans as before, it gets its residuals back. Otherwise what is owed
     is added to every rank's gradient, and so to the mean; error feedback then leaves the new
@@ -135,24 +135,27 @@ def continue_from(
             if name in saved.shared and saved.shared[name].size == array.size:
                 assign(array, saved.shared[name].reshape(array.shape))
     live_spans = _live_spans(mean, comm)
-    if votes.all_true(comm, np.array_equal(_table(live_spans), saved.own["spans"])):
-        for live, stored in zip(live_spans, _spans(saved.own), strict=True):
+    has_same_spans = np.array_equal(_span_table(live_spans), saved.own["spans"])
+    if votes.all_true(comm, has_same_spans):
+        for live, stored in zip(live_spans, _unpack_spans(saved.own), strict=True):
             assign(live.values, stored.values)
     else:
-        mean.flat += to_library(owed(saved, mean.flat.size, comm), namespace(mean.flat))
+        total_residual = owed(saved, mean.flat.size, comm)
+        mean.flat += to_library(total_residual, namespace(mean.flat))
 
 
 def owed(saved: SavedReducer, size: int, comm: Communicator) -> Array:
     """Return what the mean gradient is owed, flat f32, on all ranks. Collective."""
     total = np.zeros(size, np.float32)
-    _add(total, _spans(saved.own))
+    _accumulate(total, _unpack_spans(saved.own))
     comm.allreduce(total)
     return total
 
 
 def _live_spans(mean: CompressedMean, comm: Communicator) -> list[ResidualSpan]:
-    """Return views of all residuals that this rank can have: its own or its chunk of its node's,
-    and those of a chunk's owner.
+    """Return views of all residuals that this rank can have.
+
+    These are its own, or its chunk of its node's, and those that it has as the owner of a chunk.
     """
     spans = []
     for bucket, reducer in zip(mean.buckets, mean.reducers, strict=True):
@@ -180,27 +183,28 @@ def _shapes(specs: Sequence[GradientSpec]) -> dict[str, list[int]]:
     return {spec.name: list(spec.shape) for spec in specs}
 
 
-def _table(spans: Sequence[ResidualSpan]) -> Array:
-    return np.array(
-        [(span.start, span.start + span.values.size, span.divisor) for span in spans], np.int64
-    ).reshape(-1)
+def _span_table(spans: Sequence[ResidualSpan]) -> Array:
+    """Return (start, stop, divisor) of all spans in one flat array."""
+    rows = [(span.start, span.start + span.values.size, span.divisor) for span in spans]
+    return np.array(rows, np.int64).reshape(-1)
 
 
-def _stored(spans: Sequence[ResidualSpan]) -> dict[str, Array]:
-    values = np.concatenate(
-        [np.empty(0, np.float32), *(to_host(span.values) for span in spans)], dtype=np.float32
-    )
-    return {"spans": _table(spans), "values": values}
+def _pack_spans(spans: Sequence[ResidualSpan]) -> dict[str, Array]:
+    """Return copies of spans in the format of `SavedReducer.own`."""
+    pieces = [to_host(span.values) for span in spans]
+    values = np.concatenate([np.empty(0, np.float32), *pieces], dtype=np.float32)
+    return {"spans": _span_table(spans), "values": values}
 
 
-def _spans(own: Mapping[str, Array]) -> Iterator[ResidualSpan]:
+def _unpack_spans(own: Mapping[str, Array]) -> Iterator[ResidualSpan]:
+    """Yield the spans of `SavedReducer.own`, as views."""
     offset = 0
     for start, stop, divisor in own["spans"].reshape(-1, 3).tolist():
         yield ResidualSpan(start, own["values"][offset : offset + stop - start], divisor)
         offset += stop - start
 
 
-def _add(total: Array, spans: Iterator[ResidualSpan]) -> None:
+def _accumulate(total: Array, spans: Iterator[ResidualSpan]) -> None:
     for start, values, divisor in spans:
         total[start : start + values.size] += values / np.float32(divisor)
 
@@ -239,7 +243,7 @@ def _checked_spans(own: Mapping[str, Array], size: int) -> Iterator[ResidualSpan
         starts, stops, divisors = table.reshape(-1, 3).T
         are_inside = np.all((starts >= 0) & (starts <= stops) & (stops <= size) & (divisors > 0))
         if are_inside and (stops - starts).sum() == values.size:
-            return _spans({"spans": table, "values": values})
+            return _unpack_spans({"spans": table, "values": values})
     raise CheckpointError(
         f"expected a reducer's residuals within {counted(size, 'element')}, got damaged ones; use "
         "an older checkpoint"

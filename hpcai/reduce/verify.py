@@ -1,5 +1,6 @@
-"""Checks for silent corruption: ranks compare digests of arrays that must have the same bits, and
-name the rank that differs.
+"""Checks for silent data corruption.
+
+Ranks compare digests of arrays that must have the same bits, and name the rank that differs.
 
 `require_equal` compares copies, `replay` repeats a computation on a neighbor, and `Verified` checks
 the payloads and sums of collectives. A repetition runs on another rank, since a broken core repeats
@@ -26,18 +27,15 @@ from hpcai.comm.checks import name_ranks
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.levels import Levels
 from hpcai.comm.votes import all_true, any_true, distinct
-from hpcai.core.xp import Array, copy_into, namespace, to_host
+from hpcai.core.integers import ceil_div
+from hpcai.core.xp import Array, accumulation_dtype, copy_into, namespace, to_host
 from hpcai.errors import RankMismatch, SilentCorruption
 
 FURTHER_SHIFTS = (2, 0, 1)
-"""If two results differ, the next rank computes the part too, and then the first two ranks compute
-it again.
-"""
+"""The extra replays after two results differ: on a third rank, then again on the first two."""
 
 SEGMENT_BYTES = 1 << 20
-"""`Verified.allreduce` reduces this many bytes at a time, so that its copies stay small and in the
-cache.
-"""
+"""`Verified.allreduce` reduces this many bytes at a time, so that its copies stay in the cache."""
 
 _FOLDS: dict[str, np.ufunc] = {"sum": np.add, "mean": np.add, "max": np.maximum, "min": np.minimum}
 
@@ -45,9 +43,11 @@ _FOLDS: dict[str, np.ufunc] = {"sum": np.add, "mean": np.add, "max": np.maximum,
 class Fault(NamedTuple):
     """A difference between bits that must be equal.
 
-    problem: in words. ranks: the ranks at fault, numbered as in the job. certain: if False, only
-    some of these ranks are at fault. random: whether a computation gave another result each time,
-    on every rank.
+    Attributes:
+        problem: a description for the error message.
+        ranks: the ranks at fault, numbered as in the job.
+        certain: if False, only some of these ranks are at fault.
+        random: whether a computation gave a different result each time, on every rank.
     """
 
     problem: str
@@ -62,10 +62,7 @@ def digest(array: Any) -> str:
 
 
 def require_equal(comm: Communicator, arrays: Mapping[str, Array]) -> None:
-    """Check that all ranks have the same bits in these arrays, such as parameters and optimizer
-    state.
-
-    Collective.
+    """Check that all ranks have the same bits in these arrays, such as parameters. Collective.
 
     Args:
         comm: the ranks.
@@ -107,9 +104,9 @@ def replay(comm: Communicator, compute: Callable[[int], Mapping[str, Any]]) -> M
 
     replayed = digest_at(1)
     results = compute(comm.rank)
-    if fault := cross_check(
-        comm, tuple(_digests(results, "replay").items()), replayed, digest_at, "a result"
-    ):
+    local = tuple(_digests(results, "replay").items())
+    fault = cross_check(comm, local, replayed, digest_at, "a result")
+    if fault:
         raise as_error(comm, fault)
     return results
 
@@ -131,25 +128,26 @@ def _digests(arrays: Mapping[str, Any], caller: str) -> dict[str, Hashable]:
 
 
 def outvoted(comm: Communicator, values: Mapping[str, Hashable]) -> Fault | None:
-    """Return the ranks whose values differ from the majority's; None if all ranks have the same
-    values.
-
-    Collective.
-    """
-    if all_true(comm, comm.broadcast_object(dict(values)) == dict(values)):
+    """Return the ranks whose values differ from the majority's; None if all agree. Collective."""
+    rank0_values = comm.broadcast_object(dict(values))
+    if all_true(comm, rank0_values == dict(values)):
         return None
-    gathered = comm.allgather_object(dict(values))
-    names = dict.fromkeys(name for of_rank in gathered for name in of_rank)
-    differing = [name for name in names if len({of_rank.get(name) for of_rank in gathered}) > 1]
+    all_values = comm.allgather_object(dict(values))
+    names = dict.fromkeys(name for rank_values in all_values for name in rank_values)
+    differing = []
+    for name in names:
+        variants = {rank_values.get(name) for rank_values in all_values}
+        if len(variants) > 1:
+            differing.append(name)
     if not differing:
         return None
-    ballots = [tuple(of_rank.get(name) for name in differing) for of_rank in gathered]
+
+    ballots = [tuple(map(rank_values.get, differing)) for rank_values in all_values]
     winner, votes = Counter(ballots).most_common(1)[0]
-    certain = 2 * votes > comm.size
-    ranks = [rank for rank, ballot in enumerate(ballots) if ballot != winner or not certain]
-    return Fault(
-        f"the copies of {', '.join(map(str, differing[:3]))} differ", _in_job(comm, ranks), certain
-    )
+    has_majority = 2 * votes > comm.size
+    ranks = [rank for rank, ballot in enumerate(ballots) if ballot != winner or not has_majority]
+    problem = f"the copies of {', '.join(map(str, differing[:3]))} differ"
+    return Fault(problem, _job_ranks(comm, ranks), certain=has_majority)
 
 
 def cross_check(
@@ -161,51 +159,64 @@ def cross_check(
     members: Sequence[int] = (),
     world: Communicator | None = None,
 ) -> Fault | None:
-    """Compare each member's result with the next member's replay.
+    """Compare each member's result with the next member's replay. Collective over `world`.
 
-    Return None if all are equal. Collective over `world`.
-
-    own, replayed: the digests of this rank's part and of the previous member's. digest_at(shift):
-    computes the part of the member `shift` places before this rank, and returns its digest; all
-    ranks of `world` call it together. result: the name of a result in messages. members: the ranks
-    that take part; default: all. world: all ranks that `digest_at` communicates with.
+    Args:
+        comm: the ranks.
+        own: the digest of this rank's part.
+        replayed: this rank's digest of the previous member's part.
+        digest_at: `digest_at(shift)` computes the part of the member `shift` places before this
+            rank, and returns its digest. All ranks of `world` call it together.
+        result: what to call a result in messages.
+        members: the ranks that take part; default: all.
+        world: all ranks that `digest_at` communicates with.
+    Returns: the fault, or None if all results equal their replays.
     """
     members = members or range(comm.size)
-
-    def by_part(rounds: list[tuple[int, Hashable]]) -> list[list[tuple[int, Hashable]]]:
-        """Return for each part its (rank, digest) pairs."""
-        parts: list[list[tuple[int, Hashable]]] = [[] for _ in members]
-        gathered = comm.allgather_object(rounds)
-        for place, rank in enumerate(members):
-            for shift, value in gathered[rank]:
-                parts[(place - shift) % len(members)].append((rank, value))
-        return parts
-
     rounds = [(0, own), (1, replayed)]
     differs = False
-    if not _cancel_out(comm, members, own, replayed):
-        differs = any(first != second for (_, first), (_, second) in by_part(rounds))
-    if not (differs if world is None or world is comm else any_true(world, differs)):
+    if not _replays_match(comm, members, own, replayed):
+        parts = _gather_by_part(comm, members, rounds)
+        differs = any(first != second for (_, first), (_, second) in parts)
+    if world is not None and world is not comm:
+        differs = any_true(world, differs)
+    if not differs:
         return None
+
+    # Compute every part three more times, to find out who is wrong.
     rounds += [(shift, digest_at(shift)) for shift in FURTHER_SHIFTS]
     wrong = set[int]()
     suspects = set[int]()
-    random = False
-    for pairs in by_part(rounds):
-        witnesses = Counter(value for _, value in set(pairs))
-        confirmed = [value for value, count in witnesses.items() if count > 1]
+    is_random = False
+    for pairs in _gather_by_part(comm, members, rounds):
+        ranks_per_digest = Counter(value for _, value in set(pairs))
+        confirmed = [value for value, count in ranks_per_digest.items() if count > 1]
         if len(confirmed) == 1:  # two ranks do not make the same error
             wrong |= {rank for rank, value in pairs if value != confirmed[0]}
-        elif len(witnesses) > 1:
+        elif len(ranks_per_digest) > 1:
             suspects |= {rank for rank, _ in pairs}
-            random |= len(witnesses) == len(pairs)
-    if not wrong | suspects:
+            is_random |= len(ranks_per_digest) == len(pairs)
+    if not wrong and not suspects:
         return None
     problem = f"{result} differs from its replay on another rank"
-    return Fault(problem, _in_job(comm, wrong | suspects), not suspects, random)
+    return Fault(
+        problem, _job_ranks(comm, wrong | suspects), certain=not suspects, random=is_random
+    )
 
 
-def _cancel_out(
+def _gather_by_part(
+    comm: Communicator, members: Sequence[int], rounds: list[tuple[int, Hashable]]
+) -> list[list[tuple[int, Hashable]]]:
+    """Gather all ranks' (shift, digest), and return each part's (rank, digest). Collective."""
+    parts: list[list[tuple[int, Hashable]]] = [[] for _ in members]
+    gathered = comm.allgather_object(rounds)
+    for index, rank in enumerate(members):
+        for shift, value in gathered[rank]:
+            parts[(index - shift) % len(members)].append((rank, value))
+    return parts
+
+
+def _replays_match(
     comm: Communicator, members: Sequence[int], own: Hashable, replayed: Hashable
 ) -> bool:
     """Return whether every member's result has the same text as its replay, without gathering them.
@@ -215,50 +226,55 @@ def _cancel_out(
     A result and its replay are hashed with the number of their part, so equal pairs vanish from the
     XOR over all members.
     """
-    mark = 0
+    combined = 0
     if comm.rank in members:
-        place = members.index(comm.rank)
-        for part, value in ((place, own), ((place - 1) % len(members), replayed)):
-            mark ^= int.from_bytes(
-                hashlib.blake2b(repr((part, value)).encode(), digest_size=16).digest(), "little"
-            )
-    return comm.allreduce_object(mark, operator.xor) == 0
+        part = members.index(comm.rank)
+        previous_part = (part - 1) % len(members)
+        combined = _hash_part(part, own) ^ _hash_part(previous_part, replayed)
+    return comm.allreduce_object(combined, operator.xor) == 0
+
+
+def _hash_part(part: int, value: Hashable) -> int:
+    text = repr((part, value)).encode()
+    return int.from_bytes(hashlib.blake2b(text, digest_size=16).digest(), "little")
 
 
 def merged(comm: Communicator, fault: Fault | None) -> Fault | None:
-    """Return the faults that groups of ranks of `comm` have found as one, on all ranks. Collective."""
+    """Merge the faults that groups of ranks have found into one, on all ranks. Collective."""
     faults = list(filter(None, distinct(comm, fault)))
-    if len(faults) < 2:
-        return next(iter(faults), None)
-    return faults[0]._replace(
-        ranks=tuple(sorted({rank for fault in faults for rank in fault.ranks})), certain=False
-    )
+    if not faults:
+        return None
+    if len(faults) == 1:
+        return faults[0]
+    ranks = {rank for fault in faults for rank in fault.ranks}
+    return faults[0]._replace(ranks=tuple(sorted(ranks)), certain=False)
 
 
-def _in_job(comm: Communicator, ranks: Iterable[int]) -> tuple[int, ...]:
+def _job_ranks(comm: Communicator, ranks: Iterable[int]) -> tuple[int, ...]:
     return tuple(sorted(comm.transport.ranks[rank] for rank in ranks))
 
 
 def as_error(comm: Communicator, fault: Fault) -> SilentCorruption:
-    """Return the error for a fault that all ranks of `comm` know, with the hosts of the ranks at
-    fault.
-
-    Collective.
-    """
+    """Return the error for a fault that all ranks know, naming the hosts at fault. Collective."""
     cores = os.sched_getaffinity(0) if hasattr(os, "sched_getaffinity") else set()
-    own_rank = comm.transport.ranks[comm.rank]
-    own_place = {own_rank: (socket.gethostname(), cores)} if own_rank in fault.ranks else {}
-    places = comm.allreduce_object(own_place, operator.or_)
-    hosts = tuple(dict.fromkeys(places[rank][0] for rank in fault.ranks))
-    cores = places[fault.ranks[0]][1]
-    core = f", core {min(cores)}" if len(fault.ranks) == len(cores) == 1 else ""
-    place = (
-        f"host{'s' * (len(hosts) > 1)} {', '.join(hosts[:8])}{' and more' * (len(hosts) > 8)}{core}"
-    )
-    who = f"{'' if fault.certain or len(fault.ranks) == 1 else 'one of '}{name_ranks(list(fault.ranks))}"
-    return SilentCorruption(
-        f"silent corruption on {who} ({place}): {fault.problem}", fault.ranks, hosts, fault.certain
-    )
+    job_rank = comm.transport.ranks[comm.rank]
+    local = {job_rank: (socket.gethostname(), cores)} if job_rank in fault.ranks else {}
+    locations = comm.allreduce_object(local, operator.or_)
+    hosts = tuple(dict.fromkeys(locations[rank][0] for rank in fault.ranks))
+
+    label = "hosts" if len(hosts) > 1 else "host"
+    where = f"{label} {', '.join(hosts[:8])}"
+    if len(hosts) > 8:
+        where += " and more"
+    _, cores = locations[fault.ranks[0]]
+    if len(fault.ranks) == 1 and len(cores) == 1:
+        where += f", core {min(cores)}"
+
+    who = name_ranks(list(fault.ranks))
+    if not fault.certain and len(fault.ranks) != 1:
+        who = f"one of {who}"
+    message = f"silent corruption on {who} ({where}): {fault.problem}"
+    return SilentCorruption(message, fault.ranks, hosts, fault.certain)
 
 
 class Verified:
@@ -289,7 +305,7 @@ class Verified:
     def levels(self) -> Levels | None:
         """Return this rank's node and rail with the same checks; None if there is only one level.
 
-        Collective at first.
+        The first call is collective.
         """
         levels = self.comm.levels()
         if levels is None:
@@ -311,8 +327,12 @@ class Verified:
 
         Collective.
 
-        op: "sum", "mean" (of floating-point numbers), "max" or "min". algorithm: is ignored.
         A cupy array is reduced in a copy in host memory, where the digests are computed.
+
+        Args:
+            x: the array.
+            op: "sum", "mean" (of floating-point numbers), "max" or "min".
+            algorithm: is ignored.
         """
         if namespace(x) is not np and x.flags.c_contiguous:
             copy_into(x, self.allreduce(to_host(x), op))
@@ -324,7 +344,8 @@ class Verified:
                 f"Verified.allreduce expected sum, max, min, or the mean of floats; got {op!r} of "
                 f"{x.dtype}"
             )
-        if len(calls := sorted(distinct(self.comm, f"{op} of {x.size} {x.dtype}"))) > 1:
+        calls = sorted(distinct(self.comm, f"{op} of {x.size} {x.dtype}"))
+        if len(calls) > 1:
             raise RankMismatch(
                 f"Verified.allreduce expected the same call on all ranks, got {calls[0]} and "
                 f"{calls[1]}"
@@ -336,11 +357,12 @@ class Verified:
         return x
 
     def _reduce_segment(self, segment: Array, op: str) -> None:
+        """Reduce each chunk on two ranks, compare their results, and gather the chunks."""
         size = self.size
-        width = -(-segment.size // self.size)
+        width = ceil_div(segment.size, size)
         chunks = [segment[rank * width : (rank + 1) * width] for rank in range(size)]
         rows = np.empty((size, width), segment.dtype)
-        sent = list[str]()
+        sent_digests = list[str]()
 
         def fold(shift: int) -> Array:
             """Return the fold of the chunk of the rank `shift` places before this one."""
@@ -348,20 +370,19 @@ class Verified:
                 chunk = chunks[(rank - shift) % size]
                 row[: chunk.size] = chunk
                 row[chunk.size :] = 0
-            if not sent:  # every later round must deliver the same bits
-                sent.extend(digest(rows[(rank + shift) % size]) for rank in range(size))
-            self._exchange(rows, [sent[(rank - shift) % size] for rank in range(size)])
+            if not sent_digests:  # every later round must deliver the same bits
+                sent_digests.extend(digest(rows[(rank + shift) % size]) for rank in range(size))
+            self._exchange(rows, [sent_digests[(rank - shift) % size] for rank in range(size)])
             return _fold_rows(rows, op)
 
         replayed = digest(fold(1))
         folded = fold(0)
-        own = digest(folded)
-        if fault := cross_check(
-            self.comm, own, replayed, lambda shift: digest(fold(shift)), "a sum"
-        ):
+        local = digest(folded)
+        fault = cross_check(self.comm, local, replayed, lambda shift: digest(fold(shift)), "a sum")
+        if fault:
             self._fail(fault)
         rows[self.rank] = folded
-        self._gather(rows, own)
+        self._gather(rows, local)
         segment[:] = rows.reshape(-1)[: segment.size]
 
     def reduce_scatter(self, x: Array, op: str = "sum") -> Array:
@@ -371,9 +392,11 @@ class Verified:
     def broadcast(self, x: Array, root: int = 0) -> Array:
         """Call Communicator.broadcast, and check the received array."""
         payloads = [x if rank == root else np.empty(0) for rank in range(self.size)]
-        own = digest(payloads[self.rank])
+        local_digest = digest(payloads[self.rank])
         self.comm.broadcast(x, root)
-        self._require_intact(payloads, self.comm.allgather(_as_rows([own] * self.size)))
+        self._require_intact(
+            payloads, self.comm.allgather(_digest_rows([local_digest] * self.size))
+        )
         return x
 
     def alltoall(self, x: Array) -> Array:
@@ -398,32 +421,37 @@ class Verified:
 
     def _exchange(self, rows: Array, digests: list[str]) -> None:
         self.comm.alltoall(rows)
-        self._require_intact(list(rows), self.comm.alltoall(_as_rows(digests)))
+        self._require_intact(list(rows), self.comm.alltoall(_digest_rows(digests)))
 
-    def _gather(self, x: Array, own: str) -> None:
+    def _gather(self, x: Array, local_digest: str) -> None:
         flat = self.comm.allgather(x).reshape(-1)
         chunks = [flat[self.comm.chunk(x.size, rank)] for rank in range(self.size)]
-        self._require_intact(chunks, self.comm.allgather(_as_rows([own] * self.size)))
+        self._require_intact(chunks, self.comm.allgather(_digest_rows([local_digest] * self.size)))
 
     def _require_intact(self, payloads: list[Array], expected: Array) -> None:
-        """Raise SilentCorruption unless on all ranks the payloads, one from each rank, have the
-        expected digests.
+        """Raise SilentCorruption on all ranks if any received payload differs from its digest.
+
+        `payloads` and `expected` have one entry for each sender.
         """
-        damaged = (_as_rows([digest(payload) for payload in payloads]) != expected).any(1)
+        actual = _digest_rows([digest(payload) for payload in payloads])
+        damaged = (actual != expected).any(1)
         if not self.comm.allreduce(np.array([damaged.any()]), "max")[0]:
             return
-        senders = self.comm.allgather_object(np.flatnonzero(damaged).tolist())
+
+        senders_by_receiver = self.comm.allgather_object(np.flatnonzero(damaged).tolist())
         links = [
             (sender, receiver)
-            for receiver, of_receiver in enumerate(senders)
-            for sender in of_receiver
+            for receiver, senders in enumerate(senders_by_receiver)
+            for sender in senders
         ]
-        common = set.intersection(*map(set, links))  # a rank that is an end of all damaged payloads
+        # Blame the ranks that are an end of every damaged link; if there is none, all ends.
+        ends = [set(link) for link in links]
+        ranks = _job_ranks(self.comm, set.intersection(*ends) or set.union(*ends))
         sender, receiver = (self.comm.transport.ranks[rank] for rank in links[0])
-        more = f", and {len(links) - 1} more" * (len(links) > 1)
-        ranks = _in_job(self.comm, common or {rank for link in links for rank in link})
-        problem = f"a payload from rank {sender} to rank {receiver} differs from its digest{more}"
-        self._fail(Fault(problem, ranks, len(ranks) == 1))
+        problem = f"a payload from rank {sender} to rank {receiver} differs from its digest"
+        if len(links) > 1:
+            problem += f", and {len(links) - 1} more"
+        self._fail(Fault(problem, ranks, certain=len(ranks) == 1))
 
     def _fail(self, fault: Fault) -> NoReturn:
         self.fault = fault
@@ -431,12 +459,8 @@ class Verified:
 
 
 def _fold_rows(rows: Array, op: str) -> Array:
-    """Return the fold of the rows, from the first to the last. 16-bit floats are summed in f32 and
-    rounded once.
-    """
-    total = rows[0].astype(
-        np.float32 if rows.itemsize == 2 and rows.dtype.kind not in "iu" else rows.dtype
-    )
+    """Fold the rows from first to last. 16-bit floats are summed in f32 and rounded once."""
+    total = rows[0].astype(accumulation_dtype(rows.dtype))
     with np.errstate(all="ignore"):
         for row in rows[1:]:
             _FOLDS[op](total, row.astype(total.dtype, copy=False), out=total)
@@ -445,5 +469,5 @@ def _fold_rows(rows: Array, op: str) -> Array:
         return total.astype(rows.dtype, copy=False)
 
 
-def _as_rows(digests: list[str]) -> Array:
+def _digest_rows(digests: list[str]) -> Array:
     return np.frombuffer(bytearray.fromhex("".join(digests)), np.uint8).reshape(len(digests), -1)

@@ -1,6 +1,6 @@
-"""Whether a program uses the result of a call.
+"""Detects whether a program uses the result of a call.
 
-`Run.track` returns restored values that it cannot change in place.
+`Run.track` returns the restored values that it cannot change in place, so they must not be dropped.
 """
 
 from __future__ import annotations
@@ -22,10 +22,7 @@ def discards_result(caller: FrameType) -> bool:
     True
     False
     """
-    following = (
-        instruction
-        for instruction in dis.get_instructions(caller.f_code)
-        if instruction.offset > caller.f_lasti
-    )
-    instruction = next(following, None)
-    return instruction is not None and instruction.opname == "POP_TOP"
+    for instruction in dis.get_instructions(caller.f_code):
+        if instruction.offset > caller.f_lasti:  # the first instruction after the call
+            return instruction.opname == "POP_TOP"
+    return False

@@ -19,11 +19,12 @@ from hpcai.run.sinks import Sinks
 
 
 class Events:
-    """Every rank reports the same events.
+    """The outputs of a run. Every rank reports the same events.
 
-    Until they are opened, only the last steps are kept, for a rank that becomes rank 0.
+    Until `open` is called, only the last steps are kept, in case this rank becomes rank 0.
 
-    line: the progress line; None on other ranks than 0, and in a quiet run.
+    Attributes:
+        line: the progress line; None on ranks other than 0, and in a quiet run.
     """
 
     def __init__(self, metrics_path: Path | None, sinks: Sinks):
@@ -39,8 +40,7 @@ class Events:
 
         The metrics file loses the lines after about["step"], and gets the kept steps that it lacks.
 
-        must_write: whether a metrics file that cannot be opened is an OSError; else it is a
-        warning.
+        If the metrics file cannot be opened, that is an OSError with `must_write`, else a warning.
         """
         self.is_open = True
         self.line = line
@@ -54,9 +54,9 @@ class Events:
             self._metrics.open()
 
     def step(self, record: dict[str, Any]) -> None:
-        """Report a step by its line of the metrics, which has its number under "step".
+        """Report a step's line of metrics, which has the step's number under "step".
 
-        The caller leaves the dict unchanged.
+        The caller must not change the dict afterwards.
         """
         if not self.is_open:
             self._backlog.append(record)
@@ -87,7 +87,7 @@ class Events:
             log.warn(message)
 
     def flush(self) -> None:
-        """Flush the metrics. Before a checkpoint, that gives the file all steps of the checkpoint."""
+        """Flush the metrics, so that the file has all steps of the checkpoint that follows."""
         if self._metrics is not None:
             self._metrics.flush()
 
@@ -106,7 +106,7 @@ class Events:
     def closing(self, step: Callable[[], int]) -> Iterator[None]:
         """Close when the body ends.
 
-        If it raises an error, the sinks receive that first. step: returns the steps done.
+        If it raises an error, the sinks receive that first. `step()` returns the steps done.
         """
         with contextlib.closing(self), self._sinks.reporting_failure(step):
             yield

@@ -33,17 +33,14 @@ From VALUES on, each name has the sum and the count of its values.
 
 
 StepOutcome = tuple[list[float], dict[str, float]]
-"""What all ranks know after a step: the sums of the votes and requests, and the means of the logged
-values by name.
+"""What all ranks know after a step: the summed votes and requests, and the logged values' means.
 
 A NamedTuple would add a tenth to the cost of a step.
 """
 
 
 class StepExchange:
-    """Collects this rank's requests and values during a step, and sums them over the ranks at its
-    end.
-    """
+    """Collects this rank's requests and values during a step, and then sums them over the ranks."""
 
     def __init__(self, votes: Array):
         self._votes: Any = votes.data
@@ -53,12 +50,12 @@ class StepExchange:
         self._allocate()
 
     def request(self, position: int) -> None:
-        """Ask for a CHECKPOINT or a STOP after this step. Signal handlers and threads may call it."""
+        """Ask for a CHECKPOINT or a STOP after this step. Safe in signal handlers and threads."""
         self._requests.add(position)
 
     def log(self, values: Mapping[str, Any]) -> None:
         """Add numbers to this step's. Raises: UsageError."""
-        own = self._own
+        view = self._view
         for name, value in values.items():
             if type(value) is not float:
                 value = _as_float(name, value)
@@ -66,22 +63,22 @@ class StepExchange:
             if position is None:
                 self._log_new(name, value)
             else:
-                own[position] += value
-                own[position + 1] += 1.0
+                view[position] += value
+                view[position + 1] += 1.0
 
     def sum(self, comm: Communicator) -> StepOutcome:
         """Return the step's outcome, and begin the next step. Collective.
 
         Raises: UsageError for too many names.
         """
-        own = self._own
-        own[: signals.COUNT] = self._votes
+        view = self._view
+        view[: signals.COUNT] = self._votes
         while self._requests:
-            own[self._requests.pop()] = 1.0
+            view[self._requests.pop()] = 1.0
         if comm.size > 1:
             comm.allreduce(self._buffer)
-        sums = own.tolist()
-        own[:] = self._zeros
+        sums = view.tolist()
+        view[:] = self._zeros
         means = {}
         for name, position in self._positions.items():
             if count := sums[position + 1]:
@@ -92,11 +89,9 @@ class StepExchange:
         return sums, means
 
     def _allocate(self) -> None:
-        """Make the summed array, and views of it: their elements are read and written several times
-        as fast as numpy's.
-        """
+        """Allocate the summed array, and memoryviews, whose elements are faster to access."""
         self._buffer = np.zeros(VALUES + 2 * len(self._positions))
-        self._own: Any = self._buffer.data
+        self._view: Any = self._buffer.data
         self._zeros: Any = np.zeros_like(self._buffer).data
 
     def _log_new(self, name: str, value: float) -> None:
@@ -104,33 +99,30 @@ class StepExchange:
             allowed = f"up to 100 letters, digits and _./@-, other than {', '.join(RESERVED)}"
             raise UsageError(f"log expected a name of {allowed}, got {short_repr(name)}")
         self._new.setdefault(name, []).append(value)
-        self._own[NEW_NAMES] = 1.0
+        self._view[NEW_NAMES] = 1.0
 
     def _agree_on_names(self, comm: Communicator) -> dict[str, float]:
-        """Give the names that any rank has logged for the first time their positions, and return
-        their means.
+        """Assign positions to the names that are new on any rank, and return their means.
 
         Collective.
         """
-        own = self._new
+        new_values = self._new
         self._new = {}
-        names = list(comm.allreduce_object(dict.fromkeys(own), operator.or_))
-        if (count := len(self._positions) + len(names)) > MAX_NAMES:
+        names = list(comm.allreduce_object(dict.fromkeys(new_values), operator.or_))
+        name_count = len(self._positions) + len(names)
+        if name_count > MAX_NAMES:
             raise UsageError(
-                f"log expected at most {MAX_NAMES} names in a run, got {count}; give a name to a "
-                "quantity, not to a step"
+                f"log expected at most {MAX_NAMES} names in a run, got {name_count}; give a name "
+                "to a quantity, not to a step"
             )
         for name in names:
             self._positions[name] = VALUES + 2 * len(self._positions)
         self._allocate()
-        totals = comm.allreduce(
-            np.array(
-                [[sum(own.get(name, ())), len(own.get(name, ()))] for name in names], np.float64
-            )
-        )
-        return {
-            name: total / count for name, (total, count) in zip(names, totals.tolist(), strict=True)
-        }
+
+        logged = [new_values.get(name, []) for name in names]
+        sums_and_counts = np.array([[sum(values), len(values)] for values in logged], np.float64)
+        totals = comm.allreduce(sums_and_counts).tolist()
+        return {name: total / count for name, (total, count) in zip(names, totals, strict=True)}
 
 
 def _as_float(name: str, value: Any) -> float:

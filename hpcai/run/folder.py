@@ -1,6 +1,4 @@
-"""A run's folder: where its files and checkpoints lie, which checkpoint it resumes, and where an
-earlier run's files go.
-"""
+"""A run's folder: its files and checkpoints, what it resumes, and where old files are moved."""
 
 from __future__ import annotations
 
@@ -32,11 +30,12 @@ RUN_FILES = (
 
 
 class RunFolder(NamedTuple):
-    """The places of a run.
+    """The locations of a run.
 
-    run_dir: a folder; or a URL, which gets only checkpoints.
-    checkpoint_dir: a folder or URL; None: checkpoints in run_dir.
-    resume: "never", "auto", or the path or URL of a checkpoint.
+    Attributes:
+        run_dir: a folder; or a URL, which gets only checkpoints.
+        checkpoint_dir: a folder or URL; None: checkpoints in run_dir.
+        resume: "never", "auto", or the path or URL of a checkpoint.
     """
 
     run_dir: str | Path
@@ -67,21 +66,18 @@ class RunFolder(NamedTuple):
         return storage.open_store(self.location)
 
     def resumed(self) -> tuple[Store, str]:
-        """Return the store that `resume` names, and the name of the checkpoint in it; "" means any
-        checkpoint.
-        """
+        """Return the store that `resume` names, and the checkpoint's name in it, or "" for any."""
         if self.resume in ("auto", "never"):
             return self.open_store(), ""
         return finding.resolve(self.resume)
 
     def newest(self) -> CheckpointReader | None:
-        """Open the checkpoint that the run resumes, on one rank; None if there is none with a
-        readable manifest.
-        """
+        """Open the checkpoint that the run resumes, on one rank; None if none is readable."""
         if self.resume == "never":
             return None
         try:
-            return finding.search(*self.resumed(), lambda reader: reader, warns=False)
+            store, name = self.resumed()
+            return finding.search(store, name, lambda reader: reader, warns=False)
         except BrokenCheckpoint:  # which `read` reports
             return None
 
@@ -110,15 +106,18 @@ class RunFolder(NamedTuple):
 
     def require_checkpoint(self) -> None:
         """Raise CheckpointError if `resume` is a path without a checkpoint."""
-        store, name = (None, "") if self.resume in ("auto", "never") else self.resumed()
-        if store is not None and name and (problem := finding.why_absent(store, name)):
+        if self.resume in ("auto", "never"):
+            return
+        store, name = self.resumed()
+        problem = finding.why_absent(store, name) if name else ""
+        if problem:
             raise CheckpointError(
                 f"--resume {self.resume} {problem}; {finding.ADVICE}, or give --resume never to "
                 "start afresh"
             )
 
     def require_free(self) -> None:
-        """Raise CheckpointError if a fresh run would mix its checkpoints with those of another run."""
+        """Raise CheckpointError if a fresh run would mix its checkpoints with another run's."""
         if self.checkpoint_dir and self.open_store().names():
             raise CheckpointError(
                 f"{self.checkpoint_dir} has checkpoints of an earlier run; continue that run with "
@@ -159,13 +158,12 @@ class RunFolder(NamedTuple):
     def announce_aside(self, resume: str = "--resume auto") -> None:
         """Print that `set_aside` has moved files.
 
-        resume: how the user would have continued the earlier run.
+        `resume` is how the user would have continued the earlier run.
         """
-        notice = (
+        log.notice(
             f"files of an earlier run in {self.run_dir} were moved to its previous-N folders; take "
             f"{resume} to continue a run"
         )
-        log.notice(notice)
 
 
 def leave_branch(store: Store, step: int) -> None:
@@ -177,10 +175,9 @@ def leave_branch(store: Store, step: int) -> None:
     later = [name for name in store.names() if naming.step_of(name) > step]
     if later:
         aside = store.set_aside(later)
-        checkpoints = (
-            f"{counted(len(later), 'later checkpoint')} {'was' if len(later) == 1 else 'were'}"
-        )
-        log.warn(f"the run continues after step {step:,}; {checkpoints} moved to {aside}")
+        checkpoints = counted(len(later), "later checkpoint")
+        verb = "was" if len(later) == 1 else "were"
+        log.warn(f"the run continues after step {step:,}; {checkpoints} {verb} moved to {aside}")
 
 
 def _set_aside(folder: Path, names: Iterable[str]) -> bool:
@@ -190,27 +187,25 @@ def _set_aside(folder: Path, names: Iterable[str]) -> bool:
     """
     present = [folder / name for name in names if (folder / name).exists()]
     present = [path for path in present if not path.is_dir() or _has_files(path)]
-    old = folder / naming.next_previous(path.name for path in folder.iterdir())
+    previous = folder / naming.next_previous(path.name for path in folder.iterdir())
     for path in present:
         if path.is_dir() and path.is_symlink():
             LocalStore(path).set_aside(LocalStore(path).names())
             continue
-        old.mkdir(exist_ok=True)
+        previous.mkdir(exist_ok=True)
         if not path.is_dir():
-            path.rename(old / path.name)
+            path.rename(previous / path.name)
             continue
-        (old / path.name).mkdir()
-        # the newest first, as in LocalStore.set_aside
+        (previous / path.name).mkdir()
+        # Move the newest first, as LocalStore.set_aside does.
         for child in sorted(path.iterdir(), reverse=True):
             if child.name != lock.NAME:
-                child.rename(old / path.name / child.name)
+                child.rename(previous / path.name / child.name)
     return bool(present)
 
 
 def _has_files(folder: Path) -> bool:
-    """Return whether a folder has files other than a lock; for a link, whether its target has a
-    checkpoint.
-    """
+    """Return whether a folder has files other than a lock, or a link's target has a checkpoint."""
     if folder.is_symlink():
         return bool(LocalStore(folder).names())
     return any(child.name != lock.NAME for child in folder.iterdir())

@@ -32,11 +32,13 @@ from hpcai.errors import FolderTaken, UsageError
 
 NAME = ".lock"
 
-PATIENCE_S, PATIENCE_IN_JOB_S = 5.0, 150.0
-"""How long a run waits for a folder, since an earlier run may still be writing its last checkpoint.
+PATIENCE_S = 5.0
+"""How long a run waits for a folder, since an earlier run may still write its last checkpoint."""
 
-A batch job waits longer: nobody watches it, and an NFS server releases the lock of a lost node only
-after 90 s.
+PATIENCE_IN_JOB_S = 150.0
+"""A batch job waits longer.
+
+Nobody watches it, and an NFS server releases the lock of a lost node only after 90 s.
 """
 
 ANNOUNCE_AFTER_S = 1.0
@@ -47,6 +49,7 @@ TAKEN = (errno.EACCES, errno.EAGAIN)
 NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)
 
 Key = tuple[int, int]
+"""A file's device and inode."""
 
 
 class _HeldFile(NamedTuple):
@@ -55,13 +58,13 @@ class _HeldFile(NamedTuple):
 
 
 _held: dict[Key, _HeldFile] = {}
-_guard = threading.Lock()
+_held_mutex = threading.Lock()
 
 
 class Locks:
     """The locks of one run, taken by its rank 0.
 
-    token: identifies the run, so that its ranks recognize each other's locks.
+    `token` identifies the run, so that its ranks recognize each other's locks.
     """
 
     def __init__(self, folders: Sequence[Path], token: str = ""):
@@ -76,16 +79,16 @@ class Locks:
         Raises: FolderTaken after `patience_s` seconds; OSError or UsageError if no lock is
             possible.
         """
-        began = time.monotonic()
+        start_time = time.monotonic()
         announced = False
         patience_s = patience() if patience_s is None else patience_s
-        while (refusal := self._attempt()) is not None:
-            waited = time.monotonic() - began
+        while (reason := self._try_lock_all()) is not None:
+            waited = time.monotonic() - start_time
             if waited >= patience_s:
-                raise FolderTaken(refusal)
+                raise FolderTaken(reason)
             if waited >= ANNOUNCE_AFTER_S and not announced:
                 announced = True
-                log.notice(f"{refusal}; waiting for it, {patience_s:g} s at most")
+                log.notice(f"{reason}; waiting for it, {patience_s:g} s at most")
             time.sleep(PAUSE_S)
 
     def take_over(self) -> None:
@@ -101,46 +104,49 @@ class Locks:
         except FolderTaken:
             if any(token_of(folder) not in ("", self.token) for folder in self.folders):
                 raise
-            threading.Thread(target=self._go_on_trying, daemon=True, name="hpcai lock").start()
+            threading.Thread(
+                target=self._retry_until_locked, daemon=True, name="hpcai lock"
+            ).start()
         except (OSError, UsageError) as error:
-            _warn(
+            log.warn(
                 "this run continues without its lock; make sure that no other run uses its "
                 f"folder: {one_line(error)}"
             )
 
     def close(self) -> None:
         """Release all held locks. May be called again."""
-        with _guard:
+        with _held_mutex:
             self._released = True
-            self._drop()
+            self._release_all()
 
-    def _drop(self) -> None:
+    def _release_all(self) -> None:
         while self._locked:
             key, created = self._locked.popitem()
             if created:
                 _remove_unused(created)
             os.close(_held.pop(key).handle)
 
-    def _go_on_trying(self) -> None:
+    def _retry_until_locked(self) -> None:
         with contextlib.suppress(OSError, UsageError):
-            while not self._released and self._attempt() is not None:
+            while not self._released and self._try_lock_all() is not None:
                 time.sleep(10 * PAUSE_S)
 
-    def _attempt(self) -> str | None:
+    def _try_lock_all(self) -> str | None:
         """Take all locks and return None; or take none and return the reason."""
-        with _guard:
+        with _held_mutex:
             for folder in self.folders:
-                refusal = None if self._released else self._attempt_one(folder)
-                if refusal is not None:
-                    self._drop()
-                    return refusal
+                reason = None if self._released else self._try_lock(folder)
+                if reason is not None:
+                    self._release_all()
+                    return reason
         return None
 
-    def _attempt_one(self, folder: Path) -> str | None:
-        created = _make(folder)
+    def _try_lock(self, folder: Path) -> str | None:
+        """Lock one folder and return None, or return why it cannot be locked now."""
+        created = _make_folder(folder)
         path = folder / NAME
         with contextlib.suppress(FileNotFoundError):
-            key = _key(path.lstat())
+            key = _file_key(path.lstat())
             if key in self._locked:  # the same folder under another name
                 return None
             if key in _held and _held[key].pid == os.getpid():
@@ -165,22 +171,22 @@ class Locks:
             if error.errno not in NO_LOCKS:
                 os.close(handle)
                 raise
-            _warn(
+            log.warn(
                 f"{folder} cannot be locked ({error.strerror or error}): make sure that no other "
                 "run uses it"
             )
-        key = _key(os.fstat(handle))
+        key = _file_key(os.fstat(handle))
         _held[key] = _HeldFile(handle, os.getpid())
         if not _still_names(path, key):
-            # the file was deleted meanwhile, so this lock has no effect
+            # The file was deleted meanwhile, so this lock has no effect.
             self._locked[key] = []  # a file that is there now belongs to another run
             return f"{path} was replaced"
         self._locked[key] = [path, *created]
-        _write(handle, self.token)
+        _write_holder(handle, self.token)
         return None
 
 
-def _make(folder: Path) -> list[Path]:
+def _make_folder(folder: Path) -> list[Path]:
     """Create a run's folder; return the folders that were created, innermost first.
 
     Raises: UsageError.
@@ -202,23 +208,22 @@ def _make(folder: Path) -> list[Path]:
 
 
 def _remove_unused(created: list[Path]) -> None:
-    """Delete the lock file, created[0], if its folder has nothing else; then delete the folders
-    that were created for it.
+    """Delete a lock file and the folders created for it, if its folder has nothing else.
+
+    `created` has the lock file, then these folders, innermost first.
     """
+    lock_file, *folders = created
     with contextlib.suppress(OSError):
-        if os.listdir(created[0].parent) == [NAME]:
-            created[0].unlink()
-            for folder in created[1:]:
+        if os.listdir(lock_file.parent) == [NAME]:
+            lock_file.unlink()
+            for folder in folders:
                 folder.rmdir()
 
 
 def patience() -> float:
     """Return how many seconds a run waits for a folder here."""
-    return (
-        PATIENCE_IN_JOB_S
-        if "SLURM_JOB_ID" in os.environ or "PBS_JOBID" in os.environ
-        else PATIENCE_S
-    )
+    in_batch_job = "SLURM_JOB_ID" in os.environ or "PBS_JOBID" in os.environ
+    return PATIENCE_IN_JOB_S if in_batch_job else PATIENCE_S
 
 
 def token_of(folder: Path) -> str:
@@ -231,7 +236,7 @@ def token_of(folder: Path) -> str:
     except (OSError, UsageError):
         return ""
     try:
-        return str(_read(os.pread(handle, MAX_BYTES, 0)).get("token", ""))
+        return str(_parse_holder(os.pread(handle, MAX_BYTES, 0)).get("token", ""))
     finally:
         os.close(handle)
 
@@ -239,10 +244,11 @@ def token_of(folder: Path) -> str:
 def describe_holder(text: bytes) -> str:
     """Describe the process that wrote a lock file.
 
-    >>> describe_holder(b'{"host": "n1", "pid": 7, "job": "12", "since": "2026-01-01 00:00:00 UTC"}')
+    >>> text = b'{"host": "n1", "pid": 7, "job": "12", "since": "2026-01-01 00:00:00 UTC"}'
+    >>> describe_holder(text)
     'process 7 on n1, job 12, since 2026-01-01 00:00:00 UTC'
     """
-    holder = _read(text)
+    holder = _parse_holder(text)
     if not holder:
         return "its lock file names no process"
     job = f", job {holder['job']}" if holder.get("job") else ""
@@ -250,10 +256,6 @@ def describe_holder(text: bytes) -> str:
         f"process {holder.get('pid')} on {holder.get('host')}{job}, since {holder.get('since')}"
     )
     return "".join(character if character.isprintable() else "?" for character in description)[:300]
-
-
-def _warn(text: str) -> None:
-    log.warn(text)
 
 
 def _open(path: Path, access: int = os.O_RDWR | os.O_CREAT) -> int:
@@ -266,7 +268,7 @@ def _open(path: Path, access: int = os.O_RDWR | os.O_CREAT) -> int:
     return handle
 
 
-def _write(handle: int, token: str) -> None:
+def _write_holder(handle: int, token: str) -> None:
     """Write the identity of the lock's holder into the file, for other runs to read."""
     job = (
         os.environ.get("SLURM_ARRAY_JOB_ID")
@@ -280,14 +282,15 @@ def _write(handle: int, token: str) -> None:
         "pid": os.getpid(),
         "job": f"{job}_{task}" if task else job,
         "since": since,
+        "token": token,
     }
-    text = strict_json.dumps(holder | {"token": token}).encode() + b"\n"
+    text = strict_json.dumps(holder).encode() + b"\n"
     with contextlib.suppress(OSError):  # on a full disk the lock still holds
         os.pwrite(handle, text, 0)
         os.ftruncate(handle, len(text))
 
 
-def _read(text: bytes) -> dict[str, Any]:
+def _parse_holder(text: bytes) -> dict[str, Any]:
     try:
         holder = json.loads(text)
     except (ValueError, RecursionError):
@@ -295,12 +298,12 @@ def _read(text: bytes) -> dict[str, Any]:
     return holder if isinstance(holder, dict) else {}
 
 
-def _key(status: os.stat_result) -> Key:
+def _file_key(status: os.stat_result) -> Key:
     return status.st_dev, status.st_ino
 
 
 def _still_names(path: Path, key: Key) -> bool:
     """Return whether the path still names the file with this key."""
     with contextlib.suppress(FileNotFoundError):
-        return _key(path.lstat()) == key
+        return _file_key(path.lstat()) == key
     return False

@@ -10,11 +10,17 @@ from pathlib import Path
 from time import perf_counter
 
 from hpcai.comm.launch.launcher import launch
+from hpcai.core.integers import ceil_div
 from hpcai.core.output import unfailing
 from hpcai.core.text import duration
 
-REDRAW_S, LINE_S = 0.1, 10.0
-"""Seconds between two updates of the line on a terminal, and between two lines elsewhere."""
+REDRAW_S = 0.1
+"""The seconds between two updates of the line on a terminal."""
+
+LINE_S = 10.0
+"""The seconds between two lines if there is no terminal."""
+
+LAUNCHER_NAMES = ("mpirun", "mpiexec", "prterun", "orterun", "srun")
 
 SHORTEST_BAR = 8
 LONGEST_BAR = 40
@@ -30,15 +36,18 @@ class ProgressLine:
 
     On a terminal one line is redrawn; elsewhere a plain line is added every ten seconds.
 
-    steps: of the whole run; None if that is unknown. steps_per_epoch: 0 without epochs. done: the
-    steps before this start.
+    Args:
+        steps: the steps of the whole run; None if that is unknown.
+        steps_per_epoch: 0 without epochs.
+        done: the steps before this start.
+        unit: what the rate counts, such as "samples".
     """
 
     def __init__(self, steps: int | None, steps_per_epoch: int, done: int, unit: str):
         self.unit = unit
         self.steps = steps
         self.steps_per_epoch = steps_per_epoch
-        self.epochs = -(-steps // steps_per_epoch) if steps and steps_per_epoch else 0
+        self.epochs = ceil_div(steps, steps_per_epoch) if steps and steps_per_epoch else 0
         self.terminal = terminal()
         self.drawn = perf_counter()
         self.is_visible = False
@@ -47,26 +56,26 @@ class ProgressLine:
     def show(self, step: int, values: Mapping[str, float], rate: Callable[[], float]) -> None:
         """Show the progress after step number `step` (from 1), if the next update is due.
 
-        rate: returns the units per second.
+        `rate()` returns the units per second.
         """
         now = perf_counter()
         if self._first is None:
-            # the first step compiles or loads kernels, so its time does not predict the others
+            # The first step compiles or loads kernels, so its time does not predict the others.
             self._first = step, now
-        if now - self.drawn < (LINE_S if self.terminal is None else REDRAW_S):
+        interval_s = LINE_S if self.terminal is None else REDRAW_S
+        if now - self.drawn < interval_s:
             return
         parts = self._parts(step, values, rate(), now)
         if self.terminal is None:
             self._write(GAP.join(parts))
         else:
-            self._write(
-                fit_line(parts, step / self.steps if self.steps else None, columns(self.terminal))
-            )
+            fraction_done = step / self.steps if self.steps else None
+            self._write(fit_line(parts, fraction_done, columns(self.terminal)))
         self.drawn = now
 
     def print(self, text: str) -> None:
         """Print a permanent line, which is not redrawn."""
-        self._write(text, lasting=True)
+        self._write(text, permanent=True)
 
     def close(self) -> None:
         """Erase the progress line."""
@@ -76,40 +85,41 @@ class ProgressLine:
 
     def _parts(self, step: int, values: Mapping[str, float], rate: float, now: float) -> list[str]:
         assert self._first is not None
-        first, began = self._first
+        first_step, first_time = self._first
         parts = []
         if self.epochs:
             epoch = min(self.epochs, (step - 1) // self.steps_per_epoch + 1)
             parts.append(f"epoch {_padded_count(epoch, self.epochs)}")
         parts.append(f"step {_padded_count(step, self.steps)}" if self.steps else f"step {step:,}")
-        parts += [
-            f"{name} {_number(value)}"
-            for name, value in itertools.islice(values.items(), MAX_VALUES)
-        ]
+        for name, value in itertools.islice(values.items(), MAX_VALUES):
+            parts.append(f"{name} {_format_value(value)}")
         if self.steps:
-            left = (
-                "--:--"
-                if step == first
-                else duration((now - began) / (step - first) * (self.steps - step))
-            )
-            parts.append(f"{left} left")
-        parts.append(f"{rate:,.0f} {self.unit}/s" if rate >= 10 else f"{rate:.2g} {self.unit}/s")
+            time_left = "--:--"
+            if step != first_step:
+                step_s = (now - first_time) / (step - first_step)
+                time_left = duration(step_s * (self.steps - step))
+            parts.append(f"{time_left} left")
+        rate_text = f"{rate:,.0f}" if rate >= 10 else f"{rate:.2g}"
+        parts.append(f"{rate_text} {self.unit}/s")
         return parts
 
-    def _write(self, text: str, lasting: bool = False) -> None:
+    def _write(self, text: str, permanent: bool = False) -> None:
         if self.terminal is None:
             text += "\n"
         else:  # write over the former text and erase the rest of it; erasing first would flicker
-            text = f"\r{text}\x1b[K" + ("\n" if lasting else "")
-            self.is_visible = not lasting
+            text = f"\r{text}\x1b[K"
+            if permanent:
+                text += "\n"
+            self.is_visible = not permanent
         with unfailing("stderr"):
             sys.stderr.write(text)
             sys.stderr.flush()
 
 
 def fit_line(parts: Sequence[str], done: float | None, width: int) -> str:
-    """Return one line of less than `width` columns: as many of the first parts as fit, and before
-    them a bar of the fraction `done`, if it fits.
+    """Return one line of less than `width` columns.
+
+    It has as many of the first parts as fit, after a bar of the fraction `done` if that fits too.
 
     >>> fit_line(["epoch 1/2", "step 25/100", "loss 0.5"], 0.25, 45)
     '[##......]  epoch 1/2  step 25/100  loss 0.5'
@@ -121,16 +131,15 @@ def fit_line(parts: Sequence[str], done: float | None, width: int) -> str:
     while len(shown) > 1 and len(GAP.join(shown)) > available:
         shown.pop()
     text = GAP.join(shown)[: max(0, available)]
-    bar = min(LONGEST_BAR, available - len(text) - len(GAP) - 2)
-    if done is None or bar < SHORTEST_BAR:
+    bar_width = min(LONGEST_BAR, available - len(text) - len(GAP) - 2)
+    if done is None or bar_width < SHORTEST_BAR:
         return text
-    filled = int(bar * done)
-    return f"[{'#' * filled}{'.' * (bar - filled)}]{GAP}{text}"
+    filled = int(bar_width * done)
+    return f"[{'#' * filled}{'.' * (bar_width - filled)}]{GAP}{text}"
 
 
 def terminal() -> int | str | None:
-    """Return the terminal, as a descriptor or a path, on which a user watches the progress line;
-    None if there is none.
+    """Return the terminal on which a user watches the run, as a descriptor or a path, or None.
 
     Under a launcher a rank's own stderr is misleading: it may be a pipe although a user watches, or
     a terminal made by the launcher although the output goes to a file. So this function looks at
@@ -164,8 +173,7 @@ def columns(terminal: int | str) -> int:
 
 
 def _launcher_pid() -> int:
-    """Return the process id of this rank's topmost ancestor that is a launcher; 0 if the launcher
-    runs on another node.
+    """Return the process id of this rank's topmost launcher; 0 if that runs on another node.
 
     The launcher's helper processes on this node may be between the launcher and the ranks.
     """
@@ -173,21 +181,24 @@ def _launcher_pid() -> int:
     pid = os.getppid()
     while pid > 1:
         name = Path(f"/proc/{pid}/comm").read_text().strip()
-        launcher = (
-            pid
-            if name.startswith(("mpirun", "mpiexec", "prterun", "orterun", "srun"))
-            else launcher
-        )
-        pid = int(Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[1])
+        if name.startswith(LAUNCHER_NAMES):
+            launcher = pid
+        # The file has "pid (name) state ppid ...", and the name may contain anything.
+        after_name = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1]
+        pid = int(after_name.split()[1])
     return launcher
 
 
-def _number(value: float) -> str:
+def _format_value(value: float) -> str:
     if 100 <= abs(value) < 1e15 and value == int(value):
         return f"{value:,.0f}"
-    return f"{value:.4f}" if value == 0 or 1e-3 <= abs(value) < 1e6 else f"{value:.3e}"
+    if value == 0 or 1e-3 <= abs(value) < 1e6:
+        return f"{value:.4f}"
+    return f"{value:.3e}"
 
 
 def _padded_count(count: int, total: int) -> str:
     """Return "count/total", padded so that the text after it does not move."""
-    return f"{count:>{len(f'{total:,}')},}/{total:,}"
+    total_text = f"{total:,}"
+    count_text = f"{count:,}".rjust(len(total_text))
+    return f"{count_text}/{total_text}"

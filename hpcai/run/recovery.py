@@ -42,8 +42,11 @@ def why_impossible(comm: Communicator) -> str:
 class Regrouped(NamedTuple):
     """The surviving ranks, and where they continue.
 
-    lost: the former numbers of the failed ranks.
-    outcome: of the last step; None if these ranks have made none.
+    Attributes:
+        comm: their communicator.
+        lost: the former numbers of the failed ranks.
+        step: the number of steps done.
+        outcome: the outcome of the last step; None if these ranks have made none.
     """
 
     comm: Communicator
@@ -66,11 +69,11 @@ class StepRecovery:
         self.membership.prepare()
         job.adopt(comm)
         self._state = state
-        self._remembered = -1
+        self._remembered_step = -1
         self._stalled_after = -1
 
     def survive(self, work: Callable[[], None], recover: Callable[[], None]) -> None:
-        """As the function `survive`. The work counts as done only if it is done on all ranks."""
+        """Call the function `survive`. The work counts as done only if it is done on all ranks."""
 
         def work_on_all() -> None:
             with all_or_none(self.membership.world):
@@ -80,14 +83,14 @@ class StepRecovery:
 
     def before_step(self, step: int) -> None:
         """Keep a copy of the state after `step` steps, unless there is one."""
-        if self._remembered != step:
+        if self._remembered_step != step:
             self._state.remember()
-            self._remembered = step
+            self._remembered_step = step
 
     def regroup(self, former: Communicator, step: int, outcome: StepOutcome | None) -> Regrouped:
         """Find the surviving ranks, and give them the state.
 
-        step, outcome: the last step that this rank has seen end.
+        `step` and `outcome` are those of the last step that this rank has seen end.
 
         Raises, on all survivors: RanksLost if state was lost; StallError if a step stalls twice
         although no rank has failed.
@@ -98,14 +101,15 @@ class StepRecovery:
             nonlocal step, outcome
             comm = Communicator(membership.world)
             survivors = comm.allreduce_object([former.rank], operator.add)
-            step, outcome = comm.allreduce_object((step, outcome), _later)
+            step, outcome = comm.allreduce_object((step, outcome), _later_step)
             self.before_step(step)
             try:
                 self._state.recover(comm, survivors)
             except RanksLost:
                 job.adopt(comm)
                 raise
-            return Regrouped(comm, sorted(set(range(former.size)) - set(survivors)), step, outcome)
+            lost = sorted(set(range(former.size)) - set(survivors))
+            return Regrouped(comm, lost, step, outcome)
 
         agreed = None
         with deadlines.collective_deadline("the recovery from a failure", RanksLost.exit_code):
@@ -113,7 +117,7 @@ class StepRecovery:
                 membership.shrink()
                 agreed = run_and_agree(membership.world, among_survivors, membership.given_up)
         (regrouped,) = agreed
-        self._remembered = -1
+        self._remembered_step = -1
         job.adopt(regrouped.comm)
         timeouts.start_watchdog(regrouped.comm)
         if not regrouped.lost:
@@ -129,5 +133,5 @@ class StepRecovery:
         self._stalled_after = step
 
 
-def _later(a: tuple[int, T], b: tuple[int, T]) -> tuple[int, T]:
+def _later_step(a: tuple[int, T], b: tuple[int, T]) -> tuple[int, T]:
     return b if b[0] > a[0] else a

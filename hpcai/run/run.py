@@ -49,15 +49,17 @@ StepFunction = Callable[[int, Communicator], object]
 """Makes one step, given its number and the ranks that are left."""
 
 _FLAG = re.compile(
-    r"(?<![\w/-])--(run-dir|checkpoint-dir|keep-checkpoints|resume|tensorboard|metrics-[a-z]+)(?: (auto|never))?\b"
+    r"(?<![\w/-])--(run-dir|checkpoint-dir|keep-checkpoints|resume|tensorboard|metrics-[a-z]+)"
+    r"(?: (auto|never))?\b"
 )
+"""Flags in error messages, which are respelled as keywords unless the run is a command's."""
 
 
 class Run:
-    """A long job around a loop of your own: checkpoints that resume on any number of ranks,
-    pre-emption, and metrics.
+    """Gives your own training loop checkpoints, preemption and metrics.
 
-    A context manager. All ranks enter it, and make the same calls of `track`, `steps` and `repeat`.
+    The checkpoints resume on any number of ranks. A `Run` is a context manager. All ranks enter it,
+    and make the same calls of `track`, `steps` and `repeat`.
 
     Args:
         run_dir: the folder of checkpoints, metrics.jsonl, events.jsonl and summary.json; one run at
@@ -117,25 +119,24 @@ class Run:
             monitoring = Monitoring(
                 metrics_file, metrics_textfile, metrics_port, tensorboard, sinks, quiet
             )
-            given = RunSettings(
+            requested = RunSettings(
                 checkpoint_steps, checkpoint_minutes, keep_checkpoints, signals, monitoring
             )
-            self.settings = settings.checked(given)
+            self.settings = settings.checked(requested)
             self.folder = settings.folder_of(run_dir, checkpoint_dir, resume)
         self.path = None if self.folder is None else self.folder.path
 
         self.votes = no_votes()
         self.locks = Locks([] if self.folder is None else self.folder.local_folders())
-        self.events = Events(
-            monitoring.metrics_path(self.path), Sinks(self.path, monitoring, lambda: self.comm)
-        )
+        run_sinks = Sinks(self.path, monitoring, lambda: self.comm)
+        self.events = Events(monitoring.metrics_path(self.path), run_sinks)
         self.saver: Saver | None = None
         self.saved_step = 0
         self.recoveries: list[dict[str, Any]] = []
         self.options: dict[str, Any] = {}
         self.new_line: Callable[[int], ProgressLine] = partial(ProgressLine, None, 0, unit="steps")
-        self._unread: set[str] = set()
-        self.state: RunState | None = None  # a client's own, in place of what is tracked
+        self._unread: set[str] = set()  # restored names whose values the program has not taken
+        self.state: RunState | None = None  # a client's own state, in place of the tracked one
 
         self._exchange = StepExchange(self.votes)
         self._outcome: StepOutcome | None = None
@@ -144,15 +145,15 @@ class Run:
         self._log: StepLog | None = None
         self._loop: Generator[int, None, None] | None = None
         self._stack: contextlib.ExitStack | None = None
-        self._checkpoint_at = math.inf
+        self._checkpoint_at = math.inf  # the time at which the next checkpoint is due
         self._total: int | None = None
-        self._first_step = -1
-        self._next_due: float = 0
-        self._reported_step = 0
+        self._first_step = -1  # the first step of this start; -1 before it
+        self._next_due: float = 0  # the next step after which work is due even without a vote
+        self._reported_step = 0  # the step of the last checkpoint that was reported as complete
         self._was_entered = False
         self._has_resumed = False
-        self._is_advanced = True
-        self._is_concluded = False
+        self._is_advanced = True  # False while a step is under way
+        self._is_concluded = False  # whether the last step is done, with its checkpoint
 
     def __enter__(self) -> Run:
         with contextlib.ExitStack() as stack, self._errors_of_all_ranks():
@@ -163,17 +164,13 @@ class Run:
                 )
             self._was_entered = True
             stack.callback(self.locks.close)
-            places = {} if self.folder is None else self.folder._asdict()
-            self._meet("with Run(...)", **places, **self.settings.shared())
+            locations = {} if self.folder is None else self.folder._asdict()
+            self._require_same_call("with Run(...)", **locations, **self.settings.shared())
             if self.folder is not None:
                 stack.enter_context(signals.recording(self.settings.signals))
                 self.locks.token = self.comm.on_root(self._lock, slow=True)
-                self.saver = Saver(
-                    self.comm,
-                    self.folder.prepare(self.comm),
-                    self.settings.keep_checkpoints,
-                    self.votes,
-                )
+                store = self.folder.prepare(self.comm)
+                self.saver = Saver(self.comm, store, self.settings.keep_checkpoints, self.votes)
             self.comm.on_root(partial(self.settings.monitoring.require_possible, self.path))
             stack.enter_context(self.events.closing(lambda: self.step))
             self._stack = stack.pop_all()
@@ -193,18 +190,15 @@ class Run:
         if error is not None:
             if self.saver is not None:
                 self.saver.abandon()
-                if (
-                    isinstance(error, SystemExit)
-                    and not error.code
-                    and self._log is not None
-                    and not self._is_advanced
-                ):
+                is_clean_exit = isinstance(error, SystemExit) and not error.code
+                is_in_step = self._log is not None and not self._is_advanced
+                if is_clean_exit and is_in_step:
                     self._warn_of_unsaved_steps(self._reported_step)
             stack.__exit__(kind, error, trace)
             return
         with stack, self._errors_of_all_ranks():
             if self._recovery is not None and self._is_concluded:
-                self._end_surviving(self._recovery)
+                self._end_elastic(self._recovery)
             elif self._log is not None or self.state is None:
                 self._end()
             if self.folder is not None and self.state is None:
@@ -229,6 +223,7 @@ class Run:
             (the checkpoint has other names or shapes), on all ranks.
         """
         tracked = self._tracked
+        # The fast path, for a loop that passes new values of known names in every step.
         if self._log is not None and state and state.keys() <= tracked.values.keys():
             if self._unread:
                 self._require_read(state)
@@ -288,13 +283,13 @@ class Run:
                     "repeat expected a function of the step's number and a communicator, got "
                     f"{short_repr(step)}"
                 )
-            survives = self._survives(elastic)
+            is_elastic = self._is_elastic(elastic)
             self._begin_steps("repeat", total)
         with self.voting():
-            if survives:
-                self._repeat_surviving(step, total)
+            if is_elastic:
+                self._repeat_elastic(step, total)
             else:
-                for number in self._own_steps(total):
+                for number in self._managed_steps(total):
                     step(number, self.comm)
 
     def log(self, **values: Any) -> None:
@@ -310,7 +305,7 @@ class Run:
         Raises: UsageError.
         """
         if self._stack is None:
-            raise _outside("log")
+            raise _not_open_error("log")
         self._exchange.log(values)
 
     def print(self, *values: object) -> None:
@@ -324,7 +319,7 @@ class Run:
                 print(*values, flush=True)
 
     def request_checkpoint(self) -> None:
-        """Have a checkpoint written after this step. Any rank may call it."""
+        """Request a checkpoint after this step. Any rank may call it."""
         self._exchange.request(exchange.CHECKPOINT)
 
     def request_stop(self) -> None:
@@ -338,26 +333,24 @@ class Run:
     # them.
 
     def resume(self, read: Callable[[CheckpointReader], T]) -> T | None:
-        """Return `read` of the checkpoint to resume, and continue after its step; None if there is
-        none.
+        """Return `read` of the checkpoint to resume, and continue after its step.
 
-        See RunFolder.read.
+        Returns None if there is no checkpoint. See RunFolder.read.
         """
-        found = (
-            None
-            if self.folder is None
-            else self.folder.read(self.comm, lambda reader: (reader.step, read(reader)))
-        )
+        if self.folder is None:
+            return None
+        found = self.folder.read(self.comm, lambda reader: (reader.step, read(reader)))
         if found is None:
             return None
+        step, result = found
         self._has_resumed = True
-        self.step = self.saved_step = self._reported_step = found[0]
-        return found[1]
+        self.step = self.saved_step = self._reported_step = step
+        return result
 
     def open_events(self, remark: str = "") -> None:
-        """Open metrics, progress line and sinks.
+        """Open metrics, progress line and sinks. Call it on rank 0.
 
-        Call it on rank 0. remark: ends the line that tells of a resume.
+        `remark` is appended to the line that announces a resume.
         """
         self._open_events(must_write=True)
         if self.events.line is not None and self.step:
@@ -412,10 +405,11 @@ class Run:
                 continue
             if monotonic() >= self._checkpoint_at:
                 self.request_checkpoint()
-            sums, _ = outcome = self._exchange.sum(self.comm)
+            outcome = self._exchange.sum(self.comm)
+            sums, _ = outcome
             self._complete_step(outcome)
             if self.step >= self._next_due or any(sums):
-                self._conclude_own_step(end)
+                self._conclude_managed_step(end)
 
     def advance(self, step: int, summed_votes: Sequence[float] | Array) -> None:
         """Note that `step` steps are done, and the sums of all ranks' votes in the last of them."""
@@ -424,7 +418,7 @@ class Run:
         self._is_advanced = True
 
     def process_votes(self) -> None:
-        """Carry on with a checkpoint that is under way, as far as the last step's votes allow.
+        """Advance a checkpoint that is under way, as far as the last step's votes allow.
 
         Collective.
         """
@@ -433,19 +427,18 @@ class Run:
         self._report_checkpoint()
 
     def conclude_step(self, checkpoint: bool, last: bool) -> None:
-        """Begin a checkpoint if one is due, and complete it at the end or after a signal. A second
-        call does nothing.
+        """Begin a checkpoint if one is due, and complete it after the last step or a signal.
 
-        Collective.
+        A second call does nothing. Collective.
 
         Raises: Preempted if a signal asked for it; CheckpointError if the last checkpoint cannot be
             written.
         """
-        leave = None if last else signals.check(self._summed_votes, self.step)
+        preempted = None if last else signals.check(self._summed_votes, self.step)
         self._is_concluded = last
         if self.saver is None:
             return
-        if (checkpoint or last or leave) and self.saved_step < self.step:
+        if (checkpoint or last or preempted) and self.saved_step < self.step:
             self.events.flush()
             self.saver.save(self._saved_state(), self.step)
             self.saved_step = self.step
@@ -453,20 +446,20 @@ class Run:
         if last:
             self.saver.close()
             self._report_checkpoint()
-        if leave is not None:
-            if self.saver.finish():
-                # the failed write was reported already; older checkpoints remain
-                leave = signals.check(self._summed_votes, self.step, written=False) or leave
+        if preempted is not None:
+            failure = self.saver.finish()
+            if failure:  # it was reported already, and older checkpoints remain
+                preempted = signals.check(self._summed_votes, self.step, written=False) or preempted
             self._report_checkpoint()
-            leave.run_rank = self.comm.rank
-            leave.run_size = self.comm.size
-            raise leave
+            preempted.run_rank = self.comm.rank
+            preempted.run_size = self.comm.size
+            raise preempted
 
     @contextlib.contextmanager
     def joining(self, token: str, step: int) -> Iterator[Run]:
         """Take the place of `with run` on a rank that joins running ranks.
 
-        token: that of their locks.
+        `token` is the token of their locks.
         """
         assert self.folder is not None
         self.locks.token = token
@@ -498,8 +491,10 @@ class Run:
     def note_recovery(self, lost: list[int], before: int, seconds: float) -> None:
         """Record a recovery.
 
-        lost: the failed ranks; before: the number of ranks with them; seconds: until the rest went
-        on.
+        Args:
+            lost: the failed ranks.
+            before: the number of ranks before the failure.
+            seconds: the time until the survivors continued.
         """
         record = {
             "step": self.step,
@@ -515,11 +510,10 @@ class Run:
     def announce_recovery(self, remark: str = "") -> None:
         """Print a line about the last recovery."""
         record = self.recoveries[-1]
-        failed = (
-            f"{name_ranks(record['lost'])} of {record['of']} failed"
-            if record["lost"]
-            else "some ranks stalled, but none failed"
-        )
+        if record["lost"]:
+            failed = f"{name_ranks(record['lost'])} of {record['of']} failed"
+        else:
+            failed = "some ranks stalled, but none failed"
         left = "1 goes" if self.comm.size == 1 else f"{self.comm.size} go"
         self.events.say(
             f"{failed}; {left} on after step {self.step:,}, {1e3 * record['seconds']:.0f} ms "
@@ -528,7 +522,7 @@ class Run:
 
     @cached_property
     def _tracked(self) -> TrackedState:
-        # 40 modules, which clients with a state of their own do not need
+        # Imported here: it brings 40 modules that clients with their own state do not need.
         from hpcai.run.tracked.state import TrackedState
 
         return TrackedState(self.comm, self.resume)
@@ -543,18 +537,19 @@ class Run:
         self.locks.take()
         return self.locks.token
 
-    def _meet(self, call: str, **values: Any) -> None:
+    def _require_same_call(self, call: str, **values: Any) -> None:
         """Raise UsageError unless all ranks make this call, with these values. Collective."""
         self.comm.require_same(
             "all ranks must use a run in the same way", **{"the run's next call": call}, **values
         )
 
     def _track_before_steps(self, state: dict[str, Any], caller: FrameType) -> None:
+        """Add and restore the new names, and replace the values of the known ones."""
         tracked = self._tracked
         new = {name: value for name, value in state.items() if name not in tracked.values}
         with self._errors_of_all_ranks():
             if self._stack is None:
-                raise _outside("track")
+                raise _not_open_error("track")
             if not state:
                 raise UsageError(
                     "track expected state by name, as in run.track(params=params), got none"
@@ -565,7 +560,7 @@ class Run:
                     f"in step {self.step:,}"
                 )
             if new:
-                self._meet(f"track({', '.join(sorted(new))})")
+                self._require_same_call(f"track({', '.join(sorted(new))})")
                 replaced = tracked.add(new)
                 if replaced and call_site.discards_result(caller):
                     self._unread |= replaced
@@ -573,21 +568,24 @@ class Run:
                 tracked.replace(name, state[name])
 
     def _require_read(self, state: dict[str, Any]) -> None:
-        """Raise UsageError if a new value replaces a restored one that the program has never taken:
-        it has begun anew.
+        """Raise UsageError if a new value replaces a restored one that the program never took.
+
+        Such a program has started from scratch instead of resuming.
         """
         with self._errors_of_all_ranks():
-            if name := min(self._unread & state.keys(), default=""):
+            unread = self._unread & state.keys()
+            if unread:
+                name = min(unread)
                 raise UsageError(
                     f"{name} cannot be restored in place, and the program did not take its "
                     f"restored value; before the steps, write {name} = run.track({name}={name})"
                 )
 
-    def _begin_steps(self, call: str, total: int | None) -> None:
-        """Check the call and the state, and open the run's files. Collective."""
+    def _check_steps_call(self, call: str, total: int | None) -> None:
+        """Raise UsageError unless `steps` or `repeat` may begin with this total. Collective."""
         if self._stack is None:
-            raise _outside(call)
-        self._meet(f"{call}({total})")
+            raise _not_open_error(call)
+        self._require_same_call(f"{call}({total})")
         if total is not None:
             require(total=(total, integer()))
         if not self._is_advanced:
@@ -601,6 +599,10 @@ class Run:
                 f"the call before, got {total:,}; for epochs write run.steps((epoch + 1) * "
                 "steps_per_epoch)"
             )
+
+    def _begin_steps(self, call: str, total: int | None) -> None:
+        """Check the call and the state, and open the run's files. Collective."""
+        self._check_steps_call(call, total)
         self._total = total
         self.new_line = partial(ProgressLine, total, 0, unit="steps")
         self._is_concluded = False
@@ -633,29 +635,29 @@ class Run:
     def _steps_with_signals(
         self, total: int | None, positions: dict[str, Any]
     ) -> Generator[int, None, None]:
-        """positions: of the tracked loaders when the program called `steps`."""
-        with self._errors_of_all_ranks():
-            if moved := [
-                name
-                for name, position in self._loader_positions().items()
-                if position != positions[name]
-            ]:
-                raise UsageError(
-                    f"{moved[0]}: expected a batch to be taken within its step, got one before "
-                    "it, which a resume would skip; write zip(run.steps(...), "
-                    f"{moved[0]}.endless()), in this order"
-                )
-        with self.voting():
-            yield from self._own_steps(total)
+        """Yield the remaining steps, during which signals cast votes.
 
-    def _own_steps(self, total: int | None) -> Iterator[int]:
+        `positions` are those of the tracked loaders when the program called `steps`.
+        """
+        with self._errors_of_all_ranks():
+            for name, position in self._loader_positions().items():
+                if position != positions[name]:
+                    raise UsageError(
+                        f"{name}: expected a batch to be taken within its step, got one before "
+                        "it, which a resume would skip; write zip(run.steps(...), "
+                        f"{name}.endless()), in this order"
+                    )
+        with self.voting():
+            yield from self._managed_steps(total)
+
+    def _managed_steps(self, total: int | None) -> Iterator[int]:
         """Yield the remaining steps of a client that leaves votes and reports to the run."""
         assert self._log is not None
         self._next_due = 0
         with self._errors_of_all_ranks():
             if self._outcome is not None:
-                # a failure may have interrupted the work after the last step
-                self._conclude_own_step(math.inf if total is None else total)
+                # A failure may have interrupted the work after the last step.
+                self._conclude_managed_step(math.inf if total is None else total)
             elif total is not None and self.step >= total:
                 self.conclude_step(checkpoint=True, last=True)
             else:  # a signal may have come in the last step of the call before
@@ -671,10 +673,8 @@ class Run:
         self.step += 1
         self._log.end_step(self.step, means)
 
-    def _conclude_own_step(self, total: float) -> None:
-        """Do the work that is due after a step, and note the next step after which some is due
-        without a vote.
-        """
+    def _conclude_managed_step(self, total: float) -> None:
+        """Process votes and checkpoints after a step, and note when that is next due."""
         assert self._log is not None
         sums = self._summed_votes
         every = self.settings.checkpoint_steps
@@ -683,7 +683,11 @@ class Run:
         is_due = bool(sums[exchange.CHECKPOINT]) or (every is not None and self.step % every == 0)
         self.process_votes()
         self.conclude_step(is_due, last=self.step >= total or bool(sums[exchange.STOP]))
-        self._next_due = total if every is None else min(total, (self.step // every + 1) * every)
+        if every is None:
+            self._next_due = total
+        else:
+            next_checkpoint_step = (self.step // every + 1) * every
+            self._next_due = min(total, next_checkpoint_step)
         self._log.start_clock()
 
     def _schedule_checkpoint(self) -> None:
@@ -696,12 +700,12 @@ class Run:
             self._reported_step = self.saver.durable
             self.events.emit("checkpoint", self.step, {"saved": self._reported_step})
 
-    def _survives(self, elastic: bool | None) -> bool:
+    def _is_elastic(self, elastic: bool | None) -> bool:
         """Return whether `repeat` continues without failed ranks. Collective.
 
         Raises: UsageError if it must and cannot.
         """
-        self._meet("repeat", elastic=elastic)
+        self._require_same_call("repeat", elastic=elastic)
         if elastic is not None and not elastic:
             return False
         reason = votes.first(self.comm, recovery.why_impossible(self.comm))
@@ -709,13 +713,13 @@ class Run:
             raise UsageError(f"elastic: {reason}")
         return not reason
 
-    def _repeat_surviving(self, step: StepFunction, total: int | None) -> None:
+    def _repeat_elastic(self, step: StepFunction, total: int | None) -> None:
         state = self._saved_state()
         assert isinstance(state, RecoverableState)
         step_recovery = self._recovery = StepRecovery(self.comm, state)
 
         def make_steps() -> None:
-            for number in self._own_steps(total):
+            for number in self._managed_steps(total):
                 step_recovery.before_step(number)
                 step(number, self.comm)
                 step_recovery.membership.given_up.clear()
@@ -723,17 +727,17 @@ class Run:
         step_recovery.survive(make_steps, partial(self._recover, step_recovery))
 
     def _recover(self, step_recovery: StepRecovery) -> None:
-        began = perf_counter()
+        start_time = perf_counter()
         before = self.comm.size
         with self._errors_of_all_ranks():
             regrouped = step_recovery.regroup(self.comm, self.step, self._outcome)
         self.switch_to(regrouped.comm, self.step)
         if regrouped.outcome is not None and regrouped.step > self.step:
             self._complete_step(regrouped.outcome)
-        self.note_recovery(regrouped.lost, before, perf_counter() - began)
+        self.note_recovery(regrouped.lost, before, perf_counter() - start_time)
         self.announce_recovery()
 
-    def _end_surviving(self, step_recovery: StepRecovery) -> None:
+    def _end_elastic(self, step_recovery: StepRecovery) -> None:
         """End a run whose steps and last checkpoint are complete, also if a rank fails now."""
 
         def recover() -> None:
@@ -744,10 +748,11 @@ class Run:
 
     def _end(self) -> None:
         """Complete the last checkpoint, and write the summary. Collective."""
-        self._meet_at_end()
+        self._wait_at_end()
         if self._log is None:
             return
-        self._log.latest.update(self._exchange.sum(self.comm)[1])
+        _, final_means = self._exchange.sum(self.comm)
+        self._log.latest.update(final_means)
         if self.saver is not None and not self._is_concluded:
             self.saver.close()
             self._report_checkpoint()
@@ -762,7 +767,7 @@ class Run:
             "checkpoint"
         )
 
-    def _meet_at_end(self) -> None:
+    def _wait_at_end(self) -> None:
         """Wait for all ranks.
 
         After the last checkpoint some may work on for any time, as when only rank 0 evaluates.
@@ -771,16 +776,15 @@ class Run:
         if self._is_concluded and not job.survives_failures():
             self.comm.limit_waits(timeouts.ENDLESS_S)
         try:
-            self._meet("the end of its with block", step=self.step)
+            self._require_same_call("the end of its with block", step=self.step)
         finally:
             self.comm.limit_waits(timeout_s)
 
     def _write_summary(self, log: StepLog) -> None:
         self.events.close_metrics()
         path = None if self.path is None else self.path / "summary.json"
-        summary = log.summary(
-            self.step, self.comm, {} if path is None else step_log.read_summary(path)
-        )
+        earlier = {} if path is None else step_log.read_summary(path)
+        summary = log.summary(self.step, self.comm, earlier)
         summary["options"] = self.options
         if self.recoveries:
             summary["recoveries"] = self.recoveries
@@ -790,17 +794,18 @@ class Run:
 
     @contextlib.contextmanager
     def _errors_of_all_ranks(self) -> Iterator[None]:
-        """Mark the errors of the body as raised by all ranks, so that a program ends with one line,
-        and spell their settings.
+        """Mark the body's errors as raised by all ranks, so that a program ends with one line.
+
+        Flags in their messages are respelled as keywords, unless the run is a command's.
         """
         try:
             yield
         except HpcaiError as error:
-            error.everywhere = not isinstance(error, (StallError, RankFailed)) and job.has_all(
-                self.comm
-            )
+            may_be_local = isinstance(error, (StallError, RankFailed))
+            error.everywhere = not may_be_local and job.has_all(self.comm)
             if not self._as_command and error.args:
-                error.args = (_FLAG.sub(_as_keyword, str(error.args[0])), *error.args[1:])
+                message, *others = error.args
+                error.args = (_FLAG.sub(_as_keyword, str(message)), *others)
             raise
 
 
@@ -809,7 +814,7 @@ def _as_keyword(flag: re.Match[str]) -> str:
     return name if flag[2] is None else f"{name}={flag[2]!r}"
 
 
-def _outside(call: str) -> UsageError:
+def _not_open_error(call: str) -> UsageError:
     return UsageError(
         f"{call} expected a run that is open, got one outside its block; write `with "
         "hpcai.Run(...) as run:`"

@@ -1,5 +1,6 @@
-"""Asynchronous checkpoints: each rank copies its arrays, a thread on each node writes the node's
-shard, and training continues.
+"""Asynchronous checkpoints.
+
+Each rank copies its arrays, a thread on each node writes the node's shard, and training continues.
 
 The votes of a step tell all ranks when every shard is written. Rank 0 then gathers the shards'
 entries for the manifest, and its thread commits the checkpoint. At most one checkpoint is in
@@ -36,7 +37,7 @@ ABANDON_S = 2.0
 
 
 class _HostCopier:
-    """The Copier that copies at once."""
+    """The Copier that copies synchronously."""
 
     is_asynchronous = False
 
@@ -54,8 +55,9 @@ class _HostCopier:
 
 
 class _RunRetention(Retention):
-    """Also keeps the newest checkpoint of tracked state without a NaN, so that a run that diverges
-    does not remove them all.
+    """A Retention that also keeps the newest checkpoint of tracked state without a NaN.
+
+    So a run that diverges does not remove all its usable checkpoints.
     """
 
     _has_nan = False
@@ -86,7 +88,11 @@ def _has_nan(meta: dict[str, Any]) -> bool:
 
 
 class Saver:
-    """Writes a run's checkpoints into a store. Every rank makes the same calls. votes: this rank's."""
+    """Writes a run's checkpoints into a store. Every rank makes the same calls.
+
+    A checkpoint passes through up to three background tasks: copying from the GPUs, writing, and
+    committing. When one ends, it sets a vote in `votes`, this rank's array.
+    """
 
     def __init__(self, comm: Communicator, store: Store, keep: int | None, votes: Array):
         self.comm = comm
@@ -95,13 +101,15 @@ class Saver:
         self._thread = WriterThread()
         self._has_begun = False
         self._votes_on_copies: bool | None = None
-        self._before: list[WriteTask] | None = None
+        self._inherited_tasks: list[WriteTask] | None = (
+            None  # the tasks of the saver before a recovery
+        )
         self._manifest = Manifest("training", 0, {}, [])
         self._is_sparse = False
         self._copying: WriteTask | None = None
         self._writing: WriteTask | None = None
         self._committing: WriteTask | None = None
-        self._tidying: WriteTask | None = None
+        self._cleaning: WriteTask | None = None
         self._failure = ""
         self.durable = 0
         """The step of the last complete checkpoint, as far as this rank knows."""
@@ -122,12 +130,9 @@ class Saver:
         return not (self._copying is None and self._writing is None and self._committing is None)
 
     def require_possible(self, state: RunState, step: int, count: int) -> None:
-        """Raise CheckpointError, on all ranks, unless a checkpoint of the present state can be
-        written.
+        """Check that the store can take `count` checkpoints of the present state. Collective.
 
-        Collective.
-
-        count: for how many checkpoints the store must have room.
+        Raises: CheckpointError, on all ranks.
         """
         capture = state.capture(step)
         self._prepare(capture)
@@ -142,8 +147,10 @@ class Saver:
         its contents are the same.
         """
         self.finish()
-        if not self._has_begun and self._begin(naming.name_of(step)):
-            return
+        if not self._has_begun:
+            already_exists = self._begin(naming.name_of(step))
+            if already_exists:
+                return
         capture = state.capture(step)
         self._manifest = capture.manifest
         self._is_sparse = capture.sparse
@@ -179,15 +186,16 @@ class Saver:
         Return the reason on all ranks if that failed, else "". Collective.
         """
         if self._copying is not None:
-            _all_done(self.comm, [self._copying])
+            _wait_for_tasks(self.comm, [self._copying])
             self._write_copies()
         if self._writing is not None:
-            _all_done(self.comm, [self._writing])
+            _wait_for_tasks(self.comm, [self._writing])
             self._commit()
         if self._committing is not None:
-            _all_done(self.comm, [self._committing])
+            _wait_for_tasks(self.comm, [self._committing])
             self._failure = self.comm.on_root(self._committing.wait)
-            self.durable = self.durable if self._failure else self._manifest.step
+            if not self._failure:
+                self.durable = self._manifest.step
             self._committing = None
         return self._failure
 
@@ -203,8 +211,7 @@ class Saver:
             raise CheckpointError(self._failure)
 
     def abandon(self) -> None:
-        """Wait a moment for this rank's thread, so that it does not write into a folder that the
-        next run has.
+        """Wait briefly for this rank's thread, lest it write into the next run's folder.
 
         Not collective.
         """
@@ -220,13 +227,13 @@ class Saver:
         fresh = Saver(comm, self.store, self.retention.keep, self._votes)
         fresh._writer.retention = self.retention
         tasks = (
-            *(self._before or []),
+            *(self._inherited_tasks or []),
             self._copying,
             self._writing,
             self._committing,
-            self._tidying,
+            self._cleaning,
         )
-        fresh._before = [task for task in tasks if task is not None]
+        fresh._inherited_tasks = [task for task in tasks if task is not None]
         return fresh
 
     def _begin(self, name: str) -> bool:
@@ -234,27 +241,27 @@ class Saver:
 
         Return, on all ranks, whether this checkpoint already exists after a recovery. Collective.
         """
-        _all_done(self.comm, self._before or [])  # threads of the former saver may still be writing
+        _wait_for_tasks(
+            self.comm, self._inherited_tasks or []
+        )  # threads of the former saver may still be writing
         self._has_begun = True
-        recovered = self._before is not None
-        self._before = None
+        recovered = self._inherited_tasks is not None
+        self._inherited_tasks = None
         store = self.store
         retention = self.retention
 
-        def tidied() -> bool:
+        def clean_up() -> bool:
             attempt(store.discard)
             attempt(retention.scan)
             return recovered and retention.has(name)
 
-        task = self._tidying = (
-            self._thread.begin(WriteTask(tidied)) if self.comm.rank == 0 else WriteTask.none()
-        )
-        _all_done(self.comm, [task])
-        self._tidying = None
+        task = self._cleaning = self._begin_on_root(WriteTask(clean_up))
+        _wait_for_tasks(self.comm, [task])
+        self._cleaning = None
         return bool(self.comm.on_root(lambda: task.result))
 
     def _prepare(self, capture: Capture) -> Copier:
-        """Let the writer have memory for the captured runs, and return what copies them.
+        """Let the writer allocate memory for the captured runs, and return their copier.
 
         Collective.
         """
@@ -264,7 +271,8 @@ class Saver:
         if self._votes_on_copies is None:
             # A node's shard is written only after all its GPUs have copied, which a step's votes
             # tell without a wait.
-            self._votes_on_copies = self.comm.layout.largest > 1 and any_true(
+            has_shared_shards = self.comm.layout.largest > 1
+            self._votes_on_copies = has_shared_shards and any_true(
                 self.comm, copier.is_asynchronous
             )
         return copier
@@ -272,16 +280,21 @@ class Saver:
     def _begin_task(self, work: Callable[[], Any]) -> WriteTask:
         """Let the thread do this rank's part of the checkpoint, and then cast this rank's vote."""
         self._votes[signals.CHECKPOINT_VOTES] = 0
-        return self._thread.begin(
-            WriteTask(work, functools.partial(_vote, self._votes, signals.WRITTEN))
-        )
+        vote = functools.partial(_vote, self._votes, signals.WRITTEN)
+        return self._thread.begin(WriteTask(work, then=vote))
 
-    def _write(self, copied: Callable[[], None]) -> None:
-        """Let the thread write this rank's file, if it has one, once `copied` has returned."""
+    def _begin_on_root(self, task: WriteTask) -> WriteTask:
+        """Start a task in rank 0's thread. Other ranks get a task that is already done."""
+        return self._thread.begin(task) if self.comm.rank == 0 else WriteTask.none()
+
+    def _write(self, wait_for_copies: Callable[[], None]) -> None:
+        """Let the thread write this rank's file, if it has one, once `wait_for_copies` has returned."""
         name = naming.name_of(self._manifest.step)
-        self._writing = self._begin_task(
-            functools.partial(_write, self.store, name, self._writer.image, self._is_sparse, copied)
+        image = self._writer.image
+        write = functools.partial(
+            _write_shard, self.store, name, image, self._is_sparse, wait_for_copies
         )
+        self._writing = self._begin_task(write)
 
     def _write_copies(self) -> None:
         """Begin to write, after all ranks' GPUs have copied."""
@@ -301,26 +314,30 @@ class Saver:
         self._writing = None
         self._votes[signals.CHECKPOINT_VOTES] = 0
         manifest = self._manifest._replace(shards=outcome.shards)
-        conclude = functools.partial(self.retention.commit_and_prune, manifest, outcome.failed)
-        commit = WriteTask(conclude, functools.partial(_vote, self._votes, signals.COMMITTED))
-        self._committing = self._thread.begin(commit) if self.comm.rank == 0 else WriteTask.none()
+        commit = functools.partial(self.retention.commit_and_prune, manifest, outcome.failed)
+        vote = functools.partial(_vote, self._votes, signals.COMMITTED)
+        self._committing = self._begin_on_root(WriteTask(commit, then=vote))
 
 
-def _all_done(comm: Communicator, tasks: Sequence[WriteTask]) -> None:
+def _wait_for_tasks(comm: Communicator, tasks: Sequence[WriteTask]) -> None:
     """Wait for all ranks' threads, however slow the disk is. Collective."""
     patience.wait(
         comm, lambda seconds: all(task.ends_within(seconds) for task in tasks), NOT_ON_DISK
     )
 
 
-def _write(
-    store: Store, name: str, image: ShardImage | None, is_sparse: bool, copied: Callable[[], None]
+def _write_shard(
+    store: Store,
+    name: str,
+    image: ShardImage | None,
+    is_sparse: bool,
+    wait_for_copies: Callable[[], None],
 ) -> Shard | None:
     """Write a shard once its arrays are copied, and return its entry for the manifest.
 
     Runs in the rank's thread.
     """
-    copied()
+    wait_for_copies()
     if image is None:
         return None
     return (image.sparse() if is_sparse else image).write(store, name)

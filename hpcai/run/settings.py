@@ -19,7 +19,7 @@ UNCATCHABLE = ("KILL", "STOP")
 
 
 class RunSettings(NamedTuple):
-    """The keywords of `Run`, which documents them, except for its places."""
+    """The keywords of `Run`, which documents them, except for its locations."""
 
     checkpoint_steps: int | None
     checkpoint_minutes: float | None
@@ -37,18 +37,19 @@ class RunSettings(NamedTuple):
 
 
 def folder_of(run_dir: Any, checkpoint_dir: Any, resume: Any) -> RunFolder | None:
-    """Return the run's places; None for a run that writes nothing. Raises: UsageError."""
-    if not _is_place(resume):
+    """Return the run's locations; None for a run that writes nothing. Raises: UsageError."""
+    if not _is_path(resume):
         raise UsageError(
             "resume: expected 'auto', 'never' or the path of a checkpoint, got "
             f"{short_repr(resume)}"
         )
     if run_dir is None and checkpoint_dir is None and resume in ("auto", "never"):
         return None
-    if not _is_place(run_dir):
+    if not _is_path(run_dir):
         raise UsageError(f"run_dir: expected a folder or a URL, got {short_repr(run_dir)}")
-    _require_place_or_none("checkpoint_dir", checkpoint_dir)
-    if naming.NAMED.fullmatch(naming.split(str(run_dir))[1]):
+    _require_path_or_none("checkpoint_dir", checkpoint_dir)
+    _, folder_name = naming.split(str(run_dir))
+    if naming.NAMED.fullmatch(folder_name):
         raise UsageError(
             f"run_dir: expected the folder above checkpoints/step-N, got {run_dir}; `resume` "
             "takes a checkpoint"
@@ -72,39 +73,41 @@ def _check_monitoring(monitoring: Monitoring) -> None:
         tensorboard=(monitoring.tensorboard, one_of(False, True)),
         quiet=(monitoring.quiet, one_of(False, True)),
     )
-    _require_place_or_none("metrics_file", monitoring.metrics_file)
-    if monitoring.textfile is not None and not (
-        _is_place(monitoring.textfile) and str(monitoring.textfile).endswith(".prom")
-    ):
+    _require_path_or_none("metrics_file", monitoring.metrics_file)
+    textfile = monitoring.textfile
+    if textfile is not None and not (_is_path(textfile) and str(textfile).endswith(".prom")):
         raise UsageError(
-            "metrics_textfile: expected a path that ends in .prom, got "
-            f"{short_repr(monitoring.textfile)}"
+            f"metrics_textfile: expected a path that ends in .prom, got {short_repr(textfile)}"
         )
     if monitoring.port is not None:
         address(monitoring.port)
     require_sinks(monitoring.sinks)
 
 
-def _require_place_or_none(name: str, value: Any) -> None:
-    if value is not None and not _is_place(value):
+def _require_path_or_none(name: str, value: Any) -> None:
+    if value is not None and not _is_path(value):
         raise UsageError(f"{name}: expected a path, got {short_repr(value)}")
 
 
-def _is_place(value: Any) -> bool:
+def _is_path(value: Any) -> bool:
     return isinstance(value, (str, os.PathLike)) and bool(str(value)) and "\0" not in str(value)
 
 
 def _signal_names(signals: Any) -> tuple[str, ...]:
     """Return the names without SIG of signals that are given by name or as members of `signal`."""
     if isinstance(signals, (list, tuple)):
-        names = tuple(
-            str(getattr(member, "name", member)).upper().removeprefix("SIG") for member in signals
-        )
-        if all(
-            f"SIG{name}" in signal.Signals.__members__ and name not in UNCATCHABLE for name in names
-        ):
+        names = tuple(map(_signal_name, signals))
+        if all(map(_is_catchable, names)):
             return names
     raise UsageError(
         "signals: expected a list of signals that a program can catch, as in ['USR1'], got "
         f"{short_repr(signals)}"
     )
+
+
+def _signal_name(member: Any) -> str:
+    return str(getattr(member, "name", member)).upper().removeprefix("SIG")
+
+
+def _is_catchable(name: str) -> bool:
+    return f"SIG{name}" in signal.Signals.__members__ and name not in UNCATCHABLE

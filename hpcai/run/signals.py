@@ -1,5 +1,4 @@
-"""Signals that ask a run to leave, and the votes by which all ranks decide together at the end of a
-step.
+"""Preemption signals, and the votes by which all ranks decide together at the end of a step.
 
 A scheduler sends USR1 or TERM some time before it takes the nodes away. The run then writes a
 checkpoint and ends with exit code 85, which asks for a restart of the job. The first Ctrl-C does
@@ -24,8 +23,26 @@ from hpcai.comm.handlers import handling
 from hpcai.core.xp import Array
 from hpcai.errors import Preempted
 
-REQUEUE, INTERRUPTED = 85, 130
-"""Exit codes: the job asks for a restart; the job was ended by Ctrl-C."""
+REQUEUE = 85
+"""The exit code by which a job asks for a restart."""
+
+INTERRUPTED = 130
+"""The exit code after Ctrl-C."""
+
+COUNT = 6
+LEAVE, INTERRUPT, WRITTEN, FAILED, COMMITTED, COMPARE = range(COUNT)
+"""Positions in the array of votes.
+
+LEAVE: a signal asked this rank to stop.
+INTERRUPT: Ctrl-C did.
+WRITTEN: this rank's shard of the checkpoint is on disk.
+FAILED: it could not be written.
+COMMITTED: rank 0 has committed the checkpoint.
+COMPARE: rank 0 asks all ranks for their metrics (see train/reporting/rank_stats.py).
+"""
+
+CHECKPOINT_VOTES = [WRITTEN, FAILED, COMMITTED]
+"""The votes about one checkpoint, which are reset before the next checkpoint."""
 
 _early = set[int]()
 """The signals that arrived while a run was starting."""
@@ -49,11 +66,15 @@ def recording(names: Sequence[str]) -> Iterator[None]:
         return
     if not _recorders:
         _early.clear()
-        _early.update(_unanswered.intersection(_numbers(names)))
+        _early.update(_unanswered.intersection(_signal_numbers(names)))
         _unanswered.clear()
     _recorders.append(names)
+
+    def record(number: int, frame: object) -> None:
+        _early.add(number)
+
     try:
-        with handling(dict.fromkeys(_numbers(names), lambda number, frame: _early.add(number))):
+        with handling(dict.fromkeys(_signal_numbers(names), record)):
             yield
     finally:
         _recorders.pop()
@@ -63,7 +84,7 @@ def recording(names: Sequence[str]) -> Iterator[None]:
 def voting(votes: Array, names: Sequence[str], speaks: bool) -> Iterator[None]:
     """Within this context each of the named signals, and Ctrl-C, casts this rank's vote to leave.
 
-    speaks: whether Ctrl-C prints a line on stderr. Signals that were recorded before count too.
+    Signals that were recorded before count too. With `speaks`, Ctrl-C prints a line on stderr.
     """
 
     def leave(number: int, frame: object) -> None:
@@ -80,34 +101,33 @@ def voting(votes: Array, names: Sequence[str], speaks: bool) -> Iterator[None]:
                 flush=True,
             )
 
-    with handling(dict.fromkeys(_numbers(names), leave) | {signal.SIGINT: interrupt}):
+    with handling(dict.fromkeys(_signal_numbers(names), leave) | {signal.SIGINT: interrupt}):
         if _recorders and _early:
             leave(0, None)
         yield
 
 
 def pass_on(votes: Array, names: Sequence[str]) -> None:
-    """At the end of a run that has not left, keep its signals for the next run of this process, as
-    in a sweep.
-    """
-    if threading.current_thread() is threading.main_thread() and (votes[LEAVE] or _early):
-        _unanswered.update(_numbers(names))
+    """Keep the signals that came too late for this run for the process's next, as in a sweep."""
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    if is_main_thread and (votes[LEAVE] or _early):
+        _unanswered.update(_signal_numbers(names))
 
 
-def _numbers(names: Sequence[str]) -> list[int]:
+def _signal_numbers(names: Sequence[str]) -> list[int]:
     return [signal.Signals[f"SIG{name}"] for name in names]
 
 
 def check(votes: Sequence[float] | Array, step: int, written: bool = True) -> Preempted | None:
     """Return how the run ends after `step`, by the sums of all ranks' votes; None if it continues.
 
-    written: whether the checkpoint of this step was written.
+    `written` says whether the checkpoint of this step was written.
     """
     if not (votes[LEAVE] or votes[INTERRUPT]):
         return None
-    how = (
-        "with a checkpoint" if written else "without a checkpoint of it, which could not be written"
-    )
+    how = "with a checkpoint"
+    if not written:
+        how = "without a checkpoint of it, which could not be written"
     if votes[INTERRUPT]:
         return Preempted(
             f"interrupted: left after step {step:,} {how}; --resume auto continues from the last "
@@ -119,19 +139,6 @@ def check(votes: Sequence[float] | Array, step: int, written: bool = True) -> Pr
         "with --resume auto",
         REQUEUE,
     )
-
-
-COUNT = 6
-LEAVE, INTERRUPT, WRITTEN, FAILED, COMMITTED, COMPARE = range(COUNT)
-"""Positions in the array of votes.
-
-LEAVE, INTERRUPT: a signal, or Ctrl-C, asked this rank to leave. WRITTEN: this rank's shard of the
-checkpoint is on disk. FAILED: it could not be written. COMMITTED: rank 0 has committed the
-checkpoint. COMPARE: rank 0 asks all ranks for their metrics (see train/reporting/rank_stats.py).
-"""
-
-CHECKPOINT_VOTES = [WRITTEN, FAILED, COMMITTED]
-"""The votes about one checkpoint, which are reset before the next checkpoint."""
 
 
 def no_votes() -> Array:

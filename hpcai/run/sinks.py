@@ -1,6 +1,4 @@
-"""The sinks that receive a run's events on rank 0: the program's own sinks, and the built-in sinks
-that its settings select.
-"""
+"""The sinks that receive a run's events on rank 0: the program's own, and the built-in ones."""
 
 from __future__ import annotations
 
@@ -27,10 +25,12 @@ LOOPBACK = "127.0.0.1"
 class Monitoring(NamedTuple):
     """Where a run's events go, besides events.jsonl.
 
-    metrics_file: None: metrics.jsonl in the run's folder.
-    textfile, port: for Prometheus.
-    sinks: the program's own.
-    quiet: whether there is no progress line.
+    Attributes:
+        metrics_file: None: metrics.jsonl in the run's folder.
+        textfile, port: for Prometheus.
+        tensorboard: whether to write TensorBoard's event files.
+        sinks: the program's own sinks.
+        quiet: whether there is no progress line.
     """
 
     metrics_file: str | Path | None = None
@@ -48,9 +48,8 @@ class Monitoring(NamedTuple):
 
     def require_packages(self) -> None:
         """Raise UsageError if a package that a sink needs is not installed."""
-        if (self.textfile is not None or self.port is not None) and find_spec(
-            "prometheus_client"
-        ) is None:
+        uses_prometheus = self.textfile is not None or self.port is not None
+        if uses_prometheus and find_spec("prometheus_client") is None:
             raise UsageError(
                 "--metrics-textfile and --metrics-port needs prometheus_client: pip install "
                 "prometheus_client"
@@ -124,16 +123,15 @@ class Sinks:
     def reporting_failure(self, step: Callable[[], int]) -> Iterator[None]:
         """Send a "failure" event if the body raises an error.
 
-        step: returns the number of steps done.
+        `step()` returns the number of steps done.
         """
         try:
             yield
         except Preempted:
             raise
         except Exception as error:
-            failure = Event(
-                "failure", step(), {"error": type(error).__name__, "message": one_line(error)}
-            )
+            values = {"error": type(error).__name__, "message": one_line(error)}
+            failure = Event("failure", step(), values)
             for sink in self._open:
                 with contextlib.suppress(Exception):  # a sink that caused the error may fail again
                     sink.event(failure._replace(values=dict(failure.values)))
@@ -155,14 +153,8 @@ class Sinks:
 
             textfile = None if monitoring.textfile is None else Path(monitoring.textfile)
             served = None if monitoring.port is None else address(monitoring.port)
-            sinks.append(
-                Prometheus(
-                    os.path.abspath(folder or "."),
-                    textfile,
-                    served,
-                    lambda: current_wait(self._comm()),
-                )
-            )
+            run_name = os.path.abspath(folder or ".")
+            sinks.append(Prometheus(run_name, textfile, served, lambda: current_wait(self._comm())))
         if monitoring.tensorboard and folder is not None:
             from hpcai.monitor.tensorboard import TensorBoard
 
@@ -175,18 +167,16 @@ def current_wait(comm: Communicator) -> Wait:
 
     May be called on any thread.
     """
-    calls = [(member.waiting_since, member) for member in _family(comm)]
-    since, blocked = min(
-        ((since, member) for since, member in calls if since),
-        key=lambda call: call[0],
-        default=(0.0, None),
-    )
-    if blocked is None:
+    waits = []
+    for member in _family(comm):
+        since = member.waiting_since  # read once, since another thread changes it
+        if since:
+            waits.append((since, member))
+    if not waits:
         return Wait(0.0, ())
-    return Wait(
-        time.monotonic() - since,
-        [blocked.transport.ranks[rank] for rank in blocked.missing() or ()],
-    )
+    since, blocked = min(waits, key=lambda wait: wait[0])
+    seconds = time.monotonic() - since
+    return Wait(seconds, [blocked.transport.ranks[rank] for rank in blocked.missing() or ()])
 
 
 def _family(comm: Communicator) -> list[Communicator]:

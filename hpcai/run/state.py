@@ -29,17 +29,18 @@ class Copier(Protocol):
         """Return a context that yields a function copy(into, x)."""
 
     def waiter(self) -> Callable[[], None]:
-        """Return a function that waits until the copies are in the buffer. Any thread may call it."""
+        """Return a function, for any thread, that waits until the copies are in the buffer."""
 
 
 class Capture(NamedTuple):
     """A rank's part of one checkpoint.
 
-    manifest: without shards; only that of rank 0 counts.
-    runs: what this rank writes. They are copied before the next step changes them.
-    layout: the index of this rank's flat layout in the manifest.
-    sparse: whether runs that are mostly 0 get a bitmask.
-    copier: None copies at once.
+    Attributes:
+        manifest: without shards; only that of rank 0 is used.
+        runs: what this rank writes. They are copied before the next step changes them.
+        layout: the index of this rank's flat layout in the manifest.
+        sparse: whether runs that are mostly 0 get a bitmask.
+        copier: None copies synchronously.
     """
 
     manifest: Manifest

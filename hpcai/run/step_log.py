@@ -1,6 +1,4 @@
-"""The reports of a loop that logs by `Run.log`: a line of metrics for each step, the progress line,
-and the summary.
-"""
+"""The reports of a loop that uses `Run.log`: each step's metrics, the progress and the summary."""
 
 from __future__ import annotations
 
@@ -23,7 +21,8 @@ from hpcai.run.progress_line import REDRAW_S
 class StepLog:
     """Reports the steps of one start of a run, on all ranks.
 
-    latest: the last mean of each logged name.
+    Attributes:
+        latest: the last mean of each logged name.
     """
 
     def __init__(self, events: Events):
@@ -47,7 +46,8 @@ class StepLog:
         self._steps_s += step_s
         self.latest.update(means)
         events = self._events
-        events.step({"step": step, **means, "step_ms": step_s // 1e-6 / 1e3})
+        step_ms = step_s // 1e-6 / 1e3  # truncated to whole microseconds
+        events.step({"step": step, **means, "step_ms": step_ms})
         if now >= self._show_at and events.line is not None:
             events.line.show(step, self.latest, self._steps_per_s)
             self._show_at = now + REDRAW_S
@@ -55,13 +55,10 @@ class StepLog:
     def summary(self, step: int, comm: Communicator, earlier: dict[str, Any]) -> dict[str, Any]:
         """Return the content of summary.json.
 
-        earlier: the summary of the start before, which stands if no step was left.
+        `earlier` is the summary of the previous start, which is kept if no step was left to do.
         """
-        if (
-            not self._steps
-            and earlier.get("steps") == step
-            and isinstance(earlier.get("metrics"), dict)
-        ):
+        had_nothing_to_do = not self._steps and earlier.get("steps") == step
+        if had_nothing_to_do and isinstance(earlier.get("metrics"), dict):
             return earlier | {"metrics": earlier["metrics"] | self.latest}
         return {
             "ranks": comm.size,

@@ -182,14 +182,14 @@ def test_a_lock_file_that_is_deleted_just_before_it_is_locked_counts_for_nothing
         if len(times) == 1:
             (tmp_path / lock.NAME).unlink()
             (tmp_path / lock.NAME).touch()
-            others.append(lock._key((tmp_path / lock.NAME).stat()))
+            others.append(lock._file_key((tmp_path / lock.NAME).stat()))
         real(handle, how)
 
     monkeypatch.setattr(lock.fcntl, "lockf", lockf)
     locks = Locks([tmp_path])
     locks.take(100.0)
     assert len(times) == 2
-    assert [lock._key((tmp_path / lock.NAME).stat())] == others
+    assert [lock._file_key((tmp_path / lock.NAME).stat())] == others
     assert others[0] in lock._held
     locks.close()
     assert set(lock._held) == before
@@ -409,7 +409,7 @@ def test_a_waiting_run_prints_one_notice_after_a_delay(tmp_path, monkeypatch, ca
     monkeypatch.setattr(lock, "PAUSE_S", 0.0)
     clock = iter([0.0, 1.0, 4.0, 5.0, 6.0, 7.0])
     monkeypatch.setattr(lock.time, "monotonic", lambda: next(clock))
-    monkeypatch.setattr(Locks, "_attempt", lambda self: "another has it")
+    monkeypatch.setattr(Locks, "_try_lock_all", lambda self: "another has it")
     lines = []
     monkeypatch.setattr(lock.time, "sleep", lambda seconds: lines.append(capsys.readouterr().err))
     with pytest.raises(FolderTaken):

@@ -48,7 +48,7 @@ def test_a_nan_on_one_rank_makes_the_exact_sum_nan():
 
 def test_results_that_are_swapped_between_parts_do_not_cancel_out():
     def cancels(comm, replays):
-        return verify._cancel_out(comm, [0, 2, 3], f"part of {comm.rank}", replays[comm.rank])
+        return verify._replays_match(comm, [0, 2, 3], f"part of {comm.rank}", replays[comm.rank])
 
     right = {0: "part of 3", 1: "no member", 2: "part of 0", 3: "part of 2"}
     swapped = right | {0: "part of 0", 2: "part of 3"}

@@ -1,3 +1,1 @@
-"""Language models in the format of Hugging Face's transformers, read like checkpoints: from a
-folder, or by a name on the hub.
-"""
+"""Reads models of Hugging Face's transformers like checkpoints, from a folder or from the hub."""

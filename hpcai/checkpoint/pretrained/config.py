@@ -1,5 +1,4 @@
-"""The JSON files of a pretrained model, and the description into which gpt2.py and llama.py
-translate them.
+"""The JSON files of a pretrained model, and what gpt2.py and llama.py translate them into.
 
 "Ours" is a parameter's name in hpcai, "theirs" a tensor's name in transformers.
 """
@@ -37,15 +36,19 @@ IGNORED_SETTINGS = {
     "sequence_bias": None,
     "suppress_tokens": None,
 }
-"""Settings of generation_config.json that transformers applies and hpcai does not, each with its
-neutral value.
-"""
+"""Settings of generation_config.json that hpcai does not apply, each with its neutral value."""
 
 
 class TensorRows(NamedTuple):
-    """The rows of a tensor that are a box of a parameter.
+    """Maps some rows of a tensor of transformers to a box of a parameter of hpcai.
 
-    shape: of the tensor. transposed: the box has rows^T.
+    Attributes:
+        ours: the parameter's name.
+        box: the part of the parameter that the rows fill.
+        theirs: the tensor's name.
+        shape: the shape of the whole tensor.
+        rows: the rows that are taken from it.
+        transposed: whether the box holds the transpose of these rows.
     """
 
     ours: str
@@ -59,13 +62,14 @@ class TensorRows(NamedTuple):
 class Translation(NamedTuple):
     """A model of transformers in hpcai's terms.
 
-    transformer: the model.
-    options: the options of hpcai.train that build it. Runs store them and compare them when they
-    resume, so their spelling stays.
-    pieces: fill all parameters.
-    prefix: begins the tensors' names, except in some older files.
-    unused: tensors that do not affect the scores.
-    eos: the end-of-text tokens if no file names any.
+    Attributes:
+        transformer: the model.
+        options: the options of hpcai.train that build it. Runs store them and compare them when
+            they resume, so their spelling must not change.
+        pieces: where all parameters lie in the tensors.
+        prefix: the prefix of the tensors' names, which some older files lack.
+        unused: matches the tensors that do not affect the logits.
+        eos: the end-of-text tokens if no file names any.
     """
 
     transformer: Transformer
@@ -91,24 +95,23 @@ class ModelConfig(NamedTuple):
         self, key: str, default: int | None = None, least: int = 1, most: int = (1 << 31) - 1
     ) -> int:
         """Return an integer; `default` for null or a missing field."""
-        value = default if self.fields.get(key) is None else self.fields[key]
-        if type(value) is not int or not least <= value <= most:
-            raise self.refused(
-                key,
-                f"an integer from {least}" + f" to {most}" * (type(value) is int and value > most),
-            )
+        value = self._get(key, default)
+        if type(value) is not int or value < least:
+            raise self.refused(key, f"an integer from {least}")
+        if value > most:
+            raise self.refused(key, f"an integer from {least} to {most}")
         return value
 
     def number(self, key: str, default: float = 0.0) -> float:
         """Return a finite number from 0; `default` for null or a missing field."""
-        value = default if self.fields.get(key) is None else self.fields[key]
+        value = self._get(key, default)
         if type(value) not in (int, float) or not 0 <= value < inf:
             raise self.refused(key, "a number from 0")
         return float(value)
 
     def flag(self, key: str, default: bool = False) -> bool:
         """Return true or false; `default` for null or a missing field."""
-        value = default if self.fields.get(key) is None else self.fields[key]
+        value = self._get(key, default)
         if type(value) is not bool:
             raise self.refused(key, "true or false")
         return value
@@ -116,16 +119,18 @@ class ModelConfig(NamedTuple):
     def choice(self, key: str, allowed: Iterable[Any]) -> Any:
         """Return one of the values that hpcai supports."""
         if self.fields.get(key) not in [*allowed]:  # a list, since the value may be unhashable
-            raise self.refused(
-                key,
-                f"{' or '.join(filter(None, allowed)) or 'none'}, since hpcai supports no other",
-            )
+            choices = " or ".join(filter(None, allowed)) or "none"
+            raise self.refused(key, f"{choices}, since hpcai supports no other")
         return self.fields.get(key)
 
     def refused(self, key: str, expected: str) -> CheckpointError:
         """Return the error for a field."""
         found = f"{key} {describe_json(self.fields[key])}" if key in self.fields else f"no {key}"
         return CheckpointError(f"{self.path} has {found}; expected {expected}")
+
+    def _get(self, key: str, default: Any) -> Any:
+        value = self.fields.get(key)
+        return default if value is None else value
 
 
 def entire(shape: tuple[int, ...]) -> Box:
@@ -179,14 +184,17 @@ def eos_tokens(folder: Path, config: dict[str, Any], model: Translation) -> list
     Raises: CheckpointError.
     """
     settings = generation(folder)
-    eos = (
-        config.get("eos_token_id", model.eos) if settings is None else settings.get("eos_token_id")
-    )
-    ends = eos if isinstance(eos, list) else [] if eos is None else [eos]
-    if wrong := [token for token in ends if type(token) is not int]:
+    if settings is None:
+        eos = config.get("eos_token_id", model.eos)
+    else:
+        eos = settings.get("eos_token_id")
+    if eos is None:
+        return []
+    tokens = eos if isinstance(eos, list) else [eos]
+    if wrong := [token for token in tokens if type(token) is not int]:
         raise CheckpointError(
             f"{folder} has eos_token_id {wrong[0]!r}; expected the number of a token, or a list "
             "of them"
         )
-    # the model cannot generate other tokens
-    return [token for token in ends if 0 <= token < model.transformer.tokens]
+    # The model cannot generate tokens outside of its vocabulary.
+    return [token for token in tokens if 0 <= token < model.transformer.tokens]

@@ -1,5 +1,4 @@
-"""Converts between the config.json of a GPT-2 and a Transformer, and maps its tensors to
-parameters.
+"""Converts GPT-2 models between transformers and hpcai: their config and their tensors.
 
 All matrices of transformers' GPT-2 are (inputs, outputs); hpcai stores two of them transposed.
 """
@@ -27,6 +26,8 @@ OUTSIDE_BLOCKS = {
     "head/norm.weight": "ln_f.weight",
     "head/norm.bias": "ln_f.bias",
 }
+"""Parameter names outside of the blocks, hpcai's to transformers'."""
+
 BLOCK = {
     "attention/norm.weight": "ln_1.weight",
     "attention/norm.bias": "ln_1.bias",
@@ -41,9 +42,7 @@ BLOCK = {
     "hidden/down.weight": "mlp.c_proj.weight",
     "hidden/down.bias": "mlp.c_proj.bias",
 }
-"""Parameter names, hpcai's to transformers': outside the blocks, and in block N (`blockN/` in
-hpcai, `h.M.` with M = N - 1).
-"""
+"""Parameter names within a block: after `blockN/` in hpcai, and after `h.M.` with M = N - 1."""
 
 TRANSPOSED = ("attention/qkv.weight", "hidden/up.weight")
 """Matrices that have a row for each output in hpcai, and a column in transformers."""
@@ -66,7 +65,7 @@ DEFAULT_EOS = 50257 - 1
 """The end-of-text token of a config that does not name any."""
 
 WITHOUT_EFFECT = re.compile(r"h\.\d+\.(cross)?attn\.(masked_)?bias|multiple_choice_head\..*")
-"""Arrays that do not affect the next token's scores: masks of older versions, and a second head."""
+"""Tensors that do not affect the logits: masks of older transformers, and a second head."""
 
 DEFAULT_SIZES = {
     "n_embd": 768,
@@ -84,19 +83,18 @@ FIXED_SETTINGS = {
     "scale_attn_by_inverse_layer_idx": False,
     "add_cross_attention": False,
 }
-"""Settings that a config must have with these values or leave out, since hpcai's gpt supports no
-others.
-"""
+"""Settings that a config must leave out or have with these values, the only ones supported."""
 
 
 def names(layers: int, tied: bool) -> dict[str, str]:
     """Return a mapping from hpcai's parameter names to those of transformers."""
     mapping = {ours: f"transformer.{theirs}" for ours, theirs in OUTSIDE_BLOCKS.items()}
     for i in range(layers):
-        mapping |= {
-            f"block{i + 1}/{ours}": f"transformer.h.{i}.{theirs}" for ours, theirs in BLOCK.items()
-        }
-    return mapping if tied else mapping | {"head.token": "lm_head.weight"}
+        for ours, theirs in BLOCK.items():
+            mapping[f"block{i + 1}/{ours}"] = f"transformer.h.{i}.{theirs}"
+    if not tied:
+        mapping["head.token"] = "lm_head.weight"
+    return mapping
 
 
 def hf_shape(ours: str, shape: tuple[int, ...]) -> tuple[int, ...]:
@@ -129,17 +127,18 @@ def translate(source: ModelConfig) -> Translation:
             f"{source.path} has resid_pdrop {dropout!r} and tie_word_embeddings {tied!r}; "
             "expected a number from 0 and below 1, and true or false"
         )
-    wrong = [
+    unsupported = [
         f"{key} {config[key]!r}"
         for key, value in FIXED_SETTINGS.items()
         if config.get(key, value) != value
     ]
     activation = config.get("activation_function", "gelu_new")
     if activation not in [*GELUS]:  # a list, since the value may be unhashable
-        wrong.append(f"activation_function {activation!r}")
-    if wrong:
+        unsupported.append(f"activation_function {activation!r}")
+    if unsupported:
         raise CheckpointError(
-            f"{source.path} has a model with {', '.join(wrong)}, which hpcai's gpt does not support"
+            f"{source.path} has a model with {', '.join(unsupported)}, which hpcai's gpt does "
+            "not support"
         )
     options: dict[str, Any] = {
         "model": "gpt",
@@ -165,11 +164,14 @@ def translate(source: ModelConfig) -> Translation:
 
 
 def config_of(model: Transformer, eos: Sequence[int], path: str) -> dict[str, Any]:
-    """Return the config of a GPT2LMHeadModel. path: the model's, for messages.
+    """Return the config of a GPT2LMHeadModel. `path` names the model in messages.
 
     Raises: UsageError if GPT-2 cannot hold it.
     """
     require_representable(model, path)
+    eos_token_id: list[int] | int | None = list(eos)
+    if len(eos) <= 1:
+        eos_token_id = next(iter(eos), None)
     return FIXED_SETTINGS | {
         "architectures": ["GPT2LMHeadModel"],
         "activation_function": next(name for name, ours in GELUS.items() if ours == model.gelu),
@@ -181,7 +183,7 @@ def config_of(model: Transformer, eos: Sequence[int], path: str) -> dict[str, An
         "n_inner": None if model.hidden_width == 4 * model.width else model.hidden_width,
         "tie_word_embeddings": model.tied,
         "bos_token_id": None,
-        "eos_token_id": list(eos) if len(eos) > 1 else next(iter(eos), None),
+        "eos_token_id": eos_token_id,
         "dtype": "float32",
         "resid_pdrop": model.dropout,
         "embd_pdrop": model.dropout,
@@ -205,9 +207,10 @@ def require_representable(model: Transformer, path: str) -> None:
 
 
 def _pieces(model: Transformer) -> list[TensorRows]:
+    """Return where each parameter lies in the tensors of transformers: each is one whole tensor."""
     width = model.width
     hidden = model.hidden_width
-    shapes = {
+    shapes_by_suffix = {
         "token": (model.tokens, width),
         "position": (model.max_positions, width),
         "qkv.weight": (3, model.heads, model.head_width, width),
@@ -219,14 +222,10 @@ def _pieces(model: Transformer) -> list[TensorRows]:
     }
     pieces = []
     for ours, theirs in names(model.layers, model.tied).items():
-        shape = next((shape for end, shape in shapes.items() if ours.endswith(end)), (width,))
-        pieces.append(
-            TensorRows(
-                ours,
-                entire(shape),
-                theirs,
-                hf_shape(ours, shape),
-                transposed=ours.endswith(TRANSPOSED),
-            )
+        matches = [shape for suffix, shape in shapes_by_suffix.items() if ours.endswith(suffix)]
+        shape = matches[0] if matches else (width,)  # norms and the remaining biases
+        piece = TensorRows(
+            ours, entire(shape), theirs, hf_shape(ours, shape), transposed=ours.endswith(TRANSPOSED)
         )
+        pieces.append(piece)
     return pieces

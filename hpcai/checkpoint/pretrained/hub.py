@@ -43,8 +43,9 @@ OWN_FOLDERS = ("runs", "run", "checkpoints")
 
 
 def is_name(path: str) -> bool:
-    """Return whether a path means a model on the hub: OWNER/MODEL or OWNER/MODEL@REVISION, where
-    OWNER is no local folder.
+    """Return whether a path names a model on the hub.
+
+    That is OWNER/MODEL or OWNER/MODEL@REVISION, where OWNER is not a local folder.
     """
     match = NAME.fullmatch(path)
     if not match or os.path.lexists(match["owner"]) or naming.NAMED.fullmatch(match["model"]):
@@ -58,28 +59,26 @@ def folder_of(path: str) -> Path | None:
     For a name this downloads the small files, but not the weights. Raises: CheckpointError.
     """
     if is_name(path):
-        return _small_files(path)
+        return _download_small_files(path)
     folder = storage.local(path)
-    if (
-        folder is None
-        or not os.path.isfile(folder / CONFIG)
-        or os.path.exists(folder / naming.MANIFEST)
-    ):
+    if folder is None or not os.path.isfile(folder / CONFIG):
         return None
-    return (
-        None
-        if storage.open_store(folder / "checkpoints").names() or storage.open_store(folder).names()
-        else folder
-    )
+    # A checkpoint of hpcai, a run's folder or a folder of checkpoints may have a config.json too.
+    if os.path.exists(folder / naming.MANIFEST):
+        return None
+    if storage.open_store(folder / "checkpoints").names() or storage.open_store(folder).names():
+        return None
+    return folder
 
 
 @functools.cache
-def _small_files(name: str) -> Path:
-    """Return the model's folder in the hub's cache.
+def _download_small_files(name: str) -> Path:
+    """Download all files but the weights, and return the model's folder in the hub's cache.
 
     A process asks the hub once, so all files are of one commit.
     """
-    config = download(name, CONFIG, name.partition("@")[2] or None)
+    _, _, revision = name.partition("@")
+    config = download(name, CONFIG, revision or None)
     if config is None:
         raise CheckpointError(
             f"{name} has no {CONFIG} on the hub; expected a model of transformers, not GGUF files "
@@ -112,19 +111,13 @@ def download(name: str, file: str, revision: str | None) -> Path | None:
     try:
         return Path(hf_hub_download(repository, file, revision=revision))
     except Exception as error:  # the package raises the errors of its HTTP client too
-        if isinstance(error, errors.EntryNotFoundError) and not isinstance(
-            error, errors.LocalEntryNotFoundError
-        ):
+        is_missing = isinstance(error, errors.EntryNotFoundError)
+        is_offline = isinstance(error, errors.LocalEntryNotFoundError)
+        if is_missing and not is_offline:
             return None
         causes = [error, error.__cause__]
-        status = next(
-            (
-                cause.response.status_code
-                for cause in causes
-                if isinstance(cause, errors.HfHubHTTPError)
-            ),
-            None,
-        )
+        http_errors = [cause for cause in causes if isinstance(cause, errors.HfHubHTTPError)]
+        status = http_errors[0].response.status_code if http_errors else None
         if status == 404 and file != CONFIG:
             # a mirror of the hub may lack the header that says what is missing
             return None

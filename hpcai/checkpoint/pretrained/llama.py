@@ -1,6 +1,4 @@
-"""Converts between the config.json of a Llama-type model and a Transformer, and maps its tensors to
-parameters.
-"""
+"""Converts Llama-type models between transformers and hpcai: their config and their tensors."""
 
 from __future__ import annotations
 
@@ -21,9 +19,7 @@ from hpcai.errors import UsageError
 from hpcai.nn.transformer import Transformer
 
 CONTEXT = 1024
-"""The length of the windows of a text in training and evaluation, unless the model has fewer
-positions.
-"""
+"""The context length in training and evaluation, unless the model has fewer positions."""
 
 GELU = {"silu": False, "swish": False, "gelu_pytorch_tanh": True, "gelu_new": True}
 """The supported activations, and whether each is GELU's approximation by tanh."""
@@ -34,9 +30,12 @@ UNUSED = re.compile(r".*rotary_emb\.inv_freq")
 class ModelFamily(NamedTuple):
     """One `model_type` of transformers.
 
-    name: of its class. defaults: for fields that a config.json leaves out. fixed: settings of an
-    Architecture that all its models have. bias_flags: the fields that turn biases on. fused: q, k
-    and v are one tensor, and so are gate and up.
+    Attributes:
+        name: the name of its class.
+        defaults: the values of fields that a config.json leaves out.
+        fixed: the settings of an Architecture that all its models have.
+        bias_flags: the fields that turn biases on.
+        fused: whether q, k and v are one tensor, and likewise gate and up.
     """
 
     name: str
@@ -63,44 +62,46 @@ _GEMMA2 = _GEMMA | {"num_key_value_heads": 4, "sliding_window": 4096, "query_pre
 FAMILIES = {
     "llama": ModelFamily(
         "LlamaForCausalLM",
-        {"max_position_embeddings": 2048, "eos_token_id": 2},
-        {},
-        ("attention_bias", "mlp_bias"),
+        defaults={"max_position_embeddings": 2048, "eos_token_id": 2},
+        bias_flags=("attention_bias", "mlp_bias"),
     ),
     "mistral": ModelFamily(
         "MistralForCausalLM",
-        {
+        defaults={
             "max_position_embeddings": 131072,
             "num_key_value_heads": 8,
             "sliding_window": 4096,
             "eos_token_id": 2,
         },
     ),
-    "qwen2": ModelFamily("Qwen2ForCausalLM", _QWEN, {"biases": ["qkv"]}),
+    "qwen2": ModelFamily("Qwen2ForCausalLM", defaults=_QWEN, fixed={"biases": ["qkv"]}),
     "qwen3": ModelFamily(
-        "Qwen3ForCausalLM", _QWEN | {"head_dim": 128}, {"head_norm": True}, ("attention_bias",)
+        "Qwen3ForCausalLM",
+        defaults=_QWEN | {"head_dim": 128},
+        fixed={"head_norm": True},
+        bias_flags=("attention_bias",),
     ),
     "gemma": ModelFamily(
         "GemmaForCausalLM",
-        _GEMMA | {"num_key_value_heads": 16},
-        {"norm_offset": 1.0},
-        ("attention_bias",),
+        defaults=_GEMMA | {"num_key_value_heads": 16},
+        fixed={"norm_offset": 1.0},
+        bias_flags=("attention_bias",),
     ),
     "gemma2": ModelFamily(
         "Gemma2ForCausalLM",
-        _GEMMA2 | {"final_logit_softcapping": 30.0, "attn_logit_softcapping": 50.0},
-        {"norm_offset": 1.0, "post_norms": True},
-        ("attention_bias",),
+        defaults=_GEMMA2 | {"final_logit_softcapping": 30.0, "attn_logit_softcapping": 50.0},
+        fixed={"norm_offset": 1.0, "post_norms": True},
+        bias_flags=("attention_bias",),
     ),
     "gemma3_text": ModelFamily(
         "Gemma3ForCausalLM",
-        _GEMMA2 | {"max_position_embeddings": 131072, "rope_theta": 1e6},
-        {"norm_offset": 1.0, "post_norms": True, "head_norm": True},
-        ("attention_bias",),
+        defaults=_GEMMA2 | {"max_position_embeddings": 131072, "rope_theta": 1e6},
+        fixed={"norm_offset": 1.0, "post_norms": True, "head_norm": True},
+        bias_flags=("attention_bias",),
     ),
     "phi3": ModelFamily(
         "Phi3ForCausalLM",
-        {
+        defaults={
             "max_position_embeddings": 4096,
             "original_max_position_embeddings": 4096,
             "rms_norm_eps": 1e-5,
@@ -112,6 +113,7 @@ FAMILIES = {
 """The supported values of `model_type`."""
 
 BIASES = {"attention_bias": ["qkv", "out"], "mlp_bias": ["up", "down"]}
+"""A flag of config.json -> the linear layers to which it gives a bias."""
 
 
 def translate(config: ModelConfig) -> Translation:
@@ -147,36 +149,37 @@ def translate(config: ModelConfig) -> Translation:
     }
     model = Transformer.from_settings("llama", options, tokens)
     return Translation(
-        model,
-        options,
-        pieces(model, family.fused),
-        "model.",
-        UNUSED,
-        config.fields.get("eos_token_id"),
+        transformer=model,
+        options=options,
+        pieces=pieces(model, family.fused),
+        prefix="model.",
+        unused=UNUSED,
+        eos=config.fields.get("eos_token_id"),
     )
 
 
 def config_of(model: Transformer, eos: Sequence[int], path: str) -> dict[str, Any]:
-    """Return the config of a LlamaForCausalLM. path: the model's, for messages.
+    """Return the config of a LlamaForCausalLM. `path` names the model in messages.
 
     Raises: UsageError if a Llama cannot hold it.
     """
-    style = model.architecture
-    flags = {key: names[0] in style.biases for key, names in BIASES.items()}
+    architecture = model.architecture
+    flags = {key: names[0] in architecture.biases for key, names in BIASES.items()}
     supported = {"positions", "epsilon", "rope", "gelu"}
-    if {name for key, names in BIASES.items() if flags[key] for name in names} == set(style.biases):
+    flagged_biases = {name for key, names in BIASES.items() if flags[key] for name in names}
+    if flagged_biases == set(architecture.biases):
         supported.add("biases")
-    lacking = [name for name in style.changed() if name not in supported]
-    if style.rope.get("partial_rotary_factor", 1) != 1:
-        lacking.append("partial_rotary_factor")
-    if style.rope.get("rope_type") == "longrope":
-        lacking.append("longrope")
-    if lacking:
+    unsupported = [name for name in architecture.changed() if name not in supported]
+    if architecture.rope.get("partial_rotary_factor", 1) != 1:
+        unsupported.append("partial_rotary_factor")
+    if architecture.rope.get("rope_type") == "longrope":
+        unsupported.append("longrope")
+    if unsupported:
         raise UsageError(
-            f"{path} has {lacking[0]} in its --architecture, which a Llama lacks; take --to "
+            f"{path} has {unsupported[0]} in its --architecture, which a Llama lacks; take --to "
             "safetensors"
         )
-    rope = {"rope_type": "default", "rope_theta": 10000.0, **style.rope}
+    rope = {"rope_type": "default", "rope_theta": 10000.0, **architecture.rope}
     return flags | {
         "architectures": [FAMILIES["llama"].name],
         "model_type": "llama",
@@ -187,9 +190,9 @@ def config_of(model: Transformer, eos: Sequence[int], path: str) -> dict[str, An
         "num_attention_heads": model.heads,
         "num_key_value_heads": model.kv_heads,
         "head_dim": model.head_width,
-        "hidden_act": "gelu_pytorch_tanh" if style.gelu else "silu",
+        "hidden_act": "gelu_pytorch_tanh" if architecture.gelu else "silu",
         "max_position_embeddings": model.max_positions,
-        "rms_norm_eps": style.epsilon,
+        "rms_norm_eps": architecture.epsilon,
         "rope_theta": rope["rope_theta"],  # the form that transformers 4 and 5 both read
         "rope_scaling": None if rope["rope_type"] == "default" else rope,
         "tie_word_embeddings": model.tied,
@@ -203,107 +206,123 @@ def _architecture(
     config: ModelConfig, family: ModelFamily, options: dict[str, Any]
 ) -> dict[str, Any]:
     """Return the settings of an Architecture, without those that are off."""
-    kind = config.fields["model_type"]
-    settings = {
-        "positions": config.whole("max_position_embeddings"),
-        "gelu": _has_gelu(config),
-        "biases": [name for key in family.bias_flags if config.flag(key) for name in BIASES[key]],
+    model_type = config.fields["model_type"]
+    positions = config.whole("max_position_embeddings")
+    gelu = _has_gelu(config)
+    biases = []
+    for flag in family.bias_flags:
+        if config.flag(flag):
+            biases += BIASES[flag]
+    settings: dict[str, Any] = {
+        "positions": positions,
+        "gelu": gelu,
+        "biases": biases,
         "rope": _rope(config, "full_attention"),
-        **_windows(config, options["layers"]),
+        **_window_settings(config, options["layers"]),
         **family.fixed,
     }
-    if kind.startswith("gemma"):
+    if model_type.startswith("gemma"):
         settings["embedding_scale"] = sqrt(options["width"])
     if "query_pre_attn_scalar" in family.defaults:
-        settings["score_scale"] = sqrt(
-            options["head_width"] / (config.number("query_pre_attn_scalar") or 256)
-        )
+        query_scalar = config.number("query_pre_attn_scalar") or 256
+        settings["score_scale"] = sqrt(options["head_width"] / query_scalar)
         settings["logit_cap"] = config.number("final_logit_softcapping")
-    if kind == "gemma2":
+    if model_type == "gemma2":
         settings["score_cap"] = config.number("attn_logit_softcapping")
-    if kind == "gemma3_text":
+    if model_type == "gemma3_text":
         settings["window_rope"] = _rope(config, "sliding_attention")
     if settings["rope"]["rope_type"] == "longrope":
-        # a longer sequence has other angles, for its earlier keys too
-        settings["positions"] = min(
-            settings["positions"], settings["rope"]["original_max_position_embeddings"]
-        )
-    return {name: value for name, value in settings.items() if value} | {
-        "epsilon": config.number("rms_norm_eps", 1e-6)
-    }
+        # Longer sequences use other angles, even for the keys that are already cached.
+        original_positions = settings["rope"]["original_max_position_embeddings"]
+        settings["positions"] = min(settings["positions"], original_positions)
+    enabled = {name: value for name, value in settings.items() if value}
+    return enabled | {"epsilon": config.number("rms_norm_eps", 1e-6)}
 
 
 def _has_gelu(config: ModelConfig) -> bool:
-    kind = config.fields["model_type"]
-    key = "hidden_activation" if kind in ("gemma2", "gemma3_text") else "hidden_act"
-    if config.fields.get(key) is None or (kind, config.fields[key]) == ("gemma", "gelu"):
-        # the first Gemmas mean tanh by "gelu"
-        return bool(kind.startswith("gemma"))
+    """Return whether the activation is GELU (by tanh) rather than SiLU."""
+    model_type = config.fields["model_type"]
+    key = "hidden_activation" if model_type in ("gemma2", "gemma3_text") else "hidden_act"
+    activation = config.fields.get(key)
+    if activation is None:
+        return bool(model_type.startswith("gemma"))
+    if model_type == "gemma" and activation == "gelu":  # Gemma 1 means the tanh approximation by it
+        return True
     return GELU[config.choice(key, GELU)]
 
 
-def _windows(config: ModelConfig, layers: int) -> dict[str, Any]:
-    """Return the settings `window` and `full_blocks`."""
-    kind = config.fields["model_type"]
-    blocks = range(1, layers + 1)
-    if kind in ("llama", "gemma") or (
-        kind.startswith("qwen") and not config.flag("use_sliding_window")
-    ):
+def _window_settings(config: ModelConfig, layers: int) -> dict[str, Any]:
+    """Return the settings of sliding-window attention; none if the model does not use it."""
+    model_type = config.fields["model_type"]
+    if model_type in ("llama", "gemma"):
         return {}
-    if kind in ("mistral", "phi3"):
+    if model_type.startswith("qwen") and not config.flag("use_sliding_window"):
+        return {}
+    full_blocks = _full_attention_blocks(config, layers)
+    return {"window": config.whole("sliding_window", 0, least=0), "full_blocks": full_blocks}
+
+
+def _full_attention_blocks(config: ModelConfig, layers: int) -> list[int]:
+    """Return the blocks, numbered from 1, that have no sliding window."""
+    model_type = config.fields["model_type"]
+    blocks = range(1, layers + 1)
+    if model_type in ("mistral", "phi3"):
         if "layer_types" in config.fields:
-            raise config.refused("layer_types", f"none for model_type {kind}")
-        full = []
-    elif (types := config.fields.get("layer_types")) is not None:
-        if (
-            not isinstance(types, list)
-            or types.count("full_attention") + types.count("sliding_attention") != layers
-        ):
+            raise config.refused("layer_types", f"none for model_type {model_type}")
+        return []
+
+    layer_types = config.fields.get("layer_types")
+    if layer_types is not None:
+        known = 0
+        if isinstance(layer_types, list):
+            known = layer_types.count("full_attention") + layer_types.count("sliding_attention")
+        if known != layers:
             raise config.refused(
                 "layer_types",
                 f"full_attention or sliding_attention for each layer, {layers} in all",
             )
-        full = [i for i in blocks if types[i - 1] == "full_attention"]
-    elif kind.startswith("qwen"):
-        full = [*blocks[: config.whole("max_window_layers", least=0)]]
-    else:
-        full = [
-            i
-            for i in blocks
-            if i % (2 if kind == "gemma2" else config.whole("sliding_window_pattern", 6)) == 0
-        ]
-    return {"window": config.whole("sliding_window", 0, least=0), "full_blocks": full}
+        return [i for i in blocks if layer_types[i - 1] == "full_attention"]
+
+    if model_type.startswith("qwen"):
+        return list(blocks[: config.whole("max_window_layers", least=0)])
+    period = 2 if model_type == "gemma2" else config.whole("sliding_window_pattern", 6)
+    return [i for i in blocks if i % period == 0]
 
 
 def _rope(config: ModelConfig, layer_type: str) -> dict[str, Any]:
-    """Return the settings of nn/rotary.py, from a config of transformers 4 (rope_theta,
-    rope_scaling) or 5 (rope_parameters).
+    """Return the settings of nn/rotary.py for one type of layer.
+
+    transformers 4 stores them as rope_theta and rope_scaling, and version 5 as rope_parameters.
     """
-    fields = config.fields
-    local = layer_type == "sliding_attention"
+    model_type = config.fields["model_type"]
+    is_sliding = layer_type == "sliding_attention"
     stored = _rope_settings(config, "rope_parameters", layer_type)
     scaling = _rope_settings(config, "rope_scaling", layer_type)
-    if scaling and not local:
-        stored = stored | scaling if fields["model_type"] == "gemma3_text" else scaling
-    rope = {"rope_type": stored.get("type", "default")}
-    rope["rope_theta"] = config.number("rope_local_base_freq" if local else "rope_theta", 1e4)
-    rope["partial_rotary_factor"] = config.number("partial_rotary_factor", 1.0)
-    rope |= {
-        name: value
-        for name, value in stored.items()
-        if name not in ("type", "long_factor") and value is not None
+    if scaling and not is_sliding:
+        stored = (stored | scaling) if model_type == "gemma3_text" else scaling
+
+    # The top-level fields are defaults for the stored object.
+    theta_key = "rope_local_base_freq" if is_sliding else "rope_theta"
+    rope = {
+        "rope_type": stored.get("type", "default"),
+        "rope_theta": config.number(theta_key, 1e4),
+        "partial_rotary_factor": config.number("partial_rotary_factor", 1.0),
     }
-    if fields["model_type"] != "phi3":
-        del rope["partial_rotary_factor"]  # the other classes turn whole heads
+    for name, value in stored.items():
+        if name not in ("type", "long_factor") and value is not None:
+            rope[name] = value
+
+    if model_type != "phi3":
+        del rope["partial_rotary_factor"]  # the other families rotate whole heads
     elif rope["rope_type"] in ("su", "yarn"):
         rope["rope_type"] = "longrope"
     if rope["rope_type"] in ("llama3", "yarn", "longrope"):
-        longest = config.whole("max_position_embeddings")
-        original = "original_max_position_embeddings"
-        rope[original] = config.whole(
-            original, config._replace(fields=rope).whole(original, longest)
-        )
-        rope.setdefault("factor", longest / rope[original])
+        # The length before scaling: from the top level, else from `rope`, else the full length.
+        key = "original_max_position_embeddings"
+        max_positions = config.whole("max_position_embeddings")
+        default = config._replace(fields=rope).whole(key, max_positions)
+        rope[key] = config.whole(key, default)
+        rope.setdefault("factor", max_positions / rope[key])
     return rope
 
 
@@ -313,100 +332,173 @@ def _rope_settings(config: ModelConfig, key: str, layer_type: str) -> dict[str, 
     Only Gemma 3's rope_parameters have an object for each type of layer.
     """
     stored = config.fields.get(key) or {}
-    types = {"full_attention", "sliding_attention"}
-    by_type = (config.fields["model_type"], key) == ("gemma3_text", "rope_parameters")
-    if by_type and isinstance(stored, dict):
-        stored = stored.get(layer_type) or {} if stored.keys() <= types else None
-    if not isinstance(stored, dict) or stored.keys() & types:
-        raise config.refused(
-            key,
-            "an object for full_attention and for sliding_attention"
-            if by_type
-            else "one object of settings",
-        )
+    layer_types = {"full_attention", "sliding_attention"}
+    expected = "one object of settings"
+    if config.fields["model_type"] == "gemma3_text" and key == "rope_parameters":
+        expected = "an object for full_attention and for sliding_attention"
+        if not isinstance(stored, dict) or not stored.keys() <= layer_types:
+            raise config.refused(key, expected)
+        stored = stored.get(layer_type) or {}
+    if not isinstance(stored, dict) or stored.keys() & layer_types:
+        raise config.refused(key, expected)
     return stored
 
 
 def pieces(model: Transformer, fused: bool = False) -> list[TensorRows]:
-    """Return where each parameter of the model lies in the tensors of transformers."""
-    style = model.architecture
-    width = model.width
-    kv_heads = model.kv_heads
-    d = model.head_width
-    hidden = model.hidden_width
-    group = model.group_size
-    found: list[TensorRows] = []
+    """Return where each parameter of the model lies in the tensors of transformers.
 
-    def same(ours: str, theirs: str, *shape: int, transposed: bool = False) -> None:
-        found.append(
-            TensorRows(
-                ours,
-                entire(shape),
-                theirs,
-                shape[::-1] if transposed else shape,
-                transposed=transposed,
-            )
-        )
-
-    def arrays_of(product: str) -> list[tuple[str, tuple[int, ...]]]:
-        return [("weight", (width,)), ("bias", ())][: 1 + (product in style.biases)]
-
-    def last_product(ours: str, theirs: str, inputs: int) -> None:
-        same(f"{ours}.weight", f"{theirs}.weight", inputs, width, transposed=True)
-        if arrays_of(ours.rpartition("/")[2])[1:]:
-            same(f"{ours}.bias", f"{theirs}.bias", width)
-
-    def qkv(ours: str, theirs: str, array: str, columns: tuple[int, ...]) -> None:
-        for head in range(kv_heads):
-            for letter, before, count in (("q", 0, group), ("k", group, 1), ("v", group + 1, 1)):
-                at = (head * (group + 2) + before) * d
-                first = (head * count + fused * before * kv_heads) * d
-                name = "qkv" if fused else letter
-                shape = (kv_heads * (group + 2 if fused else count) * d, *columns)
-                box = ((at, at + count * d), *entire(columns))
-                rows = slice(first, first + count * d)
-                found.append(
-                    TensorRows(f"{ours}.{array}", box, f"{theirs}.{name}_proj.{array}", shape, rows)
-                )
-
-    def gate_up(ours: str, theirs: str, array: str, columns: tuple[int, ...]) -> None:
-        for i, name in enumerate(("gate_up", "gate_up") if fused else ("gate", "up")):
-            box = ((i, i + 1), *entire((hidden, *columns)))
-            rows = slice(fused * i * hidden, (fused * i + 1) * hidden)
-            found.append(
-                TensorRows(
-                    f"{ours}.{array}",
-                    box,
-                    f"{theirs}.{name}_proj.{array}",
-                    ((1 + fused) * hidden, *columns),
-                    rows,
-                )
-            )
-
-    same("embedding.token", "model.embed_tokens.weight", model.tokens, width)
-    for i in range(model.layers):
-        ours = f"block{i + 1}"
-        theirs = f"model.layers.{i}"
-        same(f"{ours}/attention/norm.weight", f"{theirs}.input_layernorm.weight", width)
-        for array in arrays_of("qkv"):
-            qkv(f"{ours}/attention/qkv", f"{theirs}.self_attn", *array)
-        for key in ("query", "key") if style.head_norm else ():
-            same(f"{ours}/attention/head_norm.{key}", f"{theirs}.self_attn.{key[0]}_norm.weight", d)
-        last_product(f"{ours}/attention/out", f"{theirs}.self_attn.o_proj", model.heads * d)
-        after_attention = "attention/post_norm" if style.post_norms else "hidden/norm"
-        same(f"{ours}/{after_attention}.weight", f"{theirs}.post_attention_layernorm.weight", width)
-        if style.post_norms:
-            same(f"{ours}/hidden/norm.weight", f"{theirs}.pre_feedforward_layernorm.weight", width)
-        for array in arrays_of("up"):
-            gate_up(f"{ours}/hidden/up", f"{theirs}.mlp", *array)
-        last_product(f"{ours}/hidden/down", f"{theirs}.mlp.down_proj", hidden)
-        if style.post_norms:
-            same(
-                f"{ours}/hidden/post_norm.weight",
-                f"{theirs}.post_feedforward_layernorm.weight",
-                width,
-            )
-    same("head/norm.weight", "model.norm.weight", width)
+    The pieces are in the order of the model's parameters. `fused` is as in `ModelFamily`.
+    """
+    embedding_shape = (model.tokens, model.width)
+    found = [_tensor("embedding.token", "model.embed_tokens.weight", embedding_shape)]
+    for layer in range(model.layers):
+        ours = f"block{layer + 1}"
+        theirs = f"model.layers.{layer}"
+        found += _attention_pieces(model, f"{ours}/attention", theirs, fused)
+        found += _mlp_pieces(model, f"{ours}/hidden", theirs, fused)
+    found.append(_norm(model, "head/norm", "model.norm"))
     if not model.tied:
-        same("head.token", "lm_head.weight", model.tokens, width)
+        found.append(_tensor("head.token", "lm_head.weight", embedding_shape))
     return found
+
+
+def _attention_pieces(model: Transformer, ours: str, theirs: str, fused: bool) -> list[TensorRows]:
+    """Return the pieces of one block's attention and its norms."""
+    self_attn = f"{theirs}.self_attn"
+    found = [_norm(model, f"{ours}/norm", f"{theirs}.input_layernorm")]
+    found += _qkv_pieces(model, f"{ours}/qkv", self_attn, fused)
+    if model.architecture.head_norm:
+        shape = (model.head_width,)
+        found.append(_tensor(f"{ours}/head_norm.query", f"{self_attn}.q_norm.weight", shape))
+        found.append(_tensor(f"{ours}/head_norm.key", f"{self_attn}.k_norm.weight", shape))
+    found += _output_pieces(
+        f"{ours}/out",
+        f"{self_attn}.o_proj",
+        in_features=model.heads * model.head_width,
+        out_features=model.width,
+        has_bias="out" in model.architecture.biases,
+    )
+    if model.architecture.post_norms:
+        found.append(_norm(model, f"{ours}/post_norm", f"{theirs}.post_attention_layernorm"))
+    return found
+
+
+def _mlp_pieces(model: Transformer, ours: str, theirs: str, fused: bool) -> list[TensorRows]:
+    """Return the pieces of one block's MLP and its norms."""
+    post_norms = model.architecture.post_norms
+    # In a model without post-norms, transformers names the MLP's input norm after the attention.
+    input_norm = "pre_feedforward_layernorm" if post_norms else "post_attention_layernorm"
+    found = [_norm(model, f"{ours}/norm", f"{theirs}.{input_norm}")]
+    found += _gate_up_pieces(model, f"{ours}/up", f"{theirs}.mlp", fused)
+    found += _output_pieces(
+        f"{ours}/down",
+        f"{theirs}.mlp.down_proj",
+        in_features=model.hidden_width,
+        out_features=model.width,
+        has_bias="down" in model.architecture.biases,
+    )
+    if post_norms:
+        found.append(_norm(model, f"{ours}/post_norm", f"{theirs}.post_feedforward_layernorm"))
+    return found
+
+
+def _qkv_pieces(model: Transformer, ours: str, theirs: str, fused: bool) -> list[TensorRows]:
+    """Return the pieces of the query, key and value projections.
+
+    hpcai has one matrix, whose rows are grouped by key-value head: that head's queries, its key,
+    its value. transformers has q_proj, k_proj and v_proj; if `fused`, they are stacked in qkv_proj.
+    """
+    rows_per_kv_head = {
+        "q_proj": model.group_size * model.head_width,
+        "k_proj": model.head_width,
+        "v_proj": model.head_width,
+    }
+    fused_rows = model.kv_heads * sum(rows_per_kv_head.values())
+    found = []
+    for parameter, row_shape in _row_shapes(model, "qkv").items():
+        our_start = 0
+        for kv_head in range(model.kv_heads):
+            fused_offset = 0  # where this projection begins in qkv_proj
+            for projection, rows in rows_per_kv_head.items():
+                if fused:
+                    tensor = "qkv_proj"
+                    tensor_rows = fused_rows
+                    their_start = fused_offset + kv_head * rows
+                else:
+                    tensor = projection
+                    tensor_rows = model.kv_heads * rows
+                    their_start = kv_head * rows
+                piece = TensorRows(
+                    ours=f"{ours}.{parameter}",
+                    box=((our_start, our_start + rows), *entire(row_shape)),
+                    theirs=f"{theirs}.{tensor}.{parameter}",
+                    shape=(tensor_rows, *row_shape),
+                    rows=slice(their_start, their_start + rows),
+                )
+                found.append(piece)
+                our_start += rows
+                fused_offset += model.kv_heads * rows
+    return found
+
+
+def _gate_up_pieces(model: Transformer, ours: str, theirs: str, fused: bool) -> list[TensorRows]:
+    """Return the pieces of the gate and up projections.
+
+    hpcai has one array whose first dim is 2: gate, then up. transformers has gate_proj and up_proj;
+    if `fused`, they are stacked in gate_up_proj.
+    """
+    rows = model.hidden_width
+    found = []
+    for parameter, row_shape in _row_shapes(model, "up").items():
+        for half, projection in enumerate(("gate_proj", "up_proj")):
+            if fused:
+                tensor = "gate_up_proj"
+                tensor_rows = 2 * rows
+                their_start = half * rows
+            else:
+                tensor = projection
+                tensor_rows = rows
+                their_start = 0
+            piece = TensorRows(
+                ours=f"{ours}.{parameter}",
+                box=((half, half + 1), *entire((rows, *row_shape))),
+                theirs=f"{theirs}.{tensor}.{parameter}",
+                shape=(tensor_rows, *row_shape),
+                rows=slice(their_start, their_start + rows),
+            )
+            found.append(piece)
+    return found
+
+
+def _row_shapes(model: Transformer, linear: str) -> dict[str, tuple[int, ...]]:
+    """Return the shape of one row of the weight of "qkv" or "up", and of its bias if it has one."""
+    shapes: dict[str, tuple[int, ...]] = {"weight": (model.width,)}
+    if linear in model.architecture.biases:
+        shapes["bias"] = ()
+    return shapes
+
+
+def _output_pieces(
+    ours: str, theirs: str, in_features: int, out_features: int, has_bias: bool
+) -> list[TensorRows]:
+    """Return the pieces of an output projection, whose weight hpcai stores transposed."""
+    weight = TensorRows(
+        ours=f"{ours}.weight",
+        box=entire((in_features, out_features)),
+        theirs=f"{theirs}.weight",
+        shape=(out_features, in_features),
+        transposed=True,
+    )
+    if not has_bias:
+        return [weight]
+    return [weight, _tensor(f"{ours}.bias", f"{theirs}.bias", (out_features,))]
+
+
+def _norm(model: Transformer, ours: str, theirs: str) -> TensorRows:
+    """Return the piece of a norm's weight."""
+    return _tensor(f"{ours}.weight", f"{theirs}.weight", (model.width,))
+
+
+def _tensor(ours: str, theirs: str, shape: tuple[int, ...]) -> TensorRows:
+    """Return the piece of a parameter that equals one whole tensor."""
+    return TensorRows(ours, entire(shape), theirs, shape)

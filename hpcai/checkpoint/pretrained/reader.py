@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
@@ -35,10 +34,9 @@ from hpcai.errors import CheckpointError
 HEAD = "lm_head.weight"
 
 SAMPLED = 1024
-"""The digests in checkpoints of earlier versions cover this many elements at each end of a tensor.
-"""
+"""A sampled digest, as in old checkpoints, covers this many elements at each end of a tensor."""
 
-OF_NO_RUN = {
+RUN_PLACEHOLDERS = {
     "hidden": [],
     "channels": [],
     "activation": "relu",
@@ -47,7 +45,7 @@ OF_NO_RUN = {
     "reduction": "mean",
     "seed": 0,
 }
-"""The fields of an identity that only a run gives a meaning."""
+"""Placeholders for the fields of an identity that only have a meaning in a training run."""
 
 
 def translate(config: ModelConfig) -> Translation:
@@ -55,11 +53,9 @@ def translate(config: ModelConfig) -> Translation:
 
     Raises: CheckpointError, which names what hpcai does not support.
     """
-    kind = (
-        config.choice("model_type", ("gpt2", *llama.FAMILIES))
-        if "model_type" in config.fields
-        else "gpt2"
-    )
+    kind = "gpt2"
+    if "model_type" in config.fields:
+        kind = config.choice("model_type", ("gpt2", *llama.FAMILIES))
     if config.fields.get("quantization_config"):
         raise CheckpointError(
             f"{config.path} has a quantization_config; expected weights of bf16, f16 or f32: take "
@@ -76,28 +72,25 @@ def translate(config: ModelConfig) -> Translation:
 
 
 class PretrainedReader(CheckpointReader):
-    """A folder of transformers. `described.inputs.config` keeps its config.json for exports.
+    """Reads a folder of transformers. `described.inputs.config` keeps its config.json for exports.
 
-    The weights of a model on the hub are downloaded when they are first needed, so that a model can
-    be refused before.
+    The weights of a model on the hub are downloaded only when they are first needed, so that an
+    unsuitable model can be rejected before.
     """
 
     was_untied = False
-    """Whether config.json ties the head to the embedding, but the files have two different
-    matrices.
-    """
+    """Whether config.json ties the head to the embedding, but the files have different matrices."""
 
     def __init__(self, path: str, folder: Path):
-        """Read the JSON files, and the headers of a local model. path: as the user gave it.
+        """Read the JSON files, and the headers of a local model. `path` is as the user gave it.
 
         Raises: CheckpointError.
         """
         self._path = path
         self.folder = folder
         self._tensors = dict[str, StoredTensor]()
-        self._config = ModelConfig(
-            read_object(folder / hub.CONFIG), f"{path.rstrip('/')}/{hub.CONFIG}"
-        )
+        fields = read_object(folder / hub.CONFIG)
+        self._config = ModelConfig(fields, f"{path.rstrip('/')}/{hub.CONFIG}")
         self._describe(translate(self._config))
         if (folder / hub.ADAPTER).is_file():  # transformers would add the adapter's terms
             raise CheckpointError(
@@ -108,31 +101,26 @@ class PretrainedReader(CheckpointReader):
             self.fetch()
 
     def _describe(self, model: Translation) -> None:
+        """Initialize the reader with a manifest for this model."""
         context = model.transformer.context
         shapes = model.shapes
         parameters = [[name, list(shape)] for name, shape in shapes.items()]
-        inputs: dict[str, Any] = {
+        identity = model.options | RUN_PLACEHOLDERS | {"dtype": "f32", "parameters": parameters}
+        inputs = {
             "shape": [context],
             "classes": model.transformer.tokens,
             "scale": 1.0,
             "shift": 0.0,
             "context": context,
-        }
-        inputs |= {
             "features": 0,
             "class_weights": None,
             "own_model": False,
             "config": self._config.fields,
-        }
-        meta = {
-            "identity": model.options | OF_NO_RUN | {"dtype": "f32", "parameters": parameters},
-            "inputs": inputs
-            | {"eos_token_ids": eos_tokens(self.folder, self._config.fields, model)},
+            "eos_token_ids": eos_tokens(self.folder, self._config.fields, model),
         }
         layout = format.whole_layout(arena.layout(shapes))
-        super().__init__(
-            LocalStore(self.folder.parent), self.folder.name, Manifest("model", 0, meta, [layout])
-        )
+        manifest = Manifest("model", 0, {"identity": identity, "inputs": inputs}, [layout])
+        super().__init__(LocalStore(self.folder.parent), self.folder.name, manifest)
         self.model = model
         self.dtypes = {"params": np.dtype(np.float32)}
 
@@ -152,13 +140,17 @@ class PretrainedReader(CheckpointReader):
         return checksum(json.dumps([self._config.fields, described], sort_keys=True).encode())
 
     def has_digest(self, digest: str) -> bool:
-        """Return whether a digest that some version has stored is that of this model."""
-        ends = (tensor.mapped().reshape(-1) for tensor in self.fetch()._tensors.values())
-        config = json.dumps(self._config.fields, sort_keys=True).encode()
-        sampled = checksum(
-            b"".join([config, *(x[:SAMPLED].tobytes() + x[-SAMPLED:].tobytes() for x in ends)])
-        )
-        return digest == sampled or digest == self.digest
+        """Return whether a stored digest, full or sampled, is that of this model."""
+        return digest == self._sampled_digest() or digest == self.digest
+
+    def _sampled_digest(self) -> str:
+        """Return the digest that old checkpoints store: of the config and the tensors' ends."""
+        tensors = self.fetch()._tensors
+        chunks = [json.dumps(self._config.fields, sort_keys=True).encode()]
+        for tensor in tensors.values():
+            flat = tensor.mapped().reshape(-1)
+            chunks += [flat[:SAMPLED].tobytes(), flat[-SAMPLED:].tobytes()]
+        return checksum(b"".join(chunks))
 
     @property
     def stored_bytes(self) -> int:
@@ -183,51 +175,49 @@ class PretrainedReader(CheckpointReader):
             for name, tensor in safetensors.stored_tensors(folder).items()
         }
         if self.model.transformer.tied and HEAD in stored:
-            # either twin will do
-            embedding = stored.setdefault(
-                self.model.pieces[0].theirs.removeprefix(prefix), stored[HEAD]
-            )
-            if _differ(stored[HEAD], embedding):  # transformers keep both too
-                self.was_untied = True
-                self._config = self._config._replace(
-                    fields=self._config.fields | {"tie_word_embeddings": False}
-                )
-                self._describe(translate(self._config))
+            # A tied model may store either of the two matrices, or both.
+            embedding_name = self.model.pieces[0].theirs.removeprefix(prefix)
+            embedding = stored.setdefault(embedding_name, stored[HEAD])
+            if _differ(stored[HEAD], embedding):  # transformers keeps both too
+                self._untie()
         self._check(stored)
         self._tensors = {
             piece.theirs: stored[piece.theirs.removeprefix(prefix)] for piece in self.model.pieces
         }
         return self
 
+    def _untie(self) -> None:
+        """Give the model a head of its own, whatever config.json says."""
+        self.was_untied = True
+        fields = self._config.fields | {"tie_word_embeddings": False}
+        self._config = self._config._replace(fields=fields)
+        self._describe(translate(self._config))
+
     def _check(self, stored: dict[str, StoredTensor]) -> None:
+        """Raise CheckpointError unless the stored tensors are those that the config describes."""
         model = self.model
-        is_gpt = model.transformer.family == "gpt"
-        blocks = len(
-            {
-                name.split(".")[1]
-                for name in stored
-                if name.startswith("h." if is_gpt else "layers.")
-            }
-        )
-        if blocks != model.transformer.layers:
-            field = f"{'n_layer' if is_gpt else 'num_hidden_layers'} {model.transformer.layers}"
+        if model.transformer.family == "gpt":
+            block_prefix = "h."
+            layers_field = "n_layer"
+            class_name = "GPT2LMHeadModel"
+        else:
+            block_prefix = "layers."
+            layers_field = "num_hidden_layers"
+            class_name = llama.FAMILIES[self._config.fields["model_type"]].name
+
+        blocks = {name.split(".")[1] for name in stored if name.startswith(block_prefix)}
+        if len(blocks) != model.transformer.layers:
             raise CheckpointError(
-                f"{self.path} has {counted(blocks, 'block')} where config.json says {field}"
+                f"{self.path} has {counted(len(blocks), 'block')} where config.json says "
+                f"{layers_field} {model.transformer.layers}"
             )
         expected = {piece.theirs.removeprefix(model.prefix): piece.shape for piece in model.pieces}
-        if unknown := {
-            name
-            for name in stored.keys() - expected.keys() - {HEAD}
-            if not model.unused.fullmatch(name)
-        }:
-            kind = (
-                "GPT2LMHeadModel"
-                if is_gpt
-                else llama.FAMILIES[self._config.fields["model_type"]].name
-            )
+        extra = stored.keys() - expected.keys() - {HEAD}
+        unknown = [name for name in extra if not model.unused.fullmatch(name)]
+        if unknown:
             raise CheckpointError(
                 f"{self.path} has {min(unknown)}, which hpcai's {model.transformer.family} lacks; "
-                f"give a folder of a {kind}"
+                f"give a folder of a {class_name}"
             )
         for name, shape in expected.items():
             if name not in stored or stored[name].shape != shape:
@@ -261,24 +251,22 @@ class PretrainedReader(CheckpointReader):
             for piece in by_name.get(part.name, []):
                 source = ArrayPart(part.name, part.shape, piece.box, 0)
                 for common in boxes.intersections([source], [part], slices):
-                    rows = self._tensors[piece.theirs].mapped()[piece.rows]
-                    cuts = tuple(
-                        slice(a - at, b - at)
-                        for (a, b), (at, _) in zip(common.box, piece.box, strict=True)
-                    )
-                    values = part.view(into, common.box)
-                    with np.errstate(over="ignore"):
-                        values[...] = (rows.T if piece.transposed else rows).reshape(source.extent)[
-                            cuts
-                        ]
-                    if not np.isfinite(values).all():
-                        name = piece.theirs.removeprefix(self.model.prefix)
-                        raise CheckpointError(f"{self.path}: {name} has values that are not finite")
+                    self._copy_box(piece, source, common.box, part.view(into, common.box))
+
+    def _copy_box(self, piece: TensorRows, source: ArrayPart, box: boxes.Box, out: Array) -> None:
+        """Copy a box of a piece from its tensor to `out`, and check that it is finite there."""
+        rows = self._tensors[piece.theirs].mapped()[piece.rows]
+        if piece.transposed:
+            rows = rows.T
+        with np.errstate(over="ignore"):
+            out[...] = rows.reshape(source.extent)[source.index_of(box)]
+        if not np.isfinite(out).all():
+            name = piece.theirs.removeprefix(self.model.prefix)
+            raise CheckpointError(f"{self.path}: {name} has values that are not finite")
 
 
 def _differ(a: StoredTensor, b: StoredTensor) -> bool:
-    return (
-        a != b
-        and {a.dtype, b.dtype} <= {*safetensors.FLOATS}
-        and not np.array_equal(a.mapped(), b.mapped())
-    )
+    """Return whether two tensors are floats with different values."""
+    if a == b or not {a.dtype, b.dtype} <= safetensors.FLOATS.keys():
+        return False
+    return not np.array_equal(a.mapped(), b.mapped())

@@ -1,5 +1,4 @@
-"""The tensors of a folder's safetensors files, mapped into memory, so that a rank reads only the
-pages of its own part.
+"""Memory-maps the tensors of safetensors files, so that a rank reads only the pages of its part.
 
 The format is that of a checkpoint's shards (shards.py): the length of a JSON header, the header,
 and the bytes of the tensors.
@@ -37,7 +36,7 @@ SETTLED_S = 5.0
 
 
 class StoredTensor(NamedTuple):
-    """A tensor in a file. dtype: its name in the format. at: the offset of its first byte."""
+    """A tensor in a file. `dtype` is named as in the format, and `at` is its offset in bytes."""
 
     path: Path
     dtype: str
@@ -66,9 +65,8 @@ class StoredTensor(NamedTuple):
             raise CheckpointError(f"{self.path} cannot be read: {error}") from None
         if time.time() - status.st_ctime < SETTLED_S:
             return _checksum(self)
-        return _cached_checksum(
-            self, (status.st_dev, status.st_ino, status.st_mtime_ns, status.st_ctime_ns)
-        )
+        file_version = (status.st_dev, status.st_ino, status.st_mtime_ns, status.st_ctime_ns)
+        return _cached_checksum(self, file_version)
 
 
 def _checksum(tensor: StoredTensor) -> str:
@@ -88,14 +86,16 @@ def indexed_files(folder: Path) -> list[str]:
     if not (folder / INDEX).is_file():
         return []
     files = read_object(folder / INDEX).get("weight_map")
-    if not isinstance(files, dict) or not all(
-        isinstance(file, str) and FILE_NAME.fullmatch(file) for file in files.values()
-    ):
+    if not isinstance(files, dict) or not all(map(_is_file_name, files.values())):
         raise CheckpointError(
             f"{folder / INDEX} is damaged: expected a weight_map with names of safetensors files "
             "in its folder"
         )
     return sorted({*files.values()})
+
+
+def _is_file_name(value: object) -> bool:
+    return isinstance(value, str) and FILE_NAME.fullmatch(value) is not None
 
 
 def stored_tensors(folder: Path) -> dict[str, StoredTensor]:
@@ -105,48 +105,50 @@ def stored_tensors(folder: Path) -> dict[str, StoredTensor]:
         raise CheckpointError(
             f"{folder} lacks {missing[0]}, which {INDEX} lists; download the file again"
         )
-    paths = [folder / file for file in files] or sorted(
-        path for path in folder.glob("*.safetensors") if path.is_file()
-    )
+    paths = [folder / file for file in files]
+    if not paths:
+        paths = sorted(path for path in folder.glob("*.safetensors") if path.is_file())
     if not paths:
         raise CheckpointError(
             f"{folder} has no safetensors file; transformers write one: "
             "model.save_pretrained(folder)"
         )
     tensors = dict[str, StoredTensor]()
-    for name, tensor in (entry for path in paths for entry in _header(path).items()):
-        if (first := tensors.setdefault(name, tensor)) is not tensor:
-            raise CheckpointError(
-                f"{folder} has {name} in both {first.path.name} and {tensor.path.name}; expected "
-                "it in one file"
-            )
+    for path in paths:
+        for name, tensor in _read_header(path).items():
+            if name in tensors:
+                raise CheckpointError(
+                    f"{folder} has {name} in both {tensors[name].path.name} and {path.name}; "
+                    "expected it in one file"
+                )
+            tensors[name] = tensor
     return tensors
 
 
-def _header(path: Path) -> dict[str, StoredTensor]:
+def _read_header(path: Path) -> dict[str, StoredTensor]:
+    """Return the tensors of one file by name. Raises: CheckpointError."""
     tensors = dict[str, StoredTensor]()
     try:
         with path.open("rb") as file:
-            size, length = path.stat().st_size, int.from_bytes(file.read(8), "little")
-            if length > min(LARGEST_BYTES, size - 8):
+            size = path.stat().st_size
+            header_bytes = int.from_bytes(file.read(8), "little")
+            if header_bytes > min(LARGEST_BYTES, size - 8):
                 raise ValueError("it has no header")
-            header = json.loads(file.read(length))
+            header = json.loads(file.read(header_bytes))
+        data_start = 8 + header_bytes
         for name, entry in header.items():
             if name == "__metadata__":
                 continue
-            (start, stop), shape, dtype = (
-                entry["data_offsets"],
-                tuple(entry["shape"]),
-                entry["dtype"],
-            )
-            if (
-                not all(type(n) is int and n >= 0 for n in (start, stop, *shape))
-                or 8 + length + stop > size
-            ):
+            offsets = entry["data_offsets"]
+            shape = tuple(entry["shape"])
+            dtype = entry["dtype"]
+            start, stop = offsets
+            are_counts = all(type(n) is int and n >= 0 for n in (start, stop, *shape))
+            if not are_counts or data_start + stop > size:
                 raise ValueError(f"{name} lies outside its {size:,} bytes")
             if dtype in FLOATS and stop - start != prod(shape) * FLOATS[dtype].itemsize:
                 raise ValueError(f"{name} has {stop - start:,} bytes for the shape {shape}")
-            tensors[name] = StoredTensor(path, dtype, shape, 8 + length + start)
+            tensors[name] = StoredTensor(path, dtype, shape, data_start + start)
     except OSError as error:
         raise CheckpointError(f"{path} cannot be read: {error}") from None
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:

@@ -19,13 +19,18 @@ from hpcai.errors import CheckpointError
 class ArrayLibrary(NamedTuple):
     """What tracking needs of a library's arrays.
 
-    traits(x): what a new array must know besides its values.
-    Raises: TypeError, with the reason, if `x` cannot be saved. dtype(x): as numpy's.
-    host(x): the values as a numpy array, which may be a view.
-    copy(x, spare): a copy in the same library; spare is None, or an earlier copy of the same shape
-    and dtype. write(x, values): put numpy's values into `x`, and return whether that is possible.
-    make(values, traits, like): a new array with numpy's values; like is None, or an array on whose
-    device it belongs.
+    Attributes:
+        module: the library's module.
+        array_class: the name of its array class.
+        traits: `traits(x)` returns what a new array must know besides its values. It raises
+            TypeError, with the reason, if `x` cannot be saved.
+        dtype: `dtype(x)` returns the dtype as numpy's.
+        host: `host(x)` returns the values as a numpy array, which may be a view.
+        copy: `copy(x, spare)` returns a copy in the same library. `spare` is None, or an earlier
+            copy of the same shape and dtype whose memory may be reused.
+        write: `write(x, values)` puts numpy values into `x`, and returns whether that was possible.
+        make: `make(values, traits, like)` returns a new array with these numpy values. `like` is
+            None, or an array on whose device it belongs.
     """
 
     module: str
@@ -83,7 +88,8 @@ def _numpy_write(x: Array, values: Array) -> bool:
 
 def _cupy_make(values: Array, traits: Sequence[str], like: Any) -> Any:
     cupy = sys.modules["cupy"]
-    with cupy.cuda.Device() if like is None else like.device:
+    device = cupy.cuda.Device() if like is None else like.device
+    with device:
         return cupy.array(values)
 
 
@@ -129,9 +135,9 @@ def _tensor_of(values: Array) -> Any:
     copy = np.array(values, order="C")
     if values.dtype.isbuiltin == 1:
         return torch.from_numpy(copy)
-    return torch.from_numpy(copy.view(f"i{values.itemsize}")).view(
-        getattr(torch, values.dtype.name)
-    )
+    # PyTorch does not take dtypes such as bf16 from numpy, so they pass as integers.
+    as_integers = torch.from_numpy(copy.view(f"i{values.itemsize}"))
+    return as_integers.view(getattr(torch, values.dtype.name))
 
 
 def _torch_write(x: Any, values: Array) -> bool:
@@ -142,7 +148,7 @@ def _torch_write(x: Any, values: Array) -> bool:
         return False
     x.detach().copy_(_tensor_of(values))
     if x.is_leaf and x.grad is not None:
-        # a step that is made again must not add to the gradient of its first attempt
+        # A repeated step must not add to the gradient of its first attempt.
         x.grad.detach().zero_()
     return True
 
@@ -180,75 +186,59 @@ def _jax_make(values: Array, traits: Sequence[str], like: Any) -> Any:
     jax = sys.modules["jax"]
     array = jax.numpy.asarray(np.array(values))
     if "weak_type" in traits:  # only a Python number makes a weak type, and an update keeps it
-        array = jax.numpy.full(values.shape, values.dtype.type(0).item()).at[...].set(array)
+        zero = values.dtype.type(0).item()
+        array = jax.numpy.full(values.shape, zero).at[...].set(array)
     if like is not None and like.committed and like.shape == values.shape:
         return jax.device_put(array, like.sharding)
     return array
 
 
-def _own_dtype(x: Any) -> np.dtype:
+def _plain_dtype(x: Any) -> np.dtype:
     return x.dtype
 
 
-LIBRARIES = {
-    library.module: library
-    for library in (
-        ArrayLibrary(
-            "numpy",
-            "ndarray",
-            _numpy_traits,
-            _own_dtype,
-            np.asarray,
-            _numpy_copy,
-            _numpy_write,
-            lambda x, *_: np.array(x),
-        ),
-        ArrayLibrary(
-            "cupy",
-            "ndarray",
-            _numpy_traits,
-            _own_dtype,
-            to_host,
-            _numpy_copy,
-            _numpy_write,
-            _cupy_make,
-        ),
-        ArrayLibrary(
-            "torch",
-            "Tensor",
-            _torch_traits,
-            lambda x: _torch_dtype(x.dtype),
-            _torch_host,
-            _torch_copy,
-            _torch_write,
-            _torch_make,
-        ),
-        # JAX's arrays do not change, but a step may donate them.
-        ArrayLibrary(
-            "jax",
-            "Array",
-            _jax_traits,
-            _own_dtype,
-            np.asarray,
-            lambda x, _: x.copy(),
-            lambda *_: False,
-            _jax_make,
-        ),
-    )
-}
+_NUMPY = ArrayLibrary(
+    module="numpy",
+    array_class="ndarray",
+    traits=_numpy_traits,
+    dtype=_plain_dtype,
+    host=np.asarray,
+    copy=_numpy_copy,
+    write=_numpy_write,
+    make=lambda values, traits, like: np.array(values),
+)
+_CUPY = _NUMPY._replace(module="cupy", host=to_host, make=_cupy_make)
+_TORCH = ArrayLibrary(
+    module="torch",
+    array_class="Tensor",
+    traits=_torch_traits,
+    dtype=lambda x: _torch_dtype(x.dtype),
+    host=_torch_host,
+    copy=_torch_copy,
+    write=_torch_write,
+    make=_torch_make,
+)
+_JAX = ArrayLibrary(
+    module="jax",
+    array_class="Array",
+    traits=_jax_traits,
+    dtype=_plain_dtype,
+    host=np.asarray,
+    copy=lambda x, spare: x.copy(),  # JAX's arrays do not change, but a step may donate them
+    write=lambda x, values: False,
+    make=_jax_make,
+)
+
+LIBRARIES = {library.module: library for library in (_NUMPY, _CUPY, _TORCH, _JAX)}
 
 
 @functools.lru_cache(256)
 def library_of(cls: type) -> ArrayLibrary | None:
     """Return the library whose arrays have this class; None if there is none."""
-    return next(
-        (
-            library
-            for library in LIBRARIES.values()
-            if is_of(cls, library.module, library.array_class)
-        ),
-        None,
-    )
+    for library in LIBRARIES.values():
+        if is_of(cls, library.module, library.array_class):
+            return library
+    return None
 
 
 def _library(x: Any) -> ArrayLibrary:
@@ -274,7 +264,7 @@ def as_bytes(values: Array) -> Array:
 
 
 def copied(x: Any, spare: Any) -> Any:
-    """Return a copy of an array. spare: None or an earlier copy, whose memory is used if it fits."""
+    """Return a copy of an array, in the memory of the earlier copy `spare` if that fits."""
     fits = (
         spare is not None
         and _library(spare) is _library(x)

@@ -1,6 +1,4 @@
-"""How state is spread over the ranks: replicated, unless `sharded` or `per_rank` declares
-otherwise.
-"""
+"""How state is spread over the ranks: replicated, unless declared `sharded` or `per_rank`."""
 
 from __future__ import annotations
 
@@ -15,7 +13,12 @@ MAX_DIMS = 64
 
 
 class Declaration(NamedTuple):
-    """How the state of one name is spread. axis: of sharded state. merge: of per-rank state."""
+    """How the state of one name is spread.
+
+    Attributes:
+        axis: the axis along which sharded state is split.
+        merge: the rule by which per-rank state goes to another number of ranks.
+    """
 
     spread: Literal["replicated", "sharded", "per rank", "a reducer"] = "replicated"
     axis: int | None = None
@@ -23,9 +26,7 @@ class Declaration(NamedTuple):
 
     @property
     def is_own(self) -> bool:
-        """Whether each rank has a whole value of its own, which is not compared with that of
-        others.
-        """
+        """Whether each rank has its own whole value, which is not compared with that of others."""
         return self.spread in ("per rank", "a reducer")
 
 
@@ -44,8 +45,9 @@ class Declared:
 
 @runtime_checkable
 class ShardedObject(Protocol):
-    """An object that is sharded without a declaration: its `state_dict` has this rank's parts among
-    the ranks of `comm`.
+    """An object that is sharded without a declaration.
+
+    Its `state_dict` has this rank's parts among the ranks of `comm`.
     """
 
     comm: Communicator
@@ -63,7 +65,7 @@ def sharded(value: Any, axis: int = 0) -> Declared:
     Args:
         value: an array, or a nest of arrays. Its numbers, texts and arrays without dimensions are
             replicated.
-        axis: along which the arrays are cut.
+        axis: the axis along which the arrays are split.
     Raises: UsageError.
     """
     require(axis=(axis, integer(-MAX_DIMS, MAX_DIMS - 1)))

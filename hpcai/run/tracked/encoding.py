@@ -21,17 +21,13 @@ SHARED = "state.shared"
 """The checkpoint's array of bytes that all ranks have: arrays, and then the index."""
 
 PARTS = "state.parts"
-"""The checkpoint's array of bytes that single ranks have: sharded arrays, and the records of
-per-rank state.
-"""
+"""The checkpoint's array of bytes that single ranks have: sharded arrays and per-rank records."""
 
 RECORD = "record"
 """Stands for the record of a rank, in an ArrayAddress."""
 
 RECORD_FIELDS = 3
-"""A rank's row in a table of records has three int64: where its record starts, where its JSON
-starts, and where both stop.
-"""
+"""A rank's row in a table of records has three int64: its start, its JSON's start, and its end."""
 
 MIN_JSON_BYTES = 256
 
@@ -39,9 +35,11 @@ MIN_JSON_BYTES = 256
 class ArrayAddress(NamedTuple):
     """Where an array is stored.
 
-    area: SHARED or RECORD, where `at` counts from the first byte of its name or record; or PARTS,
-        where the array has the axis first along which it is cut.
-    shape: of the whole array.
+    Attributes:
+        area: SHARED, RECORD or PARTS. In PARTS the array is stored with its sharded axis first.
+        at: the offset in bytes. In SHARED and RECORD it counts from the start of the array's name
+            or record.
+        shape: the shape of the whole array.
     """
 
     area: str
@@ -60,7 +58,7 @@ class ArrayAddress(NamedTuple):
 
 
 def encode(tree: StateNode, path: str, addresses: dict[str, ArrayAddress]) -> list[Any]:
-    """Return a tree as JSON values. addresses: of its arrays, by path."""
+    """Return a tree as JSON values. `addresses` says where its arrays are, by path."""
     if tree.kind == ARRAY:
         return [ARRAY, addresses[path], tree.traits]
     members = [
@@ -80,15 +78,13 @@ def decode(encoded: list[Any], content_at: Callable[[ArrayAddress], Any]) -> Sta
         if rest[0] not in arrays.LIBRARIES:
             raise ValueError(f"an array of {rest[0]!r}")
         address = ArrayAddress(*content)
-        _dtype(address.dtype)
+        _checked_dtype(address.dtype)
         return StateNode(ARRAY, content_at(address), traits=tuple(rest))
     if kind != PLAIN and kind not in KINDS:
         raise ValueError(f"a value of the kind {kind!r}")
-    return StateNode(
-        kind,
-        _decode_plain(content),
-        {_decode_plain(key): decode(member, content_at) for key, member in rest},
-    )
+    plain_content = _decode_plain(content)
+    members = {_decode_plain(key): decode(member, content_at) for key, member in rest}
+    return StateNode(kind, plain_content, members)
 
 
 def json_bytes(value: Any) -> Array:
@@ -97,12 +93,11 @@ def json_bytes(value: Any) -> Array:
     Spaces pad it to a power of two, so that most checkpoints reuse the memory of the one before.
     """
     text = json.dumps(value, separators=(",", ":")).encode()
-    return np.frombuffer(
-        text.ljust(max(MIN_JSON_BYTES, 1 << (len(text) - 1).bit_length())), np.int8
-    )
+    power_of_two = 1 << (len(text) - 1).bit_length()
+    return np.frombuffer(text.ljust(max(MIN_JSON_BYTES, power_of_two)), np.int8)
 
 
-def _dtype(name: str) -> np.dtype:
+def _checked_dtype(name: str) -> np.dtype:
     dtype = np.dtype(name)
     if dtype.hasobject:
         raise ValueError(f"an array of {dtype}")
@@ -125,7 +120,7 @@ def _encode_plain(value: Any) -> Any:
 
 
 _DECODERS: dict[str, Callable[..., Any]] = {
-    "numpy": lambda dtype, digits: np.frombuffer(bytes.fromhex(digits), _dtype(dtype))[0],
+    "numpy": lambda dtype, digits: np.frombuffer(bytes.fromhex(digits), _checked_dtype(dtype))[0],
     "tuple": lambda *members: tuple(map(_decode_plain, members)),
     "complex": complex,
     "bytes": bytes.fromhex,

@@ -11,7 +11,7 @@ import numpy as np
 class GeneratorType(NamedTuple):
     """A class of generators.
 
-    algorithm(generator): its name, since the state of one does not fit another.
+    `algorithm(generator)` returns its algorithm's name, since the state of one fits no other.
     """
 
     module: str
@@ -32,6 +32,11 @@ def _set_numpy_state(generator: np.random.Generator, state: dict[str, Any]) -> N
     generator.bit_generator.state = state
 
 
+def _seed_numpy(generator: np.random.Generator, seed: int) -> None:
+    fresh = type(generator.bit_generator)(seed)
+    generator.bit_generator.state = fresh.state
+
+
 GENERATORS = (
     GeneratorType(
         "numpy.random",
@@ -39,9 +44,7 @@ GENERATORS = (
         algorithm=lambda generator: type(generator.bit_generator).__name__,
         get_state=lambda generator: generator.bit_generator.state,
         set_state=_set_numpy_state,
-        seed=lambda generator, seed: _set_numpy_state(
-            generator, type(generator.bit_generator)(seed).state
-        ),
+        seed=_seed_numpy,
     ),
     GeneratorType(
         "numpy.random",

@@ -20,16 +20,18 @@ class StateRanks(CommunicatorRanks):
     """All methods are collective. `on_all` raises the same error on all ranks."""
 
     def on_all(self, work: Callable[[], T], activity: str = "") -> T:
-        """As for a loader, but without a heartbeat, since a user's `state_dict` may call
-        collectives.
+        """Run `work` on all ranks, and raise the lowest rank's error on all.
+
+        Unlike a loader's, it has no heartbeat, since a user's `state_dict` may call collectives.
         """
         if self.size == 1:
             return work()
         try:
             result = work()
         except Exception as error:
-            rank, first_error = votes.first(self, (self.rank, picklable_error(error)))  # type: ignore[misc]
-            if rank == self.rank:
+            report = (self.rank, picklable_error(error))
+            first_rank, first_error = votes.first(self, report)  # type: ignore[misc]
+            if first_rank == self.rank:
                 raise
             raise first_error from None
         if failure := votes.first(self, None):
@@ -39,13 +41,13 @@ class StateRanks(CommunicatorRanks):
     def offsets(self, lengths: Sequence[int]) -> tuple[list[int], list[int]]:
         """Return for each of these lengths its sum over the lower ranks, and over all ranks.
 
-        Costs log P messages.
+        It is a prefix sum by recursive doubling, which costs log P messages.
         """
-        own = np.array(lengths, np.int64)
-        sums = own.copy()
-        received = np.empty_like(own)
+        local = np.array(lengths, np.int64)
+        sums = local.copy()
+        received = np.empty_like(local)
         distance = 1
-        while distance < self.size and own.size:
+        while distance < self.size and local.size:
             messages = self.messages
             pending = []
             if self.rank >= distance:
@@ -57,26 +59,25 @@ class StateRanks(CommunicatorRanks):
             if self.rank >= distance:
                 sums += received
             distance *= 2
-        totals = self.comm.broadcast(sums.copy(), self.size - 1) if own.size else own
-        return (sums - own).tolist(), totals.tolist()
+        totals = self.comm.broadcast(sums.copy(), self.size - 1) if local.size else local
+        return (sums - local).tolist(), totals.tolist()
 
     def difference(self, digests: Mapping[str, str]) -> str:
-        """Name a path whose digest differs between rank 0 and another rank, and that rank; empty if
-        there is none.
-        """
-        own = digest_of_all(digests)
-        if not votes.any_true(self.comm, self.comm.broadcast_object(own) != own):
+        """Return a message about a path whose digest differs from rank 0's on some rank, or ""."""
+        overall = digest_of_all(digests)
+        if not votes.any_true(self.comm, self.comm.broadcast_object(overall) != overall):
             return ""
-        of_root = self.comm.broadcast_object(digests)
-        paths = [path for path in {**of_root, **digests} if of_root.get(path) != digests.get(path)]
-        if not paths:
-            return votes.first(self.comm, "") or ""
-        more = f" (as {counted(len(paths) - 1, 'more member')})" if paths[1:] else ""
-        found = (
-            f"{paths[0]}: expected the same on all ranks, got another value on rank {self.rank} "
-            f"than on rank 0{more}"
-        )
-        return votes.first(self.comm, found) or ""
+        on_root = self.comm.broadcast_object(digests)
+        paths = [path for path in {**on_root, **digests} if on_root.get(path) != digests.get(path)]
+        message = ""
+        if paths:
+            message = (
+                f"{paths[0]}: expected the same on all ranks, got another value on rank "
+                f"{self.rank} than on rank 0"
+            )
+        if len(paths) > 1:
+            message += f" (as {counted(len(paths) - 1, 'more member')})"
+        return votes.first(self.comm, message) or ""
 
     def common(self, digests: Mapping[str, str]) -> set[str]:
         """Return the paths that have the same digest on all ranks."""

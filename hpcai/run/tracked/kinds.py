@@ -1,6 +1,4 @@
-"""The kinds of values that a run can track: how each is taken apart into a tree, and put together
-again.
-"""
+"""The kinds of values that a run can track, and how each is split into a tree and joined again."""
 
 from __future__ import annotations
 
@@ -45,14 +43,15 @@ PARAMETERS = "parameters"
 class StateKind(NamedTuple):
     """A kind of value that has members.
 
-    matches(cls): whether values of a class have this kind.
-    split(value): its parts.
-    Raises: TypeError, with the reason, if it cannot be saved.
-    join(source, content, members): the value with these parts: `source` itself if that can be
-    changed. None: there is none.
-    needs_source: whether only the program can make such a value.
-    exports: whether the members are a copy of the value's state, which is loaded as a whole.
-    is_random: whether its content may be a NewSeed.
+    Attributes:
+        matches: `matches(cls)` returns whether values of a class have this kind.
+        split: `split(value)` returns its content and members. It raises TypeError, with the reason,
+            if the value cannot be saved.
+        join: `join(source, content, members)` returns the value with these parts. That is the
+            program's object `source` itself if it can be changed. `source` may be None.
+        needs_source: whether only the program can make such a value.
+        exports: whether the members are a copy of the value's state, which is loaded as a whole.
+        is_random: whether its content may be a NewSeed.
     """
 
     matches: Callable[[type], bool]
@@ -101,27 +100,32 @@ def _dict_kind(cls: type) -> StateKind:
 
 def _split_sequence(value: Iterable[Any]) -> Parts:
     items = list(value)
-    if all(map(_is_plain_type, set(map(type, items)))):  # a long list of losses stays one node
+    item_types = set(map(type, items))
+    if all(map(_is_plain_type, item_types)):  # a long list of losses stays one node
         return items, NO_MEMBERS
     return None, dict(enumerate(items))
 
 
 def _items(content: list[Any] | None, members: Members) -> list[Any]:
-    return [members[index] for index in range(len(members))] if content is None else list(content)
+    """Return the items of a sequence, from the parts that `_split_sequence` made."""
+    if content is not None:
+        return list(content)
+    return [members[index] for index in range(len(members))]
 
 
-def _refilled(container: Any, items: list[Any]) -> Any:
+def _refill(container: Any, items: list[Any]) -> Any:
     container.clear()
     container.extend(items)
     return container
 
 
 def _join_list(source: Any, content: list[Any] | None, members: Members) -> Any:
-    return _refilled([] if source is None else source, _items(content, members))
+    return _refill([] if source is None else source, _items(content, members))
 
 
 def _join_tuple(source: Any, content: list[Any] | None, members: Members) -> Any:
-    return (tuple if source is None else type(source))(_items(content, members))
+    cls = tuple if source is None else type(source)
+    return cls(_items(content, members))
 
 
 def _split_deque(value: collections.deque[Any]) -> Parts:
@@ -129,9 +133,8 @@ def _split_deque(value: collections.deque[Any]) -> Parts:
 
 
 def _join_deque(source: Any, maxlen: int | None, members: Members) -> Any:
-    return _refilled(
-        collections.deque(maxlen=maxlen) if source is None else source, members["items"]
-    )
+    target = collections.deque(maxlen=maxlen) if source is None else source
+    return _refill(target, members["items"])
 
 
 def _split_set(value: set[Any]) -> Parts:
@@ -193,18 +196,19 @@ def _join_pytree(source: Any, content: str, members: Members) -> Any:
     return definition.unflatten(members[key] for key in children)
 
 
-def _split_key(key: Any) -> Parts:
+def _split_prng_key(key: Any) -> Parts:
     arrays.require_present(key)
     random = sys.modules["jax"].random
     return str(random.key_impl(key)), {"data": random.key_data(key)}
 
 
-def _join_key(source: Any, content: str | NewSeed, members: Members) -> Any:
+def _join_prng_key(source: Any, content: str | NewSeed, members: Members) -> Any:
     random = sys.modules["jax"].random
     data = members["data"]
     if isinstance(content, NewSeed):
         data = np.random.SeedSequence(content.seed).generate_state(data.size).reshape(data.shape)
-        return random.wrap_key_data(data, impl=None if source is None else random.key_impl(source))
+        impl = None if source is None else random.key_impl(source)
+        return random.wrap_key_data(data, impl=impl)
     return random.wrap_key_data(data, impl=content)
 
 
@@ -217,9 +221,9 @@ def _generator_kind(generator: GeneratorType) -> StateKind:
         return source
 
     return StateKind(
-        lambda cls: arrays.is_of(cls, generator.module, generator.name),
-        lambda value: (generator.algorithm(value), {"state": generator.get_state(value)}),
-        join,
+        matches=lambda cls: arrays.is_of(cls, generator.module, generator.name),
+        split=lambda value: (generator.algorithm(value), {"state": generator.get_state(value)}),
+        join=join,
         needs_source=True,
         exports=True,
         is_random=True,
@@ -242,7 +246,7 @@ def _split_object(value: Any) -> Parts:
         )
     members: dict[Hashable, Any] = {"state_dict": value.state_dict()}
     if arrays.is_of(type(value), "torch.optim", "Optimizer"):
-        # its state meets the parameters by position, unchecked
+        # load_state_dict matches an optimizer's state to the parameters by position, unchecked.
         members[PARAMETERS] = [
             str(tuple(x.shape)) for group in value.param_groups for x in group["params"]
         ]
@@ -251,10 +255,9 @@ def _split_object(value: Any) -> Parts:
 
 def _join_object(source: Any, content: None, members: Members) -> Any:
     source.load_state_dict(members["state_dict"])
-    if arrays.is_of(type(source), "torch.nn", "Module") or arrays.is_of(
-        type(source), "torch.optim", "Optimizer"
-    ):
-        # a step that is made again must not add to the gradients of its first attempt
+    is_module = arrays.is_of(type(source), "torch.nn", "Module")
+    if is_module or arrays.is_of(type(source), "torch.optim", "Optimizer"):
+        # A repeated step must not add to the gradients of its first attempt.
         source.zero_grad(set_to_none=False)
     return source
 
@@ -266,8 +269,8 @@ def _subclass_of(base: type) -> Callable[[type], bool]:
 KINDS: dict[str, StateKind] = {
     KEY: StateKind(
         lambda cls: cls.__name__ == "PRNGKeyArray",
-        _split_key,
-        _join_key,
+        _split_prng_key,
+        _join_prng_key,
         exports=True,
         is_random=True,
     ),
@@ -345,73 +348,71 @@ def describe(value: Any, name: str, keys: KeyPath = ()) -> StateNode:
         if kind == ARRAY:
             library = arrays.library_of(cls)
             assert library is not None
-            return StateNode(
-                ARRAY, value, NO_MEMBERS, value, (library.module, *library.traits(value))
-            )
+            traits = (library.module, *library.traits(value))
+            return StateNode(ARRAY, content=value, source=value, traits=traits)
         content, members = KINDS[kind].split(value)
     except (TypeError, NotImplementedError) as error:
         raise UsageError(
             f"{spelled(name, keys)}: expected state that can be saved, got {one_line(error)}"
         ) from None
-    return StateNode(
-        kind,
-        content,
-        {key: describe(member, name, (*keys, key)) for key, member in members.items()},
-        value,
-    )
+    children = {key: describe(member, name, (*keys, key)) for key, member in members.items()}
+    return StateNode(kind, content, children, source=value)
 
 
-def restore(own: StateNode | None, saved: StateNode, in_place: bool = True) -> Any:
+def restore(current: StateNode | None, saved: StateNode, in_place: bool = True) -> Any:
     """Return the value of a saved tree, in the program's objects as far as they can be changed.
 
-    own: the program's tree at this path; None if it has nothing there.
-    in_place: False within what an object exports, which may share containers and arrays with the
-    object.
+    Args:
+        own: the program's tree at this path; None if it has nothing there.
+        saved: the saved tree.
+        in_place: False within what an object exports, which may share containers and arrays with
+            the object.
     """
     if saved.kind == PLAIN:
         return saved.content
     if saved.kind == ARRAY:
-        return _restore_array(
-            own if own is not None and own.kind == ARRAY else None, saved, in_place
-        )
+        is_array = current is not None and current.kind == ARRAY
+        return _restore_array(current if is_array else None, saved, in_place)
     kind = KINDS[saved.kind]
-    own_members = NO_MEMBERS if own is None else own.members
+    current_members = NO_MEMBERS if current is None else current.members
     keys = list(saved.members)
     if saved.kind != "OrderedDict":
-        keys = _in_own_order(own_members, keys)
+        keys = _in_current_order(current_members, keys)
     members = {
-        key: restore(own_members.get(key), saved.members[key], in_place and not kind.exports)
+        key: restore(current_members.get(key), saved.members[key], in_place and not kind.exports)
         for key in keys
     }
-    return kind.join(_source_for(own, saved, in_place), saved.content, members)
+    return kind.join(_source_for(current, saved, in_place), saved.content, members)
 
 
-def _in_own_order(own_members: Members, keys: list[Hashable]) -> list[Hashable]:
-    """Return the saved keys; in the program's order if it has the same, since it may pair two dicts
-    by their order.
+def _in_current_order(current_members: Members, keys: list[Hashable]) -> list[Hashable]:
+    """Return the saved keys, in the program's order if it has the same keys.
+
+    A program may pair two dicts by their order.
     """
-    return list(own_members) if own_members.keys() == set(keys) else keys
+    return list(current_members) if current_members.keys() == set(keys) else keys
 
 
-def _source_for(own: StateNode | None, saved: StateNode, in_place: bool) -> Any:
+def _source_for(current: StateNode | None, saved: StateNode, in_place: bool) -> Any:
     """Return the object that takes the saved members; None if a new one must be made."""
-    if own is None or not (own.kind == saved.kind or {own.kind, saved.kind} <= DICTS):
+    if current is None:
+        return None
+    are_both_dicts = {current.kind, saved.kind} <= DICTS
+    if current.kind != saved.kind and not are_both_dicts:
         return None
     if in_place or KINDS[saved.kind].exports:
-        return own.source
-    # keeps a defaultdict's factory, and the attributes of PyTorch's state dicts
-    return copy.copy(own.source)
+        return current.source
+    # A copy keeps a defaultdict's factory, and the attributes of PyTorch's state dicts.
+    return copy.copy(current.source)
 
 
-def _restore_array(own: StateNode | None, saved: StateNode, in_place: bool) -> Any:
+def _restore_array(current: StateNode | None, saved: StateNode, in_place: bool) -> Any:
     values = arrays.host(saved.content)
-    if own is None:
+    if current is None:
         return arrays.LIBRARIES[saved.traits[0]].make(values, saved.traits, None)
-    library = arrays.LIBRARIES[own.traits[0]]
-    if (
-        in_place
-        and arrays.form(own.source) == arrays.form(values)
-        and library.write(own.source, values)
-    ):
-        return own.source
-    return library.make(values, saved.traits, own.source)
+    library = arrays.LIBRARIES[current.traits[0]]
+    if in_place and arrays.form(current.source) == arrays.form(values):
+        was_written = library.write(current.source, values)
+        if was_written:
+            return current.source
+    return library.make(values, saved.traits, current.source)

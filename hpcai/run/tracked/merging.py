@@ -5,7 +5,6 @@ Merged trees have numpy's arrays, and no sources.
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
 
@@ -33,9 +32,12 @@ UNCHANGED = StateNode("unchanged", members={})
 
 
 class PartialMerge(NamedTuple):
-    """The merge of a number or an array over so many `ranks`.
+    """A number or an array, merged over some of the ranks.
 
-    values: floats have 64 bits. like: a value of the result's type.
+    Attributes:
+        values: the merged values; floats have 64 bits.
+        ranks: the number of ranks merged so far.
+        like: a value of the result's type.
     """
 
     values: Any
@@ -46,10 +48,9 @@ class PartialMerge(NamedTuple):
 def _mean(a: PartialMerge, b: PartialMerge) -> Any:
     if np.array_equal(a.values, b.values):  # also long integers stay exact
         return a.values
+    ranks = a.ranks + b.ranks
     with np.errstate(invalid="ignore"):
-        mean = a.values * (a.ranks / (a.ranks + b.ranks)) + b.values * (
-            b.ranks / (a.ranks + b.ranks)
-        )
+        mean = a.values * (a.ranks / ranks) + b.values * (b.ranks / ranks)
     return np.where(a.values == b.values, a.values, mean)
 
 
@@ -70,21 +71,18 @@ def is_only_random(tree: StateNode) -> bool:
     """Return whether a tree has nothing but generators and keys, for which no rule is needed."""
     if is_random(tree):
         return True
-    return (
-        tree.kind not in (ARRAY, PLAIN)
-        and not isinstance(tree.content, list)
-        and all(map(is_only_random, tree.members.values()))
-    )
+    has_values = tree.kind in (ARRAY, PLAIN) or isinstance(tree.content, list)
+    return not has_values and all(map(is_only_random, tree.members.values()))
 
 
 def reseeded(tree: StateNode, path: str, occasion: str, rank: int) -> StateNode:
     """Return a tree whose generators begin new streams.
 
-    occasion: differs between the resumes of a run.
+    `occasion` is mixed into the seeds, and differs between the resumes of a run.
     """
     if is_random(tree):
         digest = digest_of_text(f"{digest_of_all(digests(tree, path))} {occasion}")
-        # the low bits, which all generators use, differ
+        # Adding the rank changes the low bits, which all generators use.
         return tree._replace(content=NewSeed(int(digest[:15], 16) + rank))
     members = {
         key: reseeded(member, path_of(path, key), occasion, rank)
@@ -98,11 +96,11 @@ def summed(trees: Sequence[StateNode], like: StateNode, name: str) -> StateNode:
 
     Raises: CheckpointError.
     """
-    total = _folded([_opened(tree, name, ()) for tree in trees], "sum", name)
+    total = _merge_all([_begin_merge(tree, name, ()) for tree in trees], "sum", name)
     if total is None:
-        total = _zeroed(_opened(like, name, ()))
+        total = _with_zeros(_begin_merge(like, name, ()))
     form = trees[0] if trees else like
-    return _closed(total, form)
+    return _finish_merge(total, form)
 
 
 def reduced(
@@ -115,70 +113,72 @@ def reduced(
 ) -> StateNode:
     """Return the mean, max or min of all ranks' trees. Collective.
 
-    Raises: CheckpointError, on all ranks.
+    `like` gives the members that are not merged: generators, and the arrays at the paths `common`.
 
-    like: gives the members that are not merged: generators, and the arrays at the paths `common`.
+    Raises: CheckpointError, on all ranks.
     """
-    own = ranks.on_all(lambda: _folded([_opened(tree, name, common) for tree in trees], rule, name))
-    total = ranks.comm.allreduce_object(
-        own, lambda a, b: _folded([tree for tree in (a, b) if tree is not None], rule, name)
-    )
+
+    def merge_local() -> StateNode | None:
+        return _merge_all([_begin_merge(tree, name, common) for tree in trees], rule, name)
+
+    def merge_pair(a: StateNode | None, b: StateNode | None) -> StateNode | None:
+        return _merge_all([tree for tree in (a, b) if tree is not None], rule, name)
+
+    total = ranks.comm.allreduce_object(ranks.on_all(merge_local), merge_pair)
     assert total is not None
-    return _closed(total, like)
+    return _finish_merge(total, like)
 
 
 def of_first(ranks: StateRanks, tree: StateNode) -> StateNode:
     """Return rank 0's tree, but with this rank's generators. Collective."""
     first = ranks.comm.broadcast_object(_without_sources(tree) if ranks.rank == 0 else None)
     assert first is not None
-    return ranks.on_all(lambda: _closed(first, tree))
+    return ranks.on_all(lambda: _finish_merge(first, tree))
 
 
 def _without_sources(node: StateNode) -> StateNode:
     if is_random(node):
         return UNCHANGED
     content = arrays.host(node.content) if node.kind == ARRAY else node.content
-    return StateNode(
-        node.kind,
-        content,
-        {key: _without_sources(member) for key, member in node.members.items()},
-        None,
-        node.traits,
-    )
+    members = {key: _without_sources(member) for key, member in node.members.items()}
+    return StateNode(node.kind, content, members, source=None, traits=node.traits)
 
 
-def _folded(trees: Sequence[StateNode], rule: str, name: str) -> StateNode | None:
-    return (
-        functools.reduce(functools.partial(_combined, rule=rule, path=name), trees)
-        if trees
-        else None
-    )
+def _merge_all(trees: Sequence[StateNode], rule: str, name: str) -> StateNode | None:
+    """Merge trees of PartialMerges from first to last; None if there are none."""
+    if not trees:
+        return None
+    total = trees[0]
+    for tree in trees[1:]:
+        total = _merge_nodes(total, tree, rule, name)
+    return total
 
 
-def _opened(node: StateNode, path: str, common: Collection[str]) -> StateNode:
+def _begin_merge(node: StateNode, path: str, common: Collection[str]) -> StateNode:
     """Return a tree with a PartialMerge for each number and each array of numbers."""
     if is_random(node) or node.kind == LOADER or (node.kind == ARRAY and path in common):
         return UNCHANGED
     content = node.content
     if node.kind in ("list", "tuple") and content is not None:
-        node = StateNode(
-            node.kind, None, {index: StateNode(PLAIN, item) for index, item in enumerate(content)}
-        )
+        # Each item of a list of plain values is merged by itself.
+        items = [StateNode(PLAIN, item) for item in content]
+        node = StateNode(node.kind, None, dict(enumerate(items)))
         content = None
     elif node.kind == ARRAY:
-        content = _partial(arrays.host(content))
+        content = _to_partial_merge(arrays.host(content))
     elif node.kind == PLAIN and isinstance(content, (int, float, complex, np.generic)):
-        content = _partial(content)
+        content = _to_partial_merge(content)
     members = {
-        key: _opened(member, path_of(path, key), common) for key, member in node.members.items()
+        key: _begin_merge(member, path_of(path, key), common)
+        for key, member in node.members.items()
     }
     return StateNode(node.kind, content, members, traits=node.traits)
 
 
-def _partial(value: Any) -> Any:
+def _to_partial_merge(value: Any) -> Any:
     if not isinstance(value, (np.ndarray, np.generic)):
         return PartialMerge(value, 1, type(value)())
-    if value.dtype.kind in "SUMm":
+    if value.dtype.kind in "SUMm":  # strings and times are not merged, but must be equal
         return value
     is_short_float = value.dtype.kind not in "biuc" and value.itemsize < 8
     like = np.zeros((), value.dtype)
@@ -187,58 +187,61 @@ def _partial(value: Any) -> Any:
     return PartialMerge(widened, 1, form)
 
 
-def _combined(a: StateNode, b: StateNode, rule: str, path: str) -> StateNode:
+def _merge_nodes(a: StateNode, b: StateNode, rule: str, path: str) -> StateNode:
     may_lack_keys = a.kind in DICTS and rule != "mean"
     if a.kind != b.kind or (a.members.keys() != b.members.keys() and not may_lack_keys):
-        raise _unmergeable(
+        raise _merge_error(
             path, rule, f"{a.kind} of {len(a.members)}", f"{b.kind} with other members"
         )
     members = {**a.members, **b.members}
     for key in a.members.keys() & b.members.keys():
-        members[key] = _combined(a.members[key], b.members[key], rule, path_of(path, key))
-    return a._replace(content=_combined_content(a.content, b.content, rule, path), members=members)
+        members[key] = _merge_nodes(a.members[key], b.members[key], rule, path_of(path, key))
+    return a._replace(content=_merge_content(a.content, b.content, rule, path), members=members)
 
 
-def _combined_content(a: Any, b: Any, rule: str, path: str) -> Any:
+def _merge_content(a: Any, b: Any, rule: str, path: str) -> Any:
     if not (isinstance(a, PartialMerge) and isinstance(b, PartialMerge)):
-        if type(a) is not type(b) or not (
-            np.array_equal(a, b) if isinstance(a, np.ndarray) else a == b
-        ):
-            raise _unmergeable(path, rule, _shown(a), _shown(b))
+        if not _are_equal(a, b):
+            raise _merge_error(path, rule, _describe(a), _describe(b))
         return a
     if np.shape(a.values) != np.shape(b.values):
-        raise _unmergeable(path, rule, _shown(a), _shown(b))
-    # as where a sum that began as 0 became a float on some ranks
+        raise _merge_error(path, rule, _describe(a), _describe(b))
+    # A sum that began as the integer 0 may have become a float on some ranks only.
     like = b.like if type(a.like) in (bool, int) else a.like
     return PartialMerge(_OPERATIONS[rule](a, b), a.ranks + b.ranks, like)
 
 
-def _shown(content: Any) -> str:
+def _are_equal(a: Any, b: Any) -> bool:
+    if type(a) is not type(b):
+        return False
+    return bool(np.array_equal(a, b) if isinstance(a, np.ndarray) else a == b)
+
+
+def _describe(content: Any) -> str:
     if isinstance(content, PartialMerge):
         return f"numbers of shape {np.shape(content.values)}"
     return array_form(content) if isinstance(content, np.ndarray) else short_repr(content)
 
 
-def _unmergeable(path: str, rule: str, a: str, b: str) -> CheckpointError:
+def _merge_error(path: str, rule: str, a: str, b: str) -> CheckpointError:
     return CheckpointError(
         f"{path}: merge={rule!r} expected numbers of the same shape or equal values on all ranks, "
         f"got {a} and {b}; take as many ranks as before, or merge='first' or 'reset'"
     )
 
 
-def _zeroed(node: StateNode) -> StateNode:
+def _with_zeros(node: StateNode) -> StateNode:
     content = node.content
     if isinstance(content, PartialMerge):
         content = content._replace(values=np.zeros_like(content.values))
-    return node._replace(
-        content=content, members={key: _zeroed(member) for key, member in node.members.items()}
-    )
+    members = {key: _with_zeros(member) for key, member in node.members.items()}
+    return node._replace(content=content, members=members)
 
 
-def _closed(node: StateNode, like: StateNode | None) -> StateNode:
+def _finish_merge(node: StateNode, like: StateNode | None) -> StateNode:
     """Return the tree of a finished merge, with the former types.
 
-    like: gives the members that were not merged.
+    `like` gives the members that were not merged.
     """
     if node.kind == UNCHANGED.kind:
         if like is None:
@@ -247,14 +250,18 @@ def _closed(node: StateNode, like: StateNode | None) -> StateNode:
                 "others"
             )
         return like
-    content = _narrowed(node.content) if isinstance(node.content, PartialMerge) else node.content
+    content = (
+        _to_original_type(node.content) if isinstance(node.content, PartialMerge) else node.content
+    )
+    like_members = {} if like is None else like.members
     members = {
-        key: _closed(member, like and like.members.get(key)) for key, member in node.members.items()
+        key: _finish_merge(member, like_members.get(key)) for key, member in node.members.items()
     }
     return node._replace(content=content, members=members)
 
 
-def _narrowed(merge: PartialMerge) -> Any:
+def _to_original_type(merge: PartialMerge) -> Any:
+    """Return the merged values in their original type, rounded if that is an integer."""
     values = np.asarray(merge.values)
     if np.asarray(merge.like).dtype.kind in "biu" and values.dtype.kind == "f":
         values = np.rint(values)

@@ -17,7 +17,7 @@ import numpy as np
 
 from hpcai.checkpoint.assembly import MIN_PORTION_BYTES
 from hpcai.checkpoint.format import BrokenCheckpoint, CheckpointReader
-from hpcai.comm.algorithms.schedule import ceil_div
+from hpcai.core.integers import ceil_div
 from hpcai.core.text import in_bytes, one_line
 from hpcai.core.xp import Array
 from hpcai.errors import CheckpointError
@@ -42,15 +42,15 @@ class DealtBytes:
         spans = reader.spans(array, 0)
         self.nbytes = max((span.stop for _, span in spans), default=0)
         self._ranks = ranks
-        self._holders = min(ranks.size, max(1, len(spans), self.nbytes // MIN_PORTION_BYTES))
-        self._portion = max(1, ceil_div(self.nbytes, self._holders))
-        number = ceil_div(ranks.rank * self._holders, ranks.size)
-        self._start = min(number * self._portion, self.nbytes)
-        length = (
-            min(self._portion, self.nbytes - self._start)
-            if self._holder(number) == ranks.rank
-            else 0
-        )
+        portions = max(1, len(spans), self.nbytes // MIN_PORTION_BYTES)
+        self._holders = min(ranks.size, portions)
+        self._portion_bytes = max(1, ceil_div(self.nbytes, self._holders))
+        # This is the only portion that this rank can hold.
+        portion = ceil_div(ranks.rank * self._holders, ranks.size)
+        self._start = min(portion * self._portion_bytes, self.nbytes)
+        length = 0
+        if self._holder(portion) == ranks.rank:
+            length = min(self._portion_bytes, self.nbytes - self._start)
         try:
             self._held = np.empty(length, np.int8)
         except MemoryError:
@@ -58,9 +58,8 @@ class DealtBytes:
                 f"expected {in_bytes(length)} of memory on each rank for {reader.path}; take more"
             ) from None
         if length:
-            reader.read_into(
-                self._held, array, 0, [slice(self._start, self._start + length)], offset=self._start
-            )
+            held = slice(self._start, self._start + length)
+            reader.read_into(self._held, array, 0, [held], offset=self._start)
 
     def broadcast(self, start: int, stop: int) -> Array:
         """Return the same bytes on all ranks. Collective."""
@@ -68,7 +67,7 @@ class DealtBytes:
         for holder, begin, end in self._pieces(start, stop):
             piece = content[begin - start : end - start]
             if holder == self._ranks.rank:
-                piece[:] = self._own(begin, end)
+                piece[:] = self._local_bytes(begin, end)
             self._ranks.comm.broadcast(piece, holder)
         return content
 
@@ -81,12 +80,14 @@ class DealtBytes:
         for (start, stop), content in zip(ranges, contents, strict=True):
             for holder, begin, end in self._pieces(start, stop):
                 if holder == rank:
-                    content[begin - start : end - start] = self._own(begin, end)
+                    content[begin - start : end - start] = self._local_bytes(begin, end)
                 else:
                     wanted[holder].append((begin, end))
                     targets[holder].append(content[begin - start : end - start])
         if self._ranks.size == 1:
             return contents
+
+        # Send each holder the ranges that this rank needs, and answer the requests of others.
         requests = self._ranks.alltoall(
             {holder: np.array(pieces, np.int64).tobytes() for holder, pieces in wanted.items()}
         )
@@ -101,10 +102,8 @@ class DealtBytes:
         return contents
 
     def _answer(self, request: Array) -> bytes:
-        return b"".join(
-            self._own(begin, end).data
-            for begin, end in request.view(np.int64).reshape(-1, 2).tolist()
-        )
+        ranges = request.view(np.int64).reshape(-1, 2).tolist()
+        return b"".join(self._local_bytes(begin, end).data for begin, end in ranges)
 
     def _holder(self, portion: int) -> int:
         """Return the rank that holds a portion.
@@ -113,14 +112,14 @@ class DealtBytes:
         """
         return portion * self._ranks.size // self._holders
 
-    def _own(self, start: int, stop: int) -> Array:
+    def _local_bytes(self, start: int, stop: int) -> Array:
         return self._held[start - self._start : stop - self._start]
 
     def _pieces(self, start: int, stop: int) -> Iterator[tuple[int, int, int]]:
         """Yield holder, start and stop of the pieces of a range."""
         while start < stop:
-            portion = start // self._portion
-            end = min(stop, (portion + 1) * self._portion, start + PIECE_BYTES)
+            portion = start // self._portion_bytes
+            end = min(stop, (portion + 1) * self._portion_bytes, start + PIECE_BYTES)
             yield self._holder(portion), start, end
             start = end
 
@@ -128,19 +127,22 @@ class DealtBytes:
 class SavedTree(NamedTuple):
     """A name's tree in a checkpoint, or a rank's.
 
-    beginnings: see structure.py. common: the arrays that are stored once.
+    Attributes:
+        initial_digests: those of the structures with which the run began (see structure.py).
+        common: the arrays that are stored once for all ranks.
     """
 
     tree: StateNode
-    beginnings: list[str]
+    initial_digests: list[str]
     common: Sequence[Array] = ()
 
 
 class SavedState:
     """A checkpoint in the memory of the ranks. All methods are collective, and raise on all ranks.
 
-    ranks: the number of ranks that wrote it.
-    index: for each name, its "spread", its "axis", and where it is stored.
+    Attributes:
+        ranks: the number of ranks that wrote it.
+        index: for each name, its "spread", its "axis", and where it is stored.
     """
 
     def __init__(self, reader: CheckpointReader, ranks: StateRanks):
@@ -153,9 +155,11 @@ class SavedState:
         self.step = reader.step
         self.ranks: int = reader.meta["state"]["ranks"]
         self._group = ranks
-        self._shared, self._parts = ranks.comm.on_all(
-            lambda: (DealtBytes(reader, SHARED, ranks), DealtBytes(reader, PARTS, ranks)), slow=True
-        )
+
+        def read_portions() -> tuple[DealtBytes, DealtBytes]:
+            return DealtBytes(reader, SHARED, ranks), DealtBytes(reader, PARTS, ranks)
+
+        self._shared, self._parts = ranks.comm.on_all(read_portions, slow=True)
         text = self._shared.broadcast(reader.meta["state"]["index"], self._shared.nbytes)
         with self._decoding():
             self.index: dict[str, dict[str, Any]] = json.loads(text.tobytes())
@@ -183,8 +187,10 @@ class SavedState:
         return self._parts.fetch(ranges)
 
     def records(self, name: str) -> tuple[SavedTree, list[SavedTree]]:
-        """Return per-rank state: that of the former rank 0 (on as many ranks, this rank's), and
-        those of the former ranks rank, rank + size, and so on.
+        """Return per-rank state.
+
+        Returns: the record of the saved rank 0, or this rank's if the number of ranks is the same;
+            and the records of the saved ranks rank, rank + size, and so on.
         """
         entry = self.index[name]
         group = self._group
@@ -194,10 +200,8 @@ class SavedState:
             table = entry["table"]
             _require_within(self._parts, table, table + self.ranks * row_bytes)
         starts = [table + rank * row_bytes for rank in range(group.rank, self.ranks, group.size)]
-        rows = [
-            row.view(np.int64).tolist()
-            for row in self._parts.fetch([(start, start + row_bytes) for start in starts])
-        ]
+        raw_rows = self._parts.fetch([(start, start + row_bytes) for start in starts])
+        rows = [row.view(np.int64).tolist() for row in raw_rows]
 
         def check_rows() -> None:
             with self._decoding():
@@ -206,16 +210,20 @@ class SavedState:
 
         group.on_all(check_rows)
         contents = self._parts.fetch([(start, stop) for start, _, stop in rows])
-        own = group.on_all(
-            lambda: [self._record(*pair, shared) for pair in zip(rows, contents, strict=True)]
-        )
-        if self.ranks == group.size:
-            return own[0], own
-        row = group.broadcast_object(rows[0] if rows else None)
-        assert row is not None
-        return self._record(row, self._parts.broadcast(row[0], row[2]), shared), own
 
-    def _record(self, row: list[int], content: Array, shared: Array) -> SavedTree:
+        def decode_records() -> list[SavedTree]:
+            pairs = zip(rows, contents, strict=True)
+            return [self._decode_record(row, content, shared) for row, content in pairs]
+
+        local = group.on_all(decode_records)
+        if self.ranks == group.size:
+            return local[0], local
+        first_row = group.broadcast_object(rows[0] if rows else None)
+        assert first_row is not None
+        start, _, stop = first_row
+        return self._decode_record(first_row, self._parts.broadcast(start, stop), shared), local
+
+    def _decode_record(self, row: list[int], content: Array, shared: Array) -> SavedTree:
         common = []
 
         def content_at(address: ArrayAddress) -> Array:
@@ -227,9 +235,8 @@ class SavedState:
         start, text_start, _ = row
         with self._decoding():
             fields = json.loads(content[text_start - start :].tobytes())
-            return SavedTree(
-                encoding.decode(fields["tree"], content_at), fields["beginnings"], common
-            )
+            tree = encoding.decode(fields["tree"], content_at)
+            return SavedTree(tree, fields["beginnings"], common)
 
     @contextlib.contextmanager
     def _decoding(self) -> Iterator[None]:

@@ -20,7 +20,7 @@ _RESUME = "start the job again to resume from its last checkpoint"
 class StateCopy:
     """The tracked values at the start of a step, with the objects that held them.
 
-    size: the number of ranks then.
+    `size` is the number of ranks at that time.
     """
 
     def __init__(
@@ -36,14 +36,14 @@ class StateCopy:
         self._trees: dict[str, StateNode] = {}
         self._reducers: dict[str, Any] = {}
         self._loaders: list[Loader] | None = None
-        self._unbound = ""
+        self._unbound = ""  # the path of a loader that cannot be bound to other ranks
         spares = {} if before is None else before._trees
         for name, value in values.items():
             if declarations[name].spread == "a reducer":
                 value.remember()
                 self._reducers[name] = value
             else:
-                self._trees[name] = _copied(kinds.describe(value, name), spares.get(name))
+                self._trees[name] = _copy_tree(kinds.describe(value, name), spares.get(name))
 
     def restore(self, ranks: StateRanks) -> dict[str, Any]:
         """Return the values, restored and bound to these ranks.
@@ -66,35 +66,35 @@ class StateCopy:
             raise RanksLost(f"the ranks that are left cannot go on: {error}") from None
         for reducer in self._reducers.values():
             reducer.recover(ranks.comm)
-        return self._reducers | {
-            name: kinds.restore(self._trees[name], tree) for name, tree in trees.items()
-        }
+        restored = {name: kinds.restore(self._trees[name], tree) for name, tree in trees.items()}
+        return self._reducers | restored
 
     def _rebind_loaders(self, ranks: StateRanks) -> None:
         for loader in self._loaders or ():
             loader.rebind(ranks.comm)
 
     def _find_loaders(self) -> list[Loader]:
-        """Return the loaders that all ranks share, and note one that cannot be bound to other
-        ranks.
-        """
+        """Return the loaders that all ranks share, and note one that cannot be rebound."""
         found = []
         for name, tree in self._trees.items():
             for path, node in nodes(tree, name):
-                loader = node.source if node.kind == kinds.LOADER else None
-                if node.kind == kinds.OBJECT:
+                if node.kind == kinds.LOADER:
+                    loader = node.source
+                elif node.kind == kinds.OBJECT:
                     loader = loader_within(node.source)
-                    if loader is None and arrays.is_of(
-                        type(node.source), "torch.utils.data", "DataLoader"
-                    ):
+                else:
+                    continue
+                if loader is None:
+                    if arrays.is_of(type(node.source), "torch.utils.data", "DataLoader"):
                         self._unbound = path
-                if loader is not None and loader.feed.ranks.size == self.size:
+                elif loader.feed.ranks.size == self.size:
                     found.append(loader)
-                elif loader is not None and loader.feed.ranks.size > 1:
+                elif loader.feed.ranks.size > 1:
                     self._unbound = path
         return found
 
     def _for_survivors(self, name: str, ranks: StateRanks) -> StateNode:
+        """Return a name's tree for the surviving ranks, merged by its rule. Collective."""
         tree = self._trees[name]
         spread, _, rule = self._declarations[name]
         if spread == "replicated" or ranks.size == self.size or rule == "reset":
@@ -119,29 +119,27 @@ class StateCopy:
         if rule == "first":
             return merging.of_first(ranks, tree)
         on_host = with_arrays(tree, name, lambda _, x: arrays.host(x))
-        return merging.reduced(
-            ranks, rule, [on_host], on_host, name, ranks.common(digests(on_host, name))
-        )
+        common = ranks.common(digests(on_host, name))
+        return merging.reduced(ranks, rule, [on_host], on_host, name, common)
 
 
 def loader_within(value: Any) -> Loader | None:
-    """Return the loader of an object that wraps one, as the data sets and loaders of
-    hpcai.torch.data do.
-    """
+    """Return the loader that an object wraps, as the classes of hpcai.torch.data do."""
     for holder in (value, getattr(value, "dataset", None)):
-        if isinstance(loader := getattr(holder, "loader", None), Loader):
+        loader = getattr(holder, "loader", None)
+        if isinstance(loader, Loader):
             return loader
     return None
 
 
-def _copied(node: StateNode, spare: StateNode | None) -> StateNode:
+def _copy_tree(node: StateNode, spare: StateNode | None) -> StateNode:
+    """Return a tree with copies of the arrays, in the memory of `spare`'s where they fit."""
     if node.kind == ARRAY:
-        copy = arrays.copied(
-            node.content, spare.content if spare is not None and spare.kind == ARRAY else None
-        )
+        spare_array = spare.content if spare is not None and spare.kind == ARRAY else None
+        copy = arrays.copied(node.content, spare_array)
         return StateNode(ARRAY, copy, node.members, node.source, node.traits)
     if not node.members:
         return node
     spares = {} if spare is None else spare.members
-    members = {key: _copied(member, spares.get(key)) for key, member in node.members.items()}
+    members = {key: _copy_tree(member, spares.get(key)) for key, member in node.members.items()}
     return StateNode(node.kind, node.content, members, node.source)

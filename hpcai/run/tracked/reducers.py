@@ -24,14 +24,15 @@ def describe(reducer: GradientReducer, name: str) -> StateNode:
 def read(
     reducer: GradientReducer, ranks: StateRanks, first: StateNode, records: Sequence[StateNode]
 ) -> Any:
-    """Return what `reducer.restore` takes. first, records: as SavedState.records gives them.
+    """Return what `reducer.restore` takes, given the trees from SavedState.records.
 
     Raises: CheckpointError.
     """
     state = kinds.restore(None, first)
     meta = json.loads(state["meta"].tobytes())
-    return reducer.read(
-        meta,
-        state["shared"],
-        lambda rank: kinds.restore(None, records[rank // ranks.size].members["own"]),
-    )
+
+    def read_own(saved_rank: int) -> Any:
+        record = records[saved_rank // ranks.size]  # this rank has every `size`-th record
+        return kinds.restore(None, record.members["own"])
+
+    return reducer.read(meta, state["shared"], read_own)

@@ -32,10 +32,15 @@ from hpcai.run.tracked.tree import (
 
 
 class Restoration(NamedTuple):
-    """apply(): restores a name, and returns its value. beginnings: see structure.py."""
+    """How one name is restored.
+
+    Attributes:
+        apply: restores the name, and returns its value.
+        initial_digests: those of the structures with which the run began (see structure.py).
+    """
 
     apply: Callable[[], Any]
-    beginnings: list[str]
+    initial_digests: list[str]
 
 
 class Resumption:
@@ -47,27 +52,31 @@ class Resumption:
         self._check = RestoreCheck(saved.path)
 
     def prepare(
-        self, name: str, declaration: Declaration, value: Any, own: StateNode
+        self, name: str, declaration: Declaration, value: Any, current: StateNode
     ) -> Restoration:
-        """Return how a name is restored. own: the tree of the program's value.
+        """Return how a name is restored. `current` is the tree of the program's value.
 
         Raises: CheckpointError, DataError.
         """
         self._require_declared_alike(name, declaration)
         if declaration.spread == "a reducer":
-            return self._of_reducer(name, value)
+            return self._prepare_reducer(name, value)
         if declaration.spread == "per rank":
-            fitted = self._of_ranks(name, declaration, own)
+            fitted = self._read_per_rank(name, declaration, current)
         elif declaration.axis is not None:
-            fitted = self._of_parts(name, declaration.axis, own)
+            fitted = self._read_sharded(name, declaration.axis, current)
         else:
             fitted = self.saved.tree(name)
-            self._require_fitting(name, own, fitted)
+            self._require_fitting(name, current, fitted)
         # A program that makes a new pytree in each step may still use its first one, as a reference
         # model.
-        in_place = not (self.was_rebound(name) and _is_of_jax(own, name))
-        target = self._ranks.on_all(lambda: self._check.target(own, fitted.tree, name, in_place))
-        return Restoration(partial(kinds.restore, target, fitted.tree, in_place), fitted.beginnings)
+        in_place = not (self.was_rebound(name) and _is_of_jax(current, name))
+        target = self._ranks.on_all(
+            lambda: self._check.target(current, fitted.tree, name, in_place)
+        )
+        return Restoration(
+            partial(kinds.restore, target, fitted.tree, in_place), fitted.initial_digests
+        )
 
     def was_rebound(self, name: str) -> bool:
         """Return whether the run has given a name another object. Not collective."""
@@ -92,28 +101,24 @@ class Resumption:
         saved = Declaration(entry["spread"], entry["axis"])
         may_now_differ = saved.spread == "replicated" and declaration.spread == "per rank"
         if saved != declaration._replace(merge=None) and not may_now_differ:
-            raise other_state(name, _in_words(saved), _in_words(declaration), self.saved.path)
+            raise other_state(name, _describe(saved), _describe(declaration), self.saved.path)
 
     def _require_fitting(
-        self, name: str, own: StateNode, saved: SavedTree, axis: int | None = None
+        self, name: str, current: StateNode, saved: SavedTree, axis: int | None = None
     ) -> None:
         def check() -> None:
+            current_structure = structure_of(current, name, axis)
+            saved_structure = structure_of(saved.tree, name, axis)
             require_fitting(
-                structure_of(own, name, axis),
-                structure_of(saved.tree, name, axis),
-                saved.beginnings,
-                self.saved.path,
+                current_structure, saved_structure, saved.initial_digests, self.saved.path
             )
 
         self._ranks.on_all(check)
 
-    def _of_reducer(self, name: str, reducer: Any) -> Restoration:
+    def _prepare_reducer(self, name: str, reducer: Any) -> Restoration:
         first, records = self.saved.records(name)
-        loaded = self._ranks.on_all(
-            lambda: reducers.read(
-                reducer, self._ranks, first.tree, [record.tree for record in records]
-            )
-        )
+        trees = [record.tree for record in records]
+        loaded = self._ranks.on_all(lambda: reducers.read(reducer, self._ranks, first.tree, trees))
 
         def apply() -> Any:
             reducer.restore(loaded)
@@ -121,7 +126,7 @@ class Resumption:
 
         return Restoration(apply, [])
 
-    def _of_parts(self, name: str, axis: int, own: StateNode) -> SavedTree:
+    def _read_sharded(self, name: str, axis: int, current: StateNode) -> SavedTree:
         """Return the saved tree with the parts that this rank's arrays ask for."""
         saved = self.saved.tree(name)
         addresses = {
@@ -129,66 +134,73 @@ class Resumption:
             for path, x in array_leaves(saved.tree, name).items()
             if isinstance(x, ArrayAddress)
         }
-        whole = with_arrays(
+        without_values = with_arrays(
             saved.tree, name, lambda path, x: _without_values(x) if path in addresses else x
         )
-        self._require_fitting(name, own, saved._replace(tree=whole), axis)
-        given = array_leaves(own, name)
+        self._require_fitting(name, current, saved._replace(tree=without_values), axis)
+        current_arrays = array_leaves(current, name)
+        lengths = self._ranks.on_all(lambda: self._shard_lengths(addresses, current_arrays, axis))
+        contents = self.saved.parts(self._shard_byte_ranges(addresses, lengths, axis))
 
-        def lengths_of_parts() -> list[int]:
-            for path, address in addresses.items():
-                expected = array_form(_without_values(address), axis)
-                got = (
-                    array_form(given[path], axis)
-                    if path in given and is_cut(given[path], axis)
-                    else "no such array"
-                )
-                if got != expected:
-                    raise other_state(path, f"an array of {expected}", got, self.saved.path)
-            return [given[path].shape[axis] for path in addresses]
-
-        lengths = self._ranks.on_all(lengths_of_parts)
-        starts, totals = self._ranks.offsets(lengths)
-        ranges = []
-        for (path, address), start, length, total in zip(
-            addresses.items(), starts, lengths, totals, strict=True
-        ):
-            if total != address.shape[axis]:
-                expected = (
-                    f"a length of {address.shape[axis]:,} along axis {axis} on all ranks together"
-                )
-                raise other_state(path, expected, f"{total:,}", self.saved.path)
-            row_bytes = math.prod(_row_shape(address, axis)) * np.dtype(address.dtype).itemsize
-            ranges.append(
-                (address.at + start * row_bytes, address.at + (start + length) * row_bytes)
-            )
         parts = {}
-        for (path, address), length, content in zip(
-            addresses.items(), lengths, self.saved.parts(ranges), strict=True
-        ):
+        for path, length, content in zip(addresses, lengths, contents, strict=True):
+            address = addresses[path]
             rows = np.ndarray((length, *_row_shape(address, axis)), address.dtype, content.data)
             parts[path] = np.moveaxis(rows, 0, axis)
         return saved._replace(tree=with_arrays(saved.tree, name, parts.get))
 
-    def _of_ranks(self, name: str, declaration: Declaration, own: StateNode) -> SavedTree:
+    def _shard_lengths(
+        self, addresses: dict[str, ArrayAddress], current_arrays: dict[str, Any], axis: int
+    ) -> list[int]:
+        """Return the length along `axis` of this rank's part of each array. Not collective."""
+        for path, address in addresses.items():
+            expected = array_form(_without_values(address), axis)
+            got = "no such array"
+            if path in current_arrays and is_cut(current_arrays[path], axis):
+                got = array_form(current_arrays[path], axis)
+            if got != expected:
+                raise other_state(path, f"an array of {expected}", got, self.saved.path)
+        return [current_arrays[path].shape[axis] for path in addresses]
+
+    def _shard_byte_ranges(
+        self, addresses: dict[str, ArrayAddress], lengths: list[int], axis: int
+    ) -> list[tuple[int, int]]:
+        """Return where this rank's parts of these lengths lie in the checkpoint."""
+        starts, totals = self._ranks.offsets(lengths)
+        ranges = []
+        for path, start, length, total in zip(addresses, starts, lengths, totals, strict=True):
+            address = addresses[path]
+            saved_length = address.shape[axis]
+            if total != saved_length:
+                expected = f"a length of {saved_length:,} along axis {axis} on all ranks together"
+                raise other_state(path, expected, f"{total:,}", self.saved.path)
+            row_bytes = math.prod(_row_shape(address, axis)) * np.dtype(address.dtype).itemsize
+            first_byte = address.at + start * row_bytes
+            ranges.append((first_byte, first_byte + length * row_bytes))
+        return ranges
+
+    def _read_per_rank(self, name: str, declaration: Declaration, current: StateNode) -> SavedTree:
         """Return this rank's saved tree; on another number of ranks, what the rule makes of all."""
         ranks = self._ranks
         rule = declaration.merge
         if self.saved.index[name]["spread"] == "replicated":
+            # Every saved rank had the same value, so its mean, max and min are that value.
             first = self.saved.tree(name)
-            records = [first] * len(range(ranks.rank, self.saved.ranks, ranks.size))
-            rule = rule if rule in ("sum", "reset") else "first"
+            saved_ranks = range(ranks.rank, self.saved.ranks, ranks.size)
+            records = [first for _ in saved_ranks]
+            if rule not in ("sum", "reset"):
+                rule = "first"
         else:
             first, records = self.saved.records(name)
         if self.saved.ranks == ranks.size:
-            self._require_fitting(name, own, first)
+            self._require_fitting(name, current, first)
             return first
 
         if rule != "reset":
-            self._require_fitting(name, own, first)
+            self._require_fitting(name, current, first)
         trees = [record.tree for record in records]
         if rule == "reset":
-            merged = own
+            merged = current
         elif rule == "first" or (rule is None and merging.is_only_random(first.tree)):
             merged = first.tree
         elif rule == "sum":
@@ -206,14 +218,15 @@ class Resumption:
                 "merge='mean'"
             )
         occasion = f"step {self.saved.step} on {ranks.size}"
-        return SavedTree(merging.reseeded(merged, name, occasion, ranks.rank), first.beginnings)
+        reseeded = merging.reseeded(merged, name, occasion, ranks.rank)
+        return SavedTree(reseeded, first.initial_digests)
 
 
 def _is_of_jax(tree: StateNode, name: str) -> bool:
     return {node.traits[0] for _, node in nodes(tree, name) if node.kind == ARRAY} == {"jax"}
 
 
-def _in_words(declaration: Declaration) -> str:
+def _describe(declaration: Declaration) -> str:
     along = "" if declaration.axis is None else f" along axis {declaration.axis}"
     return f"state that is {declaration.spread}{along}"
 

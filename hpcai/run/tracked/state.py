@@ -39,19 +39,20 @@ from hpcai.run.tracked.writing import StateLayout
 Resume = Callable[[Callable[[CheckpointReader], Any]], Any]
 """As `Run.resume`."""
 
-_AT_TRACK = (
+_ADVICE_AT_TRACK = (
     "use the same seed on all ranks or comm.broadcast, or track it as hpcai.per_rank(...) or "
     "hpcai.sharded(...)"
 )
-_AT_CHECKPOINT = (
+_ADVICE_AT_CHECKPOINT = (
     "no checkpoint was written; reduce it in each step, or, if ranks may differ in it as in "
     "BatchNorm's buffers, track hpcai.per_rank({name}, merge='mean')"
 )
 
 
-class Beginning(NamedTuple):
-    """The structure of a name at `track`, and the digests of those with which its run has begun
-    (see structure.py).
+class InitialStructure(NamedTuple):
+    """A name's structure at `track`, and the digests of those with which its run began.
+
+    See structure.py.
     """
 
     structure: structure.Structure
@@ -59,20 +60,19 @@ class Beginning(NamedTuple):
 
 
 class TrackedState:
-    """The RecoverableState of `Run.track`. values: the present value of each name."""
+    """The RecoverableState of `Run.track`. `values` has the present value of each name."""
 
     def __init__(self, comm: Communicator, resume: Resume):
         self.values: dict[str, Any] = {}
         self._ranks = StateRanks(comm)
         self._resume = resume
         self._declarations: dict[str, Declaration] = {}
-        self._beginnings: dict[str, Beginning] = {}
-        self._has_looked = False
+        self._initial: dict[str, InitialStructure] = {}
+        self._has_read_checkpoint = False
         self._resumption: Resumption | None = None
         self._copy: StateCopy | None = None
-        self._replaced: set[str] = set()
-        # the names that have got another object, in earlier starts too
-        self._rebound: set[str] = set()
+        self._replaced: set[str] = set()  # the names given to `replace` since the steps began
+        self._rebound: set[str] = set()  # the names that got another object, in earlier starts too
         self._first_step: int | None = None
         self._first_digests: dict[str, str] = {}
         self._restored_digests: dict[str, str] | None = None
@@ -81,45 +81,54 @@ class TrackedState:
     def add(self, values: dict[str, Any]) -> set[str]:
         """Track new names, and restore them from the checkpoint that the run resumes. Collective.
 
-        Raises: on all ranks.
         Returns: the names whose restored value is another object than the given one.
+        Raises: on all ranks.
         """
         ranks = self._ranks
-        given = {name: _declared(values[name]) for name in sorted(values)}
-        declarations = {name: declared.declaration for name, declared in given.items()}
+        new_state = {name: _as_declared(values[name]) for name in sorted(values)}
+        declarations = {name: declared.declaration for name, declared in new_state.items()}
         ranks.comm.require_same("all ranks must declare state in the same way", **declarations)
-        trees = ranks.on_all(
-            lambda: {
-                name: self._describe(name, new.value, new.declaration)
-                for name, new in given.items()
+
+        def describe_all() -> dict[str, StateNode]:
+            return {
+                name: self._describe(name, declared.value, declared.declaration)
+                for name, declared in new_state.items()
             }
-        )
-        resumption = self._resumed()
+
+        trees = ranks.on_all(describe_all)
+
+        # A fresh run must start with equal replicas; a resumed one must fit its checkpoint.
+        resumption = self._get_resumption()
         restorations: dict[str, Restoration] = {}
         if resumption is None:
-            compared = [name for name in given if not declarations[name].is_own]
-            found = {name: digests(trees[name], name, declarations[name].axis) for name in compared}
-            self._require_replicated(found, declarations, _AT_TRACK)
-            self._require_same_start(given)
+            compared = [name for name in new_state if not declarations[name].is_own]
+            path_digests = {
+                name: digests(trees[name], name, declarations[name].axis) for name in compared
+            }
+            self._require_replicated(path_digests, declarations, _ADVICE_AT_TRACK)
+            self._require_same_start(new_state)
         else:
-            restorations = {
-                name: resumption.prepare(name, new.declaration, new.value, trees[name])
-                for name, new in given.items()
-            }
-        for name, declared in given.items():
-            own = structure.structure_of(trees[name], name, declared.declaration.axis)
-            earlier = restorations[name].beginnings[:1] if restorations else []
-            self._beginnings[name] = Beginning(
-                own, list(dict.fromkeys([*earlier, digest_of_all(own)]))
-            )
-        restored = ranks.comm.on_all(
-            lambda: {
-                name: _applied(name, restoration) for name, restoration in restorations.items()
-            }
+            for name, declared in new_state.items():
+                restorations[name] = resumption.prepare(
+                    name, declared.declaration, declared.value, trees[name]
+                )
+
+        # Checkpoints record the structures of the run's first start and of this one.
+        for name, declaration in declarations.items():
+            current = structure.structure_of(trees[name], name, declaration.axis)
+            of_first_start = restorations[name].initial_digests[:1] if restorations else []
+            distinct = dict.fromkeys([*of_first_start, digest_of_all(current)])
+            self._initial[name] = InitialStructure(current, list(distinct))
+
+        def restore_all() -> dict[str, Any]:
+            return {name: _apply(name, restoration) for name, restoration in restorations.items()}
+
+        restored = ranks.comm.on_all(restore_all)
+        self.values.update(
+            {name: declared.value for name, declared in new_state.items()} | restored
         )
-        self.values.update({name: declared.value for name, declared in given.items()} | restored)
         self._declarations.update(declarations)
-        return {name for name, value in restored.items() if value is not given[name].value}
+        return {name for name, value in restored.items() if value is not new_state[name].value}
 
     def replace(self, name: str, value: Any) -> None:
         """Give a tracked name its new value. Not collective; loops call it in every step."""
@@ -140,7 +149,8 @@ class TrackedState:
 
         Raises: on all ranks.
         """
-        if (resumption := self._resumed()) is not None:
+        resumption = self._get_resumption()
+        if resumption is not None:
             resumption.require_all_tracked(self.values)
             self._rebound.update(filter(resumption.was_rebound, self.values))
         self._resumption = None
@@ -148,32 +158,30 @@ class TrackedState:
 
     def require_savable(self) -> None:
         """Raise UsageError, on all ranks, if `capture` would. Collective."""
-        self._checked()
+        self._checked_trees()
 
     def loader_positions(self) -> dict[str, Any]:
         """Return the position of each name that is a loader, or wraps one. Not collective."""
-        loaders = {
-            name: value if isinstance(value, Loader) else loader_within(value)
-            for name, value in self.values.items()
-        }
-        return {name: loader.state() for name, loader in loaders.items() if loader is not None}
+        positions = {}
+        for name, value in self.values.items():
+            loader = value if isinstance(value, Loader) else loader_within(value)
+            if loader is not None:
+                positions[name] = loader.state()
+        return positions
 
     def watch_past_steps(self, is_past: bool) -> None:
         """Warn of state that changes while a resumed program passes the epochs that are done.
 
-        Collective.
-
-        is_past: whether this call of `steps` ends before the checkpoint's step.
+        Collective. `is_past` says whether this call of `steps` ends before the checkpoint's step.
         """
         restored = self._restored_digests
         if is_past and restored is None:
             self._restored_digests = self._digests_by_name()
         elif not is_past and restored is not None:
             self._restored_digests = None
-            own = {
-                name for name, digest in self._digests_by_name().items() if digest != restored[name]
-            }
-            changed = sorted(self._ranks.comm.allreduce_object(own, operator.or_))
+            present = self._digests_by_name()
+            changed_here = {name for name in present if present[name] != restored[name]}
+            changed = sorted(self._ranks.comm.allreduce_object(changed_here, operator.or_))
             if changed and self._ranks.rank == 0:
                 log.warn(
                     f"{name_list(changed)} changed between calls of steps that the checkpoint has "
@@ -186,17 +194,16 @@ class TrackedState:
         ranks = self._ranks
         names = sorted(self.values)
         declarations = self._declarations
-        trees, found = self._checked()
-        self._warn_of_stale(step, trees, found)
+        trees, path_digests = self._checked_trees()
+        self._warn_of_stale(step, trees, path_digests)
         layout = StateLayout(ranks)
         for name in names:
-            beginnings = self._beginnings[name].digests
-            if not declarations[name].is_own:
-                layout.add_tree(name, declarations[name], trees[name], beginnings)
+            initial_digests = self._initial[name].digests
+            if declarations[name].is_own:
+                common = ranks.common(path_digests[name])
+                layout.add_records(name, declarations[name], trees[name], initial_digests, common)
             else:
-                layout.add_records(
-                    name, declarations[name], trees[name], beginnings, ranks.common(found[name])
-                )
+                layout.add_tree(name, declarations[name], trees[name], initial_digests)
         return layout.capture(step, self._rebound, self._find_nan(step, trees))
 
     def remember(self) -> None:
@@ -208,71 +215,63 @@ class TrackedState:
         assert self._copy is not None
         self._ranks = StateRanks(comm)
         if votes.any_true(comm, not self._first_digests):
-            # the failure came while the ranks compared them
+            # The failure came while the ranks compared them.
             self._first_digests = {}
         self.values.update(self._copy.restore(self._ranks))
 
-    def _checked(self) -> tuple[dict[str, StateNode], dict[str, dict[str, str]]]:
-        """Return each name's present value on the host, and its digests, once the replicated ones
-        are found equal. Collective.
+    def _checked_trees(self) -> tuple[dict[str, StateNode], dict[str, dict[str, str]]]:
+        """Return each name's present tree on the host, and its digests. Collective.
+
+        Raises: UsageError if replicated state differs between the ranks.
         """
         names = sorted(self.values)
         declarations = self._declarations
         trees = self._ranks.on_all(lambda: {name: self._on_host(name) for name in names})
-        found = {name: digests(trees[name], name, declarations[name].axis) for name in names}
-        compared = [name for name in names if not declarations[name].is_own]
-        self._require_replicated(
-            {name: found[name] for name in compared}, declarations, _AT_CHECKPOINT
-        )
-        return trees, found
+        path_digests = {name: digests(trees[name], name, declarations[name].axis) for name in names}
+        compared = {name: path_digests[name] for name in names if not declarations[name].is_own}
+        self._require_replicated(compared, declarations, _ADVICE_AT_CHECKPOINT)
+        return trees, path_digests
 
-    def _require_same_start(self, given: dict[str, Declared]) -> None:
-        """Raise UsageError if modules that a resume would average begin with other parameters on
-        other ranks.
+    def _require_same_start(self, new_state: dict[str, Declared]) -> None:
+        """Raise UsageError if modules that a resume would average start unequal. Collective."""
+        for name, declared in new_state.items():
+            if declared.declaration.merge != "mean":
+                continue
+            parameters = {}
+            if hasattr(declared.value, "named_parameters"):
+                for key, parameter in declared.value.named_parameters():
+                    parameters[f"{name}.{key}"] = parameter
+            self._ranks.comm.require_same(
+                "use the same seed on all ranks, or comm.broadcast", **parameters
+            )
 
-        Collective.
-        """
-        for name, declared in given.items():
-            if declared.declaration.merge == "mean":
-                named = (
-                    declared.value.named_parameters()
-                    if hasattr(declared.value, "named_parameters")
-                    else ()
-                )
-                parameters = {f"{name}.{key}": parameter for key, parameter in named}
-                self._ranks.comm.require_same(
-                    "use the same seed on all ranks, or comm.broadcast", **parameters
-                )
-
-    def _resumed(self) -> Resumption | None:
+    def _get_resumption(self) -> Resumption | None:
         """Return the resume of this run; None if it starts afresh.
 
         The first call reads the checkpoint. Collective.
         """
-        if not self._has_looked:
+        if not self._has_read_checkpoint:
             saved = self._resume(lambda reader: SavedState(reader, self._ranks))
             self._resumption = None if saved is None else Resumption(saved, self._ranks)
-            self._has_looked = True
+            self._has_read_checkpoint = True
         return self._resumption
 
     def _describe(self, name: str, value: Any, declaration: Declaration) -> StateNode:
+        """Check a value against its declaration, and return its tree. Raises: UsageError."""
+        comm = self._ranks.comm
         if declaration.spread == "a reducer":
-            comm = self._ranks.comm
             if not isinstance(value, GradientReducer):
                 raise UsageError(
                     f"{name}: expected a GradientReducer, as track got first, got "
                     f"{type(value).__name__}"
                 )
-            if (value.comm.rank, value.comm.size) != (comm.rank, comm.size):
+            if not _has_same_ranks(value.comm, comm):
                 raise UsageError(
                     f"{name}: expected a reducer of the run's {counted(comm.size, 'rank')}, got "
                     "one of other ranks; give both the same comm"
                 )
             return reducers.describe(value, name)
-        if isinstance(value, ShardedObject) and (value.comm.rank, value.comm.size) != (
-            self._ranks.rank,
-            self._ranks.size,
-        ):
+        if isinstance(value, ShardedObject) and not _has_same_ranks(value.comm, comm):
             raise UsageError(
                 f"{name}: expected state of the run's ranks, got state of other ranks; give both "
                 "the same comm"
@@ -284,34 +283,42 @@ class TrackedState:
 
     def _on_host(self, name: str) -> StateNode:
         tree = self._describe(name, self.values[name], self._declarations[name])
-        structure.require_restorable(tree, name, self._beginnings[name].structure)
+        structure.require_restorable(tree, name, self._initial[name].structure)
         return with_arrays(tree, name, lambda _, x: arrays.host(x))
 
     def _digests_by_name(self) -> dict[str, str]:
         """Return a digest of this rank's value of each name. Collective."""
-        return self._ranks.on_all(
-            lambda: {
-                name: digest_of_all(digests(self._on_host(name), name)) for name in self.values
-            }
-        )
+
+        def digest_of(name: str) -> str:
+            return digest_of_all(digests(self._on_host(name), name))
+
+        return self._ranks.on_all(lambda: {name: digest_of(name) for name in self.values})
 
     def _find_nan(self, step: int, trees: dict[str, StateNode]) -> bool:
         """Return whether an array has a NaN on any rank, and warn if that is new. Collective."""
         comm = self._ranks.comm
-        own = ""
+        path = votes.first(comm, self._local_nan_path(trees))
+        if path and self._had_nan is False and comm.rank == 0:
+            log.warn(
+                f"{path} has a NaN after step {step:,}; the newest checkpoint without one, if "
+                "there is any, is kept too"
+            )
+        self._had_nan = bool(path)
+        return self._had_nan
+
+    def _local_nan_path(self, trees: dict[str, StateNode]) -> str:
+        """Return the path of the first array in which this rank finds a NaN, or "".
+
+        Of a replicated array each rank searches only its chunk.
+        """
         for name, tree in trees.items():
             is_replicated = self._declarations[name].spread == "replicated"
             for path, x in array_leaves(tree, name).items():
-                if not own and _has_nan(x.reshape(-1)[comm.chunk(x.size)] if is_replicated else x):
-                    own = path
-        found = votes.first(comm, own)
-        if found and self._had_nan is False and comm.rank == 0:
-            log.warn(
-                f"{found} has a NaN after step {step:,}; the newest checkpoint without one, if "
-                "there is any, is kept too"
-            )
-        self._had_nan = bool(found)
-        return self._had_nan
+                if is_replicated:
+                    x = x.reshape(-1)[self._ranks.comm.chunk(x.size)]
+                if _has_nan(x):
+                    return path
+        return ""
 
     def _require_replicated(
         self, by_name: dict[str, dict[str, str]], declarations: dict[str, Declaration], advice: str
@@ -320,37 +327,40 @@ class TrackedState:
 
         Collective.
         """
-        if difference := self._ranks.difference(
-            {path: digest for found in by_name.values() for path, digest in found.items()}
-        ):
-            name = next(
-                (name for name in by_name if difference.startswith((f"{name}[", f"{name}:"))), "..."
+        by_path = {
+            path: digest
+            for path_digests in by_name.values()
+            for path, digest in path_digests.items()
+        }
+        difference = self._ranks.difference(by_path)
+        if not difference:
+            return
+        # The message begins with a path, and that with a tracked name.
+        names = [name for name in by_name if difference.startswith((f"{name}[", f"{name}:"))]
+        name = names[0] if names else "..."
+        if declarations.get(name, Declaration()).spread == "sharded":
+            advice = (
+                "the parts of sharded state may differ only in their values, and in their "
+                "length along its axis"
             )
-            if declarations.get(name, Declaration()).spread == "sharded":
-                advice = (
-                    "the parts of sharded state may differ only in their values, and in their "
-                    "length along its axis"
-                )
-            raise UsageError(f"{difference}; {advice.format(name=name)}")
+        raise UsageError(f"{difference}; {advice.format(name=name)}")
 
     def _warn_of_stale(
-        self, step: int, trees: dict[str, StateNode], found: dict[str, dict[str, str]]
+        self, step: int, trees: dict[str, StateNode], path_digests: dict[str, dict[str, str]]
     ) -> None:
-        """Warn of names that have neither changed nor been replaced between the first step and the
-        first checkpoint after it.
+        """Warn of names that have neither changed nor been replaced up to the first checkpoint.
 
-        The first call is the run's trial before the first step. Collective.
+        The first call, the run's trial before the first step, records the digests. The first call
+        after a step compares them. Collective.
         """
-        if self._first_step is not None and not (self._first_digests and step > self._first_step):
-            return
-        present = {}
-        for name, tree in trees.items():
-            declaration = self._declarations[name]
-            with_values = digests(tree, name) if declaration.spread == "sharded" else found[name]
-            watched = [] if declaration.spread == "a reducer" else _watched(tree, name)
-            present[name] = (
-                digest_of_all({path: with_values[path] for path in watched}) if watched else ""
-            )
+        if self._first_step is not None:
+            was_compared = not self._first_digests
+            if was_compared or step <= self._first_step:
+                return
+        present = {
+            name: self._watched_digest(name, tree, path_digests[name])
+            for name, tree in trees.items()
+        }
         if self._first_step is None:
             self._first_step = step
             self._first_digests = present
@@ -370,6 +380,20 @@ class TrackedState:
                 f"run.track({stale[0]}=...) with it in each step"
             )
 
+    def _watched_digest(self, name: str, tree: StateNode, by_path: dict[str, str]) -> str:
+        """Return a digest of what a loop should change in a name; "" if there is nothing."""
+        spread = self._declarations[name].spread
+        if spread == "a reducer":
+            return ""
+        if spread == "sharded":  # the digests for comparing ranks leave out its values
+            by_path = digests(tree, name)
+        paths = _watched_paths(tree, name)
+        return digest_of_all({path: by_path[path] for path in paths}) if paths else ""
+
+
+def _has_same_ranks(a: Communicator, b: Communicator) -> bool:
+    return a.rank == b.rank and a.size == b.size
+
 
 def _has_nan(x: Array) -> bool:
     if not x.size or not (x.dtype.kind in "fc" or x.dtype == bfloat16):
@@ -378,17 +402,17 @@ def _has_nan(x: Array) -> bool:
         return bool(np.isnan(x).any())
 
 
-def _declared(value: Any) -> Declared:
+def _as_declared(value: Any) -> Declared:
     if isinstance(value, Declared):
         return value
     if isinstance(value, ShardedObject):
         return sharded(value, value.sharded_axis)
-    return Declared(
-        value, Declaration("a reducer" if isinstance(value, GradientReducer) else "replicated")
-    )
+    if isinstance(value, GradientReducer):
+        return Declared(value, Declaration("a reducer"))
+    return Declared(value, Declaration("replicated"))
 
 
-def _applied(name: str, restoration: Restoration) -> Any:
+def _apply(name: str, restoration: Restoration) -> Any:
     try:
         return restoration.apply()
     except HpcaiError:
@@ -399,10 +423,8 @@ def _applied(name: str, restoration: Restoration) -> Any:
         ) from error
 
 
-def _watched(tree: StateNode, name: str) -> list[str]:
-    """Return the paths of which one should change in a loop: the arrays, and the members of a value
-    that is immutable.
-    """
+def _watched_paths(tree: StateNode, name: str) -> list[str]:
+    """Return the paths of which a loop should change one: arrays, or an immutable's members."""
     if tree.kind in (PLAIN, "tuple", "namedtuple"):
         return [path for path, _ in nodes(tree, name)]
     if tree.kind not in (ARRAY, kinds.KEY) and kinds.KINDS[tree.kind].is_random:

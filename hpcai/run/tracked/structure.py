@@ -1,4 +1,4 @@
-"""Whether a program's state is that of a checkpoint.
+"""Checks whether a program's state has the structure of a checkpoint's.
 
 State may change its structure while it runs: a list grows, an optimizer makes its moments in the
 first step. So a checkpoint has the digest of the structure with which its run began. A program that
@@ -30,11 +30,11 @@ from hpcai.run.tracked.tree import (
 )
 
 Structure = dict[str, str]
-"""By path, in words: a tree's leaves, and the objects that only the program can make."""
+"""Path -> a description, for a tree's leaves and the objects that only the program can make."""
 
 
 def structure_of(tree: StateNode, name: str, axis: int | None = None) -> Structure:
-    """Return a tree's structure. axis: of sharded state."""
+    """Return a tree's structure. `axis` is None unless the state is sharded."""
     return dict(_entries(tree, name, axis, is_exported=False))
 
 
@@ -45,68 +45,68 @@ def _entries(
         yield path, f"an array of {array_form(node.content, axis)}"
         return
     if _needs_source(node):
-        yield path, _object_in_words(node)
-    elif not is_exported and node.kind == PLAIN:
-        # an object's own settings may differ between versions of its library
-        yield path, "a number or text"
-    elif not is_exported and isinstance(node.content, list):
-        yield path, counted(len(node.content), "plain value")
+        yield path, _describe_object(node)
+    elif not is_exported:  # an object's own settings may differ between versions of its library
+        if node.kind == PLAIN:
+            yield path, "a number or text"
+        elif isinstance(node.content, list):
+            yield path, counted(len(node.content), "plain value")
     for key, member in node.members.items():
-        yield from _entries(
-            member, path_of(path, key), axis, is_exported or KINDS[node.kind].exports
-        )
+        is_member_exported = is_exported or KINDS[node.kind].exports
+        yield from _entries(member, path_of(path, key), axis, is_member_exported)
 
 
 def _needs_source(node: StateNode) -> bool:
     return node.kind in KINDS and KINDS[node.kind].needs_source
 
 
-def _object_in_words(node: StateNode) -> str:
+def _describe_object(node: StateNode) -> str:
     article = "an" if node.kind[0] in "aeiou" else "a"
-    return (
-        f"{article} {node.kind}"
-        if node.content is None
-        else f"{article} {node.kind} ({node.content})"
-    )
+    if node.content is None:
+        return f"{article} {node.kind}"
+    return f"{article} {node.kind} ({node.content})"
 
 
 def require_fitting(
-    own: Structure, saved: Structure, beginnings: Sequence[str], place: str
+    current: Structure, saved: Structure, initial_digests: Sequence[str], checkpoint_path: str
 ) -> None:
-    """Raise CheckpointError unless a program's structure is the saved one, or one with which the
-    run has begun.
+    """Raise CheckpointError unless a program's structure is the saved one, or an initial one.
 
-    beginnings: the digests of those. place: the checkpoint's path.
+    Args:
+        own: the structure of the program's state.
+        saved: the structure in the checkpoint.
+        initial_digests: those of the structures with which the run began.
+        place: the checkpoint's path.
     """
-    if own == saved or digest_of_all(own) in beginnings:
+    if current == saved or digest_of_all(current) in initial_digests:
         return
-    changed = [path for path in own if path in saved and own[path] != saved[path]]
-    path = (
-        changed
-        or [path for path in own if path not in saved]
-        or [path for path in saved if path not in own]
-    )[0]
-    raise other_state(path, saved.get(path, "nothing"), own.get(path, "nothing"), place)
+    changed = [path for path in current if path in saved and current[path] != saved[path]]
+    added = [path for path in current if path not in saved]
+    missing = [path for path in saved if path not in current]
+    path = (changed or added or missing)[0]
+    raise other_state(
+        path, saved.get(path, "nothing"), current.get(path, "nothing"), checkpoint_path
+    )
 
 
-def other_state(path: str, saved: str, own: str, place: str) -> CheckpointError:
-    """Return the error for state that does not fit the checkpoint at `place`."""
+def other_state(path: str, saved: str, current: str, checkpoint_path: str) -> CheckpointError:
+    """Return the error for state that does not fit the checkpoint at `checkpoint_path`."""
     return CheckpointError(
-        f"{path}: expected {saved}, as in checkpoint {place}, got {own}; track what that run "
-        "tracked, or start afresh with --resume never"
+        f"{path}: expected {saved}, as in checkpoint {checkpoint_path}, got {current}; track what "
+        "that run tracked, or start afresh with --resume never"
     )
 
 
 def require_restorable(tree: StateNode, name: str, tracked: Structure) -> None:
     """Raise UsageError if a tree has an object that a resume could not make.
 
-    tracked: the structure that `track` got.
+    `tracked` is the structure that `track` got.
     """
     for path, node in nodes(tree, name):
-        if _needs_source(node) and tracked.get(path) != _object_in_words(node):
+        if _needs_source(node) and tracked.get(path) != _describe_object(node):
             raise UsageError(
                 f"{path}: expected only arrays, plain values and nests of them to be added to "
-                f"tracked state, got {_object_in_words(node)}, which a resume could not make; let "
+                f"tracked state, got {_describe_object(node)}, which a resume could not make; let "
                 "it be there when you call track"
             )
 
@@ -114,20 +114,14 @@ def require_restorable(tree: StateNode, name: str, tracked: Structure) -> None:
 def require_cuttable(tree: StateNode, name: str, axis: int) -> None:
     """Raise UsageError unless a tree is a nest of arrays that have this axis."""
     for path, node in nodes(tree, name):
-        if (
-            node.kind in KINDS
-            and KINDS[node.kind].exports
-            and not isinstance(node.source, ShardedObject)
-        ):
+        exports = node.kind in KINDS and KINDS[node.kind].exports
+        if exports and not isinstance(node.source, ShardedObject):
             raise UsageError(
                 f"{path}: sharded expected arrays or nests of them, got "
                 f"{type(node.source).__name__}; use per_rank"
             )
-        if (
-            node.kind == ARRAY
-            and is_cut(node.content, axis)
-            and not -node.content.ndim <= axis < node.content.ndim
-        ):
+        is_sharded_array = node.kind == ARRAY and is_cut(node.content, axis)
+        if is_sharded_array and not -node.content.ndim <= axis < node.content.ndim:
             raise UsageError(
                 f"{path}: sharded expected an array with an axis {axis}, got "
                 f"{array_form(node.content)}"
@@ -145,64 +139,78 @@ class RestoreCheck:
     It sees all names of a resume.
     """
 
-    def __init__(self, place: str):
-        self._place = place
+    def __init__(self, checkpoint_path: str):
+        self._checkpoint_path = checkpoint_path
+        # By the id of a program's object: its first path, and its two nodes there.
         self._targets: dict[int, tuple[str, StateNode, StateNode]] = {}
 
     def target(
-        self, own: StateNode | None, saved: StateNode, path: str, in_place: bool = True
+        self, current: StateNode | None, saved: StateNode, path: str, in_place: bool = True
     ) -> StateNode | None:
-        """Return the tree into which `saved` is restored: `own`, with copies of containers that
-        stand for two saved values.
+        """Return the tree into which `saved` is restored.
 
-        That is the case after `average = params`.
+        That is `current`, but with a copy of each container that stands for two different saved values,
+        as after `average = params`.
+
         Raises: CheckpointError, DataError, UsageError.
         """
-        if saved.kind == ARRAY and (own is None or own.kind != ARRAY):
+        if saved.kind == ARRAY and (current is None or current.kind != ARRAY):
             arrays.require_imported(saved.traits[0], path)
-        if own is not None and own.kind == saved.kind:
-            self._require_loadable(own, saved, path)
-            if in_place and (other := self._other_value(own, saved, path)):
-                own = _unshared(own, path, other)
-        in_place = in_place and not (saved.kind in KINDS and KINDS[saved.kind].exports)
-        members = {} if own is None else dict(own.members)
+        if current is not None and current.kind == saved.kind:
+            self._require_loadable(current, saved, path)
+            other_path = self._conflicting_path(current, saved, path) if in_place else ""
+            if other_path:
+                current = _unshare(current, path, other_path)
+        if saved.kind in KINDS and KINDS[saved.kind].exports:
+            in_place = False
+        members = {} if current is None else dict(current.members)
         for key, member in saved.members.items():
-            if (
-                target := self.target(members.get(key), member, path_of(path, key), in_place)
-            ) is not None:
+            target = self.target(members.get(key), member, path_of(path, key), in_place)
+            if target is not None:
                 members[key] = target
-        return own._replace(members=members) if own is not None and members else own
+        if current is None or not members:
+            return current
+        return current._replace(members=members)
 
-    def _require_loadable(self, own: StateNode, saved: StateNode, path: str) -> None:
+    def _require_loadable(self, current: StateNode, saved: StateNode, path: str) -> None:
         if saved.kind == LOADER:
-            own.source.position_in({key: member.content for key, member in saved.members.items()})
-        if saved.kind == OBJECT and PARAMETERS in own.members and PARAMETERS in saved.members:
-            shapes = itertools.zip_longest(
-                *(_listed(node.members[PARAMETERS]) for node in (saved, own)), fillvalue="none"
+            current.source.position_in(
+                {key: member.content for key, member in saved.members.items()}
             )
+        if saved.kind == OBJECT and PARAMETERS in current.members and PARAMETERS in saved.members:
+            saved_shapes = _list_items(saved.members[PARAMETERS])
+            current_shapes = _list_items(current.members[PARAMETERS])
+            shapes = itertools.zip_longest(saved_shapes, current_shapes, fillvalue="none")
             for number, (expected, got) in enumerate(shapes):
                 if expected != got:
                     raise other_state(
-                        path, f"{expected} as the shape of parameter {number:,}", got, self._place
+                        path,
+                        f"{expected} as the shape of parameter {number:,}",
+                        got,
+                        self._checkpoint_path,
                     )
 
-    def _other_value(self, own: StateNode, saved: StateNode, path: str) -> str:
+    def _conflicting_path(self, current: StateNode, saved: StateNode, path: str) -> str:
         """Return the path at which the same object takes another value; empty if there is none."""
-        if own.kind in (PLAIN, KEY) or own.traits[:1] == ("jax",):
+        if current.kind in (PLAIN, KEY) or current.traits[:1] == ("jax",):
             return ""
-        first_path, _, first = self._targets.setdefault(id(own.source), (path, own, saved))
-        return first_path if first is not saved and digests(first, "") != digests(saved, "") else ""
+        first_path, _, first = self._targets.setdefault(id(current.source), (path, current, saved))
+        if first is saved or digests(first, "") == digests(saved, ""):
+            return ""
+        return first_path
 
 
-def _listed(node: StateNode) -> list[str]:
-    """Return the texts of a list, which a merge has turned into members."""
+def _list_items(node: StateNode) -> list[str]:
+    """Return the items of a list of strings, even if a merge has turned them into members."""
     return node.content or [member.content for member in node.members.values()]
 
 
-def _unshared(own: StateNode, path: str, other: str) -> StateNode:
-    if own.kind == ARRAY or KINDS[own.kind].exports:
+def _unshare(current: StateNode, path: str, other: str) -> StateNode:
+    """Return the node with a copy of its container. Raises: CheckpointError for other values."""
+    if current.kind == ARRAY or KINDS[current.kind].exports:
+        noun = "array" if current.kind == ARRAY else "object"
         raise CheckpointError(
-            f"{path}: expected an {'array' if own.kind == ARRAY else 'object'} of its own, since "
-            f"it differs from {other} in the checkpoint, got the same one for both; track a copy"
+            f"{path}: expected an {noun} of its own, since it differs from {other} in the "
+            "checkpoint, got the same one for both; track a copy"
         )
-    return own._replace(source=copy.copy(own.source))
+    return current._replace(source=copy.copy(current.source))

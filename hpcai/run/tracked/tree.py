@@ -1,4 +1,4 @@
-"""A tracked value as a tree of plain values and arrays, in which members meet by their keys."""
+"""A tracked value as a tree of plain values and arrays, whose members are matched by key."""
 
 from __future__ import annotations
 
@@ -19,10 +19,13 @@ NO_MEMBERS: Mapping[Hashable, StateNode] = MappingProxyType({})
 class StateNode(NamedTuple):
     """A value, or a member of one.
 
-    content: an array of any library; a plain value; or a list of these, for a container that has
-    nothing else.
-    source: the program's object; None in a tree from a checkpoint.
-    traits: of an array: its library's name, and then ArrayLibrary.traits.
+    Attributes:
+        kind: ARRAY, PLAIN, or a key of kinds.KINDS.
+        content: an array of any library; a plain value; or a list of plain values, for a container
+            that has nothing else.
+        members: the children, by key.
+        source: the program's object; None in a tree from a checkpoint.
+        traits: for an array, its library's name and then ArrayLibrary.traits.
     """
 
     kind: str
@@ -45,9 +48,9 @@ def nodes(tree: StateNode, path: str) -> Iterator[tuple[str, StateNode]]:
 
 
 def array_leaves(tree: StateNode, path: str) -> dict[str, Any]:
-    """Return a tree's arrays by path, sorted, so that the order of a rank's dicts does not count."""
-    found = {at: node.content for at, node in nodes(tree, path) if node.kind == ARRAY}
-    return {at: found[at] for at in sorted(found)}
+    """Return a tree's arrays, sorted by path so that the order of a rank's dicts is irrelevant."""
+    found = {node_path: node.content for node_path, node in nodes(tree, path) if node.kind == ARRAY}
+    return {node_path: found[node_path] for node_path in sorted(found)}
 
 
 def with_arrays(tree: StateNode, path: str, change: Callable[[str, Any], Any]) -> StateNode:
@@ -56,22 +59,19 @@ def with_arrays(tree: StateNode, path: str, change: Callable[[str, Any], Any]) -
         return tree._replace(content=change(path, tree.content))
     if not tree.members:
         return tree
-    return tree._replace(
-        members={
-            key: with_arrays(member, path_of(path, key), change)
-            for key, member in tree.members.items()
-        }
-    )
+    members = {
+        key: with_arrays(member, path_of(path, key), change) for key, member in tree.members.items()
+    }
+    return tree._replace(members=members)
 
 
 def is_cut(array: Any, axis: int | None) -> bool:
-    """Return whether an array is a rank's part. axis: of sharded state, else None."""
+    """Return whether an array is a rank's part. `axis` is None unless the state is sharded."""
     return axis is not None and len(array.shape) > 0
 
 
 def array_form(array: Any, axis: int | None = None) -> str:
-    """Return an array's dtype and shape in words, without the length of the axis along which it is
-    cut.
+    """Return an array's dtype and shape as text, with * for the length of a sharded axis.
 
     >>> import numpy as np
     >>> array_form(np.zeros((2, 3)), axis=0)
@@ -95,15 +95,14 @@ def digests(tree: StateNode, path: str, axis: int | None = None) -> dict[str, st
     That of a rank's part of an array covers only what all parts have in common.
     """
     found = {}
-    for at, node in nodes(tree, path):
+    for node_path, node in nodes(tree, path):
         if node.kind != ARRAY:
-            found[at] = digest_of_text(f"{node.kind} {node.content!r}")
+            found[node_path] = digest_of_text(f"{node.kind} {node.content!r}")
         elif is_cut(node.content, axis):
-            found[at] = array_form(node.content, axis)
+            found[node_path] = array_form(node.content, axis)
         else:
-            found[at] = (
-                f"{array_form(node.content)} {checksum(arrays.as_bytes(arrays.host(node.content)))}"
-            )
+            values_checksum = checksum(arrays.as_bytes(arrays.host(node.content)))
+            found[node_path] = f"{array_form(node.content)} {values_checksum}"
     return found
 
 

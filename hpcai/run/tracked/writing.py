@@ -37,20 +37,19 @@ class StateLayout:
         self._parts_bytes = 0
 
     def add_tree(
-        self, name: str, declaration: Declaration, tree: StateNode, beginnings: list[str]
+        self, name: str, declaration: Declaration, tree: StateNode, initial_digests: list[str]
     ) -> None:
-        """Add replicated or sharded state. Collective. beginnings: see structure.py."""
+        """Add replicated or sharded state. Collective. For `initial_digests` see structure.py."""
         leaves = array_leaves(tree, name)
-        cut = {path: x for path, x in leaves.items() if is_cut(x, declaration.axis)}
-        addresses = self._add_shared(
-            name, declaration, {path: x for path, x in leaves.items() if path not in cut}
-        )
+        sharded = {path: x for path, x in leaves.items() if is_cut(x, declaration.axis)}
+        replicated = {path: x for path, x in leaves.items() if path not in sharded}
+        addresses = self._add_shared(name, declaration, replicated)
         if declaration.axis is not None:
-            addresses |= self._add_cut(cut, declaration.axis)
+            addresses |= self._add_sharded(sharded, declaration.axis)
         if self._ranks.rank == 0:
             self._index[name] |= {
                 "tree": encoding.encode(tree, name, addresses),
-                "beginnings": beginnings,
+                "beginnings": initial_digests,
             }
 
     def add_records(
@@ -58,31 +57,32 @@ class StateLayout:
         name: str,
         declaration: Declaration,
         tree: StateNode,
-        beginnings: list[str],
+        initial_digests: list[str],
         common: Collection[str],
     ) -> None:
-        """Add state of which each rank has its own.
+        """Add state of which each rank has its own. Collective.
 
-        Collective. common: the paths of what is equal on all ranks.
+        The arrays at the paths `common` are equal on all ranks, and are stored once.
         """
         leaves = array_leaves(tree, name)
-        addresses = self._add_shared(
-            name, declaration, {path: x for path, x in leaves.items() if path in common}
+        shared = {path: x for path, x in leaves.items() if path in common}
+        local = {path: x for path, x in leaves.items() if path not in common}
+        addresses = self._add_shared(name, declaration, shared) | _consecutive_addresses(
+            RECORD, local
         )
-        own = {path: x for path, x in leaves.items() if path not in common}
-        addresses |= _in_a_row(RECORD, own)
-        text = encoding.json_bytes(
-            {"tree": encoding.encode(tree, name, addresses), "beginnings": beginnings}
-        )
-        array_bytes = sum(x.nbytes for x in own.values())
-        (before,), (total,) = self._ranks.offsets([array_bytes + text.nbytes])
+        fields = {"tree": encoding.encode(tree, name, addresses), "beginnings": initial_digests}
+        text = encoding.json_bytes(fields)
+        array_bytes = sum(x.nbytes for x in local.values())
+        (offset,), (total,) = self._ranks.offsets([array_bytes + text.nbytes])
 
-        at = start = self._parts_bytes + before
-        for piece in (*map(arrays.as_bytes, own.values()), text):
+        # This rank's record has its arrays, then their JSON.
+        at = start = self._parts_bytes + offset
+        for piece in (*map(arrays.as_bytes, local.values()), text):
             self._parts.append(ArrayRun(PARTS, at, piece))
             at += piece.nbytes
         self._parts_bytes += total
 
+        # A table after all records has a row for each rank (see RECORD_FIELDS).
         row = arrays.as_bytes(np.array([start, start + array_bytes, at], np.int64))
         self._index[name]["table"] = self._parts_bytes
         self._parts.append(ArrayRun(PARTS, self._parts_bytes + self._ranks.rank * row.nbytes, row))
@@ -93,8 +93,10 @@ class StateLayout:
 
         Rank 0 adds the index.
 
-        rebound: the names that the program has given another object.
-        has_nan: whether an array of any rank has a NaN.
+        Args:
+            step: the number of steps done.
+            rebound: the names that the program has given another object.
+            has_nan: whether an array of any rank has a NaN.
         """
         for name in rebound:
             self._index[name]["rebound"] = True
@@ -126,9 +128,9 @@ class StateLayout:
             "axis": declaration.axis,
             "shared": [start, self._shared_bytes],
         }
-        return _in_a_row(SHARED, leaves)
+        return _consecutive_addresses(SHARED, leaves)
 
-    def _add_cut(self, leaves: Mapping[str, Array], axis: int) -> dict[str, ArrayAddress]:
+    def _add_sharded(self, leaves: Mapping[str, Array], axis: int) -> dict[str, ArrayAddress]:
         starts, totals = self._ranks.offsets([x.shape[axis] for x in leaves.values()])
         addresses = {}
         for (path, x), start, total in zip(leaves.items(), starts, totals, strict=True):
@@ -136,17 +138,15 @@ class StateLayout:
             row_bytes = math.prod(rows.shape[1:]) * x.itemsize
             shape = list(x.shape)
             shape[axis] = total
-            addresses[path] = ArrayAddress(
-                PARTS, self._parts_bytes, arrays.dtype_name(x.dtype), shape
-            )
-            self._parts.append(
-                ArrayRun(PARTS, self._parts_bytes + start * row_bytes, arrays.as_bytes(rows))
-            )
+            dtype = arrays.dtype_name(x.dtype)
+            addresses[path] = ArrayAddress(PARTS, self._parts_bytes, dtype, shape)
+            at = self._parts_bytes + start * row_bytes
+            self._parts.append(ArrayRun(PARTS, at, arrays.as_bytes(rows)))
             self._parts_bytes += total * row_bytes
         return addresses
 
 
-def _in_a_row(area: str, leaves: Mapping[str, Array]) -> dict[str, ArrayAddress]:
+def _consecutive_addresses(area: str, leaves: Mapping[str, Array]) -> dict[str, ArrayAddress]:
     """Return the addresses of arrays that follow each other from the start of an area."""
     addresses = {}
     at = 0

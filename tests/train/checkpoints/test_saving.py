@@ -372,7 +372,7 @@ def test_a_slow_disk_gets_one_warning(tmp_path, monkeypatch, capsys):
         time.sleep(0.05)  # it is not said again
 
     def program(comm):
-        saving._all_done(comm, [WriterThread().begin(WriteTask(slow))] if comm.rank else [])
+        saving._wait_for_tasks(comm, [WriterThread().begin(WriteTask(slow))] if comm.rank else [])
 
     threads.run(2, program)
     assert (
