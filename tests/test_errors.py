@@ -69,8 +69,6 @@ def test_a_count_that_may_be_one_is_written_by_the_function_that_knows_the_singu
         "by_node.py: {longest} elements",  # the end of a range
         "external.py: {functions.reduction} over samples",  # no count
         # no message
-        'energy.py: {"joules_per_step": joules / steps, "joules_per_sample": joules / samples} if '
-        "steps",
         "page.py: {len(runs)} runs",  # two at least
         "timeline.py: {event.get('of')} ranks",  # one of them failed, and others went on
         "calls.py: {kind} joins rows",  # no count

@@ -288,7 +288,7 @@ class Saver:
         return self._thread.begin(task) if self.comm.rank == 0 else WriteTask.none()
 
     def _write(self, wait_for_copies: Callable[[], None]) -> None:
-        """Let the thread write this rank's file, if it has one, once `wait_for_copies` has returned."""
+        """Let the thread write this rank's file, if it has one, after `wait_for_copies`."""
         name = naming.name_of(self._manifest.step)
         image = self._writer.image
         write = functools.partial(

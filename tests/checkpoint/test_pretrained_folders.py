@@ -253,7 +253,7 @@ def test_adapters_keep_their_commit_of_a_model_on_the_hub(tmp_path, monkeypatch,
         folder_of(tmp_path / commit, changed)
     newest = ["first"]
     monkeypatch.setattr(
-        hub, "_small_files", lambda name: tmp_path / (name.partition("@")[2] or newest[-1])
+        hub, "_download_small_files", lambda name: tmp_path / (name.partition("@")[2] or newest[-1])
     )
     monkeypatch.setattr(hub, "download", lambda name, file, revision: tmp_path / revision / file)
     (tmp_path / "text.txt").write_text("to be or not " * 50)
@@ -509,12 +509,12 @@ def test_adapters_whose_model_has_left_the_hub_say_so(tmp_path, monkeypatch, cle
     monkeypatch.chdir(tmp_path)
     (tmp_path / "commit").mkdir()
     folder_of(tmp_path / "commit")
-    monkeypatch.setattr(hub, "_small_files", lambda name: tmp_path / "commit")
+    monkeypatch.setattr(hub, "_download_small_files", lambda name: tmp_path / "commit")
     monkeypatch.setattr(hub, "download", lambda name, file, revision: tmp_path / revision / file)
     (tmp_path / "text.txt").write_text("to be or not " * 50)
     fit(data="text:text.txt", weights="owner/tiny", lora_rank=1, context=8, steps=1, run_dir="lora")
     monkeypatch.setattr(
-        hub, "_small_files", mock.Mock(side_effect=CheckpointError("owner/tiny is gone"))
+        hub, "_download_small_files", mock.Mock(side_effect=CheckpointError("owner/tiny is gone"))
     )
     with pytest.raises(
         CheckpointError, match="has only LoRA adapters, and their model owner/tiny is gone"

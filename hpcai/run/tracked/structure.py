@@ -149,8 +149,8 @@ class RestoreCheck:
     ) -> StateNode | None:
         """Return the tree into which `saved` is restored.
 
-        That is `current`, but with a copy of each container that stands for two different saved values,
-        as after `average = params`.
+        That is `current`, but with a copy of each container that stands for two different saved
+        values, as after `average = params`.
 
         Raises: CheckpointError, DataError, UsageError.
         """
