@@ -1,8 +1,7 @@
-"""The deadlines for ranks to come to `hpcai.init` once MPI runs, and the messages that say why
-ranks may not have come.
+"""Deadlines for ranks to reach `hpcai.init` once MPI runs, with advice on why some may be missing.
 
-MPI_Init has returned, so the other ranks' processes are there (job.py has the deadline for
-MPI_Init). They cannot be asked: their program might take a question for a message of its own.
+MPI_Init has returned, so the other ranks' processes exist (job.py has the deadline for MPI_Init).
+They cannot be queried: their program might mistake the query for one of its own messages.
 """
 
 from __future__ import annotations
@@ -23,53 +22,51 @@ from hpcai.core.text import counted
 from hpcai.errors import RanksLost, UsageError
 
 EARLY_WARNING_S = 5.0
-"""The seconds after which a wait prints its warning if it probably waits for another program."""
+"""Seconds before the warning, if this rank is probably waiting for another program."""
 
 TURNS = 5
-"""So many ranks after the first have a second of their own in which to print."""
+"""This many ranks after the first each get their own second in which to print."""
 
 SIZES_ADVICE = "set HPCAI_PROGRAM_SIZES to the number of ranks of each program, such as 1,10"
 
 
 def of_job(MPI: Any) -> contextlib.AbstractContextManager[None]:
     """Return the deadline for all ranks of the job to call `hpcai.init()`."""
+    world = MPI.COMM_WORLD
     found = list[Program]()
-    advice = "If they run another program, call hpcai.init(program=NAME) or hpcai.init(comm)"
-    if MPI.COMM_WORLD.size > 1 and (MPI.COMM_WORLD.rank < 2 or MPI.COMM_WORLD.Get_attr(MPI.APPNUM)):
-        # the rest start faster
+    # Only ranks that may print look for programs, so that the rest start faster.
+    if world.size > 1 and (world.rank < 2 or world.Get_attr(MPI.APPNUM)):
         with contextlib.suppress(UsageError):
             found = programs.visible(MPI) or []
-    if len(found) > 1:
-        first = found[: checks.MAX_NAMED_RANKS]
-        shown = "; ".join(f"{rank_ranges(ranks)}: {name or 'a program'}" for name, ranks in first)
+    has_several = len(found) > 1
+    if has_several:
+        listed = "; ".join(
+            f"{rank_ranges(ranks)}: {name or 'a program'}"
+            for name, ranks in found[: checks.MAX_NAMED_RANKS]
+        )
         advice = (
-            f"The job has {len(found)} programs ({shown}); for this program's ranks alone call "
+            f"The job has {len(found)} programs ({listed}); for this program's ranks alone call "
             "hpcai.init(program=NAME)"
         )
-    rank = MPI.COMM_WORLD.rank
+    else:
+        advice = "If they run another program, call hpcai.init(program=NAME) or hpcai.init(comm)"
+    rank = world.rank
     turn = next((rank - ranks[0] for _, ranks in found if rank in ranks), rank)
-    return _deadline(
-        MPI, turn, MPI.COMM_WORLD.size, "hpcai.init()", "the job", advice, len(found) > 1
-    )
+    return _deadline(MPI, turn, world.size, "hpcai.init()", "the job", advice, early=has_several)
 
 
 def of_program(MPI: Any, program: Program, name: str) -> contextlib.AbstractContextManager[None]:
     """Return the deadline for the ranks of this program to call `hpcai.init(program=...)`."""
     by_name = launch().name == "srun" and len(program.ranks) == MPI.COMM_WORLD.size
-    advice = "Each of them must call it"
     if by_name:
+        scope = "the job"
         advice = f"srun does not tell programs apart: call it in all programs, or {SIZES_ADVICE}"
+    else:
+        scope = "this program"
+        advice = "Each of them must call it"
     turn = program.ranks.index(MPI.COMM_WORLD.rank)
     call = f"hpcai.init(program={name!r})"
-    return _deadline(
-        MPI,
-        turn,
-        len(program.ranks),
-        call,
-        "the job" if by_name else "this program",
-        advice,
-        by_name,
-    )
+    return _deadline(MPI, turn, len(program.ranks), call, scope, advice, early=by_name)
 
 
 def of_communicator(MPI: Any, comm: Any) -> contextlib.AbstractContextManager[None]:
@@ -84,17 +81,15 @@ def of_programs(MPI: Any) -> contextlib.AbstractContextManager[None]:
     """Return the deadline for learning the job's programs from other ranks."""
     world = MPI.COMM_WORLD
     advice = f"The launcher does not show the job's programs on this node: {SIZES_ADVICE}"
-    return _deadline(
-        MPI, world.rank, world.size, "hpcai.init(program=...)", "the job", advice, True
-    )
+    call = "hpcai.init(program=...)"
+    return _deadline(MPI, world.rank, world.size, call, "the job", advice, early=True)
 
 
 def delay_s(turn: int) -> int:
-    """Return how much longer than the first rank this one waits before it prints that ranks are
-    missing, and ends the job.
+    """Return how much longer than the first rank this one waits before it reports missing ranks.
 
-    The first ranks may be the missing ones, with their whole node. Then only one rank of each other
-    node prints.
+    The report ends the job. The first ranks may be the missing ones, with their whole node. Then
+    only one rank of each other node prints.
     """
     if turn > TURNS and launch().local_rank:
         return 2 * TURNS
@@ -103,7 +98,7 @@ def delay_s(turn: int) -> int:
 
 @contextlib.contextmanager
 def _deadline(
-    MPI: Any, turn: int, size: int, call: str, whose: str, advice: str, early: bool = False
+    MPI: Any, turn: int, size: int, call: str, scope: str, advice: str, early: bool = False
 ) -> Iterator[None]:
     """Warn if the body takes long, and end the process at the timeout.
 
@@ -116,13 +111,13 @@ def _deadline(
     limit_s = max(deadlines.MIN_START_TIMEOUT_S, timeouts.timeout_s())
     rank = MPI.COMM_WORLD.rank
     warning_s = EARLY_WARNING_S if early else max(EARLY_WARNING_S, timeouts.warning_s())
-    waits = f"for the {counted(size, 'rank')} of {whose}"
+    awaited = f"for the {counted(size, 'rank')} of {scope}"
     warning = (
-        f"rank {rank} has waited {warning_s:g} s in {call} {waits}. {advice}. The job ends after "
+        f"rank {rank} has waited {warning_s:g} s in {call} {awaited}. {advice}. The job ends after "
         f"{limit_s:g} s."
     )
     error = (
-        f"[rank {rank}] StallError: {call} waited {limit_s:g} s {waits}. They are there and have "
+        f"[rank {rank}] StallError: {call} waited {limit_s:g} s {awaited}. They are there and have "
         f"started MPI, but on some of them the program never called hpcai.init. {advice}; "
         "$HPCAI_TIMEOUT_S sets the limit\n"
     )
@@ -131,10 +126,9 @@ def _deadline(
     timer.name = "hpcai warn"
     if turn < 2:
         timer.start()
+    exit_code = RanksLost.exit_code if ulfm.enabled() else 1
     try:
-        with deadlines.deadline(
-            limit_s + delay_s(turn), RanksLost.exit_code if ulfm.enabled() else 1, error
-        ):
+        with deadlines.deadline(limit_s + delay_s(turn), exit_code, error):
             yield
     finally:
         timer.cancel()

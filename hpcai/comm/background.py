@@ -1,9 +1,8 @@
-"""Collectives that overlap with computation: a background thread runs them in the order in which
-they were started.
+"""Collectives that overlap with computation.
 
-Meanwhile the calling thread makes no calls on communicators (guard.py enforces that), so
-MPI_THREAD_SERIALIZED is enough. Every rank starts its calls in the same order, so they match as
-they would without threads.
+A background thread runs them in the order in which they were started. Meanwhile the calling thread
+makes no calls on communicators (guard.py enforces that), so MPI_THREAD_SERIALIZED is enough. Every
+rank starts its calls in the same order, so they match as they would without threads.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from hpcai.ops import native
 computing = False
 """True while a thread computes during its background collectives.
 
-Waits then leave it the core (transport/mpi/requests.py).
+Waits then yield the core to it (transport/mpi/requests.py).
 """
 
 ABANDON_TIMEOUT_S = 3.0
@@ -38,16 +37,15 @@ There are several if ranks are threads.
 deputies: weakref.WeakKeyDictionary[threading.Thread, threading.Thread] = (
     weakref.WeakKeyDictionary()
 )
-"""Threads without a Background that call for another thread, each with that thread: the heartbeats
-of patience.py.
-"""
+"""Maps a heartbeat thread (patience.py) to the thread on whose behalf it makes calls."""
 
 _workers: weakref.WeakValueDictionary[threading.Thread, Background] = weakref.WeakValueDictionary()
 
 
 class Background:
-    """Runs calls one after the other on a thread of its own, which starts with the first call and
-    ends with this object.
+    """Runs calls one after the other on a dedicated thread.
+
+    The thread starts with the first call and ends with this object.
 
     From `start` until `wait` returns, the calling thread must not call communicators itself, or
     start calls on another Background. On a GPU the calls run on a stream of their own: after the
@@ -65,7 +63,7 @@ class Background:
 
     def __init__(self) -> None:
         self._calls: Calls = queue.SimpleQueue()
-        self._side = streams.SideStream()
+        self._side_stream = streams.SideStream()
         self._idle = threading.Condition()
         self._pending = 0
         self._error: BaseException | None = None
@@ -75,10 +73,7 @@ class Background:
         self._pid = os.getpid()
 
     def start(self, call: Callable[..., Any], *arguments: Any) -> None:
-        """Run `call(*arguments)` on the background thread, after the calls that were started
-        before.
-
-        Its result is dropped.
+        """Queue `call(*arguments)` for the background thread. Its result is dropped.
 
         Raises: UsageError if `call` is not callable; while calls of another thread, or of this
             thread on another Background, have not been waited for; after `abandon`, until the
@@ -117,7 +112,7 @@ class Background:
                 error = self._error
                 self._error = None
                 self._free_caller()
-            self._side.join()
+            self._side_stream.join()
         except BaseException as interrupt:
             self.abandon(interrupt)
             raise
@@ -129,8 +124,9 @@ class Background:
         return self._pending == 0
 
     def abandon(self, error: BaseException) -> None:
-        """Use instead of `wait` after an error between `start` and `wait`: wait at most
-        ABANDON_TIMEOUT_S, and raise nothing.
+        """Give up on the started calls, after an error between `start` and `wait`.
+
+        Use it instead of `wait`. It waits at most ABANDON_TIMEOUT_S, and raises nothing.
 
         If all ranks have the error, they have started the same calls, and these calls end. If other
         ranks do not arrive, the running call continues and the later calls are skipped. Until it
@@ -147,7 +143,8 @@ class Background:
             self._error = None
             self._free_caller()
         with contextlib.suppress(RuntimeError):  # a GPU that has failed does no more work
-            self._side.join()  # the caller may drop the calls' arrays, and reuse their memory
+            # The caller may drop the calls' arrays, and reuse their memory.
+            self._side_stream.join()
 
     def _free_caller(self) -> None:
         """Let the calling thread make its own calls again."""
@@ -155,7 +152,7 @@ class Background:
         if self._caller is not None:
             outstanding.pop(self._caller, None)
             self._caller = None
-            _open_fast_path()
+            _update_fast_path()
 
     def _check_start(self, call: Any) -> None:
         """Register this thread as the caller.
@@ -185,12 +182,12 @@ class Background:
             raise UsageError(f"start() {why_abandoned(self.abandoned)}") from self.abandoned
         if outstanding.get(thread, self) is not self:
             raise UsageError(
-                "start() while another Background carries calls of this thread: wait() for it "
+                "start() while another Background runs calls of this thread: wait() for it "
                 "first, or give it this call too"
             )
         self._caller = thread
         outstanding[thread] = self
-        _open_fast_path()
+        _update_fast_path()
 
     def _check_process(self, method_name: str) -> None:
         if self._pid != os.getpid():
@@ -199,19 +196,19 @@ class Background:
                 "Background there"
             )
 
-    def _make(
+    def _run_call(
         self, call: Callable[..., Any], arguments: tuple[Any, ...], mark: streams.Mark | None
     ) -> BaseException | None:
         """Run a call, unless an earlier call has failed, and return its error or None."""
         if self._error is None:
             try:
-                with self._side.after(mark, arguments):
+                with self._side_stream.after(mark, arguments):
                     call(*arguments)
             except BaseException as error:
                 return _mark_call_error(error)
         return None
 
-    def _end(self, error: BaseException | None) -> None:
+    def _finish_call(self, error: BaseException | None) -> None:
         """Count a call as ended."""
         with self._idle:
             self._error = self._error or error
@@ -231,9 +228,9 @@ def _run_calls(calls: Calls, background_ref: weakref.ref[Background]) -> None:
     while (entry := calls.get()) is not None:
         background = background_ref()
         assert background is not None, "`outstanding` keeps a Background with queued calls alive"
-        error = background._make(*entry)
+        error = background._run_call(*entry)
         del entry  # an idle thread must not keep the reduced arrays alive
-        background._end(error)
+        background._finish_call(error)
         del background, error
 
 
@@ -255,9 +252,7 @@ class Deferred:
             call(*arguments)
 
     def idle(self) -> bool:
-        """Run the calls and return True: a program that polls until they have ended may never call
-        `wait`.
-        """
+        """Run the calls and return True, since a program that polls may never call `wait`."""
         with contextlib.suppress(Exception):  # the failed call's own `wait` raises it
             self.wait()
         return True
@@ -267,10 +262,6 @@ class Deferred:
         self._calls = []
 
 
-Foreground = Deferred
-"""An earlier name of `Deferred`."""
-
-
 class Request:
     """A collective in flight, as `Communicator.iallreduce` returns it.
 
@@ -278,46 +269,45 @@ class Request:
     """
 
     def __init__(self, carrier: Background | Deferred, call: Callable[..., Any], *arguments: Any):
-        self._carrier = carrier
-        self._outcome = list[Any]()
+        """Start `call(*arguments)` on the executor `carrier`."""
+        self._executor = carrier
+        self._result = list[Any]()
         self._error = list[BaseException]()
-        carrier.start(self._make, call, arguments)
+        carrier.start(self._run_call, call, arguments)
 
-    def _make(self, call: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
+    def _run_call(self, call: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
         try:
-            self._outcome.append(call(*arguments))
+            self._result.append(call(*arguments))
         except BaseException as error:
             self._error.append(_mark_call_error(error))
             raise
 
     def done(self) -> bool:
-        """Return whether this call has ended, with or without an error, or was skipped because an
-        earlier call failed.
-        """
-        return bool(self._outcome or self._error) or self._carrier.idle()
+        """Return whether this call has finished, failed, or was skipped after a failure."""
+        return bool(self._result or self._error) or self._executor.idle()
 
     def wait(self) -> Any:
-        """Wait for all collectives that this thread has started until now, and return the result of
-        this one.
+        """Wait for all collectives that this thread has started, and return this one's result.
 
         Raises: the error of this call; UsageError if this call was skipped because an earlier one
             failed.
         """
         try:
-            self._carrier.wait()
+            self._executor.wait()
         except BaseException as error:
             # A later call's error belongs to that call's `wait`; a signal handler's error is raised
             # here.
-            if not (self._outcome or self._error) or not getattr(error, "_of_a_call", False):
+            has_ended = self._result or self._error
+            if not has_ended or not getattr(error, "_of_a_call", False):
                 raise
         if self._error:
             raise self._error[0]
-        if not self._outcome:
+        if not self._result:
             raise UsageError(
                 "this call was left out, since one that was started earlier failed: its wait() "
                 "has the error"
             )
-        return self._outcome[0]
+        return self._result[0]
 
 
 def _mark_call_error(error: BaseException) -> BaseException:
@@ -328,9 +318,10 @@ def _mark_call_error(error: BaseException) -> BaseException:
 
 def of_this_thread() -> Background:
     """Return the Background that runs this thread's requests."""
-    background: Background | None = getattr(_thread_local, "carrier", None)
+    background: Background | None = getattr(_thread_local, "background", None)
     if background is None or background._pid != os.getpid():
-        background = _thread_local.carrier = Background()
+        background = Background()
+        _thread_local.background = background
     return background
 
 
@@ -338,28 +329,23 @@ _thread_local = threading.local()
 
 
 def why_abandoned(error: BaseException) -> str:
-    """Return the reason for refusing a call while an abandoned call is still running.
-
-    >>> why_abandoned(ValueError("no"))
-    'after ValueError: no; a call that a Background carries still waits for the other ranks, so end this rank'
-    """
+    """Return the reason for refusing a call while an abandoned call is still running."""
     summary = f"{type(error).__name__}: {error}".removesuffix(": ")
     return (
-        f"after {summary}; a call that a Background carries still waits for the other ranks, so "
+        f"after {summary}; a call that a Background runs still waits for the other ranks, so "
         "end this rank"
     )
 
 
 def acting_for(thread: threading.Thread) -> threading.Thread:
-    """Return the thread on whose behalf `thread` calls: itself, unless it belongs to a Background
-    or is a deputy.
+    """Return the thread on whose behalf `thread` makes calls.
+
+    That is the thread itself, unless it belongs to a Background or is a deputy.
     """
     background = _workers.get(thread)
-    return (
-        deputies.get(thread, thread)
-        if background is None or background._caller is None
-        else background._caller
-    )
+    if background is None or background._caller is None:
+        return deputies.get(thread, thread)
+    return background._caller
 
 
 def _set_computing(is_computing: bool) -> None:
@@ -369,9 +355,10 @@ def _set_computing(is_computing: bool) -> None:
         kernels.set_computing(is_computing)
 
 
-def _open_fast_path() -> None:
-    """Let the kernels skip guard.py's checks, unless a Background has calls: the kernels compare
-    only thread identifiers.
+def _update_fast_path() -> None:
+    """Let the kernels skip guard.py's checks, unless a Background has outstanding calls.
+
+    The kernels compare only thread identifiers, so they cannot check that case themselves.
     """
     if (kernels := native.kernels()) is not None:
         kernels.open_fast_path(not outstanding)

@@ -8,9 +8,7 @@ from hpcai.ops.foreign import Borrowed
 
 
 class BorrowedRequest:
-    """Wraps a request on a view, and gives the array back to its library when the request is seen
-    to have ended.
-    """
+    """A request on a view, which returns the array to its library once the request has ended."""
 
     def __init__(self, request: Any, borrowed: Borrowed):
         self._request = request

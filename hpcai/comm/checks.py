@@ -1,6 +1,4 @@
-"""Checks of a collective call: its arguments, the key that ranks compare, and its description for
-error messages.
-"""
+"""Checks of a collective call: its arguments, the key that ranks compare, and its description."""
 
 from __future__ import annotations
 
@@ -67,24 +65,23 @@ FIELDS = ("valid", "kind", "count", "dtype", "operation", "choice", "shape", "al
 """The meaning of each number of a key, in order."""
 
 FAST_PATH_DTYPES = "?bBhHiIlLqQefdFD"
-"""The dtypes, as numpy's type characters, that may take the fast path in addition to bf16
-(kernels/cpu/node/python.cpp).
-"""
+"""The dtypes besides bf16 that may take the fast path (kernels/cpu/node/python.cpp)."""
 
 SHAPE_FACTOR = 1000003
 SHAPE_BITS = 61
 OFFSET_BITS = 40
 """A symmetric array has fewer than 2**40 bytes."""
 
-ON_DEVICE, THREAD = 64, 128
-"""Added to the number of an algorithm: ON_DEVICE for an array on a GPU, and THREAD times the
-calling thread's number (guard.py).
-"""
+ON_DEVICE = 64
+"""Added to the number of the algorithm in a key if the array is on a GPU."""
+
+THREAD = 128
+"""Added to the number of the algorithm in a key, times the calling thread's number (guard.py)."""
 
 DIGEST_FACTOR = 0x9E3779B97F4A7C15
 
 Key = tuple[int, ...]
-"""A call in numbers, as FIELDS names them."""
+"""A call encoded as the numbers that FIELDS names."""
 
 OBJECT_CALLS = {
     "allreduce": "allreduce_object",
@@ -99,6 +96,8 @@ OBJECT_CALLS = {
 
 MAX_NAMED_RANKS = 8
 """The maximum number of ranks that an error message lists."""
+
+_ALGORITHMS_OF_ALL_KINDS = [name for name in ALGORITHMS if name in ("auto", "node", "ring")]
 
 
 def key(
@@ -120,17 +119,17 @@ def key(
     """
     if problem is not None:
         return (0, rank, 0, 0, 0, 0, 0, 0)
-    n, dtype, shape = (
-        (0, 0, 0)
-        if x is None
-        else (x.size, dtype_code(x.dtype), shape_code(x.shape) | is_fortran(x) << SHAPE_BITS)
-    )
-    algorithm_code = (
-        (0 if algorithm == "node" else ALGORITHMS.index(algorithm))
-        + ON_DEVICE * (namespace(x) is not np)
-        + THREAD * thread
-    )
-    return (1, KINDS.index(kind), n, dtype, OPERATIONS.index(op), choice, shape, algorithm_code)
+    if x is None:
+        count = dtype = shape = 0
+    else:
+        count = x.size
+        dtype = dtype_code(x.dtype)
+        shape = shape_code(x.shape) | (is_fortran(x) << SHAPE_BITS)
+    algorithm_code = 0 if algorithm == "node" else ALGORITHMS.index(algorithm)
+    if namespace(x) is not np:
+        algorithm_code += ON_DEVICE
+    algorithm_code += THREAD * thread
+    return (1, KINDS.index(kind), count, dtype, OPERATIONS.index(op), choice, shape, algorithm_code)
 
 
 @functools.lru_cache(maxsize=1024)
@@ -167,14 +166,9 @@ def is_fortran(x: Array) -> bool:
 
 
 def needs_c_order(x: Any) -> bool:
-    """Return whether `x` is a writeable array in Fortran order, which a POSITIONAL collective
-    copies.
-    """
-    return (
-        type(x) in (namespace(x).ndarray, np.memmap)
-        and is_fortran(x)
-        and getattr(x.flags, "writeable", True)
-    )
+    """Return whether `x` is a writeable Fortran-order array, which POSITIONAL collectives copy."""
+    is_plain = type(x) in (namespace(x).ndarray, np.memmap)
+    return is_plain and is_fortran(x) and getattr(x.flags, "writeable", True)
 
 
 def flat(x: Array) -> Array:
@@ -183,7 +177,7 @@ def flat(x: Array) -> Array:
 
 
 def shape_code(shape: tuple[int, ...]) -> int:
-    """Return an array's shape as one number; 0 for one dimension, since the key has the length too."""
+    """Hash a shape to one number; 0 for one dimension, since the key has the length too."""
     if len(shape) == 1:
         return 0
     code = len(shape) + 1
@@ -200,10 +194,11 @@ def describe(
         return "left (its program ended)"
     parts = ["the first use of comm.mpi" if kind == "mpi" else kind]
     if x is not None:
-        parts.append(
-            "of "
-            f"{x.dtype}{list(x.shape)}{' in Fortran order' * is_fortran(x)}{' on a GPU' * (namespace(x) is not np)}"
-        )
+        parts.append(f"of {x.dtype}{list(x.shape)}")
+        if is_fortran(x):
+            parts.append("in Fortran order")
+        if namespace(x) is not np:
+            parts.append("on a GPU")
     if op:
         parts.append(f"op {op}")
     if choice:
@@ -218,17 +213,19 @@ def name_ranks(ranks: list[int]) -> str:
 
     Ranks beyond the first MAX_NAMED_RANKS are only counted.
     """
-    shown = ", ".join(map(str, ranks[:MAX_NAMED_RANKS])) + (
-        f" and {len(ranks) - MAX_NAMED_RANKS} more" if len(ranks) > MAX_NAMED_RANKS else ""
-    )
-    return f"rank{'s' if len(ranks) > 1 else ''} {shown}"
+    noun = "ranks" if len(ranks) > 1 else "rank"
+    text = ", ".join(map(str, ranks[:MAX_NAMED_RANKS]))
+    if len(ranks) > MAX_NAMED_RANKS:
+        text += f" and {len(ranks) - MAX_NAMED_RANKS} more"
+    return f"{noun} {text}"
 
 
 def array_problem(kind: str, x: Array, op: str) -> Exception | None:
     """Return the error for an invalid array or operation, else None."""
-    if problem := habits.second_array_problem(kind, "an op", op) or memory_problem(kind, x):
-        return problem
-    if kind in REDUCING and (problem := op_problem(kind, op) or fold_problem(kind, x.dtype, op)):
+    problem = habits.second_array_problem(kind, "an op", op) or memory_problem(kind, x)
+    if not problem and kind in REDUCING:
+        problem = op_problem(kind, op) or fold_problem(kind, x.dtype, op)
+    if problem:
         return problem
     if not getattr(x.flags, "writeable", True):  # GPU memory is always writeable
         return ValueError(
@@ -251,7 +248,7 @@ def op_problem(kind: str, op: Any) -> Exception | None:
 
 
 def fold_problem(kind: str, dtype: np.dtype, op: str) -> Exception | None:
-    """Return the error for a dtype that a known operation does not take, else None."""
+    """Return the error for a dtype that a known operation does not support, else None."""
     if op in BIT_OPERATIONS and dtype.kind not in "biu":
         return TypeError(
             f"{kind} with op {op!r} expected integers or bools, got {dtype}; compare first, as in "
@@ -270,31 +267,24 @@ def fold_problem(kind: str, dtype: np.dtype, op: str) -> Exception | None:
     if dtype not in FOLD_CODES and dtype.kind != "b":
         return TypeError(
             f"{kind} supports f16, bf16, f32, f64, complex64, complex128 and integers; got "
-            f"{dtype}{_conversion(dtype)}"
+            f"{dtype}{_conversion_advice(dtype)}"
         )
     return None
 
 
-def _conversion(dtype: np.dtype) -> str:
-    """Return advice for a dtype that cannot be reduced: the conversion that loses least, if there
-    is one.
-    """
+def _conversion_advice(dtype: np.dtype) -> str:
+    """Return advice for a dtype that cannot be reduced: the least lossy conversion, if any."""
     if not dtype.isnative and dtype.newbyteorder("=") in FOLD_CODES:
         return f": convert with x.astype(np.{dtype.name}) first, to this machine's byte order"
-    nearest = (
-        "complex128"
-        if dtype.kind == "c"
-        else "float64"
-        if dtype.kind == "f" or np.can_cast(dtype, np.float64)
-        else ""
-    )
-    return f": convert with x.astype(np.{nearest}) first" if nearest else ""
+    if dtype.kind == "c":
+        return ": convert with x.astype(np.complex128) first"
+    if dtype.kind == "f" or np.can_cast(dtype, np.float64):
+        return ": convert with x.astype(np.float64) first"
+    return ""
 
 
 def rows_problem(kind: str, x: Array, size: int) -> Exception | None:
-    """Return the error for an alltoall or a scatter whose array does not have one row per rank,
-    else None.
-    """
+    """Return the error for an alltoall or scatter without one row per rank, else None."""
     if kind in ("alltoall", "scatter") and (x.ndim == 0 or len(x) != size):
         rows = f"a row for each of {counted(size, 'rank')}"
         return ValueError(
@@ -319,10 +309,10 @@ def chunk_problem(kind: str, x: Array) -> Exception | None:
 
 
 def type_problem(kind: str, x: Any) -> Exception | None:
-    """Return the error for a value that is no array of plain bytes, else None."""
+    """Return the error for a value that is not an array of plain bytes, else None."""
     library = namespace(x)
     if not isinstance(x, library.ndarray):
-        return _no_array(kind, x)
+        return _not_an_array_error(kind, x)
     if type(x) not in (library.ndarray, np.memmap):
         # a mask or other rules for its elements would be lost
         return TypeError(
@@ -338,15 +328,14 @@ def type_problem(kind: str, x: Any) -> Exception | None:
 
 
 def memory_problem(kind: str, x: Array) -> Exception | None:
-    """Return the error for an array that cannot be sent as it lies in memory, else None."""
+    """Return the error for an array that cannot be sent without a copy, else None."""
     if problem := type_problem(kind, x):
         return problem
     if not x.flags.c_contiguous and (kind in POSITIONAL or not x.flags.f_contiguous):
-        advice = (
-            "pass x.copy()"
-            if kind in ("send", "isend")
-            else "pass y = x.copy(), and afterwards write x[...] = y"
-        )
+        if kind in ("send", "isend"):
+            advice = "pass x.copy()"
+        else:
+            advice = "pass y = x.copy(), and afterwards write x[...] = y"
         return ValueError(
             f"{kind} works in place: expected a contiguous array, got shape {x.shape} with "
             f"strides {x.strides}; {advice}"
@@ -354,8 +343,8 @@ def memory_problem(kind: str, x: Array) -> Exception | None:
     return None
 
 
-def _no_array(kind: str, x: Any) -> TypeError:
-    """Return the error for a value that is no array of numpy or cupy, and cannot be viewed as one."""
+def _not_an_array_error(kind: str, x: Any) -> TypeError:
+    """Return the error for a value that cannot be viewed as a numpy or cupy array."""
     name = f"{type(x).__module__}.{type(x).__qualname__}"
     obstacle = foreign.obstacle(x) if foreign.is_foreign(x) else ""
     if foreign.is_on_gpu(x):
@@ -367,12 +356,7 @@ def _no_array(kind: str, x: Any) -> TypeError:
     advice = "; pass y = np.array(x), which then holds the result" if can_be_copied else ""
     if not hasattr(x, "shape") and kind in OBJECT_CALLS:
         advice = f"; for Python values, use {OBJECT_CALLS[kind]}"
-    if (
-        isinstance(x, (list, tuple))
-        and len(x) > 1
-        and isinstance(x[0], np.ndarray)
-        and not isinstance(x[-1], np.ndarray)
-    ):
+    if _is_mpi4py_buffer_spec(x):
         advice += (
             "; in place of mpi4py's [array, ...], pass the array itself, and any counts as an "
             "argument"
@@ -380,10 +364,15 @@ def _no_array(kind: str, x: Any) -> TypeError:
     return TypeError(f"{kind} expected a numpy array, got {name}{reason}{advice}")
 
 
+def _is_mpi4py_buffer_spec(x: Any) -> bool:
+    """Return whether `x` looks like mpi4py's `[array, counts, datatype]`."""
+    if not isinstance(x, (list, tuple)) or len(x) <= 1:
+        return False
+    return isinstance(x[0], np.ndarray) and not isinstance(x[-1], np.ndarray)
+
+
 def reducible_copy(flat: Array, op: str) -> Array:
-    """Return an aligned numeric copy of `flat` if the kernels cannot reduce it as it is, else
-    `flat` itself.
-    """
+    """Return `flat` if the kernels can reduce it as it is, else an aligned numeric copy."""
     if op in LOGICAL:
         return flat.astype(bool).astype(np.uint8)
     if op and flat.dtype == bool:  # on 0 and 1, "max" is logical or, and "min" is logical and
@@ -391,23 +380,22 @@ def reducible_copy(flat: Array, op: str) -> Array:
     if op == "mean" and flat.dtype.kind in "iu" and flat.itemsize < 4:
         # so that the sum does not overflow
         return flat.astype(np.int64)
-    return flat.copy() if op and not getattr(flat.flags, "aligned", True) else flat
+    if op and not getattr(flat.flags, "aligned", True):
+        return flat.copy()
+    return flat
 
 
 def may_overflow(x: Array, size: int) -> bool:
-    """Return whether the sum of `size` arrays with integers as large as these may exceed their
-    type.
-    """
-    largest = np.iinfo(x.dtype).max // size
-    return x.size > 0 and not (-largest <= int(x.min()) and int(x.max()) <= largest)
+    """Return whether the sum of `size` arrays of integers as large as these may overflow."""
+    limit = np.iinfo(x.dtype).max // size
+    return x.size > 0 and (int(x.min()) < -limit or int(x.max()) > limit)
 
 
 def integer_mean_into(x: Array, size: int, sum_up: Callable[[Array], None]) -> None:
-    """Replace x by its mean over `size` ranks, truncated towards zero.
-
-    `sum_up` sums an array over the ranks in place.
+    """Replace x by its mean over `size` ranks, truncated toward zero.
 
     Quotients and remainders are summed separately, since the sum of x itself might overflow.
+    `sum_up` sums an array over the ranks in place.
     """
     remainder = x.copy()  # `x % size` would be a scalar for a 0-d array
     remainder %= size
@@ -415,7 +403,7 @@ def integer_mean_into(x: Array, size: int, sum_up: Callable[[Array], None]) -> N
     sum_up(x)
     sum_up(remainder)
     x += remainder // size
-    x += (x < 0) & (remainder % size > 0)
+    x += (x < 0) & (remainder % size > 0)  # from rounding down to rounding toward zero
 
 
 def root_problem(kind: str, root: Any, size: int) -> Exception | None:
@@ -442,7 +430,7 @@ def choice_problem(
     """
     if problem := root_problem(kind, root, transport.size):
         return problem
-    known = [name for name in ALGORITHMS if kind == "allreduce" or name in ("auto", "node", "ring")]
+    known = ALGORITHMS if kind == "allreduce" else _ALGORITHMS_OF_ALL_KINDS
     if not isinstance(algorithm, str) or algorithm not in known:
         return ValueError(f"{kind}: unknown algorithm {algorithm!r}; there are {', '.join(known)}")
     if algorithm in ("mpi", "nccl") and is_encrypted(transport):
@@ -474,11 +462,8 @@ def peer_problem(kind: str, peer: Any, lane: Any, rank: int, size: int) -> Excep
 
     Only `send` and `receive` accept this rank itself as the peer.
     """
-    if (
-        not is_integer(peer)
-        or not 0 <= peer < size
-        or (peer == rank and kind not in ("send", "receive"))
-    ):
+    is_rank = is_integer(peer) and 0 <= peer < size
+    if not is_rank or (peer == rank and kind not in ("send", "receive")):
         others = "there are no others" if size == 1 else f"the others are 0 to {size - 1}"
         return ValueError(
             f"{kind} expected the number of another rank, got {peer!r}; this is rank {rank} of "
@@ -494,9 +479,9 @@ def split_problem(color: Any, order: Any) -> Exception | None:
 
     A color is None, a bool, or a non-negative 32-bit integer.
     """
-    if color is not None and not (
-        isinstance(color, (bool, np.bool_)) or (is_integer(color) and 0 <= color < 1 << 31)
-    ):
+    is_bool = isinstance(color, (bool, np.bool_))
+    is_in_range = is_integer(color) and 0 <= color < 1 << 31
+    if not (color is None or is_bool or is_in_range):
         return ValueError(
             "split expected a color from 0 to 2**31 - 1, or None for a rank that joins no group, "
             f"got {color!r}"
@@ -511,11 +496,8 @@ def split_problem(color: Any, order: Any) -> Exception | None:
 def group_problem(ranks: Any, tag: Any, rank: int, size: int) -> Exception | None:
     """Return the error for invalid members or an invalid tag of a group, else None."""
     members = list(ranks) if isinstance(ranks, Sequence) else []
-    if (
-        not members
-        or not all(is_integer(member) and 0 <= member < size for member in members)
-        or len(set(members)) < len(members)
-    ):
+    are_ranks = all(is_integer(member) and 0 <= member < size for member in members)
+    if not members or not are_ranks or len(set(members)) < len(members):
         return ValueError(f"group expected different ranks from 0 to {size - 1}, got {ranks!r}")
     if rank not in members:
         return ValueError(
@@ -528,9 +510,7 @@ def group_problem(ranks: Any, tag: Any, rank: int, size: int) -> Exception | Non
 
 
 def library_problem(xp: Any) -> Exception | None:
-    """Return the error for a library of a symmetric array that is neither numpy nor cupy, else
-    None.
-    """
+    """Return the error for an array library that is neither numpy nor cupy, else None."""
     name = getattr(xp, "__name__", None)
     if name in ("numpy", "cupy"):
         return None
@@ -543,21 +523,21 @@ def library_problem(xp: Any) -> Exception | None:
 def empty_problem(shape: Any, dtype: Any) -> Exception | None:
     """Return the error for an invalid shape or dtype of a symmetric array, else None."""
     try:
-        kind = np.dtype(dtype)
+        numpy_dtype = np.dtype(dtype)
     except TypeError:
         return TypeError(f"symmetric_empty expected a dtype, got {dtype!r}")
-    if kind.hasobject or kind.itemsize == 0 or kind.subdtype is not None:
+    if numpy_dtype.hasobject or numpy_dtype.itemsize == 0 or numpy_dtype.subdtype is not None:
         return TypeError(
-            f"symmetric_empty makes arrays of numbers and other fixed bytes, got dtype {kind}"
+            "symmetric_empty makes arrays of numbers and other fixed bytes, got dtype "
+            f"{numpy_dtype}"
         )
-    lengths = (
-        tuple(shape) if isinstance(shape, Sequence) and not isinstance(shape, str) else (shape,)
-    )
+    is_sequence = isinstance(shape, Sequence) and not isinstance(shape, str)
+    lengths = tuple(shape) if is_sequence else (shape,)
     if not all(is_integer(length) for length in lengths):
         return TypeError(f"symmetric_empty expected a shape of integers, got {shape!r}")
     if (
         any(length < 0 for length in lengths)
-        or math.prod(lengths) * kind.itemsize >= 1 << OFFSET_BITS
+        or math.prod(lengths) * numpy_dtype.itemsize >= 1 << OFFSET_BITS
         or len(lengths) > 32
     ):
         return ValueError(

@@ -37,9 +37,13 @@ def run_main(
 ) -> int:
     """Run `work` on all ranks, and return the exit code, which is the same on all ranks.
 
-    arguments: None: sys.argv[1:]. If `asks_only(arguments)`, as for --help, rank 0 runs `tell`
-    instead, and MPI is not started.
-    comm: the ranks, as for `job.default`.
+    Args:
+        program: the command's name in messages.
+        arguments: the command line; None means sys.argv[1:].
+        work: the command itself.
+        tell: prints information such as the help. It runs on rank 0, without MPI.
+        asks_only: whether the arguments ask for `tell` instead of `work`.
+        comm: the ranks, as for `job.default`.
     """
     argv = sys.argv[1:] if arguments is None else arguments
     with unfailing("stderr"):
@@ -52,12 +56,12 @@ def run_main(
             identity.ask(ENCRYPT in argv)
             ranks = job.default(comm)
         except (HpcaiError, OSError) as error:
-            if comm is not None or mismatch.takes_turn(
-                launch(), getattr(error, "everywhere", False)
-            ):
+            is_everywhere = getattr(error, "everywhere", False)
+            if comm is not None or mismatch.takes_turn(launch(), is_everywhere):
                 print(f"{program}: error: {one_line(error)}", file=sys.stderr, flush=True)
             return job.exit_code(error)
-        return run_command(program, lambda: work(ranks, argv), ranks if guest.has(ranks) else None)
+        hosted = ranks if guest.has(ranks) else None
+        return run_command(program, lambda: work(ranks, argv), hosted)
 
 
 def run_command(
@@ -71,17 +75,13 @@ def run_command(
     """
     try:
         work()
-    except Preempted as leave:
-        return _end(hosted, leave.exit_code, f"{program}: {leave}")
+    except Preempted as preempted:
+        return _end(hosted, preempted.exit_code, f"{program}: {preempted}")
     except (HpcaiError, OSError, MemoryError) as error:
         _raise_unless_on_all_ranks(error, hosted)
+        code = getattr(error, "exit_code", 1)
         try:
-            return _end(
-                hosted,
-                getattr(error, "exit_code", 1),
-                f"{program}: error: {one_line(error)}",
-                failed=True,
-            )
+            return _end(hosted, code, f"{program}: error: {one_line(error)}", failed=True)
         except RankMismatch:
             raise error from None
     return _end(hosted, 0)
@@ -108,9 +108,7 @@ def _raise_unless_on_all_ranks(
 
 
 def _end(hosted: Communicator | None, code: int, text: str = "", failed: bool = False) -> int:
-    """Print the text on rank 0 of the surviving ranks, which job.init() returns, and end with this
-    exit code.
-    """
+    """Print the text on rank 0 of the surviving ranks, and end with this exit code."""
     if text and (hosted or job.init()).rank == 0:
         print(text, file=sys.stderr, flush=True)
     if hosted is not None:

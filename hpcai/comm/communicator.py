@@ -68,12 +68,11 @@ BARRIER_KEY = checks.key(0, "barrier", None, "", 0, "auto", None)
 """The key of a barrier inside a call."""
 
 COPIED_BYTES = 1 << 16
-"""Below this size, copying an array for the fast path costs less than the checks of the other path.
-"""
+"""Below this size, copying an array to use the fast path is cheaper than the checked path."""
 
 
-_own_chunk = lru_cache(maxsize=256)(schedule.split)
-"""As `schedule.split`, in a third of the time."""
+_chunk_slice = lru_cache(maxsize=256)(schedule.split)
+"""`schedule.split` with a cache, which takes a third of the time."""
 
 
 def _no_fast_path(kind: str, x: Any, op: str, root: int) -> int:
@@ -85,6 +84,16 @@ class _RootError(NamedTuple):
     """What rank 0 sends in place of the result of its work."""
 
     error: Exception
+
+
+def _require_file_descriptors(transport: Transport, is_world: bool) -> None:
+    """Raise LaunchError on all ranks if any rank is about to run out of file descriptors."""
+    local_shortage = descriptors.shortage(transport.ranks[transport.rank])
+    shortage = votes.first(transport, local_shortage)
+    if shortage:
+        error = LaunchError(shortage)
+        error.everywhere = is_world
+        raise error
 
 
 @habits.advises
@@ -111,37 +120,34 @@ class Communicator:
     """
 
     def __init__(
-        self, wire: Transport, parent: Communicator | None = None, number: int | None = None
+        self, transport: Transport, parent: Communicator | None = None, number: int | None = None
     ):
-        """Collective.
+        """Make a communicator on a transport. Collective.
 
-        wire: the transport, under its released name. number: identifies this communicator among the
-        children of `parent`; default: its count of splits.
+        Args:
+            transport: moves the bytes between its ranks.
+            parent: the communicator from which this one is split.
+            number: identifies this one among the children of `parent`. Default: its split count.
         """
-        self.transport = transport = wire
+        self.transport = transport
         self.rank = transport.rank
         self.size = transport.size
-        self._calls = self._splits = 0
+        self._calls = 0
+        self._splits = 0
         self._memory: node.Node | None = None
         self._runner: Runner | None = None
         self._native: Any = None  # the kernels' object with the fast path
         self.path: tuple[int, ...] = ()
-        if parent is not None:
-            self.path = (
-                *parent.path,
-                parent._splits if number is None else number,
-                transport.ranks[0],
-            )
-        self.family: weakref.WeakSet[Communicator] = (
-            weakref.WeakSet() if parent is None else parent.family
-        )
+        self.family: weakref.WeakSet[Communicator]  # all communicators split from the same world
+        if parent is None:
+            self.family = weakref.WeakSet()
+        else:
+            child_number = parent._splits if number is None else number
+            self.path = (*parent.path, child_number, transport.ranks[0])
+            self.family = parent.family
         self.family.add(self)
-        if self.size > 1 and (
-            shortage := votes.first(transport, descriptors.shortage(transport.ranks[self.rank]))
-        ):
-            error = LaunchError(shortage)
-            error.everywhere = parent is None
-            raise error
+        if self.size > 1:
+            _require_file_descriptors(transport, is_world=parent is None)
         self.layout = splitting.find_layout(transport)
         if len(self.layout.nodes) == 1:
             self._memory = node.attach(transport)
@@ -150,9 +156,8 @@ class Communicator:
         elif self.size > 1:
             self._native = self.runner.executor.native
         owner = None if parent is None else parent.guard.owner
-        self.guard: CallGuard = CallGuard(
-            self._native, owner, isinstance(transport, ThreadTransport)
-        )
+        ranks_are_threads = isinstance(transport, ThreadTransport)
+        self.guard: CallGuard = CallGuard(self._native, owner, ranks_are_threads)
         self._messages: list[message.Message] = []
         self.gpu_messages = GpuMessages(transport, self.layout)
         self._divisors = {"mean": transport.size}
@@ -162,23 +167,19 @@ class Communicator:
         self._device: device.Device | None = None
         self.plans = plans.Plans(self.size)
         self._mpi: Any = None
-        self._mixed = False  # whether only some ranks' arrays lie on GPUs
+        self._mixed = False  # whether some ranks pass GPU arrays and others host arrays
         self._preferred = os.environ.get("HPCAI_ALGORITHM") or "auto"
         self._fast_path = _no_fast_path if self._native is None else self._native.try_fast_path
 
     def __repr__(self) -> str:
-        # as released versions print it
-        wire = type(self.transport).__name__.replace("Transport", "Wire")
-        return f"Communicator(rank={self.rank}, size={self.size}, wire={wire})"
-
-    wire = property(lambda self: self.transport, doc="An earlier name of `transport`.")
-    door = property(lambda self: self.guard, doc="An earlier name of `guard`.")
+        transport = type(self.transport).__name__
+        return f"Communicator(rank={self.rank}, size={self.size}, transport={transport})"
 
     @property
     def runner(self) -> Runner:
         """Internal: runs the collectives that need messages.
 
-        Ranks that share memory make it when they name such an algorithm.
+        Ranks that share memory create it only when a call asks for such an algorithm by name.
         """
         if self._runner is None:
             self._runner = Runner(self.transport, self.layout, self._memory)
@@ -188,12 +189,12 @@ class Communicator:
 
     @property
     def mpi(self) -> Any:
-        """The mpi4py communicator of these ranks, for the program's own MPI calls, which never meet
-        hpcai's messages.
+        """The mpi4py communicator of these ranks, for the program's own MPI calls.
 
-        It is the communicator that `hpcai.init` was given, MPI_COMM_WORLD after `hpcai.init()`, or
-        that of the program's ranks. On a communicator from `split` or `group` the first use is
-        collective, and the program may free the result.
+        Those calls never interfere with hpcai's messages. It is the communicator that was passed to
+        `hpcai.init`, MPI_COMM_WORLD after `hpcai.init()`, or that of the program's ranks. On a
+        communicator from `split` or `group` the first use is collective, and the program may free
+        the result.
 
         Raises: UsageError if the ranks are threads, or if the job encrypts.
         """
@@ -222,11 +223,6 @@ class Communicator:
         The first call is collective.
         """
         return self._node or self._split_by_node()
-
-    @property
-    def node(self) -> Communicator:
-        """An earlier name of `split_by_node()`."""
-        return self.split_by_node()
 
     @exclusive
     def _split_by_node(self) -> Communicator:
@@ -258,9 +254,9 @@ class Communicator:
         """
         problem = checks.split_problem(color, key)
         self._agree("split", problem=problem)
-        return self._split(
-            None if color is None else int(color), self.rank if key is None else int(key)
-        )
+        color = None if color is None else int(color)
+        key = self.rank if key is None else int(key)
+        return self._split(color, key)
 
     def _split(self, color: int | None, key: int) -> Communicator | None:
         self._splits += 1
@@ -283,16 +279,18 @@ class Communicator:
         if problem := checks.group_problem(ranks, tag, self.rank, self.size):
             raise problem
         self.guard.check("group")
-        return Communicator(
-            self.transport.among([int(rank) for rank in ranks], int(tag)), self, -1 - int(tag)
-        )
+        members = [int(rank) for rank in ranks]
+        transport = self.transport.among(members, int(tag))
+        # Groups have negative numbers, to tell them from splits.
+        return Communicator(transport, parent=self, number=-1 - int(tag))
 
     @exclusive
     def symmetric_empty(
         self, shape: int | Sequence[int], dtype: Any = np.float32, xp: Any = np
     ) -> Array:
-        """Return an uninitialized *symmetric* array: if ranks share memory, collectives on it and
-        on its slices copy nothing.
+        """Return an uninitialized *symmetric* array, which all ranks of the node can address.
+
+        If the ranks share memory, collectives on it and on its slices copy nothing.
 
         Collective: every rank makes one of the same shape and dtype. Its memory is freed when the
         array and all its views are gone on all ranks, which may be after the communicator.
@@ -307,24 +305,24 @@ class Communicator:
             without bytes).
         """
         problem = checks.empty_problem(shape, dtype) or checks.library_problem(xp)
-        # shape and dtype without the memory
-        template = np.broadcast_to(np.empty((), dtype), shape) if problem is None else None
-        if (
-            xp is not np
-            and template is not None
-            and (on_gpu := device.symmetric_empty(self, xp, template.shape, dtype)) is not None
-        ):
-            return on_gpu
+        template = None
+        if problem is None:
+            template = np.broadcast_to(np.empty((), dtype), shape)  # allocates nothing
+            if xp is not np:
+                on_gpu = device.symmetric_empty(self, xp, template.shape, dtype)
+                if on_gpu is not None:
+                    return on_gpu
         self._agree("symmetric_empty", template, problem=problem)
         memory = self._memory if self._runner is None else self._runner.memory
         shared = None if memory is None else memory.empty(shape, dtype)
-        return xp.empty(shape, dtype) if shared is None or xp is not np else shared
+        if shared is None or xp is not np:
+            return xp.empty(shape, dtype)
+        return shared
 
     def adopt(self, x: Array) -> Array:
-        """Return a *symmetric* copy of `x`, to use instead of `x` if the same array is reduced
-        repeatedly.
+        """Return a *symmetric* copy of `x`, to use in its place if it is reduced repeatedly.
 
-        Collective: every rank gives an array of the same shape and dtype. `x` itself stays as it is
+        Collective: every rank passes an array of the same shape and dtype. `x` itself is unchanged
         and may be dropped. As with `symmetric_empty` the copy is an ordinary array where the ranks
         do not share memory. It is C-contiguous; torch.from_numpy and the like share its memory.
 
@@ -342,13 +340,6 @@ class Communicator:
         symmetric[...] = x
         return symmetric
 
-    def empty(self, shape: int | Sequence[int], dtype: Any = np.float32) -> Array:
-        """Deprecated: the earlier name of `symmetric_empty`."""
-        warnings.warn(
-            "comm.empty is called comm.symmetric_empty now", DeprecationWarning, stacklevel=2
-        )
-        return self.symmetric_empty(shape, dtype)
-
     @property
     def shares_memory(self) -> bool:
         """True if all ranks address each other's memory, so that collectives need no messages."""
@@ -356,24 +347,22 @@ class Communicator:
 
     @property
     def reaches(self) -> bool:
-        """True if the ranks can read and write each other's private memory too (cross-memory
-        attach).
-        """
+        """True if the ranks can also access each other's private memory (cross-memory attach)."""
         return self._memory is not None and self._memory.reaches
 
     @property
     def staged_bytes(self) -> staging.Limits:
-        """The sizes up to which ordinary arrays pass through shared segments; zeros if the ranks do
-        not share memory.
+        """The sizes up to which ordinary arrays are staged through shared segments.
+
+        They are zero if the ranks do not share memory.
         """
         return staging.uniform_limits(0) if self._memory is None else self._memory.staged
 
     @contextlib.contextmanager
     def staged_up_to(self, limit_bytes: int) -> Iterator[None]:
-        """Within this context, pass ordinary arrays up to this size through shared segments (see
-        shared_memory/staging.py).
+        """Within this context, stage ordinary arrays up to this size through shared segments.
 
-        The limit must be equal on all ranks.
+        The limit must be equal on all ranks. See shared_memory/staging.py.
 
         Raises: ValueError where the ranks do not share memory.
         """
@@ -388,30 +377,37 @@ class Communicator:
 
     @property
     def notices_ends(self) -> bool:
-        """True if a rank that waits for another rank notices the end of its process."""
+        """True if a waiting rank detects that the process of another rank has ended."""
         return self._memory is None or self._memory.notices_ends
 
     def addresses(self, x: Array) -> list[int] | None:
-        """Return the address in this process of each rank's part of the symmetric array `x`; None
-        if `x` is not symmetric.
+        """Return the address in this process of each rank's part of the symmetric array `x`.
+
+        Returns: None if `x` is not symmetric.
         """
-        return None if self._memory is None or namespace(x) is not np else self._memory.addresses(x)
+        if self._memory is None or namespace(x) is not np:
+            return None
+        return self._memory.addresses(x)
 
     def parts(self, x: Array) -> list[Array] | None:
-        """Return each rank's part of the symmetric array `x`, as arrays of this process; None if
-        `x` is not symmetric.
+        """Return each rank's part of the symmetric array `x`, as arrays of this process.
 
         Another rank's writes are visible after a later message from that rank, or a later
         collective. These arrays keep the memory in use, as `x` does.
+
+        Returns: None if `x` is not symmetric.
         """
-        return None if self._memory is None or namespace(x) is not np else self._memory.parts(x)
+        if self._memory is None or namespace(x) is not np:
+            return None
+        return self._memory.parts(x)
 
     def chunk(self, n: int, rank: int | None = None) -> slice:
-        """Return the slice of an array of n elements that `reduce_scatter` leaves with `rank`
-        (default: this rank).
+        """Return the slice of n elements that `reduce_scatter` leaves with `rank`.
 
-        Chunks are contiguous, in rank order, and differ in length by one element at most.
-        Raises: ValueError (n is negative or no integer; there is no such rank).
+        Chunks are contiguous, in rank order, and differ in length by one element at most. The
+        default is this rank.
+
+        Raises: ValueError (n is negative or not an integer; there is no such rank).
         """
         rank = self.rank if rank is None else rank
         if not checks.is_integer(n) or n < 0:
@@ -429,39 +425,31 @@ class Communicator:
 
     @property
     def waiting_since(self) -> float:
-        """The time.monotonic() at which this rank began its current wait on this communicator; 0
-        while it does not wait.
-        """
+        """The time.monotonic() at which this rank's current wait began; 0 if it is not waiting."""
         return max(part.waiting_since for part in self._waiting_parts())
 
     @property
     def waited_s(self) -> float:
-        """The total seconds that this rank has waited for other ranks to arrive in this
-        communicator's collectives.
+        """The total seconds that this rank has waited for other ranks to arrive in collectives.
 
-        The first microseconds of a wait do not count, nor does the transfer of data by messages.
-        The slowest rank waits least.
+        Only this communicator counts. The first microseconds of a wait do not, nor does the
+        transfer of data by messages. The slowest rank waits least.
         """
         return sum(part.waited_s for part in self._waiting_parts())
 
     def _waiting_parts(self) -> list[Any]:
-        return [
-            part
-            for part in (self.transport, self._memory and self._memory.native, self._runner)
-            if part is not None
-        ]
+        node_native = self._memory and self._memory.native
+        return [part for part in (self.transport, node_native, self._runner) if part is not None]
 
     def missing(self) -> list[int] | None:
-        """Return the ranks that this rank waits for; None without shared memory, where only
-        watchdog/watch.py can find them.
+        """Return the ranks that this rank is waiting for. May be called on any thread.
 
-        May be called on any thread.
+        Returns: None without shared memory, where only watchdog/watch.py can find them.
         """
         return None if self._memory is None else self._memory.native.missing()
 
     def set_timeout(self, seconds: float) -> None:
-        """Set the timeout: how long this rank waits for other ranks in a call before StallError
-        ends the job.
+        """Set how long this rank waits for other ranks in a call before StallError ends the job.
 
         The timeout applies to this communicator and to all that were or will be split from the same
         world. By default it is $HPCAI_TIMEOUT_S, else 300 s.
@@ -519,11 +507,10 @@ class Communicator:
         if out is not None:
             x = self._copy_to_out("allreduce", out, x)
         if algorithm != "auto" or self._preferred != "auto":
-            return self._collective(
-                "allreduce", x, op, 0, self._preferred if algorithm == "auto" else algorithm
-            )
-        # `_collective` written out, since one more Python call would add a sixth to a short
-        # all-reduce
+            if algorithm == "auto":
+                algorithm = self._preferred
+            return self._collective("allreduce", x, op, 0, algorithm)
+        # `_collective` is inlined: one more Python call would add a sixth to a short all-reduce.
         try:
             status = self._fast_path("allreduce", x, op, 0)
         except BaseException as error:
@@ -547,18 +534,17 @@ class Communicator:
         Raises: by `wait`, as `allreduce`.
         """
         if type(x) is not np.ndarray and (borrowed := foreign.borrow(x)):
-            return cast(
-                Request,
-                BorrowedRequest(self.iallreduce(borrowed.view, op, algorithm=algorithm), borrowed),
-            )
-        carrier = of_this_thread() if self.transport.serves_threads() else Deferred()
-        return Request(carrier, partial(self.allreduce, algorithm=algorithm), x, op)
+            request = self.iallreduce(borrowed.view, op, algorithm=algorithm)
+            return cast(Request, BorrowedRequest(request, borrowed))
+        executor = of_this_thread() if self.transport.serves_threads() else Deferred()
+        return Request(executor, partial(self.allreduce, algorithm=algorithm), x, op)
 
     def reduce_scatter(
         self, x: Array, op: Any = "sum", *, out: Any = None, algorithm: str = "auto"
     ) -> Array:
-        """Reduce `x` over all ranks and keep only this rank's chunk; the rest of `x` is undefined
-        afterwards.
+        """Reduce `x` over all ranks and keep only this rank's chunk.
+
+        The rest of `x` is undefined afterwards.
 
         Args:
             x, op: as for `allreduce`.
@@ -577,44 +563,47 @@ class Communicator:
             with borrowed.using() as view:
                 return self.reduce_scatter(view, op, algorithm=algorithm)
         x = self._collective("reduce_scatter", x, op, 0, algorithm)
-        own = _own_chunk(x.size, self.size, self.rank)
+        own_slice = _chunk_slice(x.size, self.size, self.rank)
         if x.ndim == 1:
-            return x[own]
-        chunk = x.reshape(-1)[own]
+            return x[own_slice]
+        chunk = x.reshape(-1)[own_slice]
         if isinstance(x, np.ndarray) and not x.flags.c_contiguous:
             # a change of the copy would never reach `allgather`
             chunk.flags.writeable = False
         return chunk
 
     def _reduce_scatter_to_out(self, out: T, x: Any, op: Any, algorithm: str) -> T:
+        """Run `reduce_scatter` with `out`, in the cheapest way that the arrays allow."""
         target: Any = out
+        # A short numpy vector is copied, so that it can take the fast path.
         if (
             type(x) is type(target) is np.ndarray
             and x.ndim == 1
             and x.nbytes < COPIED_BYTES
             and target.flags.writeable
         ):
-            own = _own_chunk(x.size, self.size, self.rank)
-            if target.shape == (own.stop - own.start,) and target.dtype == x.dtype:
-                target[...] = self._collective("reduce_scatter", x.copy(), op, 0, algorithm)[own]
+            chunk = _chunk_slice(x.size, self.size, self.rank)
+            if target.shape == (chunk.stop - chunk.start,) and target.dtype == x.dtype:
+                target[...] = self._collective("reduce_scatter", x.copy(), op, 0, algorithm)[chunk]
                 return out
+
         try:
             source = operands.readable("reduce_scatter", x)
-            shape = operands.chunk_shape(out, source, _own_chunk(source.size, self.size, self.rank))
+            chunk = _chunk_slice(source.size, self.size, self.rank)
+            shape = operands.chunk_shape(out, source, chunk)
         except (TypeError, ValueError) as problem:
             self._refuse("reduce_scatter", problem)
-        is_plain = (
-            algorithm == "auto"
-            and type(op) is str
-            and op in ("sum", "mean")
-            and source.dtype in FOLD_CODES
-        )
+
+        is_sum_or_mean = type(op) is str and op in ("sum", "mean")
+        is_plain = algorithm == "auto" and is_sum_or_mean and source.dtype in FOLD_CODES
         if is_plain and operands.is_plain_pair(out, source):
             self._reduce_scatter_into(target, source, op)
             return out
+
         copy = source.copy()
         operands.release(x)
-        operands.store(out, self.reduce_scatter(copy, op, algorithm=algorithm).reshape(shape))
+        reduced = self.reduce_scatter(copy, op, algorithm=algorithm)
+        operands.store(out, reduced.reshape(shape))
         return out
 
     def _reduce_scatter_into(self, out: Array, x: Array, op: str) -> None:
@@ -643,12 +632,12 @@ class Communicator:
             self.guard.leave()
 
     def allgather(self, x: Array, out: Any = None, *, algorithm: str = "auto") -> Array:
-        """Gather all ranks' chunks of `x`, in place: each rank has written its own,
-        `x.reshape(-1)[comm.chunk(x.size)]`.
+        """Gather all ranks' chunks of `x`, in place.
 
-        After `reduce_scatter` it completes an allreduce. Row r of a (size, k) array is rank r's
-        chunk, also in Fortran order, which costs a copy; to gather the columns of such an array,
-        pass `x.T`.
+        Each rank has written its own chunk, `x.reshape(-1)[comm.chunk(x.size)]`. After
+        `reduce_scatter` this completes an allreduce. Row r of a (size, k) array is rank r's chunk,
+        also in Fortran order, which costs a copy; to gather the columns of such an array, pass
+        `x.T`.
 
         Args:
             x: contiguous array of any dtype without Python objects; equal shape and dtype on all
@@ -668,9 +657,8 @@ class Communicator:
         """Run `allgather` on several arrays in turn.
 
         Args:
-            arrays: yields arrays in which this rank has written its chunk; on all ranks equally
-                many, of equal shapes and dtypes. The memory of array i may be reused for array i +
-                2.
+            arrays: yields arrays in which this rank has written its chunk. Their number, shapes
+                and dtypes are equal on all ranks. Array i + 2 may reuse the memory of array i.
         Returns: an iterator over the gathered arrays, in order; it yields array i after taking
             array i + 1.
         Raises: as `allgather`.
@@ -680,12 +668,11 @@ class Communicator:
     def exchange_each(
         self, arrays: Iterable[Array], own: Callable[[Array], Array]
     ) -> Iterator[Array]:
-        """For several arrays in turn, run `alltoall`, apply `own` to the received rows, and
-        `allgather` its result.
+        """For each array in turn: `alltoall`, apply `own` to the received rows, and `allgather`.
 
         Args:
-            arrays: yields arrays as for `alltoall`; on all ranks equally many, of equal shapes and
-                dtypes. The memory of array i may be reused for array i + 2.
+            arrays: yields arrays as for `alltoall`. Their number, shapes and dtypes are equal on
+                all ranks. Array i + 2 may reuse the memory of array i.
             own: takes the rows that this rank received, in an array like the sent array, valid
                 until its next call. It returns an array in which this rank has written its chunk,
                 as for `allgather`; call i + 2 may reuse the array of call i.
@@ -782,16 +769,16 @@ class Communicator:
         Cost: a short `broadcast`, and the messages of `gather`.
 
         >>> from hpcai.comm import threads
-        >>> threads.run(2, lambda comm: comm.scatter(np.arange(4).reshape(2, 2) if comm.rank == 0 else None))
+        >>> x = np.arange(4).reshape(2, 2)
+        >>> threads.run(2, lambda comm: comm.scatter(x if comm.rank == 0 else None))
         [array([0, 1]), array([2, 3])]
         """
         return self._guarded("scatter", rooted_calls.scatter, x, root, out)
 
     def allgatherv(self, x: Any, *, out: Any = None, return_counts: bool = False) -> Any:
-        """Concatenate all ranks' `x` along the first axis, whose length may differ between ranks
-        and may be 0.
+        """Concatenate all ranks' `x` along the first axis. `x` is only read.
 
-        `x` is only read.
+        The length of that axis may differ between ranks, and may be 0.
 
         Args:
             x: array of any strides and any dtype without Python objects; equal dtype and other axes
@@ -804,7 +791,9 @@ class Communicator:
         Cost: an `allgather` of the counts; then every element enters each other node once.
 
         >>> from hpcai.comm import threads
-        >>> threads.run(3, lambda comm: comm.allgatherv(np.full(comm.rank, comm.rank), return_counts=True))[0]
+        >>> def program(comm):
+        ...     return comm.allgatherv(np.full(comm.rank, comm.rank), return_counts=True)
+        >>> threads.run(3, program)[0]
         (array([1, 2, 2]), array([0, 1, 2]))
         """
         return self._guarded("allgatherv", uneven_calls.allgatherv, x, out, return_counts)
@@ -872,8 +861,9 @@ class Communicator:
         return self._start_message(message.irecv, x, source, lane)
 
     def send(self, x: Array, to: int, lane: int = 0) -> Pending:
-        """Send a copy of `x` to rank `to`, and return at once: `x` may be changed, and all ranks
-        may send before they receive.
+        """Send a copy of `x` to rank `to`, and return at once.
+
+        `x` may be changed afterwards, and all ranks may send before they receive.
 
         Args:
             as for `isend`; `to` may be this rank.
@@ -891,7 +881,8 @@ class Communicator:
         return x
 
     def receive(self, x: Array, source: int, lane: int = 0) -> Pending:
-        """Start to receive like `irecv`, into any dtype and shape with as many bytes as were sent;
+        """As `irecv`, but into any dtype and shape with as many bytes as were sent.
+
         `source` may be this rank.
         """
         return self._start_message(message.receive, x, source, lane)
@@ -899,19 +890,16 @@ class Communicator:
     def _start_message(
         self, start: Callable[..., message.Message], x: Array, peer: int, lane: int
     ) -> Pending:
-        """Start a message, and keep it until it has ended, since nothing else may keep its array
-        alive.
-        """
-        if type(x) is not np.ndarray and (
-            borrowed := foreign.borrow(x, writable=start in (message.irecv, message.receive))
-        ):
-            request = BorrowedRequest(
-                self._start_message(start, borrowed.view, peer, lane), borrowed
-            )
-            if start in (message.send, message.isend):
-                # a copy may be queued, and the caller may drop the array
-                borrowed.give_back()
-            return request
+        """Start a message, and keep it until it ends: nothing else may keep its array alive."""
+        if type(x) is not np.ndarray:
+            is_receive = start in (message.irecv, message.receive)
+            borrowed = foreign.borrow(x, writable=is_receive)
+            if borrowed:
+                on_view = self._start_message(start, borrowed.view, peer, lane)
+                if not is_receive:
+                    # a copy may be queued, and the caller may drop the array
+                    borrowed.give_back()
+                return BorrowedRequest(on_view, borrowed)
         self.guard.admit(start.__name__)
         message.drop_ended(self._messages)
         started = start(self, x, peer, lane)
@@ -933,7 +921,7 @@ class Communicator:
         """Gather a small Python value of every rank on all ranks.
 
         Args:
-            value: anything that pickle can carry; less than 2 GiB over all ranks.
+            value: any picklable value; less than 2 GiB over all ranks.
         Returns: the ranks' values, in rank order.
         Raises: UsageError (not picklable, too long, or cannot be unpickled here).
         Cost: every rank holds P values. `allreduce_object` and `gather_object` avoid that.
@@ -945,16 +933,12 @@ class Communicator:
             self._agree("allgather_object", problem=problem)
         return objects.allgather(self.transport, self._collective_of("allgather_object"), raw)
 
-    exchange = allgather_object
-    """An earlier name of `allgather_object`."""
-
     @exclusive
     def broadcast_object(self, value: T, root: int = 0) -> T:
         """Copy a Python value from rank `root` to all ranks.
 
         Args:
-            value: on the root, anything that pickle can carry, of any size; ignored on the other
-                ranks.
+            value: on the root, any picklable value, of any size; ignored on the other ranks.
             root: equal on all ranks.
         Returns: a copy of the root's value, also on the root.
         Raises: UsageError (not picklable, on all ranks; cannot be unpickled here), ValueError (root
@@ -969,7 +953,7 @@ class Communicator:
         """Gather a Python value of every rank on rank `root`.
 
         Args:
-            value: anything that pickle can carry.
+            value: any picklable value.
             root: equal on all ranks.
         Returns: on the root, the ranks' values in rank order; None on the other ranks.
         Raises: as `broadcast_object`.
@@ -985,7 +969,7 @@ class Communicator:
         All ranks get the same result, also of a sum of floats.
 
         Args:
-            value: anything that pickle can carry.
+            value: any picklable value.
             combine: an associative function of two values, equal on all ranks. It gets copies,
                 those of the lower ranks first, and makes no calls on this communicator.
         Returns: the combined value. Its rounding depends on the number of ranks, and not on their
@@ -1008,8 +992,9 @@ class Communicator:
         return self._unless_failed(objects.allreduce(self.transport, collective, value, combine))
 
     def _collective_of(self, call: str, root: int = 0) -> objects.Collective:
-        """Check the root of a call on Python values, count the call, and return what runs its array
-        collectives.
+        """Begin a call on Python values, and return the function that runs its array collectives.
+
+        This checks the root and counts the call.
         """
         if problem := checks.root_problem(call, root, self.size):
             self._agree(call, problem=problem)
@@ -1026,19 +1011,19 @@ class Communicator:
         root: int = 0,
         opens: bool = False,
     ) -> None:
+        """Run one array collective of the call `call` on Python values (objects.Collective)."""
         if self.size == 1:
             return
         if opens:
             key = checks.key(self.rank, call, None, "", call_root, "auto", None, self.guard.thread)
         else:
             key = checks.key(self.rank, kind, x, op, root, "auto", None, self.guard.thread)
-        if (status := self._execute(key, kind, x, op, root, "auto")) != node.DONE:
+        status = self._execute(key, kind, x, op, root, "auto")
+        if status != node.DONE:
             self._handle_failure(status, call, None, "", call_root, "auto", None)
 
     def _unless_failed(self, result: Any) -> Any:
-        """Return the result of a call on Python values, or raise the error that all ranks got in
-        its place.
-        """
+        """Return the result of a call on Python values, or raise the error that replaced it."""
         if type(result) is pickles.Failure:
             self.guard.agreed(result.error)
             raise result.error
@@ -1048,22 +1033,22 @@ class Communicator:
         """Run `work` on rank 0 only, as to read or write a file once. Collective.
 
         Args:
-            work: a function without arguments, with a result that pickle can carry. It makes no
-                calls on this communicator.
+            work: a function without arguments, with a picklable result. It makes no calls on this
+                communicator.
             slow: whether it may take longer than the timeout. It then runs on a thread. Equal on
                 all ranks.
         Returns: its result, on all ranks.
-        Raises: the error of `work`, on all ranks; HpcaiError on the others if pickle cannot carry
-            that error.
+        Raises: the error of `work`, on all ranks; HpcaiError on the others if that error cannot be
+            pickled.
         """
         if slow:
-            work = patience.run(self, work if self.rank == 0 else lambda: cast(T, None)).result
+            local_work = work if self.rank == 0 else lambda: cast(T, None)
+            work = patience.run(self, local_work).result
         result: Any = None
         if self.rank == 0:
+            guard = self.guard.closed_for("on_root") if self.size > 1 else contextlib.nullcontext()
             try:
-                with (
-                    self.guard.closed_for("on_root") if self.size > 1 else contextlib.nullcontext()
-                ):
+                with guard:
                     result = work()
             except Exception as error:
                 self.broadcast_object(_RootError(pickles.picklable_error(error)))
@@ -1100,7 +1085,8 @@ class Communicator:
             with contextlib.suppress(RankMismatch, UsageError):
                 votes.first(self, pickles.error_of_rank(error, self.rank))
             raise
-        if (failure := votes.first(self, None)) is not None:
+        failure = votes.first(self, None)
+        if failure is not None:
             raise failure
         return result
 
@@ -1111,17 +1097,17 @@ class Communicator:
 
         Args:
             advice: the end of the error's message.
-            values: by their names in that message: numbers, texts, arrays, nests of them, or
-                anything that pickle can carry. Arrays must have the same bits. The order of a dict
-                or set does not count.
+            values: by their names in that message: numbers, strings, arrays, containers of them, or
+                any picklable value. Arrays must have the same bits. The order of a dict or set does
+                not count.
         Raises: UsageError, on all ranks, which shows the first value that differs between rank 0
             and another rank.
         Cost: one pass over the values, a broadcast of their digests, and one short `allreduce`.
 
         >>> from hpcai.comm import threads
-        >>> threads.run(2, lambda comm: comm.require_same(batch=8 << comm.rank))
+        >>> threads.run(2, lambda comm: comm.require_same(n=8 << comm.rank))
         Traceback (most recent call last):
-        hpcai.errors.UsageError: batch: expected the same on all ranks, got 8 on rank 0 and 16 on rank 1
+        hpcai.errors.UsageError: n: expected the same on all ranks, got 8 on rank 0 and 16 on rank 1
         """
         sameness.require(self, values, advice)
 
@@ -1134,13 +1120,17 @@ class Communicator:
         self._agree("leave")
 
     def _leave_after_interruption(self) -> bool:
-        """If a signal handler has interrupted a shared-memory call on any rank, wait until all
-        ranks' programs have ended, and return True.
+        """If a signal handler interrupted a shared-memory call, wait for all programs to end.
 
-        The wait uses messages. It lets the handlers finish their checkpoints, and the job end with
-        the program's exit code.
+        The call may have been on any rank. The wait uses messages. It lets the handlers finish
+        their checkpoints, and the job end with the program's exit code.
+
+        Returns: whether there was such an interruption and all ranks have ended.
         """
-        if self._memory is None or self._memory.native.first_to_leave()[1] != node.INTERRUPTED:
+        if self._memory is None:
+            return False
+        _, reason = self._memory.native.first_to_leave()
+        if reason != node.INTERRUPTED:
             return False
         self.limit_waits(timeouts.timeout_s())
         with contextlib.suppress(StallError, RankFailed):
@@ -1186,11 +1176,7 @@ class Communicator:
         raise problem
 
     def _collective(self, kind: str, x: T, op: str, root: int, algorithm: str) -> T:
-        """Run the collective on `x`: by one native call on the fast path, else by
-        `_checked_collective`.
-
-        Return the result.
-        """
+        """Run a collective by one native call if the fast path takes it, else with all checks."""
         if algorithm != "auto":
             return self._checked_collective(kind, x, op, root, algorithm)
         try:
@@ -1203,16 +1189,12 @@ class Communicator:
         return x
 
     def _note_interruption(self, error: BaseException) -> None:
-        """Close the guard if a signal handler has raised this error within the fast path, and not
-        just after it.
-        """
+        """Close the guard if a signal handler raised `error` inside the fast path, not after it."""
         if self._native is not None and self._native.interrupted:
             self.guard.failed(error)
 
     def _leave_fast_path(self, status: int, kind: str, x: T, op: str, root: int) -> T:
-        """Raise the error of a call that the fast path has not completed, or run the call with all
-        checks.
-        """
+        """Handle a call that the fast path did not complete: raise, or run it with all checks."""
         if status != node.NOT_HERE:
             self._handle_failure(status, kind, cast(Array, x), op, root, "auto", None)
         return self._checked_collective(kind, x, op, root, "auto")
@@ -1238,17 +1220,14 @@ class Communicator:
         return cast(T, result)
 
     def _on_number(self, kind: str, x: Any, op: Any, root: int, algorithm: str = "auto") -> Any:
-        """Run a collective on a number, which no algorithm concerns.
+        """Run a collective on a number. The algorithm is validated, but has no effect.
 
         All ranks get the result of a reduction.
         """
         if algorithm not in ALGORITHMS:
-            self._refuse(
-                kind,
-                ValueError(
-                    f"{kind}: unknown algorithm {algorithm!r}; there are {', '.join(ALGORITHMS)}"
-                ),
-            )
+            known = ", ".join(ALGORITHMS)
+            unknown = ValueError(f"{kind}: unknown algorithm {algorithm!r}; there are {known}")
+            self._refuse(kind, unknown)
         if kind == "broadcast":
             return self.broadcast_object(x, root)
         if kind == "allgather":
@@ -1260,71 +1239,62 @@ class Communicator:
         slots = scalars.to_slots(x, op, self.size)
         self._guarded(kind, Communicator._reduce_slots, kind, slots, op, root)
         result = scalars.from_slots(slots, x, op, self.size)
-        return (
-            scalars.combine(self.allreduce_object, x, op, self.size) if result is None else result
-        )
+        if result is None:
+            return scalars.combine(self.allreduce_object, x, op, self.size)
+        return result
 
     def _reduce_slots(self, kind: str, slots: Array, op: str, root: int) -> None:
+        """All-reduce the array that encodes a number (scalars.py), in place."""
         key = ("number", kind, op, root, self.guard.thread)
-        if (plan := self.plans.get(key)) is None:
+        plan = self.plans.get(key)
+        if plan is None:
             build = plans.in_place(schedule.Call("allreduce", slots.size, slots.itemsize))
             signature = plans.Signature(kind, op=op, root=root)
-            plan = self.plans.keep(
-                key,
-                plans.make(
-                    self, signature, plans.HEADER, build, folds=(slots.dtype, scalars.fold_of(op))
-                ),
-            )
+            folds = (slots.dtype, scalars.fold_of(op))
+            plan = plans.make(self, signature, plans.HEADER, build, folds=folds)
+            self.plans.keep(key, plan)
         self._calls += 1
         plans.run(self, plan, slots, NOTHING)
 
     def _on_array(self, kind: str, x: Array, op: str, root: int, algorithm: str) -> None:
-        """Check the arguments, compare the call with the other ranks' calls, and run it in place."""
-        if type(op) is not str and (name := handles.operation(op, x)):
-            self._collective(kind, x, name, root, algorithm)
-            return
-        if (
-            kind in checks.POSITIONAL
-            and checks.needs_c_order(x)
-            and not checks.chunk_problem(kind, x)
-        ):
-            self._collective(kind, ordered := x.copy(), op, root, algorithm)
-            x[...] = ordered
+        """Check the arguments, compare the call with the other ranks', and run it in place."""
+        if type(op) is not str:
+            op_name = handles.operation(op, x)  # of an mpi4py operation
+            if op_name:
+                self._collective(kind, x, op_name, root, algorithm)
+                return
+        needs_copy = kind in checks.POSITIONAL and checks.needs_c_order(x)
+        if needs_copy and not checks.chunk_problem(kind, x):
+            in_c_order = x.copy()
+            self._collective(kind, in_c_order, op, root, algorithm)
+            x[...] = in_c_order
             return
         if self.size > 1:
             self.guard.enter(kind)
         try:
-            problem = checks.chunk_problem(kind, x) or checks.array_problem(kind, x, op)
-            problem = problem or checks.rows_problem(kind, x, self.size)
             xp = namespace(x)
-            problem = problem or checks.choice_problem(
-                kind, root, algorithm, self.transport, self._memory is not None, xp is not np
+            on_gpu = xp is not np
+            in_memory = self._memory is not None
+            problem = (
+                checks.chunk_problem(kind, x)
+                or checks.array_problem(kind, x, op)
+                or checks.rows_problem(kind, x, self.size)
+                or checks.choice_problem(kind, root, algorithm, self.transport, in_memory, on_gpu)
             )
-            if (
-                problem is None
-                and op == "mean"
-                and x.dtype.kind in "iu"
-                and x.itemsize >= 4
-                and xp is np
-                and self.size > 1
-            ):
-                self._agree(kind, x, op, root, None, algorithm)
-                with self.guard.nested():
-                    if self.allreduce(
-                        np.array([checks.may_overflow(x, self.size)], np.int32), "max"
-                    )[0]:
-                        sum_up = partial(
-                            self._collective, kind, op="sum", root=root, algorithm=algorithm
-                        )
-                        checks.integer_mean_into(checks.flat(x), self.size, sum_up)
-                        return
-            if problem is None and self.size == 1 and op in checks.LOGICAL:
+            if problem is not None:
+                self._agree(kind, x, op, root, problem, algorithm)  # raises the problem
+                return
+            if self.size == 1 and op in checks.LOGICAL:
                 x[...] = x != 0
-            if problem is None and xp is not np:
+            if on_gpu:
                 device.collective(self, xp, kind, x, op, root, algorithm)
                 return
-            if problem is not None or self.size == 1:
-                self._agree(kind, x, op, root, problem, algorithm)
+            if self.size == 1:
+                self._agree(kind, x, op, root, None, algorithm)
+                return
+            # Narrower integers are widened by `reducible_copy`.
+            may_overflow = op == "mean" and x.dtype.kind in "iu" and x.itemsize >= 4
+            if may_overflow and self._mean_of_large_integers(kind, x, root, algorithm):
                 return
             flat = checks.flat(x)
             reducible = checks.reducible_copy(flat, op)
@@ -1339,10 +1309,22 @@ class Communicator:
             if self.size > 1:
                 self.guard.leave()
 
-    def _meet(self, kind: str) -> None:
-        """Wait for the hosts of this node's ranks: a barrier inside a call of this kind, which the
-        ranks have compared.
+    def _mean_of_large_integers(self, kind: str, x: Array, root: int, algorithm: str) -> bool:
+        """Take the mean by quotients and remainders if the plain sum may overflow on any rank.
+
+        Returns: whether it did; otherwise `x` is unchanged.
         """
+        self._agree(kind, x, "mean", root, None, algorithm)
+        with self.guard.nested():
+            may_overflow = np.array([checks.may_overflow(x, self.size)], np.int32)
+            if not self.allreduce(may_overflow, "max")[0]:
+                return False
+            sum_up = partial(self._collective, kind, op="sum", root=root, algorithm=algorithm)
+            checks.integer_mean_into(checks.flat(x), self.size, sum_up)
+            return True
+
+    def _meet(self, kind: str) -> None:
+        """Run a host barrier of this node's ranks, inside a call that they have compared."""
         memory = self._memory or self.runner.memory
         assert memory is not None
         status = memory.native.agree(BARRIER_KEY)
@@ -1361,8 +1343,10 @@ class Communicator:
         """
         self._calls += 1
         key = checks.key(self.rank, kind, x, op, root, algorithm, None, self.guard.thread)
-        if (status := self._execute(key, kind, flat, op, root, algorithm, out)) != node.DONE:
+        status = self._execute(key, kind, flat, op, root, algorithm, out)
+        if status != node.DONE:
             self._handle_failure(status, kind, x, op, root, algorithm, None)
+            # It has not raised, so other ranks passed GPU arrays. They retry through host memory.
             self._run(kind, x, flat, op, root, algorithm, out)
 
     def _execute(
@@ -1380,13 +1364,11 @@ class Communicator:
         Return its status.
         """
         if self._memory is not None and algorithm in ("auto", "node"):
-            codes = (
-                checks.KINDS.index(kind),
-                FOLD_CODES.get(flat.dtype, checks.BYTES),
-                checks.FOLDS[op],
-            )
+            kind_code = checks.KINDS.index(kind)
+            dtype_code = FOLD_CODES.get(flat.dtype, checks.BYTES)
+            divisor = self._divisors.get(op, 1)
             return self._memory.native.collective(
-                *codes, self._divisors.get(op, 1), root, flat, key, self.size, out
+                kind_code, dtype_code, checks.FOLDS[op], divisor, root, flat, key, self.size, out
             )
         return self.runner.run(key, kind, flat, op, root, algorithm)
 
@@ -1399,11 +1381,6 @@ class Communicator:
             known = None if self._runner is None else self._runner.selection
             self._choice = known or cost_model.agree(self.transport, self.layout)
         return self._choice
-
-    @property
-    def choice(self) -> cost_model.Selection:
-        """An earlier name of `selection()`."""
-        return self.selection()
 
     def _agree(
         self,
@@ -1421,11 +1398,10 @@ class Communicator:
         self._calls += 1
         if self.size > 1:
             key = checks.key(self.rank, kind, x, op, choice, algorithm, problem, self.guard.thread)
-            status = (
-                self._memory.native.agree(key)
-                if self._memory is not None
-                else self.runner.agree(key, kind)
-            )
+            if self._memory is not None:
+                status = self._memory.native.agree(key)
+            else:
+                status = self.runner.agree(key, kind)
             if status != node.DONE:
                 self._handle_failure(status, kind, x, op, choice, algorithm, problem)
                 if problem is None and namespace(x) is np:
@@ -1444,11 +1420,11 @@ class Communicator:
         algorithm: str,
         problem: Exception | None,
     ) -> None:
-        """Raise the error of a call that ended with this status, except this rank's own `problem`,
-        which the caller raises.
+        """Raise the error of a call that ended with this status.
 
-        If all ranks make the same call, but only some on GPUs, return instead. From then on arrays
-        go through host memory, including this call's array.
+        It returns in two cases. If this rank has a `problem`, the caller raises that. If all ranks
+        make the same call, but only some on GPUs, arrays go through host memory from then on,
+        including this call's array.
         """
         if status == node.NESTED:
             self._calls -= 1
@@ -1462,11 +1438,10 @@ class Communicator:
                 # the fast path has not entered the guard, so record the failure here
                 self.guard.failed(error)
                 raise
-        description = (
-            f"{kind}, which failed there: {problem}"
-            if problem
-            else checks.describe(kind, x, op, choice, self.calls, algorithm)
-        )
+        if problem:
+            description = f"{kind}, which failed there: {problem}"
+        else:
+            description = checks.describe(kind, x, op, choice, self.calls, algorithm)
         if self.guard.thread:
             description += f" on thread {threading.current_thread().name!r}"
         key = checks.key(0, kind, x, op, choice, algorithm, problem, self.guard.thread)
@@ -1481,6 +1456,21 @@ class Communicator:
             )
         raise RankMismatch(mismatch.report(calls, self.size) + habits.mismatch_advice(calls.sides))
 
+    # Deprecated members that released.txt cannot express, since they differ in more than the name.
 
-alike = Communicator.on_all
-"""An earlier name: `alike(comm, work)` is `comm.on_all(work)`."""
+    @property
+    def node(self) -> Communicator:
+        """Deprecated: use `split_by_node()`."""
+        return self.split_by_node()
+
+    @property
+    def choice(self) -> cost_model.Selection:
+        """Deprecated: use `selection()`."""
+        return self.selection()
+
+    def empty(self, shape: int | Sequence[int], dtype: Any = np.float32) -> Array:
+        """Deprecated: use `symmetric_empty`."""
+        warnings.warn(
+            "comm.empty is called comm.symmetric_empty now", DeprecationWarning, stacklevel=2
+        )
+        return self.symmetric_empty(shape, dtype)

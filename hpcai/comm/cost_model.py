@@ -1,5 +1,4 @@
-"""The choice of an algorithm between nodes, and its predicted time, from five constants of the
-machine.
+"""The cost model, which chooses an algorithm between nodes and predicts its time.
 
 A time is a sum of rounds x latency, bytes over the network x seconds per byte, bytes folded x
 seconds per byte, and the node's own collectives, as in Thakur, Rabenseifner & Gropp, IJHPCA 19(1),
@@ -13,36 +12,37 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from hpcai.comm import tuning_cache
 from hpcai.comm.algorithms import counter, opening, table
-from hpcai.comm.algorithms.schedule import FABRIC, Call, Pacing, ceil_div
+from hpcai.comm.algorithms.schedule import FABRIC, Call, Pacing
 from hpcai.comm.algorithms.table import SHORT, WorldShape
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.protocols import Transport, is_encrypted
 from hpcai.comm.transport.mpi import ulfm
+from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array
 
 FILE = "collectives"
-"""The file of the cache with the constants."""
+"""The name of the constants' file in the tuning cache."""
 
 RING_LATENCIES = 4
-"""The ring is chosen once a node's bytes of one step take so many latencies.
+"""The ring is chosen once a node's bytes of one step take this many latencies to send.
 
-It uses only the links between neighbors, so it may take longer than the halving by one part in so
-many.
+It uses only the links between neighbors, so it may be slower than recursive halving by a fraction
+of 1 / RING_LATENCIES.
 """
 
 IN_PLACE_LAPS = 0.25
-"""What the opening saves a collective of one lap.
+"""The laps that a one-lap collective saves by sending its array in the opening.
 
-That lap would move a part of the array in place, so the copies weigh more.
+It is less than 1 because that lap would move a part of the array in place, without copies.
 """
 
 WHOLE_CHUNKS = Pacing(segment_bytes=1 << 62, depth=1)
@@ -50,9 +50,14 @@ WHOLE_CHUNKS = Pacing(segment_bytes=1 << 62, depth=1)
 
 
 class Constants(NamedTuple):
-    """The seconds of a message, of a byte over the network, of a folded byte, of a collective on a
-    node and of each byte in it, and of the library's MPI_Allreduce and of each byte in it (0: not
-    measured).
+    """The costs of a machine, in seconds.
+
+    Attributes:
+        message_s: the latency of a message.
+        network_byte_s: a byte over the network.
+        fold_byte_s: a folded byte.
+        node_call_s, node_byte_s: a collective on a node, and each byte in it.
+        library_call_s, library_byte_s: MPI_Allreduce, and each byte in it; 0 if not measured.
     """
 
     message_s: float = 2e-6
@@ -64,14 +69,18 @@ class Constants(NamedTuple):
     library_byte_s: float = 0.0
 
 
-def _sum_of(nbytes: int) -> Call:
+def _without_library(constants: Constants) -> Constants:
+    """Return the constants with MPI_Allreduce marked as not measured."""
+    return constants._replace(library_call_s=0.0, library_byte_s=0.0)
+
+
+def _f32_allreduce(nbytes: int) -> Call:
     return Call("allreduce", ceil_div(nbytes, 4), 4)
 
 
 @lru_cache(maxsize=256)
 def terms(algorithm: str, nbytes: int, shape: WorldShape) -> list[float]:
-    """Return the factor of each field of `Constants`, in order, in the time of an all-reduce of
-    `nbytes` bytes.
+    """Return the factor of each field of `Constants` in the time of an all-reduce of `nbytes`.
 
     >>> terms("ring", 1000, WorldShape(nodes=2, per_node=1, ranks=2))
     [3, 1008, 500, 0, 0, 0, 0]
@@ -79,16 +88,14 @@ def terms(algorithm: str, nbytes: int, shape: WorldShape) -> list[float]:
     if algorithm == "mpi":
         return [0, 0, 0, 0, 0, 1, nbytes]
     layout = shape.layout()
-    call = _sum_of(nbytes)
+    call = _f32_allreduce(nbytes)
     work = counter.work_of(table.build(layout, 0, call, algorithm, WHOLE_CHUNKS))
     rails = table.rails(layout, call, algorithm)  # they share the node's link
     return terms_of(work, rails * work.sent_bytes)
 
 
 def terms_of(work: counter.Work, link_bytes: float) -> list[float]:
-    """Return the factors of `Constants` for a rank's work, during which its node sends
-    `link_bytes`.
-    """
+    """Return the factors of `Constants` for a rank's work, while its node sends `link_bytes`."""
     return [work.rounds, link_bytes, work.folded_bytes, work.node_calls, work.node_bytes, 0, 0]
 
 
@@ -103,41 +110,35 @@ def choose(nbytes: int, shape: WorldShape, constants: Constants) -> str:
     >>> [choose(nbytes, WorldShape(16, 1, 16), Constants()) for nbytes in (8, 1 << 20, 1 << 30)]
     ['short', 'halving_doubling', 'hierarchical']
     """
-    return choose_for(_sum_of(nbytes), shape, constants)
+    return choose_for(_f32_allreduce(nbytes), shape, constants)
 
 
 @lru_cache(maxsize=1024)
 def choose_for(call: Call, shape: WorldShape, constants: Constants) -> str:
     """Return the algorithm for a call."""
-    own = _own_choice(call, shape, constants)
+    algorithm = _choose_schedule(call, shape, constants)
     if call.kind == "allreduce" and constants.library_byte_s:
-        nbytes = call.array.nbytes
-        counted = call.length * call.fold_itemsize
-        return (
-            "mpi"
-            if predict("mpi", nbytes, shape, constants) < predict(own, counted, shape, constants)
-            else own
-        )
-    return own
+        library_s = predict("mpi", call.array.nbytes, shape, constants)
+        schedule_s = predict(algorithm, call.length * call.fold_itemsize, shape, constants)
+        if library_s < schedule_s:
+            return "mpi"
+    return algorithm
 
 
-def _own_choice(call: Call, shape: WorldShape, constants: Constants) -> str:
+def _choose_schedule(call: Call, shape: WorldShape, constants: Constants) -> str:
+    """Return the best of hpcai's own algorithms for a call."""
     if _is_short(call, shape, constants):
         return SHORT
     node_step_s = call.length * call.fold_itemsize / shape.nodes * constants.network_byte_s
     if call.kind == "alltoall":
         # in bundles a byte crosses log2(N) / 2 links, and all ranks of a node send
         extra_s = node_step_s * shape.rails * (math.log2(shape.nodes) / 2 - 1)
-        return (
-            "halving_doubling"
-            if 0 < extra_s < constants.message_s / RING_LATENCIES
-            else "hierarchical"
-        )
-    if shape.nodes <= 3:  # the ring has no more rounds
+        bundles_are_cheap = 0 < extra_s < constants.message_s / RING_LATENCIES
+        return "halving_doubling" if bundles_are_cheap else "hierarchical"
+    if shape.nodes <= 3:  # the ring takes no more rounds than halving
         return "hierarchical"
-    if node_step_s < RING_LATENCIES * constants.message_s or _ring_waits_for_folds(
-        call, shape, constants
-    ):
+    is_latency_bound = node_step_s < RING_LATENCIES * constants.message_s
+    if is_latency_bound or _ring_waits_for_folds(call, shape, constants):
         return "halving_doubling"
     return "hierarchical"
 
@@ -145,9 +146,9 @@ def _own_choice(call: Call, shape: WorldShape, constants: Constants) -> str:
 def _ring_waits_for_folds(call: Call, shape: WorldShape, constants: Constants) -> bool:
     """Return whether its folds make the ring too slow.
 
-    If a chunk is a single segment, the link rests during each fold. In the halving it rests only
-    for the last segment of a round. A reduce-scatter is judged as an all-reduce, so that both fold
-    in the same order.
+    If a chunk is a single segment, the link idles during each fold. In recursive halving it idles
+    only for the last segment of a round. A reduce-scatter is judged as an all-reduce, so that both
+    fold in the same order.
     """
     chunk_bytes = call.length * call.fold_itemsize / (shape.rails * shape.nodes)
     if call.kind not in ("allreduce", "reduce_scatter") or chunk_bytes > FABRIC.segment_bytes:
@@ -163,17 +164,17 @@ def _ring_waits_for_folds(call: Call, shape: WorldShape, constants: Constants) -
 
 
 def _is_short(call: Call, shape: WorldShape, constants: Constants) -> bool:
-    """Return whether the opening should carry the array: that saves the rounds of a lap or two, but
-    moves it whole each round.
+    """Return whether to send the array in the opening.
+
+    That saves the rounds of a lap or two, but moves the full array in each round.
     """
-    nbytes = opening.carried_bytes(call, shape.ranks)
+    nbytes = opening.payload_bytes(call, shape.ranks)
     rounds = math.ceil(math.log2(max(2, shape.nodes)))
-    # that scatters and gathers
+    # A broadcast to more than 3 nodes is a scatter and an all-gather.
     has_two_laps = call.kind == "allreduce" or (call.kind == "broadcast" and shape.nodes > 3)
     laps = 2 if has_two_laps else IN_PLACE_LAPS
-    extra_s = nbytes * (
-        (rounds - 1) * constants.network_byte_s + (rounds + 1) * constants.fold_byte_s
-    )
+    extra_byte_s = (rounds - 1) * constants.network_byte_s + (rounds + 1) * constants.fold_byte_s
+    extra_s = nbytes * extra_byte_s
     return (
         shape.nodes > 1
         and nbytes <= opening.SHORT_BYTES
@@ -182,20 +183,22 @@ def _is_short(call: Call, shape: WorldShape, constants: Constants) -> bool:
 
 
 def fit(measured: Sequence[tuple[str, int, float]], shape: WorldShape) -> Constants:
-    """Fit non-negative constants to measurements (algorithm, bytes, seconds), by least squares of
-    the relative errors.
+    """Fit non-negative constants by least squares of the relative errors.
+
+    Each measurement is (algorithm, bytes, seconds).
     """
-    seconds = np.array([row[2] for row in measured])
+    seconds = np.array([time_s for _, _, time_s in measured])
     rows = np.array([terms(name, nbytes, shape) for name, nbytes, _ in measured]) / seconds[:, None]
-    known = rows.any(0)
-    values = np.where(known, 0.0, Constants())
-    values[known] = _nonnegative(rows[:, known])
+    is_measured = rows.any(0)
+    values = np.where(is_measured, 0.0, Constants())
+    values[is_measured] = _nonnegative_lstsq(rows[:, is_measured])
     return Constants(*values.tolist())
 
 
-def _nonnegative(rows: Array) -> Array:
-    """Solve rows @ values = 1 by least squares with values >= 0: fix the most negative value at 0
-    until none is negative.
+def _nonnegative_lstsq(rows: Array) -> Array:
+    """Solve rows @ values = 1 by least squares with values >= 0.
+
+    The most negative value is fixed at 0 until none is negative.
     """
     scale = np.abs(rows).max(0)
     active = np.arange(rows.shape[1])
@@ -221,12 +224,11 @@ class Selection(NamedTuple):
 def agree(transport: Transport, layout: NodeLayout) -> Selection:
     """Return the same selection on all ranks of `transport`; rank 0 reads the cache. Collective."""
     shape = WorldShape.of(layout)
-    constants, source = transport.broadcast_object(
-        load(transport.describe(), shape) if transport.rank == 0 else None
-    )
+    loaded = load(transport.describe(), shape) if transport.rank == 0 else None
+    constants, source = transport.broadcast_object(loaded)
     if ulfm.enabled() or is_encrypted(transport):
         # the library's sums may be wrong if a rank fails, and are not encrypted
-        constants = constants._replace(library_call_s=0.0, library_byte_s=0.0)
+        constants = _without_library(constants)
     return Selection(shape, constants, source)
 
 
@@ -236,11 +238,10 @@ def key(library: str, shape: WorldShape) -> str:
 
 
 def load(library: str, shape: WorldShape) -> tuple[Constants, str]:
-    """Return the constants for this machine, and their source: "tuned" (for this shape), "tuned for
-    another shape", or "untuned".
+    """Return the constants for this machine, and their source.
 
-    An untuned shape takes the constants of a tuned shape, except the library's constants, which
-    hold for one shape only.
+    The source is "tuned" (for this shape), "tuned for another shape", or "untuned". An untuned
+    shape takes the constants of a tuned shape, except the library's, which hold for one shape only.
     """
     cache_key = key(library, shape)
     tuned = _read()
@@ -249,18 +250,15 @@ def load(library: str, shape: WorldShape) -> tuple[Constants, str]:
     machine = cache_key.split(" on ", 1)[1]
     for name in sorted(tuned):
         if name.split(" on ", 1)[-1] == machine:
-            return tuned[name]._replace(
-                library_call_s=0.0, library_byte_s=0.0
-            ), "tuned for another shape"
+            return _without_library(tuned[name]), "tuned for another shape"
     return Constants(), "untuned"
 
 
 def load_nearest() -> tuple[str, Constants] | None:
-    """Return a key and the constants that hold for any shape, without a running job; None if
-    nothing is tuned.
+    """Return a cache key and constants that hold for any shape; None if nothing is tuned.
 
-    Entries of this machine come first, then those with more nodes. A login node may have another
-    processor than the job.
+    It needs no running job. Entries of this machine come first, then those with more nodes: a login
+    node may have another processor than the job.
     """
     here = f" on {tuning_cache.machine()};"
 
@@ -272,7 +270,7 @@ def load_nearest() -> tuple[str, Constants] | None:
     if not tuned:
         return None
     name = max(sorted(tuned), key=preference)
-    return name, tuned[name]._replace(library_call_s=0.0, library_byte_s=0.0)
+    return name, _without_library(tuned[name])
 
 
 def save(constants: Constants, library: str, shape: WorldShape) -> Path:
@@ -285,6 +283,7 @@ def save(constants: Constants, library: str, shape: WorldShape) -> Path:
 
 
 def _read() -> dict[str, Constants]:
-    return tuning_cache.read(
-        FILE, lambda entry: Constants(**{name: float(value) for name, value in entry.items()})
-    )
+    def parse(entry: Mapping[str, Any]) -> Constants:
+        return Constants(**{name: float(value) for name, value in entry.items()})
+
+    return tuning_cache.read(FILE, parse)

@@ -1,7 +1,7 @@
-"""Hard deadlines for blocking MPI calls, which no timeout can interrupt: a process that misses its
-deadline exits.
+"""Hard deadlines for blocking MPI calls, which no timeout can interrupt.
 
-Ordinary waits poll and raise StallError at their timeout; see watchdog/timeouts.py.
+A process that misses its deadline exits. Ordinary waits poll and raise StallError at their timeout
+instead; see watchdog/timeouts.py.
 """
 
 from __future__ import annotations
@@ -31,15 +31,15 @@ SHOWN_FRAMES = 4
 """The number of stack frames that a rank prints when it misses a deadline."""
 
 MIN_START_TIMEOUT_S = 15.0
-"""The shortest time that ranks wait for each other to start: the file system delivers their
-programs at different speeds.
+"""The shortest time that ranks wait for each other to start.
+
+The file system delivers their programs at different speeds.
 """
 
 
 @contextlib.contextmanager
 def deadline(limit_s: float, code: int, words: str = "") -> Iterator[None]:
-    """End this process with this exit code, and `words` on stderr, if the body takes longer than
-    `limit_s`.
+    """If the body takes longer than `limit_s`, write `words` to stderr and exit with `code`.
 
     Unlike `collective_deadline` it also works while no Python thread can run, as when MPI starts.
     """
@@ -95,8 +95,7 @@ def collective_deadline(activity: str, code: int, limit_s: float | None = None) 
 
 @contextlib.contextmanager
 def killing_frozen_ranks(activity: str) -> Iterator[None]:
-    """While the body waits for all ranks, kill the stopped ranks of this node promptly, without
-    waiting for the timeout.
+    """While the body waits for all ranks, kill this node's stopped ranks before the timeout.
 
     `activity` names the body in messages.
     """
@@ -122,27 +121,23 @@ def quit(code: int = 0) -> int:
 def kill_launcher_later() -> None:
     """Start a process that kills Open MPI's launcher if the launcher does not end the job.
 
-    The launcher waits for ever for a node that has become unreachable. The process also removes the
+    The launcher waits forever for a node that has become unreachable. The process also removes the
     launcher's folder, which would make the next launcher with the same pid fail.
     """
     parent = os.getppid()
-    name = host.name(os.getppid())
-    if (
-        not name.startswith(("prterun", "prted", "mpirun", "mpiexec"))
-        or "Open MPI" not in library.name()
-    ):
+    is_launcher = host.name(parent).startswith(("prterun", "prted", "mpirun", "mpiexec"))
+    if not is_launcher or "Open MPI" not in library.name():
         return
+    # $1: the launcher's pid. $2: its start time. $3: the number of polls. $4: its folder.
     script = (
-        'alive() { [ "$(cut -d" " -f22 "/proc/$1/stat" 2>/dev/null)" = "$2" ]; }; for i in $(seq '
-        '"$3"); do alive "$1" "$2" || exit; sleep 0.2; done; alive "$1" "$2" && kill -KILL "$1" '
-        '&& sleep 0.2; case "$4" in */ompi."$1") rm -rf "$4"; esac'
+        'alive() { [ "$(cut -d" " -f22 "/proc/$1/stat" 2>/dev/null)" = "$2" ]; }; '
+        'for i in $(seq "$3"); do alive "$1" "$2" || exit; sleep 0.2; done; '
+        'alive "$1" "$2" && kill -KILL "$1" && sleep 0.2; '
+        'case "$4" in */ompi."$1") rm -rf "$4"; esac'
     )
-    arguments = [
-        str(parent),
-        host.started(parent),
-        str(5 * LAUNCHER_GRACE_S),
-        os.environ.get("PMIX_SERVER_TMPDIR", ""),
-    ]
+    polls = 5 * LAUNCHER_GRACE_S
+    folder = os.environ.get("PMIX_SERVER_TMPDIR", "")
+    arguments = [str(parent), host.started(parent), str(polls), folder]
     quiet = subprocess.DEVNULL
     with contextlib.suppress(OSError):
         subprocess.Popen(

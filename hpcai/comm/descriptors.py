@@ -12,20 +12,17 @@ import os
 import resource
 
 WANTED = 256
-"""The free descriptors that a new communicator leaves for MPI's sockets, the watchdog, data and
-checkpoints, if it may.
-"""
+"""The free descriptors that a new communicator tries to leave for MPI, data and checkpoints."""
 
 REQUIRED = 16
-"""With fewer free descriptors no communicator is made: Python's imports or MPI would fail later,
-without naming the cause.
+"""With fewer free descriptors no communicator is made.
+
+Python's imports or MPI would fail later, without naming the cause.
 """
 
 
 def make_room(count: int = WANTED) -> None:
-    """Raise the soft limit, as far as the hard limit allows, unless `count` more files can be
-    opened.
-    """
+    """Raise the soft limit so that `count` more files can be opened, up to the hard limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     needed = _open_count(soft) + count
     if soft == resource.RLIM_INFINITY or needed <= soft:
@@ -36,9 +33,7 @@ def make_room(count: int = WANTED) -> None:
 
 
 def shortage(rank: int) -> str:
-    """Make room, and return the text of an error if this world rank still has too little; else
-    empty.
-    """
+    """Make room, and return an error message if this world rank is still short of it, else ''."""
     make_room()
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     in_use = _open_count(soft)

@@ -1,5 +1,6 @@
-"""The guard of a communicator: one thread calls at a time, calls do not nest, and only the process
-that started MPI calls.
+"""The guard of a communicator, which decides who may call it.
+
+One thread calls at a time, calls do not nest, and only the process that started MPI calls.
 
 A communicator belongs to the thread that made it, and one comparison checks the owner's calls.
 Another thread may call while the owner makes no calls, as while the owner waits in `join`. Two
@@ -40,10 +41,11 @@ FORKED = (
 
 LOADING = "the loading of data"
 
-POLLS, NAP_S = 500, 0.0005
-"""How often, and at which interval, a thread checks whether the owner also makes calls, unless the
-owner waits for threads.
-"""
+POLLS = 500
+"""How often a thread checks whether the owner also makes calls, unless the owner is blocked."""
+
+NAP_S = 0.0005
+"""The interval between those checks."""
 
 ENDING_S = 0.01
 """How long a thread that has finished its work may take to end."""
@@ -63,9 +65,11 @@ class CallGuard:
 
     If the ranks share memory, `native` skips the check for the thread `native.caller`.
 
-    ident: the thread that may call without a check; 0 if another thread made the last call.
-    thread: 0 if the owner calls, else a number for the calling thread, which the ranks compare.
-    inside: the name of the running call. closed: the reason for refusing all calls.
+    Attributes:
+        ident: the thread that may call without a check; 0 if another thread made the last call.
+        thread: 0 if the owner calls, else a number for the calling thread, which the ranks compare.
+        inside: the name of the running call; empty if there is none.
+        closed: the reason for refusing all calls; empty if they are allowed.
     """
 
     def __init__(
@@ -79,9 +83,9 @@ class CallGuard:
         self.native = native
         self.inside = ""
         self.closed = ""
-        self._agreed = 0
+        self._agreed_error_id = 0
         self._lender: threading.Thread | None = None
-        self._open()
+        self._open_fast_path()
         _guards.add(self)
 
     def enter(self, call_name: str) -> None:
@@ -89,28 +93,28 @@ class CallGuard:
         if self.inside or background.outstanding or threading.get_ident() != self.ident:
             self.check(call_name)
         self.inside = call_name
-        self._agreed = 0
+        self._agreed_error_id = 0
         self._shut_fast_path()
 
     def admit(self, call_name: str) -> None:
-        """As `check`, but at the cost of three comparisons for the thread that made the last call."""
+        """As `check`, but with only three comparisons for the thread that made the last call."""
         if self.inside or background.outstanding or threading.get_ident() != self.ident:
             self.check(call_name)
 
     def leave(self) -> None:
         """End the call."""
         self.inside = self.closed
-        self._open()
+        self._open_fast_path()
 
     def agreed(self, error: BaseException) -> None:
         """Record that all ranks know of this error, which the running call is about to raise."""
-        self._agreed = id(error)  # a reference would keep the error's frames and their arrays alive
+        self._agreed_error_id = id(
+            error
+        )  # a reference would keep the error's frames and their arrays alive
 
     @contextlib.contextmanager
     def of_program(self) -> Iterator[None]:
-        """Within a call, run the program's own code, whose errors are assumed to occur on all
-        ranks.
-        """
+        """Within a call, run user code, whose errors are assumed to occur on all ranks."""
         try:
             yield
         except Exception as error:
@@ -124,9 +128,8 @@ class CallGuard:
         half-way. Other ranks may still be in the call, and would take this rank's next call for the
         rest of it.
         """
-        agreed = id(error) == self._agreed or (
-            isinstance(error, HpcaiError) and not isinstance(error, StallError)
-        )
+        is_collective = isinstance(error, HpcaiError) and not isinstance(error, StallError)
+        agreed = is_collective or id(error) == self._agreed_error_id
         if self.closed or (agreed and not getattr(self.native, "interrupted", False)):
             return
         summary = f"{type(error).__name__}: {error}".splitlines()[0].removesuffix(": ")
@@ -148,9 +151,7 @@ class CallGuard:
 
     @contextlib.contextmanager
     def lent(self) -> Iterator[None]:
-        """Refuse this thread's calls within the body, during which its deputy may call
-        (background.deputies).
-        """
+        """Refuse this thread's calls within the body, so that its deputy may call instead."""
         self.admit(LOADING)
         self._lender = threading.current_thread()
         self.ident = 0
@@ -161,7 +162,7 @@ class CallGuard:
             self._lender = None
             self.ident = 0 if self.owner in _callers else self.owner.ident
             if not self.inside:
-                self._open()
+                self._open_fast_path()
 
     @contextlib.contextmanager
     def nested(self) -> Iterator[None]:
@@ -181,14 +182,13 @@ class CallGuard:
         thread = threading.current_thread()
         if thread is self._lender:
             raise nested_error(call_name, LOADING)
-        runner = background.outstanding.get(thread)
-        if runner is not None and runner.abandoned is not None:
+        pending = background.outstanding.get(thread)
+        if pending is not None and pending.abandoned is not None:
+            reason = background.why_abandoned(pending.abandoned)
+            raise UsageError(f"{call_name} {reason}") from pending.abandoned
+        if pending is not None:
             raise UsageError(
-                f"{call_name} {background.why_abandoned(runner.abandoned)}"
-            ) from runner.abandoned
-        if runner is not None:
-            raise UsageError(
-                f"{call_name} while a Background carries calls of this thread: ranks could make "
+                f"{call_name} while a Background runs calls of this thread: ranks could make "
                 "them in different orders. wait() for them first, or give it this call too"
             )
         acting = background.acting_for(thread)
@@ -204,25 +204,25 @@ class CallGuard:
 
         Raises: UsageError if both call at once.
         """
-        if thread is not self.owner and thread is not (
-            last := _callers.get(self.owner, self.owner)
-        ):
-            _await_quiet(last)
+        if thread is not self.owner:
+            last = _callers.get(self.owner, self.owner)
+            if thread is not last:
+                _await_quiet(last)
         with _caller_lock:
             last = _callers.get(self.owner, self.owner)
             if thread is not last:
                 # before the check, so that the other thread's next call is checked too
-                self._hand_turn(thread)
+                self._set_caller(thread)
                 if last in background.outstanding or stacks.is_calling(last):
-                    self._hand_turn(last)
+                    self._set_caller(last)
                     raise UsageError(
                         f"{call_name} on thread {thread.name!r} while thread {last.name!r} makes "
                         "calls: ranks could make calls of two threads in different orders. Let "
                         "one thread wait for the other, or give the calls to a hpcai.Background"
                     )
-        self.thread = 0 if thread is self.owner else _number(thread, self._ranks_are_threads)
+        self.thread = 0 if thread is self.owner else _thread_number(thread, self._ranks_are_threads)
 
-    def _hand_turn(self, thread: threading.Thread) -> None:
+    def _set_caller(self, thread: threading.Thread) -> None:
         """Record which thread calls for the owner.
 
         While it is another thread, the owner's calls are checked too.
@@ -235,13 +235,14 @@ class CallGuard:
             if guard.owner is self.owner:
                 guard.ident = self.owner.ident if thread is self.owner else 0
                 if not guard.inside:
-                    guard._open()
+                    guard._open_fast_path()
 
     def hand_over(self) -> None:
         """Make this thread the owner.
 
         The caller must know that no other thread calls meanwhile, and that all ranks hand over at
         the same calls.
+
         Raises: UsageError within a call of another thread.
         """
         if self.inside:
@@ -250,32 +251,33 @@ class CallGuard:
         self.ident = self.owner.ident
         self.thread = 0
         _callers.pop(self.owner, None)
-        self._open()
+        self._open_fast_path()
 
     def take_over(self) -> None:
-        """Make this thread the owner if the present owner is in no call, even if it is alive, like
-        a daemon thread at exit.
+        """Make this thread the owner if the present owner is not in a call.
+
+        The owner may still be alive, like a daemon thread at exit.
         """
-        calling = (
-            self.inside
-            or stacks.current(sys._current_frames().get(self.ident or 0), []) is not None
-        )
-        if not calling and self.owner not in background.outstanding:
+        if self.inside:
+            return
+        owner_frame = sys._current_frames().get(self.ident or 0)
+        is_calling = stacks.current(owner_frame, []) is not None
+        if not is_calling and self.owner not in background.outstanding:
             self.hand_over()
 
     def _shut_fast_path(self) -> None:
-        """Route calls that are made meanwhile, as by a signal handler, through this guard's checks."""
+        """Route calls made meanwhile, as by a signal handler, through this guard's checks."""
         if self.native is not None:
             self.native.caller = 0
 
-    def _open(self) -> None:
+    def _open_fast_path(self) -> None:
         if self.native is not None:
             self.native.caller = 0 if self.closed else self.ident
 
     def shut(self, reason: str) -> None:
         """Refuse all calls from now on, for this reason."""
         self.closed = self.inside = reason
-        self._open()
+        self._open_fast_path()
 
 
 _guards: weakref.WeakSet[CallGuard] = weakref.WeakSet()
@@ -291,45 +293,35 @@ def nested_error(call_name: str, outer: str) -> UsageError:
 
 
 def _await_quiet(thread: threading.Thread) -> None:
-    """Wait until the thread makes a call, waits for other threads, or has made no call during POLLS
-    polls.
-    """
+    """Wait until the thread makes a call or blocks on other threads, for at most POLLS polls."""
     for _ in range(POLLS):
         if stacks.is_calling(thread) or stacks.is_blocked(thread):
             return
         time.sleep(NAP_S)
 
 
-def _number(thread: threading.Thread, ranks_are_threads: bool) -> int:
-    """Return a number above 0 that differs between threads that are alive at once, and is the same
-    on all ranks.
+def _thread_number(thread: threading.Thread, ranks_are_threads: bool) -> int:
+    """Return a number above 0 that identifies a live thread, and is the same on all ranks.
 
     It combines the thread's name without digits, since some ranks may have more threads, and the
     count of earlier threads of that name that were alive at its first call. If ranks are threads,
     the earlier threads may belong to other ranks and are not counted.
     """
     if thread not in _numbers:
-        kind = re.sub(r"\d", "", thread.name)
+        base_name = re.sub(r"\d", "", thread.name)
         earlier = itertools.takewhile(lambda other: other is not thread, threading.enumerate())
-        namesakes = [
-            other
-            for other in earlier
-            if not ranks_are_threads and re.sub(r"\d", "", other.name) == kind
-        ]
+        namesakes = []
+        if not ranks_are_threads:
+            namesakes = [other for other in earlier if re.sub(r"\d", "", other.name) == base_name]
         for other in namesakes:
             other.join(ENDING_S)
-        _numbers[thread] = (
-            1
-            + 64 * zlib.crc32(kind.encode())
-            + min(63, sum(other.is_alive() for other in namesakes))
-        )
+        alive = sum(other.is_alive() for other in namesakes)
+        _numbers[thread] = 1 + 64 * zlib.crc32(base_name.encode()) + min(63, alive)
     return _numbers[thread]
 
 
 def exclusive(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
-    """Decorate a communicator's method, so that the guard checks each call, unless there is only
-    one rank.
-    """
+    """Decorate a communicator's method so that the guard checks each call, unless size is 1."""
     call_name = method.__name__
 
     @functools.wraps(method)

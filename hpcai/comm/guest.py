@@ -36,9 +36,7 @@ _PROCESS = secrets.randbits(60)
 
 
 def has(comm: Communicator) -> bool:
-    """Return whether `make` has returned this communicator, or the communicator from which it was
-    split.
-    """
+    """Return whether `make` returned this communicator, or the one from which it was split."""
     return any(family() is comm.family for family in _families)
 
 
@@ -65,9 +63,8 @@ def make(mpi_comm: Any) -> Communicator:
             "ended"
         ) from None
     transport.family.serve_host()
-    job_ranks = transport.allreduce_object(
-        rank_lists.single(MPI.COMM_WORLD.rank), rank_lists.joined
-    )
+    world_rank = rank_lists.single(MPI.COMM_WORLD.rank)
+    job_ranks = transport.allreduce_object(world_rank, rank_lists.joined)
     if not ulfm.enabled():
         processes = transport.allreduce_object(_PROCESS, operator.xor)
         _dropped.free(transport)
@@ -77,19 +74,17 @@ def make(mpi_comm: Any) -> Communicator:
     comm.path = (path,)
     comm._mpi = mpi_comm
     timeouts.start_guest_watchdog(comm, job_ranks)
-    _families[:] = [
-        *(family for family in _families if family() is not None),
-        weakref.ref(comm.family),
-    ]
+    alive = [family for family in _families if family() is not None]
+    _families[:] = [*alive, weakref.ref(comm.family)]
     mpi_comm.Set_attr(_keyval(), comm)
     return comm
 
 
 @functools.cache
 def _keyval() -> int:
-    """Return the key of the attribute.
+    """Return the key of the MPI attribute that holds hpcai's communicator.
 
-    Also have `_end` called at the start of MPI_Finalize, or at the end of Python.
+    The first call also registers `_end` for the start of MPI_Finalize and for Python's exit.
     """
     MPI = library.load()
     pid = os.getpid()
@@ -101,7 +96,7 @@ def _keyval() -> int:
 def _end(pid: int) -> None:
     """Refuse further calls, and tell the neighbors that this rank has ended.
 
-    A forked child is no rank and does neither.
+    A forked child is not a rank and does neither.
     """
     if os.getpid() != pid:
         return

@@ -1,4 +1,4 @@
-"""Advice for habits from mpi4py and Horovod: their names of methods, and their ways to pass arrays."""
+"""Advice for users of mpi4py and Horovod who use those libraries' method names or arguments."""
 
 from __future__ import annotations
 
@@ -71,19 +71,15 @@ class _Absent:
         )
 
 
-def advises(kind: type[T]) -> type[T]:
-    """Decorate the communicator's class, so that mpi4py's names raise an AttributeError with
-    advice.
-    """
+def advises(cls: type[T]) -> type[T]:
+    """Decorate the communicator's class so that mpi4py's names raise AttributeError with advice."""
     for name in MPI4PY_NAMES:
-        setattr(kind, name, _Absent(name))
-    return kind
+        setattr(cls, name, _Absent(name))
+    return cls
 
 
 def mismatch_advice(calls: Iterable[str]) -> str:
-    """Return a further sentence for the error about these different calls; empty if no habit
-    explains them.
-    """
+    """Return a sentence of advice on these mismatched calls; empty if no habit explains them."""
     kinds = {call.partition(" of ")[0] for call in calls}
     if kinds == {"allgather"}:
         return f" {OWN_ROWS}."
@@ -93,9 +89,7 @@ def mismatch_advice(calls: Iterable[str]) -> str:
 
 
 def second_array_problem(kind: str, name: str, value: Any) -> Exception | None:
-    """Return the error for an array in the place of the argument `name`, as in `Allreduce(send,
-    recv)`, else None.
-    """
+    """Return the error for an array passed as `name`, as in `Allreduce(send, recv)`, else None."""
     if getattr(value, "ndim", 0) == 0:
         return None
     advice = "x, which changes in place" if kind == "broadcast" else f"{kind}(send, out=recv)"

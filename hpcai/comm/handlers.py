@@ -54,18 +54,15 @@ def _handle(number: int, handler: Handler) -> None:
     _installed.append((number, handler, signal.signal(number, handler)))
 
 
-def _hold() -> None:
-    """Block the signals that hpcai handles while the process forks, so that a child gets none
-    before its handlers are reset.
-    """
-    _mask.before = (
-        signal.pthread_sigmask(signal.SIG_BLOCK, {number for number, *_ in _installed})
-        if _installed
-        else None
-    )
+def _block_signals() -> None:
+    """Block hpcai's signals during a fork, so that a child gets none before `_reset`."""
+    _mask.before = None
+    if _installed:
+        numbers = {number for number, _, _ in _installed}
+        _mask.before = signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
 
 
-def _release() -> None:
+def _unblock_signals() -> None:
     if _mask.before is not None:
         signal.pthread_sigmask(signal.SIG_SETMASK, _mask.before)
 
@@ -79,8 +76,10 @@ def _reset() -> None:
         number, handler, previous = _installed.pop()
         if signal.getsignal(number) is handler:
             signal.signal(number, previous)
-    _release()
+    _unblock_signals()
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(before=_hold, after_in_parent=_release, after_in_child=_reset)
+    os.register_at_fork(
+        before=_block_signals, after_in_parent=_unblock_signals, after_in_child=_reset
+    )

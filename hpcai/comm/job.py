@@ -2,9 +2,8 @@
 
 `init` starts MPI, refuses ranks that cannot see each other, and installs the hooks that abort all
 ranks when one rank has an uncaught error. rank_failure.py describes how ranks can continue without
-a failed peer instead. The ranks may be
-those of one program among several (transport/mpi/programs.py), or of a host program's communicator
-(guest.py).
+a failed peer instead. The ranks may be those of one program among several
+(transport/mpi/programs.py), or of a host program's communicator (guest.py).
 """
 
 from __future__ import annotations
@@ -47,7 +46,7 @@ from hpcai.ops import blas
 JOIN_TIMEOUT_S = 30.0
 """The timeout for new ranks to start, and again to join.
 
-If a rank fails meanwhile, Open MPI may wait and print for ever.
+If a rank fails meanwhile, Open MPI may wait and print forever.
 """
 
 ENDED = (
@@ -60,39 +59,45 @@ _starting = threading.RLock()
 
 
 class _Job:
-    """The state of this process's job; MPI allows one job per process.
-
-    world: the communicator of all ranks, once `init` or `join` has made it.
-    replaced: whether `world` has replaced MPI's initial communicator, because ranks failed or may
-    fail.
-    parted: whether this rank joined later, and the original ranks continue without it.
-    ending: whether a command of hpcai is ending, which all its ranks do together.
-    program: the name of this process's program, whose ranks are `world`. shared: whether the job
-    has other ranks too.
-    given: the result of the first `init(comm)`. several_given: whether a later call had another
-    communicator.
-    programs: the job's programs, once they are known. loading_s: see the function of that name.
-    aborts: whether an uncaught error aborts the job. prepared: whether `_prepare_process` has run.
-    """
+    """The state of this process's job; MPI allows one job per process."""
 
     world: Communicator | None = None
-    given: Communicator | None = None
-    programs: list[Program] | None = None
-    loading_s: float | None = None
+    """The communicator of all ranks, once `init` or `join` has made it."""
+    replaced = False
+    """Whether `world` has replaced MPI's initial communicator, because ranks failed or may fail."""
+    released = False
+    """Whether this rank joined later, and the original ranks continue without it."""
+    ending = False
+    """Whether a command of hpcai is ending, which all its ranks do together."""
     program = ""
-    replaced = parted = ending = shared = aborts = prepared = several_given = False
+    """The name of this process's program, whose ranks are `world`."""
+    has_other_programs = False
+    """Whether the job has ranks outside `world`."""
+    programs: list[Program] | None = None
+    """The job's programs, once they are known."""
+    first_guest: Communicator | None = None
+    """The result of the first `init(comm)`."""
+    has_several_guests = False
+    """Whether a later `init(comm)` had another communicator."""
+    loading_s: float | None = None
+    """See the function of this name."""
+    aborts = False
+    """Whether an uncaught error aborts the job."""
+    prepared = False
+    """Whether `_prepare_process` has run."""
 
 
 _job = _Job()
 
 
 after_first_given: list[Callable[[], object]] = []
-"""Functions that `init(comm)` calls while the program has given only one communicator."""
+"""Functions that `init(comm)` calls while the program has passed only one communicator."""
 
 
 def init(comm: Any = None, *, program: str | None = None, encrypt: bool = False) -> Communicator:
-    """Start MPI unless it runs, and return the communicator of all ranks, of the ranks of `comm`,
-    or of this program's ranks.
+    """Start MPI unless it is running, and return a communicator.
+
+    It has all ranks of the job, or the ranks of `comm`, or those of this `program`.
 
     From here on an uncaught exception ends the job on all ranks, with a traceback that names its
     rank. A rank that ends while others wait for it in a collective causes an error on them. numpy's
@@ -113,7 +118,7 @@ def init(comm: Any = None, *, program: str | None = None, encrypt: bool = False)
             file $HPCAI_JOB_KEY_FILE, by default in ~/.config/hpcai/job.key, which the first job
             makes.
     Returns: the communicator; it has one rank without a launcher. It belongs to the thread that
-        called first. Processes that a rank forks are no ranks: their calls raise UsageError.
+        called first. Processes that a rank forks are not ranks: their calls raise UsageError.
     Raises: LaunchError if there is no MPI library, or if the launcher started N independent
         single-rank processes, as happens when it belongs to another MPI than mpi4py's library;
         UsageError if an argument or an HPCAI_ variable is invalid.
@@ -126,29 +131,35 @@ def init(comm: Any = None, *, program: str | None = None, encrypt: bool = False)
                 "hpcai.init expected comm or program, got both; comm alone says which ranks take "
                 "part"
             )
-        made = default(comm)
-        if made is not comm:
-            _job.given = _job.given or made
-            _job.several_given |= made is not _job.given
-            for listener in after_first_given if not _job.several_given else ():
-                listener()
-        return made
+        communicator = default(comm)
+        if communicator is not comm:
+            _record_guest(communicator)
+        return communicator
     if program is not None and not (isinstance(program, str) and program):
         raise UsageError(f'program is {program!r}; expected a name, such as "learner"')
     if _job.world is None:
         with _starting:
             _job.world = _job.world or _start(program or os.environ.get("HPCAI_PROGRAM", ""))
     if program is not None and program != _job.program:
-        earlier = (
-            f"hpcai.init(program={_job.program!r})"
-            if _job.program
-            else "hpcai.init() for all ranks of the job"
-        )
+        if _job.program:
+            earlier = f"hpcai.init(program={_job.program!r})"
+        else:
+            earlier = "hpcai.init() for all ranks of the job"
         raise UsageError(
             f"hpcai.init(program={program!r}) after {earlier}; a process has one program: name it "
             "in the first call"
         )
     return _job.world
+
+
+def _record_guest(comm: Communicator) -> None:
+    """Record the result of `init(comm)`, which `default` returns while it is the only one."""
+    _job.first_guest = _job.first_guest or comm
+    if comm is not _job.first_guest:
+        _job.has_several_guests = True
+    if not _job.has_several_guests:
+        for listener in after_first_given:
+            listener()
 
 
 def default(comm: Any = None) -> Communicator:
@@ -158,26 +169,25 @@ def default(comm: Any = None) -> Communicator:
 
     None means `init()`, unless the program has only called `init(comm)`: then it means that
     communicator.
-    Raises: UsageError if `comm` is no communicator, or if it is None and the program has given
+
+    Raises: UsageError if `comm` is not a communicator, or if it is None and the program has passed
         several to `init`.
     """
     if isinstance(comm, Communicator):
         return comm
     if comm is None:
-        if _job.world is not None or os.environ.get("HPCAI_PROGRAM") or _job.given is None:
+        if _job.world is not None or os.environ.get("HPCAI_PROGRAM") or _job.first_guest is None:
             return init()
-        if _job.several_given:
+        if _job.has_several_guests:
             raise UsageError(
                 "expected comm=, since the program has called hpcai.init(comm) with several "
                 "communicators"
             )
-        return _job.given
+        return _job.first_guest
     if not handles.is_communicator(comm):
-        advice = (
-            f"; for a program's name write hpcai.init(program={comm!r})"
-            if isinstance(comm, str)
-            else ""
-        )
+        advice = ""
+        if isinstance(comm, str):
+            advice = f"; for a program's name write hpcai.init(program={comm!r})"
         raise UsageError(
             f"comm is {type(comm).__name__}; expected an hpcai.Communicator, "
             f"{handles.EXPECTED}{advice}"
@@ -185,31 +195,32 @@ def default(comm: Any = None) -> Communicator:
     try:
         mpi_comm = handles.intracommunicator(comm)
     except UsageError:
-        if not _job.aborts and (MPI := library.load()).COMM_WORLD.size > 1:
-            # else this rank waits in MPI_Finalize for ever
-            _install_guest_hooks(MPI.COMM_WORLD.rank, MPI)
+        if not _job.aborts:
+            MPI = library.load()
+            if MPI.COMM_WORLD.size > 1:
+                # else this rank waits in MPI_Finalize forever
+                _install_guest_hooks(MPI.COMM_WORLD.rank, MPI)
         raise
     return guest.known(mpi_comm) or _start_guest(mpi_comm)
 
 
 def is_part() -> bool:
-    """Return whether the program has asked for other ranks than all that the launcher started.
+    """Return whether the program has asked for only a part of the launcher's ranks.
 
     It does not start MPI.
     """
-    has_one_given = _job.given is not None and not _job.several_given
-    return (
-        _job.shared
-        if _job.world is not None
-        else bool(os.environ.get("HPCAI_PROGRAM")) or has_one_given
-    )
+    if _job.world is not None:
+        return _job.has_other_programs
+    has_one_guest = _job.first_guest is not None and not _job.has_several_guests
+    return has_one_guest or bool(os.environ.get("HPCAI_PROGRAM"))
 
 
 def programs() -> list[Program]:
-    """Return the programs of this job in the launcher's order, each with its `name` and its `ranks`
-    in MPI_COMM_WORLD.
+    """Return the programs of this job, in the launcher's order.
 
-    It starts MPI unless MPI runs. It is no collective, and the other programs need not use hpcai.
+    Each has its `name` and its `ranks` in MPI_COMM_WORLD.
+
+    It starts MPI if necessary. It is not collective, and the other programs need not use hpcai.
     `srun --multi-prog` does not tell its programs apart: there they are known from
     $HPCAI_PROGRAM_SIZES, or after `hpcai.init(program=...)` on all ranks.
 
@@ -228,7 +239,7 @@ def _start_mpi() -> Any:
         _job.loading_s = host.age_s()
     try:
         _check_environment()
-        with _deadline_of_start():
+        with _start_deadline():
             MPI = library.load()
         _adopt_world(MPI)
     except HpcaiError:
@@ -265,9 +276,7 @@ def position() -> Launch:
 
 
 def loading_s() -> float | None:
-    """Return the seconds from this process's creation until it started MPI, mostly imports; None if
-    they are unknown.
-    """
+    """Return the seconds from this process's creation until it started MPI; None if unknown."""
     return _job.loading_s
 
 
@@ -275,7 +284,7 @@ def _start(program: str) -> Communicator:
     """Return the communicator of all ranks, or of the ranks of this program if it has a name."""
     MPI = _start_mpi()
     if program:
-        world = _of_program(MPI, program)
+        world = _start_program(MPI, program)
     else:
         with arrival.of_job(MPI):
             duplicate = MPI.COMM_WORLD.Dup()
@@ -288,26 +297,24 @@ def _start(program: str) -> Communicator:
     return world
 
 
-def _of_program(MPI: Any, name: str) -> Communicator:
-    """Return the communicator of the ranks of this process's program that give this name, and
-    record the names.
-    """
+def _start_program(MPI: Any, name: str) -> Communicator:
+    """Return the communicator of this program's ranks that passed this name; record the names."""
     found = programs()
     index = next(i for i, program in enumerate(found) if MPI.COMM_WORLD.rank in program.ranks)
     with arrival.of_program(MPI, found[index], name):
-        together = mpi_programs.communicator_of(MPI, found[index])
-        names = mpi_programs.gather_names(together, name)
-        own = together.Split(names.index(name), together.rank)
-        together.Free()
-        transport = first_transport(own.Dup())
+        program_comm = mpi_programs.communicator_of(MPI, found[index])
+        names = mpi_programs.gather_names(program_comm, name)
+        named_comm = program_comm.Split(names.index(name), program_comm.rank)
+        program_comm.Free()
+        transport = first_transport(named_comm.Dup())
         transport.family.serve_host()
         world = Communicator(transport)
-        world._mpi = own
+        world._mpi = named_comm
         timeouts.start_watchdog(world)
     found[index : index + 1] = by_name(found[index], names)
     _job.programs = found
     _job.program = name
-    _job.shared = world.size < MPI.COMM_WORLD.size
+    _job.has_other_programs = world.size < MPI.COMM_WORLD.size
     return world
 
 
@@ -324,9 +331,7 @@ def _start_guest(mpi_comm: Any) -> Communicator:
 
 
 def _prepare_process(rank: int) -> None:
-    """Once in a process, limit its BLAS threads, and on rank 0 warn of missing kernels and unknown
-    variables.
-    """
+    """Once per process, limit BLAS threads, and warn of missing kernels and unknown variables."""
     if _job.prepared:
         return
     _job.prepared = True
@@ -353,9 +358,7 @@ def _check_environment() -> None:
 
 
 def merge_with_parents() -> MpiTransport:
-    """In a process that `MpiTransport.grow` started, return the transport of the earlier ranks
-    followed by the new ranks.
-    """
+    """In a process that `MpiTransport.grow` spawned, return a transport of old and new ranks."""
     try:
         # no rank waits any more, so the job has not failed
         with deadlines.deadline(2 * JOIN_TIMEOUT_S, code=0):
@@ -371,9 +374,7 @@ def merge_with_parents() -> MpiTransport:
 
 
 def join(transport: MpiTransport) -> Communicator:
-    """Return a communicator on this transport, after making it the world and installing the hooks,
-    as `init` does.
-    """
+    """Make a communicator on this transport the world, and install the hooks, as `init` does."""
     world = Communicator(transport)
     adopt(world)
     _install_hooks(world)
@@ -399,20 +400,18 @@ def survives_failures() -> bool:
 
 
 def release_newcomers(world: Communicator, came_later: bool) -> Communicator | None:
-    """Separate the original ranks from the ranks that joined later (train/elastic/join.py), after
-    their common work.
+    """Separate the original ranks from those that joined later. Collective.
 
-    Collective.
+    It follows their common work (train/elastic/join.py). The original ranks continue their program;
+    the newcomers end.
 
-    The original ranks continue their program; the newcomers end.
     Returns: the communicator of the original ranks; None on newcomers, unless no original rank is
         left.
     Raises: RankFailed, on all ranks.
     """
     group = None
-    with deadlines.collective_deadline(
-        "the parting from ranks that came later", RanksLost.exit_code
-    ):
+    activity = "the parting from ranks that came later"
+    with deadlines.collective_deadline(activity, RanksLost.exit_code):
         try:
             group = world.split(int(came_later))
         except RankFailed:
@@ -420,8 +419,8 @@ def release_newcomers(world: Communicator, came_later: bool) -> Communicator | N
             world.transport.revoke()
         if not world.transport.all_agree(group is not None) or group is None:
             raise RankFailed("another rank failed while the ranks that came later were separated")
-    _job.parted = came_later and group.size < world.size
-    if _job.parted:
+    _job.released = came_later and group.size < world.size
+    if _job.released:
         return None
     adopt(group)
     return group
@@ -435,10 +434,10 @@ def end(code: int, failed: bool = False) -> int:
     may wait for this one.
     """
     _job.ending = True
-    if failed and _job.shared:
+    if failed and _job.has_other_programs:
         time.sleep(0.2 + min(init().rank, 1))  # rank 0's message comes first
         _abort(code)
-    if _job.parted:  # the original ranks' program decides the job's exit code
+    if _job.released:  # the original ranks' program decides the job's exit code
         deadlines.quit()
     if survives_failures():
         assert _job.world is not None
@@ -453,7 +452,7 @@ def end(code: int, failed: bool = False) -> int:
     return code
 
 
-def _deadline_of_start() -> contextlib.AbstractContextManager[None]:
+def _start_deadline() -> contextlib.AbstractContextManager[None]:
     """Return the deadline for MPI's start; the lowest rank that waits prints the error."""
     launched = launch()
     limit_s = max(deadlines.MIN_START_TIMEOUT_S, timeouts.timeout_s())
@@ -466,11 +465,8 @@ def _deadline_of_start() -> contextlib.AbstractContextManager[None]:
         "network's reach, or run a program that does not start MPI; $HPCAI_TIMEOUT_S sets the "
         "limit\n"
     )
-    return deadlines.deadline(
-        limit_s + arrival.delay_s(launched.rank),
-        RanksLost.exit_code if ulfm.enabled() else 1,
-        message,
-    )
+    code = RanksLost.exit_code if ulfm.enabled() else 1
+    return deadlines.deadline(limit_s + arrival.delay_s(launched.rank), code, message)
 
 
 def _refuse_singletons(MPI: Any) -> None:
@@ -480,39 +476,33 @@ def _refuse_singletons(MPI: Any) -> None:
 
 
 def _install_hooks(world: Communicator) -> None:
-    """Abort the whole job on a rank failure: otherwise the other ranks would wait for the failed
-    rank for ever.
-    """
+    """Abort the whole job when this rank fails, since the others would wait for it forever."""
     ending = threading.Event()
 
     def abort(kind: type[BaseException], error: BaseException, trace: Any) -> None:
-        if isinstance(error, HpcaiError) and error.everywhere and not _job.shared:
+        if isinstance(error, HpcaiError) and error.everywhere and not _job.has_other_programs:
             # raised if not all ranks have the error after all
             with contextlib.suppress(HpcaiError):
                 _end_together(error)
-        if not _job.shared and not survives_failures():
-            _exit_if_run_has_left(error)  # `leave` then waits for the other ranks
+        if not _job.has_other_programs and not survives_failures():
+            _exit_if_preempted(error)  # `leave` then waits for the other ranks
         rank = init().rank
-        _report(
-            kind,
-            error,
-            trace,
-            rank,
-            f"{_job.program} rank {rank}" if _job.shared else f"rank {rank}",
-        )
+        label = f"{_job.program} rank {rank}" if _job.has_other_programs else f"rank {rank}"
+        _report(kind, error, trace, rank, label)
         ending.set()
         _abort(_code_of_uncaught(error))
 
-    if world.size == 1 and not _job.shared:
+    def abort_on_thread(args: threading.ExceptHookArgs) -> None:
+        abort(args.exc_type, args.exc_value or args.exc_type(), args.exc_traceback)
+
+    if world.size == 1 and not _job.has_other_programs:
         if not _job.aborts:
             sys.excepthook = _single_rank_excepthook
             threading.excepthook = _exit_on_gpu_stall
         return
     _job.aborts = True
     sys.excepthook = abort
-    threading.excepthook = lambda args: abort(
-        args.exc_type, args.exc_value or args.exc_type(), args.exc_traceback
-    )
+    threading.excepthook = abort_on_thread
 
     def leave() -> None:
         if ending.is_set():  # MPI_Abort may return before the launcher ends this process
@@ -527,12 +517,11 @@ def _install_hooks(world: Communicator) -> None:
         try:
             init().leave()
         except HpcaiError as error:
-            # If ranks survive failures, the other ranks may be in a recovery.
-            if not (
-                isinstance(error, RankFailed)
-                if survives_failures()
-                else init()._leave_after_interruption()
-            ):
+            if survives_failures():
+                is_expected = isinstance(error, RankFailed)  # the others may be in a recovery
+            else:
+                is_expected = init()._leave_after_interruption()
+            if not is_expected:
                 abort(type(error), error, None)
             return
         guard.shut_all(ENDED)
@@ -541,9 +530,7 @@ def _install_hooks(world: Communicator) -> None:
                 init().transport.all_agree(True)
 
     def forked() -> None:
-        """Remove the hooks in a forked child, which is not a rank: its end concerns no other
-        process.
-        """
+        """Remove the hooks in a forked child, whose end concerns no other process."""
         atexit.unregister(leave)
         sys.excepthook = sys.__excepthook__
         threading.excepthook = threading.__excepthook__
@@ -553,24 +540,19 @@ def _install_hooks(world: Communicator) -> None:
 
 
 def _install_guest_hooks(rank: int, MPI: Any) -> None:
-    """Abort the job on an uncaught error, as `_install_hooks` does, but leave the host its own
-    hooks and its own threads.
-    """
+    """Abort the job on an uncaught error, but leave the host its own hooks and threads."""
     pid = os.getpid()
     host_hook = sys.excepthook
     host_thread_hook = threading.excepthook
 
     def abort(kind: type[BaseException], error: BaseException, trace: Any) -> None:
         is_rank = os.getpid() == pid and not MPI.Is_finalized()
-        if not is_rank or host_hook not in (
-            sys.__excepthook__,
-            _single_rank_excepthook,
-            _failed_start_excepthook,
-        ):
+        default_hooks = (sys.__excepthook__, _single_rank_excepthook, _failed_start_excepthook)
+        if not is_rank or host_hook not in default_hooks:
             with contextlib.suppress(Exception):
                 host_hook(kind, error, trace)
         if is_rank and isinstance(error, Preempted) and error.run_size == MPI.COMM_WORLD.size:
-            _exit_if_run_has_left(error)
+            _exit_if_preempted(error)
         if is_rank:
             _report(kind, error, trace, rank, f"rank {MPI.COMM_WORLD.rank}")
             _abort_among_others(_code_of_uncaught(error))
@@ -586,15 +568,13 @@ def _install_guest_hooks(rank: int, MPI: Any) -> None:
     _job.aborts = True
 
 
-def _exit_if_run_has_left(error: BaseException) -> None:
-    """Exit without an abort if a run has left after a signal. Runs on other ranks may still be
-    writing their checkpoints.
+def _exit_if_preempted(error: BaseException) -> None:
+    """Exit without an abort if a run was preempted.
+
+    Runs on other ranks may still be writing their checkpoints.
     """
-    if (
-        isinstance(error, Preempted)
-        and error.run_size
-        and threading.current_thread() is threading.main_thread()
-    ):
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    if isinstance(error, Preempted) and error.run_size and is_main_thread:
         if error.run_rank == 0:
             _write_stderr(f"{type(error).__name__}: {one_line(error)}\n")
         raise SystemExit(error.exit_code)
@@ -621,7 +601,7 @@ def _report(
 
 def _abort(code: int) -> None:
     """Abort the job with this exit code."""
-    if _job.shared:
+    if _job.has_other_programs:
         _abort_among_others(code)
     deadlines.kill_launcher_later()
     if survives_failures() and ulfm.is_last(init().transport):
@@ -642,12 +622,13 @@ def _abort_among_others(code: int) -> NoReturn:
 
 
 def _comm_to_abort() -> Any:
-    """Return the MPI communicator on which to abort the job: COMM_WORLD itself, unless ranks have
-    failed.
+    """Return the MPI communicator on which to abort: COMM_WORLD itself, unless ranks have failed.
 
     After an abort on a duplicate, Intel MPI's launcher exits with 255 instead of the exit code.
     """
-    return init().transport.comm if survives_failures() else library.load().COMM_WORLD  # type: ignore[attr-defined]
+    if survives_failures():
+        return init().transport.comm  # type: ignore[attr-defined]
+    return library.load().COMM_WORLD
 
 
 def _single_rank_excepthook(kind: type[BaseException], error: BaseException, trace: Any) -> None:
@@ -670,9 +651,7 @@ def _failed_start_excepthook(kind: type[BaseException], error: BaseException, tr
 
 
 def _exit_on_gpu_stall(args: threading.ExceptHookArgs) -> None:
-    """On a single rank, exit if a thread reports a stalled GPU, which the other threads would keep
-    waiting for.
-    """
+    """On a single rank, exit if a thread reports a stalled GPU, on which the others would hang."""
     if not issubclass(args.exc_type, StallError) or args.exc_value is None:
         threading.__excepthook__(args)
         return
@@ -694,10 +673,9 @@ def _end_together(error: HpcaiError) -> None:
 
 
 def _write_stderr(text: str) -> None:
-    """Write to stderr, or to the original stderr if a StringIO has replaced it, whose text would be
-    lost with the process.
+    """Write to stderr, or to the original stderr if a StringIO has replaced it.
 
-    torch.distributed replaces stderr that way while an excepthook runs.
+    torch.distributed does that while an excepthook runs, and the text would be lost at the exit.
     """
     flush()
     out = sys.__stderr__ if isinstance(sys.stderr, io.StringIO) else sys.stderr
@@ -706,13 +684,11 @@ def _write_stderr(text: str) -> None:
 
 
 def _code_of_uncaught(error: BaseException) -> int:
-    return (
-        exit_code(error)
-        if isinstance(error, HpcaiError)
-        else 130
-        if type(error) is KeyboardInterrupt
-        else 1
-    )
+    if isinstance(error, HpcaiError):
+        return exit_code(error)
+    if type(error) is KeyboardInterrupt:
+        return 130  # 128 + SIGINT, as shells report it
+    return 1
 
 
 def exit_code(error: BaseException) -> int:
@@ -720,8 +696,6 @@ def exit_code(error: BaseException) -> int:
 
     If ranks may survive failures, a StallError has the code that requests a restart.
     """
-    return (
-        RanksLost.exit_code
-        if isinstance(error, StallError) and ulfm.enabled()
-        else getattr(error, "exit_code", 1)
-    )
+    if isinstance(error, StallError) and ulfm.enabled():
+        return RanksLost.exit_code
+    return getattr(error, "exit_code", 1)

@@ -20,11 +20,12 @@ class NodeLayout:
     Blocks of consecutive ranks and cyclic placements take memory for each node; other layouts 8
     bytes for each rank.
 
-    nodes: the ranks of each node, ascending (see rank_lists.py). A rank's index in its node is its
-    local rank.
-    size: the number of ranks.
-    smallest, largest: the fewest and the most ranks on a node.
-    is_in_blocks: whether every node has consecutive ranks.
+    Attributes:
+        nodes: the ranks of each node, ascending (see rank_lists.py). A rank's index in its node is
+            its local rank.
+        size: the number of ranks.
+        smallest, largest: the fewest and the most ranks on a node.
+        is_in_blocks: whether every node has consecutive ranks.
 
     >>> cyclic = NodeLayout("ababa")
     >>> [list(ranks) for ranks in cyclic.nodes], cyclic.locate(3), str(cyclic)
@@ -52,9 +53,7 @@ class NodeLayout:
 
     @classmethod
     def of_nodes(cls, nodes: Iterable[Sequence[int]]) -> NodeLayout:
-        """Return the layout with these compact lists of ranks, which are in the order of their
-        lowest ranks.
-        """
+        """Return the layout with these compact lists of ranks, ordered by their lowest ranks."""
         layout = cls.__new__(cls)
         layout._set_nodes(nodes)
         return layout

@@ -1,5 +1,4 @@
-"""A communicator's two levels as communicators of their own, for work between them, such as
-encoding.
+"""A communicator's nodes and rails as communicators, for work such as encoding between them.
 
 A *rail* consists of the ranks that have the same local rank on every node. The smallest node has
 one rank of each rail.
@@ -21,12 +20,13 @@ _level_comms: weakref.WeakSet[Collectives] = weakref.WeakSet()
 class Levels(NamedTuple):
     """The communicators of one rank, or wrappers of them.
 
-    node: the ranks on this node.
-    rail: this rank's rail, in the order of the nodes. A rank whose local rank some node lacks is
-    alone in it.
-    rails, nodes, ranks: how many there are.
-    phase: returns a context for the calls on one level, which all ranks enter. A wrapper that
-    checks calls uses it to raise the error of one node or rail on all ranks.
+    Attributes:
+        node: the ranks on this node.
+        rail: this rank's rail, in the order of the nodes. A rank whose local rank some node lacks
+            is alone in it.
+        rails, nodes, ranks: how many there are.
+        phase: returns a context for the calls on one level, which all ranks enter. A wrapper that
+            checks calls uses it to raise the error of one node or rail on all ranks.
     """
 
     node: Any
@@ -53,7 +53,8 @@ def split_levels(comm: SplittableComm) -> Levels | None:
     node, local_rank = layout.locate(comm.rank)
     rails = layout.smallest
     on_node = comm.split(node)
-    rail = comm.split(local_rank if local_rank < rails else rails + comm.rank, node)
+    rail_color = local_rank if local_rank < rails else rails + comm.rank
+    rail = comm.split(rail_color, node)
     assert on_node is not None
     assert rail is not None
     _level_comms.update((on_node, rail))

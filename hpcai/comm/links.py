@@ -1,13 +1,12 @@
-"""The way of long calls between nodes: MPI's messages, hpcai's own TCP connections, or messages in
-the lossless codec.
+"""Chooses how long calls travel between nodes: by MPI, direct TCP connections or a lossless codec.
 
-Every way runs the same folds in the same order, so no bit of a result depends on the choice. The
+Every *way* runs the same folds in the same order, so no bit of a result depends on the choice. The
 ranks choose at their first long call, after they have compared it, and all get the same answer:
 
 1. On one machine nothing is tried: there MPI has shared memory.
 2. A probe times MPI. On a fast link that is all.
 3. A trial times MPI with short segments, and the connections (transport/tcp_ring.py), which must be
-faster by a tenth.
+   faster by a tenth.
 4. On a slow link the codec has trials of its own (algorithms/lossless_choice.py).
 """
 
@@ -24,7 +23,7 @@ from hpcai.comm import votes
 from hpcai.comm.algorithms import lossless_choice, opening, ring, table
 from hpcai.comm.algorithms.hierarchical import Place
 from hpcai.comm.algorithms.lossless_choice import CodingChoice
-from hpcai.comm.algorithms.schedule import FABRIC, Builder, Call, Pacing, Schedule, ceil_div
+from hpcai.comm.algorithms.schedule import FABRIC, Builder, Call, Pacing, Schedule
 from hpcai.comm.executors.native import NativeExecutor
 from hpcai.comm.executors.python import LinkKind, PythonExecutor, Routine
 from hpcai.comm.launch import host
@@ -33,6 +32,7 @@ from hpcai.comm.protocols import Transport, is_encrypted
 from hpcai.comm.transport import tcp_ring
 from hpcai.comm.transport.shared_memory.node import DONE
 from hpcai.core import environment
+from hpcai.core.integers import ceil_div
 from hpcai.errors import RankFailed
 from hpcai.ops import native
 from hpcai.ops.lossless import CODED_DTYPES
@@ -40,21 +40,22 @@ from hpcai.ops.lossless import CODED_DTYPES
 LONG_BYTES = 60 << 10
 """A call is long if its array has more bytes, and does not travel in the opening."""
 
-CODED_BYTES, CODED_KINDS = 256 << 10, ("allreduce", "reduce_scatter", "allgather")
-"""These collectives may be coded, from so many bytes for each node on."""
+CODED_KINDS = ("allreduce", "reduce_scatter", "allgather")
+"""The collectives that may use the lossless codec."""
+
+CODED_BYTES = 256 << 10
+"""The minimum bytes per node of a call that uses the codec."""
 
 ZERO_COPY_BYTES = 4 << 20
-"""From so many bytes for each rank on, the saved copy outweighs the acknowledgments and the barrier
-that it takes.
+"""The bytes per rank from which zero-copy sends outweigh their acknowledgments and barrier.
 
 Nodes of several ranks always copy: then the link stays busy while they work in shared memory.
 """
 
 EAGER_PACING = Pacing(segment_bytes=60 << 10, depth=16)
-"""For MPI over TCP, where a message of 64 KiB or more starts with a handshake, which waits behind
-queued data.
+"""For MPI over TCP, and for the codec's frames.
 
-The codec's frames have it too.
+There a message of 64 KiB or more starts with a handshake, which waits behind queued data.
 """
 
 OPEN_MPI_EAGER_BYTES = 4000
@@ -64,40 +65,35 @@ TLS_PACING = Pacing(segment_bytes=512 << 10, depth=4)
 """Over TLS a message costs more time, and needs no handshake."""
 
 CONNECTIONS_PACING = Pacing(segment_bytes=256 << 10, depth=3)
-"""Few system calls, the fold finds a segment in the cache, and TCP's acknowledgments wait behind
-little data.
-"""
+"""Takes few system calls, keeps a segment in cache for the fold, and delays TCP's ACKs little."""
 
 FAST_BYTES_PER_S = 40e9 / 8
-"""If MPI sends so much from a node, nothing else is tried."""
+"""If MPI reaches this bandwidth from a node, nothing else is tried."""
 
 SLOW_BYTES_PER_S = 5e9 / 8
-"""The codec is tried only if a rail sends less.
-
-Else coding takes longer than the bytes that it saves.
+"""The codec is tried only below this bandwidth per rail; above it, coding costs more than it saves.
 """
 
 LONG_TURN_BYTES = 1 << 20
-"""What a node sends in a long turn of a trial, unless that would make the turns of its rails
-shorter than the short ones.
+"""The bytes that a node sends in a long turn of a trial; each rail sends SHORT_TURN_BYTES at least.
 """
 
 SHORT_TURN_BYTES = 128 << 10
-"""What each rail sends in a short turn.
+"""The bytes that each rail sends in a short turn.
 
-It shows the cost of MPI's handshakes also where the link limits long turns.
+It shows the cost of MPI's handshakes even where the link limits long turns.
 """
 
-LONG_TURNS, SHORT_TURNS = 3, 7
-"""The timed turns of each way.
+# The timed turns of each way. A warm-up turn comes first: in it MPI may connect, and a shaped link
+# lets a burst through.
+LONG_TURNS = 3
+SHORT_TURNS = 7
 
-One more comes first: in it MPI may connect, and a shaped link lets a burst through.
-"""
+SPEEDUP = 1.1
+"""The speedup over MPI that the connections need, in long turns or in the mean of both lengths."""
 
-SPEEDUP, LONG_SPEEDUP = 1.1, 0.95
-"""The connections must be SPEEDUP times as fast as MPI in long turns, or in the mean of both
-lengths with long turns at least LONG_SPEEDUP times as fast.
-"""
+LONG_SPEEDUP = 0.95
+"""The speedup that they need in long turns in any case."""
 
 TRIAL_DIGEST = 0x7472_6961_6C5F_5F5F
 """Stands for the digest of a call in trials."""
@@ -106,9 +102,11 @@ TRIAL_DIGEST = 0x7472_6961_6C5F_5F5F
 class Way(NamedTuple):
     """How the messages of a call travel after its opening.
 
-    pacing: None for that of short calls.
-    has_fast_path: whether the call may skip Python: its way never changes, and nothing follows its
-    schedule.
+    Attributes:
+        link: the kind of link.
+        pacing: None for that of short calls.
+        has_fast_path: whether the call may skip Python: its way never changes, and nothing follows
+            its schedule.
     """
 
     link: LinkKind = LinkKind.MESSAGES
@@ -128,10 +126,12 @@ class Timing(NamedTuple):
 
 
 class Facts(NamedTuple):
-    """What some ranks know before any trial.
+    """What a group of ranks knows before any trial.
 
-    network: that of all of them; None if they differ.
-    lossless: their values of $HPCAI_LOSSLESS.
+    Attributes:
+        network: their common network namespace; None if they differ.
+        may_connect: whether all of them may open TCP connections.
+        lossless: their values of $HPCAI_LOSSLESS.
     """
 
     network: str | None
@@ -158,11 +158,9 @@ def eager_bytes(transport: Transport) -> int:
     Collective.
     """
     is_one_machine = len(votes.distinct(transport, host.network_id())) == 1
-    return (
-        OPEN_MPI_EAGER_BYTES
-        if is_one_machine and "Open MPI" in transport.describe() and not is_encrypted(transport)
-        else 0
-    )
+    if is_one_machine and "Open MPI" in transport.describe() and not is_encrypted(transport):
+        return OPEN_MPI_EAGER_BYTES
+    return 0
 
 
 def is_long(call: Call, algorithm: str) -> bool:
@@ -175,10 +173,11 @@ class Links:
 
     It changes only in calls that the ranks have compared, so it is equal on all.
 
-    bytes_per_s: what a node sent in the fastest way; None without a probe.
-    messages: the way through the transport.
-    connections: None unless they were chosen.
-    coding: None if the codec is neither demanded nor worth a trial.
+    Attributes:
+        bytes_per_s: the bandwidth of a node in the fastest way; None without a probe.
+        messages: the way through the transport.
+        connections: the TCP connections; None unless they were chosen.
+        coding: None if the codec is neither requested nor worth a trial.
     """
 
     def __init__(
@@ -196,9 +195,8 @@ class Links:
         self._place = Place(layout, transport.rank, layout.smallest)
         self._rail_bytes = max(SHORT_TURN_BYTES, LONG_TURN_BYTES // layout.smallest)
         self._node_bytes = self._rail_bytes * layout.smallest
-        self._coded_way = Way(
-            LinkKind.CODED, TLS_PACING if is_encrypted(transport) else EAGER_PACING
-        )
+        coded_pacing = TLS_PACING if is_encrypted(transport) else EAGER_PACING
+        self._coded_way = Way(LinkKind.CODED, coded_pacing)
         self._has_chosen = False
         self.bytes_per_s: float | None = None
         self.messages = Way()
@@ -219,21 +217,24 @@ class Links:
         if not self._has_chosen:
             self._choose_link()
             self._has_chosen = True
-        if (coding := self._coding_of(call, dtype)) is not None:
+        coding = self._coding_of(call, dtype)
+        if coding is not None:
             coding.update(self.transport, partial(self._try_codec, is_first=coding.trial is None))
 
     def way(self, call: Call, dtype: np.dtype, algorithm: str) -> Way:
         """Return the way of a long call."""
         is_ring = algorithm == "hierarchical" or (algorithm == "ring" and self.layout.largest == 1)
         plain = self._along_rails(call) if is_ring and call.kind != "alltoall" else self.messages
-        if (coding := self._coding_of(call, dtype)) is None:
+        coding = self._coding_of(call, dtype)
+        if coding is None:
             return plain
         way = self._coded_way if coding.codes(call.array.nbytes) else plain
         return way._replace(has_fast_path=False)
 
     def count(self, call: Call, dtype: np.dtype) -> None:
         """Count a long call that all ranks have made."""
-        if (coding := self._coding_of(call, dtype)) is not None:
+        coding = self._coding_of(call, dtype)
+        if coding is not None:
             coding.count(call.array.nbytes)
 
     def _coding_of(self, call: Call, dtype: np.dtype) -> CodingChoice | None:
@@ -244,20 +245,18 @@ class Links:
     def _along_rails(self, call: Call) -> Way:
         if self.connections is None:
             return self.messages
-        is_worth_it = (
-            self.layout.largest == 1 and call.array.nbytes >= ZERO_COPY_BYTES * self.layout.size
-        )
-        if self.connections.has_zero_copy and is_worth_it:
+        is_large = call.array.nbytes >= ZERO_COPY_BYTES * self.layout.size
+        if self.connections.has_zero_copy and self.layout.largest == 1 and is_large:
             return Way(LinkKind.ZERO_COPY, CONNECTIONS_PACING, has_fast_path=False)
         return Way(LinkKind.CONNECTIONS, CONNECTIONS_PACING)
 
     def _choose_link(self) -> None:
-        own = Facts(
+        local_facts = Facts(
             network=host.network_id(),
             may_connect=isinstance(self._executor, NativeExecutor) and tcp_ring.may_connect(),
             lossless=frozenset([environment.value_of("LOSSLESS") if native.is_native() else "0"]),
         )
-        facts: Facts = self.transport.allreduce_object(own, Facts.merged)
+        facts: Facts = self.transport.allreduce_object(local_facts, Facts.merged)
         is_slow = False
         if len(self.layout.nodes) > 1 and not _is_one_machine(facts):
             self.bytes_per_s = self._node_bytes / self._try_links(facts.may_connect)
@@ -311,13 +310,11 @@ class Links:
     def _try_codec(self, is_first: bool) -> lossless_choice.Trial:
         if self.bytes_per_s is None or not is_first:
             # before the first trial the link has just been timed
-            self.bytes_per_s = self._node_bytes / self._long_turn_s(
-                self._along_rails(Call("allreduce"))
-            )
+            plain_way = self._along_rails(Call("allreduce"))
+            self.bytes_per_s = self._node_bytes / self._long_turn_s(plain_way)
+        plain_s = self._node_bytes / self.bytes_per_s
         coded_s = self._long_turn_s(self._coded_way)
-        return lossless_choice.Trial(
-            self._node_bytes, plain_s=self._node_bytes / self.bytes_per_s, coded_s=coded_s
-        )
+        return lossless_choice.Trial(self._node_bytes, plain_s=plain_s, coded_s=coded_s)
 
     def _time(self, way: Way) -> Timing:
         return Timing(self._long_turn_s(way), self._short_turn_s(way))
@@ -333,13 +330,11 @@ class Links:
 
         It is a mean over the ranks, since a rank that ends early waits in the next turn.
         """
-        x = np.resize(
-            np.random.default_rng(self.transport.rank).standard_normal(1 << 14, np.float32),
-            rail_bytes // 8 * 2,
-        )
-        schedule = _trial_schedule(
-            self._place, Call("allreduce", x.size, 4), way.pacing or pacing_of(self.transport)
-        )
+        noise = np.random.default_rng(self.transport.rank).standard_normal(1 << 14, np.float32)
+        even_length = rail_bytes // 8 * 2
+        x = np.resize(noise, even_length)
+        pacing = way.pacing or pacing_of(self.transport)
+        schedule = _trial_schedule(self._place, Call("allreduce", x.size, 4), pacing)
         executor = self.executor_of(way)
         executor.add(TRIAL_DIGEST, Routine(schedule, x.dtype, "sum", link=way.link))
         times = [perf_counter()]
@@ -350,7 +345,8 @@ class Links:
                     "in it"
                 )
             times.append(perf_counter())
-        sums = self.transport.allreduce_object(np.diff(times)[1:], np.add)
+        timed_turns_s = np.diff(times)[1:]  # without the warm-up
+        sums = self.transport.allreduce_object(timed_turns_s, np.add)
         return float(np.median(sums)) / self.transport.size
 
 
@@ -365,16 +361,14 @@ def _trial_schedule(place: Place, call: Call, pacing: Pacing) -> Schedule:
     """
     builder = Builder(pacing)
     opening.agree(builder, place)
-    if (rail := place.rail) is not None:
+    rail = place.rail
+    if rail is not None:
         count = ceil_div(call.array.nbytes // 2, pacing.segment_bytes)
-        first, second = (
-            half.cut(count, call.itemsize) for half in call.array.cut(2, call.itemsize)
-        )
-        arrivals = [
-            *(ring.Arrival(segment, folds=True) for segment in second),
-            *map(ring.Arrival, first),
-        ]
-        ring.stream(
-            builder, rail.peer(1), first + second, rail.peer(-1), arrivals, min(count, pacing.depth)
-        )
+        first_half, second_half = call.array.cut(2, call.itemsize)
+        first = first_half.cut(count, call.itemsize)
+        second = second_half.cut(count, call.itemsize)
+        arrivals = [ring.Arrival(segment, folds=True) for segment in second]
+        arrivals += [ring.Arrival(segment) for segment in first]
+        depth = min(count, pacing.depth)
+        ring.stream(builder, rail.peer(1), first + second, rail.peer(-1), arrivals, depth)
     return builder.finish(widens=False)

@@ -1,11 +1,11 @@
 """Messages between two ranks.
 
-A header carries the array's dtype and shape, so a receiver that expects others gets an error.
+A header has the array's dtype and shape, so a receiver that expects others gets an error.
 
 A short array travels in its header's message. A long array's receive starts only after its header
 has arrived: Open MPI 5 crashes if a long message meets a shorter array. The communicator keeps
 messages until they have ended, even if nobody waits for them. A GPU array's header is followed by a
-ticket, which tells the way of its bytes (see gpu/messages.py).
+ticket, which says how its bytes will travel (see gpu/messages.py).
 """
 
 from __future__ import annotations
@@ -34,20 +34,19 @@ MESSAGE_BYTES = 1 << 30
 """The longest message, in bytes."""
 
 INLINE_BYTES = 8192
-"""An array of up to this many bytes follows its header in the same message: two copies cost less
-than a second message.
-"""
+"""An array up to this size is sent with its header: two copies cost less than a second message."""
 
 CHECKED_PER_START = 2
 """How many earlier messages are tested when one starts.
 
-With more than one, ended messages go faster than new ones come.
+With more than one, finished messages are dropped faster than new ones are added.
 """
 
-ARRAYS, HEADERS = 3, 5
-"""The first of the transport's lanes for the arrays and for the headers of messages; collectives
-use the lanes below.
-"""
+ARRAYS = 3
+"""The first of the transport's lanes for the arrays of messages; collectives use those below."""
+
+HEADERS = 5
+"""The first of the transport's lanes for the headers of messages."""
 
 QUICK_POLLS = 20
 """How often `send` polls a message before it leaves the message to a thread."""
@@ -112,9 +111,7 @@ class SendRequest:
         return True
 
     def move(self) -> None:
-        """Keep the message moving while this rank makes no calls, if MPI supports several threads
-        at once.
-        """
+        """Keep the message progressing between this rank's calls, if MPI is fully thread-safe."""
         for _ in range(QUICK_POLLS):
             if self.advance():
                 return
@@ -122,9 +119,7 @@ class SendRequest:
 
 
 class GpuSendRequest:
-    """A GPU array in flight to another rank; call `wait()` before you queue work that changes the
-    array.
-    """
+    """A GPU array in flight to another rank; `wait()` before you queue work that changes it."""
 
     def __init__(
         self,
@@ -135,10 +130,12 @@ class GpuSendRequest:
         copies: bool = False,
         defers: bool = False,
     ):
-        """copies: let the array be changed at once.
+        """Start the send.
 
-        defers: do not wait for the GPU now; this rank's later waits start the transfer when the GPU
-        has written the array.
+        Args:
+            copies: let the array be changed at once.
+            defers: do not wait for the GPU now; this rank's later waits start the transfer when the
+                GPU has written the array.
         """
         self._guard = comm.guard
         self._transport = comm.transport
@@ -159,9 +156,7 @@ class GpuSendRequest:
         return self._header.done() and (self._is_buffered or self._body.done())
 
     def wait(self) -> None:
-        """Return when the array may be changed by work on the stream that was current when the send
-        began.
-        """
+        """Return when work on the stream on which the send began may change the array."""
         self._guard.admit("wait")
         self._header.wait()
         if not self._is_buffered:
@@ -188,9 +183,11 @@ class ReceiveRequest:
         as_bytes: bool = False,
         on_gpu: gpu.GpuDestination | None = None,
     ):
-        """as_bytes: take an array of another dtype or shape that has as many bytes.
+        """Start the receive.
 
-        on_gpu: writes `x` if it is a GPU array.
+        Args:
+            as_bytes: accept an array of another dtype or shape that has as many bytes.
+            on_gpu: writes `x` if it is a GPU array.
         """
         self._comm = comm
         self._source = source
@@ -263,9 +260,8 @@ class ReceiveRequest:
         if arrived != header(self._x):
             signed_nbytes, text = _HEADER.unpack(arrived)
             nbytes = abs(signed_nbytes)
-            if _HEADER.pack(nbytes, text) != header(self._x) and not (
-                self._as_bytes and self._fits(nbytes, text)
-            ):
+            is_same = _HEADER.pack(nbytes, text) == header(self._x)
+            if not is_same and not (self._as_bytes and self._fits(nbytes, text)):
                 self._problem = self._mismatch(nbytes, text)
                 target = np.empty(nbytes, _BYTE)
             if signed_nbytes < 0:
@@ -295,12 +291,13 @@ class ReceiveRequest:
     def _mismatch(self, nbytes: int, text: bytes) -> RankMismatch:
         """Return the error for an array whose header has this length and text."""
         assert self._x is not None
-        rank, source = (
-            self._comm.transport.ranks[local_rank] for local_rank in (self._comm.rank, self._source)
-        )
-        order = FORTRAN * checks.is_fortran(self._x)
+        world_ranks = self._comm.transport.ranks
+        rank = world_ranks[self._comm.rank]
+        source = world_ranks[self._source]
+        order = FORTRAN if checks.is_fortran(self._x) else ""
         expected = f"{counted(self._x.nbytes, 'byte')}, {order}{self._x.dtype}{list(self._x.shape)}"
-        sent = f"{counted(nbytes, 'byte')}, {text.rstrip(bytes(1)).decode(errors='replace')}"
+        sent_text = text.rstrip(b"\0").decode(errors="replace")
+        sent = f"{counted(nbytes, 'byte')}, {sent_text}"
         rule = "dtype and shape must be the same"
         if order or text.startswith(FORTRAN.encode()):
             rule += ", and the order"
@@ -314,9 +311,8 @@ class ReceiveRequest:
         In another order they would arrive transposed.
         """
         assert self._x is not None
-        return nbytes == self._x.nbytes and text.startswith(FORTRAN.encode()) == checks.is_fortran(
-            self._x
-        )
+        sent_in_fortran = text.startswith(FORTRAN.encode())
+        return nbytes == self._x.nbytes and sent_in_fortran == checks.is_fortran(self._x)
 
 
 class GpuReceiveRequest:
@@ -372,7 +368,8 @@ def header(x: Array) -> bytes:
 def _header(
     nbytes: int, dtype: np.dtype, shape: tuple[int, ...], is_fortran: bool = False
 ) -> bytes:
-    text = f"{FORTRAN * is_fortran}{dtype}{list(shape)}"
+    order = FORTRAN if is_fortran else ""
+    text = f"{order}{dtype}{list(shape)}"
     if len(text) > 56:
         text = f"{text[:40]}... {zlib.crc32(text.encode()):08x}"
     return _HEADER.pack(nbytes, text.encode())
@@ -429,10 +426,9 @@ def _receive(kind: str, comm: MessageComm, x: Array, source: int, lane: int) -> 
 def send_bare(comm: MessageComm, x: Array, to: int, lane: int) -> Pending:
     """Start to send without a header and without checks.
 
-    Both ranks must know dtype and shape, as a pipeline's stages do.
+    Both ranks must know dtype and shape, as a pipeline's stages do. The caller keeps x until
+    `wait()`, and sends no messages with headers on the same lane of the communicator.
 
-    The caller keeps x until `wait()`, and sends no messages with headers on the same lane of the
-    communicator.
     A GPU array does have a header, so the receiver's must be on a GPU too. The host does not wait
     for the GPU before `wait()`.
     """
@@ -460,11 +456,10 @@ def _check(kind: str, comm: MessageComm, x: Array, peer: int, lane: int) -> None
     )
     if usual_peer and usual_lane and usual_array:
         return
-    problem = checks.peer_problem(kind, peer, lane, comm.rank, comm.size) or checks.memory_problem(
-        kind, x
-    )
+    problem = checks.peer_problem(kind, peer, lane, comm.rank, comm.size)
+    problem = problem or checks.memory_problem(kind, x)
     if problem is None and x.nbytes > MESSAGE_BYTES:
-        problem = ValueError(f"{kind} carries 2**30 bytes at most, got {x.nbytes}: send slices")
+        problem = ValueError(f"{kind} transfers 2**30 bytes at most, got {x.nbytes}: send slices")
     if problem is not None:
         raise problem
 
@@ -491,8 +486,9 @@ class Inbox:
         self.expected: dict[int, Pending] = {}
 
     def expect(self, x: Array, source: int) -> None:
-        """Receive the next message of rank `source` into `x`, which belongs to the inbox until
-        `wait` returns that rank.
+        """Receive the next message of rank `source` into `x`.
+
+        `x` belongs to the inbox until `wait` returns that rank.
         """
         self.expected[source] = receive_bare(self.comm, x, source, self.lane)
 
@@ -521,7 +517,7 @@ class Inbox:
             return arrived
 
     def came(self) -> list[int]:
-        """Return the ranks whose messages have arrived, possibly none. They are no longer expected."""
+        """Return the ranks whose messages have arrived, if any. They are no longer expected."""
         arrived = [source for source, pending in self.expected.items() if pending.done()]
         for source in arrived:
             del self.expected[source]

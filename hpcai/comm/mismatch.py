@@ -14,14 +14,16 @@ from hpcai.comm.launch import naming
 from hpcai.comm.protocols import Transport
 
 MAX_SIDES = 16
-"""The most different calls that a report shows."""
+"""The maximum number of different calls that a report shows."""
 
 
 class Calls(NamedTuple):
     """The calls of some ranks.
 
-    sides: the world ranks of each description, for the MAX_SIDES descriptions of the lowest ranks.
-    key, host_key: the key of all these ranks, as it is and without its device; None if they differ.
+    Attributes:
+        sides: the world ranks by description of their call, for the first MAX_SIDES descriptions.
+        key: the common key of these ranks; None if they differ.
+        host_key: the same, but ignoring whether the array is on a GPU.
     """
 
     sides: dict[str, Sequence[int]]
@@ -36,16 +38,16 @@ class Calls(NamedTuple):
 
 def collect(transport: Transport, description: str, key: checks.Key) -> Calls:
     """Return the calls of all ranks. Collective."""
-    own_rank = rank_lists.single(transport.ranks[transport.rank])
-    return transport.allreduce_object(
-        Calls({description: own_rank}, key, checks.without_device(key)), _merged
-    )
+    world_rank = rank_lists.single(transport.ranks[transport.rank])
+    local_call = Calls({description: world_rank}, key, checks.without_device(key))
+    return transport.allreduce_object(local_call, _merge)
 
 
 def report(calls: Calls, size: int) -> str:
     """Return the text of the error. size: the number of ranks."""
     sides = [f"{_name(ranks)}: {text}" for text, ranks in calls.sides.items()]
-    if unnamed := size - sum(map(len, calls.sides.values())):
+    unnamed = size - sum(map(len, calls.sides.values()))
+    if unnamed:
         sides.append(f"the calls of {unnamed} more are not shown")
     return (
         f"ranks disagree in a collective. {'; '.join(sides)}. All ranks must make the same calls "
@@ -54,15 +56,13 @@ def report(calls: Calls, size: int) -> str:
 
 
 def _name(ranks: Sequence[int]) -> str:
-    """Return few ranks one by one, and many by their ranges."""
-    return (
-        checks.name_ranks(list(ranks))
-        if len(ranks) <= checks.MAX_NAMED_RANKS
-        else naming.rank_ranges(ranks)
-    )
+    """Name a few ranks one by one, and many by their ranges."""
+    if len(ranks) <= checks.MAX_NAMED_RANKS:
+        return checks.name_ranks(list(ranks))
+    return naming.rank_ranges(ranks)
 
 
-def _merged(lower: Calls, higher: Calls) -> Calls:
+def _merge(lower: Calls, higher: Calls) -> Calls:
     sides = rank_lists.merged(lower.sides, higher.sides)
     return Calls(
         sides=dict(itertools.islice(sides.items(), MAX_SIDES)),

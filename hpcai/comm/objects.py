@@ -1,8 +1,8 @@
 """A communicator's collectives on Python values.
 
-Each begins with a collective on a short array, which compares the ranks' calls and carries lengths
+Each begins with a collective on a short array, which compares the ranks' calls and sends lengths
 and short values. So they use shared memory on a node and schedules between nodes, as arrays do.
-Values travel towards a root along transport/tree.py.
+Values travel toward a root along transport/tree.py.
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ from typing import Any, Protocol, cast
 import numpy as np
 
 from hpcai.comm import pickles
-from hpcai.comm.algorithms.schedule import ceil_div
 from hpcai.comm.protocols import Transport
 from hpcai.comm.transport import tree
 from hpcai.comm.transport.tree import LENGTH_BYTES
+from hpcai.core.integers import round_up
 from hpcai.core.xp import Array
 from hpcai.errors import UsageError
 
 ROOT_INLINE_BYTES = 248
-"""So many bytes of a broadcast's pickle travel with its length."""
+"""This many bytes of a broadcast's pickle travel with its length."""
 
 INLINE_BYTES = 120
-"""So many bytes of each rank's pickle travel with its length in an all-gather."""
+"""This many bytes of each rank's pickle travel with its length in an all-gather."""
 
 HEAD = np.dtype([("length", np.int64), ("inline", f"V{INLINE_BYTES}")])
 
@@ -41,8 +41,7 @@ EXTREMES = (
     (max, int),
     (min, int),
 )
-"""The functions and types whose all-reduce is the largest value (at even indices) or the smallest.
-"""
+"""The functions and types whose all-reduce is a maximum (at even indices) or a minimum (odd)."""
 
 MAX_EXTREME = 1 << 62
 """Integers from this magnitude on are pickled."""
@@ -62,17 +61,16 @@ class Collective(Protocol):
 
 def broadcast(transport: Transport, collective: Collective, value: Any, root: int) -> Any:
     """Return the root's value, or its `Failure`."""
+    raw: bytes | memoryview
     raw = pickles.pickled_or_failure(value, "broadcast_object") if transport.rank == root else b""
-    return pickles.unpickled(
-        _broadcast_bytes(collective, raw, root, opens=True),
-        "broadcast_object",
-        transport.ranks[root],
-    )
+    raw = _broadcast_bytes(collective, raw, root, opens=True)
+    return pickles.unpickled(raw, "broadcast_object", transport.ranks[root])
 
 
 def gather(transport: Transport, collective: Collective, value: Any, root: int) -> Any:
-    """Return the values on the root and None elsewhere, or on all ranks the lowest rank's `Failure`
-    to pickle.
+    """Return the values on the root, and None elsewhere.
+
+    If a rank cannot pickle its value, all ranks return the `Failure` of the lowest such rank.
     """
     failed = np.array([transport.size], np.int64)
     try:
@@ -81,7 +79,8 @@ def gather(transport: Transport, collective: Collective, value: Any, root: int) 
         raw = pickles.pickled(pickles.Failure(error), "gather_object")
         failed[0] = transport.rank
     collective("allreduce", failed, "min", opens=True)
-    if (lowest := int(failed[0])) < transport.size:
+    lowest = int(failed[0])
+    if lowest < transport.size:
         return pickles.unpickled(_broadcast_bytes(collective, raw, lowest), "gather_object")
     parts = tree.gather_bytes(transport, raw, root)
     if parts is None:
@@ -97,18 +96,18 @@ def allreduce(
 ) -> Any:
     """Return the combined value, or a `Failure`.
 
-    Rank 0 makes it and sends it to all, so it is the same on all.
-
-    Votes need no more than the opening, which finds the largest and the smallest of bools and
-    integers.
+    Rank 0 computes it and sends it to all, so it is the same on all. Votes need only the opening,
+    which finds the maximum and the minimum of bools and integers.
     """
     row = _row_of_extremes(value, combine)
     number = 0 if row < 0 else int(value)
     maxima = np.array([row, -row, number, -number], np.int64)
     collective("allreduce", maxima, "max", opens=True)
-    last_row, negated_first_row, largest, negated_smallest = maxima.tolist()
-    if last_row == -negated_first_row >= 0:
-        return type(value)(-negated_smallest if row % 2 else largest)
+    max_row, negated_min_row, largest, negated_smallest = maxima.tolist()
+    all_have_this_row = max_row == -negated_min_row
+    if all_have_this_row and row >= 0:
+        is_minimum = row % 2
+        return type(value)(-negated_smallest if is_minimum else largest)
     raw = pickles.pickled_or_failure(value, "allreduce_object")
     raw = tree.reduce_bytes(transport, raw, partial(pickles.combined, combine))
     return pickles.unpickled(_broadcast_bytes(collective, raw, 0), "allreduce_object")
@@ -123,7 +122,8 @@ def allgather(transport: Transport, collective: Collective, raw: bytes) -> list[
     heads[transport.rank] = len(raw), raw[:INLINE_BYTES].ljust(INLINE_BYTES)
     collective("allgather", heads, opens=True)
     lengths = heads["length"].tolist()
-    if (total := sum(lengths)) >= MAX_GATHERED_BYTES:
+    total = sum(lengths)
+    if total >= MAX_GATHERED_BYTES:
         raise UsageError(
             f"allgather_object expected less than 2 GiB over all ranks, got {total:,} bytes: "
             "use arrays, gather_object or broadcast_object"
@@ -140,11 +140,8 @@ def allgather(transport: Transport, collective: Collective, raw: bytes) -> list[
 def _row_of_extremes(value: Any, combine: Callable[[Any, Any], Any]) -> int:
     """Return the index in EXTREMES; -1 if there is none."""
     for row, (function, kind) in enumerate(EXTREMES):
-        if (
-            combine is function
-            and type(value) is kind
-            and -MAX_EXTREME < cast(int, value) < MAX_EXTREME
-        ):
+        is_match = combine is function and type(value) is kind
+        if is_match and -MAX_EXTREME < cast(int, value) < MAX_EXTREME:
             return row
     return -1
 
@@ -154,32 +151,35 @@ def _broadcast_bytes(
 ) -> memoryview:
     """Return the root's bytes.
 
-    A long value is sent whole after its head, so that no rank joins two parts.
+    A long value is sent in full after its head, so that no rank has to join two parts.
     """
-    head = bytearray(
-        len(raw).to_bytes(LENGTH_BYTES, "little") + raw[:ROOT_INLINE_BYTES].ljust(ROOT_INLINE_BYTES)
-    )
+    inline = raw[:ROOT_INLINE_BYTES].ljust(ROOT_INLINE_BYTES)
+    head = bytearray(len(raw).to_bytes(LENGTH_BYTES, "little") + inline)
     collective("broadcast", np.frombuffer(head, np.uint8), root=root, opens=opens)
     length = int.from_bytes(head[:LENGTH_BYTES], "little")
     if length <= ROOT_INLINE_BYTES:
         return memoryview(head)[LENGTH_BYTES : LENGTH_BYTES + length]
-    whole = _padded_zeros(length)
+    buffer = _padded_zeros(length)
     if len(raw) == length:  # true on the root, and harmless elsewhere
-        whole[:length] = np.frombuffer(raw, np.uint8)
-    collective("broadcast", whole, root=root)
-    return whole.data[:length]
+        buffer[:length] = np.frombuffer(raw, np.uint8)
+    collective("broadcast", buffer, root=root)
+    return buffer.data[:length]
 
 
-def _gather_rests(collective: Collective, rank: int, own: bytes, lengths: list[int]) -> list[bytes]:
-    """Return every rank's bytes: by a broadcast if one rank has any, else by a sum in which the
-    others have zeros.
+def _gather_rests(
+    collective: Collective, rank: int, local_rest: bytes, lengths: list[int]
+) -> list[bytes]:
+    """Return every rank's bytes.
+
+    If only one rank has any, it broadcasts them. Otherwise each rank writes its own into an array
+    of zeros, and the arrays are summed.
     """
     holders = [holder for holder, length in enumerate(lengths) if length]
     if not holders:
         return [b""] * len(lengths)
     starts = np.cumsum([0, *lengths]).tolist()
     joined = _padded_zeros(starts[-1])
-    joined[starts[rank] : starts[rank + 1]] = np.frombuffer(own, np.uint8)
+    joined[starts[rank] : starts[rank + 1]] = np.frombuffer(local_rest, np.uint8)
     if len(holders) == 1:
         collective("broadcast", joined, root=holders[0])
     else:
@@ -191,8 +191,9 @@ def _gather_rests(collective: Collective, rank: int, own: bytes, lengths: list[i
 
 
 def _padded_zeros(nbytes: int) -> Array:
-    """Return at least `nbytes` bytes, in whole words and up to an eighth more: few lengths occur,
-    and so few schedules.
+    """Return at least `nbytes` zero bytes, in whole words.
+
+    They are padded by up to an eighth, so that few lengths occur and few schedules are built.
     """
     step = 1 << max(3, nbytes.bit_length() - 4)
-    return np.zeros(ceil_div(nbytes, step) * step // 8, np.uint64).view(np.uint8)
+    return np.zeros(round_up(nbytes, step) // 8, np.uint64).view(np.uint8)

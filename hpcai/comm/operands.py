@@ -34,15 +34,11 @@ def readable(kind: str, x: Any) -> Array:
 
 
 def release(x: Any) -> None:
-    """Make the library of an input on a GPU wait for the copies from it that this thread has
-    queued.
-    """
-    if (
-        foreign.is_on_gpu(x)
-        and not foreign.is_jax(x)
-        and (borrowed := foreign.borrow(x, writable=False))
-    ):
-        borrowed.give_back()
+    """Make the library of a GPU input wait for the copies from it that this thread has queued."""
+    if foreign.is_on_gpu(x) and not foreign.is_jax(x):
+        borrowed = foreign.borrow(x, writable=False)
+        if borrowed:
+            borrowed.give_back()
 
 
 def on_host(kind: str, x: Any) -> Array:
@@ -103,7 +99,7 @@ def chunk_shape(out: Any, source: Array, chunk: slice) -> tuple[int, ...]:
 
 
 def is_plain_pair(out: Any, x: Any) -> bool:
-    """Return whether both are flat, aligned and contiguous numpy arrays without a common byte."""
+    """Return whether both are flat, aligned and contiguous numpy arrays that do not overlap."""
     if type(x) is not np.ndarray or type(out) is not np.ndarray or x.ndim != 1 or out.ndim != 1:
         return False
     return (

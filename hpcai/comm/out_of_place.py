@@ -1,8 +1,7 @@
-"""The input and the result of the calls that do not work in place (rooted_calls.py,
-uneven_calls.py).
+"""The input and the result of out-of-place calls (rooted_calls.py, uneven_calls.py).
 
 Those calls run as plans (plans.py) on host memory. They check arguments when they make a plan, so a
-kept plan proves them valid.
+cached plan proves them valid.
 """
 
 from __future__ import annotations
@@ -45,18 +44,14 @@ def result_for(
     if out is None:
         return np.empty(shape, dtype)
     view = out
-    if (
-        type(out) is not np.ndarray
-        or out.shape != shape
-        or out.dtype != dtype
-        or not out.flags.writeable
-    ):
+    is_match = type(out) is np.ndarray and out.shape == shape and out.dtype == dtype
+    if not (is_match and out.flags.writeable):
         try:
             view = operands.checked_out(kind, out, shape, dtype)
         except (TypeError, ValueError) as problem:
             refuse(comm, kind, problem)
     if type(view) is np.ndarray and view.flags.carray:
-        # a tenth of the general test's time
+        # This test takes a tenth of the time of `may_share_memory`.
         are_apart = view.base is None and source.base is None and view is not source
         if are_apart or not np.may_share_memory(view, source):
             return view

@@ -1,9 +1,8 @@
-"""Uneven parts between nodes, padded to a power of two, so that an ordinary collective carries
-them.
+"""Uneven parts between nodes, padded to a power of two so that an ordinary collective sends them.
 
 A schedule for exact counts takes longer to make than short parts take to travel. So short parts are
 padded in a call in which any rank's counts have changed. Each count that travels has a *tag* in its
-high bits, by which all ranks decide alike.
+high bits, from which all ranks make the same decision.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from hpcai.core.xp import Array
 TAG_SHIFT = 55
 COUNT_MASK = (1 << TAG_SHIFT) - 1
 CHANGED = 1 << 61
-"""A tag has the bits of the rank's largest count, and above them this flag."""
+"""A tag holds the bit length of the rank's largest count, and above it this flag."""
 
 BYTES_PER_NODE = 256 << 10
 MAX_BYTES = 16 << 20
@@ -41,7 +40,8 @@ def capacity(comm: PlanningComm, tagged: list[int], row_bytes: int) -> int:
     """
     if comm.size == 1 or max(tagged) < CHANGED:
         return 0
-    rows = 1 << (max(count & ~CHANGED for count in tagged) >> TAG_SHIFT)
+    max_bit_length = max(count & ~CHANGED for count in tagged) >> TAG_SHIFT
+    rows = 1 << max_bit_length
     limit = min(MAX_BYTES, BYTES_PER_NODE * len(comm.runner.layout.nodes))
     return rows if comm.size * rows * row_bytes <= limit else 0
 
@@ -87,7 +87,8 @@ def _exchange(
     result: Array,
 ) -> None:
     key = ("padded", opening.digest, slots.shape[1])
-    if (plan := comm.plans.get(key)) is None:
+    plan = comm.plans.get(key)
+    if plan is None:
         build = plans.in_place(Call(kind, math.prod(slots.shape), slots.itemsize))
         plan = comm.plans.keep(key, plans.make(comm, opening.signature, plans.PADDED, build))
     plans.run(comm, plan, slots, NOTHING)

@@ -1,5 +1,4 @@
-"""Waits for work that may take longer than the timeout, such as loading data, a download or a slow
-disk.
+"""Waits for work that may take longer than the timeout, such as loading data or a download.
 
 One thread of a rank works, while another meets the other ranks in short calls: the heartbeat. A
 frozen rank misses a meeting, which times out as any call does. At a meeting the ranks add up their
@@ -56,7 +55,12 @@ class WorkingRanks(votes.Voters, Protocol):
 class _WorkStatus(NamedTuple):
     """The state of the work of some ranks.
 
-    Each text and error comes with its rank, the lowest that has one.
+    Attributes:
+        working: the number of ranks that are still at work.
+        bytes_read: their total progress.
+        awaited: the lowest rank that waits for something else, and what that is.
+        stall: the lowest rank whose work has stalled, and the message.
+        failure: the lowest rank whose work has failed, and its error.
     """
 
     working: int = 0
@@ -66,7 +70,7 @@ class _WorkStatus(NamedTuple):
     failure: tuple[int, Exception] | None = None
 
 
-def _combined(a: _WorkStatus, b: _WorkStatus) -> _WorkStatus:
+def _merge_status(a: _WorkStatus, b: _WorkStatus) -> _WorkStatus:
     return _WorkStatus(
         working=a.working + b.working,
         bytes_read=a.bytes_read + b.bytes_read,
@@ -104,10 +108,10 @@ class SlowWork(Generic[T]):
         self._done = threading.Event()
         self._value: Any = None
         self._error: BaseException | None = None
-        self._is_cancelled = False
+        self._is_canceled = False
         self._bytes_before = progress.bytes_read
-        self._signs = (0, 0)
-        self._checked = time.monotonic()
+        self._last_progress = (0, 0)
+        self._checked_at = time.monotonic()
         self._idle_s = 0.0
 
     def run_here(self, guard: contextlib.AbstractContextManager[None]) -> None:
@@ -148,18 +152,16 @@ class SlowWork(Generic[T]):
             self.result()
 
     def result(self) -> T:
-        """Return the result of this rank's work, or raise its error, or the error for which it was
-        canceled.
-        """
+        """Return the result of this rank's work, or raise the error that ended or canceled it."""
         if self._error is not None:
             raise self._error
-        if self._is_cancelled and self.failure is not None:
+        if self._is_canceled and self.failure is not None:
             raise self.failure[1]
         return self._value
 
     def start_heartbeat_if_due(self) -> None:
         """Start the heartbeat of `run_here`, once the work has taken an interval."""
-        if self._heartbeat is None and time.monotonic() - self._checked >= self._interval_s:
+        if self._heartbeat is None and time.monotonic() - self._checked_at >= self._interval_s:
             heartbeat = threading.Thread(target=self._beat, daemon=True, name="hpcai heartbeat")
             background.deputies[heartbeat] = background.acting_for(self._worker)
             heartbeat.start()
@@ -171,7 +173,7 @@ class SlowWork(Generic[T]):
             _workers.add(ident)
             self._value = self._work()
         except (Exception, progress.WorkCancelled) as error:
-            if not self._is_cancelled:  # a library may have wrapped WorkCancelled
+            if not self._is_canceled:  # a library may have wrapped WorkCancelled
                 self._error = error
         except BaseException as error:
             self._error = error
@@ -183,15 +185,13 @@ class SlowWork(Generic[T]):
                 self._done.set()
 
     def _is_interrupted(self) -> bool:
-        """Return whether the work has ended as by Ctrl-C or sys.exit, after which this rank waits
-        for no other.
-        """
+        """Return whether Ctrl-C or sys.exit ended the work; this rank then waits for no other."""
         return self._error is not None and not isinstance(self._error, Exception)
 
     def _cancel(self) -> None:
         with _scheduler.lock:
             if not self._done.is_set():
-                self._is_cancelled = True
+                self._is_canceled = True
                 progress.cancelled.add(self._worker.ident or 0)
 
     def _beat(self) -> None:
@@ -200,22 +200,22 @@ class SlowWork(Generic[T]):
         except Exception as error:
             self._heartbeat_error = error
             self._cancel()
-            if not self._done.wait(
-                self._timeout_s if timeouts.policy.is_rank_failure else CANCEL_S
-            ):
+            grace_s = self._timeout_s if timeouts.policy.is_rank_failure else CANCEL_S
+            if not self._done.wait(grace_s):
                 raise  # job.py's excepthook ends the job
 
     def _meet_until_done(self) -> None:
         while not self._is_interrupted():
-            own = self._status()
-            if not votes.any_true(self._ranks, own.working or own.failure):
+            local = self._status()
+            if not votes.any_true(self._ranks, local.working or local.failure):
                 return
-            status = self._ranks.allreduce_object(own, _combined)
+            status = self._ranks.allreduce_object(local, _merge_status)
             self.failure = status.failure
             if not status.working:
                 return
             if status.stall and self._ranks.size > 1:  # a single rank keeps nobody waiting
-                raise StallError(status.stall[1])
+                _, message = status.stall
+                raise StallError(message)
             if status.failure and self._activity:
                 self._cancel()
             if self._activity and self._ranks.rank == 0:
@@ -226,14 +226,13 @@ class SlowWork(Generic[T]):
         rank = self._ranks.rank
         bytes_read = progress.bytes_read - self._bytes_before
         if self._done.is_set():
-            failure = (
-                (rank, pickles.picklable_error(self._error))
-                if isinstance(self._error, Exception)
-                else None
-            )
+            failure = None
+            if isinstance(self._error, Exception):
+                failure = (rank, pickles.picklable_error(self._error))
             return _WorkStatus(bytes_read=bytes_read, failure=failure)
         status = _WorkStatus(working=1, bytes_read=bytes_read)
-        if names := progress.awaited[:1]:
+        names = progress.awaited[:1]  # a copy, since another thread changes the list
+        if names:
             self._idle_s = 0.0
             return status._replace(awaited=(rank, names[0]))
         if self._activity and self._measure_idle_s() > self._timeout_s:
@@ -241,23 +240,20 @@ class SlowWork(Generic[T]):
         return status
 
     def _measure_idle_s(self) -> float:
-        """Return the seconds since the last sign of progress, without those in which the job was
-        suspended.
-        """
+        """Return the seconds since the last sign of progress, not counting suspensions."""
         now = time.monotonic()
-        with _scheduler.lock:  # the clock of a thread that has ended must not be asked for
-            cpu_ns = (
-                0
-                if self._done.is_set()
-                else time.clock_gettime_ns(time.pthread_getcpuclockid(self._worker.ident or 0))
-            )
+        cpu_ns = 0
+        with _scheduler.lock:  # the clock of a thread that has ended must not be read
+            if not self._done.is_set():
+                clock = time.pthread_getcpuclockid(self._worker.ident or 0)
+                cpu_ns = time.clock_gettime_ns(clock)
         signs = (progress.bytes_read, cpu_ns)
-        if signs == self._signs:
-            self._idle_s += min(now - self._checked, self._interval_s + timeouts.SUSPENDED_S)
+        if signs == self._last_progress:
+            self._idle_s += min(now - self._checked_at, self._interval_s + timeouts.SUSPENDED_S)
         else:
             self._idle_s = 0.0
-        self._signs = signs
-        self._checked = now
+        self._last_progress = signs
+        self._checked_at = now
         return self._idle_s
 
     def _describe_stall(self) -> str:
@@ -274,7 +270,8 @@ class SlowWork(Generic[T]):
         if status.bytes_read:
             parts.append(f"{in_bytes(status.bytes_read)} read")
         if status.awaited:
-            parts.append(f"rank {status.awaited[0]} waits for {status.awaited[1]}")
+            rank, awaited = status.awaited
+            parts.append(f"rank {rank} waits for {awaited}")
         if status.stall:
             parts.append(f"no progress for {duration(self._idle_s)}")
         if status.failure:
@@ -299,11 +296,10 @@ class _HeartbeatScheduler:
     def add(self, work: SlowWork[Any]) -> None:
         with self.lock:
             if not self._has_thread:
-                # a limit on threads, or the interpreter's end
+                thread = threading.Thread(target=self._poll, daemon=True, name="hpcai watch work")
+                # It fails at the limit on threads, and while the interpreter shuts down.
                 with contextlib.suppress(RuntimeError):
-                    threading.Thread(
-                        target=self._poll, daemon=True, name="hpcai watch work"
-                    ).start()
+                    thread.start()
                     self._has_thread = True
             self.running.add(work)
 
@@ -314,7 +310,7 @@ class _HeartbeatScheduler:
             pause.wait(MAX_PAUSE_S)
 
     def _start_due(self) -> bool:
-        """Return whether any work runs."""
+        """Start the heartbeats that are due, and return whether any work is running."""
         with self.lock:
             for work in self.running:
                 work.start_heartbeat_if_due()

@@ -24,9 +24,7 @@ def pickled(value: Any, call: str) -> bytes:
         return pickle.dumps(value)
     except Exception as error:  # a value's own __reduce__ may raise anything
         name = type(value).__qualname__
-        raise UsageError(
-            f"{call} expected a value that pickle can carry, got {name}: {error}"
-        ) from None
+        raise UsageError(f"{call} expected a picklable value, got {name}: {error}") from None
 
 
 def unpickled(raw: Any, call: str, rank: int | None = None) -> Any:
@@ -71,9 +69,7 @@ def picklable_error(error: Exception) -> Exception:
 
 
 def error_of_rank(error: Exception, rank: int) -> Exception:
-    """Return a copy of an error for the other ranks, with a note that tells where to find its
-    traceback.
-    """
+    """Return a copy of an error for the other ranks, with a note naming the rank that raised it."""
     copy: Exception = pickle.loads(pickle.dumps(picklable_error(error)))
     copy.add_note(f"raised on rank {rank}")
     return copy

@@ -1,5 +1,4 @@
-"""Plans: the compiled schedules of calls that the fast path does not know, which a communicator
-keeps by their arguments.
+"""Plans: compiled schedules for calls outside the fast path, cached by the calls' arguments.
 
 A repeated call costs a lookup and one call of the executor. A call may have several *phases*, as
 for its counts and its data. Each has a plan, and compares the ranks' calls.
@@ -26,12 +25,15 @@ from hpcai.core.xp import Array
 MAX_PLANS = 256
 MIN_PLANS = 4
 PLANNED_RANKS = 1 << 18
-"""A plan may have some words for each rank, so a communicator keeps PLANNED_RANKS / size of them,
-within these limits.
+"""A communicator keeps PLANNED_RANKS / size plans, but from MIN_PLANS to MAX_PLANS.
+
+The memory of a plan may grow with the number of ranks.
 """
 
-HEADER, DATA, PADDED = 1, 2, 3
-"""The phases."""
+# The phases of a call.
+HEADER = 1
+DATA = 2
+PADDED = 3
 
 
 class Signature(NamedTuple):
@@ -50,7 +52,11 @@ class Signature(NamedTuple):
 class Plan(NamedTuple):
     """One rank's part in a phase.
 
-    routine: for the executor; None if there is one rank. details: what the call keeps with it.
+    Attributes:
+        signature: the arguments that the ranks compare.
+        digest: a hash of the signature and the phase.
+        routine: what the executor runs; None if there is one rank.
+        details: anything else that the call caches with the plan.
     """
 
     signature: Signature
@@ -105,9 +111,9 @@ class PlanningComm(Protocol):
 
 
 class Plans(dict[Hashable, Plan]):
-    """A communicator's plans.
+    """A communicator's cache of plans.
 
-    descriptions: those of the scattered arrays by their digests, equal on all ranks.
+    descriptions: maps a digest to the description of a scattered array; equal on all ranks.
     """
 
     def __init__(self, size: int):
@@ -116,7 +122,7 @@ class Plans(dict[Hashable, Plan]):
         self._limit = max(MIN_PLANS, min(MAX_PLANS, PLANNED_RANKS // size))
 
     def keep(self, key: Hashable, plan: Plan) -> Plan:
-        """Keep a plan, in the place of the oldest if there are too many, and return it."""
+        """Cache a plan, evicting the oldest if the cache is full, and return it."""
         if len(self) >= self._limit:
             del self[next(iter(self))]
         self[key] = plan
@@ -136,19 +142,20 @@ def make(
 ) -> Plan:
     """Return a new plan.
 
-    build: is called only if there are several ranks. folds: the dtype and the operation, if it has
-    any.
+    Args:
+        build: makes the schedule. It is called only if there are several ranks.
+        details: see `Plan`.
+        folds: the dtype and the operation, if the schedule reduces.
     """
     if comm.size == 1:
         return Plan(signature, 0, None, details)
     kind, shape, dtype, op, root = signature
     key = checks.key(comm.rank, kind, None, op, root, "auto", None, comm.guard.thread)
-    of_array = () if shape is None else (checks.dtype_code(dtype), len(shape), *shape)
+    array_key = () if shape is None else (checks.dtype_code(dtype), len(shape), *shape)
     fold_dtype, fold_op = folds or (NOTHING.dtype, "sum")
-    routine = comm.runner.executor.compile(
-        Routine(build(comm.runner), np.dtype(fold_dtype), fold_op)
-    )
-    return Plan(signature, checks.digest((*key, *of_array, phase)), routine, details)
+    routine = Routine(build(comm.runner), np.dtype(fold_dtype), fold_op)
+    compiled = comm.runner.executor.compile(routine)
+    return Plan(signature, checks.digest((*key, *array_key, phase)), compiled, details)
 
 
 def run(
@@ -156,7 +163,10 @@ def run(
 ) -> None:
     """Compare the call with the other ranks' calls, and run the plan.
 
-    shown: the array that an error describes.
+    Args:
+        array: the array that the plan writes.
+        source: the array that it only reads; NOTHING if it works in place.
+        shown: the array that an error message describes.
     """
     if plan.routine is None:
         if source is not NOTHING:
@@ -171,7 +181,7 @@ def run(
 
 
 def by(algorithm: Callable[..., None], *arguments: Any) -> Build:
-    """Return what builds a schedule by `algorithm(builder, layout, rank, *arguments)`."""
+    """Return a `Build` that calls `algorithm(builder, layout, rank, *arguments)`."""
 
     def build(runner: Runner) -> Schedule:
         builder = Builder(runner.pacing)
@@ -182,7 +192,7 @@ def by(algorithm: Callable[..., None], *arguments: Any) -> Build:
 
 
 def in_place(call: Call) -> Build:
-    """Return what builds the schedule of an ordinary collective."""
+    """Return a function that builds the schedule of an ordinary collective."""
 
     def on_one_node(builder: Builder, layout: NodeLayout, rank: int) -> None:
         builder.on_node(call.kind, call.array, call.itemsize, layout.size, call.root)
@@ -191,12 +201,7 @@ def in_place(call: Call) -> Build:
     def build(runner: Runner) -> Schedule:
         if len(runner.layout.nodes) == 1:
             return by(on_one_node)(runner)
-        return table.build(
-            runner.layout,
-            runner.transport.rank,
-            call,
-            runner.choose(call, with_library=False),
-            runner.pacing,
-        )
+        algorithm = runner.choose(call, with_library=False)
+        return table.build(runner.layout, runner.transport.rank, call, algorithm, runner.pacing)
 
     return build

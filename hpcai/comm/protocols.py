@@ -1,7 +1,6 @@
-"""Interfaces: a transport, which moves bytes between ranks, and the parts of a communicator that
-reducers and algorithms call.
+"""The interfaces of a transport, and of the parts of a communicator that algorithms call.
 
-MpiTransport and ThreadTransport, in transport/, implement the transport.
+A transport moves bytes between ranks. MpiTransport and ThreadTransport, in transport/, are the two.
 """
 
 from __future__ import annotations
@@ -54,8 +53,9 @@ class Transport(Protocol):
 
     @property
     def under_way(self) -> array[int] | None:
-        """The count of messages in flight, which move only in waits and in `progress`; None if
-        messages move by themselves.
+        """The count of messages in flight, which advance only in waits and in `progress`.
+
+        None if messages advance by themselves.
         """
 
     def send(self, x: Array, to: int, lane: int = 0) -> Pending:
@@ -77,20 +77,21 @@ class Transport(Protocol):
         """Return, on all ranks, whether `key` (integers below 2**62) is the same on all ranks."""
 
     def exchange(self, value: Any) -> list[Any]:
-        """Return every rank's `value` (small, pickled), in rank order. Every rank holds P values."""
+        """Return every rank's `value` (small, pickled) in rank order, on all ranks."""
 
     def broadcast_object(self, value: Any, root: int = 0) -> Any:
-        """Return the root's `value` on all ranks, without comparing calls (see transport/tree.py)."""
+        """Return the root's `value` on all ranks, without comparing calls (transport/tree.py)."""
 
     def allreduce_object(self, value: Any, combine: Callable[[Any, Any], Any]) -> Any:
         """Return the ranks' combined values on all ranks, without comparing calls.
 
-        So votes.py serves transports too.
+        With it the functions of votes.py work on transports too.
         """
 
     def split(self, color: int | None, key: int) -> Transport | None:
-        """Return a transport among the ranks with the same color, ordered by (key, rank); None if
-        color is None.
+        """Return a transport among the ranks with the same color, ordered by (key, rank).
+
+        Returns: None if color is None.
         """
 
     def among(self, members: Sequence[int], tag: int) -> Transport:
@@ -103,20 +104,19 @@ class Transport(Protocol):
         """Return an integer that is equal on ranks that share memory."""
 
     def shared(self, bytes_per_rank: int) -> Array | None:
-        """Return size * bytes_per_rank zeroed, aligned bytes that all ranks address; None on all
-        ranks if that is impossible.
+        """Return size * bytes_per_rank zeroed, aligned bytes that all ranks can address.
+
+        Returns: None on all ranks if that is impossible.
         """
 
     def on_failure(self, release: Callable[[], None]) -> None:
-        """Register `release`, which is called when this transport finds that another rank has
-        failed.
-        """
+        """Register `release`, to be called when this transport finds that a rank has failed."""
 
     def revoke(self) -> None:
-        """End all ranks' waits with RankFailed, on this transport and on the transports split from
-        it that include this rank.
+        """End all ranks' waits on this transport with RankFailed.
 
-        Only transports whose ranks may survive failures support it.
+        That includes the transports split from it that contain this rank. Only transports whose
+        ranks may survive failures support it.
         """
 
     def shrink(self) -> Transport:
@@ -126,13 +126,12 @@ class Transport(Protocol):
         """
 
     def grow(self, count: int, command: Sequence[str]) -> Transport:
-        """Start `count` new ranks with this command, and return a transport of all ranks followed
-        by the new ranks.
-        """
+        """Spawn `count` ranks with this command; return a transport of the old and new ranks."""
 
     def connect_all(self) -> None:
-        """Exchange an empty message with every other rank, after `grow`, so that any rank can
-        report a failure to all later.
+        """Exchange an empty message with every other rank.
+
+        It follows `grow`, so that any rank can later report a failure to all.
         """
 
     def all_agree(self, fine: bool) -> bool:
@@ -142,9 +141,7 @@ class Transport(Protocol):
         """
 
     def why_not_elastic(self, growing: bool) -> str:
-        """Return why ranks cannot survive failures, or (`growing`) why new ranks cannot be started;
-        empty if they can.
-        """
+        """Return why ranks cannot survive failures, or (`growing`) be spawned; "" if they can."""
 
     def serves_threads(self) -> bool:
         """Return whether any thread may use the transport, one at a time."""
@@ -201,7 +198,7 @@ class Collectives(Protocol):
 
 
 class SplittableComm(Collectives, Protocol):
-    """A communicator that can be split into smaller groups, as a hierarchical algorithm needs it."""
+    """A communicator that can be split into smaller groups, for hierarchical algorithms."""
 
     transport: Transport
     layout: NodeLayout

@@ -5,9 +5,8 @@
    (watchdog/timeouts.py).
 2. By default the error is not caught, and job.py aborts all ranks.
 3. Under ULFM (transport/mpi/ulfm.py) the survivors revoke their transport, vote (`run_and_agree`,
-`all_or_none`) and continue on a
-   transport of the surviving ranks (`Membership.shrink`). train/elastic/recover.py then restores
-   the training state.
+   `all_or_none`) and continue on a transport of the surviving ranks (`Membership.shrink`).
+   train/elastic/recover.py then restores the training state.
 
 The training ranks are always the first and the spare ranks the last: MPI_Comm_shrink keeps the
 order, and the lowest spare ranks replace ranks that failed.
@@ -34,10 +33,11 @@ from hpcai.errors import RankFailed, RanksLost, UsageError
 
 T = TypeVar("T")
 
-POLL_S, ANSWER_S = 0.005, 5.0
-"""The interval at which a spare rank checks whether it is needed, and the timeout of its answer at
-the end of the run.
-"""
+POLL_S = 0.005
+"""The interval at which a spare rank checks whether it is needed."""
+
+ANSWER_S = 5.0
+"""The timeout for a spare rank's answer at the end of the run."""
 
 
 def training_ranks(ranks: int, spares: int) -> int:
@@ -57,11 +57,13 @@ def training_ranks(ranks: int, spares: int) -> int:
 class Membership:
     """The surviving ranks: the ranks that train, followed by the spare ranks that wait.
 
-    world: the transport of all surviving ranks. target_size: how many ranks should train.
-    initial_spares, spares: how many ranks waited at the start, and how many wait now.
-    given_up: the errors of failed waits, kept until a step is done. Their frames keep arrays alive
-    into which a message may still arrive: MPI drops late messages, but not the rest of a message
-    that is longer than a packet.
+    Attributes:
+        world: the transport of all surviving ranks.
+        target_size: how many ranks should train.
+        initial_spares, spares: how many ranks waited at the start, and how many wait now.
+        given_up: the errors of failed waits, kept until a step is done. Their frames keep arrays
+            alive into which a message may still arrive: MPI drops late messages, but not the rest
+            of a message that is longer than a packet.
     """
 
     world: Transport
@@ -71,7 +73,7 @@ class Membership:
     given_up: list[RankFailed] = field(default_factory=list)
 
     def prepare(self) -> None:
-        """Create in advance the MPI communicators that recoveries need. Collective over all ranks."""
+        """Create in advance the MPI communicators that recoveries need. Collective."""
         survivors.prepare(self.world, self.target_size)
 
     def shrink(self) -> None:
@@ -80,24 +82,21 @@ class Membership:
         self.world = survivors.shrink(self.world)
 
     def training(self, spare: bool = False) -> Transport | None:
-        """Count the spare ranks, and return the transport of the training ranks; None on a spare
-        rank (`spare`).
+        """Count the spare ranks, and return the transport of the training ranks. Collective.
 
-        Collective.
-
+        Returns: None on a spare rank (`spare`).
         Raises: RankFailed, on all ranks.
         """
         if not self.initial_spares:
             return self.world
 
         def count_spares() -> Transport | None:
-            watch.spare_processes[:] = self.world.allreduce_object(
-                [host.this_process(0)] if spare else [], operator.add
-            )
+            processes = [host.this_process(0)] if spare else []
+            watch.spare_processes[:] = self.world.allreduce_object(processes, operator.add)
             self.spares = len(watch.spare_processes)
-            return self._first(self.world.size - self.spares)
+            return self._first_ranks(self.world.size - self.spares)
 
-        return self._voted(count_spares)
+        return self._on_all_or_raise(count_spares)
 
     @property
     def spares_needed(self) -> int:
@@ -105,21 +104,20 @@ class Membership:
         return min(self.spares, self.target_size - (self.world.size - self.spares))
 
     def with_spares(self) -> Transport | None:
-        """Return the transport of the training ranks and the needed spare ranks; None on the other
-        spare ranks.
+        """Return the transport of the training ranks and the needed spare ranks. Collective.
 
-        Collective.
-
+        Returns: None on the other spare ranks.
         Raises: RankFailed, on all ranks.
         """
-        return self._voted(lambda: self._first(self.world.size - self.spares + self.spares_needed))
+        count = self.world.size - self.spares + self.spares_needed
+        return self._on_all_or_raise(lambda: self._first_ranks(count))
 
-    def _first(self, count: int) -> Transport | None:
+    def _first_ranks(self, count: int) -> Transport | None:
         if count == self.world.size:
             return self.world
         return self.world.split(0 if self.world.rank < count else None, self.world.rank)
 
-    def _voted(self, make: Callable[[], Transport | None]) -> Transport | None:
+    def _on_all_or_raise(self, make: Callable[[], Transport | None]) -> Transport | None:
         """Return the result of `make`.
 
         Raises: RankFailed on all ranks if it failed on any, for which the others would wait.
@@ -142,17 +140,15 @@ class Membership:
         return True
 
     def close(self) -> None:
-        """On training ranks, let the spare ranks end too, after the run has ended with or without
-        an error.
+        """On training ranks, let the spare ranks end too, once the run has ended or failed.
 
-        Rank 0 waits at most ANSWER_S for their answers, since they would take its end for a
+        Rank 0 waits at most ANSWER_S for their answers, since they would mistake its end for a
         failure.
         """
         flags = np.ones((self.spares, 1), np.int64)
         answers = list[Pending]()
-        for flag, rank in zip(
-            flags, range(self.world.size - self.spares, self.world.size), strict=True
-        ):
+        spare_ranks = range(self.world.size - self.spares, self.world.size)
+        for flag, rank in zip(flags, spare_ranks, strict=True):
             with contextlib.suppress(RankFailed):
                 if self.world.rank == 0:
                     self.world.send(flag, rank).wait()
@@ -168,13 +164,13 @@ class Membership:
 def run_and_agree(
     transport: Transport, make: Callable[[], T], given_up: list[RankFailed]
 ) -> tuple[T] | None:
-    """Return the result of `make` in a tuple; None on all ranks if it raised RankFailed on any
-    rank.
-
-    Collective.
+    """Run `make`, and vote on whether it succeeded on all ranks. Collective.
 
     Without the vote, a rank on which `make` succeeded would wait for a rank on which it failed.
-    given_up: receives the error, whose arrays must stay alive (see Membership).
+
+    Args:
+        given_up: receives the error, whose arrays must stay alive (see Membership).
+    Returns: the result of `make` in a tuple; None on all ranks if it raised RankFailed on any.
     """
     outcome = None
     try:
@@ -198,13 +194,13 @@ def all_or_none(transport: Transport) -> Iterator[None]:
             yield
     except RankFailed:
         transport.revoke()  # others may still wait for this rank
-        _agreed(transport, False)
+        _agree_with_deadline(transport, False)
         raise
-    if not _agreed(transport, True):
+    if not _agree_with_deadline(transport, True):
         raise RankFailed("another rank failed in an all-or-none operation")
 
 
-def _agreed(transport: Transport, fine: bool) -> bool:
+def _agree_with_deadline(transport: Transport, fine: bool) -> bool:
     with deadlines.collective_deadline("an agreement", RanksLost.exit_code):
         return transport.all_agree(fine)
 

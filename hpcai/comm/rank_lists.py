@@ -1,5 +1,4 @@
-"""Lists of ranks that take little memory: a `range` where the ranks follow a rule, else an array of
-32-bit integers.
+"""Compact lists of ranks: a `range` if they are evenly spaced, else an array of 32-bit integers.
 
 Equal lists have the same type, so they can be compared and hashed alike on all ranks.
 """
@@ -46,12 +45,13 @@ def as_array(ranks: Sequence[int]) -> Array:
 
 
 def joined(first: Sequence[int], second: Sequence[int]) -> Sequence[int]:
-    """Return one compact list after another."""
+    """Concatenate two compact lists."""
     step = second[0] - first[-1]
-    if step and all(
-        isinstance(part, range) and (len(part) == 1 or part.step == step)
-        for part in (first, second)
-    ):
+
+    def has_step(part: Sequence[int]) -> bool:
+        return isinstance(part, range) and (len(part) == 1 or part.step == step)
+
+    if step and has_step(first) and has_step(second):
         return range(first[0], second[-1] + step, step)
     return array("i", as_array(first).tobytes() + as_array(second).tobytes())
 
@@ -66,9 +66,10 @@ def merged(
     >>> merged({"a": range(2)}, {"b": single(2), "a": single(3)})
     {'a': array('i', [0, 1, 3]), 'b': range(2, 3)}
     """
-    return first | {
-        key: joined(first[key], ranks) if key in first else ranks for key, ranks in second.items()
-    }
+    result = dict(first)
+    for key, ranks in second.items():
+        result[key] = joined(first[key], ranks) if key in first else ranks
+    return result
 
 
 def take(ranks: Sequence[int], indices: Sequence[int]) -> Sequence[int]:

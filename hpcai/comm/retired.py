@@ -20,18 +20,19 @@ def through_host(
     run: Callable[..., Iterator[Array]],
     own: Callable[[Array], Array] | None = None,
 ) -> Iterator[Array]:
-    """Call `run`, a collective on several arrays in turn, with host copies of GPU arrays, and copy
-    its results back.
+    """Call `run`, a collective on several arrays in turn, on host copies of GPU arrays.
+
+    The results are copied back.
 
     own: the function that `run` applies to each received array (see Communicator.exchange_each). It
     gets an array of the same library as the sent array.
     """
-    taken = deque[Array]()
+    originals = deque[Array]()
     libraries = deque[Any]()
 
     def on_host() -> Iterator[Array]:
         for x in arrays:
-            taken.append(x)
+            originals.append(x)
             libraries.append(namespace(x))
             yield to_host(x)
 
@@ -39,14 +40,13 @@ def through_host(
         assert own is not None
         return to_host(own(to_library(received, libraries.popleft())))
 
-    for gathered in run(on_host()) if own is None else run(on_host(), run_own):
-        yield _copy_back(taken.popleft(), gathered)
+    results = run(on_host()) if own is None else run(on_host(), run_own)
+    for gathered in results:
+        yield _copy_back(originals.popleft(), gathered)
 
 
 def _copy_back(x: Array, gathered: Array) -> Array:
-    """Return the GPU array `x`, filled with the gathered values; for a host array return `gathered`
-    itself.
-    """
+    """Return the GPU array `x` filled with the gathered values, or `gathered` for a host array."""
     if namespace(x) is np:
         return gathered
     copy_into(x, gathered)
@@ -54,7 +54,7 @@ def _copy_back(x: Array, gathered: Array) -> Array:
 
 
 class StagedSend:
-    """A message in flight from a host copy of a GPU array. The copy is kept until it has been sent."""
+    """A message in flight from a host copy of a GPU array, which is kept until it has been sent."""
 
     def __init__(self, send: Callable[[Array], Pending], x: Array):
         self._host_copy = to_host(x)
@@ -109,3 +109,8 @@ class AddressSpace(Protocol):
 def on_root_in_thread(comm: Any, work: Callable[[], Any], late: str = "") -> Any:
     """As `comm.on_root(work, slow=True)`."""
     return comm.on_root(work, slow=True)
+
+
+def alike(comm: Any, work: Callable[[], Any], *, slow: bool = False) -> Any:
+    """As `comm.on_all(work)`."""
+    return comm.on_all(work, slow=slow)

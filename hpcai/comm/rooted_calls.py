@@ -36,7 +36,8 @@ def reduce(comm: PlanningComm, x: Any, op: Any, root: int, out: Any) -> Any:
     result = result_for(comm, "reduce", source.shape, source, out) if comm.rank == root else NOTHING
     comm._calls += 1
     plans.run(comm, plan, result, source, source)
-    if plan.details:
+    needs_conversion = plan.details
+    if needs_conversion:
         with comm.guard.nested():
             total = comm.allreduce(source.copy(), op)
         if comm.rank == root:
@@ -45,33 +46,26 @@ def reduce(comm: PlanningComm, x: Any, op: Any, root: int, out: Any) -> Any:
 
 
 def _plan_reduce(comm: PlanningComm, source: Array, op: str, root: int) -> Plan:
-    """Its details say whether the values must be converted.
+    """Return the plan of a reduce, whose details say whether the values must be converted.
 
-    Then the plan only compares the calls, and an all-reduce follows.
+    If so, the plan only compares the calls, and an all-reduce follows.
     """
     dtype = source.dtype
-    check(comm, "reduce", checks.type_problem("reduce", source) or checks.op_problem("reduce", op))
-    check(
-        comm,
-        "reduce",
-        checks.fold_problem("reduce", dtype, op) or checks.root_problem("reduce", root, comm.size),
+    problem = (
+        checks.type_problem("reduce", source)
+        or checks.op_problem("reduce", op)
+        or checks.fold_problem("reduce", dtype, op)
+        or checks.root_problem("reduce", root, comm.size)
     )
+    check(comm, "reduce", problem)
     call = call_of("reduce", source, op, root, comm.size)
-    is_converted = (
-        call.widens
-        or dtype.kind == "b"
-        or op in checks.LOGICAL
-        or (op == "mean" and dtype.kind in "iu")
-    )
-    build = plans.in_place(Call("agree")) if is_converted else plans.by(rooted.reduce, call)
-    return plans.make(
-        comm,
-        Signature("reduce", source.shape, dtype, op, root),
-        DATA,
-        build,
-        is_converted,
-        (dtype, checks.FOLD_NAMES[op]),
-    )
+    is_logical = dtype.kind == "b" or op in checks.LOGICAL
+    is_integer_mean = op == "mean" and dtype.kind in "iu"
+    needs_conversion = call.widens or is_logical or is_integer_mean
+    build = plans.in_place(Call("agree")) if needs_conversion else plans.by(rooted.reduce, call)
+    signature = Signature("reduce", source.shape, dtype, op, root)
+    folds = (dtype, checks.FOLD_NAMES[op])
+    return plans.make(comm, signature, DATA, build, details=needs_conversion, folds=folds)
 
 
 def gather(comm: PlanningComm, x: Any, root: int, out: Any) -> Any:
@@ -88,20 +82,12 @@ def gather(comm: PlanningComm, x: Any, root: int, out: Any) -> Any:
 
 
 def _plan_gather(comm: PlanningComm, source: Array, root: int) -> Plan:
-    """Its details are the shape of the result."""
-    check(
-        comm,
-        "gather",
-        checks.type_problem("gather", source) or checks.root_problem("gather", root, comm.size),
-    )
+    """Return the plan of a gather, whose details are the shape of the result."""
+    check(comm, "gather", checks.type_problem("gather", source))
+    check(comm, "gather", checks.root_problem("gather", root, comm.size))
     signature = Signature("gather", source.shape, source.dtype, root=root)
-    return plans.make(
-        comm,
-        signature,
-        DATA,
-        plans.by(rooted.gather, source.nbytes, root),
-        (comm.size, *source.shape),
-    )
+    build = plans.by(rooted.gather, source.nbytes, root)
+    return plans.make(comm, signature, DATA, build, details=(comm.size, *source.shape))
 
 
 class Part(NamedTuple):
@@ -124,22 +110,16 @@ def scatter(comm: PlanningComm, x: Any, root: int, out: Any) -> Any:
     if comm.rank == root:
         source = source_of(comm, "scatter", x)
         if source.shape[:1] != (comm.size,) or source.dtype.hasobject:
-            check(
-                comm,
-                "scatter",
-                checks.type_problem("scatter", source)
-                or checks.rows_problem("scatter", source, comm.size),
-            )
-        part, header[0] = _described(
-            source.shape, source.dtype, "numpy" if x is source else foreign.library_of(x)
-        )
+            check(comm, "scatter", checks.type_problem("scatter", source))
+            check(comm, "scatter", checks.rows_problem("scatter", source, comm.size))
+        library = "numpy" if x is source else foreign.library_of(x)
+        part, header[0] = _describe_part(source.shape, source.dtype, library)
     comm._calls += 1
     plans.run(comm, opening, header, NOTHING)
     digest = header.item()
     part = comm.plans.descriptions.get(digest) or _learn_description(comm, digest, part, root)
-    plan = comm.plans.get((key, digest)) or comm.plans.keep(
-        (key, digest), _plan_scatter(comm, part, root)
-    )
+    data_key = (key, digest)
+    plan = comm.plans.get(data_key) or comm.plans.keep(data_key, _plan_scatter(comm, part, root))
     result = result_for(comm, "scatter", part.shape, source, out, part.dtype)
     plans.run(comm, plan, result, source)
     if out is None and comm.rank != root:
@@ -148,12 +128,11 @@ def scatter(comm: PlanningComm, x: Any, root: int, out: Any) -> Any:
 
 
 @functools.lru_cache(maxsize=256)
-def _described(shape: tuple[int, ...], dtype: np.dtype, library: str) -> tuple[Part, int]:
+def _describe_part(shape: tuple[int, ...], dtype: np.dtype, library: str) -> tuple[Part, int]:
     """Return the description of the parts of an array, and its digest."""
     part = Part(shape[1:], dtype, library)
-    return part, int.from_bytes(
-        hashlib.sha256(repr(part).encode()).digest()[:DIGEST_BYTES], "little", signed=True
-    )
+    digest = hashlib.sha256(repr(part).encode()).digest()[:DIGEST_BYTES]
+    return part, int.from_bytes(digest, "little", signed=True)
 
 
 def _learn_description(comm: PlanningComm, digest: int, part: Part | None, root: int) -> Part:
@@ -161,15 +140,14 @@ def _learn_description(comm: PlanningComm, digest: int, part: Part | None, root:
     known = comm.plans.descriptions
     if len(known) >= MAX_DESCRIPTIONS:
         known.clear()
-    learned: Part = objects.broadcast(
-        comm.transport, comm._collective_of("scatter", root), part, root
-    )
+    collective = comm._collective_of("scatter", root)
+    learned: Part = objects.broadcast(comm.transport, collective, part, root)
     known[digest] = learned
     return learned
 
 
 def _plan_description(comm: PlanningComm, root: int) -> Plan:
-    """Its details are the array in which the digest of the description travels."""
+    """Return the plan that broadcasts a description's digest, whose details are its buffer."""
     _checked_root(comm, "scatter", root)
     build = plans.in_place(Call("broadcast", 1, DIGEST_BYTES, root=root))
     return plans.make(comm, Signature("scatter", root=root), HEADER, build, np.zeros(1, np.int64))

@@ -1,6 +1,4 @@
-"""Runs a communicator's collectives as schedules: it chooses an algorithm, builds its schedule
-once, and executes it.
-"""
+"""Runs collectives between nodes: chooses an algorithm, builds its schedule once, executes it."""
 
 from __future__ import annotations
 
@@ -28,34 +26,33 @@ from hpcai.ops import native
 NOTHING = np.empty(0, np.uint8)
 
 ONLY_COMPARED = 2
-"""Added to the first number of a key whose call is compared and not run, so that it has a digest of
-its own.
-"""
+"""Added to the first number of a key, so that a call that is only compared has its own digest."""
 
 CODED_DIGEST = 0x636F_6465_645F_5F5F
-"""Changes the digest of a coded call, so that no rank can take a frame for plain bytes."""
+"""Changes the digest of a coded call, so that no rank can mistake a frame for plain bytes."""
 
 
 def call_of(kind: str, x: Array, op: str, root: int, size: int) -> Call:
-    """Return what the schedule of a collective of `size` ranks depends on."""
+    """Return the parameters on which the schedule of a collective of `size` ranks depends."""
     # a single fold rounds once anyway
     widens = bool(op) and size > 2 and accumulation_dtype(x.dtype) != x.dtype
-    return Call(kind, x.size, x.itemsize, widens, size if op == "mean" else 1, int(root))
+    divisor = size if op == "mean" else 1
+    return Call(kind, x.size, x.itemsize, widens, divisor, int(root))
 
 
 class Runner:
-    """The collectives of one rank that need messages.
+    """Runs this rank's part of the collectives that need messages.
 
-    layout: the one that the schedules follow. On a single node without shared memory, each rank
-    counts as a node.
-    node_transport: among the ranks of this rank's node; None if it is alone there, or if there is
-    one node.
-    memory: the shared memory of this rank's node; None if the rank is alone there, or if the ranks
-    have none.
-    selection: by which "auto" chooses; None if all ranks share memory, where only named algorithms
-    need messages.
-    why_python: why the Python executor runs the schedules; empty if the native executor does.
-    links: chooses how the messages of long calls travel.
+    Attributes:
+        layout: the layout that the schedules follow. On a single node without shared memory, each
+            rank counts as a node.
+        node_transport: among the ranks of this node; None if this rank is alone there, or if there
+            is one node.
+        memory: the shared memory of this node; None if this rank is alone there, or without any.
+        selection: the constants by which "auto" chooses; None if all ranks share memory, where
+            only named algorithms need messages.
+        why_python: why the Python executor runs the schedules; empty if the native executor does.
+        links: chooses how the messages of long calls travel.
     """
 
     def __init__(self, transport: Transport, layout: NodeLayout, memory: Node | None):
@@ -71,9 +68,9 @@ class Runner:
         elif memory is None and layout.largest > 1:
             self._join_node()
         self._shape = table.WorldShape.of(self.layout)
-        self._eager_bytes = (
-            links.eager_bytes(transport) if memory is None and layout.size == 2 else 0
-        )
+        self._eager_bytes = 0
+        if memory is None and layout.size == 2:
+            self._eager_bytes = links.eager_bytes(transport)
         self.why_python = native_executor.why_not(transport)
         if self.node_transport is not None and self.memory is None:
             self.why_python = self.why_python or "the ranks of this node share no memory"
@@ -82,8 +79,10 @@ class Runner:
             self.executor = NativeExecutor(transport, self.memory)
         else:
             self.executor = PythonExecutor(transport, self._node_collective())
-        self._coded = PythonExecutor(transport, self._node_collective(), LinkCoder(transport))
-        self.links = Links(transport, self.layout, self.executor, self._coded)
+        self._coded_executor = PythonExecutor(
+            transport, self._node_collective(), LinkCoder(transport)
+        )
+        self.links = Links(transport, self.layout, self.executor, self._coded_executor)
 
     def _join_node(self) -> None:
         node = self.layout.node_of(self.transport.rank)
@@ -95,11 +94,9 @@ class Runner:
     def _node_collective(self) -> NodeCollective | None:
         if self.memory is not None:
             return partial(on_node.in_memory, self.memory)
-        return (
-            None
-            if self.node_transport is None
-            else partial(on_node.by_messages, self.node_transport)
-        )
+        if self.node_transport is not None:
+            return partial(on_node.by_messages, self.node_transport)
+        return None
 
     @property
     def waiting_since(self) -> float:
@@ -113,15 +110,14 @@ class Runner:
 
         On one node an opening is a barrier of the communicator's memory, which counts itself.
         """
-        return 0.0 if len(self.layout.nodes) == 1 else self.executor.waited_s + self._coded.waited_s
+        if len(self.layout.nodes) == 1:
+            return 0.0
+        return self.executor.waited_s + self._coded_executor.waited_s
 
     def limit_waits(self, seconds: float) -> None:
         """Set the timeout of the executor and of the node."""
-        for part in (
-            self.executor.native,
-            self.node_transport,
-            None if self.memory is None else self.memory.native,
-        ):
+        node_native = None if self.memory is None else self.memory.native
+        for part in (self.executor.native, self.node_transport, node_native):
             if part is not None:
                 part.timeout_s = seconds
 
@@ -133,7 +129,7 @@ class Runner:
     def run(self, key: checks.Key, kind: str, x: Array, op: str, root: int, algorithm: str) -> int:
         """Compare a collective with the other ranks' calls, and run it on the flat array x.
 
-        Return as `agree`.
+        Returns: a status, as `agree`.
         """
         call = call_of(kind, x, op, root, self.layout.size)
         if algorithm == "auto":
@@ -146,9 +142,8 @@ class Runner:
             algorithm = "ring"
         if links.is_long(call, algorithm):
             return self._run_long(key, call, x, op, algorithm)
-        status = self._execute(
-            checks.digest(key), call, x, op, algorithm, kind, Way(has_fast_path=algorithm != "mpi")
-        )
+        way = Way(has_fast_path=algorithm != "mpi")
+        status = self._execute(checks.digest(key), call, x, op, algorithm, kind, way)
         if status == DONE and algorithm == "mpi" and x.size:
             self._run_library(x, op)
         return status
@@ -163,49 +158,49 @@ class Runner:
         if not with_library:
             constants = constants._replace(library_call_s=0.0, library_byte_s=0.0)
         algorithm = cost_model.choose_for(call, self._shape, constants)
-        if (
-            algorithm == table.SHORT
-            and self._eager_bytes < call.length * call.fold_itemsize <= 2 * self._eager_bytes
-        ):
-            return "hierarchical"  # its halves need no handshake
+        nbytes = call.length * call.fold_itemsize
+        if algorithm == table.SHORT and self._eager_bytes < nbytes <= 2 * self._eager_bytes:
+            return "hierarchical"  # it sends halves, which MPI sends eagerly
         return algorithm
 
     def _run_long(self, key: checks.Key, call: Call, x: Array, op: str, algorithm: str) -> int:
+        """Run a long call over the link that `Links` chooses, after any trials that are due."""
         if self.links.is_due(call, x.dtype):
-            if (status := self.agree(key, call.kind)) != DONE:
+            status = self.agree(key, call.kind)
+            if status != DONE:
                 return status
             self.links.choose(call, x.dtype)
         way = self.links.way(call, x.dtype, algorithm)
         digest = checks.digest(key)
         if way.link == LinkKind.CODED:
             digest ^= CODED_DIGEST
-        if (status := self._execute(digest, call, x, op, algorithm, call.kind, way)) != DONE:
+        status = self._execute(digest, call, x, op, algorithm, call.kind, way)
+        if status != DONE:
             return status
         self.links.count(call, x.dtype)
         if way.link == LinkKind.ZERO_COPY:
-            # a rank that left the call by an error may have changed bytes that were on their way
+            # a rank that left the call by an error may have changed bytes that were still in flight
             return self.agree(key, call.kind)
         return DONE
 
     def _execute(
         self, digest: int, call: Call, x: Array, op: str, algorithm: str, name: str, way: Way
     ) -> int:
+        """Run the schedule with this digest, building it first if the executor lacks it."""
         executor = self.links.executor_of(way)
         status = executor.run(digest, x, name)
         if status == NOT_HERE:
-            schedule = table.build(
-                self.layout, self.transport.rank, call, algorithm, way.pacing or self.pacing
-            )
-            executor.add(
-                digest,
-                Routine(schedule, x.dtype, checks.FOLD_NAMES[op], way.has_fast_path, way.link),
-            )
+            pacing = way.pacing or self.pacing
+            schedule = table.build(self.layout, self.transport.rank, call, algorithm, pacing)
+            routine = Routine(schedule, x.dtype, checks.FOLD_NAMES[op], way.has_fast_path, way.link)
+            executor.add(digest, routine)
             status = executor.run(digest, x, name)
         return status
 
     def _run_library(self, x: Array, op: str) -> None:
-        """Run MPI_Allreduce and unify NaNs: the library may add in another order on each rank, and
-        so produce different NaNs.
+        """Run MPI_Allreduce, and unify NaNs.
+
+        The library may add in another order on each rank, and so produce different NaNs.
         """
         assert isinstance(self.transport, MpiTransport)
         native.in_default_float_mode(self.transport.library_allreduce, x, op)

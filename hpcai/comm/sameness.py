@@ -34,39 +34,36 @@ class ValueDigest(NamedTuple):
 
 ABSENT = ValueDigest("", "nothing")
 
+_COMPARED_BY_REPR = (bool, int, float, complex, str, bytes, range, slice, np.dtype)
+
 
 def require(comm: Comparers, values: Mapping[str, Any], advice: str = "") -> None:
-    """Raise UsageError, on all ranks, for the first of these values that differs between rank 0 and
-    another.
-
-    Collective.
-    """
+    """Raise UsageError on all ranks if a value differs from rank 0's. Collective."""
     if problem := difference(comm, values):
         raise UsageError(f"{problem}; {advice}" if advice else problem)
 
 
 def difference(comm: Comparers, values: Mapping[str, Any]) -> str:
-    """Describe, on all ranks, the first difference between rank 0 and the lowest other rank; empty
-    if none.
+    """Describe the first difference between rank 0 and another rank. Collective.
 
-    Collective.
+    Returns: the same text on all ranks, about the lowest rank that differs; empty if none does.
     """
     try:
-        own = {name: _digest_of(name, value) for name, value in values.items()}
+        local = {name: _digest_of(name, value) for name, value in values.items()}
         problem = ""
     except UsageError as error:
-        own = {}
+        local = {}
         problem = str(error)
-    of_root = comm.broadcast_object(own)
-    return votes.first(comm, problem or _first_difference(of_root, own, comm.rank)) or ""
+    on_root = comm.broadcast_object(local)
+    return votes.first(comm, problem or _first_difference(on_root, local, comm.rank)) or ""
 
 
 def _first_difference(
-    of_root: dict[str, ValueDigest], own: dict[str, ValueDigest], rank: int
+    on_root: dict[str, ValueDigest], local: dict[str, ValueDigest], rank: int
 ) -> str:
-    for name in of_root | own:
-        expected = of_root.get(name, ABSENT)
-        got = own.get(name, ABSENT)
+    for name in on_root | local:
+        expected = on_root.get(name, ABSENT)
+        got = local.get(name, ABSENT)
         if expected.digest == got.digest:
             continue
         if expected.shown == got.shown:
@@ -83,7 +80,7 @@ def _first_difference(
 
 def _digest_of(name: str, value: Any) -> ValueDigest:
     try:
-        digest = _hashed(_canonical(value).encode(errors="backslashreplace"))
+        digest = _hash(_canonical(value).encode(errors="backslashreplace"))
     except (TypeError, RecursionError, UsageError) as error:
         raise UsageError(
             f"{name}: expected a value that ranks can compare, got {type(value).__name__}: {error}"
@@ -97,23 +94,20 @@ def _canonical(value: Any) -> str:
     """Return a text that is equal for equal values, whatever the order of their dicts and sets."""
     if isinstance(value, (np.number, np.bool_, np.str_)):
         return repr(value.item())
-    if value is None or isinstance(
-        value, (bool, int, float, complex, str, bytes, range, slice, np.dtype)
-    ):
+    if value is None or isinstance(value, _COMPARED_BY_REPR):
         return repr(value)
     if isinstance(value, os.PathLike):
         return repr(os.fspath(value))
     if isinstance(value, Mapping):
-        return (
-            f"dict{sorted((_canonical(key), _canonical(member)) for key, member in value.items())}"
-        )
+        items = [(_canonical(key), _canonical(member)) for key, member in value.items()]
+        return f"dict{sorted(items)}"
     if isinstance(value, Set):
         return f"set{sorted(map(_canonical, value))}"
     if isinstance(value, (list, tuple)):
         return f"[{', '.join(map(_canonical, value))}]"
     if _is_array(value):
         return _canonical_array(value)
-    return _hashed(pickles.pickled(value, "require_same"))
+    return _hash(pickles.pickled(value, "require_same"))
 
 
 def _is_array(value: Any) -> bool:
@@ -123,14 +117,14 @@ def _is_array(value: Any) -> bool:
 
 
 def _canonical_array(value: Any) -> str:
-    array = foreign.as_numpy(
-        foreign.Borrowed(value, writable=False).view if foreign.is_torch(value) else value
-    )
+    if foreign.is_torch(value):
+        value = foreign.Borrowed(value, writable=False).view
+    array = foreign.as_numpy(value)
     if array.dtype.hasobject:
         return _canonical(array.tolist())
     contents = np.ascontiguousarray(array).reshape(-1).view(np.uint8)
-    return f"array({array.shape}, {array.dtype}, {_hashed(contents.data)})"
+    return f"array({array.shape}, {array.dtype}, {_hash(contents.data)})"
 
 
-def _hashed(contents: bytes | memoryview) -> str:
+def _hash(contents: bytes | memoryview) -> str:
     return hashlib.sha256(contents).hexdigest()[:32]

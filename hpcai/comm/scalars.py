@@ -1,6 +1,6 @@
 """Reductions of Python's and numpy's numbers, whose types may differ between the ranks.
 
-One short all-reduce of f64 carries the value, and flags for the types that occur. That is all for
+One short all-reduce of f64 sends the value, and flags for the types that occur. That is all for
 floats and for integers whose result f64 holds exactly. If any rank has another number, such as a
 huge integer, the ranks combine Python values instead.
 """
@@ -19,7 +19,7 @@ EXACT_LIMIT = 1 << 53
 """f64 holds all integers up to this magnitude."""
 
 SLOTS = 4
-"""The value, and the flags for f64, for f32, and for a number that f64 cannot carry."""
+"""The value, and the flags for f64, for f32, and for a number that f64 cannot hold."""
 
 _TYPES = (float, int, complex, np.number, np.bool_, bfloat16.type)
 
@@ -102,9 +102,7 @@ def to_slots(x: Any, op: str, size: int) -> Array:
 
 
 def from_slots(slots: Array, x: Any, op: str, size: int) -> Any:
-    """Return the result from the reduced slots; None, on all ranks, if they must combine Python
-    values.
-    """
+    """Return the result from the reduced slots; None, on all ranks, if `combine` is needed."""
     value, has_f64, has_f32, has_other = slots.tolist()
     unset = FLAGS[fold_of(op)].unset
     if has_other != unset:
@@ -134,7 +132,7 @@ def combine(
 def _is_exact(x: Any, op: str, size: int) -> bool:
     """Return whether f64 reduces such integers exactly.
 
-    The largest of bools is no integer, but a bool.
+    The maximum of bools does not count: it must be a bool, not an integer.
     """
     if isinstance(x, bool | np.bool_):
         return op in ("sum", "mean")

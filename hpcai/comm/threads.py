@@ -1,6 +1,4 @@
-"""Ranks as threads of one process: the same communicator and algorithms without MPI, for tests,
-doctests and debugging.
-"""
+"""Ranks as threads of one process: the same communicator without MPI, for tests and debugging."""
 
 from __future__ import annotations
 
@@ -49,8 +47,9 @@ def run(size: int, program: Callable[..., T], *args: Any) -> list[T]:
     for thread in threads:
         thread.join()
     raised = [error for error in errors if error is not None]
+    causes = [error for error in raised if not isinstance(error, RankFailed)]
     if raised:
-        raise next((error for error in raised if not isinstance(error, RankFailed)), raised[0])
+        raise (causes or raised)[0]
     return results
 
 

@@ -1,6 +1,4 @@
-"""The cache of what `python -m hpcai.doctor` has measured: one JSON file per topic, with an entry
-per machine.
-"""
+"""The cache of measurements by `python -m hpcai.doctor`: a JSON file per topic, by machine."""
 
 from __future__ import annotations
 
@@ -20,7 +18,7 @@ T = TypeVar("T")
 
 
 def cache_file(name: str) -> Path:
-    """Return the path of a file in $HPCAI_CACHE, else $XDG_CACHE_HOME/hpcai, else ~/.cache/hpcai."""
+    """Return a file's path in $HPCAI_CACHE, else $XDG_CACHE_HOME/hpcai, else ~/.cache/hpcai."""
     return cache_folder() / f"{name}.json"
 
 
@@ -30,9 +28,7 @@ def machine() -> str:
 
 
 def vendor() -> str:
-    """Return the processor's vendor as it names itself, such as GenuineIntel; empty if it is not
-    known.
-    """
+    """Return the processor's vendor ID, such as GenuineIntel; empty if it is not known."""
     return _cpuinfo("vendor_id")
 
 
@@ -71,8 +67,6 @@ def _entries(name: str) -> dict[str, Any]:
         content = json.loads(cache_file(name).read_text())
     except (OSError, ValueError, RecursionError):
         return {}
-    return (
-        {key: entry for key, entry in content.items() if isinstance(entry, dict)}
-        if isinstance(content, dict)
-        else {}
-    )
+    if not isinstance(content, dict):
+        return {}
+    return {key: entry for key, entry in content.items() if isinstance(entry, dict)}

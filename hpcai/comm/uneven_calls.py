@@ -27,11 +27,16 @@ COUNT_BYTES = 8
 
 
 class Lengths(NamedTuple):
-    """The parts that a rank gets: for each rank of its node the rows before the part, in it, and in
-    that rank's whole source.
+    """The parts that a rank gets from each rank of its node.
 
-    They are views of the array in which the counts travel. short_bytes: see
-    `hierarchical.short_offer_bytes`.
+    The arrays are views of the array in which the counts travel.
+
+    Attributes:
+        offsets: the rows before the part in that rank's source.
+        counts: the rows in the part.
+        totals: the rows in that rank's whole source.
+        row_bytes: the size of a row.
+        short_bytes: see `hierarchical.short_offer_bytes`.
     """
 
     offsets: Array
@@ -42,7 +47,7 @@ class Lengths(NamedTuple):
 
 
 class Received(NamedTuple):
-    """The details of a plan for uneven parts: the shape of the result, and its rows from each rank."""
+    """The details of a plan for uneven parts: the result's shape, and its rows from each rank."""
 
     shape: tuple[int, ...]
     counts: Array
@@ -57,7 +62,11 @@ class LengthsHeader:
     def __init__(self, size: int, row_bytes: int):
         self.array = np.zeros(size, np.int64)
         self.on_node = Lengths(
-            np.zeros_like(self.array), self.array, self.array, row_bytes, short_offer_bytes(1)
+            offsets=np.zeros_like(self.array),
+            counts=self.array,
+            totals=self.array,
+            row_bytes=row_bytes,
+            short_bytes=short_offer_bytes(1),
         )
         self.previous = -1
 
@@ -76,9 +85,8 @@ def allgatherv(comm: PlanningComm, x: Any, out: Any, return_counts: bool) -> Any
         result = _concatenate_on_node(comm, opening, header.on_node, source, out)
         counts = header.array
     else:
-        header.array[comm.rank] = (
-            rows if rows == header.previous else rows + padded.tag(rows, has_changed=True)
-        )
+        tag = 0 if rows == header.previous else padded.tag(rows, has_changed=True)
+        header.array[comm.rank] = rows + tag
         header.previous = rows
         plans.run(comm, opening, header.array, NOTHING, source)
         result, counts = _allgather_between_nodes(comm, key, opening, source, out)
@@ -87,7 +95,7 @@ def allgatherv(comm: PlanningComm, x: Any, out: Any, return_counts: bool) -> Any
 
 
 def _plan_lengths(comm: PlanningComm, source: Array) -> Plan:
-    """Its details are the `LengthsHeader`."""
+    """Return the plan that gathers the counts, whose details are the `LengthsHeader`."""
     signature = _uneven_signature(comm, "allgatherv", source)
     build = plans.in_place(Call("allgather", comm.size, COUNT_BYTES))
     return plans.make(comm, signature, HEADER, build, LengthsHeader(comm.size, _row_bytes(source)))
@@ -99,38 +107,39 @@ def _allgather_between_nodes(
     """Move the data, and return the result and its counts."""
     header = opening.details
     with_counts = (key, header.array.tobytes())
-    if (plan := comm.plans.get(with_counts)) is None:
+    plan = comm.plans.get(with_counts)
+    if plan is None:
         tagged = header.array.tolist()
         counts = [count & padded.COUNT_MASK for count in tagged]
         shape = _joined_shape(opening, counts)
         row_bytes = header.on_node.row_bytes
         summary = padded.tag(max(counts), has_changed=max(tagged) >= padded.CHANGED)
-        if rows := padded.capacity(comm, [summary], row_bytes):
+        rows = padded.capacity(comm, [summary], row_bytes)
+        if rows:
             result = result_for(comm, "allgatherv", shape, source, out)
             padded.allgather(comm, opening, rows, source, counts, result)
             return result, counts
         received = Received(shape, np.array(counts, np.int64))
         build = plans.by(uneven.allgatherv, received.counts * row_bytes)
-        plan = comm.plans.keep(
-            with_counts, plans.make(comm, opening.signature, DATA, build, received)
-        )
+        plan = plans.make(comm, opening.signature, DATA, build, details=received)
+        comm.plans.keep(with_counts, plan)
     result = result_for(comm, "allgatherv", plan.details.shape, source, out)
     plans.run(comm, plan, result, source, source)
     return result, plan.details.counts
 
 
 class CountsHeader:
-    """The array in which the counts of an all-to-all travel: first a count for each rank, then a
-    row for each rank of the node.
+    """The array in which the counts of an all-to-all travel.
 
-    A row has the offsets and the counts of the parts for the ranks which that rank serves (see
-    algorithms/uneven.py), and the length of the whole source. On one node only the rows are
-    exchanged.
+    It holds a count for each rank, then a row for each rank of the node. A row has the offsets and
+    the counts of the parts for the ranks which that rank serves (see algorithms/uneven.py), and the
+    length of the whole source. On one node only the rows are exchanged.
 
-    sent: this rank's counts.
-    received: the view with the rows that each rank has for this rank; between nodes with tags (see
-    padded.py).
-    on_node: the views for a communicator on one node.
+    Attributes:
+        sent: this rank's counts.
+        received: the view with the rows that each rank has for this rank; between nodes with tags
+            (see padded.py).
+        on_node: the views for a communicator on one node.
     """
 
     def __init__(self, place: Place, row_bytes: int):
@@ -141,7 +150,7 @@ class CountsHeader:
         self._columns = served.shape[1]
         total = np.full((place.local_size, 1), size)
         rows = np.hstack([served, size + 1 + served, total])
-        # of the bounds, followed by the counts
+        # Indexes into the size + 1 bounds of the parts, followed by their counts (see `write`).
         self._order = np.concatenate([size + 1 + np.arange(size), rows.reshape(-1)])
         self.array = np.zeros(len(self._order), np.int64)
         self._rows = self.array[size:].reshape(rows.shape)
@@ -149,30 +158,28 @@ class CountsHeader:
         self._arguments: tuple[Any, ...] = ()
         self.sent: Sequence[int] = ()
         self.on_node = Lengths(
-            self._rows[:, 0],
-            self._rows[:, 1],
-            self._rows[:, -1],
-            row_bytes,
-            short_offer_bytes(size),
+            offsets=self._rows[:, 0],
+            counts=self._rows[:, 1],
+            totals=self._rows[:, -1],
+            row_bytes=row_bytes,
+            short_bytes=short_offer_bytes(size),
         )
         self.received = self.on_node.counts if len(place.layout.nodes) == 1 else self.array[:size]
 
     def schedule(self, runner: Runner) -> Schedule:
-        """Return the schedule that exchanges it."""
+        """Return the schedule that exchanges the header."""
         layout = self._place.layout
         rows = Span(ARRAY, layout.size * COUNT_BYTES, self.array.nbytes)
         on_node = OnNode("alltoall", rows, COUNT_BYTES, self._place.local_size, 0)
         if len(layout.nodes) == 1:
             return Schedule([on_node, Check()], DIGEST.stop, widens=False)
         between = plans.in_place(Call("alltoall", layout.size, COUNT_BYTES))(runner)
-        return (
-            between._replace(steps=[*between.steps, on_node])
-            if self._place.local_size > 1
-            else between
-        )
+        if self._place.local_size == 1:
+            return between
+        return between._replace(steps=[*between.steps, on_node])
 
     def write(self, counts: Any, rows: int) -> None:
-        """Write this rank's counts for a source of so many rows. Raises: TypeError, ValueError."""
+        """Write this rank's counts for a source of `rows` rows. Raises: TypeError, ValueError."""
         listed = counts.tolist() if hasattr(counts, "tolist") else counts
         if not isinstance(listed, (list, tuple, range)):
             raise TypeError(
@@ -183,9 +190,11 @@ class CountsHeader:
             self.array[...] = self._written
             return
         layout = self._place.layout
-        self.sent = sent = _checked_counts(listed, rows, layout.size)
+        sent = _checked_counts(listed, rows, layout.size)
+        self.sent = sent
         self._arguments = arguments
-        self._written = np.array((0, *itertools.accumulate(sent), *sent, 0), np.int64)[self._order]
+        bounds_and_counts = np.array((0, *itertools.accumulate(sent), *sent, 0), np.int64)
+        self._written = bounds_and_counts[self._order]
         if len(layout.nodes) == 1:
             self.array[...] = self._written
             return
@@ -194,17 +203,14 @@ class CountsHeader:
         self.array[: layout.size] += padded.CHANGED
 
     def read(self) -> uneven.Counts:
-        """Return what has arrived."""
+        """Return the counts that have arrived, in bytes."""
         row_bytes = self.on_node.row_bytes
         in_bytes = self._rows * row_bytes
         offsets = in_bytes[:, : self._columns]
         lengths = in_bytes[:, self._columns : -1]
-        return uneven.Counts(
-            (self.received & padded.COUNT_MASK) * row_bytes,
-            offsets,
-            lengths,
-            max(in_bytes[:, -1].tolist()),
-        )
+        received = (self.received & padded.COUNT_MASK) * row_bytes
+        max_source_bytes = max(in_bytes[:, -1].tolist())
+        return uneven.Counts(received, offsets, lengths, max_source_bytes)
 
 
 def _checked_counts(counts: Sequence[Any], rows: int, size: int) -> Sequence[int]:
@@ -250,12 +256,11 @@ def alltoallv(comm: PlanningComm, x: Any, counts: Any, out: Any, return_counts: 
 
 
 def _plan_counts(comm: PlanningComm, source: Array) -> Plan:
-    """Its details are the `CountsHeader`."""
+    """Return the plan that exchanges the counts, whose details are the `CountsHeader`."""
     signature = _uneven_signature(comm, "alltoallv", source)
-    header = CountsHeader(
-        Place(comm.layout if comm.size == 1 else comm.runner.layout, comm.rank), _row_bytes(source)
-    )
-    return plans.make(comm, signature, HEADER, header.schedule, header)
+    layout = comm.layout if comm.size == 1 else comm.runner.layout
+    header = CountsHeader(Place(layout, comm.rank), _row_bytes(source))
+    return plans.make(comm, signature, HEADER, header.schedule, details=header)
 
 
 def _alltoall_between_nodes(
@@ -264,19 +269,20 @@ def _alltoall_between_nodes(
     """Move the data, and return the result and its counts."""
     header = opening.details
     with_counts = (key, header.array.tobytes())
-    if (plan := comm.plans.get(with_counts)) is None:
+    plan = comm.plans.get(with_counts)
+    if plan is None:
         tagged = header.received.tolist()
         counts = [count & padded.COUNT_MASK for count in tagged]
         shape = _joined_shape(opening, counts)
-        if rows := padded.capacity(comm, tagged, header.on_node.row_bytes):
+        rows = padded.capacity(comm, tagged, header.on_node.row_bytes)
+        if rows:
             result = result_for(comm, "alltoallv", shape, source, out)
             padded.alltoall(comm, opening, rows, source, header.sent, counts, result)
             return result, counts
         received = Received(shape, np.array(counts, np.int64))
         build = plans.by(uneven.alltoallv, source.nbytes, header.read())
-        plan = comm.plans.keep(
-            with_counts, plans.make(comm, opening.signature, DATA, build, received)
-        )
+        plan = plans.make(comm, opening.signature, DATA, build, details=received)
+        comm.plans.keep(with_counts, plan)
     result = result_for(comm, "alltoallv", plan.details.shape, source, out)
     plans.run(comm, plan, result, source, source)
     return result, plan.details.counts
@@ -301,11 +307,8 @@ def _concatenate_on_node(
 def _uneven_signature(comm: PlanningComm, kind: str, source: Array) -> Signature:
     check(comm, kind, checks.type_problem(kind, source))
     if source.ndim == 0:
-        refuse(
-            comm,
-            kind,
-            ValueError(f"{kind} expected an array with a first axis, got shape (); pass x[None]"),
-        )
+        message = f"{kind} expected an array with a first axis, got shape (); pass x[None]"
+        refuse(comm, kind, ValueError(message))
     return Signature(kind, source.shape[1:], source.dtype)
 
 

@@ -1,8 +1,7 @@
 """Questions that all ranks answer together.
 
-All are collective, and cost a rank memory and messages in log P.
-
-Use them instead of `allgather_object`, which gives every rank P values.
+All are collective, and cost a rank O(log P) memory and messages. Use them instead of
+`allgather_object`, which gives every rank P values.
 """
 
 from __future__ import annotations
@@ -35,24 +34,21 @@ def any_true(comm: Voters, flag: object) -> bool:
 
 
 def first(comm: Voters, value: T | None) -> T | None:
-    """Return the value of the lowest rank whose value is true, such as the first rank's error; None
-    if there is none.
-    """
+    """Return the lowest rank's value that is true, such as the first error; None if none is."""
     if not any_true(comm, value):  # the usual answer, for one short all-reduce
         return None
-    return comm.allreduce_object((comm.rank, value) if value else None, of_lower_rank)[1]
+    candidate = (comm.rank, value) if value else None
+    return comm.allreduce_object(candidate, of_lower_rank)[1]
 
 
 def distinct(comm: Voters, value: Key) -> dict[Key, int]:
-    """Return the different values of the ranks, each with the lowest rank that has it, in the order
-    of those ranks.
-    """
+    """Map the ranks' distinct values to the lowest rank that has each, in the order of ranks."""
     lowest_ranks = comm.allreduce_object({value: comm.rank}, _with_lowest_ranks)
     return dict(sorted(lowest_ranks.items(), key=operator.itemgetter(1)))
 
 
 def of_lower_rank(a: tuple[int, T] | None, b: tuple[int, T] | None) -> tuple[int, T] | None:
-    """Return the one of two pairs (rank, value) that has the lower rank. Not collective."""
+    """Return whichever of two (rank, value) pairs has the lower rank. It is not collective."""
     if a is None or b is None:
         return a or b
     return a if a[0] < b[0] else b

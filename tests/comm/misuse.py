@@ -479,7 +479,7 @@ def after_the_one_that_made_it(comm):
 
 
 def carried(comm, also):
-    """What `also` comes to while a Background carries calls."""
+    """What `also` comes to while a Background runs calls."""
     gate = threading.Event()
     carrier = Background()
     xs = [np.full(1000, float(i)) for i in range(20)]

@@ -109,7 +109,7 @@ def test_after_an_error_of_one_rank_nothing_hangs_and_calls_are_refused_with_tha
             runner.abandon(ValueError("my own"))
         for call in (lambda: comm.allreduce(np.ones(1)), lambda: runner.start(calls.append, 2)):
             with pytest.raises(
-                UsageError, match="after ValueError: my own; a call that a Background carries"
+                UsageError, match="after ValueError: my own; a call that a Background runs"
             ) as refused:
                 call()
             assert isinstance(refused.value.__cause__, ValueError)
@@ -178,7 +178,7 @@ def test_calls_that_could_come_in_another_order_are_refused():
         [
             "start() within a call that another Background runs"[:32],
             "wait() within a call that a Background runs"[:32],
-            "start() while another Background carries calls"[:32],
+            "start() while another Background runs calls"[:32],
             "start() on thread 'another' while calls of"[:32],
         ]
     )
@@ -195,7 +195,7 @@ def test_reductions_go_on_beside_computation(monkeypatch, node):
             (other if i == 2 else comm).iallreduce(x, "max" if i == 3 else "sum")
             for i, x in enumerate(xs)
         ]
-        with pytest.raises(UsageError, match="carries|Background"):
+        with pytest.raises(UsageError, match="Background"):
             comm.barrier()
         assert requests[1].wait() is xs[1]
         assert all(request.done() for request in requests)

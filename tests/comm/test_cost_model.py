@@ -90,9 +90,11 @@ def test_a_negative_constant_is_dropped_and_the_others_are_refitted():
     """Exactly (2, -0.3) explains the rows; alone the first column is best at sum a / sum a^2."""
     first = np.array([0.6, 0.8, 1.0])
     rows = np.stack([first, (1 - 2 * first) / -0.3], 1)
-    np.testing.assert_allclose(cost_model._nonnegative(rows), [2.4 / 2.0, 0], rtol=1e-12)
-    np.testing.assert_allclose(cost_model._nonnegative(rows[:, ::-1]), [0, 2.4 / 2.0], rtol=1e-12)
-    assert cost_model._nonnegative(-np.abs(rows)).tolist() == [0, 0]
+    np.testing.assert_allclose(cost_model._nonnegative_lstsq(rows), [2.4 / 2.0, 0], rtol=1e-12)
+    np.testing.assert_allclose(
+        cost_model._nonnegative_lstsq(rows[:, ::-1]), [0, 2.4 / 2.0], rtol=1e-12
+    )
+    assert cost_model._nonnegative_lstsq(-np.abs(rows)).tolist() == [0, 0]
 
 
 @pytest.mark.parametrize(
@@ -108,8 +110,8 @@ def test_units_of_the_constants_do_not_matter(powers):
     rows[:, 0] *= rng.uniform(0.9, 1.1, 30)
     units = 2.0 ** np.array(powers)
     np.testing.assert_allclose(
-        cost_model._nonnegative(rows * units) * units,
-        cost_model._nonnegative(rows),
+        cost_model._nonnegative_lstsq(rows * units) * units,
+        cost_model._nonnegative_lstsq(rows),
         rtol=1e-9,
         atol=1e-12,
     )

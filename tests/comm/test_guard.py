@@ -158,7 +158,7 @@ def test_calls_of_several_ranks_threads_are_carried_at_the_same_time():
         x = np.ones(50)
         carrier.start(time.sleep, 0.01 * comm.rank)
         carrier.start(comm.allreduce, x)
-        with pytest.raises(UsageError, match="while a Background carries calls of this thread"):
+        with pytest.raises(UsageError, match="while a Background runs calls of this thread"):
             comm.allreduce(x)
         carrier.wait()
         return x[0], comm.allreduce(np.ones(1))[0]

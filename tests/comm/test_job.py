@@ -171,7 +171,7 @@ def test_the_start_is_limited_as_waits_are_but_not_below_15_s(
     monkeypatch.setattr(timeouts, "timeout_s", lambda: timeout_s)
     monkeypatch.setattr(deadlines, "deadline", lambda *arguments: created.append(arguments))
     monkeypatch.setenv(ulfm.ENABLED, enabled)
-    job._deadline_of_start()
+    job._start_deadline()
     assert created[0][:2] == (limit_s, code)
     assert (
         f"[rank {rank}] StallError: MPI did not start on all {size} ranks within "
@@ -182,7 +182,7 @@ def test_the_start_is_limited_as_waits_are_but_not_below_15_s(
 def test_a_world_of_one_waits_for_nobody_at_its_start(monkeypatch):
     monkeypatch.setattr(job, "launch", lambda: Launch("", 0, 1, 1))
     monkeypatch.setattr(deadlines, "deadline", None)
-    with job._deadline_of_start():
+    with job._start_deadline():
         pass
 
 
@@ -394,7 +394,7 @@ def test_a_start_gives_the_world_and_rank_0_says_what_is_slow(
     did = []
     transport = SimpleNamespace(rank=rank)
     monkeypatch.setattr(job, "_check_environment", lambda: did.append("environment"))
-    monkeypatch.setattr(job, "_deadline_of_start", contextlib.nullcontext)
+    monkeypatch.setattr(job, "_start_deadline", contextlib.nullcontext)
     monkeypatch.setattr(
         job.library, "load", lambda: SimpleNamespace(COMM_WORLD=SimpleNamespace(Dup=lambda: "dup"))
     )

@@ -108,5 +108,5 @@ def test_a_mismatch_shows_the_calls_of_the_lowest_ranks_and_counts_the_others():
     calls = [
         mismatch.Calls({f"call {rank}": rank_lists.single(rank)}, key, key) for rank in range(100)
     ]
-    text = mismatch.report(functools.reduce(mismatch._merged, calls), 100)
+    text = mismatch.report(functools.reduce(mismatch._merge, calls), 100)
     assert "rank 15: call 15; the calls of 84 more are not shown." in text

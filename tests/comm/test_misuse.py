@@ -55,4 +55,4 @@ def test_init_from_threads_is_one_start():
 def test_a_program_that_does_not_wait_for_its_calls_ends_with_a_message():
     code, _, err = run(2, program=("-c", NOT_WAITED_FOR))
     assert code == 2
-    assert "UsageError: leave while a Background carries calls of this thread" in err
+    assert "UsageError: leave while a Background runs calls of this thread" in err

@@ -78,7 +78,7 @@ def check_errors(comm):
         lambda: comm.allreduce_object(1, lambda a, b: threading.Lock()),
         lambda: comm.on_root(threading.Lock),
     ):
-        with pytest.raises(UsageError, match="expected a value that pickle can carry, got lock"):
+        with pytest.raises(UsageError, match="expected a picklable value, got lock"):
             call()
     assert comm.broadcast_object(lock_on_last) == 1
     for group in (comm, comm.transport):

@@ -40,7 +40,7 @@ def stated_in_python():
         "shape_code": (checks.SHAPE_FACTOR, checks.SHAPE_BITS),
         "place_bits": checks.OFFSET_BITS,
         "slot_alignment": protocols.ALIGNMENT,
-        "most_ranks": node.MOST_RANKS,
+        "most_ranks": node.MAX_RANKS,
         "formats": tuple(
             (name.upper(), bits, *levels.get(name, ())) for name, bits in blocks.FORMATS.items()
         ),

@@ -75,7 +75,7 @@ PLACES = {
     "updated": (step, "publish_parameters"),
     "exchanging": (local_sgd, "_mean_into"),
     "exchanged": (local_sgd, "_apply"),
-    "agreeing": (rank_failure, "_agreed"),
+    "agreeing": (rank_failure, "_agree_with_deadline"),
     "pushing": (ParameterWorker, "push"),
     "taking": (Server, "_update"),
     "copying": (ServerMirror, "_follow"),
@@ -89,8 +89,8 @@ PLACES = {
     "starting": (newcomers, "spawn_ranks"),
     "welcomed": (newcomers, "_welcome"),
     "joining": (newcomers, "join"),
-    "counted": (Membership, "_first"),
-    "splitting": (SurvivorTransport, "_part"),
+    "counted": (Membership, "_first_ranks"),
+    "splitting": (SurvivorTransport, "_subgroup"),
     "waiting": (Membership, "run_ended"),
 }
 AFTERWARDS = ("shrunk", "welcomed")

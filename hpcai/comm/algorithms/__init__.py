@@ -1,4 +1,4 @@
 """Algorithms: pure functions from a layout, a rank and a call to a schedule.
 
-table.py has the way in, `build`.
+The entry point is `build` in table.py.
 """

@@ -1,5 +1,4 @@
-"""Counting what schedules would do, without running them: bytes that leave a node, chains of
-messages, and work.
+"""Counts what schedules would do, without running them: bytes sent, message chains and folds.
 
 So layouts of a thousand nodes can be examined on one core.
 """
@@ -29,12 +28,14 @@ from hpcai.comm.layout import NodeLayout
 class Work(NamedTuple):
     """One rank's work in a schedule.
 
-    rounds: its longest chain of messages, if all other ranks do as it does.
-    sent_bytes, folded_bytes: the latter includes copies.
-    node_calls, node_bytes: its collectives on the node, and the bytes that they pass (see
-    `bytes_on_node`).
-    opening_bytes: the part of `sent_bytes` that belongs to the opening, which only a node's first
-    rank sends.
+    Attributes:
+        rounds: its longest chain of messages, if all other ranks behave as it does.
+        sent_bytes: the bytes that it sends.
+        folded_bytes: the bytes that it folds or copies.
+        node_calls: its collectives on the node.
+        node_bytes: the bytes that those move (see `bytes_on_node`).
+        opening_bytes: the part of `sent_bytes` that belongs to the opening, which only a node's
+            first rank sends.
     """
 
     rounds: int
@@ -51,27 +52,30 @@ def work_of(schedule: Schedule) -> Work:
     on_node = [step for step in steps if isinstance(step, OnNode)]
     fetches = [step for step in steps if isinstance(step, Fetch)]
     opening = itertools.takewhile(lambda step: not isinstance(step, Check), steps)
+    collective_bytes = sum(bytes_on_node(step.kind, step.span.nbytes) for step in on_node)
+    fetched_bytes = sum(step.nbytes for step in fetches)
     return Work(
-        rounds=_own_rounds(schedule),
+        rounds=_count_rounds(schedule),
         sent_bytes=sum(step.span.nbytes for step in steps if isinstance(step, Send)),
         folded_bytes=sum(step.nbytes for step in steps if isinstance(step, Fold | Copy | Pack)),
         node_calls=len(on_node) + len(fetches),
-        node_bytes=sum(bytes_on_node(step.kind, step.span.nbytes) for step in on_node)
-        + sum(step.nbytes for step in fetches),
+        node_bytes=collective_bytes + fetched_bytes,
         opening_bytes=sum(step.span.nbytes for step in opening if isinstance(step, Send)),
     )
 
 
 def bytes_on_node(kind: str, nbytes: int) -> int:
-    """Return the bytes that a collective on a node passes.
+    """Return the bytes that a collective on a node moves.
 
     An all-reduce is a reduce-scatter and an all-gather.
     """
     return 2 * nbytes if kind == "allreduce" else nbytes
 
 
-def _own_rounds(schedule: Schedule) -> int:
-    """Take each message that arrives to have left when this rank started the send that follows the
+def _count_rounds(schedule: Schedule) -> int:
+    """Estimate the longest chain of messages from one rank's schedule alone.
+
+    Each incoming message is assumed to have left when this rank started the send that follows its
     receive.
     """
     chain = 0
@@ -92,31 +96,28 @@ def _own_rounds(schedule: Schedule) -> int:
 def bytes_leaving(layout: NodeLayout, node: int, schedule_of: Callable[[int], Schedule]) -> int:
     """Return the bytes that the ranks of a node send to other nodes.
 
-    schedule_of: gives a rank's schedule.
+    schedule_of: returns a rank's schedule.
     """
-    steps = (step for rank in layout.nodes[node] for step in schedule_of(rank).steps)
-    return sum(
-        step.span.nbytes
-        for step in steps
-        if isinstance(step, Send) and layout.node_of(step.peer) != node
-    )
+    total = 0
+    for rank in layout.nodes[node]:
+        for step in schedule_of(rank).steps:
+            if isinstance(step, Send) and layout.node_of(step.peer) != node:
+                total += step.span.nbytes
+    return total
 
 
 def longest_chain(schedules: Mapping[int, Schedule]) -> int:
-    """Return the length of the longest chain of messages, each of which is sent after the one
-    before has arrived.
+    """Return the length of the longest chain of messages in which each waits for the one before.
 
-    schedules: by rank, of all ranks that exchange messages with each other, such as those of one
-    rail.
+    Args:
+        schedules: by rank, of all ranks that exchange messages with each other, such as a rail.
     Raises: ValueError if they wait for a message that none of them sends.
     """
     sent: dict[tuple[int, int], list[int]] = defaultdict(list)
     chains = dict.fromkeys(schedules, 0)
 
     def replay(rank: int) -> Iterator[tuple[int, int]]:
-        """Go through a rank's steps, and yield the pair of ranks whenever its next message has not
-        been sent.
-        """
+        """Step through a rank's schedule; yield (source, rank) while a message is not yet sent."""
         started: dict[int, int] = defaultdict(int)
         awaited: dict[int, tuple[int, int]] = {}
         for step in schedules[rank].steps:
@@ -137,7 +138,8 @@ def longest_chain(schedules: Mapping[int, Schedule]) -> int:
     ready = deque(replay(rank) for rank in schedules)
     while ready:
         running = ready.popleft()
-        if (pair := next(running, None)) is not None:
+        pair = next(running, None)
+        if pair is not None:
             blocked[pair] = running
     if blocked:
         source, rank = next(iter(blocked))

@@ -1,10 +1,10 @@
-"""Recursive halving and doubling along a rail, for any number of nodes: the ring's bytes in
-ceil(log2 N) rounds a lap.
+"""Recursive halving and doubling along a rail, for any number of nodes.
 
-A rank holds the chunks from its own position on, around the ring. In each round it sends the
-farther half of them to the rank at which that half begins, and folds what it receives into the
-nearer half, until only its own chunk is left. The same rounds backwards are the all-gather. Every
-rank sends N - 1 chunks a lap, also if N is no power of two.
+It sends the ring's bytes in ceil(log2 N) rounds a lap. A rank holds the chunks from its own
+position on, around the ring. In each round it sends the farther half of them to the rank at which
+that half begins, and folds what it receives into the nearer half, until only its own chunk is left.
+The same rounds backwards are the all-gather. Every rank sends N - 1 chunks a lap, even if N is not
+a power of two.
 
 Source: Träff, "Optimal, Non-pipelined Reduce-scatter and Allreduce Algorithms", arXiv:2410.14234.
 """
@@ -15,7 +15,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from hpcai.comm.algorithms.ring import Arrival, stream
-from hpcai.comm.algorithms.schedule import Builder, Call, Rail, Span, ceil_div
+from hpcai.comm.algorithms.schedule import Builder, Call, Rail, Span
+from hpcai.core.integers import ceil_div
 
 
 def rounds(size: int) -> list[tuple[int, int]]:
@@ -24,12 +25,12 @@ def rounds(size: int) -> list[tuple[int, int]]:
     >>> rounds(5)
     [(3, 2), (2, 1), (1, 1)]
     """
-    found = []
+    counts = []
     while size > 1:
         kept = ceil_div(size, 2)
-        found.append((kept, size - kept))
+        counts.append((kept, size - kept))
         size = kept
-    return found
+    return counts
 
 
 def reduce_scatter(builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span]) -> None:
@@ -39,13 +40,13 @@ def reduce_scatter(builder: Builder, rail: Rail, call: Call, chunks: Sequence[Sp
         divisor = call.divisor if kept == 1 else 1
         outgoing = _messages(chunks, rail.position + kept, sent, cut)
         incoming = _messages(chunks, rail.position, sent, cut)
-        arrivals = [Arrival(segment, True, divisor) for segment in incoming]
+        arrivals = [Arrival(segment, folds=True, divisor=divisor) for segment in incoming]
         stream(builder, rail.peer(kept), outgoing, rail.peer(-kept), arrivals, builder.pacing.depth)
 
 
 def allgather(builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span]) -> None:
     """Copy chunk c from position c to all. The chunks are adjacent."""
-    _doubling(builder, rail, chunks, call.itemsize, None)
+    _doubling(builder, rail, chunks, call.itemsize)
 
 
 def allreduce(
@@ -54,13 +55,11 @@ def allreduce(
     """As ring.allreduce."""
     reduce_scatter(builder, rail, call, chunks)
     builder.copy(results[rail.position], chunks[rail.position])
-    _doubling(builder, rail, results, call.itemsize, None)
+    _doubling(builder, rail, results, call.itemsize)
 
 
 def broadcast(builder: Builder, rail: Rail, span: Span, root: int) -> None:
-    """Copy the span from position `root` to all: scatter its chunks down a binary tree, then gather
-    them.
-    """
+    """Copy the span from position `root` to all: scatter down a binary tree, then all-gather."""
     chunks = span.cut(rail.size, 1)
     first = root
     held = rail.size
@@ -77,13 +76,13 @@ def broadcast(builder: Builder, rail: Rail, span: Span, root: int) -> None:
         else:
             first += kept
             held -= kept
-    _doubling(builder, rail, chunks, 1, root)
+    _doubling(builder, rail, chunks, itemsize=1, complete=root)
 
 
 def _doubling(
-    builder: Builder, rail: Rail, chunks: Sequence[Span], itemsize: int, complete: int | None
+    builder: Builder, rail: Rail, chunks: Sequence[Span], itemsize: int, complete: int | None = None
 ) -> None:
-    """Add the all-gather. complete: a position that has all chunks already, and gets none."""
+    """Add the all-gather. complete: a position that already has all chunks, and receives none."""
     cut = partial(builder.copies, itemsize=itemsize)  # the lossless codec needs whole elements
     for held, sent in reversed(rounds(rail.size)):
         outgoing = _messages(chunks, rail.position, sent, cut)
@@ -94,7 +93,7 @@ def _doubling(
             incoming = []
         arrivals = [Arrival(segment) for segment in incoming]
         stream(builder, rail.peer(-held), outgoing, rail.peer(held), arrivals, builder.pacing.depth)
-        # else parts of later, longer rounds take the link from the messages that others wait for
+        # Otherwise later, longer rounds would take bandwidth from messages that others wait for.
         builder.wait_for_all()
 
 
@@ -104,10 +103,9 @@ def _messages(
     """Return the messages for `count` chunks from `first` on, around the ring."""
     first %= len(chunks)
     last = first + count - 1
-    runs = (
-        [(first, last)]
-        if last < len(chunks)
-        else [(first, len(chunks) - 1), (0, last - len(chunks))]
-    )
+    if last < len(chunks):
+        runs = [(first, last)]
+    else:  # the chunks wrap around
+        runs = [(first, len(chunks) - 1), (0, last - len(chunks))]
     spans = [chunks[begin]._replace(stop=chunks[end].stop) for begin, end in runs]
     return [segment for span in spans for segment in cut(span)]

@@ -1,5 +1,4 @@
-"""Long collectives in two levels: shared memory on each node, messages along *rails* between the
-nodes.
+"""Long collectives in two levels: shared memory on each node, messages along *rails* between them.
 
 Rail j consists of local rank j of every node. Each of R rails handles 1/R of the data, so an
 element crosses a node's link about twice in an all-reduce and once in the other collectives,
@@ -25,40 +24,35 @@ from hpcai.comm.algorithms.schedule import (
     Rail,
     Slots,
     Span,
-    ceil_div,
     split,
 )
 from hpcai.comm.layout import NodeLayout
+from hpcai.core.integers import ceil_div, round_up
 from hpcai.core.xp import Array
 
 BYTES_PER_PEER = 1 << 20
-"""An all-reduce runs in blocks whose chunks have at most so many bytes, which are still in the
-cache for the second lap.
-"""
+"""The largest chunk in a block of an all-reduce, so that it is still cached for the second lap."""
 
 BLOCK_BYTES = 32 << 20
 """The longest block that passes through scratch memory."""
 
 SLOT_MULTIPLE = 8
-"""The slots of joined blocks have a multiple of so many elements, which aligns them for a GPU's
-loads.
-"""
+"""Slots of joined blocks have a multiple of this many elements, which aligns them for a GPU."""
 
 RANKS_PER_OWNER = 8
-"""A rail's rank folds for at most so many ranks of its node.
+"""A rail's rank folds for at most this many ranks of its node.
 
 With fewer rails all ranks share the folds, by an all-reduce.
 """
 
+# Up to both sizes, two copies through shared segments are faster than a system call for each piece
+# of a `Fetch`.
 SHORT_PIECE_BYTES = 32 << 10
 SHORT_OFFER_BYTES = 8 << 20
-"""Up to both sizes, two copies through shared segments are faster than a system call for each piece
-of a `Fetch`.
-"""
 
 
 class RailAlgorithm(Protocol):
-    """The collectives along one rail, as ring.py and halving.py have them."""
+    """The collectives along one rail, which ring.py and halving.py implement."""
 
     def reduce_scatter(
         self, builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span]
@@ -83,9 +77,7 @@ class RailAlgorithm(Protocol):
 
 
 def short_offer_bytes(parts: int) -> int:
-    """Return up to how many bytes an offer passes through shared segments, if it is cut into so
-    many pieces.
-    """
+    """Return the largest offer of `parts` pieces that is staged through shared segments."""
     return min(SHORT_PIECE_BYTES * parts, SHORT_OFFER_BYTES)
 
 
@@ -115,7 +107,7 @@ class Place:
         owners: int = 0,
         root: int = 0,
     ) -> None:
-        """Add a collective among the ranks of the node, if it has several. owners: by default all."""
+        """Add a collective among the node's ranks, if it has several. owners: by default all."""
         if self.local_size > 1:
             builder.on_node(kind, span, itemsize, owners or self.local_size, root)
 
@@ -124,10 +116,13 @@ class Place:
     ) -> None:
         """Add a `Fetch`, or its copies if the rank is alone on its node.
 
-        parts: into how many pieces an offer is cut.
+        Args:
+            offer, pieces, longest: as for `Fetch`.
+            parts: the number of pieces into which an offer is cut.
         """
         if self.local_size > 1:
-            builder.fetch(Fetch(offer, pieces, longest, longest <= short_offer_bytes(parts)))
+            is_short = longest <= short_offer_bytes(parts)
+            builder.fetch(Fetch(offer, pieces, longest, is_short))
             return
         for _, offset, buffer, start, nbytes in pieces.tolist():
             builder.copy(Span(buffer, start, start + nbytes), offer.at(offset, nbytes))
@@ -145,29 +140,29 @@ class Place:
 
     def rail_part(self, span: Span, itemsize: int) -> Span:
         """Return the part of the span that this rank's rail handles."""
-        return span.elements(split(span.nbytes // itemsize, self.rails, self.local_rank), itemsize)
+        part = split(span.nbytes // itemsize, self.rails, self.local_rank)
+        return span.elements(part, itemsize)
 
 
 def allreduce(builder: Builder, place: Place, call: Call, along: RailAlgorithm) -> None:
-    """Reduce on the node, all-reduce along the rails, spread on the node. 16-bit floats are rounded
-    once, between the laps.
+    """Reduce on the node, all-reduce along the rails, and all-gather on the node.
+
+    16-bit floats are rounded once, between the laps.
     """
     block_bytes = BYTES_PER_PEER * len(place.layout.nodes) * place.rails
     if call.widens:
         block_bytes = min(block_bytes, BLOCK_BYTES)
-    blocks = ceil_div(call.length * call.fold_itemsize, block_bytes)
-    together = min(blocks, builder.pacing.block_bytes // block_bytes)
-    if together > 1:
-        _allreduce_joined(
-            builder, place, call, along, call.array.cut(blocks, call.itemsize), together
-        )
+    block_count = ceil_div(call.length * call.fold_itemsize, block_bytes)
+    blocks = call.array.cut(block_count, call.itemsize)
+    group_size = min(block_count, builder.pacing.block_bytes // block_bytes)
+    if group_size > 1:
+        _allreduce_joined(builder, place, call, along, blocks, group_size)
         return
-    for block in call.array.cut(blocks, call.itemsize):
+    for block in blocks:
         sums = block
         if call.widens:
-            sums = builder.scratch("block", ceil_div(call.length, blocks) * 4).at(
-                0, 2 * block.nbytes
-            )
+            as_f32 = builder.scratch("block", ceil_div(call.length, block_count) * 4)
+            sums = as_f32.at(0, 2 * block.nbytes)
             builder.copy(sums, block)
         _allreduce_block(builder, place, call, along, sums, block)
 
@@ -192,17 +187,18 @@ def _allreduce_joined(
     call: Call,
     along: RailAlgorithm,
     blocks: Sequence[Span],
-    together: int,
+    group_size: int,
 ) -> None:
-    """Reduce so many blocks together, in longer messages and with the same bits.
+    """Reduce `group_size` blocks at a time, in longer messages and with the same bits.
 
     An element's order of folds depends on the node that owns its chunk. So the chunks are sorted by
     rail and node into a table, each in a slot of equal length, and the table is reduced as one
     block.
     """
     nodes = len(place.layout.nodes)
-    longest = ceil_div(ceil_div(call.length, len(blocks)), place.rails * nodes)
-    slot_length = ceil_div(longest, SLOT_MULTIPLE) * SLOT_MULTIPLE
+    longest_block = ceil_div(call.length, len(blocks))
+    longest_chunk = ceil_div(longest_block, place.rails * nodes)
+    slot_length = round_up(longest_chunk, SLOT_MULTIPLE)
 
     def pack(group: Sequence[Span], table: Span, itemsize: int, unpacks: bool) -> None:
         for rail, row in enumerate(table.cut(place.rails, itemsize)):
@@ -210,14 +206,11 @@ def _allreduce_joined(
                 part = block.cut(place.rails, call.itemsize)[rail]
                 from_slot = row._replace(start=row.start + number * slot_length * itemsize)
                 slots = Slots(from_slot, itemsize, slot_length, pitch=len(group) * slot_length)
-                builder.pack(
-                    ChunkPieces(part, call.itemsize, nodes, range(nodes), 0, slot_length),
-                    slots,
-                    unpacks,
-                )
+                pieces = ChunkPieces(part, call.itemsize, nodes, range(nodes), 0, slot_length)
+                builder.pack(pieces, slots, unpacks)
 
-    for first in range(0, len(blocks), together):
-        group = blocks[first : first + together]
+    for first in range(0, len(blocks), group_size):
+        group = blocks[first : first + group_size]
         length = place.rails * nodes * len(group) * slot_length
         sums = builder.scratch("block", length * call.fold_itemsize)
         results = builder.scratch("results", length * call.itemsize) if call.widens else sums
@@ -233,9 +226,8 @@ def broadcast(builder: Builder, place: Place, call: Call, along: RailAlgorithm) 
     """
     root_node, local_root = place.layout.locate(call.root)
     rail = place.rail
-    block_bytes = max(
-        BYTES_PER_PEER * len(place.layout.nodes) * place.rails, builder.pacing.block_bytes
-    )
+    block_bytes = BYTES_PER_PEER * len(place.layout.nodes) * place.rails
+    block_bytes = max(block_bytes, builder.pacing.block_bytes)
     blocks = ceil_div(call.array.nbytes, block_bytes) if place.layout.largest > 1 else 1
     for block in call.array.cut(blocks, 1):
         if place.node == root_node:
@@ -247,9 +239,7 @@ def broadcast(builder: Builder, place: Place, call: Call, along: RailAlgorithm) 
 
 
 def reduce_scatter(builder: Builder, place: Place, call: Call, along: RailAlgorithm) -> None:
-    """Sort the chunks by rail, reduce on the node, reduce-scatter along the rails, and hand each
-    rank its chunk.
-    """
+    """Sort the chunks by rail, reduce on the node and along the rails, and hand out the chunks."""
     rail = place.rail
     if rail is not None and place.layout.largest == 1 and not call.widens:
         along.reduce_scatter(builder, rail, call, call.array.cut(rail.size, call.itemsize))
@@ -257,44 +247,40 @@ def reduce_scatter(builder: Builder, place: Place, call: Call, along: RailAlgori
     for table in _tables(builder, place, call):
         for node, ranks in enumerate(place.layout.nodes):
             builder.pack_ranks(ranks, table.pieces, table.slots(node))
-        place.reduce_to_rails(builder, table.whole, call.fold_itemsize)
+        place.reduce_to_rails(builder, table.span, call.fold_itemsize)
         if rail is not None:
             along.reduce_scatter(builder, rail, call, table.row())
         if rail is not None and place.local_size == place.rails:
             slot = table.row()[place.node]
         else:
             if rail is not None:
-                builder.copy(
-                    place.rail_part(table.of_node, call.fold_itemsize), table.row()[place.node]
-                )
+                cell = place.rail_part(table.of_node, call.fold_itemsize)
+                builder.copy(cell, table.row()[place.node])
             place.spread(builder, table.of_node, call.fold_itemsize)
             slot = table.own_slot()
-        own = table.own_piece()
-        builder.copy(own, slot.at(0, own.nbytes // call.itemsize * call.fold_itemsize))
+        piece = table.own_piece()
+        builder.copy(piece, slot.at(0, piece.nbytes // call.itemsize * call.fold_itemsize))
 
 
 def allgather(builder: Builder, place: Place, call: Call, along: RailAlgorithm) -> None:
-    """Hand the node's chunks to the rails, all-gather along them, spread on the node, and sort the
-    chunks by rank.
-    """
+    """Hand the node's chunks to the rails, all-gather along them and on the node, sort by rank."""
     rail = place.rail
     if rail is not None and place.layout.largest == 1:
         along.allgather(builder, rail, call, call.array.cut(rail.size, call.itemsize))
         return
     for table in _tables(builder, place, call):
-        own = table.own_piece()
+        piece = table.own_piece()
         if place.local_size == place.rails:
-            builder.copy(table.row()[place.node].at(0, own.nbytes), own)
+            builder.copy(table.row()[place.node].at(0, piece.nbytes), piece)
         else:
-            builder.copy(table.own_slot().at(0, own.nbytes), own)
-            place.on_node(
-                builder, "allgather", table.of_node.at(0, place.local_size * table.slot_bytes)
-            )
+            builder.copy(table.own_slot().at(0, piece.nbytes), piece)
+            node_slots = table.of_node.at(0, place.local_size * table.slot_bytes)
+            place.on_node(builder, "allgather", node_slots)
             if rail is not None:
                 builder.copy(table.row()[place.node], place.rail_part(table.of_node, call.itemsize))
         if rail is not None:
             along.allgather(builder, rail, call, table.row())
-        place.spread(builder, table.whole, call.itemsize)
+        place.spread(builder, table.span, call.itemsize)
         for node, ranks in enumerate(place.layout.nodes):
             slots = table.slots(node)
             if node == place.node:  # this rank's own piece is in place
@@ -304,14 +290,14 @@ def allgather(builder: Builder, place: Place, call: Call, along: RailAlgorithm) 
 
 
 class ChunkTable:
-    """A piece of every rank's chunk in scratch memory, with a row for each rail and a column for
-    each node.
+    """A piece of every rank's chunk in scratch memory, with a row per rail and a column per node.
 
     Every rank has a slot of equal length. The slots of a node, one after the other, are cut into
     one cell for each rail.
 
-    whole: the table.
-    of_node: other scratch memory, for the cells of this node in a row.
+    Attributes:
+        span: the whole table.
+        of_node: other scratch memory, for the cells of this node side by side.
     """
 
     def __init__(self, builder: Builder, place: Place, pieces: ChunkPieces, itemsize: int):
@@ -324,14 +310,13 @@ class ChunkTable:
         ]
         self._columns = [0, *itertools.accumulate(self._cell_lengths)]
         self.slot_bytes = pieces.length * itemsize
-        self.whole = builder.scratch("table", place.rails * self._columns[-1] * itemsize)
-        self.of_node = builder.scratch(
-            "node", place.rails * self._cell_lengths[place.node] * itemsize
-        )
+        self.span = builder.scratch("table", place.rails * self._columns[-1] * itemsize)
+        node_bytes = place.rails * self._cell_lengths[place.node] * itemsize
+        self.of_node = builder.scratch("node", node_bytes)
 
     def row(self) -> list[Span]:
         """Return the cells of this rank's rail."""
-        row = self._place.rail_part(self.whole, self._itemsize)
+        row = self._place.rail_part(self.span, self._itemsize)
         return [
             row.elements(slice(start, stop), self._itemsize)
             for start, stop in itertools.pairwise(self._columns)
@@ -343,14 +328,15 @@ class ChunkTable:
 
     def own_piece(self) -> Span:
         """Return this rank's piece in the array."""
-        whole, itemsize, parts, _, offset, length = self.pieces
-        chunk = split(whole.nbytes // itemsize, parts, self._place.rank)
-        start = min(chunk.start + offset, chunk.stop)
-        return whole.elements(slice(start, min(start + length, chunk.stop)), itemsize)
+        pieces = self.pieces
+        chunk = split(pieces.array.nbytes // pieces.itemsize, pieces.parts, self._place.rank)
+        start = min(chunk.start + pieces.offset, chunk.stop)
+        stop = min(start + pieces.length, chunk.stop)
+        return pieces.array.elements(slice(start, stop), pieces.itemsize)
 
     def slots(self, node: int) -> Slots:
         """Return the slots of a node's ranks."""
-        column = self.whole._replace(start=self.whole.start + self._columns[node] * self._itemsize)
+        column = self.span._replace(start=self.span.start + self._columns[node] * self._itemsize)
         return Slots(column, self._itemsize, self._cell_lengths[node], pitch=self._columns[-1])
 
 
@@ -358,9 +344,9 @@ def _tables(builder: Builder, place: Place, call: Call) -> Iterator[ChunkTable]:
     """Yield a table for each block of a reduce-scatter or all-gather."""
     size = place.layout.size
     longest_chunk = ceil_div(call.length, size)
-    step = max(1, (builder.pacing.block_bytes or BLOCK_BYTES) // call.fold_itemsize // size)
+    block_bytes = builder.pacing.block_bytes or BLOCK_BYTES
+    step = max(1, block_bytes // call.fold_itemsize // size)
     for offset in range(0, longest_chunk, step):
-        pieces = ChunkPieces(
-            call.array, call.itemsize, size, range(size), offset, min(step, longest_chunk - offset)
-        )
+        length = min(step, longest_chunk - offset)
+        pieces = ChunkPieces(call.array, call.itemsize, size, range(size), offset, length)
         yield ChunkTable(builder, place, pieces, call.fold_itemsize)

@@ -1,5 +1,4 @@
-"""The lossless codec between nodes: long arrays of f32 and bf16 cross a slow link in fewer bytes,
-and arrive with the same bits.
+"""The lossless codec, by which long f32 and bf16 arrays cross a slow link in fewer bytes.
 
 The codec lies below the schedules. The Python executor runs the same steps as without it, so every
 bit of the result is the same. A send is encoded into one *frame*: a header, and a payload of
@@ -24,7 +23,8 @@ HEADER_BYTES = 16
 
 _DTYPE_OF_ITEMSIZE = {4: DTYPES["f32"], 2: DTYPES["bf16"]}
 
-_encode_into, _decode_into = encode_lossless_into.unchecked, decode_lossless_into.unchecked  # type: ignore[attr-defined]
+_encode_into = encode_lossless_into.unchecked  # type: ignore[attr-defined]
+_decode_into = decode_lossless_into.unchecked  # type: ignore[attr-defined]
 
 
 class CodedReceive(NamedTuple):
@@ -55,13 +55,16 @@ class LinkCoder:
 
     It keeps the memory of one frame for each slot.
 
-    plain_bytes, coded_bytes: what this rank has sent, before and after encoding.
-    hidden_bytes: the plain bytes that it has sent while the program computed on the same core.
+    Attributes:
+        plain_bytes, coded_bytes: what this rank has sent, before and after encoding.
+        hidden_bytes: the plain bytes that it has sent while the program computed on the same core.
     """
 
     def __init__(self, transport: Transport):
         self.transport = transport
-        self.plain_bytes = self.coded_bytes = self.hidden_bytes = 0
+        self.plain_bytes = 0
+        self.coded_bytes = 0
+        self.hidden_bytes = 0
         self._frames: dict[int, Array] = {}
 
     def send(self, slot: int, raw: Array, to: int, lane: int, itemsize: int) -> Pending:
@@ -73,9 +76,9 @@ class LinkCoder:
             itemsize = 2
         values = raw.view(_DTYPE_OF_ITEMSIZE[itemsize])
         frame = self._frame(slot, raw.size)
-        length = _encode_into(
-            frame[HEADER_BYTES:], values if values.flags.aligned else values.copy()
-        )
+        if not values.flags.aligned:
+            values = values.copy()
+        length = _encode_into(frame[HEADER_BYTES:], values)
         frame[:HEADER_BYTES].view(np.int64)[:] = length, itemsize
         self.plain_bytes += raw.size
         self.coded_bytes += HEADER_BYTES + length
@@ -89,7 +92,7 @@ class LinkCoder:
         return CodedReceive(self.transport.receive(frame, source, lane), frame, raw)
 
     def _frame(self, slot: int, nbytes: int) -> Array:
-        """Return room for the longest frame of so many bytes, which is one of bf16."""
+        """Return a buffer for the longest frame of `nbytes` bytes, which is that of bf16."""
         longest = HEADER_BYTES + longest_payload(nbytes // 2, 2)
         if slot not in self._frames or self._frames[slot].size < longest:
             self._frames[slot] = np.empty(longest, np.uint8)

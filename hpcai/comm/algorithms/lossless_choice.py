@@ -2,9 +2,9 @@
 
 All ranks make the same choice, and no result depends on it.
 
-A trial shows whether the link is slow enough. Later, counts of bytes show whether the program's
-arrays become short enough, and whether the program waits for them. A choice belongs to a
-communicator, so ranks that regroup choose again.
+A trial shows whether the link is slow enough. Later, byte counts show whether the program's arrays
+compress well enough, and whether the program waits for them. A choice belongs to a communicator, so
+ranks that regroup choose again.
 """
 
 from __future__ import annotations
@@ -20,39 +20,36 @@ from hpcai.comm.algorithms.lossless import LinkCoder
 from hpcai.comm.protocols import Transport
 from hpcai.core.xp import Array
 
-TRIAL_EVERY, SECOND_TRIALS = 8192, (256, 2048)
-"""The trial runs every so many calls, since the load of links and cores changes.
+TRIAL_EVERY = 8192
+"""The number of calls between trials, which are repeated since the load of links changes."""
 
-Ranks that have declined the codec also run it before the calls of SECOND_TRIALS, since the start of
-a program may have disturbed the first.
-"""
+SECOND_TRIALS = (256, 2048)
+"""Calls before which a declined codec is tried again: startup may have skewed the first trial."""
 
 CHOSEN_BELOW = 0.95
 """The codec is chosen if the trial takes less than this fraction of the time without it."""
 
-LEAST_OVERHEAD = 0.05
+MIN_OVERHEAD = 0.05
 """Coding counts as at least this fraction of the time of the plain transfer."""
 
 HIDDEN_COST = 0.15
-"""While the program computes on the same core, coding gains nothing and costs this fraction of the
-plain transfer's time: it takes the core, and each round waits for the scheduler.
+"""The cost of coding while the program computes on the same core, relative to the plain transfer.
+
+Coding then gains nothing: it takes the core, and each round waits for the scheduler.
 """
 
-CODED_CALLS, SHORT_PAUSE, LONG_PAUSE = 128, 61, 2039
-"""The ranks code one call, and go on if it became short enough; else they pause for SHORT_PAUSE
-calls and try again.
-
-After every CODED_CALLS calls they pause for LONG_PAUSE calls if coding has not paid. Primes let the
-tries fall on different buckets.
-"""
+# The ranks code one call, and go on if it compressed well enough; else they pause for SHORT_PAUSE
+# calls and try again. After every CODED_CALLS calls they pause for LONG_PAUSE calls if coding has
+# not paid off. The pauses are primes, so that the tries fall on different buckets.
+CODED_CALLS = 128
+SHORT_PAUSE = 61
+LONG_PAUSE = 2039
 
 _this_thread = threading.local()
 
 
 class Trial(NamedTuple):
-    """The seconds in which a node sent so many bytes of normally distributed values, without and
-    with the codec.
-    """
+    """The seconds in which a node sent `nbytes` of normal values, without and with the codec."""
 
     nbytes: int
     plain_s: float
@@ -62,11 +59,12 @@ class Trial(NamedTuple):
 class CodingChoice:
     """The ranks' choice, for the calls whose arrays can be coded and have `shortest_bytes` or more.
 
-    is_automatic: whether trials and counts decide.
-    chosen: whether the codec is used at all.
-    trial: the last trial's time with the codec, as a fraction of the time without; None without a
-    trial.
-    least_bytes: the shortest array that is coded.
+    Attributes:
+        is_automatic: whether trials and counts decide.
+        chosen: whether the codec is used at all.
+        trial: the last trial's time with the codec, as a fraction of the time without; None before
+            the first trial.
+        min_bytes: the shortest array that is coded.
     """
 
     def __init__(self, coder: LinkCoder, shortest_bytes: int, is_automatic: bool):
@@ -75,9 +73,9 @@ class CodingChoice:
         self.is_automatic = is_automatic
         self.chosen = not is_automatic
         self.trial: float | None = None
-        self.least_bytes = shortest_bytes
+        self.min_bytes = shortest_bytes
         self._calls = 0
-        self._overhead = LEAST_OVERHEAD
+        self._overhead = MIN_OVERHEAD
         self._phase = "trying"
         self._calls_left = 1
         self._counted = self._counts()
@@ -89,75 +87,65 @@ class CodingChoice:
 
     @property
     def _is_trial_due(self) -> bool:
-        return self.is_automatic and (
-            self._calls % TRIAL_EVERY == 0 or (not self.chosen and self._calls in SECOND_TRIALS)
-        )
+        is_second_chance = not self.chosen and self._calls in SECOND_TRIALS
+        return self.is_automatic and (self._calls % TRIAL_EVERY == 0 or is_second_chance)
 
     def update(self, transport: Transport, run_trial: Callable[[], Trial]) -> None:
         """Begin the next phase, and run the trial, if they are due. Collective."""
         if not self._calls_left:
-            self._phase, self._calls_left = (
-                ("trying", 1) if self._phase == "paused" else self._next_phase(transport)
-            )
+            self._phase, self._calls_left = self._next_phase(transport)
         if self._is_trial_due:
             before = self._counts()
             trial = run_trial()
-            of_trial = self._counts() - before
-            self._counted += of_trial
-            plain, coded, _ = transport.allreduce_object(of_trial, np.add).tolist()
-            self._judge(trial, coded / plain)
+            trial_counts = self._counts() - before
+            self._counted += trial_counts
+            plain, coded, _ = transport.allreduce_object(trial_counts, np.add).tolist()
+            self._apply_trial(trial, coded / plain)
 
     def codes(self, nbytes: int) -> bool:
-        """Return whether to code the next call, whose array has so many bytes."""
-        return self._takes(nbytes) and self._phase != "paused"
+        """Return whether to code the next call, whose array has `nbytes` bytes."""
+        return self._is_eligible(nbytes) and self._phase != "paused"
 
     def count(self, nbytes: int) -> None:
         """Count a call that all ranks have made."""
         self._calls += 1
-        if self.is_automatic and self._takes(nbytes):
+        if self.is_automatic and self._is_eligible(nbytes):
             self._calls_left -= 1
 
-    def _takes(self, nbytes: int) -> bool:
-        return (
-            self.chosen
-            and nbytes >= self.least_bytes
-            and not getattr(_this_thread, "is_off", False)
-        )
+    def _is_eligible(self, nbytes: int) -> bool:
+        is_off = getattr(_this_thread, "is_off", False)
+        return self.chosen and nbytes >= self.min_bytes and not is_off
 
-    def _judge(self, trial: Trial, sent_fraction: float) -> None:
+    def _apply_trial(self, trial: Trial, sent_fraction: float) -> None:
         self.trial = trial.coded_s / trial.plain_s
         self.chosen = self.trial < CHOSEN_BELOW
-        self._overhead = max(LEAST_OVERHEAD, self.trial - sent_fraction)
+        self._overhead = max(MIN_OVERHEAD, self.trial - sent_fraction)
         if self.chosen:
             # even if the overhead is as long for a shorter array, the saved bytes must outweigh it
-            self.least_bytes = max(
-                self.shortest_bytes, int(trial.nbytes * self._overhead / (1 - sent_fraction))
-            )
+            break_even_bytes = int(trial.nbytes * self._overhead / (1 - sent_fraction))
+            self.min_bytes = max(self.shortest_bytes, break_even_bytes)
 
     def _counts(self) -> Array:
         return np.array([self.coder.plain_bytes, self.coder.coded_bytes, self.coder.hidden_bytes])
 
     def _next_phase(self, transport: Transport) -> tuple[str, int]:
-        """Add up all ranks' bytes of the phase that has ended, and return the next phase with its
-        number of calls.
-        """
-        plain, coded, hidden = transport.allreduce_object(
-            self._counts() - self._counted, np.add
-        ).tolist()
+        """Return the next phase and its number of calls, from all ranks' bytes in the last one."""
+        if self._phase == "paused":
+            return "trying", 1
+        phase_counts = self._counts() - self._counted
+        plain, coded, hidden = transport.allreduce_object(phase_counts, np.add).tolist()
         self._counted = self._counts()
         gain = 1 - coded / plain - self._overhead
         if self._phase == "trying":  # one call does not show how much is hidden
             return ("coding", CODED_CALLS) if gain > 0 else ("paused", SHORT_PAUSE)
-        return (
-            ("coding", CODED_CALLS)
-            if gain * (plain - hidden) > HIDDEN_COST * hidden
-            else ("paused", LONG_PAUSE)
-        )
+        pays_off = gain * (plain - hidden) > HIDDEN_COST * hidden
+        return ("coding", CODED_CALLS) if pays_off else ("paused", LONG_PAUSE)
 
     def __str__(self) -> str:
         if self.trial is None:
             return "on (HPCAI_LOSSLESS=1)" if self.chosen else "off"
-        return f"{'on' if self.chosen else 'off'} ({1 / self.trial:.2f}x as fast in a trial)"
+        state = "on" if self.chosen else "off"
+        return f"{state} ({1 / self.trial:.2f}x as fast in a trial)"
 
 
 @contextlib.contextmanager

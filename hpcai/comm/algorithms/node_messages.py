@@ -15,14 +15,16 @@ from hpcai.comm.algorithms.schedule import (
     Schedule,
     Span,
     Step,
-    ceil_div,
 )
+from hpcai.core.integers import ceil_div
 
 
 def replace_steps(schedule: Schedule, node: Rail, builder: Builder) -> Schedule:
-    """Return the schedule with messages in the place of each `OnNode`.
+    """Return the schedule with each `OnNode` replaced by messages.
 
-    node: its ranks. builder: a new one.
+    Args:
+        node: the ranks of this node.
+        builder: an empty one.
     """
     builder.scratch("of the schedule", schedule.scratch_bytes)
     steps: list[Step] = []
@@ -36,48 +38,52 @@ def replace_steps(schedule: Schedule, node: Rail, builder: Builder) -> Schedule:
 
 
 def build(node: Rail, call: Call, builder: Builder) -> Schedule:
-    """Return the schedule of a whole call of ranks that are all on one node. builder: a new one."""
-    _add(
-        builder,
-        node,
-        OnNode(call.kind, call.array, call.itemsize, node.size, call.root),
-        call.widens,
-        call.divisor,
-    )
+    """Return the schedule of a call whose ranks are all on one node. builder: an empty one."""
+    step = OnNode(call.kind, call.array, call.itemsize, node.size, call.root)
+    _add(builder, node, step, call.widens, call.divisor)
     return builder.finish(call.widens)
 
 
 def _add(builder: Builder, node: Rail, step: OnNode, widens: bool, divisor: int) -> None:
+    """Add the messages of a step, in rounds that each move one segment of every owner's chunk."""
     chunks = step.span.cut(step.owners, step.itemsize)
     longest = max(chunk.nbytes for chunk in chunks)
     count = ceil_div(longest, builder.pacing.segment_bytes)
     nothing = [step.span.at(0, 0)] * node.size
-    for owned in zip(*(chunk.cut(count, step.itemsize) for chunk in chunks), strict=True):
+    segments_by_owner = [chunk.cut(count, step.itemsize) for chunk in chunks]
+    for owned in zip(*segments_by_owner, strict=True):
         segments = [*owned, *nothing[step.owners :]]
-        own = segments[node.position]
-        if step.kind == "broadcast":  # the root scatters, and all gather
-            outgoing = segments if node.position == step.root else nothing
-            _exchange(builder, node, outgoing, _with(nothing, step.root, own))
-            gathered = nothing if node.position == step.root else segments
-            _exchange(builder, node, _with([own] * node.size, step.root, nothing[0]), gathered)
+        local = segments[node.position]
+        if step.kind == "broadcast":
+            _broadcast(builder, node, segments, nothing, step.root)
             continue
         if step.kind != "allgather":
-            rows = [
-                builder.scratch(("row", rank), longest // count + step.itemsize)
-                for rank in range(node.size)
-            ]
-            arrived = _with([row.at(0, own.nbytes) for row in rows], node.position, own)
+            row_bytes = longest // count + step.itemsize
+            rows = [builder.scratch(("row", rank), row_bytes) for rank in range(node.size)]
+            arrived = _replace([row.at(0, local.nbytes) for row in rows], node.position, local)
             _exchange(builder, node, segments, arrived)
             if step.kind == "alltoall":
                 for segment, row in zip(segments, arrived, strict=True):
                     builder.copy(segment, row)
             else:
-                _fold(builder, own, arrived, widens, divisor)
+                _fold(builder, local, arrived, widens, divisor)
         if step.kind in ("allreduce", "allgather"):
-            _exchange(builder, node, [own] * node.size, segments)
+            _exchange(builder, node, [local] * node.size, segments)
 
 
-def _with(spans: Sequence[Span], position: int, span: Span) -> list[Span]:
+def _broadcast(
+    builder: Builder, node: Rail, segments: list[Span], nothing: list[Span], root: int
+) -> None:
+    """Scatter the root's segments, and all-gather them. nothing: an empty span for each rank."""
+    is_root = node.position == root
+    local = segments[node.position]
+    from_root = _replace(nothing, root, local)
+    _exchange(builder, node, segments if is_root else nothing, from_root)
+    to_all_but_root = _replace([local] * node.size, root, nothing[0])
+    _exchange(builder, node, to_all_but_root, nothing if is_root else segments)
+
+
+def _replace(spans: Sequence[Span], position: int, span: Span) -> list[Span]:
     """Return the spans with one of them replaced."""
     return [*spans[:position], span, *spans[position + 1 :]]
 

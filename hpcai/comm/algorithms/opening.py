@@ -3,7 +3,7 @@
 The ranks of a node compare first. Then the nodes' first ranks, the *leaders*, exchange digests by
 recursive doubling, and tell their nodes the verdict. Peers, tag and the size of the receives depend
 on the layout alone. So ranks that make different calls still meet, and no message is too long. If
-the number of nodes is no power of two, the first nodes form pairs, in which one acts for both.
+the number of nodes is not a power of two, the first nodes form pairs, in which one acts for both.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from hpcai.comm.algorithms.schedule import (
     ChunkPieces,
     Slots,
     Span,
-    ceil_div,
     split,
 )
+from hpcai.core.integers import ceil_div
 
 SHORT_BYTES = 256 << 10
-"""The most bytes that a message of the opening has besides the digest."""
+"""The maximum payload of a message of the opening, besides the digest."""
 
 
 class Round(NamedTuple):
@@ -44,13 +44,14 @@ class Round(NamedTuple):
 class Payload(NamedTuple):
     """The data that the leaders exchange.
 
-    whole: where they collect it, right after DIGEST.
-    part(nodes): the part of it to which these nodes contribute.
-    divisor: None if parts that arrive are copied; else they are folded, and the last fold divides
-    by it.
+    Attributes:
+        span: where they collect it, right after DIGEST.
+        part: returns the part of it to which some nodes contribute.
+        divisor: None if parts that arrive are copied; else they are folded, and the last fold
+            divides by it.
     """
 
-    whole: Span
+    span: Span
     part: Callable[[range], Span]
     divisor: int | None = None
 
@@ -58,8 +59,10 @@ class Payload(NamedTuple):
 def rounds(nodes: int, node: int) -> list[Round]:
     """Return a leader's exchanges. Groups of nodes are ranges, and merge with their neighbors.
 
-    >>> rounds(3, 1)
-    [Round(node=0, sent=range(1, 2), received=range(0, 0)), Round(node=0, sent=range(0, 0), received=range(0, 3))]
+    >>> for exchange in rounds(3, 1):
+    ...     print(exchange)
+    Round(node=0, sent=range(1, 2), received=range(0, 0))
+    Round(node=0, sent=range(0, 0), received=range(0, 3))
     """
     power = 1 << (nodes.bit_length() - 1)
     pairs = nodes - power
@@ -67,11 +70,13 @@ def rounds(nodes: int, node: int) -> list[Round]:
     everything = range(nodes)
     is_paired = node < 2 * pairs
     if is_paired and node % 2:
+        # The other node of the pair acts for this one.
         return [
-            Round(node - 1, range(node, node + 1), nothing),
-            Round(node - 1, nothing, everything),
+            Round(node - 1, sent=range(node, node + 1), received=nothing),
+            Round(node - 1, sent=nothing, received=everything),
         ]
 
+    # The `power` nodes that take part in the recursive doubling are its *actors*.
     def node_of(actor: int) -> int:
         return actor + min(actor, pairs)
 
@@ -80,22 +85,22 @@ def rounds(nodes: int, node: int) -> list[Round]:
         return range(node_of(first), node_of(first + width))
 
     actor = node // 2 if is_paired else node - pairs
-    widths = [1 << bit for bit in range(power.bit_length() - 1)]
-    found = [
-        Round(node_of(actor ^ width), group(actor, width), group(actor ^ width, width))
-        for width in widths
+    doubling = []
+    for bit in range(power.bit_length() - 1):
+        width = 1 << bit
+        partner = actor ^ width
+        doubling.append(Round(node_of(partner), group(actor, width), group(partner, width)))
+    if not is_paired:
+        return doubling
+    return [
+        Round(node + 1, sent=nothing, received=range(node + 1, node + 2)),
+        *doubling,
+        Round(node + 1, sent=everything, received=nothing),
     ]
-    if is_paired:
-        return [
-            Round(node + 1, nothing, range(node + 1, node + 2)),
-            *found,
-            Round(node + 1, everything, nothing),
-        ]
-    return found
 
 
-def carried_bytes(call: Call, ranks: int) -> int:
-    """Return the bytes of the payload if the opening carries the call's array."""
+def payload_bytes(call: Call, ranks: int) -> int:
+    """Return the bytes of the payload if the call's array is sent in the opening."""
     if call.kind == "alltoall":
         return ranks * call.array.nbytes
     if call.kind == "allgather":
@@ -104,7 +109,7 @@ def carried_bytes(call: Call, ranks: int) -> int:
 
 
 def agree(builder: Builder, place: Place) -> None:
-    """Compare the calls, and carry nothing."""
+    """Compare the calls, without a payload."""
     if not builder.opens:
         return
     nothing = builder.scratch("payload", 0)
@@ -127,23 +132,21 @@ def compared(builder: Builder, place: Place) -> Iterator[None]:
 
 
 def reduce(builder: Builder, place: Place, call: Call) -> None:
-    """Add a whole all-reduce or reduce-scatter."""
-    sums = builder.scratch("payload", carried_bytes(call, place.layout.size))
+    """Add an opening that completes an all-reduce or a reduce-scatter."""
+    sums = builder.scratch("payload", payload_bytes(call, place.layout.size))
     builder.copy(sums, call.array)
     place.on_node(builder, "allreduce", sums, call.fold_itemsize)
     _exchange(builder, place, Payload(sums, lambda nodes: sums, call.divisor))
-    wanted = (
-        slice(0, call.length)
-        if call.kind == "allreduce"
-        else split(call.length, place.layout.size, place.rank)
-    )
-    builder.copy(
-        call.array.elements(wanted, call.itemsize), sums.elements(wanted, call.fold_itemsize)
-    )
+    if call.kind == "allreduce":
+        wanted = slice(0, call.length)
+    else:
+        wanted = split(call.length, place.layout.size, place.rank)
+    result = call.array.elements(wanted, call.itemsize)
+    builder.copy(result, sums.elements(wanted, call.fold_itemsize))
 
 
 def broadcast(builder: Builder, place: Place, call: Call) -> None:
-    """Add a whole broadcast."""
+    """Add an opening that completes a broadcast."""
     data = builder.scratch("payload", call.array.nbytes)
     root_node, local_root = place.layout.locate(call.root)
     if place.rank == call.root:
@@ -152,58 +155,56 @@ def broadcast(builder: Builder, place: Place, call: Call) -> None:
         place.on_node(builder, "broadcast", data, root=local_root)
     elif builder.opens:
         place.on_node(builder, "agree", data.at(0, 0))
-    _exchange(
-        builder, place, Payload(data, lambda nodes: data if root_node in nodes else data.at(0, 0))
-    )
+
+    def part(nodes: range) -> Span:
+        return data if root_node in nodes else data.at(0, 0)
+
+    _exchange(builder, place, Payload(data, part))
     if place.rank != call.root:
         builder.copy(call.array, data)
 
 
 def allgather(builder: Builder, place: Place, call: Call) -> None:
-    """Add a whole all-gather."""
+    """Add an opening that completes an all-gather."""
     size = place.layout.size
     longest = ceil_div(call.length, size)
-    own = call.array.elements(split(call.length, size, place.rank), call.itemsize)
+    local = call.array.elements(split(call.length, size, place.rank), call.itemsize)
     chunks = ChunkPieces(call.array, call.itemsize, size, range(size), 0, longest)
-    for ranks, gathered in zip(
-        place.layout.nodes, _gather(builder, place, own, longest * call.itemsize), strict=True
-    ):
-        builder.pack_ranks(
-            ranks, chunks, Slots(gathered, call.itemsize, longest, longest), unpacks=True
-        )
+    by_node = _gather(builder, place, local, longest * call.itemsize)
+    for ranks, gathered in zip(place.layout.nodes, by_node, strict=True):
+        slots = Slots(gathered, call.itemsize, cell_length=longest, pitch=longest)
+        builder.pack_ranks(ranks, chunks, slots, unpacks=True)
 
 
 def alltoall(builder: Builder, place: Place, call: Call) -> None:
-    """Add a whole all-to-all: every rank gets all arrays, and takes its rows."""
+    """Add an opening that completes an all-to-all: every rank gets all arrays, and picks rows."""
     size = place.layout.size
     row_bytes = call.array.nbytes // size
     rows = ChunkPieces(call.array, 1, size, range(size), 0, row_bytes)
-    for ranks, gathered in zip(
-        place.layout.nodes, _gather(builder, place, call.array, call.array.nbytes), strict=True
-    ):
-        from_own_row = gathered._replace(start=gathered.start + place.rank * row_bytes)
-        builder.pack_ranks(
-            ranks, rows, Slots(from_own_row, 1, row_bytes, pitch=call.array.nbytes), unpacks=True
-        )
+    by_node = _gather(builder, place, call.array, call.array.nbytes)
+    for ranks, gathered in zip(place.layout.nodes, by_node, strict=True):
+        from_local_row = gathered._replace(start=gathered.start + place.rank * row_bytes)
+        slots = Slots(from_local_row, itemsize=1, cell_length=row_bytes, pitch=call.array.nbytes)
+        builder.pack_ranks(ranks, rows, slots, unpacks=True)
 
 
-def _gather(builder: Builder, place: Place, own: Span, slot_bytes: int) -> list[Span]:
+def _gather(builder: Builder, place: Place, local: Span, slot_bytes: int) -> list[Span]:
     """Give all ranks every rank's span, in a slot of its own.
 
-    Return for each node the slots of its ranks.
+    Returns: for each node the slots of its ranks.
     """
     layout = place.layout
-    whole = builder.scratch("payload", layout.size * slot_bytes)
+    table = builder.scratch("payload", layout.size * slot_bytes)
     first_slots = [0, *itertools.accumulate(map(len, layout.nodes))]
 
     def part(nodes: range) -> Span:
-        return whole.elements(slice(first_slots[nodes.start], first_slots[nodes.stop]), slot_bytes)
+        return table.elements(slice(first_slots[nodes.start], first_slots[nodes.stop]), slot_bytes)
 
-    of_nodes = [part(range(node, node + 1)) for node in range(len(layout.nodes))]
-    builder.copy(of_nodes[place.node].at(place.local_rank * slot_bytes, own.nbytes), own)
-    place.on_node(builder, "allgather", of_nodes[place.node])
-    _exchange(builder, place, Payload(whole, part))
-    return of_nodes
+    by_node = [part(range(node, node + 1)) for node in range(len(layout.nodes))]
+    builder.copy(by_node[place.node].at(place.local_rank * slot_bytes, local.nbytes), local)
+    place.on_node(builder, "allgather", by_node[place.node])
+    _exchange(builder, place, Payload(table, part))
+    return by_node
 
 
 def _exchange(builder: Builder, place: Place, payload: Payload) -> None:
@@ -213,26 +214,20 @@ def _exchange(builder: Builder, place: Place, payload: Payload) -> None:
         return
     nodes = len(place.layout.nodes)
     if place.local_rank == 0:
-        for node, sent, received in rounds(nodes, place.node):
-            leader = place.layout.nodes[node][0]
+        for exchange in rounds(nodes, place.node):
+            leader = place.layout.nodes[exchange.node][0]
             inbox = _message_buffer(builder, "inbox", SHORT_BYTES)
-            if received:
+            if exchange.received:
                 builder.receive(leader, inbox)
-            if sent:
-                builder.send(leader, _with_digest(builder, payload.part(sent)))
-            if received:
+            if exchange.sent:
+                builder.send(leader, _with_digest(builder, payload.part(exchange.sent)))
+            if exchange.received:
                 builder.compare(inbox.at(0, DIGEST.nbytes))
-                own = payload.part(received)
-                _take(
-                    builder,
-                    payload,
-                    own,
-                    inbox.at(DIGEST.nbytes, own.nbytes),
-                    Round(node, sent, received),
-                    nodes,
-                )
+                local = payload.part(exchange.received)
+                arrived = inbox.at(DIGEST.nbytes, local.nbytes)
+                _merge_arrival(builder, payload, local, arrived, exchange, nodes)
     if nodes > 1:
-        place.on_node(builder, "broadcast", DIGEST._replace(stop=payload.whole.stop))
+        place.on_node(builder, "broadcast", DIGEST._replace(stop=payload.span.stop))
     builder.check()
 
 
@@ -243,18 +238,18 @@ def _exchange_data(builder: Builder, place: Place, payload: Payload) -> None:
         for exchange in rounds(nodes, place.node):
             leader = place.layout.nodes[exchange.node][0]
             if exchange.received:
-                own = payload.part(exchange.received)
-                arrived = builder.scratch("inbox", payload.whole.nbytes).at(0, own.nbytes)
+                local = payload.part(exchange.received)
+                arrived = builder.scratch("inbox", payload.span.nbytes).at(0, local.nbytes)
                 builder.receive(leader, arrived)
             if exchange.sent:
                 builder.send(leader, payload.part(exchange.sent))
             if exchange.received:
-                _take(builder, payload, own, arrived, exchange, nodes)
-    place.on_node(builder, "broadcast", payload.whole)
+                _merge_arrival(builder, payload, local, arrived, exchange, nodes)
+    place.on_node(builder, "broadcast", payload.span)
 
 
-def _take(
-    builder: Builder, payload: Payload, own: Span, arrived: Span, exchange: Round, nodes: int
+def _merge_arrival(
+    builder: Builder, payload: Payload, local: Span, arrived: Span, exchange: Round, nodes: int
 ) -> None:
     """Copy or fold the data of a message.
 
@@ -262,13 +257,13 @@ def _take(
     """
     _, sent, received = exchange
     if payload.divisor is None or len(received) == nodes:
-        builder.copy(own, arrived)
+        builder.copy(local, arrived)
         return
     divisor = payload.divisor if len(sent) + len(received) == nodes else 1
     if sent and received.start < sent.start:
-        builder.fold(own, arrived, own, divisor)
+        builder.fold(local, arrived, local, divisor)
     else:
-        builder.fold(own, own, arrived, divisor)
+        builder.fold(local, local, arrived, divisor)
 
 
 def _with_digest(builder: Builder, data: Span) -> Span:

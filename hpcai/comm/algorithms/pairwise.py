@@ -56,9 +56,9 @@ def _send_from_copy(builder: Builder, rail: Rail, array: Span) -> None:
     for distance in range(1, rail.size):
         source = rail.peer(-distance)
         to = rail.peer(distance)
-        for received, sent in zip(
-            builder.copies(incoming[source]), builder.copies(outgoing[to]), strict=True
-        ):
+        receives = builder.copies(incoming[source])
+        sends = builder.copies(outgoing[to])
+        for received, sent in zip(receives, sends, strict=True):
             builder.receive(source, received)
             builder.send(to, sent)
 
@@ -70,27 +70,29 @@ def _swap_in_place(builder: Builder, rank: int, rows: Sequence[Span]) -> None:
     """
     longest = min(rows[0].nbytes, builder.pacing.segment_bytes)
     window = min(MAX_IN_FLIGHT // 2, builder.pacing.depth * builder.pacing.segment_bytes // longest)
-    peers = [(step - rank) % len(rows) for step in range(len(rows))]
-    swaps = [
-        (peer, segment)
-        for peer in peers
-        if peer != rank
-        for segment in builder.segments(rows[peer])
-    ]
+    swaps: list[tuple[int, Span]] = []
+    for step in range(len(rows)):
+        peer = (step - rank) % len(rows)
+        if peer != rank:
+            swaps += [(peer, segment) for segment in builder.segments(rows[peer])]
 
-    def landing(turn: int) -> Span:
-        return builder.scratch(("segment", turn % window), longest).at(0, swaps[turn][1].nbytes)
+    def receive_buffer(turn: int) -> Span:
+        _, segment = swaps[turn]
+        return builder.scratch(("segment", turn % window), longest).at(0, segment.nbytes)
 
     for ahead in range(len(swaps) + window - 1):
         if ahead < len(swaps):
             peer, segment = swaps[ahead]
-            builder.receive(peer, landing(ahead))
+            builder.receive(peer, receive_buffer(ahead))
             builder.send(peer, segment)
-        if (due := ahead - window + 1) >= 0:
-            builder.copy(swaps[due][1], landing(due))
+        due = ahead - window + 1
+        if due >= 0:
+            _, segment = swaps[due]
+            builder.copy(segment, receive_buffer(due))
 
 
 def _by_node(builder: Builder, place: Place, rows: ChunkPieces, bundled: bool) -> None:
+    """Add the all-to-all of a piece of each row, with one message from each node to a rank."""
     nodes = place.layout.nodes
     width = rows.length
     messages, outgoing = _collect(builder, place, rows)
@@ -108,8 +110,7 @@ def _by_node(builder: Builder, place: Place, rows: ChunkPieces, bundled: bool) -
 
 
 def _collect(builder: Builder, place: Place, rows: ChunkPieces) -> tuple[Span, dict[int, Span]]:
-    """Make the message for each rank that this rank serves: the rows for it from all ranks of this
-    node.
+    """Make the message for each rank that this rank serves, from the rows of this node's ranks.
 
     The ranks of each node form groups, in which local rank i serves member i. The table has a row
     for each local rank and a column for each group.
@@ -130,14 +131,11 @@ def _collect(builder: Builder, place: Place, rows: ChunkPieces) -> tuple[Span, d
     place.on_node(builder, "alltoall", table)
     messages = builder.scratch("outgoing", table.nbytes)
     outgoing = {}
-    for column, (group, message) in enumerate(
-        zip(groups, messages.cut(len(groups), 1), strict=True)
-    ):
+    columns = messages.cut(len(groups), 1)
+    for column, (group, message) in enumerate(zip(groups, columns, strict=True)):
         if place.local_rank < len(group):
-            builder.pack(
-                ChunkPieces(table, 1, size, range(size), column * width, width),
-                Slots(message, 1, width, width),
-            )
+            pieces = ChunkPieces(table, 1, size, range(size), column * width, width)
+            builder.pack(pieces, Slots(message, 1, width, width))
             outgoing[group[place.local_rank]] = message
     return messages, outgoing
 
@@ -145,44 +143,35 @@ def _collect(builder: Builder, place: Place, rows: ChunkPieces) -> tuple[Span, d
 def _direct(
     builder: Builder, place: Place, outgoing: dict[int, Span], incoming: Sequence[Span]
 ) -> None:
-    """At step s, send to the node s places to the right and receive from the node s places to the
-    left.
-    """
+    """At step s, send to the node s places to the right, and receive from s places to the left."""
     nodes = place.layout.nodes
     for step in range(1, len(nodes)):
         left = (place.node - step) % len(nodes)
-        builder.receive(nodes[left][place.local_rank % len(nodes[left])], incoming[left])
-        for rank in nodes[(place.node + step) % len(nodes)][place.local_rank :: place.local_size]:
+        right = (place.node + step) % len(nodes)
+        server = nodes[left][place.local_rank % len(nodes[left])]
+        builder.receive(server, incoming[left])
+        for rank in nodes[right][place.local_rank :: place.local_size]:
             builder.send(rank, outgoing[rank])
 
 
 def _bundled(builder: Builder, rail: Rail, by_distance: Span) -> list[Span]:
     """Move each message by the powers of two of its distance.
 
-    Return where the message from each position lies.
+    Returns: where the message from each position lies.
     """
     width = by_distance.nbytes // rail.size
-    for hop in (1 << bit for bit in range((rail.size - 1).bit_length())):
+    for bit in range((rail.size - 1).bit_length()):
+        hop = 1 << bit
         periods, rest = divmod(rail.size, 2 * hop)
         count = periods * hop + max(0, rest - hop)  # of the distances that have this bit
-        moving = Slots(
-            by_distance._replace(start=by_distance.start + hop * width),
-            width,
-            cell_length=hop,
-            pitch=2 * hop,
-        )
+        from_hop = by_distance._replace(start=by_distance.start + hop * width)
+        moving = Slots(from_hop, width, cell_length=hop, pitch=2 * hop)
         sent = builder.scratch("sent", by_distance.nbytes).at(0, count * width)
         received = builder.scratch("received", by_distance.nbytes).at(0, sent.nbytes)
         builder.pack(ChunkPieces(sent, width, 1, range(1), 0, count), moving, unpacks=True)
         arrivals = [Arrival(segment) for segment in builder.segments(received)]
-        stream(
-            builder,
-            rail.peer(hop),
-            builder.segments(sent),
-            rail.peer(-hop),
-            arrivals,
-            builder.pacing.depth,
-        )
+        outgoing = builder.segments(sent)
+        stream(builder, rail.peer(hop), outgoing, rail.peer(-hop), arrivals, builder.pacing.depth)
         builder.pack(ChunkPieces(received, width, 1, range(1), 0, count), moving)
     return [
         by_distance.at((rail.position - position) % rail.size * width, width)

@@ -14,16 +14,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from hpcai.comm.algorithms.schedule import Builder, Call, Rail, Span, ceil_div
+from hpcai.comm.algorithms.schedule import Builder, Call, Rail, Span
+from hpcai.core.integers import ceil_div
 
 
 class Arrival(NamedTuple):
     """A segment that arrives, and what to do with it.
 
-    target: where it goes.
-    folds: whether it is folded into the target; else it is received right there.
-    divisor: of the fold.
-    result: where the folded values are copied or rounded to; None: they stay.
+    Attributes:
+        target: where it goes.
+        folds: whether it is folded into the target; else it is received right there.
+        divisor: of the fold.
+        result: where the folded values are copied or rounded to; None if they stay.
     """
 
     target: Span
@@ -40,47 +42,48 @@ def stream(
     arrivals: Sequence[Arrival],
     window: int,
 ) -> None:
-    """Send segments to one rank while segments arrive from another, `window` of each ahead of the
-    segment that is folded.
+    """Send segments to one rank while segments arrive from another.
 
-    Outgoing segment i may depend on the arrivals up to i - window.
+    Sends and receives run `window` segments ahead of the one that is folded. Outgoing segment i may
+    depend on the arrivals up to i - window.
     """
     longest = max((arrival.target.nbytes for arrival in arrivals if arrival.folds), default=0)
     buffers = [builder.scratch(("segment", turn), longest) for turn in range(window)]
 
-    def landing(i: int) -> Span:
+    def receive_buffer(i: int) -> Span:
         target = arrivals[i].target
         return buffers[i % window].at(0, target.nbytes) if arrivals[i].folds else target
 
     for ahead in range(max(len(outgoing), len(arrivals)) + window - 1):
         if ahead < len(arrivals):
-            builder.receive(source, landing(ahead))
+            builder.receive(source, receive_buffer(ahead))
         if ahead < len(outgoing):
             builder.send(to, outgoing[ahead])
         due = ahead - window + 1
         if 0 <= due < len(arrivals) and arrivals[due].folds:
             target, _, divisor, result = arrivals[due]
-            builder.fold(target, target, landing(due), divisor)
+            builder.fold(target, target, receive_buffer(due), divisor)
             builder.copy(result or target, target)
 
 
 def reduce_scatter(builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span]) -> None:
     """Leave position c with the fold of chunk c."""
-    _laps(builder, rail, call, chunks, None)
+    _laps(builder, rail, call, folded=chunks, copied=None)
 
 
 def allgather(builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span]) -> None:
     """Copy chunk c from position c to all."""
-    _laps(builder, rail, call, None, chunks)
+    _laps(builder, rail, call, folded=None, copied=chunks)
 
 
 def allreduce(
     builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span], results: Sequence[Span]
 ) -> None:
-    """Fold the chunks, and leave all ranks with the results: the same spans, or spans of 16-bit
-    floats.
+    """Fold the chunks, and leave all ranks with the results.
+
+    `results` are the same spans as `chunks`, or spans of 16-bit floats.
     """
-    _laps(builder, rail, call, chunks, results)
+    _laps(builder, rail, call, folded=chunks, copied=results)
 
 
 def _laps(
@@ -90,15 +93,16 @@ def _laps(
     folded: Sequence[Span] | None,
     copied: Sequence[Span] | None,
 ) -> None:
-    """Add one lap, or both as one stream without a pause between them."""
+    """Add one lap, or both as one stream without a pause between them.
+
+    Args:
+        folded: the chunks of the reduce-scatter lap; None without that lap.
+        copied: the chunks of the all-gather lap; None without that lap.
+    """
     longest = max(chunk.nbytes for chunk in folded or copied or ())
     is_only_stored = folded is None and rail.size == 2
-    count = max(
-        1,
-        ceil_div(
-            longest, builder.pacing.longest_copy if is_only_stored else builder.pacing.segment_bytes
-        ),
-    )
+    segment_bytes = builder.pacing.longest_copy if is_only_stored else builder.pacing.segment_bytes
+    count = max(1, ceil_div(longest, segment_bytes))
 
     def segments(chunks: Sequence[Span], behind: int) -> list[Span]:
         itemsize = call.fold_itemsize if chunks is folded else call.itemsize
@@ -112,20 +116,17 @@ def _laps(
         for step in range(2, rail.size):
             arrivals += [Arrival(segment, folds=True) for segment in segments(folded, step)]
         for segment, result in zip(segments(folded, 0), segments(copied or folded, 0), strict=True):
-            arrivals.append(Arrival(segment, True, call.divisor, result))
+            arrivals.append(Arrival(segment, folds=True, divisor=call.divisor, result=result))
     if copied is not None:
         for step in range(1, rail.size):
             outgoing += segments(copied, step - 1)
             arrivals += map(Arrival, segments(copied, step))
-    stream(
-        builder, rail.peer(1), outgoing, rail.peer(-1), arrivals, min(count, builder.pacing.depth)
-    )
+    window = min(count, builder.pacing.depth)
+    stream(builder, rail.peer(1), outgoing, rail.peer(-1), arrivals, window)
 
 
 def broadcast(builder: Builder, rail: Rail, span: Span, root: int) -> None:
-    """Copy the span from position `root` to all along a chain: a rank passes a segment on while the
-    next ones arrive.
-    """
+    """Copy the span from position `root` to all, along a pipelined chain."""
     distance = (rail.position - root) % rail.size
     segments = builder.segments(span) if rail.size > 2 else builder.copies(span)
     depth = builder.pacing.depth

@@ -26,34 +26,33 @@ from hpcai.comm.algorithms.schedule import (
     ChunkPieces,
     Slots,
     Span,
-    ceil_div,
     piece_table,
     split,
 )
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.transport import tree
+from hpcai.core.integers import ceil_div
 
 GROUP_BYTES = 256 << 10
-"""Nodes form groups with at most so many bytes.
+"""Nodes form groups of at most this many bytes.
 
-For longer messages, passing them on costs more than the root saves.
+For longer messages, forwarding them costs more than the root saves.
 """
 
 WINDOW_BYTES = 8 << 20
-"""The longest message of a gather or a scatter, and so the most that a leader holds for other
-ranks.
-"""
+"""The longest message of a gather or a scatter, which bounds what a leader holds for others."""
 
 RAIL_BYTES = 4 << 10
-"""A reduction has so few rails that each has at least so many bytes."""
+"""A reduction uses only as many rails as have at least this many bytes each."""
 
 
 class LeaderRoute(NamedTuple):
     """A leader's place in a gather or a scatter.
 
-    parent: the leader towards the root; None for the root.
-    nodes: those whose data passes this leader.
-    children: the nodes of each subtree, whose first node's leader it exchanges their data with.
+    Attributes:
+        parent: the next leader toward the root; None for the root.
+        nodes: the nodes whose data passes through this leader.
+        children: the nodes of each subtree. Their data goes through the first node's leader.
     """
 
     parent: int | None
@@ -91,37 +90,32 @@ class NodeTable:
         parent, children = tree.relatives(node - group.start, len(group))
         subtrees = [group[child : 2 * child - (node - group.start)] for child in children]
         stop = subtrees[-1].stop if subtrees else node + 1
-        return LeaderRoute(
-            root if parent is None else self.layout.nodes[group[parent]][0],
-            range(node, stop),
-            subtrees,
-        )
+        parent_rank = root if parent is None else self.layout.nodes[group[parent]][0]
+        return LeaderRoute(parent_rank, range(node, stop), subtrees)
 
     def _groups(self, nodes: range, root_node: int) -> Iterator[range]:
+        """Halve the nodes until each group is small and lacks the root's node, which is dropped."""
         if root_node not in nodes and (len(nodes) == 1 or self.nbytes(nodes) <= GROUP_BYTES):
             yield nodes
         elif len(nodes) > 1:
             yield from self._groups(nodes[: len(nodes) // 2], root_node)
             yield from self._groups(nodes[len(nodes) // 2 :], root_node)
 
-    def of_root(self, builder: Builder, whole: Span) -> Span:
-        """Return where the root has the table: in its array `whole` if the order is the same, else
-        in scratch memory.
-        """
-        return whole if self.layout.is_in_blocks else builder.scratch("table", whole.nbytes)
+    def of_root(self, builder: Builder, array: Span) -> Span:
+        """Return where the root holds the table: in its array if the order fits, else scratch."""
+        return array if self.layout.is_in_blocks else builder.scratch("table", array.nbytes)
 
     def sort(
-        self, builder: Builder, whole: Span, held: Span, root_node: int, unpacks: bool
+        self, builder: Builder, array: Span, held: Span, root_node: int, unpacks: bool
     ) -> None:
-        """Copy the other nodes' parts from the root's array to its table, or back, if those differ."""
-        if held == whole:
+        """Copy other nodes' parts from the root's array to its table, or back, if those differ."""
+        if held == array:
             return
-        parts = ChunkPieces(whole, 1, self.layout.size, range(self.layout.size), 0, self.part_bytes)
+        parts = ChunkPieces(array, 1, self.layout.size, range(self.layout.size), 0, self.part_bytes)
         for node, ranks in enumerate(self.layout.nodes):
             if node != root_node:
-                slots = Slots(
-                    self.within(held, 0, range(node, node + 1)), 1, self.part_bytes, self.part_bytes
-                )
+                span = self.within(held, 0, range(node, node + 1))
+                slots = Slots(span, itemsize=1, cell_length=self.part_bytes, pitch=self.part_bytes)
                 builder.pack_ranks(ranks, parts, slots, unpacks)
 
 
@@ -142,17 +136,13 @@ def gather(builder: Builder, layout: NodeLayout, rank: int, part_bytes: int, roo
 def _gather_on_root(builder: Builder, place: Place, table: NodeTable) -> None:
     layout = place.layout
     part = Span(SOURCE, 0, table.part_bytes)
-    whole = Span(ARRAY, 0, layout.size * part.nbytes)
+    array = Span(ARRAY, 0, layout.size * part.nbytes)
     starts = rank_lists.as_array(layout.nodes[place.node]).astype(np.int64) * part.nbytes
-    place.fetch(
-        builder,
-        part,
-        piece_table(np.arange(place.local_size), 0, ARRAY, starts, part.nbytes),
-        part.nbytes,
-    )
-    held = table.of_root(builder, whole)
+    pieces = piece_table(np.arange(place.local_size), 0, ARRAY, starts, part.nbytes)
+    place.fetch(builder, part, pieces, part.nbytes)
+    held = table.of_root(builder, array)
     _receive_from_children(builder, table, table.route(place.node, place.rank), held)
-    table.sort(builder, whole, held, place.node, unpacks=True)
+    table.sort(builder, array, held, place.node, unpacks=True)
 
 
 def _gather_on_other_node(builder: Builder, place: Place, table: NodeTable, root: int) -> None:
@@ -164,16 +154,15 @@ def _gather_on_other_node(builder: Builder, place: Place, table: NodeTable, root
             builder.send(route.parent, window)
         return
     is_leader = place.local_rank == 0
-    # with children there is only one
+    # A leader with children has only one window.
     for window in _windows(Span(ARRAY, 0, table.nbytes(route.nodes))):
         held = builder.scratch("held", window.nbytes if is_leader else 0)
         overlaps = _overlaps(window, place.local_size, part.nbytes)
         starts = held.start + overlaps.in_window
         pieces = piece_table(np.arange(place.local_size), 0, held.buffer, starts, overlaps.nbytes)
         offer = overlaps.of_part(part, place.local_rank)
-        place.fetch(
-            builder, offer, pieces if is_leader else NO_PIECES, min(part.nbytes, window.nbytes)
-        )
+        longest = min(part.nbytes, window.nbytes)
+        place.fetch(builder, offer, pieces if is_leader else NO_PIECES, longest)
         if is_leader:
             _receive_from_children(builder, table, route, held)
             builder.send(route.parent, held)
@@ -192,19 +181,19 @@ def scatter(builder: Builder, layout: NodeLayout, rank: int, part_bytes: int, ro
     place = Place(layout, rank)
     table = NodeTable(layout, part_bytes)
     root_node, local_root = layout.locate(root)
-    whole = Span(SOURCE, 0, layout.size * part_bytes)
+    array = Span(SOURCE, 0, layout.size * part_bytes)
     with opening.compared(builder, place):
         if place.node != root_node:
             _scatter_on_other_node(builder, place, table, root)
             return
         if rank == root:
-            held = table.of_root(builder, whole)
-            table.sort(builder, whole, held, root_node, unpacks=False)
+            held = table.of_root(builder, array)
+            table.sort(builder, array, held, root_node, unpacks=False)
             _send_to_children(builder, table, table.route(root_node, root), held)
         ranks = layout.nodes[root_node]
-        offer = whole.elements(slice(ranks[0], ranks[-1] + 1), part_bytes)
-        own = piece_table(local_root, (rank - ranks[0]) * part_bytes, ARRAY, 0, part_bytes)
-        place.fetch(builder, offer if rank == root else offer.at(0, 0), own, offer.nbytes)
+        offer = array.elements(slice(ranks[0], ranks[-1] + 1), part_bytes)
+        pieces = piece_table(local_root, (rank - ranks[0]) * part_bytes, ARRAY, 0, part_bytes)
+        place.fetch(builder, offer if rank == root else offer.at(0, 0), pieces, offer.nbytes)
 
 
 def _scatter_on_other_node(builder: Builder, place: Place, table: NodeTable, root: int) -> None:
@@ -216,7 +205,7 @@ def _scatter_on_other_node(builder: Builder, place: Place, table: NodeTable, roo
             builder.receive(route.parent, window)
         return
     is_leader = place.local_rank == 0
-    # with children there is only one
+    # A leader with children has only one window.
     for window in _windows(Span(ARRAY, 0, table.nbytes(route.nodes))):
         held = builder.scratch("held", window.nbytes if is_leader else 0)
         if is_leader:
@@ -224,11 +213,10 @@ def _scatter_on_other_node(builder: Builder, place: Place, table: NodeTable, roo
             _send_to_children(builder, table, route, held)
         overlaps = _overlaps(window, place.local_size, part.nbytes)
         target = overlaps.of_part(part, place.local_rank)
-        own = piece_table(
-            0, overlaps.in_window[place.local_rank], ARRAY, target.start, target.nbytes
-        )
+        offset = overlaps.in_window[place.local_rank]
+        pieces = piece_table(0, offset, ARRAY, target.start, target.nbytes)
         offer_bytes = int(overlaps.nbytes.sum())
-        place.fetch(builder, held.at(0, offer_bytes if is_leader else 0), own, offer_bytes)
+        place.fetch(builder, held.at(0, offer_bytes if is_leader else 0), pieces, offer_bytes)
 
 
 def _send_to_children(builder: Builder, table: NodeTable, route: LeaderRoute, held: Span) -> None:
@@ -238,8 +226,11 @@ def _send_to_children(builder: Builder, table: NodeTable, route: LeaderRoute, he
 
 
 class _Overlaps(NamedTuple):
-    """For each rank of a node, the bytes of its part that lie in a window: where they begin in
-    both, and how many they are.
+    """For each rank of a node, the bytes of its part that lie in a window.
+
+    Attributes:
+        in_part, in_window: where they begin in the part and in the window.
+        nbytes: how many they are.
     """
 
     in_part: np.ndarray
@@ -292,23 +283,20 @@ def _reduce_block(builder: Builder, place: Place, call: Call, block: Span, turn:
     if len(place.layout.nodes) == 1:
         builder.on_node("reduce_scatter", source, call.itemsize, place.rails, 0, sums, call.divisor)
     else:
-        of_node = _fold_on_node(builder, place, source, call.itemsize, part.nbytes)
+        node_sums = _fold_on_node(builder, place, source, call.itemsize, part.nbytes)
         if rail is not None:
-            _fold_up_tree(builder, rail.ranks, place.node, root_node, call, of_node, sums)
+            _fold_up_tree(builder, rail.ranks, place.node, root_node, call, node_sums, sums)
     if place.node != root_node:
         return
+    # The root collects the parts that the other rails' ranks have folded.
     length = block.nbytes // call.itemsize
     others = [owner for owner in range(place.rails) if is_root and owner != local_root]
     parts = [block.elements(split(length, place.rails, owner), call.itemsize) for owner in others]
-    pieces = piece_table(
-        others, 0, ARRAY, [span.start for span in parts], [span.nbytes for span in parts]
-    )
-    place.fetch(
-        builder,
-        sums.at(0, 0) if is_root else sums,
-        pieces,
-        ceil_div(length, place.rails) * call.itemsize,
-    )
+    starts = [span.start for span in parts]
+    lengths = [span.nbytes for span in parts]
+    pieces = piece_table(others, 0, ARRAY, starts, lengths)
+    offer = sums.at(0, 0) if is_root else sums
+    place.fetch(builder, offer, pieces, longest=ceil_div(length, place.rails) * call.itemsize)
 
 
 def _fold_on_node(
@@ -318,9 +306,9 @@ def _fold_on_node(
     if place.local_size == 1:
         return source
     if place.local_size <= RANKS_PER_OWNER * place.rails:
-        of_node = builder.scratch("node", part_bytes)
-        builder.on_node("reduce_scatter", source, itemsize, place.rails, 0, of_node)
-        return of_node
+        node_sums = builder.scratch("node", part_bytes)
+        builder.on_node("reduce_scatter", source, itemsize, place.rails, 0, node_sums)
+        return node_sums
     copy = builder.scratch("node", source.nbytes)
     builder.copy(copy, source)
     place.on_node(builder, "allreduce", copy, itemsize)
@@ -333,7 +321,7 @@ def _fold_up_tree(
     node: int,
     root_node: int,
     call: Call,
-    own: Span,
+    local: Span,
     sums: Span,
 ) -> None:
     """Fold the children's values and this node's into `sums`, and send those to the parent."""
@@ -344,13 +332,12 @@ def _fold_up_tree(
         if child < len(ranks)
     ]
     parent = ranks[(root_node + (position - 1) // 2) % len(ranks)]
-    landings = [sums, builder.scratch("inbox", sums.nbytes)][: len(children)]
-    for child, landing in zip(children, landings, strict=True):
-        for segment in builder.segments(landing, call.itemsize):
+    inboxes = [sums, builder.scratch("inbox", sums.nbytes)][: len(children)]
+    for child, inbox in zip(children, inboxes, strict=True):
+        for segment in builder.segments(inbox, call.itemsize):
             builder.receive(child, segment)
-    for folded, *arrived in zip(
-        *(builder.segments(span, call.itemsize) for span in (own, *landings)), strict=True
-    ):
+    operands = [builder.segments(span, call.itemsize) for span in (local, *inboxes)]
+    for folded, *arrived in zip(*operands, strict=True):
         for segment in arrived:
             is_last = position == 0 and segment is arrived[-1]
             builder.fold(arrived[0], folded, segment, call.divisor if is_last else 1)

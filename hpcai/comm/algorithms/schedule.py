@@ -14,12 +14,13 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.comm import rank_lists
+from hpcai.core.integers import ceil_div, round_up
 from hpcai.core.xp import Array
 
-ARRAY, SCRATCH, SOURCE = 0, 1, 2
-"""The buffers: the caller's array, memory that the executor keeps, and the input of a call that
-does not work in place.
-"""
+# The buffers.
+ARRAY = 0  # the caller's array
+SCRATCH = 1  # memory that the executor keeps
+SOURCE = 2  # the input of an out-of-place call
 
 MAX_IN_FLIGHT = 64
 """The number of slots for messages in flight."""
@@ -45,9 +46,9 @@ class Span(NamedTuple):
 
     def elements(self, where: slice, itemsize: int) -> Span:
         """Return a slice of the span's elements."""
-        return Span(
-            self.buffer, self.start + where.start * itemsize, self.start + where.stop * itemsize
-        )
+        start = self.start + where.start * itemsize
+        stop = self.start + where.stop * itemsize
+        return Span(self.buffer, start, stop)
 
     def cut(self, parts: int, itemsize: int) -> list[Span]:
         """Cut the span's elements into parts, as `split` does."""
@@ -121,16 +122,16 @@ class Copy(NamedTuple):
 
 
 class ChunkPieces(NamedTuple):
-    """A piece of each of several chunks, by rule.
+    """A piece of each of several chunks, described by a rule.
 
-    The elements of `whole` are cut into `parts` chunks, as by `split`.
-
-    chunks: the numbers of those that have a piece.
-    offset, length: of the piece in its chunk, in elements. A piece ends with its chunk at the
-    latest.
+    Attributes:
+        array, itemsize, parts: its elements are cut into `parts` chunks, as by `split`.
+        chunks: the numbers of the chunks that have a piece.
+        offset, length: of the piece in its chunk, in elements. A piece ends with its chunk at the
+            latest.
     """
 
-    whole: Span
+    array: Span
     itemsize: int
     parts: int
     chunks: range
@@ -143,10 +144,12 @@ class Slots(NamedTuple):
 
     The slots, one after the other, are cut into cells.
 
-    span: begins with the first cell, and includes the last.
-    itemsize: of the pieces, or 4 if their 16-bit floats are widened.
-    cell_length, pitch: the elements of a cell, and from the start of one cell to the next.
-    first: the slot of the first piece.
+    Attributes:
+        span: begins with the first cell, and includes the last.
+        itemsize: of the pieces, or 4 if their 16-bit floats are widened.
+        cell_length: the elements of a cell.
+        pitch: the elements from the start of one cell to the start of the next.
+        first: the slot of the first piece.
     """
 
     span: Span
@@ -172,24 +175,21 @@ class Pack(NamedTuple):
         return len(self.pieces.chunks) * self.pieces.length * self.slots.itemsize
 
     def copies(self) -> Iterator[Copy]:
-        """Yield the copies of which it consists: a piece that spans several cells takes one for
-        each.
-        """
+        """Yield the copies of which it consists: one for each cell that a piece touches."""
         pieces = self.pieces
         slots = self.slots
         for slot, number in enumerate(pieces.chunks, slots.first):
-            chunk = split(pieces.whole.nbytes // pieces.itemsize, pieces.parts, number)
+            chunk = split(pieces.array.nbytes // pieces.itemsize, pieces.parts, number)
             start = chunk.start + pieces.offset
             stop = min(start + pieces.length, chunk.stop)
             position = slot * pieces.length
             while start < stop:
                 cell, in_cell = divmod(position, slots.cell_length)
                 length = min(stop - start, slots.cell_length - in_cell)
-                piece = pieces.whole.at(start * pieces.itemsize, length * pieces.itemsize)
-                room = slots.span.at(
-                    (cell * slots.pitch + in_cell) * slots.itemsize, length * slots.itemsize
-                )
-                yield Copy(piece, room) if self.unpacks else Copy(room, piece)
+                piece = pieces.array.at(start * pieces.itemsize, length * pieces.itemsize)
+                offset = cell * slots.pitch + in_cell
+                packed = slots.span.at(offset * slots.itemsize, length * slots.itemsize)
+                yield Copy(piece, packed) if self.unpacks else Copy(packed, piece)
                 start += length
                 position += length
 
@@ -197,14 +197,15 @@ class Pack(NamedTuple):
 class OnNode(NamedTuple):
     """A collective among the ranks of this node, which folds in their order.
 
-    kind: one of checks.NATIVE_KINDS.
-    owners: the first so many local ranks own the chunks of a reduce-scatter or an all-gather.
-    root: a local rank.
-    out, divisor: a reduce-scatter with `out` only reads the span, and writes this rank's chunk
-    there, divided by `divisor`.
-
     If the ranks of the node turn out to make different calls, DIGEST becomes 0 and later such steps
     do nothing.
+
+    Attributes:
+        kind: one of checks.NATIVE_KINDS.
+        owners: the first `owners` local ranks own the chunks of a reduce-scatter or an all-gather.
+        root: a local rank.
+        out, divisor: a reduce-scatter with `out` only reads the span, and writes this rank's chunk
+            there, divided by `divisor`.
     """
 
     kind: str
@@ -239,12 +240,14 @@ NO_PIECES = np.empty((0, len(PIECE_FIELDS)), np.int64)
 class Fetch(NamedTuple):
     """A collective on the node, in which every rank offers a span and copies pieces of any offers.
 
-    It compares as `OnNode` does.
+    It compares the ranks' calls as `OnNode` does.
 
-    pieces: from `piece_table`.
-    longest: no offer has more bytes.
-    is_short: whether the offers pass through shared segments, since the pieces are too short for a
-    system call each. The last two are equal on all ranks.
+    Attributes:
+        offer: the bytes that other ranks may copy.
+        pieces: what this rank copies, from `piece_table`.
+        longest: an upper bound on the bytes of an offer; equal on all ranks.
+        is_short: whether the offers pass through shared segments, since the pieces are too short
+            for a system call each; equal on all ranks.
     """
 
     offer: Span
@@ -288,10 +291,11 @@ class Schedule(NamedTuple):
 class Call(NamedTuple):
     """What a schedule depends on, besides the layout and the rank.
 
-    kind: one of checks.NATIVE_KINDS.
-    length, itemsize: of the array.
-    widens: whether the array has 16-bit floats that are folded as f32.
-    divisor: of a mean.
+    Attributes:
+        kind: one of checks.NATIVE_KINDS.
+        length, itemsize: of the array.
+        widens: whether the array has 16-bit floats that are folded as f32.
+        divisor: of a mean.
     """
 
     kind: str
@@ -313,15 +317,16 @@ class Call(NamedTuple):
 
 
 class Pacing(NamedTuple):
-    """How long transfers are cut for a transport.
+    """How long transfers are cut into messages for a transport.
 
     It changes no bit of a result, and must be equal on all ranks.
 
-    segment_bytes: the longest message that is folded or forwarded.
-    depth: how many segments a rank sends, and receives, ahead of the one that it folds.
-    copy_bytes: the longest message that is only stored, if that is more.
-    block_bytes: the longest block that passes through scratch memory; 0 for blocks that suit a
-    CPU's cache.
+    Attributes:
+        segment_bytes: the longest message that is folded or forwarded.
+        depth: how many segments a rank sends, and receives, ahead of the one that it folds.
+        copy_bytes: the longest message that is only stored, if that is more.
+        block_bytes: the longest block that passes through scratch memory; 0 for blocks that suit a
+            CPU's cache.
     """
 
     segment_bytes: int
@@ -356,12 +361,10 @@ class Rail(NamedTuple):
 
 
 class Builder:
-    """Collects the steps of a schedule, and derives their waits. Steps on empty spans are left out."""
+    """Collects the steps of a schedule, and inserts their waits. It drops steps on empty spans."""
 
     def __init__(self, pacing: Pacing, opens: bool = True):
-        """opens: whether the schedule compares the ranks' calls; else they have been compared
-        before it runs.
-        """
+        """opens: whether the schedule compares the ranks' calls; else that is done beforehand."""
         self.pacing = pacing
         self.opens = opens
         self._steps: list[Step] = []
@@ -373,14 +376,13 @@ class Builder:
     def scratch(self, name: object, nbytes: int) -> Span:
         """Return scratch memory.
 
-        Requests of one name share it, if it is long enough; the first one follows DIGEST.
+        Requests with the same name share it if it is long enough. The first one follows DIGEST.
         """
         region = self._regions.get(name)
         if region is None or region.nbytes < nbytes:
-            region = self._regions[name] = Span(
-                SCRATCH, self._scratch_bytes, self._scratch_bytes + nbytes
-            )
-            self._scratch_bytes += ceil_div(nbytes, CACHE_LINE) * CACHE_LINE
+            region = Span(SCRATCH, self._scratch_bytes, self._scratch_bytes + nbytes)
+            self._regions[name] = region
+            self._scratch_bytes += round_up(nbytes, CACHE_LINE)
         return region.at(0, nbytes)
 
     def send(self, peer: int, span: Span) -> None:
@@ -413,8 +415,8 @@ class Builder:
     def pack(self, pieces: ChunkPieces, slots: Slots, unpacks: bool = False) -> None:
         """Add a `Pack`."""
         if pieces.chunks and pieces.length:
-            self._before_reading(slots.span if unpacks else pieces.whole)
-            self._before_writing(pieces.whole if unpacks else slots.span)
+            self._before_reading(slots.span if unpacks else pieces.array)
+            self._before_writing(pieces.array if unpacks else slots.span)
             self._steps.append(Pack(pieces, slots, unpacks))
 
     def pack_ranks(
@@ -422,9 +424,8 @@ class Builder:
     ) -> None:
         """Add the `Pack`s for the chunks of a list of ranks, which replaces `pieces.chunks`."""
         for index, run in rank_lists.runs(ranks):
-            self.pack(
-                pieces._replace(chunks=run), slots._replace(first=slots.first + index), unpacks
-            )
+            run_slots = slots._replace(first=slots.first + index)
+            self.pack(pieces._replace(chunks=run), run_slots, unpacks)
 
     def on_node(
         self,
@@ -436,7 +437,7 @@ class Builder:
         out: Span | None = None,
         divisor: int = 1,
     ) -> None:
-        """Add an `OnNode`, after all messages have ended: MPI moves none while the rank is in it."""
+        """Add an `OnNode`, after all messages have ended: MPI makes no progress during it."""
         self.wait_for_all()
         self._steps.append(OnNode(kind, span, itemsize, owners, root, out, divisor))
 
@@ -475,9 +476,7 @@ class Builder:
         return Schedule(self._steps, self._scratch_bytes, widens)
 
     def segments(self, span: Span, itemsize: int = 1) -> list[Span]:
-        """Cut a span into messages of about equal length, each of which is folded or forwarded when
-        it arrives.
-        """
+        """Cut a span into messages of about equal length, which are folded or forwarded."""
         return span.cut(ceil_div(span.nbytes, self.pacing.segment_bytes), itemsize)
 
     def copies(self, span: Span, itemsize: int = 1) -> list[Span]:
@@ -492,16 +491,14 @@ class Builder:
         self._steps.append(message)
 
     def _before_reading(self, span: Span) -> None:
-        for message in [
-            other
-            for other in self._in_flight
-            if type(other) is Receive and span.overlaps(other.span)
-        ]:
-            self._wait(message)
+        for message in list(self._in_flight):
+            if type(message) is Receive and span.overlaps(message.span):
+                self._wait(message)
 
     def _before_writing(self, span: Span) -> None:
-        for message in [other for other in self._in_flight if span.overlaps(other.span)]:
-            self._wait(message)
+        for message in list(self._in_flight):
+            if span.overlaps(message.span):
+                self._wait(message)
 
     def _wait(self, message: Send | Receive) -> None:
         self._in_flight.remove(message)
@@ -509,14 +506,10 @@ class Builder:
         self._steps.append(Await(message.slot))
 
 
-def ceil_div(dividend: int, divisor: int) -> int:
-    """Return the quotient, rounded up."""
-    return -(-dividend // divisor)
-
-
 def split(n: int, parts: int, index: int) -> slice:
-    """Return part `index` of `range(n)`, cut into `parts` contiguous pieces whose lengths differ by
-    at most one.
+    """Return part `index` of `range(n)`, cut into `parts` slices of nearly equal length.
+
+    The lengths differ by at most one.
 
     >>> [split(10, 4, i) for i in range(4)]
     [slice(0, 2, None), slice(2, 5, None), slice(5, 7, None), slice(7, 10, None)]
@@ -525,19 +518,19 @@ def split(n: int, parts: int, index: int) -> slice:
 
 
 def pieces(n: int, parts: int, max_elements: int) -> Iterator[list[slice]]:
-    """Cut `range(n)` into pieces with an equal slice of every part: at most `max_elements`
-    elements, but at least one per part.
+    """Cut `range(n)` into pieces, each with an equal slice of every part.
 
-    Concatenated, the slices of a piece form an array whose own parts are these slices. So a
-    collective that gives each rank its part can run piece by piece.
+    A piece has at most `max_elements` elements, but at least one per part. Concatenated, the slices
+    of a piece form an array whose own parts are these slices. So a collective that gives each rank
+    its part can run piece by piece.
 
     >>> list(pieces(10, 2, 6))
     [[slice(0, 3, None), slice(5, 8, None)], [slice(3, 5, None), slice(8, 10, None)]]
     """
     step = max(1, max_elements // parts)
     chunks = [split(n, parts, i) for i in range(parts)]
-    for at in range(0, ceil_div(n, parts), step):
+    for offset in range(0, ceil_div(n, parts), step):
         yield [
-            slice(min(part.start + at, part.stop), min(part.start + at + step, part.stop))
+            slice(min(part.start + offset, part.stop), min(part.start + offset + step, part.stop))
             for part in chunks
         ]

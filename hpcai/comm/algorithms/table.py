@@ -1,4 +1,4 @@
-"""The table of algorithms between nodes, and `build`, which makes a rank's schedule by one of them."""
+"""The table of algorithms between nodes, and `build`, which makes a rank's schedule with one."""
 
 from __future__ import annotations
 
@@ -9,19 +9,26 @@ from hpcai.comm.algorithms import halving, hierarchical, opening, pairwise, ring
 from hpcai.comm.algorithms.hierarchical import Place, RailAlgorithm
 from hpcai.comm.algorithms.schedule import FABRIC, Builder, Call, Pacing, Schedule
 from hpcai.comm.layout import NodeLayout
+from hpcai.core.integers import ceil_div
 
 SHORT = "short"
-"""The algorithm whose opening carries the whole array. Only the cost model chooses it."""
+"""The algorithm that sends the whole array in the opening. Only the cost model chooses it."""
 
-RING_MESSAGE_BYTES, HALVING_RAIL_BYTES = 16 << 10, 64 << 10
-"""There are so few rails that a message of the ring, and a rail's part in halving and doubling,
-have at least so many bytes.
-"""
+RING_MESSAGE_BYTES = 16 << 10
+"""The ring uses only as many rails as keep its messages at least this long."""
+
+HALVING_RAIL_BYTES = 64 << 10
+"""Halving and doubling use only as many rails as have at least this many bytes each."""
 
 
 class WorldShape(NamedTuple):
-    """The number of nodes, of ranks on each node (0: nodes differ), of all ranks and, if nodes
-    differ, of the smallest node.
+    """A summary of a layout, for the cost model.
+
+    Attributes:
+        nodes: the number of nodes.
+        per_node: the ranks on each node; 0 if nodes differ.
+        ranks: the number of all ranks.
+        smallest: if nodes differ, the ranks on the smallest.
     """
 
     nodes: int
@@ -42,18 +49,15 @@ class WorldShape(NamedTuple):
         return self.per_node or self.smallest
 
     def layout(self) -> NodeLayout:
-        """Return a layout of this shape: the smallest node last, and the other nodes as even as
-        possible.
-        """
+        """Return a layout of this shape: the smallest node last, the others as even as possible."""
         others = self.nodes - 1
         rest = self.ranks - self.rails
-        return NodeLayout.of_sizes(
-            [*(rest // others + (node < rest % others) for node in range(others)), self.rails]
-        )
+        sizes = [ceil_div(rest - node, others) for node in range(others)]
+        return NodeLayout.of_sizes([*sizes, self.rails])
 
 
 class Algorithm(NamedTuple):
-    """A row of the table. add(builder, layout, rank, call) adds the steps that follow the opening."""
+    """A row of the table. add(builder, layout, rank, call) adds the steps after the opening."""
 
     about: str
     add: Callable[[Builder, NodeLayout, int, Call], None]
@@ -70,13 +74,13 @@ def _in_two_levels(builder: Builder, place: Place, call: Call, along: RailAlgori
 
 def rails(layout: NodeLayout, call: Call, algorithm: str) -> int:
     """Return how many ranks of each node send to other nodes."""
-    least_bytes = {
-        "hierarchical": RING_MESSAGE_BYTES * len(layout.nodes),
-        "halving_doubling": HALVING_RAIL_BYTES,
-    }
-    if algorithm not in least_bytes:
+    if algorithm == "hierarchical":
+        min_rail_bytes = RING_MESSAGE_BYTES * len(layout.nodes)
+    elif algorithm == "halving_doubling":
+        min_rail_bytes = HALVING_RAIL_BYTES
+    else:
         return 1
-    return max(1, min(layout.smallest, call.length * call.fold_itemsize // least_bytes[algorithm]))
+    return max(1, min(layout.smallest, call.length * call.fold_itemsize // min_rail_bytes))
 
 
 def _ring(builder: Builder, layout: NodeLayout, rank: int, call: Call) -> None:
@@ -84,13 +88,13 @@ def _ring(builder: Builder, layout: NodeLayout, rank: int, call: Call) -> None:
 
 
 def _hierarchical(builder: Builder, layout: NodeLayout, rank: int, call: Call) -> None:
-    _in_two_levels(builder, Place(layout, rank, rails(layout, call, "hierarchical")), call, ring)
+    place = Place(layout, rank, rails(layout, call, "hierarchical"))
+    _in_two_levels(builder, place, call, ring)
 
 
 def _halving(builder: Builder, layout: NodeLayout, rank: int, call: Call) -> None:
-    _in_two_levels(
-        builder, Place(layout, rank, rails(layout, call, "halving_doubling")), call, halving
-    )
+    place = Place(layout, rank, rails(layout, call, "halving_doubling"))
+    _in_two_levels(builder, place, call, halving)
 
 
 def _nothing(builder: Builder, layout: NodeLayout, rank: int, call: Call) -> None:
@@ -117,7 +121,7 @@ ALGORITHMS = {
 }
 """The algorithms that a call can name."""
 
-_CARRIED = {
+_IN_OPENING = {
     "allreduce": opening.reduce,
     "reduce_scatter": opening.reduce,
     "allgather": opening.allgather,
@@ -136,7 +140,7 @@ def build(
 ) -> Schedule:
     """Return a rank's schedule.
 
-    On a single node the named algorithms take each rank for a node of its own.
+    On a single node the named algorithms treat each rank as a node of its own.
 
     opens: as for `Builder`.
 
@@ -150,11 +154,10 @@ def build(
         opening.agree(builder, place)
     elif algorithm == SHORT:
         assert len(layout.nodes) > 1
-        assert opening.carried_bytes(call, layout.size) <= opening.SHORT_BYTES
-        _CARRIED[call.kind](builder, place, call)
+        assert opening.payload_bytes(call, layout.size) <= opening.SHORT_BYTES
+        _IN_OPENING[call.kind](builder, place, call)
     else:
         opening.agree(builder, place)
-        ALGORITHMS[algorithm].add(
-            builder, layout if len(layout.nodes) > 1 else layout.flat, rank, call
-        )
+        nodes = layout if len(layout.nodes) > 1 else layout.flat
+        ALGORITHMS[algorithm].add(builder, nodes, rank, call)
     return builder.finish(call.widens)

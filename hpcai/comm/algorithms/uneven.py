@@ -34,9 +34,7 @@ from hpcai.comm.layout import NodeLayout
 from hpcai.core.xp import Array
 
 RING_NODE_BYTES = 160 << 10
-"""From so many bytes on the average node, an all-gather takes the ring: each step then outlasts its
-latency.
-"""
+"""From this many bytes per node, an all-gather uses the ring: each step outlasts its latency."""
 
 NOBODY = -1
 """Fills the table of served ranks where a node has too few."""
@@ -48,53 +46,49 @@ def bounds_of(lengths: Array | Sequence[int]) -> list[int]:
     >>> bounds_of([2, 0, 3])
     [0, 2, 2, 5]
     """
-    return [
-        0,
-        *itertools.accumulate(lengths.tolist() if isinstance(lengths, np.ndarray) else lengths),
-    ]
+    if isinstance(lengths, np.ndarray):
+        lengths = lengths.tolist()
+    return [0, *itertools.accumulate(lengths)]
 
 
 def allgatherv(builder: Builder, layout: NodeLayout, rank: int, lengths: Array) -> None:
     """Give all ranks every rank's source, in the order of the ranks. lengths: the bytes of each."""
     place = Place(layout, rank)
     bounds = bounds_of(lengths)
-    whole = Span(ARRAY, 0, bounds[-1])
-    own = Span(SOURCE, 0, int(lengths[rank]))
+    result = Span(ARRAY, 0, bounds[-1])
+    source = Span(SOURCE, 0, int(lengths[rank]))
     with opening.compared(builder, place):
         if layout.size == 2:  # a source is sent faster than a copy that was just written
             other = 1 - rank
-            _exchange(builder, {other: Span(ARRAY, bounds[other], bounds[other + 1])}, {other: own})
-            builder.copy(whole.at(bounds[rank], own.nbytes), own)
+            _exchange(
+                builder, {other: Span(ARRAY, bounds[other], bounds[other + 1])}, {other: source}
+            )
+            builder.copy(result.at(bounds[rank], source.nbytes), source)
         else:
             _allgather_by_leaders(builder, place, lengths, bounds)
-            place.on_node(builder, "broadcast", whole)
+            place.on_node(builder, "broadcast", result)
 
 
 def _allgather_by_leaders(
     builder: Builder, place: Place, lengths: Array, bounds: list[int]
 ) -> None:
     layout = place.layout
-    own = Span(SOURCE, 0, int(lengths[place.rank]))
+    source = Span(SOURCE, 0, int(lengths[place.rank]))
     on_node = lengths[rank_lists.as_array(layout.nodes[place.node])]
     rail = place.rail
     if rail is None:
-        place.fetch(builder, own, NO_PIECES, int(on_node.max()))
+        place.fetch(builder, source, NO_PIECES, int(on_node.max()))
         return
-    whole = Span(ARRAY, 0, bounds[-1])
-    table = whole if layout.is_in_blocks else builder.scratch("table", whole.nbytes)
-    chunks = _adjacent(
-        table, [int(lengths[rank_lists.as_array(ranks)].sum()) for ranks in layout.nodes]
-    )
+    result = Span(ARRAY, 0, bounds[-1])
+    table = result if layout.is_in_blocks else builder.scratch("table", result.nbytes)
+    node_bytes = [int(lengths[rank_lists.as_array(ranks)].sum()) for ranks in layout.nodes]
+    chunks = _adjacent(table, node_bytes)
     starts = chunks[place.node].start + on_node.cumsum() - on_node
-    place.fetch(
-        builder,
-        own,
-        piece_table(np.arange(place.local_size), 0, table.buffer, starts, on_node),
-        int(on_node.max()),
-    )
-    along = ring if whole.nbytes >= RING_NODE_BYTES * rail.size else halving
-    along.allgather(builder, rail, Call("allgather", whole.nbytes), chunks)
-    if table != whole:
+    pieces = piece_table(np.arange(place.local_size), 0, table.buffer, starts, on_node)
+    place.fetch(builder, source, pieces, int(on_node.max()))
+    along = ring if result.nbytes >= RING_NODE_BYTES * rail.size else halving
+    along.allgather(builder, rail, Call("allgather", result.nbytes), chunks)
+    if table != result:
         for ranks, chunk in zip(layout.nodes, chunks, strict=True):
             _sort_by_rank(builder, chunk, ranks, bounds)
 
@@ -102,10 +96,11 @@ def _allgather_by_leaders(
 class Counts(NamedTuple):
     """What a rank knows of an all-to-all when the counts have been exchanged, in bytes.
 
-    received: from each rank.
-    offsets, lengths: of the part that each local rank (row) has for each rank that this rank serves
-    (column).
-    longest: the longest source on this node.
+    Attributes:
+        received: from each rank.
+        offsets, lengths: of the part that each local rank (row) has for each rank that this rank
+            serves (column).
+        longest: the longest source on this node.
     """
 
     received: Array
@@ -122,11 +117,10 @@ def served_ranks(layout: NodeLayout, local_size: int) -> Array:
     [[0, 2, 4], [1, 3, -1]]
     """
     padding = np.full(local_size, NOBODY, np.intc)
-    padded = [
-        part
-        for ranks in layout.nodes
-        for part in (rank_lists.as_array(ranks), padding[: -len(ranks) % local_size])
-    ]
+    padded = []
+    for ranks in layout.nodes:
+        missing = -len(ranks) % local_size
+        padded += [rank_lists.as_array(ranks), padding[:missing]]
     return np.concatenate(padded).reshape(-1, local_size).T
 
 
@@ -138,52 +132,46 @@ def alltoallv(
     source = Span(SOURCE, 0, source_bytes)
     bounds = bounds_of(counts.received)
     served = served_ranks(layout, place.local_size)[place.local_rank].tolist()
-    own_column = served.index(rank)
+    local_column = served.index(rank)
     with opening.compared(builder, place):
         if place.local_size == 1:
             messages = list(map(source.at, counts.offsets[0].tolist(), counts.lengths[0].tolist()))
         else:
-            messages = _collect(builder, place, source, counts, own_column, bounds)
-        _exchange_with_nodes(
-            builder, place, dict(zip(served, messages, strict=True)), counts.received, bounds
-        )
+            messages = _collect(builder, place, source, counts, local_column, bounds)
+        by_rank = dict(zip(served, messages, strict=True))
+        _exchange_with_nodes(builder, place, by_rank, counts.received, bounds)
         if place.local_size == 1:
-            builder.copy(Span(ARRAY, bounds[rank], bounds[rank + 1]), messages[own_column])
+            builder.copy(Span(ARRAY, bounds[rank], bounds[rank + 1]), messages[local_column])
 
 
 def _collect(
-    builder: Builder, place: Place, source: Span, counts: Counts, own_column: int, bounds: list[int]
+    builder: Builder,
+    place: Place,
+    source: Span,
+    counts: Counts,
+    local_column: int,
+    bounds: list[int],
 ) -> list[Span]:
-    """Fetch this rank's parts from its node, and make the message for each other rank that it
-    serves.
-    """
+    """Fetch this rank's parts from its node, and make the messages for the others it serves."""
     forwarded = counts.lengths.copy()
-    forwarded[:, own_column] = 0
+    forwarded[:, local_column] = 0
     outbox = builder.scratch("outgoing", int(forwarded.sum()))
     by_column = forwarded.T.reshape(-1)
     starts = (outbox.start + by_column.cumsum() - by_column).reshape(-1, place.local_size).T
-    starts[:, own_column] = [bounds[rank] for rank in place.layout.nodes[place.node]]
+    starts[:, local_column] = [bounds[rank] for rank in place.layout.nodes[place.node]]
     buffers = np.full(forwarded.shape[1], SCRATCH)
-    buffers[own_column] = ARRAY
-    pieces = piece_table(
-        np.arange(place.local_size)[:, None], counts.offsets, buffers, starts, counts.lengths
-    )
-    place.fetch(
-        builder,
-        source,
-        _from_own_on(pieces, place.local_rank),
-        counts.longest,
-        parts=place.layout.size,
-    )
+    buffers[local_column] = ARRAY
+    local_ranks = np.arange(place.local_size)[:, None]
+    pieces = piece_table(local_ranks, counts.offsets, buffers, starts, counts.lengths)
+    pieces = _rotate_pieces(pieces, place.local_rank)
+    place.fetch(builder, source, pieces, counts.longest, parts=place.layout.size)
     return _adjacent(outbox, forwarded.sum(0).tolist())
 
 
 def _exchange_with_nodes(
     builder: Builder, place: Place, messages: dict[int, Span], received: Array, bounds: list[int]
 ) -> None:
-    """At step s, send to the node s places to the right and receive from the node s places to the
-    left.
-    """
+    """At step s, send to the node s places to the right, and receive from s places to the left."""
     layout = place.layout
     nodes = layout.nodes
     if layout.is_in_blocks:
@@ -208,12 +196,11 @@ def _exchange(builder: Builder, incoming: dict[int, Span], outgoing: dict[int, S
 
     Their segments take turns, or receives could use up all slots on both sides.
     """
-    turns = [
-        (number, is_sent, peer, segment)
-        for is_sent, spans in enumerate((incoming, outgoing))
-        for peer, span in spans.items()
-        for number, segment in enumerate(builder.copies(span))
-    ]
+    turns = []
+    for is_sent, spans in ((False, incoming), (True, outgoing)):
+        for peer, span in spans.items():
+            for number, segment in enumerate(builder.copies(span)):
+                turns.append((number, is_sent, peer, segment))
     for _, is_sent, peer, segment in sorted(turns):
         if is_sent:
             builder.send(peer, segment)
@@ -224,9 +211,8 @@ def _exchange(builder: Builder, incoming: dict[int, Span], outgoing: dict[int, S
 def _sort_by_rank(builder: Builder, of_node: Span, ranks: Sequence[int], bounds: list[int]) -> None:
     """Copy the adjacent parts of a node's ranks to their places in the array."""
     targets = [Span(ARRAY, bounds[rank], bounds[rank + 1]) for rank in ranks]
-    for target, part in zip(
-        targets, _adjacent(of_node, [target.nbytes for target in targets]), strict=True
-    ):
+    parts = _adjacent(of_node, [target.nbytes for target in targets])
+    for target, part in zip(targets, parts, strict=True):
         builder.copy(target, part)
 
 
@@ -237,9 +223,10 @@ def _adjacent(span: Span, lengths: Sequence[int]) -> list[Span]:
     ]
 
 
-def _from_own_on(pieces: Array, local_rank: int) -> Array:
-    """Reorder pieces that are sorted by rank, so that the ranks of a node do not all read from the
-    same rank at once.
+def _rotate_pieces(pieces: Array, local_rank: int) -> Array:
+    """Rotate pieces that are sorted by rank to start at this rank.
+
+    Otherwise the ranks of a node would all read from the same rank at once.
     """
     first = pieces[:, 0].searchsorted(local_rank)
     return np.concatenate((pieces[first:], pieces[:first]))

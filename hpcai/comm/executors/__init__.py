@@ -1,3 +1,5 @@
-"""Executors run schedules (algorithms/schedule.py): native.py over MPI without Python between the
-steps, python.py anywhere.
+"""Executors, which run schedules (algorithms/schedule.py).
+
+native.py runs them over MPI without Python between the steps, python.py on any transport, and
+gpu.py on GPU arrays.
 """

@@ -1,5 +1,4 @@
-"""The GPU executor: folds and copies are kernels on the current stream, and messages leave from GPU
-memory.
+"""The GPU executor: folds and copies are kernels, and messages are sent from GPU memory.
 
 A CUDA-aware MPI gets device addresses. Any other transport gets pinned memory, segment by segment.
 The ranks have compared their calls in host memory before, so these schedules have no opening. They
@@ -64,10 +63,13 @@ class GpuExecutor:
         takes_gpus: bool,
         last_event: Any,
     ):
-        """node: runs the `OnNode` steps. takes_gpus: whether the transport gets device addresses.
+        """Make an executor.
 
-        last_event: the caller records it after each call, and makes the stream of the next call
-        wait for it.
+        Args:
+            node: runs the `OnNode` steps.
+            takes_gpus: whether the transport accepts device addresses.
+            last_event: the caller records it after each call, and makes the stream of the next
+                call wait for it.
         """
         self._transport = transport
         self._xp = xp
@@ -83,14 +85,13 @@ class GpuExecutor:
     def program(self, key: Hashable, build: Callable[[], Schedule]) -> GpuProgram:
         """Return the program of this key.
 
-        At its first use, build its schedule, and see that the scratch memory suffices.
+        On first use this builds its schedule, and grows the scratch memory if necessary.
         """
         if key in self._programs:
             return self._programs[key]
         lengths = [len(kept.actions) for kept in self._programs.values()]
-        if len(lengths) >= MAX_ROUTINES or sum(lengths) > max(
-            MAX_STEPS, LONG_ROUTINES * max(lengths, default=0)
-        ):
+        max_actions = max(MAX_STEPS, LONG_ROUTINES * max(lengths, default=0))
+        if len(lengths) >= MAX_ROUTINES or sum(lengths) > max_actions:
             streams.keep_until(self._last_event, list(self._programs.values()))
             self._programs.clear()
         schedule = build()
@@ -102,7 +103,8 @@ class GpuExecutor:
             # its pool may be that of another stream
             streams.keep_until(self._last_event, self._scratch[:])
             self._scratch[:] = [self._xp.empty(schedule.scratch_bytes, np.uint8)]
-        program = self._programs[key] = GpuProgram(actions, schedule.widens)
+        program = GpuProgram(actions, schedule.widens)
+        self._programs[key] = program
         return program
 
     def run(self, program: GpuProgram, x: Array, dtype: np.dtype, op: str, activity: str) -> None:
@@ -110,8 +112,9 @@ class GpuExecutor:
 
         When it returns, all messages have ended, and the rest is queued on the stream.
 
-        dtype, op: of the values that are folded.
-        activity: names the call in errors.
+        Args:
+            dtype, op: of the values that are folded.
+            activity: names the call in errors.
         """
         transport = self._transport
         xp = self._xp
@@ -133,24 +136,26 @@ class GpuExecutor:
         for action in program.actions:
             match action:
                 case Send(slot, peer, span):
-                    sent = (
-                        on_device(span)
-                        if staging is None
-                        else staging.download(at(span), span.nbytes, activity)
-                    )
+                    if staging is None:
+                        sent = on_device(span)
+                    else:
+                        sent = staging.download(at(span), span.nbytes, activity)
                     in_flight[slot] = transport.send(sent, peer, LANE)
                 case Receive(slot, peer, span):
-                    room = on_device(span) if staging is None else staging.room(slot, span.nbytes)
-                    in_flight[slot] = transport.receive(room, peer, LANE)
+                    if staging is None:
+                        buffer = on_device(span)
+                    else:
+                        buffer = staging.receive_buffer(slot, span.nbytes)
+                    in_flight[slot] = transport.receive(buffer, peer, LANE)
                 case Await(slot):
                     in_flight.pop(slot).wait()
                 case Record():
-                    events.append(
-                        self._idle_events.pop()
-                        if self._idle_events
-                        else xp.cuda.Event(disable_timing=True)
-                    )
-                    events[-1].record()
+                    if self._idle_events:
+                        event = self._idle_events.pop()
+                    else:
+                        event = xp.cuda.Event(disable_timing=True)
+                    events.append(event)
+                    event.record()
                 case AwaitGpu():
                     streams.synchronize(events[0], transport, activity)
                     self._idle_events.append(events.popleft())
@@ -164,14 +169,8 @@ class GpuExecutor:
                 case Copy(out, source) if out.nbytes == source.nbytes:
                     memory.copy(xp, at(out), at(source), out.nbytes)
                 case Copy(out, source):
-                    kernels.cast(
-                        x,
-                        at(out),
-                        at(source),
-                        min(out.nbytes, source.nbytes) // 2,
-                        gpu_plan.cast_of(action),
-                        dtype,
-                    )
+                    count = min(out.nbytes, source.nbytes) // 2  # of 16-bit floats
+                    kernels.cast(x, at(out), at(source), count, gpu_plan.cast_of(action), dtype)
                 case Copies(out, source, spans, longest, cast):
                     kernels.copy_spans(
                         spans, bases[out.buffer], bases[source.buffer], longest, cast, dtype

@@ -1,5 +1,4 @@
-"""Turns a schedule into what the GPU executor does: it joins `Pack`s, and derives the host's waits
-for the GPU.
+"""Turns a schedule into GPU actions: it joins `Pack`s, and inserts the host's waits for the GPU.
 
 Folds, copies and the collectives of a node are queued on one stream, in order. MPI knows nothing of
 streams. So before a message starts, the host waits for the last queued step that touches its bytes,
@@ -31,11 +30,12 @@ from hpcai.comm.algorithms.schedule import (
 class Copies(NamedTuple):
     """Copies from one buffer to one buffer that do not depend on each other, for one kernel.
 
-    out, source: include all that they write and read.
-    spans: (count, 3) int64: a copy's offset in the buffer of `out`, its offset in that of `source`,
-    and its bytes there.
-    longest: the most bytes of a copy.
-    cast: as `cast_of` returns it.
+    Attributes:
+        out, source: spans that include all that they write and read.
+        spans: (count, 3) int64: a copy's offset in the buffer of `out`, its offset in that of
+            `source`, and its bytes there.
+        longest: the bytes of the longest copy.
+        cast: as `cast_of` returns it.
     """
 
     out: Span
@@ -81,7 +81,8 @@ def plan(steps: Iterable[Step], is_staged: bool) -> list[Action]:
     is_staged: messages pass through pinned memory.
 
     >>> first, second = Span(ARRAY, 0, 8), Span(ARRAY, 8, 16)
-    >>> steps = [Fold(first, first, first, 1), Fold(second, second, second, 1), Send(0, 1, first), Await(0)]
+    >>> steps = [Fold(first, first, first, 1), Fold(second, second, second, 1)]
+    >>> steps += [Send(0, 1, first), Await(0)]
     >>> [type(action).__name__ for action in plan(steps, is_staged=False)]
     ['Fold', 'Record', 'Fold', 'AwaitGpu', 'Send', 'Await']
     """
@@ -90,9 +91,7 @@ def plan(steps: Iterable[Step], is_staged: bool) -> list[Action]:
 
 
 def cast_of(copy: Copy) -> str:
-    """Return "widen" or "narrow" if a copy converts between 16-bit floats and f32; else an empty
-    string.
-    """
+    """Return "widen" or "narrow" if a copy converts between 16-bit floats and f32; else ''."""
     if copy.out.nbytes == copy.source.nbytes:
         return ""
     return "widen" if copy.out.nbytes > copy.source.nbytes else "narrow"
@@ -112,12 +111,11 @@ class _Batch:
 
     def absorb(self, later: _Batch) -> bool:
         """Add the copies of a later batch if one kernel can do both. Return whether it can."""
-        is_alike = (self.out.buffer, self.source.buffer, self.cast) == (
-            later.out.buffer,
-            later.source.buffer,
-            later.cast,
-        )
-        if not is_alike or later.source.overlaps(self.out) or later.out.overlaps(self.source):
+        same_out = self.out.buffer == later.out.buffer
+        same_source = self.source.buffer == later.source.buffer
+        if not (same_out and same_source and self.cast == later.cast):
+            return False
+        if later.source.overlaps(self.out) or later.out.overlaps(self.source):
             return False
         self.copies += later.copies
         self.out = _hull([self.out, later.out])
@@ -128,16 +126,16 @@ class _Batch:
         """Return the action that does all copies."""
         if len(self.copies) == 1:
             return self.copies[0]
-        spans = np.array(
-            [(out.start, source.start, source.nbytes) for out, source in self.copies], np.int64
-        )
-        return Copies(self.out, self.source, spans, int(spans[:, 2].max()), self.cast)
+        rows = [(out.start, source.start, source.nbytes) for out, source in self.copies]
+        longest = max(copy.source.nbytes for copy in self.copies)
+        return Copies(self.out, self.source, np.array(rows, np.int64), int(longest), self.cast)
 
 
 def _hull(spans: Sequence[Span]) -> Span:
-    return Span(
-        spans[0].buffer, min(span.start for span in spans), max(span.stop for span in spans)
-    )
+    """Return the smallest span that includes all these spans of one buffer."""
+    start = min(span.start for span in spans)
+    stop = max(span.stop for span in spans)
+    return Span(spans[0].buffer, start, stop)
 
 
 def _join_packs(steps: Iterable[Step]) -> Iterator[Action]:
@@ -148,10 +146,14 @@ def _join_packs(steps: Iterable[Step]) -> Iterator[Action]:
     batch = None
     for step in steps:
         if isinstance(step, Pack):
-            later = _Batch(copies) if (copies := list(step.copies())) else None
-            if later is not None and (batch is None or not batch.absorb(later)):
-                if batch is not None:
-                    yield batch.action()
+            copies = list(step.copies())
+            if not copies:
+                continue
+            later = _Batch(copies)
+            if batch is None:
+                batch = later
+            elif not batch.absorb(later):
+                yield batch.action()
                 batch = later
             continue
         if batch is not None and not isinstance(step, Await):
@@ -174,6 +176,7 @@ def _with_uploads(actions: Iterable[Action]) -> Iterator[Action]:
 
 
 def _with_waits(unordered: Iterable[Action], is_staged: bool) -> list[Action]:
+    """Insert an `AwaitGpu` before each message that needs queued work, and a `Record` after it."""
     actions: list[Action] = []
     queued = [_Access(0, (), EVERYTHING)]  # the work that the host has not waited for
     records = set()

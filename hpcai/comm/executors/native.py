@@ -1,8 +1,7 @@
-"""The native executor (kernels/cpu/network), which calls MPI's point-to-point functions itself and
-runs without the GIL.
+"""The native executor (kernels/cpu/network), which calls MPI itself and runs without the GIL.
 
-Its waits advance the program's own messages, run signal handlers, keep the timeout, and leave the
-core to a thread that computes.
+Its waits advance the program's own messages, run signal handlers, enforce the timeout, and yield
+the core to a thread that computes.
 """
 
 from __future__ import annotations
@@ -138,14 +137,16 @@ class NativeExecutor:
         MPI = transport.MPI
         functions = abi.functions(MPI)
         assert functions is not None
+        members = [] if transport.members == range(transport.size) else list(transport.members)
+        is_oversubscribed = launch().local_size > host.node_cores()
         self.native = native.kernels().Executor(
             [*functions, transport.comm.handle, MPI.BYTE.handle],
             abi.handle_bytes(MPI),
             transport.first_tag + LANE,
             transport.size,
-            [] if transport.members == range(transport.size) else list(transport.members),
+            members,
             None if node is None else node.native,
-            launch().local_size > host.node_cores(),
+            is_oversubscribed,
             host.has_spare_core(),
         )
         self.native.timeout_s = transport.timeout_s
@@ -167,12 +168,12 @@ class NativeExecutor:
         """Keep the routine of the call with this digest."""
         rows, rules, _ = _tables(routine)
         self.native.add(
-            digest, rows, rules, *_numbers(routine), routine.has_fast_path, int(routine.link)
+            digest, rows, rules, *_routine_codes(routine), routine.has_fast_path, int(routine.link)
         )
 
     def compile(self, routine: Routine) -> Any:
         """Return what `run_compiled` takes. The caller keeps it."""
-        return self.native.compile(*_tables(routine), *_numbers(routine))
+        return self.native.compile(*_tables(routine), *_routine_codes(routine))
 
     def run_compiled(self, routine: Any, digest: int, x: Array, source: Array, name: str) -> int:
         """Run a routine on two arrays in C order. Return DONE, MISMATCH or NESTED."""
@@ -249,14 +250,16 @@ def _tables(routine: Routine) -> tuple[bytes, bytes, bytes]:
             rows.append(Row(PACK, slot=len(rules)))
             rules.append(_rule(step))
         elif isinstance(step, Fetch):
-            offer = Row(
+            row = Row(
                 FETCH,
                 _place(step.offer),
                 right=step.longest,
                 nbytes=step.offer.nbytes,
+                slot=piece_count,
                 kind=step.is_short,
+                owners=len(step.pieces),
             )
-            rows.append(offer._replace(slot=piece_count, owners=len(step.pieces)))
+            rows.append(row)
             pieces.append(step.pieces.tobytes())
             piece_count += len(step.pieces)
         else:
@@ -268,7 +271,7 @@ def _as_integers(table: Iterable[tuple[int, ...]]) -> bytes:
     return array("q", itertools.chain.from_iterable(table)).tobytes()
 
 
-def _numbers(routine: Routine) -> tuple[int, int, int, int]:
+def _routine_codes(routine: Routine) -> tuple[int, int, int, int]:
     """Return a routine's scratch bytes, and the numbers of its two dtypes and of its operation."""
     array_type = FOLD_CODES.get(routine.dtype, checks.BYTES)
     fold_type = FOLD_CODES.get(routine.fold_dtype, checks.BYTES)
@@ -276,14 +279,17 @@ def _numbers(routine: Routine) -> tuple[int, int, int, int]:
 
 
 def _place(span: Span) -> int:
-    return -1 - span.start if span.buffer == SOURCE else 2 * span.start + span.buffer
+    """Encode a span's buffer and start as one integer, as the kernels decode it."""
+    if span.buffer == SOURCE:
+        return -1 - span.start
+    return 2 * span.start + span.buffer
 
 
 def _rule(step: Pack) -> PackRule:
     pieces, slots, unpacks = step
     return PackRule(
-        whole=_place(pieces.whole),
-        elements=pieces.whole.nbytes // pieces.itemsize,
+        whole=_place(pieces.array),
+        elements=pieces.array.nbytes // pieces.itemsize,
         itemsize=pieces.itemsize,
         parts=pieces.parts,
         first_chunk=pieces.chunks.start,
@@ -311,10 +317,8 @@ def _row(step: Send | Receive | Await | Fold | Copy | OnNode | Compare | Check) 
         case Fold(out, left, right, divisor):
             return Row(FOLD, _place(out), _place(left), _place(right), out.nbytes, divisor=divisor)
         case Copy(out, source):
-            action = {source.nbytes: COPY, 2 * source.nbytes: WIDEN, source.nbytes / 2: NARROW}[
-                out.nbytes
-            ]
-            return Row(action, _place(out), _place(source), nbytes=out.nbytes)
+            action = {source.nbytes: COPY, 2 * source.nbytes: WIDEN, source.nbytes / 2: NARROW}
+            return Row(action[out.nbytes], _place(out), _place(source), nbytes=out.nbytes)
         case OnNode(kind, span, itemsize, owners, root, written, divisor):
             number = checks.NATIVE_KINDS.index(kind)
             row = Row(
@@ -326,11 +330,9 @@ def _row(step: Send | Receive | Await | Fold | Copy | OnNode | Compare | Check) 
                 itemsize=itemsize,
                 owners=owners,
             )
-            return (
-                row
-                if written is None
-                else row._replace(slot=1, left=_place(written), divisor=divisor)
-            )
+            if written is None:
+                return row
+            return row._replace(slot=1, left=_place(written), divisor=divisor)
         case Compare(span):
             return Row(COMPARE, _place(span))
         case Check():

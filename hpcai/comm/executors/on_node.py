@@ -1,6 +1,4 @@
-"""The Python executor's steps among the ranks of a node: in shared memory, or by messages with
-equal bytes.
-"""
+"""The Python executor's steps on a node: in shared memory, or by messages with the same result."""
 
 from __future__ import annotations
 
@@ -33,13 +31,12 @@ def in_memory(
             native.address(x), x.nbytes, step.longest, step.is_short, *pieces, addresses, key
         )
     else:
-        codes = (
-            checks.NATIVE_KINDS.index(step.kind),
-            FOLD_CODES.get(x.dtype, checks.BYTES),
-            checks.FOLD_NUMBERS[op],
-        )
+        kind = checks.NATIVE_KINDS.index(step.kind)
+        dtype = FOLD_CODES.get(x.dtype, checks.BYTES)
         out = 0 if step.out is None else native.address(buffers[step.out.buffer]) + step.out.start
-        status = node.native.collective(*codes, step.divisor, step.root, x, key, step.owners, out)
+        status = node.native.collective(
+            kind, dtype, checks.FOLD_NUMBERS[op], step.divisor, step.root, x, key, step.owners, out
+        )
     if status not in (DONE, MISMATCH):
         node.raise_failure(status, "a collective")
     return bool(status == DONE)
@@ -48,7 +45,7 @@ def in_memory(
 def by_messages(
     node: Transport, step: OnNode | Fetch, x: Array, op: str, digest: int, buffers: Sequence[Array]
 ) -> bool:
-    """Run the step by messages between the node's ranks. Return False if they make different calls."""
+    """Run the step by messages among the node's ranks. Return False if their calls differ."""
     if not node.agree(divmod(digest, 1 << 32)):
         return False
     if isinstance(step, Fetch):
@@ -71,16 +68,13 @@ def by_messages(
     elif step.kind == "broadcast":
         _transfer(node, {}, {step.root: x})
     elif step.kind == "alltoall":
-        _transfer(
-            node,
-            {rank: chunks[rank].copy() for rank in others},
-            {rank: chunks[rank] for rank in others},
-        )
+        outgoing = {rank: chunks[rank].copy() for rank in others}
+        _transfer(node, outgoing, {rank: chunks[rank] for rank in others})
     return True
 
 
 def _fetch(node: Transport, pieces: Array, offer: Array, buffers: Sequence[Array]) -> None:
-    """Ask each rank for the pieces of its offer, and get them joined."""
+    """Ask each rank for the pieces of its offer, and answer the other ranks' requests."""
     for step in range(node.size):
         source = (node.rank + step) % node.size
         asker = (node.rank - step) % node.size
@@ -98,12 +92,12 @@ def _reduce_scatter(node: Transport, chunks: list[Array], op: str) -> None:
     if node.rank >= len(chunks):
         _transfer(node, outgoing, {})
         return
-    own = chunks[node.rank]
-    operands = np.tile(own, (node.size, 1))
+    local = chunks[node.rank]
+    operands = np.tile(local, (node.size, 1))
     _transfer(node, outgoing, {rank: row for rank, row in enumerate(operands) if rank != node.rank})
-    own[...] = operands[0]
+    local[...] = operands[0]
     for operand in operands[1:]:
-        fold(own, own, operand, op)
+        fold(local, local, operand, op)
 
 
 def _transfer(node: Transport, outgoing: dict[int, Array], incoming: dict[int, Array]) -> None:
@@ -112,9 +106,7 @@ def _transfer(node: Transport, outgoing: dict[int, Array], incoming: dict[int, A
     for start, arrays in ((node.receive, incoming), (node.send, outgoing)):
         for peer, x in arrays.items():
             raw = x.view(np.uint8)
-            messages += [
-                start(raw[at : at + MESSAGE_BYTES], peer, LANE)
-                for at in range(0, raw.size, MESSAGE_BYTES)
-            ]
+            for offset in range(0, raw.size, MESSAGE_BYTES):
+                messages.append(start(raw[offset : offset + MESSAGE_BYTES], peer, LANE))
     for message in messages:
         message.wait()

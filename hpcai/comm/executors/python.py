@@ -1,7 +1,7 @@
-"""The Python executor: the reference, and the executor of thread ranks, TLS, unknown MPIs and
-installations without kernels.
+"""The Python executor, which is the reference for the native one.
 
-It sends the same messages as the native executor, and gives the same bytes.
+It serves thread ranks, TLS, unknown MPI libraries and installations without kernels. It sends the
+same messages as the native executor, and gives the same bytes.
 """
 
 from __future__ import annotations
@@ -40,12 +40,14 @@ from hpcai.ops.reference import layers
 LANE = 0
 """The transport's lane for all messages of schedules."""
 
-MAX_ROUTINES, MAX_STEPS = 1024, 1 << 16
-"""Beyond so many routines or steps, the kept routines are dropped."""
+# Beyond this many routines, or steps in all, the cache of routines is cleared.
+MAX_ROUTINES = 1024
+MAX_STEPS = 1 << 16
 
 LONG_ROUTINES = 64
-"""So many are kept however long they are: on many nodes a training step would otherwise build its
-schedules again each time.
+"""This many routines are cached however long they are.
+
+On many nodes a training step would otherwise rebuild its schedules each time.
 """
 
 BITWISE_UFUNCS = {"band": np.bitwise_and, "bor": np.bitwise_or, "bxor": np.bitwise_xor}
@@ -53,15 +55,15 @@ BITWISE_UFUNCS = {"band": np.bitwise_and, "bor": np.bitwise_or, "bxor": np.bitwi
 NO_BYTES = np.empty(0, np.uint8)
 
 NodeCollective = Callable[[OnNode | Fetch, Array, str, int, Sequence[Array]], bool]
-"""Runs a step on its elements or its offer, with an operation, the call's digest, and the bytes of
-all buffers.
+"""Runs a step among the ranks of a node, and returns False if their calls differ.
 
-Returns False if the node's ranks differ.
+Its arguments are the step, its elements or its offer, the operation, the call's digest, and the
+bytes of all buffers.
 """
 
 
 class LinkKind(IntEnum):
-    """What carries a schedule's messages after its `Check` (see links.py).
+    """How a schedule's messages travel after its `Check` (see links.py).
 
     Openings always travel in plain messages.
     """
@@ -118,9 +120,8 @@ class PythonExecutor:
 
     def add(self, digest: int, routine: Routine) -> None:
         """Keep the routine of the call with this digest."""
-        if len(self._routines) >= MAX_ROUTINES or self._kept_steps > max(
-            MAX_STEPS, LONG_ROUTINES * self._longest
-        ):
+        max_steps = max(MAX_STEPS, LONG_ROUTINES * self._longest)
+        if len(self._routines) >= MAX_ROUTINES or self._kept_steps > max_steps:
             self._routines.clear()
             self._kept_steps = 0
             self._longest = 0
@@ -149,7 +150,8 @@ class PythonExecutor:
 
         Return DONE, MISMATCH, or NOT_HERE if there is no such routine.
         """
-        if (routine := self._routines.get(digest)) is None:
+        routine = self._routines.get(digest)
+        if routine is None:
             return NOT_HERE
         return self._run(routine, digest, x.view(np.uint8) if x.nbytes else x)
 
@@ -161,8 +163,8 @@ class PythonExecutor:
         def memory(span: Span) -> Array:
             return buffers[span.buffer][span.start : span.stop]
 
-        own_digest = memory(DIGEST).view(np.uint64)
-        own_digest[0] = digest
+        local_digest = memory(DIGEST).view(np.uint64)
+        local_digest[0] = digest
         in_flight: dict[int, Pending] = {}
         is_checked = False
         node_agrees = True
@@ -194,27 +196,23 @@ class PythonExecutor:
                         _copy(memory(out), memory(source), routine.dtype)
                 case OnNode(kind, span, itemsize) if node_agrees:
                     assert self.on_node is not None
-                    dtype = (
-                        routine.fold_dtype
-                        if kind in ("allreduce", "reduce_scatter")
-                        else np.dtype(f"V{itemsize}")
-                    )
-                    node_agrees = self.on_node(
-                        step, memory(span).view(dtype), routine.op, digest, buffers
-                    )
+                    is_reduction = kind in ("allreduce", "reduce_scatter")
+                    dtype = routine.fold_dtype if is_reduction else np.dtype(f"V{itemsize}")
+                    elements = memory(span).view(dtype)
+                    node_agrees = self.on_node(step, elements, routine.op, digest, buffers)
                     if not node_agrees:
-                        own_digest[0] = 0
+                        local_digest[0] = 0
                 case Fetch(offer) if node_agrees:
                     assert self.on_node is not None
                     node_agrees = self.on_node(step, memory(offer), routine.op, digest, buffers)
                     if not node_agrees:
-                        own_digest[0] = 0
+                        local_digest[0] = 0
                 case Compare(span):
-                    if memory(span).view(np.uint64)[0] != own_digest[0]:
-                        own_digest[0] = 0
+                    if memory(span).view(np.uint64)[0] != local_digest[0]:
+                        local_digest[0] = 0
                 case Check():
                     self.waited_s += time.monotonic() - began
-                    if own_digest[0] == 0:
+                    if local_digest[0] == 0:
                         return MISMATCH
                     is_checked = True
         return DONE
@@ -244,7 +242,9 @@ def _copy(out: Array, source: Array, dtype: np.dtype) -> None:
     """Copy bytes, or convert between f32 and `dtype` if the lengths differ."""
     if out.size == source.size:
         out[...] = source
-    elif out.size > source.size:
-        native.cast_into.unchecked(out.view(np.float32), source.view(dtype))  # type: ignore[attr-defined]
+        return
+    cast_into = native.cast_into.unchecked  # type: ignore[attr-defined]
+    if out.size > source.size:
+        cast_into(out.view(np.float32), source.view(dtype))
     else:
-        native.cast_into.unchecked(out.view(dtype), source.view(np.float32))  # type: ignore[attr-defined]
+        cast_into(out.view(dtype), source.view(np.float32))

@@ -1,3 +1,1 @@
-"""Collectives on GPU arrays: peer access, CUDA-aware MPI, NCCL and staging through pinned host
-memory.
-"""
+"""Collectives on GPU arrays: peer access, CUDA-aware MPI, NCCL and staging in pinned memory."""

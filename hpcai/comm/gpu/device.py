@@ -32,8 +32,9 @@ from hpcai.core.xp import Array
 from hpcai.errors import UsageError
 from hpcai.ops.gpu.device import address
 
-TURNED_OFF, NOT_SHARED = "$HPCAI_REACH says so", "the hosts share no memory"
-"""Reasons for no peer access that need no warning."""
+# Reasons for the lack of peer access that need no warning.
+TURNED_OFF = "$HPCAI_REACH says so"
+NOT_SHARED = "the hosts share no memory"
 
 
 class DeviceComm(SplittableComm, Protocol):
@@ -71,9 +72,10 @@ class DeviceComm(SplittableComm, Protocol):
 class Device:
     """Exchanges GPU arrays between the ranks of one communicator.
 
-    peers: the GPUs of this rank's node; None if it is alone there or cannot address them, and then
-    `why` has the reason.
-    mpi_takes_gpus: whether messages leave from GPU memory; equal on all ranks.
+    Attributes:
+        peers: the GPUs of this rank's node; None if it is alone there or cannot address them.
+        why: the reason why `peers` is None; else empty.
+        mpi_takes_gpus: whether messages are sent from GPU memory; equal on all ranks.
     """
 
     def __init__(self, comm: DeviceComm, xp: Any):
@@ -81,20 +83,20 @@ class Device:
         self.comm = comm
         self.xp = xp
         self.peers, self.why = self._attach()
-        refusal = votes.first(
-            comm.transport, None if self.why in (TURNED_OFF, NOT_SHARED) else self.why
-        )
+        is_expected = self.why in (TURNED_OFF, NOT_SHARED)
+        refusal = votes.first(comm.transport, None if is_expected else self.why)
         self.mpi_takes_gpus = mpi_aware.takes_gpus(comm.transport, ipc_has_failed=bool(refusal))
         self._warn_no_peer_access(refusal or "")
         self._node = None if self.peers is None else NodeGpus(self.peers, comm._meet)
-        self._last = streams.WatchedWork(comm.transport, xp.cuda.Event(disable_timing=True))
+        self._last_work = streams.WatchedWork(comm.transport, xp.cuda.Event(disable_timing=True))
         self._executor = GpuExecutor(
-            comm.transport, xp, self._node, self.mpi_takes_gpus, self._last.event
+            comm.transport, xp, self._node, self.mpi_takes_gpus, self._last_work.event
         )
         self._bounce: pinned.BounceBuffer | None = None
         self._nccl: nccl.Nccl | None = None
 
     def _attach(self) -> tuple[peers.Peers | None, str]:
+        """Return the node's peers, or None and the reason why there is no peer access."""
         comm = self.comm
         if os.environ.get("HPCAI_REACH") == "0":
             return None, TURNED_OFF
@@ -105,7 +107,7 @@ class Device:
             return None, "under ULFM a GPU might wait forever for a failed rank"
         node_peers, why = peers.attach(node, self.xp)
         if node_peers is not None and not comm.shares_memory and node_peers.segments() is None:
-            # schedules need them
+            # Schedules between nodes need the segments.
             return None, node_peers.refusal
         return node_peers, why
 
@@ -120,11 +122,11 @@ class Device:
     def begin(self, x: Array) -> None:
         """Begin a collective on `x`, before the ranks compare their calls."""
         # the last call may have used another stream
-        self.xp.cuda.get_current_stream().wait_event(self._last.event)
+        self.xp.cuda.get_current_stream().wait_event(self._last_work.event)
         if self.peers is not None and self.comm.shares_memory:
             self.peers.publish(x)
 
-    def carry(
+    def run(
         self, kind: str, flat: Array, op: str, root: int, algorithm: str, is_published: bool = False
     ) -> None:
         """Run the collective on a contiguous 1-d array, after all ranks have compared their calls.
@@ -134,18 +136,23 @@ class Device:
         is_on_node = self.comm.shares_memory and algorithm in ("auto", "node")
         if algorithm == "nccl":
             self._by_nccl(flat, op)
-        elif is_on_node and self._run_on_node(kind, flat, op, root, is_published):
-            pass
-        elif algorithm == "mpi" or (is_on_node and not self.mpi_takes_gpus):
+        elif algorithm == "mpi":
             self._by_hosts(kind, flat, op, root, algorithm)
-        else:
-            call = call_of(kind, flat, op, root, self.comm.size)
-            name = "node" if is_on_node else algorithm
-            program = self._executor.program(
-                (call, name), functools.partial(self._schedule, call, name)
-            )
-            self._executor.run(program, flat, _real_dtype(flat.dtype), _fold_op(op), kind)
-        self._last.watch(kind)
+        elif not is_on_node:
+            self._by_schedule(kind, flat, op, root, algorithm)
+        elif not self._run_on_node(kind, flat, op, root, is_published):
+            if self.mpi_takes_gpus:
+                self._by_schedule(kind, flat, op, root, "node")
+            else:
+                self._by_hosts(kind, flat, op, root, algorithm)
+        self._last_work.watch(kind)
+
+    def _by_schedule(self, kind: str, flat: Array, op: str, root: int, algorithm: str) -> None:
+        """Run the collective by messages, on the GPU executor."""
+        call = call_of(kind, flat, op, root, self.comm.size)
+        build = functools.partial(self._schedule, call, algorithm)
+        program = self._executor.program((call, algorithm), build)
+        self._executor.run(program, flat, _real_dtype(flat.dtype), _fold_op(op), kind)
 
     def _run_on_node(self, kind: str, flat: Array, op: str, root: int, is_published: bool) -> bool:
         """Let the ranks work on each other's arrays.
@@ -156,11 +163,12 @@ class Device:
             return False
         node_peers = self._node.peers
         size = self.comm.size
-        call = NodeCall(
-            kind, size, root, _real_dtype(flat.dtype), _fold_op(op), size if op == "mean" else 1
-        )
-        if is_published and (location := node_peers.common_location()) is not None:
-            self._node.in_place(*location, flat.size, flat.itemsize, call)
+        divisor = size if op == "mean" else 1
+        call = NodeCall(kind, size, root, _real_dtype(flat.dtype), _fold_op(op), divisor)
+        location = node_peers.common_location() if is_published else None
+        if location is not None:
+            block, offset = location
+            self._node.in_place(block, offset, flat.size, flat.itemsize, call)
         elif node_peers.segments() is not None:
             self._node.through_segments(address(flat), flat.size, flat.itemsize, call)
         else:
@@ -181,9 +189,8 @@ class Device:
         if self._node is not None:
             return built
         node, local_rank = runner.layout.locate(rank)
-        return node_messages.replace_steps(
-            built, Rail(runner.layout.nodes[node], local_rank), Builder(pacing)
-        )
+        node_ranks = Rail(runner.layout.nodes[node], local_rank)
+        return node_messages.replace_steps(built, node_ranks, Builder(pacing))
 
     def _by_nccl(self, flat: Array, op: str) -> None:
         if self._nccl is None:
@@ -196,9 +203,7 @@ class Device:
         self._nccl.allreduce(flat.view(_real_dtype(flat.dtype)), op)
 
     def _by_hosts(self, kind: str, flat: Array, op: str, root: int, algorithm: str) -> None:
-        """Run the collective for host arrays on pieces in pinned memory: in a node's shared memory,
-        or by MPI_Allreduce.
-        """
+        """Run the host collective on pinned pieces: in shared memory, or by MPI_Allreduce."""
         if self._bounce is None:
             halves = [self.comm.symmetric_empty(pinned.HALF_BYTES, np.uint8) for _ in range(2)]
             self._bounce = pinned.BounceBuffer(self.comm.transport, self.xp, halves)
@@ -208,12 +213,8 @@ class Device:
             self.comm._collective(kind, x.reshape(rows), op, root, algorithm)
 
         parts = 1 if kind in ELEMENTWISE else self.comm.size
-        self._bounce.carry(
-            flat,
-            list(schedule.pieces(flat.size, parts, pinned.HALF_BYTES // flat.itemsize)),
-            work,
-            kind,
-        )
+        pieces = list(schedule.pieces(flat.size, parts, pinned.HALF_BYTES // flat.itemsize))
+        self._bounce.process(flat, pieces, work, kind)
 
 
 def _fold_op(op: str) -> str:
@@ -236,15 +237,15 @@ def device_of(comm: DeviceComm, xp: Any) -> Device:
 def collective(
     comm: DeviceComm, xp: Any, kind: str, x: Array, op: str, root: int, algorithm: str
 ) -> None:
-    """Compare a call, whose arguments are valid on this rank, with the other ranks' calls, and run
-    it.
-    """
+    """Compare a call, whose arguments are valid on this rank, with the others', and run it."""
     if comm.size == 1:
         return
     if op in checks.BIT_OPERATIONS or (x.dtype.kind == "c" and op == "prod"):
         # no kernel has these folds
         _on_host_copy(comm, xp, kind, x, op, root, "auto" if algorithm == "nccl" else algorithm)
         return
+    # `_agree` sets `_mixed` if other ranks pass host arrays. The first call compares twice, since
+    # all ranks must have GPU arrays before they make the Device together.
     if comm._device is None and not comm._mixed:
         comm._agree(kind, x, op, root, None, algorithm)
     if not comm._mixed:
@@ -261,13 +262,13 @@ def collective(
         if op and flat.dtype.kind in "biu":
             _reduce_integers(device, kind, flat, op, algorithm)
         else:
-            device.carry(kind, flat, op, int(root), algorithm, is_published=True)
+            device.run(kind, flat, op, int(root), algorithm, is_published=True)
     if address(flat) != address(x):
         memory.copy(xp, address(x), address(flat), x.nbytes)
 
 
 def _aligned(xp: Any, flat: Array) -> Array:
-    """Return the array, or a copy if its address is no multiple of its itemsize."""
+    """Return the array, or a copy if its address is not a multiple of its itemsize."""
     if address(flat) % flat.itemsize == 0:
         return flat
     aligned: Array = xp.empty(flat.size, flat.dtype)
@@ -285,7 +286,7 @@ def _reduce_integers(
     if flat.itemsize < 4:
         # so that a mean's sum does not overflow
         wide = flat.astype(np.int64 if op == "mean" else np.int32)
-        device.carry(kind, wide, op, 0, algorithm)
+        device.run(kind, wide, op, 0, algorithm)
         flat[...] = wide
     elif op == "mean":
         sum_up = functools.partial(
@@ -296,18 +297,16 @@ def _reduce_integers(
         signed = flat.view(f"i{flat.itemsize}")
         sign_bit = np.iinfo(signed.dtype).min  # flipping it keeps the order
         signed ^= sign_bit
-        device.carry(kind, signed, op, 0, algorithm)
+        device.run(kind, signed, op, 0, algorithm)
         signed ^= sign_bit
     else:
-        device.carry(kind, flat.view(f"i{flat.itemsize}"), op, 0, algorithm, is_published)
+        device.run(kind, flat.view(f"i{flat.itemsize}"), op, 0, algorithm, is_published)
 
 
 def _on_host_copy(
     comm: DeviceComm, xp: Any, kind: str, x: Array, op: str, root: int, algorithm: str
 ) -> None:
-    """Run the collective on a pinned copy: for a fold without a kernel, or if only some ranks'
-    arrays are on GPUs.
-    """
+    """Run the collective on a pinned copy: if no kernel folds it, or some ranks use no GPU."""
     raw = pinned.empty(xp, x.nbytes)
     host_copy = np.ndarray(x.shape, x.dtype, raw, order="F" if checks.is_fortran(x) else "C")
 
@@ -322,8 +321,7 @@ def _on_host_copy(
 
 
 def symmetric_empty(comm: DeviceComm, xp: Any, shape: tuple[int, ...], dtype: Any) -> Array | None:
-    """Return a symmetric GPU array, or an ordinary GPU array unless all ranks can address each
-    other's GPUs.
+    """Return a symmetric GPU array; an ordinary one unless ranks can address each other's GPUs.
 
     Return None, with nothing done, if other ranks ask for a host array.
     """
@@ -331,15 +329,16 @@ def symmetric_empty(comm: DeviceComm, xp: Any, shape: tuple[int, ...], dtype: An
         return None
     if comm.size > 1:
         element = xp.empty(1, dtype)
-        # without the memory
-        comm._agree("symmetric_empty", xp.ndarray(shape, dtype, element.data, (0,) * len(shape)))
+        template = xp.ndarray(shape, dtype, element.data, (0,) * len(shape))  # allocates nothing
+        comm._agree("symmetric_empty", template)
         if comm._mixed:
             return None
-    node_peers = None if comm.size == 1 else device_of(comm, xp).peers
-    symmetric = (
-        node_peers.empty(shape, dtype) if node_peers is not None and comm.shares_memory else None
-    )
-    return xp.empty(shape, dtype) if symmetric is None else symmetric
+        node_peers = device_of(comm, xp).peers
+        if node_peers is not None and comm.shares_memory:
+            symmetric = node_peers.empty(shape, dtype)
+            if symmetric is not None:
+                return symmetric
+    return xp.empty(shape, dtype)
 
 
 @functools.cache

@@ -22,9 +22,10 @@ from hpcai.ops.gpu import collective_launches as kernels
 class PeerArrays(NamedTuple):
     """One array of `n` elements on each rank.
 
-    bases: an address for each rank, on this rank's GPU.
-    offset: from a rank's base to its array, in bytes.
-    rank: this rank.
+    Attributes:
+        bases: an address for each rank, on this rank's GPU.
+        offset: from a rank's base to its array, in bytes.
+        rank: this rank.
     """
 
     bases: Array
@@ -34,7 +35,7 @@ class PeerArrays(NamedTuple):
     rank: int
 
     def chunk(self, owners: int) -> tuple[int, int]:
-        """Return the offset and the bytes of this rank's chunk, if the first so many ranks own one."""
+        """Return the offset and bytes of this rank's chunk, if the first `owners` ranks own one."""
         if self.rank >= owners:
             return self.offset, 0
         part = schedule.split(self.n, owners, self.rank)
@@ -44,9 +45,10 @@ class PeerArrays(NamedTuple):
 class NodeCall(NamedTuple):
     """A collective among the ranks of a node.
 
-    owners: the first so many ranks own the chunks.
-    root: a local rank.
-    dtype, op, divisor: of the folds.
+    Attributes:
+        owners: the first `owners` ranks own the chunks.
+        root: a local rank.
+        dtype, op, divisor: of the folds.
     """
 
     kind: str
@@ -74,9 +76,8 @@ def reduce_scatter(arrays: PeerArrays, call: NodeCall) -> None:
 
 
 def _reduce(arrays: PeerArrays, call: NodeCall, targets: range) -> None:
-    kernels.fold_ranks(
-        arrays.bases, targets, *arrays.chunk(call.owners), call.dtype, call.op, call.divisor
-    )
+    offset, nbytes = arrays.chunk(call.owners)
+    kernels.fold_ranks(arrays.bases, targets, offset, nbytes, call.dtype, call.op, call.divisor)
 
 
 def allgather(arrays: PeerArrays, call: NodeCall) -> None:
@@ -85,22 +86,22 @@ def allgather(arrays: PeerArrays, call: NodeCall) -> None:
 
 
 def broadcast(arrays: PeerArrays, call: NodeCall) -> None:
-    """Fetch this rank's chunk from the root and write it to the others, so that the root sends the
-    array about once only.
+    """Fetch this rank's chunk from the root, and write it to the others.
+
+    So the root sends the array only about once.
     """
-    others = arrays.bases.size - 1
-    if arrays.rank != call.root:
-        among_others = arrays._replace(rank=arrays.rank - (arrays.rank > call.root))
-        kernels.spread(arrays.bases, call.root, *among_others.chunk(others))
+    if arrays.rank == call.root:
+        return
+    # The chunks are owned by the ranks other than the root.
+    owner = arrays.rank - 1 if arrays.rank > call.root else arrays.rank
+    offset, nbytes = arrays._replace(rank=owner).chunk(arrays.bases.size - 1)
+    kernels.spread(arrays.bases, call.root, offset, nbytes)
 
 
 def alltoall(arrays: PeerArrays, call: NodeCall) -> None:
-    """Swap rows with all others in place: of the two rows that a pair of ranks swaps, each rank
-    swaps one half.
-    """
-    kernels.swap_rows(
-        arrays.bases, arrays.rank, arrays.offset, arrays.n * arrays.itemsize // arrays.bases.size
-    )
+    """Swap rows with all others in place. Each rank of a pair swaps one half of their rows."""
+    row_bytes = arrays.n * arrays.itemsize // arrays.bases.size
+    kernels.swap_rows(arrays.bases, arrays.rank, arrays.offset, row_bytes)
 
 
 Collective = Callable[[PeerArrays, NodeCall], None]

@@ -41,9 +41,8 @@ def allocate(xp: Any, nbytes: int) -> int:
 
 
 def copy(xp: Any, to: int, source: int, nbytes: int, stream: Any = None) -> None:
-    """Queue a copy between addresses of GPUs or of pinned memory, by default on the current stream."""
+    """Queue a copy between GPU or pinned addresses, by default on the current stream."""
     if nbytes:
         runtime = xp.cuda.runtime
-        runtime.memcpyAsync(
-            to, source, nbytes, runtime.memcpyDefault, (stream or xp.cuda.get_current_stream()).ptr
-        )
+        stream = stream or xp.cuda.get_current_stream()
+        runtime.memcpyAsync(to, source, nbytes, runtime.memcpyDefault, stream.ptr)

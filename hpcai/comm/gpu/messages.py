@@ -4,8 +4,10 @@ message.py makes the header, and the sender adds a ticket that names the way.
 
     way      between               the bytes
     LENT     threads of a process  wait in a slot (slots.py), from which the receiver copies them
-    OFFERED  processes of a node   likewise, by CUDA IPC. The receiver answers with an event, or refuses and then gets PIECES
-    PIECES   all others            go by the transport: from the GPU's address if MPI is CUDA-aware, else through pinned memory
+    OFFERED  processes of a node   likewise, by CUDA IPC. The receiver answers with an event, or
+                                   refuses and then gets PIECES
+    PIECES   all others            go by the transport: from the GPU's address if MPI is
+                                   CUDA-aware, else through pinned memory
 
 Only the two ranks take part. Each side decides alone whether its MPI gets a GPU's address, so
 either array may be on the host. With slots, only streams wait for events. MPI knows nothing of
@@ -42,12 +44,11 @@ PIECE_BYTES = 4 << 20
 LENT, OFFERED, PIECES = range(3)
 """The ways of a message."""
 
-PIECE_LANES, ANSWER_LANES, REFUSED_LANES = 10, 12, 14
-"""The first of the transport's lanes for pieces, for answers to offers, and for the pieces of
-refused offers.
-
-Each kind is in order by itself, but may be sent later than the messages that follow it.
-"""
+# The first of the transport's lanes for pieces, for answers to offers, and for the pieces of
+# refused offers. Each kind is in order by itself, but may be sent after messages that follow it.
+PIECE_LANES = 10
+ANSWER_LANES = 12
+REFUSED_LANES = 14
 
 _TICKET = struct.Struct("<qq")
 """The way; and the address of a lent slot, or the bytes of a piece. An offer follows it."""
@@ -69,11 +70,9 @@ class GpuMessages:
         """Return the way of the next message to a rank."""
         if peer == self.transport.rank:
             return LENT
-        if (
-            not self._is_on_node(peer)
-            or peer in self.refusing
-            or os.environ.get("HPCAI_REACH") == "0"
-        ):
+        if not self._is_on_node(peer) or peer in self.refusing:
+            return PIECES
+        if os.environ.get("HPCAI_REACH") == "0":
             return PIECES
         if ulfm.enabled():  # nothing ends a stream's wait for an event whose process has died
             return PIECES
@@ -90,9 +89,8 @@ class GpuMessages:
         """Return the current GPU's stream for the copies of a lane and direction."""
         key = (xp.cuda.get_device_id(), lane, receives)
         if key not in self._streams:
-            self._streams[key] = CopyStream(
-                self.transport, xp, "a receive" if receives else "a send"
-            )
+            activity = "a receive" if receives else "a send"
+            self._streams[key] = CopyStream(self.transport, xp, activity)
         return self._streams[key]
 
     def _is_on_node(self, peer: int) -> bool:
@@ -104,9 +102,7 @@ class GpuMessages:
 
 
 class CopyStream:
-    """A stream for copies, so that the program's stream waits for a message only when it needs the
-    message.
-    """
+    """A stream for copies, so that the program's stream waits for a message only if it needs it."""
 
     def __init__(self, transport: Transport, xp: Any, activity: str):
         self.stream = xp.cuda.Stream(non_blocking=True)
@@ -173,7 +169,10 @@ class _InOrder:
 
     def done(self) -> bool:
         """Run the actions that are due, and return whether all messages have ended."""
-        while self._parts and self._parts[0][0].done():
+        while self._parts:
+            part, action = self._parts[0]
+            if not part.done():
+                break
             _, action = self._parts.popleft()
             if action is not None:
                 action()
@@ -182,7 +181,8 @@ class _InOrder:
     def wait(self) -> None:
         """Wait for all messages, and run their actions."""
         while not self.done():
-            self._parts[0][0].wait()
+            oldest, _ = self._parts[0]
+            oldest.wait()
 
 
 class _Step:
@@ -222,7 +222,7 @@ class _Step:
             self._transport.expected[self._queue][0].header_here.wait()
 
     def _count(self, change: int) -> None:
-        """Waits in shared memory make progress only while messages are under way."""
+        """Count this step as a message in flight, so that waits in shared memory advance it."""
         if self._transport.under_way is not None:
             self._transport.under_way[0] += change
 
@@ -232,8 +232,9 @@ class GpuTransfer:
 
     It is sent as it is after the work that is on the current stream now.
 
-    ticket: tells the receiver the way. way: may be PIECES where `way_to` said otherwise, if there
-    is no slot.
+    Attributes:
+        ticket: tells the receiver the way.
+        way: may be PIECES where `way_to` said otherwise, if there is no slot.
     """
 
     def __init__(self, messages: GpuMessages, x: Any, to: int, lane: int, copies: bool):
@@ -258,9 +259,7 @@ class GpuTransfer:
         self.ticket: bytes = ticket
 
     def flush(self) -> None:
-        """Wait until the transport has all pieces, so that the message needs no more calls of this
-        rank.
-        """
+        """Wait until the transport has all pieces, so that the message needs no further calls."""
         if self.way == PIECES:
             self._steps.wait()
 
@@ -282,9 +281,7 @@ class GpuTransfer:
         self._requests.wait()
 
     def _by_slot(self, x: Any) -> bytes | None:
-        """Copy `x` into a slot, on the current stream, and return the ticket; None if the driver
-        refuses.
-        """
+        """Copy `x` into a slot on the current stream; return the ticket, or None if refused."""
         cuda = self._xp.cuda.runtime
         stream = self._xp.cuda.get_current_stream()
         try:
@@ -313,7 +310,8 @@ class GpuTransfer:
     def _take_answer(self, slot: slots.MessageSlot, answer: Array) -> None:
         """Release the slot. If the receiver could not open it, send its bytes first."""
         with self._device:
-            if not answer[0]:
+            has_opened = answer[0]
+            if not has_opened:
                 self._messages.refusing.add(self._to)
                 slot.release(self._download(slot.address, slot.last_use, REFUSED_LANES))
                 return
@@ -329,9 +327,9 @@ class GpuTransfer:
         if not self._messages.takes_addresses(self._to):
             self._download(x.data.ptr, stream.record(), PIECE_LANES, owner=x)
             return _TICKET.pack(PIECES, PIECE_BYTES)
-        whole = memory.DeviceBytes.of(x.copy("A") if copies else x)
+        device_bytes = memory.DeviceBytes.of(x.copy("A") if copies else x)
         written = _AfterEvent(stream.record(), self._transport, "a send")
-        self._when(written, PIECE_LANES, partial(self._send, whole, PIECE_LANES))
+        self._when(written, PIECE_LANES, partial(self._send, device_bytes, PIECE_LANES))
         return _TICKET.pack(PIECES, self._nbytes)
 
     def _download(self, address: int, written: Any, lanes: int, owner: object = None) -> Any:
@@ -346,11 +344,8 @@ class GpuTransfer:
         for part in _pieces(self._nbytes, PIECE_BYTES):
             piece = staged[part]
             copied = stream.copy(piece.ctypes.data, address + part.start, piece.size, [written])
-            self._when(
-                _AfterEvent(copied, self._transport, "a send"),
-                lanes,
-                partial(self._send, piece, lanes, owner),
-            )
+            due = _AfterEvent(copied, self._transport, "a send")
+            self._when(due, lanes, partial(self._send, piece, lanes, owner))
         streams.keep_until(copied, staged)
         return copied
 
@@ -375,12 +370,12 @@ class GpuDestination:
         self.xp = namespace(x)
         self.device = x.device
         self.size = x.nbytes
-        self.is_given_to_mpi = messages.takes_addresses(source)
+        self.mpi_takes_address = messages.takes_addresses(source)
         self._transport = messages.transport
         self._held = [x]  # until `join`
         with self.device:
             self._stream = messages.stream(self.xp, lane, receives=True)
-            self._unused = self.xp.cuda.get_current_stream().record()
+            self._earlier_work = self.xp.cuda.get_current_stream().record()
         self._written: Any = None
 
     def bytes_for_mpi(self, part: slice) -> Any:
@@ -389,18 +384,15 @@ class GpuDestination:
         return memory.DeviceBytes(x.data.ptr + part.start, part.stop - part.start, x)
 
     def ready(self, header: Pending) -> Pending:
-        """Return what must have ended before the array's receive starts: the header, and for MPI
-        the GPU's earlier work.
-        """
-        if self.is_given_to_mpi:
-            return _Both(header, _AfterEvent(self._unused, self._transport, "a receive"))
+        """Return what the array's receive must wait for: the header, and for MPI the GPU's work."""
+        if self.mpi_takes_address:
+            return _Both(header, _AfterEvent(self._earlier_work, self._transport, "a receive"))
         return header
 
     def write(self, offset: int, source: int, nbytes: int, after: Sequence[Any] = ()) -> Any:
         """Copy from an address into the array after some events, and return the copy's event."""
-        self._written = self._stream.copy(
-            self._held[0].data.ptr + offset, source, nbytes, [self._unused, *after]
-        )
+        to = self._held[0].data.ptr + offset
+        self._written = self._stream.copy(to, source, nbytes, [self._earlier_work, *after])
         streams.keep_until(self._written, self._held)
         return self._written
 
@@ -416,9 +408,7 @@ class GpuDestination:
             self.upload(0, staged)
 
     def join(self) -> None:
-        """Make the current stream wait for the copies into the array, whose memory that stream may
-        then reuse.
-        """
+        """Make the current stream wait for the copies into the array, and release the array."""
         if self._written is not None:
             with self.device:
                 self.xp.cuda.get_current_stream().wait_event(self._written)
@@ -484,17 +474,15 @@ def receive_pieces(
     parts = _pieces(target.size, piece_bytes)
     if not isinstance(target, GpuDestination):
         return _InOrder(*(transport.receive(target[part], source, lane) for part in parts))
-    if target.is_given_to_mpi:
+    if target.mpi_takes_address:
         return _InOrder(
             *(transport.receive(target.bytes_for_mpi(part), source, lane) for part in parts)
         )
     staged = _pinned_bytes(target.xp, target.size)
     pending = _InOrder()
     for part in parts:
-        pending.append(
-            transport.receive(staged[part], source, lane),
-            partial(target.upload, part.start, staged[part]),
-        )
+        request = transport.receive(staged[part], source, lane)
+        pending.append(request, partial(target.upload, part.start, staged[part]))
     return pending
 
 
@@ -531,13 +519,11 @@ def _read(
         return target.write(0, address, target.size, [filled]), pending
     xp = sys.modules["cupy"]
     staged = _pinned_bytes(xp, target.size)
-    copied = messages.stream(xp, lane, receives=True).copy(
-        staged.ctypes.data, address, staged.size, [filled]
-    )
+    stream = messages.stream(xp, lane, receives=True)
+    copied = stream.copy(staged.ctypes.data, address, staged.size, [filled])
     streams.keep_until(copied, staged)
-    pending.append(
-        _AfterEvent(copied, messages.transport, "a receive"), partial(np.copyto, target, staged)
-    )
+    arrival = _AfterEvent(copied, messages.transport, "a receive")
+    pending.append(arrival, partial(np.copyto, target, staged))
     return copied, pending
 
 

@@ -22,39 +22,36 @@ FILE = "gpu_mpi"
 """The name of the cache file with the results."""
 
 SETTINGS = (
-    *(
-        "MPICH_GPU_SUPPORT_ENABLED",
-        "MPIR_CVAR_ENABLE_GPU",
-        "MPIR_CVAR_CH4_NETMOD",
-        "MV2_USE_CUDA",
-        "MVP_USE_CUDA",
-    ),
-    *(
-        "I_MPI_OFFLOAD",
-        "I_MPI_OFFLOAD_MODE",
-        "I_MPI_OFI_PROVIDER",
-        "PSP_CUDA",
-        "PSM2_CUDA",
-        "PSM3_CUDA",
-    ),
-    *(
-        "OMPI_MCA_pml",
-        "OMPI_MCA_btl",
-        "OMPI_MCA_mtl",
-        "OMPI_MCA_accelerator",
-        "OMPI_MCA_opal_cuda_support",
-    ),
-    *("UCX_TLS", "FI_PROVIDER", "FI_HMEM"),
+    "MPICH_GPU_SUPPORT_ENABLED",
+    "MPIR_CVAR_ENABLE_GPU",
+    "MPIR_CVAR_CH4_NETMOD",
+    "MV2_USE_CUDA",
+    "MVP_USE_CUDA",
+    "I_MPI_OFFLOAD",
+    "I_MPI_OFFLOAD_MODE",
+    "I_MPI_OFI_PROVIDER",
+    "PSP_CUDA",
+    "PSM2_CUDA",
+    "PSM3_CUDA",
+    "OMPI_MCA_pml",
+    "OMPI_MCA_btl",
+    "OMPI_MCA_mtl",
+    "OMPI_MCA_accelerator",
+    "OMPI_MCA_opal_cuda_support",
+    "UCX_TLS",
+    "FI_PROVIDER",
+    "FI_HMEM",
 )
-"""The variables that switch a library's support of GPUs, or choose the transports that may lack it.
-"""
+"""The variables that switch a library's GPU support, or choose transports that may lack it."""
 
 
 class Support(NamedTuple):
     """Which calls take GPU addresses.
 
-    messages: point-to-point calls, which are all that hpcai needs. collectives: the library's own,
-    with which the benchmark compares; they may crash where messages work.
+    Attributes:
+        messages: point-to-point calls, which are all that hpcai needs.
+        collectives: the library's own, with which the benchmark compares; they may crash where
+            messages work.
     """
 
     messages: bool = False
@@ -77,11 +74,7 @@ def is_allowed(transport: Transport) -> bool:
 
 
 def collectives_take_gpus(transport: Transport, nodes: int) -> bool:
-    """Return whether the library's own collectives may get GPU addresses, on all ranks of this many
-    nodes.
-
-    Collective.
-    """
+    """Return whether the library's collectives take GPU addresses on all ranks. Collective."""
     return votes.all_true(transport, _support(transport, between_nodes=nodes > 1).collectives)
 
 
@@ -95,9 +88,7 @@ def _support(transport: Transport, between_nodes: bool) -> Support:
 
 
 def known(library: str, between_nodes: bool = True) -> Support | None:
-    """Return the cached result for the MPI library of this process, given its name; None if it has
-    not been tried.
-    """
+    """Return the cached result for the MPI library of this name; None if it was never tried."""
     return tuning_cache.read(FILE, _parse).get(_key(library, between_nodes))
 
 

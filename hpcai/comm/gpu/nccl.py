@@ -25,11 +25,13 @@ class Nccl:
         self._xp = xp
         self._size = transport.size
         library = run_on_all(transport, lambda: _library(xp))
-        name = transport.broadcast_object(
-            run_on_all(transport, lambda: library.get_unique_id() if transport.rank == 0 else None)
-        )
+
+        def make_id() -> Any:
+            return library.get_unique_id() if transport.rank == 0 else None
+
+        unique_id = transport.broadcast_object(run_on_all(transport, make_id))
         self._comm = run_on_all(
-            transport, lambda: library.NcclCommunicator(transport.size, name, transport.rank)
+            transport, lambda: library.NcclCommunicator(transport.size, unique_id, transport.rank)
         )
 
     def allreduce(self, x: Array, op: str) -> None:

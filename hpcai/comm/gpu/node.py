@@ -27,8 +27,12 @@ class ByteRange(NamedTuple):
 
 
 class SegmentPiece(NamedTuple):
-    """What passes through the segments at once: its elements, what a rank copies in before, and
-    what it copies out after.
+    """What passes through the segments at once.
+
+    Attributes:
+        n: the number of elements.
+        inputs: what a rank copies in before.
+        results: what it copies out afterwards.
     """
 
     n: int
@@ -53,9 +57,8 @@ class NodeGpus:
         All ranks have recorded `ready`, and the hosts have met since.
         """
         self.peers.ready.wait_on_stream()
-        direct.COLLECTIVES[call.kind](
-            PeerArrays(block.bases, offset, n, itemsize, self._rank), call
-        )
+        arrays = PeerArrays(block.bases, offset, n, itemsize, self._rank)
+        direct.COLLECTIVES[call.kind](arrays, call)
         self.peers.finished.record()
         self._meet(call.kind)
         self.peers.finished.wait_on_stream()
@@ -85,11 +88,11 @@ def _pieces(
     A rank copies in only what others read, and out only what it gets.
     """
     pieces = []
-    for slices in schedule.pieces(
-        n, 1 if call.kind in ELEMENTWISE else call.owners, segment_bytes // itemsize
-    ):
+    parts = 1 if call.kind in ELEMENTWISE else call.owners
+    for slices in schedule.pieces(n, parts, segment_bytes // itemsize):
         chunks = _byte_ranges(slices, itemsize)
-        inputs = results = _joined(chunks)
+        inputs = _coalesce(chunks)
+        results = inputs
         if call.kind == "reduce_scatter":
             results = chunks[rank : rank + 1]
         elif call.kind == "allgather":
@@ -113,7 +116,7 @@ def _byte_ranges(slices: Sequence[slice], itemsize: int) -> list[ByteRange]:
     return ranges
 
 
-def _joined(ranges: list[ByteRange]) -> list[ByteRange]:
+def _coalesce(ranges: list[ByteRange]) -> list[ByteRange]:
     """Return one range if these have no gaps in the array, else the ranges."""
     first = ranges[0]
     last = ranges[-1]

@@ -1,5 +1,4 @@
-"""GPU memory that all ranks of a node address: symmetric arrays, and one segment per rank for all
-other arrays.
+"""GPU memory that all ranks of a node address: symmetric arrays, and a segment for other arrays.
 
 Each rank allocates its part by a plain cudaMalloc, since an IPC handle names a whole allocation,
 and cupy's pool cuts several arrays out of one. The other ranks map it; ranks that are threads of
@@ -32,9 +31,7 @@ SEGMENT_BYTES = 32 << 20
 """The size of each rank's segment, through which arrays pass that are not symmetric."""
 
 OFFSET_BITS = 40
-"""A location is a block's number followed by an offset of this many bits; location 0 means not
-symmetric.
-"""
+"""A location is a block's number and an offset of this many bits; 0 means not symmetric."""
 
 PROOF_S = 10.0
 """The timeout of the first events between ranks, for which a driver may have to start."""
@@ -53,20 +50,20 @@ def run_on_all(transport: Transport, work: Callable[[], T]) -> T:
     Raises: GpuSetupError on all ranks if `work` failed on any, with the reason of the lowest failed
         rank.
     """
-    returned = None
+    result = None
     reason = ""
     try:
-        returned = work()
+        result = work()
     except (RankMismatch, RankFailed, IntegrityError):
         raise
     except (RuntimeError, MemoryError, OSError) as error:
         # cupy's errors and StallError are RuntimeErrors
         reason = " ".join(str(error).split()) or type(error).__name__
-    if first_reason := votes.first(
-        transport, reason and f"rank {transport.ranks[transport.rank]}: {reason}"
-    ):
+    local_reason = f"rank {transport.ranks[transport.rank]}: {reason}" if reason else ""
+    first_reason = votes.first(transport, local_reason)
+    if first_reason:
         raise GpuSetupError(first_reason)
-    return returned  # type: ignore[return-value]
+    return result  # type: ignore[return-value]
 
 
 class _Query:
@@ -97,32 +94,30 @@ class GpuBlock(NamedTuple):
 
 
 class RankEvents:
-    """One event per rank, by which streams wait for all ranks: each rank calls `record`, the hosts
-    meet, each calls `wait_on_stream`.
+    """One event per rank, by which streams wait for all ranks.
 
-    A new record replaces the previous one. So the hosts must also meet between a `wait_on_stream`
-    and the next `record`.
+    Each rank calls `record`, the hosts meet, and each calls `wait_on_stream`. A new record replaces
+    the previous one. So the hosts must also meet between a `wait_on_stream` and the next `record`.
     """
 
     def __init__(self, transport: Transport, xp: Any, one_process: bool):
-        self._cuda = xp.cuda.runtime
+        cuda = xp.cuda.runtime
+        self._cuda = cuda
         self._xp = xp
         self.own = run_on_all(
             transport, lambda: xp.cuda.Event(disable_timing=True, interprocess=not one_process)
         )
-        names = transport.exchange(
-            self.own.ptr
-            if one_process
-            else run_on_all(transport, lambda: self._cuda.ipcGetEventHandle(self.own.ptr))
-        )
-        others = [name for rank, name in enumerate(names) if rank != transport.rank]
-        self.others = (
-            others
-            if one_process
-            else run_on_all(
-                transport, lambda: [self._cuda.ipcOpenEventHandle(name) for name in others]
-            )
-        )
+
+        def of_other_ranks(value: Any) -> list[Any]:
+            values = transport.exchange(value)
+            return [other for rank, other in enumerate(values) if rank != transport.rank]
+
+        if one_process:
+            self.others = of_other_ranks(self.own.ptr)
+        else:
+            handle = run_on_all(transport, lambda: cuda.ipcGetEventHandle(self.own.ptr))
+            handles = of_other_ranks(handle)
+            self.others = run_on_all(transport, lambda: list(map(cuda.ipcOpenEventHandle, handles)))
 
     def record(self) -> None:
         """Record this rank's event behind the work on the current stream."""
@@ -146,27 +141,25 @@ class Peers:
     """The GPUs' memory of the ranks of one node."""
 
     def __init__(self, transport: Transport, xp: Any, board: Array):
-        """board: shared host memory with a column per rank: the location of its array, and whether
-        the rank has released its peers.
+        """Set up events between the ranks. Collective.
+
+        board: shared host memory with a column per rank. Row 0 has the location of its array, and
+        row 1 whether it has unmapped its peers' memory.
         """
         self.transport = transport
         self.xp = xp
         self.cuda = xp.cuda.runtime
         self.one_process = len(set(transport.exchange(_process))) == 1
         if self.one_process:  # between processes, opening an IPC handle enables peer access
-            run_on_all(
-                transport,
-                partial(
-                    self._enable_access,
-                    transport.exchange(run_on_all(transport, xp.cuda.get_device_id)),
-                ),
-            )
+            devices = transport.exchange(run_on_all(transport, xp.cuda.get_device_id))
+            run_on_all(transport, partial(self._enable_access, devices))
         self._locations = board[0]
         self._board = board
-        self.ready, self.finished = (RankEvents(transport, xp, self.one_process) for _ in range(2))
+        self.ready = RankEvents(transport, xp, self.one_process)
+        self.finished = RankEvents(transport, xp, self.one_process)
         self.pool = BlockPool(transport, self._allocate, self._give_back)
         self._mapped = set[int]()
-        self._own = set[int]()
+        self._allocated = set[int]()
         self._segments: GpuBlock | None = None
         self._asked_segments = False
         events = [] if self.one_process else [*self.ready.others, *self.finished.others]
@@ -178,7 +171,7 @@ class Peers:
             transport.rank,
             events,
             self._mapped,
-            self._own,
+            self._allocated,
             self.finished.own,
             kept,
         )
@@ -197,14 +190,14 @@ class Peers:
                 )
 
     def segments(self) -> GpuBlock | None:
-        """Return the block of all ranks' segments; None if the GPUs lack memory, with the reason in
-        `refusal`.
+        """Return the block of all ranks' segments. Collective.
 
-        Collective.
+        Returns: None if the GPUs lack memory, with the reason in `refusal`.
         """
         if not self._asked_segments:
-            taken = self.pool.take(SEGMENT_BYTES)
-            self._segments = None if taken is None else taken[1]
+            allocation = self.pool.take(SEGMENT_BYTES)
+            if allocation is not None:
+                _, self._segments = allocation
             self._asked_segments = True
         return self._segments
 
@@ -213,20 +206,16 @@ class Peers:
 
         Raises: GpuSetupError.
         """
-        taken = self.pool.take(1)
-        if taken is None:
+        allocation = self.pool.take(1)
+        if allocation is None:
             raise GpuSetupError(self.refusal)
-        number, block = taken
-        own_rank = self.transport.rank
+        number, block = allocation
+        this_rank = self.transport.rank
         seen = np.zeros(self.transport.size, np.uint8)
 
         def write(events: RankEvents) -> None:
-            self.cuda.memsetAsync(
-                block.addresses[own_rank],
-                own_rank % 251 + 1,
-                1,
-                self.xp.cuda.get_current_stream().ptr,
-            )
+            stream = self.xp.cuda.get_current_stream()
+            self.cuda.memsetAsync(block.addresses[this_rank], this_rank % 251 + 1, 1, stream.ptr)
             events.record()
 
         def read(events: RankEvents) -> None:
@@ -244,13 +233,14 @@ class Peers:
         self.pool.dropped.add(number)
 
     def empty(self, shape: tuple[int, ...], dtype: Any) -> Array | None:
-        """Return a symmetric GPU array, or None if memory has run out. Collective, as Node.empty."""
-        taken = self.pool.take(math.prod(shape) * np.dtype(dtype).itemsize)
-        if taken is None:
+        """Return a symmetric GPU array, or None if memory has run out. Collective."""
+        allocation = self.pool.take(math.prod(shape) * np.dtype(dtype).itemsize)
+        if allocation is None:
             return None
+        number, block = allocation
         owner = _GpuArrayOwner(self)
-        self.pool.drop_with(owner, taken[0])
-        return self.view(taken[1].addresses[self.transport.rank], shape, dtype, owner)
+        self.pool.drop_with(owner, number)
+        return self.view(block.addresses[self.transport.rank], shape, dtype, owner)
 
     def view(self, address: int, shape: tuple[int, ...], dtype: Any, owner: object = None) -> Array:
         """Return an array at an address in any rank's memory."""
@@ -259,17 +249,13 @@ class Peers:
         array: Array = self.xp.ndarray(shape, dtype, self.xp.cuda.MemoryPointer(unowned, 0))
         return array
 
-    def publish(self, x: Array) -> None:
-        """Before the hosts meet, publish the location of this rank's array, and record the event
-        after which its values are valid.
-        """
-        self._locations[self.transport.rank] = self._locate(x.data.ptr) if x.size else 0  # type: ignore[attr-defined]
+    def publish(self, x: Any) -> None:
+        """Before the hosts meet, publish the location of this rank's array, and record `ready`."""
+        self._locations[self.transport.rank] = self._locate(x.data.ptr) if x.size else 0
         self.ready.record()
 
     def common_location(self) -> tuple[GpuBlock, int] | None:
-        """After the hosts have met, return the block and offset of the ranks' arrays; None unless
-        they are the same on all.
-        """
+        """After the hosts have met, return the block and offset of the arrays, if all are equal."""
         location, *others = self._locations.tolist()
         if location == 0 or any(other != location for other in others):
             return None
@@ -283,60 +269,60 @@ class Peers:
         return 0
 
     def _allocate(self, number: int, stride: int) -> GpuBlock | None:
-        own = [0]
+        """Allocate this rank's part of a block, and map the others'. Collective."""
+        this_rank = self.transport.rank
+        # What has been allocated and mapped so far, to undo it if any rank fails.
+        allocated = list[int]()
         mapped = list[int]()
-        own_rank = self.transport.rank
 
-        def allocate_own() -> int | bytes:
-            own[0] = memory.allocate(self.xp, stride)
-            return own[0] if self.one_process else self.cuda.ipcGetMemHandle(own[0])
+        def allocate() -> int | bytes:
+            address = memory.allocate(self.xp, stride)
+            allocated.append(address)
+            return address if self.one_process else self.cuda.ipcGetMemHandle(address)
 
-        def map_peers(names: list[Any]) -> GpuBlock:
-            for rank, name in enumerate(names):
-                if rank != own_rank and not self.one_process:
-                    mapped.append(self.cuda.ipcOpenMemHandle(name))
-            addresses = (
-                names if self.one_process else [*mapped[:own_rank], own[0], *mapped[own_rank:]]
-            )
+        def map_peers(handles: list[Any]) -> GpuBlock:
+            if self.one_process:
+                addresses = handles
+            else:
+                for rank, handle in enumerate(handles):
+                    if rank != this_rank:
+                        mapped.append(self.cuda.ipcOpenMemHandle(handle))
+                addresses = [*mapped[:this_rank], *allocated, *mapped[this_rank:]]
             bases = self.xp.asarray(np.array(addresses, np.uint64))
             self.xp.cuda.get_current_stream().synchronize()  # collectives may use other streams
             return GpuBlock(addresses, stride, bases)
 
         try:
-            block = run_on_all(
-                self.transport,
-                partial(
-                    map_peers, self.transport.exchange(run_on_all(self.transport, allocate_own))
-                ),
-            )
+            handles = self.transport.exchange(run_on_all(self.transport, allocate))
+            block = run_on_all(self.transport, partial(map_peers, handles))
         except GpuSetupError as error:
             self.refusal = str(error)
-            self._free(mapped, own if own[0] else [])
+            self._free(mapped, allocated)
             return None
         self._mapped.update(mapped)
-        self._own.add(own[0])
+        self._allocated.update(allocated)
         return block
 
     def _give_back(self, numbers: Sequence[int]) -> None:
-        # which may still use these blocks
+        # The last collective may still use these blocks.
         streams.synchronize(self.finished.own, self.transport, "its last collective")
         addresses = [
             address for number in numbers for address in self.pool.blocks[number].addresses
         ]
         self._free(
             [address for address in addresses if address in self._mapped],
-            [address for address in addresses if address in self._own],
+            [address for address in addresses if address in self._allocated],
         )
 
-    def _free(self, mapped: Sequence[int], own: Sequence[int]) -> None:
+    def _free(self, mapped: Sequence[int], allocated: Sequence[int]) -> None:
         """Unmap the others' memory, and free this rank's when all have unmapped it. Collective."""
         for address in mapped:
             self.cuda.ipcCloseMemHandle(address)
         self.transport.exchange(None)
-        for address in own:
+        for address in allocated:
             self.cuda.free(address)
         self._mapped.difference_update(mapped)
-        self._own.difference_update(own)
+        self._allocated.difference_update(allocated)
 
 
 class _GpuArrayOwner:
@@ -352,7 +338,7 @@ def _release(
     rank: int,
     events: list[int],
     mapped: set[int],
-    own: set[int],
+    allocated: set[int],
     finished: Any,
     kept: object,
 ) -> bool:
@@ -360,9 +346,10 @@ def _release(
 
     Return False while any rank may still use it.
 
-    finished: the event after this rank's last kernel on the peers' memory.
-    kept: lives until then, as `finished` does. Kernels read the blocks' tables, and a wait for a
-    destroyed event is undefined.
+    Args:
+        finished: the event after this rank's last kernel on the peers' memory.
+        kept: lives until then, as `finished` does. Kernels read the blocks' tables, and a wait for
+            a destroyed event is undefined.
     """
     if not finished.done:
         return False
@@ -373,16 +360,15 @@ def _release(
     board[1, rank] = 1
     if not board[1].all():
         return False
-    while own:
-        cuda.free(own.pop())
+    while allocated:
+        cuda.free(allocated.pop())
     return True
 
 
 def attach(transport: Transport, xp: Any) -> tuple[Peers | None, str]:
-    """Return the Peers of this transport's ranks and "", or None and the reason why there is no
-    peer access.
+    """Set up peer access among this transport's ranks. Collective.
 
-    Collective.
+    Returns: the Peers and "", or None and the reason why there is no peer access.
     """
     streams.run_cleanups()
     shared = transport.shared(ALIGNMENT)

@@ -1,6 +1,4 @@
-"""Pinned host memory, through which a GPU array passes in pieces: while one piece is in flight, the
-next is copied.
-"""
+"""Pinned host memory, through which a GPU array passes in a pipeline of pieces."""
 
 from __future__ import annotations
 
@@ -19,11 +17,10 @@ from hpcai.comm.protocols import Transport
 from hpcai.core.xp import Array
 
 HALF_BYTES = 8 << 20
-"""The bytes of a piece. The buffer has two halves, for the piece in flight and for the next piece.
-"""
+"""The bytes of a piece. The buffer has two halves: for the piece in flight, and for the next."""
 
 UPLOADS = 3
-"""So many messages may be on their way from pinned memory to the GPU."""
+"""The maximum number of messages on their way from pinned memory to the GPU."""
 
 
 def empty(xp: Any, nbytes: int) -> Array:
@@ -44,9 +41,9 @@ class Staging:
     def __init__(self, transport: Transport, xp: Any):
         self._transport = transport
         self._xp = xp
-        self._down = xp.cuda.Stream(non_blocking=True)
+        self._download_stream = xp.cuda.Stream(non_blocking=True)
         self._downloaded = xp.cuda.Event(disable_timing=True)
-        self._rooms: dict[int, Array] = {}
+        self._receive_buffers: dict[int, Array] = {}
         self._uploads: deque[tuple[Any, Array]] = deque()
         self._events = deque(xp.cuda.Event(disable_timing=True) for _ in range(UPLOADS))
         for event in self._events:
@@ -55,20 +52,20 @@ class Staging:
     def download(self, source: int, nbytes: int, activity: str) -> Array:
         """Return a copy of GPU memory that no queued work writes."""
         copy = empty(self._xp, nbytes)
-        gpu_memory.copy(self._xp, _address(copy), source, nbytes, self._down)
-        self._downloaded.record(self._down)
+        gpu_memory.copy(self._xp, _address(copy), source, nbytes, self._download_stream)
+        self._downloaded.record(self._download_stream)
         streams.synchronize(self._downloaded, self._transport, activity)
         return copy
 
-    def room(self, slot: int, nbytes: int) -> Array:
+    def receive_buffer(self, slot: int, nbytes: int) -> Array:
         """Return the memory in which this slot receives."""
-        self._rooms[slot] = empty(self._xp, nbytes)
-        return self._rooms[slot]
+        self._receive_buffers[slot] = empty(self._xp, nbytes)
+        return self._receive_buffers[slot]
 
     def upload(self, slot: int, to: int, activity: str) -> None:
         """Queue the copy of what this slot has received."""
         self.release(activity, keep=UPLOADS - 1)
-        received = self._rooms.pop(slot)
+        received = self._receive_buffers.pop(slot)
         self._events.rotate()
         self._uploads.append((self._events[0], received))
         gpu_memory.copy(self._xp, to, _address(received), received.nbytes)
@@ -77,7 +74,8 @@ class Staging:
     def release(self, activity: str, keep: int = 0) -> None:
         """Wait for all but the last `keep` uploads, and return their memory to the pool."""
         while len(self._uploads) > keep:
-            streams.synchronize(self._uploads[0][0], self._transport, activity)
+            event, _ = self._uploads[0]
+            streams.synchronize(event, self._transport, activity)
             self._uploads.popleft()
 
 
@@ -91,9 +89,8 @@ class Pinned:
         """cuda: cupy's runtime."""
         with contextlib.suppress(cuda.CUDARuntimeError):
             cuda.hostRegister(_address(memory), memory.nbytes, 0)
-            weakref.finalize(
-                self, streams.defer_cleanup, partial(_unpin, cuda, memory)
-            ).atexit = False
+            unpin = partial(_unpin, cuda, memory)
+            weakref.finalize(self, streams.defer_cleanup, unpin).atexit = False
 
 
 class BounceBuffer:
@@ -105,13 +102,13 @@ class BounceBuffer:
         self._cuda = xp.cuda.runtime
         self._xp = xp
         self._halves = halves
-        self._down, self._up = (xp.cuda.Stream(non_blocking=True) for _ in halves)
-        self._downloaded, self._uploaded = (
-            [xp.cuda.Event(disable_timing=True) for _ in halves] for _ in range(2)
-        )
+        self._download_stream = xp.cuda.Stream(non_blocking=True)
+        self._upload_stream = xp.cuda.Stream(non_blocking=True)
+        self._downloaded = [xp.cuda.Event(disable_timing=True) for _ in halves]
+        self._uploaded = [xp.cuda.Event(disable_timing=True) for _ in halves]
         self._pinned = [Pinned(self._cuda, half) for half in halves]
 
-    def carry(
+    def process(
         self,
         flat: Array,
         pieces: Sequence[Sequence[slice]],
@@ -123,7 +120,7 @@ class BounceBuffer:
         The current stream waits for the copies.
         """
         current = self._xp.cuda.get_current_stream()
-        self._down.wait_event(current.record())
+        self._download_stream.wait_event(current.record())
         self._download(flat, pieces[0], 0)
         for i, piece in enumerate(pieces):
             if i + 1 < len(pieces):
@@ -139,18 +136,19 @@ class BounceBuffer:
 
     def _download(self, flat: Array, piece: Sequence[slice], half: int) -> None:
         """Copy a piece to the host, after the half's previous piece is back on the GPU."""
-        self._down.wait_event(self._uploaded[half])
-        self._copy(flat, piece, half, self._down, to_host=True)
-        self._downloaded[half].record(self._down)
+        self._download_stream.wait_event(self._uploaded[half])
+        self._copy(flat, piece, half, self._download_stream, to_host=True)
+        self._downloaded[half].record(self._download_stream)
 
     def _upload(self, flat: Array, piece: Sequence[slice], half: int) -> None:
-        self._copy(flat, piece, half, self._up, to_host=False)
-        self._uploaded[half].record(self._up)
+        self._copy(flat, piece, half, self._upload_stream, to_host=False)
+        self._uploaded[half].record(self._upload_stream)
 
     def _copy(
         self, flat: Array, piece: Sequence[slice], half: int, stream: Any, to_host: bool
     ) -> None:
-        host, begin = _address(self._halves[half]), flat.data.ptr  # type: ignore[attr-defined]
+        host = _address(self._halves[half])
+        begin = flat.data.ptr  # type: ignore[attr-defined]
         for part in piece:
             gpu = begin + part.start * flat.itemsize
             nbytes = (part.stop - part.start) * flat.itemsize

@@ -15,19 +15,17 @@ from typing import Any, NamedTuple
 
 from hpcai.comm.gpu import memory
 
-SMALLEST_BYTES, BLOCK_BYTES = 1 << 14, 2 << 20
-"""A slot's size is a power of two from SMALLEST_BYTES.
+SMALLEST_BYTES = 1 << 14
+"""A slot's size is a power of two from this size on."""
 
-Small slots share an allocation of BLOCK_BYTES, the driver's page.
-"""
+BLOCK_BYTES = 2 << 20
+"""Small slots share an allocation of this size, the driver's page."""
 
 HANDLE_BYTES = 64
 """The length of CUDA's IPC handles."""
 
 _OFFER = struct.Struct(f"<{HANDLE_BYTES}sq{HANDLE_BYTES}s")
-"""The handle of a slot's allocation, the slot's offset in it, and the handle of the event after
-which the slot is filled.
-"""
+"""The handle of a slot's allocation, its offset there, and the event after which it is filled."""
 
 
 class OpenedEvent(NamedTuple):
@@ -71,9 +69,8 @@ class MessageSlot:
         if self._filled is None:
             self._memory_handle = xp.cuda.runtime.ipcGetMemHandle(self._allocation)
             self._filled = SharedEvent(xp)
-        return _OFFER.pack(
-            self._memory_handle, self.address - self._allocation, self._filled.record(stream)
-        )
+        offset = self.address - self._allocation
+        return _OFFER.pack(self._memory_handle, offset, self._filled.record(stream))
 
     def release(self, last_use: Any) -> None:
         """Let a later message fill the slot after this event."""
@@ -112,7 +109,8 @@ def take(xp: Any, nbytes: int) -> MessageSlot:
             allocated_bytes = max(size, BLOCK_BYTES)
             allocation = memory.allocate(xp, allocated_bytes)
             for offset in range(0, allocated_bytes, size):
-                _by_address[allocation + offset] = slot = MessageSlot(allocation, offset, free_list)
+                slot = MessageSlot(allocation, offset, free_list)
+                _by_address[slot.address] = slot
                 free_list.append(slot)
         return free_list.popleft()
 
@@ -123,7 +121,7 @@ def at(address: int) -> MessageSlot:
 
 
 def open_slot(xp: Any, offer: bytes) -> OpenedSlot:
-    """Map an offered slot for the current GPU, once. offer: may go on after the offer.
+    """Map an offered slot for the current GPU, once. offer: may have trailing bytes.
 
     Raises: CUDARuntimeError.
     """
@@ -132,11 +130,10 @@ def open_slot(xp: Any, offer: bytes) -> OpenedSlot:
     with _lock:
         if key not in _opened_slots:
             memory_handle, offset, event_handle = _OFFER.unpack_from(offer)
-            if (device, memory_handle) not in _opened_memory:
-                _opened_memory[device, memory_handle] = xp.cuda.runtime.ipcOpenMemHandle(
-                    memory_handle
-                )
-            address = _opened_memory[device, memory_handle] + offset
+            memory_key = (device, memory_handle)
+            if memory_key not in _opened_memory:
+                _opened_memory[memory_key] = xp.cuda.runtime.ipcOpenMemHandle(memory_handle)
+            address = _opened_memory[memory_key] + offset
             _opened_slots[key] = OpenedSlot(address, open_event(xp, event_handle), SharedEvent(xp))
         return _opened_slots[key]
 

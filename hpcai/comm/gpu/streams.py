@@ -22,16 +22,15 @@ from hpcai.comm.protocols import Transport
 from hpcai.comm.watchdog import timeouts
 from hpcai.errors import StallError
 
-POLLS, NAP_S = 200, 5e-5
-"""A host polls a GPU POLLS times, and then sleeps NAP_S seconds between polls."""
+# A host polls a GPU POLLS times, and then sleeps NAP_S seconds between polls.
+POLLS = 200
+NAP_S = 5e-5
 
 WATCH_INTERVAL_S = 1.0
 """The interval at which a thread checks the work that no host waits for."""
 
 HIGH_PRIORITY = -1
-"""Of a background thread's stream: other ranks wait for its short kernels, which should not queue
-behind long products.
-"""
+"""For a background thread's stream, whose short kernels must not queue behind long matmuls."""
 
 NOT_READY = 600
 """cudaErrorNotReady, the status of an event or a stream whose work is still pending."""
@@ -149,9 +148,8 @@ class SideStream:
         start.device.use()
         number = start.device.id
         if number not in self._streams:
-            self._streams[number] = sys.modules["cupy"].cuda.Stream(
-                non_blocking=True, priority=HIGH_PRIORITY
-            )
+            cuda = sys.modules["cupy"].cuda
+            self._streams[number] = cuda.Stream(non_blocking=True, priority=HIGH_PRIORITY)
         self._streams[number].wait_event(start.event)
         self._unjoined[number] = start.device
         self._used.append(used)
@@ -163,9 +161,8 @@ class SideStream:
         while self._unjoined:
             number, device = self._unjoined.popitem()
             with device:
-                sys.modules["cupy"].cuda.get_current_stream().wait_event(
-                    self._streams[number].record()
-                )
+                current = sys.modules["cupy"].cuda.get_current_stream()
+                current.wait_event(self._streams[number].record())
         self._used.clear()
 
 
@@ -184,7 +181,8 @@ def run_cleanups() -> None:
     """Free the resources of communicators that have been collected."""
     for _ in range(len(_cleanups)):
         with contextlib.suppress(IndexError):  # ranks may be threads
-            if not (call := _cleanups.popleft())():
+            call = _cleanups.popleft()
+            if not call():
                 _cleanups.append(call)
 
 
@@ -208,8 +206,7 @@ def _is_unused(event: Any, used: object) -> bool:
 
 
 class WatchedWork:
-    """The latest GPU work of one kind, such as a communicator's collectives, for which a thread
-    enforces the timeout.
+    """The latest GPU work of one kind, such as collectives, whose timeout a thread enforces.
 
     The host itself may wait for the work in cupy, which has no timeout.
     """
@@ -222,7 +219,8 @@ class WatchedWork:
         self._since = 0.0
         self._is_queued = True
         self._device = sys.modules["cupy"].cuda.Device()
-        self._started = self._finished = 0
+        self._started = 0
+        self._finished = 0
         _watched.add(self)
         _start_watcher()
 
@@ -249,11 +247,13 @@ class WatchedWork:
 
     def forgive(self, seconds: float) -> None:
         """Extend the timeout by the seconds for which the job was suspended."""
-        self._since += seconds if self._since else 0.0
+        if self._since:
+            self._since += seconds
 
     def is_late(self) -> bool:
-        """Return whether the work has exceeded the timeout by WATCH_INTERVAL_S, which lets waiting
-        hosts report the stall first.
+        """Return whether the work has exceeded the timeout by WATCH_INTERVAL_S.
+
+        That margin lets waiting hosts report the stall first.
 
         Raises: CUDARuntimeError as soon as the GPU has failed, since other ranks' GPUs would wait
             for it until the limit.
@@ -274,23 +274,20 @@ class WatchedWork:
 
 
 _watched: weakref.WeakSet[WatchedWork] = weakref.WeakSet()
-_watcher: list[threading.Thread] = []
+_watcher: threading.Thread | None = None
 _starting = threading.Lock()
 
 
 def _start_watcher() -> None:
+    global _watcher
     with _starting:
-        if not _watcher or not _watcher[0].is_alive():
-            _watcher[:] = [
-                threading.Thread(target=_watch_loop, daemon=True, name="hpcai watch GPU")
-            ]
-            _watcher[0].start()
+        if _watcher is None or not _watcher.is_alive():
+            _watcher = threading.Thread(target=_watch_loop, daemon=True, name="hpcai watch GPU")
+            _watcher.start()
 
 
 def _watch_loop() -> None:
-    """Raise the error of work that fails or takes too long: an error on a thread ends the job (see
-    job.py).
-    """
+    """Raise the error of work that fails or takes too long, which ends the job (see job.py)."""
     while True:
         before = time.monotonic()
         time.sleep(WATCH_INTERVAL_S)

@@ -1,6 +1,4 @@
-"""The host of a process: its addresses, the process's state as the kernel reports it, and the
-number of cores per rank.
-"""
+"""The host of a process: its addresses, the states of its processes, and its cores per rank."""
 
 from __future__ import annotations
 
@@ -41,31 +39,34 @@ class Process(NamedTuple):
     addresses: tuple[str, ...]
 
     def seen_from(self, other: Process) -> list[str]:
-        """Return the addresses at which `other` can try this process: loopback on the same host,
-        then a common network first.
+        """Return the addresses at which `other` can try this process, the most likely first.
+
+        That is loopback on the same host, and then addresses in a network that both have.
         """
-        nets = {address.rsplit(".", 2)[0] for address in other.addresses}
-        likely = sorted(self.addresses, key=lambda address: address.rsplit(".", 2)[0] not in nets)
+
+        def network_of(address: str) -> str:
+            return address.rsplit(".", 2)[0]
+
+        networks = set(map(network_of, other.addresses))
+        likely = sorted(self.addresses, key=lambda address: network_of(address) not in networks)
         return ["127.0.0.1", *likely] if self.boot == other.boot else likely
 
 
 def this_process(port: int) -> Process:
     """Return the record of this process, which listens on `port`."""
     return Process(
-        socket.gethostname(),
-        boot_id(),
-        namespace(),
-        os.getpid(),
-        _stat(os.getpid())[1],
-        port,
-        tuple(ipv4_addresses()),
+        host=socket.gethostname(),
+        boot=boot_id(),
+        pids=namespace(),
+        pid=os.getpid(),
+        started=started(os.getpid()),
+        port=port,
+        addresses=tuple(ipv4_addresses()),
     )
 
 
 def process_state(process: Process) -> str:
-    """Return the kernel's letter for a process's state (R, S, D, T, Z...), "gone", or "" if this
-    process cannot see it.
-    """
+    """Return the kernel's letter for a process's state, "gone", or "" if it is not visible."""
     if not process.pids or (process.boot, process.pids) != (boot_id(), namespace()):
         return ""
     state, started = _stat(process.pid)
@@ -76,26 +77,21 @@ def process_state(process: Process) -> str:
 
 
 def started(pid: int) -> str:
-    """Return a process's start time, in clock ticks since boot as in /proc; empty if there is no
-    such process.
-    """
-    return _stat(pid)[1]
+    """Return a process's start time in clock ticks since boot; empty if it does not exist."""
+    _, start_time = _stat(pid)
+    return start_time
 
 
 def age_s() -> float | None:
     """Return the seconds since this process was created; None without /proc."""
     ticks = started(os.getpid())
-    return (
-        time.clock_gettime(time.CLOCK_BOOTTIME) - int(ticks) / os.sysconf("SC_CLK_TCK")
-        if ticks
-        else None
-    )
+    if not ticks:
+        return None
+    return time.clock_gettime(time.CLOCK_BOOTTIME) - int(ticks) / os.sysconf("SC_CLK_TCK")
 
 
 def ipv4_addresses() -> list[str]:
-    """Return the IPv4 addresses of this host's interfaces, the fastest first, without loopback;
-    empty if they cannot be read.
-    """
+    """Return this host's IPv4 addresses without loopback, the fastest first; empty if unknown."""
     return list(dict.fromkeys(ipv4_interfaces().values()))
 
 
@@ -106,25 +102,19 @@ def ipv4_interfaces() -> dict[str, str]:
         import fcntl
 
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-            for interface in sorted(
-                (entry[1] for entry in socket.if_nameindex()), key=_speed, reverse=True
-            ):
+            interfaces = [interface for _, interface in socket.if_nameindex()]
+            for interface in sorted(interfaces, key=_speed, reverse=True):
                 with contextlib.suppress(OSError):  # an interface without an address
                     request = struct.pack("256s", interface.encode()[:15])
-                    addresses[interface] = socket.inet_ntoa(
-                        fcntl.ioctl(probe.fileno(), SIOCGIFADDR, request)[20:24]
-                    )
-    return {
-        interface: address
-        for interface, address in addresses.items()
-        if not address.startswith("127.")
-    }
+                    reply = fcntl.ioctl(probe.fileno(), SIOCGIFADDR, request)
+                    address = socket.inet_ntoa(reply[20:24])
+                    if not address.startswith("127."):
+                        addresses[interface] = address
+    return addresses
 
 
 def _speed(interface: str) -> int:
-    """Return a network interface's speed in Mbit/s; 0 if it is unknown, and for bridges, which lead
-    to this host's guests.
-    """
+    """Return an interface's speed in Mbit/s; 0 if unknown, and for bridges to local guests."""
     folder = _ROOT / "sys/class/net" / interface
     try:
         with open(f"{folder}/speed", encoding="ascii") as file:
@@ -134,14 +124,13 @@ def _speed(interface: str) -> int:
 
 
 def fastest_link() -> tuple[float, str]:
-    """Return the bits per second and the name of this host's fastest network interface or
-    InfiniBand port; 0 if none tells.
-    """
+    """Return the bits per second and the name of this host's fastest link; 0 if none is known."""
     links = [(1e6 * _speed(folder.name), folder.name) for folder in _ROOT.glob("sys/class/net/*")]
     for port in _ROOT.glob("sys/class/infiniband/*/ports/*"):
-        if "ACTIVE" in _read(port / "state") and (
-            rate := re.match(r"([0-9]+(?:\.[0-9]+)?) Gb", _read(port / "rate"))
-        ):
+        if "ACTIVE" not in _read(port / "state"):
+            continue
+        rate = re.match(r"([0-9]+(?:\.[0-9]+)?) Gb", _read(port / "rate"))
+        if rate:
             links.append((1e9 * float(rate[1]), port.parents[1].name))
     return max(links, default=(0.0, ""))
 
@@ -154,9 +143,7 @@ class FabricAdapter(NamedTuple):
 
 
 def fabrics() -> list[FabricAdapter]:
-    """Return this host's Slingshot adapters, then its other adapters with an active port; RoCE
-    comes last.
-    """
+    """Return this host's Slingshot adapters, then others with an active port, with RoCE last."""
     found = [
         FabricAdapter("Slingshot", folder.name) for folder in sorted(_ROOT.glob("sys/class/cxi/*"))
     ]
@@ -177,9 +164,7 @@ def _kind_of(port: Path) -> str:
 
 
 def has_rdma() -> bool:
-    """Return whether this host has an active port of InfiniBand, RoCE, Omni-Path or EFA, or a
-    Slingshot adapter.
-    """
+    """Return whether this host has an active InfiniBand, RoCE, Omni-Path, EFA or Slingshot port."""
     return bool(fabrics())
 
 
@@ -224,19 +209,16 @@ def _stat(pid: int) -> tuple[str, str]:
 
 
 def cores_per_rank() -> int:
-    """Return this rank's equal share of `node_cores`: at least 1, and at most the cores that the
-    rank is bound to.
-    """
+    """Return this rank's share of `node_cores`: at least 1, at most the cores it is bound to."""
     bound = len(os.sched_getaffinity(0))
     # Without the number of ranks on the node, a binding is the only sign of this rank's share.
-    ranks = launch().local_size if knows_local_size() or bound >= (os.cpu_count() or 1) else 1
+    is_unbound = bound >= (os.cpu_count() or 1)
+    ranks = launch().local_size if knows_local_size() or is_unbound else 1
     return max(1, min(bound, node_cores() // ranks))
 
 
 def node_cores() -> int:
-    """Return the cores that the ranks of this node can use together: the machine's, limited by
-    cgroup cpuset and CPU quota.
-    """
+    """Return the cores of this node, as limited by the cgroup's cpuset and CPU quota."""
     return max(1, min([os.cpu_count() or 1, *_cpusets(), *_quotas()]))
 
 
@@ -269,9 +251,8 @@ def _cgroups(controller: str) -> Iterator[Path]:
     Some may not exist: a container can have its own cgroup mounted at the top while /proc shows the
     host's path.
     """
-    for controllers, path in re.findall(
-        r"^[0-9]+:([^:\n]*):/+(.*)$", _read(_ROOT / "proc/self/cgroup"), re.MULTILINE
-    ):
+    memberships = _read(_ROOT / "proc/self/cgroup")
+    for controllers, path in re.findall(r"^[0-9]+:([^:\n]*):/+(.*)$", memberships, re.MULTILINE):
         if not controllers or controller in controllers.split(","):
             top = _ROOT / "sys/fs/cgroup" / (controller if controllers else "")
             yield from (top / group for group in (Path(path), *Path(path).parents))

@@ -1,5 +1,4 @@
-"""Encryption in transit: whether this process uses it, the job's key, and the process's
-certificate.
+"""Encryption in transit: whether this process uses it, the job's key, and its certificate.
 
 The job's key is a secret in a file that all ranks read. Each process derives the same certificate
 authority from it, draws a private key of its own, and issues itself a certificate for a random
@@ -37,12 +36,12 @@ KEYGEN = "(umask 077; openssl rand -hex 32 > FILE)"
 
 
 class _Choice:
-    """asked: whether the program has asked for encryption.
+    """This process's choice whether to encrypt."""
 
-    plain: whether this process has a communicator without it.
-    """
-
-    asked = plain = False
+    asked = False
+    """Whether the program has asked for encryption."""
+    plain = False
+    """Whether this process has a communicator without it."""
 
 
 choice = _Choice()
@@ -78,7 +77,7 @@ def ask(encrypt: object = True) -> None:
     if encrypt:
         for check in clear_channel_checks:
             check()
-    choice.asked |= encrypt
+        choice.asked = True
 
 
 def refusal(subject: str, advice: str) -> UsageError:
@@ -90,9 +89,7 @@ def refusal(subject: str, advice: str) -> UsageError:
 
 
 def key_file() -> Path:
-    """Return the path of the job's key: $HPCAI_JOB_KEY_FILE, else job.key in the user's
-    configuration folder.
-    """
+    """Return the path of the job's key: $HPCAI_JOB_KEY_FILE, else ~/.config/hpcai/job.key."""
     default = Path(os.environ.get("XDG_CONFIG_HOME") or "~/.config", "hpcai", "job.key")
     return Path(os.path.expanduser(environment.value_of("JOB_KEY_FILE") or default)).absolute()
 
@@ -102,11 +99,9 @@ def passed_on(command: Sequence[str]) -> list[str]:
 
     It holds the key's path, never the key.
     """
-    return (
-        ["env", "HPCAI_ENCRYPT=1", f"HPCAI_JOB_KEY_FILE={key_file()}", *command]
-        if encrypts()
-        else list(command)
-    )
+    if not encrypts():
+        return list(command)
+    return ["env", "HPCAI_ENCRYPT=1", f"HPCAI_JOB_KEY_FILE={key_file()}", *command]
 
 
 def make_default_key() -> None:
@@ -201,7 +196,8 @@ def issue(key: bytes) -> Identity:
 def peer_name(connection: ssl.SSLSocket) -> str:
     """Return the name in the certificate that the peer has presented."""
     certificate: Any = connection.getpeercert()
-    return certificate["subject"][0][0][1]
+    _, common_name = certificate["subject"][0][0]
+    return common_name
 
 
 def secured(connection: socket.socket, server_side: bool = False) -> socket.socket:
@@ -211,14 +207,14 @@ def secured(connection: socket.socket, server_side: bool = False) -> socket.sock
     """
     if not encrypts():
         return connection
-    return (own().server if server_side else own().client).wrap_socket(
-        connection, server_side=server_side
-    )
+    context = own().server if server_side else own().client
+    return context.wrap_socket(connection, server_side=server_side)
 
 
 def _certificates(seed: bytes, name: str) -> tuple[bytes, bytes]:
-    """Return the certificate (DER) of the authority with this seed, and a new private key with its
-    certificate (PEM).
+    """Derive the certificate authority from the seed, and issue a certificate for this name.
+
+    Returns: the authority's certificate (DER), and a new private key with its certificate (PEM).
     """
     try:
         from cryptography import x509
@@ -233,17 +229,15 @@ def _certificates(seed: bytes, name: str) -> tuple[bytes, bytes]:
     pem = serialization.Encoding.PEM
 
     def certificate(subject: str, key: Ed25519PrivateKey) -> x509.Certificate:
-        issuer_name, subject_name = (
-            x509.Name.from_rfc4514_string(f"CN={text}") for text in ("hpcai job", subject)
-        )
+        issuer_name = x509.Name.from_rfc4514_string("CN=hpcai job")
+        subject_name = x509.Name.from_rfc4514_string(f"CN={subject}")
         # the hosts' clocks do not matter
         always = datetime.datetime(1970, 1, 1), datetime.datetime(9999, 12, 31)
         builder = x509.CertificateBuilder(
             issuer_name, subject_name, key.public_key(), x509.random_serial_number(), *always
         )
-        return builder.add_extension(
-            x509.BasicConstraints(key is authority, None), critical=True
-        ).sign(authority, None)
+        constraints = x509.BasicConstraints(ca=key is authority, path_length=None)
+        return builder.add_extension(constraints, critical=True).sign(authority, None)
 
     private_pem = private.private_bytes(
         pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()

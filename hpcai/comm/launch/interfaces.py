@@ -1,6 +1,4 @@
-"""The network interfaces that hpcai's own connections may use: the given ones, else those to which
-MPI was limited.
-"""
+"""The interfaces that hpcai's TCP connections may use: those named, else those allowed to MPI."""
 
 from __future__ import annotations
 
@@ -37,9 +35,7 @@ Hydra's -iface sets the last one to an address, else it is a host name.
 
 
 def allowed(environment: Mapping[str, str] = os.environ) -> dict[str, str] | None:
-    """Return the IPv4 address of each interface that may be used, the fastest first; None if no
-    variable limits them.
-    """
+    """Return the IPv4 address of each allowed interface, the fastest first; None without limits."""
     limits = _limits(environment)
     if not limits:
         return None
@@ -58,25 +54,26 @@ def _limits(environment: Mapping[str, str]) -> dict[str, str]:
             for variable in group
             if environment.get(variable, "") not in ("", "all")
         }
-        if not _is_network(limits.get(OF_LAUNCHERS[-1], "")):
-            limits.pop(OF_LAUNCHERS[-1], None)
+        # This variable is a limit only if it holds an address, not a host name.
+        hostname_variable = OF_LAUNCHERS[-1]
+        if not _is_network(limits.get(hostname_variable, "")):
+            limits.pop(hostname_variable, None)
         if limits:
             return limits
     return {}
 
 
 def _permits(variable: str, value: str, name: str, address: str) -> bool:
-    """value: names, addresses and networks such as 10.1.0.0/16, with commas.
+    """Return whether a variable's value allows the interface with this name and address.
 
-    After a ^ they are excluded.
+    value: names, addresses and networks such as 10.1.0.0/16, with commas. A leading ^ negates it.
     """
     entries = [entry.strip() for entry in value.removeprefix("^").split(",")]
     networks = [
         ipaddress.IPv4Network(entry, strict=False) for entry in entries if _is_network(entry)
     ]
-    is_listed = name in entries or any(
-        ipaddress.IPv4Address(address) in network for network in networks
-    )
+    is_in_network = any(ipaddress.IPv4Address(address) in network for network in networks)
+    is_listed = name in entries or is_in_network
     excludes = variable == EXCLUDING or value.startswith("^")
     return is_listed != excludes
 

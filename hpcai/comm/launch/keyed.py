@@ -1,6 +1,4 @@
-"""Helpers for TCP connections between the processes of a job, which authenticate each other by a
-shared key.
-"""
+"""Helpers for TCP connections between a job's processes, which authenticate by a shared key."""
 
 from __future__ import annotations
 
@@ -12,9 +10,7 @@ DIGEST_BYTES = 32
 
 
 def listener(backlog: int) -> socket.socket | None:
-    """Return a socket that listens on a port that the system chooses; None if listening is
-    forbidden.
-    """
+    """Return a socket that listens on any free port; None if listening is forbidden."""
     try:
         return socket.create_server(("", 0), backlog=backlog)
     except OSError:
@@ -27,9 +23,10 @@ def digest(key: bytes, text: bytes) -> bytes:
 
 
 def receive(peer: socket.socket, count: int, limit_s: float, whole: bool = True) -> bytes:
-    """Receive `count` bytes, or fewer if `limit_s` passes first or, unless `whole`, the peer
-    closes.
+    """Receive `count` bytes, or fewer if `limit_s` passes first.
 
+    Args:
+        whole: whether it is an error if the peer closes before it has sent them all.
     Raises: OSError.
     """
     deadline = time.monotonic() + limit_s

@@ -1,5 +1,6 @@
-"""The table of launchers, and this process's rank and size: from the launcher's variables, and from
-MPI once it runs.
+"""The table of launchers, and this process's rank and size.
+
+They come from the launcher's variables, and from MPI once it runs.
 
 A launcher passes on the variables of the launchers around it, and some imitate others: `srun` with
 Cray's plugin sets those of PALS, and most set PMI_RANK. So a row counts only if its variables agree
@@ -25,11 +26,12 @@ Variables = Mapping[str, str]
 
 
 class Launch(NamedTuple):
-    """This process's position among the processes that the launcher started; `name` is empty
-    without a launcher.
+    """This process's position among the processes that the launcher started.
 
-    knows_size: if not, `size` is a lower bound.
-    knows_local_size: if not, `local_size` is an estimate; without any hint it counts all ranks.
+    Attributes:
+        name: the launcher's; empty without one.
+        knows_size: if not, `size` is a lower bound.
+        knows_local_size: if not, `local_size` is an estimate; without any hint it counts all ranks.
     """
 
     name: str
@@ -44,14 +46,14 @@ class Launch(NamedTuple):
 class LauncherRow(NamedTuple):
     """A row of the table.
 
-    rank, size, local_rank, local_size, nodes: the names of variables; empty if there is none.
-
-    is_current: whether the variables are this launcher's own, and not those of an outer launcher or
-    an imitation.
-    daemons: how the names of the processes that start its ranks begin.
-    binding: its options that give each rank {cores} cores, which are {cpus} logical processors.
-    commands: for each family of MPI libraries that it can start besides its own, the command that
-    does so.
+    Attributes:
+        rank, size, local_rank, local_size, nodes: the names of variables; empty if there is none.
+        is_current: whether the variables are this launcher's own, and not those of an outer
+            launcher or an imitation.
+        daemons: the name prefixes of the processes that start its ranks.
+        binding: its options that give each rank {cores} cores, which are {cpus} logical processors.
+        commands: for each family of MPI libraries that it can start besides its own, the command
+            that does so.
     """
 
     name: str
@@ -72,11 +74,12 @@ def _number(variables: Variables, name: str) -> int | None:
 
 
 def _agrees_with_pmi(variables: Variables, launcher: LauncherRow) -> bool:
-    """Return whether PMI's rank and size, which the innermost launcher with PMI has set, are the
-    launcher's.
+    """Return whether PMI's rank and size are this launcher's.
+
+    They are set by the innermost launcher that has PMI.
     """
-    both = (("PMI_RANK", launcher.rank), ("PMI_SIZE", launcher.size))
-    return all(pmi in variables and variables[pmi] == variables.get(own) for pmi, own in both)
+    pairs = (("PMI_RANK", launcher.rank), ("PMI_SIZE", launcher.size))
+    return all(pmi in variables and variables[pmi] == variables.get(name) for pmi, name in pairs)
 
 
 def _is_flux(variables: Variables) -> bool:
@@ -91,9 +94,7 @@ def _is_pals(variables: Variables) -> bool:
 
 
 def _is_srun(variables: Variables) -> bool:
-    """Return whether PMI's variables are absent, srun's, or those of an outer step that runs one
-    shell.
-    """
+    """Return whether PMI's variables are absent, srun's, or those of an outer one-task step."""
     return variables.get("PMI_SIZE", "1") == "1" or _agrees_with_pmi(variables, SRUN)
 
 
@@ -177,7 +178,7 @@ UNKNOWN = "an unknown launcher"
 """The name of a launcher that is not in the table, once MPI has shown several ranks."""
 
 _by_mpi: dict[Launch, Launch] = {}
-"""For what the variables say, what MPI has made of it."""
+"""Maps what the variables say to what MPI has found since."""
 
 
 def launch(environment: Variables = os.environ) -> Launch:
@@ -185,12 +186,13 @@ def launch(environment: Variables = os.environ) -> Launch:
 
     After `hpcai.init()` the numbers are MPI's.
 
-    >>> launch({"PMI_RANK": "3", "PMI_SIZE": "4", "MPI_LOCALNRANKS": "2", "MPI_LOCALRANKID": "1"})[:5]
+    >>> variables = {"PMI_RANK": "3", "PMI_SIZE": "4"}
+    >>> launch(variables | {"MPI_LOCALNRANKS": "2", "MPI_LOCALRANKID": "1"})[:5]
     ("MPICH's or Intel's mpiexec", 3, 4, 2, 1)
     >>> launch({})[:5]
     ('', 0, 1, 1, 0)
     """
-    stated = _stated(environment)
+    stated = _from_variables(environment)
     return _by_mpi.get(stated, stated) if environment is os.environ else stated
 
 
@@ -198,7 +200,9 @@ def adopt_world(rank: int, size: int) -> None:
     """Make `launch` return this rank and size of MPI_COMM_WORLD from now on."""
     known = launch()
     name = known.name or (UNKNOWN if size > 1 else "")
-    _by_mpi[_stated(os.environ)] = known._replace(name=name, rank=rank, size=size, knows_size=True)
+    _by_mpi[_from_variables(os.environ)] = known._replace(
+        name=name, rank=rank, size=size, knows_size=True
+    )
 
 
 def adopt_node(local_rank: int, local_size: int) -> None:
@@ -209,7 +213,7 @@ def adopt_node(local_rank: int, local_size: int) -> None:
     """
     known = launch()
     if local_size > 1 or not known.knows_local_size:
-        _by_mpi[_stated(os.environ)] = known._replace(
+        _by_mpi[_from_variables(os.environ)] = known._replace(
             local_rank=local_rank, local_size=local_size, knows_local_size=True
         )
 
@@ -219,7 +223,7 @@ def row_of(name: str) -> LauncherRow | None:
     return next((launcher for launcher in LAUNCHERS if launcher.name == name), None)
 
 
-def _stated(variables: Variables) -> Launch:
+def _from_variables(variables: Variables) -> Launch:
     """Return what the variables say."""
     launcher = _innermost(variables, _ancestor_names if variables is os.environ else tuple)
     if launcher is None:
@@ -227,25 +231,21 @@ def _stated(variables: Variables) -> Launch:
     rank = int(variables[launcher.rank])
     size = _number(variables, launcher.size)
     local_rank = _number(variables, launcher.local_rank)
-    local_size = _tasks_on_node(
-        variables.get(launcher.local_size, ""), variables.get("SLURM_NODEID", "")
-    )
+    task_counts = variables.get(launcher.local_size, "")
+    local_size = _tasks_on_node(task_counts, variables.get("SLURM_NODEID", ""))
+    # PALS states no size itself, so PMI's is used unless its variables are stale.
     pmi_size = _number(variables, "PMI_SIZE") or 0
-    if (
-        launcher is PALS
-        and _number(variables, "PMI_RANK") == rank
-        and pmi_size >= (local_size or 1)
-    ):
-        # else PMI's are stale
+    is_pmi_current = _number(variables, "PMI_RANK") == rank and pmi_size >= (local_size or 1)
+    if launcher is PALS and is_pmi_current:
         size = pmi_size
         local_size = local_size or _number(variables, "PMI_LOCAL_SIZE")
-    least_size = size or max(rank + 1, local_size or 1)
+    min_size = size or max(rank + 1, local_size or 1)
     nodes = _number(variables, launcher.nodes) or 1
-    estimate = max(math.ceil(least_size / nodes), (local_rank or 0) + 1)
+    estimate = max(math.ceil(min_size / nodes), (local_rank or 0) + 1)
     return Launch(
         name=launcher.name,
         rank=rank,
-        size=least_size,
+        size=min_size,
         local_size=local_size or estimate,
         local_rank=rank if local_rank is None else local_rank,
         knows_size=size is not None,
@@ -301,21 +301,17 @@ def _tasks_on_node(counts: str, node: str) -> int | None:
 
 
 def knows_local_size(environment: Variables = os.environ) -> bool:
-    """Return whether a launcher has started this process, and the number of ranks on its node is
-    known.
-    """
+    """Return whether this process has a launcher, and the number of ranks on its node is known."""
     launched = launch(environment)
     return bool(launched.name) and launched.knows_local_size
 
 
 def srun_pmi2(environment: Variables) -> bool:
     """Return whether srun has started this process with PMI's variables, as with --mpi=pmi2."""
-    return _stated(environment).name == SRUN.name and _agrees_with_pmi(environment, SRUN)
+    return _from_variables(environment).name == SRUN.name and _agrees_with_pmi(environment, SRUN)
 
 
 def pretended_node(rank: int) -> int | None:
-    """Return the simulated node of a rank of the job under $HPCAI_RANKS_PER_NODE; None if that is
-    not set.
-    """
+    """Return a rank's simulated node under $HPCAI_RANKS_PER_NODE; None if that is not set."""
     per_node = os.environ.get("HPCAI_RANKS_PER_NODE", "")
     return rank // int(per_node) if per_node.isdigit() and int(per_node) > 0 else None

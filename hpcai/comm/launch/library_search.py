@@ -1,6 +1,4 @@
-"""The error message for an MPI library that mpi4py cannot load: one line that says what to do on
-this machine.
-"""
+"""The one-line error for an MPI library that mpi4py cannot load, with advice for this machine."""
 
 from __future__ import annotations
 
@@ -11,16 +9,16 @@ import sys
 from pathlib import Path
 
 DEBIANS = "libmpich.so.12"
-"""Debian's and Ubuntu's name for the library that MPICH itself, and so mpi4py, calls libmpi.so.12.
-"""
+"""Debian's and Ubuntu's name for the library that MPICH and mpi4py call libmpi.so.12."""
 
 MODULES = ("MODULEPATH", "LMOD_CMD", "MODULESHOME")
 """Variables of sites that have environment modules."""
 
 
 def absent(error_text: str) -> str:
-    """Return the message for mpi4py's `error_text`, which names every file that mpi4py looked for."""
-    if (path := _loadable(DEBIANS)) and DEBIANS not in error_text:
+    """Return the message for mpi4py's `error_text`, which names every file that it looked for."""
+    path = _loadable(DEBIANS)
+    if path and DEBIANS not in error_text:
         link = f"{sys.prefix}/lib"
         return (
             f"MPICH is here as {path}, but mpi4py does not look for that name: run `ln -s {path} "
@@ -44,9 +42,7 @@ def absent(error_text: str) -> str:
 
 
 def _broken(error_text: str) -> str:
-    """Return the lines of mpi4py's error that report something other than a missing file; empty if
-    there are none.
-    """
+    """Return the lines of mpi4py's error that report anything but a missing file, if any."""
     lines = [line.strip() for line in error_text.splitlines()]
     others = [
         line
@@ -64,11 +60,7 @@ def _loadable(name: str) -> str:
         maps = Path("/proc/self/maps").read_text(encoding="utf-8", errors="replace")
     except OSError:
         return ""
-    return next(
-        (
-            line.split(maxsplit=5)[5]
-            for line in maps.splitlines()
-            if f"/{name.removesuffix('.12')}" in line
-        ),
-        name,
-    )
+    for line in maps.splitlines():
+        if f"/{name.removesuffix('.12')}" in line:
+            return line.split(maxsplit=5)[5]
+    return name

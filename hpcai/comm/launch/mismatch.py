@@ -1,6 +1,4 @@
-"""Starts that cannot work, since launcher, MPI library and settings do not fit: what to say, and
-which process says it.
-"""
+"""Starts in which launcher, MPI library and settings do not fit: what to print, and where."""
 
 from __future__ import annotations
 
@@ -23,8 +21,9 @@ AMD_GPUS = "/dev/kfd"
 MAX_HEAD_START_S = 30.0
 
 RANKS_PER_SECOND = 32
-"""The head start of the process that prints grows by a second for so many ranks: in a large job
-they start far apart.
+"""The head start of the process that prints grows by a second for this many ranks.
+
+In a large job they start far apart.
 """
 
 
@@ -51,14 +50,13 @@ def wrong_launcher(launched: Launch, library: str, why: str) -> str:
     command = row.commands.get(family(library)) if row else None
     if command is None:
         command = f"the launcher of {library}"
-        own_mpirun = os.path.join(os.path.dirname(sys.executable), "mpirun")
-        if os.path.exists(own_mpirun):
-            command += f", here {own_mpirun} -n {launched.size if launched.knows_size else 'N'} ..."
-    started = (
-        counted(launched.size, "process", "processes")
-        if launched.knows_size
-        else "several processes"
-    )
+        mpirun = os.path.join(os.path.dirname(sys.executable), "mpirun")
+        if os.path.exists(mpirun):
+            count = launched.size if launched.knows_size else "N"
+            command += f", here {mpirun} -n {count} ..."
+    started = "several processes"
+    if launched.knows_size:
+        started = counted(launched.size, "process", "processes")
     return (
         f"{launched.name} started {started}, but this Python's MPI is {library} and {why}. Start "
         f"with {command}, or install the mpi library that belongs to your launcher; for a site's "
@@ -67,9 +65,7 @@ def wrong_launcher(launched: Launch, library: str, why: str) -> str:
 
 
 def missing_gtl(library: str) -> str:
-    """Return the message for a Cray MPI that would abort in MPI_Init, since it lacks its library
-    for GPUs; else empty.
-    """
+    """Return the message for a Cray MPI that would abort without its GPU library; else empty."""
     if family(library) != "Cray" or os.environ.get(GPU_SUPPORT) != "1":
         return ""
     if any("libmpi_gtl" in path for path in host.mapped_files()):
@@ -83,17 +79,16 @@ def missing_gtl(library: str) -> str:
 
 
 def speaks(launched: Launch) -> bool:
-    """Return whether this process prints a problem that all have: rank 0, or rank 1 if rank 0
-    believes that it is alone.
+    """Return whether this process prints a problem that all have.
+
+    That is rank 0, and also rank 1 if rank 0 believes that it is alone.
     """
     rank_0_seems_alone = not launched.knows_size and launched.local_size == 1
     return launched.rank == 0 or (launched.rank == 1 and rank_0_seems_alone)
 
 
 def head_start_s(launched: Launch) -> float:
-    """Return how long the other processes wait before they end, upon which the launcher may kill
-    the one that prints.
-    """
+    """Return how long the other processes wait to exit, which may kill the one that prints."""
     return min(MAX_HEAD_START_S, 1.0 + launched.size / RANKS_PER_SECOND)
 
 
@@ -116,9 +111,7 @@ def takes_turn(launched: Launch, everywhere: bool = False) -> bool:
 
 
 def _printed_mark() -> Path | None:
-    """Return the file that names the parent of the process that last printed an error of its start
-    on this node.
-    """
+    """Return the file with the parent pid of the last process here that printed a start error."""
     folder = node_disk.scratch_folder()
     return None if folder is None else folder / "start-error"
 
@@ -130,9 +123,7 @@ def _note_printing() -> None:
 
 
 def _has_node_printed() -> bool:
-    """Return whether a process with the same parent, which is the launcher's daemon on this node,
-    has just printed.
-    """
+    """Return whether a process under the same launcher daemon has just printed."""
     with contextlib.suppress(OSError):
         if mark := _printed_mark():
             is_recent = time.time() - mark.stat().st_mtime < 3 * MAX_HEAD_START_S

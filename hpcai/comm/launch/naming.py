@@ -20,15 +20,14 @@ def rank_ranges(ranks: Sequence[int]) -> str:
     """
     runs = list(itertools.islice(_runs(ranks), MAX_ENTRIES))
     text = ", ".join(map(_name_run, runs))
-    if others := len(ranks) - sum(map(len, runs)):
+    others = len(ranks) - sum(map(len, runs))
+    if others:
         text += f" and {others} more"
     return f"rank {text}" if len(ranks) == 1 else f"ranks {text}"
 
 
 def _runs(ranks: Sequence[int]) -> Iterator[Sequence[int]]:
-    """Yield the ranks in parts: 3 or more consecutive ranks, 5 or more at another fixed distance,
-    or a single rank.
-    """
+    """Yield runs of 3 or more consecutive ranks, 5 or more evenly spaced ones, or single ranks."""
     start = 0
     while start < len(ranks):
         stop = min(start + 2, len(ranks))
@@ -72,21 +71,22 @@ def host_list(hosts: Iterable[str], max_entries: int = MAX_ENTRIES) -> str:
         elif spans:
             parts.append(f"{stem}[{','.join(spans)}]")
     text = printable(",".join(parts))
-    if others := len(names) - sum(len(numbers) for _, numbers in shown):
+    others = len(names) - sum(len(numbers) for _, numbers in shown)
+    if others:
         text += f" and {others} more"
     return text
 
 
 def _numbered_runs(names: Iterable[str]) -> list[tuple[str, list[str]]]:
-    """Return (stem, consecutive numbers) for names that consist of a stem and a number, which may
-    be empty.
-    """
+    """Return (stem, consecutive numbers) for names made of a stem and a possibly empty number."""
     split = [re.split(r"([0-9]*)\Z", name, maxsplit=1)[:2] for name in names]
+    ordered = sorted((stem, len(number), number) for stem, number in split)
     runs: list[tuple[str, list[str]]] = []
-    for stem, number in sorted(split, key=lambda parts: (parts[0], len(parts[1]), parts[1])):
-        last = runs[-1][1][-1] if runs and runs[-1][0] == stem else ""
+    for stem, _, number in ordered:
+        last_stem, last_numbers = runs[-1] if runs else (None, [])
+        last = last_numbers[-1] if last_stem == stem else ""
         if last and number == str(int(last) + 1).zfill(len(last)):
-            runs[-1][1].append(number)
+            last_numbers.append(number)
         else:
             runs.append((stem, [number]))
     return runs

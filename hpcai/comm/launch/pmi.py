@@ -1,5 +1,4 @@
-"""A workaround for starts by `srun --mpi=pmi2`, where MPICH over UCX fails or waits for ever with
-some layouts of memory.
+"""A workaround for `srun --mpi=pmi2`, where MPICH over UCX fails or hangs with some memory layouts.
 
 While MPI starts, every rank sends Slurm its address, in lines of PMI-1. Slurm allows values of
 1,024 characters, but reads only 1,024 characters of a line (handle_pmi1_cmd in its pmi1.c) and
@@ -25,9 +24,7 @@ from hpcai.errors import LaunchError
 
 
 def require_launcher() -> None:
-    """Raise LaunchError in a process that a rank started: it has the rank's environment, but no
-    connection to the launcher.
-    """
+    """Raise LaunchError in a rank's child, which has its environment but no PMI connection."""
     fd_text = os.environ.get("PMI_FD", "")
     if not fd_text.isdigit():
         return
@@ -35,14 +32,15 @@ def require_launcher() -> None:
         os.fstat(int(fd_text))
     except OSError:
         raise LaunchError(
-            "a rank started this process, not mpirun, so it is no rank: have it do without hpcai.init(), as with the program's "
-            'calls below if __name__ == "__main__":, or start it without the variables PMI_FD, PMI_RANK and PMI_SIZE'
+            "a rank started this process, not mpirun, so it is no rank: have it do without "
+            "hpcai.init(), as with the program's calls below "
+            'if __name__ == "__main__":, or start it without the variables PMI_FD, PMI_RANK and '
+            "PMI_SIZE"
         ) from None
 
 
 def hydra_connection() -> int:
-    """Return the descriptor of this rank's connection to the mpiexec of MPICH or Intel MPI; -1
-    under other launchers.
+    """Return the descriptor of the connection to MPICH's or Intel MPI's mpiexec; else -1.
 
     That launcher does not always end the job when a rank exits while other ranks wait, so a rank
     asks it to.

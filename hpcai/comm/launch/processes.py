@@ -6,9 +6,7 @@ from pathlib import Path
 
 
 def name(pid: int) -> str:
-    """Return a process's name, which Linux cuts at 15 characters; empty if there is no such
-    process.
-    """
+    """Return a process's name, which Linux cuts at 15 characters; empty if it does not exist."""
     try:
         with open(f"/proc/{pid}/comm", encoding="utf-8", errors="replace") as file:
             return file.read().strip()
@@ -22,7 +20,9 @@ def ancestors(pid: int) -> list[int]:
     while pid:
         lineage.append(pid)
         try:
-            pid = int(Path(f"/proc/{pid}/stat").read_bytes().rsplit(b")", 1)[1].split()[1])
+            stat = Path(f"/proc/{pid}/stat").read_bytes()
         except OSError:
             break
+        _state, parent, *_ = stat.rsplit(b")", 1)[1].split()
+        pid = int(parent)
     return lineage

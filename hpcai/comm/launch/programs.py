@@ -1,5 +1,4 @@
-"""The programs of a job, as in `mpirun -n 1 python learner.py : -n 10 ./solver`, as far as the
-launcher shows them.
+"""The programs of a job, as in `mpirun -n 1 python learner.py : -n 10 ./solver`.
 
 MPI tells a process only the number of its own program (MPI_APPNUM). Open MPI sets a variable with
 the sizes of all programs. The launchers of MPICH and Intel MPI set none, so their command line is
@@ -25,18 +24,20 @@ from hpcai.errors import UsageError
 LAUNCHERS = ("mpirun", "mpiexec", "prterun", "orterun")
 """How the process names of launchers begin."""
 
-SIZE_OPTIONS, FILE_OPTIONS = ("n", "np", "c"), ("configfile", "app")
-"""The launchers' options, without dashes, that give a program's number of ranks, and a file with a
-line for each program.
-"""
+SIZE_OPTIONS = ("n", "np", "c")
+"""The launchers' options, without dashes, that give a program's number of ranks."""
+
+FILE_OPTIONS = ("configfile", "app")
+"""Those that name a file with a line for each program."""
 
 
 class Program(NamedTuple):
     """One program of a job.
 
-    name: for this process's program the name given to `hpcai.init`; else its script, module or
-    executable, or "" if this process cannot see the launcher's command line. ranks: its ranks in
-    MPI_COMM_WORLD.
+    Attributes:
+        name: for this process's program the name passed to `hpcai.init`; else its script, module
+            or executable, or "" if this process cannot see the launcher's command line.
+        ranks: its ranks in MPI_COMM_WORLD.
     """
 
     name: str
@@ -68,16 +69,15 @@ def by_name(program: Program, names: Sequence[str]) -> list[Program]:
     members: dict[str, list[int]] = {}
     for rank, name in zip(program.ranks, names, strict=True):
         members.setdefault(name, []).append(rank)
-    spans = {name: range(ranks[0], ranks[-1] + 1) for name, ranks in members.items()}
-    return [
-        Program(name, spans[name] if len(spans[name]) == len(ranks) else tuple(ranks))
-        for name, ranks in members.items()
-    ]
+    programs = []
+    for name, ranks in members.items():
+        span = range(ranks[0], ranks[-1] + 1)
+        programs.append(Program(name, span if len(span) == len(ranks) else tuple(ranks)))
+    return programs
 
 
 def launched(size: int, variables: Mapping[str, str] = os.environ) -> list[Program] | None:
-    """Return the programs of a job of `size` ranks; None if the launcher does not show them to this
-    process.
+    """Return the programs of a job of `size` ranks; None if the launcher does not show them.
 
     Raises: UsageError if $HPCAI_PROGRAM_SIZES does not add up to `size`.
     """
@@ -91,20 +91,17 @@ def launched(size: int, variables: Mapping[str, str] = os.environ) -> list[Progr
                 f"size, {size}"
             )
         return of_sizes(sizes, names)
-    of_open_mpi = [
-        int(word)
-        for word in variables.get("OMPI_APP_CTX_NUM_PROCS", "").split()
-        if word.isdecimal()
-    ]
-    for sizes in (of_open_mpi, [size] if len(commands) == 1 else [count for count, _ in commands]):
+    open_mpi_words = variables.get("OMPI_APP_CTX_NUM_PROCS", "").split()
+    from_open_mpi = [int(word) for word in open_mpi_words if word.isdecimal()]
+    from_commands = [size] if len(commands) == 1 else [count for count, _ in commands]
+    for sizes in (from_open_mpi, from_commands):
         if sum(sizes) == size and all(sizes):
             return of_sizes(sizes, names)
     return None
 
 
 def _launcher_commands(size: int) -> list[tuple[int, str]]:
-    """Return `parse` of the arguments of this job's launcher; nothing if the launcher runs on
-    another node.
+    """Return `parse` of the arguments of this job's launcher; nothing if it is on another node.
 
     It is an ancestor of this process, unless it starts its ranks through Slurm. Then it is a
     process of the same Slurm job.
@@ -112,24 +109,19 @@ def _launcher_commands(size: int) -> list[tuple[int, str]]:
     for pid in host.ancestors(os.getppid()):
         if host.name(pid).startswith(LAUNCHERS):
             return _commands_of(pid)
-    if not launch().name.startswith("MPICH") or not (slurm_job := os.environ.get("SLURM_JOB_ID")):
+    slurm_job = os.environ.get("SLURM_JOB_ID")
+    if not launch().name.startswith("MPICH") or not slurm_job:
         return []
-    launchers = [
-        int(pid)
-        for pid in os.listdir("/proc")
-        if pid.isdecimal() and host.name(int(pid)).startswith(LAUNCHERS)
-    ]
-    lines = {
-        tuple(_commands_of(pid))
-        for pid in launchers
-        if f"SLURM_JOB_ID={slurm_job}" in _words(pid, "environ")
-    }
-    fitting = [
-        line
-        for line in lines
-        if sum(count for count, _ in line) == size or [count for count, _ in line] == [0]
-    ]
-    return list(fitting[0]) if len(fitting) == 1 else []
+    candidates = set()
+    pids = [int(entry) for entry in os.listdir("/proc") if entry.isdecimal()]
+    for pid in pids:
+        is_launcher = host.name(pid).startswith(LAUNCHERS)
+        if is_launcher and f"SLURM_JOB_ID={slurm_job}" in _words(pid, "environ"):
+            commands = _commands_of(pid)
+            counts = [count for count, _ in commands]
+            if sum(counts) == size or counts == [0]:
+                candidates.add(tuple(commands))
+    return list(candidates.pop()) if len(candidates) == 1 else []
 
 
 def _commands_of(pid: int) -> list[tuple[int, str]]:
@@ -148,56 +140,63 @@ def _words(pid: int, name: str) -> list[str]:
 
 
 def parse(arguments: Sequence[str], folder: Path) -> list[tuple[int, str]]:
-    """Return the number of ranks (0: not given) and the name of each program in a launcher's
-    arguments.
+    """Return the rank count (0: not given) and the name of each program in a launcher's arguments.
 
-    folder: the launcher's working directory.
+    Args:
+        folder: the launcher's working directory.
     Raises: OSError or ValueError if the file of -configfile cannot be read.
 
-    >>> parse("-genv A 1 -n 2 python -m hpcai.train -n 5 : -np 10 -env B 2 ./solver".split(), Path())
+    >>> arguments = "-genv A 1 -n 2 python -m hpcai.train -n 5 : -np 10 -env B 2 ./solver"
+    >>> parse(arguments.split(), Path())
     [(2, 'hpcai.train'), (10, 'solver')]
     """
     commands = []
-    for is_separator, group in itertools.groupby(arguments, ":".__eq__):
-        if is_separator:
-            continue
-        words = list(group)
-        known = (
-            i
-            for i, word in enumerate(words[:-1])
-            if word[:1] == "-" and word.lstrip("-") in SIZE_OPTIONS + FILE_OPTIONS
-        )
-        at = next(known, None)
-        if at is not None and words[at].lstrip("-") in FILE_OPTIONS:
-            lines = [
-                line.partition("#")[0].split()
-                for line in (folder / words[at + 1]).read_text().splitlines()
-            ]
-            commands += parse([word for line in lines for word in (*line, ":")], folder)
-        elif at is not None and words[at + 1].isdecimal():
-            commands.append((int(words[at + 1]), _name(words[at + 2 :])))
-        else:
-            commands.append((0, _name(words)))
+    for is_separator, group in itertools.groupby(arguments, lambda word: word == ":"):
+        if not is_separator:
+            commands += _parse_command(list(group), folder)
     return commands
 
 
+def _parse_command(words: list[str], folder: Path) -> list[tuple[int, str]]:
+    """Parse the words between two colons: one program, or the programs of a file."""
+    for index, (word, value) in enumerate(itertools.pairwise(words)):
+        option = word.lstrip("-") if word.startswith("-") else ""
+        if option in FILE_OPTIONS:
+            arguments = []
+            for line in (folder / value).read_text().splitlines():
+                arguments += [*line.partition("#")[0].split(), ":"]
+            return parse(arguments, folder)
+        if option in SIZE_OPTIONS:
+            if value.isdecimal():
+                return [(int(value), _name(words[index + 2 :]))]
+            break
+    return [(0, _name(words))]
+
+
 def _name(words: list[str]) -> str:
-    """Return the script, module or executable of a command that may begin with options of the
-    launcher.
-    """
+    """Return the script, module or executable of a command, after the launcher's options."""
+    words = _skip_options(words)
+    if not words:
+        return ""
+    is_python = re.fullmatch(r"python[0-9.]*", os.path.basename(words[0]))
+    if is_python and "-c" not in words[1:2]:
+        words = [word for word in words[1:] if not word.startswith("-")] or words
+    name = os.path.basename(words[0])
+    if name == "hpcai":
+        return module_of(words)[0]
+    return name.removesuffix(".py")
+
+
+def _skip_options(words: list[str]) -> list[str]:
+    """Return the words after the launcher's options, whose numbers of values are guessed."""
     while words and words[0].startswith("-"):
         option = words[0].lstrip("-")
-        value = "".join(words[1:2])
+        following = words[1] if len(words) > 1 else ""
         if option in ("env", "genv"):
-            words = words[2 if "=" in value else 3 :]
+            values = 1 if "=" in following else 2
+        elif following.startswith("-") or shutil.which(following):
+            values = 0
         else:
-            words = words[1 if value.startswith("-") or shutil.which(value) else 2 :]
-    if (
-        words
-        and re.fullmatch(r"python[0-9.]*", os.path.basename(words[0]))
-        and "-c" not in words[1:2]
-    ):
-        words = [word for word in words[1:] if not word.startswith("-")] or words
-    if words and os.path.basename(words[0]) == "hpcai":
-        return module_of(words)[0]
-    return os.path.basename(words[0]).removesuffix(".py") if words else ""
+            values = 1
+        words = words[1 + values :]
+    return words

@@ -7,25 +7,27 @@ import os
 import select
 import sys
 
-LONGEST, SHORTER = b" vallen_max=1024", b" vallen_max=900"
-"""Slurm's limit for values, and a lower limit with which `cmd=put kvsname=... key=... value=...`
-fits into 1,024 characters.
-"""
+LONGEST = b" vallen_max=1024"
+"""Slurm's limit for values."""
+
+SHORTER = b" vallen_max=900"
+"""A limit with which `cmd=put kvsname=... key=... value=...` fits into 1,024 characters."""
 
 
 def forward_lines(rank: int, slurm: int) -> None:
-    """Forward lines between these two socket descriptors, each line in one piece, until either
-    socket is closed.
-    """
+    """Forward lines between two socket descriptors, each in one piece, until either is closed."""
     other = {rank: slurm, slurm: rank}
     while True:
-        for fd in select.select([rank, slurm], [], [])[0]:
+        readable, _, _ = select.select([rank, slurm], [], [])
+        for fd in readable:
             line = os.read(fd, 1 << 16)
             if not line:
                 return
-            line = line.replace(LONGEST, SHORTER) if fd == slurm else line
+            if fd == slurm:
+                line = line.replace(LONGEST, SHORTER)
             while line:
-                line = line[os.write(other[fd], line) :]
+                written = os.write(other[fd], line)
+                line = line[written:]
 
 
 if __name__ == "__main__":

@@ -1,6 +1,4 @@
-"""Where on its node a process runs: the last-level cache and the NUMA node of the cores that it is
-bound to.
-"""
+"""Where on its node a process runs: the last-level cache and the NUMA node of its cores."""
 
 from __future__ import annotations
 
@@ -24,15 +22,17 @@ class Location(NamedTuple):
 
 
 def location(cores: Iterable[int] | None = None) -> Location:
-    """Return the location of these cores; default: the cores on which the calling thread may run."""
+    """Return the location of these cores; default: those on which the calling thread may run."""
     bound = set(os.sched_getaffinity(0) if cores is None else cores)
     caches = [
         (_read(folder / "level"), _cores(folder / "shared_cpu_list"))
         for folder in _SYSTEM.glob(f"cpu/cpu{min(bound)}/cache/index*")
     ]
-    sharing = max(caches, key=lambda cache: cache[0], default=("", set[int]()))[1]
-    numa = [number for number, own in numa_nodes().items() if bound <= own]
-    return Location(min(sharing) if bound <= sharing else None, numa[0] if numa else None)
+    _, last_level = max(caches, key=lambda cache: cache[0], default=("", set[int]()))
+    numa = [number for number, node_cores in numa_nodes().items() if bound <= node_cores]
+    return Location(
+        cache=min(last_level) if bound <= last_level else None, numa=numa[0] if numa else None
+    )
 
 
 def numa_nodes() -> dict[int, set[int]]:
@@ -46,12 +46,9 @@ def numa_nodes() -> dict[int, set[int]]:
 
 def threads_per_core() -> int:
     """Return the number of logical processors of a core; 1 if Linux does not tell."""
-    return (
-        len(
-            _cores(_SYSTEM / f"cpu/cpu{min(os.sched_getaffinity(0))}/topology/thread_siblings_list")
-        )
-        or 1
-    )
+    core = min(os.sched_getaffinity(0))
+    siblings = _cores(_SYSTEM / f"cpu/cpu{core}/topology/thread_siblings_list")
+    return len(siblings) or 1
 
 
 def _cores(path: Path) -> set[int]:

@@ -1,6 +1,4 @@
-"""How the ranks of a transport find their nodes, and their groups in a split, without a value for
-each rank.
-"""
+"""How ranks find their nodes, and their groups in a split, without gathering a value per rank."""
 
 from __future__ import annotations
 
@@ -29,19 +27,20 @@ def find_layout(transport: Transport) -> NodeLayout:
     """Return the layout of the transport's ranks. Collective."""
     if transport.size == 1:
         return NodeLayout.of_sizes([1])
-    own = {transport.node_color(): rank_lists.single(transport.rank)}
-    return NodeLayout.of_nodes(transport.allreduce_object(own, rank_lists.merged).values())
+    local = {transport.node_color(): rank_lists.single(transport.rank)}
+    ranks_by_node = transport.allreduce_object(local, rank_lists.merged)
+    return NodeLayout.of_nodes(ranks_by_node.values())
 
 
 def find_split(transport: Transport, color: int | None, key: int) -> SplitOutcome:
     """Return this rank's group. Collective."""
-    own = {}
+    local = {}
     if color is not None:
-        own = {
+        local = {
             ("ranks", color): rank_lists.single(transport.rank),
             ("keys", color): rank_lists.single(key),
         }
-    lists = transport.allreduce_object(own, rank_lists.merged)
+    lists = transport.allreduce_object(local, rank_lists.merged)
     largest = max(map(len, lists.values()), default=0)
     if color is None:
         return SplitOutcome((), largest)

@@ -1,5 +1,4 @@
-"""hpcai's own TCP connections between the neighbors on each rail, which carry long arrays between
-hosts instead of MPI.
+"""Direct TCP connections between the neighbors on each rail, for long arrays between hosts.
 
 Over TCP an MPI library copies each message, matches it and polls, which takes a whole core at 10
 Gbit/s. With these connections the kernel copies, and only the fold remains. This module makes them,
@@ -33,31 +32,33 @@ from hpcai.comm.transport.mpi import ulfm
 from hpcai.core import log
 from hpcai.ops import native
 
-CONNECT_S, ADDRESSES = 1.5, 2
-"""The timeout of a connect, and the number of a neighbor's addresses to try.
+CONNECT_S = 1.5
+"""The timeout of a connect. A lost packet is resent after 1 s."""
 
-A lost packet is resent after 1 s.
-"""
+ADDRESSES = 2
+"""The number of a neighbor's addresses to try."""
 
-HELLO_S, HANDSHAKE_S, BACKLOG = 0.3, 2.0, 64
-"""The timeouts of one peer's hello and of the whole handshake; the listener's backlog."""
+HELLO_S = 0.3
+"""The timeout of one peer's hello."""
+
+HANDSHAKE_S = 2.0
+"""The timeout of the whole handshake."""
+
+BACKLOG = 64
 
 KEPT_ALIVE_S = 60
-"""The idle time after which the kernel sends a keep-alive packet, since firewalls forget silent
-connections.
-"""
+"""The idle time before a keep-alive packet, since firewalls forget silent connections."""
 
 ENDING_S = 1.0
-"""How long to wait for the job's abort after a neighbor has ended, since the neighbor may have
-reported the reason.
-"""
+"""How long to wait for the job's abort after a neighbor has ended, which may have said why."""
 
 
 class Reach:
     """The state of this process's network.
 
-    closed: connecting has failed once, so no communicator tries again.
-    is_announced: whether this process has said that connections were chosen.
+    Attributes:
+        closed: connecting has failed once, so no communicator tries again.
+        is_announced: whether this process has reported that connections were chosen.
     """
 
     closed = False
@@ -79,12 +80,13 @@ class Offer(NamedTuple):
 
 
 class Terms(NamedTuple):
-    """What holds for some ranks.
+    """The settings that a group of ranks has in common.
 
-    key: the lowest rank's.
-    can_listen, has_zero_copy: whether all can.
-    host_without_interface: the first host that lacks the interface that the user has named; empty
-    if there is none.
+    Attributes:
+        key: the lowest rank's.
+        can_listen, has_zero_copy: whether all can.
+        host_without_interface: the first host that lacks the interface that the user has named;
+            empty if there is none.
     """
 
     key: bytes
@@ -108,10 +110,11 @@ class TcpConnections:
     They are closed when this object is collected; at exit by the kernel, since a thread may use
     them.
 
-    descriptors: of the connections to the right neighbor and from the left one; empty on a rank
-    that is on no rail.
-    interface: the name of the network interface that leads to the right neighbor.
-    has_zero_copy: whether all ranks may send without copying.
+    Attributes:
+        descriptors: of the connections to the right neighbor and from the left one; empty on a
+            rank that is on no rail.
+        interface: the name of the network interface that leads to the right neighbor.
+        has_zero_copy: whether all ranks may send without copying.
     """
 
     def __init__(self, sockets: Sequence[socket.socket], has_zero_copy: bool):
@@ -131,9 +134,9 @@ def may_connect() -> bool:
 
     Under --elastic they would have to report failures too.
     """
-    return os.environ.get("HPCAI_CONNECTIONS") != "0" and not (
-        reach.closed or ulfm.enabled() or host.has_rdma()
-    )
+    if os.environ.get("HPCAI_CONNECTIONS") == "0":
+        return False
+    return not (reach.closed or ulfm.enabled() or host.has_rdma())
 
 
 def connect(transport: Transport, rail: Rail | None) -> TcpConnections | None:
@@ -141,7 +144,8 @@ def connect(transport: Transport, rail: Rail | None) -> TcpConnections | None:
 
     Collective; it takes a few seconds at most, for any number of ranks.
 
-    rail: None on a rank that is on none.
+    Args:
+        rail: None on a rank that is on none.
     Returns: None on all ranks if any rank cannot connect.
     """
     descriptors.make_room()
@@ -150,27 +154,25 @@ def connect(transport: Transport, rail: Rail | None) -> TcpConnections | None:
     with listener or contextlib.nullcontext(), contextlib.ExitStack() as opened:
         local = host.this_process(listener.getsockname()[1] if listener else 0)
         offered = local if allowed is None else local._replace(addresses=tuple(allowed.values()))
-        lacks_interface = (
-            rail is not None and allowed == {} and bool(os.environ.get(interfaces.GIVEN))
-        )
-        own_terms = Terms(
+        is_interface_named = bool(os.environ.get(interfaces.GIVEN))
+        lacks_interface = rail is not None and allowed == {} and is_interface_named
+        allows_zero_copy = os.environ.get("HPCAI_ZERO_COPY") != "0"
+        local_terms = Terms(
             key=secrets.token_bytes(keyed.DIGEST_BYTES),
             can_listen=rail is None or listener is not None,
-            has_zero_copy=os.environ.get("HPCAI_ZERO_COPY") != "0"
-            and native.kernels().Executor.has_zero_copy(),
+            has_zero_copy=allows_zero_copy and native.kernels().Executor.has_zero_copy(),
             host_without_interface=local.host if lacks_interface else "",
         )
-        terms: Terms = transport.allreduce_object(own_terms, Terms.merged)
+        terms: Terms = transport.allreduce_object(local_terms, Terms.merged)
         if not terms.can_listen:
             _name_missing_interface(transport, terms.host_without_interface)
             return None
         endpoints = []
         if rail is not None:
-            offer = tree.shift(
-                transport, Offer(offered, host.network_id()), to=rail.peer(-1), source=rail.peer(1)
-            )
-            endpoints = _endpoints(offer, local)
-        sockets = _shake_hands(transport, rail, terms.key, endpoints, listener, opened)
+            offer = Offer(offered, host.network_id())
+            right_offer = tree.shift(transport, offer, to=rail.peer(-1), source=rail.peer(1))
+            endpoints = _endpoints(right_offer, local)
+        sockets = _handshake(transport, rail, terms.key, endpoints, listener, opened)
         if sockets is None:
             _give_up(transport)
             return None
@@ -178,7 +180,7 @@ def connect(transport: Transport, rail: Rail | None) -> TcpConnections | None:
     return TcpConnections(sockets, terms.has_zero_copy)
 
 
-def _shake_hands(
+def _handshake(
     transport: Transport,
     rail: Rail | None,
     key: bytes,
@@ -186,21 +188,25 @@ def _shake_hands(
     listener: socket.socket | None,
     opened: contextlib.ExitStack,
 ) -> list[socket.socket] | None:
-    """Return the connections to the right, at one of the endpoints, and from the left; None on all
-    ranks if any lacks one.
+    """Connect to the right neighbor at one of the endpoints, and accept the left neighbor.
+
+    Returns: both connections; None on all ranks if any rank lacks one.
     """
     if rail is None or listener is None:
-        return [] if votes.all_true(transport, True) and votes.all_true(transport, True) else None
+        # A rank on no rail only takes part in the two votes.
+        all_dialed = votes.all_true(transport, True)
+        all_accepted = all_dialed and votes.all_true(transport, True)
+        return [] if all_accepted else None
     rank = transport.rank
     hello = _hello(key, rank, rail.peer(1))
     outgoing = _dial(endpoints, hello, opened)
-    if not votes.all_true(transport, outgoing is not None) or outgoing is None:
+    all_dialed = votes.all_true(transport, outgoing is not None)
+    if not all_dialed or outgoing is None:
         return None
     incoming = _accept(listener, key, _hello(key, rail.peer(-1), rank), opened)
-    if (
-        not votes.all_true(transport, incoming is not None and _verify_reply(outgoing, key, hello))
-        or incoming is None
-    ):
+    is_connected = incoming is not None and _verify_reply(outgoing, key, hello)
+    all_accepted = votes.all_true(transport, is_connected)
+    if not all_accepted or incoming is None:
         return None
     return [outgoing, incoming]
 
@@ -268,13 +274,15 @@ def _dial(
 ) -> socket.socket | None:
     """Connect to the first endpoint that answers, and send the hello."""
     for endpoint in endpoints:
-        with contextlib.suppress(OSError), contextlib.ExitStack() as tried:
-            connection = tried.enter_context(socket.create_connection(endpoint, timeout=CONNECT_S))
+        with contextlib.suppress(OSError), contextlib.ExitStack() as attempt:
+            connection = attempt.enter_context(
+                socket.create_connection(endpoint, timeout=CONNECT_S)
+            )
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEPT_ALIVE_S)
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             connection.sendall(hello)
-            opened.push(tried.pop_all())
+            opened.push(attempt.pop_all())
             return connection
     return None
 
@@ -288,12 +296,12 @@ def _accept(
         while time.monotonic() < deadline:
             listener.settimeout(max(0.001, deadline - time.monotonic()))
             peer, _ = listener.accept()
-            with contextlib.ExitStack() as tried, contextlib.suppress(OSError):
-                tried.enter_context(peer).settimeout(HELLO_S)
+            with contextlib.ExitStack() as attempt, contextlib.suppress(OSError):
+                attempt.enter_context(peer).settimeout(HELLO_S)
                 if hmac.compare_digest(keyed.receive(peer, keyed.DIGEST_BYTES, HELLO_S), hello):
                     peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                     peer.sendall(keyed.digest(key, hello))
-                    opened.push(tried.pop_all())
+                    opened.push(attempt.pop_all())
                     return peer
     return None
 
@@ -302,9 +310,8 @@ def _verify_reply(peer: socket.socket, key: bytes, hello: bytes) -> bool:
     """Return whether the reply on this connection proves that the neighbor has the key too."""
     with contextlib.suppress(OSError):
         peer.settimeout(HANDSHAKE_S)
-        return hmac.compare_digest(
-            keyed.receive(peer, keyed.DIGEST_BYTES, HANDSHAKE_S), keyed.digest(key, hello)
-        )
+        reply = keyed.receive(peer, keyed.DIGEST_BYTES, HANDSHAKE_S)
+        return hmac.compare_digest(reply, keyed.digest(key, hello))
     return False
 
 
@@ -317,9 +324,7 @@ _open_connections = weakref.WeakSet[TcpConnections]()
 
 
 def close_after_fork() -> None:
-    """Close the connections in a forked child, which would otherwise hide this rank's end from the
-    neighbors.
-    """
+    """Close the connections in a forked child, which would otherwise hide this rank's end."""
     for connections in list(_open_connections):
         connections.close()
 

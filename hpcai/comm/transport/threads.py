@@ -20,18 +20,14 @@ from hpcai.core.xp import Array
 from hpcai.errors import RankFailed, UsageError
 
 LANES = 7
-"""The lanes of host arrays: two for the ring, one for all-to-all beside it, four for messages (see
-message.py).
-"""
+"""The lanes of host arrays: three for collectives, and four for messages (see message.py)."""
 
 SPLIT_TAG = -1
 """The tag of the groups that `split` makes; a program's tags are not negative."""
 
 
 class World:
-    """The state that all threads of a run share: whether any has failed, and how to release the
-    threads that wait for it.
-    """
+    """What all threads of a run share: whether any has failed, and how to release the others."""
 
     def __init__(self) -> None:
         self.failed = threading.Event()
@@ -59,9 +55,7 @@ class LaneMailbox(NamedTuple):
 
 
 class ThreadGroup:
-    """State shared by the ranks of one communicator: a mailbox for each ordered pair and lane, a
-    barrier, a table of values.
-    """
+    """What the ranks of one communicator share: mailboxes, a barrier and a table of values."""
 
     def __init__(self, size: int, world: World, ranks: Sequence[int] = ()):
         self.size = size
@@ -73,7 +67,7 @@ class ThreadGroup:
         self.awaited: list[int | None] = [None] * size  # whose message each rank waits for
         self.met = [0] * size  # how often each rank has reached the barrier
         self.table: list[Any] = [None] * size
-        # for which members are still to arrive
+        # The groups for which members are still to arrive.
         self.subgroups: dict[tuple[Any, ...], ThreadGroup] = {}
         self.arrivals = 0
 
@@ -83,9 +77,10 @@ class ThreadGroup:
         It is made at its first use, since most pairs exchange nothing.
         """
         key = source, to, lane
-        return self._mailboxes.get(key) or self._mailboxes.setdefault(
-            key, LaneMailbox(queue.SimpleQueue(), [])
-        )
+        mailbox = self._mailboxes.get(key)
+        if mailbox is None:
+            mailbox = self._mailboxes.setdefault(key, LaneMailbox(queue.SimpleQueue(), []))
+        return mailbox
 
 
 class _Sent:
@@ -99,23 +94,21 @@ class _Sent:
 
 class _Receive:
     def __init__(self, transport: ThreadTransport, source: int, lane: int, x: Array):
-        """Append this receive to its mailbox's incomplete receives, which get the messages in
-        order.
-        """
+        """Queue this receive in its mailbox, whose receives get the messages in order."""
         self.transport = transport
         self.source = source
         self.x = x
         self.complete = False
-        self.mail, self.started = transport.group.mailbox(source, transport.rank, lane)
-        self.started.append(self)
+        self.messages, self.receives = transport.group.mailbox(source, transport.rank, lane)
+        self.receives.append(self)
 
     def done(self) -> bool:
         """Take the message if it has arrived, and return whether it has.
 
         Raises: RankFailed if another rank failed first.
         """
-        while not self.complete and not self.mail.empty():
-            self._take(0)
+        while not self.complete and not self.messages.empty():
+            self._deliver_next(0)
         if not self.complete:
             self._raise_if_failed()
         return self.complete
@@ -128,7 +121,7 @@ class _Receive:
         awaited = self.transport.group.awaited
         awaited[self.transport.rank] = self.source
         with timeouts.TimedWait(self.transport) as wait:
-            while not self.complete and not self._take(0.05):
+            while not self.complete and not self._deliver_next(0.05):
                 self._raise_if_failed()
                 if wait.seconds() > self.transport.timeout_s:
                     raise timeouts.stall_error(
@@ -140,21 +133,26 @@ class _Receive:
         """Return the source, or the rank that it waits for, and so on."""
         rank = self.source
         seen = {self.transport.rank, self.source}
-        while (further := self.transport.group.awaited[rank]) is not None and further not in seen:
+        while True:
+            further = self.transport.group.awaited[rank]
+            if further is None or further in seen:
+                return [rank]
             seen.add(further)
             rank = further
-        return [rank]
 
     def _raise_if_failed(self) -> None:
         if self.transport.group.world.failed.is_set():
             raise RankFailed("another rank failed while this one waited for its message")
 
-    def _take(self, timeout_s: float) -> bool:
+    def _deliver_next(self, timeout_s: float) -> bool:
+        """Deliver the next message to the oldest receive; return whether this one is complete."""
         try:
-            message = self.mail.get(timeout=timeout_s) if timeout_s else self.mail.get_nowait()
+            message = (
+                self.messages.get(timeout=timeout_s) if timeout_s else self.messages.get_nowait()
+            )
         except queue.Empty:
             return False
-        first = self.started.pop(0)
+        first = self.receives.pop(0)
         if first.x.dtype == message.dtype == np.uint8 and first.x.ndim == message.ndim == 1:
             first.x[: message.size] = message  # as in MPI, a receive may be longer than its message
         else:
@@ -213,7 +211,8 @@ class ThreadTransport:
         The first member to arrive makes the group for the others.
         """
         key = (members, tag) if isinstance(members, range) else (*members, tag)
-        turn = self.turns[key] = self.turns.get(key, 0) + 1
+        turn = self.turns.get(key, 0) + 1
+        self.turns[key] = turn
         with self.group.world.lock:
             if (key, turn) not in self.group.subgroups:
                 ranks = rank_lists.take(self.ranks, members)
@@ -225,16 +224,14 @@ class ThreadTransport:
         return ThreadTransport(members.index(self.rank), subgroup)
 
     def node_color(self) -> int:
-        """Return 0, since all threads share memory, unless HPCAI_RANKS_PER_NODE simulates several
-        nodes.
-        """
+        """Return 0, since threads share memory, unless HPCAI_RANKS_PER_NODE simulates nodes."""
         return pretended_node(self.ranks[self.rank]) or 0
 
     def shared(self, bytes_per_rank: int) -> Array:
         """Return zeroed memory that rank 0 allocates, since threads share all memory."""
-        allocation = (
-            np.zeros(self.size * bytes_per_rank + ALIGNMENT, np.uint8) if self.rank == 0 else None
-        )
+        allocation = None
+        if self.rank == 0:
+            allocation = np.zeros(self.size * bytes_per_rank + ALIGNMENT, np.uint8)
         memory = self._gather(allocation)[0]
         start = -memory.ctypes.data % ALIGNMENT
         return memory[start : start + self.size * bytes_per_rank]

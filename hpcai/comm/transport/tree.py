@@ -1,9 +1,8 @@
-"""Python values over a transport's messages, along a binomial tree: a rank has at most log2 P
-peers.
+"""Python values over a transport's messages, along a binomial tree.
 
-Every subtree is a range of ranks, so values are combined in the order of the ranks, whatever their
-nodes. These functions compare no calls. They serve the making of a communicator, and calls that the
-ranks have compared (objects.py).
+A rank has at most log2 P peers. Every subtree is a range of ranks, so values are combined in the
+order of the ranks, whatever their nodes. These functions compare no calls. They serve the creation
+of a communicator, and calls that the ranks have compared (objects.py).
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ def relatives(rank: int, size: int, root: int = 0) -> tuple[int | None, list[int
 def reduce_bytes(
     transport: Transport, raw: bytes, merge: Callable[[bytes, bytes], bytes], root: int = 0
 ) -> bytes:
-    """Merge the ranks' bytes, from the root's on. Only the root's result is that of all ranks."""
+    """Merge the ranks' bytes, starting with the root's. Only the root gets the full result."""
     parent, children = relatives(transport.rank, transport.size, root)
     for child in children:
         raw = merge(raw, _receive(transport, child))
@@ -71,12 +70,12 @@ def broadcast_bytes(transport: Transport, raw: bytes, root: int = 0) -> bytes:
 
 def gather_bytes(transport: Transport, raw: bytes, root: int = 0) -> list[memoryview] | None:
     """Return all ranks' bytes in rank order on the root, and None on the other ranks."""
-    joined = reduce_bytes(transport, _length_of(raw) + raw, operator.add, root)
+    joined = reduce_bytes(transport, _length_prefix(raw) + raw, operator.add, root)
     if transport.rank != root:
         return None
-    parts = _cut(joined)
-    of_rank_0 = transport.size - root
-    return parts[of_rank_0:] + parts[:of_rank_0]
+    parts = _split_parts(joined)
+    rank_0_index = transport.size - root
+    return parts[rank_0_index:] + parts[:rank_0_index]
 
 
 def broadcast_object(transport: Transport, value: T, root: int = 0) -> T:
@@ -100,8 +99,8 @@ def allreduce_object(transport: Transport, value: T, combine: Callable[[T, T], T
 def allgather_object(transport: Transport, value: Any) -> list[Any]:
     """Return all ranks' values in rank order, on all ranks."""
     raw = pickle.dumps(value)
-    joined = reduce_bytes(transport, _length_of(raw) + raw, operator.add)
-    return [pickle.loads(part) for part in _cut(broadcast_bytes(transport, joined))]
+    joined = reduce_bytes(transport, _length_prefix(raw) + raw, operator.add)
+    return [pickle.loads(part) for part in _split_parts(broadcast_bytes(transport, joined))]
 
 
 def shift(transport: Transport, value: Any, to: int, source: int) -> Any:
@@ -113,12 +112,12 @@ def shift(transport: Transport, value: Any, to: int, source: int) -> Any:
     return pickle.loads(raw)
 
 
-def _length_of(raw: bytes) -> bytes:
+def _length_prefix(raw: bytes) -> bytes:
     return len(raw).to_bytes(LENGTH_BYTES, "little")
 
 
-def _cut(joined: bytes) -> list[memoryview]:
-    """Return the parts of bytes in which each part follows its length."""
+def _split_parts(joined: bytes) -> list[memoryview]:
+    """Split a sequence of length-prefixed parts."""
     rest = memoryview(joined)
     parts = []
     while rest:
@@ -134,15 +133,12 @@ def _send(transport: Transport, raw: bytes, to: int) -> None:
 
 
 def _start_sends(transport: Transport, raw: bytes, to: int) -> list[Pending]:
-    """Start to send the length with the first INLINE_BYTES bytes, and then the rest, if there is
-    any.
-    """
-    head = _length_of(raw) + raw[:INLINE_BYTES].ljust(INLINE_BYTES)
+    """Start to send the length with the first INLINE_BYTES bytes, and then any rest."""
+    head = _length_prefix(raw) + raw[:INLINE_BYTES].ljust(INLINE_BYTES)
     sends = [transport.send(np.frombuffer(head, np.uint8), to, LANE)]
     for start in range(INLINE_BYTES, len(raw), MESSAGE_BYTES):
-        sends.append(
-            transport.send(np.frombuffer(raw, np.uint8)[start : start + MESSAGE_BYTES], to, LANE)
-        )
+        piece = np.frombuffer(raw, np.uint8)[start : start + MESSAGE_BYTES]
+        sends.append(transport.send(piece, to, LANE))
     return sends
 
 
@@ -152,8 +148,8 @@ def _receive(transport: Transport, source: int) -> bytes:
     length = int.from_bytes(head.data[:LENGTH_BYTES], "little")
     if length <= INLINE_BYTES:
         return head[LENGTH_BYTES : LENGTH_BYTES + length].tobytes()
-    whole = np.empty(length, np.uint8)
-    whole[:INLINE_BYTES] = head[LENGTH_BYTES:]
+    buffer = np.empty(length, np.uint8)
+    buffer[:INLINE_BYTES] = head[LENGTH_BYTES:]
     for start in range(INLINE_BYTES, length, MESSAGE_BYTES):
-        transport.receive(whole[start : start + MESSAGE_BYTES], source, LANE).wait()
-    return whole.tobytes()
+        transport.receive(buffer[start : start + MESSAGE_BYTES], source, LANE).wait()
+    return buffer.tobytes()

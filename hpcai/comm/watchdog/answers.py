@@ -1,6 +1,4 @@
-"""The outcome of asking a rank, and the form in which a node's contact passes on the outcomes of
-its node.
-"""
+"""The outcome of asking a rank, and the form in which a node's contact relays those of its node."""
 
 from __future__ import annotations
 
@@ -11,7 +9,7 @@ from typing import Any, NamedTuple
 from hpcai.comm.launch.host import Process
 
 LEFT = "left"
-"""The state of a rank that has told of its program's end."""
+"""The state of a rank that has announced the end of its program."""
 
 UNASKED = "unasked"
 """The state of a rank that was not asked, since the time or the descriptors ran out."""
@@ -26,11 +24,12 @@ Nothing is known of those.
 class RankAnswer(NamedTuple):
     """The outcome of asking a rank.
 
-    snapshot: its answer (stacks.snapshot), or None.
-    reached: whether its host accepted the connection.
-    state: its process's state if that is known, or one of the states above.
-    process: for a rank of another node that has answered or was not asked, that of the node's
-    contact.
+    Attributes:
+        snapshot: its answer (stacks.snapshot), or None.
+        reached: whether its host accepted the connection.
+        state: its process's state if that is known, or one of the states above.
+        process: its process. For a rank of another node that has answered or was not asked, that
+            of the node's contact.
     """
 
     snapshot: dict[str, Any] | None
@@ -42,12 +41,12 @@ class RankAnswer(NamedTuple):
 def packed(answers: Mapping[int, RankAnswer]) -> list[dict[str, Any]]:
     """Return the answers as JSON values.
 
-    Ranks that do the same share the entry of the one that has waited longest.
+    Ranks in the same situation share the entry of the one that has waited longest.
     """
     groups: dict[str, list[int]] = {}
     for rank in sorted(answers, key=lambda rank: -_waited_s(answers[rank])):
-        groups.setdefault(_likeness(rank, answers[rank]), []).append(rank)
-    return [{"ranks": alike, **answers[alike[0]]._asdict()} for alike in groups.values()]
+        groups.setdefault(_group_key(rank, answers[rank]), []).append(rank)
+    return [{"ranks": ranks, **answers[ranks[0]]._asdict()} for ranks in groups.values()]
 
 
 def unpacked(entries: list[dict[str, Any]], contact: Process) -> dict[int, RankAnswer]:
@@ -65,10 +64,10 @@ def _waited_s(answer: RankAnswer) -> float:
     return max((call["waited_s"] for call in calls), default=0.0)
 
 
-def _likeness(rank: int, answer: RankAnswer) -> str:
-    """Return a text that is equal for ranks that a report describes alike.
+def _group_key(rank: int, answer: RankAnswer) -> str:
+    """Return a string that is equal for ranks that a report describes in the same words.
 
-    It shows no stacks of waiting ranks.
+    A report shows no stacks of waiting ranks.
     """
     if answer.snapshot is None:
         return str(rank)

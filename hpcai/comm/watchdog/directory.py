@@ -1,7 +1,7 @@
-"""The addresses that a rank's watchdog knows: those of its node's ranks, of a few contacts on every
-other node, and of its two neighbors in the order of ranks.
+"""The addresses that a rank's watchdog knows.
 
-So a rank's records grow with the number of nodes.
+They are those of its node's ranks, of a few contacts on every other node, and of its two neighbors
+in the order of ranks. So a rank's records grow only with the number of nodes.
 """
 
 from __future__ import annotations
@@ -41,8 +41,7 @@ class _Subgroup:
 
 
 def contacts(layout: NodeLayout, node: int) -> list[int]:
-    """Return the ranks through which other nodes ask this node, in the order in which they are
-    tried.
+    """Return the ranks through which other nodes ask this node, in the order to try them.
 
     They lie far apart, since neighboring ranks tend to hang together.
     """
@@ -54,14 +53,12 @@ def exchange(transport: Any, layout: NodeLayout, process: Process, secret: bytes
     """Return this rank's directory. Collective."""
     if len(layout.nodes) == 1:
         records = transport.exchange((process, secret))
-        return WatchDirectory(
-            {rank: record[0] for rank, record in enumerate(records)}, records[0][1]
-        )
+        _, key = records[0]
+        return WatchDirectory({rank: peer for rank, (peer, _) in enumerate(records)}, key)
     rank = transport.rank
     node = layout.node_of(rank)
-    processes = transport.allreduce_object(
-        {rank: process} if rank in contacts(layout, node) else {}, operator.or_
-    )
+    as_contact = {rank: process} if rank in contacts(layout, node) else {}
+    processes = transport.allreduce_object(as_contact, operator.or_)
     for members in (list(layout.nodes[node]), *_pairs(rank, layout.size)):
         group: Any = _Subgroup(transport, members)
         processes.update(zip(members, tree.allgather_object(group, process), strict=True))
@@ -71,7 +68,7 @@ def exchange(transport: Any, layout: NodeLayout, process: Process, secret: bytes
 def _pairs(rank: int, size: int) -> list[list[int]]:
     """Return this rank's two pairs of neighbors on a ring.
 
-    All ranks take their pairs in one order, so none waits in a circle.
+    All ranks take their pairs in one order, so their waits cannot deadlock.
     """
     firsts = sorted({(rank - 1) % size, rank}, key=lambda first: (first == size - 1, first % 2))
     return [[first, (first + 1) % size] for first in firsts]

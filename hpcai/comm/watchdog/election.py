@@ -13,7 +13,7 @@ from hpcai.comm.layout import NodeLayout
 from hpcai.comm.watchdog.watch import Watch
 
 LOWER = 8
-"""Each round of questions goes to so many times as many lower nodes as the round before."""
+"""The factor by which the number of lower nodes that are asked grows from round to round."""
 
 
 def is_lowest(watcher: Watch, would_report: Callable[[dict[str, Any]], bool]) -> bool:
@@ -30,7 +30,10 @@ def _lower_ranks(layout: NodeLayout, rank: int) -> Iterator[list[int]]:
     """Yield all lower ranks, in rounds."""
     own_node, local_rank = layout.locate(rank)
     neighbors = list(layout.nodes[own_node][:local_rank])
-    yield from filter(None, (neighbors[-1:], neighbors[:-1]))
+    if neighbors:
+        yield neighbors[-1:]
+    if len(neighbors) > 1:
+        yield neighbors[:-1]
     others = [
         ranks for node, ranks in enumerate(layout.nodes) if node != own_node and ranks[0] < rank
     ]

@@ -1,6 +1,4 @@
-"""The text of a stall report: the ranks' answers about what they are doing, which distinguish slow
-ranks from dead ranks.
-"""
+"""The text of a stall report, which tells slow ranks from dead ones by the ranks' answers."""
 
 from __future__ import annotations
 
@@ -29,20 +27,20 @@ def late(answers: Mapping[int, RankAnswer], comm: Any) -> list[int]:
     """Return the world ranks of this communicator that were asked and do not wait in it."""
     path = list(comm.path)
     members = set(comm.transport.ranks)
-    return [
-        rank
-        for rank, answer in sorted(answers.items())
-        if rank in members
-        and answer.state != UNASKED
-        and not any(call["path"] == path for call in waits(answer))
-    ]
+    late_ranks = []
+    for rank, answer in sorted(answers.items()):
+        if rank not in members or answer.state == UNASKED:
+            continue
+        if not any(call["path"] == path for call in waits(answer)):
+            late_ranks.append(rank)
+    return late_ranks
 
 
 def waits(answer: RankAnswer) -> list[dict[str, Any]]:
     """Return the calls in which a rank waits; none if it gave no answer."""
-    return (
-        [call for call in answer.snapshot["calls"] if call["waited_s"]] if answer.snapshot else []
-    )
+    if not answer.snapshot:
+        return []
+    return [call for call in answer.snapshot["calls"] if call["waited_s"]]
 
 
 def is_silent(answer: RankAnswer) -> bool:
@@ -51,9 +49,7 @@ def is_silent(answer: RankAnswer) -> bool:
 
 
 def seems_ended(answer: RankAnswer) -> bool:
-    """Return whether the rank's process has ended, or is on another host and no longer accepts
-    connections.
-    """
+    """Return whether the rank's process has ended, or refuses connections on another host."""
     if answer.snapshot is not None or answer.state:
         return answer.state in ENDED
     return not answer.reached and answer.process is not None and bool(answer.process.port)
@@ -74,9 +70,9 @@ def report(answers: Mapping[int, RankAnswer], late: Iterable[int], timeout_s: fl
         )
     alive = [rank for rank in late if answers[rank].snapshot is not None]
     if alive:
+        they_are = "they are" if len(alive) > 1 else "it is"
         lines.append(
-            f"{rank_ranges(alive)} answered, so {'they are' if len(alive) > 1 else 'it is'} alive; "
-            "if only slow, wait longer than "
+            f"{rank_ranges(alive)} answered, so {they_are} alive; if only slow, wait longer than "
             f"{timeout_s:g} s: --stall-timeout of hpcai.train, or $HPCAI_TIMEOUT_S"
         )
     return lines
@@ -90,11 +86,20 @@ def causes_first(
     A late rank may itself wait for a silent rank in another communicator.
     """
     is_late = set(late)
-    kinds: list[list[int]] = [[], [], [], []]
+    silent_ranks, late_ranks, working_ranks, other_ranks = [], [], [], []
     for rank, answer in sorted(answers.items()):
-        is_at_work = answer.snapshot is not None and not waits(answer)
-        kinds[[is_silent(answer), rank in is_late, is_at_work, True].index(True)].append(rank)
-    return [group for ranks in kinds for group in grouped(answers, ranks, short)]
+        if is_silent(answer):
+            silent_ranks.append(rank)
+        elif rank in is_late:
+            late_ranks.append(rank)
+        elif answer.snapshot is not None and not waits(answer):
+            working_ranks.append(rank)
+        else:
+            other_ranks.append(rank)
+    groups = []
+    for ranks in (silent_ranks, late_ranks, working_ranks, other_ranks):
+        groups += grouped(answers, ranks, short)
+    return groups
 
 
 def has_other_hosts(answers: Iterable[RankAnswer]) -> bool:
@@ -123,7 +128,7 @@ def _hosts(answers: Iterable[RankAnswer]) -> set[str]:
 
 
 def _is_cut_off(answers: Mapping[int, RankAnswer]) -> bool:
-    """Return whether several hosts took no connection, and only one host did."""
+    """Return whether several hosts accepted no connection, and only one host did."""
     reached = _hosts(answer for answer in answers.values() if answer.reached)
     unreached = _hosts(
         answer
@@ -143,13 +148,15 @@ def grouped(
     by_text: dict[str, list[int]] = {}
     for rank in ranks:
         by_text.setdefault(_describe(answers[rank], short), []).append(rank)
-    return [
-        (_filled(text, [answers[rank] for rank in ranks]), ranks) for text, ranks in by_text.items()
-    ]
+    groups = []
+    for template, group in by_text.items():
+        text = _fill_placeholders(template, [answers[rank] for rank in group])
+        groups.append((text, group))
+    return groups
 
 
-def _filled(text: str, answers: list[RankAnswer]) -> str:
-    """Return a text of `_describe` for these answers, without placeholders."""
+def _fill_placeholders(text: str, answers: list[RankAnswer]) -> str:
+    """Fill the placeholders in a text of `_describe` for these answers."""
     if waits(answers[0]):
         longest_s = max(waits(answer)[0]["waited_s"] for answer in answers)
         return text.replace("{waited}", f"{longest_s:.1f} s")
@@ -170,13 +177,15 @@ def _describe(answer: RankAnswer, short: bool) -> str:
     snapshot = answer.snapshot
     if snapshot is None:
         return _describe_silent(answer)
-    stack = snapshot["stacks"][0][1] if snapshot["stacks"] else []
-    if calls := waits(answer):
+    calls = waits(answer)
+    if calls:
         return f"waiting {{waited}} in {_name_call(calls[0])}"
     if short and snapshot["calls"]:
         return f"alive, in {_name_call(snapshot['calls'][0])}"
     if short:
-        return f"alive and at work at {stack[0] if stack else 'an unknown place'}"
+        _, frames = snapshot["stacks"][0] if snapshot["stacks"] else ("", [])
+        location = frames[0] if frames else "an unknown place"
+        return f"alive and at work at {location}"
     text = f"alive and at work (collectives called so far: {snapshot['made']:,})"
     for thread, lines in snapshot["stacks"]:
         text += f"\n  in {thread}: " + "\n    called by ".join(lines)

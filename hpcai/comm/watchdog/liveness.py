@@ -27,20 +27,15 @@ CHECKS_PER_TIMEOUT = 8
 def waiting_for(name: str, comm: Any) -> Iterator[None]:
     """As progress.waiting_for, for a function that may hold the GIL.
 
-    Collective. name: rank 0's counts; empty for no function.
+    Collective. name: the function's name, of which rank 0's counts; empty if there is no function.
     """
     name = comm.broadcast_object(name)  # a rank that never gets here still causes a timeout
     watcher = watch.of(comm.transport)
     with contextlib.ExitStack() as at_end:
         if name:
             at_end.enter_context(progress.waiting_for(name))
-        if (
-            name
-            and comm.size > 1
-            and watcher
-            and comm in watcher.family
-            and not timeouts.policy.is_rank_failure
-        ):
+        needs_watching = name and comm.size > 1 and not timeouts.policy.is_rank_failure
+        if needs_watching and watcher and comm in watcher.family:
             finished = threading.Event()
             arguments = (watcher, comm, name, comm.transport.timeout_s, finished)
             at_end.callback(finished.set)
@@ -55,8 +50,9 @@ def waiting_for(name: str, comm: Any) -> Iterator[None]:
 def _watch_next_rank(
     watcher: watch.Watch, comm: Any, name: str, timeout_s: float, finished: threading.Event
 ) -> None:
-    """Raise StallError, with which job.py's excepthook ends the job, if a wait is overdue and the
-    next rank does not live.
+    """Raise StallError if a wait is overdue and the next rank's process is not alive.
+
+    job.py's excepthook then ends the job.
     """
     rank = comm.transport.ranks[(comm.rank + 1) % comm.size]
     lines = progress.ProgressLines(f"waiting for {name}", timeout_s)
@@ -64,11 +60,9 @@ def _watch_next_rank(
         if not _is_overdue(comm, timeout_s):
             continue
         answers = watcher.ask_twice([rank])
-        if (
-            not findings.is_silent(answers[rank])
-            or finished.wait(watch.RECHECK_S)
-            or not _is_overdue(comm, timeout_s)
-        ):
+        if not findings.is_silent(answers[rank]):
+            continue
+        if finished.wait(watch.RECHECK_S) or not _is_overdue(comm, timeout_s):
             continue
         if answers[rank].state not in ALIVE:
             headline = f"rank {watcher.rank} waited {timeout_s:g} s for rank {rank} during {name}"

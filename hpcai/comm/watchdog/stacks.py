@@ -26,18 +26,20 @@ from hpcai.core.xp import namespace
 T = TypeVar("T")
 
 COMM = os.path.join(PACKAGE_DIR, "comm") + os.sep
+_WITHIN_CALL = (COMM, os.path.join(PACKAGE_DIR, "released.py"))
+"""The files whose frames belong to a call. released.py wraps functions with renamed keywords."""
+
 PACKAGE = os.path.dirname(PACKAGE_DIR) + os.sep
 LIBRARY = os.path.dirname(os.__file__) + os.sep
 
-_methods, _waits = set[CodeType](), set[CodeType]()
-"""The code of communicators' methods, and of methods that wait for one message, by which a stack's
-frames are recognized.
-"""
+_methods = set[CodeType]()
+"""The code objects of communicators' methods, by which their frames are recognized."""
+
+_waits = set[CodeType]()
+"""The code objects of methods that wait for one message."""
 
 _STREAMS = {"allgather_each": "allgather", "exchange_each": "exchange_each"}
-"""The collectives on several arrays, each with the name under which its calls are compared or
-reported.
-"""
+"""The collectives on several arrays, each with the name under which it is reported."""
 
 INNERMOST = 8
 """How many frames of a stack are reported, from the innermost."""
@@ -68,13 +70,12 @@ THREADS = 4
 """How many threads are reported; threads in collectives come first."""
 
 
-def communicator(kind: type[T]) -> type[T]:
+def communicator(cls: type[T]) -> type[T]:
     """Decorate a communicator class, so that its methods are recognized on stacks."""
-    functions = [
-        inspect.unwrap(method) for method in vars(kind).values() if isinstance(method, FunctionType)
-    ]
-    _methods.update(function.__code__ for function in functions)
-    return kind
+    for method in vars(cls).values():
+        if isinstance(method, FunctionType):
+            _methods.add(inspect.unwrap(method).__code__)
+    return cls
 
 
 def waits(method: Callable[..., T]) -> Callable[..., T]:
@@ -86,8 +87,10 @@ def waits(method: Callable[..., T]) -> Callable[..., T]:
 class ActiveCall(NamedTuple):
     """The collective or message that a thread is in.
 
-    text, location: the call as the program made it. peer: the other rank of a message.
-    comm, transport: where the call is now, since a collective may consist of other collectives.
+    Attributes:
+        text, location: the call as the program made it.
+        comm, transport: where the call is now, since a collective may consist of other collectives.
+        peer: the other rank of a message.
     """
 
     text: str
@@ -107,7 +110,7 @@ def current(frame: FrameType | None, family: list[Any]) -> ActiveCall | None:
     message = ""
     comm: Any = None
     transport: Any = None
-    while frame is not None and frame.f_code.co_filename.startswith(COMM):
+    while frame is not None and frame.f_code.co_filename.startswith(_WITHIN_CALL):
         code = frame.f_code
         if code in _methods:
             comm = comm or frame.f_locals["self"]
@@ -124,20 +127,21 @@ def current(frame: FrameType | None, family: list[Any]) -> ActiveCall | None:
     if transport is None:
         return None
     comm = next((member for member in family if member.transport is transport), None)
-    side = (
-        ""
-        if peer is None
-        else f" {'to' if 'send' in message else 'from'} rank {transport.ranks[peer]}"
-    )
-    return ActiveCall(message + side, location(frame), comm, transport, peer)
+    if peer is not None:
+        direction = "to" if "send" in message else "from"
+        message += f" {direction} rank {transport.ranks[peer]}"
+    return ActiveCall(message, location(frame), comm, transport, peer)
 
 
 def is_calling(thread: threading.Thread) -> bool:
     """Return whether the thread is in a call of a communicator or of a message."""
-    codes = (frame.f_code for frame in _frames(thread) if frame.f_code.co_filename.startswith(COMM))
-    return any(
-        _CALLERS.isdisjoint((os.path.basename(code.co_filename), code.co_name)) for code in codes
-    )
+    for frame in _frames(thread):
+        code = frame.f_code
+        if not code.co_filename.startswith(COMM):
+            continue
+        if os.path.basename(code.co_filename) not in _CALLERS and code.co_name not in _CALLERS:
+            return True
+    return False
 
 
 def is_blocked(thread: threading.Thread) -> bool:
@@ -146,19 +150,22 @@ def is_blocked(thread: threading.Thread) -> bool:
     Starting a thread does not count.
     """
     frames = list(_frames(thread))
-    inner = list(
-        itertools.takewhile(
-            lambda frame: frame.f_globals.get("__name__", "").partition(".")[0] in _BLOCKING, frames
-        )
-    )
-    return not frames or (
-        bool(inner) and all(frame.f_code is not threading.Thread.start.__code__ for frame in inner)
-    )
+    if not frames:
+        return True
+    blocking = list(itertools.takewhile(_is_in_blocking_module, frames))
+    is_starting = any(frame.f_code is threading.Thread.start.__code__ for frame in blocking)
+    return bool(blocking) and not is_starting
+
+
+def _is_in_blocking_module(frame: FrameType) -> bool:
+    package, _, _ = frame.f_globals.get("__name__", "").partition(".")
+    return package in _BLOCKING
 
 
 def _frames(thread: threading.Thread) -> Iterator[FrameType]:
-    """Yield the frames of a thread, innermost first; none if it has ended, since another thread may
-    have its number now.
+    """Yield the frames of a thread, innermost first.
+
+    A thread that has ended has none: another thread may have its identifier now.
     """
     frame = sys._current_frames().get(thread.ident or 0) if thread.is_alive() else None
     while frame is not None:
@@ -167,8 +174,9 @@ def _frames(thread: threading.Thread) -> Iterator[FrameType]:
 
 
 def _describe_call(frame: FrameType, inner: Any) -> str:
-    """Describe the call in this frame of a communicator's method; `inner` is the communicator on
-    which the call is now.
+    """Describe the call in this frame of a communicator's method.
+
+    inner: the communicator on which the call is now.
     """
     values = frame.f_locals
     name = frame.f_code.co_name
@@ -188,17 +196,13 @@ def _describe_call(frame: FrameType, inner: Any) -> str:
 
 def location(frame: FrameType | None) -> str:
     """Return a frame's "file:line function"; empty for None."""
-    return (
-        ""
-        if frame is None
-        else f"{_short(frame.f_code.co_filename)}:{frame.f_lineno} {frame.f_code.co_name}"
-    )
+    if frame is None:
+        return ""
+    return f"{_short_path(frame.f_code.co_filename)}:{frame.f_lineno} {frame.f_code.co_name}"
 
 
-def _short(file: str) -> str:
-    """Return a file's path relative to the package's parent, the working directory, the standard
-    library or site-packages.
-    """
+def _short_path(file: str) -> str:
+    """Strip the package's parent, the working directory or a library's folder from a path."""
     cwd = os.getcwd() + os.sep
     for start in (PACKAGE, cwd, LIBRARY):
         file = file.removeprefix(start)
@@ -221,12 +225,11 @@ def record_timeout(call: ActiveCall, is_reporting: bool = False) -> None:
 
 
 def snapshot(family: list[Any]) -> dict[str, Any]:
-    """Return this process's running calls, its stacks (innermost frame first) and its count of
-    calls, as JSON values.
+    """Return this process's running calls, its stacks and its count of calls, as JSON values.
 
-    The watchdog's own threads are left out. A rank in a collective that does not wait gets a moment
-    to wait again: ranks time out together, and one that has not recorded its timeout yet would seem
-    late.
+    Stacks begin with the innermost frame, and the watchdog's own threads are left out. A rank in a
+    collective that does not wait gets a moment to wait again: ranks time out together, and one that
+    has not recorded its timeout yet would seem late.
     """
     state = _present_state(family)
     for _ in range(SETTLING_LOOKS):
@@ -257,6 +260,7 @@ def _present_state(family: list[Any]) -> dict[str, Any]:
             calls.append(expired)
         elif call is not None:
             calls.append(_as_json(call, _waited_s(call)))
+        # Threads in a call sort first, then the main thread.
         stacks.append((call is None, name != "MainThread", name, lines(frame)))
     return {
         "calls": calls,

@@ -1,5 +1,4 @@
-"""The timeout: the time limit of every wait for another rank, and the reports of a wait that takes
-too long.
+"""The timeout of every wait for another rank, and the reports of a wait that takes too long.
 
 `timeout_s` returns the limit, and `TimedWait` measures a wait. A long wait prints a warning of one
 line; at the timeout `stall_error` makes the full report. deadlines.py limits the blocking MPI calls
@@ -24,13 +23,10 @@ from hpcai.core import environment, log
 from hpcai.errors import RankFailed, StallError, UsageError
 
 TIMEOUT_S = 300.0
-"""The default timeout in seconds. $HPCAI_TIMEOUT_S overrides it, and `set_timeout` overrides both.
-"""
+"""The default timeout. $HPCAI_TIMEOUT_S overrides it, and `set_timeout` overrides both."""
 
 WARNING_S = 30.0
-"""A warning names the late ranks after a tenth of the timeout, but after this many seconds at the
-latest.
-"""
+"""A warning names the late ranks after a tenth of the timeout, or after this long at most."""
 
 ENDLESS_S = 1e7
 """The timeout of a wait that may take any time. Such a wait prints no warning."""
@@ -39,22 +35,18 @@ PATIENCE_S = 10.0
 """How long a waiting rank leaves the report to a lower rank that also waits."""
 
 DUE_S = PATIENCE_S / 2
-"""A rank leaves the report to a lower rank whose wait times out within so many seconds."""
+"""A rank leaves the report to a lower rank whose wait times out within this many seconds."""
 
 FEW_RANKS = 32
-"""Up to so many ranks, each waiting rank makes a report of its own if the job has not ended after
-PATIENCE_S.
-"""
+"""In a job of up to this many ranks, each waiting rank makes its own report after PATIENCE_S."""
 
 ELECTIONS = 9
-"""How often, at intervals of PATIENCE_S, a rank of a larger job checks that a lower rank reports,
-before it gives up.
-"""
+"""How often a rank of a larger job checks, every PATIENCE_S, that a lower rank is reporting."""
 
 LOWER = election.LOWER
 
 SUSPENDED_S = 1.0
-"""The most that one pause between two polls counts as waiting.
+"""The maximum time between two polls that counts as waiting.
 
 A wait polls many times a second, so a longer pause means that the job was suspended, or that this
 rank had no core.
@@ -66,9 +58,10 @@ class WaitPolicy:
 
     Each transport's wait loop compares its time with `timeout_s`.
 
-    limit_s: their timeout in seconds, once `set_timeout` was called.
-    is_rank_failure: whether a timeout counts as a rank failure that the waiting ranks survive,
-    instead of ending the job.
+    Attributes:
+        limit_s: their timeout in seconds, once `set_timeout` was called.
+        is_rank_failure: whether a timeout counts as a rank failure that the waiting ranks survive,
+            instead of ending the job.
     """
 
     limit_s: float | None = None
@@ -88,17 +81,15 @@ def set_timeout(seconds: float) -> float:
 
     See Communicator.set_timeout.
     """
-    is_number = isinstance(seconds, (int, float, np.integer, np.floating)) and not isinstance(
-        seconds, bool
-    )
-    if not is_number or not environment.is_valid_timeout(seconds):
+    is_number = isinstance(seconds, (int, float, np.integer, np.floating))
+    if not is_number or isinstance(seconds, bool) or not environment.is_valid_timeout(seconds):
         raise UsageError(f"set_timeout expected {environment.VALID_TIMEOUTS}, got {seconds!r}")
     policy.limit_s = float(seconds)
     return policy.limit_s
 
 
 def survive_timeouts(failures: bool = True) -> None:
-    """Set whether a timeout counts as a rank failure from now on, which the waiting ranks survive."""
+    """Set whether a timeout counts as a rank failure, which the waiting ranks survive."""
     policy.is_rank_failure = failures
 
 
@@ -109,14 +100,15 @@ class TimedWait:
     """
 
     def __init__(self, transport: Any, for_late: bool = False):
-        """for_late: whether the wait is for other ranks to arrive, not for a transfer;
-        `transport.waited_s` sums such waits.
-        """
+        """for_late: whether ranks are awaited, not a transfer; `transport.waited_s` sums those."""
         self.transport = transport
         self.for_late = for_late
 
     def __enter__(self) -> TimedWait:
-        self._polled = self._began = self.transport.waiting_since = time.monotonic()
+        now = time.monotonic()
+        self._began = now
+        self._polled = now
+        self.transport.waiting_since = now
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -127,7 +119,8 @@ class TimedWait:
     def seconds(self) -> float:
         """Return how long this rank has waited without progress. Call it at each poll."""
         now = time.monotonic()
-        if (suspended_s := now - self._polled - SUSPENDED_S) > 0:
+        suspended_s = now - self._polled - SUSPENDED_S
+        if suspended_s > 0:
             self._began += suspended_s
             self.transport.waiting_since += suspended_s
         self._polled = now
@@ -152,6 +145,7 @@ def stall_error(
 
     Otherwise the lowest rank that times out, in any communicator, asks all ranks what they are
     doing, and ends the job.
+
     missing: returns the transport's ranks that did not arrive; it is used if no rank can be asked.
     """
     watcher = watch.of(transport)
@@ -181,13 +175,11 @@ def _report(
 ) -> str:
     """Return the text of a StallError, when it is this rank's turn."""
     late = _missing_in_memory(call.comm)
-    leads = not _lower_rank_arrived(watcher, call.comm, late) and election.is_lowest(
-        watcher, _is_due
-    )
+    lower_arrived = _lower_rank_arrived(watcher, call.comm, late)
+    leads = not lower_arrived and election.is_lowest(watcher, _is_due)
     if not leads and not _takes_over(watcher):
-        return (
-            f"{_waited(transport, '', call)}; a lower rank has timed out too, and reports the cause"
-        )
+        waited = _describe_wait(transport, "", call)
+        return f"{waited}; a lower rank has timed out too, and reports the cause"
     answers = watcher.ask_twice(range(watcher.size))
     if leads and any(findings.seems_ended(answers[rank]) for rank in range(watcher.rank)):
         time.sleep(PATIENCE_S)  # that rank may have reported, and the job may be about to end
@@ -201,10 +193,10 @@ def _report(
     if late and findings.has_other_hosts(answers.values()):
         headline += f", on {findings.name_hosts(answers, late)}"
     lines = [headline, *findings.report(answers, late, transport.timeout_s)]
-    if job_ranks := watcher.job_ranks:
+    if watcher.job_ranks:
         lines.append(
             "These ranks count from 0 in their communicator; in the job they are "
-            f"{rank_ranges(job_ranks)}"
+            f"{rank_ranges(watcher.job_ranks)}"
         )
     return "\n".join(lines)
 
@@ -233,13 +225,13 @@ def _listens(answer: watch.RankAnswer) -> bool:
 def _headline(
     transport: Any, activity: str, call: stacks.ActiveCall | None, late: Sequence[int]
 ) -> str:
-    whom = (
-        f"{rank_ranges(late)}, which did not come" if late else "a message, though all ranks wait"
-    )
-    return f"{_waited(transport, activity, call)} for {whom}"
+    waited = _describe_wait(transport, activity, call)
+    if late:
+        return f"{waited} for {rank_ranges(late)}, which did not come"
+    return f"{waited} for a message, though all ranks wait"
 
 
-def _waited(transport: Any, activity: str, call: stacks.ActiveCall | None) -> str:
+def _describe_wait(transport: Any, activity: str, call: stacks.ActiveCall | None) -> str:
     where = activity if call is None else f"{call.text} at {call.location}"
     return f"rank {transport.ranks[transport.rank]} waited {transport.timeout_s:g} s in {where}"
 
@@ -250,12 +242,12 @@ def _world_ranks(transport: Any, ranks: Sequence[int]) -> list[int]:
 
 
 def _family() -> list[Any]:
-    return [
-        comm
-        for watcher in (watch.watch, *watch.guests)
-        if watcher is not None
-        for comm in list(watcher.family)
-    ]
+    """Return all communicators that this process's watchdogs know."""
+    comms = []
+    for watcher in (watch.watch, *watch.guests):
+        if watcher is not None:
+            comms += list(watcher.family)
+    return comms
 
 
 def _missing_in_memory(comm: Any) -> list[int] | None:
@@ -265,20 +257,14 @@ def _missing_in_memory(comm: Any) -> list[int] | None:
 
 
 def _lower_rank_arrived(watcher: watch.Watch, comm: Any, late: Sequence[int] | None) -> bool:
-    """Return whether shared memory shows that a lower rank waits in this communicator, which saves
-    all questions.
-    """
-    return late is not None and any(
-        rank < watcher.rank and rank not in late for rank in comm.transport.ranks
-    )
+    """Return whether shared memory shows a lower rank waiting in `comm`, so none need be asked."""
+    if late is None:
+        return False
+    return any(rank < watcher.rank and rank not in late for rank in comm.transport.ranks)
 
 
 def start_watchdog(world: Any) -> None:
-    """Make the ranks of this communicator watch each other, and warn when a rank keeps others
-    waiting.
-
-    Collective.
-    """
+    """Make this communicator's ranks watch each other, and warn of late ranks. Collective."""
     if world.size == 1:
         watch.stop()
         return
@@ -309,12 +295,10 @@ def warning_s() -> float:
 
 
 def _would_warn(comm: Any, call: dict[str, Any]) -> bool:
-    """Return whether another rank's wait is in this communicator too, or is long enough for a
-    warning to come soon.
-    """
-    return call["timeout_s"] < ENDLESS_S and (
-        call["path"] == list(comm.path) or call["waited_s"] > warning_s() / 2
-    )
+    """Return whether another rank's wait is in `comm` too, or will soon cause a warning."""
+    if call["timeout_s"] >= ENDLESS_S:
+        return False
+    return call["path"] == list(comm.path) or call["waited_s"] > warning_s() / 2
 
 
 class _Warnings:
@@ -335,12 +319,16 @@ class _Warnings:
             return pause_s  # the waits do not know yet that they were suspended
         for comm in list(self.watcher.family):
             since = comm.waiting_since
-            stalled = (comm.path, comm.calls)
-            awaited = since and comm.transport.timeout_s < ENDLESS_S
-            if since and self.watcher in watch.guests and self.watcher.waits_for_ended(comm):
+            call_id = (comm.path, comm.calls)
+            if not since:
+                continue
+            if self.watcher in watch.guests and self.watcher.waits_for_ended(comm):
+                # Time out within a second, since that rank will never come.
                 comm.limit_waits(min(comm.transport.timeout_s, int(time.monotonic() - since) + 1))
-            elif awaited and time.monotonic() - since > limit_s and stalled not in self.warned:
-                self.warned.add(stalled)
+                continue
+            is_long = comm.transport.timeout_s < ENDLESS_S and time.monotonic() - since > limit_s
+            if is_long and call_id not in self.warned:
+                self.warned.add(call_id)
                 # On a thread of its own: this thread must keep answering other ranks meanwhile.
                 threading.Thread(
                     target=self._warn, args=(comm,), daemon=True, name="hpcai warn"
@@ -349,9 +337,9 @@ class _Warnings:
 
     def _warn(self, comm: Any) -> None:
         late = _missing_in_memory(comm)
-        if _lower_rank_arrived(self.watcher, comm, late) or not election.is_lowest(
-            self.watcher, partial(_would_warn, comm)
-        ):
+        if _lower_rank_arrived(self.watcher, comm, late):
+            return
+        if not election.is_lowest(self.watcher, partial(_would_warn, comm)):
             return
         answers = self.watcher.ask(comm.transport.ranks if late is None else late)
         if late is None:
@@ -360,11 +348,9 @@ class _Warnings:
         if any(map(findings.waits, shown.values())):
             # they wait for the cause, which may be outside this communicator
             everyone = self.watcher.ask(range(self.watcher.size))
-            shown |= {
-                rank: answer
-                for rank, answer in everyone.items()
-                if findings.is_silent(answer) and _listens(answer)
-            }
+            for rank, answer in everyone.items():
+                if findings.is_silent(answer) and _listens(answer):
+                    shown[rank] = answer
         since = comm.waiting_since
         call = self._call(comm)
         if not late or not since or call is None:
@@ -375,11 +361,11 @@ class _Warnings:
             f"{findings.name(shown, ranks, by_host)}: {text}" for text, ranks in groups
         )
         waited_s = time.monotonic() - since
+        outcome = "It counts as failed" if policy.is_rank_failure else "The job ends"
         log.notice(
             f"{rank_ranges(late)} kept others waiting for {waited_s:.0f} s in {call.text} at "
-            f"{call.location}. {details}. "
-            f"{'It counts as failed' if policy.is_rank_failure else 'The job ends'} when a wait "
-            f"reaches {comm.transport.timeout_s:g} s."
+            f"{call.location}. {details}. {outcome} when a wait reaches "
+            f"{comm.transport.timeout_s:g} s."
         )
 
     def _call(self, comm: Any) -> stacks.ActiveCall | None:

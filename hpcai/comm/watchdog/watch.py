@@ -1,5 +1,6 @@
-"""The watchdog's thread: in every process it answers what this rank is doing, so that a rank that
-times out can report the cause.
+"""The watchdog's thread, which tells other ranks what this rank is doing.
+
+So a rank that times out can report the cause.
 
 Answers go over TCP, not MPI, since MPI may be what hangs. A question is 32 bytes: a digest of the
 answering side's challenge under a key that rank 0 draws and MPI distributes. A peer without the key
@@ -35,23 +36,28 @@ from functools import partial
 from typing import Any
 
 from hpcai.comm import descriptors
-from hpcai.comm.algorithms.schedule import ceil_div
 from hpcai.comm.launch import identity, keyed
 from hpcai.comm.launch.host import Process, process_state, this_process
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.watchdog import askers, directory, stacks
 from hpcai.comm.watchdog.answers import LEFT, SILENT_HOST, UNASKED, RankAnswer, packed, unpacked
 from hpcai.core import log
+from hpcai.core.integers import ceil_div
 
-CONNECT_S, ANSWER_S, QUESTION_S, REPORT_S = 0.5, 1.0, 0.3, 3.0
-"""The timeouts of connecting to an address, of an answer, of a question that has begun, and of all
-of these for one rank.
-"""
+CONNECT_S = 0.5
+"""The timeout of connecting to an address."""
+
+ANSWER_S = 1.0
+"""The timeout of an answer."""
+
+QUESTION_S = 0.3
+"""The timeout of a question that has begun to arrive."""
+
+REPORT_S = 3.0
+"""The timeout of all steps of asking one rank."""
 
 AGAIN_S = 4.0
-"""The timeout of the second question to ranks that gave no answer: on a busy machine a second is
-short.
-"""
+"""The timeout of the second question to silent ranks: on a busy machine a second is short."""
 
 SURVEY_S = 30.0
 """The timeout of asking many ranks. By the timeouts above, 1,000 frozen nodes take 24 s."""
@@ -62,8 +68,7 @@ ASKERS = 128
 BACKLOG = 128
 
 RELAYS = 16
-"""The number of questions for its node that a contact works on at the same time. Further ones wait.
-"""
+"""The number of questions for its node that a contact relays at the same time; the rest wait."""
 
 RELAY = "relay"
 """The kind of question that asks for ranks of the answering rank's node."""
@@ -77,8 +82,11 @@ ANSWER_BYTES = 1 << 16
 STOPPED = ("T", "t")
 """The kernel's letters for a process that was stopped, as by SIGSTOP or a debugger."""
 
-RECHECK_S, ENDING_S = 1.0, 2.0
-"""The delay before frozen ranks are checked again, and how long to wait for killed ranks to end."""
+RECHECK_S = 1.0
+"""The delay before frozen ranks are checked again."""
+
+ENDING_S = 2.0
+"""How long to wait for killed ranks to end."""
 
 LATE_S = 0.25
 """A process that oversleeps by this many seconds may have been stopped itself."""
@@ -87,10 +95,12 @@ LATE_S = 0.25
 class Watch:
     """The watchdog of one process: it answers other ranks' questions, and asks them.
 
-    processes: the ranks whose addresses this rank knows.
-    left: for each rank that has told of its end, its number of calls on each communicator, by the
-    communicator's path.
-    job_ranks: each rank's number in MPI_COMM_WORLD, if they differ.
+    Attributes:
+        processes: the ranks whose addresses this rank knows.
+        left: for each rank that has announced its end, its number of calls on each communicator,
+            by the communicator's path.
+        job_ranks: each rank's number in MPI_COMM_WORLD, if they differ.
+        look: checks this rank's waits, and returns the seconds after which to check again.
     """
 
     def __init__(self, world: Any, layout: NodeLayout | None = None):
@@ -117,9 +127,7 @@ class Watch:
         self.thread.start()
 
     def close(self) -> None:
-        """Stop answering, and end the thread, which would keep objects alive beyond the
-        interpreter's end.
-        """
+        """Stop answering, and end the thread, which would keep objects alive past shutdown."""
         self.closed.set()
         if self.pid == os.getpid():
             if self.listener is not None:
@@ -130,9 +138,7 @@ class Watch:
             self.listener.close()
 
     def _serve(self) -> None:
-        """Answer questions, and check the waits of this rank by `look`, which returns the seconds
-        after which to check again.
-        """
+        """Answer questions, and call `look` between them when it is due."""
         while not self.closed.is_set():
             try:
                 pause_s = self.look()
@@ -142,7 +148,10 @@ class Watch:
                 self.closed.wait(pause_s)
                 continue
             next_check = time.monotonic() + pause_s
-            while not self.closed.is_set() and (remaining_s := next_check - time.monotonic()) > 0:
+            while not self.closed.is_set():
+                remaining_s = next_check - time.monotonic()
+                if remaining_s <= 0:
+                    break
                 try:
                     self.listener.settimeout(remaining_s)
                     peer, _ = self.listener.accept()
@@ -162,7 +171,7 @@ class Watch:
                 connections.pop_all()
 
     def _answer_question(self, peer: socket.socket) -> bool:
-        """Return whether another thread has taken over the connection."""
+        """Answer a question, and return whether another thread has taken over the connection."""
         challenge = secrets.token_bytes(keyed.DIGEST_BYTES)
         peer.sendall(challenge)
         question = keyed.receive(peer, keyed.DIGEST_BYTES, ANSWER_S)
@@ -193,9 +202,8 @@ class Watch:
             peer.sendall(json.dumps(self._answer_for_node(request)).encode())
 
     def _answer_for_node(self, request: dict[str, Any]) -> dict[str, Any]:
-        ranks = set(request["ranks"]).intersection(
-            self.layout.nodes[self.layout.node_of(self.rank)]
-        )
+        local_ranks = self.layout.nodes[self.layout.node_of(self.rank)]
+        ranks = set(request["ranks"]).intersection(local_ranks)
         return {"rank": self.rank, "node": packed(self.ask(sorted(ranks), request["limit_s"]))}
 
     def tell_end(self) -> None:
@@ -203,40 +211,43 @@ class Watch:
 
         If some ranks have ended while others wait for them, two of them are neighbors.
         """
-        calls = json.dumps(
-            [self.rank, [[comm.path, comm.calls] for comm in list(self.family)]]
-        ).encode()
-        for rank in {(self.rank - 1) % self.size, (self.rank + 1) % self.size} - set(self.left):
+        calls = [[comm.path, comm.calls] for comm in list(self.family)]
+        message = json.dumps([self.rank, calls]).encode()
+        neighbors = {(self.rank - 1) % self.size, (self.rank + 1) % self.size}
+        for rank in neighbors - set(self.left):
             process = self.processes[rank]
-            for address in process.seen_from(self.processes[self.rank])[:2] if process.port else ():
+            for address in self._addresses(process)[:2]:
                 with (
                     contextlib.suppress(OSError),
                     socket.create_connection((address, process.port), timeout=CONNECT_S) as plain,
                     identity.secured(plain) as peer,
                 ):
                     challenge = keyed.receive(peer, keyed.DIGEST_BYTES, ANSWER_S)
-                    peer.sendall(keyed.digest(self.key, challenge + LEFT.encode()) + calls)
+                    peer.sendall(keyed.digest(self.key, challenge + LEFT.encode()) + message)
                     break
 
+    def _addresses(self, process: Process) -> Sequence[str]:
+        """Return the addresses at which to try a process; none if it does not listen."""
+        return process.seen_from(self.processes[self.rank]) if process.port else ()
+
     def waits_for_ended(self, comm: Any) -> bool:
-        """Return whether the communicator is in a collective that one of its ranks did not call
-        before its end.
-        """
+        """Return whether `comm` is in a collective that a rank did not call before it ended."""
         ended = [calls for rank, calls in list(self.left.items()) if rank in comm.transport.ranks]
         return any(calls.get(comm.path, comm.calls) < comm.calls for calls in ended)
 
     def ask(self, ranks: Iterable[int], limit_s: float = REPORT_S) -> dict[int, RankAnswer]:
-        """Ask these world ranks at the same time, and return an answer for each, which may be
-        empty.
+        """Ask these world ranks concurrently, and return an answer for each, which may be empty.
 
-        limit_s: for one rank.
+        limit_s: the timeout for one rank.
         """
         by_node: dict[int, list[int]] = {}
         for rank in ranks:
             by_node.setdefault(self.layout.node_of(rank), []).append(rank)
-        own = by_node.pop(self.layout.node_of(self.rank), [])
-        answers = {rank: RankAnswer(None, False, UNASKED, self.processes[rank]) for rank in own}
-        questions = [partial(self._ask_rank, rank, limit_s) for rank in own]
+        local_ranks = by_node.pop(self.layout.node_of(self.rank), [])
+        answers = {
+            rank: RankAnswer(None, False, UNASKED, self.processes[rank]) for rank in local_ranks
+        }
+        questions = [partial(self._ask_rank, rank, limit_s) for rank in local_ranks]
         for node, members in by_node.items():
             contact = self.processes[self.layout.nodes[node][0]]
             answers.update(dict.fromkeys(members, RankAnswer(None, False, UNASKED, contact)))
@@ -251,11 +262,10 @@ class Watch:
         """Ask these ranks, and for AGAIN_S once more those that gave no answer and may be alive."""
         answers = self.ask(ranks)
         again = self.ask([rank for rank, answer in answers.items() if _may_answer(answer)], AGAIN_S)
-        return answers | {
-            rank: answer
-            for rank, answer in again.items()
-            if answer.snapshot or _says_more(answer, answers[rank])
-        }
+        for rank, answer in again.items():
+            if answer.snapshot or _says_more(answer, answers[rank]):
+                answers[rank] = answer
+        return answers
 
     def _ask_rank(self, rank: int, limit_s: float) -> dict[int, RankAnswer]:
         if rank == self.rank:
@@ -275,23 +285,20 @@ class Watch:
         if silent.keys() >= set(ranks):
             return {rank: silent[rank] for rank in ranks}
         reached = any(answer.reached or answer.state in STOPPED for answer in silent.values())
-        return dict.fromkeys(
-            ranks,
-            RankAnswer(None, reached, SILENT_HOST, self.processes[self.layout.nodes[node][0]]),
-        )
+        first_process = self.processes[self.layout.nodes[node][0]]
+        return dict.fromkeys(ranks, RankAnswer(None, reached, SILENT_HOST, first_process))
 
     def _question(self, rank: int, limit_s: float, relayed: Sequence[int] = ()) -> RankAnswer:
-        """Ask a rank whose address is known: about itself, or about the `relayed` ranks of its
-        node.
-        """
+        """Ask a rank with a known address about itself, or about `relayed` ranks of its node."""
         process = self.processes[rank]
-        if (state := process_state(process)) in (*STOPPED, "Z", "gone"):
+        state = process_state(process)
+        if state in (*STOPPED, "Z", "gone"):
             return RankAnswer(None, False, state, process)
         if rank in self.left:
             return RankAnswer(None, False, LEFT, process)
         deadline = time.monotonic() + limit_s * 2 / 3
         reached = False
-        for address in process.seen_from(self.processes[self.rank]) if process.port else ():
+        for address in self._addresses(process):
             if time.monotonic() > deadline:
                 break
             try:
@@ -325,11 +332,8 @@ class Watch:
                 peer.sendall(keyed.digest(self.key, challenge))
                 return json.loads(keyed.receive(peer, ANSWER_BYTES, limit_s / 3, whole=False))
             request = json.dumps({"ranks": list(relayed), "limit_s": limit_s}).encode()
-            peer.sendall(
-                keyed.digest(self.key, challenge + RELAY.encode())
-                + len(request).to_bytes(LENGTH_BYTES, "little")
-                + request
-            )
+            question = keyed.digest(self.key, challenge + RELAY.encode())
+            peer.sendall(question + len(request).to_bytes(LENGTH_BYTES, "little") + request)
             node_s = limit_s * (1 + ceil_div(len(relayed), ASKERS))
             peer.settimeout(node_s)
             return json.loads(keyed.receive(peer, NODE_BYTES, node_s, whole=False))
@@ -361,44 +365,42 @@ spare_processes: list[Process] = []
 
 
 def frozen() -> list[Process]:
-    """Return the stopped processes on this node, among the watched processes and `spare_processes`."""
-    return [
-        process
-        for process in (*([] if watch is None else watch.processes.values()), *spare_processes)
-        if process_state(process) in STOPPED
-    ]
+    """Return the stopped processes on this node, among the watched and the spare processes."""
+    watched = [] if watch is None else watch.processes.values()
+    processes = [*watched, *spare_processes]
+    return [process for process in processes if process_state(process) in STOPPED]
 
 
 def kill_frozen(activity: str) -> list[Process]:
-    """Kill the stopped processes of this node, which keep others waiting in `activity`; wait for
-    their end, and return them.
+    """Kill this node's stopped processes, wait for their end, and return them.
 
-    They are checked twice: if a whole job was stopped, the first process that resumes sees the
-    others still stopped for a moment.
+    They keep others waiting in `activity`. They are checked twice: if a whole job was stopped, the
+    first process that resumes sees the others still stopped for a moment.
     """
-    if not (stopped := frozen()):
+    stopped = frozen()
+    if not stopped:
         return []
     _sleep_awake(RECHECK_S)
-    ended = list[Process]()
+    killed = list[Process]()
     for process in stopped:
         if process_state(process) not in STOPPED:
             continue
-        ended.append(process)
+        killed.append(process)
         log.notice(
             f"process {process.pid} is frozen and keeps others waiting in {activity}; it is ended"
         )
-        with contextlib.suppress(ProcessLookupError):  # another rank ended it
+        with contextlib.suppress(ProcessLookupError):  # another rank killed it
             os.kill(process.pid, signal.SIGKILL)
     deadline = time.monotonic() + ENDING_S
-    while (
-        any(process_state(process) in STOPPED for process in ended) and time.monotonic() < deadline
-    ):
+    while any(process_state(process) in STOPPED for process in killed):
+        if time.monotonic() >= deadline:
+            break
         time.sleep(0.001)
-    return ended
+    return killed
 
 
 def _sleep_awake(seconds: float) -> None:
-    """Sleep, and sleep again if this process was stopped meanwhile together with the other ranks."""
+    """Sleep, and sleep again if this process was stopped meanwhile along with the other ranks."""
     end = float("-inf")
     while time.monotonic() > end + LATE_S:
         end = time.monotonic() + seconds
@@ -428,14 +430,10 @@ def stop() -> None:
 
 def of(transport: Any) -> Watch | None:
     """Return the watch of this transport's ranks."""
-    return next(
-        (
-            guest
-            for guest in guests
-            if any(comm.transport is transport for comm in list(guest.family))
-        ),
-        watch,
-    )
+    for guest in guests:
+        if any(comm.transport is transport for comm in list(guest.family)):
+            return guest
+    return watch
 
 
 def start_guest(world: Any) -> Watch:
@@ -463,5 +461,5 @@ def end_guests(tell: bool = True) -> None:
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=stop)  # a forked child is no rank: it must not keep the port
+    os.register_at_fork(after_in_child=stop)  # a forked child must not keep the rank's port
     os.register_at_fork(after_in_child=lambda: end_guests(tell=False))

@@ -9,9 +9,10 @@ import pytest
 
 from hpcai.comm import checks
 from hpcai.comm.algorithms import table
-from hpcai.comm.algorithms.schedule import ARRAY, Call, ChunkPieces, Pack, Slots, Span, ceil_div
+from hpcai.comm.algorithms.schedule import ARRAY, Call, ChunkPieces, Pack, Slots, Span
 from hpcai.comm.executors import native as native_executor
 from hpcai.comm.layout import NodeLayout
+from hpcai.core.integers import ceil_div
 from hpcai.core.xp import FOLD_CODES
 from hpcai.ops import native
 

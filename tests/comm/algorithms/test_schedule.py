@@ -64,13 +64,13 @@ def check_all(monkeypatch, layout, draw):
     for kind, algorithm in itertools.product(KINDS, ALGORITHMS):
         call = draw_call(draw, kind, layout.size)
         if algorithm == table.SHORT and (
-            len(layout.nodes) == 1 or opening.carried_bytes(call, layout.size) > 1 << 14
+            len(layout.nodes) == 1 or opening.payload_bytes(call, layout.size) > 1 << 14
         ):
             continue
         monkeypatch.setattr(
             opening,
             "SHORT_BYTES",
-            opening.carried_bytes(call, layout.size) if algorithm == table.SHORT else 0,
+            opening.payload_bytes(call, layout.size) if algorithm == table.SHORT else 0,
         )
         for module in (hierarchical, pairwise):
             monkeypatch.setattr(module, "BLOCK_BYTES", draw.choice([16, 1000]) * layout.size)

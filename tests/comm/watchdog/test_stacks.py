@@ -166,12 +166,12 @@ def test_a_call_outside_the_programs_innermost_frame_does_not_count():
     ],
 )
 def test_files_are_named_as_a_person_would_look_for_them(file, short):
-    assert stacks._short(file) == short
+    assert stacks._short_path(file) == short
 
 
 def test_files_below_here_are_named_from_here(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
-    assert stacks._short(f"{os.getcwd()}/a/program.py") == "a/program.py"
+    assert stacks._short_path(f"{os.getcwd()}/a/program.py") == "a/program.py"
 
 
 def test_only_the_innermost_frames_are_told_without_pythons_own_and_no_longer_than_a_line():

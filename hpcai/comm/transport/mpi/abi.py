@@ -1,5 +1,4 @@
-"""The binary interface of the MPI library that mpi4py has loaded, so that kernels built without
-mpi.h can call it.
+"""The ABI of the MPI library that mpi4py has loaded, for kernels built without mpi.h.
 
 A handle is an int in MPICH's ABI, which Intel MPI, Cray MPICH and MVAPICH share. It is a pointer in
 Open MPI's ABI and in the standard ABI of MPI 5.
@@ -36,13 +35,10 @@ def functions(MPI: Any) -> list[int] | None:
     # As the dynamic linker does for mpi4py: a profiler or a host program comes first, then the
     # module's own libraries.
     scopes = ctypes.CDLL(None), ctypes.CDLL(MPI.__file__)
-    found = [
-        next((getattr(scope, name) for scope in scopes if hasattr(scope, name)), None)
-        for name in NAMES
-    ]
-    addresses = [
-        ctypes.cast(function, ctypes.c_void_p).value or 0
-        for function in found
-        if function is not None
-    ]
-    return addresses if len(addresses) == len(NAMES) else None
+    addresses = []
+    for name in NAMES:
+        scope = next((scope for scope in scopes if hasattr(scope, name)), None)
+        if scope is None:
+            return None
+        addresses.append(ctypes.cast(getattr(scope, name), ctypes.c_void_p).value or 0)
+    return addresses

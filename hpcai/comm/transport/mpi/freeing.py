@@ -1,6 +1,6 @@
 """Freeing the MPI communicators that a program has dropped.
 
-MPI allows some 2,000 at a time, and all ranks must free one together.
+MPI allows about 2,000 at a time, and all ranks must free one together.
 
 Python collects an object at a different time on each rank. So ranks record their dropped
 communicators and count these records when they make the next communicator. A communicator is freed
@@ -19,7 +19,7 @@ from hpcai.comm.votes import Voters
 
 
 class Name(NamedTuple):
-    """Identifies a communicator on all its ranks. turn: how many with this digest were made so far."""
+    """Identifies a communicator on all its ranks. turn: its number among those with this digest."""
 
     digest: int
     size: int
@@ -40,9 +40,7 @@ def digest_of(ranks: Sequence[int], tag: int = -1) -> int:
 
 
 class DroppedCommunicators:
-    """Counts the communicators that this process has made, and records which of them it has
-    dropped.
-    """
+    """Counts the communicators that this process has made, and records those it has dropped."""
 
     def __init__(self) -> None:
         self._counts: Counter[int] = Counter()
@@ -51,8 +49,9 @@ class DroppedCommunicators:
     def watch(
         self, owner: object, digest: int, size: int, free: Callable[[], object]
     ) -> weakref.finalize:
-        """Have all `size` ranks of a communicator call `free` once all have dropped `owner`, which
-        `free` must not keep alive.
+        """Have a communicator's `size` ranks call `free` once they have all dropped `owner`.
+
+        `free` must not keep `owner` alive.
         """
         self._counts[digest] += 1
         name = Name(digest, size, self._counts[digest])
@@ -66,9 +65,10 @@ class DroppedCommunicators:
         Collective.
         """
         dropped_by = transport.allreduce_object(Counter(list(self._dropped)), operator.add)
-        for name in sorted(name for name, count in dropped_by.items() if count == name.size):
-            if (free := self._dropped.pop(name, None)) is not None:
-                # None: of other ranks, or another thread has freed it
+        dropped_by_all = [name for name, count in dropped_by.items() if count == name.size]
+        for name in sorted(dropped_by_all):
+            free = self._dropped.pop(name, None)
+            if free is not None:  # else it is of other ranks, or another thread has freed it
                 free()
 
     def free_all(self) -> None:

@@ -1,6 +1,4 @@
-"""The MPI objects that programs hand to hpcai: communicators of other libraries and languages, and
-mpi4py's operations.
-"""
+"""MPI objects that programs pass to hpcai: foreign communicators, and mpi4py's operations."""
 
 from __future__ import annotations
 
@@ -21,39 +19,33 @@ OPERATIONS = {
     name.upper(): name
     for name in ("sum", "prod", "max", "min", "band", "bor", "bxor", "land", "lor", "lxor")
 }
+"""hpcai's name for each of mpi4py's operations."""
+
 LOGICAL_OPERATIONS = {"LOR": "max", "LAND": "min"}
-"""The names of mpi4py's operations in hpcai: for all arrays, and in their place for arrays of bool.
-"""
+"""The names that replace those for arrays of bool."""
 
 
 def operation(op: Any, x: Any) -> str | None:
-    """Return hpcai's name of an mpi4py operation on `x`; None for other values, and for operations
-    that hpcai lacks.
-    """
+    """Return hpcai's name of an mpi4py operation on `x`; None if `op` is no operation it knows."""
     MPI = sys.modules.get("mpi4py.MPI")
     if MPI is None or not isinstance(op, MPI.Op):
         return None
-    names = (
-        OPERATIONS | LOGICAL_OPERATIONS
-        if getattr(x, "dtype", None) == np.dtype(bool)
-        else OPERATIONS
-    )
+    names = OPERATIONS
+    if getattr(x, "dtype", None) == np.dtype(bool):
+        names = OPERATIONS | LOGICAL_OPERATIONS
     return next((name for constant, name in names.items() if op == getattr(MPI, constant)), None)
 
 
 def is_communicator(value: Any) -> bool:
-    """Return whether the value has the type of an MPI communicator or of a handle, without starting
-    MPI.
-    """
-    MPI = sys.modules.get("mpi4py.MPI")
+    """Return whether the value has the type of an MPI communicator or handle; MPI need not run."""
     if isinstance(value, np.ndarray):  # f2py passes a scalar as an array without dimensions
         return value.ndim == 0 and value.dtype.kind == "i"
-    is_handle = isinstance(
-        value, (int, np.integer, ctypes.c_int, ctypes.c_void_p)
-    ) and not isinstance(value, bool)
-    return (
-        is_handle or hasattr(value, "tompi4py") or (MPI is not None and isinstance(value, MPI.Comm))
-    )
+    if isinstance(value, bool):
+        return False
+    if isinstance(value, (int, np.integer, ctypes.c_int, ctypes.c_void_p)):
+        return True
+    MPI = sys.modules.get("mpi4py.MPI")
+    return hasattr(value, "tompi4py") or (MPI is not None and isinstance(value, MPI.Comm))
 
 
 def intracommunicator(value: Any) -> Any:
@@ -66,7 +58,7 @@ def intracommunicator(value: Any) -> Any:
     if MPI.Is_finalized():
         raise LaunchError(library.FINALIZED)
     try:
-        comm = _converted(MPI, value)
+        comm = _to_mpi4py(MPI, value)
         if comm == MPI.COMM_NULL:
             raise UsageError(
                 "expected a communicator of which this rank is a member, got MPI_COMM_NULL: it "
@@ -85,7 +77,7 @@ def intracommunicator(value: Any) -> Any:
     return comm
 
 
-def _converted(MPI: Any, value: Any) -> Any:
+def _to_mpi4py(MPI: Any, value: Any) -> Any:
     if isinstance(value, MPI.Comm):
         return value
     if hasattr(value, "tompi4py"):
@@ -93,5 +85,6 @@ def _converted(MPI: Any, value: Any) -> Any:
     if isinstance(value, ctypes.c_void_p):
         return MPI.Comm.fromhandle(value.value or 0)
     number = value.value if isinstance(value, ctypes.c_int) else int(value)
-    # MPICH's handles, read as unsigned
-    return MPI.Comm.f2py(number - (1 << 32) if 1 << 31 <= number < 1 << 32 else number)
+    if 1 << 31 <= number < 1 << 32:  # one of MPICH's handles, read as unsigned
+        number -= 1 << 32
+    return MPI.Comm.f2py(number)

@@ -47,35 +47,40 @@ def load() -> Any:
         pmi.require_launcher()
     try:
         with pmi.short_lines():
-            import mpi4py
-
-            # else the importer has decided
-            finalizes = "mpi4py.MPI" not in sys.modules and mpi4py.rc.finalize is None
-            if finalizes:
-                mpi4py.rc.finalize = False
-            # Look before MPI starts: a host in C or Fortran may have started it, and MPICH without
-            # PMIx aborts the process if it starts under a launcher for PMIx.
-            starts_later = finalizes and _is_default(mpi4py.rc)
-            if starts_later:
-                mpi4py.rc.initialize = False
-            from mpi4py import MPI
-
-            if starts_later:
-                mpi4py.rc.initialize = True
-                finalizes = not MPI.Is_initialized()
-                if finalizes and "PMIX_NAMESPACE" in os.environ:
-                    _require_pmix(MPI)
-            if MPI.Is_finalized():
-                raise LaunchError(FINALIZED)
-            if not MPI.Is_initialized():  # as with mpi4py.rc.initialize = False
-                _start(MPI)
-                finalizes = True
-            if finalizes:
-                _end_by(os.getpid())
+            return _import_and_start()
     except LaunchError:
         raise
     except (ImportError, RuntimeError) as error:
         raise LaunchError(library_search.absent(str(error))) from None
+
+
+def _import_and_start() -> Any:
+    """Import mpi4py.MPI, start MPI unless it runs, and arrange its end if that falls to hpcai."""
+    import mpi4py
+
+    # If the program has imported or configured mpi4py, it has decided who finalizes.
+    finalizes = "mpi4py.MPI" not in sys.modules and mpi4py.rc.finalize is None
+    if finalizes:
+        mpi4py.rc.finalize = False
+    # Look before MPI starts: a host in C or Fortran may have started it, and MPICH without PMIx
+    # aborts the process if it starts under a launcher for PMIx.
+    starts_later = finalizes and _is_default(mpi4py.rc)
+    if starts_later:
+        mpi4py.rc.initialize = False
+    from mpi4py import MPI
+
+    if starts_later:
+        mpi4py.rc.initialize = True
+        finalizes = not MPI.Is_initialized()
+        if finalizes and "PMIX_NAMESPACE" in os.environ:
+            _require_pmix(MPI)
+    if MPI.Is_finalized():
+        raise LaunchError(FINALIZED)
+    if not MPI.Is_initialized():  # as with mpi4py.rc.initialize = False
+        _start(MPI)
+        finalizes = True
+    if finalizes:
+        _end_by(os.getpid())
     return MPI
 
 
@@ -84,12 +89,8 @@ def _start(MPI: Any) -> None:
     if problem := mismatch.missing_gtl(_name(MPI)):
         _refuse(problem)
     vendor, version = MPI.get_vendor()
-    if (
-        vendor == "Open MPI"
-        and version >= (5,)
-        and launch().size > 1
-        and "PMIX_NAMESPACE" not in os.environ
-    ):
+    is_open_mpi_5 = vendor == "Open MPI" and version >= (5,)
+    if is_open_mpi_5 and launch().size > 1 and "PMIX_NAMESPACE" not in os.environ:
         refuse_launcher(MPI, "each process is rank 0 of 1, since this start does not speak PMIx")
     with warnings.catch_warnings():
         # job.py says so once, if it is true
@@ -98,7 +99,7 @@ def _start(MPI: Any) -> None:
 
 
 def _is_default(rc: Any) -> bool:
-    """Return whether mpi4py starts MPI as this module does, by the program's settings of mpi4py."""
+    """Return whether the program's settings of mpi4py would start MPI as this module does."""
     overridden = any(
         f"MPI4PY_RC_{name}" in os.environ for name in ("INITIALIZE", "THREADS", "THREAD_LEVEL")
     )
@@ -111,7 +112,7 @@ def _require_pmix(MPI: Any) -> None:
     Cray's MPI does not tell whether it does.
     """
     about = MPI.Get_library_version()
-    # earlier versions start as a single rank
+    # Libraries of MPI standards before 5.0 start as a single rank instead of aborting.
     aborts = launch().size > 1 or MPI.Get_version() >= (5, 0)
     if "MPICH" in about and "CRAY" not in about and "pmix" not in about.lower() and aborts:
         refuse_launcher(MPI, "it does not speak PMIx, as this launcher does")
@@ -126,9 +127,7 @@ def refuse_launcher(MPI: Any, why: str) -> NoReturn:
 
 
 def _refuse(message: str) -> NoReturn:
-    """Raise LaunchError in one of the processes that all have this problem, and end the others in
-    silence.
-    """
+    """Raise LaunchError in one of the processes with this problem, and end the others silently."""
     launched = launch()
     if mismatch.speaks(launched):
         raise LaunchError(message)
@@ -137,20 +136,16 @@ def _refuse(message: str) -> NoReturn:
 
 
 def _end_by(pid: int) -> None:
-    """Have MPI_Finalize called when the process `pid` ends, unless it might wait there for failed
-    ranks.
+    """Call MPI_Finalize when the process `pid` exits, unless it might wait for failed ranks.
 
     mpi4py would call it in forked children too.
     """
 
     def finalize() -> None:
         MPI = load()
-        if (
-            os.getpid() == pid
-            and not ulfm.enabled()
-            and MPI.Is_initialized()
-            and not MPI.Is_finalized()
-        ):
+        if os.getpid() != pid or ulfm.enabled():
+            return
+        if MPI.Is_initialized() and not MPI.Is_finalized():
             MPI.Finalize()
 
     atexit.register(finalize)

@@ -1,7 +1,6 @@
-"""Finds the ranks of this process's program, without the help of other programs wherever the
-launcher allows it.
+"""Finds the ranks of this process's program, if possible without the help of other programs.
 
-No message goes to a rank of another program, which might take it for one of its own. If the
+No message goes to a rank of another program, which might mistake it for one of its own. If the
 launcher does not show the programs on this node, ranks learn them through MPI's name service
 (MPI_Publish_name), which the launcher runs.
 """
@@ -23,11 +22,15 @@ from hpcai.comm.transport.mpi import ulfm
 TAG = 31997
 """The tag of MPI_Comm_create_group on MPI_COMM_WORLD."""
 
-SIZES_KEY, NUMBER_KEY = "hpcai-program-sizes", "hpcai-program-of-{}"
-"""The published names of the sizes of all programs, and of a rank's MPI_APPNUM."""
+SIZES_KEY = "hpcai-program-sizes"
+"""The published name of the sizes of all programs."""
 
-FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.005, 0.5
-"""The pause between two look-ups of a name doubles from the first to the longest."""
+NUMBER_KEY = "hpcai-program-of-{}"
+"""The published name of a rank's MPI_APPNUM."""
+
+# The pause between two lookups of a name doubles from the first to the longest.
+FIRST_PAUSE_S = 0.005
+LONGEST_PAUSE_S = 0.5
 
 
 def visible(MPI: Any) -> list[Program] | None:
@@ -37,12 +40,12 @@ def visible(MPI: Any) -> list[Program] | None:
         # the launcher's command line, variables and names are those of the parent's job
         return programs.of_sizes([world.size])
     found = programs.launched(world.size)
-    if found is None and (
-        world.size == 1 or launch().name == "srun" or world.Get_attr(MPI.APPNUM) is None
-    ):
+    if found is not None:
+        return found
+    if world.size == 1 or launch().name == "srun" or world.Get_attr(MPI.APPNUM) is None:
         # srun --multi-prog numbers no programs: only their names tell them apart
         return programs.of_sizes([world.size])
-    return found
+    return None
 
 
 def find(MPI: Any) -> list[Program]:
@@ -59,38 +62,36 @@ def find(MPI: Any) -> list[Program]:
     _publish(MPI, NUMBER_KEY.format(world.rank), str(world.Get_attr(MPI.APPNUM)))
     numbers = list[str]()
     pause_s = FIRST_PAUSE_S
-    while (sizes := _look_up(MPI, SIZES_KEY)) is None:
-        while (
-            world.rank == 0
-            and len(numbers) < world.size
-            and (number := _look_up(MPI, NUMBER_KEY.format(len(numbers))))
-        ):
+    while (published := _look_up(MPI, SIZES_KEY)) is None:
+        # Rank 0 collects the program numbers that have been published so far, in rank order.
+        while world.rank == 0 and len(numbers) < world.size:
+            number = _look_up(MPI, NUMBER_KEY.format(len(numbers)))
+            if not number:
+                break
             numbers.append(number)
         if len(numbers) == world.size:
             _publish_sizes(MPI, [len(list(ranks)) for _, ranks in itertools.groupby(numbers)])
         time.sleep(pause_s)
         pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
-    runs = [[int(word) for word in run.split("x")] for run in sizes.split(",")]
-    return programs.of_sizes([size for count, size in runs for _ in range(count)])
+    sizes = []
+    for run in published.split(","):
+        count, size = run.split("x")
+        sizes += [int(size)] * int(count)
+    return programs.of_sizes(sizes)
 
 
 def communicator_of(MPI: Any, program: Program) -> Any:
-    """Return a new mpi4py communicator of the program's ranks. Collective over these ranks alone."""
+    """Return a new mpi4py communicator of the program's ranks. Collective over them alone."""
     everyone = MPI.COMM_WORLD.Get_group()
     members = everyone.Incl(program.ranks)
     try:
         vendor, version = MPI.get_vendor()
-        if (
-            vendor == "Open MPI"
-            and version >= (5,)
-            and launch().name.startswith("Open MPI")
-            and not ulfm.enabled()
-        ):
+        is_open_mpi_5 = vendor == "Open MPI" and version >= (5,)
+        if is_open_mpi_5 and launch().name.startswith("Open MPI") and not ulfm.enabled():
             # Its MPI_Comm_create_group sends messages that a pending receive of the program with
             # MPI_ANY_TAG would take.
-            return MPI.Intracomm.Create_from_group(
-                members, f"hpcai-{os.environ.get('PMIX_NAMESPACE')}-{program.ranks[0]}"
-            )
+            name = f"hpcai-{os.environ.get('PMIX_NAMESPACE')}-{program.ranks[0]}"
+            return MPI.Intracomm.Create_from_group(members, name)
         return MPI.COMM_WORLD.Create_group(members, TAG)
     finally:
         members.Free()
@@ -98,9 +99,9 @@ def communicator_of(MPI: Any, program: Program) -> Any:
 
 
 def gather_names(comm: Any, name: str) -> list[str]:
-    """Return the name that each rank gives.
+    """Return the name that each rank passes.
 
-    It is no pickle, since a job that encrypts unpickles only authenticated bytes.
+    It uses no pickle, since a job that encrypts unpickles only authenticated bytes.
     """
     raw = name.encode(errors="surrogatepass")
     lengths = array("i", [0] * comm.size)
@@ -112,14 +113,9 @@ def gather_names(comm: Any, name: str) -> list[str]:
 
 
 def _publish_sizes(MPI: Any, sizes: list[int]) -> None:
-    """Publish the sizes as runs, such as "1x2,40x8", since a published text has 255 characters at
-    most.
-    """
-    _publish(
-        MPI,
-        SIZES_KEY,
-        ",".join(f"{len(list(run))}x{size}" for size, run in itertools.groupby(sizes)),
-    )
+    """Publish the sizes as runs, such as "1x2,40x8": a published text has 255 bytes at most."""
+    runs = [f"{len(list(run))}x{size}" for size, run in itertools.groupby(sizes)]
+    _publish(MPI, SIZES_KEY, ",".join(runs))
 
 
 def _publish(MPI: Any, key: str, text: str) -> None:

@@ -17,8 +17,7 @@ from hpcai.core.xp import Array, accumulation_dtype, namespace
 
 
 def reduce_by(reduce: Callable[[Array], object], x: Array, op: str, ranks: int) -> None:
-    """Reduce `x` in place by `reduce`, a library's in-place reduction, after converting the values
-    for it.
+    """Reduce `x` in place by a library's in-place `reduce`, converting the values as it needs.
 
     16-bit values go as f32 and are rounded once. For "max" and "min", floats go as integers of the
     same order: libraries leave the result for NaN and signed zeros undefined, and ranks got
@@ -30,12 +29,14 @@ def reduce_by(reduce: Callable[[Array], object], x: Array, op: str, ranks: int) 
         reduce_by(reduce, x.view(x.real.dtype), op, ranks)
         return
     if x.dtype.kind in "iu" and x.itemsize < 4:
-        reduce_by(reduce, longer := x.astype(np.int32), op, ranks)
-        x[...] = longer
+        as_i32 = x.astype(np.int32)
+        reduce_by(reduce, as_i32, op, ranks)
+        x[...] = as_i32
         return
     if x.dtype.kind == "u":
-        # gives signed integers of the same order
-        flipped = x.dtype.type((op in ("max", "min")) << (8 * x.itemsize - 1))
+        # Flipping the top bit gives signed integers of the same order.
+        top_bit = 1 << (8 * x.itemsize - 1)
+        flipped = x.dtype.type(top_bit if op in ("max", "min") else 0)
         x ^= flipped
         reduce(x.view(f"i{x.itemsize}"))
         x ^= flipped
@@ -56,8 +57,7 @@ def reduce_by(reduce: Callable[[Array], object], x: Array, op: str, ranks: int) 
 
 
 def of_floats(x: Array, op: str) -> Array:
-    """Return integers whose "max" or "min" corresponds to that of `x` (f32 or f64); NaN wins
-    against all other values.
+    """Return integers that are ordered like the f32 or f64 values of `x`, with NaN winning `op`.
 
     >>> of_floats(np.array([0.0, -0.0, 1e-45, -np.inf], np.float32), "max").tolist()
     [0, -1, 1, -2139095041]

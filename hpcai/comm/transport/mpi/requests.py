@@ -1,6 +1,4 @@
-"""Waiting for MPI requests: with a timeout, and without taking the core from ranks or threads that
-share it.
-"""
+"""Waiting for MPI requests, with a timeout and without hogging a core that others share."""
 
 from __future__ import annotations
 
@@ -20,12 +18,12 @@ from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.watchdog import stacks, timeouts
 from hpcai.errors import RankFailed
 
-POLLS, YIELD_S, NAP_S, OVERLAP_NAP_S = 200, 0.001, 0.0001, 0.0004
-"""A wait polls POLLS times, then yields the core between polls for YIELD_S, then sleeps NAP_S
-between polls.
-
-While another thread computes, it sleeps up to OVERLAP_NAP_S.
-"""
+# A wait polls POLLS times, then yields the core between polls for YIELD_S, then sleeps NAP_S
+# between polls. While another thread computes, it sleeps up to OVERLAP_NAP_S.
+POLLS = 200
+YIELD_S = 0.001
+NAP_S = 0.0001
+OVERLAP_NAP_S = 0.0004
 
 AGREEMENT = "a collective"
 """The name of a wait in `agree`.
@@ -39,24 +37,20 @@ _abandoned_buffers: list[object] = []
 
 
 def progress_in_background(pending: Pending) -> None:
-    """Have a thread move this message while the program computes; else a long message moves only in
-    calls of MPI.
+    """Have a thread advance this message while the program computes.
 
-    Does nothing unless MPI serves several threads at once.
+    Otherwise a long message advances only in calls of MPI. It does nothing below
+    MPI_THREAD_MULTIPLE.
     """
-    if (
-        isinstance(pending, MpiRequest)
-        and pending.transport.MPI.Query_thread() >= pending.transport.MPI.THREAD_MULTIPLE
-    ):
-        _mover(pending.transport.MPI).put(pending.request)
+    if isinstance(pending, MpiRequest):
+        MPI = pending.transport.MPI
+        if MPI.Query_thread() >= MPI.THREAD_MULTIPLE:
+            _progress_queue(MPI).put(pending.request)
 
 
 @functools.cache
-def _mover(MPI: Any) -> queue.SimpleQueue[Any]:
-    """Start the thread that moves messages, until the program ends.
-
-    Returns the queue of its requests.
-    """
+def _progress_queue(MPI: Any) -> queue.SimpleQueue[Any]:
+    """Start the progress thread, which runs until the program ends, and return its queue."""
     requests = queue.SimpleQueue[Any]()
     ending = threading.Event()
 
@@ -85,9 +79,7 @@ class RequestTransport(Transport, Protocol):
 
     @property
     def advice(self) -> str:
-        """The end of an error message if the other ranks continued without this transport; else
-        empty.
-        """
+        """The end of an error message if the other ranks have left this transport; else empty."""
 
     def keep(self, request: Any, key: tuple[Any, ...]) -> None:
         """Keep a completed persistent request for the next message like it."""
@@ -97,10 +89,10 @@ class RequestTransport(Transport, Protocol):
 
 
 class MpiRequest:
-    """An MPI request with a timeout, whose wait leaves the core to ranks and threads that share it.
+    """An MPI request with a timeout, whose wait yields the core to ranks and threads that share it.
 
     x: the memory whose address MPI has. It is kept until the request completes, since the caller
-    may drop it, and for ever if an error ends the wait, since MPI may still write to it. A signal
+    may drop it, and forever if an error ends the wait, since MPI may still write to it. A signal
     handler may raise at any time, so make this object before MPI gets the address.
     """
 
@@ -150,9 +142,7 @@ class MpiRequest:
         return True
 
     def _poll(self) -> bool:
-        """Return `done()`, after starting to receive arrays whose headers have arrived, since their
-        senders may wait for that.
-        """
+        """Start the receives whose headers have arrived, which senders may await; then `done()`."""
         if self.transport.expected:
             start_expected(self.transport.expected)
         return self.done()

@@ -1,5 +1,4 @@
-"""A transport among the surviving ranks, on an MPI communicator in which other ranks may have
-failed.
+"""A transport among the surviving ranks, on an MPI communicator in which others may have failed.
 
 If a rank fails while a communicator that includes it is being made, Open MPI (5.0.11) crashes on
 all other ranks: it cancels the collectives of the failed rank's communicators, and the new
@@ -29,7 +28,7 @@ from hpcai.comm.transport.mpi.transport import EXCHANGE_TAG, Family, MpiTranspor
 from hpcai.comm.transport.tls.route import Route
 from hpcai.core.xp import Array
 
-MOST_RECOVERIES = 8
+MAX_RECOVERIES = 8
 """The number of recoveries whose communicators are made in advance.
 
 Later recoveries let MPI make theirs.
@@ -38,10 +37,11 @@ Later recoveries let MPI make theirs.
 VOTES = 31
 """The number of ranks whose survival one MPIX_Comm_agree decides, one bit each."""
 
-TAG_BITS, GROUPS = 17, 1 << 16
-"""The number of low tag bits that a transport uses, below the bits of its number; the first tag by
-which the members of a group agree on that number.
-"""
+TAG_BITS = 17
+"""The number of low tag bits that a transport uses, below the bits of its number."""
+
+GROUPS = 1 << 16
+"""The first tag by which the members of a group agree on that number."""
 
 
 class SurvivorTransport(MpiTransport):
@@ -56,9 +56,11 @@ class SurvivorTransport(MpiTransport):
         number: int = 0,
         route: Route | None = None,
     ):
-        """members: its ranks in the communicator.
+        """Make a transport on some ranks of `comm`.
 
-        number: must differ from that of every transport with a rank in common.
+        Args:
+            members: its ranks in the communicator.
+            number: must differ from that of every transport with a rank in common.
         """
         super().__init__(comm, family, ranks or range(len(members)), route)
         self.members = members
@@ -68,21 +70,19 @@ class SurvivorTransport(MpiTransport):
         self.size = len(members)
 
     def split(self, color: int | None, key: int) -> SurvivorTransport | None:
-        """Split by messages, in which the ranks also find a transport number that none of them has
-        used.
-        """
+        """Split by messages, in which the ranks also agree on an unused transport number."""
         members = splitting.find_split(self, color, key).members
         self.family.numbers = 1 + self.allreduce_object(self.family.numbers, max)
-        return None if color is None else self._part(members, self.family.numbers)
+        return None if color is None else self._subgroup(members, self.family.numbers)
 
     def among(self, members: Sequence[int], tag: int) -> SurvivorTransport:
         """Make a group as `split` does, by messages among the members."""
-        temporary = self._part(members, 0)
+        temporary = self._subgroup(members, 0)
         temporary.first_tag = self.first_tag + GROUPS + tag - EXCHANGE_TAG
         self.family.numbers = 1 + temporary.allreduce_object(self.family.numbers, max)
-        return self._part(members, self.family.numbers)
+        return self._subgroup(members, self.family.numbers)
 
-    def _part(self, members: Sequence[int], number: int) -> SurvivorTransport:
+    def _subgroup(self, members: Sequence[int], number: int) -> SurvivorTransport:
         comm_ranks = [self.members[rank] for rank in members]
         ranks = rank_lists.take(self.ranks, members)
         subgroup = SurvivorTransport(self.comm, comm_ranks, self.family, ranks, number, self.route)
@@ -90,22 +90,22 @@ class SurvivorTransport(MpiTransport):
         return subgroup
 
     def _voters(self, comm_ranks: list[int]) -> Any:
-        """Return a communicator whose survivors are exactly these ranks; None if there is none, as
-        for most groups, which never vote.
+        """Return a communicator whose survivors are exactly these ranks.
+
+        Returns: None if there is none, as for most groups, which never vote.
         """
         if comm_ranks == self.members:
             return self.voters
-        voters = (
-            self.first.get(self.members[len(comm_ranks)])
-            if comm_ranks == self.members[: len(comm_ranks)]
-            else None
-        )
+        count = len(comm_ranks)
+        if comm_ranks != self.members[:count]:
+            return None
+        voters = self.first.get(self.members[count])
         if voters is not None:
             voters.Ack_failed()
         return voters
 
     def maximum_into(self, out: Array, x: Array) -> None:
-        """Find the maximum by messages, since MPI's collectives need all ranks of the communicator."""
+        """Find the maximum by messages: MPI's collectives need all ranks of the communicator."""
         self._maximum_by_messages(out, x)
 
     def library_allreduce(self, x: Array, op: str) -> None:
@@ -129,14 +129,12 @@ def prepare(transport: Transport, training: int) -> None:
     """
     if not isinstance(transport, MpiTransport) or isinstance(transport, SurvivorTransport):
         return
-    transport.reserves += [
-        transport.comm.Dup()
-        for _ in range(len(transport.reserves), min(transport.size - 1, MOST_RECOVERIES))
-    ]
-    for count in sorted(set(range(training, transport.size)) - set(transport.first)):
-        transport.first[count] = transport.comm.Split(
-            0 if transport.rank < count else transport.MPI.UNDEFINED
-        )
+    while len(transport.reserves) < min(transport.size - 1, MAX_RECOVERIES):
+        transport.reserves.append(transport.comm.Dup())
+    for count in range(training, transport.size):
+        if count not in transport.first:
+            color = 0 if transport.rank < count else transport.MPI.UNDEFINED
+            transport.first[count] = transport.comm.Split(color)
 
 
 def shrink(transport: Transport) -> Transport:
@@ -147,9 +145,9 @@ def shrink(transport: Transport) -> Transport:
     if not isinstance(transport, MpiTransport) or not transport.reserves:
         return transport.shrink()
     comm, *remaining = transport.reserves
-    survivors = SurvivorTransport(
-        comm, surviving_ranks(comm), route=transport.route_among(range(comm.size), "reserve")
-    )
+    members = surviving_ranks(comm)
+    route = transport.route_among(range(comm.size), "reserve")
+    survivors = SurvivorTransport(comm, members, route=route)
     survivors.reserves = remaining
     survivors.first = transport.first
     return survivors
@@ -165,14 +163,13 @@ def surviving_ranks(comm: Any) -> list[int]:
         failed = comm.Get_failed().Translate_ranks(None, comm.Get_group())
         # raised on all ranks if any had not acknowledged a failure
         with contextlib.suppress(library.load().Exception):
-            return [
-                rank
-                for start in range(0, comm.size, VOTES)
-                for rank in _agreed(comm, start, failed)
-            ]
+            survivors = []
+            for start in range(0, comm.size, VOTES):
+                survivors += _vote_on_survivors(comm, start, failed)
+            return survivors
 
 
-def _agreed(comm: Any, start: int, failed: Sequence[int]) -> list[int]:
+def _vote_on_survivors(comm: Any, start: int, failed: Sequence[int]) -> list[int]:
     """Return the ranks, among the VOTES ranks from `start` on, that no rank considers failed."""
     ranks = range(start, min(start + VOTES, comm.size))
     votes = comm.Agree(sum(1 << i for i, rank in enumerate(ranks) if rank not in failed))

@@ -1,6 +1,4 @@
-"""Messages with tags, also from any rank, as programs of MPI and PyTorch send them: without
-headers, by MPI or by TLS.
-"""
+"""Tagged messages without headers, by MPI or TLS, as programs of MPI and PyTorch send them."""
 
 from __future__ import annotations
 
@@ -25,7 +23,7 @@ TO_ALL = -1
 
 
 class Tagged:
-    """A message in flight, in pieces that MPI can carry.
+    """A message in flight, in pieces that are short enough for MPI.
 
     After it has arrived, `source` is the sender.
     """
@@ -38,9 +36,11 @@ class Tagged:
         source: int | None,
         min_length: int,
     ):
-        """length: the bytes of the array.
+        """Track the pieces of a message.
 
-        min_length: the bytes of the shortest message that is no error.
+        Args:
+            length: the bytes of the array.
+            min_length: the bytes of the shortest message that is not an error.
         """
         self._transport = transport
         self._pieces = pieces
@@ -72,24 +72,20 @@ class Tagged:
             self._end()
 
     def cancel(self) -> bool:
-        """Withdraw a receive that no message has matched yet, and return whether it has ended
-        thereby.
-        """
-        cancelled = [piece.cancel() for piece in self._pieces]
-        if all(cancelled):
+        """Withdraw a receive that no message has matched yet, and return whether that succeeded."""
+        canceled = [piece.cancel() for piece in self._pieces]
+        if all(canceled):
             self._ended = True
             self._transport.under_way[0] -= 1
-        return all(cancelled)
+        return all(canceled)
 
     def _end(self) -> None:
         self._ended = True
         self._transport.under_way[0] -= 1
         nbytes = sum(piece.transferred_bytes() for piece in self._pieces)
         if nbytes < self._min_length:
-            rank, source = (
-                self._transport.ranks[local_rank]
-                for local_rank in (self._transport.rank, self.source)
-            )
+            rank = self._transport.ranks[self._transport.rank]
+            source = self._transport.ranks[self.source]
             raise RankMismatch(
                 f"rank {rank} receives {counted(self._length, 'byte')} from rank {source}, which "
                 f"sent {counted(nbytes, 'byte')}"
@@ -105,9 +101,8 @@ class _Piece:
         self._receives = receives
         self.status = transport.MPI.Status()
         self.request = MpiRequest(self, transport, "a receive" if receives else "a send", None, x)
-        self._mpi_request = (transport.comm.Irecv if receives else transport.comm.Isend)(
-            [x, transport.MPI.BYTE], peer, tag
-        )
+        start = transport.comm.Irecv if receives else transport.comm.Isend
+        self._mpi_request = start([x, transport.MPI.BYTE], peer, tag)
 
     def Test(self) -> bool:
         """Call MPI_Test and keep the status.
@@ -164,16 +159,10 @@ def _piece(
     transport: MpiTransport, x: Array, peer: int | None, tag: int, receives: bool
 ) -> _Piece | _TlsPiece:
     if transport.route is not None:
-        return _TlsPiece(
-            TlsRequest(transport, x, peer, tag, "a receive" if receives else "a send", receives)
-        )
-    piece = _Piece(
-        transport,
-        x,
-        transport.MPI.ANY_SOURCE if peer is None else transport.members[peer],
-        tag,
-        receives,
-    )
+        activity = "a receive" if receives else "a send"
+        return _TlsPiece(TlsRequest(transport, x, peer, tag, activity, receives))
+    member = transport.MPI.ANY_SOURCE if peer is None else transport.members[peer]
+    piece = _Piece(transport, x, member, tag, receives)
     piece.request.peer = peer
     return piece
 
@@ -183,8 +172,8 @@ def send(transport: MpiTransport, x: Array, to: int, tag: int) -> Tagged:
 
     Raises: UsageError (no such tag).
     """
-    number = _number(transport, tag)
-    pieces = [_piece(transport, part, to, number, receives=False) for part in _cut(x)]
+    mpi_tag = _mpi_tag(transport, tag)
+    pieces = [_piece(transport, part, to, mpi_tag, receives=False) for part in _cut(x)]
     return Tagged(transport, pieces, x.nbytes, transport.rank, x.nbytes)
 
 
@@ -193,26 +182,28 @@ def receive(
 ) -> Tagged:
     """Start to receive into a contiguous array from rank `source`, or from any.
 
-    exact: if False, a shorter message fills the start of the array, unless the array needs several
-    pieces.
+    Args:
+        exact: if False, a shorter message fills the start of the array, unless the array needs
+            several pieces.
     Raises: UsageError (no such tag; too long).
     """
-    number = _number(transport, tag)
+    mpi_tag = _mpi_tag(transport, tag)
     parts = _cut(x)
     if source is None and len(parts) > 1:
         raise UsageError(
             f"a message from any rank has 2**30 bytes at most, got {x.nbytes}: name the source, "
             "or send slices"
         )
-    pieces = [_piece(transport, part, source, number, receives=True) for part in parts]
-    return Tagged(transport, pieces, x.nbytes, source, x.nbytes if exact or len(parts) > 1 else 0)
+    pieces = [_piece(transport, part, source, mpi_tag, receives=True) for part in parts]
+    min_length = x.nbytes if exact or len(parts) > 1 else 0
+    return Tagged(transport, pieces, x.nbytes, source, min_length)
 
 
 def _cut(x: Array) -> list[Array]:
-    whole = x.reshape(-1).view(np.uint8)
-    if whole.size <= MESSAGE_BYTES:
-        return [whole]
-    return [whole[at : at + MESSAGE_BYTES] for at in range(0, whole.size, MESSAGE_BYTES)]
+    raw = x.reshape(-1).view(np.uint8)
+    if raw.size <= MESSAGE_BYTES:
+        return [raw]
+    return [raw[start : start + MESSAGE_BYTES] for start in range(0, raw.size, MESSAGE_BYTES)]
 
 
 def max_tag(transport: MpiTransport) -> int:
@@ -225,7 +216,7 @@ def _upper_bound_of_tags(MPI: Any) -> int:
     return int(MPI.COMM_WORLD.Get_attr(MPI.TAG_UB))
 
 
-def _number(transport: MpiTransport, tag: int) -> int:
+def _mpi_tag(transport: MpiTransport, tag: int) -> int:
     if not TO_ALL <= tag <= max_tag(transport):
         raise UsageError(f"a message has a tag from 0 to {max_tag(transport)} here, got {tag}")
     return transport.first_tag + FIRST + tag

@@ -1,7 +1,7 @@
 """The transport over MPI.
 
-In a job that encrypts, a transport has a route (transport/tls), which carries all its messages,
-exchanges and agreements. MPI then only makes communicators, reports failed ranks and counts the
+In a job that encrypts, a transport has a route (transport/tls), over which all its messages,
+exchanges and agreements go. MPI then only makes communicators, reports failed ranks and counts the
 survivors' votes.
 """
 
@@ -35,17 +35,13 @@ from hpcai.core.xp import Array
 from hpcai.errors import HpcaiError, LaunchError, RankFailed
 
 MESSAGE_BYTES = 1 << 30
-"""Bytes of the longest library call: longer arrays are cut into pieces, since Open MPI rejects
-counts from 2**31 on.
-"""
+"""The longest library call. Longer arrays are cut, since Open MPI rejects counts from 2**31 on."""
 
 INLINE_BYTES = tree.INLINE_BYTES
 EXCHANGE_TAG = tree.LANE
 
 IDLE_REQUESTS = 1024
-"""How many persistent requests are kept, each for the next message between the same buffer and
-peer.
-"""
+"""How many persistent requests are kept for later messages with the same buffer and peer."""
 
 ALARM_TAG = 32000
 """The tag of the messages that find the missing ranks."""
@@ -61,9 +57,7 @@ AGREEING_TAG = 31997
 
 
 def first_transport(comm: Any) -> MpiTransport:
-    """Return the transport on a new communicator of the launcher's ranks, after they have agreed
-    whether to encrypt.
-    """
+    """Agree whether to encrypt, and return the transport on a new communicator. Collective."""
     require_same_choice(comm)
     return MpiTransport(comm)
 
@@ -71,10 +65,12 @@ def first_transport(comm: Any) -> MpiTransport:
 class MpiTransport:
     """A transport on an mpi4py communicator, which it owns.
 
-    members: its ranks in the communicator. first_tag, last_tag: the range of its tags (None: up to
-    the library's last tag).
-    voters: the communicator for votes. reserves, first: the communicators for recoveries. See
-    survivors.py.
+    Attributes:
+        members: its ranks in the communicator.
+        first_tag, last_tag: the range of its tags (None: up to the library's last tag).
+        voters: the communicator for votes.
+        reserves, first: the communicators for recoveries (see survivors.py).
+        idle: completed persistent requests, which later messages start again.
     """
 
     def __init__(
@@ -84,12 +80,13 @@ class MpiTransport:
         ranks: Sequence[int] = (),
         route: Route | None = None,
     ):
-        """family: shared with the transport from which this one was split.
+        """Make a transport on `comm`.
 
-        ranks: the world rank of each rank.
-
-        route: of the communicator's ranks. If the job encrypts and there is none, the ranks make
-        one, collectively.
+        Args:
+            family: shared with the transport from which this one was split.
+            ranks: the world rank of each rank.
+            route: of the communicator's ranks. If the job encrypts and there is none, the ranks
+                make one, collectively.
         """
         self.comm = comm
         comm.Set_errhandler(library.load().ERRORS_RETURN)  # errors become exceptions
@@ -105,7 +102,8 @@ class MpiTransport:
         self.voters = comm
         self.reserves = list[Any]()
         self.first = dict[int, Any]()
-        self.expected, self.under_way = self.family.expected, self.family.under_way
+        self.expected = self.family.expected
+        self.under_way = self.family.under_way
         self.timeout_s = timeouts.timeout_s()
         self.waiting_since = 0.0
         self.waited_s = 0.0
@@ -114,12 +112,12 @@ class MpiTransport:
         self.idle: dict[tuple[Any, ...], Any] = {}
         self.dropping: weakref.finalize | None = None
         self._key = np.empty(16, np.int64)
-        self._seen = np.empty(16, np.int64)
-        self.route = self._meet() if route is None and identity.encrypts() else route
+        self._maxima = np.empty(16, np.int64)
+        self.route = self._make_route() if route is None and identity.encrypts() else route
         if self.route is not None:
             self.route.require_position(comm.rank, comm.size)
 
-    def _meet(self) -> Route:
+    def _make_route(self) -> Route:
         try:
             with self.failing("the exchange of addresses"):
                 return meet(self.comm)
@@ -130,9 +128,7 @@ class MpiTransport:
             raise
 
     def route_among(self, members: Sequence[int], purpose: object) -> Route | None:
-        """Return a new route of these ranks of the MPI communicator; None if the job does not
-        encrypt.
-        """
+        """Return a new route of these ranks of the MPI communicator; None without encryption."""
         return None if self.route is None else self.route.among(members, purpose)
 
     def send(self, x: Array, to: int, lane: int = 0) -> Any:
@@ -152,9 +148,8 @@ class MpiTransport:
     ) -> MpiRequest | TlsRequest:
         if self.route is not None:
             return TlsRequest(self, x, peer, self.first_tag + lane, activity, receives)
-        return self._start(
-            self.comm.Recv_init if receives else self.comm.Send_init, x, peer, lane, activity
-        )
+        init = self.comm.Recv_init if receives else self.comm.Send_init
+        return self._start(init, x, peer, lane, activity)
 
     def _start(
         self, init: Callable[..., Any], x: Array, peer: int, lane: int, activity: str
@@ -164,9 +159,10 @@ class MpiTransport:
         Gradients stay at the same addresses, so most requests can be started again.
         """
         # numpy takes a microsecond to build the interface, which only stand-ins for GPU memory need
-        address = (
-            self.MPI.Get_address(x) if type(x) is np.ndarray else x.__array_interface__["data"][0]
-        )
+        if type(x) is np.ndarray:
+            address = self.MPI.Get_address(x)
+        else:
+            address = x.__array_interface__["data"][0]
         key = (activity, address, x.nbytes, peer, lane)
         request = self.idle.pop(key, None)
         try:
@@ -196,15 +192,11 @@ class MpiTransport:
 
     @property
     def advice(self) -> str:
-        """The end of an error message if the other ranks continued without this transport; else
-        empty.
-        """
+        """The end of an error message if the other ranks have left this transport; else empty."""
         return ulfm.GIVEN_UP if self.family.given_up else ""
 
     def keep(self, request: Any, key: tuple[Any, ...]) -> None:
-        """Keep a completed persistent request for the next message like it; beyond IDLE_REQUESTS
-        the oldest one is freed.
-        """
+        """Keep a completed persistent request for reuse; beyond IDLE_REQUESTS free the oldest."""
         self.under_way[0] -= 1
         self.idle[key] = request
         if len(self.idle) > IDLE_REQUESTS:
@@ -227,8 +219,8 @@ class MpiTransport:
         n = len(key)
         self._key[:n] = key
         np.negative(self._key[:n], out=self._key[n : 2 * n])
-        self.maximum_into(self._seen[: 2 * n], self._key[: 2 * n])
-        return bool((self._seen[:n] == -self._seen[n : 2 * n]).all())
+        self.maximum_into(self._maxima[: 2 * n], self._key[: 2 * n])
+        return bool((self._maxima[:n] == -self._maxima[n : 2 * n]).all())
 
     def maximum_into(self, out: Array, x: Array) -> None:
         """Write the largest value on any rank, for each element, by MPI_Iallreduce."""
@@ -246,12 +238,10 @@ class MpiTransport:
         step = 1
         out[...] = x
         while step < self.size:
-            sent = self._message(
-                out, (self.rank + step) % self.size, AGREEING_TAG, AGREEMENT, receives=False
-            )
-            self._message(
-                received, (self.rank - step) % self.size, AGREEING_TAG, AGREEMENT, receives=True
-            ).wait()
+            to = (self.rank + step) % self.size
+            source = (self.rank - step) % self.size
+            sent = self._message(out, to, AGREEING_TAG, AGREEMENT, receives=False)
+            self._message(received, source, AGREEING_TAG, AGREEMENT, receives=True).wait()
             sent.wait()
             np.maximum(out, received, out=out)
             step *= 2
@@ -280,8 +270,8 @@ class MpiTransport:
     def exchange(self, value: Any) -> list[Any]:
         """Gather the pickled values by MPI_Iallgatherv.
 
-        If a rank fails in a collective of the library, the others may get garbage without an error;
-        then messages serve.
+        If a rank fails in a collective of the library, the others may get garbage without an error.
+        So point-to-point messages are used if ranks may fail.
         """
         if ulfm.enabled() or self.route is not None:
             return tree.allgather_object(self, value)
@@ -290,14 +280,11 @@ class MpiTransport:
         self._run_collective(self.comm.Iallgather, np.array([raw.size]), lengths)
         gathered = np.empty(int(lengths.sum()), np.uint8)
         self._run_collective(self.comm.Iallgatherv, raw, [gathered, lengths.tolist()])
-        return [
-            pickle.loads(part.tobytes()) for part in np.split(gathered, np.cumsum(lengths)[:-1])
-        ]
+        parts = np.split(gathered, np.cumsum(lengths)[:-1])
+        return [pickle.loads(part.tobytes()) for part in parts]
 
     def _run_collective(self, start: Callable[..., Any], sent: Array, received: Any) -> None:
-        """Run a non-blocking collective of the library and wait with a timeout, which the blocking
-        form lacks.
-        """
+        """Run a non-blocking collective of the library, so that the wait can have a timeout."""
         kept = [sent, received]
         pending = MpiRequest(None, self, "an exchange", x=kept)
         with self.failing("an exchange"):
@@ -321,27 +308,22 @@ class MpiTransport:
         members = splitting.find_split(self, color, key).members
         with self.failing("a split"):
             new_comm = self.comm.Split(self.MPI.UNDEFINED if color is None else color, key)
-        return None if color is None else self._watched(self._child(new_comm, members, "split"))
+        if color is None:
+            return None
+        return self._free_when_dropped(self._child(new_comm, members, "split"))
 
     def _child(self, new_comm: Any, members: Sequence[int], purpose: object) -> MpiTransport:
         """Return a transport on a new communicator of these ranks."""
-        child = MpiTransport(
-            new_comm,
-            self.family,
-            rank_lists.take(self.ranks, members),
-            self.route_among(members, purpose),
-        )
+        ranks = rank_lists.take(self.ranks, members)
+        child = MpiTransport(new_comm, self.family, ranks, self.route_among(members, purpose))
         child._node = self._node
         return child
 
-    def _watched(self, child: MpiTransport, tag: int = -1) -> MpiTransport:
-        """Have the child's communicator freed when all its ranks have dropped the child, and return
-        the child.
-        """
+    def _free_when_dropped(self, child: MpiTransport, tag: int = -1) -> MpiTransport:
+        """Return the child, and have its communicator freed once all its ranks have dropped it."""
         free = partial(_free, child.comm, child.idle)
-        child.dropping = self.family.dropped.watch(
-            child, freeing.digest_of(child.ranks, tag), child.size, free
-        )
+        digest = freeing.digest_of(child.ranks, tag)
+        child.dropping = self.family.dropped.watch(child, digest, child.size, free)
         return child
 
     def _split_after_exchange(self, color: int | None, key: int) -> MpiTransport | None:
@@ -351,8 +333,8 @@ class MpiTransport:
             if largest > 1:
                 new_comm = self.comm.Split(self.MPI.UNDEFINED if color is None else color, key)
             else:
-                # groups of one rank, made locally: Split would wait for ever if another rank
-                # failed, revoked or not
+                # Groups of one rank are made locally: Split would wait forever if another rank
+                # failed, revoked or not.
                 new_comm = None if color is None else self.comm.Create_group(group)
         if color is None:
             return None
@@ -366,13 +348,13 @@ class MpiTransport:
         """Make the group by MPI_Comm_create_group."""
         with self.failing("the making of a group"):
             new_comm = self.comm.Create_group(self.comm.Get_group().Incl(members), tag)
-        transport = self._watched(self._child(new_comm, members, tag), tag)
+        transport = self._free_when_dropped(self._child(new_comm, members, tag), tag)
         if not ulfm.enabled():
             self.family.dropped.free(transport)
         return transport
 
     def free(self) -> None:
-        """Free the communicator, of which MPI allows some 2,000 at a time.
+        """Free the communicator, of which MPI allows about 2,000 at a time.
 
         Collective; do not use the transport afterwards.
         """
@@ -382,9 +364,7 @@ class MpiTransport:
         _free(self.comm, self.idle)
 
     def freeing_family(self) -> Callable[[], None]:
-        """Return a function that frees this first transport of a family and its splits, and keeps
-        none of them alive.
-        """
+        """Return a function that frees this transport and its splits, and keeps none alive."""
         dropped = self.family.dropped
         free = partial(_free, self.comm, self.idle)
 
@@ -437,17 +417,15 @@ class MpiTransport:
 
     def on_failure(self, release: Callable[[], None]) -> None:
         """Register `release`, a method that `revoke` calls for as long as its object lives."""
-        self.family.releases = [
-            method for method in self.family.releases if method() is not None
-        ] + [weakref.WeakMethod(release)]
+        alive = [method for method in self.family.releases if method() is not None]
+        self.family.releases = [*alive, weakref.WeakMethod(release)]
 
     def revoke(self) -> None:
-        """End all waits of all ranks, now and later, on this transport and the transports of its
-        family, with RankFailed.
-        """
+        """End all ranks' waits on this family of transports with RankFailed, now and later."""
         self.family.given_up = True
         for method in self.family.releases:
-            if (release := method()) is not None:
+            release = method()
+            if release is not None:
                 release()
         for transport in list(self.family.transports):
             if not transport.comm.Is_revoked():
@@ -467,23 +445,25 @@ class MpiTransport:
         return MpiTransport(shrunk, route=self.route_among(members, "shrink"))
 
     def grow(self, count: int, command: Sequence[str]) -> MpiTransport:
-        """Start ranks by MPI_Comm_spawn and MPI_Intercomm_merge; the new ranks call
-        `job.merge_with_parents`.
+        """Start ranks by MPI_Comm_spawn and MPI_Intercomm_merge.
+
+        The new ranks call `job.merge_with_parents`.
 
         Raises: LaunchError if they cannot start.
         """
         command = identity.passed_on(command)
         try:
             intercomm = self.comm.Spawn(
-                command[0], list(command[1:]), maxprocs=count, info=self._init_returns(), root=0
+                command[0], list(command[1:]), maxprocs=count, info=self._spawn_info(), root=0
             )
             return MpiTransport(intercomm.Merge(high=False))
         except (self.MPI.Exception, HpcaiError) as error:
             raise LaunchError(f"{counted(count, 'rank')} could not be started: {error}") from None
 
-    def _init_returns(self) -> Any:
-        """Have new ranks raise an error if their start fails: by default they abort, and mpirun
-        ends with the error's number.
+    def _spawn_info(self) -> Any:
+        """Return the info by which new ranks raise an error if their start fails.
+
+        By default they abort, and mpirun ends with the error's number.
         """
         return self.MPI.Info.Create({"mpi_initial_errhandler": "mpi_errors_return"})
 
@@ -491,7 +471,7 @@ class MpiTransport:
         """Exchange an empty message with every other rank.
 
         Open MPI asks its launcher for a peer's address before the first message to it, and waits
-        for ever if the peer has failed by then, as in Revoke, which sends to all ranks.
+        forever if the peer has failed by then, as in Revoke, which sends to all ranks.
         """
         nothing = bytearray()
         tag = self.first_tag + CONNECTING_TAG
@@ -503,16 +483,13 @@ class MpiTransport:
                 request.Wait()
 
     def why_not_elastic(self, growing: bool) -> str:
-        """Return why ranks cannot survive failures, or (`growing`) why new ranks cannot be started;
-        empty if they can.
-        """
+        """Return why ranks cannot survive failures, or (`growing`) be spawned; "" if they can."""
         return ulfm.why_not(library.name(), growing)
 
     def all_agree(self, fine: bool) -> bool:
-        """Vote by MPIX_Comm_agree: return whether `fine` is True on all survivors and no rank has
-        failed.
+        """Return whether `fine` is True on all survivors and no rank has failed.
 
-        It works after `revoke`.
+        It votes by MPIX_Comm_agree, and works after `revoke`.
         """
         try:
             return bool(self.voters.Agree(int(fine)))
@@ -520,21 +497,21 @@ class MpiTransport:
             return False
 
     def serves_threads(self) -> bool:
-        """Return whether MPI_Query_thread gives at least MPI_THREAD_SERIALIZED, or
-        MPI_THREAD_MULTIPLE beside a host's calls.
+        """Return whether MPI's thread level lets any thread call, one at a time.
+
+        That takes MPI_THREAD_SERIALIZED, or MPI_THREAD_MULTIPLE beside a host's own calls.
         """
-        return self.MPI.Query_thread() >= (
-            self.MPI.THREAD_MULTIPLE if self.family.has_host else self.MPI.THREAD_SERIALIZED
-        )
+        required = self.MPI.THREAD_MULTIPLE if self.family.has_host else self.MPI.THREAD_SERIALIZED
+        return self.MPI.Query_thread() >= required
 
     def describe(self) -> str:
         """Return the MPI library's name and version, and whether messages are encrypted."""
-        return library.name() + " with TLS 1.3" * (self.route is not None)
+        if self.route is None:
+            return library.name()
+        return f"{library.name()} with TLS 1.3"
 
     def library_allreduce(self, x: Array, op: str) -> None:
-        """Run the library's own MPI_Allreduce, in place, in pieces of at most 2**30 bytes (see
-        reductions.py).
-        """
+        """Run MPI_Allreduce in place, in pieces of at most 2**30 bytes (see reductions.py)."""
         assert self.route is None  # checks.py has refused the call
         mpi_op = getattr(self.MPI, "SUM" if op == "mean" else op.upper())
         step = MESSAGE_BYTES // max(4, x.itemsize)
@@ -562,10 +539,13 @@ def _free_all(idle: dict[Any, Any]) -> None:
 class Family:
     """The state that a transport shares with the transports split from it.
 
-    releases: the methods to call at `revoke`. numbers: the highest transport number in use (see
-    survivors.py).
-    dropped: the communicators that the program has dropped. has_host: whether the program calls MPI
-    itself.
+    Attributes:
+        dropped: the communicators that the program has dropped.
+        releases: the methods to call at `revoke`.
+        expected, under_way: as for `Transport`.
+        given_up: whether `revoke` has been called.
+        numbers: the highest transport number in use (see survivors.py).
+        has_host: whether the program calls MPI itself.
     """
 
     def __init__(self) -> None:
@@ -579,8 +559,9 @@ class Family:
         self.has_host = False
 
     def serve_host(self) -> None:
-        """Have all waits make MPI progress from now on: another rank may need a message of the host
-        before it can arrive.
+        """Have all waits make MPI progress from now on.
+
+        Another rank may need one of the host's messages before it can join a collective.
         """
         if not self.has_host:
             self.has_host = True

@@ -1,8 +1,7 @@
-"""ULFM, MPI's extension for surviving a rank failure: whether it is enabled, and the settings that
-Open MPI needs for it.
+"""ULFM, MPI's extension for surviving a rank failure, and the settings that Open MPI needs for it.
 
-All settings are made in the environment before MPI starts, so that users need no option but `mpirun
---with-ft ulfm`.
+All settings are made in the environment before MPI starts, so that users need no option but
+`mpirun --with-ft ulfm`.
 """
 
 from __future__ import annotations
@@ -18,23 +17,23 @@ from typing import Any
 from hpcai.comm.launch import host
 from hpcai.errors import RanksLost
 
-ENABLED, COLLECTIVES, TRANSPORTS = "OMPI_MCA_mpi_ft_enable", "OMPI_MCA_coll", "OMPI_MCA_btl"
-"""Environment variables: the flag that mpirun --with-ft ulfm sets; Open MPI's choice of collective
-and of transport components.
-"""
+ENABLED = "OMPI_MCA_mpi_ft_enable"
+"""The environment variable that mpirun --with-ft ulfm sets."""
+
+COLLECTIVES = "OMPI_MCA_coll"
+"""The environment variable that selects Open MPI's collective components."""
+
+TRANSPORTS = "OMPI_MCA_btl"
+"""The environment variable that selects Open MPI's transport components."""
 
 PR_SET_PDEATHSIG = 1
 """The operation of the system call prctl that sets the signal for the parent's end (Linux)."""
 
 LAST_RANK_POLLS = 30
-"""How often, at intervals of 0.01 s, a rank that ends the job checks whether it is the last
-survivor.
-"""
+"""How often a rank that ends the job checks, every 0.01 s, whether it is the last survivor."""
 
 RECOVERABLE = "state_base_recoverable"
-"""The launcher's parameter without which the end of a rank that was started later counts as a
-failure of the job.
-"""
+"""The launcher's parameter without which the end of a spawned rank fails the job."""
 
 GIVEN_UP = (
     "; the ranks that are left went on without this communicator: take Trained.comm, or "
@@ -56,12 +55,15 @@ def prepare() -> None:
     ends. Ranks that share memory reduce arrays without either component. It also makes this rank
     end with its launcher.
     """
+    if not enabled():
+        return
     chosen = os.environ.get(COLLECTIVES, "")
-    if enabled() and not _without_han(chosen) and (not chosen or chosen.startswith("^")):
-        os.environ[COLLECTIVES] = f"{chosen},han" if chosen else "^han"
-    if enabled():
-        os.environ.setdefault(TRANSPORTS, "^sm")
-        _end_with_launcher()
+    if not chosen:
+        os.environ[COLLECTIVES] = "^han"
+    elif chosen.startswith("^") and not _without_han(chosen):
+        os.environ[COLLECTIVES] = f"{chosen},han"
+    os.environ.setdefault(TRANSPORTS, "^sm")
+    _end_with_launcher()
 
 
 def _end_with_launcher() -> None:
@@ -79,16 +81,14 @@ def _end_with_launcher() -> None:
 
 
 def why_not(library: str, growing: bool = False) -> str:
-    """Return why this library and launcher cannot survive a rank failure, or (`growing`) cannot
-    start new ranks; else empty.
-    """
+    """Return why ranks cannot survive a failure here, or (`growing`) be spawned; else empty."""
     if "Open MPI" not in library:
         return (
             f"{library} cannot go on without a failed rank; use Open MPI 5, or go on from "
             "checkpoints with --resume auto"
         )
     if not enabled() or (growing and not _launcher_has(RECOVERABLE)):
-        option = f" --prtemca {RECOVERABLE} 1" * growing
+        option = f" --prtemca {RECOVERABLE} 1" if growing else ""
         return (
             "the launcher would end all ranks when one fails; start with mpirun --with-ft "
             f"ulfm{option}"
@@ -104,34 +104,36 @@ def is_failure(MPI: Any, error: Any) -> bool:
     Under ULFM, errors of no particular class count too, since Open MPI's collectives sometimes end
     with such an error.
     """
-    unclassed = (MPI.ERR_OTHER, MPI.ERR_INTERN, MPI.ERR_UNKNOWN) if enabled() else ()
-    return error.Get_error_class() in (
-        MPI.ERR_PROC_FAILED,
-        MPI.ERR_PROC_FAILED_PENDING,
-        MPI.ERR_REVOKED,
-        *unclassed,
-    )
+    failures = [MPI.ERR_PROC_FAILED, MPI.ERR_PROC_FAILED_PENDING, MPI.ERR_REVOKED]
+    if enabled():
+        failures += [MPI.ERR_OTHER, MPI.ERR_INTERN, MPI.ERR_UNKNOWN]
+    return error.Get_error_class() in failures
 
 
 def _launcher_has(name: str) -> bool:
-    """Return False if the launcher runs on this host and lacks the parameter `name`, which it does
-    not pass on to ranks.
+    """Return False if the launcher runs on this host and lacks the parameter `name`.
+
+    The launcher does not pass it on to ranks, so this reads its command line and environment.
     """
     folder = Path(f"/proc/{os.getppid()}")
     if not host.name(os.getppid()).startswith(("prterun", "mpirun", "mpiexec")):
         return True
     try:
         arguments = (folder / "cmdline").read_text().split("\0")
-        return name in arguments or f"PRTE_MCA_{name}=1" in (folder / "environ").read_text().split(
-            "\0"
-        )
+        if name in arguments:
+            return True
+        variables = (folder / "environ").read_text().split("\0")
+        return f"PRTE_MCA_{name}=1" in variables
     except OSError:
         return True
 
 
 def _without_han(chosen: str) -> bool:
+    """Return whether this list of components, where ^ negates the list, leaves out coll/han."""
     names = chosen.lstrip("^").split(",")
-    return "han" in names if chosen.startswith("^") else bool(chosen) and "han" not in names
+    if chosen.startswith("^"):
+        return "han" in names
+    return bool(chosen) and "han" not in names
 
 
 def is_last(transport: Any) -> bool:

@@ -21,19 +21,22 @@ from hpcai.core.environment import BARRIERS
 FILE = "barrier"
 """The name of the cache file with the plans."""
 
-MOST_FLAT, SHORT_BYTES = 32, 8192
-"""Untuned, up to this many ranks meet at a flat barrier, and fold arrays up to this size whole
-(kernels/cpu/node).
-"""
+MAX_FLAT_RANKS = 32
+"""Untuned, up to this many ranks meet at a flat barrier."""
+
+SHORT_BYTES = 8192
+"""Those ranks each fold the full array up to this size (kernels/cpu/node)."""
 
 NO_LEADER = -1
 """The leader of every rank at a flat barrier."""
 
 
 class BarrierPlan(NamedTuple):
-    """groups: "flat", a leader for each "cache" or "numa" node, or "one" leader.
+    """How the ranks of a node synchronize.
 
-    unshared_bytes: the size up to which every rank folds the whole array of an all-reduce.
+    Attributes:
+        groups: "flat", a leader for each "cache" or "numa" node, or "one" leader.
+        unshared_bytes: the size up to which every rank folds the whole array of an all-reduce.
     """
 
     groups: str
@@ -42,7 +45,7 @@ class BarrierPlan(NamedTuple):
 
 def untuned(ranks: int) -> BarrierPlan:
     """Return the plan that applies until the doctor has measured another."""
-    return BarrierPlan("flat", SHORT_BYTES) if ranks <= MOST_FLAT else BarrierPlan("one", 0)
+    return BarrierPlan("flat", SHORT_BYTES) if ranks <= MAX_FLAT_RANKS else BarrierPlan("one", 0)
 
 
 def plan(ranks: int) -> tuple[BarrierPlan, str]:

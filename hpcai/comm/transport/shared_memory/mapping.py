@@ -31,9 +31,7 @@ from hpcai.core.xp import Array
 FOLDER = "/dev/shm"
 
 UNCHECKED_BYTES = 16 << 20
-"""A longer file is made only if the machine has the memory: unlike a full /dev/shm, a lack of it
-ends processes.
-"""
+"""A longer file is made only if the machine has the memory, since running out kills processes."""
 
 _warned: set[str] = set()
 """The advice that this process has given."""
@@ -57,15 +55,16 @@ def shared(transport: Transport, bytes_per_rank: int) -> Array | None:
     nbytes = transport.size * bytes_per_rank
     descriptors.make_room()
     obstacle = _lack_of_memory(transport, nbytes)
-    for open_file in () if obstacle else (_in_memory, _with_name):
-        handle = open_file(transport)
-        try:
-            memory, obstacle = _reserved(transport, handle, bytes_per_rank)
-        finally:
-            if handle >= 0:
-                os.close(handle)
-        if obstacle is None:
-            return memory
+    if obstacle is None:
+        for open_file in (_in_memory, _with_name):
+            handle = open_file(transport)
+            try:
+                memory, obstacle = _reserve_and_map(transport, handle, bytes_per_rank)
+            finally:
+                if handle >= 0:
+                    os.close(handle)
+            if obstacle is None:
+                return memory
     assert obstacle is not None
     if transport.rank == 0:
         warn(f"{counted(transport.size, 'rank')} cannot share {in_bytes(nbytes)}", obstacle)
@@ -73,9 +72,7 @@ def shared(transport: Transport, bytes_per_rank: int) -> Array | None:
 
 
 def warn(what: str, obstacle: Obstacle) -> None:
-    """Say that ranks of this node fall back to private memory, unless this process has given the
-    same advice before.
-    """
+    """Report that this node's ranks fall back to private memory, once for each piece of advice."""
     if obstacle.advice not in _warned:
         _warned.add(obstacle.advice)
         log.notice(
@@ -96,7 +93,7 @@ def _lack_of_memory(transport: Transport, nbytes: int) -> Obstacle | None:
     )
 
 
-def _reserved(
+def _reserve_and_map(
     transport: Transport, handle: int, bytes_per_rank: int
 ) -> tuple[Array | None, Obstacle | None]:
     """Reserve this rank's part, and map the file.
@@ -107,23 +104,22 @@ def _reserved(
     obstacle = None
     if handle < 0:
         advice = f"let the ranks of a node share /proc or a writable {FOLDER}, and check ulimit -n"
-        obstacle = Obstacle(
-            f"rank {transport.ranks[transport.rank]} cannot open their common file", advice
-        )
+        rank = transport.ranks[transport.rank]
+        obstacle = Obstacle(f"rank {rank} cannot open their common file", advice)
     else:
         try:
             os.ftruncate(handle, transport.size * bytes_per_rank)
             os.posix_fallocate(handle, transport.rank * bytes_per_rank, bytes_per_rank)
-            memory = _mapped(transport, handle, bytes_per_rank)
+            memory = _map(transport, handle, bytes_per_rank)
         except OSError as error:
             obstacle = _obstacle_of(error, handle)
     return memory, votes.first(transport, obstacle)
 
 
 def _obstacle_of(error: OSError, handle: int) -> Obstacle:
-    room = os.fstatvfs(handle)
-    if error.errno == errno.ENOSPC and room.f_blocks:
-        reason = f"{FOLDER} has {in_bytes(room.f_blocks * room.f_frsize)} in all"
+    file_system = os.fstatvfs(handle)
+    if error.errno == errno.ENOSPC and file_system.f_blocks:
+        reason = f"{FOLDER} has {in_bytes(file_system.f_blocks * file_system.f_frsize)} in all"
         return Obstacle(
             reason, f"enlarge it, as by docker run --shm-size or mount -o remount,size=50% {FOLDER}"
         )
@@ -132,10 +128,8 @@ def _obstacle_of(error: OSError, handle: int) -> Obstacle:
         errno.EFBIG: "ulimit -f",
         errno.ENOMEM: "ulimit -v and the job's memory",
     }
-    return Obstacle(
-        error.strerror or str(error),
-        f"check {limits.get(error.errno or 0, 'the limits of the job, by ulimit -a')}",
-    )
+    limit = limits.get(error.errno or 0, "the limits of the job, by ulimit -a")
+    return Obstacle(error.strerror or str(error), f"check {limit}")
 
 
 class _Mapping(mmap.mmap):
@@ -145,37 +139,39 @@ class _Mapping(mmap.mmap):
 
 
 def descriptor(memory: Array) -> int:
-    """Return the file descriptor that Python keeps open as long as this result of `shared` lives;
-    -1 for other memory.
+    """Return the file descriptor behind a result of `shared`; -1 for other memory.
+
+    Python keeps it open as long as the array lives.
     """
     mapped = getattr(memory.base, "obj", None)
     if isinstance(mapped, _Mapping) and os.path.isdir("/proc/self/fd"):
         for handle in map(int, reversed(os.listdir("/proc/self/fd"))):
             with contextlib.suppress(OSError):
-                if _file(handle) == mapped.file:
+                if _file_id(handle) == mapped.file:
                     return handle
     return -1
 
 
-def _mapped(transport: Transport, handle: int, bytes_per_rank: int) -> Array:
+def _map(transport: Transport, handle: int, bytes_per_rank: int) -> Array:
     mapped = _Mapping(handle, transport.size * bytes_per_rank)
-    mapped.file = _file(handle)
+    mapped.file = _file_id(handle)
     with contextlib.suppress(OSError, AttributeError):
         mapped.madvise(mmap.MADV_HUGEPAGE)
     return np.frombuffer(mapped, np.uint8)
 
 
 def open_without_name(transport: Any) -> int:
-    """Return a descriptor of the same new file in FOLDER on all ranks, or -1 on ranks that cannot
-    open it.
+    """Open the same new file in FOLDER on all ranks. Collective.
 
-    Collective.
-
-    transport: anything with `rank` and `exchange`, which is called once.
+    Args:
+        transport: anything with `rank` and `exchange`, which is called once.
+    Returns: its descriptor; -1 on ranks that cannot open it.
     """
-    return _through_proc(
-        transport.rank, _file_in_folder, lambda value: transport.exchange(value)[0]
-    )
+
+    def broadcast(value: Any) -> Any:
+        return transport.exchange(value)[0]
+
+    return _through_proc(transport.rank, _file_in_folder, broadcast)
 
 
 def _in_memory(transport: Transport) -> int:
@@ -203,31 +199,28 @@ def _through_proc(rank: int, create: Callable[[], int], broadcast: Callable[[Any
 
     Return the descriptor, or -1.
     """
-    handle = _tried(create) if rank == 0 else -1
+    handle = _try_open(create) if rank == 0 else -1
     try:
-        machine, pid, root_handle, *file = broadcast(
-            (boot_id(), os.getpid(), handle, *_file(handle))
-        )
+        location = (boot_id(), os.getpid(), handle, *_file_id(handle))
+        machine, pid, root_handle, *file = broadcast(location)
     except BaseException:
         if handle >= 0:
             os.close(handle)
         raise
     if rank == 0 or root_handle < 0:
         return handle
-    own_handle = (
-        _tried(lambda: os.open(f"/proc/{pid}/fd/{root_handle}", os.O_RDWR))
-        if machine == boot_id()
-        else -1
-    )
-    if own_handle >= 0 and _file(own_handle) != tuple(file):
-        # another process's file: rank 0 has a different /proc
-        os.close(own_handle)
+    if machine != boot_id():
         return -1
-    return own_handle
+    local_handle = _try_open(lambda: os.open(f"/proc/{pid}/fd/{root_handle}", os.O_RDWR))
+    if local_handle >= 0 and _file_id(local_handle) != tuple(file):
+        # another process's file: rank 0 has a different /proc
+        os.close(local_handle)
+        return -1
+    return local_handle
 
 
 def _with_name(transport: Transport) -> int:
-    """Open the file as `open_without_name` does, but by a name, which is removed before returning."""
+    """Open the file as `open_without_name` does, but by a name, which is removed at once."""
     handle = -1
     name = ""
     if transport.rank == 0:
@@ -236,7 +229,7 @@ def _with_name(transport: Transport) -> int:
     try:
         name, machine = transport.broadcast_object((name, boot_id()))
         if transport.rank and name and machine == boot_id():
-            handle = _tried(lambda: os.open(name, os.O_RDWR))
+            handle = _try_open(lambda: os.open(name, os.O_RDWR))
         votes.all_true(transport, True)  # all have opened it
     except BaseException:
         if handle >= 0:
@@ -248,12 +241,16 @@ def _with_name(transport: Transport) -> int:
     return handle
 
 
-def _file(handle: int) -> tuple[int, int]:
+def _file_id(handle: int) -> tuple[int, int]:
     """Return the device and inode of a descriptor's file; zeros for a negative descriptor."""
-    return (os.fstat(handle).st_dev, os.fstat(handle).st_ino) if handle >= 0 else (0, 0)
+    if handle < 0:
+        return 0, 0
+    status = os.fstat(handle)
+    return status.st_dev, status.st_ino
 
 
-def _tried(call: Callable[[], int]) -> int:
+def _try_open(call: Callable[[], int]) -> int:
+    """Return the descriptor that `call` opens; -1 if it fails."""
     try:
         return call()
     except OSError:

@@ -37,13 +37,11 @@ from hpcai.ops import native
 ENDING_S = 1.0
 """How long after a process's memory has vanished its end must become visible."""
 
-MOST_RANKS = 2048
+MAX_RANKS = 2048
 """The limit of ranks on a node: a segment has 64 bytes for each other rank."""
 
 IDLE_ROUNDS = 32
-"""The rounds of MPI progress that a long wait makes every 50 ms, for requests that the program may
-have started itself.
-"""
+"""Rounds of MPI progress that a long wait makes every 50 ms, for the program's own requests."""
 
 STATUSES = (
     "DONE",
@@ -66,15 +64,16 @@ class Node:
     """The shared memory of a communicator whose ranks are all on one node."""
 
     def __init__(self, transport: Transport, slots: Array):
-        """slots: shared memory with one slot per rank, for its barrier flags, its call's key and
-        its segments.
+        """Set up the node. Collective.
+
+        slots: shared memory with one slot per rank, for its barrier flags, key and segments.
         """
         self.transport = transport
         self.slots = slots
         self.given_up = False
-        crowded = max(launch().local_size, transport.size) > host.node_cores()
+        is_oversubscribed = max(launch().local_size, transport.size) > host.node_cores()
         self.native = native.node(
-            transport.rank, transport.size, slots, timeouts.timeout_s(), crowded
+            transport.rank, transport.size, slots, timeouts.timeout_s(), is_oversubscribed
         )
         # in a cycle, a dropped communicator would keep its memory until the collector runs
         this = weakref.proxy(self)
@@ -83,28 +82,13 @@ class Node:
         )
         self.blocks = self.pool.blocks
         transport.on_failure(self.revoke)
-        tuned = (
-            (staging.limits(transport.size), barriers.plan(transport.size))
-            if transport.rank == 0
-            else None
-        )
+
+        tuned = None
+        if transport.rank == 0:
+            tuned = (staging.limits(transport.size), barriers.plan(transport.size))
         (limits, self.staged_by), (plan, self.planned_by) = transport.broadcast_object(tuned)
-        own_setting = (host.boot_id(), host.namespace()), os.environ.get("HPCAI_REACH") != "0"
-        settings = votes.distinct(transport, own_setting)  # also a barrier for the slots
-        same_pid_space = len({pid_space for pid_space, _ in settings}) == 1
-        may_attach = all(allowed for _, allowed in settings)
-        abilities = (
-            may_attach and self.native.probe_attach(),
-            same_pid_space and self.native.watch(),
-            self.native.register_membarrier(),
-        )
-        self.reaches, self.notices_ends, has_membarrier = map(
-            all, zip(*votes.distinct(transport, abilities), strict=True)
-        )
-        if may_attach and same_pid_space and not self.reaches and grant_attach_rights(transport):
-            self.reaches = votes.all_true(transport, self.native.probe_attach())
-        self.native.use_membarrier(has_membarrier)
-        self.native.attaches = self.reaches
+        self._probe_abilities()
+
         counter = 0 if transport.under_way is None else transport.under_way.buffer_info()[0]
         self.native.serve_python(
             threading.main_thread().ident, transport.under_way, counter, _progress_of(transport)
@@ -112,8 +96,35 @@ class Node:
         self.stage(limits)
         self.follow(plan)
 
+    def _probe_abilities(self) -> None:
+        """Find whether all ranks can attach to each other, see each other end, and use membarrier.
+
+        Collective.
+        """
+        transport = self.transport
+        pid_space = (host.boot_id(), host.namespace())
+        allows_attach = os.environ.get("HPCAI_REACH") != "0"
+        # This vote is also a barrier for the slots.
+        settings = votes.distinct(transport, (pid_space, allows_attach))
+        same_pid_space = len({space for space, _ in settings}) == 1
+        may_attach = all(allowed for _, allowed in settings)
+
+        local_abilities = (
+            may_attach and self.native.probe_attach(),
+            same_pid_space and self.native.watch(),
+            self.native.register_membarrier(),
+        )
+        abilities = votes.distinct(transport, local_abilities)
+        can_attach, can_watch, has_membarrier = zip(*abilities, strict=True)
+        self.reaches = all(can_attach)
+        self.notices_ends = all(can_watch)
+        if may_attach and same_pid_space and not self.reaches and grant_attach_rights(transport):
+            self.reaches = votes.all_true(transport, self.native.probe_attach())
+        self.native.use_membarrier(all(has_membarrier))
+        self.native.attaches = self.reaches
+
     def follow(self, plan: barriers.BarrierPlan) -> None:
-        """Meet by this plan from the next call on. Collective; the plan must be equal on all ranks."""
+        """Use this plan, which is equal on all ranks, from the next call on. Collective."""
         locations = [topology.Location(None, None)] * self.transport.size
         if plan.groups in topology.Location._fields:
             locations = self.transport.exchange(topology.location())
@@ -128,7 +139,7 @@ class Node:
 
     @property
     def staged(self) -> staging.Limits:
-        """For each collective, the size up to which ordinary arrays pass through shared segments."""
+        """For each collective, the size up to which ordinary arrays go through shared segments."""
         # the first of the native kinds moves no array
         return staging.Limits(*self.native.staged_bytes[1:])
 
@@ -145,27 +156,22 @@ class Node:
         """
         dtype = np.dtype(dtype)
         count = math.prod([shape] if isinstance(shape, int) else shape)
-        taken = self.pool.take(count * dtype.itemsize)
-        if taken is None:
+        allocation = self.pool.take(count * dtype.itemsize)
+        if allocation is None:
             return None
-        flat = np.asarray(_ArrayOwner(self, *taken)).view(np.uint8)
+        flat = np.asarray(_ArrayOwner(self, *allocation)).view(np.uint8)
         return flat[: count * dtype.itemsize].view(dtype).reshape(shape)
 
     def addresses(self, x: Array) -> list[int] | None:
-        """Return the address of each rank's part of the symmetric array (or slice) `x` in this
-        process; None if `x` is not symmetric.
-        """
+        """As Communicator.addresses, for a symmetric array or a slice of one."""
         location = self._locate(x)
-        return (
-            None
-            if location is None
-            else [location[0].memory.ctypes.data + start for start in location[1]]
-        )
+        if location is None:
+            return None
+        block, starts = location
+        return [block.memory.ctypes.data + start for start in starts]
 
     def parts(self, x: Array) -> list[Array] | None:
-        """Return each rank's part of the symmetric array (or contiguous slice) `x` as arrays; None
-        if `x` is not symmetric.
-        """
+        """As Communicator.parts, for a symmetric array or a contiguous slice of one."""
         location = self._locate(x)
         if location is None:
             return None
@@ -194,23 +200,24 @@ class Node:
             )
         self.raise_if_lost(call_name, list(range(self.transport.size)))
         first, reason = self.native.first_to_leave()
-        raise (RankFailed if timeouts.policy.is_rank_failure else StallError)(
-            f"rank {self.transport.ranks[self.transport.rank]} cannot finish {call_name}: rank "
-            f"{self.transport.ranks[first]} has stopped waiting, since "
-            f"{'a signal handler raised an exception there' if reason == INTERRUPTED else 'its time limit passed'}"
+        if reason == INTERRUPTED:
+            cause = "a signal handler raised an exception there"
+        else:
+            cause = "its time limit passed"
+        ranks = self.transport.ranks
+        error_type = RankFailed if timeouts.policy.is_rank_failure else StallError
+        raise error_type(
+            f"rank {ranks[self.transport.rank]} cannot finish {call_name}: rank {ranks[first]} "
+            f"has stopped waiting, since {cause}"
         )
 
     def raise_stall(self, call_name: str) -> None:
-        """Raise StallError, which names the ranks that have not arrived, or RankFailed if one of
-        them has ended.
-        """
+        """Raise StallError, naming the missing ranks, or RankFailed if one of them has ended."""
         self.raise_if_lost(call_name, self.native.missing())
         raise timeouts.stall_error(self.transport, call_name, self.native.missing)
 
     def raise_if_unreached(self, call_name: str) -> None:
-        """After a failed access to another rank's memory: raise RankFailed if the access failed
-        because its process ended.
-        """
+        """Raise RankFailed if an access to a rank's memory failed because its process ended."""
         deadline = time.monotonic() + ENDING_S
         while time.monotonic() < deadline:
             # a process's memory vanishes shortly before the process ends
@@ -223,15 +230,13 @@ class Node:
         self.native.revoke()
 
     def raise_if_lost(self, call_name: str, missing: list[int]) -> None:
-        """Raise RankFailed if the process of one of these ranks has ended, or if another rank has
-        reported a rank failure.
-        """
+        """Raise RankFailed if one of these ranks has ended, or a rank has reported a failure."""
         ended = [rank for rank in self.native.ended() if rank in missing]
         if ended or self.native.revoked:
             cause = f"rank {ended[0]} ended" if ended else "another rank failed"
+            advice = ulfm.GIVEN_UP if self.given_up else ""
             raise RankFailed(
-                f"{cause} while rank {self.transport.rank} waited in "
-                f"{call_name}{ulfm.GIVEN_UP * self.given_up}"
+                f"{cause} while rank {self.transport.rank} waited in {call_name}{advice}"
             )
 
     def _allocate(self, number: int, stride: int) -> _SharedBlock | None:
@@ -256,9 +261,12 @@ def _progress_of(transport: Transport) -> Callable[[], None]:
     under_way = transport.under_way
 
     def progress() -> None:
-        if (alive := method()) is not None:
-            for _ in range(IDLE_ROUNDS if under_way is not None and not under_way[0] else 1):
-                alive()
+        transport_progress = method()
+        if transport_progress is None:
+            return
+        is_idle = under_way is not None and not under_way[0]
+        for _ in range(IDLE_ROUNDS if is_idle else 1):
+            transport_progress()
 
     return progress
 
@@ -271,16 +279,13 @@ class _SharedBlock(NamedTuple):
 
 
 class _ArrayOwner:
-    """Kept alive by a symmetric array and all its views; when it is collected, this rank has
-    dropped the block.
-    """
+    """Kept alive by a symmetric array and its views; once collected, this rank drops the block."""
 
     def __init__(self, node: Node, number: int, block: _SharedBlock):
-        own_part = block.memory[
-            node.transport.rank * block.stride : (node.transport.rank + 1) * block.stride
-        ]
+        start = node.transport.rank * block.stride
+        local_part = block.memory[start : start + block.stride]
         self.memory = block.memory
-        self.__array_interface__ = own_part.__array_interface__
+        self.__array_interface__ = local_part.__array_interface__
         node.pool.drop_with(self, number)
 
 
@@ -295,16 +300,17 @@ class _Part:
 def attach(transport: Transport) -> Node | None:
     """Return the Node of this transport's ranks, which are on one node. Collective.
 
-    Returns: None for one rank, for more than MOST_RANKS, without shared memory, without the
+    Returns: None for one rank, for more than MAX_RANKS, without shared memory, without the
         kernels, and if HPCAI_NODE=0.
     """
-    if transport.size == 1 or not votes.all_true(
-        transport, native.is_native() and os.environ.get("HPCAI_NODE") != "0"
-    ):
+    if transport.size == 1:
         return None
-    if transport.size > MOST_RANKS:
+    is_enabled = native.is_native() and os.environ.get("HPCAI_NODE") != "0"
+    if not votes.all_true(transport, is_enabled):
+        return None
+    if transport.size > MAX_RANKS:
         if transport.rank == 0:
-            obstacle = mapping.Obstacle(f"the limit is {MOST_RANKS}", "start fewer ranks on a node")
+            obstacle = mapping.Obstacle(f"the limit is {MAX_RANKS}", "start fewer ranks on a node")
             mapping.warn(f"{counted(transport.size, 'rank')} cannot share memory", obstacle)
         return None
     slots = transport.shared(native.slot_bytes())
@@ -316,21 +322,21 @@ _allowed_ancestors: set[int] = set()
 
 
 def grant_attach_rights(transport: Transport) -> bool:
-    """Let the ranks of `transport` attach to each other under Linux's Yama module; return whether
-    all could.
-
-    Collective.
+    """Let the ranks attach to each other under Linux's Yama module. Collective.
 
     By default Yama lets only ancestors attach to a process. A process can name one other process,
     which may then attach with all its descendants. Ranks name their nearest common ancestor,
     usually the launcher's daemon, so the user's processes outside the job get no access.
+
+    Returns: whether all ranks could grant the right.
     """
-    own_lineage = host.ancestors(os.getpid())
-    of_all = transport.allreduce_object(set(own_lineage), set.intersection)
-    common = [pid for pid in own_lineage if pid in of_all]
-    _allowed_ancestors.update(common[:1])
-    # A new name replaces the earlier one, so the most distant ancestor serves all communicators.
-    granted = bool(common) and native.kernels().allow_attach(
-        [pid for pid in own_lineage if pid in _allowed_ancestors][-1]
-    )
+    ancestors = host.ancestors(os.getpid())
+    shared = transport.allreduce_object(set(ancestors), set.intersection)
+    common = [pid for pid in ancestors if pid in shared]
+    granted = False
+    if common:
+        _allowed_ancestors.add(common[0])
+        # A new name replaces the last one, so the most distant ancestor serves all communicators.
+        allowed = [pid for pid in ancestors if pid in _allowed_ancestors]
+        granted = native.kernels().allow_attach(allowed[-1])
     return votes.all_true(transport, granted)

@@ -1,6 +1,4 @@
-"""A pool of memory blocks that the ranks of a node allocate together, and reuse when all ranks have
-dropped them.
-"""
+"""A pool of blocks that a node's ranks allocate together, and reuse once all have dropped them."""
 
 from __future__ import annotations
 
@@ -9,6 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Generic, Protocol, TypeVar
 
 from hpcai.comm.protocols import Transport
+from hpcai.core.integers import round_up
 
 PAGE = 1 << 21
 """Arrays start at multiples of this many bytes: a huge page, and what a GPU allocates at least."""
@@ -37,30 +36,33 @@ class BlockPool(Generic[B]):
         allocate: Callable[[int, int], B | None],
         give_back: Callable[[Sequence[int]], None],
     ):
-        """allocate(number, stride): returns a new block, or None on all ranks.
+        """Make an empty pool.
 
-        give_back(numbers): is called before blocks are removed from the pool. Both are collective.
+        Args:
+            allocate: takes a number and a stride, and returns a new block, or None on all ranks.
+                Collective.
+            give_back: takes the numbers of blocks before they are removed. Collective.
         """
         self._transport = transport
-        self._new = allocate
+        self._allocate = allocate
         self._give_back = give_back
         self.blocks: dict[int, B] = {}
         self.dropped: set[int] = set()
         self.allocations = 0
 
     def take(self, nbytes: int) -> tuple[int, B] | None:
-        """Return the number and a block with at least `nbytes` bytes per rank; None if memory has
-        run out.
+        """Return a block with at least `nbytes` bytes per rank, and its number. Collective.
 
-        Collective.
+        Returns: None if memory has run out.
         """
-        stride = max(1, -(-nbytes // PAGE)) * PAGE
-        number = self._reused(stride)
+        stride = max(PAGE, round_up(nbytes, PAGE))
+        number = self._reuse(stride)
         if number is None:
-            block = self._new(self.allocations + 1, stride)
+            number = self.allocations + 1
+            block = self._allocate(number, stride)
             if block is None:
                 return None
-            self.allocations = number = self.allocations + 1
+            self.allocations = number
             self.blocks[number] = block
         return number, self.blocks[number]
 
@@ -68,7 +70,7 @@ class BlockPool(Generic[B]):
         """Have this rank drop the block when `owner` is collected."""
         weakref.finalize(owner, self.dropped.add, number)
 
-    def _reused(self, stride: int) -> int | None:
+    def _reuse(self, stride: int) -> int | None:
         """Return the number of a fitting block that all ranks have dropped, or None.
 
         Free the unused blocks beyond POOL_BYTES.
@@ -76,12 +78,8 @@ class BlockPool(Generic[B]):
         if not self.blocks:
             return None
         free = self._transport.allreduce_object(frozenset(self.dropped), frozenset.intersection)
-        fits = sorted(
-            (self.blocks[i].stride, i)
-            for i in free
-            if stride <= self.blocks[i].stride <= 2 * stride
-        )
-        chosen = fits[0][1] if fits else None
+        fitting = [i for i in sorted(free) if stride <= self.blocks[i].stride <= 2 * stride]
+        chosen = min(fitting, key=lambda i: self.blocks[i].stride, default=None)
         pooled = 0
         surplus = []
         for i in sorted(free - {chosen}):

@@ -1,5 +1,4 @@
-"""The limits up to which ordinary arrays of a node's ranks pass through shared segments, instead of
-by cross-memory attach.
+"""The sizes up to which ordinary arrays go through shared segments instead of cross-memory attach.
 
 A copy through a segment that stays in the cache needs no system call; cross-memory attach moves
 each element once. Which is faster depends on the collective, the size and the processor. `python -m
@@ -86,9 +85,11 @@ def limits(ranks: int) -> tuple[Limits, str]:
     """Return the limits, and their origin: "$HPCAI_STAGED_BYTES", "tuned" or "untuned"."""
     if setting := os.environ.get("HPCAI_STAGED_BYTES"):
         return uniform_limits(int(setting)), "$HPCAI_STAGED_BYTES"
-    if (tuned := _read().get(key(ranks))) is not None:
+    tuned = _read().get(key(ranks))
+    if tuned is not None:
         return tuned, "tuned"
-    return VENDOR_LIMITS.get(tuning_cache.vendor(), DEFAULT_LIMITS)[ranks > FEW], "untuned"
+    for_few, for_many = VENDOR_LIMITS.get(tuning_cache.vendor(), DEFAULT_LIMITS)
+    return (for_few if ranks <= FEW else for_many), "untuned"
 
 
 def uniform_limits(nbytes: int) -> Limits:
@@ -97,18 +98,20 @@ def uniform_limits(nbytes: int) -> Limits:
 
 
 def best_limit(sizes: Sequence[int], staged: Sequence[float], reached: Sequence[float]) -> int:
-    """Return the limit with the least sum of relative times, from the seconds of both ways at each
-    size.
+    """Return the limit with the least sum of relative times.
+
+    Args:
+        sizes: the measured sizes, ascending.
+        staged, reached: the seconds at each size through segments and by cross-memory attach.
 
     >>> best_limit([1, 2, 4], staged=[1.0, 3.0, 8.0], reached=[2.0, 3.1, 6.0])
     2
     """
+    fastest = [min(pair) for pair in zip(staged, reached, strict=True)]
     costs = []
     for count in range(len(sizes) + 1):
         times = [*staged[:count], *reached[count:]]
-        costs.append(
-            sum(time / min(pair) for time, *pair in zip(times, staged, reached, strict=True))
-        )
+        costs.append(sum(time / best for time, best in zip(times, fastest, strict=True)))
     chosen = costs.index(min(costs))
     return sizes[chosen - 1] if chosen else 0
 

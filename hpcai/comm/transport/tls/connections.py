@@ -1,13 +1,13 @@
 """The TLS connections between two processes.
 
-Each carries messages one way, and its sender dials it at the first message.
+Each sends messages one way, and its sender dials it at the first message.
 
 OpenSSL does the handshake, and refuses every record that was changed, cut, replayed or reordered.
 Within TLS a message is a header and its bytes. The receiver answers with numbers: WELCOME once it
 has accepted the sender's certificate, and a long message's number once a receive has taken that
 message. A long send completes only then, which bounds the receiver's memory.
 
-A connection that has carried a message is never replaced, since messages could get lost unnoticed.
+A connection that has sent a message is never replaced, since messages could get lost unnoticed.
 The exception is an orderly renewal, which limits the bytes under one key. No call here blocks.
 """
 
@@ -23,40 +23,54 @@ import struct
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import NoReturn, Protocol, cast
+from typing import NoReturn, Protocol, TypeGuard, cast
 
 from hpcai.comm.launch import identity
-from hpcai.comm.transport.tls.matching import InboundMessage, Matcher, Parcel
+from hpcai.comm.transport.tls.matching import InboundMessage, Matcher, Transfer
 
-HEADER, ANSWER = struct.Struct("<16sqqq"), struct.Struct("<q")
-"""A message's context, tag, length and number; a receiver's answer."""
+HEADER = struct.Struct("<16sqqq")
+"""A message's context, tag, length and number."""
 
-WELCOME, RENEW = -1, -2
-"""The first answer on a connection; the number of the last header on a connection, and the answer
-to that header.
-"""
+ANSWER = struct.Struct("<q")
+"""A receiver's answer: WELCOME, RENEW or the number of a message."""
+
+WELCOME = -1
+"""The first answer on a connection."""
+
+RENEW = -2
+"""The number of the last header on a connection, and the answer to that header."""
 
 EAGER_BYTES = 64 << 10
 """A message up to this length is complete when it is sent."""
 
-RECORD_BYTES, TURN_BYTES = 16 << 10, 256 << 10
-"""The payload of a TLS record; the bytes that a connection moves before other connections have
-their turn.
-"""
+RECORD_BYTES = 16 << 10
+"""The payload of a TLS record."""
 
-RENEWAL_BYTES, MESSAGE_OVERHEAD = 1 << 37, 1 << 10
-"""A connection is renewed after this many bytes, counting each message longer by MESSAGE_OVERHEAD.
+TURN_BYTES = 256 << 10
+"""The bytes that a connection moves before other connections have their turn."""
+
+RENEWAL_BYTES = 1 << 37
+"""A connection is renewed after this many bytes.
 
 RFC 8446, section 5.5, allows AES-GCM 2**24.5 full records under one key, which is 2**38.5 bytes.
 """
 
-CONNECT_S, ROUNDS, KEPT_ALIVE_S = 2.5, 3, 60
-"""The timeout of a connect; how often each address is tried; the idle time before keep-alive
-packets, for firewalls.
-"""
+MESSAGE_OVERHEAD = 1 << 10
+"""The bytes that each message counts toward RENEWAL_BYTES besides its own."""
+
+CONNECT_S = 2.5
+"""The timeout of a connect."""
+
+ROUNDS = 3
+"""How often each address is tried."""
+
+KEPT_ALIVE_S = 60
+"""The idle time before a keep-alive packet, since firewalls forget silent connections."""
 
 BLOCKED = (ssl.SSLWantReadError, ssl.SSLWantWriteError)
 ENDED = (ssl.SSLEOFError, ssl.SSLZeroReturnError, ssl.SSLSyscallError)
+
+_READ_OR_WRITE = select.EPOLLIN | select.EPOLLOUT
 
 
 class ConnectionOwner(Protocol):
@@ -97,21 +111,19 @@ class TlsConnection:
             self.socket.close()
             self.socket = None
 
-    def _shake_hands(self, tls: ssl.SSLSocket) -> bool:
+    def _continue_handshake(self, tls: ssl.SSLSocket) -> bool:
         """Continue the handshake, and return whether it is complete. Raises: OSError."""
         try:
             tls.do_handshake()
         except BLOCKED as blocked:
-            self.owner.watch(
-                self,
-                select.EPOLLIN if isinstance(blocked, ssl.SSLWantReadError) else select.EPOLLOUT,
-            )
+            wants_read = isinstance(blocked, ssl.SSLWantReadError)
+            self.owner.watch(self, select.EPOLLIN if wants_read else select.EPOLLOUT)
             return False
         return True
 
     def _fail(self, error: OSError) -> None:
-        """Report the error of a connection that has carried messages."""
-        if isinstance(error, ssl.SSLError) and not isinstance(error, ENDED):
+        """Report the error of a connection that has been used for messages."""
+        if _is_tls_alert(error):
             # the socket stays open, so that the peer gets OpenSSL's alert and not a reset
             self.owner.watch(self, 0)
             self.owner.refuse(self.peer, error)
@@ -121,42 +133,51 @@ class TlsConnection:
 
 
 class Outgoing(TlsConnection):
-    """The connection that carries this process's messages to a peer.
+    """The connection by which this process sends messages to a peer.
 
-    queue: the sends that have not begun. pieces: the unsent bytes of `sending`. unanswered: long
-    sends by their numbers.
+    Attributes:
+        queue: the sends that have not begun.
+        sending: the send whose bytes are being written.
+        pieces: the unsent bytes of `sending`.
+        unanswered: the long sends that no receive has taken yet, by their numbers.
+        handshake_done: whether the peer has proved its name.
+        accepted: whether the peer has accepted this process's certificate.
+        ack_buffer: the bytes of an incomplete answer.
+        sent_bytes: the bytes under the present key.
     """
 
     def __init__(self, owner: ConnectionOwner, peer: str, addresses: Sequence[tuple[str, int]]):
         super().__init__(owner)
         self.peer = peer
         self.addresses = addresses
-        self.queue = deque[Parcel]()
+        self.queue = deque[Transfer]()
         self.pieces = deque[memoryview]()
-        self.unanswered = dict[int, Parcel]()
-        self.sending: Parcel | None = None
-        self.number = self.sending_number = 0
+        self.unanswered = dict[int, Transfer]()
+        self.sending: Transfer | None = None
+        self.number = 0
+        self.sending_number = 0
         self._begin()
 
     def _begin(self) -> None:
         self.untried = deque([*self.addresses] * ROUNDS)
-        self.carried = 0
+        self.sent_bytes = 0
         self.renewing = False
         self._dial("it has no IPv4 address that this host lacks")
 
     def _dial(self, problem: str) -> None:
         """Try the next address. problem: why the last one failed."""
         self.close()
-        self.welcomed = False
-        self.shaken = False
-        self.heard = b""
+        self.accepted = False
+        self.handshake_done = False
+        self.ack_buffer = b""
         self.deadline = 0.0
         while self.untried:
             self.address = self.untried.popleft()
             try:
                 self.socket = socket.socket()
                 _configure(self.socket)
-                if (code := self.socket.connect_ex(self.address)) not in (0, errno.EINPROGRESS):
+                code = self.socket.connect_ex(self.address)
+                if code not in (0, errno.EINPROGRESS):
                     raise OSError(code, os.strerror(code))
             except OSError as error:
                 self.close()
@@ -178,17 +199,18 @@ class Outgoing(TlsConnection):
         )
 
     def _at_address(self, error: OSError) -> str:
-        return f"{self.address[0]}:{self.address[1]}: {_reason(error)}"
+        address, port = self.address
+        return f"{address}:{port}: {_reason(error)}"
 
     def expire(self, now: float) -> None:
         """Give up an address that has not answered in time."""
         if 0 < self.deadline < now:
             self._dial(self._at_address(TimeoutError("timed out")))
 
-    def send(self, parcel: Parcel) -> None:
+    def send(self, transfer: Transfer) -> None:
         """Queue a message, and begin to send it if the connection is idle."""
-        self.queue.append(parcel)
-        if self.welcomed and self.events == select.EPOLLIN:
+        self.queue.append(transfer)
+        if self.accepted and self.events == select.EPOLLIN:
             self.advance(select.EPOLLOUT)
 
     def cancel(self, context: bytes) -> None:
@@ -196,33 +218,30 @@ class Outgoing(TlsConnection):
 
         A message that has begun is completed from a copy.
         """
-        self.queue = deque(parcel for parcel in self.queue if parcel.label[0] != context)
+        self.queue = deque(transfer for transfer in self.queue if transfer.context != context)
         self.unanswered = {
-            number: parcel
-            for number, parcel in self.unanswered.items()
-            if parcel.label[0] != context
+            number: transfer
+            for number, transfer in self.unanswered.items()
+            if transfer.context != context
         }
-        if self.sending is not None and self.sending.label[0] == context:
-            self.sending, self.pieces = (
-                None,
-                deque(memoryview(bytes(piece)) for piece in self.pieces),
-            )
+        if self.sending is not None and self.sending.context == context:
+            self.pieces = deque(memoryview(bytes(piece)) for piece in self.pieces)
+            self.sending = None
 
     def advance(self, events: int) -> None:
         """Continue to connect, or read answers and write messages."""
         try:
-            if not self.shaken and not self._connect():
+            if not self.handshake_done and not self._connect():
                 return
             tls = self.socket
             assert isinstance(tls, ssl.SSLSocket)
-            if events != select.EPOLLOUT or not self.welcomed:
+            if events != select.EPOLLOUT or not self.accepted:
                 self._read_answers(tls)
             if self.socket is tls:  # else the connection was renewed
-                self.owner.watch(
-                    self, select.EPOLLIN | select.EPOLLOUT * (self.welcomed and self._write(tls))
-                )
+                has_more = self.accepted and self._write(tls)
+                self.owner.watch(self, _READ_OR_WRITE if has_more else select.EPOLLIN)
         except OSError as error:
-            if self.welcomed:
+            if self.accepted:
                 self._fail(error)
             else:
                 self._dial(self._at_address(error))
@@ -238,28 +257,28 @@ class Outgoing(TlsConnection):
                 self.socket, do_handshake_on_connect=False
             )
             self.deadline = 0.0
-        if not self._shake_hands(self.socket):
+        if not self._continue_handshake(self.socket):
             return False
         if identity.peer_name(self.socket) != self.peer:
             raise ConnectionError("another process answers")
-        self.shaken = True
+        self.handshake_done = True
         return True
 
     def _read_answers(self, tls: ssl.SSLSocket) -> None:
         with contextlib.suppress(*BLOCKED):
             while piece := tls.read(RECORD_BYTES):
-                self.heard += piece
-                whole = len(self.heard) - len(self.heard) % ANSWER.size
-                answers, self.heard = self.heard[:whole], self.heard[whole:]
+                self.ack_buffer += piece
+                complete = len(self.ack_buffer) - len(self.ack_buffer) % ANSWER.size
+                answers = self.ack_buffer[:complete]
+                self.ack_buffer = self.ack_buffer[complete:]
                 for (number,) in ANSWER.iter_unpack(answers):
                     if number == RENEW:
                         self._begin()
                         return
-                    self.welcomed = True
-                    if (
-                        parcel := self.unanswered.pop(number, None)
-                    ) is not None and parcel is not self.sending:
-                        parcel.finish()
+                    self.accepted = True
+                    transfer = self.unanswered.pop(number, None)
+                    if transfer is not None and transfer is not self.sending:
+                        transfer.finish()
             _raise_closed()
 
     def _write(self, tls: ssl.SSLSocket) -> bool:
@@ -287,35 +306,34 @@ class Outgoing(TlsConnection):
         """Put the next message into `pieces`, and return whether there is one."""
         if not self.queue or self.renewing:
             return False
-        if self.carried >= RENEWAL_BYTES:
+        if self.sent_bytes >= RENEWAL_BYTES:
             self.renewing = True
             self.pieces.append(memoryview(HEADER.pack(b"", 0, 0, RENEW)))
             return True
-        parcel = self.sending = self.queue.popleft()
-        self.carried += parcel.nbytes + MESSAGE_OVERHEAD
+        transfer = self.queue.popleft()
+        self.sending = transfer
+        self.sent_bytes += transfer.nbytes + MESSAGE_OVERHEAD
         self.sending_number = 0
-        if parcel.nbytes > EAGER_BYTES:
-            self.number = self.sending_number = self.number + 1
-            self.unanswered[self.number] = parcel
+        if transfer.nbytes > EAGER_BYTES:
+            self.number += 1
+            self.sending_number = self.number
+            self.unanswered[self.number] = transfer
+        # The header shares its record with the start of the message.
         inline = RECORD_BYTES - HEADER.size
-        self.pieces.append(
-            memoryview(
-                HEADER.pack(*parcel.label, parcel.nbytes, self.sending_number)
-                + parcel.memory[:inline]
-            )
-        )
-        if parcel.nbytes > inline:
-            self.pieces.append(parcel.memory[inline:])
+        header = HEADER.pack(*transfer.label, transfer.nbytes, self.sending_number)
+        self.pieces.append(memoryview(header + transfer.memory[:inline]))
+        if transfer.nbytes > inline:
+            self.pieces.append(transfer.memory[inline:])
         return True
 
 
 class Incoming(TlsConnection):
     """A connection that another process has dialed.
 
-    `peer` is empty until that process has proved its name.
-
-    unsent: the answers that this connection has begun to write. carries: whether its end may have
-    cost a message.
+    Attributes:
+        peer: empty until that process has proved its name.
+        unsent: the answers that this connection has begun to write.
+        has_messages: whether it is in use for messages, so that its end may have lost one.
     """
 
     def __init__(self, owner: ConnectionOwner, accepted: socket.socket):
@@ -328,7 +346,7 @@ class Incoming(TlsConnection):
         self.header = memoryview(bytearray(HEADER.size))
         self.filled = 0
         self.unsent = ANSWER.pack(WELCOME)
-        self.carries = False
+        self.has_messages = False
         self.message: InboundMessage | None = None
         owner.watch(self, select.EPOLLIN)
 
@@ -338,49 +356,53 @@ class Incoming(TlsConnection):
         assert isinstance(tls, ssl.SSLSocket)
         try:
             if not self.peer:
-                if not self._shake_hands(tls):
+                if not self._continue_handshake(tls):
                     return
                 self.peer = identity.peer_name(tls)
             if events != select.EPOLLOUT:
                 self._read(tls)
-            self.owner.watch(self, select.EPOLLIN | select.EPOLLOUT * self._answer(tls))
+            has_more = self._answer(tls)
+            self.owner.watch(self, _READ_OR_WRITE if has_more else select.EPOLLIN)
         except OSError as error:
-            if self.carries or (
-                self.peer and isinstance(error, ssl.SSLError) and not isinstance(error, ENDED)
-            ):
+            if self.has_messages or (self.peer and _is_tls_alert(error)):
                 self._fail(error)
             else:  # a stranger, a renewal, or a peer that dials again
                 self.close()
 
     def cancel(self, context: bytes) -> None:
         """Stop writing into the array of a context's receive."""
-        if self.message is not None and self.message.label[0] == context:
+        if self.message is not None and self.message.context == context:
             self.message.divert()
 
     def _read(self, tls: ssl.SSLSocket) -> None:
-        """Read about TURN_BYTES, and all that OpenSSL has decrypted, since the socket reports no
-        event for those bytes.
+        """Read about TURN_BYTES, and all that OpenSSL has already decrypted.
+
+        The socket would report no event for the latter.
         """
         budget = TURN_BYTES
         read = cast("Callable[[int, memoryview], int]", tls.read)
         with contextlib.suppress(*BLOCKED):
             while budget > 0 or tls.pending():
                 if self.message is None:
-                    self._after_header(
-                        read(HEADER.size - self.filled, self.header[self.filled :])
-                        or _raise_closed()
-                    )
+                    count = read(HEADER.size - self.filled, self.header[self.filled :])
+                    if not count:
+                        _raise_closed()
+                    self._after_header(count)
                     budget -= RECORD_BYTES
-                if (message := self.message) is not None:
-                    begin, memory, nbytes = message.filled, message.memory, message.nbytes
-                    stop = min(nbytes, begin + max(budget, 1))
-                    while (at := message.filled) < stop:  # a record at a time
-                        message.filled += (
-                            read(min(RECORD_BYTES, nbytes - at), memory[at:]) or _raise_closed()
-                        )
-                    budget -= at - begin
-                    if message.finish_if_whole():
-                        self.message = None
+                message = self.message
+                if message is None:
+                    continue
+                begin = message.filled
+                stop = min(message.nbytes, begin + max(budget, 1))
+                while message.filled < stop:  # a record at a time
+                    wanted = min(RECORD_BYTES, message.nbytes - message.filled)
+                    count = read(wanted, message.memory[message.filled :])
+                    if not count:
+                        _raise_closed()
+                    message.filled += count
+                budget -= message.filled - begin
+                if message.finish_if_complete():
+                    self.message = None
 
     def _after_header(self, count: int) -> None:
         self.filled += count
@@ -388,7 +410,7 @@ class Incoming(TlsConnection):
             return
         context, tag, nbytes, number = HEADER.unpack(self.header)
         self.filled = 0
-        self.carries = number != RENEW
+        self.has_messages = number != RENEW
         if number == RENEW:
             self.unsent += ANSWER.pack(RENEW)
             return
@@ -401,7 +423,7 @@ class Incoming(TlsConnection):
 
         During a renewal new answers wait for the next connection.
         """
-        if self.carries and self.peer in self.owner.answers:
+        if self.has_messages and self.peer in self.owner.answers:
             self.unsent += self.owner.answers.pop(self.peer)
         if self.unsent:
             with contextlib.suppress(*BLOCKED):
@@ -428,6 +450,11 @@ def _write_corked(tls: ssl.SSLSocket, piece: memoryview) -> int:
         return tls.write(piece)
     finally:
         tls.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 0)
+
+
+def _is_tls_alert(error: OSError) -> TypeGuard[ssl.SSLError]:
+    """Return whether OpenSSL has refused a record, as opposed to the connection having ended."""
+    return isinstance(error, ssl.SSLError) and not isinstance(error, ENDED)
 
 
 def _raise_closed() -> NoReturn:

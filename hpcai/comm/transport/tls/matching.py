@@ -1,6 +1,4 @@
-"""Pairs arriving messages with receives, by MPI's rules: in order for each sender, communicator and
-tag.
-"""
+"""Pairs messages with receives by MPI's rules: in order for each sender, communicator and tag."""
 
 from __future__ import annotations
 
@@ -16,13 +14,14 @@ Label = tuple[bytes, int]
 NOTHING = memoryview(bytearray())
 
 
-class Parcel:
+class Transfer:
     """A send or a receive.
 
-    memory: its bytes, until it is complete. peer: the other process's name; None while a receive
-    takes any sender.
-    nbytes: the message's length. If it exceeds a receive's memory, the receive completes without
-    the bytes.
+    Attributes:
+        memory: its bytes, until it is complete.
+        peer: the other process's name; None while a receive accepts any sender.
+        nbytes: the message's length. If it exceeds a receive's memory, the receive completes
+            without the bytes.
     """
 
     __slots__ = ("complete", "label", "memory", "nbytes", "peer")
@@ -34,8 +33,13 @@ class Parcel:
         self.nbytes = len(memory)
         self.complete = False
 
+    @property
+    def context(self) -> bytes:
+        """The context of its communicator."""
+        return self.label[0]
+
     def finish(self) -> None:
-        """Mark the parcel as complete, and let go of its array."""
+        """Mark the transfer as complete, and release its array."""
         self.memory = NOTHING
         self.complete = True
 
@@ -43,8 +47,9 @@ class Parcel:
 class InboundMessage:
     """A message whose header has arrived.
 
-    number: by which the sender wants to hear that a receive has taken the message; 0: it does not.
-    filled: the bytes so far.
+    Attributes:
+        number: what the sender wants back once a receive has taken the message; 0 for nothing.
+        filled: the bytes that have arrived so far.
     """
 
     __slots__ = ("filled", "label", "memory", "nbytes", "number", "peer", "receive")
@@ -56,53 +61,61 @@ class InboundMessage:
         self.number = number
         self.memory = NOTHING
         self.filled = 0
-        self.receive: Parcel | None = None
+        self.receive: Transfer | None = None
+
+    @property
+    def context(self) -> bytes:
+        """The context of its communicator."""
+        return self.label[0]
 
     def divert(self) -> None:
-        """Take the message's bytes into memory of its own."""
+        """Receive the message's bytes into a buffer of its own."""
         self.memory = np.empty(self.nbytes, np.uint8).data
         self.receive = None
 
-    def finish_if_whole(self) -> bool:
+    def finish_if_complete(self) -> bool:
         """Return whether all bytes have arrived, and then complete the receive."""
         if self.filled == self.nbytes and self.receive is not None:
             self.receive.finish()
         return self.filled == self.nbytes
 
 
-T = TypeVar("T", Parcel, InboundMessage)
+T = TypeVar("T", Transfer, InboundMessage)
 
 
 class Matcher:
     """The receives that wait for messages, and the messages that wait for receives.
 
-    acknowledge(peer, number): tells a sender that its message has a receive. closed: the contexts
-    whose messages are dropped.
+    Attributes:
+        acknowledge: takes a peer and a number, and tells that sender that its message is matched.
+        closed: the contexts whose messages are dropped.
+        posted: the receives that wait, by label.
+        early: the unexpected messages, by label.
     """
 
     def __init__(self, acknowledge: Callable[[str, int], None]):
         self.acknowledge = acknowledge
         self.closed = set[bytes]()
-        self.posted: dict[Label, deque[Parcel]] = {}
+        self.posted: dict[Label, deque[Transfer]] = {}
         self.early: dict[Label, deque[InboundMessage]] = {}
 
-    def post(self, receive: Parcel) -> None:
-        """Give a receive the first message that it takes, now or later."""
-        if (message := _take(self.early, receive.label, receive.peer)) is None:
+    def post(self, receive: Transfer) -> None:
+        """Match a receive with the first message that fits, now or later."""
+        message = _pop_match(self.early, receive.label, receive.peer)
+        if message is None:
             self.posted.setdefault(receive.label, deque()).append(receive)
         else:
             self._pair(message, receive)
-            message.finish_if_whole()
+            message.finish_if_complete()
 
     def announce(self, message: InboundMessage) -> None:
-        """Give a message the memory for its bytes: that of the first receive that takes it, else
-        its own.
-        """
-        if (receive := _take(self.posted, message.label, message.peer)) is not None:
+        """Give a message the memory of the first receive that fits, else a buffer of its own."""
+        receive = _pop_match(self.posted, message.label, message.peer)
+        if receive is not None:
             self._pair(message, receive)
             return
         message.divert()
-        if message.label[0] not in self.closed:
+        if message.context not in self.closed:
             self.early.setdefault(message.label, deque()).append(message)
 
     def close(self, context: bytes) -> None:
@@ -111,19 +124,21 @@ class Matcher:
         self.posted = {label: queue for label, queue in self.posted.items() if label[0] != context}
         self.early = {label: queue for label, queue in self.early.items() if label[0] != context}
 
-    def _pair(self, message: InboundMessage, receive: Parcel) -> None:
+    def _pair(self, message: InboundMessage, receive: Transfer) -> None:
         if message.nbytes <= len(receive.memory):
             if message.filled:
                 receive.memory[: message.filled] = message.memory[: message.filled]
             message.memory = receive.memory
         else:
             message.divert()
-        message.receive, receive.peer, receive.nbytes = receive, message.peer, message.nbytes
+        message.receive = receive
+        receive.peer = message.peer
+        receive.nbytes = message.nbytes
         if message.number:
             self.acknowledge(message.peer, message.number)
 
 
-def _take(queues: dict[Label, deque[T]], label: Label, peer: str | None) -> T | None:
+def _pop_match(queues: dict[Label, deque[T]], label: Label, peer: str | None) -> T | None:
     """Remove and return the first entry with this label whose peer fits."""
     queue = queues.get(label)
     if queue is None:

@@ -1,5 +1,4 @@
-"""A process's end of an encrypted job: its listener and its connections, which all its
-communicators share.
+"""A process's listener and TLS connections, which all its communicators share.
 
 A thread that waits for a message moves the bytes itself. While no thread waits, a background thread
 does, so that peers can connect and messages move during a computation. Connections belong to
@@ -20,20 +19,21 @@ from typing import NamedTuple
 
 from hpcai.comm.launch import identity
 from hpcai.comm.transport.tls.connections import ANSWER, Incoming, Outgoing, TlsConnection
-from hpcai.comm.transport.tls.matching import Matcher, Parcel
+from hpcai.comm.transport.tls.matching import Matcher, Transfer
 from hpcai.core.text import one_line
 from hpcai.errors import HpcaiError, IntegrityError, UsageError
 
 STRANGERS = 256
-"""The most connections whose peers have not proved their names yet.
+"""The maximum number of connections whose peers have not proved their names yet.
 
 A further one replaces the oldest, whose peer dials again.
 """
 
-HANDOVER_S, IDLE_S = 0.002, 0.1
-"""The background thread rests this long after another thread has moved bytes; the longest time that
-it sleeps.
-"""
+HANDOVER_S = 0.002
+"""The background thread pauses this long after another thread has moved bytes."""
+
+IDLE_S = 0.1
+"""The longest time that the background thread sleeps."""
 
 FLUSH_S = 5.0
 """How long an ending process tries to send its remaining messages."""
@@ -46,9 +46,7 @@ CLOSED = (
 
 
 class PeerAddress(NamedTuple):
-    """A process of the job: its description for error messages, and the IPv4 addresses and ports at
-    which to try it.
-    """
+    """A process of the job: its description for errors, and the addresses and ports to try."""
 
     description: str
     endpoints: Sequence[tuple[str, int]]
@@ -57,10 +55,11 @@ class PeerAddress(NamedTuple):
 class TlsNetwork:
     """The connections of one process.
 
-    peers: the known processes by name. lost: for each peer whose connection has ended, the time and
-    the reason.
-    failure: the class and text of the error that every later request raises. moved: counts events,
-    as a sign of progress.
+    Attributes:
+        peers: the known processes by name.
+        lost: for each peer whose connection has ended, the time and the reason.
+        failure: the class and text of the error that every later request raises.
+        moved: a count of events, as a sign of progress.
     """
 
     def __init__(self, own: identity.Identity, listener: socket.socket):
@@ -93,13 +92,13 @@ class TlsNetwork:
 
     # For requests.
 
-    def send(self, parcel: Parcel) -> None:
-        """Start to send a parcel."""
-        self._locked(self._send, parcel)
+    def send(self, transfer: Transfer) -> None:
+        """Start a send."""
+        self._locked(self._send, transfer)
 
-    def receive(self, parcel: Parcel) -> None:
-        """Start to receive into a parcel."""
-        self._locked(self.matcher.post, parcel)
+    def receive(self, transfer: Transfer) -> None:
+        """Start a receive."""
+        self._locked(self.matcher.post, transfer)
 
     def poll(self, wait_s: float = 0.0) -> None:
         """Wait at most `wait_s` until bytes can move, and move them."""
@@ -128,11 +127,9 @@ class TlsNetwork:
 
     def describe(self, peer: str) -> str:
         """Return a process's description for an error message."""
-        return (
-            self.peers[peer].description
-            if peer in self.peers
-            else "a process that is no rank of this job"
-        )
+        if peer in self.peers:
+            return self.peers[peer].description
+        return "a process that is no rank of this job"
 
     def end(self) -> None:
         """Send the remaining messages, and end the background thread.
@@ -143,21 +140,18 @@ class TlsNetwork:
         while self.failure is None and time.monotonic() < deadline and self._has_unsent():
             self.poll(HANDOVER_S)
         if not self._closed:
-            self._closed, self.failure = True, self.failure or CLOSED
+            self._closed = True
+            self.failure = self.failure or CLOSED
             with contextlib.suppress(OSError):
                 self.listener.shutdown(socket.SHUT_RDWR)  # wakes the thread
             self._thread.join(1.0)
 
     def abandon(self) -> None:
-        """Close this process's descriptors, as a forked child must: it would otherwise hide its
-        parent's end from the peers.
-        """
-        self._closed, self.failure = True, self.failure or CLOSED
-        for connection in [
-            *self._watched.values(),
-            *self.outgoing.values(),
-            *self.incoming.values(),
-        ]:
+        """Close this process's descriptors in a forked child, which would hide its parent's end."""
+        self._closed = True
+        self.failure = self.failure or CLOSED
+        connections = [*self._watched.values(), *self.outgoing.values(), *self.incoming.values()]
+        for connection in connections:
             if connection.socket is not None:
                 connection.socket.close()
         self.listener.close()
@@ -186,7 +180,7 @@ class TlsNetwork:
         self.lost.setdefault(peer, (time.monotonic(), reason))
 
     def refuse(self, peer: str, error: ssl.SSLError) -> None:
-        """Fail all requests from now on, since a record of a peer, or to a peer, was not authentic."""
+        """Fail all requests from now on, since a record from or to a peer was not authentic."""
         reason = (error.reason or "no reason").lower().replace("_", " ")
         self.failure = self.failure or (
             IntegrityError,
@@ -213,7 +207,8 @@ class TlsNetwork:
                 self._inside = True
                 work(*arguments)
                 while self._to_answer:
-                    if (connection := self.incoming[self._to_answer.pop()]).events:
+                    connection = self.incoming[self._to_answer.pop()]
+                    if connection.events:
                         connection.advance(select.EPOLLOUT)
             except BaseException as error:
                 cause = f"{type(error).__name__}: {one_line(error)}"
@@ -225,13 +220,12 @@ class TlsNetwork:
             finally:
                 self._inside = False
 
-    def _send(self, parcel: Parcel) -> None:
-        assert parcel.peer is not None
-        if parcel.peer not in self.outgoing:
-            self.outgoing[parcel.peer] = Outgoing(
-                self, parcel.peer, self.peers[parcel.peer].endpoints
-            )
-        self.outgoing[parcel.peer].send(parcel)
+    def _send(self, transfer: Transfer) -> None:
+        assert transfer.peer is not None
+        if transfer.peer not in self.outgoing:
+            endpoints = self.peers[transfer.peer].endpoints
+            self.outgoing[transfer.peer] = Outgoing(self, transfer.peer, endpoints)
+        self.outgoing[transfer.peer].send(transfer)
 
     def _acknowledge(self, peer: str, number: int) -> None:
         self.answers.setdefault(peer, bytearray()).extend(ANSWER.pack(number))
@@ -252,8 +246,12 @@ class TlsNetwork:
                 self._accept()
             elif connection.events:
                 connection.advance(events)
-                self.moved += bool(connection.peer)  # strangers must not keep a wait alive
-        if not ready and (now := time.monotonic()) > self._expire_at:
+                if connection.peer:  # strangers must not keep a wait alive
+                    self.moved += 1
+        if ready:
+            return
+        now = time.monotonic()
+        if now > self._expire_at:
             self._expire_at = now + IDLE_S
             for outgoing in self.outgoing.values():
                 outgoing.expire(now)
@@ -268,9 +266,10 @@ class TlsNetwork:
             with self.listener.accept()[0] as accepted:
                 self._strangers.append(Incoming(self, accepted))
         except OSError as error:
-            if error.errno in (errno.EMFILE, errno.ENFILE) and self._strangers:
+            is_out_of_descriptors = error.errno in (errno.EMFILE, errno.ENFILE)
+            if is_out_of_descriptors and self._strangers:
                 self._strangers.pop(0).close()
-            elif error.errno in (errno.EMFILE, errno.ENFILE):
+            elif is_out_of_descriptors:
                 self.failure = (
                     HpcaiError,
                     "encryption needs two open files for each peer; raise the limit with ulimit -n",

@@ -1,9 +1,8 @@
-"""Routes: the processes behind the ranks of an encrypted communicator, and the requests for
-messages between them.
+"""Routes: the processes behind the ranks of an encrypted communicator, and their requests.
 
 The first route needs MPI once, for the processes' names and addresses. Each record is signed with
-the job's key. The hash of all records is the route's context, which every message carries, so ranks
-that were shown different records exchange nothing. The routes of splits, groups and survivors
+the job's key. The hash of all records is the route's context, which every message includes, so
+ranks that were shown different records exchange nothing. The routes of splits, groups and survivors
 derive from the first route without a message.
 """
 
@@ -28,7 +27,7 @@ from hpcai.comm.launch import host, identity, keyed
 from hpcai.comm.protocols import start_expected
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.transport.mpi.requests import AGREEMENT
-from hpcai.comm.transport.tls.matching import Parcel
+from hpcai.comm.transport.tls.matching import Transfer
 from hpcai.comm.transport.tls.network import STRANGERS, PeerAddress, TlsNetwork
 from hpcai.comm.watchdog import stacks, timeouts
 from hpcai.core.text import counted, printable
@@ -42,29 +41,32 @@ from hpcai.errors import (
     UsageError,
 )
 
-RECORD_BYTES, ADDRESSES, BACKLOG = 2048, 16, 4096
-"""The length of a process's record; the most addresses in it; the listener's backlog."""
+RECORD_BYTES = 2048
+"""The length of a process's record."""
 
-SPIN_S, SLEEP_S = 0.0002, 0.001
-"""A wait polls for SPIN_S after the last progress.
+ADDRESSES = 16
+"""The maximum number of addresses in a record."""
 
-Then it sleeps until bytes can move, SLEEP_S at a time.
-"""
+BACKLOG = 4096
 
-ENDING_S, CONFIRMATION_S = 1.0, 20.0
-"""After a connection has ended: how long to wait for the job's abort, since the peer may have
-reported the reason; and how long, if ranks survive failures, for MPI to confirm that the peer has
-failed.
-"""
+SPIN_S = 0.0002
+"""How long a wait polls after the last progress, before it sleeps until bytes can move."""
+
+SLEEP_S = 0.001
+"""The longest such sleep."""
+
+ENDING_S = 1.0
+"""How long to wait for the job's abort after a connection has ended; the peer may have said why."""
+
+CONFIRMATION_S = 20.0
+"""If ranks survive failures, how long to wait instead for MPI to confirm that the peer failed."""
 
 PROBING_TAG = 31996
 """A tag that no MPI message has."""
 
 
 class Route:
-    """The names of the processes of an MPI communicator, in rank order, and the context that marks
-    its messages.
-    """
+    """The process names of an MPI communicator in rank order, and the context of its messages."""
 
     def __init__(self, network: TlsNetwork, names: Sequence[str], context: bytes):
         self.network = network
@@ -76,15 +78,13 @@ class Route:
         """Return a new route of these ranks. They all call it, equally often for each purpose."""
         key = _hash(self.context, repr((purpose, list(members))).encode())
         self._derived[key] += 1
-        return Route(
-            self.network,
-            [self.names[rank] for rank in members],
-            _hash(key, b"%d" % self._derived[key]),
-        )
+        names = [self.names[rank] for rank in members]
+        return Route(self.network, names, context=_hash(key, b"%d" % self._derived[key]))
 
     def require_position(self, rank: int, size: int) -> None:
-        """Raise IntegrityError unless MPI, whose messages nobody authenticates, gives this process
-        its place in the route.
+        """Raise IntegrityError unless MPI gives this process its place in the route.
+
+        Nobody authenticates MPI's messages.
         """
         if size != len(self.names) or self.names[rank] != self.network.own.name:
             raise IntegrityError(
@@ -106,9 +106,11 @@ class TlsRequest:
     def __init__(
         self, transport: Any, x: Array, peer: int | None, tag: int, activity: str, receives: bool
     ):
-        """transport: an MpiTransport with a route.
+        """Start the send or the receive.
 
-        peer: a rank of the transport; None receives from any rank.
+        Args:
+            transport: an MpiTransport with a route.
+            peer: a rank of the transport; None receives from any rank.
         """
         self.transport = transport
         self.activity = activity
@@ -119,22 +121,28 @@ class TlsRequest:
         self._nbytes = x.nbytes
         self._member = transport.MPI.ANY_SOURCE if peer is None else transport.members[peer]
         if not x.flags.forc or (receives and not x.flags.writeable):
-            raise ValueError(f"{activity} expected a contiguous{', writeable' * receives} array")
+            required = "contiguous, writeable" if receives else "contiguous"
+            raise ValueError(f"{activity} expected a {required} array")
         name = None if peer is None else self._route.names[self._member]
-        self._parcel = Parcel(x.ravel("K").view(np.uint8).data, name, (self._route.context, tag))
+        self._transfer = Transfer(
+            x.ravel("K").view(np.uint8).data, name, (self._route.context, tag)
+        )
         self._raise_failure()
         transport.under_way[0] += 1
-        (self._network.receive if receives else self._network.send)(self._parcel)
+        if receives:
+            self._network.receive(self._transfer)
+        else:
+            self._network.send(self._transfer)
 
     @property
     def nbytes(self) -> int:
         """The length of the complete message."""
-        return self._parcel.nbytes
+        return self._transfer.nbytes
 
     @property
     def source(self) -> int:
         """The transport's rank that sent the complete message."""
-        return self.transport.members.index(self._route.names.index(self._parcel.peer))
+        return self.transport.members.index(self._route.names.index(self._transfer.peer))
 
     def done(self) -> bool:
         """Move the bytes that can move without waiting, and return whether the request is complete.
@@ -156,9 +164,10 @@ class TlsRequest:
         moved = self._network.moved
         with timeouts.TimedWait(transport, for_late=self.activity == AGREEMENT) as wait:
             waited = 0.0
-            while not self._advance(
-                0.0 if waited < SPIN_S and not background.computing else SLEEP_S
-            ):
+            while True:
+                spins = waited < SPIN_S and not background.computing
+                if self._advance(0.0 if spins else SLEEP_S):
+                    return
                 if transport.expected:
                     start_expected(transport.expected)
                 if self._network.moved == moved and waited < SPIN_S:
@@ -166,7 +175,8 @@ class TlsRequest:
                 elif self._network.moved != moved and self._is_moving():
                     wait.moved()
                 moved = self._network.moved
-                if (waited := wait.seconds()) > transport.timeout_s:
+                waited = wait.seconds()
+                if waited > transport.timeout_s:
                     raise timeouts.stall_error(transport, self.activity, transport.missing)
 
     def _is_moving(self) -> bool:
@@ -174,26 +184,25 @@ class TlsRequest:
 
         Other traffic must not keep a stalled wait alive.
         """
-        peer = self._parcel.peer or ""
+        peer = self._transfer.peer or ""
         incoming = self._network.incoming.get(peer)
         outgoing = self._network.outgoing.get(peer)
-        return bool(
-            (incoming is not None and incoming.message)
-            or (outgoing is not None and outgoing.pieces)
-        )
+        is_receiving = incoming is not None and incoming.message is not None
+        is_sending = outgoing is not None and bool(outgoing.pieces)
+        return is_receiving or is_sending
 
     def _advance(self, wait_s: float) -> bool:
         if self._ended:
             return True
-        if not self._parcel.complete:
+        if not self._transfer.complete:
             self._network.poll(wait_s)
-        if not self._parcel.complete:
+        if not self._transfer.complete:
             self._raise_failure()
             self._watch_peer()
             return False
         self._ended = True
         self.transport.under_way[0] -= 1
-        if self._parcel.nbytes > self._nbytes:
+        if self._transfer.nbytes > self._nbytes:
             raise RankMismatch(
                 f"rank {self._rank} receives {counted(self._nbytes, 'byte')}, but a longer "
                 "message came"
@@ -215,15 +224,14 @@ class TlsRequest:
             )
 
     def _watch_peer(self) -> None:
-        """Let MPI move a host's messages and report failed ranks, and raise if the peer's
-        connection has ended.
-        """
+        """Let MPI progress and report failed ranks; raise if the peer's connection has ended."""
         transport = self.transport
         survives = ulfm.enabled()
         if (survives or transport.family.has_host) and not transport.MPI.Is_finalized():
             with transport.failing(self.activity):
                 transport.comm.Iprobe(self._member, PROBING_TAG)
-        if (peer := self._parcel.peer) not in self._network.lost:
+        peer = self._transfer.peer
+        if peer not in self._network.lost:
             return
         since, reason = self._network.lost[peer]
         if time.monotonic() - since > (CONFIRMATION_S if survives else ENDING_S):
@@ -245,7 +253,8 @@ def require_same_choice(comm: Any) -> None:
     Raises: UsageError on all ranks if only some ranks encrypt.
     """
     identity.ask(identity.encrypts())
-    identity.choice.plain, choices = not identity.choice.asked, bytearray(comm.size)
+    identity.choice.plain = not identity.choice.asked
+    choices = bytearray(comm.size)
     if identity.choice.asked and comm.rank == 0:
         identity.make_default_key()
     comm.Allgather(bytes([identity.choice.asked]), choices)
@@ -255,11 +264,8 @@ def require_same_choice(comm: Any) -> None:
             "give --encrypt to all ranks, or pass the variable on, as by Open MPI's mpirun -x "
             "HPCAI_ENCRYPT"
         )
-        raise _on_all_ranks(
-            UsageError(
-                f"expected encryption on all ranks or on none, got none on {others}; {advice}"
-            )
-        )
+        message = f"expected encryption on all ranks or on none, got none on {others}; {advice}"
+        raise _on_all_ranks(UsageError(message))
 
 
 def meet(comm: Any) -> Route:
@@ -270,26 +276,19 @@ def meet(comm: Any) -> Route:
     try:
         network = _network()
         process = host.this_process(network.port)
-        fields = [
-            network.own.name,
-            secrets.token_hex(16),
-            *process[:-1],
-            process.addresses[:ADDRESSES],
-        ]
-        text = json.dumps(fields).encode().ljust(RECORD_BYTES - keyed.DIGEST_BYTES)
-        record = keyed.digest(network.own.address_key, text) + text
+        record = _signed_record(network, process)
     except HpcaiError as error:
-        record = (bytes(keyed.DIGEST_BYTES) + str(error).encode(errors="replace")).ljust(
-            RECORD_BYTES
-        )[:RECORD_BYTES]
+        # A signature of zeros marks an error message.
+        record = bytes(keyed.DIGEST_BYTES) + str(error).encode(errors="replace")
+        record = record.ljust(RECORD_BYTES)[:RECORD_BYTES]
     table = bytearray(RECORD_BYTES * comm.size)
     comm.Allgather(record, table)
     records = [bytes(table[at : at + RECORD_BYTES]) for at in range(0, len(table), RECORD_BYTES)]
     _require_signed(records, record, comm.rank)
     names = []
     for rank, other in enumerate(records):
-        name, _, *about = json.loads(other[keyed.DIGEST_BYTES :])
-        remote = host.Process(*about[:-1], tuple(about[-1]))  # type: ignore[call-arg]
+        name, _nonce, *fields, addresses = json.loads(other[keyed.DIGEST_BYTES :])
+        remote = host.Process(*fields, tuple(addresses))  # type: ignore[call-arg]
         description = f"rank {rank} (process {remote.pid} on {printable(remote.host)})"
         network.peers.setdefault(name, PeerAddress(description, _endpoints(remote, process)))
         names.append(name)
@@ -298,33 +297,37 @@ def meet(comm: Any) -> Route:
     return Route(network, names, _hash(*records))
 
 
-def _require_signed(records: Sequence[bytes], own_record: bytes, own_rank: int) -> None:
-    """Raise UsageError if a rank has sent an error instead of its record, or a record that this
-    rank's key has not signed.
-    """
-    if records[own_rank] != own_record:
-        raise IntegrityError(f"the address of rank {own_rank} was changed on its way through MPI")
+def _signed_record(network: TlsNetwork, process: host.Process) -> bytes:
+    """Return this process's name, a nonce and its addresses as JSON, after their signature."""
+    *fields, addresses = process
+    record = [network.own.name, secrets.token_hex(16), *fields, addresses[:ADDRESSES]]
+    text = json.dumps(record).encode().ljust(RECORD_BYTES - keyed.DIGEST_BYTES)
+    return keyed.digest(network.own.address_key, text) + text
+
+
+def _require_signed(records: Sequence[bytes], this_record: bytes, this_rank: int) -> None:
+    """Raise UsageError if a rank has sent an error, or a record signed with another key."""
+    if records[this_rank] != this_record:
+        raise IntegrityError(f"the address of rank {this_rank} was changed on its way through MPI")
     for rank, record in enumerate(records):
         if not any(record[: keyed.DIGEST_BYTES]):
             problem = printable(record[keyed.DIGEST_BYTES :].decode(errors="replace").strip())
-            raise _on_all_ranks(
-                UsageError(f"rank {rank}: {problem}" if len(set(records)) > 1 else problem)
-            )
+            if len(set(records)) > 1:
+                problem = f"rank {rank}: {problem}"
+            raise _on_all_ranks(UsageError(problem))
     key = identity.own().address_key
-    if others := [
-        rank
-        for rank, record in enumerate(records)
-        if not hmac.compare_digest(
-            record[: keyed.DIGEST_BYTES], keyed.digest(key, record[keyed.DIGEST_BYTES :])
+    unsigned = []
+    for rank, record in enumerate(records):
+        signature = record[: keyed.DIGEST_BYTES]
+        if not hmac.compare_digest(signature, keyed.digest(key, record[keyed.DIGEST_BYTES :])):
+            unsigned.append(rank)
+    if unsigned:
+        message = (
+            f"expected the job's key of rank {this_rank} ({identity.key_file()}) on all ranks, "
+            f"got another key on {checks.name_ranks(unsigned)}, or their addresses were changed "
+            "on the way; copy the file to all hosts"
         )
-    ]:
-        raise _on_all_ranks(
-            UsageError(
-                f"expected the job's key of rank {own_rank} ({identity.key_file()}) on all ranks, "
-                f"got another key on {checks.name_ranks(others)}, or their addresses were changed "
-                "on the way; copy the file to all hosts"
-            )
-        )
+        raise _on_all_ranks(UsageError(message))
 
 
 def _on_all_ranks(error: HpcaiError) -> HpcaiError:

@@ -106,7 +106,7 @@ def test_a_recovery_makes_no_communicator(fake):
     transport = MpiTransport(Comm(0, 40, Dup=Many, Split=split))
     survivors.prepare(transport, 38)
     assert [len(transport.reserves), sorted(transport.first), splits] == [
-        survivors.MOST_RECOVERIES,
+        survivors.MAX_RECOVERIES,
         [38, 39],
         [0, 0],
     ]
@@ -116,13 +116,13 @@ def test_a_recovery_makes_no_communicator(fake):
     assert (shrunk.comm, shrunk.size, len(shrunk.reserves)) == (
         transport.reserves[0],
         37,
-        survivors.MOST_RECOVERIES - 1,
+        survivors.MAX_RECOVERIES - 1,
     )
-    training = shrunk._part(range(35), 1)
-    single = shrunk._part([0], 2)
+    training = shrunk._subgroup(range(35), 1)
+    single = shrunk._subgroup([0], 2)
     assert [training.voters, single.voters] == [transport.first[38], None]
     assert training.all_agree(True)
-    assert shrunk._part(range(37), 1).voters is shrunk.voters
+    assert shrunk._subgroup(range(37), 1).voters is shrunk.voters
     shrunk.reserves.clear()
     shrunk.comm.Shrink = lambda: Comm(0, 30)
     assert survivors.shrink(shrunk).size == 30

@@ -133,13 +133,13 @@ def test_where_standard_input_is_closed_its_descriptor_will_do(monkeypatch, name
 
 def test_only_its_owner_may_open_the_file(monkeypatch):
     modes = []
-    inner = mapping._mapped
+    inner = mapping._map
 
     def mapped(transport, handle, count):
         modes.append(os.fstat(handle).st_mode & 0o777)
         return inner(transport, handle, count)
 
-    monkeypatch.setattr(mapping, "_mapped", mapped)
+    monkeypatch.setattr(mapping, "_map", mapped)
     threads.run(2, written)
     opening(monkeypatch, lambda open_it, path: refuse() if path == mapping.FOLDER else open_it())
     threads.run(2, written)
@@ -220,14 +220,14 @@ def test_more_than_the_free_memory_is_not_reserved(monkeypatch, capsys):
 
 
 def test_a_rank_that_cannot_map_the_file_makes_all_do_without(monkeypatch, capsys):
-    inner = mapping._mapped
+    inner = mapping._map
 
     def mapped(transport, handle, count):
         if transport.rank == 1:
             raise OSError(errno.EMFILE, "Too many open files")
         return inner(transport, handle, count)
 
-    monkeypatch.setattr(mapping, "_mapped", mapped)
+    monkeypatch.setattr(mapping, "_map", mapped)
     assert threads.run(3, written) == [None] * 3
     assert capsys.readouterr().err.endswith("check ulimit -n\n")
 
@@ -244,8 +244,8 @@ def test_a_failure_leaves_no_descriptor_and_no_name(monkeypatch, open_file, fail
 
 def test_a_descriptor_says_which_file_it_is(tmp_path):
     with open(tmp_path / "a", "w") as a, open(tmp_path / "b", "w") as b:
-        assert mapping._file(a.fileno()) == (os.stat(a.name).st_dev, os.stat(a.name).st_ino)
-        assert mapping._file(a.fileno()) != mapping._file(b.fileno())
-    assert mapping._file(-1) == (0, 0)
+        assert mapping._file_id(a.fileno()) == (os.stat(a.name).st_dev, os.stat(a.name).st_ino)
+        assert mapping._file_id(a.fileno()) != mapping._file_id(b.fileno())
+    assert mapping._file_id(-1) == (0, 0)
     for name in "ab":
         (tmp_path / name).unlink()

@@ -114,7 +114,7 @@ def through_relay(strike, *training):
 
     training: options, to train instead of summing.
     """
-    meet = MpiTransport._meet
+    meet = MpiTransport._make_route
 
     def with_relay(transport):
         route = meet(transport)
@@ -127,7 +127,7 @@ def through_relay(strike, *training):
             )
         return route
 
-    MpiTransport._meet = with_relay
+    MpiTransport._make_route = with_relay
     if training:
         from hpcai.train.__main__ import main
 

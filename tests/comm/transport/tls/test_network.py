@@ -13,7 +13,7 @@ import pytest
 
 from hpcai.comm.launch import identity
 from hpcai.comm.transport.tls import connections, network
-from hpcai.comm.transport.tls.matching import Parcel
+from hpcai.comm.transport.tls.matching import Transfer
 from hpcai.comm.transport.tls.network import PeerAddress, TlsNetwork
 from hpcai.errors import HpcaiError, IntegrityError
 from tests.comm.transport.tls.relay import STRIKES, Relay, split_records, struck
@@ -52,13 +52,15 @@ def networks(*identities):
 
 
 def send(source, target, content, tag=0, context=CONTEXT):
-    source.send(parcel := Parcel(memoryview(content), target.own.name, (context, tag)))
+    source.send(parcel := Transfer(memoryview(content), target.own.name, (context, tag)))
     return parcel
 
 
 def receive(target, source, nbytes, tag=0, context=CONTEXT):
     memory = bytearray(nbytes)
-    target.receive(parcel := Parcel(memoryview(memory), source and source.own.name, (context, tag)))
+    target.receive(
+        parcel := Transfer(memoryview(memory), source and source.own.name, (context, tag))
+    )
     return parcel, memory
 
 
