@@ -1,3 +1,5 @@
+import ast
+import itertools
 import re
 from pathlib import Path
 
@@ -83,12 +85,18 @@ def test_a_count_that_may_be_one_is_written_by_the_function_that_knows_the_singu
     }
     occurrences = set()
     for path in sorted((Path(__file__).parent.parent / "hpcai").rglob("*.py")):
-        for match in re.finditer(rf"\{{([^{{}}]+)\}} ([a-z]+[ -])?({NOUNS})\b", path.read_text()):
-            expression = match[1].partition(":")[0]
-            if (
-                not expression.isupper()
-                and not expression.startswith("counted(")
-                and match[2] not in ("has ", "counts ")
-            ):
-                occurrences.add(f"{path.name}: {match[0]}")
+        for expression, following in fields_of_f_strings(path):
+            match = re.match(rf" ([a-z]+[ -])?({NOUNS})\b", following)
+            is_safe = expression.isupper() or expression.startswith("counted(")
+            if match and not is_safe and match[1] not in ("has ", "counts "):
+                occurrences.add(f"{path.name}: {{{expression}}}{match[0]}")
     assert occurrences == known
+
+
+def fields_of_f_strings(path):
+    """Yield each expression in the file's f-strings, with the text that follows it."""
+    for node in ast.walk(ast.parse(path.read_text())):
+        if isinstance(node, ast.JoinedStr):
+            for field, following in itertools.pairwise(node.values):
+                if isinstance(field, ast.FormattedValue) and isinstance(following, ast.Constant):
+                    yield ast.unparse(field.value), following.value

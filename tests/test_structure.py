@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import hpcai
-from bench import structure
+from tests import structure
 
 PACKAGE = Path(hpcai.__file__).parent
 

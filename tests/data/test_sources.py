@@ -4,9 +4,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from bench import structure
 from hpcai.data import dataset, sources
 from hpcai.errors import DataError, UsageError
+from tests import structure
 
 
 def test_digits_are_whole():

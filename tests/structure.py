@@ -1,0 +1,134 @@
+"""Read the package's source, for the tests of its layers and imports."""
+
+from __future__ import annotations
+
+import ast
+import graphlib
+import re
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+
+Modules = dict[str, ast.Module]
+"""Syntax trees by dotted module name; a package is named `package.__init__`."""
+
+LAYERS = {
+    package: layer
+    for layer, packages in enumerate(
+        (
+            "errors released",
+            "core",
+            "ops monitor stage",
+            "comm compress nn optim",
+            "checkpoint",
+            "reduce parallel coupling data",
+            "run",
+            "strategies inference torch embeddings",
+            "train rl recommend predict export generate",
+            "report shrink submit doctor registry",
+            "serve bench __main__",
+        ),
+        1,
+    )
+    for package in packages.split()
+}
+"""A package imports only packages of lower layers."""
+
+
+def parse(package: Path) -> Modules:
+    """Return the syntax trees of all modules in the package's folder."""
+    modules = {}
+    for path in sorted(package.rglob("*.py")):
+        name = ".".join(path.relative_to(package.parent).with_suffix("").parts)
+        modules[name] = ast.parse(path.read_text())
+    return modules
+
+
+def imports(modules: Modules, nodes: list[ast.stmt] | list[ast.AST]) -> Iterator[str]:
+    """Yield the modules of hpcai that the import statements among the nodes load."""
+    for node in nodes:
+        if isinstance(node, (ast.Import, ast.ImportFrom)):
+            for alias in node.names:
+                name = alias.name
+                if isinstance(node, ast.ImportFrom):
+                    name = f"{node.module}.{name}"
+                parent = name.rpartition(".")[0]
+                candidates = (name, f"{name}.__init__", parent, f"{parent}.__init__")
+                if name != "hpcai._native":
+                    yield from [candidate for candidate in candidates if candidate in modules][:1]
+
+
+def package_imports(modules: Modules) -> Iterator[tuple[str, str]]:
+    """Yield each module with each module of another package that it imports anywhere."""
+    for name, tree in modules.items():
+        for target in sorted(set(imports(modules, list(ast.walk(tree))))):
+            if name != "hpcai.__init__" and name.split(".")[1] != target.split(".")[1]:
+                yield name, target
+
+
+def upward_imports(modules: Modules) -> list[str]:
+    """Return the imports of `hpcai/__init__.py`, and of packages that are not on a lower layer."""
+    layers = LAYERS | {"__init__": max(LAYERS.values()) + 1}
+    return [
+        f"{name}>{target}"
+        for name, target in package_imports(modules)
+        if layers.get(target.split(".")[1], 0) >= layers.get(name.split(".")[1], layers["__init__"])
+    ]
+
+
+def import_cycle(modules: Modules) -> list[str]:
+    """Return a cycle of imports outside functions, also under TYPE_CHECKING; empty if none."""
+    graph = {}
+    for name, tree in modules.items():
+        guarded = [
+            inner
+            for node in tree.body
+            if isinstance(node, ast.If)
+            for inner in (*node.body, *node.orelse)
+        ]
+        graph[name] = set(imports(modules, [*tree.body, *guarded])) - {name}
+    try:
+        graphlib.TopologicalSorter(graph).prepare()
+    except graphlib.CycleError as error:
+        return list(error.args[1])
+    return []
+
+
+def string_importers(modules: Modules) -> list[str]:
+    """Return the modules that call `import_module` on a string that names a module of hpcai."""
+    return [
+        name
+        for name, tree in modules.items()
+        if mentions(tree, "import_module")
+        and re.search(r"""['"](hpcai|\{__name__\})\.([a-z_]+\.[a-z_]|\{)""", ast.unparse(tree))
+    ]
+
+
+def repeated_classes(modules: Modules) -> list[str]:
+    """Return the names that several classes have."""
+    names = Counter(
+        node.name
+        for tree in modules.values()
+        for node in ast.walk(tree)
+        if isinstance(node, ast.ClassDef)
+    )
+    return sorted(name for name, count in names.items() if count > 1)
+
+
+def words_of(tree: ast.Module) -> Iterator[str]:
+    """Yield the identifiers and strings of a module, without its docstrings."""
+    docstrings = {
+        node.value
+        for node in ast.walk(tree)
+        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
+    }
+    for node in ast.walk(tree):
+        for field in ("value", "id", "attr", "name"):
+            if isinstance(text := getattr(node, field, None), str) and node not in docstrings:
+                yield text
+
+
+def mentions(tree: ast.Module, words: str) -> bool:
+    """Return whether an identifier or a string of the module contains one of the words."""
+    pattern = re.compile(rf"(?<![a-z0-9])({words})(?![a-z0-9])")
+    return any(map(pattern.search, words_of(tree)))
