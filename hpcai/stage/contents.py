@@ -1,5 +1,4 @@
-"""What is staged: the environment (env/), the standard library (python/), and hpcai if it lies
-elsewhere (checkout/).
+"""What is staged: the environment (env/), the standard library (python/), and hpcai (checkout/).
 
 Each part keeps its inner layout, since libraries find each other by relative paths. What ranks do
 not need at their start becomes a link to the original.
@@ -90,7 +89,7 @@ def entries(installation: Installation) -> list[StagedFile]:
     found: list[StagedFile] = []
     for path in sorted(prefix.iterdir()):
         if path.name in COPIED_FROM_PREFIX:
-            found += _tree(path, f"env/{path.name}", top=prefix)
+            found += _tree(path, f"env/{path.name}", root=prefix)
         else:
             found.append(StagedFile(f"env/{path.name}", link=str(path)))
 
@@ -108,12 +107,10 @@ def entries(installation: Installation) -> list[StagedFile]:
 
     site_packages = f"env/{installation.site_packages.relative_to(prefix)}"
     first_line = f"import {STAGED_MODULE}; {STAGED_MODULE}.activate({moved!a}, {checkout!a})\n"
-    found += _tree(
-        Path(__file__).with_name("startup.py"), f"{site_packages}/{STAGED_MODULE}.py", top=prefix
-    )
-    found.append(
-        StagedFile(f"{site_packages}/00-hpcai-staged.pth", text=first_line, size=len(first_line))
-    )
+    startup = Path(__file__).with_name("startup.py")
+    found += _tree(startup, f"{site_packages}/{STAGED_MODULE}.py", root=prefix)
+    pth_file = f"{site_packages}/00-hpcai-staged.pth"
+    found.append(StagedFile(pth_file, text=first_line, size=len(first_line)))
     return found
 
 
@@ -140,41 +137,41 @@ def _standard_library(stdlib: Path, name: str) -> Iterator[StagedFile]:
         if any(fnmatch(path.name, pattern) for pattern in LINKED_FROM_STDLIB):
             yield StagedFile(f"{name}/{path.name}", link=str(path))
         else:
-            yield from _tree(path, f"{name}/{path.name}", top=stdlib)
+            yield from _tree(path, f"{name}/{path.name}", root=stdlib)
 
 
 def _checkout(package: Path, name: str) -> Iterator[StagedFile]:
     package = package.resolve()
-    yield from _tree(package, f"{name}/hpcai", top=package)
+    yield from _tree(package, f"{name}/hpcai", root=package)
     for part in ("kernels/cuda", "kernels/include"):  # the source that NVRTC compiles
         source = package.parent / part
         if source.is_dir():
-            yield from _tree(source, f"{name}/{part}", top=source)
+            yield from _tree(source, f"{name}/{part}", root=source)
 
 
-def _tree(path: Path, name: str, top: Path) -> Iterator[StagedFile]:
+def _tree(path: Path, name: str, root: Path) -> Iterator[StagedFile]:
     """Yield a file, or a folder with all that is in it.
 
-    A link stays within the copy if its target is below `top`.
+    A link stays within the copy if its target is below `root`.
     """
     status = path.lstat()
     if stat.S_ISLNK(status.st_mode) and path.suffix in (".py", ".pyc") and path.exists():
         status = path.stat()  # a view of Spack has a link for each file
     if stat.S_ISLNK(status.st_mode):
         target = os.path.normpath(path.parent / os.readlink(path))
-        is_inside = Path(target).is_relative_to(top)
-        yield StagedFile(
-            name, link=os.path.relpath(target, path.parent) if is_inside else os.path.realpath(path)
-        )
+        if Path(target).is_relative_to(root):
+            yield StagedFile(name, link=os.path.relpath(target, path.parent))
+        else:
+            yield StagedFile(name, link=os.path.realpath(path))
     elif stat.S_ISREG(status.st_mode):
         yield StagedFile(name, source=str(path), size=status.st_size, changed_ns=status.st_ctime_ns)
     elif stat.S_ISDIR(status.st_mode):
         yield StagedFile(name)
         for child in sorted(os.listdir(path)):
             if path.name != "__pycache__" or _is_usual_bytecode(child):
-                yield from _tree(path / child, f"{name}/{child}", top)
+                yield from _tree(path / child, f"{name}/{child}", root)
 
 
 def _is_usual_bytecode(name: str) -> bool:
-    """Return False for the bytecode of `python -O` and of other Pythons, and for temporary files."""
+    """Return False for bytecode of `python -O` or of other Pythons, and for temporary files."""
     return name.endswith(f".{sys.implementation.cache_tag}.pyc")

@@ -35,23 +35,14 @@ class NodeLauncher(NamedTuple):
 
 
 def detect_launcher(environment: Mapping[str, str] = os.environ) -> NodeLauncher:
-    """Return the launcher of a job of Slurm or PBS; outside a job, one that runs on this machine."""
+    """Return the launcher of a Slurm or PBS job; outside a job, one that runs on this machine."""
     if "FLUX_URI" in environment:
         raise UsageError(
             "expected a job of Slurm or PBS, got one of Flux; add --nodes N -- flux exec -r all"
         )
     if count := environment.get("SLURM_JOB_NUM_NODES"):
-        srun = [
-            "srun",
-            "--overlap",
-            "--mpi=none",
-            "--gres=none",
-            "-N",
-            count,
-            "-n",
-            count,
-            "--ntasks-per-node=1",
-        ]
+        srun = ["srun", "--overlap", "--mpi=none", "--gres=none"]
+        srun += ["-N", count, "-n", count, "--ntasks-per-node=1"]
         return NodeLauncher(srun, int(count), has_sbcast=True)
     if node_file := environment.get("PBS_NODEFILE"):
         nodes = len(set(Path(node_file).read_text().split()))
@@ -66,8 +57,7 @@ def detect_launcher(environment: Mapping[str, str] = os.environ) -> NodeLauncher
 
 
 def stage(disk: Path, launcher: NodeLauncher | None = None) -> str:
-    """Copy this Python's environment to a folder on each node's own disk, and return the path of
-    the copy's Python.
+    """Copy this Python's environment to each node's own disk, and return the copy's Python.
 
     Nodes that have the copy from an earlier job keep it.
     Raises: HpcaiError if any node lacks it in the end.

@@ -1,5 +1,4 @@
-"""The work of one node: `python -m hpcai.stage.node REQUEST` checks or unpacks the copy, and prints
-an answer.
+"""`python -m hpcai.stage.node REQUEST`: check or unpack one node's copy, and print an answer.
 
 A copy has its fingerprint as its name, and gets that name only when it is complete. So jobs that
 share a node share a copy, and a changed environment never alters the copy of a running job.
@@ -29,9 +28,7 @@ WAIT_S = 1800.0
 """The time limit of each part of staging."""
 
 GRACE_S = 3600
-"""A copy that no process uses is kept for this long after its last staging: the job's ranks may not
-have started yet.
-"""
+"""An unused copy is kept this long after its last staging: its ranks may not have started yet."""
 
 
 class NodeRequest(NamedTuple):
@@ -102,7 +99,7 @@ def _prepare_folder(disk: Path) -> Path:
 
 
 def _is_complete(copy: Path) -> bool:
-    """Return whether a copy still has all its files. Sites remove old files from /tmp one by one."""
+    """Return whether a copy still has all its files. Sites remove old files from /tmp singly."""
     try:
         for name, size in json.loads((copy / SIZES).read_text()).items():
             status = os.lstat(f"{copy}/{name}")
@@ -124,10 +121,10 @@ def _remove_unused(folder: Path) -> None:
             is_old = time.time() - path.stat().st_mtime > GRACE_S
             if path.suffix == ".tar" and is_old:
                 path.unlink()
-            elif path.is_dir() and (
-                path.suffix == ".unfinished" or (is_old and not _is_in_use(path))
-            ):
-                shutil.rmtree(path)
+            elif path.is_dir():
+                is_unfinished = path.suffix == ".unfinished"
+                if is_unfinished or (is_old and not _is_in_use(path)):
+                    shutil.rmtree(path)
 
 
 def _is_in_use(copy: Path) -> bool:

@@ -11,9 +11,7 @@ ROOT = os.path.dirname(sys.prefix)
 
 
 class StagedCheckout:
-    """Finds the copy of a checkout's hpcai, even if the current folder or PYTHONPATH leads to the
-    checkout itself.
-    """
+    """Finds the copy of a checkout's hpcai, even if sys.path leads to the checkout itself."""
 
     def __init__(self, folder: str):
         self.folder = folder
@@ -30,15 +28,16 @@ class StagedCheckout:
 def activate(moved: dict[str, str], checkout: str | None) -> None:
     """Import from the copy, and keep it from being removed while this process lives.
 
-    moved: entries of sys.path, each with the name of its copy.
-    checkout: the name of the folder with the copy of hpcai, if hpcai is not installed in the
-    environment.
+    Args:
+        moved: entries of sys.path, each with the name of its copy.
+        checkout: the folder with the copy of hpcai, if hpcai is not installed in the environment.
     """
     sys.path[:] = [
         os.path.join(ROOT, moved[entry]) if entry in moved else entry for entry in sys.path
     ]
     if checkout:
-        sys.meta_path.insert(0, StagedCheckout(os.path.join(ROOT, checkout)))  # type: ignore[arg-type]
+        finder = StagedCheckout(os.path.join(ROOT, checkout))
+        sys.meta_path.insert(0, finder)  # type: ignore[arg-type]
 
     import fcntl
 

@@ -1,3 +1,1 @@
-"""`python -m hpcai.submit`: writes a batch script for Slurm or PBS, checks it, submits it and
-follows its log.
-"""
+"""`hpcai submit`: write a batch script for Slurm or PBS, check it, submit it and follow its log."""

@@ -1,4 +1,4 @@
-"""What a running job was given: ranks, cores and GPUs on each node, from the scheduler's variables."""
+"""What the scheduler has given a running job: ranks, cores and GPUs on each node."""
 
 from __future__ import annotations
 
@@ -12,9 +12,7 @@ from hpcai.comm.launch import host
 from hpcai.submit import gpus
 
 WHOLE_NODE = 0.75
-"""A job with a larger share of a node's processors has the whole node: sites keep some for the
-system.
-"""
+"""A job with a larger share of a node's processors has the whole node: sites reserve a few."""
 
 
 class Processors(NamedTuple):
@@ -84,24 +82,24 @@ def of_slurm(variables: Mapping[str, str], seen: Processors) -> Allocation:
         or variables.get("SLURM_THREADS_PER_CORE") == "1"
     )
     cpus_per_core = 1 if hides_threads else threads_per_core
-    share = min(node_cpus // ranks for node_cpus, ranks in zip(cpus, tasks, strict=True))
-    share = count(variables.get("SLURM_CPUS_PER_TASK")) or share
-    held = cpus[0] // cpus_per_core * threads_per_core
+    cpus_per_rank = min(node_cpus // ranks for node_cpus, ranks in zip(cpus, tasks, strict=True))
+    cpus_per_rank = count(variables.get("SLURM_CPUS_PER_TASK")) or cpus_per_rank
+    held_threads = cpus[0] // cpus_per_core * threads_per_core
+    whole_nodes = held_threads > WHOLE_NODE * seen.machine_cpus
     return Allocation(
         tasks=tasks,
         nodes=nodes,
-        cores_per_rank=min(share // cpus_per_core, seen.cores // tasks[0]),
-        owns_visible_cpus=held >= seen.visible_cpus,
-        reservation=_slurm_gpus(
-            variables, tasks, whole_nodes=held > WHOLE_NODE * seen.machine_cpus
-        ),
+        cores_per_rank=min(cpus_per_rank // cpus_per_core, seen.cores // tasks[0]),
+        owns_visible_cpus=held_threads >= seen.visible_cpus,
+        reservation=_slurm_gpus(variables, tasks, whole_nodes),
     )
 
 
 def _slurm_gpus(
     variables: Mapping[str, str], tasks: Sequence[int], whole_nodes: bool
 ) -> gpus.Reservation:
-    ranks = {
+    """Return the GPUs that the job has asked for, from the first variable that tells."""
+    ranks = {  # the ranks that share the GPUs which each variable counts
         "SLURM_GPUS_PER_TASK": 1,
         "SLURM_GPUS_PER_NODE": max(tasks),
         "SLURM_GPUS_PER_SOCKET": max(tasks),
@@ -126,9 +124,11 @@ def _slurm_gpus(
 def of_pbs(tasks: Sequence[int], select: str, seen: Processors, whole_nodes: bool) -> Allocation:
     """Return the allocation of a PBS job.
 
-    tasks: how often each host is in $PBS_NODEFILE.
-    select: the job's select statement; empty if PBS did not answer.
-    whole_nodes: whether the site gives whole nodes, whatever a job asks for.
+    Args:
+        tasks: how often each host is in $PBS_NODEFILE.
+        select: the job's select statement; empty if PBS did not answer.
+        seen: the processors of the first node.
+        whole_nodes: whether the site gives whole nodes, whatever a job asks for.
     """
     if not tasks:
         return Allocation()
@@ -137,11 +137,13 @@ def of_pbs(tasks: Sequence[int], select: str, seen: Processors, whole_nodes: boo
     cpus = count(chunk.get("ncpus")) * max(tasks) // chunk_ranks
     whole_nodes = whole_nodes or cpus >= seen.machine_cpus
     owns_visible_cpus = whole_nodes or cpus >= seen.visible_cpus
-    share = seen.cores // max(tasks)
-    if cpus > max(tasks) or not owns_visible_cpus:
-        # else no cores were asked for beyond one per rank
-        share = min(share, cpus // max(tasks))
+    cores_per_rank = seen.cores // max(tasks)
+    asked_for_cores = cpus > max(tasks)  # more than one for each rank
+    if asked_for_cores or not owns_visible_cpus:
+        cores_per_rank = min(cores_per_rank, cpus // max(tasks))
     reservation = gpus.Reservation(whole_nodes=whole_nodes)
     if on_chunk := count(chunk.get("ngpus")):
         reservation = gpus.Reservation(on_chunk / chunk_ranks, f"ngpus={on_chunk}")
-    return Allocation(tasks, len(tasks), share, owns_visible_cpus, reservation if select else None)
+    return Allocation(
+        tasks, len(tasks), cores_per_rank, owns_visible_cpus, reservation if select else None
+    )

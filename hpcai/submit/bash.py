@@ -8,18 +8,14 @@ import unicodedata
 from hpcai.errors import UsageError
 
 LINE_BYTES = 4096
-"""The longest word behind #SBATCH, in bytes: older Slurms read it into a buffer of 8 KiB without
-checking its length.
-"""
+"""The longest word of an #SBATCH line. Older Slurms read it into 8 KiB without a check."""
 
 _PLAIN = re.compile(r"[A-Za-z0-9@%+=:,./_-]+")
 _JOB_OF_JOBS = re.compile("(pack|het)(?=job)", re.IGNORECASE)
 
 
 def check(label: str, text: str) -> None:
-    """Raise UsageError if the text has a character that ends a line or controls the terminal, or
-    that UTF-8 cannot encode.
-    """
+    """Raise UsageError for line ends, control characters, and what UTF-8 cannot encode."""
     for character in text:
         if unicodedata.category(character) in ("Cc", "Cs") or character in "\u2028\u2029":
             raise UsageError(
@@ -50,7 +46,8 @@ def for_slurm(label: str, text: str) -> str:
 
 def _in_quotes(text: str) -> str:
     escaped = re.sub(r'[\\"#]', r"\\\g<0>", text)
-    return f'"{_JOB_OF_JOBS.sub(lambda match: match[0] + chr(92), escaped)}"'
+    escaped = _JOB_OF_JOBS.sub(lambda match: match[0] + "\\", escaped)
+    return f'"{escaped}"'
 
 
 def log_pattern(folder: str, name: str) -> str:

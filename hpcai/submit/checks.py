@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import itertools
 import os
 import pkgutil
 import re
@@ -27,9 +28,7 @@ from hpcai.train.planning.checks import require_ranks
 from hpcai.train.reporting import curve
 
 SMALL_BYTES = 256 << 20
-"""Data up to this size in bytes is read as training would read it; of larger data only the
-existence of the files is checked.
-"""
+"""Data up to this size is read as training would read it. Larger data only has to exist."""
 
 NAME_BYTES = 255
 """The longest name, in bytes, that file systems accept."""
@@ -50,9 +49,7 @@ RESERVED = {
         "",
     ),
 }
-"""Options of sbatch that the script sets or depends on, each with the matching option of
-hpcai.submit, or "".
-"""
+"""Options of sbatch that the script needs, each with the option of hpcai.submit that sets it."""
 
 NO_RESUME = (
     "--resume is auto for a job that may be requeued; leave --resume out, and give another "
@@ -62,16 +59,14 @@ NO_RESUME = (
 
 def check_flags(arguments: Sequence[str]) -> None:
     """Raise UsageError for an option of training with which a job cannot be requeued."""
-    for i, word in enumerate(arguments):
+    for word, following in itertools.pairwise([*arguments, ""]):
         name, _, value = word.partition("=")
-        if name == "--resume" and (value or next(iter(arguments[i + 1 :]), "")) != "auto":
+        if name == "--resume" and (value or following) != "auto":
             raise UsageError(NO_RESUME)
 
 
 def check_sbatch_options(options: Sequence[str]) -> None:
-    """Raise UsageError for a --sbatch that is not an option of sbatch, or is an option that the
-    script sets.
-    """
+    """Raise UsageError for a --sbatch that is no option of sbatch, or that the script sets."""
     for option in options:
         match = re.match(r"--[a-z][a-z-]*|-[A-Za-z]", option)
         if not match:
@@ -79,11 +74,8 @@ def check_sbatch_options(options: Sequence[str]) -> None:
                 f"--sbatch: expected an option of sbatch, as in --sbatch=--qos=high, got {option!r}"
             )
         if match[0] in RESERVED:
-            instead = (
-                f"give {RESERVED[match[0]]} instead"
-                if RESERVED[match[0]]
-                else "the script depends on it"
-            )
+            own_option = RESERVED[match[0]]
+            instead = f"give {own_option} instead" if own_option else "the script depends on it"
             raise UsageError(
                 f"--sbatch={option!r}: {match[0]} is set by the script itself; {instead}"
             )
@@ -123,11 +115,9 @@ def check(options: Options, ranks: int, time: str, lead_s: int) -> str:
         curve.require_matplotlib()
     dataset = data(options)
     folders = from_options.origins(options).folder.local_folders()
-    for folder in [
-        *folders,
-        *(Path(path).parent for path in (options.metrics_file, options.trace_file) if path),
-    ]:
-        _writable(folder)
+    output_files = [Path(path) for path in (options.metrics_file, options.trace_file) if path]
+    for folder in [*folders, *(path.parent for path in output_files)]:
+        _require_writable(folder)
     timing = walltime.measured(options, ranks)
     resumes = timing is not None and timing.folder == Path(str(options.run_dir))
     return walltime.check(time, lead_s, timing, total_steps(options, dataset), resumes)
@@ -144,11 +134,8 @@ def program_name(command: Sequence[str]) -> str:
             f"expected a program after --, got the launcher {first!r}; the job adds it, so write "
             "-- FILE.py"
         )
-    if (
-        re.fullmatch(r"python[\d.]*", Path(first).name)
-        and command[1:]
-        and (command[1] == "-m" or command[1].endswith(".py"))
-    ):
+    is_python = re.fullmatch(r"python[\d.]*", Path(first).name)
+    if is_python and len(command) > 1 and (command[1] == "-m" or command[1].endswith(".py")):
         return program_name(command[1:])
     module, arguments = module_of(command)
     if module == "hpcai":
@@ -164,17 +151,13 @@ def program_name(command: Sequence[str]) -> str:
             )
         package, _, name = module.partition(".")
         commands = [entry.name for entry in pkgutil.iter_modules([str(PACKAGE_DIR)])]
-        if (
-            package == "hpcai"
-            and name
-            and name.partition(".")[0] not in commands
-            and module not in released.MOVED
-        ):
-            raise UsageError(
-                f"expected a command of hpcai after -m, got {module}{did_you_mean(name, commands)}"
-            )
+        is_known = name.partition(".")[0] in commands or module in released.MOVED
+        if package == "hpcai" and name and not is_known:
+            hint = did_you_mean(name, commands)
+            raise UsageError(f"expected a command of hpcai after -m, got {module}{hint}")
         return module
-    if not (os.path.isfile(first) if first.endswith(".py") else shutil.which(first)):
+    exists = os.path.isfile(first) if first.endswith(".py") else shutil.which(first)
+    if not exists:
         raise UsageError(
             "expected an existing FILE.py, an executable, -m MODULE or options of hpcai.train "
             f"after --, got {first!r}; check the path and chmod +x, and write ./NAME for an "
@@ -184,10 +167,8 @@ def program_name(command: Sequence[str]) -> str:
 
 
 def check_program(folder: Path, time: str, lead_s: int) -> None:
-    """Raise UsageError if a program's logs cannot be written to the folder, or the signal would
-    come before the job starts.
-    """
-    _writable(folder)
+    """Raise UsageError if the logs cannot be written, or the signal would precede the start."""
+    _require_writable(folder)
     walltime.check(time, lead_s, None, None, False)
 
 
@@ -212,15 +193,15 @@ def data(options: Options) -> Dataset | None:
 
 
 def total_steps(options: Options, dataset: Dataset | None) -> int | None:
-    """Return the number of steps of a whole run; None if that depends on the data set and `dataset`
-    is None.
-    """
+    """Return the steps of a whole run; None if they depend on the data and `dataset` is None."""
+    limits = [] if options.steps is None else [options.steps]
     per_epoch = sharding.steps_per_epoch(dataset.train_samples, options.batch) if dataset else None
-    by_epochs = options.epochs * per_epoch if options.epochs and per_epoch else None
-    return min((n for n in (options.steps, by_epochs) if n is not None), default=None)
+    if options.epochs and per_epoch:
+        limits.append(options.epochs * per_epoch)
+    return min(limits, default=None)
 
 
-def _writable(folder: Path) -> None:
+def _require_writable(folder: Path) -> None:
     """Raise UsageError unless the folder, or its nearest existing ancestor, is writable.
 
     Leaves nothing behind.
@@ -228,7 +209,7 @@ def _writable(folder: Path) -> None:
     existing = folder.absolute()
     try:
         while not existing.exists() and existing != existing.parent:
-            _nameable(existing.name)
+            _require_valid_name(existing.name)
             existing = existing.parent
         with tempfile.TemporaryFile(dir=existing):
             pass
@@ -238,7 +219,7 @@ def _writable(folder: Path) -> None:
         ) from None
 
 
-def _nameable(name: str) -> None:
+def _require_valid_name(name: str) -> None:
     """Raise OSError for a name that is too long for any folder."""
     if len(os.fsencode(name)) > NAME_BYTES:
         raise OSError(errno.ENAMETOOLONG, os.strerror(errno.ENAMETOOLONG))

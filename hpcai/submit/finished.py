@@ -1,5 +1,4 @@
-"""`python -m hpcai.submit.finished OPTIONS`: checks the files of the run with these training
-options to see if it is finished.
+"""`python -m hpcai.submit.finished OPTIONS`: check whether the run with these options is finished.
 
 Exit code 0: the run is finished. 3: it is not. Any other code: unknown. Batch scripts call this,
 since a launcher's exit code 0 does not distinguish a finished run from a run that lost a node.
@@ -33,11 +32,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         return 0 if finished(files.read_options(argv)) else NOT_FINISHED
     except (HpcaiError, OSError) as error:
-        print(
-            f"hpcai.submit: cannot determine whether the run is finished: {error}",
-            file=sys.stderr,
-            flush=True,
-        )
+        message = f"hpcai.submit: cannot determine whether the run is finished: {error}"
+        print(message, file=sys.stderr, flush=True)
         return 1
 
 
@@ -49,24 +45,29 @@ def finished(options: Options) -> bool:
     """
     try:
         summary = walltime.summary(Path(str(options.run_dir)))
-        recorded, steps = summary["options"], int(summary["steps"])
+        recorded = summary["options"]
+        steps = int(summary["steps"])
     except walltime.UNREADABLE as error:
         if isinstance(error, OSError) and not isinstance(error, FileNotFoundError):
             raise
         return False
-    if all(recorded.get(name) == getattr(options, name) for name in LENGTH_OPTIONS):
+
+    def are_unchanged(names: Sequence[str]) -> bool:
+        return all(recorded.get(name) == getattr(options, name) for name in names)
+
+    if are_unchanged(LENGTH_OPTIONS):
         return True
-    if "stopped_early" in summary and all(
-        recorded.get(name) == getattr(options, name) for name in ("validation", "patience")
-    ):
+    if "stopped_early" in summary and are_unchanged(("validation", "patience")):
         return True
-    total = checks.total_steps(options, checks.data(options) if options.epochs else None)
+    dataset = checks.data(options) if options.epochs else None
+    total = checks.total_steps(options, dataset)
     if total is None:
         raise UsageError(
             f"{options.data} is too large to count the steps of --epochs {options.epochs}"
         )
-    names = from_options.origins(options).folder.open_store().names()
-    return max(steps, naming.step_of(names[-1]) if names else 0) >= total
+    checkpoints = from_options.origins(options).folder.open_store().names()
+    saved_step = naming.step_of(checkpoints[-1]) if checkpoints else 0
+    return max(steps, saved_step) >= total
 
 
 if __name__ == "__main__":

@@ -59,7 +59,7 @@ def takes_device(command: Sequence[str]) -> bool:
     """
     if module_of(command)[0] not in MODULES:
         return False
-    given = _given(command)
+    given = _given_options(command)
     if "device" in given or "model" not in given:
         return True
     from hpcai.train.options import own_name
@@ -69,10 +69,10 @@ def takes_device(command: Sequence[str]) -> bool:
 
 def given_device(command: Sequence[str]) -> str | None:
     """Return the device that a flag, a variable or a file of options names; None if none does."""
-    return _given(command).get("device")
+    return _given_options(command).get("device")
 
 
-def _given(command: Sequence[str]) -> dict[str, Any]:
+def _given_options(command: Sequence[str]) -> dict[str, Any]:
     """Return at least the given device and model by name.
 
     Raises: UsageError for invalid options of training.
@@ -95,7 +95,10 @@ def _given(command: Sequence[str]) -> dict[str, Any]:
     from hpcai.train.options import parser
     from hpcai.train.options.options import Options
 
-    return {} if parser.only_prints(words) else parser.collect(Options, words, given)[0]
+    if parser.only_prints(words):
+        return {}
+    values, _ = parser.collect(Options, words, given)
+    return values
 
 
 def device_flags(device: str | None, reservation: Reservation) -> list[str]:

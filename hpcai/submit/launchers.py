@@ -1,4 +1,4 @@
-"""The launchers that start a job's ranks: which one fits the MPI library, and how each binds ranks."""
+"""The launchers of a job's ranks: which one fits the MPI library, and how each binds ranks."""
 
 from __future__ import annotations
 
@@ -9,6 +9,12 @@ from typing import NamedTuple
 from hpcai.core import environment
 from hpcai.errors import UsageError
 from hpcai.submit.allocation import Allocation, Processors, count
+
+PASSED_VARIABLES = (
+    *("PATH", "LD_LIBRARY_PATH", "PYTHON", "HPCAI_", "OMP_", "UCX_", "FI_"),
+    *("PBS_JOBID", "PBS_ARRAY_INDEX"),
+)
+"""Prefixes of the variables that Open MPI is told to pass to its ranks under PBS."""
 
 
 class JobFacts(NamedTuple):
@@ -36,12 +42,11 @@ class LaunchPlan(NamedTuple):
 def plugins(listing: str) -> list[str]:
     r"""Return the MPI plugins in the output of `srun --mpi=list`.
 
-    >>> plugins("MPI plugin types are...\n\tnone\n\tpmix\nspecific pmix plugin versions available: pmix_v4")
+    >>> plugins("MPI plugin types are...\n\tnone\n\tpmix\nspecific pmix plugin versions: pmix_v4")
     ['none', 'pmix', 'pmix_v4']
     """
-    return list(
-        dict.fromkeys(re.findall(r"\b(?:none|cray_shasta|pmi2|pmix(?:_v[0-9]+)?)\b", listing))
-    )
+    names = re.findall(r"\b(?:none|cray_shasta|pmi2|pmix(?:_v[0-9]+)?)\b", listing)
+    return list(dict.fromkeys(names))
 
 
 def is_cray(library: str) -> bool:
@@ -50,7 +55,7 @@ def is_cray(library: str) -> bool:
 
 
 def is_pals(library: str, mpiexec: str) -> bool:
-    """Return whether the mpiexec at this path is that of PALS, and can start the library's ranks."""
+    """Return whether this mpiexec is that of PALS, and can start the library's ranks."""
     if "Open MPI" in library or not mpiexec:
         return False
     return is_cray(library) or re.search(r"[/-]pals[/-]", mpiexec) is not None
@@ -65,16 +70,16 @@ def for_slurm(library: str, offered: Sequence[str], default: str, has_mpirun: bo
     'srun-pmi2'
     """
     if is_cray(library):
-        spoken = ["cray_shasta"]
+        supported = ["cray_shasta"]
     elif "Open MPI" in library:
-        spoken = ["pmix"]
+        supported = ["pmix"]
     elif re.search(r"--with-pmix(?!=no)|--with-pmi=pmix", library):
-        spoken = ["pmix", "pmi2"]
+        supported = ["pmix", "pmi2"]
     else:
-        spoken = ["pmi2"]
-    if default.partition("_v")[0] in spoken or (is_cray(library) and not default):
+        supported = ["pmi2"]
+    if default.partition("_v")[0] in supported or (is_cray(library) and not default):
         return "srun"
-    for plugin in spoken:
+    for plugin in supported:
         if plugin in offered:
             return f"srun-{plugin}"
     return "mpirun" if has_mpirun and not is_cray(library) else "srun"
@@ -92,6 +97,7 @@ def _has_option(facts: JobFacts, *names: str) -> bool:
 
 
 def _srun(facts: JobFacts, plugin: str) -> LaunchPlan:
+    """Return srun's command, which binds each rank to its share of cores unless the user binds."""
     command = ["srun", f"--mpi={plugin}"] if plugin else ["srun"]
     if not plugin.startswith("pmix"):  # only PMIx ends the other ranks by itself when one dies
         command.append("--kill-on-bad-exit=1")
@@ -143,6 +149,7 @@ def _without_gpu_binding(facts: JobFacts) -> dict[str, str | None]:
 
 
 def _mpirun(facts: JobFacts, _plugin: str) -> LaunchPlan:
+    """Return mpirun's command, for Open MPI or for Hydra."""
     allocation = facts.allocation
     cores = allocation.cores_per_rank
     notes = []
@@ -173,33 +180,23 @@ def _obstacle_to_binding(facts: JobFacts) -> str:
 
 
 def _open_mpi_options(facts: JobFacts, cores: int) -> list[str]:
+    """Return Open MPI's options for hosts, binding and failures. cores: per rank; 0: unbound."""
     options = []
     tasks = facts.allocation.tasks
-    ranks = count(facts.variables.get("SLURM_NTASKS_PER_NODE"))
+    ranks_per_node = count(facts.variables.get("SLURM_NTASKS_PER_NODE"))
     if facts.scheduler == "pbs" and tasks:
-        ranks = tasks[0] if len(set(tasks)) == 1 else 0
+        ranks_per_node = tasks[0] if len(set(tasks)) == 1 else 0
         if not _has_option(facts, "host", "H", "hostfile", "machinefile"):
             options += ["--hostfile", facts.variables["PBS_NODEFILE"]]
         # Without PBS's library Open MPI starts its daemons by ssh, which passes no variables on.
-        passed = (
-            "PATH",
-            "LD_LIBRARY_PATH",
-            "PYTHON",
-            "HPCAI_",
-            "OMP_",
-            "UCX_",
-            "FI_",
-            "PBS_JOBID",
-            "PBS_ARRAY_INDEX",
-        )
-        for name in sorted(name for name in facts.variables if name.startswith(passed)):
+        for name in sorted(name for name in facts.variables if name.startswith(PASSED_VARIABLES)):
             options += ["-x", name]
     if not _has_option(facts, "bind-to"):
         options += ["--bind-to", "core" if cores else "none"]
-    if (ranks or cores) and not _has_option(facts, "map-by"):
-        mapping = f"ppr:{ranks}:node" if ranks else "slot"
+    if (ranks_per_node or cores) and not _has_option(facts, "map-by"):
+        mapping = f"ppr:{ranks_per_node}:node" if ranks_per_node else "slot"
         options += ["--map-by", f"{mapping}:PE={cores}" if cores else mapping]
-        if not ranks:
+        if not ranks_per_node:
             options += ["-n", str(sum(tasks))]
     if facts.elastic != "never":
         options += ["--with-ft", "ulfm"]
@@ -219,9 +216,7 @@ def _counts(facts: JobFacts, per_node_flag: str) -> list[str]:
 
 
 def _gpus_of_daemons(facts: JobFacts) -> dict[str, str | None]:
-    """Return variables with which the daemons that mpirun starts by srun see all GPUs of their
-    nodes.
-    """
+    """Return variables that let the daemons, which mpirun starts by srun, see all their GPUs."""
     variables = facts.variables
     on_node = count(variables.get("SLURM_GPUS_ON_NODE"))
     if facts.allocation.nodes == 1 or not on_node:
@@ -251,9 +246,8 @@ def _pals(facts: JobFacts, _plugin: str) -> LaunchPlan:
     # By default PALS runs a copy of the executable, and a copy of Python finds no environment.
     command = ["mpiexec", *_counts(facts, "--ppn"), "--no-transfer"]
     cores = facts.allocation.cores_per_rank
-    is_bound = _has_option(facts, "cpu-bind", "n", "np", "ppn") or facts.variables.get(
-        "PALS_CPU_BIND"
-    )
+    has_option = _has_option(facts, "cpu-bind", "n", "np", "ppn")
+    is_bound = has_option or facts.variables.get("PALS_CPU_BIND")
     if cores and not is_bound:
         if not _has_option(facts, "d", "depth"):
             command += ["--depth", str(cores)]
@@ -273,7 +267,8 @@ def check_name(launcher: str, scheduler: str) -> None:
     is_valid, expected = environment.VARIABLES["LAUNCHER"]
     if not is_valid(launcher):
         raise UsageError(f"there is no launcher {launcher}; expected {expected}")
-    needs = {"srun": "slurm", "pals": "pbs"}.get(launcher.partition("-")[0], scheduler)
+    scheduler_of = {"srun": "slurm", "pals": "pbs"}
+    needs = scheduler_of.get(launcher.partition("-")[0], scheduler)
     if needs != scheduler:
         raise UsageError(
             f"the launcher {launcher} needs --scheduler {needs}, got {scheduler}; take auto or "

@@ -16,7 +16,7 @@ READ_BYTES = 1 << 20
 
 
 class LogPrinter:
-    """Prints new lines of the tasks' logs. With several logs, a line begins with its task's number."""
+    """Prints new lines of the tasks' logs, each after its task's number if there are several."""
 
     def __init__(self, logs: Sequence[Path]) -> None:
         self._offsets = dict.fromkeys(logs, 0)
@@ -37,21 +37,20 @@ class LogPrinter:
 def _print_new(log: Path, start: int, prefix: str) -> int:
     """Print the log's complete lines from byte `start`, and return the offset after them."""
     while new := _read(log, start):
-        lines = new[: new.rfind(b"\n") + 1] or (new if len(new) == READ_BYTES else b"")
-        for line in (
-            lines.decode("utf-8", "replace").removesuffix("\n").split("\n") if lines else ()
-        ):
-            print(f"{prefix}{line}", flush=True)
-        start += len(lines)
+        complete = new[: new.rfind(b"\n") + 1]
+        if not complete and len(new) == READ_BYTES:  # a line that is longer than a read
+            complete = new
+        if complete:
+            for line in complete.decode("utf-8", "replace").removesuffix("\n").split("\n"):
+                print(f"{prefix}{line}", flush=True)
+        start += len(complete)
         if len(new) < READ_BYTES:
             break
     return start
 
 
 def _read(log: Path, start: int) -> bytes:
-    """Return up to READ_BYTES of the log from byte `start`; nothing if it is not a regular file,
-    since a pipe may never end.
-    """
+    """Return up to READ_BYTES of the log from byte `start`; nothing of a pipe, which may not end."""
     try:
         handle = os.open(log, os.O_RDONLY | os.O_NONBLOCK)
     except OSError:

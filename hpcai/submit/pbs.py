@@ -72,10 +72,8 @@ def check(job: Job) -> None:
         raise UsageError(
             "--select: mpiprocs is set by the script itself; give --ranks-per-node instead"
         )
-    for name, flag, per_rank in (
-        ("ncpus", "cpus", job.cpus_per_rank),
-        ("ngpus", "gpus", job.gpus_per_rank),
-    ):
+    resources = (("ncpus", "cpus", job.cpus_per_rank), ("ngpus", "gpus", job.gpus_per_rank))
+    for name, flag, per_rank in resources:
         if name in chunk and per_rank:
             raise UsageError(
                 f"expected --{flag}-per-rank or --select {name}=, got both; leave one out"
@@ -152,9 +150,9 @@ def directives(job: Job, requeues: bool) -> list[str]:
         options.append("-l place=scatter")
     options.append(f"-l walltime={walltime.slurm_time(walltime.seconds(job.time))}")
     if job.partition is not None:
-        options.append(f"-q {_word('--partition', job.partition)}")
+        options.append(f"-q {_quote('--partition', job.partition)}")
     if job.account is not None:
-        options.append(f"-A {_word('--account', job.account)}")
+        options.append(f"-A {_quote('--account', job.account)}")
     if job.folder and re.fullmatch(r"[\w./+=,-]+", job.folder, re.ASCII):
         options.append(f"-o {job.folder}/")  # for PBS's own messages; else they go where qsub ran
     options += ["-j oe", "-S /bin/bash", "-V"]
@@ -164,11 +162,11 @@ def directives(job: Job, requeues: bool) -> list[str]:
     if len(job.tasks) > 1:  # PBS has no array of one task
         limit = f"%{job.max_parallel:d}" if job.max_parallel else ""
         options.append(f"-J 0-{len(job.tasks) - 1}{limit}")
-    options += [f"{flag} {_word('--qsub', value)}" if value else flag for flag, value in further]
+    options += [f"{flag} {_quote('--qsub', value)}" if value else flag for flag, value in further]
     return [f"#PBS {option}" for option in options]
 
 
-def _word(label: str, text: str) -> str:
+def _quote(label: str, text: str) -> str:
     if not text or re.search(r"[\\\"']", text):
         raise UsageError(
             f"{label}: expected a value without quotes and backslashes for PBS, got "
@@ -186,15 +184,15 @@ def setup(job: Job) -> list[str]:
     ]
     if job.tasks:
         only_task = ":-0" if len(job.tasks) == 1 else ""
-        lines.append(
-            f"task=${{PBS_ARRAY_INDEX:-${{HPCAI_SWEEP_INDEX{only_task}}}}}; export "
-            "PBS_ARRAY_INDEX=$task"
-        )
+        task = f"${{PBS_ARRAY_INDEX:-${{HPCAI_SWEEP_INDEX{only_task}}}}}"
+        lines.append(f"task={task}; export PBS_ARRAY_INDEX=$task")
+        log_name = "${first_job}_$task"
     else:
         lines.append("task=")
+        log_name = "$first_job"
     folder = quote(job.folder) if job.folder else '"${PBS_O_WORKDIR:-.}"'
     lines += [
-        f"log={folder}/pbs-{'${first_job}_$task' if job.tasks else '$first_job'}.log",
+        f"log={folder}/pbs-{log_name}.log",
         'if [[ -n $PBS_JOBID ]]; then cd "$PBS_O_WORKDIR" && exec >>"$log" 2>&1 || exit 1; fi',
     ]
     if "ompthreads" not in _chunk(job):
@@ -227,9 +225,8 @@ def enqueue(path: Path) -> tuple[str, str]:
     )
     if process.returncode:
         lines = [line.removeprefix("qsub:").strip() for line in process.stderr.splitlines()]
-        raise UsageError(
-            f"PBS refuses the job: {'; '.join(filter(None, lines)) or 'without saying why'}"
-        )
+        reason = "; ".join(filter(None, lines)) or "without saying why"
+        raise UsageError(f"PBS refuses the job: {reason}")
     job_id = process.stdout.strip().rpartition("\n")[2]
     if not _JOB_ID.fullmatch(job_id):
         raise HpcaiError(
@@ -240,7 +237,7 @@ def enqueue(path: Path) -> tuple[str, str]:
 
 
 def follow(number: str, logs: Sequence[Path], job_id: str) -> int:
-    """Print the tasks' logs until the last job of each has ended, and return the largest exit code."""
+    """Print the tasks' logs until the last job of each has ended; return the largest exit code."""
     printer = LogPrinter(logs)
     newest = {log: job_id.replace("[]", f"[{task}]") for task, log in enumerate(logs)}
     codes: dict[Path, int | None] = {}
@@ -251,31 +248,33 @@ def follow(number: str, logs: Sequence[Path], job_id: str) -> int:
         active = _active(list(open_jobs.values()))
         failures = failures + 1 if active is None else 0
         for log, job in open_jobs.items():
-            if active is None or _short(job) in active:
+            if active is None or _without_server(job) in active:
                 continue
             # A job names its successor before it ends, so this is read after the query.
             named, code = _status(log)
-            if named and _short(named) != _short(job):
+            if named and _without_server(named) != _without_server(job):
                 newest[log] = named
+            elif _without_server(named) == _without_server(job) and code is not None:
+                codes[log] = code
             else:
-                codes[log] = (
-                    code if _short(named) == _short(job) and code is not None else _exit_status(job)
-                )
+                codes[log] = _exit_status(job)
     printer.print_new()
 
+    exit_codes = []
     for log, job in newest.items():
         code = codes.get(log)
-        result = (
-            f"no result from PBS; see the log and qstat -x -f '{job}'"
-            if code is None
-            else f"exit code {code}"
-        )
+        if code is None:
+            result = f"no result from PBS; see the log and qstat -x -f '{job}'"
+            exit_codes.append(1)
+        else:
+            result = f"exit code {code}"
+            exit_codes.append(code)
         if code != 0 or len(logs) == 1:
             print(f"hpcai.submit: job {job}: {result}", file=sys.stderr, flush=True)
-    return max(1 if (code := codes.get(log)) is None else code for log in logs)
+    return max(exit_codes)
 
 
-def _short(job_id: str) -> str:
+def _without_server(job_id: str) -> str:
     """Return a job's ID without the server, whose name qsub and qstat may spell differently."""
     return job_id.partition(".")[0]
 
@@ -286,7 +285,8 @@ def _status(log: Path) -> tuple[str, int | None]:
         job, _, code = log.with_suffix(".status").read_text(encoding="ascii").strip().partition(" ")
     except (OSError, ValueError):
         return "", None
-    return job if _JOB_ID.fullmatch(job) else "", int(code) if code.isdecimal() else None
+    exit_code = int(code) if code.isdecimal() else None
+    return (job if _JOB_ID.fullmatch(job) else ""), exit_code
 
 
 def _qstat(*words: str) -> tuple[dict[str, dict[str, str]], str]:
@@ -298,12 +298,10 @@ def _qstat(*words: str) -> tuple[dict[str, dict[str, str]], str]:
     except (OSError, subprocess.TimeoutExpired) as error:
         return {}, str(error)
     records = re.split(r"^Job Id: *", process.stdout.replace("\n\t", ""), flags=re.MULTILINE)[1:]
-    jobs = {
-        _short(record.partition("\n")[0]): dict(
-            re.findall(r"^ +(\S+) = (.*)$", record, re.MULTILINE)
-        )
-        for record in records
-    }
+    jobs = {}
+    for record in records:
+        job_id = _without_server(record.partition("\n")[0])
+        jobs[job_id] = dict(re.findall(r"^ +(\S+) = (.*)$", record, re.MULTILINE))
     return jobs, process.stderr
 
 
@@ -318,10 +316,12 @@ def _active(job_ids: Sequence[str]) -> set[str] | None:
 
 
 def _exit_status(job_id: str) -> int | None:
-    """Return a job's exit code from PBS's history, as a shell would give it; None if there is none."""
-    status = _qstat("-x", "-f", job_id)[0].get(_short(job_id), {}).get("Exit_status", "")
-    if not re.fullmatch(r"-?[0-9]+", status):
+    """Return a job's exit code from PBS's history, as a shell would give it; None if unknown."""
+    jobs, _ = _qstat("-x", "-f", job_id)
+    text = jobs.get(_without_server(job_id), {}).get("Exit_status", "")
+    if not re.fullmatch(r"-?[0-9]+", text):
         return None
-    if int(status) < 0:  # PBS could not run the job
+    status = int(text)
+    if status < 0:  # PBS could not run the job
         return 1
-    return int(status) - 128 if int(status) > 256 else int(status)  # 256 + a signal
+    return status - 128 if status > 256 else status  # PBS gives 256 + a signal, a shell 128 +

@@ -1,5 +1,4 @@
-"""Generates batch scripts: the request to the scheduler, settings, site.sh, and one call into
-job.sh.
+"""Generate batch scripts: the scheduler's directives, settings, site.sh, and a call into job.sh.
 
 `python -m hpcai.submit.script train` prints slurm/train.sbatch; `serve`, `bench` and `train.pbs`
 print the other templates.
@@ -81,9 +80,8 @@ def bench(job: Job) -> str:
         "Compares hpcai with the site's MPI on the nodes of this allocation.",
         "  sbatch -N 2 --ntasks-per-node=4 slurm/bench.sbatch --json bench.json",
     ]
-    return _script(
-        _checked(job)._replace(elastic="never"), comments, "run_benchmark", requeues=False
-    )
+    job = _checked(job)._replace(elastic="never")
+    return _script(job, comments, "run_benchmark", requeues=False)
 
 
 def _script(job: Job, comments: Sequence[str], function: str, requeues: bool = True) -> str:
@@ -99,13 +97,14 @@ def _script(job: Job, comments: Sequence[str], function: str, requeues: bool = T
     if requeues:
         lines.append("signals=; trap 'signals+=USR1,' USR1; trap 'signals+=TERM,' TERM")
     lines += scheduler.setup(job)
+    elastic = quote(job.elastic) if job.elastic else "${HPCAI_ELASTIC:-never}"
     lines += [
         f"scheduler={job.scheduler}",
         f"python=({quote(job.python)})",
         f"site={quote(job.site)}",
         f"launcher={quote(job.launcher)}",
         f"max_restarts={job.max_restarts}",
-        f"elastic={quote(job.elastic) if job.elastic else '${HPCAI_ELASTIC:-never}'}",
+        f"elastic={elastic}",
         f"options=({join(job.arguments)})",
         *_tasks(job, scheduler.task_index),
         "",

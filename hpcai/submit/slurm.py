@@ -31,9 +31,7 @@ GONE_AFTER = 5
 """Following stops after this many answers in a row that do not list the job."""
 
 UNREACHABLE_AFTER = 200
-"""Following stops after this many failed queries in a row: ten minutes or more, enough for a
-restart of the controller.
-"""
+"""Following stops after this many failed queries in a row, enough for a controller's restart."""
 
 FAILED = {"CANCELLED": 143, "TIMEOUT": 124}
 """Exit codes by state, for jobs that ended without an exit code; other states give 1."""
@@ -83,10 +81,8 @@ def reservation(job: Job) -> gpus.Reservation:
     options = {}
     for option in job.more:
         name, value = re.findall(r"(--[a-z-]+|-[A-Za-z])[= ]*(.*)", option, re.DOTALL)[0]
-        options["gpus" if name == "-G" else name.lstrip("-")] = (
-            value.strip(),
-            f"--sbatch={option}",
-        )
+        name = "gpus" if name == "-G" else name.lstrip("-")
+        options[name] = (value.strip(), f"--sbatch={option}")
     if job.gpus_per_rank:
         options["gpus-per-task"] = (str(job.gpus_per_rank), "--gpus-per-rank")
     for name in GPU_VARIABLES:  # variables win over a script's directives
@@ -98,14 +94,13 @@ def reservation(job: Job) -> gpus.Reservation:
         per_rank = _gpus_per_rank(name, value, job)
         if per_rank is not None:
             requests.append(gpus.Reservation(per_rank, source))
-    shares_nodes = options.get("exclusive", ("user", ""))[0] in ("user", "mcs")
+    exclusive, _ = options.get("exclusive", ("user", ""))
+    shares_nodes = exclusive in ("user", "mcs")
     return max(requests, default=gpus.Reservation(whole_nodes=not shares_nodes))
 
 
 def _gpus_per_rank(option: str, value: str, job: Job) -> float | None:
-    """Return how many GPUs an option of sbatch reserves for each rank; None if it is not about
-    GPUs.
-    """
+    """Return the GPUs that an option of sbatch reserves for each rank; None for other options."""
     ranks = {
         "gpus": job.nodes * job.ranks_per_node,
         "gpus-per-node": job.ranks_per_node,
@@ -203,9 +198,7 @@ def submit(path: Path) -> str:
 
 
 def enqueue(path: Path) -> tuple[str, str]:
-    """Like `submit`, but return the job's number and its cluster, which is empty unless sbatch was
-    given --clusters.
-    """
+    """Queue the script; return the job's number and, if sbatch got --clusters, its cluster."""
     process = _sbatch("--parsable", str(path.absolute()))
     if process.returncode:
         raise HpcaiError(f"Slurm refused {path}: {_error_text(process.stderr)}")
@@ -237,8 +230,7 @@ def _error_text(stderr: str) -> str:
 def follow(job: str, logs: Sequence[Path], cluster: str = "") -> int:
     """Print new lines of the tasks' logs until all tasks of the job have ended, across requeues.
 
-    Returns: the largest exit code of the tasks. A task whose result Slurm does not report counts as
-        1.
+    Returns: the largest exit code of the tasks, where a task without a result counts as 1.
     """
     flags = [f"--clusters={cluster}"] if cluster else []
     seen: States = {}
@@ -268,7 +260,7 @@ def _ended(states: States) -> States:
 
 
 def _report(job: str, results: States, tasks: int) -> int:
-    """Print the job's final states and each failed task on stderr, and return the job's exit code."""
+    """Print the final states and each failed task on stderr, and return the job's exit code."""
     codes = {task: _code(*result) for task, result in results.items()}
     lines = [
         f"task {task}: {results[task][0]}, exit code {code}"
@@ -309,21 +301,14 @@ def _query(*command: str) -> tuple[str, str]:
 def _states(job: str, *flags: str) -> States | None:
     """Return the tasks of a job that the controller still knows, or None if the query failed."""
     out, errors = _query("scontrol", *flags, "show", "job", job)
-    return None if errors and not out and "Invalid job id" not in errors else _parse_states(out)
+    failed = errors and not out and "Invalid job id" not in errors
+    return None if failed else _parse_states(out)
 
 
 def _accounted(job: str, *flags: str) -> States:
     """Return the tasks of a job from the accounting database; empty if the site has none."""
-    out, _ = _query(
-        "sacct",
-        *flags,
-        "--noheader",
-        "--parsable2",
-        "--allocations",
-        "--format=JobID,State,ExitCode",
-        "-j",
-        job,
-    )
+    table = ("--noheader", "--parsable2", "--allocations", "--format=JobID,State,ExitCode")
+    out, _ = _query("sacct", *flags, *table, "-j", job)
     rows = re.findall(r"^(\d+)(?:_\[?([^]|]+)]?)?\|(\w+)[^|]*\|(\d+:\d+)$", out, re.MULTILINE)
     return {
         task: (state, code)
@@ -339,11 +324,10 @@ def _task_ids(job: str, indices: str | None) -> list[str]:
     (['7'], ['7_0', '7_2', '7_3'], ['7_1', '7_5'])
     """
     ranges = re.findall(r"(\d+)(?:-(\d+)(?::([1-9]\d*))?)?", (indices or "").partition("%")[0])
-    return [
-        f"{job}_{i}"
-        for first, last, step in ranges
-        for i in range(int(first), int(last or first) + 1, int(step or 1))
-    ] or [job]
+    ids = []
+    for first, last, step in ranges:
+        ids += [f"{job}_{i}" for i in range(int(first), int(last or first) + 1, int(step or 1))]
+    return ids or [job]
 
 
 def _parse_states(output: str) -> States:
@@ -351,8 +335,11 @@ def _parse_states(output: str) -> States:
 
     Names, comments and paths may hold any text, but they never begin a line.
 
-    >>> record = "JobId=7 JobName=x JobState=FAILED\n   JobState=RUNNING Reason=None\n   Requeue=1 Restarts=0 ExitCode=0:0\n"
-    >>> _parse_states(record)
+    >>> _parse_states(
+    ...     "JobId=7 JobName=x JobState=FAILED\n"
+    ...     "   JobState=RUNNING Reason=None\n"
+    ...     "   Requeue=1 Restarts=0 ExitCode=0:0\n"
+    ... )
     {'7': ('RUNNING', '0:0')}
     """
     states: States = {}
@@ -361,24 +348,26 @@ def _parse_states(output: str) -> States:
         state = re.search(r"^ +JobState=(\w+)", record, re.MULTILINE)
         code = re.search(r"^ +Requeue=\d+ (?:\w+=\d+ )*ExitCode=(\d+:\d+)", record, re.MULTILINE)
         if number and state and code:
-            array = re.search(
-                r" ArrayJobId=(\d+) ArrayTaskId=(\S*)", record.partition("JobName=")[0]
-            )
-            states |= dict.fromkeys(
-                _task_ids(array[1], array[2]) if array else [number[1]], (state[1], code[1])
-            )
+            before_name = record.partition("JobName=")[0]
+            array = re.search(r" ArrayJobId=(\d+) ArrayTaskId=(\S*)", before_name)
+            for task in _task_ids(array[1], array[2]) if array else [number[1]]:
+                states[task] = (state[1], code[1])
     return states
 
 
 def _code(state: str, exit_code: str) -> int:
     """Return the shell-style exit code for a job's state and Slurm's CODE:SIGNAL.
 
-    >>> _code("COMPLETED", "0:0"), _code("FAILED", "85:0"), _code("FAILED", "0:9"), _code("NODE_FAIL", "0:0")
-    (0, 85, 137, 1)
+    >>> _code("COMPLETED", "0:0"), _code("FAILED", "85:0"), _code("FAILED", "0:9")
+    (0, 85, 137)
+    >>> _code("NODE_FAIL", "0:0")
+    1
     """
-    code, _, number = exit_code.partition(":")
+    code, _, signal = exit_code.partition(":")
     if state == "COMPLETED":
         return 0
-    return int(code) or (
-        128 + int(number) if number.isdigit() and int(number) else FAILED.get(state, 1)
-    )
+    if int(code):
+        return int(code)
+    if signal.isdigit() and int(signal):
+        return 128 + int(signal)
+    return FAILED.get(state, 1)

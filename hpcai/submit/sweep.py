@@ -26,14 +26,10 @@ FIXED = (
     "checkpoint-dir",
     "elastic",
 )
-"""Options that a sweep cannot vary: they are the same for all runs, or follow from the run's
-folder.
-"""
+"""Options that a sweep cannot vary: all runs share them, or they follow from the run's folder."""
 
 MAX_RUNS = 10_000
-"""The largest number of runs of a sweep; Slurm allows a thousand unless a site sets another
-MaxArraySize.
-"""
+"""The largest number of runs of a sweep. Slurm's MaxArraySize is a thousand by default."""
 
 
 def axes(sweeps: Sequence[str]) -> dict[str, list[str]]:
@@ -51,11 +47,8 @@ def axes(sweeps: Sequence[str]) -> dict[str, list[str]]:
     for text in sweeps:
         name, values = _axis(text)
         name = RENAMED.get(name.replace("-", "_"), name).replace("_", "-")
-        if (
-            name.replace("-", "_") not in Options.__dataclass_fields__
-            or name in FIXED
-            or name in varied
-        ):
+        is_option = name.replace("-", "_") in Options.__dataclass_fields__
+        if not is_option or name in FIXED or name in varied:
             known = [field.replace("_", "-") for field in Options.__dataclass_fields__]
             hint = did_you_mean(name, known) if name not in known else ""
             raise UsageError(
@@ -152,9 +145,8 @@ def runs(arguments: Sequence[str], sweeps: Sequence[str]) -> list[tuple[list[str
                 f"--sweep names a folder by its values: {subfolder[:60]!r}... has more than "
                 f"{NAME_BYTES} bytes; vary less"
             )
-        flags = [f"--{name}={value}" for name, value in pairs] + [
-            f"--run-dir={Path(str(base.run_dir)) / subfolder}"
-        ]
+        flags = [f"--{name}={value}" for name, value in pairs]
+        flags.append(f"--run-dir={Path(str(base.run_dir)) / subfolder}")
         if base.checkpoint_dir:
             flags.append(f"--checkpoint-dir={base.checkpoint_dir.rstrip('/')}/{subfolder}")
         tasks.append((flags, read_options([*arguments, *flags])))
@@ -164,31 +156,15 @@ def runs(arguments: Sequence[str], sweeps: Sequence[str]) -> list[tuple[list[str
 def _folder(parent: Path, pairs: Sequence[tuple[str, str]]) -> str:
     """Return the name of a run's folder: its options with their values.
 
-    If an earlier hpcai created the folder under the options' former names, return that name, so
-    that the sweep resumes there.
+    If a folder exists under old names of the options, return that, so that the sweep resumes there.
     """
-    names = [
-        [
-            name,
-            *(
-                old.replace("_", "-")
-                for old, new in RENAMED.items()
-                if new.replace("_", "-") == name
-            ),
-        ]
-        for name, _ in pairs
-    ]
-    candidates = [
-        ",".join(
-            f"{name}={value}" for name, (_, value) in zip(spelling, pairs, strict=True)
-        ).replace("/", "_")
-        for spelling in itertools.product(*names)
-    ]
-    return next(
-        (
-            folder
-            for folder in candidates
-            if len(os.fsencode(folder)) <= NAME_BYTES and (parent / folder).is_dir()
-        ),
-        candidates[0],
-    )
+    spellings = []  # of each NAME=VALUE, the present one first
+    for name, value in pairs:
+        old_names = [old for old, new in RENAMED.items() if new.replace("_", "-") == name]
+        names = [name, *(old.replace("_", "-") for old in old_names)]
+        spellings.append([f"{spelling}={value}" for spelling in names])
+    candidates = [",".join(parts).replace("/", "_") for parts in itertools.product(*spellings)]
+    for folder in candidates:
+        if len(os.fsencode(folder)) <= NAME_BYTES and (parent / folder).is_dir():
+            return folder
+    return candidates[0]

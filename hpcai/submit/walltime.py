@@ -21,12 +21,13 @@ MEASURED_STEPS = 50
 """The step time is the median over this many of a run's last steps."""
 
 LONGEST_S = 366 * 86_400
-"""The longest allocation in seconds; Slurm's own numbers overflow beyond some thousands of years.
-"""
+"""The longest allocation, in seconds. Slurm's own numbers overflow at thousands of years."""
 
-TAIL_BYTES, SUMMARY_BYTES = 1 << 16, 1 << 26
-"""How many bytes at most are read from the end of a run's metrics.jsonl, and of its summary.json.
-"""
+TAIL_BYTES = 1 << 16
+"""The most that is read from the end of a run's metrics.jsonl."""
+
+SUMMARY_BYTES = 1 << 26
+"""The most that is read of a run's summary.json."""
 
 _OF_MODELS = [name for names in IDENTITY_OF.values() for name in names]
 MUST_MATCH = [
@@ -42,9 +43,7 @@ UNREADABLE = (OSError, ValueError, KeyError, TypeError, IndexError, OverflowErro
 
 
 class StepTime(NamedTuple):
-    """A step time in seconds, the folder of the run in which it was measured, and the last step of
-    that run.
-    """
+    """A step time in seconds, the folder of the run that measured it, and that run's last step."""
 
     step_s: float
     folder: Path
@@ -90,10 +89,9 @@ def slurm_time(amount_s: float) -> str:
 
 
 def measured(options: Options, ranks: int) -> StepTime | None:
-    """Return the step time of the run in `options.run_dir`, else of a similar finished run in a
-    sibling folder.
+    """Return the step time of this run's earlier starts, else of a similar run beside it.
 
-    The similar run must have had the same number of ranks.
+    A similar run has finished, with the same number of ranks and the same MUST_MATCH options.
     """
     folder = Path(options.run_dir or "runs")
     own = _read(folder, None, ranks)
@@ -121,16 +119,11 @@ def _read(folder: Path, like: Options | None, ranks: int) -> StepTime | None:
         records = [
             json.loads(line) for line in lines if line.startswith("{") and line.endswith("}")
         ]
-        timing = StepTime(
-            statistics.median(float(record["step_ms"]) for record in records) / 1e3,
-            folder,
-            records[-1]["step"],
-        )
-        return (
-            timing
-            if 0 <= timing.step_s < LONGEST_S and type(timing.steps) is int and timing.steps >= 0
-            else None
-        )
+        step_s = statistics.median(float(record["step_ms"]) for record in records) / 1e3
+        last_step = records[-1]["step"]
+        if 0 <= step_s < LONGEST_S and type(last_step) is int and last_step >= 0:
+            return StepTime(step_s, folder, last_step)
+        return None
     except UNREADABLE:
         return None
 
@@ -158,27 +151,30 @@ def _tail(path: Path, nbytes: int) -> bytes:
 def _matches(summary: dict, like: Options, ranks: int) -> bool:
     recorded = {RENAMED.get(name, name): value for name, value in summary["options"].items()}
     expected = json.loads(json.dumps({name: getattr(like, name) for name in MUST_MATCH}))
-    return summary["ranks"] == ranks and all(
-        recorded.get(name) == value for name, value in expected.items()
-    )
+    if summary["ranks"] != ranks:
+        return False
+    return all(recorded.get(name) == value for name, value in expected.items())
 
 
 def check(
     time: str, lead_s: int, timing: StepTime | None, total_steps: int | None, resumes: bool
 ) -> str:
-    """Describe the expected duration of a run of `total_steps`, in allocations of `time` that end
-    `lead_s` seconds early.
+    """Describe the expected duration of a run.
 
+    Args:
+        time: the walltime of one allocation.
+        lead_s: how long before its end the run is signaled.
+        timing: the step time of an earlier run, if there is one.
+        total_steps: the steps of the whole run, if they are known.
+        resumes: whether `timing` is of this run, so that its steps are done already.
     Raises: UsageError if the walltime is too short for FEW_STEPS steps.
     """
     usable = seconds(time) - lead_s
     step_s = timing.step_s if timing else 0.0
     if usable <= FEW_STEPS * step_s:
-        detail = (
-            f" and {FEW_STEPS} steps of {step_s:.3g} s (measured in {timing.folder})"
-            if timing
-            else ""
-        )
+        detail = ""
+        if timing:
+            detail = f" and {FEW_STEPS} steps of {step_s:.3g} s (measured in {timing.folder})"
         raise UsageError(
             f"--time {time} is too short for the signal {lead_s} s before its end{detail}; ask "
             "for more time"
@@ -190,13 +186,10 @@ def check(
         return step_time
     left = max(0, total_steps - (timing.steps if resumes else 0))
     total_s = left * step_s
-    allocations = max(1, ceil(left * step_s / usable))
-    fits = (
-        "fits"
-        if allocations == 1
-        else f"takes about {allocations} allocations of {time}, requeued by itself"
-    )
-    return (
-        f"{counted(left, 'step')} of {step_time} take{'s' * (left == 1)} {slurm_time(total_s)} and "
-        f"start-up: it {fits}"
-    )
+    allocations = max(1, ceil(total_s / usable))
+    fits = "fits"
+    if allocations > 1:
+        fits = f"takes about {allocations} allocations of {time}, requeued by itself"
+    verb = "takes" if left == 1 else "take"
+    duration = slurm_time(total_s)
+    return f"{counted(left, 'step')} of {step_time} {verb} {duration} and start-up: it {fits}"
