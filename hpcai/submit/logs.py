@@ -50,7 +50,7 @@ def _print_new(log: Path, start: int, prefix: str) -> int:
 
 
 def _read(log: Path, start: int) -> bytes:
-    """Return up to READ_BYTES of the log from byte `start`; nothing of a pipe, which may not end."""
+    """Return up to READ_BYTES of the log from `start`; nothing of a pipe, which may block."""
     try:
         handle = os.open(log, os.O_RDONLY | os.O_NONBLOCK)
     except OSError:
