@@ -120,7 +120,7 @@ def _read_assigned_runs(
     wanted = boxes.merged(slices)
     sums_copies = has_copies(source, array)
     filled = []
-    for shard, runs in dealt(source, array, layout, readers):
+    for shard, runs in assigned_runs(source, array, layout, readers):
         needed = [run for run in runs if boxes.within(wanted, run.start, run.stop)]
         for run, values in source.values(shard, needed):
             where = slice(run.start, run.stop)
@@ -129,7 +129,7 @@ def _read_assigned_runs(
     return flat, boxes.merged(filled)
 
 
-def dealt(
+def assigned_runs(
     source: CheckpointReader, array: str, layout: int, readers: Readers
 ) -> Iterator[tuple[Shard, list[StoredRun]]]:
     """Yield the runs of an array that this rank reads, by shard.

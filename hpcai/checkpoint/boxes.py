@@ -168,7 +168,7 @@ def merged(runs: Iterable[slice]) -> list[slice]:
     return joined
 
 
-def covered(slices: Iterable[slice], runs: Iterable[slice]) -> bool:
+def is_covered(slices: Iterable[slice], runs: Iterable[slice]) -> bool:
     """Return whether every element of the slices is in one of the runs."""
     joined = merged(runs)
     return all(within(joined, part.start, part.stop) == [part] for part in merged(slices))

@@ -114,7 +114,7 @@ def check_shards(manifest: Manifest) -> None:
         _check_state(manifest.meta["state"]["index"], dtypes, spans.get((0, "state.shared"), []))
 
 
-def files(shards: Sequence[Shard], sizes: dict[str, int]) -> str:
+def file_problem(shards: Sequence[Shard], sizes: dict[str, int]) -> str:
     """Return what is wrong with the shards' files; empty if they match the manifest.
 
     `sizes` maps names to bytes, as from `Store.files`.

@@ -189,7 +189,7 @@ class CheckpointReader:
                     in_run = slice(part.start - run.start, part.stop - run.start)
                     into[part.start - offset : part.stop - offset] = values[in_run]
                     filled.append(part)
-        if not partial and not boxes.covered(slices, filled):
+        if not partial and not boxes.is_covered(slices, filled):
             raise self._broken(f"the shards in {MANIFEST} lack a part of {array}")
 
     def fill(
@@ -303,7 +303,7 @@ class CheckpointReader:
         if run.nonzero is None:
             return np.frombuffer(raw, run.dtype)
         try:
-            return shards.unpacked(raw, run.stop - run.start, np.dtype(run.dtype), run.nonzero)
+            return shards.unpack_sparse(raw, run.stop - run.start, np.dtype(run.dtype), run.nonzero)
         except ValueError:
             raise self._broken(
                 f"{file} has another number of elements than its bitmask, in {where}"
@@ -365,12 +365,12 @@ def open_checkpoint(place: Readable, name: str) -> CheckpointReader:
         raise BrokenCheckpoint(
             f"checkpoint {path} is corrupt: {MANIFEST}{separator}{error}"
         ) from None
-    if problem := consistency.files(manifest.shards, sizes):
+    if problem := consistency.file_problem(manifest.shards, sizes):
         raise BrokenCheckpoint(f"checkpoint {path} is corrupt: {problem}")
     return CheckpointReader(place, name, manifest)
 
 
-def complete(place: Store, name: str) -> bool:
+def is_complete(place: Store, name: str) -> bool:
     """Return whether there is a checkpoint of this format whose shards have the right length.
 
     Their bytes are not checked.

@@ -68,7 +68,7 @@ def plan(extents: Sequence[Extent]) -> tuple[ShardPlan, list[int]]:
             joined[-1] = joined[-1]._replace(stop=extent.stop)
         else:
             joined.append(extent)
-    run_bytes = min(max(RUN_BYTES, nbytes // MAX_CUT_RUNS), shards.LONGEST_BYTES)
+    run_bytes = min(max(RUN_BYTES, nbytes // MAX_CUT_RUNS), shards.MAX_RUN_BYTES)
     runs = [run for extent in joined for run in _split_into_runs(extent, run_bytes)]
     header_bytes = len(shards.header(runs))
     if header_bytes > shards.MAX_HEADER_BYTES:
@@ -77,7 +77,7 @@ def plan(extents: Sequence[Extent]) -> tuple[ShardPlan, list[int]]:
             f"{counted(len(runs), 'run')}; expected at most {shards.MAX_HEADER_BYTES:,}: place "
             "consecutive ranks on each node, or give a larger --bucket-bytes"
         )
-    shard_plan = ShardPlan(shards.placed(runs, header_bytes), header_bytes + nbytes)
+    shard_plan = ShardPlan(shards.with_offsets(runs, header_bytes), header_bytes + nbytes)
     return shard_plan, [header_bytes + offset for offset in offsets]
 
 
@@ -139,11 +139,13 @@ class ShardImage(NamedTuple):
         contents = []
         for run in self.plan.runs:
             dense = self.memory[run.at : run.at + run.nbytes]
-            content, nonzero = shards.packed(dense.view(run.dtype)) or (dense, None)
+            content, nonzero = shards.pack_sparse(dense.view(run.dtype)) or (dense, None)
             runs.append(run._replace(nonzero=nonzero))
             contents.append(content)
         header_bytes = len(shards.header(runs))
         nbytes = header_bytes + sum(content.nbytes for content in contents)
         memory = local.buffer(nbytes)
         np.concatenate(contents, out=memory[header_bytes:nbytes])
-        return ShardImage(self.file, ShardPlan(shards.placed(runs, header_bytes), nbytes), memory)
+        return ShardImage(
+            self.file, ShardPlan(shards.with_offsets(runs, header_bytes), nbytes), memory
+        )

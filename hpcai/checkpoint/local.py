@@ -21,10 +21,10 @@ from hpcai.checkpoint.naming import MANIFEST, OWN_FILES, in_order, next_previous
 from hpcai.core.integers import round_up
 from hpcai.core.xp import Array
 
-ALIGNED = 4096
+PAGE_BYTES = 4096
 """Direct writes (O_DIRECT) need lengths and addresses that are multiples of this."""
 
-HUGE = 1 << 21
+HUGE_PAGE_BYTES = 1 << 21
 """The bytes of a huge page."""
 
 
@@ -260,7 +260,7 @@ def buffer(nbytes: int) -> Array:
 
     It uses huge pages where available, since the kernel looks up each page that goes to disk.
     """
-    size = max(HUGE, round_up(nbytes, HUGE))
+    size = max(HUGE_PAGE_BYTES, round_up(nbytes, HUGE_PAGE_BYTES))
     mapped = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     with contextlib.suppress(OSError, AttributeError):
         mapped.madvise(mmap.MADV_HUGEPAGE)
@@ -273,7 +273,7 @@ def _write_synced(path: Path, content: memoryview) -> None:
     Whole pages bypass the page cache if the file system allows it; that takes a fifth of the
     processor time, which training steps need.
     """
-    aligned_bytes = len(content) // ALIGNED * ALIGNED
+    aligned_bytes = len(content) // PAGE_BYTES * PAGE_BYTES
     handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK, 0o666)
     try:
         if os.fstat(handle).st_size > len(content):
@@ -292,7 +292,7 @@ def _write_direct(handle: int, content: memoryview) -> int:
     written = 0
     try:
         fcntl.fcntl(handle, fcntl.F_SETFL, direct)
-        while written < len(content) and written % ALIGNED == 0:
+        while written < len(content) and written % PAGE_BYTES == 0:
             written += os.write(handle, content[written:])
     except OSError as error:
         if error.errno != errno.EINVAL:

@@ -12,13 +12,13 @@ from typing import Any
 from hpcai.checkpoint import boxes, consistency, naming, shards
 from hpcai.checkpoint.contents import Kind, Shard, spans_of
 from hpcai.checkpoint.schema import SchemaError, describe_json
-from hpcai.checkpoint.shards import LONGEST_BYTES, StoredRun, itemsize
+from hpcai.checkpoint.shards import MAX_RUN_BYTES, StoredRun, itemsize
 from hpcai.core.text import counted
 
-LARGEST_PADDING_BYTES = 4096 + 64
+MAX_PADDING_BYTES = 4096 + 64
 """The most bytes that a shard's header has besides its entries."""
 
-LARGEST_ENTRY_BYTES = 200
+MAX_ENTRY_BYTES = 200
 """The most bytes of one entry in a shard's header, without the array's name."""
 
 Runs = dict[tuple[int, str], list[tuple[int, StoredRun]]]
@@ -93,10 +93,10 @@ def _check_shard(field: str, shard: dict[str, Any], meta: dict[str, Any], into: 
         )
     runs = [StoredRun(*run) for run in shard["runs"]]
     end = shard["header"][0]
-    limit = LARGEST_PADDING_BYTES
+    limit = MAX_PADDING_BYTES
     for run in runs:
         entries = 1 if run.nonzero is None else 2  # a bitmask has its own entry
-        limit += entries * (LARGEST_ENTRY_BYTES + len(run.array))
+        limit += entries * (MAX_ENTRY_BYTES + len(run.array))
     if end > limit:
         raise SchemaError(
             f"is {counted(end, 'byte')}; expected {limit} at most for its runs",
@@ -105,9 +105,9 @@ def _check_shard(field: str, shard: dict[str, Any], meta: dict[str, Any], into: 
     for i, run in enumerate(runs):
         run_field = f"{field}.runs[{i}]"
         nbytes = (run.stop - run.start) * itemsize(run.dtype)
-        if not 0 < nbytes <= LONGEST_BYTES:
+        if not 0 < nbytes <= MAX_RUN_BYTES:
             raise SchemaError(
-                f"has elements {run.start} to {run.stop}; expected 1 to {LONGEST_BYTES:,} bytes",
+                f"has elements {run.start} to {run.stop}; expected 1 to {MAX_RUN_BYTES:,} bytes",
                 run_field,
             )
         if run.at != end:

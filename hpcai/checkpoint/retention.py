@@ -61,14 +61,14 @@ class Retention:
         try:
             _require_no_failure(failed)
             require_visible(self.store, name, manifest.shards)
-            best = attempt(lambda: self._best_after(name, meta)) or ""
+            best = try_or_warn(lambda: self._best_after(name, meta)) or ""
             if best not in ("", name) and "privacy" in meta:
                 self._update_guarantee(best, meta)
             if meta.get("keeps_best"):
                 best_step = naming.step_of(best) if best else None
                 manifest = manifest._replace(meta=meta | {"best_kept": best_step})
             raw = manifests.encode(manifest)
-            superseded = attempt(lambda: self._superseded({name, best})) or []
+            superseded = try_or_warn(lambda: self._superseded({name, best})) or []
             # A crash may keep these removals and lose the commit. So they must leave the previous
             # best and at least one other checkpoint.
             remove_with_commit = []
@@ -76,7 +76,7 @@ class Retention:
                 remove_with_commit = [old for old in superseded if old != self._best]
             removed = self.store.commit(name, raw, remove_with_commit)
         except BaseException as error:
-            attempt(lambda: self.store.discard(name))
+            try_or_warn(lambda: self.store.discard(name))
             path = self.store.path(name)
             reason = " ".join(str(error).split())
             message = f"checkpoint {path} could not be written: {reason}"
@@ -88,11 +88,11 @@ class Retention:
         self._complete.difference_update(superseded)
         for old in superseded:
             if old not in removed:
-                attempt(functools.partial(self.store.remove, old))
+                try_or_warn(functools.partial(self.store.remove, old))
 
     def has(self, name: str) -> bool:
         """Return whether that checkpoint has a readable manifest and shards of the right length."""
-        if name not in self._complete and format.complete(self.store, name):
+        if name not in self._complete and format.is_complete(self.store, name):
             self._complete.add(name)
         return name in self._complete
 
@@ -174,7 +174,7 @@ def require_visible(store: Store, name: str, shards: Sequence[Shard]) -> None:
             )
 
 
-def attempt(work: Callable[[], T]) -> T | None:
+def try_or_warn(work: Callable[[], T]) -> T | None:
     """Return work(), or None with a warning after an OSError. The next checkpoint tries again."""
     try:
         return work()

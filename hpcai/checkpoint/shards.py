@@ -19,11 +19,11 @@ from typing import Any, NamedTuple
 import numpy as np
 import xxhash
 
-from hpcai.checkpoint.local import ALIGNED
+from hpcai.checkpoint.local import PAGE_BYTES
 from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array
 
-LONGEST_BYTES = 1 << 26
+MAX_RUN_BYTES = 1 << 26
 """No run is longer, since a reader must read a whole run to check a part of it."""
 
 MAX_HEADER_BYTES = 1 << 26
@@ -130,7 +130,7 @@ def header(runs: Sequence[StoredRun]) -> bytes:
     # Pad with spaces: to a multiple of 8 bytes, then in steps of 8 toward a whole last page.
     text += b" " * (-len(text) % 8)
     file_bytes = _LENGTH_BYTES + len(text) + sum(run.nbytes for run in runs)
-    page_padding = -file_bytes % ALIGNED
+    page_padding = -file_bytes % PAGE_BYTES
     text += b" " * (page_padding // 8 * 8)
     return len(text).to_bytes(_LENGTH_BYTES, "little") + text
 
@@ -159,15 +159,15 @@ def read_header(raw: bytes) -> list[StoredRun]:
             layout=int(layout),
         )
         size = run.stop - run.start
-        if not 0 < size * itemsize(dtype) <= LONGEST_BYTES or (run.nonzero or 0) > size:
+        if not 0 < size * itemsize(dtype) <= MAX_RUN_BYTES or (run.nonzero or 0) > size:
             raise ValueError("a run of an impossible length")
         runs.append(run)
     if header(runs) != raw:
         raise ValueError("not the header of its runs")
-    return placed(runs, len(raw))
+    return with_offsets(runs, len(raw))
 
 
-def placed(runs: Iterable[StoredRun], at: int) -> list[StoredRun]:
+def with_offsets(runs: Iterable[StoredRun], at: int) -> list[StoredRun]:
     """Return the runs with their offsets if they lie one after the other from byte `at`."""
     in_file = []
     for run in runs:
@@ -182,7 +182,7 @@ def tensors(runs: Iterable[StoredRun]) -> dict[str, Any]:
     A tensor is called ARRAY/START[@LAYOUT].
     """
     entries = {}
-    for run in placed(runs, 0):
+    for run in with_offsets(runs, 0):
         name = f"{run.array}/{run.start}"
         if run.layout:
             name += f"@{run.layout}"
@@ -218,7 +218,7 @@ def nbytes(size: int, itemsize: int, count: int) -> int:
     return itemsize * (count + mask_elements)
 
 
-def packed(values: Array) -> tuple[Array, int] | None:
+def pack_sparse(values: Array) -> tuple[Array, int] | None:
     """Pack a numpy array as its nonzero elements and a bitmask.
 
     -0.0 counts as nonzero, so that all bits are restored.
@@ -238,7 +238,7 @@ def packed(values: Array) -> tuple[Array, int] | None:
     return content, count
 
 
-def unpacked(raw: bytes | memoryview, size: int, dtype: np.dtype, count: int) -> Array:
+def unpack_sparse(raw: bytes | memoryview, size: int, dtype: np.dtype, count: int) -> Array:
     """Return the elements of a run.
 
     Raises: ValueError if its bits are not those of `count` elements.

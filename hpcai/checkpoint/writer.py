@@ -252,8 +252,8 @@ def _node_memory(node: Communicator, nbytes: int) -> Array | None:
         return _private_memory(nbytes)
     if not node.shares_memory:
         return None
-    pages = ceil_div(nbytes, node.size * local.ALIGNED)
-    return node.transport.shared(pages * local.ALIGNED)
+    pages = ceil_div(nbytes, node.size * local.PAGE_BYTES)
+    return node.transport.shared(pages * local.PAGE_BYTES)
 
 
 def _private_memory(nbytes: int) -> Array:

@@ -9,7 +9,7 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.compress import row_coder
-from hpcai.compress.codec import Codec, Payload, State, opened, payload_library
+from hpcai.compress.codec import Codec, Payload, State, check_payload, payload_library
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import random
 from hpcai.ops.signature import takes
@@ -29,7 +29,7 @@ def blockwise(form: str, stochastic: bool, seed: int) -> Codec:
 
     def payload_views(payload: Payload, x: Array) -> tuple[Array, Array]:
         """Return views of scales and levels in the payload of an array like x."""
-        (buffer,) = opened(form, payload, (np.uint8, (payload_size(x.size),)), into=x)
+        (buffer,) = check_payload(form, payload, (np.uint8, (payload_size(x.size),)), into=x)
         scale_bytes = 4 * ops.block_count(x.size)
         return buffer[:scale_bytes].view(np.float32), buffer[scale_bytes:]
 
@@ -59,5 +59,5 @@ def blockwise(form: str, stochastic: bool, seed: int) -> Codec:
         form, encode, decode, init=lambda x: 0, keep=keep, add=add, put=put, cut=ops.BLOCK
     )
     if not stochastic:
-        row_coder.mark_row_coder(codec, row_coder.of_format(form, payload_size))
+        row_coder.mark_row_coder(codec, row_coder.for_format(form, payload_size))
     return codec

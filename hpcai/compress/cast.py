@@ -6,7 +6,7 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.compress import row_coder
-from hpcai.compress.codec import Codec, Payload, State, opened, payload_library
+from hpcai.compress.codec import Codec, Payload, State, check_payload, payload_library
 from hpcai.core.xp import DTYPES, Array, namespace
 from hpcai.ops.signature import takes
 
@@ -32,7 +32,7 @@ def _cast(short_name: str) -> Codec:
     name = "fp16" if short_name == "f16" else short_name
 
     def values(payload: Payload, into: Array) -> Array:
-        return opened(name, payload, (dtype, into.shape), into=into)[0]
+        return check_payload(name, payload, (dtype, into.shape), into=into)[0]
 
     @takes(x="f32 n")
     def encode(x: Array, state: State) -> tuple[Payload, State]:
@@ -57,5 +57,5 @@ def _cast(short_name: str) -> Codec:
         return ops.widen_scaled_into.trusted(acc, values(payload, acc), weight, True)
 
     codec = Codec(name, encode, decode, summable=True, keep=keep, add=add, put=put, cut=1)
-    row_coder.mark_row_coder(codec, row_coder.of_format(short_name, lambda n: n * dtype.itemsize))
+    row_coder.mark_row_coder(codec, row_coder.for_format(short_name, lambda n: n * dtype.itemsize))
     return codec

@@ -89,7 +89,7 @@ def add_decoded(codec: Codec, acc: Array, payload: Payload, weight: float) -> Ar
     return acc
 
 
-def opened(
+def check_payload(
     name: str, payload: Payload, *form: tuple[Any, tuple[int, ...]], into: Array | None = None
 ) -> Payload:
     """Validate a received payload and return it.

@@ -13,7 +13,7 @@ from functools import partial
 
 import numpy as np
 
-from hpcai.compress.codec import Codec, Payload, State, opened, payload_library
+from hpcai.compress.codec import Codec, Payload, State, check_payload, payload_library
 from hpcai.compress.row_coder import RowCoder, mark_row_coder
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import groups
@@ -68,7 +68,7 @@ def dynamiq(bits: int = DEFAULT_BITS) -> Codec:
 
     def payload_views(payload: Payload, x: Array) -> tuple[Array, Array, Array, Array]:
         """Return views of the bit planes, absmax, group scales and widths for an array like x."""
-        (buffer,) = opened(name, payload, (np.uint8, (payload_size(x.size),)), into=x)
+        (buffer,) = check_payload(name, payload, (np.uint8, (payload_size(x.size),)), into=x)
         blocks = block_count(x.size)
         absmax_start = plane_count(blocks) * groups.PLANE_BYTES
         scales_start = absmax_start + 4 * blocks

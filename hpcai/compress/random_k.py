@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from hpcai import ops
-from hpcai.compress.codec import Codec, Payload, State, opened, payload_library
+from hpcai.compress.codec import Codec, Payload, State, check_payload, payload_library
 from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, namespace, to_library
 from hpcai.ops import random, signature
@@ -61,7 +61,7 @@ def random_k(ratio: float, seed: int = 0) -> Codec:
     def add(acc: Array, payload: Payload, weight: float) -> Array:
         blocks = ceil_div(acc.size, BLOCK)
         k = kept_count(blocks)
-        values, indices = opened(
+        values, indices = check_payload(
             name, payload, (np.float32, (k, BLOCK)), (np.uint32, (k,)), into=acc
         )
         signature.require_indices(name, "block", indices, blocks)

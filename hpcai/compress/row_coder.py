@@ -35,7 +35,7 @@ class RowCoder(NamedTuple):
     decode: Callable[[Array, Array], None] | None = None
 
 
-def of_format(form: str, payload_bytes: Callable[[int], int]) -> RowCoder:
+def for_format(form: str, payload_bytes: Callable[[int], int]) -> RowCoder:
     """Return the row coder of a block format, of "bf16" or of "f16"."""
     return RowCoder(
         payload_bytes,

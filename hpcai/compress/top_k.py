@@ -11,17 +11,17 @@ import math
 import numpy as np
 
 from hpcai import ops
-from hpcai.compress.codec import Codec, Payload, State, opened, payload_library
+from hpcai.compress.codec import Codec, Payload, State, check_payload, payload_library
 from hpcai.compress.row_coder import RowCoder, mark_row_coder
 from hpcai.core.xp import Array
 from hpcai.ops import signature
 from hpcai.ops.gpu import payload_launches
 from hpcai.ops.signature import takes
 
-SAMPLE = 1 << 14
+SAMPLE_SIZE = 1 << 14
 """The number of elements in the sample that estimates the threshold."""
 
-LINE = 16
+CACHE_LINE_ELEMENTS = 16
 """The number of consecutive elements sampled together: one cache line, so one memory access."""
 
 
@@ -53,7 +53,7 @@ def top_k(ratio: float) -> Codec:
     @takes(acc="f32 n", writes="acc")
     def add(acc: Array, payload: Payload, weight: float) -> Array:
         k = kept_count(acc.size)
-        index, value = opened(name, payload, (np.uint32, (k,)), (np.float32, (k,)), into=acc)
+        index, value = check_payload(name, payload, (np.uint32, (k,)), (np.float32, (k,)), into=acc)
         signature.require_indices(name, "index", index, acc.size)
         return ops.scatter_add_into.trusted(acc, index, value, weight)
 
@@ -133,6 +133,8 @@ def _candidates(x: Array, k: int, memory: Array | None) -> tuple[Array, Array]:
 
 
 def _subsample(x: Array) -> Array:
-    """Return about SAMPLE elements, spread over x."""
-    lines = x[: x.size // LINE * LINE].reshape(-1, LINE)
-    return lines[:: max(1, len(lines) * LINE // SAMPLE)].reshape(-1)
+    """Return about SAMPLE_SIZE elements, spread over x."""
+    lines = x[: x.size // CACHE_LINE_ELEMENTS * CACHE_LINE_ELEMENTS].reshape(
+        -1, CACHE_LINE_ELEMENTS
+    )
+    return lines[:: max(1, len(lines) * CACHE_LINE_ELEMENTS // SAMPLE_SIZE)].reshape(-1)

@@ -64,10 +64,10 @@ def with_leaves(nest: Any, replacements: Mapping[KeyPath, Any], path: KeyPath = 
     return replacements.get(path, nest)
 
 
-def spelled(name: str, path: KeyPath) -> str:
+def format_path(name: str, path: KeyPath) -> str:
     """Return the Python expression for the leaf at this path, for messages.
 
-    >>> spelled("params", ("w", 0))
+    >>> format_path("params", ("w", 0))
     "params['w'][0]"
     """
     return name + "".join(f"[{key!r}]" for key in path)

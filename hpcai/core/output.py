@@ -20,7 +20,7 @@ WRITE_TIMEOUT_S = 5.0
 After a timeout, writes are dropped without waiting, until the file is writable again.
 """
 
-PIECE = 1024
+MAX_WRITE_CHARS = 1024
 """Characters in one write: a writable pipe accepts this many without blocking."""
 
 
@@ -39,10 +39,10 @@ class _Unfailing:
 
     def write(self, text: str) -> int:
         """Write as much of the text as the file accepts."""
-        for start in range(0, len(text), PIECE):
+        for start in range(0, len(text), MAX_WRITE_CHARS):
             if self._is_writable():
                 with contextlib.suppress(OSError):
-                    self._write_piece(text[start : start + PIECE])
+                    self._write_piece(text[start : start + MAX_WRITE_CHARS])
         return len(text)
 
     def _write_piece(self, piece: str) -> None:

@@ -30,7 +30,7 @@ from hpcai.reduce.reducer import Reducer
 
 KINDS = ("gradient", "allreduce", "allgather", "alltoall")
 NODE_KINDS = ("allreduce", "reduce_scatter", "allgather", "broadcast")
-LONGEST_S = 0.1
+MAX_MEASUREMENT_S = 0.1
 REPEATS = 5
 PART_BYTES = 1 << 18
 """Bytes of each array in the stream of all-gathers that is measured."""
@@ -281,7 +281,7 @@ def _measure_curve(
     allocate: Callable[..., Array],
     largest: int,
 ) -> TimeCurve:
-    """Time `call` on arrays that grow fourfold, up to `largest` bytes or LONGEST_S seconds."""
+    """Time `call` on arrays that grow fourfold, up to `largest` bytes or MAX_MEASUREMENT_S."""
     sizes: list[int] = []
     seconds: list[float] = []
     width = 16
@@ -292,7 +292,7 @@ def _measure_curve(
         _fill(x)
         sizes.append(x.nbytes)
         seconds.append(measure_seconds(comm, partial(call, x)))
-        if x.nbytes >= max_bytes or seconds[-1] > LONGEST_S:
+        if x.nbytes >= max_bytes or seconds[-1] > MAX_MEASUREMENT_S:
             return TimeCurve(tuple(sizes), tuple(seconds))
         width = min(4 * width, max(width + 1, max_width))
 
@@ -313,7 +313,7 @@ def _measure_stream(comm: Communicator, levels: Levels | None = None) -> tuple[f
     copy_s = measure_seconds(comm, lambda: np.copyto(target, source))
     part = np.zeros((group.size, PART_BYTES // group.size), np.uint8)
     allgather_s = measure_seconds(comm, partial(group.allgather, part))
-    count = int(np.clip(LONGEST_S / allgather_s, 8, 64))
+    count = int(np.clip(MAX_MEASUREMENT_S / allgather_s, 8, 64))
     copies = max(1, round(allgather_s / copy_s))
 
     def with_copies(rows: list[Array], copies: int) -> Iterator[Array]:
@@ -372,7 +372,7 @@ def measure_seconds(comm: Communicator, call: Callable[[], object]) -> float:
         call()
         elapsed = np.array([perf_counter() - begin])
         times.append(float(comm.allreduce(elapsed, "max")[0]))
-        if len(times) > 3 and sum(times) > 2 * LONGEST_S:
+        if len(times) > 3 and sum(times) > 2 * MAX_MEASUREMENT_S:
             break
     after_warmup = sorted(times[1:])
     return after_warmup[len(after_warmup) // 4]

@@ -66,7 +66,7 @@ class BucketPart:
         if self.residual is None or chunks is None or not has_two_levels(layout):
             return None
         _, local_rank = layout.locate(rank)
-        return by_node.own_chunk(chunks(layout, self.residual.size), local_rank)
+        return by_node.local_chunk(chunks(layout, self.residual.size), local_rank)
 
 
 class BucketReducer:
@@ -105,7 +105,7 @@ class BucketReducer:
     def reduce(self, x: Array, comm: Collectives) -> None:
         """Replace x, flat f32, by its mean over the ranks of `comm`. Collective."""
         layout = layout_of(comm)
-        with by_node.repeated(layout is self._last_layout):
+        with by_node.repeated_reduction(layout is self._last_layout):
             self._reduce_parts(x, comm)
         if namespace(x) is not np and self.steps >= self.warmup:
             self._last_layout = layout

@@ -57,13 +57,13 @@ def rail_chunks(layout: NodeLayout, n: int, cut: int = BLOCK) -> list[slice]:
     return [*chunks, slice((rails - 1) * width, n)]
 
 
-def own_chunk(chunks: list[slice], local_rank: int) -> slice:
+def local_chunk(chunks: list[slice], local_rank: int) -> slice:
     """Return the chunk of this local rank's rail; an empty slice if the rail is not in use."""
     return chunks[local_rank] if local_rank < len(chunks) else EMPTY
 
 
 @contextmanager
-def repeated(is_repeated: bool) -> Iterator[None]:
+def repeated_reduction(is_repeated: bool) -> Iterator[None]:
     """Tell reducers within this context whether the reduction repeats an earlier one.
 
     It does if all ranks have reduced with these states on this communicator before. Then their
@@ -137,7 +137,7 @@ def reduce_by_node(
     # And the codec sees values of the size of one rank's array, where a sum might overflow fp16.
     scale = levels.nodes / levels.ranks
     node = levels.node
-    chunk = own_chunk(chunks, node.rank)
+    chunk = local_chunk(chunks, node.rank)
     rows = _padded_chunks(x, node.size, chunks)
     result = None
 

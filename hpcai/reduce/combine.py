@@ -32,8 +32,8 @@ from hpcai.reduce.reducer import (
     State,
     chunks_of,
     in_default_float_mode,
-    taking_foreign_arrays,
     with_chunks,
+    with_foreign_arrays,
 )
 
 PART = 1 << 18
@@ -45,7 +45,7 @@ PIECE = 1 << 18
 With shorter pieces int4 was slower than with whole chunks (bench/results/compression.md).
 """
 
-MAX_CODED_IN_TURN = 8
+MAX_RANKS_CODED_SEPARATELY = 8
 """Up to this many ranks or nodes, `by_scatter` calls the codec for each one's chunk."""
 
 SHORT_CHUNK = 1 << 16
@@ -141,7 +141,7 @@ def by_gather(codec: Codec) -> Reducer:
             return _gather(codec, node_sum, residual[chunk], levels.rail, state, feedback, scale)
 
         rail_chunks = chunks(layout_of(comm), x.size)
-        local_chunk = by_node.own_chunk(rail_chunks, levels.node.rank)
+        local_chunk = by_node.local_chunk(rail_chunks, levels.node.rank)
         residuals = [(residual, local_chunk, 1)] if feedback else []
         by_node.prepare(x, comm, residuals)
         along_rails = by_node.reduce_by_node(x, levels, rail_chunks, along_rail)
@@ -198,7 +198,8 @@ def by_scatter(codec: Codec) -> Reducer:
             nbytes = gpu_rows.scatter(coder, x, residual, state.owed, owned, comm, scale)
             return _Exchanged(state, nbytes - 2 * x.nbytes)
         has_short_chunks = (
-            comm.size > MAX_CODED_IN_TURN and blocks.BLOCK <= x.size <= comm.size * SHORT_CHUNK
+            comm.size > MAX_RANKS_CODED_SEPARATELY
+            and blocks.BLOCK <= x.size <= comm.size * SHORT_CHUNK
         )
         with by_node.scaled(x, residual, scale):
             if field_bytes and has_short_chunks and namespace(x) is np:
@@ -248,7 +249,7 @@ def by_scatter(codec: Codec) -> Reducer:
         layout = layout_of(comm)
         rail_chunks = by_node.rail_chunks(layout, x.size)
         residuals = [
-            (residual, by_node.own_chunk(rail_chunks, levels.node.rank), 1),
+            (residual, by_node.local_chunk(rail_chunks, levels.node.rank), 1),
             (state.owed, owner_chunk(layout, x.size, comm.rank), comm.size),
         ]
         by_node.prepare(x, comm, residuals if feedback else [])
@@ -484,7 +485,7 @@ def error_feedback(reducer: Reducer) -> Reducer:
         mean, _, inner = reduce_with_residual(reducer, x, residual, comm, inner)
         return Reduced(mean, residual, ErrorFeedbackState(residual, inner))
 
-    wrapper = taking_foreign_arrays(Reducer(f"{reducer.name}, error feedback", init, reduce))
+    wrapper = with_foreign_arrays(Reducer(f"{reducer.name}, error feedback", init, reduce))
     return with_chunks(wrapper, chunks_of(reducer))
 
 
@@ -571,7 +572,7 @@ def owner_chunk(layout: NodeLayout, n: int, rank: int) -> slice:
     if len(layout.nodes) <= MAX_GATHERING:
         return by_node.EMPTY
     node, local_rank = layout.locate(rank)
-    rail_chunk = by_node.own_chunk(by_node.rail_chunks(layout, n), local_rank)
+    rail_chunk = by_node.local_chunk(by_node.rail_chunks(layout, n), local_rank)
     owned = owned_chunk(rail_chunk.stop - rail_chunk.start, len(layout.nodes), node)
     return slice(rail_chunk.start + owned.start, rail_chunk.start + owned.stop)
 

@@ -58,7 +58,7 @@ class MeanVotes(NamedTuple):
     def require_agreement(self, comm: Communicator, problem: str) -> None:
         """Raise UsageError on all ranks if these averaged votes show a mistake on any rank."""
         if self.refused:
-            refuse(comm, problem)
+            raise_first_problem(comm, problem)
         if self.weighted and self.unweighted:
             raise UsageError(
                 "weight: expected one on all ranks or on none, got one on some; a rank without "
@@ -71,10 +71,10 @@ class MeanVotes(NamedTuple):
             )
 
 
-VOTES = len(MeanVotes._fields)
+VOTE_COUNT = len(MeanVotes._fields)
 
 
-def refuse(comm: Communicator, problem: str) -> None:
+def raise_first_problem(comm: Communicator, problem: str) -> None:
     """Raise the lowest rank's problem on all ranks, if any rank has one. Collective."""
     message = f"rank {comm.rank}: {problem}" if problem else ""
     first_message = votes.first(comm, message)
@@ -113,7 +113,7 @@ class ExactMean:
             size = prod(spec.shape)
             if accumulation_dtype(spec.dtype) == dtype and size <= MAX_PACKED_ELEMENTS:
                 packed[index] = size
-        buffer = self._comm.symmetric_empty(sum(packed.values()) + VOTES, dtype, xp)
+        buffer = self._comm.symmetric_empty(sum(packed.values()) + VOTE_COUNT, dtype, xp)
         buffer[:] = 0
         start = 0
         for index, size in packed.items():
@@ -130,12 +130,12 @@ class ExactMean:
         mean_weight = 0.0
         # f64 comes last, so the long arrays get the most precise weight
         for buffer in self._buffers:
-            values = buffer[:-VOTES]
+            values = buffer[:-VOTE_COUNT]
             if weight is not None:
                 _scale(values, weight)
-            assign(buffer[-VOTES:], np.array(local_votes, buffer.dtype))
+            assign(buffer[-VOTE_COUNT:], np.array(local_votes, buffer.dtype))
             self._comm.allreduce(buffer, "mean")
-            mean_votes = MeanVotes(*buffer[-VOTES:].tolist())
+            mean_votes = MeanVotes(*buffer[-VOTE_COUNT:].tolist())
             mean_votes.require_agreement(self._comm, problem)
             mean_weight = mean_votes.weight
             if weight is not None:

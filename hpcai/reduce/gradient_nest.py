@@ -80,7 +80,7 @@ def named_leaves(grads: Any) -> dict[str, Any]:
                     f"{ROOT}: expected strings or numbers as keys, got {type(key).__name__}; use "
                     "names"
                 )
-        name = nests.spelled(ROOT, path)
+        name = nests.format_path(ROOT, path)
         if _is_pytree(node):
             tree_util = sys.modules["jax"].tree_util
             for keys, leaf in tree_util.tree_leaves_with_path(node):
@@ -102,7 +102,7 @@ def map_leaves(grads: Any, function: Callable[[str, Any], Any]) -> Any:
         )
 
     nodes = {
-        path: map_node(nests.spelled(ROOT, path), node)
+        path: map_node(nests.format_path(ROOT, path), node)
         for path, node in nests.leaves(grads)
         if node is not None
     }

@@ -19,7 +19,7 @@ from hpcai.errors import CheckpointError, UsageError
 from hpcai.reduce import saved as states
 from hpcai.reduce.compression import BUCKET_BYTES, MIN_ELEMENTS, BucketCompression
 from hpcai.reduce.gradient_arrays import GradientArrays, GradientSpec
-from hpcai.reduce.gradient_means import CompressedMean, ExactMean, flat_layout, refuse
+from hpcai.reduce.gradient_means import CompressedMean, ExactMean, flat_layout, raise_first_problem
 from hpcai.reduce.gradient_nest import GradientNest
 from hpcai.reduce.named import by_name
 from hpcai.reduce.saved import SavedReducer
@@ -172,7 +172,7 @@ class GradientReducer:
     def _apply_restored_state(self, mean: CompressedMean) -> None:
         """Load the state from `restore` into the buckets, if one is pending. Collective."""
         if self._restored is not None:
-            states.continue_from(self._restored, mean, self._settings, self.comm)
+            states.load_into(self._restored, mean, self._settings, self.comm)
             self._restored = None
 
     def _start(self, grads: Any) -> _AgreedGradients:
@@ -192,7 +192,7 @@ class GradientReducer:
                 states.require_shapes(self._restored, gradients.specs)
         except UsageError as error:
             problem = str(error)
-        refuse(self.comm, problem)
+        raise_first_problem(self.comm, problem)
         restored_meta = None if self._restored is None else self._restored.meta["settings"]
         self.comm.require_same(
             "make and restore the reducer alike on all ranks",
@@ -247,7 +247,7 @@ class GradientReducer:
                 like = list(like)
             gradients = self._agree_on(like)
         layout = flat_layout(gradients.specs)
-        total = states.owed(self.save(), layout.size, self.comm)
+        total = states.total_residual(self.save(), layout.size, self.comm)
         return gradients.nest.with_leaves(list(arena.views(total, layout).values()))
 
     def state_dict(self) -> dict[str, Any]:
@@ -289,7 +289,7 @@ class GradientReducer:
         if self._gradients is None or not isinstance(self._mean, CompressedMean):
             return states.empty(self.comm.size)
         with self._gradients.device:
-            return states.of_mean(self._mean, self._gradients.specs, self._settings, self.comm)
+            return states.capture(self._mean, self._gradients.specs, self._settings, self.comm)
 
     def read(
         self,

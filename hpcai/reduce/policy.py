@@ -17,7 +17,7 @@ from hpcai.core.xp import Array, namespace
 from hpcai.ops import signature
 from hpcai.ops.signature import takes
 from hpcai.reduce.combine import exact
-from hpcai.reduce.reducer import Reduced, Reducer, State, taking_foreign_arrays
+from hpcai.reduce.reducer import Reduced, Reducer, State, with_foreign_arrays
 
 
 def policy(reducer: Reducer, smallest: int = 0, warmup: int = 0) -> Reducer:
@@ -45,7 +45,7 @@ def policy(reducer: Reducer, smallest: int = 0, warmup: int = 0) -> Reducer:
         reduced = reducer.reduce(x, comm, inner)
         return reduced._replace(state=(count + 1, reduced.state))
 
-    return taking_foreign_arrays(Reducer(reducer.name, init, reduce))
+    return with_foreign_arrays(Reducer(reducer.name, init, reduce))
 
 
 class Parts(NamedTuple):
@@ -91,4 +91,4 @@ def by_parts(parts: Sequence[tuple[slice, Reducer]]) -> Reducer:
                 residual[where] = reduced.residual
         return Reduced(x, residual, Parts(state.starts, tuple(states)))
 
-    return taking_foreign_arrays(Reducer(" and ".join(names), init, reduce))
+    return with_foreign_arrays(Reducer(" and ".join(names), init, reduce))

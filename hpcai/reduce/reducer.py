@@ -73,7 +73,7 @@ def chunks_of(reducer: Reducer) -> Chunks | None:
     return getattr(reducer.reduce, "chunks", None)
 
 
-def taking_foreign_arrays(reducer: Reducer) -> Reducer:
+def with_foreign_arrays(reducer: Reducer) -> Reducer:
     """Return a reducer whose `init` and `reduce` also accept arrays of other libraries.
 
     The mean is written into such an array (see ops/foreign.py). Residual and state are arrays of
@@ -118,4 +118,4 @@ def in_default_float_mode(reducer: Reducer) -> Reducer:
         return wraps(function)(partial(native.in_default_float_mode, function))
 
     keep = wrapped(reducer.keep) if reducer.keep else None
-    return taking_foreign_arrays(reducer._replace(reduce=wrapped(reducer.reduce), keep=keep))
+    return with_foreign_arrays(reducer._replace(reduce=wrapped(reducer.reduce), keep=keep))

@@ -58,7 +58,7 @@ def empty(ranks: int) -> SavedReducer:
     return SavedReducer({"format": FORMAT, "ranks": ranks, "shapes": None}, {}, _pack_spans([]))
 
 
-def of_mean(
+def capture(
     mean: CompressedMean,
     specs: Sequence[GradientSpec],
     settings: dict[str, Any],
@@ -119,7 +119,7 @@ def require_shapes(saved: SavedReducer, specs: Sequence[GradientSpec]) -> None:
             )
 
 
-def continue_from(
+def load_into(
     saved: SavedReducer, mean: CompressedMean, settings: dict[str, Any], comm: Communicator
 ) -> None:
     """Load the state into new buckets, whose slots hold this step's gradient. Collective.
@@ -140,11 +140,11 @@ def continue_from(
         for live, stored in zip(live_spans, _unpack_spans(saved.own), strict=True):
             assign(live.values, stored.values)
     else:
-        total_residual = owed(saved, mean.flat.size, comm)
-        mean.flat += to_library(total_residual, namespace(mean.flat))
+        residual = total_residual(saved, mean.flat.size, comm)
+        mean.flat += to_library(residual, namespace(mean.flat))
 
 
-def owed(saved: SavedReducer, size: int, comm: Communicator) -> Array:
+def total_residual(saved: SavedReducer, size: int, comm: Communicator) -> Array:
     """Return what the mean gradient is owed, flat f32, on all ranks. Collective."""
     total = np.zeros(size, np.float32)
     _accumulate(total, _unpack_spans(saved.own))

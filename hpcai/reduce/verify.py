@@ -31,7 +31,7 @@ from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, accumulation_dtype, copy_into, namespace, to_host
 from hpcai.errors import RankMismatch, SilentCorruption
 
-FURTHER_SHIFTS = (2, 0, 1)
+TIEBREAK_SHIFTS = (2, 0, 1)
 """The extra replays after two results differ: on a third rank, then again on the first two."""
 
 SEGMENT_BYTES = 1 << 20
@@ -184,7 +184,7 @@ def cross_check(
         return None
 
     # Compute every part three more times, to find out who is wrong.
-    rounds += [(shift, digest_at(shift)) for shift in FURTHER_SHIFTS]
+    rounds += [(shift, digest_at(shift)) for shift in TIEBREAK_SHIFTS]
     wrong = set[int]()
     suspects = set[int]()
     is_random = False

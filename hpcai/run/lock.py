@@ -45,8 +45,8 @@ ANNOUNCE_AFTER_S = 1.0
 PAUSE_S = 0.1
 MAX_BYTES = 4096
 
-TAKEN = (errno.EACCES, errno.EAGAIN)
-NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)
+LOCK_HELD_ERRORS = (errno.EACCES, errno.EAGAIN)
+LOCKS_UNSUPPORTED_ERRORS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)
 
 Key = tuple[int, int]
 """A file's device and inode."""
@@ -163,12 +163,12 @@ class Locks:
         try:
             fcntl.lockf(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
-            if error.errno in TAKEN:
+            if error.errno in LOCK_HELD_ERRORS:
                 holder = describe_holder(os.pread(handle, MAX_BYTES, 0))
                 os.close(handle)
                 advice = "wait for it, end it, or give another --run-dir or --checkpoint-dir"
                 return f"{folder} is in use by another run ({holder}); {advice}"
-            if error.errno not in NO_LOCKS:
+            if error.errno not in LOCKS_UNSUPPORTED_ERRORS:
                 os.close(handle)
                 raise
             log.warn(

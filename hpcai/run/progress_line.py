@@ -22,10 +22,10 @@ LINE_S = 10.0
 
 LAUNCHER_NAMES = ("mpirun", "mpiexec", "prterun", "orterun", "srun")
 
-SHORTEST_BAR = 8
-LONGEST_BAR = 40
+MIN_BAR_WIDTH = 8
+MAX_BAR_WIDTH = 40
 GAP = "  "
-USUAL_COLUMNS = 80
+DEFAULT_COLUMNS = 80
 
 MAX_VALUES = 4
 """How many of a run's logged values the line shows: those that were logged first."""
@@ -131,8 +131,8 @@ def fit_line(parts: Sequence[str], done: float | None, width: int) -> str:
     while len(shown) > 1 and len(GAP.join(shown)) > available:
         shown.pop()
     text = GAP.join(shown)[: max(0, available)]
-    bar_width = min(LONGEST_BAR, available - len(text) - len(GAP) - 2)
-    if done is None or bar_width < SHORTEST_BAR:
+    bar_width = min(MAX_BAR_WIDTH, available - len(text) - len(GAP) - 2)
+    if done is None or bar_width < MIN_BAR_WIDTH:
         return text
     filled = int(bar_width * done)
     return f"[{'#' * filled}{'.' * (bar_width - filled)}]{GAP}{text}"
@@ -162,14 +162,14 @@ def columns(terminal: int | str) -> int:
     """Return the terminal's width in columns."""
     try:
         if isinstance(terminal, int):
-            return os.get_terminal_size(terminal).columns or USUAL_COLUMNS
+            return os.get_terminal_size(terminal).columns or DEFAULT_COLUMNS
         handle = os.open(terminal, os.O_RDONLY | os.O_NOCTTY | os.O_NONBLOCK)
         try:
-            return os.get_terminal_size(handle).columns or USUAL_COLUMNS
+            return os.get_terminal_size(handle).columns or DEFAULT_COLUMNS
         finally:
             os.close(handle)
     except OSError:
-        return USUAL_COLUMNS
+        return DEFAULT_COLUMNS
 
 
 def _launcher_pid() -> int:

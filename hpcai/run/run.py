@@ -122,7 +122,7 @@ class Run:
             requested = RunSettings(
                 checkpoint_steps, checkpoint_minutes, keep_checkpoints, signals, monitoring
             )
-            self.settings = settings.checked(requested)
+            self.settings = settings.validate(requested)
             self.folder = settings.folder_of(run_dir, checkpoint_dir, resume)
         self.path = None if self.folder is None else self.folder.path
 

@@ -18,7 +18,7 @@ from typing import Any
 from hpcai.checkpoint import format, naming
 from hpcai.checkpoint.contents import Manifest, Shard
 from hpcai.checkpoint.image import ShardImage
-from hpcai.checkpoint.retention import Retention, attempt
+from hpcai.checkpoint.retention import Retention, try_or_warn
 from hpcai.checkpoint.storage import Store
 from hpcai.checkpoint.worker import WriterThread, WriteTask
 from hpcai.checkpoint.writer import CheckpointWriter
@@ -206,7 +206,7 @@ class Saver:
         """
         failure = self.finish()
         if self._has_begun:
-            self.comm.on_root(lambda: attempt(self.store.discard), slow=True)
+            self.comm.on_root(lambda: try_or_warn(self.store.discard), slow=True)
         if failure:
             raise CheckpointError(self._failure)
 
@@ -251,8 +251,8 @@ class Saver:
         retention = self.retention
 
         def clean_up() -> bool:
-            attempt(store.discard)
-            attempt(retention.scan)
+            try_or_warn(store.discard)
+            try_or_warn(retention.scan)
             return recovered and retention.has(name)
 
         task = self._cleaning = self._begin_on_root(WriteTask(clean_up))

@@ -57,7 +57,7 @@ def folder_of(run_dir: Any, checkpoint_dir: Any, resume: Any) -> RunFolder | Non
     return RunFolder(os.fspath(run_dir), checkpoint_dir, os.fspath(resume))
 
 
-def checked(settings: RunSettings) -> RunSettings:
+def validate(settings: RunSettings) -> RunSettings:
     """Return the settings with the signals by name. Raises: UsageError."""
     if settings.checkpoint_steps is not None:
         require(checkpoint_steps=(settings.checkpoint_steps, integer(min=1)))

@@ -30,14 +30,14 @@ def test_elements_come_back_bit_for_bit(dtype, size):
         values = np.where(rng.random(size) < left, rng.integers(-9, 9, size), 0).astype(dtype)
         if values.dtype.kind != "i":
             values[rng.integers(size)] = rng.choice([-0.0, np.nan, -np.inf])
-        actual = shards.packed(values)
+        actual = shards.pack_sparse(values)
         if actual is None:
             assert size < 64 or left == 0.5
             continue
         content, count = actual
         assert content.nbytes == shards.nbytes(size, values.itemsize, count) < values.nbytes
         assert content.nbytes % values.itemsize == 0
-        back = shards.unpacked(content.tobytes(), size, values.dtype, count)
+        back = shards.unpack_sparse(content.tobytes(), size, values.dtype, count)
         assert back.dtype == values.dtype
         assert back.tobytes() == values.tobytes()
 
@@ -45,14 +45,16 @@ def test_elements_come_back_bit_for_bit(dtype, size):
 def test_runs_with_few_zeros_stay_as_they_are():
     values = np.ones(6400, np.float32)
     values[:400] = 0
-    assert shards.packed(values) is None
+    assert shards.pack_sparse(values) is None
     values[:1000] = 0
-    assert shards.packed(values) is not None
+    assert shards.pack_sparse(values) is not None
 
 
 def test_one_element_is_not_taken_for_two():
     with pytest.raises(ValueError):
-        shards.unpacked(np.float32(1).tobytes() + bytes([3, 0, 0, 0]), 8, np.dtype(np.float32), 1)
+        shards.unpack_sparse(
+            np.float32(1).tobytes() + bytes([3, 0, 0, 0]), 8, np.dtype(np.float32), 1
+        )
 
 
 FLAGS = [

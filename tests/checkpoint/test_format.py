@@ -596,7 +596,7 @@ def test_a_failure_to_remove_old_checkpoints_is_a_warning(capsys):
     def remove():
         raise OSError("the disk is read-only")
 
-    assert retention.attempt(remove) is None
+    assert retention.try_or_warn(remove) is None
     assert capsys.readouterr().err == "hpcai: warning: the disk is read-only\n"
 
 

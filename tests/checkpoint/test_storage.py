@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from hpcai.checkpoint import finding, format, naming, storage
-from hpcai.checkpoint.local import ALIGNED, LocalStore, buffer
+from hpcai.checkpoint.local import PAGE_BYTES, LocalStore, buffer
 from hpcai.checkpoint.retention import Retention
 from hpcai.checkpoint.shards import ArrayRun
 from hpcai.checkpoint.writer import CheckpointWriter
@@ -294,7 +294,7 @@ def test_a_shard_ends_with_a_page_so_that_none_of_it_goes_through_the_cache(tmp_
     content = (tmp_path / ".writing-step-1" / SHARD).read_bytes()
     # a safetensors header is padded to 8 bytes
     rest = -sum(array.nbytes for array in arrays.values()) % 8
-    assert len(content) % ALIGNED == (ALIGNED - rest) % ALIGNED
+    assert len(content) % PAGE_BYTES == (PAGE_BYTES - rest) % PAGE_BYTES
     actual = safetensors.load(content)
     assert all(actual[f"{name}/0"].tobytes() == array.tobytes() for name, array in arrays.items())
 

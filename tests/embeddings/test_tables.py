@@ -201,7 +201,7 @@ def test_only_distinct_rows_of_other_ranks_travel(monkeypatch):
 
 @pytest.mark.parametrize("ranks", [(1, 3, 2), (4, 1, 5), (3, 3, 8)], ids=str)
 def test_a_run_resumes_on_other_ranks(ranks, tmp_path, monkeypatch):
-    monkeypatch.setattr(shards, "LONGEST_BYTES", 512)
+    monkeypatch.setattr(shards, "MAX_RUN_BYTES", 512)
 
     def program(comm, steps):
         tables = new_tables(comm, seed=5 if steps == 4 else 6)

@@ -115,7 +115,7 @@ def test_a_curve_is_measured_at_few_sizes_up_to_the_largest(monkeypatch, largest
 
 
 def test_a_curve_ends_where_calls_take_long(monkeypatch):
-    monkeypatch.setattr(advice, "measure_seconds", lambda comm, call: 2 * advice.LONGEST_S)
+    monkeypatch.setattr(advice, "measure_seconds", lambda comm, call: 2 * advice.MAX_MEASUREMENT_S)
     assert advice._measure_curve(SimpleNamespace(size=2), len, np.empty, 1 << 30).sizes == (128,)
 
 

@@ -26,7 +26,7 @@ def at_once(monkeypatch):
         lengths.append(x.size)
         return scatter_at_once(codec, table, x, *rest)
 
-    monkeypatch.setattr(combine, "MAX_CODED_IN_TURN", 2)
+    monkeypatch.setattr(combine, "MAX_RANKS_CODED_SEPARATELY", 2)
     monkeypatch.setattr(combine, "_scatter_at_once", recorded)
     return lengths
 

@@ -17,10 +17,10 @@ from hpcai.checkpoint.schema import describe_json
 from hpcai.errors import CheckpointError
 from hpcai.nn.transformer import Transformer
 
-LARGEST_BYTES = 1 << 26
+MAX_JSON_BYTES = 1 << 26
 """The limit for a JSON file, and for the header of a safetensors file."""
 
-MOST_LAYERS = 1000
+MAX_LAYERS = 1000
 
 IGNORED_SETTINGS = {
     "bad_words_ids": None,
@@ -91,39 +91,39 @@ class ModelConfig(NamedTuple):
     fields: dict[str, Any]
     path: str
 
-    def whole(
-        self, key: str, default: int | None = None, least: int = 1, most: int = (1 << 31) - 1
+    def integer(
+        self, key: str, default: int | None = None, minimum: int = 1, maximum: int = (1 << 31) - 1
     ) -> int:
         """Return an integer; `default` for null or a missing field."""
         value = self._get(key, default)
-        if type(value) is not int or value < least:
-            raise self.refused(key, f"an integer from {least}")
-        if value > most:
-            raise self.refused(key, f"an integer from {least} to {most}")
+        if type(value) is not int or value < minimum:
+            raise self.field_error(key, f"an integer from {minimum}")
+        if value > maximum:
+            raise self.field_error(key, f"an integer from {minimum} to {maximum}")
         return value
 
     def number(self, key: str, default: float = 0.0) -> float:
         """Return a finite number from 0; `default` for null or a missing field."""
         value = self._get(key, default)
         if type(value) not in (int, float) or not 0 <= value < inf:
-            raise self.refused(key, "a number from 0")
+            raise self.field_error(key, "a number from 0")
         return float(value)
 
     def flag(self, key: str, default: bool = False) -> bool:
         """Return true or false; `default` for null or a missing field."""
         value = self._get(key, default)
         if type(value) is not bool:
-            raise self.refused(key, "true or false")
+            raise self.field_error(key, "true or false")
         return value
 
     def choice(self, key: str, allowed: Iterable[Any]) -> Any:
         """Return one of the values that hpcai supports."""
         if self.fields.get(key) not in [*allowed]:  # a list, since the value may be unhashable
             choices = " or ".join(filter(None, allowed)) or "none"
-            raise self.refused(key, f"{choices}, since hpcai supports no other")
+            raise self.field_error(key, f"{choices}, since hpcai supports no other")
         return self.fields.get(key)
 
-    def refused(self, key: str, expected: str) -> CheckpointError:
+    def field_error(self, key: str, expected: str) -> CheckpointError:
         """Return the error for a field."""
         found = f"{key} {describe_json(self.fields[key])}" if key in self.fields else f"no {key}"
         return CheckpointError(f"{self.path} has {found}; expected {expected}")
@@ -133,7 +133,7 @@ class ModelConfig(NamedTuple):
         return default if value is None else value
 
 
-def entire(shape: tuple[int, ...]) -> Box:
+def full_box(shape: tuple[int, ...]) -> Box:
     """Return the box of a whole array."""
     return tuple((0, n) for n in shape)
 
@@ -142,7 +142,7 @@ def read_object(path: Path) -> dict[str, Any]:
     """Return the fields of a JSON file. Raises: CheckpointError."""
     try:
         with path.open("rb") as file:
-            fields = json.loads(file.read(LARGEST_BYTES))
+            fields = json.loads(file.read(MAX_JSON_BYTES))
     except (OSError, ValueError, RecursionError) as error:
         raise CheckpointError(
             f"{path} cannot be read: {error}; repair the file, or download it again"
@@ -154,7 +154,7 @@ def read_object(path: Path) -> dict[str, Any]:
     return fields
 
 
-def generation(folder: Path) -> dict[str, Any] | None:
+def read_generation_config(folder: Path) -> dict[str, Any] | None:
     """Return the fields of a folder's generation_config.json; None if there is none.
 
     Raises: CheckpointError.
@@ -168,7 +168,7 @@ def not_applied(folder: Path) -> list[str]:
 
     Raises: CheckpointError.
     """
-    settings = generation(folder) or {}
+    settings = read_generation_config(folder) or {}
     return [
         f"{name} {settings[name]}"
         for name, neutral in IGNORED_SETTINGS.items()
@@ -183,7 +183,7 @@ def eos_tokens(folder: Path, config: dict[str, Any], model: Translation) -> list
 
     Raises: CheckpointError.
     """
-    settings = generation(folder)
+    settings = read_generation_config(folder)
     if settings is None:
         eos = config.get("eos_token_id", model.eos)
     else:

@@ -11,11 +11,11 @@ from math import prod
 from typing import Any
 
 from hpcai.checkpoint.pretrained.config import (
-    MOST_LAYERS,
+    MAX_LAYERS,
     ModelConfig,
     TensorRows,
     Translation,
-    entire,
+    full_box,
 )
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn.transformer import Transformer
@@ -64,7 +64,7 @@ ALIASES = {
 DEFAULT_EOS = 50257 - 1
 """The end-of-text token of a config that does not name any."""
 
-WITHOUT_EFFECT = re.compile(r"h\.\d+\.(cross)?attn\.(masked_)?bias|multiple_choice_head\..*")
+UNUSED = re.compile(r"h\.\d+\.(cross)?attn\.(masked_)?bias|multiple_choice_head\..*")
 """Tensors that do not affect the logits: masks of older transformers, and a second head."""
 
 DEFAULT_SIZES = {
@@ -153,14 +153,14 @@ def translate(source: ModelConfig) -> Translation:
         "head_width": None,
         "hidden_width": sizes.get("n_inner"),
     }
-    if options["width"] % options["heads"] or options["layers"] > MOST_LAYERS:
+    if options["width"] % options["heads"] or options["layers"] > MAX_LAYERS:
         raise CheckpointError(
             f"{source.path} has n_embd {options['width']}, n_head {options['heads']} and n_layer "
-            f"{options['layers']}; expected n_embd divisible by n_head, and at most {MOST_LAYERS} "
+            f"{options['layers']}; expected n_embd divisible by n_head, and at most {MAX_LAYERS} "
             "layers"
         )
     model = Transformer.from_settings("gpt", options, sizes["vocab_size"])
-    return Translation(model, options, _pieces(model), "transformer.", WITHOUT_EFFECT, DEFAULT_EOS)
+    return Translation(model, options, _pieces(model), "transformer.", UNUSED, DEFAULT_EOS)
 
 
 def config_of(model: Transformer, eos: Sequence[int], path: str) -> dict[str, Any]:
@@ -225,7 +225,11 @@ def _pieces(model: Transformer) -> list[TensorRows]:
         matches = [shape for suffix, shape in shapes_by_suffix.items() if ours.endswith(suffix)]
         shape = matches[0] if matches else (width,)  # norms and the remaining biases
         piece = TensorRows(
-            ours, entire(shape), theirs, hf_shape(ours, shape), transposed=ours.endswith(TRANSPOSED)
+            ours,
+            full_box(shape),
+            theirs,
+            hf_shape(ours, shape),
+            transposed=ours.endswith(TRANSPOSED),
         )
         pieces.append(piece)
     return pieces

@@ -28,7 +28,7 @@ BESIDE_WEIGHTS = (
 )
 """The files that go with a language model into a run's folder, and from there into an export."""
 
-FOLDED_IN = ("added_tokens.json", "additional_chat_templates/tool_use.jinja")
+EXTRA_TOKENIZER_FILES = ("added_tokens.json", "additional_chat_templates/tool_use.jinja")
 """Further files of a tokenizer.
 
 A run's folder has their contents in the files above (see data/tokenizer/folder.py).
@@ -85,7 +85,7 @@ def _download_small_files(name: str) -> Path:
             "or an adapter"
         )
     folder = config.parent
-    for file in (INDEX, *BESIDE_WEIGHTS, ADAPTER, *FOLDED_IN):
+    for file in (INDEX, *BESIDE_WEIGHTS, ADAPTER, *EXTRA_TOKENIZER_FILES):
         try:
             download(name, file, folder.name)
         except CheckpointError:

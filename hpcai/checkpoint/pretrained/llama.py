@@ -9,11 +9,11 @@ from math import sqrt
 from typing import Any, NamedTuple
 
 from hpcai.checkpoint.pretrained.config import (
-    MOST_LAYERS,
+    MAX_LAYERS,
     ModelConfig,
     TensorRows,
     Translation,
-    entire,
+    full_box,
 )
 from hpcai.errors import UsageError
 from hpcai.nn.transformer import Transformer
@@ -125,24 +125,24 @@ def translate(config: ModelConfig) -> Translation:
     config = config._replace(fields=family.defaults | config.fields)
     for key in ("use_bidirectional_attention", "rope_interleaved", "per_layer_config"):
         if config.fields.get(key):
-            raise config.refused(key, "none, since hpcai does not support it")
-    width = config.whole("hidden_size", most=1 << 20)
-    heads = config.whole("num_attention_heads", most=1 << 10)
+            raise config.field_error(key, "none, since hpcai does not support it")
+    width = config.integer("hidden_size", maximum=1 << 20)
+    heads = config.integer("num_attention_heads", maximum=1 << 10)
     options: dict[str, Any] = {
         "model": "llama",
-        "layers": config.whole("num_hidden_layers", most=MOST_LAYERS),
+        "layers": config.integer("num_hidden_layers", maximum=MAX_LAYERS),
         "width": width,
         "heads": heads,
-        "kv_heads": config.whole("num_key_value_heads", heads),
+        "kv_heads": config.integer("num_key_value_heads", heads),
         "tied": config.flag("tie_word_embeddings"),
         "dropout": 0.0,
-        "head_width": config.whole("head_dim", width // heads),
-        "hidden_width": config.whole("intermediate_size"),
+        "head_width": config.integer("head_dim", width // heads),
+        "hidden_width": config.integer("intermediate_size"),
     }
     if heads % options["kv_heads"]:
-        raise config.refused("num_key_value_heads", f"a divisor of num_attention_heads {heads}")
+        raise config.field_error("num_key_value_heads", f"a divisor of num_attention_heads {heads}")
     settings = _architecture(config, family, options)
-    tokens = config.whole("vocab_size")
+    tokens = config.integer("vocab_size")
     options |= {
         "context": min(CONTEXT, settings["positions"]),
         "architecture": json.dumps(settings, sort_keys=True),
@@ -207,7 +207,7 @@ def _architecture(
 ) -> dict[str, Any]:
     """Return the settings of an Architecture, without those that are off."""
     model_type = config.fields["model_type"]
-    positions = config.whole("max_position_embeddings")
+    positions = config.integer("max_position_embeddings")
     gelu = _has_gelu(config)
     biases = []
     for flag in family.bias_flags:
@@ -259,7 +259,7 @@ def _window_settings(config: ModelConfig, layers: int) -> dict[str, Any]:
     if model_type.startswith("qwen") and not config.flag("use_sliding_window"):
         return {}
     full_blocks = _full_attention_blocks(config, layers)
-    return {"window": config.whole("sliding_window", 0, least=0), "full_blocks": full_blocks}
+    return {"window": config.integer("sliding_window", 0, minimum=0), "full_blocks": full_blocks}
 
 
 def _full_attention_blocks(config: ModelConfig, layers: int) -> list[int]:
@@ -268,7 +268,7 @@ def _full_attention_blocks(config: ModelConfig, layers: int) -> list[int]:
     blocks = range(1, layers + 1)
     if model_type in ("mistral", "phi3"):
         if "layer_types" in config.fields:
-            raise config.refused("layer_types", f"none for model_type {model_type}")
+            raise config.field_error("layer_types", f"none for model_type {model_type}")
         return []
 
     layer_types = config.fields.get("layer_types")
@@ -277,15 +277,15 @@ def _full_attention_blocks(config: ModelConfig, layers: int) -> list[int]:
         if isinstance(layer_types, list):
             known = layer_types.count("full_attention") + layer_types.count("sliding_attention")
         if known != layers:
-            raise config.refused(
+            raise config.field_error(
                 "layer_types",
                 f"full_attention or sliding_attention for each layer, {layers} in all",
             )
         return [i for i in blocks if layer_types[i - 1] == "full_attention"]
 
     if model_type.startswith("qwen"):
-        return list(blocks[: config.whole("max_window_layers", least=0)])
-    period = 2 if model_type == "gemma2" else config.whole("sliding_window_pattern", 6)
+        return list(blocks[: config.integer("max_window_layers", minimum=0)])
+    period = 2 if model_type == "gemma2" else config.integer("sliding_window_pattern", 6)
     return [i for i in blocks if i % period == 0]
 
 
@@ -319,9 +319,9 @@ def _rope(config: ModelConfig, layer_type: str) -> dict[str, Any]:
     if rope["rope_type"] in ("llama3", "yarn", "longrope"):
         # The length before scaling: from the top level, else from `rope`, else the full length.
         key = "original_max_position_embeddings"
-        max_positions = config.whole("max_position_embeddings")
-        default = config._replace(fields=rope).whole(key, max_positions)
-        rope[key] = config.whole(key, default)
+        max_positions = config.integer("max_position_embeddings")
+        default = config._replace(fields=rope).integer(key, max_positions)
+        rope[key] = config.integer(key, default)
         rope.setdefault("factor", max_positions / rope[key])
     return rope
 
@@ -337,10 +337,10 @@ def _rope_settings(config: ModelConfig, key: str, layer_type: str) -> dict[str, 
     if config.fields["model_type"] == "gemma3_text" and key == "rope_parameters":
         expected = "an object for full_attention and for sliding_attention"
         if not isinstance(stored, dict) or not stored.keys() <= layer_types:
-            raise config.refused(key, expected)
+            raise config.field_error(key, expected)
         stored = stored.get(layer_type) or {}
     if not isinstance(stored, dict) or stored.keys() & layer_types:
-        raise config.refused(key, expected)
+        raise config.field_error(key, expected)
     return stored
 
 
@@ -430,7 +430,7 @@ def _qkv_pieces(model: Transformer, ours: str, theirs: str, fused: bool) -> list
                     their_start = kv_head * rows
                 piece = TensorRows(
                     ours=f"{ours}.{parameter}",
-                    box=((our_start, our_start + rows), *entire(row_shape)),
+                    box=((our_start, our_start + rows), *full_box(row_shape)),
                     theirs=f"{theirs}.{tensor}.{parameter}",
                     shape=(tensor_rows, *row_shape),
                     rows=slice(their_start, their_start + rows),
@@ -461,7 +461,7 @@ def _gate_up_pieces(model: Transformer, ours: str, theirs: str, fused: bool) -> 
                 their_start = 0
             piece = TensorRows(
                 ours=f"{ours}.{parameter}",
-                box=((half, half + 1), *entire((rows, *row_shape))),
+                box=((half, half + 1), *full_box((rows, *row_shape))),
                 theirs=f"{theirs}.{tensor}.{parameter}",
                 shape=(tensor_rows, *row_shape),
                 rows=slice(their_start, their_start + rows),
@@ -484,7 +484,7 @@ def _output_pieces(
     """Return the pieces of an output projection, whose weight hpcai stores transposed."""
     weight = TensorRows(
         ours=f"{ours}.weight",
-        box=entire((in_features, out_features)),
+        box=full_box((in_features, out_features)),
         theirs=f"{theirs}.weight",
         shape=(out_features, in_features),
         transposed=True,
@@ -501,4 +501,4 @@ def _norm(model: Transformer, ours: str, theirs: str) -> TensorRows:
 
 def _tensor(ours: str, theirs: str, shape: tuple[int, ...]) -> TensorRows:
     """Return the piece of a parameter that equals one whole tensor."""
-    return TensorRows(ours, entire(shape), theirs, shape)
+    return TensorRows(ours, full_box(shape), theirs, shape)

@@ -33,7 +33,7 @@ from hpcai.errors import CheckpointError
 
 HEAD = "lm_head.weight"
 
-SAMPLED = 1024
+SAMPLED_ELEMENTS = 1024
 """A sampled digest, as in old checkpoints, covers this many elements at each end of a tensor."""
 
 RUN_PLACEHOLDERS = {
@@ -62,9 +62,11 @@ def translate(config: ModelConfig) -> Translation:
             "the original"
         )
     if not config.flag("is_causal", True):
-        raise config.refused("is_causal", "true, since in hpcai a token sees only earlier tokens")
+        raise config.field_error(
+            "is_causal", "true, since in hpcai a token sees only earlier tokens"
+        )
     if config.fields.get("transformers_weights") not in (None, hub.WEIGHTS, hub.INDEX):
-        raise config.refused(
+        raise config.field_error(
             "transformers_weights",
             f"{hub.WEIGHTS} or {hub.INDEX}; rename the file, and remove the field",
         )
@@ -149,7 +151,7 @@ class PretrainedReader(CheckpointReader):
         chunks = [json.dumps(self._config.fields, sort_keys=True).encode()]
         for tensor in tensors.values():
             flat = tensor.mapped().reshape(-1)
-            chunks += [flat[:SAMPLED].tobytes(), flat[-SAMPLED:].tobytes()]
+            chunks += [flat[:SAMPLED_ELEMENTS].tobytes(), flat[-SAMPLED_ELEMENTS:].tobytes()]
         return checksum(b"".join(chunks))
 
     @property

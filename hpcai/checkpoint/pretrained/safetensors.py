@@ -17,7 +17,7 @@ from typing import NamedTuple
 import numpy as np
 
 from hpcai.checkpoint import shards
-from hpcai.checkpoint.pretrained.config import LARGEST_BYTES, read_object
+from hpcai.checkpoint.pretrained.config import MAX_JSON_BYTES, read_object
 from hpcai.checkpoint.pretrained.hub import INDEX, WEIGHTS
 from hpcai.core.xp import Array, bfloat16
 from hpcai.errors import CheckpointError
@@ -132,7 +132,7 @@ def _read_header(path: Path) -> dict[str, StoredTensor]:
         with path.open("rb") as file:
             size = path.stat().st_size
             header_bytes = int.from_bytes(file.read(8), "little")
-            if header_bytes > min(LARGEST_BYTES, size - 8):
+            if header_bytes > min(MAX_JSON_BYTES, size - 8):
                 raise ValueError("it has no header")
             header = json.loads(file.read(header_bytes))
         data_start = 8 + header_bytes

@@ -43,7 +43,7 @@ class ArrayLibrary(NamedTuple):
     make: Callable[[Array, Sequence[str], Any], Any]
 
 
-def is_of(cls: type, module: str, name: str) -> bool:
+def is_subclass(cls: type, module: str, name: str) -> bool:
     """Return whether a class derives from this class of a module.
 
     It does not if the module is not imported.
@@ -236,7 +236,7 @@ LIBRARIES = {library.module: library for library in (_NUMPY, _CUPY, _TORCH, _JAX
 def library_of(cls: type) -> ArrayLibrary | None:
     """Return the library whose arrays have this class; None if there is none."""
     for library in LIBRARIES.values():
-        if is_of(cls, library.module, library.array_class):
+        if is_subclass(cls, library.module, library.array_class):
             return library
     return None
 
@@ -253,7 +253,7 @@ def host(x: Any) -> Array:
     return _library(x).host(x)
 
 
-def form(x: Any) -> tuple[np.dtype, tuple[int, ...]]:
+def dtype_and_shape(x: Any) -> tuple[np.dtype, tuple[int, ...]]:
     """Return the dtype and the shape of an array of any library."""
     return _library(x).dtype(x), tuple(x.shape)
 
@@ -263,7 +263,7 @@ def as_bytes(values: Array) -> Array:
     return np.ascontiguousarray(values).reshape(-1).view(np.int8)
 
 
-def copied(x: Any, spare: Any) -> Any:
+def copy_array(x: Any, spare: Any) -> Any:
     """Return a copy of an array, in the memory of the earlier copy `spare` if that fits."""
     fits = (
         spare is not None

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.nests import MAX_DEPTH, KeyPath, spelled
+from hpcai.core.nests import MAX_DEPTH, KeyPath, format_path
 from hpcai.core.text import one_line
 from hpcai.data.loading.loader import Loader
 from hpcai.errors import UsageError
@@ -221,7 +221,7 @@ def _generator_kind(generator: GeneratorType) -> StateKind:
         return source
 
     return StateKind(
-        matches=lambda cls: arrays.is_of(cls, generator.module, generator.name),
+        matches=lambda cls: arrays.is_subclass(cls, generator.module, generator.name),
         split=lambda value: (generator.algorithm(value), {"state": generator.get_state(value)}),
         join=join,
         needs_source=True,
@@ -245,7 +245,7 @@ def _split_object(value: Any) -> Parts:
             "a GradientReducer inside of other state; track it under a name of its own, as it is"
         )
     members: dict[Hashable, Any] = {"state_dict": value.state_dict()}
-    if arrays.is_of(type(value), "torch.optim", "Optimizer"):
+    if arrays.is_subclass(type(value), "torch.optim", "Optimizer"):
         # load_state_dict matches an optimizer's state to the parameters by position, unchecked.
         members[PARAMETERS] = [
             str(tuple(x.shape)) for group in value.param_groups for x in group["params"]
@@ -255,8 +255,8 @@ def _split_object(value: Any) -> Parts:
 
 def _join_object(source: Any, content: None, members: Members) -> Any:
     source.load_state_dict(members["state_dict"])
-    is_module = arrays.is_of(type(source), "torch.nn", "Module")
-    if is_module or arrays.is_of(type(source), "torch.optim", "Optimizer"):
+    is_module = arrays.is_subclass(type(source), "torch.nn", "Module")
+    if is_module or arrays.is_subclass(type(source), "torch.optim", "Optimizer"):
         # A repeated step must not add to the gradients of its first attempt.
         source.zero_grad(set_to_none=False)
     return source
@@ -353,7 +353,7 @@ def describe(value: Any, name: str, keys: KeyPath = ()) -> StateNode:
         content, members = KINDS[kind].split(value)
     except (TypeError, NotImplementedError) as error:
         raise UsageError(
-            f"{spelled(name, keys)}: expected state that can be saved, got {one_line(error)}"
+            f"{format_path(name, keys)}: expected state that can be saved, got {one_line(error)}"
         ) from None
     children = {key: describe(member, name, (*keys, key)) for key, member in members.items()}
     return StateNode(kind, content, children, source=value)
@@ -411,7 +411,7 @@ def _restore_array(current: StateNode | None, saved: StateNode, in_place: bool) 
     if current is None:
         return arrays.LIBRARIES[saved.traits[0]].make(values, saved.traits, None)
     library = arrays.LIBRARIES[current.traits[0]]
-    if in_place and arrays.form(current.source) == arrays.form(values):
+    if in_place and arrays.dtype_and_shape(current.source) == arrays.dtype_and_shape(values):
         was_written = library.write(current.source, values)
         if was_written:
             return current.source

@@ -20,7 +20,7 @@ from hpcai.run.tracked.tree import (
     ARRAY,
     PLAIN,
     StateNode,
-    array_form,
+    describe_array,
     digest_of_all,
     digest_of_text,
     digests,
@@ -75,7 +75,7 @@ def is_only_random(tree: StateNode) -> bool:
     return not has_values and all(map(is_only_random, tree.members.values()))
 
 
-def reseeded(tree: StateNode, path: str, occasion: str, rank: int) -> StateNode:
+def reseed(tree: StateNode, path: str, occasion: str, rank: int) -> StateNode:
     """Return a tree whose generators begin new streams.
 
     `occasion` is mixed into the seeds, and differs between the resumes of a run.
@@ -85,13 +85,13 @@ def reseeded(tree: StateNode, path: str, occasion: str, rank: int) -> StateNode:
         # Adding the rank changes the low bits, which all generators use.
         return tree._replace(content=NewSeed(int(digest[:15], 16) + rank))
     members = {
-        key: reseeded(member, path_of(path, key), occasion, rank)
+        key: reseed(member, path_of(path, key), occasion, rank)
         for key, member in tree.members.items()
     }
     return tree._replace(members=members)
 
 
-def summed(trees: Sequence[StateNode], like: StateNode, name: str) -> StateNode:
+def sum_trees(trees: Sequence[StateNode], like: StateNode, name: str) -> StateNode:
     """Return the sum of some trees; zeros in the form of `like` if there are none.
 
     Raises: CheckpointError.
@@ -103,7 +103,7 @@ def summed(trees: Sequence[StateNode], like: StateNode, name: str) -> StateNode:
     return _finish_merge(total, form)
 
 
-def reduced(
+def allreduce_trees(
     ranks: StateRanks,
     rule: str,
     trees: Sequence[StateNode],
@@ -129,7 +129,7 @@ def reduced(
     return _finish_merge(total, like)
 
 
-def of_first(ranks: StateRanks, tree: StateNode) -> StateNode:
+def broadcast_first(ranks: StateRanks, tree: StateNode) -> StateNode:
     """Return rank 0's tree, but with this rank's generators. Collective."""
     first = ranks.comm.broadcast_object(_without_sources(tree) if ranks.rank == 0 else None)
     assert first is not None
@@ -220,7 +220,7 @@ def _are_equal(a: Any, b: Any) -> bool:
 def _describe(content: Any) -> str:
     if isinstance(content, PartialMerge):
         return f"numbers of shape {np.shape(content.values)}"
-    return array_form(content) if isinstance(content, np.ndarray) else short_repr(content)
+    return describe_array(content) if isinstance(content, np.ndarray) else short_repr(content)
 
 
 def _merge_error(path: str, rule: str, a: str, b: str) -> CheckpointError:

@@ -32,7 +32,7 @@ PIECE_BYTES = 1 << 26
 """No broadcast is longer, so that no rank waits long enough to count as stalled."""
 
 
-class DealtBytes:
+class DistributedBytes:
     """An array of a checkpoint in equal portions, each on one rank.
 
     Making it is not collective, and raises BrokenCheckpoint.
@@ -156,8 +156,8 @@ class SavedState:
         self.ranks: int = reader.meta["state"]["ranks"]
         self._group = ranks
 
-        def read_portions() -> tuple[DealtBytes, DealtBytes]:
-            return DealtBytes(reader, SHARED, ranks), DealtBytes(reader, PARTS, ranks)
+        def read_portions() -> tuple[DistributedBytes, DistributedBytes]:
+            return DistributedBytes(reader, SHARED, ranks), DistributedBytes(reader, PARTS, ranks)
 
         self._shared, self._parts = ranks.comm.on_all(read_portions, slow=True)
         text = self._shared.broadcast(reader.meta["state"]["index"], self._shared.nbytes)
@@ -249,6 +249,6 @@ class SavedState:
             ) from None
 
 
-def _require_within(dealt: DealtBytes, start: int, stop: int) -> None:
+def _require_within(dealt: DistributedBytes, start: int, stop: int) -> None:
     if not 0 <= start <= stop <= dealt.nbytes:
         raise ValueError(f"bytes {start:,} to {stop:,} of {dealt.nbytes:,}")

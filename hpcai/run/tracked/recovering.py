@@ -85,7 +85,7 @@ class StateCopy:
                 else:
                     continue
                 if loader is None:
-                    if arrays.is_of(type(node.source), "torch.utils.data", "DataLoader"):
+                    if arrays.is_subclass(type(node.source), "torch.utils.data", "DataLoader"):
                         self._unbound = path
                 elif loader.feed.ranks.size == self.size:
                     found.append(loader)
@@ -117,10 +117,10 @@ class StateCopy:
                 )
             return tree
         if rule == "first":
-            return merging.of_first(ranks, tree)
+            return merging.broadcast_first(ranks, tree)
         on_host = with_arrays(tree, name, lambda _, x: arrays.host(x))
         common = ranks.common(digests(on_host, name))
-        return merging.reduced(ranks, rule, [on_host], on_host, name, common)
+        return merging.allreduce_trees(ranks, rule, [on_host], on_host, name, common)
 
 
 def loader_within(value: Any) -> Loader | None:
@@ -136,7 +136,7 @@ def _copy_tree(node: StateNode, spare: StateNode | None) -> StateNode:
     """Return a tree with copies of the arrays, in the memory of `spare`'s where they fit."""
     if node.kind == ARRAY:
         spare_array = spare.content if spare is not None and spare.kind == ARRAY else None
-        copy = arrays.copied(node.content, spare_array)
+        copy = arrays.copy_array(node.content, spare_array)
         return StateNode(ARRAY, copy, node.members, node.source, node.traits)
     if not node.members:
         return node

@@ -19,13 +19,13 @@ from hpcai.run.tracked.declarations import Declaration
 from hpcai.run.tracked.encoding import ArrayAddress
 from hpcai.run.tracked.group import StateRanks
 from hpcai.run.tracked.reading import SavedState, SavedTree
-from hpcai.run.tracked.structure import RestoreCheck, other_state, require_fitting, structure_of
+from hpcai.run.tracked.structure import RestoreCheck, mismatch_error, require_matching, structure_of
 from hpcai.run.tracked.tree import (
     ARRAY,
     StateNode,
-    array_form,
     array_leaves,
-    is_cut,
+    describe_array,
+    is_shard,
     nodes,
     with_arrays,
 )
@@ -95,13 +95,13 @@ class Resumption:
         entry = self.saved.index.get(name)
         if entry is None:
             names = name_list(list(self.saved.index)) or "none"
-            raise other_state(
+            raise mismatch_error(
                 name, f"one of the saved names ({names})", "a new name", self.saved.path
             )
         saved = Declaration(entry["spread"], entry["axis"])
         may_now_differ = saved.spread == "replicated" and declaration.spread == "per rank"
         if saved != declaration._replace(merge=None) and not may_now_differ:
-            raise other_state(name, _describe(saved), _describe(declaration), self.saved.path)
+            raise mismatch_error(name, _describe(saved), _describe(declaration), self.saved.path)
 
     def _require_fitting(
         self, name: str, current: StateNode, saved: SavedTree, axis: int | None = None
@@ -109,7 +109,7 @@ class Resumption:
         def check() -> None:
             current_structure = structure_of(current, name, axis)
             saved_structure = structure_of(saved.tree, name, axis)
-            require_fitting(
+            require_matching(
                 current_structure, saved_structure, saved.initial_digests, self.saved.path
             )
 
@@ -154,12 +154,12 @@ class Resumption:
     ) -> list[int]:
         """Return the length along `axis` of this rank's part of each array. Not collective."""
         for path, address in addresses.items():
-            expected = array_form(_without_values(address), axis)
+            expected = describe_array(_without_values(address), axis)
             got = "no such array"
-            if path in current_arrays and is_cut(current_arrays[path], axis):
-                got = array_form(current_arrays[path], axis)
+            if path in current_arrays and is_shard(current_arrays[path], axis):
+                got = describe_array(current_arrays[path], axis)
             if got != expected:
-                raise other_state(path, f"an array of {expected}", got, self.saved.path)
+                raise mismatch_error(path, f"an array of {expected}", got, self.saved.path)
         return [current_arrays[path].shape[axis] for path in addresses]
 
     def _shard_byte_ranges(
@@ -173,7 +173,7 @@ class Resumption:
             saved_length = address.shape[axis]
             if total != saved_length:
                 expected = f"a length of {saved_length:,} along axis {axis} on all ranks together"
-                raise other_state(path, expected, f"{total:,}", self.saved.path)
+                raise mismatch_error(path, expected, f"{total:,}", self.saved.path)
             row_bytes = math.prod(_row_shape(address, axis)) * np.dtype(address.dtype).itemsize
             first_byte = address.at + start * row_bytes
             ranges.append((first_byte, first_byte + length * row_bytes))
@@ -204,13 +204,13 @@ class Resumption:
         elif rule == "first" or (rule is None and merging.is_only_random(first.tree)):
             merged = first.tree
         elif rule == "sum":
-            merged = ranks.on_all(lambda: merging.summed(trees, first.tree, name))
+            merged = ranks.on_all(lambda: merging.sum_trees(trees, first.tree, name))
         elif rule is not None:
             stored_once = set(map(id, first.common))
             common = {
                 path for path, x in array_leaves(first.tree, name).items() if id(x) in stored_once
             }
-            merged = merging.reduced(ranks, rule, trees, first.tree, name, common)
+            merged = merging.allreduce_trees(ranks, rule, trees, first.tree, name, common)
         else:
             raise CheckpointError(
                 f"{name}: expected {counted(self.saved.ranks, 'rank')}, as in checkpoint "
@@ -218,7 +218,7 @@ class Resumption:
                 "merge='mean'"
             )
         occasion = f"step {self.saved.step} on {ranks.size}"
-        reseeded = merging.reseeded(merged, name, occasion, ranks.rank)
+        reseeded = merging.reseed(merged, name, occasion, ranks.rank)
         return SavedTree(reseeded, first.initial_digests)
 
 

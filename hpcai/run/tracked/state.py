@@ -278,7 +278,7 @@ class TrackedState:
             )
         tree = kinds.describe(value, name)
         if declaration.axis is not None:
-            structure.require_cuttable(tree, name, declaration.axis)
+            structure.require_shardable(tree, name, declaration.axis)
         return tree
 
     def _on_host(self, name: str) -> StateNode:

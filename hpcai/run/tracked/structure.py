@@ -21,10 +21,10 @@ from hpcai.run.tracked.tree import (
     ARRAY,
     PLAIN,
     StateNode,
-    array_form,
+    describe_array,
     digest_of_all,
     digests,
-    is_cut,
+    is_shard,
     nodes,
     path_of,
 )
@@ -42,7 +42,7 @@ def _entries(
     node: StateNode, path: str, axis: int | None, is_exported: bool
 ) -> Iterator[tuple[str, str]]:
     if node.kind == ARRAY:
-        yield path, f"an array of {array_form(node.content, axis)}"
+        yield path, f"an array of {describe_array(node.content, axis)}"
         return
     if _needs_source(node):
         yield path, _describe_object(node)
@@ -67,7 +67,7 @@ def _describe_object(node: StateNode) -> str:
     return f"{article} {node.kind} ({node.content})"
 
 
-def require_fitting(
+def require_matching(
     current: Structure, saved: Structure, initial_digests: Sequence[str], checkpoint_path: str
 ) -> None:
     """Raise CheckpointError unless a program's structure is the saved one, or an initial one.
@@ -84,12 +84,12 @@ def require_fitting(
     added = [path for path in current if path not in saved]
     missing = [path for path in saved if path not in current]
     path = (changed or added or missing)[0]
-    raise other_state(
+    raise mismatch_error(
         path, saved.get(path, "nothing"), current.get(path, "nothing"), checkpoint_path
     )
 
 
-def other_state(path: str, saved: str, current: str, checkpoint_path: str) -> CheckpointError:
+def mismatch_error(path: str, saved: str, current: str, checkpoint_path: str) -> CheckpointError:
     """Return the error for state that does not fit the checkpoint at `checkpoint_path`."""
     return CheckpointError(
         f"{path}: expected {saved}, as in checkpoint {checkpoint_path}, got {current}; track what "
@@ -111,7 +111,7 @@ def require_restorable(tree: StateNode, name: str, tracked: Structure) -> None:
             )
 
 
-def require_cuttable(tree: StateNode, name: str, axis: int) -> None:
+def require_shardable(tree: StateNode, name: str, axis: int) -> None:
     """Raise UsageError unless a tree is a nest of arrays that have this axis."""
     for path, node in nodes(tree, name):
         exports = node.kind in KINDS and KINDS[node.kind].exports
@@ -120,13 +120,13 @@ def require_cuttable(tree: StateNode, name: str, axis: int) -> None:
                 f"{path}: sharded expected arrays or nests of them, got "
                 f"{type(node.source).__name__}; use per_rank"
             )
-        is_sharded_array = node.kind == ARRAY and is_cut(node.content, axis)
+        is_sharded_array = node.kind == ARRAY and is_shard(node.content, axis)
         if is_sharded_array and not -node.content.ndim <= axis < node.content.ndim:
             raise UsageError(
                 f"{path}: sharded expected an array with an axis {axis}, got "
-                f"{array_form(node.content)}"
+                f"{describe_array(node.content)}"
             )
-    if tree.kind == PLAIN or (tree.kind == ARRAY and not is_cut(tree.content, axis)):
+    if tree.kind == PLAIN or (tree.kind == ARRAY and not is_shard(tree.content, axis)):
         raise UsageError(
             f"{name}: sharded expected an array with an axis {axis}, got a single value; use "
             "per_rank"
@@ -183,7 +183,7 @@ class RestoreCheck:
             shapes = itertools.zip_longest(saved_shapes, current_shapes, fillvalue="none")
             for number, (expected, got) in enumerate(shapes):
                 if expected != got:
-                    raise other_state(
+                    raise mismatch_error(
                         path,
                         f"{expected} as the shape of parameter {number:,}",
                         got,

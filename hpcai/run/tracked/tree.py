@@ -65,19 +65,19 @@ def with_arrays(tree: StateNode, path: str, change: Callable[[str, Any], Any]) -
     return tree._replace(members=members)
 
 
-def is_cut(array: Any, axis: int | None) -> bool:
+def is_shard(array: Any, axis: int | None) -> bool:
     """Return whether an array is a rank's part. `axis` is None unless the state is sharded."""
     return axis is not None and len(array.shape) > 0
 
 
-def array_form(array: Any, axis: int | None = None) -> str:
+def describe_array(array: Any, axis: int | None = None) -> str:
     """Return an array's dtype and shape as text, with * for the length of a sharded axis.
 
     >>> import numpy as np
-    >>> array_form(np.zeros((2, 3)), axis=0)
+    >>> describe_array(np.zeros((2, 3)), axis=0)
     'float64 (*, 3)'
     """
-    dtype, shape = arrays.form(array)
+    dtype, shape = arrays.dtype_and_shape(array)
     lengths = [str(length) for length in shape]
     if axis is not None and -len(shape) <= axis < len(shape):
         lengths[axis] = "*"
@@ -98,11 +98,11 @@ def digests(tree: StateNode, path: str, axis: int | None = None) -> dict[str, st
     for node_path, node in nodes(tree, path):
         if node.kind != ARRAY:
             found[node_path] = digest_of_text(f"{node.kind} {node.content!r}")
-        elif is_cut(node.content, axis):
-            found[node_path] = array_form(node.content, axis)
+        elif is_shard(node.content, axis):
+            found[node_path] = describe_array(node.content, axis)
         else:
             values_checksum = checksum(arrays.as_bytes(arrays.host(node.content)))
-            found[node_path] = f"{array_form(node.content)} {values_checksum}"
+            found[node_path] = f"{describe_array(node.content)} {values_checksum}"
     return found
 
 

@@ -19,7 +19,7 @@ from hpcai.run.tracked import arrays, encoding
 from hpcai.run.tracked.declarations import Declaration
 from hpcai.run.tracked.encoding import PARTS, RECORD, SHARED, ArrayAddress
 from hpcai.run.tracked.group import StateRanks
-from hpcai.run.tracked.tree import StateNode, array_leaves, is_cut
+from hpcai.run.tracked.tree import StateNode, array_leaves, is_shard
 
 
 class StateLayout:
@@ -41,7 +41,7 @@ class StateLayout:
     ) -> None:
         """Add replicated or sharded state. Collective. For `initial_digests` see structure.py."""
         leaves = array_leaves(tree, name)
-        sharded = {path: x for path, x in leaves.items() if is_cut(x, declaration.axis)}
+        sharded = {path: x for path, x in leaves.items() if is_shard(x, declaration.axis)}
         replicated = {path: x for path, x in leaves.items() if path not in sharded}
         addresses = self._add_shared(name, declaration, replicated)
         if declaration.axis is not None:
