@@ -369,7 +369,7 @@ class Channel:
             links = [self._spawn(group) for group in numbers]
         for link in links:
             try:
-                link.greet(self.limit)
+                link.handshake(self.limit)
             except GroupFailed as failure:
                 raise RankFailed(
                     f"{link.name} failed before its first exchange: {failure}"
@@ -475,7 +475,7 @@ class Channel:
             link = None
             try:
                 link = self._spawn(group)
-                link.greet(self.limit)
+                link.handshake(self.limit)
                 layout.require_equal(
                     self._arrays, link.arrays, "the first groups", f"the new {link.name}"
                 )

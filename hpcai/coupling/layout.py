@@ -52,7 +52,7 @@ class GroupLayout(NamedTuple):
     boxes: list[list[Box | None]]
 
 
-def of_hellos(hellos: Sequence[Any], group: str) -> GroupLayout:
+def from_hellos(hellos: Sequence[Any], group: str) -> GroupLayout:
     """Return the layout that the HELLO messages of a group's ranks describe.
 
     group: its name in errors.

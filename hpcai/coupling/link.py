@@ -79,7 +79,7 @@ class Link:
         self._packed = Parts()
         self._unpacked = Parts()
 
-    def greet(self, limit: float) -> None:
+    def handshake(self, limit: float) -> None:
         """Receive the group's arrays, and share memory with its ranks on this node.
 
         Raises: UsageError for invalid blocks.
@@ -87,7 +87,7 @@ class Link:
         hellos = np.zeros(self.size, protocol.HELLO_MESSAGE)
         self._exchange([], list(hellos.view(np.uint8).reshape(self.size, -1)))
         self.wait()
-        group = layout.of_hellos(list(hellos), self.name)
+        group = layout.from_hellos(list(hellos), self.name)
         memory, has_mapped = self._share_memory(group, limit)
         self.arrays = group.arrays
         full_arrays = self._make_views(group, memory)

@@ -177,7 +177,7 @@ class Solver:
             struct.pack_into("qd", self._messages[OBSERVATION].data, 0, status, reward)
             command = self._request(self._messages[OBSERVATION], self._messages[ACTION])
         else:
-            command = self._greet()
+            command = self._handshake()
         if command == protocol.STEP:
             for name, place in self._places[ACTION].items():
                 self._arrays[name][...] = place
@@ -227,7 +227,7 @@ class Solver:
             self.seed = seed
         return int(command)
 
-    def _greet(self) -> int:
+    def _handshake(self) -> int:
         """Declare the arrays, map the learner's file if possible, and return the first command."""
         self._hello["status"] = protocol.HELLO
         self._hello["pid"] = os.getpid()

@@ -187,7 +187,7 @@ def _with_replaced_backend(make_group: Callable[..., Any]) -> Callable[..., Any]
             )
         _announce(str(requested), substitute, arguments)
         if substitute == "hpcai":
-            arguments["timeout"] = start.resolved(arguments["timeout"])
+            arguments["timeout"] = start.resolve_timeout(arguments["timeout"])
         backend = dist.Backend(substitute) if substitute else requested
         group, store = make_group(**arguments | {"backend": backend})
         if store is not None:  # else this rank is not a member
@@ -234,7 +234,7 @@ def _choose_substitute(requested: str, arguments: dict[str, Any]) -> str:
     if size != world.size:
         return "gloo"
     if not arguments["global_ranks_in_group"]:
-        with waits_limited(world, seconds(start.resolved(arguments["timeout"]))):
+        with waits_limited(world, seconds(start.resolve_timeout(arguments["timeout"]))):
             _replacement.has_mpi_order = start.has_mpi_order(rank, world)
     if _replacement.has_mpi_order and rank == world.rank:
         return _replacement.substitute

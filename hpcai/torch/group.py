@@ -37,13 +37,13 @@ from hpcai.torch.tensors import (
     empty,
     flatten,
     is_viewable,
-    only,
     overlap,
     overwrite,
     require_count,
     require_dtype,
     require_like,
     require_rank,
+    single_tensor,
     unflatten_into,
     unwrapped,
 )
@@ -147,7 +147,7 @@ LONG_MESSAGE_ELEMENTS = 1 << 14
 """A tensor of at least this many elements is certainly not sent as a short message."""
 
 
-def entered(comm: Communicator) -> Communicator:
+def ready_for_call(comm: Communicator) -> Communicator:
     """Return the communicator, ready for a call from this thread."""
     if outstanding:
         background.wait_for_submitted()
@@ -189,16 +189,16 @@ class GroupMessages:
         """Collective."""
         self._world_route = getattr(world.transport, "route", None)
         self.comm = world.group(range(world.size))
-        self.mail = PointToPoint(self.comm.transport, functools.partial(entered, world))
+        self.p2p = PointToPoint(self.comm.transport, functools.partial(ready_for_call, world))
 
     def end(self) -> None:
         """Give up the communicator. Call it after the group has ended on all ranks."""
-        self.mail.cancel_receives()
-        transport = self.mail.transport
+        self.p2p.cancel_receives()
+        transport = self.p2p.transport
         if transport.route not in (None, self._world_route):  # survivors' groups share one
             transport.route.close()
             progress.poll()  # ends the route's messages
-        ended_groups.add("", transport, self.mail.balance)
+        ended_groups.add("", transport, self.p2p.balance)
 
 
 class ProcessGroupHpcai(ProcessGroupIdentity):
@@ -225,7 +225,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         self.comm = comm
         self._owns = owns
         self._message_comm = messages.comm if messages else comm
-        self._mail = messages.mail if messages else PointToPoint(comm.transport, self.enter)
+        self._p2p = messages.p2p if messages else PointToPoint(comm.transport, self.enter)
         self.uses_thread = background.should_overlap(comm)
 
     # In-place collectives.
@@ -236,7 +236,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
 
         Programs that call the group directly may pass a tensor and a ReduceOp.
         """
-        x = only(tensors)
+        x = single_tensor(tensors)
         op = SUM
         if opts is not None:
             op = getattr(opts, "reduceOp", None) or _reduce_op(opts)
@@ -249,7 +249,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         if x.is_sparse:
             reductions.reduce_sparse(self.enter(), x, op)
         elif is_viewable(x):
-            reductions.reduce(entered(self.comm), x, op)
+            reductions.reduce(ready_for_call(self.comm), x, op)
         else:
             self._in_place(x, lambda buffer: reductions.reduce(self.enter(), buffer, op))
 
@@ -281,7 +281,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
 
         Programs that call the group directly may pass a tensor and the root's rank.
         """
-        x = only(tensors)
+        x = single_tensor(tensors)
         root = getattr(opts, "rootRank", opts)
         is_root = self._is_root(root)
         buffer = x if is_viewable(x) else contiguous(x)
@@ -293,7 +293,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
     @backend_call("reduce_", "reduce")
     def reduce(self, tensors: Tensors, opts: Any) -> Work:
         """Reduce a tensor to one rank. The other ranks' tensors do not change."""
-        x = only(tensors)
+        x = single_tensor(tensors)
         is_root = self._is_root(opts.rootRank)
         total = copy_of(x)
         reductions.reduce(self.enter(), total, opts.reduceOp)
@@ -340,9 +340,9 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
     def gather(self, outputs: Sequence[Tensors], inputs: Tensors, opts: Any) -> Work:
         """Gather tensors of equal size on one rank."""
         if self._is_root(opts.rootRank):
-            self._gather_into_list(outputs[0], only(inputs))
+            self._gather_into_list(outputs[0], single_tensor(inputs))
         else:
-            self._gather_rows(only(inputs))
+            self._gather_rows(single_tensor(inputs))
         return CompletedWork([list(by_rank) for by_rank in outputs])
 
     @backend_call("gather_", "gather", 1)
@@ -357,7 +357,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
     @backend_call("scatter_", "scatter", 1)
     def scatter(self, outputs: Tensors, inputs: Sequence[Tensors], opts: Any) -> Work:
         """Send each rank one of the root's tensors."""
-        output = only(outputs)
+        output = single_tensor(outputs)
         rows = empty((self.comm.size, output.numel()), output.dtype)
         if self._is_root(opts.rootRank):
             require_count("tensors to scatter", len(inputs[0]), self.comm.size)
@@ -441,17 +441,17 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
     @backend_call("send", "send")
     def send(self, tensors: Tensors, destination: int, tag: int = 0) -> Work:
         """Start to send a tensor."""
-        return self._mail.send(only(tensors), destination, tag)
+        return self._p2p.send(single_tensor(tensors), destination, tag)
 
     @backend_call("recv_", "recv")
     def recv(self, tensors: Tensors, source: int, tag: int = 0) -> Work:
         """Start to receive a tensor."""
-        return self._mail.receive(only(tensors), source, tag)
+        return self._p2p.receive(single_tensor(tensors), source, tag)
 
     @backend_call("recv_any_source_", "recvAnySource")
     def recv_anysource(self, tensors: Tensors, tag: int = 0) -> Work:
         """Start to receive a tensor from any rank."""
-        return self._mail.receive(only(tensors), None, tag)
+        return self._p2p.receive(single_tensor(tensors), None, tag)
 
     @backend_call("barrier", "barrier", None)
     def barrier(self, opts: Any = None) -> Work:
@@ -476,10 +476,10 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
     def shutdown(self) -> None:
         """End the group. Collective, except for the default group, whose communicator stays."""
         self.enter()
-        self._mail.cancel_receives()
+        self._p2p.cancel_receives()
         if self._owns:
             self._owns = False
-            ended_groups.add(self._name, self._mail.transport, self._mail.balance)
+            ended_groups.add(self._name, self._p2p.transport, self._p2p.balance)
 
     abort = shutdown
 
@@ -495,7 +495,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
 
         Several threads may use a PyTorch group, one at a time.
         """
-        return entered(self.comm)
+        return ready_for_call(self.comm)
 
     def _is_root(self, root: int) -> bool:
         require_rank("root", root, self.comm.size)
@@ -556,8 +556,8 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
             source = (self.comm.rank - step) % self.comm.size
             destination = (self.comm.rank + step) % self.comm.size
             pending += [
-                self._mail.receive(outputs[source], source, None),
-                self._mail.send(inputs[destination], destination, None),
+                self._p2p.receive(outputs[source], source, None),
+                self._p2p.send(inputs[destination], destination, None),
             ]
         for work in pending:
             work.wait()

@@ -166,7 +166,7 @@ def set_variables(world: Communicator) -> None:
     layout = world.layout
     node, local_rank = layout.locate(world.rank)
     local_size = len(layout.nodes[node])
-    address = start.own_address(world)
+    address = start.reachable_address(world)
     address, port = world.on_root(lambda: (address, _free_port(address)))
     rank_values = (world.rank, world.size, local_rank, local_size)
     variables = {

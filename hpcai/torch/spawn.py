@@ -35,7 +35,7 @@ from hpcai.core.text import counted
 from hpcai.errors import HpcaiError, RankMismatch, StallError, UsageError
 from hpcai.torch import backends, ending, spawn_arguments, start
 from hpcai.torch.fresh_process import Inheritance, InitialState
-from hpcai.torch.group import entered, waits_limited
+from hpcai.torch.group import ready_for_call, waits_limited
 
 WORKERS_GRACE_S = 20.0
 """How long the other workers may go on after one has failed.
@@ -102,7 +102,7 @@ def install(world: Communicator) -> None:
 
     module.start_processes = start_processes
     torch.multiprocessing.start_processes = start_processes
-    start.before_meeting.append(spawner.resume)
+    start.before_rendezvous.append(spawner.resume)
 
 
 class _Spawner:
@@ -153,7 +153,7 @@ class _Spawner:
                     f"{counted(nprocs, 'process', 'processes')} of its own"
                 )
                 return start_real()
-            start.meet_by_mpi_instead_of_urls()
+            start.override_url_rendezvous()
             if self.team.rank > 0:
                 self._follow(self.team)
                 return None if self.missed.popleft() else start_real()
@@ -327,7 +327,7 @@ def _is_importing_main() -> bool:
 
 def _broadcast_order(team: Communicator, order: ParentOrder | None) -> ParentOrder:
     """Return the parent's order, however long the parent takes. Collective."""
-    with waits_limited(entered(team), ENDLESS_S):
+    with waits_limited(ready_for_call(team), ENDLESS_S):
         sent = team.broadcast_object(order)
     assert sent is not None
     return sent
@@ -387,7 +387,7 @@ def _join_workers(world: Communicator, failure: WorkerFailure | None) -> WorkerF
             timer = ending.start_timer(grace_s, ending.abort, failure.code, reason)
             stack.callback(timer.cancel)
         with contextlib.suppress(HpcaiError):  # of the worker's calls in the background
-            entered(world)
+            ready_for_call(world)
         stack.enter_context(waits_limited(world, ENDLESS_S))
         try:
             while not _have_all_left(world):

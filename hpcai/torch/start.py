@@ -34,7 +34,7 @@ from hpcai.core.text import counted
 from hpcai.errors import LaunchError
 from hpcai.torch import background, ended_groups, ended_peers, versions
 from hpcai.torch.calls import refusals_as_invalid_call
-from hpcai.torch.group import GroupMessages, ProcessGroupHpcai, entered, waits_limited
+from hpcai.torch.group import GroupMessages, ProcessGroupHpcai, ready_for_call, waits_limited
 from hpcai.torch.work import seconds
 
 RANK_VARIABLES = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
@@ -57,7 +57,7 @@ ignoring_master_addr: set[int] = set()
 Forked children have other IDs.
 """
 
-before_meeting: list[Callable[[], object]] = []
+before_rendezvous: list[Callable[[], object]] = []
 """Functions to call before all ranks meet to make the default group."""
 
 
@@ -103,7 +103,7 @@ def all_ranks() -> Communicator:
 
     If they are a part of the job, correct the variables that `register` has set.
     """
-    world = entered(job.default())
+    world = ready_for_call(job.default())
     if _exported and job.is_part():
         _exported.clear()
         node = world.split_by_node()
@@ -124,7 +124,7 @@ def _correct_local_variables() -> None:
         )
 
 
-def resolved(timeout: timedelta) -> timedelta:
+def resolve_timeout(timeout: timedelta) -> timedelta:
     """Return a group's timeout: the program's, else the user's for hpcai, else PyTorch's."""
     is_set = timeouts.policy.limit_s or environment.value_of("TIMEOUT_S")
     # PyTorch passes its constant itself if the program gave no timeout. An equal timeout from the
@@ -264,7 +264,7 @@ def _is_for_some_ranks(url: str) -> bool:
 
 
 @functools.cache
-def meet_by_mpi_instead_of_urls() -> None:
+def override_url_rendezvous() -> None:
     """Let groups of MPI's size meet through MPI, whichever `tcp://` or `file://` the program names.
 
     A program that spawns may name localhost or a local file, where ranks on several nodes would
@@ -294,13 +294,13 @@ def rendezvous_by_mpi(url: str, timeout: timedelta) -> tuple[Any, int, int]:
     if size != world.size or os.getpid() not in ignoring_master_addr:
         # Under `python -m hpcai.torch`, a group with another order of ranks falls back to Gloo.
         _require_same_rank(rank, size, world)
-    for callback in before_meeting:
+    for callback in before_rendezvous:
         callback()
-    with waits_limited(world, seconds(resolved(timeout))):
+    with waits_limited(world, seconds(resolve_timeout(timeout))):
         return _store(world, timeout), rank, size
 
 
-def own_address(world: Communicator) -> str:
+def reachable_address(world: Communicator) -> str:
     """Return the address at which other ranks reach this one; loopback if all are on one host.
 
     Collective.
@@ -333,7 +333,7 @@ def _allow_connections(ranks: int) -> None:
 def _store(world: Communicator, timeout: timedelta) -> Any:
     """Return a store that rank 0 serves; only on loopback if all ranks are on one host."""
     world.on_root(lambda: _allow_connections(world.size))
-    address = own_address(world)
+    address = reachable_address(world)
     endpoint = ("", 0)
     server = None
     if world.rank == 0:

@@ -204,7 +204,7 @@ def require_rank(role: str, rank: int, size: int) -> None:
         raise InvalidCall(f"invalid {role} rank: expected 0 to {size - 1}, got {rank}")
 
 
-def only(tensors: Sequence[torch.Tensor] | torch.Tensor) -> torch.Tensor:
+def single_tensor(tensors: Sequence[torch.Tensor] | torch.Tensor) -> torch.Tensor:
     """Return the tensor of a call, which PyTorch passes in a list.
 
     Raises: InvalidCall for several, as for several GPUs.

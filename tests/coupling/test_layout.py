@@ -31,12 +31,12 @@ def test_equal_blocks_are_sent_by_the_first_rank_that_has_them():
     left = hello((0, 0), (4, 2))
     right = hello((0, 2), (4, 4))
     empty = hello((0, 0), (0, 6))
-    group = layout.of_hellos([empty, left, right, left], "the group")
+    group = layout.from_hellos([empty, left, right, left], "the group")
     assert group.boxes == [[None], [np.s_[0:4, 0:2]], [np.s_[0:4, 2:6]], [None]]
 
 
 def test_the_learner_sees_a_fortran_array_as_the_solver_does():
-    assert layout.of_hellos([hello((0, 0), (4, 6), fortran=1)], "the group").arrays[0].shape == (
+    assert layout.from_hellos([hello((0, 0), (4, 6), fortran=1)], "the group").arrays[0].shape == (
         6,
         4,
     )
@@ -63,7 +63,7 @@ def test_the_learner_sees_a_fortran_array_as_the_solver_does():
 )
 def test_wrong_blocks_are_refused(hellos, message):
     with pytest.raises(UsageError, match=message):
-        layout.of_hellos(hellos, "the group")
+        layout.from_hellos(hellos, "the group")
 
 
 WRAPPERS = """#include "hpcai.h"

@@ -421,7 +421,7 @@ def test_a_shorter_message_fills_the_start_and_any_tag_works(world, gloo):
         for work in works:
             work.wait()
         assert [buffer.tolist() for buffer in buffers] == [[tag, source, -1] for tag in tags]
-    twin = 2**31 - 1 - world._mail._direct_tags
+    twin = 2**31 - 1 - world._p2p._direct_tags
     check_refused(lambda: dist.isend(torch.ones(1), to, tag=twin), "cannot tell the tags")
 
 

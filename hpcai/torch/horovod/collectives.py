@@ -64,7 +64,7 @@ class HorovodCollective(NamedTuple):
         """Return the collective with this name."""
         return COLLECTIVES[name]
 
-    def takes_zeros(self, how: Any) -> bool:
+    def allows_joined_ranks(self, how: Any) -> bool:
         """Return whether it can run after a rank has joined: zeros do not change a sum."""
         return self.name == "allreduce" and how.op in ("Sum", "Average")
 

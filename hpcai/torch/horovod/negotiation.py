@@ -47,7 +47,7 @@ class PendingCall:
 
     Attributes:
         how: the arguments that are the same on all ranks, such as the operation.
-        form: the signature that ranks compare: the kind's name, `how`, and for each tensor its
+        signature: what ranks compare: the kind's name, `how`, and for each tensor its
             dtype, shape and number of sparse dims.
         results: once the call has run, a tensor for each of `tensors`.
         error: the error, if the call has failed.
@@ -62,10 +62,10 @@ class PendingCall:
         self.tensors = tensors
         self.requested_ns = time.time_ns()
         first_dim = 1 if kind.ragged else 0
-        tensor_forms = tuple(
+        tensor_specs = tuple(
             (x.dtype, tuple(x.shape[first_dim:]), _sparse_dims(x)) for x in tensors
         )
-        self.form = (kind.name, how, tensor_forms)
+        self.signature = (kind.name, how, tensor_specs)
         self.results: Sequence[torch.Tensor] | None = None
         self.error: HpcaiError | None = None
 
@@ -76,12 +76,12 @@ class RankStatus(NamedTuple):
     Attributes:
         why: WAITS, POLLS or JOINED.
         awaited: the name of the call that it needs.
-        forms: the signatures of its pending calls, by name.
+        signatures: those of its pending calls, by name.
     """
 
     why: str
     awaited: str
-    forms: dict[str, Any]
+    signatures: dict[str, Any]
 
 
 def _sparse_dims(x: torch.Tensor) -> int:
@@ -90,9 +90,9 @@ def _sparse_dims(x: torch.Tensor) -> int:
 
 
 @functools.lru_cache(maxsize=1 << 14)
-def _digest(name: str, form: Any) -> int:
+def _digest(name: str, signature: Any) -> int:
     """Return a hash of a call, which is equal on all ranks that request the same call."""
-    digest = hashlib.blake2b(repr((name, form)).encode(), digest_size=8).digest()
+    digest = hashlib.blake2b(repr((name, signature)).encode(), digest_size=8).digest()
     return int.from_bytes(digest, "little")
 
 
@@ -175,7 +175,9 @@ class Negotiation:
             # Usually all tables are equal, which one hash shows without sending them.
             digest = 0
             if why != JOINED:
-                digest = sum(_digest(*entry) for entry in self._pending_forms().items()) % (1 << 64)
+                digest = sum(_digest(*entry) for entry in self._pending_signatures().items()) % (
+                    1 << 64
+                )
             rows = np.zeros((comm.size, 2), np.uint64)
             rows[comm.rank] = digest, time.time_ns()
             comm.allgather(rows)
@@ -184,13 +186,13 @@ class Negotiation:
             if digests[0] and (digests == digests[0]).all():
                 self._run([self._calls.pop(name) for name in sorted(self._calls)])
                 return -1
-            statuses = comm.allgather_object(RankStatus(why, awaited, self._pending_forms()))
+            statuses = comm.allgather_object(RankStatus(why, awaited, self._pending_signatures()))
             return self._run_common(statuses)
         except (StallError, RankFailed) as error:
             raise type(error)(f"in need of {awaited!r}: {error}") from error
 
-    def _pending_forms(self) -> dict[str, Any]:
-        return {name: call.form for name, call in self._calls.items()}
+    def _pending_signatures(self) -> dict[str, Any]:
+        return {name: call.signature for name, call in self._calls.items()}
 
     def _run_common(self, statuses: list[RankStatus]) -> int:
         """Run the calls that all active ranks have requested, in the first active rank's order.
@@ -205,15 +207,15 @@ class Negotiation:
             self._unnamed.clear()
             return last
         self._active = active
-        first_forms = statuses[active[0]].forms
+        candidates = statuses[active[0]].signatures
         ready = [
-            name for name in first_forms if all(name in statuses[rank].forms for rank in active)
+            name for name in candidates if all(name in statuses[rank].signatures for rank in active)
         ]
         if not ready and all(statuses[rank].why == WAITS for rank in active):
             raise self._mark_shared(HorovodInternalError(_describe_deadlock(statuses, active)))
         run = []
         for name in ready:
-            call = self._calls.pop(name, None) or _zero_call(name, first_forms[name])
+            call = self._calls.pop(name, None) or _zero_call(name, candidates[name])
             problem = _mismatch(name, statuses)
             if problem is None:
                 run.append(call)
@@ -242,7 +244,7 @@ class Negotiation:
             for call in batch:
                 call.results = outputs[: len(call.tensors)]
                 outputs = outputs[len(call.tensors) :]
-                describe = functools.partial(_describe, call.form)
+                describe = functools.partial(_describe, call.signature)
                 timeline.record_call(
                     call.name,
                     call.kind.name,
@@ -253,10 +255,10 @@ class Negotiation:
                 )
 
 
-def _zero_call(name: str, form: Any) -> PendingCall:
+def _zero_call(name: str, signature: Any) -> PendingCall:
     """Return the call that a rank makes after it has joined: with zeros."""
-    kind, how, tensor_forms = form
-    zeros = [_zeros(*tensor_form) for tensor_form in tensor_forms]
+    kind, how, tensor_specs = signature
+    zeros = [_zeros(*spec) for spec in tensor_specs]
     return PendingCall(name, HorovodCollective.named(kind), how, zeros)
 
 
@@ -273,21 +275,21 @@ def _mismatch(name: str, statuses: list[RankStatus]) -> HorovodInternalError | N
     """Return the error of a call that differs between ranks or needs a joined rank; else None."""
     sides: dict[Any, list[int]] = {}
     for rank, status in enumerate(statuses):
-        if name in status.forms:
-            sides.setdefault(status.forms[name], []).append(rank)
+        if name in status.signatures:
+            sides.setdefault(status.signatures[name], []).append(rank)
     if len(sides) > 1:
         differing = _differing_tensors([tensors for _, _, tensors in sides])
         shown = "; ".join(
-            f"{checks.name_ranks(ranks)}: {_describe(form, differing)}"
-            for form, ranks in sides.items()
+            f"{checks.name_ranks(ranks)}: {_describe(signature, differing)}"
+            for signature, ranks in sides.items()
         )
         return HorovodInternalError(f"ranks ask for different things by the name {name!r}. {shown}")
-    form, ranks = next(iter(sides.items()))
-    kind, how, _ = form
-    if len(ranks) < len(statuses) and not HorovodCollective.named(kind).takes_zeros(how):
+    signature, ranks = next(iter(sides.items()))
+    kind, how, _ = signature
+    if len(ranks) < len(statuses) and not HorovodCollective.named(kind).allows_joined_ranks(how):
         joined = checks.name_ranks([rank for rank in range(len(statuses)) if rank not in ranks])
         return HorovodInternalError(
-            f"{name!r} is {_describe(form)}, which needs all ranks, but {joined} joined: only "
+            f"{name!r} is {_describe(signature)}, which needs all ranks, but {joined} joined: only "
             "sums and averages go on"
         )
     return None
@@ -295,16 +297,18 @@ def _mismatch(name: str, statuses: list[RankStatus]) -> HorovodInternalError | N
 
 def _differing_tensors(sides: list[Any]) -> list[int]:
     """Return the indices of the tensors that differ; all if their numbers differ, or none does."""
-    differing = [i for i, forms in enumerate(zip(*sides, strict=False)) if len(set(forms)) > 1]
+    differing = [
+        i for i, signatures in enumerate(zip(*sides, strict=False)) if len(set(signatures)) > 1
+    ]
     lengths = {len(side) for side in sides}
     if differing and len(lengths) == 1:
         return differing
     return list(range(max(lengths)))
 
 
-def _describe(form: Any, indices: Sequence[int] = ()) -> str:
+def _describe(signature: Any, indices: Sequence[int] = ()) -> str:
     """Describe a call's signature, with the tensors at these indices or else the first ones."""
-    kind, how, tensors = form
+    kind, how, tensors = signature
     picked = [tensors[i] for i in indices or range(len(tensors)) if i < len(tensors)]
     shown = ", ".join(_describe_tensor(*each) for each in picked[: checks.MAX_NAMED_RANKS])
     shown = shown or "nothing"
@@ -326,7 +330,7 @@ def _describe_deadlock(statuses: list[RankStatus], active: list[int]) -> str:
         waiters.setdefault(statuses[rank].awaited, []).append(rank)
     waits = []
     for name, ranks in waiters.items():
-        absent = [rank for rank in active if name not in statuses[rank].forms]
+        absent = [rank for rank in active if name not in statuses[rank].signatures]
         waits.append(
             f"{checks.name_ranks(ranks)}: for {name!r}, of which {checks.name_ranks(absent)} did "
             "not ask"
