@@ -23,9 +23,9 @@ IN_PLACE = "MPI, in place"
 OUT_OF_PLACE = "MPI, out of place"
 
 REWRITTEN_BYTES = 4 << 10
-"""From this size on, an array is rewritten before each call, as a training step rewrites its
-gradient.
-Else the other cores would still have it in their caches. Shorter calls follow each other directly.
+"""From this size on, an array is rewritten before each call, as a step rewrites its gradient.
+
+Otherwise the other cores would still have it in their caches. Shorter calls follow back to back.
 """
 
 RANDOM_VALUES = 65_521
@@ -51,14 +51,8 @@ def measure(
         return [n * dtype.itemsize for n in sorted(lengths - {0})]
 
     def make(nbytes: int) -> Contest:
-        return contest(
-            setting.comm,
-            setting.mpi,
-            kind,
-            nbytes // dtype.itemsize,
-            dtype,
-            options.symmetric,
-        )
+        n = nbytes // dtype.itemsize
+        return contest(setting.comm, setting.mpi, kind, n, dtype, options.symmetric)
 
     wanted = valid(sizes.upward(options.begin, options.end, options.factor))
     sweep = setting.sweep(make, wanted, budget, ARRAYS)
@@ -139,9 +133,7 @@ def mpi_entries(mpi: SiteMpi, kind: CollectiveKind, x: Array) -> dict[str, Entry
 
 
 def best_of_mpi(measured: Measured) -> tuple[SideTime, bool]:
-    """Return the time of MPI's fastest way with the wrong values of all, and whether it is in
-    place.
-    """
+    """Return MPI's fastest time, with the wrong values of all ways, and whether it is in place."""
     ways = {
         name: side_time(measured, name)
         for name in (IN_PLACE, OUT_OF_PLACE)

@@ -46,11 +46,8 @@ def measure(setting: BenchSetting, budget: Budget) -> tuple[list[CodecDuel], Lef
     comm = setting.comm
     names = setting.options.compress
     errors: dict[str, float] = {}
-    lengths = sizes.leading_to(
-        max(1, setting.options.end // F32.itemsize),
-        FIRST_BYTES // F32.itemsize,
-        4,
-    )
+    longest = max(1, setting.options.end // F32.itemsize)
+    lengths = sizes.leading_to(longest, FIRST_BYTES // F32.itemsize, 4)
     sweep = setting.sweep(
         lambda nbytes: _contest(setting, nbytes // F32.itemsize, errors),
         [n * F32.itemsize for n in lengths],
@@ -58,10 +55,8 @@ def measure(setting: BenchSetting, budget: Budget) -> tuple[list[CodecDuel], Lef
         ARRAYS + STATE_ARRAYS * len(names),
     )
     with warnings.catch_warnings():
-        warnings.simplefilter(
-            "ignore",
-            UserWarning,
-        )  # of a codec that sends too much: the table shows it
+        # A codec may warn that it sends too much. The table shows that.
+        warnings.simplefilter("ignore", UserWarning)
         measured = sweep.largest()
         if measured is None:
             return [], sweep.left_out
@@ -95,7 +90,7 @@ def matrices(n: int) -> list[ArraySpec]:
 
 
 class RepeatedMean:
-    """Reduces `x` at each call, and keeps the reducer's state for the next, as a training run does."""
+    """Reduces `x` at each call, and keeps the reducer's state for the next, as training does."""
 
     def __init__(self, comm: Communicator, reducer: Reducer, x: Array):
         self.comm = comm
@@ -114,11 +109,9 @@ class RepeatedMean:
 
     def withheld(self) -> Array | float:
         """Return the part of this rank's gradients that the means have not delivered yet."""
-        return (
-            total_residual(self.state, self.comm)
-            if isinstance(self.state, ErrorFeedbackState)
-            else 0.0
-        )
+        if isinstance(self.state, ErrorFeedbackState):
+            return total_residual(self.state, self.comm)
+        return 0.0
 
 
 def _contest(setting: BenchSetting, n: int, errors: dict[str, float]) -> Contest:

@@ -1,6 +1,4 @@
-"""The time of a rehearsed step: its collectives are counted in their schedules, and priced by the
-cost model.
-"""
+"""The time of a rehearsed step, from the schedules of its collectives and the cost model."""
 
 from __future__ import annotations
 
@@ -23,9 +21,7 @@ from hpcai.train.buckets import CORE_BYTE_S, HANDOVER_S
 
 
 class CallCount(NamedTuple):
-    """What a collective does: rank 0's work, the bytes that leave its node, and the memory that its
-    executor keeps.
-    """
+    """A collective's work on rank 0, the bytes that leave its node, and its scratch memory."""
 
     work: counter.Work
     link_bytes: float
@@ -121,6 +117,7 @@ def step_time(
 def _step_s(
     trace: StepTrace, time_of: Callable[[RecordedCall], CallTime], spare_core: bool
 ) -> float:
+    """Return the seconds of a step in which a thread reduces early buckets beside backward."""
     thread_end_s = 0.0
     delay_s = 0.0  # of backward, while the thread has its core
     for bucket in trace.early:

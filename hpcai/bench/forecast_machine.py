@@ -1,6 +1,4 @@
-"""The constants of the machine that a forecast is for: measured, read from a file or given, and
-where each came from.
-"""
+"""The constants of a forecast's machine, each measured, read from a file, given or assumed."""
 
 from __future__ import annotations
 
@@ -48,10 +46,11 @@ class GivenLink(NamedTuple):
 class TargetMachine(NamedTuple):
     """The machine of a forecast.
 
-    constants: by which calls are priced.
-    chosen_by: the constants by which a run there chooses algorithms, buckets and overlap. It knows
-    only the tuning file.
-    bandwidth_source, latency_source, node_source: where `constants` come from, in words.
+    Attributes:
+        constants: by which calls are priced.
+        chosen_by: the constants by which a run there would choose algorithms, buckets and overlap.
+            Such a run knows only the tuning file.
+        bandwidth_source, latency_source, node_source: where `constants` come from, in words.
     """
 
     constants: Constants
@@ -67,14 +66,11 @@ class TargetMachine(NamedTuple):
         """Return the machine with the values that are not None."""
         machine = self
         if bytes_per_s is not None:
-            machine = machine._replace(
-                constants=machine.constants._replace(network_byte_s=1 / bytes_per_s)
-            )
-            machine = machine._replace(bandwidth_source=source)
+            constants = machine.constants._replace(network_byte_s=1 / bytes_per_s)
+            machine = machine._replace(constants=constants, bandwidth_source=source)
         if latency_s is not None:
-            machine = machine._replace(
-                constants=machine.constants._replace(message_s=latency_s), latency_source=source
-            )
+            constants = machine.constants._replace(message_s=latency_s)
+            machine = machine._replace(constants=constants, latency_source=source)
         return machine
 
 
@@ -90,10 +86,12 @@ def find(comm: Communicator, ranks_per_node: int, given: GivenLink) -> TargetMac
         machine = _with_measured_node(machine, comm)
     if given.file is not None:
         file = given.file
-        machine = machine.with_link(*comm.on_root(lambda: _read_link(file)), f"read from {file}")
+        bytes_per_s, latency_s = comm.on_root(lambda: _read_link(file))
+        machine = machine.with_link(bytes_per_s, latency_s, f"read from {file}")
     elif len(comm.layout.nodes) > 1 and None in (given.bytes_per_s, given.latency_s):
         with lossless_choice.switched_off():
-            machine = machine.with_link(*_measure_link(comm, machine), f"measured on {comm.layout}")
+            bytes_per_s, latency_s = _measure_link(comm, machine)
+        machine = machine.with_link(bytes_per_s, latency_s, f"measured on {comm.layout}")
     return machine.with_link(given.bytes_per_s, given.latency_s, "given")
 
 
@@ -106,16 +104,23 @@ def _tuned() -> TargetMachine:
         return TargetMachine(Constants(), tuned, is_tuned=True)
     source = f"read from {tuning_cache.cache_file(cost_model.FILE)} ({key.partition(' on ')[0]})"
     is_node_tuned = tuned.node_byte_s != Constants().node_byte_s
-    return TargetMachine(tuned, tuned, True, source, source, source if is_node_tuned else ASSUMED)
+    return TargetMachine(
+        constants=tuned,
+        chosen_by=tuned,
+        is_tuned=True,
+        bandwidth_source=source,
+        latency_source=source,
+        node_source=source if is_node_tuned else ASSUMED,
+    )
 
 
 def _read_link(path: Path) -> tuple[float, float]:
     """Return the bytes per second and the latency in the JSON of a benchmark."""
     try:
         link = json.loads(path.read_text())["link"]
-        return arguments.number(above=0)(link["bytes_per_s"]), arguments.number(min=0)(
-            link["latency_s"]
-        )
+        bytes_per_s = arguments.number(above=0)(link["bytes_per_s"])
+        latency_s = arguments.number(min=0)(link["latency_s"])
+        return bytes_per_s, latency_s
     except OSError as error:
         found = f"which cannot be read ({error.strerror})"
     except (ValueError, KeyError, TypeError, RecursionError):
@@ -130,11 +135,10 @@ def _with_measured_node(machine: TargetMachine, comm: Communicator) -> TargetMac
     node = comm.split_by_node()
     x = node.symmetric_empty(NODE_BYTES // 4, np.float32)
     x[:] = 0
-    constants = machine.constants._replace(
-        node_call_s=_seconds(comm, lambda: node.allreduce(x[:2]), SHORT_CALLS),
-        node_byte_s=_seconds(comm, lambda: node.allreduce(x), 1)
-        / counter.bytes_on_node("allreduce", NODE_BYTES),
-    )
+    short_s = _seconds(comm, lambda: node.allreduce(x[:2]), SHORT_CALLS)
+    long_s = _seconds(comm, lambda: node.allreduce(x), 1)
+    byte_s = long_s / counter.bytes_on_node("allreduce", NODE_BYTES)
+    constants = machine.constants._replace(node_call_s=short_s, node_byte_s=byte_s)
     return machine._replace(
         constants=constants,
         node_source=f"measured with {counted(comm.layout.largest, 'rank')} a node",
@@ -142,11 +146,7 @@ def _with_measured_node(machine: TargetMachine, comm: Communicator) -> TargetMac
 
 
 def _measure_link(comm: Communicator, machine: TargetMachine) -> tuple[float, float]:
-    """Return the bytes per second and the latency that explain the times of all-reduces along all
-    rails at once.
-
-    Collective.
-    """
+    """Return bytes per second and latency, from all-reduces along all rails at once. Collective."""
     levels = comm.levels()
     rail = comm if levels is None else levels.rail
     rails = comm.layout.smallest
@@ -154,12 +154,10 @@ def _measure_link(comm: Communicator, machine: TargetMachine) -> tuple[float, fl
 
     def timed(length: int, calls: int) -> tuple[float, forecast_cost.CallCount]:
         x = np.zeros(length, np.float32)
-        recorded = RecordedCall(
-            Call("allreduce", length, x.itemsize), WorldShape(nodes, 1, nodes), sharers=rails
-        )
-        return _seconds(comm, lambda: rail.allreduce(x), calls), forecast_cost.count(
-            recorded, machine.chosen_by
-        )
+        call = Call("allreduce", length, x.itemsize)
+        recorded = RecordedCall(call, WorldShape(nodes, 1, nodes), sharers=rails)
+        seconds = _seconds(comm, lambda: rail.allreduce(x), calls)
+        return seconds, forecast_cost.count(recorded, machine.chosen_by)
 
     short_s, short = timed(2, SHORT_CALLS)
     latency_s = short_s / short.work.rounds

@@ -1,6 +1,4 @@
-"""The memory that a node needs in a forecast job, and the check that one of its ranks fits into
-this machine.
-"""
+"""The memory that a node needs in a forecast job, and whether one of its ranks fits here."""
 
 from __future__ import annotations
 
@@ -38,17 +36,15 @@ class JobMemory:
 
     def activation_bytes(self) -> int:
         """Return an estimate of a rank's activations."""
-        layers = dry_run.layer_summaries(
-            parts.build_model(self._plan.model, self._dataset), self._dataset
-        )
-        batching = self._plan.batching._replace(
-            size=ceil_div(self._plan.batching.size, self._shape.ranks)
-        )
+        model = parts.build_model(self._plan.model, self._dataset)
+        layers = dry_run.layer_summaries(model, self._dataset)
+        rank_batch = ceil_div(self._plan.batching.size, self._shape.ranks)
+        batching = self._plan.batching._replace(size=rank_batch)
         of_rank = self._plan.for_ranks(1)._replace(batching=batching)
         return dry_run.estimate_activation_bytes(of_rank, self._dataset, layers)
 
     def require_room(self, comm: Communicator, activation_bytes: int = 0) -> None:
-        """Raise UsageError if the ranks of `comm` cannot each hold a rank of the job. Collective."""
+        """Raise UsageError unless each rank of `comm` can hold a rank of the job. Collective."""
         need = self._need._replace(
             by_use=self._need.by_use | {memory_check.ACTIVATIONS: activation_bytes}
         )
@@ -65,7 +61,7 @@ class JobMemory:
         """Return the bytes of a node by their use, while it trains."""
         kept = dry_run.persistent_bytes(replica)
         of_rank = kept | {
-            # of units, and the f32 copies of 16-bit arrays
+            # the buffers of sharded units, and the f32 copies of 16-bit arrays
             "buffers": kept["buffers"] + self._need.by_use["buffers"],
             "activations": activation_bytes,
             "collectives": scratch_bytes,
@@ -73,16 +69,16 @@ class JobMemory:
         }
         ranks = self._shape.per_node
         of_node = {use: ranks * nbytes for use, nbytes in of_rank.items()}
-        arrays = [array for name in ARRAYS if (array := getattr(self._dataset, name)) is not None]
-        of_node["data"] = sum(
-            array.nbytes * (1 if array.nbytes >= SHARED_BYTES else ranks) for array in arrays
-        )
+        of_node["data"] = 0
+        for name in ARRAYS:
+            array = getattr(self._dataset, name)
+            if array is not None:
+                copies = 1 if array.nbytes >= SHARED_BYTES else ranks
+                of_node["data"] += copies * array.nbytes
         return {use: nbytes for use, nbytes in of_node.items() if nbytes}
 
     def start_bytes(self) -> int:
-        """Return the bytes of a node while its ranks draw the initial parameters, which --zero does
-        not shard.
-        """
-        # untouched pages
+        """Return a node's bytes while its ranks draw the initial parameters, all unsharded."""
+        # The pages of the compression's arrays have not been touched yet.
         of_rank = sum(nbytes for use, nbytes in self._need.by_use.items() if use != "compression")
         return self._shape.per_node * (of_rank + PROCESS_BYTES)

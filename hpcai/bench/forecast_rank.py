@@ -1,6 +1,4 @@
-"""Rank 0 of a job that does not exist: a communicator that sends nothing and records what it was
-asked to send.
-"""
+"""Rank 0 of an imagined job: a communicator that sends nothing, and records its calls."""
 
 from __future__ import annotations
 
@@ -29,9 +27,10 @@ T = TypeVar("T")
 class RecordedCall(NamedTuple):
     """A collective of a step.
 
-    shape: of its communicator: all ranks, a node or a rail.
-    algorithm: the one that the caller named, or "auto".
-    sharers: how many such calls share a node's link, as those along the rails of a codec do.
+    Attributes:
+        shape: that of its communicator: all ranks, a node or a rail.
+        algorithm: the one that the caller named, or "auto".
+        sharers: how many such calls share a node's link, as those along the rails of a codec do.
     """
 
     call: Call
@@ -44,9 +43,9 @@ class RecordedCall(NamedTuple):
 class CallLog:
     """The calls of a rank on all its communicators.
 
-    spent_s: the seconds of standing in for the other ranks, which are no part of the rank's
-    computing.
-    busy_rails: how many rails send while this rank's rail does.
+    Attributes:
+        spent_s: the seconds of standing in for the other ranks, which do not count as computing.
+        busy_rails: how many rails send while this rank's rail does.
     """
 
     calls: list[RecordedCall] = field(default_factory=list)
@@ -173,9 +172,8 @@ class RecordingRank(SilentRank):
 
     def _record_pickles(self, kind: str, value: object, count: int) -> None:
         if self.size > 1:
-            self.log.calls.append(
-                RecordedCall(Call(kind, count * len(pickle.dumps(value))), self.shape)
-            )
+            call = Call(kind, count * len(pickle.dumps(value)))
+            self.log.calls.append(RecordedCall(call, self.shape))
 
     @contextmanager
     def _recording(
@@ -186,7 +184,6 @@ class RecordingRank(SilentRank):
         if self.size > 1:
             widens = bool(op) and self.size > 2 and accumulation_dtype(x.dtype) != x.dtype
             sharers = self.log.busy_rails if self._is_rail else 1.0
-            self.log.calls.append(
-                RecordedCall(Call(kind, x.size, x.itemsize, widens), self.shape, algorithm, sharers)
-            )
+            call = Call(kind, x.size, x.itemsize, widens)
+            self.log.calls.append(RecordedCall(call, self.shape, algorithm, sharers))
         self.log.spent_s += perf_counter() - began

@@ -22,11 +22,11 @@ ARRAYS = 3
 """What a rank sends and receives, and MPI's buffers."""
 
 LATENCY_SHARE = 0.2
-"""Of the time."""
+"""The share of the time budget that measures the latency."""
 
 
 def measure(setting: BenchSetting, budget: Budget) -> tuple[NodeLink | None, LeftOut | None]:
-    """Return latency and bandwidth, and the size of a rank's message that did not fit. Collective."""
+    """Return latency and bandwidth, and the first message size that did not fit. Collective."""
     rails = setting.comm.layout.smallest
     pings = setting.sweep(
         partial(_ping_pong, setting),

@@ -55,7 +55,7 @@ THREAD_LEVELS = ("SINGLE", "FUNNELED", "SERIALIZED", "MULTIPLE")
 
 @dataclass(frozen=True)
 class JobLayout:
-    """The ranks and their nodes. hosts: the real machines; fewer than nodes if those are simulated."""
+    """The ranks and their nodes. `hosts` counts real machines, while nodes may be simulated."""
 
     ranks: int
     nodes: int
@@ -163,7 +163,7 @@ class HostSurvey:
         return comm.broadcast_object(own)
 
     def _gpu_paths(self) -> str:
-        """Describe how hpcai moves GPU arrays between these ranks; empty on CPUs and on one rank."""
+        """Describe how hpcai moves GPU arrays between the ranks; empty on CPUs or one rank."""
         comm = self.comm
         xp = self.mpi.xp
         if xp is np or comm.size == 1:
@@ -173,14 +173,12 @@ class HostSurvey:
         paths = []
         if comm.layout.largest > 1:
             has_neighbors = len(comm.layout.nodes[comm.layout.node_of(comm.rank)]) > 1
-            why = votes.first(
-                comm, transfers.why if has_neighbors and transfers.peers is None else ""
-            )
-            paths.append(
-                f"{messages} on a node, since CUDA IPC is not used ({why})"
-                if why
-                else "CUDA IPC on a node"
-            )
+            lacks_ipc = has_neighbors and transfers.peers is None
+            why = votes.first(comm, transfers.why if lacks_ipc else "")
+            if why:
+                paths.append(f"{messages} on a node, since CUDA IPC is not used ({why})")
+            else:
+                paths.append("CUDA IPC on a node")
         if len(comm.layout.nodes) > 1:
             paths.append(messages + " between nodes")
         return ", ".join(paths)
@@ -245,9 +243,7 @@ def _ranks_by_core(on_host: Any, MPI: Any) -> np.ndarray:
 
 
 def _waited_for_core_s() -> float:
-    """Return the seconds that the main thread has spent in a run queue; 0 if Linux does not count
-    them.
-    """
+    """Return the seconds that the main thread has spent in a run queue; 0 if unknown."""
     fields = _read("/proc/self/schedstat").split()
     return 1e-9 * int(fields[1]) if len(fields) > 1 else 0.0
 
