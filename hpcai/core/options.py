@@ -23,7 +23,7 @@ REQUIRED: Any = dataclasses.MISSING
 """The default of an option that must be given."""
 
 
-class Declaration(NamedTuple):
+class OptionDeclaration(NamedTuple):
     """What a field says about its option, besides its name and default. See `option`."""
 
     help: str
@@ -61,7 +61,7 @@ def option(
         old_flags: spellings of released versions, which work but are not shown.
         settings: further arguments of argparse's add_argument, such as metavar and choices.
     """
-    declaration = Declaration(help, reader, group, flags, old_flags, False, settings)
+    declaration = OptionDeclaration(help, reader, group, flags, old_flags, False, settings)
     return dataclasses.field(default=default, metadata={"option": declaration})
 
 
@@ -69,11 +69,11 @@ def positional(
     help: str, reader: Reader | None = None, *, default: Any = REQUIRED, **settings: Any
 ) -> Any:
     """Declare a dataclass field as a positional argument. The arguments are as for `option`."""
-    declaration = Declaration(help, reader, None, (), (), True, settings)
+    declaration = OptionDeclaration(help, reader, None, (), (), True, settings)
     return dataclasses.field(default=default, metadata={"option": declaration})
 
 
-def declaration_of(field: dataclasses.Field[Any]) -> Declaration:
+def declaration_of(field: dataclasses.Field[Any]) -> OptionDeclaration:
     """Return the declaration of a field that `option` or `positional` made."""
     return field.metadata["option"]
 
