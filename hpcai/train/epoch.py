@@ -1,6 +1,4 @@
-"""The work after a step (evaluation, checkpoint, leaving after a signal), and the results at the
-end of a run.
-"""
+"""The work between steps (evaluation, checkpoints, preemption), and the results of a run."""
 
 from __future__ import annotations
 
@@ -49,13 +47,14 @@ More ranks merge them in a tree.
 """
 
 MAX_RETURNED_RANKS = 1024
-"""With more ranks, only summary.json lists each rank's waiting time; the summary that every rank
-gets has an empty list.
+"""With more ranks, only summary.json lists each rank's waiting time.
+
+The summary that is broadcast to all ranks then has an empty list.
 """
 
 
 def after_step(training: Training) -> None:
-    """Do the work that is due after a step: evaluate an epoch, write a checkpoint, leave.
+    """Do the work that is due after a step: evaluate, write a checkpoint, exit on a signal.
 
     A second call does nothing.
 
@@ -64,10 +63,9 @@ def after_step(training: Training) -> None:
     Raises: Preempted if a signal asked for it; RankMismatch if replicas that should be equal
         differ; NonFiniteError for a queued step.
     """
-    training.run.advance(training.progress.step, training.summed_votes)
-    due = training.is_due(training.progress.step) or signals.check(
-        training.summed_votes, training.progress.step
-    )
+    step = training.progress.step
+    training.run.advance(step, training.summed_votes)
+    due = training.is_due(step) or signals.check(training.summed_votes, step)
     if training.queued is not None and (due or training.summed_votes[signals.COMPARE]):
         training.queued.settle()
     if training.guard is not None:
@@ -76,6 +74,7 @@ def after_step(training: Training) -> None:
         training.run.process_votes()
         if training.summed_votes[signals.COMPARE]:
             training.reporter.compare()
+        # Rank 0's clock decides when the ranks next compare their statistics.
         training.replica.votes[signals.COMPARE] = (
             training.comm.rank == 0 and training.reporter.rank_stats.due < perf_counter()
         )
@@ -84,17 +83,9 @@ def after_step(training: Training) -> None:
 
 
 def before_first_step(training: Training) -> None:
-    """Evaluate a language model that a fresh run has taken from --weights, so that later losses can
-    be compared.
-
-    Collective.
-    """
-    if (
-        training.progress.step
-        or not training.origins.weights
-        or not training.dataset.context
-        or training.privacy is not None
-    ):
+    """Evaluate a pretrained language model before fine-tuning, as a baseline. Collective."""
+    starts_from_weights = training.progress.step == 0 and training.origins.weights
+    if not starts_from_weights or not training.dataset.context or training.privacy is not None:
         return
     with training.replica.together(), training.replica.agreed():
         test = evaluate(training.replica, training.placed)
@@ -115,25 +106,25 @@ def _evaluate_and_checkpoint(training: Training) -> None:
         epoch_record = _epoch_record(training)
         early_stopping.update_best(progress, epoch_record, stopping)
         _close_epoch(training, epoch_record)
-    run_ends = progress.step == training.total or early_stopping.patience_exhausted(
-        progress, stopping
-    )
+    stops_early = early_stopping.patience_exhausted(progress, stopping)
+    run_ends = progress.step == training.total or stops_early
     if run_ends and progress.samples:
-        # the run ends within an epoch: in the checkpoint that epoch is still open
+        # The run ends within an epoch, which stays open in the checkpoint for a later resume.
         partial_record = _epoch_record(training)
     is_due = every > 0 and (epoch_ends or progress.step % every == 0)
     training.run.conclude_step(
         checkpoint=is_due or early_stopping.just_improved(progress, stopping), last=run_ends
     )
     if partial_record is not None:
-        # the checkpoint does not contain this either
-        early_stopping.update_best(progress, partial_record, stopping, whole=False)
+        # Only after the checkpoint, which must not count the partial epoch.
+        early_stopping.update_best(progress, partial_record, stopping, complete=False)
         _close_epoch(training, partial_record)
 
 
 def _epoch_record(training: Training) -> dict[str, Any]:
     """Evaluate the model and return this epoch's record. Collective."""
-    training.evaluated = test = evaluate(training.replica, training.placed)
+    test = evaluate(training.replica, training.placed)
+    training.evaluated = test
     metrics = {"test_loss": test.loss, "test_accuracy": test.accuracy, **test.regression}
     if training.dataset.validates:
         validation = evaluate(training.replica, training.placed.validating)
@@ -141,11 +132,10 @@ def _epoch_record(training: Training) -> dict[str, Any]:
     base = find_state(training.replica.state, Sharded)
     assert base is not None
     metrics["weight_norm"] = weight_norm(base)
-    if (privacy := training.progress.privacy) is not None:
-        metrics |= {
-            "loss": None,
-            "epsilon": training.comm.on_root(lambda: ledger.statement(privacy)["epsilon"]),
-        }
+    privacy = training.progress.privacy
+    if privacy is not None:
+        metrics["loss"] = None  # the training loss is not private
+        metrics["epsilon"] = training.comm.on_root(lambda: ledger.statement(privacy)["epsilon"])
     return training.progress.record(metrics)
 
 
@@ -156,7 +146,7 @@ def _require_equal_replicas(training: Training) -> None:
     """
     mesh = training.replica.mesh
     if mesh.dp.size == 1 or training.replica.zero or training.guard:
-        # one rank updates a shard; the guard has compared more
+        # With ZeRO each shard is updated by one rank only; --guard has compared the replicas.
         return
     position = mesh.tp.rank, mesh.pp.rank
     checksum = shards.checksum(to_host(training.replica.params).view("u1").data)
@@ -179,8 +169,9 @@ def _close_epoch(training: Training, record: dict[str, Any]) -> None:
 class RunResult(NamedTuple):
     """The results of a run that has ended, on one rank.
 
-    checkpoint: the path of the last checkpoint; digest: of its manifest; comm: of the ranks that
-    continue with their program.
+    checkpoint: the path of the last checkpoint.
+    digest: the digest of its manifest.
+    comm: the ranks that continue with their program.
     """
 
     summary: dict[str, Any]
@@ -200,7 +191,7 @@ def finish(training: Training) -> RunResult:
         training.replica, all_ranks=training.reporter.files.trace_file is not None
     )
     with training.replica.agreed():
-        text = _sampled_text(training)
+        text = _sample_text(training)
         metrics = _detailed_metrics(training) | _early_stopping_summary(training)
     last = training.saver.store.path(naming.name_of(training.progress.step))
 
@@ -212,18 +203,18 @@ def finish(training: Training) -> RunResult:
 
     summary, digest = training.comm.on_root(write_results)
     return RunResult(
-        summary,
-        training.progress.history,
-        last,
-        digest,
-        training.dataset,
-        training.model,
-        training.reporter.record,
-        training.comm,
+        summary=summary,
+        history=training.progress.history,
+        checkpoint=last,
+        digest=digest,
+        dataset=training.dataset,
+        model=training.model,
+        record=training.reporter.record,
+        comm=training.comm,
     )
 
 
-def _sampled_text(training: Training) -> str:
+def _sample_text(training: Training) -> str:
     """Return the text of --sample-bytes, if any. Collective."""
     sample = training.text_sample
     if sample is None:
@@ -245,11 +236,16 @@ def _detailed_metrics(training: Training) -> dict[str, Any]:
     if training.evaluated is None and not training.dataset.context:
         # no step was left, or the ranks have changed since
         training.evaluated = evaluate(training.replica, training.placed)
-    if (evaluation := training.evaluated) is None:
+    evaluation = training.evaluated
+    if evaluation is None:
         return {}
-    per_output = {"outputs": evaluation.outputs[:MAX_LISTED]} if len(evaluation.outputs) > 1 else {}
-    total = None if evaluation.counts is None else training.comm.allreduce(evaluation.counts.copy())
-    return class_metrics(total, training.dataset.class_names) | per_output
+    counts = None
+    if evaluation.counts is not None:
+        counts = training.comm.allreduce(evaluation.counts.copy())
+    metrics = class_metrics(counts, training.dataset.class_names)
+    if len(evaluation.outputs) > 1:
+        metrics = metrics | {"outputs": evaluation.outputs[:MAX_LISTED]}
+    return metrics
 
 
 def _early_stopping_summary(training: Training) -> dict[str, Any]:
@@ -266,10 +262,10 @@ def _early_stopping_summary(training: Training) -> dict[str, Any]:
             )
     if early_stopping.patience_exhausted(progress, stopping):
         summary["stopped_early"] = early_stopping.stop_reason(progress)
-    if better := early_stopping.better_epoch(
-        progress.history, stopping, progress.omitted_epochs + 1
-    ):
-        summary["overfitting"] = better
+    first_epoch = progress.omitted_epochs + 1
+    overfitting = early_stopping.better_epoch(progress.history, stopping, first_epoch)
+    if overfitting:
+        summary["overfitting"] = overfitting
     return summary
 
 
@@ -281,28 +277,38 @@ def evaluate(replica: Replica, dataset: Dataset) -> Evaluation:
     mesh = replica.mesh
     metrics = MetricAccumulator(replica.whole, dataset.classes, dataset.context)
     tally = _predictor(replica).evaluate(_test_batches(replica, dataset), metrics)
-    sums = np.array([tally.loss, tally.correct, *metrics.weight]) * (mesh.tp.rank == 0)
+    sums = np.array([tally.loss, tally.correct, *metrics.weight])
+    if mesh.tp.rank:  # tensor-parallel ranks have the same sums, which must count once
+        sums = sums * 0
     mesh.world.allreduce(sums)
+    loss_sum, correct, *weight_sum = map(float, sums)
+
     targets: float = dataset.test_samples * dataset.targets_a_sample
-    weight = float(sums[2]) if len(metrics.weight) else targets
-    errors = dict[str, float | None]()
-    outputs = list[dict[str, float | None]]()
+    weight = weight_sum[0] if weight_sum else targets
+    if dataset.is_packed:
+        targets = weight
+    errors: dict[str, float | None] = {}
+    outputs: list[dict[str, float | None]] = []
     if not dataset.classes and metrics.predicts:
-        errors, outputs = regression_metrics(
-            [_merged_moments(mesh.world, tally.moments)], dataset.target_unit
-        )
-    targets = weight if dataset.is_packed else targets
-    accuracy = float(sums[1]) / targets if dataset.classes and replica.whole.loss.counts else None
+        moments = _allreduce_moments(mesh.world, tally.moments)
+        errors, outputs = regression_metrics([moments], dataset.target_unit)
+    has_accuracy = dataset.classes and replica.whole.loss.counts
     return Evaluation(
-        float(sums[0]) / weight if weight else 0.0, accuracy, errors, outputs, tally.counts
+        loss=loss_sum / weight if weight else 0.0,
+        accuracy=correct / targets if has_accuracy else None,
+        regression=errors,
+        outputs=outputs,
+        counts=tally.counts,
     )
 
 
-def _merged_moments(comm: Communicator, own: RegressionMoments | None) -> RegressionMoments | None:
+def _allreduce_moments(
+    comm: Communicator, local: RegressionMoments | None
+) -> RegressionMoments | None:
     """Return the moments of all ranks' samples. Collective."""
     if comm.size > MAX_MERGED_IN_ORDER:
-        return comm.allreduce_object(own, _merge)
-    by_rank = comm.gather_object(own)
+        return comm.allreduce_object(local, _merge)
+    by_rank = comm.gather_object(local)
     return comm.broadcast_object(None if by_rank is None else functools.reduce(_merge, by_rank))
 
 
@@ -315,12 +321,12 @@ def _merge(a: RegressionMoments | None, b: RegressionMoments | None) -> Regressi
 def _test_batches(replica: Replica, dataset: Dataset) -> Iterator[tuple[Array, Array]]:
     """Yield this replica's test samples in batches.
 
-    All replicas get as many batches, some of them empty. Collective.
+    All replicas get the same number of batches, some of them empty. Collective.
     """
     mesh = replica.mesh
     xp = namespace(replica.params)
     elements = max(math.prod(dataset.shape), dataset.outputs * dataset.targets_a_sample)
-    size = max(1, min(BATCH_SIZE // dataset.targets_a_sample, MAX_ELEMENTS // elements))
+    batch_size = max(1, min(BATCH_SIZE // dataset.targets_a_sample, MAX_ELEMENTS // elements))
     start = sharding.shard_start(
         dataset.test_samples, mesh.dp.rank, mesh.dp.size, shares=replica.shares
     )
@@ -328,15 +334,16 @@ def _test_batches(replica: Replica, dataset: Dataset) -> Iterator[tuple[Array, A
         dataset.test_samples, mesh.dp.rank + 1, mesh.dp.size, shares=replica.shares
     )
     source = dataset.source(train=False)
-    buffer = source.new_buffer(size, replica.params.dtype)
+    buffer = source.new_buffer(batch_size, replica.params.dtype)
     index = namespace(buffer).arange(start, stop)
-    longest = int(mesh.dp.allreduce(np.array([len(index)]), "max")[0])
-    for begin in range(0, longest, size):
-        x, target = (
-            to_library(array, xp) for array in source.read(index[begin : begin + size], buffer)
-        )
-        # a pipeline holds several batches at once
-        yield x.copy() if mesh.pp.size > 1 else x, target
+    max_samples = int(mesh.dp.allreduce(np.array([len(index)]), "max")[0])
+    for begin in range(0, max_samples, batch_size):
+        x, target = source.read(index[begin : begin + batch_size], buffer)
+        x = to_library(x, xp)
+        target = to_library(target, xp)
+        if mesh.pp.size > 1:  # a pipeline holds several batches at once, and the buffer is reused
+            x = x.copy()
+        yield x, target
 
 
 def _predictor(replica: Replica) -> Predictor:
