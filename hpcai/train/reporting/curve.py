@@ -1,8 +1,9 @@
-"""Plots of a run: the loss over steps with test metrics below it, and the learning-rate range test."""
+"""Plots of a run: the loss over steps with the test metrics, and the learning-rate range test."""
 
 from __future__ import annotations
 
 import json
+import textwrap
 from math import inf, isfinite, nan
 from pathlib import Path
 from typing import Any
@@ -24,9 +25,7 @@ DECADE = 10.0
 
 
 def require_matplotlib() -> None:
-    """Raise UsageError if matplotlib is missing, so that --plot fails before training instead of
-    after it.
-    """
+    """Raise UsageError if matplotlib is missing, so that --plot fails before training."""
     from importlib.util import find_spec
 
     if find_spec("matplotlib") is None:
@@ -35,11 +34,10 @@ def require_matplotlib() -> None:
 
 def loss_unit(loss: str, dataset: Dataset) -> str:
     """Return the unit of a loss of that name; empty if it is not known."""
-    known = (
-        loss != "mean_squared_error"
-        or ((dataset.encoding or {}).get("label") or {}).get("kind") == "number"
-    )
-    return UNITS.get(loss, "") if known else ""
+    label = (dataset.encoding or {}).get("label") or {}
+    if loss == "mean_squared_error" and label.get("kind") != "number":  # targets are not scaled
+        return ""
+    return UNITS.get(loss, "")
 
 
 def plot(
@@ -54,47 +52,65 @@ def plot(
 
     Test accuracy, or regression errors in the target's unit, are drawn below if they are known.
 
-    metrics: the metrics file. history: the records of epochs. unit: the loss's unit. target: the
-    name of the regression target.
+    Args:
+        metrics: the metrics file.
+        history: the records of the epochs.
+        path: the PNG file.
+        title: the title of the plot.
+        unit: the loss's unit.
+        target: the name of the regression target.
     """
     import matplotlib
 
     matplotlib.use("Agg")
     from matplotlib import pyplot, ticker
 
-    scores = _scores(history)
+    test_metrics = _test_metrics(history)
+    height_ratios = [3, 2] if test_metrics else [3]
     figure, panels = pyplot.subplots(
-        1 + bool(scores),
-        figsize=(7, 6 if scores else 4),
+        len(height_ratios),
+        figsize=(7, 6 if test_metrics else 4),
         layout="constrained",
         sharex=True,
         squeeze=False,
-        height_ratios=[3, 2][: 1 + bool(scores)],
+        height_ratios=height_ratios,
     )
-    steps = [
-        (record["step"], _number(record["loss"])) for record in map(json.loads, lines(metrics))
-    ]
+    records = map(json.loads, lines(metrics))
+    steps = [(record["step"], _number(record["loss"])) for record in records]
     _draw_losses(panels[0, 0], steps, history)
-    panels[0, 0].set(ylabel=f"loss ({unit})" if unit else "loss", title=escape_mathtext(title))
-    if scores:
-        _draw_scores(panels[1, 0], [record["step"] for record in history], scores, target)
+    panels[0, 0].set_ylabel(f"loss ({unit})" if unit else "loss")
+    if test_metrics:
+        epoch_ends = [record["step"] for record in history]
+        _draw_test_metrics(panels[1, 0], epoch_ends, test_metrics, target)
     for axes in panels[:, 0]:
         axes.grid(alpha=0.3, which="both")
     panels[-1, 0].set_xlabel("step")
     panels[-1, 0].xaxis.set_major_locator(ticker.MaxNLocator(integer=True))
+    set_title(panels[0, 0], title)
     figure.savefig(path, dpi=150)
     pyplot.close(figure)
 
 
-def _draw_losses(axes: Any, steps: list[tuple[int, float]], history: list[dict[str, Any]]) -> None:
-    """Draw the losses of steps and of epochs: an epoch's mean is in its middle, and the test loss
-    at its end.
+def set_title(axes: Any, title: str) -> None:
+    """Give the axes a title, in as many lines as its width needs. Call it after drawing the rest.
+
+    Matplotlib wraps only at spaces, and a title is often a long path.
     """
+    axes.figure.draw_without_rendering()  # lays the figure out, which decides the axes' width
+    max_width = axes.get_window_extent().width
+    for columns in range(max(1, len(title)), 0, -1):
+        wrapped = textwrap.fill(title, columns)
+        text = axes.set_title("\n".join(map(escape_mathtext, wrapped.splitlines())))
+        if text.get_window_extent().width <= max_width:
+            return
+
+
+def _draw_losses(axes: Any, steps: list[tuple[int, float]], history: list[dict[str, Any]]) -> None:
+    """Draw the losses: an epoch's mean at its middle, and the test loss at its end."""
     ends = [record["step"] for record in history]
-    middles = [(a + b) / 2 for a, b in zip([0, *ends], ends, strict=False)]
-    means, tests = (
-        [_number(record.get(key)) for record in history] for key in ("loss", "test_loss")
-    )
+    middles = [(start + end) / 2 for start, end in zip([0, *ends], ends, strict=False)]
+    means = [_number(record.get("loss")) for record in history]
+    tests = [_number(record.get("test_loss")) for record in history]
     axes.plot(
         [step for step, _ in steps],
         [loss for _, loss in steps],
@@ -105,13 +121,12 @@ def _draw_losses(axes: Any, steps: list[tuple[int, float]], history: list[dict[s
     axes.plot(middles, means, color="tab:blue", marker="o", markersize=4, label="mean of epoch")
     axes.plot(ends, tests, color="tab:orange", marker="s", markersize=4, label="test")
     finite = [loss for loss in means + tests if isfinite(loss)]
-    axes.set_yscale(
-        "log" if finite and min(finite) > 0 and max(finite) / min(finite) >= DECADE else "linear"
-    )
+    spans_decade = finite and min(finite) > 0 and max(finite) / min(finite) >= DECADE
+    axes.set_yscale("log" if spans_decade else "linear")
     axes.legend()
 
 
-def _scores(history: list[dict[str, Any]]) -> dict[str, list[float]]:
+def _test_metrics(history: list[dict[str, Any]]) -> dict[str, list[float]]:
     """Return the epochs' test metrics other than the loss, by key.
 
     A metric that no epoch has is left out.
@@ -121,10 +136,16 @@ def _scores(history: list[dict[str, Any]]) -> dict[str, list[float]]:
     return {key: values for key, values in series.items() if any(map(isfinite, values))}
 
 
-def _draw_scores(axes: Any, ends: list[int], scores: dict[str, list[float]], target: str) -> None:
-    if "test_accuracy" in scores:
-        axes.plot(ends, scores["test_accuracy"], color="tab:orange", marker="s", markersize=4)
-        axes.set_ylabel("test accuracy (fraction)")
+def _draw_test_metrics(
+    axes: Any, ends: list[int], series: dict[str, list[float]], target: str
+) -> None:
+    """Draw the test accuracy, or else the regression errors, at the ends of the epochs."""
+    if "test_accuracy" in series:
+        accuracies = series["test_accuracy"]
+        # Without clip_on, half of a marker at 0 or 1 would be hidden.
+        axes.plot(ends, accuracies, color="tab:orange", marker="s", markersize=4, clip_on=False)
+        bottom, top = axes.get_ylim()
+        axes.set(ylabel="test accuracy (fraction)", ylim=(max(bottom, 0), min(top, 1)))
         return
     for key, label, color in (
         ("test_mae", "mean absolute", "tab:green"),
@@ -132,7 +153,7 @@ def _draw_scores(axes: Any, ends: list[int], scores: dict[str, list[float]], tar
     ):
         axes.plot(
             ends,
-            scores.get(key, [nan] * len(ends)),
+            series.get(key, [nan] * len(ends)),
             color=color,
             marker="s",
             markersize=4,
@@ -157,7 +178,7 @@ def range_test(
     path: Path,
     title: str,
 ) -> None:
-    """Write a PNG of a learning-rate range test: losses over rates, and the suggested rate, if any."""
+    """Write a PNG of a learning-rate range test: losses over rates, and the suggested rate."""
     import matplotlib
 
     matplotlib.use("Agg")
@@ -176,9 +197,9 @@ def range_test(
         xscale="log",
         xlabel="learning rate",
         ylabel="loss",
-        title=escape_mathtext(title),
         ylim=(low - 0.1 * height, high + height),
     )
     axes.legend()
+    set_title(axes, title)
     figure.savefig(path, dpi=150)
     pyplot.close(figure)

@@ -15,43 +15,40 @@ from hpcai.core.text import counted
 from hpcai.parallel import schedules
 from hpcai.parallel.schedules import TimedAction
 from hpcai.train.replica import Replica
+from hpcai.train.reporting.curve import set_title
 
 COLORS = {"F": "tab:blue", "B": "tab:green", "I": "tab:cyan", "W": "tab:olive"}
 NAMES = {"F": "forward", "B": "backward", "I": "backward, input", "W": "backward, weights"}
 
 MAX_PLOTTED_RANKS = 64
-"""The plot shows the first so many ranks; the trace file has all."""
+"""The plot shows at most this many ranks, the first ones; the trace file has all."""
 
 Timelines = dict[int, list[TimedAction]]
 """The work of some ranks in a step, by their ranks in the world, ascending."""
 
 
 def gather(replica: Replica, all_ranks: bool) -> Timelines:
-    """Return on rank 0 the work in the last step, in seconds since the first start; nothing on
-    other ranks.
+    """Gather the last step's timelines on rank 0; other ranks get none. Collective.
 
-    Collective.
-
-    A barrier aligns the clocks of different nodes.
+    Times are seconds since the first action began. A barrier aligns the clocks of different nodes.
 
     Args:
-        all_ranks: False takes only the ranks of rank 0's pipeline.
+        all_ranks: if False, only the ranks of rank 0's pipeline.
     """
     mesh = replica.mesh
     mesh.world.barrier()
     now = perf_counter()
-    own = [(*work.action, work.start - now, work.end - now) for work in replica.pipeline.timeline]
+    local = [
+        (timed.action, timed.start - now, timed.end - now) for timed in replica.pipeline.timeline
+    ]
     comm = mesh.world if all_ranks else mesh.pp
-    gathered = comm.gather_object((mesh.world.rank, own))
+    gathered = comm.gather_object((mesh.world.rank, local))
     if gathered is None or mesh.world.rank:
         return {}
-    begin = min((work[3] for _, works in gathered for work in works), default=0.0)
+    origin = min((start for _, actions in gathered for _, start, _ in actions), default=0.0)
     return {
-        rank: [
-            TimedAction(schedules.Action(*work[:3]), work[3] - begin, work[4] - begin)
-            for work in works
-        ]
-        for rank, works in gathered
+        rank: [TimedAction(action, start - origin, end - origin) for action, start, end in actions]
+        for rank, actions in gathered
     }
 
 
@@ -62,22 +59,22 @@ def write(path: Path, timelines: Timelines, replica: Replica) -> None:
     thread.
     """
     events: list[dict[str, Any]] = []
-    for rank, works in timelines.items():
+    for rank, actions in timelines.items():
         (dp, tp), stage = _mesh_coordinates(replica, rank)
-        for work in works:
+        for timed in actions:
             events.append(
                 {
-                    "name": f"{work.action.kind}{work.action.micro}",
-                    "cat": NAMES[work.action.kind],
+                    "name": f"{timed.action.kind}{timed.action.micro}",
+                    "cat": NAMES[timed.action.kind],
                     "ph": "X",
-                    "ts": round(1e6 * work.start, 1),
-                    "dur": round(1e6 * (work.end - work.start), 1),
+                    "ts": round(1e6 * timed.start, 1),
+                    "dur": round(1e6 * (timed.end - timed.start), 1),
                     "pid": dp * replica.mesh.tp.size + tp,
                     "tid": stage,
                     "args": {
                         "rank": rank,
-                        "micro_batch": work.action.micro,
-                        "chunk": work.action.chunk,
+                        "micro_batch": timed.action.micro,
+                        "chunk": timed.action.chunk,
                     },
                 }
             )
@@ -116,38 +113,41 @@ def plot(path: Path, timelines: list[list[TimedAction]], title: str) -> None:
     from matplotlib.patches import Patch
 
     figure, axes = pyplot.subplots(figsize=(12, 0.6 + 0.45 * len(timelines)), layout="constrained")
-    draw(axes, timelines, max((work.end for works in timelines for work in works), default=0.0))
-    kinds = sorted({work.action.kind for works in timelines for work in works})
+    draw(
+        axes, timelines, max((timed.end for actions in timelines for timed in actions), default=0.0)
+    )
+    kinds = sorted({timed.action.kind for actions in timelines for timed in actions})
     figure.legend(
         [Patch(color=COLORS[kind]) for kind in kinds],
         [NAMES[kind] for kind in kinds],
         loc="outside right upper",
         fontsize=8,
     )
-    axes.set(xlabel="ms", ylabel="rank", yticks=range(len(timelines)), title=title)
+    axes.set(xlabel="ms", ylabel="rank", yticks=range(len(timelines)))
+    set_title(axes, title)
     figure.savefig(path, dpi=130)
     pyplot.close(figure)
 
 
 def draw(axes: Any, timelines: list[list[TimedAction]], end: float) -> None:
     """Draw the bars of a timeline that ends at `end` seconds."""
-    for rank, works in enumerate(timelines):
-        for work in works:
+    for rank, actions in enumerate(timelines):
+        for timed in actions:
             axes.barh(
                 rank,
-                1e3 * (work.end - work.start),
-                left=1e3 * work.start,
-                color=COLORS[work.action.kind],
-                alpha=0.95 if work.action.chunk % 2 == 0 else 0.6,
+                1e3 * (timed.end - timed.start),
+                left=1e3 * timed.start,
+                color=COLORS[timed.action.kind],
+                alpha=0.95 if timed.action.chunk % 2 == 0 else 0.6,
                 edgecolor="white",
                 linewidth=0.5,
             )
-            if work.end - work.start > 0.015 * end:
-                middle = 500 * (work.start + work.end)
+            if timed.end - timed.start > 0.015 * end:
+                middle_ms = 500 * (timed.start + timed.end)
                 axes.text(
-                    middle,
+                    middle_ms,
                     rank,
-                    str(work.action.micro),
+                    str(timed.action.micro),
                     ha="center",
                     va="center",
                     color="white",
@@ -157,21 +157,18 @@ def draw(axes: Any, timelines: list[list[TimedAction]], end: float) -> None:
 
 
 def bubbles(replica: Replica, timelines: Timelines) -> tuple[float, float]:
-    """Return the fraction of idle time in rank 0's pipeline: as measured, and in theory for the
-    measured mean times.
-    """
-    pipeline = [
-        works for rank, works in timelines.items() if _mesh_coordinates(replica, rank)[0] == (0, 0)
-    ]
+    """Return the bubble fraction of rank 0's pipeline: measured, and in theory for its times."""
+    pipeline = []
+    for rank, actions in timelines.items():
+        (dp, tp), _ = _mesh_coordinates(replica, rank)
+        if dp == 0 and tp == 0:
+            pipeline.append(actions)
+    all_actions = [timed for actions in pipeline for timed in actions]
     mean = {}
     for kind in "FBIW":
-        times = [
-            work.end - work.start
-            for works in pipeline
-            for work in works
-            if work.action.kind == kind
-        ]
+        times = [timed.end - timed.start for timed in all_actions if timed.action.kind == kind]
         mean[kind] = fmean(times) if times else 0.0
+    # A whole backward pass counts half for the input's gradient, and half for the weights'.
     seconds = {"F": mean["F"], "I": mean["I"] + mean["B"] / 2, "W": mean["W"] + mean["B"] / 2}
     theory = schedules.bubble_in_theory(
         replica.pipeline_schedule,
