@@ -23,16 +23,32 @@ from hpcai.data import sharding
 from hpcai.data.sparse import SparseRows
 from hpcai.errors import UsageError
 from hpcai.nn import models
+from hpcai.nn.layers import Params
 from hpcai.ops import native
 from hpcai.ops.reference.sparse import SLOTS
 from hpcai.strategies.sharded import sharded
-from hpcai.strategies.strategy import Setup, State, Strategy, Trainer, Wrapped, wrapping
+from hpcai.strategies.strategy import (
+    Buffers,
+    Setup,
+    State,
+    Strategy,
+    Trainer,
+    Wrapped,
+    wrapping,
+)
 from hpcai.strategies.sync_points import LocalSums, run_to_sync_point
 
-MIN_CHUNK, MAX_CHUNK, MAX_CLAIMED, CHUNKS_PER_RANK = 64, 2048, 16384, 32
-"""The least and the most samples that a rank claims at a time; the most that all ranks claim
-together; and about how many chunks each rank claims between two sync points.
-"""
+MIN_CHUNK = 64
+"""The minimum number of samples that a rank claims at a time."""
+
+MAX_CHUNK = 2048
+"""The maximum number of samples that a rank claims at a time."""
+
+MAX_CLAIMED = 16384
+"""The maximum number of samples that all ranks together have claimed and not yet processed."""
+
+CHUNKS_PER_RANK = 32
+"""About how many chunks each rank claims between two sync points."""
 
 
 def shared_arrays(comm: Communicator, shape: tuple[int, ...], dtype: Any) -> list[Array]:
@@ -43,15 +59,15 @@ def shared_arrays(comm: Communicator, shape: tuple[int, ...], dtype: Any) -> lis
     return _parts(comm, comm.symmetric_empty(shape, dtype))
 
 
-def _parts(comm: Communicator, own: Array) -> list[Array]:
+def _parts(comm: Communicator, local: Array) -> list[Array]:
     """Return all ranks' parts of a symmetric array.
 
     Raises: UsageError, on all ranks, if it is not in shared memory.
     """
-    parts = [own] if comm.size == 1 else comm.parts(own)
+    parts = [local] if comm.size == 1 else comm.parts(local)
     if parts is None:
         raise UsageError(
-            f"--strategy hogwild {_why_unshared(comm, own.nbytes)}, or take ps:async, in which "
+            f"--strategy hogwild {_why_unshared(comm, local.nbytes)}, or take ps:async, in which "
             "ranks of several nodes exchange the parameters that their samples change"
         )
     return parts
@@ -71,21 +87,26 @@ def _why_unshared(comm: Communicator, nbytes: int) -> str:
     return "is for ranks that share memory: start them on one node"
 
 
-class EpochOrders:
-    """The orders of rows in this epoch and the next.
+def _layer_params(buffers: Buffers) -> Params:
+    """Return the parameters of the only layer that has any."""
+    (params,) = (layer for layer in buffers.weights if layer)
+    return params
 
-    One rank draws an order for all, which takes as long as many steps.
+
+class EpochOrders:
+    """The shuffled orders of the rows in this epoch and the next, in shared memory.
+
+    One rank shuffles for all, since a shuffle takes as long as many steps.
     """
 
     def __init__(self, comm: Communicator, samples: int, draw: Callable[[int], Array]):
         """Collective. draw(epoch): returns an order, (samples,) i64."""
         self.comm = comm
         self._draw = draw
-        self.drawn = [
-            order
-            for part in shared_arrays(comm, (2 if comm.size == 1 else 1, samples), np.int64)
-            for order in part
-        ]
+        # Each rank holds one order; a single rank holds both this epoch's and the next one's.
+        orders_per_rank = 2 if comm.size == 1 else 1
+        parts = shared_arrays(comm, (orders_per_rank, samples), np.int64)
+        self.drawn = [order for part in parts for order in part]
         self.known = [-1] * len(self.drawn)
 
     def of(self, epoch: int) -> Array:
@@ -109,13 +130,14 @@ class EpochOrders:
 class Hogwild(Wrapped):
     """The state of `hogwild`. All ranks use the first rank's parameters.
 
-    shared: (PLACES, columns), holds the parameters of frequent features while ranks make steps;
-    taken: (1,) i64, the number of samples that ranks have claimed. For both see
-    ops/reference/sparse.py.
+    shared: (SLOTS, columns), holds the parameters of frequent features while ranks make steps.
+    claimed: (1,) i64, the number of samples that ranks have claimed.
+
+    For both see ops/reference/sparse.py.
     """
 
     shared: Array
-    taken: Array
+    claimed: Array
     orders: EpochOrders | None = None
 
     def orders_of(self, samples: int, draw: Callable[[int], Array]) -> EpochOrders:
@@ -127,12 +149,10 @@ class Hogwild(Wrapped):
     def copy_to_shared(self, features: Array) -> None:
         """Copy the bias and the parameters of these features to `shared`.
 
-        features: (PLACES,), -1 for an unused slot.
+        features: (SLOTS,), -1 for an unused slot.
         """
-        (params,), slots = (
-            (layer for layer in self.buffers.weights if layer),
-            np.flatnonzero(features >= 0),
-        )
+        params = _layer_params(self.buffers)
+        slots = np.flatnonzero(features >= 0)
         self.shared[:] = 0
         self.shared[0, 0] = params["bias"][0]
         self.shared[slots, 0] = params["weight"][features[slots]]
@@ -141,10 +161,8 @@ class Hogwild(Wrapped):
 
     def copy_from_shared(self, features: Array) -> None:
         """Copy the bias and the parameters of these features from `shared` back into the model."""
-        (params,), slots = (
-            (layer for layer in self.buffers.weights if layer),
-            np.flatnonzero(features >= 0),
-        )
+        params = _layer_params(self.buffers)
+        slots = np.flatnonzero(features >= 0)
         params["bias"][0] = self.shared[0, 0]
         params["weight"][features[slots]] = self.shared[slots, 0]
         if "factors" in params:
@@ -163,23 +181,24 @@ def hogwild() -> Strategy:
         if comm.size > 1:
             buffers.params = buffers.stored = _parts(comm, buffers.params)[0]
             buffers.weights = models.per_layer(setup.model, buffers.params)
-        (params,) = (layer for layer in buffers.weights if layer)
-        columns = 1 + (params["factors"].shape[1] if "factors" in params else 0)
+        params = _layer_params(buffers)
+        factors = params["factors"].shape[1] if "factors" in params else 0
         return Hogwild(
             inner,
-            shared_arrays(comm, (SLOTS, columns), setup.dtype)[0],
-            shared_arrays(comm, (1,), np.int64)[0],
+            shared=shared_arrays(comm, (SLOTS, 1 + factors), setup.dtype)[0],
+            claimed=shared_arrays(comm, (1,), np.int64)[0],
         )
 
     def restored(state: Hogwild) -> None:
         inner.restored(state.inner)
-        # else a rank would write initial values over parameters that others have trained
+        # Otherwise a rank could write initial values over parameters that others have trained.
         _barrier(state)
 
     @contextlib.contextmanager
     def agreed(state: Hogwild) -> Iterator[None]:
         yield
-        _barrier(state)  # else a rank would change parameters that another still evaluates or saves
+        # Otherwise a rank could change parameters that another still evaluates or saves.
+        _barrier(state)
 
     inner = sharded(0)
     return wrapping(inner, init)._replace(
@@ -198,26 +217,21 @@ def _run(state: Hogwild, trainer: Trainer) -> bool:
     batch = trainer.batch_size
     per_epoch = sharding.steps_per_epoch(trainer.dataset.train_samples, batch)
     epoch, first = divmod(steps.start, per_epoch)
-    orders = state.orders_of(
-        len(samples), lambda epoch: samples.index[sharding.order(len(samples), trainer.seed, epoch)]
-    )
+
+    def shuffle(epoch: int) -> Array:
+        order: Array = samples.index[sharding.order(len(samples), trainer.seed, epoch)]
+        return order
+
+    orders = state.orders_of(len(samples), shuffle)
     rows = orders.of(epoch)[first * batch : (first + len(steps)) * batch]
     ends = np.minimum(batch * np.arange(1, len(steps) + 1), len(rows))
-    draw_next = (
-        partial(orders.draw, epoch + 1)
-        if first == 0 and steps.start + per_epoch < trainer.total_steps
-        else None
-    )
+    draw_next = None
+    if first == 0 and steps.start + per_epoch < trainer.total_steps:
+        draw_next = partial(orders.draw, epoch + 1)
 
     def work() -> LocalSums:
-        losses = learn(
-            state,
-            samples,
-            rows,
-            ends,
-            np.array([trainer.learning_rate(step) for step in steps]),
-            draw_next,
-        )
+        rates = np.array([trainer.learning_rate(step) for step in steps])
+        losses = learn(state, samples, rows, ends, rates, draw_next)
         # there is no gradient of a batch, so its norm is 0
         return LocalSums(np.stack([losses, np.zeros(len(steps))], 1))
 
@@ -235,35 +249,40 @@ def learn(
 ) -> Array:
     """Make a step for each of these samples, on the rank that claims the sample first. Collective.
 
-    rows: the samples' rows in the matrix. rates: (parts,) f64, the learning rates of the samples up
-    to each of `ends`. side_job(): work for one rank, while the other ranks make steps.
+    Args:
+        rows: the samples' rows in the matrix.
+        ends: (parts,), where each batch ends in `rows`.
+        rates: (parts,) f64, each batch's learning rate.
+        side_job: work for one rank, while the other ranks make steps.
     Returns: (parts,), the sums of the losses of this rank's samples. The parameters are complete
         after the next collective.
     """
     comm = state.inner.setup.mesh.dp
-    (params,) = (layer for layer in state.buffers.weights if layer)
+    params = _layer_params(state.buffers)
     frequent = samples.frequent
-    (cells, starts, labels) = samples.matrix
+    cells, starts, labels = samples.matrix
     if comm.rank == 0:
-        state.taken[0] = 0
+        state.claimed[0] = 0
         state.copy_to_shared(frequent.features)
     comm.barrier()
     if side_job is not None:
         side_job()
     losses = np.zeros(len(ends))
-    tables = (params["weight"], state.shared, frequent.curvature.astype(state.shared.dtype))
-    work = rows, ends, rates, losses, state.taken
-    chunk = max(
-        MIN_CHUNK,
-        min(MAX_CHUNK, MAX_CLAIMED // comm.size, len(rows) // (CHUNKS_PER_RANK * comm.size)),
-    )
+    even_chunk = len(rows) // (CHUNKS_PER_RANK * comm.size)
+    chunk = max(MIN_CHUNK, min(MAX_CHUNK, MAX_CLAIMED // comm.size, even_chunk))
     ops.sparse_steps_into(
-        *tables,
+        params["weight"],
+        state.shared,
+        frequent.curvature.astype(state.shared.dtype),
         cells,
         starts,
         frequent.heads,
         labels,
-        *work,
+        rows,
+        ends,
+        rates,
+        losses,
+        state.claimed,
         comm.size,
         chunk,
         params.get("factors"),

@@ -1,7 +1,7 @@
 """Strategies by the names that --strategy accepts; STRATEGIES is their table.
 
-A strategy's modules are imported when it is chosen, since each module costs every rank's start some
-file calls.
+A strategy's modules are imported only when it is chosen, since each import costs every rank file
+system calls at start-up.
 """
 
 from __future__ import annotations
@@ -30,8 +30,10 @@ Reducers = Callable[[Layout, Sequence[slice]], list[BucketReducer]]
 
 
 class MessageCompression(NamedTuple):
-    """How messages between two ranks are compressed: the options --compress, --seed,
-    --compress-smallest, and whether residuals are kept.
+    """How messages between two ranks are compressed.
+
+    compress, seed, smallest: the options --compress, --seed and --compress-smallest.
+    feedback: whether residuals are kept for error feedback.
     """
 
     compress: str
@@ -43,9 +45,11 @@ class MessageCompression(NamedTuple):
 class StrategyInputs(NamedTuple):
     """The inputs of every row of STRATEGIES.
 
-    inner: the strategy within one replica; layout: the model's; warmup: the steps before replicas
-    diverge; mirrored: whether ranks mirror each other's shards; elastic: whether the run continues
-    without ranks that fail.
+    inner: the strategy within one replica.
+    layout: the model's flat layout.
+    warmup: the synchronous steps before replicas diverge.
+    mirrored: whether ranks mirror each other's shards.
+    elastic: whether the run continues without ranks that fail.
     """
 
     inner: Strategy
@@ -66,28 +70,28 @@ class StrategyInputs(NamedTuple):
         return diverging(self.inner, self.warmup, background, self.elastic)
 
 
-def _by_rounds(
+def _with_outer_steps(
     inputs: StrategyInputs,
     argument: str,
     optimizer: Optimizer,
     lr: float,
-    count: int,
+    fragments: int,
     delay: int,
     alpha: float,
 ) -> Strategy:
+    """Return local SGD with this outer optimizer. `argument` is H, the steps of a round."""
     from hpcai.strategies.decentralised.local_sgd import ExchangePlan, fragment_layout, outer
 
-    layout, cuts = fragment_layout(inputs.layout, count)
-    plan = ExchangePlan(int(argument), cuts, delay, alpha if delay else 0.0)
-    return outer(
-        inputs.replicas(background=delay > 0), plan, optimizer, lr, inputs.reducers(layout, cuts)
-    )
+    layout, slices = fragment_layout(inputs.layout, fragments)
+    plan = ExchangePlan(int(argument), slices, delay, alpha if delay else 0.0)
+    replicas = inputs.replicas(background=delay > 0)
+    return outer(replicas, plan, optimizer, lr, inputs.reducers(layout, slices))
 
 
 def _local(
     inputs: StrategyInputs, argument: str, fragments: int, delay: int, alpha: float
 ) -> Strategy:
-    return _by_rounds(inputs, argument, optimizers.sgd(), 1.0, fragments, delay, alpha)
+    return _with_outer_steps(inputs, argument, optimizers.sgd(), 1.0, fragments, delay, alpha)
 
 
 def _diloco(
@@ -100,7 +104,7 @@ def _diloco(
     alpha: float,
 ) -> Strategy:
     optimizer = optimizers.nesterov(mu=outer_momentum) if outer_momentum else optimizers.sgd()
-    return _by_rounds(inputs, argument, optimizer, outer_lr, fragments, delay, alpha)
+    return _with_outer_steps(inputs, argument, optimizer, outer_lr, fragments, delay, alpha)
 
 
 def _gossip(
@@ -136,14 +140,15 @@ def _servers(inputs: StrategyInputs, argument: str, servers: int, pulls: str) ->
 
     compress, seed, smallest, feedback = inputs.compression
     codec = codec_by_name(compress, seed=seed)
-    coding = None if codec is None else PushCompression(codec, smallest, feedback)
-    strategy = synchronous_servers(servers, coding, None if pulls == "exact" else DTYPES[pulls])
+    compression = None if codec is None else PushCompression(codec, smallest, feedback)
+    strategy = synchronous_servers(
+        servers, compression, None if pulls == "exact" else DTYPES[pulls]
+    )
     mode, _, bound = argument.partition(":")
     if mode in ("", "sync"):
         return redundant(strategy, whole=True) if inputs.mirrored else strategy
-    return asynchronous_servers(
-        strategy, int(bound) if bound else math.inf, inputs.mirrored, inputs.elastic
-    )
+    max_staleness = int(bound) if bound else math.inf
+    return asynchronous_servers(strategy, max_staleness, inputs.mirrored, inputs.elastic)
 
 
 def stable_rate(compress: str) -> float:
@@ -155,14 +160,14 @@ def stable_rate(compress: str) -> float:
     (1.0, 0.2, 0.05)
     """
     base, _, ratio = compress.partition(":")
-    return (
-        min(1.0, {"topk": 2.0, "randomk": 0.5}[base] * float(ratio))
-        if base in ("topk", "randomk")
-        else 1.0
-    )
+    if base == "topk":
+        return min(1.0, 2.0 * float(ratio))
+    if base == "randomk":
+        return min(1.0, 0.5 * float(ratio))
+    return 1.0
 
 
-_ROUNDS = {"strategy_warmup_steps": 0, "fragments": 1, "delay": 0, "alpha": 0.5}
+_ROUND_OPTIONS = {"strategy_warmup_steps": 0, "fragments": 1, "delay": 0, "alpha": 0.5}
 
 _DIVERGING = {
     "zero": 0,
@@ -172,8 +177,9 @@ _DIVERGING = {
     "overlap": other_than("always"),
     "find_lr": OFF,
 }
-"""The requirements of replicas that differ: each is whole, is mixed in host memory, and sums no
-gradients in a step.
+"""The requirements of strategies whose replicas diverge.
+
+Each replica is unsharded, is averaged in host memory, and reduces no gradients in a step.
 """
 
 _POINT_TO_POINT = {
@@ -199,14 +205,14 @@ STRATEGIES = {
     "local:H": Choice(
         "each replica makes H local steps, then all take their mean",
         _local,
-        _ROUNDS,
+        _ROUND_OPTIONS,
         requires=_DIVERGING,
         source="arXiv:1805.09767",
     ),
     "diloco:H": Choice(
         "as local:H, but an outer optimizer with momentum applies the mean change",
         _diloco,
-        {"outer_lr": 0.7, "outer_momentum": 0.9, **_ROUNDS},
+        {"outer_lr": 0.7, "outer_momentum": 0.9, **_ROUND_OPTIONS},
         requires=_DIVERGING,
         source="arXiv:2311.08105",
     ),
@@ -251,7 +257,7 @@ STRATEGIES = {
             "model": because(
                 SPARSE, "ranks overwrite each other's updates unless a step touches few parameters"
             ),
-            # a plain step for each sample, which also rules out the options below
+            # Hogwild makes a plain SGD step for each sample, which also rules out what follows.
             "optimizer": "sgd",
             **_ON_HOST,
             **dict.fromkeys(
@@ -277,18 +283,18 @@ def row(name: str) -> Choice:
     if name in STRATEGIES and name.islower():
         return STRATEGIES[name]
     base, colon, argument = name.partition(":")
-    full = _BY_BASE.get(base, "")
-    if not full or (colon and ":" not in full):
+    key = _BY_BASE.get(base, "")
+    if not key or (colon and ":" not in key):
         raise UsageError(
             f"--strategy: expected one of {', '.join(CHOICES)}; got "
             f"{name[:60]!r}{did_you_mean(base, list(_BY_BASE))}"
         )
-    if full.endswith(":H") and not re.fullmatch("[1-9][0-9]{0,8}", argument):
+    if key.endswith(":H") and not re.fullmatch("[1-9][0-9]{0,8}", argument):
         raise UsageError(
             f"--strategy {base}: expected a number of steps from 1, as in {base}:32; got "
             f"{name[:60]!r}"
         )
-    if full.endswith(":TOPOLOGY") and argument not in TOPOLOGIES:
+    if key.endswith(":TOPOLOGY") and argument not in TOPOLOGIES:
         choices = [*TOPOLOGIES, "async"]
         raise UsageError(
             f"--strategy {base}: expected one of {', '.join(choices)}; got "
@@ -299,7 +305,7 @@ def row(name: str) -> Choice:
             "--strategy ps: expected ps:sync, ps:async, or ps:ssp:S with a number of steps from "
             f"1, as in ps:ssp:4; got {name[:60]!r}"
         )
-    return STRATEGIES[full]
+    return STRATEGIES[key]
 
 
 def has_servers(name: str) -> bool:
@@ -308,9 +314,7 @@ def has_servers(name: str) -> bool:
 
 
 def shards(name: str, zero: int) -> bool:
-    """Return whether ranks own different parts of the optimizer's state, under this strategy and
-    stage of ZeRO.
-    """
+    """Return whether the optimizer's state is sharded, under this strategy and ZeRO stage."""
     return zero > 0 or has_servers(name)
 
 
@@ -325,16 +329,14 @@ def affected_by(option: str) -> list[str]:
 
 
 def synchronous_equivalent(name: str) -> str:
-    """Return the value of --strategy with which a rehearsal can time single steps; often `name`
-    itself.
-    """
+    """Return the closest value of --strategy whose single steps a dry run can time."""
     if has_servers(name):
         return "ps"
     return "sync" if name == "hogwild" else name
 
 
 def build(name: str, values: Mapping[str, Any], inputs: StrategyInputs) -> Strategy:
-    """Return the strategy of that name. values: of the options of its row."""
+    """Return the strategy of that name. `values` has the options of its row."""
     settings = {
         option: value for option, value in values.items() if option != "strategy_warmup_steps"
     }
@@ -343,9 +345,7 @@ def build(name: str, values: Mapping[str, Any], inputs: StrategyInputs) -> Strat
 
 
 MAX_GAP_RANKS = 256
-"""The spectral gap is not computed for more ranks, since its cost grows with the cube of their
-number.
-"""
+"""The spectral gap is not computed for more ranks, since its cost is cubic in their number."""
 
 
 def remark(name: str, replicas: int, servers: int, elastic: bool, seed: int) -> str:
@@ -354,14 +354,14 @@ def remark(name: str, replicas: int, servers: int, elastic: bool, seed: int) -> 
         return ""
     if has_servers(name):
         worker_count = replicas - servers
-        unmirrored = servers == 1 and elastic and name not in ("ps", "ps:sync")
-        lost = (
-            ", whose loss would end the run; with --servers 2 each mirrors the other" * unmirrored
-        )
-        return (
+        note = (
             f"--strategy {name}: {counted(worker_count, 'worker')}, then "
-            f"{counted(servers, 'server')}{lost}"
+            f"{counted(servers, 'server')}"
         )
+        is_asynchronous = name not in ("ps", "ps:sync")
+        if servers == 1 and elastic and is_asynchronous:
+            note += ", whose loss would end the run; with --servers 2 each mirrors the other"
+        return note
     note = (
         f"--strategy {name}: evaluations and checkpoints are of the mean of "
         f"{counted(replicas, 'replica')}"
@@ -381,7 +381,13 @@ def extra_arrays(name: str, values: Mapping[str, Any], compress: str, dtype: str
     kind = name.partition(":")[0]
     if kind in ("sync", "ps", "hogwild"):
         return 0
-    if kind == "gossip":  # async: one outgoing array and one incoming
-        return 2 if name == "gossip:async" else 1 if compress == "none" else 4
-    momentum = kind == "diloco" and values["outer_momentum"] != 0
-    return 2 + momentum + (values["delay"] > 0 or dtype == "bf16")
+    if name == "gossip:async":
+        return 2  # one outgoing array and one incoming
+    if kind == "gossip":
+        return 1 if compress == "none" else 4
+    arrays = 2  # the replica's own parameters, and the outer parameters
+    if kind == "diloco" and values["outer_momentum"] != 0:
+        arrays += 1
+    if values["delay"] > 0 or dtype == "bf16":  # the changes cannot reuse the gradients' buffer
+        arrays += 1
+    return arrays

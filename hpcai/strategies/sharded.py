@@ -1,6 +1,4 @@
-"""Synchronous SGD, with all state on every rank (stage 0) or in shards (stages 1 to 3 of ZeRO; see
-parallel/zero.py).
-"""
+"""Synchronous SGD, with replicated state or with ZeRO stages 1 to 3 (see parallel/zero.py)."""
 
 from __future__ import annotations
 
@@ -43,11 +41,13 @@ CACHE_LINE_BYTES = 64
 class Sharded:
     """The state of `sharded`.
 
-    owned: the pieces that this rank updates; owned_by: returns the pieces of any rank; shards:
-    whether data-parallel ranks own different pieces; counted, counted_params: the runs of `grads`
-    and `params` that this rank counts in global norms; updated: the segments that the optimizer
-    updates, without those that a wrapper takes over; collectives: by which data-parallel ranks
-    reduce gradients; unscale: a factor of the gradients in the update.
+    owned: the pieces that this rank updates.
+    owned_by: returns the pieces of any rank.
+    shards: whether data-parallel ranks own different pieces.
+    counted, counted_params: the slices of `grads` and `params` that this rank counts in norms.
+    updated: the segments that the optimizer updates, without those that a wrapper takes over.
+    collectives: the collectives that reduce gradients over data-parallel ranks.
+    unscale: the inverse of the loss scale, by which the update multiplies gradients.
     """
 
     setup: Setup
@@ -73,19 +73,28 @@ def sharded(
 
     Each rank updates its pieces, and all get all parameters.
 
-    stage: 0 for no shards, or ZeRO's 1 to 3. left_out: slices of the layout that another rank of
-    the mesh also has; that rank alone counts them in global norms. owned: returns the pieces that a
-    data-parallel rank updates at stage 1; by default its chunk of every unit.
+    Args:
+        stage: 0 for no shards, or ZeRO's 1 to 3.
+        left_out: slices of the layout that another rank of the mesh also has; that rank alone
+            counts them in global norms.
+        owned: returns the pieces that a data-parallel rank updates at stage 1; by default its
+            chunk of every unit.
     """
+    reduce_bucket, publish = {
+        0: (_allreduce_bucket, _nothing),
+        1: (_reduce_scatter_bucket, _gather_parameters),
+        2: (_skip_bucket, _gather_parameters),
+        3: (_skip_bucket, _release_parameters),
+    }[stage]
     return Strategy(
         init=lambda setup: _init(setup, stage, left_out, owned or _owned),
         scale=lambda state, step: 1.0,
-        filled=(_allreduce_bucket, _reduce_scatter_bucket, _skip_bucket, _skip_bucket)[stage],
+        filled=reduce_bucket,
         finalize=_finalize,
         update=update,
-        publish=(_nothing, _gather_parameters, _gather_parameters, _forget_parameters)[stage],
+        publish=publish,
         persistent=lambda state: _persistent(state, stage),
-        restored=(_nothing, _gather_parameters, _gather_parameters, _forget_parameters)[stage],
+        restored=publish,
         agreed=lambda state: contextlib.nullcontext(),
         role=lambda state: state.role,
     )
@@ -103,74 +112,78 @@ def _init(
 ) -> Sharded:
     model = setup.model
     dp = setup.mesh.dp
-    mixed = setup.storage != setup.dtype
+    is_mixed = setup.storage != setup.dtype
     xp = namespace(setup.initial)
-    whole = slice(0, model.layout.size)
+    everything = slice(0, model.layout.size)
 
     def owned_by(rank: int) -> list[Piece]:
-        return owned_at(setup, rank) if stage else [Piece(whole, whole)]
+        return owned_at(setup, rank) if stage else [Piece(everything, everything)]
 
     owned = owned_by(dp.rank)
+
+    # The parameters, which stage 3 shards.
     weights: Sequence[Params]
     computed = None
     if stage < 3:
         stored = _flat_empty(dp, model.layout.size, setup.storage, xp)
         stored[:] = setup.initial
-        # layers on a GPU read 16 bits
-        computed = xp.empty(stored.size, setup.dtype) if mixed and xp is np else None
+        if is_mixed and xp is np:  # layers on a CPU need f32; on a GPU they read 16 bits
+            computed = xp.empty(stored.size, setup.dtype)
         weights = models.per_layer(model, stored if computed is None else computed)
     else:
-        weights = gathered = GatheredParameters(
-            model, setup.units, dp, setup.initial, setup.storage
-        )
-        stored = gathered.shard
+        weights = GatheredParameters(model, setup.units, dp, setup.initial, setup.storage)
+        stored = weights.shard
+
+    # The gradients, which stages 2 and 3 shard.
     gradients: WholeGradients | ShardedGradients
     prefixed = None
     if stage < 2:
         prefixed = _flat_empty(dp, setup.prefix + model.layout.size, setup.storage, xp)
         prefixed[:] = 0
         grads = prefixed[setup.prefix :]
-        gradients = WholeGradients(
-            model, xp.zeros(model.layout.size, setup.dtype) if mixed else grads
-        )
+        accumulated = xp.zeros(model.layout.size, setup.dtype) if is_mixed else grads
+        gradients = WholeGradients(model, accumulated)
     else:
         gradients = ShardedGradients(model, setup.units, dp, setup.dtype, setup.storage, xp)
         grads = gradients.flat
-    params = zero.scatter(setup.initial, owned) if mixed else stored
-    state = setup.optimizer.init(zero.scatter(setup.initial, owned) if stage else params)
-    flat = stage < 3 and not mixed
+
+    # The master parameters of mixed precision and the optimizer's state, which all stages shard.
+    params = zero.scatter(setup.initial, owned) if is_mixed else stored
+    optimizer_state = setup.optimizer.init(zero.scatter(setup.initial, owned) if stage else params)
+    params_are_flat = stage < 3 and not is_mixed
     segments = [
-        UpdateSlices(p.flat if flat else p.shard, p.flat if stage < 2 else p.shard, p.shard, p.flat)
-        for p in owned
+        UpdateSlices(
+            params=piece.flat if params_are_flat else piece.shard,
+            grads=piece.flat if stage < 2 else piece.shard,
+            state=piece.shard,
+            flat=piece.flat,
+        )
+        for piece in owned
     ]
     buffers = Buffers(
-        params, stored, computed, grads, state, weights, gradients, segments, prefixed
+        params, stored, computed, grads, optimizer_state, weights, gradients, segments, prefixed
     )
-    counted = _counted_slices([(segment.flat, segment.grads) for segment in segments], left_out)
-    counted_params = _counted_slices(
-        [(segment.flat, segment.params) for segment in segments], left_out
-    )
-    role = Role(setup.mesh.world, 1.0, (dp.rank, dp.size))
+    grad_spans = [(segment.flat, segment.grads) for segment in segments]
+    param_spans = [(segment.flat, segment.params) for segment in segments]
     return Sharded(
-        setup,
-        buffers,
-        setup.optimizer,
-        owned,
-        owned_by,
-        stage > 0,
-        counted,
-        counted_params,
-        segments,
-        role,
-        dp,
+        setup=setup,
+        buffers=buffers,
+        optimizer=setup.optimizer,
+        owned=owned,
+        owned_by=owned_by,
+        shards=stage > 0,
+        counted=_counted_slices(grad_spans, left_out),
+        counted_params=_counted_slices(param_spans, left_out),
+        updated=segments,
+        role=Role(setup.mesh.world, groups=1.0, portion=(dp.rank, dp.size)),
+        collectives=dp,
     )
 
 
 def _flat_empty(dp: Communicator, size: int, dtype: np.dtype, xp: Any) -> Array:
-    """Return a flat buffer that begins at a cache line, as shared memory does; numpy's own arrays
-    need not.
+    """Return a flat buffer that is aligned to a cache line. Collective.
 
-    Collective.
+    Shared memory is aligned already; numpy's own arrays need not be.
     """
     if xp is not np or len(dp.layout.nodes) == 1:
         return dp.symmetric_empty(size, dtype, xp)
@@ -180,20 +193,20 @@ def _flat_empty(dp: Communicator, size: int, dtype: np.dtype, xp: Any) -> Array:
 
 
 def _counted_slices(segments: list[tuple[slice, slice]], left_out: Sequence[slice]) -> list[slice]:
-    """Return the parts of runs that are not left out.
+    """Return the slices of a buffer that remain when `left_out` is cut out of the flat layout.
 
-    segments: for each run its slice of the flat layout, and the run.
+    segments: pairs of a slice of the flat layout and the matching slice of the buffer.
     """
-    runs = []
-    for flat, run in segments:
+    spans = []
+    for flat, span in segments:
         start = flat.start
-        shift = run.start - flat.start
+        shift = span.start - flat.start
         for hole in sorted(left_out, key=lambda hole: hole.start):
             if hole.start < flat.stop and hole.stop > start:
-                runs.append(slice(start + shift, max(start, hole.start) + shift))
+                spans.append(slice(start + shift, max(start, hole.start) + shift))
                 start = min(hole.stop, flat.stop)
-        runs.append(slice(start + shift, flat.stop + shift))
-    return [run for run in runs if run.start < run.stop]
+        spans.append(slice(start + shift, flat.stop + shift))
+    return [span for span in spans if span.start < span.stop]
 
 
 def _allreduce_bucket(state: Sharded, i: int) -> None:
@@ -218,9 +231,8 @@ def _skip_bucket(state: Sharded, i: int) -> None:
 def _finalize(state: Sharded, totals: Totals) -> Totals:
     if totals.on_device is not None:  # the squares are summed with the loss
         return totals
-    return totals._replace(
-        grad_norm=totals.factor * _norm(state, state.buffers.grads, state.counted)
-    )
+    norm = _norm(state, state.buffers.grads, state.counted)
+    return totals._replace(grad_norm=totals.factor * norm)
 
 
 def _norm(state: Sharded, values: Array, counted: list[slice]) -> float:
@@ -229,12 +241,12 @@ def _norm(state: Sharded, values: Array, counted: list[slice]) -> float:
     Collective, unless all ranks hold all of it.
     """
     mesh = state.setup.mesh
-    square = np.array(
-        [float(sum(ops.sum_of_squares(widen(values[run])) for run in counted))], np.float64
-    )
+    local_square = sum(ops.sum_of_squares(widen(values[span])) for span in counted)
+    square = np.array([float(local_square)], np.float64)
     if state.shards or not mesh.only_dp:
         mesh.world.allreduce(square)
-        square /= 1 if state.shards else mesh.dp.size
+        if not state.shards:  # every replica has contributed the same
+            square /= mesh.dp.size
     return math.sqrt(square[0]) if square[0] >= 0 else math.nan
 
 
@@ -245,7 +257,9 @@ def weight_norm(state: Sharded) -> float:
 
 def widen(x: Array) -> Array:
     """Return 16-bit values as a new f32 array, and any other array as it is."""
-    return ops.cast_into(namespace(x).empty(x.shape, np.float32), x) if x.dtype.itemsize == 2 else x
+    if x.dtype.itemsize != 2:
+        return x
+    return ops.cast_into(namespace(x).empty(x.shape, np.float32), x)
 
 
 def update(state: Sharded, totals: Totals, step: int, lr: float) -> None:
@@ -261,39 +275,28 @@ def update(state: Sharded, totals: Totals, step: int, lr: float) -> None:
     buffers = state.buffers
     scale = update_scale(state, totals)
     for segment in state.updated:
-        own = {name: array[segment.state] for name, array in buffers.optimizer.items()}
+        optimizer_state = {name: array[segment.state] for name, array in buffers.optimizer.items()}
         params = buffers.params[segment.params]
         grads = buffers.grads[segment.grads]
         if on_device is not None and on_device.rounded is not None:
-            state.optimizer.update(
-                params,
-                grads,
-                own,
-                step,
-                lr,
-                on_device._replace(rounded=on_device.rounded[segment.flat]),
-            )
+            # The update's kernel also writes the 16-bit parameters.
+            segment_scale = on_device._replace(rounded=on_device.rounded[segment.flat])
+            state.optimizer.update(params, grads, optimizer_state, step, lr, segment_scale)
         else:
-            state.optimizer.update(params, widen(grads), own, step, lr, scale)
+            state.optimizer.update(params, widen(grads), optimizer_state, step, lr, scale)
 
 
 def update_scale(state: Sharded, totals: Totals) -> Scale:
-    """Return the factor of the gradient in the update: for clipping, the scale of the loss, and the
-    weights of the targets.
-    """
+    """Return the gradient's factor in the update: clipping, loss scale and target weights."""
     if totals.on_device is not None:
         return totals.on_device
     return clip.factor(totals.grad_norm, state.setup.clip) * state.unscale * totals.factor
 
 
 def non_finite_gradient(state: Sharded, step: int) -> NonFiniteError:
-    """Return the error that names a parameter whose gradient is not finite, on whichever rank it
-    is.
+    """Return an error that names a parameter whose gradient is not finite. Collective."""
 
-    Collective.
-    """
-
-    def broken() -> str | None:
+    def find_local() -> str | None:
         for segment in state.buffers.segments:
             values = widen(state.buffers.grads[segment.grads])
             indices = np.flatnonzero(~np.isfinite(values))
@@ -303,7 +306,7 @@ def non_finite_gradient(state: Sharded, step: int) -> NonFiniteError:
                 return f"the gradient of {name} became {values[last]}"
         return None
 
-    message = votes.first(state.setup.mesh.world, broken()) or "the gradient became infinite"
+    message = votes.first(state.setup.mesh.world, find_local()) or "the gradient became infinite"
     return NonFiniteError(f"{message} in step {step + 1}")
 
 
@@ -316,7 +319,7 @@ def _gather_parameters(state: Sharded) -> None:
         state.setup.mesh.dp.allgather(state.buffers.stored[unit])
 
 
-def _forget_parameters(state: Sharded) -> None:
+def _release_parameters(state: Sharded) -> None:
     """Forget gathered parameters: they are gathered again when layers ask for them."""
     assert isinstance(state.buffers.weights, GatheredParameters)
     state.buffers.weights.forget()
@@ -338,21 +341,19 @@ def _persistent(state: Sharded, stage: int) -> list[PersistentArray]:
 
 def named_arrays(params: Array, optimizer: dict[str, Array]) -> list[tuple[str, Array]]:
     """Return the parameters and the arrays of optimizer state, with their names in checkpoints."""
-    return [
-        ("params", params),
-        *((f"optimizer.{name}", array) for name, array in optimizer.items()),
-    ]
+    states = [(f"optimizer.{name}", array) for name, array in optimizer.items()]
+    return [("params", params), *states]
 
 
 def memory_bytes(buffers: Buffers) -> dict[str, int]:
-    """Return the bytes that this rank keeps between steps: parameters and gradients as stored,
-    optimizer state (with 16-bit storage also the master copy), and the buffers in which units are
-    gathered or reduced.
+    """Return the bytes that this rank keeps between steps, by their use.
+
+    With 16-bit storage "optimizer" includes the master parameters. "buffers" are those in which
+    ZeRO gathers or reduces units.
     """
-    both = (buffers.weights, buffers.gradients)
     working = [
         part.sent.nbytes
-        for part in both
+        for part in (buffers.weights, buffers.gradients)
         if isinstance(part, (GatheredParameters, ShardedGradients))
     ]
     master = 0 if buffers.params is buffers.stored else buffers.params.nbytes

@@ -1,5 +1,4 @@
-"""The protocol of strategies: how replicas agree, which state outlives a step, and what the
-training loop offers.
+"""The protocol of strategies, which decide when and how replicas agree on the parameters.
 
 A step computes gradients. The strategy decides how they are reduced, which parameters this rank
 updates, and what ranks exchange afterwards. Wrappers return the same type, so strategies compose:
@@ -39,24 +38,27 @@ class PersistentArray(NamedTuple):
 
     Checkpoints, recovery, new ranks and undoing a step each loop over all of them.
 
-    placement: which data-parallel ranks have the array. That decides which rank writes it, and what
-    a new rank or another number of ranks gets.
+    `placement` says which data-parallel ranks have the array. That decides which rank writes it,
+    and what a new rank or another number of ranks gets:
 
-    replicated   equal on every rank, flat in the model's layout: each rank writes a chunk; a new rank copies it from another rank
-    shard        this rank's `pieces` of a flat array; another number of ranks cuts the whole array anew
-    mirror       the pieces of `source_rank`, used if that rank is lost; not written
-    per_rank     different on every rank, a slice of the flat layout from `start`; another number of ranks gets their mean
-    per_node     this rank's chunk, from `start`, of the residual of its node's sum; another layout gets the same total
-    owner_share  this rank's chunk, from `start`, of an array that all ranks share: the residual of
-    the means that it computes
-    global       equal on every rank, in no layout: the first rank writes it; it is read only into the same layout
-    counter      a JSON value, equal on every rank: `put` replaces the state's value, unless their types differ
+        replicated   equal on every rank, flat in the model's layout. Each rank writes a chunk; a
+                     new rank copies it from another rank.
+        shard        this rank's `pieces` of a flat array. Another number of ranks reshards it.
+        mirror       the pieces of `source_rank`, used if that rank is lost. It is not written.
+        per_rank     different on every rank: a slice of the flat layout from `start`. Another
+                     number of ranks gets their mean.
+        per_node     this rank's chunk, from `start`, of the residual of its node's sum. Another
+                     layout gets the same total.
+        owner_share  this rank's chunk, from `start`, of an array that all ranks share: the
+                     residual of the means that it computes.
+        global       equal on every rank, in no layout. The first rank writes it; it is read only
+                     into the same layout.
+        counter      a JSON value, equal on every rank. `put` replaces the state's value, unless
+                     their types differ.
 
-    among: how many ranks, the first ones, have a per-rank array; 0: all.
-    early: a step changes the array or counter before the step is decided; a repeated step undoes
-    that change first.
-    fallback: the name of the checkpoint's array to start from if the checkpoint has no array of
-    this name.
+    among: how many ranks, the first ones, have a per-rank array; 0 for all.
+    early: whether a step changes it before the step is decided; a repeated step undoes that first.
+    fallback: the checkpoint's array to start from, if the checkpoint has none of this name.
     has_owners: for a residual, whether its elements also have an "owner_share" on some rank.
     """
 
@@ -75,15 +77,18 @@ class PersistentArray(NamedTuple):
 
 
 class Totals(NamedTuple):
-    """The totals that all ranks know when a step is *decided*: its gradients are summed, and no
-    further sums are needed.
+    """What all ranks know when a step is *decided*, that is, after its last sum over ranks.
 
     A rank with the totals knows that all other ranks have the summed gradients, even if one of them
-    fails now (see elastic/recover.py). targets: their number in the global batch; comm_s: seconds
-    of communication; factor: by which the update multiplies gradients. loss_sum includes the factor
-    already, grad_norm after `finalize`. ranges: see calibrated.py.
+    fails now (see elastic/recover.py).
+
+    targets: the number of targets in the global batch.
+    comm_s: the seconds of communication.
+    factor: the update multiplies gradients by it. `loss_sum` includes it already, and `grad_norm`
+        after `finalize`.
+    ranges: the observed activation ranges (see calibrated.py).
     on_device: the update's scale if the GPU decides the step (see train/queued.py); the host then
-    knows neither loss nor norm.
+        knows neither loss nor norm.
     """
 
     loss_sum: float
@@ -97,8 +102,9 @@ class Totals(NamedTuple):
 
 
 class UpdateSlices(NamedTuple):
-    """Adjacent elements that this rank updates, as a slice of `Buffers.params`, of `grads`, of
-    optimizer state, and of the flat layout.
+    """Contiguous elements that this rank updates, as a slice of each array that holds them.
+
+    These are `Buffers.params`, `Buffers.grads`, the optimizer's state, and the flat layout.
     """
 
     params: slice
@@ -111,12 +117,14 @@ class UpdateSlices(NamedTuple):
 class Buffers:
     """The arrays of one rank.
 
-    params: the parameters that the optimizer updates, flat or a shard; stored: the parameters that
-    ranks send and layers read (the same array, or a 16-bit copy); computed: the parameters that
-    layers compute with, if they are a third array; grads: the gradients as sent, flat or a shard;
-    optimizer: optimizer state by name; weights, gradients: the parameters and gradients as layers
-    access them; segments: the slices that this rank updates; prefixed: `grads` with the
-    `Setup.prefix` elements before it.
+    params: the parameters that the optimizer updates, flat or a shard.
+    stored: the parameters that ranks send and layers read; `params` itself, or a 16-bit copy.
+    computed: the parameters that layers compute with, if they are a third array.
+    grads: the gradients as sent, flat or a shard.
+    optimizer: the optimizer's state by name.
+    weights, gradients: the parameters and gradients as layers access them.
+    segments: the slices that this rank updates.
+    prefixed: `grads` with the `Setup.prefix` elements before it.
     """
 
     params: Array
@@ -133,11 +141,15 @@ class Buffers:
 class Setup(NamedTuple):
     """The inputs of a strategy.
 
-    initial: the model's initial parameters, flat; dtype: of arithmetic; storage: the dtype in which
-    parameters and gradients are stored and sent; buckets: slices of the gradient that are reduced
-    together; units: slices of the layout of which each rank owns a chunk; algorithm: of
-    all-reduces; clip: the limit of the gradient's norm (0: none); prefix: the number of elements
-    before the gradient that the all-reduce of the last bucket sums too (see train/step_sums.py).
+    initial: the model's initial parameters, flat.
+    dtype: the dtype of arithmetic.
+    storage: the dtype in which parameters and gradients are stored and sent.
+    buckets: slices of the gradient that are reduced together.
+    units: slices of the layout of which each rank owns a chunk.
+    algorithm: the all-reduce algorithm.
+    clip: the maximum norm of the gradient; 0 for no clipping.
+    prefix: the number of elements before the gradient that the all-reduce of the last bucket sums
+        too (see train/step_sums.py).
     """
 
     model: Model
@@ -170,11 +182,12 @@ class StepReport(NamedTuple):
 class Role(NamedTuple):
     """This rank's role in the current step.
 
-    group: the ranks that sum gradients and losses; groups: the number of such groups that divide a
-    global batch; portion: the index of this rank's part of a global batch, and the number of parts;
-    servers: how many ranks, the last ones, are parameter servers; lockstep: whether all ranks make
-    each step together; asynchronous: whether the ranks' speeds decide which parts of which steps a
-    rank computes.
+    group: the ranks that sum gradients and losses.
+    groups: the number of such groups that divide a global batch.
+    portion: the index of this rank's part of a global batch, and the number of parts.
+    servers: how many ranks, the last ones, are parameter servers.
+    lockstep: whether all ranks make each step together.
+    asynchronous: whether the ranks' speeds decide which parts of which steps a rank computes.
     """
 
     group: Communicator
@@ -189,10 +202,10 @@ class Batch(NamedTuple):
     """This rank's samples and targets of a step.
 
     samples: the number of samples in the global batch.
+    spans: for packed windows on a GPU, the spans of their sequences, (b, context, 2).
+    counted: for such windows, the number of targets that the loss counts, (1,) f64.
 
-    spans, counted: of packed windows on a GPU, if the host has derived them from the targets: the
-    spans of sequences, (b, context, 2), and the number of targets that the loss counts, (1,) f64.
-    Otherwise kernels derive them.
+    If the host has not derived the last two from the targets, kernels do.
     """
 
     step: int
@@ -208,9 +221,12 @@ class Trainer(Protocol):
 
     train/training.py implements them.
 
-    mesh: of all ranks; dataset: on the replica's device if it fits; batch_size, seed: of the global
-    batches; step: the number of completed steps; total_steps: of the whole run; votes: this rank's
-    votes, for example to leave after a signal.
+    mesh: the mesh of all ranks.
+    dataset: on the replica's device if it fits.
+    batch_size, seed: the size of the global batches, and the seed that shuffles them.
+    step: the number of completed steps.
+    total_steps: the steps of the whole run.
+    votes: this rank's votes, for example to exit after a signal.
     """
 
     mesh: Mesh
@@ -222,9 +238,7 @@ class Trainer(Protocol):
     votes: Array
 
     def next_steps(self) -> range:
-        """Return the steps up to the next sync point, where the loop evaluates, saves checkpoints
-        and handles signals.
-        """
+        """Return the steps up to the next sync point, where the loop evaluates and saves."""
 
     def batch(self, step: int) -> Batch:
         """Return the part of a step's global batch that `Role.portion` names.
@@ -239,12 +253,10 @@ class Trainer(Protocol):
         """Return the learning rate of a step."""
 
     def compute_and_update(self, batch: Batch) -> StepReport:
-        """Run forward and backward, with the whole strategy's `scale`, `filled`, `finalize` and
-        `update`.
-        """
+        """Run forward and backward, with the outermost strategy's hooks up to `update`."""
 
     def publish(self, report: StepReport) -> StepReport:
-        """Call the whole strategy's `publish`, and return the report with the seconds added."""
+        """Call the outermost strategy's `publish`, and add its seconds to the report."""
 
     def timed(self) -> AbstractContextManager[None]:
         """Return a context in which the run measures how long this rank waits for other ranks."""
@@ -252,7 +264,9 @@ class Trainer(Protocol):
     def complete(self, reports: Sequence[StepReport], step_s: float) -> None:
         """Count and report the steps before a sync point.
 
-        reports: summed over ranks; step_s: the mean seconds of a step.
+        Args:
+            reports: the steps' reports, summed over ranks.
+            step_s: the mean seconds of a step.
         """
 
 
@@ -264,8 +278,9 @@ class Strategy(NamedTuple):
     A step calls these, in this order:
 
         scale(step)               returns the factor of the loss's gradient, before backward
-        filled(i)                 reduces bucket i of the gradients in place, once the bucket is full
-        finalize(totals)          runs when all buckets and the loss are summed; returns the totals with the gradient's norm
+        filled(i)                 reduces bucket i of the gradients in place, once it is full
+        finalize(totals)          runs when all buckets and the loss are summed; returns the totals
+                                  with the gradient's norm
         update(totals, step, lr)  updates this rank's part of the parameters
         publish()                 exchanges the updated parameters
 
@@ -273,11 +288,12 @@ class Strategy(NamedTuple):
 
         role()        returns this rank's Role in the current step
         persistent()  lists the state that outlives a step
-        restored()    derives the rest of the state, after the persistent arrays were filled from elsewhere
-        agreed()      a context in which all replicas have the parameters that they agree on, for evaluations and checkpoints
-        together()    a context for collective work between steps. Where ranks are not in lockstep but continue after
-                      failures, the work counts on all ranks or on none, so that a failure finds
-                      them all at the same point
+        restored()    derives the rest of the state, after the persistent arrays were loaded
+        agreed()      a context in which all replicas have the parameters that they agree on, for
+                      evaluations and checkpoints
+        together()    a context for collective work between steps. Where ranks are not in lockstep
+                      but continue after failures, the work counts on all ranks or on none, so that
+                      a failure finds them all at the same point
         run(trainer)  makes and completes the steps up to the next sync point (see sync_points.py)
                       and returns True; returns False if the loop should make one synchronous step
                       instead
@@ -319,9 +335,7 @@ class Wrapped:
 
 
 def find_state(state: State, kind: type[T]) -> T | None:
-    """Return the state of class `kind` among `state` and the states that it wraps; None if there is
-    none.
-    """
+    """Return the state of class `kind` among `state` and the states that it wraps, or None."""
     while state is not None:
         if isinstance(state, kind):
             return state
@@ -342,7 +356,7 @@ def get_state(state: State, kind: type[T]) -> T:
 def wrapping(inner: Strategy, make: Callable[[State, Setup], State]) -> Strategy:
     """Return a strategy that delegates to `inner`, with its state wrapped by `make`.
 
-    Callers replace some functions.
+    Callers override the functions that they change with `_replace`.
     """
     return Strategy(
         init=lambda setup: make(inner.init(setup), setup),

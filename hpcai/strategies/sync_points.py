@@ -26,9 +26,9 @@ from hpcai.strategies.strategy import Batch, StepReport, Trainer
 class LocalSums(NamedTuple):
     """One rank's contribution to the steps between two sync points.
 
-    sums: (steps, 2), of losses and of gradient norms; waited_s: the seconds that the rank waited
-    for other ranks; failure: the error that stopped the rank. A rank with a failure must put a NaN
-    into `sums`.
+    sums: (steps, 2), each step's loss and gradient norm.
+    waited_s: the seconds that the rank waited for other ranks.
+    failure: the error that stopped the rank. A rank with a failure must put a NaN into `sums`.
     """
 
     sums: Array
@@ -52,44 +52,35 @@ def run_to_sync_point(
 
     Collective.
 
-    replicas: the number of gradient norms in a step's sum. context: encloses the work and the sum
-    (see `Strategy.together`).
+    Args:
+        replicas: the number of gradient norms in a step's sum.
+        context: encloses the work and the sum (see `Strategy.together`).
     Raises: the failure of the first rank that has one, on all ranks.
     """
-    # a rank may notice a failure anywhere in here, and all ranks must then be at the same point
+    # A rank may notice a failure anywhere in here, and all ranks must then be at the same point.
     with context():
-        began = perf_counter()
+        started = perf_counter()
         with trainer.timed():
             sums, waited_s, failure = work()
-        step_s = (perf_counter() - began) / len(steps)
+        step_s = (perf_counter() - started) / len(steps)
         comm_s = waited_s / len(steps)
         votes = trainer.votes.copy()
-        reports = [
-            StepReport(
-                loss,
-                0 if trainer.mesh.dp.rank else _targets(trainer, step),
-                norm,
-                step_s,
-                comm_s,
-                votes,
-            )
-            for step, (loss, norm) in zip(steps, sums.tolist(), strict=True)
-        ]
+        reports = []
+        for step, (loss, norm) in zip(steps, sums.tolist(), strict=True):
+            # Only the first rank reports the targets, since reports are summed.
+            targets = _global_targets(trainer, step) if trainer.mesh.dp.rank == 0 else 0
+            reports.append(StepReport(loss, targets, norm, step_s, comm_s, votes))
         summed, mean_step_s = sum_reports(trainer.mesh, reports, replicas, failure)
     trainer.complete(summed, mean_step_s)
 
 
-def _targets(trainer: Trainer, step: int) -> int:
-    """Return the number of targets in a step's global batch.
-
-    Only the first rank reports them, since reports are summed.
-    """
+def _global_targets(trainer: Trainer, step: int) -> int:
+    """Return the number of targets in a step's global batch; an epoch's last one may be short."""
     samples = trainer.dataset.train_samples
-    size = trainer.batch_size
-    return (
-        min(size, samples - step % sharding.steps_per_epoch(samples, size) * size)
-        * trainer.dataset.targets_a_sample
-    )
+    batch_size = trainer.batch_size
+    step_in_epoch = step % sharding.steps_per_epoch(samples, batch_size)
+    remaining = samples - step_in_epoch * batch_size
+    return min(batch_size, remaining) * trainer.dataset.targets_a_sample
 
 
 def sum_reports(
@@ -114,7 +105,8 @@ def sum_reports(
         ]
     )
     sums = comm.allreduce(np.concatenate([table.reshape(-1), reports[-1].votes]))
-    table, votes = sums[: table.size].reshape(table.shape), sums[table.size :]
+    votes = sums[table.size :]
+    table = sums[: table.size].reshape(table.shape)
     if not np.isfinite(table).all():
         raise first(mesh.world, failure) or NonFiniteError("the loss of a replica became infinite")
     summed = [
@@ -126,4 +118,6 @@ def sum_reports(
         )
         for report, (loss, targets, norm, _) in zip(reports, table, strict=True)
     ]
-    return [*summed[:-1], summed[-1]._replace(votes=votes)], float(table[:, 3].sum())
+    summed[-1] = summed[-1]._replace(votes=votes)
+    step_times = table[:, -1]
+    return summed, float(step_times.sum())

@@ -74,11 +74,11 @@ PLACES = {
     "decided": (step, "update"),
     "updated": (step, "publish_parameters"),
     "exchanging": (local_sgd, "_mean_into"),
-    "exchanged": (local_sgd, "_apply"),
     "agreeing": (rank_failure, "_agree_with_deadline"),
+    "exchanged": (local_sgd, "_outer_step"),
     "pushing": (ParameterWorker, "push"),
     "taking": (Server, "_update"),
-    "copying": (ServerMirror, "_follow"),
+    "copying": (ServerMirror, "_apply_copy"),
     "answering": (Server, "answer"),
     "meeting": (sync_points, "sum_reports"),
     "evaluating": (epoch, "evaluate"),
@@ -105,7 +105,7 @@ if __name__ == "__main__":
         return batch_of(data, options, replica, at, rows)
 
     take = Server.take
-    follow = ServerMirror._follow
+    follow = ServerMirror._apply_copy
 
     def note_word(original):
         def noted(side, *arguments):
@@ -115,7 +115,7 @@ if __name__ == "__main__":
         return noted
 
     step_functions.batch_of = training.batch_of = note
-    Server.take, ServerMirror._follow = note_word(take), note_word(follow)
+    Server.take, ServerMirror._apply_copy = note_word(take), note_word(follow)
     if "--strategy" in sys.argv and any(name in sys.argv for name in ("ps:async", "ps:ssp:2")):
         marks.leave(Path(os.environ["STRIKES"]).parent / "marks")
     ledger.keep(Path(os.environ["STRIKES"]).parent / "ledgers")

@@ -1,5 +1,4 @@
-"""Gossip: after each step a replica mixes its parameters with those of a few peers, and no sum over
-all ranks is needed.
+"""Gossip: after each step a replica averages with a few peers, without an all-reduce.
 
 Source: D-PSGD, Lian et al., arXiv:1705.09056. In the paper a replica mixes first and then adds its
     update. Here it updates first, so that gossip on the complete graph equals synchronous training.
@@ -32,9 +31,7 @@ CHUNK_ELEMENTS = 1 << 20
 
 
 class Peer(NamedTuple):
-    """One term of a round for one rank: the weight, the rank to receive parameters from, and the
-    rank to send parameters to.
-    """
+    """One term of a round for one rank: its weight, whom to receive from, and whom to send to."""
 
     weight: float
     source: int
@@ -44,8 +41,8 @@ class Peer(NamedTuple):
 def peers(terms: Round, rank: int) -> list[Peer]:
     """Return the terms of a round in which this rank receives the parameters of other ranks."""
     return [
-        Peer(w, int(sources[rank]), int((sources == rank).argmax()))
-        for w, sources in terms
+        Peer(weight, source=int(sources[rank]), to=int((sources == rank).argmax()))
+        for weight, sources in terms
         if sources[rank] != rank
     ]
 
@@ -61,16 +58,14 @@ def gossip(inner: Strategy, topology: Topology, seed: int, global_every: int = 0
         params = state.buffers.params
         if replica.local_steps > 0:
             # A round of the complete graph would have P terms of P sources each.
-            is_global = (
-                _is_global(replica.local_steps, global_every) or topology is TOPOLOGIES["complete"]
-            )
-            terms = (
-                []
-                if is_global
-                else topology.round(replica.across.size, replica.local_steps - 1, seed)
-            )
-            if is_global or len(terms) == replica.across.size:
-                # among few replicas other topologies are complete too
+            is_complete = topology is TOPOLOGIES["complete"]
+            use_allreduce = is_complete or _is_global(replica.local_steps, global_every)
+            terms: Round = []
+            if not use_allreduce:
+                terms = topology.round(replica.across.size, replica.local_steps - 1, seed)
+                # Among few replicas other topologies are complete too.
+                use_allreduce = len(terms) == replica.across.size
+            if use_allreduce:
                 replica.across.allreduce(params, "mean", algorithm=replica.algorithm)
             else:
                 mix_into(params, replica.across, peers(terms, replica.across.rank))
@@ -79,8 +74,8 @@ def gossip(inner: Strategy, topology: Topology, seed: int, global_every: int = 0
     return inner._replace(publish=publish)
 
 
-def _is_global(done: int, every: int) -> bool:
-    return every > 0 and done % every == 0
+def _is_global(steps_done: int, every: int) -> bool:
+    return every > 0 and steps_done % every == 0
 
 
 def mix_into(params: Array, comm: Communicator, others: Sequence[Peer]) -> None:
@@ -88,11 +83,13 @@ def mix_into(params: Array, comm: Communicator, others: Sequence[Peer]) -> None:
 
     The peers make the matching calls.
     """
-    own_weight = 1 - sum(other.weight for other in others)
-    for start in range(0, params.size if others else 0, CHUNK_ELEMENTS):
+    if not others:
+        return
+    local_weight = 1 - sum(other.weight for other in others)
+    for start in range(0, params.size, CHUNK_ELEMENTS):
         chunk = params[start : start + CHUNK_ELEMENTS]
         received = exchange([chunk], comm, others)
-        chunk *= own_weight
+        chunk *= local_weight
         for other, (peer_params,) in zip(others, received, strict=True):
             chunk += other.weight * peer_params
 
@@ -102,14 +99,13 @@ def exchange(
 ) -> list[list[Array]]:
     """Send these arrays to the peers; return each peer's arrays, which have the same shapes."""
     received = [[namespace(array).empty_like(array) for array in arrays] for _ in others]
-    requests = [
-        comm.irecv(array, other.source)
-        for other, into in zip(others, received, strict=True)
-        for array in into
-    ]
-    requests += [comm.isend(request, other.to) for other in others for request in arrays]
-    for array in requests:
-        array.wait()
+    requests = []
+    for other, buffers in zip(others, received, strict=True):
+        requests += [comm.irecv(buffer, other.source) for buffer in buffers]
+    for other in others:
+        requests += [comm.isend(array, other.to) for array in arrays]
+    for request in requests:
+        request.wait()
     return received
 
 
@@ -117,8 +113,9 @@ def exchange(
 class Choco(Wrapped):
     """The state of `choco`.
 
-    public: the parameters of this replica as other ranks know them; known: the public parameters of
-    its peers; coding: the state of the codec.
+    public: the parameters of this replica as other ranks know them.
+    known: the public parameters of its peers.
+    coding: the state of the codec.
     """
 
     public: Array
@@ -129,12 +126,12 @@ class Choco(Wrapped):
 def choco(
     inner: Strategy, topology: Topology, codec: Codec, rate: float, global_every: int = 0
 ) -> Strategy:
-    """Return `inner`, which is made by `diverging`, with compressed gossip, for a topology that is
-    the same in all rounds.
+    """Return `inner`, which is made by `diverging`, with compressed gossip.
 
-    A replica sends the compressed difference between its parameters and their public copy. Every
-    holder of the copy adds the decoded difference. Then each replica moves by `rate` towards the
-    public copies of its peers. The compression error stays in the difference, and is sent later.
+    The topology must be the same in all rounds. A replica sends the compressed difference between
+    its parameters and their public copy. Every holder of the copy adds the decoded difference. Then
+    each replica moves by `rate` towards the public copies of its peers. The compression error stays
+    in the difference, and is sent later.
 
     Source: CHOCO-SGD, Koloskova et al., arXiv:1902.00340. In the paper public copies start at zero,
         here at the initial parameters.
@@ -144,7 +141,7 @@ def choco(
         public = inner_state.buffers.params.copy()
         return Choco(inner_state, public, [], codec.init(public))
 
-    def around(state: Choco) -> list[Peer]:
+    def neighbors(state: Choco) -> list[Peer]:
         comm = get_state(state, DivergedReplicas).across
         return peers(topology.round(comm.size, 0, 0), comm.rank)
 
@@ -156,23 +153,21 @@ def choco(
             for copy in (state.public, *state.known):
                 copy[...] = params
         elif replica.local_steps > 0:
-            _approach(state, codec, rate, replica.across, around(state))
+            _choco_step(state, codec, rate, replica.across, neighbors(state))
             if _is_global(replica.local_steps, global_every):
                 replica.across.allreduce(params, "mean", algorithm=replica.algorithm)
         inner.publish(state.inner)
 
     def restored(state: Choco) -> None:
         inner.restored(state.inner)
-        state.known = [
-            copy
-            for (copy,) in exchange(
-                [state.public], get_state(state, DivergedReplicas).across, around(state)
-            )
-        ]
+        comm = get_state(state, DivergedReplicas).across
+        received = exchange([state.public], comm, neighbors(state))
+        state.known = [copy for (copy,) in received]
 
     def persistent(state: Choco) -> list[PersistentArray]:
         def put(counter: Any) -> None:
-            state.coding = counter if type(counter) is type(state.coding) else state.coding
+            if type(counter) is type(state.coding):
+                state.coding = counter
 
         public = PersistentArray("replica.public", "per_rank", state.public, fallback="params")
         return [
@@ -184,15 +179,14 @@ def choco(
     return wrapping(inner, init)._replace(publish=publish, persistent=persistent, restored=restored)
 
 
-def _approach(
+def _choco_step(
     state: Choco, codec: Codec, rate: float, comm: Communicator, others: Sequence[Peer]
 ) -> None:
     """Publish this replica's change, and move towards the public copies of the peers."""
     params = state.buffers.params
     payload, state.coding = codec.encode(params - state.public, state.coding)
     add_decoded(codec, state.public, payload, 1.0)
-    for other, copy, received in zip(
-        others, state.known, exchange(payload, comm, others), strict=True
-    ):
+    payloads = exchange(payload, comm, others)
+    for other, copy, received in zip(others, state.known, payloads, strict=True):
         add_decoded(codec, copy, tuple(received), 1.0)
         params += rate * other.weight * (copy - state.public)

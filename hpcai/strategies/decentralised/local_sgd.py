@@ -43,10 +43,11 @@ from hpcai.strategies.wrappers.compressed import CompressionState, reduce_into, 
 class ExchangePlan(NamedTuple):
     """The schedule on which fragments are exchanged.
 
-    every: the steps of a round, H. fragments: slices of the flat layout, one after the other.
-    delay: steps between the start of a fragment's exchange and its outer step, below `every`.
+    every: the steps of a round, H.
+    fragments: consecutive slices of the flat layout.
+    delay: the steps between the start of a fragment's exchange and its outer step; below `every`.
     alpha: the weight of a replica's own parameters in the mixture afterwards (0: none; 1 would
-    ignore the other replicas).
+        ignore the other replicas).
     """
 
     every: int
@@ -56,7 +57,8 @@ class ExchangePlan(NamedTuple):
 
     def leaves(self, i: int, done: int) -> bool:
         """Return whether the exchange of fragment i starts after `done` steps."""
-        return done > 0 and (done - (i + 1) * self.every // len(self.fragments)) % self.every == 0
+        offset = (i + 1) * self.every // len(self.fragments)
+        return done > 0 and (done - offset) % self.every == 0
 
     def arrives(self, i: int, done: int) -> bool:
         """Return whether the outer step of fragment i is made after `done` steps."""
@@ -67,9 +69,12 @@ class ExchangePlan(NamedTuple):
 class Outer(Wrapped):
     """The state of `outer`.
 
-    replicas: the state of `diverging`; anchor: the outer parameters; sent: changes, which an
-    exchange replaces by their means; optimizer: the outer optimizer's state; under_way: for each
-    fragment, whether its outer step is pending; gaps: the padding of the layout.
+    replicas: the state of `diverging`.
+    anchor: the outer parameters.
+    sent: the changes, which an exchange replaces by their means.
+    optimizer: the outer optimizer's state.
+    under_way: for each fragment, whether its outer step is pending.
+    gaps: the padding of the layout.
     """
 
     replicas: DivergedReplicas
@@ -100,17 +105,16 @@ def outer(
         anchor = buffers.params.copy()
         # Changes can reuse the gradients' buffer between steps, but not with a delay, when steps
         # run during the exchange.
-        free = plan.delay == 0 and buffers.grads.dtype == anchor.dtype
-        sent = buffers.grads if free else namespace(anchor).zeros_like(anchor)
-        under_way = [False] * len(plan.fragments)
+        reuses_grads = plan.delay == 0 and buffers.grads.dtype == anchor.dtype
+        sent = buffers.grads if reuses_grads else namespace(anchor).zeros_like(anchor)
         return Outer(
             inner_state,
-            replica,
-            anchor,
-            sent,
-            optimizer.init(anchor),
-            under_way,
-            arena.gaps(setup.model.layout),
+            replicas=replica,
+            anchor=anchor,
+            sent=sent,
+            optimizer=optimizer.init(anchor),
+            under_way=[False] * len(plan.fragments),
+            gaps=arena.gaps(setup.model.layout),
         )
 
     def publish(state: Outer) -> None:
@@ -119,11 +123,11 @@ def outer(
             state.anchor[...] = state.buffers.params
         for i in range(len(plan.fragments)):
             if plan.leaves(i, done):
-                _send(state, plan, i)
+                _start_exchange(state, plan, i)
             if state.under_way[i] and plan.arrives(i, done):
                 with state.replicas.together():
                     state.replicas.carrier.wait()
-                _apply(state, plan, i, optimizer, lr)
+                _outer_step(state, plan, i, optimizer, lr)
         inner.publish(state.inner)
 
     return wrapping(inner, init)._replace(
@@ -132,7 +136,7 @@ def outer(
     )
 
 
-def _send(state: Outer, plan: ExchangePlan, i: int) -> None:
+def _start_exchange(state: Outer, plan: ExchangePlan, i: int) -> None:
     """Start to reduce the changes of fragment i."""
     where = plan.fragments[i]
     replica = state.replicas
@@ -150,7 +154,7 @@ def _mean_into(replica: DivergedReplicas, change: Array) -> None:
     replica.across.allreduce(change, "mean", algorithm=replica.algorithm)
 
 
-def _apply(state: Outer, plan: ExchangePlan, i: int, optimizer: Optimizer, lr: float) -> None:
+def _outer_step(state: Outer, plan: ExchangePlan, i: int, optimizer: Optimizer, lr: float) -> None:
     """Make the outer step of fragment i, and mix its result with this replica's parameters."""
     where = plan.fragments[i]
     for gap in state.gaps:
@@ -170,9 +174,7 @@ def _apply(state: Outer, plan: ExchangePlan, i: int, optimizer: Optimizer, lr: f
 
 
 def _persistent(state: Outer, plan: ExchangePlan) -> list[PersistentArray]:
-    """Return the outer parameters and momentum, and with a delay the changes whose outer step is
-    pending.
-    """
+    """Return the outer parameters and momentum, and with a delay the changes in flight."""
     arrays = [PersistentArray("outer.params", "replicated", state.anchor, fallback="params")]
     arrays += [
         PersistentArray(f"outer.{name}", "replicated", array)
@@ -180,17 +182,15 @@ def _persistent(state: Outer, plan: ExchangePlan) -> list[PersistentArray]:
     ]
     if not plan.delay:
         return arrays
-    same_plan = [plan.every, plan.delay, len(plan.fragments)]
+    schedule = [plan.every, plan.delay, len(plan.fragments)]
 
     def put(counter: Any) -> None:
-        if (
-            isinstance(counter, list)
-            and counter[:-1] == same_plan
-            and len(counter[-1]) == len(plan.fragments)
-        ):
+        # Pending steps of another schedule are dropped.
+        is_same_schedule = isinstance(counter, list) and counter[:-1] == schedule
+        if is_same_schedule and len(counter[-1]) == len(plan.fragments):
             state.under_way[:] = counter[-1]
 
-    counter = [*same_plan, list(state.under_way)]
+    counter = [*schedule, list(state.under_way)]
     return [
         *arrays,
         PersistentArray("outer.sent", "replicated", state.sent),
@@ -199,46 +199,44 @@ def _persistent(state: Outer, plan: ExchangePlan) -> list[PersistentArray]:
 
 
 def fragment_layout(layout: Layout, count: int) -> tuple[Layout, list[slice]]:
-    """Cut a flat layout into `count` slices of nearly equal length, between rows of arrays; into
-    fewer if there are fewer rows.
+    """Cut a flat layout into `count` slices of nearly equal length, between rows of arrays.
+
+    There are fewer slices if there are fewer rows.
 
     Returns: the layout with arrays cut at the same positions, and the slices.
 
-    >>> where, cuts = fragment_layout(arena.layout({"weight": (6, 16), "bias": (16,)}), 2)
-    >>> cuts, [(slot.name, slot.shape) for slot in where.slots]
-    ([slice(0, 64, None), slice(64, 112, None)], [('weight', (4, 16)), ('weight', (2, 16)), ('bias', (16,))])
+    >>> layout, slices = fragment_layout(arena.layout({"weight": (6, 16), "bias": (16,)}), 2)
+    >>> slices
+    [slice(0, 64, None), slice(64, 112, None)]
+    >>> [(slot.name, slot.shape) for slot in layout.slots]
+    [('weight', (4, 16)), ('weight', (2, 16)), ('bias', (16,))]
     """
-    ends = sorted(
-        {_row_near(layout, i * layout.size // count) for i in range(1, count)} - {0, layout.size}
-    )
-    slots = [piece for slot in layout.slots for piece in _cut(slot, ends)]
-    return Layout(tuple(slots), layout.size), [
-        slice(a, b) for a, b in itertools.pairwise([0, *ends, layout.size])
-    ]
+    boundaries = {_nearest_row(layout, i * layout.size // count) for i in range(1, count)}
+    cuts = sorted(boundaries - {0, layout.size})
+    slots = [piece for slot in layout.slots for piece in _split_slot(slot, cuts)]
+    slices = [slice(start, stop) for start, stop in itertools.pairwise([0, *cuts, layout.size])]
+    return Layout(tuple(slots), layout.size), slices
 
 
-def _row_near(layout: Layout, position: int) -> int:
-    """Return the position nearest to `position` at which a row of an array begins, or an array with
-    its padding ends.
-    """
-    starts = [*(slot.start for slot in layout.slots[1:]), layout.size]
+def _nearest_row(layout: Layout, position: int) -> int:
+    """Return the nearest position at which a row begins, or an array with its padding ends."""
+    ends = [*(slot.start for slot in layout.slots[1:]), layout.size]
     slot, end = next(
-        (slot, end) for slot, end in zip(layout.slots, starts, strict=True) if position < end
+        (slot, end) for slot, end in zip(layout.slots, ends, strict=True) if position < end
     )
-    row = (
-        max(1, (slot.stop - slot.start) // slot.shape[0]) if slot.shape else slot.stop - slot.start
-    )
-    nearest = slot.start + round((position - slot.start) / row) * row
+    size = slot.stop - slot.start
+    row_size = max(1, size // slot.shape[0]) if slot.shape else size
+    nearest = slot.start + round((position - slot.start) / row_size) * row_size
     return end if nearest >= slot.stop else nearest
 
 
-def _cut(slot: Slot, ends: Sequence[int]) -> list[Slot]:
+def _split_slot(slot: Slot, cuts: Sequence[int]) -> list[Slot]:
     """Return the parts of an array between these positions, each of whole rows."""
-    inside = [slot.start, *(end for end in ends if slot.start < end < slot.stop), slot.stop]
-    if len(inside) == 2:
+    inner_cuts = [cut for cut in cuts if slot.start < cut < slot.stop]
+    if not inner_cuts:
         return [slot]
-    row = (slot.stop - slot.start) // slot.shape[0]
+    row_size = (slot.stop - slot.start) // slot.shape[0]
     return [
-        Slot(slot.name, ((b - a) // row, *slot.shape[1:]), a, b)
-        for a, b in itertools.pairwise(inside)
+        Slot(slot.name, ((stop - start) // row_size, *slot.shape[1:]), start, stop)
+        for start, stop in itertools.pairwise([slot.start, *inner_cuts, slot.stop])
     ]

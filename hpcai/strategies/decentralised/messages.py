@@ -1,7 +1,8 @@
 """The messages of asynchronous gossip (see push_sum.py).
 
 sender -> receiver   a weight above 0, then parameters
-receiver -> sender   ACK; until then the sender sends that rank nothing more, so that a slow rank is not flooded
+receiver -> sender   ACK; until then the sender sends that rank nothing more, so that a slow rank
+                     is not flooded
 any -> any           END: this rank sends no more parameters
 """
 
@@ -37,8 +38,9 @@ class IncomingParameters(NamedTuple):
 class GossipChannel:
     """This replica's parameters and their weight, and the messages that carry both.
 
-    A replica sends to the ranks 1, 2, 4, ... further, in turn. paused: set while no thread handles
-    messages.
+    A replica sends to the ranks at distances 1, 2, 4, ..., in turn.
+
+    paused: set while no thread handles messages.
     """
 
     def __init__(self, comm: Communicator, params: Array):
@@ -48,10 +50,8 @@ class GossipChannel:
         self.weight = 1.0
         self.paused = threading.Event()
         self._receivers = deque((comm.rank + distance) % comm.size for distance in distances)
-        self._peers = {
-            *self._receivers,
-            *((comm.rank - distance) % comm.size for distance in distances),
-        }
+        senders = [(comm.rank - distance) % comm.size for distance in distances]
+        self._peers = {*self._receivers, *senders}
         self._inbox = Inbox(comm, "the receive of parameters from another replica", HEADERS)
         self._headers = {peer: np.zeros(1) for peer in self._peers}
         self._header = np.zeros(1)
@@ -78,11 +78,12 @@ class GossipChannel:
 
     def absorb(self) -> None:
         """Take the weighted mean with the parameters that have arrived."""
-        for source in [
+        arrived = [
             peer
             for peer, incoming in self._incoming.items()
             if all(part.done() for part in incoming.parts)
-        ]:
+        ]
+        for source in arrived:
             weight, received, _ = self._incoming.pop(source)
             self.weight += weight
             received -= self.params
@@ -104,24 +105,24 @@ class GossipChannel:
         ]
         if not free or self.weight < 1 or not all(part.done() for part in self._outgoing):
             return
-        self._receivers.remove(free[0])
-        self._receivers.append(free[0])
-        self._unacknowledged.add(free[0])
+        receiver = free[0]
+        self._receivers.remove(receiver)
+        self._receivers.append(receiver)
+        self._unacknowledged.add(receiver)
         self.weight /= 2
-        self._send(free[0], self.weight)
+        self._send(receiver, self.weight)
         self._copy[...] = self.params
-        self._outgoing = start_send(self.comm, self._copy, free[0])
+        self._outgoing = start_send(self.comm, self._copy, receiver)
 
     def end(self) -> None:
-        """Stop sending, and absorb parameters until all peers have ended and no message is in
-        flight.
-        """
+        """Stop sending, and absorb parameters until all peers have ended and none are in flight."""
         for peer in self._peers:
             self._send(peer, END)
         while self._inbox.expected:
             self._handle(self._inbox.wait())
-            for part in [part for incoming in self._incoming.values() for part in incoming.parts]:
-                part.wait()
+            for incoming in self._incoming.values():
+                for part in incoming.parts:
+                    part.wait()
             self.absorb()
         for part in self._outgoing:
             part.wait()
@@ -134,12 +135,12 @@ class GossipChannel:
             elif header == END:
                 self._ended.add(peer)
             else:
-                buffer = (
-                    self._free_buffers.pop() if self._free_buffers else np.empty_like(self.params)
-                )
-                self._incoming[peer] = IncomingParameters(
-                    header, buffer, start_receive(self.comm, buffer, peer)
-                )
+                if self._free_buffers:
+                    buffer = self._free_buffers.pop()
+                else:
+                    buffer = np.empty_like(self.params)
+                receives = start_receive(self.comm, buffer, peer)
+                self._incoming[peer] = IncomingParameters(header, buffer, receives)
             if peer not in self._ended or peer in self._unacknowledged:
                 self._inbox.expect(self._headers[peer], peer)
 

@@ -1,5 +1,4 @@
-"""Gossip in which no replica waits for another: after each step a replica sends half of its weight
-to a peer.
+"""Push-sum gossip: after each step a replica sends half of its weight to a peer, without waiting.
 
 Each replica has a weight, 1 at first. A peer receives half of it, with a copy of the parameters,
 and takes the weighted mean of both replicas. So only the optimizers' steps change the sum over
@@ -49,8 +48,10 @@ from hpcai.strategies.sync_points import LocalSums, run_to_sync_point, train_ste
 class PushSum(Wrapped):
     """The state of `push_sum`.
 
-    replicas: the state of `diverging`; channel: this replica's weight and its messages; part_s: for
-    each replica, the seconds that a part took before the last sync point; task: the current part.
+    replicas: the state of `diverging`.
+    channel: this replica's weight and its messages.
+    part_s: for each replica, the seconds that a part took before the last sync point.
+    task: the current part.
     """
 
     replicas: DivergedReplicas
@@ -59,29 +60,31 @@ class PushSum(Wrapped):
     task: BatchPart
 
     def make_steps(self, steps: range, compute: Callable[[int], StepReport]) -> LocalSums:
-        """Make these steps with the other replicas.
+        """Make these steps with the other replicas. Collective.
 
-        compute(step): makes a step on the part `task` of the batch. Collective.
+        compute(step): makes a step on the part `task` of the batch.
         """
-        began = perf_counter()
+        started = perf_counter()
         comm = self.replicas.across
         sums = np.zeros((len(steps), 2))
         failure = None
         parts = assign_parts(steps.start, len(steps), self.part_s)[comm.rank]
         with self._gossiping():
             try:
-                for self.task in parts:
-                    report = compute(self.task.step)
-                    sums[self.task.step - steps.start] += report.loss_sum, report.grad_norm
+                for task in parts:
+                    self.task = task
+                    report = compute(task.step)
+                    sums[task.step - steps.start] += report.loss_sum, report.grad_norm
             except (RankFailed, StallError):
                 raise
             except (HpcaiError, OSError) as error:
-                sums[0, 0], failure = math.nan, error
-            computed_s = perf_counter() - began
+                sums[0, 0] = math.nan  # tells all ranks of the failure (see LocalSums)
+                failure = error
+            computed_s = perf_counter() - started
         part_s = np.zeros(comm.size)
         part_s[comm.rank] = computed_s / len(parts)
         self.part_s = comm.allreduce(part_s).tolist()
-        return LocalSums(sums, perf_counter() - began - computed_s, failure)
+        return LocalSums(sums, perf_counter() - started - computed_s, failure)
 
     @contextlib.contextmanager
     def _gossiping(self) -> Iterator[None]:
@@ -116,8 +119,7 @@ class PushSum(Wrapped):
 
 
 def push_sum(inner: Strategy) -> Strategy:
-    """Return `inner`, which is made by `diverging` with a background thread, with asynchronous
-    gossip.
+    """Return `inner`, made by `diverging` with a background thread, with asynchronous gossip.
 
     Cost: a replica sends its parameters once a step at most, and receives those of log2(replicas)
         others at most.
@@ -173,7 +175,9 @@ def assign_parts(first: int, count: int, part_s: Sequence[float]) -> list[list[B
     """Return each replica's parts of the batches of `count` steps.
 
     Each replica gets one part, and each further part goes to the replica that would finish it
-    first. part_s: for each replica, the seconds that a part takes.
+    first.
+
+    part_s: for each replica, the seconds that a part takes.
 
     >>> [len(parts) for parts in assign_parts(0, 11, [1.0, 1.0, 2.0, 4.0])]
     [16, 16, 8, 4]
@@ -181,10 +185,11 @@ def assign_parts(first: int, count: int, part_s: Sequence[float]) -> list[list[B
     ranks = len(part_s)
     tasks = [BatchPart(first + i, part) for i in range(count) for part in range(ranks)]
     assigned = [[task] for task in tasks[:ranks]]
-    ends = [(2 * seconds, rank) for rank, seconds in enumerate(part_s)]
-    heapq.heapify(ends)
+    # For each replica, the time at which it would finish one more part.
+    finish_times = [(2 * seconds, rank) for rank, seconds in enumerate(part_s)]
+    heapq.heapify(finish_times)
     for task in tasks[ranks:]:
-        end, rank = ends[0]
+        finish_s, rank = finish_times[0]
         assigned[rank].append(task)
-        heapq.heapreplace(ends, (end + part_s[rank], rank))
+        heapq.heapreplace(finish_times, (finish_s + part_s[rank], rank))
     return assigned

@@ -1,5 +1,4 @@
-"""Replicas that diverge: each makes steps on its own samples, and a wrapper decides when and how
-they agree.
+"""Replicas that diverge: each trains on its own samples, and a wrapper decides when they agree.
 
 The gradient of a replica is the sum over its samples, divided by the size of the global batch and
 multiplied by the number of replicas. So its mean over replicas is the gradient of the global batch,
@@ -40,8 +39,9 @@ from hpcai.strategies.strategy import (
 class LocalProgress:
     """The steps that a replica has made since the last sync point.
 
-    reports: one for each step, of the replica's own samples; exchange_pending: whether the exchange
-    after the last step is still to be made; failure: the error that stopped the replica.
+    reports: one for each step, of the replica's own samples.
+    exchange_pending: whether the exchange after the last step is still to be made.
+    failure: the error that stopped the replica.
     """
 
     reports: list[StepReport] = field(default_factory=list)
@@ -53,11 +53,16 @@ class LocalProgress:
 class DivergedReplicas(Wrapped):
     """The state of `diverging`.
 
-    world, replica: all ranks, and the ranks of this replica; across: one rank of each replica, all
-    with the same part of the model; buckets: see Setup; warmup: see `diverging`; carrier: runs
-    collectives beside the steps; local_params: a copy of this replica's parameters while `buffers`
-    has the agreed ones, and until a checkpoint is read; elastic: whether the run continues without
-    ranks that fail; step: the current step.
+    world: all ranks.
+    replica: the ranks of this replica.
+    across: one rank of each replica, all with the same part of the model.
+    buckets: see Setup.
+    warmup: see `diverging`.
+    carrier: the executor that runs collectives beside the steps.
+    local_params: a copy of this replica's parameters while `buffers` has the agreed ones, and until
+        a checkpoint is read.
+    elastic: whether the run continues without ranks that fail.
+    step: the current step.
     """
 
     world: Communicator
@@ -87,8 +92,8 @@ class DivergedReplicas(Wrapped):
         group = self.replica if self.local_steps > 0 else self.world
         return Role(
             group,
-            self.world.size / group.size,
-            (self.across.rank, self.across.size),
+            groups=self.world.size / group.size,
+            portion=(self.across.rank, self.across.size),
             lockstep=False,
         )
 
@@ -100,42 +105,37 @@ class DivergedReplicas(Wrapped):
 def diverging(
     inner: Strategy, warmup: int = 0, background: bool = False, elastic: bool = False
 ) -> Strategy:
-    """Return `inner` within each replica: its ranks sum gradients among themselves, not with other
-    replicas.
+    """Return `inner` within each replica, whose ranks sum gradients only among themselves.
 
-    warmup: in the first `warmup` steps gradients are summed over all replicas (post-local SGD, Lin
-    et al., arXiv:1808.07217).
-    background: whether a thread runs a wrapper's collectives while the replica computes. elastic:
-    see DivergedReplicas.
+    Args:
+        warmup: in this many first steps gradients are summed over all replicas (post-local SGD, Lin
+            et al., arXiv:1808.07217).
+        background: whether a thread runs a wrapper's collectives while the replica computes.
+        elastic: whether the run continues without ranks that fail.
     """
 
     def init(setup: Setup) -> DivergedReplicas:
-        whole = setup.mesh
-        local = replica_mesh(setup.mesh)
-        inner_state = inner.init(setup._replace(mesh=local))
-        across = whole.dp
-        carrier = (
-            Background()
-            if background and votes.all_true(across, across.transport.serves_threads())
-            else Deferred()
-        )
-        params = inner_state.buffers.params.copy()
+        local_mesh = replica_mesh(setup.mesh)
+        inner_state = inner.init(setup._replace(mesh=local_mesh))
+        across = setup.mesh.dp
+        uses_thread = background and votes.all_true(across, across.transport.serves_threads())
         return DivergedReplicas(
             inner_state,
-            whole.world,
-            local.world,
-            across,
-            setup.buckets,
-            setup.algorithm,
-            warmup,
-            carrier,
-            params,
-            elastic,
+            world=setup.mesh.world,
+            replica=local_mesh.world,
+            across=across,
+            buckets=setup.buckets,
+            algorithm=setup.algorithm,
+            warmup=warmup,
+            carrier=Background() if uses_thread else Deferred(),
+            local_params=inner_state.buffers.params.copy(),
+            elastic=elastic,
         )
 
     def scale(state: DivergedReplicas, step: int) -> float:
         state.step = step
-        return inner.scale(state.inner, step) * (state.across.size if state.local_steps > 0 else 1)
+        replicas = state.across.size if state.local_steps > 0 else 1
+        return inner.scale(state.inner, step) * replicas
 
     def filled(state: DivergedReplicas, i: int) -> None:
         inner.filled(state.inner, i)
@@ -175,8 +175,7 @@ def diverging(
 
 
 def _run(state: DivergedReplicas, trainer: Trainer) -> bool:
-    """Make steps on this replica's samples up to the next sync point, unless the warm-up still
-    lasts.
+    """Make local steps up to the next sync point; return False during the warm-up.
 
     Raises: NonFiniteError, on all ranks alike, if the loss or a gradient of any replica is NaN or
         infinite.
@@ -207,6 +206,7 @@ def _local_step(state: DivergedReplicas, trainer: Trainer, step: int) -> None:
     # Ranks fetch from files together, and a failure there must find them all at the same step.
     with state.together() if trainer.dataset.source().in_files else contextlib.nullcontext():
         batch = trainer.batch(step)
+    # If the step fails, this report stays, and its NaN tells all ranks at the next sync point.
     report = StepReport(math.nan, 1, math.nan, 0.0, 0.0, trainer.votes.copy())
     state.step = step
     if progress.failure is None:
@@ -214,9 +214,8 @@ def _local_step(state: DivergedReplicas, trainer: Trainer, step: int) -> None:
             report = trainer.compute_and_update(batch)
         except NonFiniteError as error:
             progress.failure = error
-    progress.reports.append(
-        report._replace(targets=len(batch.x) * trainer.dataset.targets_a_sample)
-    )
+    local_targets = len(batch.x) * trainer.dataset.targets_a_sample
+    progress.reports.append(report._replace(targets=local_targets))
     progress.exchange_pending = True
     progress.reports[-1] = trainer.publish(progress.reports[-1])
     progress.exchange_pending = False
@@ -235,7 +234,8 @@ def _hand_over(state: DivergedReplicas, new_state: State, trainer: Trainer) -> l
     if progress.exchange_pending:
         get_state(new_state, DivergedReplicas).step = trainer.step + len(progress.reports) - 1
         trainer.publish(progress.reports[-1])
-    return sync_points.sum_reports(mesh, progress.reports, mesh.dp.size, progress.failure)[0]
+    reports, _ = sync_points.sum_reports(mesh, progress.reports, mesh.dp.size, progress.failure)
+    return reports
 
 
 def _no_state(inner_state: State, setup: Setup) -> State:
@@ -244,17 +244,15 @@ def _no_state(inner_state: State, setup: Setup) -> State:
 
 def _persistent(state: DivergedReplicas, inner: list[PersistentArray]) -> list[PersistentArray]:
     """Return the agreed parameters, and each replica's own parameters and optimizer state."""
-    arrays = [
-        entry._replace(name=f"replica.{entry.name}", placement="per_rank", fallback=entry.name)
-        if entry.placement == "replicated" and entry.name != "params"
-        else entry
-        for entry in inner
-    ]
-    return (
-        arrays
-        if state.local_params is None
-        else [
-            *arrays,
-            PersistentArray("replica.params", "per_rank", state.local_params, fallback="params"),
-        ]
-    )
+    arrays = []
+    for entry in inner:
+        if entry.placement == "replicated" and entry.name != "params":
+            name = f"replica.{entry.name}"
+            arrays.append(entry._replace(name=name, placement="per_rank", fallback=entry.name))
+        else:
+            arrays.append(entry)
+    if state.local_params is not None:
+        arrays.append(
+            PersistentArray("replica.params", "per_rank", state.local_params, fallback="params")
+        )
+    return arrays

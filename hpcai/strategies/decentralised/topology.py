@@ -31,8 +31,10 @@ Round = list[Term]
 
 
 class Topology(NamedTuple):
-    """round(ranks, number, seed) returns a round.
+    """A sequence of gossip rounds.
 
+    about: a description for the help.
+    round(ranks, number, seed): returns the round of that number.
     period(ranks): the number of rounds in a cycle; 0 if rounds are random.
     """
 
@@ -62,7 +64,7 @@ def _exponential(ranks: int, number: int, seed: int) -> Round:
 
 
 def _doublings(ranks: int) -> int:
-    """Return how often 1 must be doubled to reach the number of ranks; at least 1."""
+    """Return ceil(log2(ranks)), and at least 1."""
     return max(1, (ranks - 1).bit_length())
 
 
@@ -94,9 +96,7 @@ TOPOLOGIES = {
 
 
 def matrix(terms: Round) -> Array:
-    """Return the matrix (P, P) of a round: row r has the weights with which rank r mixes the
-    parameters of all ranks.
-    """
+    """Return the mixing matrix (P, P) of a round: row r has rank r's weights for all ranks."""
     ranks = len(terms[0].sources)
     mixing = np.zeros((ranks, ranks))
     for weight, sources in terms:
@@ -105,11 +105,10 @@ def matrix(terms: Round) -> Array:
 
 
 def spectral_gap(topology: Topology, ranks: int, seed: int = 0) -> float:
-    """Return the fraction by which a round shrinks the ranks' distance from their mean: the worst
-    case, averaged over a period.
+    """Return the fraction by which a round shrinks the ranks' distance from their mean.
 
-    For one matrix W that repeats this is 1 - |second eigenvalue|; 1 means that ranks have the exact
-    mean after a period.
+    It is the worst case, averaged over a period. For one matrix W that repeats this is
+    1 - |second eigenvalue|; 1 means that ranks have the exact mean after a period.
 
     >>> [round(spectral_gap(TOPOLOGIES[name], 8), 3) for name in ("ring", "exp", "complete")]
     [0.195, 1.0, 1.0]

@@ -9,8 +9,10 @@ were, the less it counts (Zhang et al., arXiv:1511.05950): the learning rate is 
 number plus one, but at least by the number of workers, since a step has that many updates. With a
 bound S (Ho et al., NeurIPS 2013) parameters for step t have all gradients of steps before t - S.
 
-    worker -> server   PULL a part, or from the first server any part; PUSH; SKIP a part without a gradient; END
-    server -> worker   the step and part, then the server's slices of the parameters, copied directly if ranks share memory
+    worker -> server   PULL a part, or from the first server any part; PUSH its gradient;
+                       SKIP a part without a gradient; END
+    server -> worker   the step and part, then the server's slices of the parameters, which are
+                       copied directly if ranks share memory
 
 worker.py and server.py have the two sides. A run may continue without ranks that fail: another
 server then mirrors a server's slices (replicas.py), and ledger.py records which gradients are
@@ -73,9 +75,12 @@ from hpcai.strategies.sync_points import LocalSums, run_to_sync_point, train_ste
 class Stale(Wrapped):
     """The state of `asynchronous_servers`.
 
-    local: a worker's arrays as a single replica, whose optimizer is the push; group: this rank
-    alone; side: this rank's worker or server; ledger: see Ledger; elastic: whether the run
-    continues without ranks that fail.
+    served: the state of `synchronous_servers`.
+    local: a worker's arrays as a single replica, whose optimizer is the push.
+    group: this rank alone.
+    side: this rank's worker or server.
+    ledger: the record of applied gradients.
+    elastic: whether the run continues without ranks that fail.
     """
 
     served: ParameterServerState
@@ -95,9 +100,9 @@ class Stale(Wrapped):
         part = self.side.task.part if isinstance(self.side, ParameterWorker) else parts
         return Role(
             self.group,
-            parts,
-            (part, parts),
-            self.served.role.servers,
+            groups=parts,
+            portion=(part, parts),
+            servers=self.served.role.servers,
             lockstep=False,
             asynchronous=True,
         )
@@ -109,34 +114,30 @@ class Stale(Wrapped):
 
     @property
     def applied(self) -> dict[int, Applied]:
-        """The gradients applied to the slices that this rank has, as their server or as a mirror,
-        by server.
-        """
-        own = (
-            {self.served.cluster.comm.rank: self.side.applied}
-            if isinstance(self.side, Server)
-            else {}
-        )
-        return own if self.mirror is None else {self.mirror.left: self.mirror.applied, **own}
+        """By server, the gradients applied to the slices that this rank serves or mirrors."""
+        applied = {}
+        if self.mirror is not None:
+            applied[self.mirror.left] = self.mirror.applied
+        if isinstance(self.side, Server):
+            applied[self.served.cluster.comm.rank] = self.side.applied
+        return applied
 
     def together(self) -> AbstractContextManager[None]:
         """See Strategy.together."""
-        return (
-            all_or_none(self.served.cluster.comm.transport)
-            if self.elastic
-            else contextlib.nullcontext()
-        )
+        if not self.elastic:
+            return contextlib.nullcontext()
+        return all_or_none(self.served.cluster.comm.transport)
 
     def begin(self, first: int, count: int) -> None:
         """Start `count` steps at step `first`."""
         self.ledger.begin(first, count, self.served.cluster.workers)
 
     def make_steps(self, compute: Callable[[int], object]) -> LocalSums:
-        """Make the ledger's steps with the other ranks: workers take parts of batches until none
-        are left, and servers serve.
+        """Make the ledger's steps: workers take parts of batches until none are left. Collective.
 
-        compute(step): makes a step on the part that this worker has taken. A worker that fails
-        gives its part up. The servers then hand out no more parts.
+        A worker that fails gives its part up, and the servers then hand out no more parts.
+
+        compute(step): makes a step on the part that this worker has taken.
         """
         sums = np.zeros((self.ledger.count, 2))
         if isinstance(self.side, ParameterWorker):
@@ -146,9 +147,8 @@ class Stale(Wrapped):
         self.side.serve()
         if self.served.cluster.comm.rank == self.served.cluster.workers:
             # the first server reports the metrics of all parts
-            for task, metrics in itertools.chain(
-                self.ledger.done.items(), self.side.applied.items()
-            ):
+            finished = itertools.chain(self.ledger.done.items(), self.side.applied.items())
+            for task, metrics in finished:
                 sums[task.step - self.ledger.first] += metrics
         return LocalSums(sums)
 
@@ -158,54 +158,32 @@ def asynchronous_servers(
 ) -> Strategy:
     """Return `inner`, which is made by `synchronous_servers`, without waits for other workers.
 
-    bound: by how many steps parameters may lack gradients; see above. mirrored: whether servers
-    mirror each other's slices, if there are several. elastic: see Stale.
+    Args:
+        bound: the staleness bound S, in steps (see the module's docstring).
+        mirrored: whether servers mirror each other's slices, if there are several.
+        elastic: whether the run continues without ranks that fail.
     """
     replica = sharded(0)
 
     def init(served: ParameterServerState, setup: Setup) -> Stale:
         base = served.base
-        whole = slice(0, setup.model.layout.size)
-        own_mesh = replica_mesh(setup.mesh)
-        segments = [UpdateSlices(whole, whole, whole, whole)]
+        everything = slice(0, setup.model.layout.size)
+        local_mesh = replica_mesh(setup.mesh)
+        segments = [UpdateSlices(everything, everything, everything, everything)]
         ledger = Ledger(parts=served.cluster.workers)
-        group = (
-            setup.mesh.dp.split(0 if served.cluster.own else None)
-            if mirrored and len(served.cluster.pieces) > 1
-            else None
-        )
-        mirror = None if group is None else ServerMirror(served, setup, group, ledger)
-        side: ParameterWorker | Server
-        if (
-            setup.model.name in SPARSE
-            and served.pushes.coding is None
-            and not elastic
-            and ignores_zero_gradients(setup.optimizer)
-        ):
-            rows = RowIndex(setup.model.layout, served.cluster.pieces)
-            side = (
-                RowServer(served, bound, ledger, rows)
-                if served.cluster.own
-                else RowWorker(served, ledger, rows)
-            )
-        else:
-            side = (
-                Server(served, bound, ledger, mirror)
-                if served.cluster.own
-                else ParameterWorker(served, ledger)
-            )
+        side = _new_side(served, setup, ledger, bound, mirrored, elastic)
         local = replace(
             base,
-            setup=setup._replace(mesh=own_mesh),
+            setup=setup._replace(mesh=local_mesh),
             buffers=replace(base.buffers, optimizer={}, segments=segments),
-            optimizer=_pushing(side),
-            owned=[Piece(whole, whole)],
+            optimizer=_push_optimizer(side),
+            owned=[Piece(everything, everything)],
             shards=False,
-            counted=[whole],
-            counted_params=[whole],
+            counted=[everything],
+            counted_params=[everything],
             updated=segments,
         )
-        return Stale(served, served, local, own_mesh.world, side, ledger, elastic)
+        return Stale(served, served, local, local_mesh.world, side, ledger, elastic)
 
     def scale(state: Stale, step: int) -> float:
         return state.ledger.parts  # a push is the mean gradient of a part, if parts are equal
@@ -228,23 +206,17 @@ def asynchronous_servers(
         yield
 
     def persistent(state: Stale) -> list[PersistentArray]:
-        ledger = (
-            [
+        entries = list(inner.persistent(state.served))
+        if state.mirror:
+            entries += state.mirror.persistent()
+        if elastic:
+            ledger = state.ledger
+            entries.append(
                 PersistentArray(
-                    "server.ledger",
-                    "counter",
-                    counter=state.ledger.to_json(),
-                    put=state.ledger.load_json,
+                    "server.ledger", "counter", counter=ledger.to_json(), put=ledger.load_json
                 )
-            ]
-            if elastic
-            else []
-        )
-        return [
-            *inner.persistent(state.served),
-            *(state.mirror.persistent() if state.mirror else []),
-            *ledger,
-        ]
+            )
+        return entries
 
     def restored(state: Stale) -> None:
         inner.restored(state.served)
@@ -267,6 +239,38 @@ def asynchronous_servers(
     )
 
 
+def _new_side(
+    served: ParameterServerState,
+    setup: Setup,
+    ledger: Ledger,
+    bound: float,
+    mirrored: bool,
+    elastic: bool,
+) -> ParameterWorker | Server:
+    """Return this rank's worker or server. Collective."""
+    cluster = served.cluster
+    is_server = bool(cluster.own)
+    mirror = None
+    if mirrored and len(cluster.pieces) > 1:
+        servers = setup.mesh.dp.split(0 if is_server else None)
+        if servers is not None:
+            mirror = ServerMirror(served, setup, servers, ledger)
+    sends_rows = (
+        setup.model.name in SPARSE
+        and served.pushes.coding is None
+        and not elastic
+        and ignores_zero_gradients(setup.optimizer)
+    )
+    if sends_rows:
+        index = RowIndex(setup.model.layout, cluster.pieces)
+        if is_server:
+            return RowServer(served, bound, ledger, index)
+        return RowWorker(served, ledger, index)
+    if is_server:
+        return Server(served, bound, ledger, mirror)
+    return ParameterWorker(served, ledger)
+
+
 def _run(state: Stale, trainer: Trainer) -> bool:
     """Make the steps up to the next sync point.
 
@@ -286,13 +290,8 @@ def _run(state: Stale, trainer: Trainer) -> bool:
 
     if isinstance(state.side, RowWorker):
         state.side.features_of_step = lambda step: features_of(batch(step, state.role.portion).x)
-    run_to_sync_point(
-        trainer,
-        range(ledger.first, ledger.first + ledger.count),
-        work,
-        ledger.parts,
-        state.together,
-    )
+    steps = range(ledger.first, ledger.first + ledger.count)
+    run_to_sync_point(trainer, steps, work, ledger.parts, state.together)
     ledger.end()
     return True
 
@@ -308,10 +307,10 @@ def _work(
     failure: Exception | None = None
     waited_s = 0.0
     while failure is None:
-        before = perf_counter()
+        started = perf_counter()
         if not worker.pull():
             break
-        waited_s += perf_counter() - before
+        waited_s += perf_counter() - started
         try:
             compute(worker.task.step)
         except (RankFailed, StallError):
@@ -328,23 +327,21 @@ def _hand_over(state: Stale, new_state: State, trainer: Trainer) -> list[StepRep
 
     The next `run` completes the steps.
     """
-    survivors = dict(
-        trainer.mesh.dp.allgather_object((state.served.cluster.comm.rank, state.applied))
-    )
-    applied = {
-        server: parts
-        for rank, records in survivors.items()
-        for server, parts in records.items()
-        if server == rank or server not in survivors  # a copy counts only if its server has failed
-    }
+    old_rank = state.served.cluster.comm.rank
+    survivors = dict(trainer.mesh.dp.allgather_object((old_rank, state.applied)))
+    applied = {}
+    for rank, records in survivors.items():
+        for server, parts in records.items():
+            # A mirror's record counts only if its server has failed.
+            if server == rank or server not in survivors:
+                applied[server] = parts
     pieces = {server: state.served.base.owned_by(server) for server in applied}
-    get_state(new_state, Stale).ledger.load_json(
-        merge_ledgers(state.ledger, applied, pieces).to_json()
-    )
+    merged = merge_ledgers(state.ledger, applied, pieces)
+    get_state(new_state, Stale).ledger.load_json(merged.to_json())
     return []
 
 
-def _pushing(side: ParameterWorker | Server) -> Optimizer:
+def _push_optimizer(side: ParameterWorker | Server) -> Optimizer:
     """Return an optimizer that leaves the update to the servers."""
 
     def update(

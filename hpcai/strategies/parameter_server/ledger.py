@@ -1,5 +1,4 @@
-"""The record of which parts of batches asynchronous parameter servers have applied (see
-asynchronous.py).
+"""Record which parts of batches the asynchronous parameter servers have applied.
 
 Servers record each gradient that they apply to their slices of the parameters. If ranks fail, the
 survivors merge these records. A gradient that all slices have is done. A gradient that only some
@@ -39,12 +38,13 @@ Applied = dict[BatchPart, PartMetrics]
 
 @dataclass
 class Ledger:
-    """The parts of the batches of `count` steps from step `first` on, up to the next sync point;
-    equal on all ranks.
+    """The parts of the batches up to the next sync point; equal on all ranks.
 
-    parts: the number of parts of each batch; done: the parts whose gradient all parameters had at
-    the last failure; partial: for each part whose gradient only some parameters had then, the
-    slices of the flat layout that had it. count is 0 after a sync point.
+    first, count: the first step, and the number of steps; 0 after a sync point.
+    parts: the number of parts of each batch.
+    done: the parts whose gradient all parameters had at the last failure.
+    partial: for each part whose gradient only some parameters had then, the slices of the flat
+        layout that had it.
     """
 
     first: int = 0
@@ -73,49 +73,47 @@ class Ledger:
         return (task for task in tasks if task not in self.done)
 
     def missing(self, task: BatchPart, pieces: Sequence[Piece]) -> list[Piece]:
-        """Return the runs within a server's pieces that lack the gradient of an unfinished part."""
+        """Return what of a server's pieces still lacks the gradient of an unfinished part."""
         if task not in self.partial:
             return list(pieces)
-        return [
-            Piece(run, slice(run.start + shift, run.stop + shift))
-            for piece in pieces
-            for shift in [piece.shard.start - piece.flat.start]
-            for run in subtract_slices(piece.flat, self.partial[task])
-        ]
+        missing = []
+        for piece in pieces:
+            shift = piece.shard.start - piece.flat.start
+            for span in subtract_slices(piece.flat, self.partial[task]):
+                missing.append(Piece(span, slice(span.start + shift, span.stop + shift)))
+        return missing
 
     def to_json(self) -> list[Any]:
         """Return the ledger as JSON."""
         done = [[*task, *metrics] for task, metrics in self.done.items()]
         partial = [
-            [*task, [[run.start, run.stop] for run in slices]]
+            [*task, [[span.start, span.stop] for span in slices]]
             for task, slices in self.partial.items()
         ]
         return [self.first, self.count, self.parts, done, partial]
 
     def load_json(self, fields: list[Any]) -> None:
         """Replace the ledger by one that `to_json` returned."""
-        self.begin(*fields[:3])
-        self.done |= {
-            BatchPart(step, part): PartMetrics(*metrics) for step, part, *metrics in fields[3]
-        }
-        self.partial |= {
-            BatchPart(step, part): [slice(*bounds) for bounds in slices]
-            for step, part, slices in fields[4]
-        }
+        first, count, parts, done, partial = fields
+        self.begin(first, count, parts)
+        for step, part, *metrics in done:
+            self.done[BatchPart(step, part)] = PartMetrics(*metrics)
+        for step, part, slices in partial:
+            self.partial[BatchPart(step, part)] = [slice(*bounds) for bounds in slices]
 
 
-def subtract_slices(run: slice, holes: Sequence[slice]) -> list[slice]:
-    """Return the parts of a run that are in no hole. Holes may overlap.
+def subtract_slices(span: slice, holes: Sequence[slice]) -> list[slice]:
+    """Return the parts of a slice that are in no hole. Holes may overlap.
 
     >>> subtract_slices(slice(0, 10), [slice(7, 12), slice(2, 4), slice(3, 5)])
     [slice(0, 2, None), slice(5, 7, None)]
     """
     parts = []
-    start = run.start
+    start = span.start
     for hole in sorted(holes, key=lambda hole: hole.start):
-        parts.append(slice(start, min(hole.start, run.stop)))
+        parts.append(slice(start, min(hole.start, span.stop)))
         start = max(start, hole.stop)
-    return [part for part in [*parts, slice(start, run.stop)] if part.start < part.stop]
+    return [part for part in [*parts, slice(start, span.stop)] if part.start < part.stop]
 
 
 def merge_ledgers(
@@ -123,19 +121,21 @@ def merge_ledgers(
 ) -> Ledger:
     """Return the ledger after a failure.
 
-    ledger: the ledger before; records: for each server, the gradients that its slices have, from
-    the server or its mirror; pieces: the slices of each server.
+    Args:
+        ledger: the ledger before the failure.
+        records: for each server, the gradients that its slices have, from it or from its mirror.
+        pieces: the slices of each server.
     """
     done = dict(ledger.done)
     seen = {task: metrics for applied in records.values() for task, metrics in applied.items()}
     partial = {task: list(slices) for task, slices in ledger.partial.items()}
     for task, metrics in seen.items():
-        having = [server for server, applied in records.items() if task in applied]
-        if len(having) == len(records):
+        servers_with_it = [server for server, applied in records.items() if task in applied]
+        if len(servers_with_it) == len(records):
             done[task] = metrics
             partial.pop(task, None)
         else:
             partial.setdefault(task, []).extend(
-                piece.flat for server in having for piece in pieces[server]
+                piece.flat for server in servers_with_it for piece in pieces[server]
             )
     return Ledger(ledger.first, ledger.count, ledger.parts, done, partial)

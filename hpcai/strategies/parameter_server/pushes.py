@@ -7,7 +7,6 @@ every worker.
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -21,6 +20,7 @@ from hpcai.comm.message import MESSAGE_BYTES
 from hpcai.comm.protocols import Pending
 from hpcai.compress.codec import Codec, Payload, encode_keeping
 from hpcai.core.arena import ALIGN
+from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array
 from hpcai.parallel.zero import Piece
 from hpcai.reduce.combine import decode_into
@@ -50,24 +50,28 @@ class ServerCluster(NamedTuple):
         """The slices that this rank serves; none on a worker."""
         return self.of(self.comm.rank)
 
+    @property
+    def servers(self) -> range:
+        """The ranks of the servers."""
+        return range(self.workers, self.comm.size)
+
     def of(self, rank: int) -> list[slice]:
         """Return the slices that a rank serves."""
         return self.pieces[rank - self.workers] if rank >= self.workers else []
 
 
 def divide_buckets(buckets: Sequence[slice], servers: int) -> list[list[slice]]:
-    """Divide every bucket among the servers, at cache lines, so that all servers work on each
-    bucket.
+    """Divide every bucket among the servers at cache lines, so that all work on each bucket.
 
     >>> divide_buckets([slice(64, 112), slice(0, 64)], 2)
     [[slice(64, 80, None), slice(0, 32, None)], [slice(80, 112, None), slice(32, 64, None)]]
     """
 
     def piece(bucket: slice, server: int) -> slice:
-        cut = schedule.split(-(-(bucket.stop - bucket.start) // ALIGN), servers, server)
-        return slice(
-            *(min(bucket.stop, bucket.start + ALIGN * end) for end in (cut.start, cut.stop))
-        )
+        lines = schedule.split(ceil_div(bucket.stop - bucket.start, ALIGN), servers, server)
+        start = min(bucket.stop, bucket.start + ALIGN * lines.start)
+        stop = min(bucket.stop, bucket.start + ALIGN * lines.stop)
+        return slice(start, stop)
 
     return [[piece(bucket, server) for bucket in buckets] for server in range(servers)]
 
@@ -75,8 +79,8 @@ def divide_buckets(buckets: Sequence[slice], servers: int) -> list[list[slice]]:
 class PushCompression(NamedTuple):
     """How pushes are encoded.
 
-    smallest: pieces with fewer elements are sent as they are. feedback: whether a worker keeps the
-    residual for its next push.
+    smallest: pieces with fewer elements are sent uncompressed.
+    feedback: whether a worker keeps the residual for its next push.
     """
 
     codec: Codec
@@ -87,9 +91,9 @@ class PushCompression(NamedTuple):
 class Pushes:
     """The pushes of all workers, bucket by bucket.
 
-    in_memory: whether servers read gradients in place; then nothing is sent, and a server may read
-    a worker's gradient after a message from that worker. gradients: on a server, for each worker
-    and bucket, the worker's gradient of this server's piece.
+    in_memory: whether servers read gradients in place. Then nothing is sent, and a server may read
+        a worker's gradient after a message from that worker.
+    gradients: on a server, for each worker and bucket, the gradient of this server's piece.
     """
 
     def __init__(self, cluster: ServerCluster, grads: Array, coding: PushCompression | None):
@@ -98,26 +102,24 @@ class Pushes:
         self.grads = grads
         self.coding = coding
         self.in_memory = parts is not None
-        size = sum(run.stop - run.start for run in cluster.own)
-        self._sources = parts or [
-            np.zeros(size, grads.dtype) for _ in range(cluster.workers if cluster.own else 0)
-        ]
-        ends = list(itertools.accumulate((run.stop - run.start for run in cluster.own), initial=0))
-        pieces = [
-            Piece(run, slice(*cut))
-            for run, cut in zip(cluster.own, itertools.pairwise(ends), strict=True)
-        ]
-        self.gradients = [
-            [self.of(worker, piece) for piece in pieces]
-            for worker in range(cluster.workers if cluster.own else 0)
-        ]
-        self.residual = (
-            np.zeros_like(grads) if coding and coding.feedback and not cluster.own else None
-        )
-        count = len(cluster.pieces[0])
-        self.states = [
-            coding.codec.init(grads) if coding else None for _ in range(count * len(cluster.pieces))
-        ]
+
+        # A server keeps its pieces of each worker's gradient back to back.
+        is_server = bool(cluster.own)
+        workers = range(cluster.workers if is_server else 0)
+        pieces = []
+        size = 0
+        for span in cluster.own:
+            end = size + span.stop - span.start
+            pieces.append(Piece(span, slice(size, end)))
+            size = end
+        self._sources = parts or [np.zeros(size, grads.dtype) for _ in workers]
+        self.gradients = [[self.of(worker, piece) for piece in pieces] for worker in workers]
+
+        has_residual = coding and coding.feedback and not is_server
+        self.residual = np.zeros_like(grads) if has_residual else None
+        # One codec state for each bucket and server.
+        count = len(cluster.pieces[0]) * len(cluster.pieces)
+        self.states = [coding.codec.init(grads) if coding else None for _ in range(count)]
         self._incoming: dict[tuple[int, int], tuple[Payload, list[Pending]]] = {}
         self._payloads: dict[tuple[int, int], Payload] = {}
 
@@ -134,26 +136,23 @@ class Pushes:
             return
         requests = []
         for server, pieces in enumerate(self.cluster.pieces):
-            for array in self._encoded(pieces[i], i * len(self.cluster.pieces) + server):
+            for array in self._encode(pieces[i], i * len(self.cluster.pieces) + server):
                 requests += start_send(self.cluster.comm, array, self.cluster.workers + server)
         for request in requests:
             request.wait()
 
     def expect(self, worker: int, i: int) -> None:
         """On a server: start to receive bucket i of a worker's gradient."""
-        if not self.in_memory:
-            into = self.gradients[worker][i]
-            payload = (
-                self._payloads.setdefault((worker, i), self._empty_payload(into))
-                if self._encodes(into.size)
-                else (into,)
-            )
-            pending = [
-                request
-                for array in payload
-                for request in start_receive(self.cluster.comm, array, worker)
-            ]
-            self._incoming[worker, i] = payload, pending
+        if self.in_memory:
+            return
+        into = self.gradients[worker][i]
+        payload: Payload = (into,)
+        if self._encodes(into.size):
+            payload = self._payloads.setdefault((worker, i), self._empty_payload(into))
+        pending = []
+        for array in payload:
+            pending += start_receive(self.cluster.comm, array, worker)
+        self._incoming[worker, i] = payload, pending
 
     def wait(self, worker: int, i: int) -> None:
         """On a server: wait until bucket i of a worker's gradient is in `gradients`."""
@@ -172,9 +171,8 @@ class Pushes:
             return []
 
         def put(counter: Any) -> None:
-            if isinstance(counter, list) and [type(state) for state in counter] == [
-                type(state) for state in self.states
-            ]:
+            expected_types = [type(state) for state in self.states]
+            if isinstance(counter, list) and [type(state) for state in counter] == expected_types:
                 self.states = counter
 
         entries = [PersistentArray("server.coding", "counter", counter=list(self.states), put=put)]
@@ -187,10 +185,10 @@ class Pushes:
     def _encodes(self, size: int) -> bool:
         return self.coding is not None and size >= max(1, self.coding.smallest)
 
-    def _encoded(self, where: slice, index: int) -> Payload:
+    def _encode(self, where: slice, index: int) -> Payload:
         """Return the arrays to send for a slice of the gradient.
 
-        index: of the codec's state for this slice.
+        index: which of the codec's states belongs to this slice.
         """
         x = self.grads[where]
         if self.coding is None or not self._encodes(x.size):
@@ -223,15 +221,15 @@ def start_send(comm: Communicator, x: Array, to: int) -> list[Pending]:
 
     The caller must keep the array until the sends complete.
     """
-    return [message.send_bare(comm, part, to, ARRAYS) for part in _parts(x)]
+    return [message.send_bare(comm, part, to, ARRAYS) for part in _message_chunks(x)]
 
 
 def start_receive(comm: Communicator, x: Array, source: int) -> list[Pending]:
     """Start to receive an array that `start_send` sends."""
-    return [message.receive_bare(comm, part, source, ARRAYS) for part in _parts(x)]
+    return [message.receive_bare(comm, part, source, ARRAYS) for part in _message_chunks(x)]
 
 
-def _parts(x: Array) -> Iterator[Array]:
+def _message_chunks(x: Array) -> Iterator[Array]:
     """Return the parts of an array that are short enough for a message; none if it is empty."""
     flat = x.reshape(-1).view(np.uint8)
     return (flat[start : start + MESSAGE_BYTES] for start in range(0, flat.size, MESSAGE_BYTES))

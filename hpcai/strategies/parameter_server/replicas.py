@@ -1,5 +1,4 @@
-"""Mirrors of the slices of asynchronous parameter servers (see asynchronous.py), so that a run
-survives the loss of a server.
+"""Mirrors of asynchronous parameter servers, so that a run survives the loss of a server.
 
 Each server mirrors its left neighbor's slices. The neighbor forwards every gradient, and answers
 its worker only when the mirror has the gradient too. Both make the same updates in the same order,
@@ -34,14 +33,14 @@ from hpcai.strategies.strategy import PersistentArray, Setup
 class ServerMirror:
     """One server's mirror of its left neighbor, and its messages to both neighbors.
 
-    applied: the gradients that the mirror has; unacknowledged: workers whose last gradient the
-    right neighbour may still lack.
+    applied: the gradients that the mirror has.
+    unacknowledged: the workers whose last gradient the right neighbor may still lack.
     """
 
     def __init__(
         self, served: ParameterServerState, setup: Setup, group: Communicator, ledger: Ledger
     ):
-        """group: the servers."""
+        """`group` is the communicator of the servers."""
         first = served.cluster.workers
         self.served = served
         self.cluster = served.cluster
@@ -49,7 +48,8 @@ class ServerMirror:
         self.backup = Backup(
             lambda server: served.base.owned_by(first + server), group, setup.optimizer, setup.dtype
         )
-        self.left, self.right = first + self.backup.left, first + self.backup.right
+        self.left = first + self.backup.left
+        self.right = first + self.backup.right
         self.applied = Applied()
         self.unacknowledged = set[int]()
         self._sent_last = False
@@ -64,7 +64,8 @@ class ServerMirror:
         expect(server): starts to receive a server's next request, unless already begun.
         """
         self.applied.clear()
-        self._sent_last = self._received_last = False
+        self._sent_last = False
+        self._received_last = False
         self._expect = expect
         expect(self.left)
 
@@ -72,32 +73,29 @@ class ServerMirror:
         """Send the right neighbor an update that this server is about to make."""
         worker = int(request.worker)
         pushes = self.served.pushes
-        send_request(
-            self.cluster.comm, self.right, request._replace(kind=COPY), self._header
-        ).wait()
+        comm = self.cluster.comm
+        send_request(comm, self.right, request._replace(kind=COPY), self._header).wait()
         if not pushes.in_memory:
-            gradient = [pushes.of(worker, piece) for piece in self.served.base.owned]
-            self._outgoing[worker] = [
-                send
-                for array in gradient
-                for send in start_send(self.cluster.comm, array, self.right)
-            ]
+            sends = []
+            for piece in self.served.base.owned:
+                sends += start_send(comm, pushes.of(worker, piece), self.right)
+            self._outgoing[worker] = sends
         self.unacknowledged.add(worker)
         self._expect(self.right)
 
     def handle(self, source: int, request: ServerRequest) -> None:
         """Handle a request of another server."""
         if request.kind == COPY:
-            self._follow(request)
+            self._apply_copy(request)
         elif request.kind == COPIED:
             self.unacknowledged.discard(int(request.worker))
             for pending in self._outgoing.pop(int(request.worker), []):
                 pending.wait()
         else:
             self._received_last = True
-        if (source == self.left and not self._received_last) or (
-            source == self.right and self.unacknowledged
-        ):
+        expects_update = source == self.left and not self._received_last
+        expects_ack = source == self.right and self.unacknowledged
+        if expects_update or expects_ack:
             self._expect(source)
 
     def end(self) -> None:
@@ -109,8 +107,8 @@ class ServerMirror:
             send_request(self.cluster.comm, self.right, ServerRequest(LAST), self._header).wait()
             self._sent_last = True
 
-    def _follow(self, request: ServerRequest) -> None:
-        """Make the left neighbor's update.
+    def _apply_copy(self, request: ServerRequest) -> None:
+        """Apply the left neighbor's update to the mirror.
 
         The worker may continue once its gradient has arrived here.
         """
@@ -137,10 +135,10 @@ class ServerMirror:
     def persistent(self) -> list[PersistentArray]:
         """Return the mirrored arrays, which the survivors use if the left neighbor is lost."""
         backup = self.backup
-        whole = [Piece(piece.flat, piece.flat) for piece in self.backup.owned]
+        flat_pieces = [Piece(piece.flat, piece.flat) for piece in self.backup.owned]
         return [
             PersistentArray(
-                name, "mirror", array, whole if name == "params" else backup.owned, self.left
+                name, "mirror", array, flat_pieces if name == "params" else backup.owned, self.left
             )
             for name, array in named_arrays(self.served.buffers.params, backup.state)
         ]

@@ -27,9 +27,11 @@ from hpcai.strategies.parameter_server.worker import END, PULL, PUSH, ServerRequ
 class Server:
     """A server, which handles the workers' requests in the order of their arrival.
 
-    behind: the first step that lacks gradients; updates: the number of gradients applied in the
-    run; read: for each worker, `updates` at its last pull; applied: the gradients applied since the
-    last sync point or failure; mirror: None if servers do not mirror each other.
+    behind: the first step that lacks gradients.
+    updates: the number of gradients applied in the run.
+    read: for each worker, `updates` at its last pull.
+    applied: the gradients applied since the last sync point or failure.
+    mirror: None if servers do not mirror each other.
     """
 
     def __init__(
@@ -46,7 +48,9 @@ class Server:
         self.ledger = ledger
         self.mirror = mirror
         self.applied = Applied()
-        self.behind, self.updates, self.read = 0, 0, [0] * self.cluster.workers
+        self.behind = 0
+        self.updates = 0
+        self.read = [0] * self.cluster.workers
         self._tasks: Iterator[BatchPart] = iter(())
         self._pulls: dict[int, BatchPart] = {}
         self._finished = Counter[int]()
@@ -64,14 +68,15 @@ class Server:
         for worker in workers:
             self._expect(worker)
         while self._inbox.expected:
-            for source, request in [
-                (rank, ServerRequest(*self._headers[rank].tolist())) for rank in self._inbox.wait()
-            ]:
+            # Read all requests before any is handled, which posts new receives.
+            sources = self._inbox.wait()
+            requests = [ServerRequest(*self._headers[source].tolist()) for source in sources]
+            for source, request in zip(sources, requests, strict=True):
                 self._handle(source, request)
             for worker, task in list(self._pulls.items()):
-                if task.step - self.behind <= self.bound and not (
-                    self.mirror and worker in self.mirror.unacknowledged
-                ):
+                is_fresh_enough = task.step - self.behind <= self.bound
+                awaits_mirror = self.mirror and worker in self.mirror.unacknowledged
+                if is_fresh_enough and not awaits_mirror:
                     self.answer(worker, self._pulls.pop(worker))
             if self.mirror and not any(worker in self._inbox.expected for worker in workers):
                 self.mirror.end()
@@ -82,7 +87,8 @@ class Server:
         ledger = self.ledger
         self.behind = ledger.first
         self.updates = ledger.first * ledger.parts + len(ledger.done)
-        self._tasks, self._finished = ledger.remaining(), Counter(task.step for task in ledger.done)
+        self._tasks = ledger.remaining()
+        self._finished = Counter(task.step for task in ledger.done)
         self._advance()
         self.applied.clear()
         if self.mirror:
@@ -118,7 +124,8 @@ class Server:
         """
         self._wait_for_gradient(worker, request)
         if request.kind == PUSH:
-            rate = request.rate / max(self.ledger.parts, 1 + self.updates - self.read[worker])
+            staleness = self.updates - self.read[worker]
+            rate = request.rate / max(self.ledger.parts, 1 + staleness)
             request = request._replace(rate=rate, worker=worker, update=self.updates)
             if self.mirror:
                 self.mirror.forward(request)
@@ -126,7 +133,7 @@ class Server:
             self.applied[request.task] = PartMetrics(request.loss_sum, request.grad_norm)
             self.updates += 1
         else:
-            self._tasks = iter(())
+            self._tasks = iter(())  # a worker has failed, so hand out no more parts
         self._finished[request.task.step] += 1
         self._advance()
 
@@ -162,8 +169,9 @@ class Server:
         message.send_bare(self.cluster.comm, self._header, worker, HEADERS).wait()
 
     def _send_parameters(self, worker: int) -> None:
-        """Expect the worker's gradient, and send copies of the slices, so that the slices can be
-        updated during the send.
+        """Post the receives of the worker's next gradient, and send it the parameters.
+
+        Copies are sent, so that the parameters can be updated during the send.
         """
         for i in range(len(self.cluster.own)):
             self.served.pushes.expect(worker, i)
@@ -171,16 +179,15 @@ class Server:
             return
         if worker not in self._copies:
             self._copies[worker] = [
-                np.empty(run.stop - run.start, self.served.sent_as) for run in self.cluster.own
+                np.empty(span.stop - span.start, self.served.sent_as) for span in self.cluster.own
             ]
         self._wait_for_sends(worker)
-        for copy, run in zip(self._copies[worker], self.cluster.own, strict=True):
-            cast_into(copy, self.params[run])
-        self._outgoing[worker] = [
-            send
-            for copy in self._copies[worker]
-            for send in start_send(self.cluster.comm, copy, worker)
-        ]
+        for copy, span in zip(self._copies[worker], self.cluster.own, strict=True):
+            cast_into(copy, self.params[span])
+        sends = []
+        for copy in self._copies[worker]:
+            sends += start_send(self.cluster.comm, copy, worker)
+        self._outgoing[worker] = sends
 
     def _wait_for_sends(self, worker: int) -> None:
         """Wait until the last sends to a worker are complete."""

@@ -1,12 +1,12 @@
-"""Parameter servers for sparse samples: workers pull and push the parameters of only their
-features, not whole slices.
+"""Parameter servers for sparse samples: workers pull and push only the rows of their features.
 
 A *table* is an array with a row for every feature. Other arrays, such as the bias, are sent with
 every part. A worker takes a part, finds the features of its samples, and sends each server the
 features of which that server has parameters. The optimizer must leave parameters without a gradient
 unchanged; the results then equal those of whole slices.
 
-    worker -> server   PULL any part (first server); PULL this part, with features; PUSH their gradients; SKIP; END
+    worker -> server   PULL any part (first server); PULL this part, with its features;
+                       PUSH their gradients; SKIP; END
     server -> worker   the step and part; the features' parameters
 """
 
@@ -38,26 +38,27 @@ FEATURE_DTYPE = np.int32
 
 
 class RowIndex:
-    """The positions of the features' parameters in the flat layout, and the server of each
-    position.
+    """Maps features to the positions of their parameters in the flat layout, and to servers.
 
     >>> from hpcai.core.arena import layout
-    >>> index = RowIndex(layout({"a.weight": (99,), "a.bias": (1,)}), [[slice(0, 50)], [slice(50, 128)]])
-    >>> [(index.features(np.array([3, 70]), server), index.of(np.array([3, 70]), server)) for server in (0, 1)]
+    >>> shapes = {"a.weight": (99,), "a.bias": (1,)}
+    >>> index = RowIndex(layout(shapes), [[slice(0, 50)], [slice(50, 128)]])
+    >>> features = np.array([3, 70])
+    >>> [(index.features(features, server), index.of(features, server)) for server in (0, 1)]
     [(array([3]), array([3])), (array([70]), array([ 70, 112]))]
     """
 
     def __init__(self, layout: Layout, pieces: Sequence[Sequence[slice]]):
         """pieces: the slices of each server."""
         tables = [slot for slot in layout.slots if slot.name.rpartition(".")[2] in TABLES]
-        self._rows = [(slot.start, (slot.stop - slot.start) // slot.shape[0]) for slot in tables]
+        self._tables = [(slot.start, (slot.stop - slot.start) // slot.shape[0]) for slot in tables]
         others = [np.arange(slot.start, slot.stop) for slot in layout.slots if slot not in tables]
-        self._always = np.concatenate([np.zeros(0, np.int64), *others])
+        self._dense_positions = np.concatenate([np.zeros(0, np.int64), *others])
         owned = sorted(
-            (run.start, server)
-            for server, runs in enumerate(pieces)
-            for run in runs
-            if run.start < run.stop
+            (span.start, server)
+            for server, spans in enumerate(pieces)
+            for span in spans
+            if span.start < span.stop
         )
         self._starts, self._servers = np.array(owned).T
 
@@ -65,25 +66,22 @@ class RowIndex:
         """Return the features of which a server has any parameters."""
         owned = [
             self._on_server(start + width * features[:, None] + np.arange(width), server).any(1)
-            for start, width in self._rows
+            for start, width in self._tables
         ]
         return features[np.logical_or.reduce(owned)]
 
     def of(self, features: Array, server: int) -> Array:
-        """Return, in order, the positions of a server's parameters that are sent with these
-        features.
-        """
+        """Return the positions of a server's parameters that are sent for these features."""
         rows = [
             (start + width * features[:, None] + np.arange(width)).reshape(-1)
-            for start, width in self._rows
+            for start, width in self._tables
         ]
-        positions = np.concatenate([*rows, self._always])
+        positions = np.concatenate([*rows, self._dense_positions])
         return positions[self._on_server(positions, server)]
 
     def _on_server(self, positions: Array, server: int) -> Array:
-        owned: Array = (
-            self._servers[np.searchsorted(self._starts, positions, "right") - 1] == server
-        )
+        slice_index = np.searchsorted(self._starts, positions, "right") - 1
+        owned: Array = self._servers[slice_index] == server
         return owned
 
 
@@ -109,8 +107,8 @@ class RowWorker(ParameterWorker):
         self._indices = list[Array]()
 
     def pull(self) -> bool:
-        """Take the next part and the parameters of its features; return whether there was a part."""
-        servers = range(self.cluster.workers, self.cluster.comm.size)
+        """Take the next part and the rows of its features; return whether there was a part."""
+        servers = self.cluster.servers
         comm = self.cluster.comm
         self._send(servers[:1], ServerRequest(PULL))
         self.task = self._receive_part(servers[0])
@@ -135,17 +133,13 @@ class RowWorker(ParameterWorker):
 
     def push(self, lr: float, factor: float) -> None:
         """Have the servers apply the gradient."""
-        for indices, server in zip(
-            self._indices, range(self.cluster.workers, self.cluster.comm.size), strict=True
-        ):
+        for indices, server in zip(self._indices, self.cluster.servers, strict=True):
             self._send([server], ServerRequest(PUSH, *self.task, lr, factor, *self.metrics))
             _wait_all(start_send(self.cluster.comm, self.served.buffers.grads[indices], server))
 
     def skip(self) -> None:
         """Give the part up."""
-        self._send(
-            range(self.cluster.workers, self.cluster.comm.size), ServerRequest(SKIP, *self.task)
-        )
+        self._send(self.cluster.servers, ServerRequest(SKIP, *self.task))
 
 
 class RowServer(Server):
@@ -163,9 +157,8 @@ class RowServer(Server):
             return
         features = np.empty(int(request.features), FEATURE_DTYPE)
         _wait_all(start_receive(self.cluster.comm, features, worker))
-        self._indices[worker] = self._index.of(
-            features.astype(np.int64), self.cluster.comm.rank - self.cluster.workers
-        )
+        server = self.cluster.comm.rank - self.cluster.workers
+        self._indices[worker] = self._index.of(features.astype(np.int64), server)
         self._pulls[worker] = request.task
 
     def _send_parameters(self, worker: int) -> None:

@@ -1,5 +1,4 @@
-"""A parameter server: some ranks keep the parameters and the optimizer's state in slices, the
-others compute gradients.
+"""A parameter server: servers keep the parameters and optimizer state, workers compute gradients.
 
 In a step the workers *push* their gradients. Each server sums its slices of them and updates its
 slices of the parameters; then all ranks *pull* these. So a server is a rank whose part of a batch
@@ -30,7 +29,8 @@ from hpcai.strategies.strategy import Role, Setup, Strategy, Wrapped, wrapping
 class ParameterServerState(Wrapped):
     """The state of `synchronous_servers`.
 
-    base: the innermost state, in which servers own pieces; cluster: the servers and workers;
+    base: the innermost state, in which servers own pieces.
+    cluster: the servers and workers.
     sent_as: the dtype in which parameters go over the network to asynchronous workers.
     """
 
@@ -46,8 +46,9 @@ def synchronous_servers(
 ) -> Strategy:
     """Return a strategy in which the last `servers` ranks keep parameters for the others.
 
-    coding: how pushes are encoded; by default not at all. sent_as: see ParameterServerState; by
-    default the parameters' dtype.
+    Args:
+        coding: how pushes are compressed; by default not at all.
+        sent_as: see ParameterServerState; by default the parameters' dtype.
     Cost: without shared memory a worker sends its gradient once and receives the parameters once; a
         server receives its slices from every worker.
     """
@@ -55,9 +56,11 @@ def synchronous_servers(
     def owned(setup: Setup, rank: int) -> list[Piece]:
         pieces = list[Piece]()
         offset = 0
-        for run in ServerCluster(setup.mesh.dp, divide_buckets(setup.buckets, servers)).of(rank):
-            size = run.stop - run.start
-            pieces += [Piece(run, slice(offset, offset + size))] if size else []
+        cluster = ServerCluster(setup.mesh.dp, divide_buckets(setup.buckets, servers))
+        for span in cluster.of(rank):
+            size = span.stop - span.start
+            if size:
+                pieces.append(Piece(span, slice(offset, offset + size)))
             offset += size
         return pieces
 
@@ -67,12 +70,12 @@ def synchronous_servers(
         portion = min(cluster.comm.rank, cluster.workers), cluster.workers
         role = base.role._replace(portion=portion, servers=servers)
         return ParameterServerState(
-            base,
-            base,
-            cluster,
-            Pushes(cluster, base.buffers.grads, coding),
-            sent_as or base.buffers.params.dtype,
-            role,
+            inner=base,
+            base=base,
+            cluster=cluster,
+            pushes=Pushes(cluster, base.buffers.grads, coding),
+            sent_as=sent_as or base.buffers.params.dtype,
+            role=role,
         )
 
     def scale(state: ParameterServerState, step: int) -> float:
@@ -94,14 +97,15 @@ def _push_bucket(state: ParameterServerState, i: int) -> None:
     """Push bucket i, or on a server sum its piece of the bucket."""
     cluster = state.cluster
     pushes = state.pushes
-    # compares the ranks' calls, so that a server does not wait for a worker that has failed
+    # The barrier compares the ranks' calls, so that no server waits for a worker that has failed.
     cluster.comm.barrier()
     if not cluster.own:
         pushes.send(i)
         return
-    for act in (pushes.expect, pushes.wait):
-        for worker in range(cluster.workers):
-            act(worker, i)
+    for worker in range(cluster.workers):
+        pushes.expect(worker, i)
+    for worker in range(cluster.workers):
+        pushes.wait(worker, i)
     total = state.buffers.grads[cluster.own[i]]
     sum_into(total, [gradient[i] for gradient in pushes.gradients])
     if pushes.coding:
@@ -114,8 +118,8 @@ def sum_into(out: Array, arrays: Sequence[Array]) -> None:
         out[...] = arrays[0]
         return
     np.add(arrays[0], arrays[1], out=out)
-    for more in arrays[2:]:
-        out += more
+    for array in arrays[2:]:
+        out += array
 
 
 def pull_parameters(state: ParameterServerState) -> None:

@@ -1,6 +1,4 @@
-"""The worker of the asynchronous parameter server strategy (see asynchronous.py), and the requests
-that ranks send to servers.
-"""
+"""The worker of the asynchronous parameter server (see asynchronous.py), and its requests."""
 
 from __future__ import annotations
 
@@ -24,8 +22,14 @@ PULL, PUSH, SKIP, END, COPY, COPIED, LAST = range(7)
 class ServerRequest(NamedTuple):
     """A request to a server: a kind and its arguments.
 
-    step, part: of a batch; rate: the learning rate; factor: for the gradient; loss_sum, grad_norm:
-    of the part; worker: the owner of the gradient; update: the number of the server's update;
+    All fields are floats, since a request is sent as one f64 array.
+
+    step, part: the part of a batch.
+    rate: the learning rate.
+    factor: the factor of the gradient.
+    loss_sum, grad_norm: the metrics of the part.
+    worker: the owner of the gradient.
+    update: the number of the server's update.
     features: how many feature indices follow (see sparse_rows.py).
     """
 
@@ -60,7 +64,8 @@ def send_request(comm: Communicator, server: int, request: ServerRequest, buffer
 class ParameterWorker:
     """A worker, which pulls parameters from the servers and pushes gradients.
 
-    task: the current part; metrics: of that part.
+    task: the current part.
+    metrics: the loss and gradient norm of that part.
     """
 
     def __init__(self, served: ParameterServerState, ledger: Ledger):
@@ -79,7 +84,7 @@ class ParameterWorker:
 
     def pull(self) -> bool:
         """Take the next part and the parameters for it; return whether there was one."""
-        first, *others = range(self.cluster.workers, self.cluster.comm.size)
+        first, *others = self.cluster.servers
         self._send([first], ServerRequest(PULL))
         self.task = self._receive_parameters(first)
         self._filled = 0
@@ -96,23 +101,18 @@ class ParameterWorker:
 
     def push(self, lr: float, factor: float) -> None:
         """Have the servers apply the gradient, which must not change before the next `pull`."""
-        self._send(
-            range(self.cluster.workers, self.cluster.comm.size),
-            ServerRequest(PUSH, *self.task, lr, factor, *self.metrics),
-        )
+        self._send(self.cluster.servers, ServerRequest(PUSH, *self.task, lr, factor, *self.metrics))
 
     def skip(self) -> None:
         """Give the part up. The servers then hand out no more parts."""
         # the servers wait for these buckets
         for i in range(self._filled, len(self.cluster.pieces[0])):
             self.served.pushes.send(i)
-        self._send(
-            range(self.cluster.workers, self.cluster.comm.size), ServerRequest(SKIP, *self.task)
-        )
+        self._send(self.cluster.servers, ServerRequest(SKIP, *self.task))
 
     def end(self) -> None:
         """Tell the servers that this worker has finished."""
-        self._send(range(self.cluster.workers, self.cluster.comm.size), ServerRequest(END))
+        self._send(self.cluster.servers, ServerRequest(END))
 
     def _send(self, servers: Sequence[int], request: ServerRequest) -> None:
         for server in servers:
@@ -121,19 +121,20 @@ class ParameterWorker:
     def _receive_parameters(self, server: int) -> BatchPart:
         """Wait for a server's answer, and copy its slices of the parameters."""
         task = self._receive_part(server)
+        if task == NO_PART:
+            return task
         receives = list[tuple[slice, list[Pending]]]()
-        for run in self.cluster.pieces[server - self.cluster.workers] if task != NO_PART else ():
+        for span in self.cluster.of(server):
             if self._shared is not None:
-                self.params[run] = self._shared[server][run]
+                self.params[span] = self._shared[server][span]
             else:
-                receives.append(
-                    (run, start_receive(self.cluster.comm, self._received[run], server))
-                )
-        for run, parts in receives:
+                parts = start_receive(self.cluster.comm, self._received[span], server)
+                receives.append((span, parts))
+        for span, parts in receives:
             for pending in parts:
                 pending.wait()
             if self._received is not self.params:
-                cast_into(self.params[run], self._received[run])
+                cast_into(self.params[span], self._received[span])
         return task
 
     def _receive_part(self, server: int) -> BatchPart:

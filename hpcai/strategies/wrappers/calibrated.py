@@ -1,5 +1,4 @@
-"""Calibration, during training, of the ranges to which a model quantizes the inputs of its
-matrices.
+"""Calibrate the activation ranges of quantization-aware training.
 
 In each step ranks take the maximum of their observed ranges. A maximum is exact in any order. So
 the ranges have the same bits on all ranks, and depend only on the batch, not on its division among
@@ -35,15 +34,13 @@ class Calibrated(Wrapped):
 
 
 def calibrated(inner: Strategy, ranges: Ranges) -> Strategy:
-    """Return `inner` with ranges that follow the inputs on all ranks.
-
-    ranges: of the model that is trained.
+    """Return `inner`, extended to update the model's `ranges` from the inputs on all ranks.
 
     Cost: an all-reduce of two numbers for each matrix in each step.
     """
 
     def scale(state: Calibrated, step: int) -> float:
-        # here, so that neither the guard's replays nor an abandoned step leave ranges behind
+        # Reset here, so that neither the guard's replays nor an abandoned step leave ranges behind.
         ranges.seen[...] = 0
         return inner.scale(state.inner, step)
 
@@ -57,7 +54,8 @@ def calibrated(inner: Strategy, ranges: Ranges) -> Strategy:
     def update(state: Calibrated, totals: Totals, step: int, lr: float) -> None:
         assert totals.ranges is not None
         if not np.isfinite(totals.ranges).all():
-            name = ranges.names[int(np.flatnonzero(~np.isfinite(totals.ranges).all(1))[0])]
+            is_finite = np.isfinite(totals.ranges).all(axis=1)
+            name = ranges.names[int(np.flatnonzero(~is_finite)[0])]
             raise NonFiniteError(f"{name} multiplied infinity in step {step + 1}")
         inner.update(state.inner, totals, step, lr)
         ranges.follow(totals.ranges)

@@ -1,6 +1,7 @@
-"""Strategy wrappers for --compress: `compressed` sends each bucket of gradients through its
-`BucketReducer`, and `reproducible` keeps the state of sums that have the same bits for any number
-of ranks.
+"""Strategy wrappers for --compress.
+
+`compressed` sends each bucket of gradients through its `BucketReducer`. `reproducible` keeps the
+state of sums that have the same bits for any number of ranks.
 """
 
 from __future__ import annotations
@@ -32,8 +33,8 @@ class CompressionState(Wrapped):
     """The state of `with_reducers`: the buckets and their reducers.
 
     gaps: slices of the layout that belong to no parameter.
-
-    nodes, rank: the layout of the data-parallel ranks on nodes, and this rank among them.
+    nodes: the layout of the data-parallel ranks on nodes.
+    rank: this rank among them.
     """
 
     buckets: list[slice]
@@ -55,12 +56,12 @@ def with_reducers(
 
     def init(inner_state: State, setup: Setup) -> CompressionState:
         grads = inner_state.buffers.grads
-        cuts = list(setup.buckets if buckets is None else buckets)
-        for reducer, cut in zip(reducers, cuts, strict=True):
-            reducer.init(grads[cut])
+        slices = list(setup.buckets if buckets is None else buckets)
+        for reducer, bucket in zip(reducers, slices, strict=True):
+            reducer.init(grads[bucket])
         dp = setup.mesh.dp
         return CompressionState(
-            inner_state, cuts, reducers, arena.gaps(setup.model.layout), dp.layout, dp.rank
+            inner_state, slices, reducers, arena.gaps(setup.model.layout), dp.layout, dp.rank
         )
 
     return wrapping(inner, init)._replace(
@@ -71,25 +72,21 @@ def with_reducers(
 def reduce_into(
     state: CompressionState, i: int, x: Array, comm: Collectives, algorithm: str
 ) -> None:
-    """Replace x, an array like bucket i, by its mean over the ranks of `comm`, as the bucket's
-    reducer computes it.
-    """
+    """Replace x, an array like bucket i, by its mean over `comm`, using that bucket's reducer."""
     state.reducers[i].reduce_and_record(x, comm, algorithm)
 
 
 def compressed(inner: Strategy, reducers: Sequence[BucketReducer]) -> Strategy:
-    """Return `inner` with compressed gradients: reducer i replaces bucket i by its mean over
-    data-parallel ranks, not by the sum.
+    """Return `inner` with compressed gradients, one reducer for each bucket.
 
-    To make up for that, `scale` multiplies the loss's gradient by the number of data-parallel
-    ranks.
+    A reducer computes the mean over data-parallel ranks, not the sum. To make up for that, `scale`
+    multiplies the loss's gradient by the number of those ranks.
     """
 
     def filled(state: CompressionState, i: int) -> None:
         base: Sharded = state.inner
-        reduce_into(
-            state, i, base.buffers.grads[state.buckets[i]], base.collectives, base.setup.algorithm
-        )
+        bucket = base.buffers.grads[state.buckets[i]]
+        reduce_into(state, i, bucket, base.collectives, base.setup.algorithm)
 
     def finalize(state: CompressionState, totals: Totals) -> Totals:
         for gap in state.gaps:  # decoding may write to elements that belong to no parameter
@@ -149,9 +146,7 @@ def _residuals(part: BucketPart, start: int, nodes: NodeLayout, rank: int) -> li
 
 
 LARGEST_EXPONENT = 256
-"""The largest magnitude of a restored exponent: more than any f32 gradient gives, with the margin
-of train/grains.py.
-"""
+"""The largest valid exponent in a checkpoint: above any f32's, plus train/grains.py's margin."""
 
 
 @dataclass
@@ -181,6 +176,5 @@ def reproducible(inner: Strategy) -> Strategy:
             PersistentArray("exponent", "counter", counter=state.exponent, put=put, early=True),
         ]
 
-    return wrapping(inner, lambda inner_state, setup: ReproducibleState(inner_state))._replace(
-        persistent=persistent
-    )
+    strategy = wrapping(inner, lambda inner_state, setup: ReproducibleState(inner_state))
+    return strategy._replace(persistent=persistent)

@@ -1,5 +1,4 @@
-"""Mixed precision: parameters, gradients and activations in 16 bits, arithmetic and a master copy
-of the parameters in f32.
+"""Mixed precision: 16-bit storage, with arithmetic and master parameters in f32.
 
 A GPU computes with the 16-bit arrays (nn/half.py). A CPU computes with f32 copies, rounded where a
 GPU keeps 16 bits (nn/rounding.py). Gradients and gathered parameters are sent in 16 bits.
@@ -9,6 +8,7 @@ Source: Micikevicius et al., arXiv:1710.03740.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -30,20 +30,23 @@ from hpcai.strategies.strategy import (
     wrapping,
 )
 
-FIRST_SCALE, GROW_AFTER = 2.0**15, 1000
-"""The scale of the loss with f16: its first value, and after how many steps without overflow it
-doubles.
+FIRST_SCALE = 2.0**15
+"""The initial loss scale with f16. An overflow halves the scale."""
 
-Overflow halves it.
-"""
+GROW_AFTER = 1000
+"""The loss scale doubles after this many steps without overflow."""
+
+MIN_SCALE = 2.0**-14
+MAX_SCALE = 2.0**24
 
 
 @dataclass
 class Mixed(Wrapped):
     """The state of `mixed`.
 
-    scale: of the loss; finite_steps: with finite gradients, since the scale changed; is_rounded:
-    whether the last update has written the 16-bit parameters too.
+    scale: the loss scale.
+    finite_steps: the steps with finite gradients since the scale last changed.
+    is_rounded: whether the last update has written the 16-bit parameters too.
     """
 
     scale: float = 1.0
@@ -51,33 +54,32 @@ class Mixed(Wrapped):
     is_rounded: bool = False
 
     def adapt_scale(self, finite: bool, step: int) -> bool:
-        """Adapt f16's scale after a step; return whether the gradients can be used.
+        """Adapt f16's loss scale after a step; return whether the gradients can be used.
 
         bf16 has f32's range, so its scale stays 1.
 
-        Raises: NonFiniteError if the scale falls below 2^-14.
+        Raises: NonFiniteError if the scale falls below MIN_SCALE.
         """
         if self.buffers.stored.dtype != np.float16:
             return True
         self.finite_steps = self.finite_steps + 1 if finite else 0
         if not finite:
             self.scale /= 2
-            if self.scale < 2.0**-14:
+            if self.scale < MIN_SCALE:
                 raise NonFiniteError(
                     "gradients in f16 overflow even at the smallest scale of the loss, in step "
                     f"{step + 1}; try --dtype bf16"
                 )
         elif self.finite_steps == GROW_AFTER:
-            self.scale = min(2 * self.scale, 2.0**24)
+            self.scale = min(2 * self.scale, MAX_SCALE)
             self.finite_steps = 0
         return finite
 
 
 def mixed(inner: Strategy) -> Strategy:
-    """Return `inner` with parameters and gradients stored and sent in the 16-bit dtype
-    `setup.storage`.
+    """Return `inner` with parameters and gradients stored and sent in 16 bits (`setup.storage`).
 
-    With f16 a step whose gradient is not finite is skipped, and the scale of the loss halves.
+    With f16 a step whose gradient is not finite is skipped, and the loss scale halves.
     """
 
     def init(inner_state: State, setup: Setup) -> Mixed:
@@ -105,48 +107,43 @@ def mixed(inner: Strategy) -> Strategy:
         if state.adapt_scale(math.isfinite(totals.grad_norm), step):
             inner.update(state.inner, totals, step, lr)
 
-    def published(state: Mixed, exchange: Any) -> None:
+    def round_and_exchange(state: Mixed, exchange: Callable[[State], None]) -> None:
+        """Round the master parameters to 16 bits, and let ranks exchange those."""
         buffers = state.buffers
-        for segment in [] if state.is_rounded else buffers.segments:
-            flat = not isinstance(buffers.weights, GatheredParameters)
-            ops.cast_into(
-                buffers.stored[segment.flat if flat else segment.state],
-                buffers.params[segment.params],
-            )
+        if not state.is_rounded:
+            is_shard = isinstance(buffers.weights, GatheredParameters)
+            for segment in buffers.segments:
+                stored = buffers.stored[segment.state if is_shard else segment.flat]
+                ops.cast_into(stored, buffers.params[segment.params])
         exchange(state.inner)
         if buffers.computed is not None:
             ops.cast_into(buffers.computed, buffers.stored)
 
     def restored(state: Mixed) -> None:
         state.is_rounded = False
-        published(state, inner.restored)
+        round_and_exchange(state, inner.restored)
 
     def persistent(state: Mixed) -> list[PersistentArray]:
         def put(counter: Any) -> None:
             if counter:
                 state.scale, state.finite_steps = counter
 
-        return [
-            *inner.persistent(state.inner),
-            PersistentArray(
-                "loss_scale", "counter", counter=[state.scale, state.finite_steps], put=put
-            ),
-        ]
+        counter = [state.scale, state.finite_steps]
+        loss_scale = PersistentArray("loss_scale", "counter", counter=counter, put=put)
+        return [*inner.persistent(state.inner), loss_scale]
 
     return wrapping(inner, init)._replace(
         scale=lambda state, step: inner.scale(state.inner, step) * state.scale,
         filled=filled,
         finalize=finalize,
         update=update,
-        publish=lambda state: published(state, inner.publish),
+        publish=lambda state: round_and_exchange(state, inner.publish),
         persistent=persistent,
         restored=restored,
     )
 
 
 def skips_overflow(state: State) -> bool:
-    """Return whether a step whose gradient is not finite is skipped and the loss scaled down: true
-    with f16 storage.
-    """
+    """Return whether a step with a non-finite gradient is skipped, as with f16's loss scaling."""
     mixed_state = find_state(state, Mixed)
     return mixed_state is not None and mixed_state.buffers.stored.dtype == np.float16

@@ -1,5 +1,4 @@
-"""Muon on ranks: each hidden matrix is orthogonalized by one rank, wherever its elements are
-updated.
+"""Distributed Muon: each hidden matrix is orthogonalized by one rank, its owner.
 
 Each rank keeps the momentum of the elements that it updates: of whole matrices, of tensor-parallel
 parts, or of shards (ZeRO). A matrix has an owner among the ranks of its pipeline stage. The other
@@ -42,16 +41,18 @@ from hpcai.strategies.strategy import (
 )
 
 MAX_MESSAGE_ELEMENTS = 1 << 27
-"""The most elements of a message: 2**30 bytes of f64."""
+"""The maximum length of a message: 2**30 bytes of f64."""
 
 
 @dataclass
 class Orthogonalised(Wrapped):
     """The state of `orthogonalised`.
 
-    base: the innermost state; comm: the ranks of this pipeline stage; segments: for each matrix,
-    this rank's elements and their segments; owned_by: the owner of each matrix; messages: this
-    rank's, which bring matrices to their owners.
+    base: the innermost state.
+    comm: the ranks of this pipeline stage.
+    segments: for each matrix, this rank's elements and their segments.
+    owned_by: the owner of each matrix.
+    messages: this rank's sends and receives, which bring matrices to their owners.
     """
 
     base: Sharded
@@ -77,10 +78,9 @@ def orthogonalised(
         assert comm is not None
         segments, base.updated = split_segments(base.buffers.segments, matrices)
         owned_by = owners([matrix.shape for matrix in matrices], comm.size)
-        held = [elements for of_matrix in segments for elements in of_matrix]
-        nearest = comm.allreduce_object(
-            offers(held, comm.rank, comm.size, owned_by), nearest_offers
-        )
+        held = [elements for matrix_segments in segments for elements in matrix_segments]
+        local_offers = offers(held, comm.rank, comm.size, owned_by)
+        nearest = comm.allreduce_object(local_offers, nearest_offers)
         all_messages = gather_messages(nearest, comm.size, owned_by)
         messages = [
             message for message in all_messages if comm.rank in (message.source, message.to)
@@ -88,32 +88,35 @@ def orthogonalised(
         return Orthogonalised(inner_state, base, comm, segments, owned_by, messages)
 
     def update(state: Orthogonalised, totals: Totals, step: int, lr: float) -> None:
-        # raises, before anything has changed, if the gradient is not finite
+        # This comes first, since it raises if the gradient is not finite.
         inner.update(state.inner, totals, step, lr)
         buffers = state.buffers
         scale = update_scale(state.base, totals)
         factor = as_operand(scale, buffers.params.dtype)
-        for segment in (segment for of_matrix in state.segments for segment in of_matrix.values()):
-            mean = buffers.optimizer["mean"][segment.state]
-            with unless_skipped(scale, mean):
-                orthogonal.momentum_into(mean, widen(buffers.grads[segment.grads]), mu, factor)
-        whole = _gather_momentum(state, matrices, mu, factor)
+        for matrix_segments in state.segments:
+            for segment in matrix_segments.values():
+                mean = buffers.optimizer["mean"][segment.state]
+                with unless_skipped(scale, mean):
+                    orthogonal.momentum_into(mean, widen(buffers.grads[segment.grads]), mu, factor)
+
+        momenta = _gather_momentum(state, matrices, mu, factor)
         directions = {
-            i: orthogonal.orthogonalised(x.reshape(matrices[i].shape)).reshape(-1)
-            for i, x in whole.items()
+            i: orthogonal.orthogonalised(momentum.reshape(matrices[i].shape)).reshape(-1)
+            for i, momentum in momenta.items()
         }
+
+        xp = namespace(buffers.params)
         for i, matrix in enumerate(matrices):
-            direction = (
-                directions.pop(i)
-                if i in directions
-                else namespace(buffers.params).empty(prod(matrix.shape), buffers.params.dtype)
-            )
+            if i in directions:
+                direction = directions.pop(i)
+            else:
+                direction = xp.empty(prod(matrix.shape), buffers.params.dtype)
             state.comm.broadcast(direction, state.owned_by[i])
             for elements, segment in state.segments[i].items():
                 params = buffers.params[segment.params]
-                own_direction = direction[elements.start : elements.stop]
+                local_direction = direction[elements.start : elements.stop]
                 with unless_skipped(scale, params):
-                    orthogonal.step_into(params, own_direction, matrix.shape, lr, weight_decay)
+                    orthogonal.step_into(params, local_direction, matrix.shape, lr, weight_decay)
 
     return wrapping(inner, init)._replace(update=update)
 
@@ -138,15 +141,14 @@ def _gather_momentum(
             segment = state.segments[elements.matrix][elements]
             mean = buffers.optimizer["mean"][segment.state]
             grads = widen(buffers.grads[segment.grads])
-            heading = orthogonal.heading(mean, grads, mu, scale)
+            nesterov = orthogonal.heading(mean, grads, mu, scale)
             if owner == source:
-                momenta[elements.matrix][elements.start : elements.stop] = heading
+                momenta[elements.matrix][elements.start : elements.stop] = nesterov
             else:
-                pending.append(comm.isend(heading, owner))
+                pending.append(comm.isend(nesterov, owner))
         elif comm.rank == owner:
-            pending.append(
-                comm.irecv(momenta[elements.matrix][elements.start : elements.stop], source)
-            )
+            into = momenta[elements.matrix][elements.start : elements.stop]
+            pending.append(comm.irecv(into, source))
     for message in pending:
         message.wait()
     return momenta
@@ -159,27 +161,29 @@ def split_segments(
 
     matrices: in the order of the layout.
     """
-    inside = [dict[Elements, UpdateSlices]() for _ in matrices]
+    by_matrix = [dict[Elements, UpdateSlices]() for _ in matrices]
     rest = list[UpdateSlices]()
     for segment in segments:
-        at = segment.flat.start
+        position = segment.flat.start
         for i, matrix in enumerate(matrices):
-            start = max(matrix.where.start, at)
+            start = max(matrix.where.start, position)
             stop = min(matrix.where.stop, segment.flat.stop)
             if start >= stop:
                 continue
-            before = matrix.where.start - matrix.first
+            matrix_origin = matrix.where.start - matrix.first
             for begin in range(start, stop, MAX_MESSAGE_ELEMENTS):
                 end = min(begin + MAX_MESSAGE_ELEMENTS, stop)
-                inside[i][Elements(i, begin - before, end - before)] = _within(segment, begin, end)
-            rest.append(_within(segment, at, start))
-            at = stop
-        rest.append(_within(segment, at, segment.flat.stop))
-    return inside, [segment for segment in rest if segment.flat.start < segment.flat.stop]
+                by_matrix[i][Elements(i, begin - matrix_origin, end - matrix_origin)] = _within(
+                    segment, begin, end
+                )
+            rest.append(_within(segment, position, start))
+            position = stop
+        rest.append(_within(segment, position, segment.flat.stop))
+    return by_matrix, [segment for segment in rest if segment.flat.start < segment.flat.stop]
 
 
 def _within(segment: UpdateSlices, start: int, stop: int) -> UpdateSlices:
     """Return the part of a segment between two positions of the flat layout."""
-    from_start = start - segment.flat.start
-    from_end = stop - segment.flat.start
-    return UpdateSlices(*(slice(run.start + from_start, run.start + from_end) for run in segment))
+    first = start - segment.flat.start
+    end = stop - segment.flat.start
+    return UpdateSlices(*(slice(span.start + first, span.start + end) for span in segment))

@@ -21,10 +21,13 @@ from hpcai.strategies.strategy import UpdateSlices
 class PrunedArray(NamedTuple):
     """This rank's part of an array that is pruned.
 
-    name: of the whole array; box: the part of it that this rank would have without shards; start:
-    of that part in the flat layout. group: of the weights that are ranked together. present: the
-    segments that this rank has; updated: the segments that it updates; counted: the segments that
-    it counts in the ranking.
+    name: the name of the whole array.
+    box: the part of it that this rank would have without shards.
+    start: where that part starts in the flat layout.
+    group: the index of the group of weights that are ranked together.
+    present: the segments that this rank has.
+    updated: the segments that it updates.
+    counted: the segments that it counts in the ranking.
     """
 
     name: str
@@ -39,9 +42,10 @@ class PrunedArray(NamedTuple):
 class Prunable(NamedTuple):
     """This rank's parts of the arrays that are pruned.
 
-    matrices: the whole arrays by name, with their shapes and whether the last dim numbers inputs;
-    empty unless inputs that follow each other are compared. groups: their number; local: whether
-    this rank ranks all weights without other ranks.
+    matrices: for N:M sparsity, each whole array's shape and whether its last dim is the inputs,
+        by name; otherwise empty.
+    groups: the number of groups that are ranked separately.
+    local: whether this rank ranks all weights without other ranks.
     """
 
     base: Sharded
@@ -59,10 +63,13 @@ def prunable(
     by_inputs: bool,
     left_out: Sequence[slice],
 ) -> Prunable:
-    """Return this rank's parts of the arrays that patterns name, see pruning.prunable.
+    """Return this rank's parts of the arrays that match the patterns (see pruning.prunable).
 
-    by_layer: whether each array is a group; by_inputs: see `Prunable.matrices`; left_out: slices of
-    the flat layout that another rank counts.
+    Args:
+        arrays: patterns of names.
+        by_layer: whether each array is ranked separately.
+        by_inputs: whether consecutive inputs are compared, as for N:M sparsity.
+        left_out: slices of the flat layout that another rank counts.
     Raises: UsageError.
     """
     model = base.setup.model
@@ -72,73 +79,70 @@ def prunable(
         for name, parameter in models.parameters(whole).items()
     }
     names = pruning.prunable(shapes, arrays)
-    matrices = (
-        {
-            name: (shapes[name], last)
-            for name, last in pruning.inputs_last_by_name(whole, names).items()
-        }
-        if by_inputs
-        else {}
-    )
-    complete = base.buffers.params.size == model.layout.size and (
-        MOVEMENT not in base.buffers.optimizer or not base.shards
-    )
+    matrices = {}
+    if by_inputs:
+        for name, inputs_last in pruning.inputs_last_by_name(whole, names).items():
+            matrices[name] = (shapes[name], inputs_last)
+
+    # Without shards of the parameters or of their movement, a rank knows every weight's importance.
+    movement_is_sharded = MOVEMENT in base.buffers.optimizer and base.shards
+    is_complete = base.buffers.params.size == model.layout.size and not movement_is_sharded
+    is_local = only_dp and is_complete
+
     parts = []
-    for slot, (name, _, box, _) in zip(
-        model.layout.slots, models.pieces(model, whole), strict=True
-    ):
-        if name in names:
-            where = slice(slot.start, slot.stop)
-            updated = [
-                run
-                for run in (_within(segment, where) for segment in base.buffers.segments)
-                if run.flat.start < run.flat.stop
-            ]
-            here = [UpdateSlices(where, where, where, where)] if complete else updated
-            counted = here if only_dp and complete else [] if where in left_out else updated
-            group = names.index(name) if by_layer else 0
-            parts.append(
-                PrunedArray(
-                    name,
-                    tuple(slice(*bounds) for bounds in box),
-                    slot.start,
-                    group,
-                    here,
-                    updated,
-                    counted,
-                )
+    pieces = models.pieces(model, whole)
+    for slot, (name, _, box, _) in zip(model.layout.slots, pieces, strict=True):
+        if name not in names:
+            continue
+        where = slice(slot.start, slot.stop)
+        overlaps = [_within(segment, where) for segment in base.buffers.segments]
+        updated = [segment for segment in overlaps if segment.flat.start < segment.flat.stop]
+        present = [UpdateSlices(where, where, where, where)] if is_complete else updated
+        if is_local:
+            counted = present
+        elif where in left_out:
+            counted = []
+        else:
+            counted = updated
+        parts.append(
+            PrunedArray(
+                name=name,
+                box=tuple(slice(*bounds) for bounds in box),
+                start=slot.start,
+                group=names.index(name) if by_layer else 0,
+                present=present,
+                updated=updated,
+                counted=counted,
             )
-    return Prunable(base, parts, matrices, len(names) if by_layer else 1, only_dp and complete)
+        )
+    return Prunable(base, parts, matrices, groups=len(names) if by_layer else 1, local=is_local)
 
 
 def _within(segment: UpdateSlices, where: slice) -> UpdateSlices:
-    """Return the part of a segment that lies within a slice of the flat layout; empty if there is
-    none.
-    """
+    """Return the part of a segment that lies within a slice of the flat layout; it may be empty."""
     start = max(segment.flat.start, where.start)
-    before = start - segment.flat.start
+    offset = start - segment.flat.start
     size = max(0, min(segment.flat.stop, where.stop) - start)
-    return UpdateSlices(*(slice(run.start + before, run.start + before + size) for run in segment))
+    spans = [slice(span.start + offset, span.start + offset + size) for span in segment]
+    return UpdateSlices(*spans)
 
 
 def _importance(base: Sharded) -> Callable[[UpdateSlices], Array]:
-    """Return a function for the importance of weights: their magnitude, or their movement if the
-    optimizer's state has it.
+    """Return the function that scores weights: by magnitude, or by movement if that is tracked.
 
     Weights that are 0 are the least important.
     """
     params = base.buffers.params
-    moved = base.buffers.optimizer.get(MOVEMENT)
+    movement = base.buffers.optimizer.get(MOVEMENT)
 
-    def of(segment: UpdateSlices) -> Array:
+    def score(segment: UpdateSlices) -> Array:
         weights = params[segment.params]
-        if moved is None:
+        if movement is None:
             return abs(weights)
-        return namespace(params).where(
-            weights == 0, weights.dtype.type(-np.inf), moved[segment.state]
-        )
+        lowest = weights.dtype.type(-np.inf)
+        return namespace(params).where(weights == 0, lowest, movement[segment.state])
 
-    return of
+    return score
 
 
 def prune(weights: Prunable, fraction: float) -> None:
@@ -149,21 +153,21 @@ def prune(weights: Prunable, fraction: float) -> None:
     mesh = base.setup.mesh
     copies = 1 if base.shards else mesh.dp.size
 
-    def sum_up(counts: Array) -> Array:
+    def sum_over_ranks(counts: Array) -> Array:
         return counts if weights.local else mesh.world.allreduce(counts) // copies
 
     groups = [
-        [run for array in weights.parts if array.group == i for run in array.counted]
+        [segment for array in weights.parts if array.group == i for segment in array.counted]
         for i in range(weights.groups)
     ]
-    bounds = pruning.bounds(groups, fraction, params.dtype, importance, sum_up)
+    bounds = pruning.bounds(groups, fraction, params.dtype, importance, sum_over_ranks)
     for array in weights.parts:
-        for run in array.present:
-            params[run.params][importance(run) <= bounds[array.group]] = 0
+        for segment in array.present:
+            params[segment.params][importance(segment) <= bounds[array.group]] = 0
 
 
-def prune_inputs(weights: Prunable, left: int, among: int) -> None:
-    """Keep, for each output, the `left` most important of every `among` consecutive inputs.
+def prune_inputs(weights: Prunable, keep: int, among: int) -> None:
+    """Prune to N:M sparsity: for each output, keep `keep` of every `among` consecutive inputs.
 
     Collective, unless this rank has all weights. Ranks may have any parts of a matrix: a maximum
     over ranks gives each rank the whole matrix of importances.
@@ -172,22 +176,22 @@ def prune_inputs(weights: Prunable, left: int, among: int) -> None:
     importance = _importance(weights.base)
     params = base.buffers.params
     for name, (shape, inputs_last) in weights.matrices.items():
-        own = [array for array in weights.parts if array.name == name]
-        whole = namespace(params).full(shape, -np.inf, params.dtype)
-        for array in own:
-            box = whole[array.box].copy()
-            for run in array.present:
-                box.reshape(-1)[_inside(array, run)] = importance(run)
-            whole[array.box] = box
+        local_parts = [array for array in weights.parts if array.name == name]
+        scores = namespace(params).full(shape, -np.inf, params.dtype)
+        for array in local_parts:
+            box = scores[array.box].copy()
+            for segment in array.present:
+                box.reshape(-1)[_inside(array, segment)] = importance(segment)
+            scores[array.box] = box
         if not weights.local:
-            base.setup.mesh.world.allreduce(whole, "max")
-        dropped = pruning.n_m_mask(whole, left, among, inputs_last)
-        for array in own:
+            base.setup.mesh.world.allreduce(scores, "max")
+        dropped = pruning.n_m_mask(scores, keep, among, inputs_last)
+        for array in local_parts:
             box = dropped[array.box].reshape(-1)
-            for run in array.present:
-                params[run.params][box[_inside(array, run)]] = 0
+            for segment in array.present:
+                params[segment.params][box[_inside(array, segment)]] = 0
 
 
-def _inside(part: PrunedArray, run: UpdateSlices) -> slice:
-    """Return where a run lies in its part's box, which is flat."""
-    return slice(run.flat.start - part.start, run.flat.stop - part.start)
+def _inside(part: PrunedArray, segment: UpdateSlices) -> slice:
+    """Return where a segment lies in its part's flattened box."""
+    return slice(segment.flat.start - part.start, segment.flat.stop - part.start)

@@ -1,5 +1,4 @@
-"""Pruning while a model is trained: the least important weights become 0, more of them from time to
-time, and stay 0.
+"""Gradual pruning during training: the least important weights are set to 0, and stay 0.
 
 A weight is pruned if it is exactly 0 (see nn/pruning.py), so there are no masks to keep: a
 checkpoint, another mesh and a new rank get the zeros with the parameters. A pruned weight has no
@@ -33,12 +32,14 @@ from hpcai.strategies.wrappers.prunable import Prunable, prunable, prune, prune_
 class PruningPlan(NamedTuple):
     """The amount and the schedule of pruning.
 
-    fraction: of the weights, in the end; 0: only keep the existing zeros. begin, end: the steps at
-    which pruning starts and reaches the fraction; every: steps between two rankings. ranking:
-    whether all weights are ranked together, or each array's separately. arrays: patterns of names,
-    see pruning.prunable. held: whether initial zeros count as pruned, as with a pruned checkpoint.
-    among: if above 0, an output loses the fraction of every `among` consecutive inputs, instead of
-    a ranking.
+    fraction: the final sparsity; 0 to keep only the existing zeros.
+    begin, end: the steps at which pruning starts and reaches the fraction.
+    every: the steps between two rankings.
+    ranking: whether all weights are ranked together, or each array's separately.
+    arrays: patterns of names (see pruning.prunable).
+    held: whether initial zeros count as pruned, as with a pruned checkpoint.
+    among: if above 0, the M of N:M sparsity, which takes the place of a ranking: each output loses
+        the fraction of every `among` consecutive inputs.
     """
 
     fraction: float
@@ -51,26 +52,29 @@ class PruningPlan(NamedTuple):
     among: int = 0
 
     def at(self, step: int) -> float:
-        """Return the fraction that is pruned in a step: it rises fast first, while many weights are
-        superfluous, then slowly.
+        """Return the sparsity in a step, on a cubic schedule.
+
+        It rises fast at first, while many weights are superfluous, and then slowly.
 
         Source: Zhu & Gupta, arXiv:1710.01878.
 
-        >>> [round(PruningPlan(0.8, begin=100, end=200, every=50).at(step), 3) for step in (99, 100, 149, 150, 200, 999)]
+        >>> plan = PruningPlan(0.8, begin=100, end=200, every=50)
+        >>> [round(plan.at(step), 3) for step in (99, 100, 149, 150, 200, 999)]
         [0.0, 0.0, 0.0, 0.7, 0.8, 0.8]
         """
         if step < self.begin:
             return 0.0
         if step >= self.end:
             return self.fraction
-        done = (step - self.begin) // self.every * self.every / (self.end - self.begin)
-        fraction = self.fraction * (1 - (1 - done) ** 3)
+        steps_done = (step - self.begin) // self.every * self.every  # at the last ranking
+        progress = steps_done / (self.end - self.begin)
+        fraction = self.fraction * (1 - (1 - progress) ** 3)
         return int(fraction * self.among) / self.among if self.among else fraction
 
     def due(self, step: int) -> bool:
         """Return whether weights are ranked in a step.
 
-        After the end too, as a run can be resumed with another plan.
+        They are ranked after the end too, since a run can be resumed with another plan.
         """
         return self.at(step) > 0 and (step == self.end or (step - self.begin) % self.every == 0)
 
@@ -79,7 +83,8 @@ class PruningPlan(NamedTuple):
 class Pruned(Wrapped):
     """The state of `pruned`.
 
-    weights: the prunable weights; begun: whether weights that are 0 count as pruned, and stay 0.
+    weights: the prunable weights.
+    begun: whether weights that are 0 count as pruned, and stay 0.
     """
 
     weights: Prunable
@@ -91,39 +96,37 @@ def pruned(
 ) -> Strategy:
     """Return `inner` with weights that become and stay 0, the same on any mesh.
 
-    whole: the model of which `setup.model` is this rank's part; left_out: see `sharded`. In steps
-    that rank weights, `update` is collective, unless every rank has all weights.
+    In steps that rank weights, `update` is collective, unless every rank has all weights.
+
+    Args:
+        whole: the model of which `setup.model` is this rank's part.
+        left_out: see `sharded`.
     Raises: UsageError if the plan's arrays do not exist.
     """
 
     def finalize(state: Pruned, totals: Totals) -> Totals:
-        _stop_gradients(state)
+        _mask_gradients(state)
         return inner.finalize(state.inner, totals)
 
     def update(state: Pruned, totals: Totals, step: int, lr: float) -> None:
-        # once more: a rank that recovers from another's failure may not have finalized the step
-        _stop_gradients(state)
+        # Again, since a rank that recovers from another's failure may not have finalized the step.
+        _mask_gradients(state)
         if plan.due(step):
             state.begun = True
             if plan.among:
-                prune_inputs(
-                    state.weights, plan.among - round(plan.at(step) * plan.among), plan.among
-                )
+                keep = plan.among - round(plan.at(step) * plan.among)
+                prune_inputs(state.weights, keep, plan.among)
             else:
                 prune(state.weights, plan.at(step))
-        runs = (
-            [
-                state.buffers.params[run.params]
-                for array in state.weights.parts
-                for run in array.present
-            ]
-            if state.begun
-            else []
-        )
-        zeros = [(weights, weights == 0) for weights in runs]
+        masks = []
+        if state.begun:
+            for array in state.weights.parts:
+                for segment in array.present:
+                    weights = state.buffers.params[segment.params]
+                    masks.append((weights, weights == 0))
         inner.update(state.inner, totals, step, lr)
-        for weights, zero in zeros:
-            _zero_where(weights, zero)
+        for weights, mask in masks:
+            _zero_where(weights, mask)
 
     def persistent(state: Pruned) -> list[PersistentArray]:
         def put(counter: Any) -> None:
@@ -144,12 +147,14 @@ def _init(inner_state: State, plan: PruningPlan, whole: Model, left_out: Sequenc
     return Pruned(inner_state, weights, plan.held)
 
 
-def _stop_gradients(state: Pruned) -> None:
+def _mask_gradients(state: Pruned) -> None:
     """Set the gradients of pruned weights to 0."""
-    if state.begun:
-        buffers = state.buffers
-        for run in (run for array in state.weights.parts for run in array.updated):
-            _zero_where(buffers.grads[run.grads], buffers.params[run.params] == 0)
+    if not state.begun:
+        return
+    buffers = state.buffers
+    for array in state.weights.parts:
+        for segment in array.updated:
+            _zero_where(buffers.grads[segment.grads], buffers.params[segment.params] == 0)
 
 
 def _zero_where(x: Array, mask: Array) -> None:

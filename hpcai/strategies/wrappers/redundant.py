@@ -1,6 +1,4 @@
-"""Copies of shards (parallel/zero.py): each rank also keeps its left neighbor's shard, in case that
-neighbor fails.
-"""
+"""Mirrored ZeRO shards: each rank also keeps its left neighbor's shard, in case that one fails."""
 
 from __future__ import annotations
 
@@ -25,7 +23,8 @@ from hpcai.strategies.strategy import (
 class Redundant(Wrapped):
     """The state of `redundant`.
 
-    backup: the copy of the left neighbor's shard; base: the innermost state.
+    backup: the copy of the left neighbor's shard.
+    base: the innermost state.
     """
 
     backup: Backup
@@ -51,9 +50,8 @@ def redundant(inner: Strategy, whole: bool) -> Strategy:
 
     def update(state: Redundant, totals: Totals, step: int, lr: float) -> None:
         inner.update(state.inner, totals, step, lr)
-        state.backup.update(
-            state.buffers.params, state.base.optimizer, step, lr, update_scale(state.base, totals)
-        )
+        scale = update_scale(state.base, totals)
+        state.backup.update(state.buffers.params, state.base.optimizer, step, lr, scale)
 
     def persistent(state: Redundant) -> list[PersistentArray]:
         backup = state.backup

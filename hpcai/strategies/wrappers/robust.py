@@ -1,6 +1,4 @@
-"""The strategy wrapper for --robust: a reducer of reduce/robust.py combines the ranks' gradients in
-place of their mean.
-"""
+"""--robust: combine the ranks' gradients by a Byzantine-robust reducer (reduce/robust.py)."""
 
 from __future__ import annotations
 
@@ -17,15 +15,15 @@ from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import PersistentArray, Setup, Strategy, Wrapped, wrapping
 
 OUTLIER_RATIO = 4.0
-"""A rank's contribution to a statistic of a step counts up to this multiple of the ranks' median.
-"""
+"""A rank's contribution to a statistic is clipped to this multiple of the ranks' median."""
 
 
 @dataclass
 class Robust(Wrapped):
     """The state of `robust`.
 
-    center: the reducer's state, if it has one; momentum: the running mean of this rank's gradients.
+    center: the reducer's state, if it has one.
+    momentum: the running mean of this rank's gradients.
     """
 
     center: Array | None
@@ -35,11 +33,12 @@ class Robust(Wrapped):
 def robust(inner: Strategy, reducer: Reducer, beta: float) -> Strategy:
     """Return `inner`, which is `sharded`, with gradients that the reducer combines.
 
-    Norms need all buckets, so it runs last.
+    The reducer needs the norms of whole gradients, so it runs once, after the last bucket.
 
-    beta: each rank contributes m = beta m + (1 - beta) g instead of its gradient g. These means
-    differ less between ranks, which leaves less room for small lies in each step (Karimireddy, He &
-    Jaggi, arXiv:2012.10333).
+    Args:
+        beta: each rank contributes m = beta m + (1 - beta) g instead of its gradient g. These means
+            differ less between ranks, which leaves less room for small attacks in each step
+            (Karimireddy, He & Jaggi, arXiv:2012.10333).
     """
 
     def init(base: Sharded, setup: Setup) -> Robust:
@@ -56,7 +55,7 @@ def robust(inner: Strategy, reducer: Reducer, beta: float) -> Strategy:
                 grads *= 1 - beta
                 state.momentum *= beta
                 grads += state.momentum
-            # else one NaN would silence this rank for ever
+            # Drop a NaN, which would otherwise stay in this rank's momentum forever.
             state.momentum[:] = grads if np.isfinite(grads).all() else 0
         reducer.reduce(grads, Counting(base.collectives, base.setup.algorithm), state.center)
 
@@ -80,13 +79,12 @@ def robust(inner: Strategy, reducer: Reducer, beta: float) -> Strategy:
 
 
 def bounded(values: Array, comm: Communicator) -> Array:
-    """Return all ranks' values, (ranks, ...), between 0 and OUTLIER_RATIO times their median; the
-    median for NaN.
+    """Gather all ranks' values, and clip them to OUTLIER_RATIO times their median. Collective.
 
-    Collective.
+    Values that are not finite become the median, and negative ones 0. Along the last dim values
+    share a limit, that of their largest median. If that is 0, there is no upper limit.
 
-    values: this rank's; right ones are at least 0. Along the last dim they share a limit, that of
-    their largest median. If that is 0 there is no scale, and only infinity is cut.
+    Returns: an array (ranks, *values.shape).
     """
     rows = np.zeros((comm.size, *values.shape), values.dtype)
     rows[comm.rank] = values
@@ -95,7 +93,8 @@ def bounded(values: Array, comm: Communicator) -> Array:
     with np.errstate(all="ignore"):
         scale = median.max(-1, keepdims=True)
         limit = np.where(scale > 0, OUTLIER_RATIO * scale, np.inf)
-        return np.clip(np.where(np.isfinite(rows), rows, median), 0, limit).astype(values.dtype)
+        finite = np.where(np.isfinite(rows), rows, median)
+        return np.clip(finite, 0, limit).astype(values.dtype)
 
 
 def bounded_weight(weight: float, comm: Communicator) -> float:
@@ -107,13 +106,14 @@ def bounded_weight(weight: float, comm: Communicator) -> float:
 
 
 def finite_sum(loss: float, comm: Communicator) -> float:
-    """Return the sum of the ranks' losses, with the mean of the others in place of each loss that
-    is not finite; NaN if half of the losses or more are not finite.
+    """Sum the ranks' losses, with the mean of the finite ones in place of the others. Collective.
 
-    Collective.
+    Return NaN unless more than half of the losses are finite.
     """
     losses = np.zeros(comm.size)
     losses[comm.rank] = loss
     comm.allgather(losses)
     finite: list[float] = losses[np.isfinite(losses)].tolist()
-    return sum(finite) / len(finite) * comm.size if 2 * len(finite) > comm.size else math.nan
+    if 2 * len(finite) <= comm.size:
+        return math.nan
+    return sum(finite) / len(finite) * comm.size

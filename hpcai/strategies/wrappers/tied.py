@@ -1,6 +1,4 @@
-"""Tied parameters: two pipeline stages hold the same matrix, as a language model's embedding also
-computes its scores.
-"""
+"""Weight tying across pipeline stages, as between a language model's embedding and its head."""
 
 from __future__ import annotations
 
@@ -22,12 +20,12 @@ class Tied(Wrapped):
 
 
 def tied(inner: Strategy, parameter: TiedParameter, shards: bool) -> Strategy:
-    """Return `inner` with tied parameters: this rank and one of another stage sum the gradients of
-    the slice that both hold.
+    """Return `inner` with a parameter that two stages hold, and whose gradients they sum.
 
-    shards: whether ranks update shards. If so, the two ranks sum first, while gradients are whole;
-    parameters are sent after the update, since the shards of the two copies were summed in
-    different orders. If not, the two ranks sum last, so that both copies get the same bits.
+    Args:
+        shards: whether ranks update shards. If so, the two ranks sum first, while gradients are
+            whole, and broadcast the parameter after the update, since the shards of the two copies
+            were summed in different orders. If not, they sum last, so that both get the same bits.
     """
 
     def init(inner_state: State, setup: Setup) -> Tied:
