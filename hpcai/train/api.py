@@ -1,6 +1,4 @@
-"""Training from Python, and its results on one rank: parameters, predictions and the contents of
-checkpoints.
-"""
+"""The Python API of training: `fit`, its result `Trained`, and `load` for checkpoints."""
 
 from __future__ import annotations
 
@@ -52,11 +50,14 @@ SHARDING_ADVICE = (
 class Saved(NamedTuple):
     """The contents of a checkpoint.
 
-    step: the number of steps done. parameters, optimizer: arrays by name, in the model's shapes.
-    history: a record for each epoch. encoding: of the data's columns and labels. options: those
-    options of the run that may change when it is resumed. Of a LoRA run, `parameters` are the
-    merged ones, and `optimizer` has the state of the adapters. Of a PyTorch module with buffers,
-    frozen parameters or extra state, `parameters.untrained` has these by name.
+    step: the number of steps done.
+    parameters: arrays by name, in the model's shapes. For a LoRA run they are the merged ones. For
+        a PyTorch module with buffers, frozen parameters or extra state, `parameters.untrained` has
+        those by name.
+    optimizer: the optimizer's state, in the same shapes; for a LoRA run, that of the adapters.
+    history: a record for each epoch.
+    encoding: how the data's columns and labels became features and targets.
+    options: those options of the run that may change when it is resumed.
     """
 
     step: int
@@ -82,11 +83,10 @@ def load(path: str | Path) -> Saved:
     checkpoint = format.content(source)
     described = source.described
     layout = arena.layout(described.shapes)
-    parameters = (
-        weights.arrays_of(source)
-        if described.adapters
-        else arena.views(checkpoint.arrays["params"], layout)
-    )
+    if described.adapters:
+        parameters = weights.arrays_of(source)
+    else:
+        parameters = arena.views(checkpoint.arrays["params"], layout)
     if "levels" in checkpoint.arrays:
         levels = weights.levels_of(checkpoint.meta, checkpoint.arrays["levels"])
         parameters = quantised.dequantise_all(parameters | levels, described.group)
@@ -94,18 +94,19 @@ def load(path: str | Path) -> Saved:
         parameters = untrained.ParametersWithState(
             parameters, bundle.unpack(checkpoint.arrays[bundle.UNTRAINED])
         )
-    states = {
-        key.partition(".")[2]: flat
+    optimizer_state = {
+        key.removeprefix("optimizer."): arena.views(flat, layout)
         for key, flat in checkpoint.arrays.items()
         if key.startswith("optimizer.")
     }
+    history = Progress.of(checkpoint.meta["progress"]).history if source.kind == "training" else []
     return Saved(
-        source.step,
-        parameters,
-        {key: arena.views(flat, layout) for key, flat in states.items()},
-        Progress.of(checkpoint.meta["progress"]).history if source.kind == "training" else [],
-        checkpoint.meta.get("encoding"),
-        checkpoint.meta.get("options"),
+        step=source.step,
+        parameters=parameters,
+        optimizer=optimizer_state,
+        history=history,
+        encoding=checkpoint.meta.get("encoding"),
+        options=checkpoint.meta.get("options"),
     )
 
 
@@ -113,10 +114,13 @@ def load(path: str | Path) -> Saved:
 class Trained:
     """A run that has ended, the same on all ranks. No method communicates.
 
-    summary: the contents of summary.json. checkpoint: the path of the last checkpoint; digest: of
-    its manifest. model: the whole model. data: the data set, without its samples. comm: the ranks
-    that are left; with `elastic` ranks may have failed, and the communicator given to `fit` can
-    then no longer be used.
+    summary: the contents of summary.json.
+    checkpoint: the path of the last checkpoint.
+    digest: the digest of that checkpoint's manifest.
+    model: the whole model.
+    data: the data set, without its samples.
+    comm: the surviving ranks. With `elastic` ranks may have failed, and the communicator given to
+        `fit` can then no longer be used.
     """
 
     summary: dict[str, Any] = dataclasses.field(repr=False)
@@ -157,18 +161,18 @@ class Trained:
 
     @property
     def best(self) -> dict[str, Any] | None:
-        """The best epoch: metric, step, value, and with keep_best its checkpoint; None without
-        keep_best and patience.
+        """The best epoch: its metric, step and value, and with keep_best its checkpoint.
+
+        None without keep_best and patience.
         """
         return self.summary.get("best")
 
     @property
     def confusion(self) -> Array | None:
-        """The (classes, classes) counts of test samples, by class and by predicted class; None
-        without classes, or with more than 100.
+        """The confusion matrix of the test samples: rows are true classes, columns predicted ones.
 
-        The order is that of summary["classes"], which has precision, recall, f1 and support of each
-        class.
+        None without classes, or with more than 100. The order is that of summary["classes"], which
+        has precision, recall, f1 and support of each class.
         """
         matrix = self.summary.get("confusion")
         return None if matrix is None else np.array(matrix)
@@ -180,10 +184,8 @@ class Trained:
 
         Raises: UsageError, CheckpointError, OSError.
         """
-        if not isinstance(path, (str, os.PathLike)) or Path(path).suffix not in (
-            ".npz",
-            ".safetensors",
-        ):
+        suffixes = (".npz", ".safetensors")
+        if not isinstance(path, (str, os.PathLike)) or Path(path).suffix not in suffixes:
             raise UsageError(
                 f"save: expected a file that ends in .npz or .safetensors, got {path!r}"
             )
@@ -192,25 +194,23 @@ class Trained:
             _write_parameters(temporary, untrained.for_file(self.parameters))
 
     def scores(self, x: Any) -> Array:
-        """Return the last layer's output, (n, outputs), for samples x in the form of the data set:
-        (n, ...) numbers, not scaled.
+        """Return the last layer's output (the logits of a classifier), of shape (n, outputs).
 
-        Columns of a DataFrame, an Arrow table, a dict or a structured array are found by their
-        names. After training on a table x has its columns, or is an array of features as
-        hpcai.data.sources.load gives them.
+        Args:
+            x: n samples in the form of the data set, not scaled. Columns of a DataFrame, an Arrow
+                table, a dict or a structured array are found by their names. After training on a
+                table x has its columns, or is an array of features as hpcai.data.sources.load
+                gives them.
         Raises: UsageError, DataError.
         """
         return np.concatenate([*self._scores(self._rows(x))])
 
     def _scores(self, rows: Array) -> Iterator[Array]:
-        """Return the scores batch by batch: those of all rows and many classes may not fit into
-        memory.
-        """
-        flat = np.zeros(
-            self.model.layout.size, np.float64 if self.options.dtype == "f64" else np.float32
-        )
+        """Yield the scores batch by batch, since those of all rows may not fit into memory."""
+        dtype = np.float64 if self.options.dtype == "f64" else np.float32
+        flat = np.zeros(self.model.layout.size, dtype)
         for key, view in arena.views(flat, self.model.layout).items():
-            # in the model some have more dims, for splitting
+            # The model gives some parameters extra dims, along which tensor parallelism splits.
             view[...] = self.parameters[key].reshape(view.shape)
         if not len(rows):
             yield np.zeros((0, self.data.outputs))
@@ -218,16 +218,18 @@ class Trained:
         if own_name.is_own(self.options.model or ""):  # its layers may be written for cupy
             flat = to_library(flat, device.library_of(self.options.device))
         _, state = untrained.separate(self.parameters)
-        # a module may have been built anew, or used since
+        # The module may have been rebuilt or used since training, so restore its buffers.
         with untrained.substituted(untrained.access_of(self.model), state):
             yield from Predictor.local(self.model, flat).scores(rows)
 
     def predict(self, x: Any) -> Array:
-        """Return the label of each of n samples as in the data set, or its regression target in the
-        data's unit: (n,), or (n, labels) for several targets.
+        """Return each sample's label as in the data set, or its target in the data's unit.
 
-        Without an encoding, return class numbers, (n,), or for regression the scores, (n, outputs).
-        x: see `scores`.
+        The shape is (n,), or (n, labels) for several targets. Without an encoding, return class
+        numbers, (n,), or for regression the scores, (n, outputs).
+
+        Args:
+            x: see `scores`.
         Raises: UsageError for samples of another shape; DataError for other columns or another
             scale.
         """
@@ -236,9 +238,9 @@ class Trained:
         return np.concatenate([decoded(y, self.data.classes, label) for y in self._scores(rows)])
 
     def _rows(self, samples: Any) -> Array:
-        """Return rows in the shape that the first layer takes.
+        """Return the samples as the first layer takes them: checked, scaled and reshaped.
 
-        Raises: UsageError if the model takes none.
+        Raises: UsageError if the model cannot predict, or the samples do not fit it.
         """
         if is_external(self.model) and not self.model.loss.counts:
             raise UsageError(
@@ -250,45 +252,47 @@ class Trained:
         if encoding.get("columns") and is_frame(samples):
             from hpcai.data.table.apply import frame_chunk  # here, since it imports Arrow
 
-            part = frame_chunk("x", samples, encoding, labelled=False)
-            for line in unseen_warnings(part.unseen):
+            chunk = frame_chunk("x", samples, encoding, labelled=False)
+            for line in unseen_warnings(chunk.unseen):
                 warnings.warn(line, stacklevel=3)
-            rows = part.take(np.arange(part.rows))[0]
+            rows = chunk.take(np.arange(chunk.rows))[0]
             return rows if rows.dtype == np.int64 else rows.astype(dtype)
         x = as_samples("predict", samples, encoding)
         if self.data.context:
             return np.ascontiguousarray(x, np.int64 if x.dtype.kind in "iu" else dtype)
-        size = int(np.prod(self.data.shape))
-        # images of one channel often lack that dim
-        squeezed = tuple(n for n in self.data.shape if n > 1)
-        fits = (
-            x.shape[1:] in (self.data.shape, (size,))
-            or tuple(n for n in x.shape[1:] if n > 1) == squeezed
-        )
-        if not x.ndim or x.dtype.kind not in "buif" or not fits:
-            raise UsageError(
-                f"x has shape {x.shape} and dtype {x.dtype}; expected numbers, (n, "
-                f"{', '.join(map(str, self.data.shape))})"
-            )
-        if not np.isfinite(x).all():
-            raise UsageError(
-                "x has nan or infinity; expected finite numbers, as in training: fill in values "
-                "or leave rows out"
-            )
+        _require_samples(x, self.data.shape)
         require_scale("x", x, self.data.scale, encoding)
+        shape = (len(x), *self.data.shape)
         if self.data.samples is not None:
-            return np.ascontiguousarray(
-                x.reshape(len(x), *self.data.shape), np.int64 if x.dtype.kind in "iub" else dtype
-            )
-        return (
-            apply_scales(x, encoding).reshape(len(x), *self.data.shape) * self.data.scale
-            + self.data.shift
-        ).astype(dtype)
+            is_integer = x.dtype.kind in "iub"
+            return np.ascontiguousarray(x.reshape(shape), np.int64 if is_integer else dtype)
+        x = apply_scales(x, encoding).reshape(shape)
+        return (x * self.data.scale + self.data.shift).astype(dtype)
+
+
+def _require_samples(x: Array, sample_shape: tuple[int, ...]) -> None:
+    """Raise UsageError unless x is a batch of finite samples of this shape, or of flat ones."""
+    size = int(np.prod(sample_shape))
+    # Images of one channel often lack that dim, so compare without the dims of length 1.
+    squeezed = tuple(n for n in x.shape[1:] if n > 1)
+    expected_squeezed = tuple(n for n in sample_shape if n > 1)
+    shape_matches = x.shape[1:] in (sample_shape, (size,)) or squeezed == expected_squeezed
+    if not x.ndim or x.dtype.kind not in "buif" or not shape_matches:
+        raise UsageError(
+            f"x has shape {x.shape} and dtype {x.dtype}; expected numbers, (n, "
+            f"{', '.join(map(str, sample_shape))})"
+        )
+    if not np.isfinite(x).all():
+        raise UsageError(
+            "x has nan or infinity; expected finite numbers, as in training: fill in values "
+            "or leave rows out"
+        )
 
 
 def _write_parameters(path: Path, parameters: dict[str, Array]) -> None:
     if path.suffix == ".npz":
-        np.savez(path, **parameters)  # type: ignore[arg-type]  # no parameter is called allow_pickle
+        # The checker fears a parameter named allow_pickle; there is none.
+        np.savez(path, **parameters)  # type: ignore[arg-type]
         return
     if find_spec("safetensors") is None:
         raise UsageError(
@@ -330,8 +334,8 @@ def fit(
             those of `hpcai.init()`, or of the program's only `hpcai.init(comm)`.
         optimizer: a name such as "adam", an optim.Optimizer, a function of the model that returns
             one, or the function's name.
-        sinks: objects that receive the run's events, on rank 0 (see monitor.Sink). after_step,
-            after_epoch: functions that are called with the values of these events.
+        sinks: objects that receive the run's events, on rank 0 (see monitor.Sink).
+        after_step, after_epoch: functions that are called with the values of these events.
         encrypt: as for `hpcai.init`; refused if the ranks have already connected without
             encryption.
         options: those of `python -m hpcai.train`, with underscores: steps=100, compress="int8",
@@ -348,74 +352,69 @@ def fit(
     """
     user_objects.require_guard()
     event.require_sinks(sinks)
-    if (
-        comm is not None
-        and not isinstance(comm, Communicator)
-        and not handles.is_communicator(comm)
-    ):
+    if not (comm is None or isinstance(comm, Communicator) or handles.is_communicator(comm)):
         raise UsageError(
             f"comm is {type(comm).__name__}; expected an hpcai.Communicator or an MPI "
             "communicator; data are one argument, as in fit(model, (x, y))"
         )
-    all_sinks = (
-        [*sinks, functions(after_step, after_epoch)] if after_step or after_epoch else list(sinks)
-    )
+    all_sinks = list(sinks)
+    if after_step or after_epoch:
+        all_sinks.append(functions(after_step, after_epoch))
     try:
         identity.ask(encrypt)
         comm = job.default(comm)
-        resolved = _resolve_options(
-            comm, {"model": model, "data": data, "optimizer": optimizer}, options
-        )
-        # numpy's default, whatever the caller has set
+        user_values = {"model": model, "data": data, "optimizer": optimizer}
+        resolved = _resolve_options(comm, user_values, options)
+        # Ignore underflow as numpy does by default, whatever the caller has set.
         with _restore_timeout(comm), np.errstate(under="ignore"):
             finished = loop.run_to_end(resolved, comm, all_sinks, in_script=True)
     except HpcaiError as error:
-        error.everywhere = not isinstance(error, (StallError, RankFailed)) and (
-            comm is None or job.has_all(comm)
-        )
+        is_collective = not isinstance(error, (StallError, RankFailed))
+        error.everywhere = is_collective and (comm is None or job.has_all(comm))
         raise
     checkpoint = finished.checkpoint
+    return Trained(
+        summary=finished.summary,
+        history=finished.history,
+        checkpoint=checkpoint if "://" in checkpoint else os.path.abspath(checkpoint),
+        model=parts.build_model(finished.model, finished.dataset),
+        data=_without_samples(finished.dataset),
+        options=finished.record.options,
+        comm=finished.comm,
+        digest=finished.digest,
+    )
+
+
+def _without_samples(dataset: Dataset) -> Dataset:
+    """Return the data set with only what predictions need: shapes, scales and encoding."""
     empty: dict[str, Any] = {
-        name: getattr(finished.dataset, name)[:0]
-        for name in ("x_train", "y_train", "x_test", "y_test")
+        name: getattr(dataset, name)[:0] for name in ("x_train", "y_train", "x_test", "y_test")
     }
     empty |= {"x_validation": None, "y_validation": None, "sample_weights": None}
-    source = (finished.dataset.samples or (None,))[0]
+    source = dataset.samples[0] if dataset.samples else None
     if source is not None and hasattr(source, "gives_integers"):
-        # of files: predictions need not keep the cache alive
+        # The source reads files, and predictions should not keep its cache alive.
         empty["samples"] = () if source.gives_integers else None
-    return Trained(
-        finished.summary,
-        finished.history,
-        checkpoint if "://" in checkpoint else os.path.abspath(checkpoint),
-        parts.build_model(finished.model, finished.dataset),
-        finished.dataset._replace(**empty),
-        finished.record.options,
-        finished.comm,
-        finished.digest,
-    )
+    return dataset._replace(**empty)
 
 
 @contextlib.contextmanager
 def _restore_timeout(comm: Communicator) -> Iterator[None]:
-    """Restore the communicator's timeout after a run, since `stall_timeout` applies only to the
-    run.
-    """
-    limit_s = comm.transport.timeout_s
+    """Restore the communicator's timeout on exit, since `stall_timeout` holds only for the run."""
+    timeout_s = comm.transport.timeout_s
     try:
         yield
     finally:
-        if comm.transport.timeout_s != limit_s:
-            comm.set_timeout(limit_s)
+        if comm.transport.timeout_s != timeout_s:
+            comm.set_timeout(timeout_s)
 
 
 def _resolve_options(
     comm: Communicator, user_values: dict[str, Any], options: dict[str, Any]
 ) -> Options:
-    """Return the options, the same on all ranks except for the user's objects, of which each rank
-    keeps its own.
+    """Parse the options on rank 0 and broadcast them. Collective.
 
-    Collective.
+    The user's objects (model, data, optimizer) are not sent: each rank keeps its own.
     """
     wrapped = {
         kind: own_name.as_option(value, kind)
@@ -448,12 +447,10 @@ def _resolve_options(
 
 
 def _require_all_ranks(comm: Communicator, options: Options) -> None:
-    """Raise UsageError if `elastic` is given and `comm` does not have all ranks that the launcher
-    started.
-    """
-    if options.elastic != "never" and (
-        guest.has(comm) or comm.transport.ranks != job.init().transport.ranks
-    ):
+    """Raise UsageError if an elastic run is given only some of the launcher's ranks."""
+    if options.elastic == "never":
+        return
+    if guest.has(comm) or comm.transport.ranks != job.init().transport.ranks:
         raise UsageError(
             f"elastic={options.elastic!r} is for all ranks that the launcher started; leave comm "
             "out"

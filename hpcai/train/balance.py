@@ -1,10 +1,9 @@
-"""Shares of the global batch by the ranks' speeds (--balance auto), so that no rank waits for a
-slower one.
+"""Load balancing (--balance auto): divide the global batch in proportion to the ranks' speeds.
 
-A rank measures the time of its samples, and of the update, which is the same for any share; waiting
-and communication do not count. Every EVERY steps ranks add their timings to a sum that the step
-makes anyway, beside the votes, so that all ranks compute the same shares. The gradient is that of
-the global batch for any shares, since it is a sum over samples (see step.py).
+A rank times its samples and the update, which takes as long for any share; waiting and
+communication do not count. Every EVERY steps the timings join the all-reduce of the loss and the
+votes, so that all ranks compute the same shares. The gradient is that of the global batch for any
+shares, since it is a sum over samples (see step.py).
 """
 
 from __future__ import annotations
@@ -18,33 +17,32 @@ from hpcai.strategies.strategy import PersistentArray
 EVERY = 10
 """Steps between two updates of the shares."""
 
-MIN_WEIGHT, MIN_GAIN = 0.1, 0.03
-"""The least weight of new timings in running means, and by how much steps must become shorter for
-the shares to change.
+MIN_WEIGHT = 0.1
+"""The smallest weight of a new timing in the running means."""
 
-Both keep noise from moving the shares.
-"""
+MIN_GAIN = 0.03
+"""The shares change only if steps become this much shorter, so that noise does not move them."""
 
 JUMP = 1.5
-"""If a rank's timings differ from their mean by this factor twice in a row, the rank's speed has
-changed, and all means start again.
+"""A timing that differs from its mean by this factor is an outlier.
 
-A single outlier is noise, and is ignored.
+One outlier is noise, and is ignored. Two in a row mean that a rank's speed has changed, and all
+means start again.
 """
 
 
 class Balance:
     """The shares, equal on all ranks, and this rank's timings.
 
-    shares: for each data-parallel rank its units of a full batch. A unit is a sample, or a fixed
-    micro-batch.
+    `shares` has each data-parallel rank's number of units of a full batch. A unit is a sample, or
+    a fixed micro-batch.
+
+    Args:
+        units, targets: the numbers of units and of targets in a full batch.
+        replica_ranks: the number of ranks that compute one replica, and so have the same samples.
     """
 
     def __init__(self, rank: int, ranks: int, units: int, targets: int, replica_ranks: int = 1):
-        """units, targets: of a full batch.
-
-        replica_ranks: the number of ranks that have the samples of one data-parallel rank.
-        """
         self.rank = rank
         self.units = units
         self.targets = targets
@@ -53,12 +51,10 @@ class Balance:
         self._measured: list[tuple[float, float]] = []
         self._means: list[float] = []
         self._updates = 0
-        self._jumped = False
+        self._last_was_outlier = False
 
     def record(self, samples_s: float, update_s: float, targets: int) -> None:
-        """Record this rank's seconds for its samples and for the update, in a step whose global
-        batch had `targets` targets.
-        """
+        """Record this rank's timings of a step whose global batch had `targets` targets."""
         share = max(1, self.shares[self.rank]) * targets / self.targets
         self._measured.append((samples_s / share, update_s))
 
@@ -73,13 +69,9 @@ class Balance:
         ranks = len(self.shares)
         timings = [0.0] * (2 * ranks)
         if self._measured:  # medians, since a step may be late for another reason
-            of_samples, of_updates = (
-                statistics.median(column) for column in zip(*self._measured, strict=True)
-            )
-            timings[self.rank], timings[ranks + self.rank] = (
-                of_samples / self.replica_ranks,
-                of_updates / self.replica_ranks,
-            )
+            unit_times, update_times = zip(*self._measured, strict=True)
+            timings[self.rank] = statistics.median(unit_times) / self.replica_ranks
+            timings[ranks + self.rank] = statistics.median(update_times) / self.replica_ranks
         self._measured.clear()
         return timings
 
@@ -91,23 +83,25 @@ class Balance:
         ranks = len(self.shares)
         if len(timings) != 2 * ranks or not all(timings[:ranks]) or self.units < ranks:
             return False
-        jumps = any(
+        is_outlier = any(
             max(mean, new) > JUMP * min(mean, new)
             for mean, new in zip(self._means[:ranks], timings, strict=False)
         )
-        again = jumps and self._jumped
-        self._jumped = jumps
-        if jumps and not again:
+        speed_changed = is_outlier and self._last_was_outlier
+        self._last_was_outlier = is_outlier
+        if is_outlier and not speed_changed:
             return False
-        self._updates = 1 if again else self._updates + 1
+        self._updates = 1 if speed_changed else self._updates + 1
         weight = max(MIN_WEIGHT, 1 / self._updates)
         self._means = [
             mean + weight * (float(new) - mean)
             for mean, new in zip(self._means or timings, timings, strict=True)
         ]
-        times = self._means[:ranks], self._means[ranks:]
-        shares = optimal_shares(self.units, *times)
-        if step_s(self.shares, *times) <= (1 + MIN_GAIN) * step_s(shares, *times):
+        unit_s = self._means[:ranks]
+        update_s = self._means[ranks:]
+        shares = optimal_shares(self.units, unit_s, update_s)
+        current_step_s = step_s(self.shares, unit_s, update_s)
+        if current_step_s <= (1 + MIN_GAIN) * step_s(shares, unit_s, update_s):
             return False
         self.shares = shares
         return True
@@ -117,10 +111,10 @@ class Balance:
 
         A new rank gets the mean.
         """
-        left = [max(1, self.shares[rank]) for rank in alive]
-        return proportional_shares(
-            self.units, [*left, *[sum(left) / len(left)] * (ranks - len(left))]
-        )
+        surviving = [max(1, self.shares[rank]) for rank in alive]
+        mean = sum(surviving) / len(surviving)
+        new_ranks = ranks - len(surviving)
+        return proportional_shares(self.units, surviving + [mean] * new_ranks)
 
     def persistent(self) -> PersistentArray:
         """Return the shares as persistent state.
@@ -140,24 +134,21 @@ class Balance:
 
 
 def equal_shares(units: int, ranks: int) -> tuple[int, ...]:
-    """Return shares that differ by one unit at most, cut as without a balance (see
-    data/sharding.py).
-    """
+    """Return shares that differ by one unit at most, as data/sharding.py cuts them by default."""
     return tuple(units * (i + 1) // ranks - units * i // ranks for i in range(ranks))
 
 
 def proportional_shares(units: int, parts: Sequence[float]) -> tuple[int, ...]:
-    """Return shares in proportion to `parts`, at least a unit each; equal ones if there are fewer
-    units than ranks.
+    """Return shares in proportion to `parts`, at least a unit each.
+
+    With fewer units than ranks the shares are equal.
 
     >>> proportional_shares(12, [40, 20, 20]), proportional_shares(2, [5, 1, 1])
     ((6, 3, 3), (0, 1, 1))
     """
-    return (
-        optimal_shares(units, [1 / part for part in parts], [0.0] * len(parts))
-        if units >= len(parts)
-        else equal_shares(units, len(parts))
-    )
+    if units < len(parts):
+        return equal_shares(units, len(parts))
+    return optimal_shares(units, [1 / part for part in parts], [0.0] * len(parts))
 
 
 def step_s(shares: Sequence[int], unit_s: Sequence[float], update_s: Sequence[float]) -> float:
@@ -173,10 +164,7 @@ def step_s(shares: Sequence[int], unit_s: Sequence[float], update_s: Sequence[fl
 def optimal_shares(
     units: int, unit_s: Sequence[float], update_s: Sequence[float]
 ) -> tuple[int, ...]:
-    """Return the shares with which the last rank is done as early as possible, at least a unit
-    each.
-
-    Arguments: see `step_s`.
+    """Return the shares that minimize `step_s`, at least a unit each.
 
     There must be at least as many units as ranks.
 
@@ -184,22 +172,27 @@ def optimal_shares(
     (5, 2, 5)
     """
 
-    def done_by(end: float) -> list[int]:
+    def units_done_by(end: float) -> list[int]:
         return [
             max(1, int((end - fixed) / seconds))
             for seconds, fixed in zip(unit_s, update_s, strict=True)
         ]
 
+    # Bisect for the latest time by which the ranks finish no more than `units` together.
     low = 0.0
     high = max(update_s) + 2 * units * max(unit_s)
     for _ in range(40):
         middle = (low + high) / 2
-        low, high = (middle, high) if sum(done_by(middle)) <= units else (low, middle)
-    shares = done_by(low)
+        if sum(units_done_by(middle)) <= units:
+            low = middle
+        else:
+            high = middle
+    shares = units_done_by(low)
+
+    # Ties leave units over. They go to the ranks that would finish one more unit soonest.
     soonest = sorted(
         range(len(shares)), key=lambda rank: update_s[rank] + (shares[rank] + 1) * unit_s[rank]
     )
-    # ranks that would be done with one more unit at the same time
     for rank in soonest[: units - sum(shares)]:
         shares[rank] += 1
     return tuple(shares)

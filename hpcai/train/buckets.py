@@ -1,7 +1,7 @@
-"""The size of the gradient's buckets, and whether a thread reduces them beside the backward pass.
+"""Choose the size of gradient buckets, and whether to overlap their all-reduce with backward.
 
 Between nodes both follow from the layout and the tuned constants, never from a timing in the run.
-The size decides how sums are rounded, so checkpoints record it. The thread changes no bit.
+The size decides how sums are rounded, so checkpoints record it. Overlap changes no bit.
 """
 
 from __future__ import annotations
@@ -23,24 +23,24 @@ OVERLAPPED_BUCKET_BYTES = 1 << 20
 """The size of overlapped buckets on one node, and the smallest size that is chosen."""
 
 HANDOVER_S = 50e-6
-"""The seconds of giving a call to another thread and learning that it has ended."""
+"""The cost in seconds of handing a call to another thread and waiting for its end."""
 
 TRANSFER_PER_LATENCY = 4
 """A bucket's transfer takes about this many times as long as the latency of its call."""
 
 CORE_BYTE_S = 0.3e-9
-"""The seconds that a core spends on each byte that it sends: copies in the library, and the fold.
-"""
+"""The CPU seconds for each byte sent: copies in the MPI library, and the fold."""
 
 
 def size_between_nodes(layout: NodeLayout, constants: Constants) -> int:
-    """Return the bytes of the smallest bucket whose transfer outweighs its latency: the smaller,
-    the earlier the first is sent.
+    """Return the bytes of the smallest bucket whose transfer outweighs its latency.
 
-    The size is a power of two, so that tuning again seldom changes it.
+    The smaller the buckets, the earlier the first is sent. The size is a power of two, so that
+    tuning again seldom changes it.
 
     >>> fabric = Constants(message_s=2e-6, network_byte_s=5e-11)
-    >>> [size_between_nodes(NodeLayout.of_sizes([128] * nodes), fabric) >> 20 for nodes in (2, 100, 1000)]
+    >>> layouts = [NodeLayout.of_sizes([128] * nodes) for nodes in (2, 100, 1000)]
+    >>> [size_between_nodes(layout, fabric) >> 20 for layout in layouts]
     [4, 16, 25]
     """
     ring_steps = 2 * (len(layout.nodes) - 1)
@@ -52,41 +52,41 @@ def size_between_nodes(layout: NodeLayout, constants: Constants) -> int:
     return min(1 << round(math.log2(nbytes)), BUCKET_BYTES)
 
 
-def choose_size(comm: Communicator, may_overlap: bool, earlier: int | None) -> int:
+def choose_size(comm: Communicator, may_overlap: bool, previous_size: int | None) -> int:
     """Return the bytes of a bucket, if no option sets them. Collective.
 
     Args:
-        may_overlap: whether the options allow a thread beside backward.
+        may_overlap: whether the options allow overlap with backward.
         earlier: the size with which this run has trained between nodes so far, if any.
     """
     if len(comm.layout.nodes) == 1:
         return OVERLAPPED_BUCKET_BYTES if may_overlap else BUCKET_BYTES
     if not may_overlap:
         return BUCKET_BYTES
-    return earlier or size_between_nodes(comm.layout, comm.selection().constants)
+    return previous_size or size_between_nodes(comm.layout, comm.selection().constants)
 
 
 def overlap_gain_s(
     bucket_bytes: Sequence[int], layout: NodeLayout, constants: Constants, spare_core: bool
 ) -> float:
-    """Return the most seconds that a thread can save in a step; negative if it costs time.
+    """Return an upper bound of the seconds that overlap saves in a step; negative if it costs.
 
     The last bucket is full only when backward ends. Without a spare core the thread takes its time
     from backward, so only the time in which it waits for the network is saved.
 
     Args:
-        bucket_bytes: of each bucket, in the order in which backward fills them.
+        bucket_bytes: each bucket's size, in the order in which backward fills them.
         spare_core: whether each rank has a core that backward does not need.
     """
-    early = bucket_bytes[:-1]
+    overlapped = bucket_bytes[:-1]
     saved_byte_s = constants.network_byte_s
     if not spare_core:
         saved_byte_s -= CORE_BYTE_S / layout.smallest  # the ranks of a node share the work
-    return sum(early) * _sent_per_byte(layout) * saved_byte_s - len(early) * HANDOVER_S
+    return sum(overlapped) * _sent_per_byte(layout) * saved_byte_s - len(overlapped) * HANDOVER_S
 
 
 def overlap_pays(comm: Communicator, bucket_bytes: Sequence[int], on_gpu: bool) -> bool:
-    """Return, on all ranks, whether a thread beside backward can shorten the step. Collective."""
+    """Return, on all ranks, whether overlap with backward can shorten the step. Collective."""
     spare_core = votes.all_true(comm, on_gpu or host.has_spare_core())
     return overlap_gain_s(bucket_bytes, comm.layout, comm.selection().constants, spare_core) > 0
 

@@ -1,10 +1,10 @@
-"""Gradients that are bit-identical for any number of ranks, computed by grains.
+"""Gradients that are bit-identical for any number of ranks (--compress reproducible).
 
-A *grain* is a few neighboring samples of the global batch. Grains are the same for any number of
-ranks. Forward and backward run on one grain at a time, so that no floating-point sum depends on the
-division among ranks. The gradients of grains are summed as integers (see reduce/reproducible.py).
-The unit follows from the largest magnitude in the previous step. If that unit does not fit, all
-ranks compute the step again.
+A *grain* is a fixed micro-batch: a few neighboring samples of the global batch, the same for any
+number of ranks. Forward and backward run on one grain at a time, so that no floating-point sum
+depends on the division among ranks. The gradients of grains are summed in fixed point (see
+reduce/reproducible.py). Its unit follows from the largest magnitude in the previous step. If that
+unit does not fit, all ranks compute the step again.
 """
 
 from __future__ import annotations
@@ -30,8 +30,10 @@ from hpcai.strategies.wrappers.compressed import ReproducibleState
 from hpcai.train.replica import Replica
 
 MARGIN = 8
-"""From step to step the largest magnitude may grow by up to 2**8, or shrink by up to 2**16, before
-a step is computed again.
+"""Bits of headroom in the fixed-point range.
+
+From step to step the largest magnitude may grow by up to 2**8, or shrink by up to 2**16, before a
+step is computed again.
 """
 
 UNITS_IN_ONE = 1 << 1074
@@ -43,95 +45,89 @@ def sum_into(
 ) -> tuple[list[float], float] | None:
     """Set the replica's gradients to their sums over all grains of all ranks. Collective.
 
-    x, target: this rank's whole grains of a global batch of `batch` samples.
+    Args:
+        x, target: this rank's whole grains of a global batch of `batch` samples.
 
     Returns: a list [loss, votes..., and the weight of the targets if targets have weights], and the
         seconds of communication; None if a gradient is not finite.
     """
     comm = replica.mesh.dp
-    kept = find_state(replica.state, ReproducibleState)
-    assert kept is not None
+    state = find_state(replica.state, ReproducibleState)
+    assert state is not None
     first = sharding.shard_start(batch, comm.rank, comm.size, replica.grain, replica.shares)
+    position = BatchPosition(step, first)
     while True:
-        exponent = kept.exponent
-        guess = 0 if exponent is None else exponent
-        sums, losses, largest = _pass(
-            replica,
-            x,
-            target,
-            scale,
-            BatchPosition(step, first),
-            reproducible.unit_for(guess),
-            2.0**guess,
-        )
-        before = perf_counter()
+        exponent = 0 if state.exponent is None else state.exponent
+        unit = reproducible.unit_for(exponent)
+        limit = 2.0**exponent
+        sums, losses, largest = _accumulate(replica, x, target, scale, position, unit, limit)
+        comm_started = perf_counter()
         largest = float(comm.allreduce(np.array([largest]), "max")[0])
         if not math.isfinite(largest):
             return None
-        needed = reproducible.exponent_of(largest) + MARGIN
-        kept.exponent = needed
-        if largest < 2.0**guess and (largest == 0 or needed > guess - 2 * MARGIN):
+        state.exponent = reproducible.exponent_of(largest) + MARGIN
+        is_precise = largest == 0 or state.exponent > exponent - 2 * MARGIN
+        if largest < limit and is_precise:
             break
     comm.allreduce(sums, algorithm=replica.algorithm)
-    integers.from_fixed_into(replica.buffers.grads, sums, reproducible.unit_for(guess))
+    integers.from_fixed_into(replica.buffers.grads, sums, unit)
     grains = [target[start : start + replica.grain] for start in range(0, len(x), replica.grain)]
     weights = [weight for grain in grains for weight in weights_of(replica.model.loss, grain)]
-    # exact: votes, and numbers that one rank gives
+    # These sums are exact in any order: votes, and numbers that only one rank contributes.
     extra_sums = comm.allreduce(np.array(replica.extra_sums(step))).tolist()
     if replica.model.loss.is_weighted:
         extra_sums.append(exact_sum(comm, weights))
-    return [exact_sum(comm, losses), *extra_sums], perf_counter() - before
+    return [exact_sum(comm, losses), *extra_sums], perf_counter() - comm_started
 
 
 def exact_sum(comm: Communicator, values: Sequence[float]) -> float:
-    """Return the sum of all ranks' values, rounded once as by math.fsum, and so the same however
-    they are divided.
+    """Return the sum of all ranks' values, rounded once as by math.fsum. Collective.
 
-    Collective.
+    The result does not depend on how the values are divided among ranks.
     """
-    own_finite = 0
-    own_others = 0.0
+    local_finite = 0
+    local_non_finite = 0.0
     for value in values:
         if math.isfinite(value):
             numerator, denominator = value.as_integer_ratio()
-            own_finite += numerator * (UNITS_IN_ONE // denominator)
+            local_finite += numerator * (UNITS_IN_ONE // denominator)
         else:
-            own_others += value
-    finite, others = comm.allreduce_object(
-        (own_finite, own_others), lambda a, b: (a[0] + b[0], a[1] + b[1])
+            local_non_finite += value
+    finite, non_finite = comm.allreduce_object(
+        (local_finite, local_non_finite), lambda a, b: (a[0] + b[0], a[1] + b[1])
     )
-    return finite / UNITS_IN_ONE if math.isfinite(others) else others
+    return finite / UNITS_IN_ONE if math.isfinite(non_finite) else non_finite
 
 
-def _pass(
+def _accumulate(
     replica: Replica,
     x: Array,
     target: Array,
     scale: float,
-    moment: BatchPosition,
+    position: BatchPosition,
     unit: int,
     limit: float,
 ) -> tuple[Array, list[float], float]:
-    """Run forward and backward over all grains.
+    """Run forward and backward over this rank's grains, and add their gradients in fixed point.
 
-    Return sums in units of 2**unit, losses, and a gradient's largest magnitude.
+    Gradients that reach the limit are not added; the step is then computed again, and only the
+    magnitude counts.
 
-    A grain's gradients that reach the limit are not added; the step is then computed again, and
-    only the magnitude counts.
+    Returns: the sums in units of 2**unit, each grain's loss, and the largest magnitude.
     """
     grads = replica.buffers.grads
     xp = namespace(replica.buffers.grads)
     sums = xp.zeros(grads.size, np.int64)
+    grain_losses = _grain_losses(replica, x, target, scale, position)
     if xp is not np:
-        return sums, *_add_on_device(
-            sums, grads, _grain_losses(replica, x, target, scale, moment), unit
-        )
-    losses = list[float]()
+        losses, largest = _add_on_device(sums, grads, grain_losses, unit)
+        return sums, losses, largest
+    losses = []
     largest = 0.0
-    for loss in _grain_losses(replica, x, target, scale, moment):
-        size = reproducible.largest_magnitude(grads)
+    for loss in grain_losses:
+        magnitude = reproducible.largest_magnitude(grads)
         losses.append(float(loss))
-        largest = size if math.isnan(size) else max(largest, size)
+        largest = magnitude if math.isnan(magnitude) else max(largest, magnitude)
         if math.isnan(largest):
             break
         if largest < limit:
@@ -144,9 +140,8 @@ def _add_on_device(
 ) -> tuple[list[float], float]:
     """Add every grain's gradients to `sums`; return the losses and the largest magnitude.
 
-    The host waits only in the end.
-
-    Gradients that reach the limit spoil the sums, which the caller then drops.
+    The host synchronizes only once, at the end. Gradients that reach the limit spoil the sums,
+    which the caller then drops.
     """
     xp = namespace(sums)
     losses = []
@@ -158,12 +153,12 @@ def _add_on_device(
     numbers = xp.empty(len(losses) + 1, np.float64)
     for i, number in enumerate([*losses, largest[0]]):
         numbers[i] = number
-    *own_losses, magnitude = numbers.tolist()
-    return own_losses, magnitude
+    *host_losses, magnitude = numbers.tolist()
+    return host_losses, magnitude
 
 
 def _grain_losses(
-    replica: Replica, x: Array, target: Array, scale: float, moment: BatchPosition
+    replica: Replica, x: Array, target: Array, scale: float, position: BatchPosition
 ) -> Iterator[Any]:
     """Run forward and backward on one grain at a time, and yield its loss.
 
@@ -173,13 +168,13 @@ def _grain_losses(
     for start in range(0, len(x), replica.grain):
         samples = slice(start, start + replica.grain)
         with np.errstate(all="ignore"):
-            here = moment._replace(first=moment.first + start)
+            grain_position = position._replace(first=position.first + start)
             y = models.forward(
                 replica.model,
                 replica.weights,
                 caches,
                 x[samples],
-                moment=here,
+                moment=grain_position,
                 target=target[samples],
             )
             dy = np.empty_like(y)

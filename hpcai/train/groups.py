@@ -1,8 +1,7 @@
 """The small groups of settings that make up a `TrainingPlan`.
 
-Each part of training takes the group that it needs.
-
-No value is left to be decided: planning/from_options.py has filled in all defaults.
+Each part of training takes the group that it needs. All values are resolved:
+planning/from_options.py has filled in the defaults.
 """
 
 from __future__ import annotations
@@ -36,13 +35,13 @@ class DataSettings(NamedTuple):
     """Which samples a run reads, and how.
 
     source: as for --data.
-    own: the user's own data, if they are that.
-    folder: of data files; None: the default.
+    own: the user's own data object, if any.
+    folder: where data files are kept; None for the default.
     tokenizer: the path that the user gave, if any.
-    reading: what the options say about columns, windows and the split.
-    table_flags: the given flags that only a table can obey.
-    is_private: whether nothing may be learned from the training samples.
-    for_own_model: whether a user's model gets the samples, which then stay as they are.
+    reading: the options for columns, windows and the split.
+    table_flags: those of the given flags that apply only to tables.
+    is_private: whether training is private, so that no statistics may come from its samples.
+    for_own_model: whether the samples go to a user's model, and so are not preprocessed.
     """
 
     source: str
@@ -57,7 +56,7 @@ class DataSettings(NamedTuple):
 
 
 class Batching(NamedTuple):
-    """How the samples of a step are drawn. size: of the global batch."""
+    """How the samples of a step are drawn. `size` is that of the global batch."""
 
     size: int
     seed: int
@@ -104,7 +103,7 @@ class LoraSettings(NamedTuple):
 
 
 class TeacherSettings(NamedTuple):
-    """Distillation. weight: of the teacher's term in the loss."""
+    """Distillation. `weight` is that of the teacher's term in the loss."""
 
     path: str
     temperature: float
@@ -112,11 +111,11 @@ class TeacherSettings(NamedTuple):
 
 
 class Compute(NamedTuple):
-    """Where a rank computes, and with which numbers.
+    """The device on which a rank computes, and the precision.
 
     device: "cpu" or "cuda"; "auto" only while a plan is made.
     quantize: the rounding of quantization-aware training, if any.
-    uses_bf16: for parameters or for messages.
+    uses_bf16: whether parameters or messages are bf16.
     needing_cpu: the options that rule out a GPU, as on a command line; empty if there are none.
     """
 
@@ -192,9 +191,9 @@ class ReductionSettings(NamedTuple):
     """How losses and gradients are summed over ranks.
 
     loss: "mean" or "sum" over a batch.
-    algorithm: of the all-reduce.
+    algorithm: the all-reduce algorithm.
     overlap: "auto", "always" or "never".
-    bucket_bytes: None: the layout of the ranks decides.
+    bucket_bytes: None to choose it from the layout of the ranks.
     """
 
     loss: str
@@ -204,7 +203,11 @@ class ReductionSettings(NamedTuple):
 
 
 class StrategySettings(NamedTuple):
-    """How replicas agree. name: as for --strategy. values: the options of its row in STRATEGIES."""
+    """How replicas agree.
+
+    name: as for --strategy.
+    values: the options of its row in STRATEGIES.
+    """
 
     name: str
     values: Mapping[str, Any]
@@ -224,8 +227,8 @@ class CompressionSettings(NamedTuple):
     """How gradients are compressed.
 
     codec: as for --compress; "auto" only while a plan is made.
-    exceptions: pairs of a pattern of arrays' names and their codec.
-    smallest: fewer elements than this are sent uncompressed.
+    exceptions: (pattern, codec) pairs for arrays whose names match the pattern.
+    smallest: arrays with fewer elements than this are sent uncompressed.
     fixed_micro_batch: the samples that "reproducible" computes together; 0 for other codecs.
     """
 
@@ -243,7 +246,7 @@ class CompressionSettings(NamedTuple):
         return (self.codec, *(codec for _, codec in self.exceptions))
 
     def with_codec(self, codec: str) -> CompressionSettings:
-        """Return the settings with another codec than "reproducible".
+        """Return the settings with this codec, which must not be "reproducible".
 
         Without compression there are no exceptions.
         """
@@ -260,12 +263,12 @@ class RobustSettings(NamedTuple):
 
 
 class GuardSettings(NamedTuple):
-    """The search for silent corruption.
+    """The detection of silent data corruption.
 
     every: the steps between checked steps.
     action: "stop" or "drop".
     own_model, own_optimizer: whether they are the user's, and so may be random.
-    seed: of the global generators while a user's model computes.
+    seed: seeds the global generators while a user's model computes.
     """
 
     every: int
@@ -280,7 +283,7 @@ class Failures(NamedTuple):
 
     elastic: "never", "shrink" or "grow".
     mirrors_shards: whether another rank has a copy of each shard of the optimizer's state.
-    stall_timeout_s: None: the communicator's own.
+    stall_timeout_s: None to keep the communicator's timeout.
     """
 
     elastic: str
@@ -297,9 +300,9 @@ class Failures(NamedTuple):
 class Checkpointing(NamedTuple):
     """When a run writes checkpoints.
 
-    every_steps: 0: only at the end.
-    keep: how many of the newest ones stay.
-    signals: on which the run writes one and leaves.
+    every_steps: the interval; 0 to write only at the end.
+    keep: how many of the newest checkpoints are kept.
+    signals: the signals on which the run writes a checkpoint and exits.
     """
 
     every_steps: int
@@ -308,14 +311,21 @@ class Checkpointing(NamedTuple):
 
 
 class EarlyStopping(NamedTuple):
-    """keep_best: the metric whose best epoch keeps its checkpoint. patience: in epochs."""
+    """Which epoch's checkpoint is kept, and when a run stops early.
+
+    keep_best: the metric whose best epoch keeps its checkpoint.
+    patience: the epochs without improvement after which the run stops.
+    """
 
     keep_best: str | None = None
     patience: int | None = None
 
 
 class Outputs(NamedTuple):
-    """The files of a run, except for checkpoints. of_range_test: whether it is a run of --find-lr."""
+    """The files of a run, except for checkpoints.
+
+    of_range_test: whether it is a run of --find-lr.
+    """
 
     folder: Path
     monitoring: Monitoring
@@ -327,7 +337,7 @@ class Outputs(NamedTuple):
 class ReportSettings(NamedTuple):
     """What progress lines and the summary say about a run.
 
-    prints_each_epoch: not for a small table, which takes hundreds.
+    prints_each_epoch: False for a small table, which trains for hundreds of epochs.
     carbon_intensity: in grams of CO2 per kWh.
     """
 
@@ -339,7 +349,7 @@ class ReportSettings(NamedTuple):
 
 
 class TextSample(NamedTuple):
-    """The text that a language model generates after training. data: has the tokenizer."""
+    """The text that a language model generates after training. `data` names the tokenizer."""
 
     tokens: int
     seed: int

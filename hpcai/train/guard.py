@@ -20,6 +20,7 @@ import numpy as np
 
 from hpcai.comm import deadlines, votes
 from hpcai.comm.communicator import Communicator
+from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array
 from hpcai.data import sharding
 from hpcai.errors import NonFiniteError, RankFailed, SilentCorruption, UsageError
@@ -37,24 +38,18 @@ from hpcai.train.replica import Replica
 from hpcai.train.state import transfer
 from hpcai.train.training import Training, batch_of, sample_buffer
 
-SPIKE, DECAY = 10.0, 0.99
-"""A gradient is a spike if its norm is SPIKE times the largest recent norm.
+SPIKE = 10.0
+"""A gradient is a spike if its norm is this many times the largest recent norm."""
 
-That norm fades by DECAY in each step.
-"""
+DECAY = 0.99
+"""The largest recent norm decays by this factor in each step."""
 
 REPETITIONS = 16
-"""Before a rank is blamed for a gradient of a user's model, all ranks repeat their own gradients
-this often.
-"""
+"""How often all ranks recompute a user's model, to rule out randomness before a rank is blamed."""
 
 
 def require_equal_arithmetic(comm: Communicator) -> None:
-    """Raise UsageError if ranks round differently, since a replay would then differ without a
-    fault.
-
-    Collective.
-    """
+    """Raise UsageError if ranks round differently, which would fail every replay. Collective."""
     comm.require_same(
         "--guard needs the same arithmetic on all ranks: take nodes of one kind, and set "
         "OMP_NUM_THREADS",
@@ -73,16 +68,19 @@ def decide(
     Raises: SilentCorruption, NonFiniteError, UsageError (gradients are random), on all ranks.
     """
     if replica.guard.undoes and not training.failures.is_elastic:  # otherwise the loop saves it
-        replica.undo.save(step, entries := replica.persistent())
+        entries = replica.persistent()
+        replica.undo.save(step, entries)
         replica.guard.undoes = replica.untrained.exists or any(entry.early for entry in entries)
-    spike = None
+
+    # Unless a check is due, try an ordinary step, and keep it if its norm is not suspicious.
+    spike_norm = None
     fault = None
     if replica.guard.passed and not _is_scheduled(training, step + 1):
         try:
             with replica.untrained.watching():
                 totals = steps.decide_step(replica, x, target, batch, step)
         except NonFiniteError:
-            spike = math.nan
+            spike_norm = math.nan
         else:
             equal, spiked = _compare_norms(replica, totals.grad_norm)
             if equal and not spiked:
@@ -90,55 +88,54 @@ def decide(
             if not equal:
                 fault = _norm_fault(replica, totals)
             elif math.isfinite(totals.grad_norm) or not skips_overflow(replica.state):
-                spike = totals.grad_norm
+                spike_norm = totals.grad_norm
         replica.undo.restore(step, replica.persistent())
-    while isinstance(outcome := fault or _checked(training, Batch(step, x, target, batch)), Fault):
-        _act(training, outcome, f"in step {step + 1:,}")
+
+    # Run the step checked, and repeat it without the faulty ranks until it passes.
+    when = f"in step {step + 1:,}"
+    outcome = fault or _checked_step(training, Batch(step, x, target, batch))
+    while isinstance(outcome, Fault):
+        _handle_fault(training, outcome, when)
         replica.undo.restore(step, replica.persistent())
+        # Dropping a rank has changed the shares of the batch.
         x, target, batch = batch_of(
             training.placed, training.batching, replica, step, training.sample_buffer
-        )  # the shares have changed
-        spike = None
-        fault = None
-    if (
-        spike is not None
-        and math.isfinite(outcome.grad_norm)
-        and not spike <= 2 * outcome.grad_norm
-    ):
-        norms = (
-            f"the gradient's norm was {spike:.3g}, but {outcome.grad_norm:.3g} when the step was "
-            "repeated"
         )
-        _report(
-            training,
-            SilentCorruption(f"silent corruption on an unknown rank: {norms}"),
-            f"in step {step + 1:,}",
-            "repeated",
+        spike_norm = None
+        outcome = _checked_step(training, Batch(step, x, target, batch))
+
+    # A spike that does not recur was a transient fault. A NaN fails the comparison too.
+    norm = outcome.grad_norm
+    if spike_norm is not None and math.isfinite(norm) and not spike_norm <= 2 * norm:
+        error = SilentCorruption(
+            f"silent corruption on an unknown rank: the gradient's norm was {spike_norm:.3g}, but "
+            f"{norm:.3g} when the step was repeated"
         )
+        _report(training, error, when, "repeated")
     return _accept(replica, outcome)
 
 
 def after_step(training: Training, due: bool) -> None:
-    """Compare the replicas' state after a checked step.
+    """Compare the replicas' state after a checked step. Collective.
 
-    due: whether an evaluation, a checkpoint or the end follows. Collective.
-
+    Args:
+        due: whether an evaluation, a checkpoint or the end follows; then it is always compared.
     Raises: SilentCorruption, UsageError (updates are random), on all ranks.
     """
-    if (due or training.replica.guard.checked == training.progress.step) and (
-        fault := _state_fault(training.replica)
-    ):
-        if (
-            _settings(training).own_optimizer
-            and not fault.certain
-            and training.replica.mesh.dp.size > 2
-        ):
-            raise UsageError(
-                "--guard expected the same update on all ranks, but after step "
-                f"{training.progress.step:,} {fault.problem} without a majority; your optimizer "
-                "must be the same function on all ranks, so seed its random numbers by the step"
-            )
-        _act(training, fault, f"after step {training.progress.step:,}")
+    replica = training.replica
+    step = training.progress.step
+    if not due and replica.guard.checked != step:
+        return
+    fault = _state_fault(replica)
+    if not fault:
+        return
+    if _settings(training).own_optimizer and not fault.certain and replica.mesh.dp.size > 2:
+        raise UsageError(
+            "--guard expected the same update on all ranks, but after step "
+            f"{step:,} {fault.problem} without a majority; your optimizer "
+            "must be the same function on all ranks, so seed its random numbers by the step"
+        )
+    _handle_fault(training, fault, f"after step {step:,}")
 
 
 def _settings(training: Training) -> GuardSettings:
@@ -147,8 +144,9 @@ def _settings(training: Training) -> GuardSettings:
 
 
 def _is_scheduled(training: Training, number: int) -> bool:
-    """Return whether a step, counted from 1, is checked: regularly, and before a checkpoint that
-    may be written.
+    """Return whether a step, counted from 1, is checked.
+
+    Steps are checked at regular intervals, and before a checkpoint may be written.
     """
     saves = (
         training.checkpointing.every_steps
@@ -163,17 +161,13 @@ def _is_scheduled(training: Training, number: int) -> bool:
 
 
 def _compare_norms(replica: Replica, norm: float) -> tuple[bool, bool]:
-    """Return whether all ranks have the same norm of the summed gradient, and whether it is a
-    spike.
-
-    Collective.
-    """
+    """Return whether all ranks have the same gradient norm, and whether it spiked. Collective."""
     norm = norm if math.isfinite(norm) else math.inf
     spiked = norm == math.inf or norm > SPIKE * replica.guard.largest_norm
-    most, least, spiked = replica.mesh.world.allreduce(
-        np.array([norm, -norm, spiked]), "max"
-    ).tolist()
-    return most == -least, bool(spiked)
+    # One all-reduce gives both extremes, since the maximum of -norm is minus the minimum.
+    maxima = replica.mesh.world.allreduce(np.array([norm, -norm, spiked]), "max")
+    max_norm, negated_min_norm, any_spiked = maxima.tolist()
+    return max_norm == -negated_min_norm, bool(any_spiked)
 
 
 def _norm_fault(replica: Replica, totals: Totals) -> Fault:
@@ -189,33 +183,34 @@ def _accept(replica: Replica, totals: Totals) -> Totals:
     return totals
 
 
-def _checked(training: Training, share: Batch) -> Totals | Fault:
+def _checked_step(training: Training, share: Batch) -> Totals | Fault:
     """Run a checked step up to the update.
 
     Return its totals, or the same fault on all ranks. Collective.
     """
     replica = training.replica
-    mesh = training.replica.mesh
+    mesh = replica.mesh
     members = [rank for rank in range(mesh.dp.size) if rank not in replica.guard.dropped]
-
-    def digest_at(shift: int) -> Hashable:
-        ring = members if mesh.dp.rank in members else [mesh.dp.rank]
-        part, replayer = (
-            ring[(ring.index(mesh.dp.rank) + by) % len(ring)] for by in (-shift, shift)
-        )
-        with untrained.preserved(access):
-            access.write(before)
-            return _replay(training, _share_of(training, share, part, replayer), part)
-
     access = replica.untrained.access
     replica.untrained.agree()
-    before = untrained.copied(access, access.names())
-    replayed = digest_at(1)
-    outcome, own, damage = _verified_step(training, share)
-    fault = verify.merged(
-        mesh.world,
-        verify.cross_check(mesh.dp, own, replayed, digest_at, "a gradient", members, mesh.world),
+    buffers_before = untrained.copied(access, access.names())
+
+    def digest_at(shift: int) -> Hashable:
+        """Replay the samples of the replica `shift` places back in the ring; return the digest."""
+        ring = members if mesh.dp.rank in members else [mesh.dp.rank]
+        position = ring.index(mesh.dp.rank)
+        part = ring[(position - shift) % len(ring)]
+        replayer = ring[(position + shift) % len(ring)]
+        with untrained.preserved(access):
+            access.write(buffers_before)
+            return _replay(training, _share_of(training, share, part, replayer), part)
+
+    replayed_digest = digest_at(1)
+    outcome, local_digest, transfer_fault = _verified_step(training, share)
+    replay_fault = verify.cross_check(
+        mesh.dp, local_digest, replayed_digest, digest_at, "a gradient", members, mesh.world
     )
+    fault = verify.merged(mesh.world, replay_fault)
     if fault is not None:
         if state_fault := _state_fault(replica, early=False):
             # wrong parameters are the likelier cause
@@ -229,40 +224,40 @@ def _checked(training: Training, share: Batch) -> Totals | Fault:
                 "--guard out"
             )
         return fault
-    if fault := verify.merged(mesh.world, damage):
+    if fault := verify.merged(mesh.world, transfer_fault):
         return fault
     if isinstance(outcome, NonFiniteError):
         if fault := _state_fault(replica, early=False):
             return fault
         raise outcome
-    if not _compare_norms(replica, outcome.grad_norm)[0]:
+    norms_equal, _ = _compare_norms(replica, outcome.grad_norm)
+    if not norms_equal:
         return _norm_fault(replica, outcome)
-    replica.guard.passed, replica.guard.checked = True, share.step + 1
+    replica.guard.passed = True
+    replica.guard.checked = share.step + 1
     training.reporter.checked_steps += 1
     return outcome
 
 
 def _is_random(
-    training: Training, fault: Fault, members: int, own_digest: Callable[[], Hashable]
+    training: Training, fault: Fault, members: int, local_digest: Callable[[], Hashable]
 ) -> bool:
-    """Return whether the program explains the difference between a gradient and its replay.
+    """Return whether randomness in the user's code, not a fault, made a replay differ. Collective.
 
-    Collective.
-
-    members: the number of replicas that have samples. own_digest: computes this rank's gradient
-    again.
+    Args:
+        members: the number of replicas that have samples.
+        own_digest: computes this rank's gradient again, and returns its digest.
     """
     mesh = training.replica.mesh
     if fault.random and not training.replica.guard.passed:
         return True
     if not _settings(training).own_model:
         return False
-    if len(fault.ranks) * mesh.dp.size >= members * mesh.world.size and (
-        fault.certain or members > 2
-    ):
-        return True  # all ranks do not fail at once
-    draws = replay_random.draws_unseeded(own_digest)
-    varies = len({own_digest() for _ in range(REPETITIONS)}) > 1
+    blames_all = len(fault.ranks) * mesh.dp.size >= members * mesh.world.size
+    if blames_all and (fault.certain or members > 2):
+        return True  # hardware does not fail on all ranks at once
+    draws = replay_random.draws_unseeded(local_digest)
+    varies = len({local_digest() for _ in range(REPETITIONS)}) > 1
     if votes.any_true(mesh.world, draws):
         return True
     varying_replicas = mesh.world.allreduce_object(
@@ -271,7 +266,7 @@ def _is_random(
     return len(varying_replicas) > 1
 
 
-def _share_of(training: Training, own: Batch, part: int, replayer: int) -> Batch:
+def _share_of(training: Training, local: Batch, part: int, replayer: int) -> Batch:
     """Return the samples of data-parallel rank `part`, while rank `replayer` gets this rank's.
 
     Collective.
@@ -282,36 +277,35 @@ def _share_of(training: Training, own: Batch, part: int, replayer: int) -> Batch
     replica = training.replica
     dp = training.replica.mesh.dp
     if training.dataset.source().in_memory:
-        most = -(-own.samples * max(replica.shares or [1]) // (sum(replica.shares) or dp.size))
-        rows = sample_buffer(training.placed, most, replica)
-        return Batch(
-            own.step, *batch_of(training.placed, training.batching, replica, own.step, rows, part)
+        largest_share = max(replica.shares or [1])
+        max_samples = ceil_div(local.samples * largest_share, sum(replica.shares) or dp.size)
+        buffer = sample_buffer(training.placed, max_samples, replica)
+        x, target, samples = batch_of(
+            training.placed, training.batching, replica, local.step, buffer, part
         )
-    forms = dp.allgather_object([(array.shape, array.dtype) for array in (own.x, own.target)])[part]
-    for array in (own.x, own.target):
+        return Batch(local.step, x, target, samples)
+    specs = dp.allgather_object([(array.shape, array.dtype) for array in (local.x, local.target)])
+    for array in (local.x, local.target):
         dp.send(np.ascontiguousarray(array), replayer)
-    x, target = (np.empty(*form) for form in forms)
+    x, target = (np.empty(shape, dtype) for shape, dtype in specs[part])
     for array in (x, target):
         dp.receive(array, part).wait()
-    return own._replace(x=x, target=target)
+    return local._replace(x=x, target=target)
 
 
 def _replay(training: Training, share: Batch, part: int) -> Hashable:
-    """Compute the loss and gradients of data-parallel rank `part`, without a sum over replicas, and
-    return their digests.
-    """
+    """Compute the loss and the unreduced gradients of rank `part`, and return their digests."""
     replica = training.replica
     step = share.step
     first = sharding.shard_start(share.samples, part, replica.mesh.dp.size, shares=replica.shares)
-    micros = steps.cut_micro_batches(share.x, share.target, first, replica.micro_batches)
+    micro_batches = steps.cut_micro_batches(share.x, share.target, first, replica.micro_batches)
     _, scale = steps.targets_and_scale(replica, share.target, share.samples, step)
     with np.errstate(all="ignore"), _seeded(_settings(training), step, part):
         loss, _ = replica.pipeline.run(
-            replica.plan, micros, replica.weights, replica.gradients, scale, step
+            replica.plan, micro_batches, replica.weights, replica.gradients, scale, step
         )
-    return repr(float(loss)), *(
-        verify.digest(replica.gradients.flat[bucket]) for bucket in replica.buckets
-    )
+    digests = [verify.digest(replica.gradients.flat[bucket]) for bucket in replica.buckets]
+    return (repr(float(loss)), *digests)
 
 
 def _verified_step(
@@ -319,8 +313,8 @@ def _verified_step(
 ) -> tuple[Totals | NonFiniteError, Hashable, Fault | None]:
     """Compute this rank's own gradients, and reduce them by verified collectives. Collective.
 
-    Returns: the totals or their error; the digests as of `_replay`; the fault in a payload or sum
-        of this rank's group, if any.
+    Returns: the totals or their error; the digests, like those of `_replay`; the fault in a payload
+        or sum of this rank's group, if any.
     """
     replica = training.replica
     digests = list[str]()
@@ -329,7 +323,7 @@ def _verified_step(
     def filled(state: State, i: int) -> None:
         digests.append(verify.digest(replica.gradients.flat[replica.buckets[i]]))
         if verified.fault is None:
-            # ranks of other groups go on, and would wait for this group
+            # Do not raise yet: the ranks of other groups continue, and would wait for this group.
             with contextlib.suppress(SilentCorruption):
                 replica.strategy.filled(state, i)
 
@@ -353,33 +347,35 @@ def _verified_step(
 def _seeded(
     settings: GuardSettings, step: int, part: int
 ) -> contextlib.AbstractContextManager[None]:
-    """Return a context in which a user's model draws the same random numbers for this part of a
-    step on any rank.
-    """
+    """Seed a user's model, so that it draws the same numbers for these samples on any rank."""
     if not settings.own_model:
         return contextlib.nullcontext()
     return replay_random.seeded(hash((settings.seed, step, part)))
 
 
 def _state_fault(replica: Replica, early: bool = True) -> Fault | None:
-    """Compare the state that is equal in all replicas.
+    """Compare the state that should be equal in all replicas; return a fault, if any. Collective.
 
-    early: also the state that a step changes before it is decided. Collective.
+    early: also compare the state that a step changes before it is decided.
     """
     if fault := _untrained_fault(replica):
         return fault
-    digests = {
-        entry.name: json.dumps(entry.counter) if entry.array is None else verify.digest(entry.array)
-        for entry in replica.persistent()
-        if entry.placement in ("replicated", "global", "counter") and (early or not entry.early)
-    }
+    digests = {}
+    for entry in replica.persistent():
+        is_replicated = entry.placement in ("replicated", "global", "counter")
+        if not is_replicated or (entry.early and not early):
+            continue
+        if entry.array is None:
+            digests[entry.name] = json.dumps(entry.counter)
+        else:
+            digests[entry.name] = verify.digest(entry.array)
     return verify.merged(replica.mesh.world, verify.outvoted(replica.mesh.dp, digests))
 
 
 def _untrained_fault(replica: Replica) -> Fault | None:
-    """Return the ranks whose untrained arrays are no longer those that they were given. Collective.
+    """Return the ranks whose frozen arrays or buffers have been corrupted. Collective.
 
-    No vote is needed, and none would do: the ranks of a node may share one copy.
+    No majority is needed, and none would help: the ranks of a node may share one copy.
     """
     state = replica.untrained
     world = replica.mesh.world
@@ -389,8 +385,8 @@ def _untrained_fault(replica: Replica) -> Fault | None:
     if replica.mesh.dp.rank in replica.guard.dropped:
         # it computes nothing with its constants, which stay damaged
         damaged = [name for name in damaged if name not in state.constants]
-    own = {world.transport.ranks[world.rank]: damaged[0]} if damaged else {}
-    by_rank = world.allreduce_object(own, operator.or_)
+    local = {world.transport.ranks[world.rank]: damaged[0]} if damaged else {}
+    by_rank = world.allreduce_object(local, operator.or_)
     if not by_rank:
         return None
     return Fault(
@@ -398,11 +394,8 @@ def _untrained_fault(replica: Replica) -> Fault | None:
     )
 
 
-def _act(training: Training, fault: Fault, when: str) -> None:
-    """Drop the ranks at fault if --guard-action asks for it and two ranks remain to check each
-    other.
-
-    Collective.
+def _handle_fault(training: Training, fault: Fault, when: str) -> None:
+    """Drop the faulty ranks, if --guard-action allows it and two ranks remain. Collective.
 
     Raises: SilentCorruption otherwise; with --elastic RankFailed, since a dropped rank ends its
         process.
@@ -413,12 +406,9 @@ def _act(training: Training, fault: Fault, when: str) -> None:
     guard = replica.guard
     ranks = {rank for rank in range(world.size) if world.transport.ranks[rank] in fault.ranks}
     remaining = sorted(set(range(world.size)) - ranks - guard.dropped)
-    if (
-        _settings(training).action == "stop"
-        or not fault.certain
-        or ranks & guard.dropped
-        or len(remaining) < 2
-    ):
+    wants_stop = _settings(training).action == "stop"
+    was_dropped = bool(ranks & guard.dropped)
+    if wants_stop or not fault.certain or was_dropped or len(remaining) < 2:
         error.args = (f"{error} {when}",)
         raise error
     if training.failures.is_elastic:

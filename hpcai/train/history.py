@@ -19,13 +19,14 @@ More would not fit into its manifest.
 
 @dataclass
 class Progress:
-    """The number of steps done, a record for each finished epoch, and the running sums of the
-    current epoch.
+    """The steps done, a record for each finished epoch, and the running sums of the current one.
 
-    best: the best epoch; waited: the number of epochs since then (see early_stopping.py). parents:
-    the checkpoints from which the run started or resumed, with their relation to the run, digest
-    and path. privacy: the ledger of a private run (see private/ledger.py). omitted_epochs: the
-    epochs before `history`, for whose records a checkpoint had no room.
+    best: the best epoch (see early_stopping.py).
+    waited: the number of epochs since the best one.
+    parents: the checkpoints from which the run started or resumed, each with its relation to the
+        run, its digest and its path.
+    privacy: the ledger of a private run (see private/ledger.py).
+    omitted_epochs: the epochs before `history`, for whose records a checkpoint had no room.
     """
 
     step: int = 0
@@ -45,12 +46,11 @@ class Progress:
 
     @property
     def initial_loss(self) -> float | None:
-        """The test loss of the model of --weights before the first step, which its record in
-        `parents` keeps; else None.
-        """
-        return next(
-            (float(parent["test_loss"]) for parent in self.parents if "test_loss" in parent), None
-        )
+        """The test loss of the model of --weights before the first step, if it was measured."""
+        for parent in self.parents:
+            if "test_loss" in parent:
+                return float(parent["test_loss"])
+        return None
 
     def add(self, loss_sum: float, samples: int) -> None:
         """Count one step with the sum of its losses and the number of its targets."""
@@ -65,7 +65,7 @@ class Progress:
         self.samples += samples
 
     def record(self, metrics: Mapping[str, float | None]) -> dict[str, Any]:
-        """Return the epoch's record. metrics: on other data than the training data."""
+        """Return the epoch's record: the step, the mean training loss, and the held-out metrics."""
         return {"step": self.step, "loss": self.loss_sum / self.samples, **metrics}
 
     def close_epoch(self, record: dict[str, Any]) -> None:
@@ -84,13 +84,13 @@ class Progress:
         fields = dataclasses.asdict(
             dataclasses.replace(self, history=[], omitted_epochs=self.epochs - len(kept))
         )
-        fields["history"] = [_plain(record) for record in kept]
+        fields["history"] = [_json_record(record) for record in kept]
         del fields["parents"]
         if not fields["omitted_epochs"]:
             del fields["omitted_epochs"]
         if self.privacy is None:
             del fields["privacy"]
-        return fields | {"best": None if self.best is None else _plain(self.best)}
+        return fields | {"best": None if self.best is None else _json_record(self.best)}
 
     @classmethod
     def of(cls, fields: dict[str, Any]) -> Progress:
@@ -106,7 +106,7 @@ class Progress:
         return cls(**values)
 
 
-def _plain(record: dict[str, Any]) -> dict[str, Any]:
+def _json_record(record: dict[str, Any]) -> dict[str, Any]:
     return {k: _as_json(v) for k, v in record.items()}
 
 
@@ -114,15 +114,19 @@ def _as_json(value: Any) -> Any:
     """Return a value as JSON can hold it: NaN and infinity as text."""
     if not isinstance(value, float) or math.isfinite(value):
         return value
-    return "NaN" if math.isnan(value) else "Infinity" if value > 0 else "-Infinity"
+    if math.isnan(value):
+        return "NaN"
+    return "Infinity" if value > 0 else "-Infinity"
 
 
 class Evaluation(NamedTuple):
     """The result of an evaluation.
 
-    loss: the mean, weighted if classes have weights. accuracy: a fraction; None without classes.
-    regression, outputs: errors of all outputs together and of each output, in the target's unit
-    (see inference/metrics.py). counts: of classes, on this rank.
+    loss: the mean, weighted if classes have weights.
+    accuracy: a fraction; None without classes.
+    regression: the errors of all outputs together, in the target's unit (see inference/metrics.py).
+    outputs: the same errors for each output.
+    counts: the counts behind the per-class metrics, for this rank's samples only.
     """
 
     loss: float

@@ -58,12 +58,14 @@ def fit(options: Options, comm: Communicator) -> dict[str, Any]:
 def run_to_end(
     options: Options, comm: Communicator, sinks: Sequence[Sink] = (), in_script: bool = False
 ) -> RunResult:
-    """Train as the options say, on all ranks of `comm`.
-
-    Collective. in_script: the caller is a program that continues afterwards.
+    """Train as the options say, on all ranks of `comm`. Collective.
 
     Rank 0 writes into `options.run_dir`: checkpoints/, metrics.jsonl, summary.json, and with `plot`
-    loss.png. Sinks receive the run's events on rank 0.
+    loss.png.
+
+    Args:
+        sinks: receive the run's events on rank 0.
+        in_script: whether the caller is a program that continues afterwards.
     Raises: UsageError, DataError, FolderTaken, CheckpointError, NonFiniteError, SilentCorruption,
         RanksLost, Preempted, OSError.
     """
@@ -78,13 +80,12 @@ def run_to_end(
         if ranks is None:  # a spare rank waits until another one fails
             return continue_run(*spares.stand_by(options.signals, dataset, membership), sinks)
 
-        # locks the folder
+        # Entering the run locks its folder.
         with contextlib.closing(membership), _new_run(draft, ranks, sinks) as run:
             plan = resolve.finalize(draft, dataset, ranks)
             replica = _new_replica(plan, dataset, ranks)
-            tokenizer = _read_tokenizer(
-                plan.data, plan.origins, plan.text_sample is not None, ranks
-            )
+            samples_text = plan.text_sample is not None
+            tokenizer = _read_tokenizer(plan.data, plan.origins, samples_text, ranks)
 
             undo = FolderUndo(plan.origins.folder, plan.outputs)
             ranks.on_root(undo.record)
@@ -103,7 +104,7 @@ def run_to_end(
             with undo.on_refusal(lambda: training.has_begun), training.reporter.closing():
                 _begin(training)
                 # steps, evaluations, checkpoints, recoveries, and the summary
-                return _train_surviving(training)
+                return _train_with_recovery(training)
 
 
 def continue_run(
@@ -135,7 +136,7 @@ def continue_run(
         recover.finish_recovery(training, [])
         run.note_recovery(training.lost, membership.target_size, time() - training.failed_at)
         with training.reporter.closing():
-            return _train_surviving(training)
+            return _train_with_recovery(training)
 
 
 def _prepare_ranks(options: Options, comm: Communicator) -> Membership:
@@ -187,21 +188,21 @@ def _new_replica(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> Re
 
 
 def _resume_or_start(run: Run, plan: TrainingPlan, dataset: Dataset, replica: Replica) -> Progress:
-    """Fill the replica from the resumed checkpoint or from --weights, if any, and return the
-    progress.
-
-    Collective.
-    """
+    """Load the resumed checkpoint or --weights, if any, and return the progress. Collective."""
     if plan.privacy is None:
         return resume.start(plan.origins, plan.record, replica, run)
-    rate = min(1.0, plan.batching.size / dataset.train_samples)
+    sampling_rate = min(1.0, plan.batching.size / dataset.train_samples)
     return budget.start(
-        plan.privacy, rate, plan.total_steps, plan.origins, plan.record, replica, run
+        plan.privacy, sampling_rate, plan.total_steps, plan.origins, plan.record, replica, run
     )
 
 
 class _RunTokenizer(NamedTuple):
-    """files: the contents of the tokenizer's files by name, on rank 0. tokens: for --sample-bytes."""
+    """The tokenizer of a run.
+
+    files: the contents of its files by name; only on rank 0.
+    tokens: the loaded tokenizer, if --sample-bytes needs it.
+    """
 
     files: dict[str, bytes]
     tokens: Tokens | None
@@ -214,14 +215,12 @@ def _read_tokenizer(
 
     Collective.
     """
-    contents: dict[str, bytes] = {}
+    contents: dict[str, bytes] = {}  # filled in place, since on_root would broadcast a result
 
     def read() -> None:
-        contents.update(
-            outputs.tokenizer_files(
-                data.tokenizer(settings, origins), data.chat_template(settings, origins)
-            )
-        )
+        tokenizer = data.tokenizer(settings, origins)
+        chat_template = data.chat_template(settings, origins)
+        contents.update(outputs.tokenizer_files(tokenizer, chat_template))
 
     comm.on_root(read)
     tokens = comm.on_all(lambda: data.tokens_of(settings, origins)) if samples_text else None
@@ -263,7 +262,7 @@ def _begin(training: Training) -> None:
     origins = training.origins
     steps_are_left = run.step < training.total
     if run.comm.on_root(lambda: resume.is_outdated(origins, training.saver.store, run.step)):
-        run.saved_step = -1
+        run.saved_step = -1  # so that this step is saved again
     if steps_are_left:
         run.prepare_checkpoints(training.checkpoints_to_fit())
     run.comm.on_root(
@@ -276,9 +275,9 @@ def _begin(training: Training) -> None:
     before_first_step(training)
 
 
-def _train_surviving(training: Training) -> RunResult:
+def _train_with_recovery(training: Training) -> RunResult:
     """Continue the run to its end. With --elastic it continues after ranks fail, if it can."""
-    with _naming_last_checkpoint(training), training.run.voting():
+    with _explain_errors(training), training.run.voting():
         if not training.failures.is_elastic:
             return _train_and_finish(training)
         timeouts.survive_timeouts()
@@ -303,13 +302,14 @@ def _recover(training: Training) -> None:
 def _train_and_finish(training: Training) -> RunResult:
     """Train, and write the results.
 
-    Then the replacement ranks leave the original ranks, which continue with their program. That
-    happens after success and after an error that all ranks have.
+    After success, or after an error that all ranks have, the replacement ranks are released, and
+    the original ranks continue with their program.
+
     Raises: HpcaiError.
     """
     try:
         _train(training)
-        ended = finish(training)
+        result = finish(training)
     except (RankFailed, RankMismatch, StallError):
         raise
     except HpcaiError as error:
@@ -321,21 +321,17 @@ def _train_and_finish(training: Training) -> RunResult:
     comm = _release_replacements(training, training.comm)
     if training.in_script and training.is_replacement and comm is not None:
         raise RanksLost(
-            "the training is done, but all ranks that ran the script have failed, so the code after fit was not run; "
-            'start the script again with resume="auto"'
+            "the training is done, but all ranks that ran the script have failed, so the code "
+            'after fit was not run; start the script again with resume="auto"'
         )
-    return ended if comm is None else ended._replace(comm=comm)
+    return result if comm is None else result._replace(comm=comm)
 
 
 def _release_replacements(training: Training, comm: Communicator) -> Communicator | None:
-    """Return a communicator of the ranks that continue with their program; None on a rank that does
-    not.
-    """
-    return (
-        comm
-        if training.failures.elastic != "grow"
-        else job.release_newcomers(comm, training.is_replacement)
-    )
+    """Return the communicator of the ranks that continue with their program; None on the others."""
+    if training.failures.elastic != "grow":
+        return comm
+    return job.release_newcomers(comm, training.is_replacement)
 
 
 def _train(training: Training) -> None:
@@ -359,26 +355,24 @@ def _train(training: Training) -> None:
 
 def _step(training: Training) -> None:
     """Make one step, or a strategy's steps up to a sync point."""
-    step_functions.choose(training)(training)
+    step_function = step_functions.choose(training)
+    step_function(training)
 
 
 @contextlib.contextmanager
-def _naming_last_checkpoint(training: Training) -> Iterator[None]:
-    """Add the last good checkpoint and advice to a NonFiniteError or SilentCorruption, which all
-    ranks raise alike.
-    """
+def _explain_errors(training: Training) -> Iterator[None]:
+    """Add the last good checkpoint and advice to a NonFiniteError or SilentCorruption."""
     try:
         yield
     except (NonFiniteError, SilentCorruption) as error:
         with contextlib.suppress(RankFailed):
             training.saver.finish()
         store = training.saver.store
-        last = store.names()
-        checkpoint = (
-            f"the last good checkpoint is {store.path(last[-1])}"
-            if last
-            else "no checkpoint was written yet"
-        )
+        names = store.names()
+        if names:
+            checkpoint = f"the last good checkpoint is {store.path(names[-1])}"
+        else:
+            checkpoint = "no checkpoint was written yet"
         if isinstance(error, SilentCorruption):
             error.args = (
                 f"{error}; {checkpoint}. Start again with --resume auto; in Slurm add "

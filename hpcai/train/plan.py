@@ -16,10 +16,11 @@ from hpcai.train.options.record import OptionsRecord
 
 
 class TrainingPlan(NamedTuple):
-    """Only functions that compose a run take the whole plan; tests/train/planning/test_layers.py
+    """All settings of a run. A group is None if the run does not use that feature.
+
+    Only functions that compose a run take the whole plan; tests/train/planning/test_layers.py
     lists their files.
 
-    A group that is None belongs to a feature that the run does not use.
     privacy: the values of --private by name.
     """
 
@@ -55,9 +56,9 @@ class TrainingPlan(NamedTuple):
     record: OptionsRecord
 
     def for_ranks(self, ranks: int) -> TrainingPlan:
-        """Return the plan for so many data-parallel ranks.
+        """Return the plan for this number of data-parallel ranks.
 
-        One of them at least is a worker, and a single one needs no server.
+        With parameter servers at least one rank stays a worker, and a single rank needs no server.
         """
         plan = self._replace(parallelism=self.parallelism._replace(axes=Sizes(dp=ranks)))
         if not self.strategy.has_servers:

@@ -1,4 +1,4 @@
-"""Batches for the queued steps of a GPU (see queued.py), without a wait of the host.
+"""Prefetch batches to a GPU for its queued steps (see queued.py), without blocking the host.
 
 A batch must stay as it is until its step is settled, which happens within the next step. So steps
 use two slots in turn.
@@ -17,8 +17,9 @@ from hpcai.core.xp import Array, namespace
 from hpcai.strategies.strategy import Batch
 
 Take = Callable[[int, Array], tuple[Array, Array, int]]
-"""take(step, rows) returns this rank's samples and targets, in the data's library, and the size of
-the global batch.
+"""take(step, buffer) returns this rank's samples and targets, and the size of the global batch.
+
+The arrays are in the data's library, numpy or cupy.
 """
 
 
@@ -45,13 +46,13 @@ class DeviceBatches:
     """Gives each step its batch on the device.
 
     Host arrays go through pinned memory, on a stream of their own.
+
+    Args:
+        rows: a buffer for this rank's samples, in the data's library.
+        is_packed: whether the samples are packed windows.
     """
 
     def __init__(self, xp: Any, take: Take, rows: Array, is_packed: bool = False):
-        """rows: a buffer for this rank's samples, in the data's library.
-
-        is_packed: whether they are packed windows.
-        """
         self._xp = xp
         self._take = take
         self._is_packed = is_packed
@@ -62,16 +63,15 @@ class DeviceBatches:
         self._next: Batch | None = None
 
     def prefetch(self, step: int) -> None:
-        """Take the batch of a step, and start to copy it. Step `step - 2` must have been settled."""
+        """Read a step's batch and start to upload it. Step `step - 2` must have been settled."""
         slot = step % 2
         x, target, samples = self._take(step, self._rows[slot])
         self._next = Batch(
             step, self._on_device("x", slot, x), self._on_device("target", slot, target), samples
         )
         if self._is_packed and namespace(target) is np:
-            spans = ops.spans_into(np.empty((target.size, 2), np.int32), target).reshape(
-                *target.shape, 2
-            )
+            spans = ops.spans_into(np.empty((target.size, 2), np.int32), target)
+            spans = spans.reshape(*target.shape, 2)
             counted = ops.count_targets_into(np.empty(1), target)
             self._next = self._next._replace(
                 spans=self._on_device("spans", slot, spans),

@@ -1,8 +1,8 @@
-"""Steps that keep a GPU busy: the host queues a whole step, and learns its loss and norm during the
-next one.
+"""Steps that keep a GPU busy: the host queues a step, and reads its loss during the next one.
 
-    computing thread      forward, backward | wait for the step before | report it, take the next batch
-    communicating thread       full buckets |                          | votes, last buckets, sums, decision, update, publish
+    compute thread  forward, backward | wait for the last step | report it, take the next batch
+    comm thread          full buckets |                        | votes, last buckets, sums,
+                                      |                        | decision, update, publish
 
 The GPU decides a step: it computes the update's scale from the sums, and skips the update if the
 loss or the norm is not finite (see `DeviceScale`). The host *settles* the step later: it reads the
@@ -48,9 +48,7 @@ SHORTEST_STEP_S = 1e-6
 def can_queue(
     replica: Replica, strategy: StrategySettings, optimizer: OptimizerSettings, failures: Failures
 ) -> bool:
-    """Return whether the run is on a GPU, and the host needs none of a step's numbers before the
-    update.
-    """
+    """Return whether the run is on a GPU, and the host needs no result before the update."""
     if namespace(replica.params) is np or not strategy.is_sync:
         return False
     host_decides = (
@@ -65,7 +63,7 @@ def can_queue(
 
 
 class _Events(NamedTuple):
-    """The moments of a step on the GPU, in their order."""
+    """The CUDA events of a step, in their order."""
 
     began: Any
     computed: Any
@@ -105,12 +103,13 @@ class QueuedSteps:
         self._replica = replica
         self._progress = progress
         self._reporter = reporter
-        self._xp = xp = namespace(replica.params)
+        xp = namespace(replica.params)
+        self._xp = xp
         self._base = get_state(replica.state, sharded.Sharded)
         self._mixed = find_state(replica.state, Mixed)
         self._pending: _Pending | None = None
         self._is_builtin = not own_model
-        self._checked_forms: set[tuple[Any, ...]] = set()
+        self._checked_signatures: set[tuple[Any, ...]] = set()
         self._events = [_Events(*(xp.cuda.Event() for _ in _Events._fields)) for _ in range(2)]
 
         self._sums = replica.role.group.symmetric_empty(3, np.float64, xp)
@@ -122,11 +121,11 @@ class QueuedSteps:
         weights = replica.model.loss.weights
         self._class_weights = None if weights is None else to_library(weights, xp)
 
-        # Casts to 16 bits need no pass of their own, unless something else changes the arrays in
-        # between.
-        is_plain = self._mixed is not None and zero < 2 and not prunes
-        self._norm_narrows = is_plain and replica.mesh.world.size == 1
-        update_rounds = is_plain and replica.optimizer_name in ELEMENTWISE
+        # Casts to 16 bits are fused into the norm's and the update's kernels, unless something else
+        # changes the arrays in between.
+        can_fuse = self._mixed is not None and zero < 2 and not prunes
+        self._norm_narrows = can_fuse and replica.mesh.world.size == 1
+        update_rounds = can_fuse and replica.optimizer_name in ELEMENTWISE
         self._scale = DeviceScale(
             self._decision[2], replica.buffers.stored if update_rounds else None
         )
@@ -140,26 +139,26 @@ class QueuedSteps:
                 communicator.
         Raises: NonFiniteError, on all ranks, for the step before.
         """
-        carrier = self._replica.carrier
+        executor = self._replica.carrier
         targets, _ = steps.targets_and_scale(self._replica, batch.target, batch.samples, batch.step)
         step = _Pending(batch, targets, lr, signals.no_votes(), self._events[batch.step % 2])
         step.events.began.record()
         try:
             loss_scale = self._loss_scale()
-            waiting = self._compute(step)
-            before = self._await_pending()
+            unreduced = self._compute(step)
+            previous = self._await_pending()
             if self._loss_scale() != loss_scale:
-                # rare: after an overflow of f16, or a long time without one
-                waiting = self._compute(step)
-            carrier.start(self._finish, step, waiting)
-            if isinstance(carrier, Deferred):  # without a thread, the GPU gets its work first
-                carrier.wait()
-            if before is not None:
-                self._report(*before)
+                # Rare: the scale changes after an f16 overflow, or a long time without one.
+                unreduced = self._compute(step)
+            executor.start(self._finish, step, unreduced)
+            if isinstance(executor, Deferred):  # without a thread, the GPU gets its work first
+                executor.wait()
+            if previous is not None:
+                self._report(*previous)
             meanwhile()
-            carrier.wait()
+            executor.wait()
         except BaseException as error:
-            carrier.abandon(error)
+            executor.abandon(error)
             raise
         self._pending = step
         self._progress.step += 1
@@ -170,8 +169,9 @@ class QueuedSteps:
 
         Raises: NonFiniteError, on all ranks, if its loss or gradient was not finite.
         """
-        if (ended := self._await_pending()) is not None:
-            self._report(*ended)
+        finished = self._await_pending()
+        if finished is not None:
+            self._report(*finished)
 
     def settle_alone(self) -> None:
         """Report the pending step if it succeeded, before this rank ends with another error.
@@ -209,52 +209,56 @@ class QueuedSteps:
     def _compute(self, step: _Pending) -> list[int]:
         """Queue forward, backward, the reduction of full buckets, and this rank's part of the sums.
 
-        Return the other buckets.
+        Return the indexes of the buckets that remain to be reduced.
         """
         replica = self._replica
         mesh = self._replica.mesh
         batch = step.batch
         _, scale = steps.targets_and_scale(replica, batch.target, batch.samples, batch.step)
-        waiting = [] if self._norm_narrows else list(range(len(replica.buckets)))
-        form = batch.x.shape, batch.x.dtype, batch.target.shape, batch.target.dtype
-        with cached_checks.repeating(form in self._checked_forms):
-            loss = steps.forward_and_backward(replica, batch, scale, waiting)
+        unreduced = [] if self._norm_narrows else list(range(len(replica.buckets)))
+        signature = batch.x.shape, batch.x.dtype, batch.target.shape, batch.target.dtype
+        with cached_checks.repeating(signature in self._checked_signatures):
+            loss = steps.forward_and_backward(replica, batch, scale, unreduced)
         if self._is_builtin:  # a user's layers may call other operations in each step
-            self._checked_forms.add(form)
+            self._checked_signatures.add(signature)
         # tensor-parallel ranks all have the sum
         self._sums[LOSS] = loss if mesh.tp.rank == 0 else 0.0
         if replica.model.loss.is_weighted:
             # all ranks of a model have the same targets
-            counts = mesh.tp.rank == 0 and mesh.pp.rank == 0
-            self._sums[WEIGHT] = self._weight_of(batch) if counts else 0.0
+            contributes = mesh.tp.rank == 0 and mesh.pp.rank == 0
+            self._sums[WEIGHT] = self._weight_of(batch) if contributes else 0.0
         step.events.computed.record()
         replica.carrier.wait()
-        return waiting
+        return unreduced
 
     def _weight_of(self, batch: Batch) -> Any:
-        """Return the total weight of the batch's targets as `losses.weights_of` does, but on the
-        device.
-        """
+        """Return the total weight of the batch's targets: `losses.weights_of` on the device."""
         if batch.counted is not None:
             return batch.counted[0]
-        if (weigh := self._replica.model.loss.weigh) is not None:
+        weigh = self._replica.model.loss.weigh
+        if weigh is not None:
             return weigh(batch.target)
         assert self._class_weights is not None
         return self._class_weights[batch.target].sum()
 
-    def _finish(self, step: _Pending, waiting: list[int]) -> None:
+    def _finish(self, step: _Pending, unreduced: list[int]) -> None:
         """Queue all of a step that follows backward.
 
-        It runs on the communicating thread, since MPI needs a host that waits.
+        It runs on the communication thread, since MPI calls block the host.
         """
         replica = self._replica
         events = step.events
         step.votes[:] = replica.votes
         replica.role.group.allreduce(step.votes)
-        for i in waiting:
+        for i in unreduced:
             steps.reduce_bucket(replica, i)
         totals = Totals(
-            math.nan, step.targets, math.nan, math.nan, step.votes, on_device=self._scale
+            loss_sum=math.nan,
+            targets=step.targets,
+            grad_norm=math.nan,
+            comm_s=math.nan,
+            votes=step.votes,
+            on_device=self._scale,
         )
         totals = replica.strategy.finalize(replica.state, totals)
         events.reduced.record()
@@ -273,7 +277,7 @@ class QueuedSteps:
     def _sum_squares(self) -> None:
         """Queue this rank's part of the sum of the gradient's squares.
 
-        Of equal replicas only the first one counts.
+        A gradient that all replicas have counts only on the first one.
         """
         base = self._base
         buffers = self._base.buffers
@@ -284,7 +288,7 @@ class QueuedSteps:
             return
         counted = base.counted if base.shards or self._replica.mesh.dp.rank == 0 else []
         update_launches.sum_squares_into(
-            self._sums[SQUARES], [buffers.grads[run] for run in counted]
+            self._sums[SQUARES], [buffers.grads[span] for span in counted]
         )
 
     def _decide(self, targets: int) -> None:

@@ -1,6 +1,4 @@
-"""Random numbers in the guard's replays: the global generators are seeded, and the use of any other
-generator is detected.
-"""
+"""Random numbers in the guard's replays: seed the global generators, and detect all others."""
 
 from __future__ import annotations
 
@@ -35,8 +33,9 @@ def seeded(seed: int) -> Iterator[None]:
 
 
 def draws_unseeded(compute: Callable[[], object]) -> bool:
-    """Call a function; return whether it has advanced a generator that outlives it, or asked the
-    system for random bytes.
+    """Call a function, and return whether it drew random numbers that `seeded` does not control.
+
+    That is the case if it advanced another long-lived generator, or asked the system for entropy.
 
     Cost: a pass over all objects of the process.
     """
@@ -65,25 +64,31 @@ def draws_unseeded(compute: Callable[[], object]) -> bool:
 def _generators() -> list[Any]:
     """Return all generators but the global ones.
 
-    The garbage collector lists containers, whose contents they are.
+    They are found among the contents of all containers that the garbage collector tracks.
     """
-    global_ones = [random.random.__self__, np.random.get_bit_generator()]  # type: ignore[attr-defined]
-    kinds: tuple[type, ...] = (random.Random, np.random.BitGenerator)
+    python_global = random.random.__self__  # type: ignore[attr-defined]
+    numpy_global = np.random.get_bit_generator()  # type: ignore[attr-defined]
+    global_generators = [python_global, numpy_global]
+    base_types: tuple[type, ...] = (random.Random, np.random.BitGenerator)
     if "torch" in sys.modules:
-        kinds += (sys.modules["torch"].Generator,)
-        global_ones.append(sys.modules["torch"].default_generator)
+        base_types += (sys.modules["torch"].Generator,)
+        global_generators.append(sys.modules["torch"].default_generator)
     contents = gc.get_referents(*gc.get_objects())
-    contents += gc.get_referents(
-        *(value for value in contents if type(value) in (dict, tuple) and not gc.is_tracked(value))
-    )
-    types = {
-        kind for kind in set(map(type, contents)) if any(base in kinds for base in kind.__mro__)
-    } - {random.SystemRandom}
-    found = {id(value): value for value in contents if type(value) in types}
+    # The collector does not track dicts and tuples that hold only atoms, so look into those too.
+    untracked = [
+        value for value in contents if type(value) in (dict, tuple) and not gc.is_tracked(value)
+    ]
+    contents += gc.get_referents(*untracked)
+    all_types = set(map(type, contents))
+    generator_types = {
+        kind for kind in all_types if any(base in base_types for base in kind.__mro__)
+    }
+    generator_types.discard(random.SystemRandom)
+    found = {id(value): value for value in contents if type(value) in generator_types}
     return [
         generator
         for generator in found.values()
-        if all(generator is not other for other in global_ones)
+        if all(generator is not other for other in global_generators)
     ]
 
 

@@ -13,6 +13,7 @@ from hpcai.comm import votes
 from hpcai.comm.background import Background, Deferred
 from hpcai.comm.communicator import Communicator
 from hpcai.core import arena
+from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, namespace, to_library
 from hpcai.data.dataset import Dataset
 from hpcai.data.fingerprint import Contents
@@ -50,12 +51,14 @@ from hpcai.train.plan import TrainingPlan
 from hpcai.train.state.snapshot import Snapshot, Undo
 from hpcai.train.state.untrained import UntrainedRules, UntrainedState
 
-UNITS, SMALLEST_UNIT_BYTES = 16, 1 << 18
-"""Shards of gradients and parameters are sent in about UNITS units, but none smaller than this."""
+UNITS = 16
+"""With ZeRO 2 and 3, gradients and parameters are sent in about this many units."""
+
+SMALLEST_UNIT_BYTES = 1 << 18
+"""Smaller units would cost more in latency than they save in memory."""
 
 Decided = tuple[int, Totals] | None
-"""The number and the sums of the last decided step; None before the first (see elastic/recover.py).
-"""
+"""The last decided step and its sums; None before the first (see elastic/recover.py)."""
 
 
 @dataclass
@@ -64,9 +67,11 @@ class GuardState:
 
     It describes the present processes, so checkpoints and recoveries do not keep it.
 
-    passed: whether these ranks have passed a checked step; checked: the last checked step, from 1;
-    largest_norm: of recent gradients; dropped: the data-parallel ranks that get no samples; undoes:
-    whether a repeated step has state to restore.
+    passed: whether these ranks have passed a checked step.
+    checked: the last checked step, counted from 1.
+    largest_norm: the decaying maximum of recent gradient norms.
+    dropped: the data-parallel ranks that get no samples.
+    undoes: whether a repeated step has state to restore.
     """
 
     passed: bool = False
@@ -78,20 +83,29 @@ class GuardState:
 
 @dataclass
 class Replica:
-    """This rank's part of the model: its position in the mesh, its layers, and the strategy that
-    keeps replicas in agreement.
+    """This rank's layers, its place in the mesh, and the strategy that synchronizes replicas.
 
-    starts: where each layer's gradients start in the flat layout; grain: samples of a fixed
-    micro-batch, 0 without; decided, updated: the last decided step, and whether the parameters here
-    include it; undo: the state that a step changes before it is decided (see elastic/recover.py);
-    update_s: the seconds of the last update; snapshot: copies the state for a checkpoint; balance:
-    of the ranks' shares of a batch, None if they are equal; encoding, inputs: of the data, for
-    predictions; contents: a description of the training data; teacher: the checkpoint from which
-    the model learns too, if any; own_loss: the sum of this rank's losses in the last step; base:
-    the frozen model of a LoRA run, in which the parameters of `whole` and `model` are only those of
-    the adapters; bucket_bytes: the size by which `buckets` were cut; prefix: in which the loss and
-    the votes are summed, None if they are summed as f64; untrained: the arrays that the model
-    computes with besides its parameters.
+    whole: the full model, before it is cut into pipeline stages.
+    model: this rank's layers.
+    plan: this rank's pipeline schedule.
+    starts: where each layer's gradients start in the flat layout.
+    carrier: the executor of the buckets' reductions; a background thread if they overlap backward.
+    grain: the samples of a fixed micro-batch; 0 without.
+    snapshot: copies the state for a checkpoint.
+    untrained: the arrays that the model computes with besides its parameters.
+    encoding, inputs: how the data were encoded, for predictions.
+    contents: a description of the training data.
+    decided: the last decided step.
+    updated: whether the parameters here include that step.
+    update_s: the seconds of the last update.
+    balance: the ranks' shares of a batch; None if they are equal.
+    teacher: the checkpoint from which the model is distilled, if any.
+    base: the frozen model of a LoRA run; `whole` and `model` then have only the adapters'
+        parameters.
+    undo: the state that a step changes before it is decided (see elastic/recover.py).
+    own_loss: the sum of this rank's losses in the last step.
+    bucket_bytes: the size by which `buckets` were cut.
+    prefix: the array in which the loss and the votes are summed; None if they are summed as f64.
     """
 
     mesh: Mesh
@@ -155,18 +169,12 @@ class Replica:
 
     @property
     def role(self) -> Role:
-        """This rank's role in the current step: its group, its part of the batch, and the number of
-        parameter servers.
-        """
+        """This rank's group and its part of the batch in the current step."""
         return self.strategy.role(self.state)
 
     @contextmanager
     def agreed(self) -> Iterator[None]:
-        """Within this context the replica has the parameters and the untrained state on which all
-        agree.
-
-        Collective.
-        """
+        """Within this context all replicas have the same parameters and buffers. Collective."""
         with self.strategy.agreed(self.state):
             self.untrained.agree()
             with self.untrained.watching():
@@ -179,25 +187,24 @@ class Replica:
 
     @property
     def shares(self) -> tuple[int, ...]:
-        """The shares of data-parallel ranks in a global batch (see data/sharding.py); empty if they
-        are equal.
-        """
+        """Each data-parallel rank's share of a batch (see data/sharding.py); empty if equal."""
         if self.guard.dropped:
             return tuple(int(rank not in self.guard.dropped) for rank in range(self.mesh.dp.size))
         return () if self.balance is None else self.balance.shares
 
     def extra_sums(self, step: int) -> list[float]:
-        """Return the numbers that this rank adds to the sum of a step's loss: its votes, and in
-        some steps its timings.
-        """
-        return [*self.votes.tolist(), *([] if self.balance is None else self.balance.timings(step))]
+        """Return what is summed with a step's loss: the votes, and in some steps the timings."""
+        values: list[float] = self.votes.tolist()
+        if self.balance is not None:
+            values += self.balance.timings(step)
+        return values
 
     def persistent(self) -> list[PersistentArray]:
-        """Return a list of the state that outlives a step."""
-        return [
-            *self.strategy.persistent(self.state),
-            *([] if self.balance is None else [self.balance.persistent()]),
-        ]
+        """Return the state that outlives a step."""
+        entries = list(self.strategy.persistent(self.state))
+        if self.balance is not None:
+            entries.append(self.balance.persistent())
+        return entries
 
 
 def new_replica(
@@ -211,10 +218,11 @@ def new_replica(
 ) -> Replica:
     """Build a fresh replica. Together all replicas form the same model on any mesh. Collective.
 
-    cut: between the pipeline's stages; None: from measured times. base: that of this rank's former
-    replica, which is then not read again. bucket_bytes: the size with which the run has trained
-    between nodes so far, if any.
-    gpu: the number of this rank's GPU; None: the ranks of a node take them in turn.
+    Args:
+        cut: where the pipeline's stages are cut; None to choose from measured times.
+        base: the frozen model of this rank's former replica, which is then not read again.
+        bucket_bytes: the size with which the run has trained between nodes so far, if any.
+        gpu: the index of this rank's GPU; None to assign a node's GPUs round-robin.
     Raises: UsageError if model and mesh are incompatible.
     """
     mesh = meshes.mesh(comm, plan.parallelism.axes)
@@ -222,12 +230,13 @@ def new_replica(
     storage = plan.compute.stored
     dtype = plan.compute.summed
 
+    # The model, and this rank's part of it.
     split = tensor.split(mesh.tp)
     whole = parts.build_model(plan.model, dataset, split)
     user_objects.require_supported(
         whole, plan.parallelism.recompute, plan.compute.dtype, plan.compute.device
     )
-    whole, parent = teacher.with_teacher(whole, plan.teacher, comm, dtype, xp)
+    whole, teacher_record = teacher.with_teacher(whole, plan.teacher, comm, dtype, xp)
     if storage != dtype and xp is np:
         whole = rounding.rounding(whole, storage)
     whole, ranges = quantising.quantising(whole, plan.compute.quantize)
@@ -242,6 +251,7 @@ def new_replica(
         stages = stages._replace(model=model)
     optimizer = parts.build_optimizer(plan.optimizer, model, device.library_of(plan.compute.device))
 
+    # The gradient's buckets, and whether their reduction overlaps backward.
     reduction = plan.reduction
     overlap = parts.overlaps(reduction.overlap, plan.strategy, plan.parallelism.zero, mesh)
     bucket_bytes = reduction.bucket_bytes or bucket_sizes.choose_size(
@@ -253,9 +263,10 @@ def new_replica(
         sent_bytes = [storage.itemsize * (bucket.stop - bucket.start) for bucket in buckets]
         overlap = bucket_sizes.overlap_pays(mesh.world, sent_bytes, on_gpu=xp is not np)
     if xp is not np and mesh.world.size > 1 and reduction.overlap != "never":
-        # the thread takes no core from a GPU's backward
+        # On a GPU, backward needs no core, so the thread costs nothing.
         overlap = votes.all_true(mesh.world, mesh.world.transport.serves_threads())
 
+    # The initial parameters and buffers.
     initial = models.initialise(model, plan.model.seed, dtype)
     if plan.model.is_own:
         user_objects.synchronize_model(model, initial, mesh.dp)
@@ -271,7 +282,7 @@ def new_replica(
     grain = plan.compression.fixed_micro_batch
     is_divided = mesh.dp.size * plan.parallelism.micro_batches > 1 or grain > 0
     if plan.model.is_own and is_divided and not rules.is_private:
-        _try_own_model(
+        _check_user_model(
             model,
             initial,
             dataset,
@@ -280,11 +291,12 @@ def new_replica(
             tolerant=rules.is_guarded or rules.is_robust,
         )
     initial = to_library(initial, xp)
-    activations = dtype if xp is np else storage
+    activation_dtype = dtype if xp is np else storage
     if xp is not np:
         model = _for_tensor_cores(plan.compute, model)
         stages = stages._replace(model=model)
 
+    # The strategy, with the optimizer's state.
     setup = Setup(
         model,
         mesh,
@@ -302,21 +314,28 @@ def new_replica(
     )
     if is_plain_sum and not rules.is_robust and not rules.is_private and _can_have_prefix(setup):
         setup = setup._replace(prefix=step_sums.PREFIX_SIZE)
-    parameter = parallel_stages.tied_parameter(model, whole, mesh)
-    strategy = _strategy(plan, setup, whole, parameter)
+    tied_parameter = parallel_stages.tied_parameter(model, whole, mesh)
+    strategy = _strategy(plan, setup, whole, tied_parameter)
     if plan.pruning is not None:
-        strategy = pruned(strategy, plan.pruning, whole, _left_out(model, mesh, parameter))
+        strategy = pruned(
+            strategy, plan.pruning, whole, _duplicated_slices(model, mesh, tied_parameter)
+        )
     if ranges is not None:
         strategy = calibrated(strategy, ranges)
     if grain:
         blas.limit_threads(1)  # so that every rank multiplies matrices alike
     state = strategy.init(setup)
+
+    balance = None
+    if plan.parallelism.balances:
+        balance = _balance(plan.batching.size, dataset, mesh, grain or 1)
+    sums_in_bucket = not plan.failures.is_elastic and not rules.is_guarded
     return Replica(
         mesh=mesh,
         whole=whole,
         model=model,
-        pipeline=Pipeline(stages, mesh.pp, activations, xp),
-        evaluation=Pipeline(stages._replace(recompute=None), mesh.pp, activations, xp),
+        pipeline=Pipeline(stages, mesh.pp, activation_dtype, xp),
+        evaluation=Pipeline(stages._replace(recompute=None), mesh.pp, activation_dtype, xp),
         plan=parts.build_plan(plan.parallelism, mesh),
         strategy=strategy,
         state=state,
@@ -335,18 +354,14 @@ def new_replica(
         cut=cut,
         untrained=untrained_state,
         undo=Undo(untrained=untrained_state),
-        balance=_balance(plan.batching.size, dataset, mesh, grain or 1)
-        if plan.parallelism.balances
-        else None,
+        balance=balance,
         encoding=dataset.encoding,
         contents=dataset.contents,
         inputs=dataset.inputs,
-        teacher=parent,
+        teacher=teacher_record,
         base=base,
         bucket_bytes=bucket_bytes,
-        prefix=_prefix(
-            setup, state.buffers, rides=not plan.failures.is_elastic and not rules.is_guarded
-        ),
+        prefix=_prefix(setup, state.buffers, sums_in_bucket),
     )
 
 
@@ -358,7 +373,7 @@ def _for_tensor_cores(compute: Compute, model: Model) -> Model:
 
 
 def _constants(model: Model, whole: Model, base: BaseModel | None) -> dict[str, Array]:
-    """Return the arrays that a rank computes with and never writes, by their names in messages."""
+    """Return the read-only arrays that a rank computes with, by their names in messages."""
     constants = {"the teacher": whole.loss.teacher, "the class weights": whole.loss.weights}
     if base is not None:
         for layer, params in zip(model.layers, base.params, strict=True):
@@ -366,7 +381,7 @@ def _constants(model: Model, whole: Model, base: BaseModel | None) -> dict[str, 
     return {name: array for name, array in constants.items() if array is not None}
 
 
-def _try_own_model(
+def _check_user_model(
     model: Model, initial: Array, dataset: Dataset, mesh: Mesh, on_device: str, tolerant: bool
 ) -> None:
     """Raise UsageError if the result of a user's model would depend on how ranks divide a batch.
@@ -379,10 +394,10 @@ def _try_own_model(
 
 
 def _can_have_prefix(setup: Setup) -> bool:
-    """Return whether a plain all-reduce of the last bucket can sum the loss and the votes: f32 or
-    f64, on the host, all ranks.
+    """Return whether the all-reduce of the last bucket should also sum the loss and the votes.
 
-    On one node a second call costs less than the digits.
+    That needs f32 or f64 gradients on the host, reduced over all ranks. On one node a second
+    all-reduce costs less than packing the digits.
     """
     world = setup.mesh.world
     if len(world.layout.nodes) == 1 or world.size > step_sums.MAX_RANKS or not setup.mesh.only_dp:
@@ -390,21 +405,21 @@ def _can_have_prefix(setup: Setup) -> bool:
     return bool(setup.buckets) and setup.storage == setup.dtype and namespace(setup.initial) is np
 
 
-def _prefix(setup: Setup, buffers: Buffers, rides: bool) -> step_sums.Prefix | None:
-    """Return the array in which the loss and the votes are summed as digits; None if the gradient
-    has no prefix.
+def _prefix(setup: Setup, buffers: Buffers, in_bucket: bool) -> step_sums.Prefix | None:
+    """Return the array in which the loss and the votes are summed; None without a prefix.
 
-    rides: whether the last bucket carries them.
-    With --elastic their sum must follow the gradient's, since it proves that all ranks have that
-    (see elastic/recover.py). With --guard it must end alike on all ranks after a damaged bucket.
-    The gradient keeps an empty prefix, so that no bit changes.
+    Args:
+        in_bucket: whether they are summed with the last bucket. Not with --elastic, where their sum
+            must follow the gradient's as the proof that all ranks have it (see elastic/recover.py).
+            Nor with --guard, where it must end alike on all ranks after a damaged bucket. The
+            gradient then keeps an empty prefix, so that no bit changes.
     """
     if not setup.prefix:
         return None
-    if not rides:
-        return step_sums.Prefix(np.zeros(setup.prefix, setup.dtype), rides=False)
+    if not in_bucket:
+        return step_sums.Prefix(np.zeros(setup.prefix, setup.dtype), in_bucket=False)
     assert buffers.prefixed is not None
-    return step_sums.Prefix(buffers.prefixed[: setup.prefix], rides=True)
+    return step_sums.Prefix(buffers.prefixed[: setup.prefix], in_bucket=True)
 
 
 def _balance(batch: int, dataset: Dataset, mesh: Mesh, grain: int) -> Balance:
@@ -414,22 +429,21 @@ def _balance(batch: int, dataset: Dataset, mesh: Mesh, grain: int) -> Balance:
     return Balance(
         dp.rank,
         dp.size,
-        -(-samples // grain),
-        samples * dataset.targets_a_sample,
-        mesh.world.size // dp.size,
+        units=ceil_div(samples, grain),
+        targets=samples * dataset.targets_a_sample,
+        replica_ranks=mesh.world.size // dp.size,
     )
 
 
-def _units(model: Model, storage: np.dtype, given_bytes: int | None) -> list[slice]:
-    """Return the slices of the flat layout in which shards are sent. given_bytes: --bucket-bytes."""
-    unit_bytes = given_bytes or max(
-        SMALLEST_UNIT_BYTES, storage.itemsize * model.layout.size // UNITS
-    )
+def _units(model: Model, storage: np.dtype, bucket_bytes: int | None) -> list[slice]:
+    """Return the slices of the flat layout in which shards are sent; --bucket-bytes sizes them."""
+    model_bytes = storage.itemsize * model.layout.size
+    unit_bytes = bucket_bytes or max(SMALLEST_UNIT_BYTES, model_bytes // UNITS)
     return zero.units(model, storage.itemsize, unit_bytes)
 
 
 def _strategy(
-    plan: TrainingPlan, setup: Setup, whole: Model, parameter: TiedParameter | None
+    plan: TrainingPlan, setup: Setup, whole: Model, tied_parameter: TiedParameter | None
 ) -> Strategy:
     """Compose the strategy from its wrappers.
 
@@ -439,13 +453,13 @@ def _strategy(
     mesh = setup.mesh
     stage = plan.parallelism.zero
     is_sync = plan.strategy.is_sync
-    strategy = sharded(stage, _left_out(model, mesh, parameter))
-    if is_sync and (
-        reducers := parts.build_reducers(
+    strategy = sharded(stage, _duplicated_slices(model, mesh, tied_parameter))
+    if is_sync:
+        reducers = parts.build_reducers(
             plan.compression, model, setup.buckets, mesh.dp.size, mesh.tp.size > 1
         )
-    ):
-        strategy = compressed(strategy, reducers)
+        if reducers:
+            strategy = compressed(strategy, reducers)
     if plan.robust is not None:
         strategy = robust(strategy, robust_rule(plan.robust.rule), plan.robust.momentum)
     if plan.optimizer.name == "muon":
@@ -456,20 +470,20 @@ def _strategy(
         strategy = mixed(strategy)
     if is_sync and plan.failures.mirrors_shards and stage and mesh.dp.size > 1:
         strategy = redundant(strategy, whole=stage < 2)
-    if parameter is not None:
-        strategy = tied(strategy, parameter, shards=stage > 0)
-    return (
-        strategy
-        if is_sync
-        else parts.build_strategy(plan.strategy, plan.compression, plan.failures, setup, strategy)
-    )
+    if tied_parameter is not None:
+        strategy = tied(strategy, tied_parameter, shards=stage > 0)
+    if is_sync:
+        return strategy
+    return parts.build_strategy(plan.strategy, plan.compression, plan.failures, setup, strategy)
 
 
-def _left_out(model: Model, mesh: Mesh, parameter: TiedParameter | None) -> list[slice]:
-    """Return the slices of the gradient that another rank of the mesh also has; that rank counts
-    them in the norm.
-    """
-    slices = [parameter.where] if parameter is not None and mesh.pp.rank else []
+def _duplicated_slices(
+    model: Model, mesh: Mesh, tied_parameter: TiedParameter | None
+) -> list[slice]:
+    """Return the slices of the gradient that another rank also has, and counts in the norm."""
+    slices = []
+    if tied_parameter is not None and mesh.pp.rank:
+        slices.append(tied_parameter.where)
     if mesh.tp.rank:
         parameters = models.parameters(model)
         slices += [

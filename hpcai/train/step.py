@@ -37,18 +37,18 @@ def train_step(
     lr: float,
     decide: Decide | None = None,
 ) -> StepReport:
-    """Run forward and backward on this rank's samples, sum gradients over data-parallel ranks, and
-    update the parameters.
+    """Run forward and backward, sum the gradients over ranks, and update the parameters.
 
     Args:
-        x, target: this rank's share of a global batch of `batch` samples, possibly empty; step:
-            from 0; lr: learning rate;
+        x, target: this rank's share of the global batch, possibly empty.
+        batch: the number of samples in the global batch.
+        step: the step's number, from 0.
+        lr: the learning rate.
         decide: called in place of `decide_step`.
     Raises: NonFiniteError, on all ranks alike, if the loss or a gradient is NaN or infinite.
     """
-    return publish_parameters(
-        replica, compute_and_update(replica, x, target, batch, step, lr, decide)
-    )
+    report = compute_and_update(replica, x, target, batch, step, lr, decide)
+    return publish_parameters(replica, report)
 
 
 def compute_and_update(
@@ -67,12 +67,12 @@ def compute_and_update(
     replica.updated = False
     update(replica, totals, step, lr)
     return StepReport(
-        totals.loss_sum,
-        totals.targets,
-        totals.grad_norm,
-        perf_counter() - started,
-        totals.comm_s,
-        totals.votes,
+        loss_sum=totals.loss_sum,
+        targets=totals.targets,
+        grad_norm=totals.grad_norm,
+        step_s=perf_counter() - started,
+        comm_s=totals.comm_s,
+        votes=totals.votes,
     )
 
 
@@ -83,17 +83,19 @@ def decide_step(replica: Replica, x: Array, target: Array, batch: int, step: int
     # Gradients are sums over samples, scaled by the global count, so that every sample has the same
     # weight on any rank. If targets have weights, the total weight of the targets is summed with
     # the loss, and the update divides gradients by it.
-    sums = grains.sum_into(replica, x, target, batch, scale, step) if replica.grain else None
-    (loss_sum, *extra_sums), comm_s = sums or _sum_into(replica, x, target, batch, scale, step)
+    exact_sums = grains.sum_into(replica, x, target, batch, scale, step) if replica.grain else None
+    # If an exact sum met a non-finite gradient, the ordinary sum finds out where it came from.
+    sums, comm_s = exact_sums or _sum_into(replica, x, target, batch, scale, step)
+    loss_sum, *extra_sums = sums
     if not math.isfinite(loss_sum) and _is_robust(replica):
         loss_sum = finite_sum(replica.own_loss, replica.mesh.dp)
-    loss_sum, factor = _by_weight(replica, loss_sum, extra_sums, targets)
+    loss_sum, factor = _apply_target_weights(replica, loss_sum, extra_sums, targets)
     if not math.isfinite(loss_sum):
         raise non_finite_loss(replica, x, step, loss_sum)
-    totals = replica.strategy.finalize(
-        replica.state, Totals(loss_sum, targets, math.nan, comm_s, np.array(extra_sums), factor)
-    )
-    if replica.grain and sums is None and math.isfinite(totals.grad_norm):
+    unknown_norm = math.nan  # finalize computes it
+    totals = Totals(loss_sum, targets, unknown_norm, comm_s, np.array(extra_sums), factor)
+    totals = replica.strategy.finalize(replica.state, totals)
+    if replica.grain and exact_sums is None and math.isfinite(totals.grad_norm):
         raise NonFiniteError(
             "the gradient of a few samples (see --fixed-micro-batch) was not finite in step "
             f"{step + 1}"
@@ -107,19 +109,18 @@ def _is_robust(replica: Replica) -> bool:
 
 def targets_and_scale(replica: Replica, target: Array, batch: int, step: int) -> tuple[int, float]:
     """Return the number of targets in a global batch, and the factor of the loss's gradient."""
-    targets = batch * (target.shape[1] if target.ndim == 2 and target.dtype.kind == "i" else 1)
-    return targets, replica.strategy.scale(replica.state, step) * (
-        1.0 if replica.reduction == "sum" else 1.0 / targets
-    )
+    is_sequence = target.ndim == 2 and target.dtype.kind == "i"
+    targets = batch * target.shape[1] if is_sequence else batch
+    normalizer = 1.0 if replica.reduction == "sum" else 1.0 / targets
+    return targets, replica.strategy.scale(replica.state, step) * normalizer
 
 
-def _by_weight(
+def _apply_target_weights(
     replica: Replica, loss_sum: float, extra_sums: list[float], targets: int
 ) -> tuple[float, float]:
-    """Return the loss and the factor for gradients, both scaled for a weighted mean if targets have
-    weights.
+    """Return the loss, and the factor for the gradients, that give a weighted mean over targets.
 
-    In that case remove the total weight of the batch's targets from the end of `extra_sums`.
+    If targets have weights, their total weight is popped from the end of `extra_sums`.
     """
     if not replica.model.loss.is_weighted:
         return loss_sum, 1.0
@@ -134,88 +135,89 @@ def update(replica: Replica, totals: Totals, step: int, lr: float) -> None:
     Not collective unless it raises.
     """
     replica.snapshot.wait_before_change()
-    before = perf_counter()
+    started = perf_counter()
     replica.strategy.update(replica.state, totals, step, lr)
-    replica.updated, replica.update_s = True, perf_counter() - before
+    replica.updated = True
+    replica.update_s = perf_counter() - started
 
 
 def publish_parameters(replica: Replica, report: StepReport) -> StepReport:
-    """Exchange the data that ranks need from each other after the update; return the report with
-    its seconds.
-
-    Collective.
-    """
-    before = perf_counter()
+    """Exchange what ranks need after the update, and add its time to the report. Collective."""
+    started = perf_counter()
     replica.strategy.publish(replica.state)
     replica.untrained.after_step()
-    took_s = perf_counter() - before
-    return report._replace(step_s=report.step_s + took_s, comm_s=report.comm_s + took_s)
+    elapsed_s = perf_counter() - started
+    return report._replace(step_s=report.step_s + elapsed_s, comm_s=report.comm_s + elapsed_s)
 
 
 def _sum_into(
     replica: Replica, x: Array, target: Array, batch: int, scale: float, step: int
 ) -> tuple[list[float], float]:
-    """Set the replica's gradients to their sums over data-parallel ranks, or to this rank's shard
-    of the sums.
+    """Compute the gradients, and sum them over data-parallel ranks. Collective.
 
-    Collective.
+    With ZeRO each rank gets only its shard of the sums.
 
     Returns: a list [loss, votes..., and the weight of the targets if targets have weights], and the
         seconds of communication after backward and of waiting for other shards before.
     """
     mesh = replica.mesh
     buckets = replica.buckets
-    waiting = list(range(len(buckets)))
+    unreduced = list(range(len(buckets)))
     extra_sums = replica.extra_sums(step)
     waited_before = mesh.dp.waited_s
     try:
-        replica.own_loss = float(
-            forward_and_backward(replica, Batch(step, x, target, batch), scale, waiting)
-        )
-        before = perf_counter()
-        weights = _own_weights(replica, target)
+        loss = forward_and_backward(replica, Batch(step, x, target, batch), scale, unreduced)
+        replica.own_loss = float(loss)
+        comm_started = perf_counter()
+        weights = _local_weights(replica, target)
         replica.carrier.wait()
     except BaseException as error:
         replica.carrier.abandon(error)
         raise
     if weights and _is_robust(replica):
         weights = [bounded_weight(weights[0], mesh.dp)]
-    if not buckets:
-        before -= mesh.dp.waited_s - waited_before
-    sums = _reduce_rest(replica, waiting, extra_sums, weights)
-    return sums, perf_counter() - before
+    if not buckets:  # ZeRO 2 and 3 communicate during forward and backward
+        comm_started -= mesh.dp.waited_s - waited_before
+    sums = _reduce_rest(replica, unreduced, extra_sums, weights)
+    return sums, perf_counter() - comm_started
 
 
-def forward_and_backward(replica: Replica, batch: Batch, scale: float, waiting: list[int]) -> Any:
-    """Compute this rank's gradients, and return its sum of losses: a number, or a 0-d array on a
-    GPU.
+def forward_and_backward(replica: Replica, batch: Batch, scale: float, unreduced: list[int]) -> Any:
+    """Compute this rank's gradients, and return the sum of its losses. Collective.
 
-    Collective.
+    The sum is a number, or on a GPU a 0-d array.
 
-    waiting: the numbers of the buckets to reduce. Those that the carrier has been given are
-    removed.
+    Args:
+        waiting: the indexes of the buckets to reduce. Those whose reduction has started are
+            removed from the list.
     """
 
     def reduce_filled(layer: int) -> None:
-        while len(waiting) > 1 and replica.buckets[waiting[0]].start >= replica.starts[layer]:
-            replica.carrier.start(reduce_bucket, replica, waiting.pop(0))
+        while len(unreduced) > 1 and replica.buckets[unreduced[0]].start >= replica.starts[layer]:
+            replica.carrier.start(reduce_bucket, replica, unreduced.pop(0))
 
     # Buckets are cut from the end of the gradient, as backward fills it, and are reduced as soon as
-    # they are full. Nothing is left to compute beside the last one, so the caller reduces it.
-    eager = reduce_filled if replica.mesh.only_dp else lambda layer: None
+    # they are full. The last one has no computation to overlap with, so the caller reduces it.
+    on_layer_done = reduce_filled if replica.mesh.only_dp else lambda layer: None
     first = sharding.shard_start(batch.samples, *replica.role.portion, shares=replica.shares)
     with np.errstate(all="ignore"):  # a later check reports overflow
-        micros = cut_micro_batches(batch.x, batch.target, first, replica.micro_batches, batch.spans)
+        micro_batches = cut_micro_batches(
+            batch.x, batch.target, first, replica.micro_batches, batch.spans
+        )
         loss, _ = replica.pipeline.run(
-            replica.plan, micros, replica.weights, replica.gradients, scale, batch.step, eager
+            replica.plan,
+            micro_batches,
+            replica.weights,
+            replica.gradients,
+            scale,
+            batch.step,
+            on_layer_done,
         )
     return loss
 
 
-def _own_weights(replica: Replica, target: Array) -> list[float]:
-    """Return [this rank's part of the weight of the batch's targets] if targets have weights, else
-    an empty list.
-    """
+def _local_weights(replica: Replica, target: Array) -> list[float]:
+    """Return [this rank's part of the targets' weight], or [] if targets have no weights."""
     if not replica.model.loss.is_weighted:
         return []
     if replica.mesh.tp.rank or replica.mesh.pp.rank:  # all ranks of a model have the same targets
@@ -224,24 +226,21 @@ def _own_weights(replica: Replica, target: Array) -> list[float]:
 
 
 def _reduce_rest(
-    replica: Replica, waiting: list[int], extra_sums: list[float], weights: list[float]
+    replica: Replica, unreduced: list[int], extra_sums: list[float], weights: list[float]
 ) -> list[float]:
-    """Reduce the buckets that are still waiting, and return the sums [loss, extra sums...,
-    weights...].
-
-    Collective.
-    """
+    """Reduce the remaining buckets; return the sums [loss, *extra_sums, *weights]. Collective."""
     group = replica.role.group
     prefix = replica.prefix
     if prefix is not None:
         step_sums.pack(prefix.array, replica.own_loss, extra_sums[: signals.COUNT], weights)
-    for i in waiting:
+    for i in unreduced:
         reduce_bucket(replica, i)
+    # The prefix has no room for the timings of --balance.
     if prefix is not None and len(extra_sums) == signals.COUNT:
-        # the timings of --balance have no digits
-        if not prefix.rides:
+        if not prefix.in_bucket:
             group.allreduce(prefix.array)
-        if (sums := step_sums.unpack(prefix.array, bool(weights))) is not None:
+        sums = step_sums.unpack(prefix.array, bool(weights))
+        if sums is not None:
             return sums
     # tensor-parallel ranks all have the sum
     loss = replica.own_loss if replica.mesh.tp.rank == 0 else 0.0
@@ -264,12 +263,17 @@ def cut_micro_batches(
 ) -> list[MicroBatch]:
     """Cut a rank's samples into `count` micro-batches; some may be empty.
 
-    first: the first one's number in the global batch.
+    first: the index of the first sample in the global batch.
     """
     bounds = [len(x) * i // count for i in range(count + 1)]
     return [
-        MicroBatch(x[a:b], target[a:b], first + a, None if spans is None else spans[a:b])
-        for a, b in itertools.pairwise(bounds)
+        MicroBatch(
+            x[start:stop],
+            target[start:stop],
+            first + start,
+            None if spans is None else spans[start:stop],
+        )
+        for start, stop in itertools.pairwise(bounds)
     ]
 
 

@@ -25,9 +25,7 @@ def choose(training: Training) -> Callable[[Training], None]:
 
 
 def plain_step(training: Training, decide: Decide | None = None) -> None:
-    """Make one step on this rank's samples of the next global batch, or let the strategy make its
-    steps up to a sync point.
-    """
+    """Make one step on the next batch, or let the strategy make its steps up to a sync point."""
     replica = training.replica
     step = training.progress.step
     if replica.strategy.run(replica.state, RunTrainer(training, replica)):

@@ -1,7 +1,7 @@
-"""The sums of a step beside the gradient: the loss, the votes, and the weight of the targets.
+"""The scalars that a step sums besides the gradient: the loss, the votes, the targets' weight.
 
-Between nodes they need no all-reduce of their own: they ride in a prefix of the gradient, with the
-bucket that is reduced last. The gradient may be f32, so the loss and the weight travel as
+Between nodes they need no all-reduce of their own: they are packed into a prefix of the gradient,
+and summed with the last bucket. The gradient may be f32, so the loss and the weight are sent as
 fixed-point numbers, one signed byte in each element. Sums of such digits are exact in any order,
 and the total is rounded once, to f64.
 """
@@ -28,13 +28,13 @@ MAX_RANKS = 1 << 17
 """Up to this many digits from -128 to 127 have an exact sum in f32."""
 
 PREFIX_SIZE = 48
-"""The elements of a prefix: a mark, the votes, and the digits of two numbers.
+"""The elements of a prefix: an overflow flag, the votes, and the digits of two numbers.
 
 It keeps the gradient aligned to 64 bytes.
 """
 
-_UNFIT = 0
-"""The position of the mark by which a rank says that digits cannot hold its numbers."""
+_OVERFLOW = 0
+"""The position of the flag that a rank sets if digits cannot hold its numbers."""
 
 _VOTES = slice(1, 1 + signals.COUNT)
 _LOSS = slice(_VOTES.stop, _VOTES.stop + DIGITS)
@@ -47,19 +47,20 @@ _SIGNED_BYTES = struct.Struct(f"{DIGITS}b")
 
 
 class Prefix(NamedTuple):
-    """The array (PREFIX_SIZE,) in which a step's sums travel as digits.
+    """The array (PREFIX_SIZE,) in which a step's scalars are summed as digits.
 
-    rides: whether it is the gradient's prefix, which the last bucket sums. Otherwise it needs an
-    all-reduce of its own.
+    in_bucket: whether it is the gradient's prefix, which the last bucket sums. Otherwise it needs
+        an all-reduce of its own.
     """
 
     array: Array
-    rides: bool
+    in_bucket: bool
 
 
 def pack(out: Array, loss: float, votes: list[float], weights: list[float]) -> None:
-    """Write this rank's numbers into a prefix, or the mark if digits cannot hold them exactly, as
-    for a NaN.
+    """Write this rank's numbers into a prefix.
+
+    If digits cannot hold one of them exactly, as for a NaN, set the overflow flag instead.
 
     Args:
         votes: signals.COUNT zeros and ones.
@@ -70,7 +71,7 @@ def pack(out: Array, loss: float, votes: list[float], weights: list[float]) -> N
         scaled = number * _SCALE
         if not (abs(number) < LIMIT and scaled.is_integer()):
             out[:] = 0
-            out[_UNFIT] = 1
+            out[_OVERFLOW] = 1
             return
         # Adding 128 to each digit and flipping its top bit leaves the signed digits of the number.
         digits = (int(scaled) + _SIGN_BITS) ^ _SIGN_BITS
@@ -79,8 +80,9 @@ def pack(out: Array, loss: float, votes: list[float], weights: list[float]) -> N
 
 
 def unpack(summed: Array, weighted: bool) -> list[float] | None:
-    """Return [loss, votes..., and the weight if `weighted`] from the sum of all ranks' prefixes;
-    None if any has the mark.
+    """Return [loss, votes..., and the weight if `weighted`] from the sum of all ranks' prefixes.
+
+    Return None if any rank has set the overflow flag.
 
     >>> import numpy as np
     >>> prefixes = np.zeros((2, PREFIX_SIZE), np.float32)
@@ -90,7 +92,7 @@ def unpack(summed: Array, weighted: bool) -> list[float] | None:
     [0.30000000000000004, 2.0, 1.0, 0.0, 0.0, 0.0, 0.0]
     """
     values = summed.tolist()
-    if values[_UNFIT]:
+    if values[_OVERFLOW]:
         return None
     sums = [_from_digits(values[_LOSS]), *values[_VOTES]]
     if weighted:

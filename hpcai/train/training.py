@@ -13,6 +13,7 @@ import numpy as np
 
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.rank_failure import Membership
+from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, namespace, to_host, to_library
 from hpcai.data import augment, sharding, transforms
 from hpcai.data.dataset import Dataset
@@ -46,15 +47,11 @@ from hpcai.train.replica import Replica
 from hpcai.train.reporting.reporter import Reporter
 
 SYNC_INTERVAL_S = 5.0
-"""About the longest time between two sync points, so that metrics, signals and errors wait no
-longer.
-"""
+"""The target time between two sync points, which bounds the delay of metrics, signals, errors."""
 
 
 class RankState(NamedTuple):
-    """A rank's state among one set of ranks: their communicator, this rank's replica, and the
-    progress.
-    """
+    """What a rank replaces when the set of ranks changes."""
 
     comm: Communicator
     replica: Replica
@@ -63,9 +60,7 @@ class RankState(NamedTuple):
 
 @dataclass
 class Training:
-    """One rank's training in a run: the state that a step changes, and all that a recovery from
-    failed ranks needs.
-    """
+    """One rank's training: the state that steps change, and all that a recovery needs."""
 
     run: Run
     plan: TrainingPlan
@@ -84,7 +79,7 @@ class Training:
     failed_at: float = 0.0
     """The time at which this failure was noticed, in seconds since 1970."""
     steps_until_sync: int = 1
-    """The most steps between two sync points, for a strategy that makes its own steps."""
+    """The maximum of steps between two sync points, for a strategy that makes its own steps."""
     repeated: int = -1
     """The step after which ranks last stalled and began again although none had failed."""
     evaluated: Evaluation | None = None
@@ -96,11 +91,9 @@ class Training:
     reserved_steps: int = 0
     """The steps of this start that the ledger's file lists, in a private run."""
     taken_s: float = 0.0
-    """The seconds in which this rank took its samples of the last step from the data set."""
+    """The seconds that this rank spent loading its samples of the last step."""
     tokens: Tokens | None = None
-    """The tokenizer for --sample-bytes, if it was read before the run moved the files of --weights
-    aside.
-    """
+    """The tokenizer for --sample-bytes, if read before the files of --weights were moved aside."""
     sample_buffer: Array = field(default_factory=lambda: np.empty(0))
     origins: Origins = field(init=False)
     model: ModelSettings = field(init=False)
@@ -131,10 +124,10 @@ class Training:
         self.privacy = plan.privacy
         self._give_state_to_run()
         xp = namespace(self.replica.params)
-        # the host augments
-        self.placed = (
-            self.dataset if plan.batching.augmentations else device.to_device(self.dataset, xp)
-        )
+        if plan.batching.augmentations:  # they run on the host
+            self.placed = self.dataset
+        else:
+            self.placed = device.to_device(self.dataset, xp)
         self.resized()
         self.queued = queued_steps(plan, self.replica, self.progress, self.reporter)
         if self.queued is not None:
@@ -164,29 +157,26 @@ class Training:
 
     @property
     def has_begun(self) -> bool:
-        """Whether the run has a step, or has recovered from a failure in its first one, which a
-        private run's ledger counts.
+        """Whether the run has made a step, or has recovered from a failure in its first one.
+
+        The ledger of a private run counts such a failed step too.
         """
         return self.progress.step > 0 or self.failed_at > 0
 
     def is_due(self, step: int) -> bool:
-        """Return whether work for all ranks is due after this step: an evaluation, a checkpoint or
-        the end.
-        """
+        """Return whether an evaluation, a checkpoint or the end is due after this step."""
         every = self.checkpointing.every_steps
         return step % self.per_epoch == 0 or step == self.total or (every > 0 and step % every == 0)
 
     def checkpoints_to_fit(self) -> int:
-        """Return for how many more checkpoints the store must have room; 0 if their size is
-        unknown.
-
-        Collective.
-        """
+        """Return how many more checkpoints must fit into the store; 0 if unknown. Collective."""
         if self.plan.pruning is not None:  # it shrinks checkpoints by an unknown amount
             return 0
-        # An old checkpoint goes when the new one is complete.
-        at_once = self.checkpointing.keep + 1 + (self.early_stopping.keep_best is not None)
-        missing = at_once - self.comm.on_root(lambda: len(self.saver.store.names()))
+        # One more than are kept, since an old checkpoint is deleted after the new one is complete.
+        max_stored = self.checkpointing.keep + 1
+        if self.early_stopping.keep_best is not None:
+            max_stored += 1
+        missing = max_stored - self.comm.on_root(lambda: len(self.saver.store.names()))
         return min(self._checkpoints_left(), max(1, missing))
 
     def _checkpoints_left(self) -> int:
@@ -220,9 +210,7 @@ class Training:
         self.run.state = ReplicaState(self.plan.record, self.replica, self.progress)
 
     def resized(self) -> None:
-        """Drop the last evaluation, and allocate the buffer for this rank's samples, after the
-        ranks have changed.
-        """
+        """Reset what depends on the set of ranks, after it has changed."""
         self.evaluated = None
         self.steps_until_sync = 1
         self.reserved_steps = 0
@@ -233,20 +221,25 @@ class Training:
         batch = min(self.batching.size, self.dataset.train_samples)
         grain = self.replica.grain or 1
         shares = self.replica.shares
-        grains = -(-batch // grain)
-        (rank, parts) = self.replica.role.portion
-        most = -(-grains * shares[rank] // sum(shares)) if shares else -(-grains // parts)
-        self.sample_buffer = sample_buffer(self.placed, min(batch, most * grain), self.replica)
+        grains = ceil_div(batch, grain)
+        rank, parts = self.replica.role.portion
+        if shares:
+            max_grains = ceil_div(grains * shares[rank], sum(shares))
+        else:
+            max_grains = ceil_div(grains, parts)
+        max_samples = min(batch, max_grains * grain)
+        self.sample_buffer = sample_buffer(self.placed, max_samples, self.replica)
 
     def completed(self, report: StepReport) -> None:
         """Count and report a step."""
         self.progress.add(report.loss_sum, report.targets)
         self.summed_votes = report.votes
         self.run.advance(self.progress.step, report.votes)
-        if (balance := self.replica.balance) is not None:
+        balance = self.replica.balance
+        if balance is not None:
             update_s = self.replica.update_s
-            if (samples_s := report.step_s - report.comm_s - update_s) > 0:
-                # unknown if a rank failed in the step
+            samples_s = report.step_s - report.comm_s - update_s
+            if samples_s > 0:  # the time is unknown if a rank failed in the step
                 balance.record(samples_s + self.taken_s, update_s, report.targets)
             if balance.rebalance(report.votes[signals.COUNT :].tolist()):
                 self.allocate()
@@ -256,21 +249,18 @@ class Training:
 def queued_steps(
     plan: TrainingPlan, replica: Replica, progress: Progress, reporter: Reporter | None
 ) -> QueuedSteps | None:
-    """Return the maker of steps on a GPU; None on a CPU, or if the host needs each step's result at
-    once.
-    """
-    if plan.privacy is not None or not can_queue(
-        replica, plan.strategy, plan.optimizer, plan.failures
-    ):
+    """Return the queue of GPU steps; None on a CPU, or if the host needs each result at once."""
+    if plan.privacy is not None:
         return None
-    prunes = plan.pruning is not None
+    if not can_queue(replica, plan.strategy, plan.optimizer, plan.failures):
+        return None
     return QueuedSteps(
         replica,
         progress,
         reporter,
         own_model=plan.model.is_own,
         zero=plan.parallelism.zero,
-        prunes=prunes,
+        prunes=plan.pruning is not None,
     )
 
 
@@ -292,29 +282,23 @@ class RunTrainer:
         self.total_steps = training.total
 
     def next_steps(self) -> range:
-        """Return the steps until an evaluation, a checkpoint or the end is due, or until about
-        SYNC_INTERVAL_S have passed.
+        """Return the steps up to the next sync point.
+
+        That is when an evaluation, a checkpoint or the end is due, or after about SYNC_INTERVAL_S.
         """
         latest = self.step + self._training.steps_until_sync
-        return range(
-            self.step,
-            next(
-                (end for end in range(self.step + 1, latest) if self._training.is_due(end)), latest
-            ),
-        )
+        for end in range(self.step + 1, latest):
+            if self._training.is_due(end):
+                return range(self.step, end)
+        return range(self.step, latest)
 
     def batch(self, step: int) -> Batch:
         """Return this rank's part of a step's global batch."""
-        return Batch(
-            step,
-            *batch_of(
-                self.dataset,
-                self._training.batching,
-                self._replica,
-                step,
-                self._training.sample_buffer,
-            ),
+        training = self._training
+        x, target, samples = batch_of(
+            self.dataset, training.batching, self._replica, step, training.sample_buffer
         )
+        return Batch(step, x, target, samples)
 
     def allocate(self) -> None:
         """Allocate the buffer for this rank's samples again."""
@@ -341,9 +325,8 @@ class RunTrainer:
 
     def complete(self, reports: Sequence[StepReport], step_s: float) -> None:
         """Count and report these steps, and set the distance to the next sync point."""
-        self._training.steps_until_sync = max(
-            1, min(int(SYNC_INTERVAL_S / max(step_s, 1e-6)), KEPT_STEPS // 2)
-        )
+        steps_per_interval = int(SYNC_INTERVAL_S / max(step_s, 1e-6))
+        self._training.steps_until_sync = max(1, min(steps_per_interval, KEPT_STEPS // 2))
         for report in reports:
             self._training.completed(report)
 
@@ -356,11 +339,11 @@ def batch_of(
     rows: Array,
     part: int | None = None,
 ) -> tuple[Array, Array, int]:
-    """Return this rank's samples and targets of a step, on the replica's device, and the number of
-    samples in the global batch.
+    """Return this rank's samples and targets on the replica's device, and the global batch size.
 
-    rows: see `sample_buffer`. part: the data-parallel rank whose samples of arrays to return
-    instead.
+    Args:
+        rows: the buffer for the samples; see `sample_buffer`.
+        part: another data-parallel rank, whose samples to return instead. Only for data in memory.
     """
     xp = namespace(replica.params)
     x, target, total = take_batch(dataset, batching, replica, step, rows, part)
@@ -376,12 +359,14 @@ def take_batch(
     part: int | None = None,
 ) -> tuple[Array, Array, int]:
     """Return what `batch_of` does, but in the library of the data."""
-    own_part, parts = replica.role.portion
+    local_part, parts = replica.role.portion
+    if part is None:
+        part = local_part
     division = BatchDivision(
         batching.size, batching.seed, parts, replica.grain or 1, tuple(replica.shares)
     )
     source = dataset.source()
-    x, target, index, total = source.share(step, division, own_part if part is None else part, rows)
+    x, target, index, total = source.share(step, division, part, rows)
     if batching.augmentations:
         epoch = step // sharding.steps_per_epoch(len(source), batching.size)
         seeds = transforms.sample_seeds(batching.seed, epoch, to_host(index))

@@ -1,6 +1,4 @@
-"""The base model of a LoRA run (--lora-rank): the frozen parameters of --weights, and the adapters
-around them.
-"""
+"""The base model of a LoRA run: the frozen parameters of --weights, and the adapters on them."""
 
 from __future__ import annotations
 
@@ -38,8 +36,9 @@ from hpcai.train.groups import LoraSettings
 class BaseModel(NamedTuple):
     """The frozen model of a rank.
 
-    params: of each of this rank's layers. identity: the entries for the run's identity. places: see
-    checkpoint/adapters.py.
+    params: the parameters of each of this rank's layers.
+    identity: the entries for the run's identity.
+    places: where the base model can be found (see checkpoint/adapters.py).
     elements: the number of parameters of the whole model.
     """
 
@@ -57,10 +56,11 @@ def require(settings: LoraSettings, origins: Origins, whole: Model) -> None:
     assert origins.weights is not None
     lora.check(whole, settings.adapters)
     path = source_model.open_for(origins.weights, whole, fetch=False).path
+    if "://" in path:
+        return
     for folder in filter(None, (origins.folder.run_dir, origins.folder.checkpoint_dir)):
-        if "://" not in path and Path(path).resolve().is_relative_to(
-            Path(folder).resolve() / "checkpoints"
-        ):
+        checkpoints = Path(folder).resolve() / "checkpoints"
+        if Path(path).resolve().is_relative_to(checkpoints):
             raise UsageError(
                 f"--weights {origins.weights} lies in the run's own folder, where a new run moves "
                 "it aside, but the adapters will need it; give another --run-dir"
@@ -75,34 +75,34 @@ def load(
     whole: Model,
     mesh: Mesh,
     dtype: np.dtype,
-    earlier: BaseModel | None,
+    previous: BaseModel | None,
     xp: Any = np,
 ) -> BaseModel:
     """Read the frozen parameters of `model`, this rank's part of `whole`.
 
     No parameter crosses the network. Collective.
 
-    earlier: this rank's base model before a failure; then only ranks that join read.
-    xp: the library of the result. Each GPU gets a copy of its own, and the host's is freed.
+    Args:
+        earlier: this rank's base model before a failure; then only ranks that join read.
+        xp: the library of the result. Each GPU gets a copy of its own, and the host's is freed.
     Raises: CheckpointError, on all ranks.
     """
     path = origins.weights
     assert path is not None
-    if votes.all_true(mesh.world, earlier is not None):
-        assert earlier is not None
-        return earlier
-    place, running = mesh.world.broadcast_object(
-        earlier and (earlier.places[0], earlier.identity)
-    ) or (path, None)
+    if votes.all_true(mesh.world, previous is not None):
+        assert previous is not None
+        return previous
+    # Ranks that join a running run read the very model that rank 0 has.
+    from_root = mesh.world.broadcast_object(previous and (previous.places[0], previous.identity))
+    place, running = from_root or (path, None)
     source = mesh.world.on_root(lambda: source_model.open_for(place, whole))
     identity = mesh.world.on_root(lambda: _identity(settings, origins, dataset, source, running))
-    layout = FlatLayout(
-        model.layout.size, tuple(boxes.part(*piece) for piece in models.pieces(model, whole))
-    )
-    node = _node(mesh.dp) if settings.shares_base else None
+    parts = tuple(boxes.part(*piece) for piece in models.pieces(model, whole))
+    layout = FlatLayout(model.layout.size, parts)
+    node = _node_ranks(mesh.dp) if settings.shares_base else None
 
     def read() -> Array | None:
-        if earlier is not None or (node is not None and node.rank):
+        if previous is not None or (node is not None and node.rank):
             return None
         flat = np.zeros(layout.size, dtype)
         adapters.fill_merged(flat, layout, [slice(0, layout.size)], source)
@@ -114,8 +114,8 @@ def load(
     elements = sum(
         prod(parameter.whole or parameter.shape) for parameter in models.parameters(whole).values()
     )
-    if earlier is not None:
-        return earlier
+    if previous is not None:
+        return previous
     flat = to_library(flat, xp)
     return BaseModel(
         models.per_layer(model, flat), identity, adapters.places_of(source, path), elements
@@ -133,7 +133,8 @@ def _identity(
 
     A run keeps the digest and the trained tokens with which it began.
 
-    running: the entries of the run that ranks join.
+    Args:
+        running: for ranks that join a run, that run's entries.
     Raises: CheckpointError.
     """
     if running is not None:
@@ -143,11 +144,11 @@ def _identity(
                 "resume"
             )
         return running
-    chosen = settings.adapters
+    config = settings.adapters
     identity = {
-        "lora_rank": chosen.rank,
-        "lora_alpha": chosen.alpha,
-        "lora_targets": list(chosen.targets),
+        "lora_rank": config.rank,
+        "lora_alpha": config.alpha,
+        "lora_targets": list(config.targets),
     }
     resumed = origins.resumed.described.adapters if origins.resumed else None
     if resumed is not None and source.has_digest(resumed.base_digest):
@@ -156,18 +157,18 @@ def _identity(
             identity["lora_tokens"] = list(resumed.tokens)
         return identity
     identity["base"] = source.digest
-    if tokens := new_tokens.find(source, settings.tokenizer, dataset):
+    tokens = new_tokens.find(source, settings.tokenizer, dataset)
+    if tokens:
         identity["lora_tokens"] = list(tokens)
-    if tokens and launch().rank == 0:  # a spare rank builds a replica of its own
-        note = (
-            f"{source.path} has not learned {name_list(list(tokens.values()))}, so LoRA trains the "
-            "rows of these tokens too"
-        )
-        log.notice(note)
+        if launch().rank == 0:  # a spare rank builds a replica of its own
+            log.notice(
+                f"{source.path} has not learned {name_list(list(tokens.values()))}, so LoRA trains "
+                "the rows of these tokens too"
+            )
     return identity
 
 
-def _node(dp: Communicator) -> Communicator | None:
+def _node_ranks(dp: Communicator) -> Communicator | None:
     """Return the data-parallel ranks of this node. Collective."""
     return dp if len(dp.layout.nodes) == 1 else dp.split_by_node()
 
@@ -175,10 +176,7 @@ def _node(dp: Communicator) -> Communicator | None:
 def adapted(
     settings: Adapters, model: Model, whole: Model, base: BaseModel, split: Split, mesh: Mesh
 ) -> tuple[Model, Model]:
-    """Return this rank's part of the model and the whole model, both with adapters as their only
-    parameters.
-
-    Collective.
+    """Return `model` and `whole` with adapters as their only parameters. Collective.
 
     Raises: UsageError, on all ranks, if a pipeline leaves a rank without any adapter.
     """

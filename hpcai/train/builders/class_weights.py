@@ -1,6 +1,4 @@
-"""Class weights: turn --class-weights into a weight for each class of the data, and put the weights
-into the model's loss.
-"""
+"""Turn --class-weights into a weight for each class, and put the weights into the model's loss."""
 
 from __future__ import annotations
 
@@ -27,7 +25,7 @@ COUNT_BATCH = 1024
 """The number of samples that are read at a time to count labels that are not in memory."""
 
 COUNT_ELEMENTS = 1 << 22
-"""The most values of those samples."""
+"""The maximum number of elements of those samples."""
 
 
 def resolve(
@@ -51,10 +49,10 @@ def resolve(
 
 
 def balanced(counts: Array) -> Array:
-    """Return (classes,) f64 weights for (classes,) counts of training labels: n / (classes *
-    count), as scikit-learn's compute_class_weight does.
+    """Return (classes,) f64 weights that balance these (classes,) counts of training labels.
 
-    Classes without a label get the weight 1 and are not counted in `classes`.
+    A weight is n / (classes * count), as in scikit-learn's compute_class_weight. Classes without a
+    label get the weight 1 and are not counted in `classes`.
 
     >>> balanced(np.array([3, 1]))
     array([0.66666667, 2.        ])
@@ -71,10 +69,9 @@ def with_weighted_loss(model: Model, has_class_weights: bool, dataset: Dataset) 
     loss = model.loss
     weights = dataset.class_weights
     if dataset.sample_weights is not None:
-        if loss.is_weighted or not (
-            loss.evaluate is losses.unweighted
-            or (loss.name == "mean_squared_error" and not is_external(model))
-        ):
+        is_cross_entropy = loss.evaluate is losses.unweighted
+        is_squared_error = loss.name == "mean_squared_error" and not is_external(model)
+        if loss.is_weighted or not (is_cross_entropy or is_squared_error):
             raise UsageError(
                 "--weight-column is for nn.softmax_cross_entropy and nn.mean_squared_error; model "
                 f"{model.name} has a loss of its own ({loss.name}): leave it out"
@@ -96,9 +93,7 @@ def with_weighted_loss(model: Model, has_class_weights: bool, dataset: Dataset) 
 
 
 def _per_class(requested: tuple[Any, ...], names: list[str]) -> Array:
-    """Return (classes,) f64 weights, from weights in the order of the classes or from pairs of a
-    name and a weight.
-    """
+    """Return (classes,) f64 weights, from weights in class order or from (name, weight) pairs."""
     if not isinstance(requested[0], tuple):
         if len(requested) != len(names):
             raise UsageError(
@@ -136,7 +131,7 @@ def _counts(dataset: Dataset, comm: Communicator) -> Array:
     counts = np.zeros(dataset.classes, np.int64)
     count = partial(_count_into, counts, dataset, np.arange(start, stop))
     if dataset.source().in_files:
-        # users' objects may call collectives, which this wait does not allow
+        # Only for files: users' objects may call collectives, which on_all does not allow.
         CommunicatorRanks(comm).on_all(count, "counting the classes")
         return comm.allreduce(counts)
     failure = None
@@ -144,21 +139,21 @@ def _counts(dataset: Dataset, comm: Communicator) -> Array:
         count()
     except Exception as error:
         failure = error
-    first = votes.first(comm, None if failure is None else f"{type(failure).__name__}: {failure}")
+    first_failure = votes.first(
+        comm, None if failure is None else f"{type(failure).__name__}: {failure}"
+    )
     if failure is not None:
         raise failure
-    if first:
-        raise DataError(f"another rank could not count the classes: {first}")
+    if first_failure:
+        raise DataError(f"another rank could not count the classes: {first_failure}")
     return comm.allreduce(counts)
 
 
 def _count_into(counts: Array, dataset: Dataset, index: Array) -> None:
     source = dataset.source()
-    batch = (
-        COUNT_BATCH
-        if dataset.features
-        else max(1, min(COUNT_BATCH, COUNT_ELEMENTS // math.prod(dataset.shape)))
-    )
+    batch = COUNT_BATCH
+    if not dataset.features:
+        batch = max(1, min(COUNT_BATCH, COUNT_ELEMENTS // math.prod(dataset.shape)))
     for begin in range(0, len(index), batch):
         _, target = source.gather(index[begin : begin + batch], np.float32)
         if target.ndim != 1:

@@ -17,8 +17,9 @@ from hpcai.ops.gpu import device
 from hpcai.train.groups import Compute
 
 FREE_TO_DATA_RATIO = 4
-"""The data set is kept on the device if it takes at most 1 / FREE_TO_DATA_RATIO of the free memory;
-else each batch is copied there.
+"""The data set is kept on the device if the free memory is this many times its size.
+
+Otherwise each batch is copied there.
 """
 
 ARRAYS = (
@@ -33,19 +34,19 @@ ARRAYS = (
 
 
 def library(compute: Compute, comm: Communicator, gpu: int | None = None) -> Any:
-    """Return this rank's array library, numpy or cupy, and make the rank's device the current one.
+    """Select this rank's device, and return its array library, numpy or cupy. Collective.
 
-    Collective.
+    With --device auto, all ranks take numpy if any rank has no GPU: GPUs and CPUs round
+    differently, so the replicas would drift apart.
 
-    The ranks of a node take its visible devices in turn. With --device auto, all ranks take numpy
-    if any rank has no GPU: GPUs and CPUs round differently, so the replicas would drift apart. gpu:
-    the number of this rank's GPU, if it is not its turn.
+    Args:
+        gpu: the index of this rank's GPU; None to assign a node's visible GPUs round-robin.
     Raises: UsageError, on all ranks alike, if --device cuda is not possible on some rank.
     """
     if compute.device == "cpu":
         return np
     if compute.needing_cpu:
-        return _take_cpu(comm, f"{compute.needing_cpu} needs it")
+        return _fall_back_to_cpu(comm, f"{compute.needing_cpu} needs it")
     xp = np
     problem = ""
     try:
@@ -60,11 +61,11 @@ def library(compute: Compute, comm: Communicator, gpu: int | None = None) -> Any
     rank, reason = failure
     where = "" if votes.all_true(comm, problem) else f" on rank {rank}"
     if compute.device != "cuda":
-        return _take_cpu(comm, f"no GPU{where}: {reason}")
+        return _fall_back_to_cpu(comm, f"no GPU{where}: {reason}")
     raise UsageError(f"--device cuda{where}: {reason}; to train on the CPU, use --device cpu")
 
 
-def _take_cpu(comm: Communicator, reason: str) -> Any:
+def _fall_back_to_cpu(comm: Communicator, reason: str) -> Any:
     if comm.rank == 0:
         log.notice(f"--device auto takes the CPU: {reason}")
     return np
@@ -79,11 +80,11 @@ def gpu_after_failure(compute: Compute, comm: Communicator, joins: bool) -> int 
     if compute.device == "cpu":
         return None
     node = comm.split_by_node()
-    taken = list[int]()
+    assigned = list[int]()
     for current, is_new in node.allgather_object((_current_gpu(), joins)):
-        first_free = next(number for number in itertools.count() if number not in taken)
-        taken.append(first_free if is_new and current in taken else current)
-    return taken[node.rank]
+        first_free = next(number for number in itertools.count() if number not in assigned)
+        assigned.append(first_free if is_new and current in assigned else current)
+    return assigned[node.rank]
 
 
 def _current_gpu() -> int:
@@ -102,17 +103,15 @@ def library_of(name: str) -> Any:
 
 
 def to_device(dataset: Dataset, xp: Any) -> Dataset:
-    """Return the data set with its arrays in the library `xp` if they fit on the device; else
-    return it unchanged.
+    """Return the data set with its arrays on the device of `xp`, if they fit; else unchanged.
 
     Packed windows stay on the host, which derives their spans while it prefetches a batch.
     """
     if xp is np or not dataset.source().in_memory or dataset.is_packed:
         return dataset
-    arrays: dict[str, Any] = {
-        name: array for name in ARRAYS if (array := getattr(dataset, name)) is not None
-    }
-    if FREE_TO_DATA_RATIO * sum(array.nbytes for array in arrays.values()) > device.free_bytes(xp):
+    arrays = {name: getattr(dataset, name) for name in ARRAYS if getattr(dataset, name) is not None}
+    nbytes = sum(array.nbytes for array in arrays.values())
+    if FREE_TO_DATA_RATIO * nbytes > device.free_bytes(xp):
         return dataset
     on_device: dict[str, Any] = {name: to_library(array, xp) for name, array in arrays.items()}
     return dataset._replace(**on_device)

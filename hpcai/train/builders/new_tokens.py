@@ -1,5 +1,6 @@
-"""Finds the special tokens of a LoRA run's data that its base model has never learned, such as the
-end of a turn.
+"""Find the special tokens of a LoRA run's data that its base model has never learned.
+
+An example is the token that ends a turn of a conversation.
 
 Pretraining leaves the rows of unused tokens nearly equal, and a row that was added later is near 0
 or the mean of all rows. Adapters in the blocks cannot make such a token likelier than its twins, so
@@ -28,9 +29,7 @@ In SmolLM2-135M the fraction is 0.03 for the tokens that begin and end a turn.
 """
 
 PROBES = 64
-"""How many rows are measured for the usual distance, and how many are compared with all rows at a
-time.
-"""
+"""How many rows are sampled for the usual distance, and compared with all rows at a time."""
 
 COUNTED_TOKENS = 1 << 22
 """How many tokens of a text are counted at a time."""
@@ -41,7 +40,8 @@ def find(base: CheckpointReader, tokenizer: str | None, dataset: Dataset) -> dic
 
     Runs on one rank.
 
-    tokenizer: the value of --tokenizer.
+    Args:
+        tokenizer: the value of --tokenizer.
     Raises: CheckpointError.
     """
     if not dataset.context:
@@ -49,7 +49,7 @@ def find(base: CheckpointReader, tokenizer: str | None, dataset: Dataset) -> dic
     added = _added_tokens(base, tokenizer, dataset.classes)
     candidates = np.array(sorted(added), np.int64)
     if added:
-        candidates = candidates[_occurring(dataset)[candidates]]
+        candidates = candidates[_occurrence_mask(dataset)[candidates]]
     if not len(candidates):
         return {}
     is_new = np.zeros(len(candidates), bool)
@@ -68,12 +68,11 @@ def _added_tokens(base: CheckpointReader, tokenizer: str | None, vocabulary: int
     if path is None:
         return {}
     tokens = text.of_file(path / text.FILE if path.is_dir() else path, vocabulary=vocabulary)
-    return {
-        added["id"]: added["content"] for added in json.loads(tokens.source).get("added_tokens", ())
-    }
+    added_tokens = json.loads(tokens.source).get("added_tokens", ())
+    return {token["id"]: token["content"] for token in added_tokens}
 
 
-def _occurring(dataset: Dataset) -> Array:
+def _occurrence_mask(dataset: Dataset) -> Array:
     """Return for each token whether the training data have it. Streamed data may have any token."""
     if not dataset.source().in_memory:
         return np.ones(dataset.classes, bool)
@@ -88,9 +87,7 @@ def _occurring(dataset: Dataset) -> Array:
 
 
 def are_untrained(matrix: Array, tokens: Array) -> Array:
-    """Return for each of these tokens whether its row is unusually near another row, the mean of
-    all rows, or 0.
-    """
+    """Return for each token whether its row is unusually near another row, the mean row, or 0."""
     probes = np.linspace(0, len(matrix) - 1, PROBES).astype(np.int64)
     distances = _distances_to_nearest(matrix, np.concatenate([probes, tokens]))
     usual = np.quantile(distances[:PROBES], 0.75)  # many rows may be untrained
@@ -98,16 +95,14 @@ def are_untrained(matrix: Array, tokens: Array) -> Array:
 
 
 def _distances_to_nearest(matrix: Array, tokens: Array) -> Array:
-    """Return the distance from each token's row to the nearest of: the other rows, the mean of all
-    rows, and 0.
-    """
-    squares = np.einsum("ij,ij->i", matrix, matrix)
+    """Return the distance from each token's row to the nearest other row, the mean row, or 0."""
+    squared_norms = np.einsum("ij,ij->i", matrix, matrix)
     mean = matrix.mean(0)
     nearest = []
     for start in range(0, len(tokens), PROBES):
-        some = tokens[start : start + PROBES]
-        to_rows = squares[some, None] + squares - 2 * (matrix[some] @ matrix.T)
-        to_rows[np.arange(len(some)), some] = np.inf
-        to_mean = np.square(matrix[some] - mean).sum(1)
-        nearest.append(np.min([to_rows.min(1), to_mean, squares[some]], axis=0))
+        chunk = tokens[start : start + PROBES]
+        to_rows = squared_norms[chunk, None] + squared_norms - 2 * (matrix[chunk] @ matrix.T)
+        to_rows[np.arange(len(chunk)), chunk] = np.inf
+        to_mean = np.square(matrix[chunk] - mean).sum(1)
+        nearest.append(np.min([to_rows.min(1), to_mean, squared_norms[chunk]], axis=0))
     return np.sqrt(np.concatenate(nearest).clip(0))

@@ -22,18 +22,16 @@ PROBE_SIZE = 1000
 
 def build(name: str) -> Codec:
     """Return the codec of that name. Raises: UsageError."""
-    built = user_objects.built_codec(name)
-    if not isinstance(built, Codec):
+    codec = user_objects.built_codec(name)
+    if not isinstance(codec, Codec):
         raise UsageError(
-            f"--compress {name} gave {type(built).__name__}; expected an hpcai.compress.codec.Codec"
+            f"--compress {name} gave {type(codec).__name__}; expected an hpcai.compress.codec.Codec"
         )
-    return built
+    return codec
 
 
 def check(name: str, xp: Any) -> None:
-    """Raise UsageError unless the codec encodes and decodes arrays of the library xp, and
-    checkpoints can hold its state.
-    """
+    """Raise UsageError unless the codec works on arrays of `xp`, with a state that can be saved."""
     try:
         codec = build(name)
     except ImportError as error:
@@ -45,59 +43,54 @@ def check(name: str, xp: Any) -> None:
         payload, state = codec.encode(x, codec.init(x))
         decoded = codec.decode(payload, x.size)
     except Exception as error:  # Numba and cupy have errors of their own
-        advice = (
-            "a codec for cupy needs --device cuda"
-            if xp is np
-            else "if it is written for numpy, use --device cpu"
-        )
+        if xp is np:
+            advice = "a codec for cupy needs --device cuda"
+        else:
+            advice = "if it is written for numpy, use --device cpu"
         raise UsageError(
             f"--compress {name}: expected a codec that takes {xp.__name__} arrays, got "
             f"{type(error).__name__}: {one_line(error)}; {advice}"
         ) from error
-    if not isinstance(payload, tuple) or not all(
-        _is_of(xp, part) and part.flags.c_contiguous for part in payload
-    ):
+    is_valid_payload = isinstance(payload, tuple) and all(
+        _is_array_of(xp, part) and part.flags.c_contiguous for part in payload
+    )
+    if not is_valid_payload:
         raise UsageError(
             f"--compress {name}: expected a tuple of contiguous {xp.__name__} arrays as the "
-            f"payload, got {_described(payload)}"
+            f"payload, got {_describe(payload)}"
         )
     sizes = [part.itemsize for part in payload]
     if sizes != sorted(sizes, reverse=True):
         raise UsageError(
             f"--compress {name}: expected the payload's widest dtype first, got "
-            f"{_described(payload)}; reorder the arrays, which are sent without gaps and must "
+            f"{_describe(payload)}; reorder the arrays, which are sent without gaps and must "
             "stay aligned"
         )
-    if not _is_of(xp, decoded) or decoded.dtype != np.float32 or decoded.shape != x.shape:
+    if not _is_array_of(xp, decoded) or decoded.dtype != np.float32 or decoded.shape != x.shape:
         raise UsageError(
-            f"--compress {name}: expected decode to return {_described(x)}, got "
-            f"{_described(decoded)}"
+            f"--compress {name}: expected decode to return {_describe(x)}, got {_describe(decoded)}"
         )
     if not _is_counter(state):
         raise UsageError(
             f"--compress {name}: expected None, an int or a tuple of ints as the codec's state, "
-            f"got {_described(state)}; checkpoints hold no other state, and error feedback keeps "
+            f"got {_describe(state)}; checkpoints hold no other state, and error feedback keeps "
             "the residual itself"
         )
 
 
-def _is_of(xp: Any, x: Any) -> bool:
+def _is_array_of(xp: Any, x: Any) -> bool:
     return is_array(x) and namespace(x) is xp
 
 
 def _is_counter(state: Any) -> bool:
-    return (
-        all(map(_is_counter, state))
-        if isinstance(state, tuple)
-        else state is None or type(state) is int
-    )
+    if isinstance(state, tuple):
+        return all(map(_is_counter, state))
+    return state is None or type(state) is int
 
 
-def _described(value: Any) -> str:
+def _describe(value: Any) -> str:
     if isinstance(value, tuple):
-        return f"({', '.join(map(_described, value))})"
-    return (
-        f"{namespace(value).__name__} {value.dtype}{list(value.shape)}"
-        if is_array(value)
-        else described(value)
-    )
+        return f"({', '.join(map(_describe, value))})"
+    if is_array(value):
+        return f"{namespace(value).__name__} {value.dtype}{list(value.shape)}"
+    return described(value)

@@ -1,6 +1,4 @@
-"""Build the parts of a replica from their settings: the model and its pipeline stages, optimizer,
-reducers, schedule.
-"""
+"""Build the parts of a replica: model, pipeline stages, optimizer, reducers and schedule."""
 
 from __future__ import annotations
 
@@ -70,16 +68,20 @@ def build_stages(
 ) -> tuple[Model, Stages, Cut]:
     """Return this rank's layers, their pipeline stages, and the cut between stages. Collective.
 
-    xp: the library of the arrays. Without a pipeline a rank has all layers. Stages follow `cut`,
-    else the seconds that each group of layers takes on rank 0.
+    Without a pipeline a rank has all layers.
+
+    Args:
+        cut: where stages are cut; None to balance the times that layers take on rank 0.
+        xp: the library of the arrays.
     """
     ranks = mesh.pp.size
     chunks = parallelism.chunks
     if ranks > 1:
+        # These calls only raise, before any layer is timed, if the stages are impossible.
         cuts.balanced_cut([1.0] * len(cuts.groups(whole)), ranks * chunks)
         plans.plan(parallelism.pipeline_schedule, ranks, parallelism.micro_batches, chunks)
     batch = min(batch, dataset.train_samples)
-    # only cuts are measured
+    # A micro-batch of zeros on which layers are timed; without a pipeline nothing is timed.
     samples = max(1, batch // (mesh.dp.size * parallelism.micro_batches)) if ranks > 1 else 0
     x = xp.zeros((samples, *dataset.shape), np.int64 if dataset.context else dtype)
     stages, cut = divide(whole, mesh, x, dtype, chunks, cut)
@@ -88,13 +90,12 @@ def build_stages(
 
 
 def overlaps(overlap: str, strategy: StrategySettings, zero: int, mesh: Mesh) -> bool:
-    """Return whether gradients may be reduced while backward computes the next ones; by default,
-    between nodes.
+    """Return whether the reduction of gradients may overlap backward. Collective.
 
-    Collective.
+    By default it does between nodes. On one node ranks exchange data through shared memory, and a
+    thread would only take the core from backward. If other axes or shards communicate during
+    backward, a thread would interfere.
 
-    On one node ranks exchange data through shared memory, and a thread would only take the core
-    from backward. If other axes or shards communicate during backward, a thread would interfere.
     Raises: UsageError if MPI does not allow the thread.
     """
     comm = mesh.world
@@ -114,19 +115,19 @@ def overlaps(overlap: str, strategy: StrategySettings, zero: int, mesh: Mesh) ->
 def build_model(settings: ModelSettings, dataset: Dataset, split: Split = WHOLE) -> Model:
     """Return the model for the shape, classes and class weights of this data.
 
-    split: the tensor-parallel part of a language model that this rank holds. Raises: UsageError.
+    Args:
+        split: the tensor-parallel part of a language model that this rank holds.
+    Raises: UsageError.
     """
-    model = class_weights.with_weighted_loss(
-        _build_model(settings, dataset, split), settings.has_class_weights, dataset
-    )
+    model = _build_model(settings, dataset, split)
+    model = class_weights.with_weighted_loss(model, settings.has_class_weights, dataset)
     return packed.packed(model, split) if dataset.is_packed else model
 
 
 def _build_model(settings: ModelSettings, dataset: Dataset, split: Split) -> Model:
     if settings.builtin is not None:
-        return settings.builtin.build(
-            ModelInputs.parse(dataset.inputs).model_shape, dataset.classes, split, dataset.outputs
-        )
+        shape = ModelInputs.parse(dataset.inputs).model_shape
+        return settings.builtin.build(shape, dataset.classes, split, dataset.outputs)
     if settings.is_private:  # the user's function must not learn from the training samples
         dataset = dataset._replace(x_train=dataset.x_test, y_train=dataset.y_test)
     assert settings.own is not None
@@ -134,7 +135,7 @@ def _build_model(settings: ModelSettings, dataset: Dataset, split: Split) -> Mod
 
 
 def build_optimizer(settings: OptimizerSettings, model: Model, xp: Any = np) -> Optimizer:
-    """Return the optimizer. xp: the library of the run's arrays."""
+    """Return the optimizer. `xp` is the library of the run's arrays."""
     if settings.own is not None:
         optimizer = user_objects.optimizer(settings.own, model, xp)
     else:
@@ -152,9 +153,7 @@ def require_matrices(model: Model) -> None:
 
 
 def with_muon(settings: OptimizerSettings, model: Model, whole: Model, inner: Strategy) -> Strategy:
-    """Return `inner` wrapped with Muon's updates of the hidden matrices of `model`, which is this
-    rank's part of `whole`.
-    """
+    """Return `inner` with Muon for the hidden matrices of `model`, this rank's part of `whole`."""
     return orthogonalised(
         inner,
         matrices.hidden(model, whole),
@@ -178,16 +177,16 @@ def build_reducers(
     """
     if compression.codec in ("none", "reproducible"):
         return []
-    copies = {
+    replicated = {
         name
         for name, parameter in models.parameters(model).items()
         if tensor_parallel and parameter.whole is None
     }
-    # one object for each name, so that neighbors with it form one part
+    # One object for each name, so that neighboring arrays with the same codec form one part.
     own_codec_of = cache(own_codec.build)
 
     def codec_of(name: str) -> str | Codec:
-        choice = "none" if name in copies else _choice(compression, name)
+        choice = "none" if name in replicated else _codec_name(compression, name)
         return own_codec_of(choice) if own_name.is_own_codec(choice) else choice
 
     by_bucket = BucketCompression(
@@ -207,12 +206,12 @@ def build_strategy(
     setup: Setup,
     inner: Strategy,
 ) -> Strategy:
-    """Return the strategy for replicas that differ. inner: the strategy within each replica."""
+    """Return the strategy for replicas that differ. `inner` is the one within each replica."""
 
-    def reducers(layout: Layout, cuts: Sequence[slice]) -> list[BucketReducer]:
+    def reducers(layout: Layout, slices: Sequence[slice]) -> list[BucketReducer]:
         model = setup.model._replace(layout=layout)
         return build_reducers(
-            compression, model, list(cuts), setup.mesh.dp.size, setup.mesh.tp.size > 1
+            compression, model, list(slices), setup.mesh.dp.size, setup.mesh.tp.size > 1
         )
 
     messages = strategies.MessageCompression(
@@ -230,16 +229,16 @@ def build_strategy(
     return strategies.build(settings.name, settings.values, inputs)
 
 
-def _choice(compression: CompressionSettings, name: str) -> str:
+def _codec_name(compression: CompressionSettings, name: str) -> str:
     """Return the name of the codec for the array of that name."""
-    return next(
-        (choice for pattern, choice in compression.exceptions if fnmatch(name, pattern)),
-        compression.codec,
-    )
+    for pattern, codec in compression.exceptions:
+        if fnmatch(name, pattern):
+            return codec
+    return compression.codec
 
 
 def build_schedule(lr: LearningRate, steps: int) -> Schedule:
-    """Return the schedule of the learning rate in a run of so many steps."""
+    """Return the schedule of the learning rate in a run of `steps` steps."""
     if lr.schedule == "cosine":
         return schedules.cosine(lr.peak, steps=steps, warmup=lr.warmup_steps)
     if lr.schedule == "step":

@@ -1,6 +1,4 @@
-"""Distillation (--teacher): load another checkpoint's model, and add its probabilities to the loss
-of the run's model.
-"""
+"""Distillation (--teacher): load another model, and add its soft targets to the student's loss."""
 
 from __future__ import annotations
 
@@ -23,7 +21,7 @@ from hpcai.train.checkpoints import source_model
 from hpcai.train.groups import TeacherSettings
 
 LOSSES = ("softmax_cross_entropy", "token_cross_entropy")
-"""The losses of models that give a score for each class."""
+"""The losses of models that output a logit for each class."""
 
 
 def require(
@@ -33,26 +31,27 @@ def require(
 
     Reads no parameters.
 
-    resumes: whether the run has a checkpoint. It then continues with the teacher that an earlier
-    version may have accepted.
+    Args:
+        resumes: whether the run has a checkpoint. A mismatch of the data is then only a warning,
+            since the version that began the run may have accepted it.
     """
-    path = f"--teacher {place}"
+    subject = f"--teacher {place}"
     is_weighted = has_class_weights or student.loss.is_weighted
     if not dataset.classes or dataset.features or student.loss.name not in LOSSES or is_weighted:
         raise UsageError(
-            f"{path}: a teacher is for models with a score for each class and the usual loss, "
+            f"{subject}: a teacher is for models with a score for each class and the usual loss, "
             "without --class-weights"
         )
     checkpoint = finding.newest(place)
     meta = older.completed(checkpoint.meta, checkpoint.path)
-    weights.require_unquantised(path, meta, "a teacher")
+    weights.require_unquantised(subject, meta, "a teacher")
     if meta["inputs"]["own_model"]:
         raise CheckpointError(
-            f"{path} has a model of your own; a teacher is one that --model names: "
+            f"{subject} has a model of your own; a teacher is one that --model names: "
             f"{', '.join(table.MODELS)}"
         )
     try:
-        source_model.require_data(path, meta, DataSpec.of(dataset))
+        source_model.require_data(subject, meta, DataSpec.of(dataset))
     except CheckpointError as error:
         if not resumes:
             raise
@@ -73,11 +72,11 @@ def with_teacher(
     if settings is None:
         return student, None
     path = settings.path
-    read_on_root: list[Array] = []
+    read_on_root: list[Array] = []  # filled in place, since on_root would pickle a result
 
     def read() -> tuple[StoredModel, dict[str, str]]:
         checkpoint = weights.read(path, older.completed)
-        read_on_root.append(_flat(checkpoint.described.build(), checkpoint.arrays, dtype))
+        read_on_root.append(_flatten(checkpoint.described.build(), checkpoint.arrays, dtype))
         return checkpoint.described, privacy.parent("distil", finding.newest(checkpoint.path))
 
     described, parent = comm.on_root(read)
@@ -86,14 +85,14 @@ def with_teacher(
     flat = to_library(comm.broadcast(flat), xp)
     params = models.per_layer(model, flat)
 
-    def scores(x: Array) -> Array:
+    def logits(x: Array) -> Array:
         return models.forward(model, params, models.caches(model), x)
 
-    loss = teacher.taught(student.loss, scores, settings.temperature, settings.weight)
+    loss = teacher.taught(student.loss, logits, settings.temperature, settings.weight)
     return student._replace(loss=loss._replace(teacher=flat)), parent
 
 
-def _flat(model: Model, arrays: dict[str, Array], dtype: np.dtype) -> Array:
+def _flatten(model: Model, arrays: dict[str, Array], dtype: np.dtype) -> Array:
     flat = np.zeros(model.layout.size, dtype)
     for name, view in arena.views(flat, model.layout).items():
         view[...] = arrays[name].reshape(view.shape)

@@ -1,7 +1,7 @@
-"""A user's own models, data, optimizers and codecs, by name (package.module:function or
-file.py:function) or as Python objects.
+"""A user's own models, data, optimizers and codecs.
 
-Ranks that are started later receive names only. So they can build a Python object only if it is a
+They are given by name (package.module:function or file.py:function), or as Python objects. Ranks
+that are started later receive names only. So they can build a Python object only if it is a
 function that can be found by its name.
 """
 
@@ -42,14 +42,13 @@ _ALIAS = "hpcai_own_"
 
 
 def require_guard() -> None:
-    """Raise UsageError if a script starts to train while it is only imported for the user's own
-    objects in it.
-    """
+    """Raise UsageError if a script calls `fit` while it is only imported for its objects."""
     frame: Any = sys._getframe(2)
     if frame.f_globals.get("__name__", "").startswith(_ALIAS):
+        script = frame.f_globals["__file__"]
         raise UsageError(
-            f"{frame.f_globals['__file__']} trains when it is imported, but ranks that are started later import it; put the call "
-            'of fit below if __name__ == "__main__":'
+            f"{script} trains when it is imported, but ranks that are started later import it; "
+            'put the call of fit below if __name__ == "__main__":'
         )
 
 
@@ -98,14 +97,13 @@ def check_forward(
 ) -> None:
     """Raise UsageError if the layers or the loss do not accept training samples.
 
-    Runs before any file is written.
+    Runs before any file is written. All parameters are zeros, and only one layer's parameters are
+    in memory at a time. A model that computes its own gradients is not called.
 
-    divided: whether ranks or micro-batches divide a batch; then the loss must be a sum over
-    samples.
-    xp: the library of the run's arrays.
-
-    All parameters are zeros, and only one layer's parameters are in memory at a time. A model that
-    computes its own gradients is not called.
+    Args:
+        divided: whether ranks or micro-batches divide a batch; then the loss must be a sum over
+            samples.
+        xp: the library of the run's arrays.
     """
     if is_external(model):
         return
@@ -131,39 +129,45 @@ def check_forward(
         if namespace(x) is not xp:
             raise UsageError(
                 f"--model {name}: expected an array of {xp.__name__} from layer {layer.name!r}, "
-                f"got {_kind_of(x)}"
+                f"got {_type_name(x)}"
             )
     problem = (
         f"--model {name}: its loss does not take outputs of shape {x.shape[1:]} and targets of "
         f"{target.dtype} a sample"
     )
     _call_or_refuse(problem + where, model.loss.evaluate, xp.empty_like(x), x, target, 1.0)
-    rows = len(x) // len(samples)  # text has a row for each token
+    if divided:
+        _require_additive_loss(name, model, x, target, len(samples))
 
-    def summed(part: slice) -> list[Array]:
-        y = x[part.start * rows : part.stop * rows]
+
+def _require_additive_loss(
+    name: str, model: Model, outputs: Array, target: Array, samples: int
+) -> None:
+    """Raise UsageError unless the loss of these samples is the sum of their separate losses."""
+    xp = namespace(outputs)
+    rows = len(outputs) // samples  # text has a row for each token
+
+    def loss_and_gradient(part: slice) -> list[Array]:
+        y = outputs[part.start * rows : part.stop * rows]
         dy = xp.empty_like(y)
-        return [
-            np.asarray(float(model.loss.evaluate(dy, y, target[part], 1.0)[0])),
-            to_host(dy).sum(0),
-        ]
+        loss = model.loss.evaluate(dy, y, target[part], 1.0)[0]
+        return [np.asarray(float(loss)), to_host(dy).sum(0)]
 
-    if divided and (sums := difference(summed, len(samples))) is not None:
+    sums = difference(loss_and_gradient, samples)
+    if sums is not None:
         raise UsageError(
             f"--model {name}: expected a loss that returns the sum over samples, got "
-            f"{sums[0]:.6g} for {counted(len(samples), 'sample')} and {sums[1]:.6g} as the sum of "
+            f"{sums[0]:.6g} for {counted(samples, 'sample')} and {sums[1]:.6g} as the sum of "
             "theirs; return the sum, which hpcai divides by the number of samples in the batch"
         )
 
 
-def _kind_of(value: Any) -> str:
+def _type_name(value: Any) -> str:
     return f"{type(value).__module__}.{type(value).__qualname__}"
 
 
 def _call_or_refuse(problem: str, call: Callable[..., Any], *arguments: Any) -> Any:
-    """Return the result of the call; turn the errors of unsuitable arguments into a UsageError that
-    begins with `problem`.
-    """
+    """Return the call's result; turn errors about its arguments into UsageError(problem)."""
     try:
         return call(*arguments)
     except (TypeError, ValueError, LookupError, AttributeError) as error:
@@ -178,17 +182,21 @@ def _call_or_refuse(problem: str, call: Callable[..., Any], *arguments: Any) -> 
 
 
 def synchronize_model(model: Model, initial: Array, comm: Communicator) -> None:
-    """Give a user's own model the same start on all ranks: a model that computes its own gradients
-    gets rank 0's parameters.
+    """Give a user's own model the same start on all ranks. Collective.
 
-    Collective.
+    A model that computes its own gradients gets rank 0's parameters.
+
     Raises: UsageError, on all ranks, if names or shapes of parameters differ between ranks.
     """
     slots = [(slot.name, slot.shape) for slot in model.layout.slots]
-    pairs = zip_longest(comm.broadcast_object(slots), slots)
-    own_difference = next(((comm.rank, *pair) for pair in pairs if pair[0] != pair[1]), None)
-    if first_difference := votes.first(comm, own_difference):
-        rank, expected, actual = first_difference
+    local_mismatch = None
+    for expected, actual in zip_longest(comm.broadcast_object(slots), slots):
+        if expected != actual:
+            local_mismatch = (comm.rank, expected, actual)
+            break
+    mismatch = votes.first(comm, local_mismatch)
+    if mismatch:
+        rank, expected, actual = mismatch
         raise UsageError(
             f"the model is not the same on all ranks: rank 0 has {_describe_slot(expected)} "
             f"where rank {rank} has {_describe_slot(actual)}"
@@ -202,8 +210,7 @@ LOSS_CHECK_SAMPLES = 32
 
 
 def require_sum(model: Model, initial: Array, dataset: Dataset, comm: Communicator) -> None:
-    """Raise UsageError, on all ranks, if the loss of a model that computes its own gradients is not
-    a sum over samples.
+    """Raise UsageError, on all ranks, if an external model's loss is not a sum over samples.
 
     All ranks try the same samples, since the model may call collectives. Collective.
     """
@@ -219,26 +226,22 @@ COMPARED_SAMPLES = 8
 """The number of samples on which ranks compare their models."""
 
 REPETITIONS = 16
-"""A model whose loss is the same in so many further calls is not taken for random."""
+"""A model whose loss is the same in this many further calls counts as deterministic."""
 
 
 def require_same_function(
     model: Model, initial: Array, dataset: Dataset, comm: Communicator, tolerant: bool
 ) -> None:
-    """Raise UsageError, on all ranks, if they compute different losses from the same parameters and
-    samples.
+    """Raise UsageError if ranks get different losses from the same inputs. Collective.
 
-    Collective.
+    That finds state which hpcai cannot reach, such as a random matrix in a closure.
 
-    That finds state which hpcai cannot reach, such as a random matrix in a closure. tolerant: a
-    minority of ranks may differ.
+    tolerant: whether a minority of ranks may differ.
     """
     if is_external(model) and model.loss.trial is None:
         # the loss of a batch may depend on the rank
         return
-    index = np.linspace(
-        0, dataset.train_samples - 1, min(COMPARED_SAMPLES, dataset.train_samples)
-    ).astype(np.int64)
+    index = _evenly_spaced(dataset.train_samples, COMPARED_SAMPLES)
     samples = comm.on_all(lambda: dataset.source().gather(index, initial.dtype))
     x, target = comm.on_root(lambda: samples)  # a user's samples may be random
     params = initial.copy()
@@ -251,21 +254,27 @@ def require_same_function(
             [_loss_of(model, params, x[i : i + 2], target[i : i + 2]) for i in range(0, len(x), 2)]
         )
 
-    own = losses()
-    if votes.all_true(comm, np.array_equal(own, comm.broadcast(own.copy()), equal_nan=True)):
+    local_losses = losses()
+    if votes.all_true(
+        comm, np.array_equal(local_losses, comm.broadcast(local_losses.copy()), equal_nan=True)
+    ):
         return
-    first = np.zeros((comm.size, own.size))
-    first[comm.rank] = own
-    comm.allgather(first)
-    medians = np.sort(first, axis=0)[comm.size // 2]
+    by_rank = np.zeros((comm.size, local_losses.size))
+    by_rank[comm.rank] = local_losses
+    comm.allgather(by_rank)
+    medians = np.sort(by_rank, axis=0)[comm.size // 2]
     with np.errstate(all="ignore"):
-        differs = np.abs(first - medians) > TOLERANCE * np.abs(medians).mean()
-    if not differs.any() or (tolerant and 2 * differs.any(1).sum() < comm.size):
+        differs = np.abs(by_rank - medians) > TOLERANCE * np.abs(medians).mean()
+    differing_ranks = differs.any(axis=1).sum()
+    if not differing_ranks or (tolerant and 2 * differing_ranks < comm.size):
         return
-    if all(votes.all_true(comm, np.array_equal(losses(), own)) for _ in range(REPETITIONS)):
+    is_deterministic = all(
+        votes.all_true(comm, np.array_equal(losses(), local_losses)) for _ in range(REPETITIONS)
+    )
+    if is_deterministic:
         rank, pair = np.argwhere(differs)[0]
         raise UsageError(
-            f"expected the same model on all ranks, got the loss {first[rank, pair]:.6g} on rank "
+            f"expected the same model on all ranks, got the loss {by_rank[rank, pair]:.6g} on rank "
             f"{rank} and {medians[pair]:.6g} on another rank for the same parameters and samples; "
             "it uses values besides its parameters that differ between ranks. Make them from the "
             "same seed, or register them as buffers of a PyTorch module; if they are meant to "
@@ -285,27 +294,25 @@ def _loss_of(model: Model, params: Array, x: Array, target: Array) -> float:
 
 
 def _spread_over_targets(dataset: Dataset) -> Array:
-    """Return (at most LOSS_CHECK_SAMPLES,) i64 indices of training samples, spread over the range
-    of targets and sorted by target.
+    """Return up to LOSS_CHECK_SAMPLES indices of training samples that span the range of targets.
 
-    If a loss gives some targets less weight, these targets are probably neighbors in this order.
+    They are sorted by target. If a loss gives some targets less weight, these targets are probably
+    neighbors in this order.
     """
     if dataset.context or not dataset.source().in_memory:
-        return np.linspace(
-            0, dataset.train_samples - 1, min(LOSS_CHECK_SAMPLES, dataset.train_samples)
-        ).astype(np.int64)
+        return _evenly_spaced(dataset.train_samples, LOSS_CHECK_SAMPLES)
     labels = dataset.y_train.reshape(dataset.train_samples, -1)[:, 0]
     order = np.argsort(labels, kind="stable")
-    firsts = np.flatnonzero(np.r_[True, np.diff(labels[order]) != 0])
-    chosen = [
-        positions[
-            np.linspace(0, len(positions) - 1, min(LOSS_CHECK_SAMPLES // 2, len(positions))).astype(
-                int
-            )
-        ]
-        for positions in (firsts, np.arange(len(order)))
-    ]
-    return order[np.unique(np.concatenate(chosen))]
+    # Half are spread over the distinct targets, so that rare ones occur, and half over all samples.
+    first_of_label = np.flatnonzero(np.r_[True, np.diff(labels[order]) != 0])
+    by_label = first_of_label[_evenly_spaced(len(first_of_label), LOSS_CHECK_SAMPLES // 2)]
+    by_sample = _evenly_spaced(len(order), LOSS_CHECK_SAMPLES // 2)
+    return order[np.unique(np.concatenate([by_label, by_sample]))]
+
+
+def _evenly_spaced(length: int, max_count: int) -> Array:
+    """Return up to `max_count` evenly spaced i64 indices into a sequence of this length."""
+    return np.linspace(0, length - 1, min(max_count, length)).astype(np.int64)
 
 
 def _describe_slot(slot: tuple[str, tuple[int, ...]] | None) -> str:
@@ -313,7 +320,7 @@ def _describe_slot(slot: tuple[str, tuple[int, ...]] | None) -> str:
 
 
 def optimizer(own: OwnObject, model: Model, xp: Any = np) -> Optimizer:
-    """Return the user's optimizer. xp: the library of the run's arrays. Raises: UsageError."""
+    """Return the user's optimizer, for arrays of the library `xp`. Raises: UsageError."""
     name = own.name
     built = _build(f"--optimizer {name}", own, model)
     if not isinstance(built, Optimizer):
@@ -321,14 +328,13 @@ def optimizer(own: OwnObject, model: Model, xp: Any = np) -> Optimizer:
             f"--optimizer {name} gave {type(built).__name__}; expected an hpcai.optim.Optimizer"
         )
     problem = f"--optimizer {name} does not take parameters of {xp.__name__}"
-    _require_state(name, _call_or_refuse(problem, built.init, xp.zeros(PROBE_SIZE, np.float32)), xp)
+    state = _call_or_refuse(problem, built.init, xp.zeros(PROBE_SIZE, np.float32))
+    _require_state(name, state, xp)
     return built
 
 
 def _require_state(name: str, state: Any, xp: Any) -> None:
-    """Raise UsageError if checkpoints could not hold this state, which an optimizer made for
-    PROBE_SIZE parameters.
-    """
+    """Raise UsageError if checkpoints could not hold this state of PROBE_SIZE parameters."""
     if not isinstance(state, dict):
         raise UsageError(
             f"the state of --optimizer {name} is {type(state).__name__}; expected a dict of "
@@ -343,22 +349,18 @@ def _require_state(name: str, state: Any, xp: Any) -> None:
         if is_array(value) and namespace(value) is not xp:
             raise UsageError(
                 f"--optimizer {name}: expected {key} as an array of {xp.__name__}, got "
-                f"{_kind_of(value)}"
+                f"{_type_name(value)}"
             )
-        if (
-            not isinstance(value, xp.ndarray)
-            or value.shape != (PROBE_SIZE,)
-            or value.dtype.kind != "f"
-        ):
-            actual = (
-                f"{value.dtype} of shape {value.shape}"
-                if isinstance(value, xp.ndarray)
-                else type(value).__name__
-            )
-            raise UsageError(
-                f"--optimizer {name} keeps {key} as {actual} for {PROBE_SIZE} parameters; "
-                "expected an array of floats as long as the parameters, since ranks divide both"
-            )
+        if not isinstance(value, xp.ndarray):
+            actual = type(value).__name__
+        elif value.shape != (PROBE_SIZE,) or value.dtype.kind != "f":
+            actual = f"{value.dtype} of shape {value.shape}"
+        else:
+            continue
+        raise UsageError(
+            f"--optimizer {name} keeps {key} as {actual} for {PROBE_SIZE} parameters; "
+            "expected an array of floats as long as the parameters, since ranks divide both"
+        )
 
 
 def data(
@@ -366,8 +368,8 @@ def data(
 ) -> Dataset:
     """Return the user's data set, with samples held out if `validation` asks for it.
 
-    options: for a DataFrame.
-
+    Args:
+        options: how to read a DataFrame.
     Raises: UsageError, DataError.
     """
     name = own.name
@@ -376,9 +378,8 @@ def data(
     if is_table(built, options):
         from hpcai.data.table.reader import read_frames  # here, since it imports Arrow
 
-        return read_frames(
-            short_name(name), built if isinstance(built, (tuple, list)) else (built,), options
-        )
+        frames = built if isinstance(built, (tuple, list)) else (built,)
+        return read_frames(short_name(name), frames, options)
     if isinstance(built, Dataset):
         allows_task = options.task == ("classification" if built.classes else "regression")
     else:
@@ -395,22 +396,16 @@ def data(
         _require_single_validation(name, True, validation)
         held_out = built["x_validation"], built["y_validation"]
         built = {key: value for key, value in built.items() if not key.endswith("_validation")}
-    if isinstance(built, dict) and set(built) <= {
-        "x",
-        "y",
-        "x_test",
-        "y_test",
-        "x_train",
-        "y_train",
-    }:
-        built = tuple(built.get(key, built.get(f"{key}_train")) for key in ("x", "y")) + tuple(
-            built[key] for key in ("x_test", "y_test") if key in built
-        )
+    array_names = {"x", "y", "x_test", "y_test", "x_train", "y_train"}
+    if isinstance(built, dict) and set(built) <= array_names:
+        x = built.get("x", built.get("x_train"))
+        y = built.get("y", built.get("y_train"))
+        test = [built[key] for key in ("x_test", "y_test") if key in built]
+        built = (x, y, *test)
     if isinstance(built, (tuple, list)) and len(built) in (2, 4):
         if _are_samples(built):
-            dataset = from_samples(
-                *built, classes=getattr(built[0], "classes", 0), name=short_name(name)
-            )
+            classes = getattr(built[0], "classes", 0)
+            dataset = from_samples(*built, classes=classes, name=short_name(name))
             return split(dataset, validation)
         return from_arrays(*built, task=options.task, name=short_name(name), validation=held_out)
     raise UsageError(
@@ -440,9 +435,7 @@ def _are_samples(parts: Any) -> bool:
 def _require_single_validation(
     name: str, has_validation: bool, validation: Validation | None
 ) -> None:
-    """Raise UsageError if --validation is given for data that have their own samples for
-    validation.
-    """
+    """Raise UsageError if --validation is given for data that have a validation split already."""
     if has_validation and validation is not None:
         raise UsageError(
             f"--validation {validation.fraction:g} would hold samples out, but --data {name} "
@@ -456,9 +449,8 @@ def _build(flag: str, own: OwnObject, argument: Any) -> Any:
     Raises: UsageError.
     """
     value = _import_object(flag, own.name) if own.value is None else own.value
-    return called_with(
-        flag, value, argument, "data set" if isinstance(argument, Dataset) else "model"
-    )
+    argument_name = "data set" if isinstance(argument, Dataset) else "model"
+    return called_with(flag, value, argument, argument_name)
 
 
 @functools.cache
@@ -470,18 +462,16 @@ def _import_object(flag: str, name: str) -> Any:
             f"{flag} is an object of another process, and has no name by which this process could "
             "build it"
         )
-    module = (
-        _import_file(flag, Path(os.path.expanduser(match["module"])))
-        if match["module"].endswith(".py")
-        else _import_module(flag, match["module"])
-    )
-    if not hasattr(module, match["function"]):
-        near = did_you_mean(
-            match["function"],
-            [attribute for attribute in vars(module) if not attribute.startswith("_")],
-        )
-        raise UsageError(f"{flag}: {match['module']} has no {match['function']}{near}")
-    return getattr(module, match["function"])
+    module_name = match["module"]
+    function = match["function"]
+    if module_name.endswith(".py"):
+        module = _import_file(flag, Path(os.path.expanduser(module_name)))
+    else:
+        module = _import_module(flag, module_name)
+    if not hasattr(module, function):
+        public = [attribute for attribute in vars(module) if not attribute.startswith("_")]
+        raise UsageError(f"{flag}: {module_name} has no {function}{did_you_mean(function, public)}")
+    return getattr(module, function)
 
 
 def _import_module(flag: str, name: str) -> ModuleType:
@@ -505,7 +495,8 @@ def _import_file(flag: str, path: Path) -> ModuleType:
     spec = importlib.util.spec_from_file_location(alias, path)
     assert spec is not None
     assert spec.loader is not None
-    module = sys.modules[alias] = importlib.util.module_from_spec(spec)
+    module = importlib.util.module_from_spec(spec)
+    sys.modules[alias] = module
     try:
         spec.loader.exec_module(module)
     except BaseException:

@@ -1,6 +1,4 @@
-"""What a checkpoint of training holds: the replica's arrays, and what the manifest says about the
-run.
-"""
+"""What a training checkpoint holds: the replica's arrays, and the manifest's metadata."""
 
 from __future__ import annotations
 
@@ -37,33 +35,32 @@ class ReplicaState:
         replica = self._replica
         world = replica.mesh.world
         if not self._layouts:
-            self._layouts = self._of_each_layout(arrays.flat_layout(replica))
+            self._layouts = self._gather_by_layout(arrays.flat_layout(replica))
         meta = _meta(self._record, replica, self._progress, world.rank)
         meta["mesh"] = replica.mesh.sizes._asdict()
         meta["ranks"] = world.size
-        meta["counters"] = self._of_each_layout(arrays.counters(replica))
+        meta["counters"] = self._gather_by_layout(arrays.counters(replica))
         if replica.role.servers:
             meta["servers"] = replica.role.servers
+        is_pruned = any(entry.name == "pruned" and entry.counter for entry in replica.persistent())
         return Capture(
             Manifest("training", step, meta, self._layouts),
             arrays.runs(replica),
             arrays.layout_index(replica),
-            sparse=any(entry.name == "pruned" and entry.counter for entry in replica.persistent()),
+            sparse=is_pruned,
             copier=replica.snapshot,
         )
 
-    def _of_each_layout(self, value: T) -> list[T]:
-        """Return on rank 0 the value of each layout's first rank, and on other ranks their own
-        value.
+    def _gather_by_layout(self, value: T) -> list[T]:
+        """Gather on rank 0 the value of each layout's first rank. Collective.
 
-        Collective.
+        Other ranks get a list of their own value.
         """
         mesh = self._replica.mesh
         if mesh.dp.size == mesh.world.size:
             return [value]
-        numbered = mesh.world.gather_object(
-            (arrays.layout_index(self._replica), value) if mesh.dp.rank == 0 else None
-        )
+        entry = (arrays.layout_index(self._replica), value) if mesh.dp.rank == 0 else None
+        numbered = mesh.world.gather_object(entry)
         if numbered is None:
             return [value]
         by_index = dict(pair for pair in numbered if pair is not None)
@@ -72,18 +69,21 @@ class ReplicaState:
 
 def _meta(record: OptionsRecord, replica: Replica, progress: Progress, rank: int) -> dict[str, Any]:
     """Return what a checkpoint's manifest says about the run."""
-    meta: dict[str, Any] = {"identity": identity.of(record, replica), "progress": progress.fields()}
-    meta |= {
+    meta: dict[str, Any] = {
+        "identity": identity.of(record, replica),
+        "progress": progress.fields(),
         "compress": record.value("compress"),
         "cut": replica.cut,
         "options": record.affecting_results(),
+        "data": identity.data_of(replica),
     }
-    meta["data"] = identity.data_of(replica)
-    if time := (replica.contents or {}).get(identity.TEMPLATE_TIME):
-        meta[identity.TEMPLATE_TIME] = time
+    template_time = (replica.contents or {}).get(identity.TEMPLATE_TIME)
+    if template_time:
+        meta[identity.TEMPLATE_TIME] = template_time
     meta["buckets"] = {"bytes": replica.bucket_bytes, "layout": str(replica.mesh.world.layout)}
-    named = arrays.named_counters(replica)
-    meta |= {"loss_scale": named.pop("loss_scale", None), "strategy": named}
+    counters = arrays.named_counters(replica)
+    meta["loss_scale"] = counters.pop("loss_scale", None)
+    meta["strategy"] = counters
     if record.value("keep_best") is not None:
         meta["keeps_best"] = True
     if replica.base is not None:
@@ -92,6 +92,8 @@ def _meta(record: OptionsRecord, replica: Replica, progress: Progress, rank: int
         meta["encoding"] = replica.encoding
     meta["inputs"] = replica.inputs | {"own_model": own_name.is_own(record.value("model"))}
     if rank == 0:  # rank 0 writes the manifest
-        meta |= {"provenance": provenance.for_options(record), "parents": progress.parents}
-        meta |= {} if progress.privacy is None else {"privacy": ledger.statement(progress.privacy)}
+        meta["provenance"] = provenance.for_options(record)
+        meta["parents"] = progress.parents
+        if progress.privacy is not None:
+            meta["privacy"] = ledger.statement(progress.privacy)
     return meta

@@ -1,5 +1,4 @@
-"""The identity of a run: the options that determine its model and its order of samples, and its
-data.
+"""The identity of a run: its data, and the options that decide its model and order of samples.
 
 Each checkpoint stores the identity, and only a run with the same identity may resume from the
 checkpoint.
@@ -48,16 +47,14 @@ IDENTITY_OF = {
 """Further options that must be equal for some models."""
 
 TEMPLATE_TIME = "template_time"
-"""The time that a chat template writes: a key of a data set's `contents`, and of a checkpoint's
-metadata.
-"""
+"""The key, in a data set's `contents` and a checkpoint's metadata, of a chat template's clock."""
 
 
 def data_of(replica: Replica) -> Contents | None:
     """Return the fingerprint of the run's data."""
-    return replica.contents and {
-        name: value for name, value in replica.contents.items() if name != TEMPLATE_TIME
-    }
+    if not replica.contents:
+        return replica.contents
+    return {name: value for name, value in replica.contents.items() if name != TEMPLATE_TIME}
 
 
 def of(record: OptionsRecord, replica: Replica) -> dict[str, Any]:
@@ -69,10 +66,10 @@ def of(record: OptionsRecord, replica: Replica) -> dict[str, Any]:
     }
     if own_name.is_own(record.value("model")):  # its function may have moved to another module
         values["model"] = replica.whole.name
+    # These two are left out unless they are used, to match checkpoints that do not know them.
     if record.value("architecture") is None:
-        # the identity of a gpt stays as earlier versions wrote it
         values.pop("architecture", None)
-    if record.value("augment"):  # the identity of other runs stays as earlier versions wrote it
+    if record.value("augment"):
         values["augment"] = list(record.value("augment"))
     if replica.base is not None:
         values |= replica.base.identity
@@ -86,61 +83,79 @@ def of(record: OptionsRecord, replica: Replica) -> dict[str, Any]:
 
 
 def check(checkpoint: CheckpointReader, record: OptionsRecord, replica: Replica) -> None:
-    """Raise CheckpointError if the checkpoint belongs to a run with another model, order of
-    samples, or data.
-    """
+    """Raise CheckpointError if the checkpoint is of a run with another identity."""
     weights.require_unquantised(checkpoint.path, checkpoint.meta, "trained further")
     weights.require_run(checkpoint)
-    if (was_private := "privacy" in checkpoint.meta["progress"]) != bool(record.value("private")):
-        advice = (
-            "give --private as before"
-            if was_private
-            else "its steps had no noise; start afresh without --resume"
-        )
-        raise CheckpointError(
-            f"checkpoint {checkpoint.path} was made with{'' if was_private else 'out'} --private; "
-            f"{advice}"
-        )
-    new = dict.fromkeys(("augment", "architecture", *adapters.IDENTITY)) | of(record, replica)
-    old = {
-        name: MODELS[model].options[name]
-        for model, names in IDENTITY_OF.items()
-        if model == record.value("model")
-        for name in names
-    }
-    old |= checkpoint.meta.get("identity", {})
-    if old.get("teacher") == "" and new["teacher"]:
-        # earlier versions stored no digest of a pretrained teacher
-        old["teacher"] = new["teacher"]
+    _check_privacy(checkpoint, bool(record.value("private")))
+
+    optional = dict.fromkeys(("augment", "architecture", *adapters.IDENTITY))
+    new = optional | of(record, replica)
+    old = _stored_identity(checkpoint, record.value("model"), new["teacher"])
     if old.get("validation") == new["validation"]:
-        # otherwise the message is about --validation, the cause of other data
+        # Otherwise the message should be about --validation, the cause of other data.
         _check_data(checkpoint, replica)
-    differing = [name for name in new if old.get(name) != new[name]]
-    if differing:
-        name = differing[0]
-        words = {
-            "parameters": "other parameters",
-            "teacher": "another --teacher, or with none",
-            "base": "other --weights",
-        }
-        difference = words.get(name, "")
-        if not difference:
-            difference = (
-                f"{_as_option(name, old.get(name))}, but this run has {_as_option(name, new[name])}"
+    for name in new:
+        if old.get(name) != new[name]:
+            difference = _describe_difference(name, old.get(name), new[name])
+            raise CheckpointError(
+                f"checkpoint {checkpoint.path} was made with {difference}; give the same options, "
+                "or start afresh without --resume"
             )
-        raise CheckpointError(
-            f"checkpoint {checkpoint.path} was made with {difference}; give the same options, or "
-            "start afresh without --resume"
-        )
+
     data = DataSpec.parse(replica.inputs | (replica.encoding or {}))
     source_model.require_data(f"checkpoint {checkpoint.path}", checkpoint.meta, data, transfer=True)
+    _check_arrays(checkpoint, replica)
+
+
+def _check_privacy(checkpoint: CheckpointReader, is_private: bool) -> None:
+    """Raise CheckpointError if only one of the checkpoint and the run is private."""
+    was_private = "privacy" in checkpoint.meta["progress"]
+    if was_private and not is_private:
+        raise CheckpointError(
+            f"checkpoint {checkpoint.path} was made with --private; give --private as before"
+        )
+    if is_private and not was_private:
+        raise CheckpointError(
+            f"checkpoint {checkpoint.path} was made without --private; its steps had no noise; "
+            "start afresh without --resume"
+        )
+
+
+def _stored_identity(
+    checkpoint: CheckpointReader, model: str, teacher_digest: str | None
+) -> dict[str, Any]:
+    """Return the checkpoint's identity, completed by what old checkpoints lack.
+
+    Those are the model's newer options, which get their defaults, and the digest of a pretrained
+    teacher, which is taken to be the run's.
+    """
+    identity = {name: MODELS[model].options[name] for name in IDENTITY_OF.get(model, ())}
+    identity |= checkpoint.meta.get("identity", {})
+    if identity.get("teacher") == "" and teacher_digest:
+        identity["teacher"] = teacher_digest
+    return identity
+
+
+def _describe_difference(name: str, old: Any, new: Any) -> str:
+    """Say how an entry of the identity differs, to follow "was made with"."""
+    phrases = {
+        "parameters": "other parameters",
+        "teacher": "another --teacher, or with none",
+        "base": "other --weights",
+    }
+    if name in phrases:
+        return phrases[name]
+    return f"{_as_option(name, old)}, but this run has {_as_option(name, new)}"
+
+
+def _check_arrays(checkpoint: CheckpointReader, replica: Replica) -> None:
+    """Raise CheckpointError unless the checkpoint has parameters and optimizer state that fit."""
     for entry in replica.persistent():
         if entry.placement not in ("replicated", "shard") or entry.array is None:
             continue
-        stored = checkpoint.dtypes.get(restoring.stored_name(checkpoint, entry))
-        if entry.name.startswith(("params", "optimizer.")) and (
-            stored is None or stored != entry.array.dtype
-        ):
+        stored_dtype = checkpoint.dtypes.get(restoring.stored_name(checkpoint, entry))
+        is_required = entry.name.startswith(("params", "optimizer."))
+        if is_required and (stored_dtype is None or stored_dtype != entry.array.dtype):
             raise CheckpointError(
                 f"checkpoint {checkpoint.path} has no array {entry.name} of {entry.array.dtype}"
             )
@@ -150,10 +165,9 @@ def _as_option(name: str, value: Any) -> str:
     """Return an option as it is written on the command line."""
     if value is None or (name == "lora_targets" and not value):
         return f"no --{name.replace('lora_', 'lora-')}"
-    return short_repr(
-        f"--{RENAMED.get(name, name).replace('_', '-')} "
-        f"{','.join(map(str, value)) if isinstance(value, list) else value}"
-    ).strip("'")
+    flag = RENAMED.get(name, name).replace("_", "-")
+    text = ",".join(map(str, value)) if isinstance(value, list) else value
+    return short_repr(f"--{flag} {text}").strip("'")
 
 
 def _check_data(checkpoint: CheckpointReader, replica: Replica) -> None:
@@ -162,7 +176,9 @@ def _check_data(checkpoint: CheckpointReader, replica: Replica) -> None:
     now = data_of(replica)
     if not isinstance(before, dict) or now is None:
         log.warn(f"{checkpoint.path} does not describe its data, so data are not compared")
-    elif difference := changed_data(before, now):
+        return
+    difference = changed_data(before, now)
+    if difference:
         raise CheckpointError(
             f"checkpoint {checkpoint.path} was made with other data: {difference}; "
             "give the same data, or start afresh without --resume"

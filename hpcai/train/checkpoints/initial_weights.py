@@ -11,11 +11,9 @@ from hpcai.train.state import restoring
 
 
 def initialize(path: str | None, replica: Replica, comm: Communicator) -> list[dict[str, str]]:
-    """Fill a fresh replica's parameters from `path`, that of --weights, if any; return the run's
-    parent records.
+    """Load a fresh replica's parameters from --weights, if given. Collective.
 
-    Collective.
-
+    Returns: the records of the run's parents.
     Raises: CheckpointError, on all ranks alike, if the checkpoint does not exist or its parameters
         do not match this run's model.
     """
@@ -24,12 +22,8 @@ def initialize(path: str | None, replica: Replica, comm: Communicator) -> list[d
         return []
     if replica.base is None:
         checkpoint = comm.on_root(lambda: source_model.open_for(path, replica.whole))
-        restoring.restore(
-            replica,
-            comm.on_all(lambda: restoring.read(replica, checkpoint, only_parameters=True)),
-            [],
-            {},
-        )
+        loaded = comm.on_all(lambda: restoring.read(replica, checkpoint, only_parameters=True))
+        restoring.restore(replica, loaded, reducer_counters=[], named={})
     else:  # the replica has these parameters as frozen ones
         checkpoint = comm.on_root(lambda: finding.newest(path))
         replica.strategy.restored(replica.state)
@@ -38,9 +32,7 @@ def initialize(path: str | None, replica: Replica, comm: Communicator) -> list[d
 
 
 def keep_eos_tokens(replica: Replica, checkpoint: CheckpointReader) -> None:
-    """Copy the checkpoint's end-of-text tokens and config.json to the replica; a pretrained
-    language model has them.
-    """
+    """Copy a pretrained language model's end-of-text tokens and config.json to the replica."""
     inputs = checkpoint.described.inputs
     if inputs.eos_token_ids:
         replica.inputs["eos_token_ids"] = list(inputs.eos_token_ids)
@@ -49,5 +41,5 @@ def keep_eos_tokens(replica: Replica, checkpoint: CheckpointReader) -> None:
 
 
 def parent(relation: str, checkpoint: CheckpointReader) -> dict[str, str]:
-    """Return the record that later checkpoints keep of a checkpoint from which their run resumed."""
+    """Return the record that a run keeps of a checkpoint from which it resumed."""
     return {"relation": relation, "digest": checkpoint.digest, "path": checkpoint.path}

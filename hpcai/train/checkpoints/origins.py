@@ -1,6 +1,4 @@
-"""The checkpoints from which a run takes something: the one that it resumes, and those of --weights
-and --teacher.
-"""
+"""The checkpoints that a run reads: the one that it resumes, --weights and --teacher."""
 
 from __future__ import annotations
 
@@ -48,9 +46,7 @@ class Origins:
         return {} if self.resumed is None else self.resumed.meta
 
     def readable_resumed_meta(self) -> dict[str, Any]:
-        """Return `resumed_meta`; empty after an error, which is reported when the checkpoint is
-        read.
-        """
+        """Return `resumed_meta`; empty after an error, which loading the checkpoint reports."""
         try:
             return self.resumed_meta
         except (CheckpointError, OSError):
@@ -83,7 +79,8 @@ class Origins:
 
         Another job may have written one while this one waited for the lock.
         """
-        if (reader := vars(self).get("resumed")) is not None:
+        reader = vars(self).get("resumed")  # the cached value, if it has been opened
+        if reader is not None:
             store, name = self.folder.resumed()
             if name or store.names()[-1:] == [naming.name_of(reader.step)]:
                 return

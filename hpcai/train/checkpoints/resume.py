@@ -32,18 +32,15 @@ WRITTEN = (*RUN_FILES, "loss.png", *BESIDE_WEIGHTS, ledger.FILE)
 
 
 def is_outdated(origins: Origins, store: Store, step: int) -> bool:
-    """Return whether the resumed checkpoint is from an earlier version and lacks what predictions
-    need.
+    """Return whether the resumed checkpoint is in an old format that lacks what predictions need.
 
     Such a checkpoint is written again, even if no step is left. Only a local folder can replace a
     checkpoint atomically, so in other stores the old checkpoint stays.
     """
     meta = origins.resumed_meta
-    return (
-        bool(meta)
-        and "inputs" not in meta
-        and (isinstance(store, LocalStore) or naming.name_of(step) not in store.names())
-    )
+    if not meta or "inputs" in meta:
+        return False
+    return isinstance(store, LocalStore) or naming.name_of(step) not in store.names()
 
 
 def changed(origins: Origins, record: OptionsRecord, step: int) -> str:
@@ -55,18 +52,15 @@ def changed(origins: Origins, record: OptionsRecord, step: int) -> str:
         source = origins.resumed
         if source is not None and source.step != step:
             # its arrays were broken, so the run has taken an older one
-            source = format.open_checkpoint(origins.folder.resumed()[0], naming.name_of(step))
+            store, _ = origins.folder.resumed()
+            source = format.open_checkpoint(store, naming.name_of(step))
         if source is not None:
             return record.changes_since(source.meta.get("options"))
     return ""
 
 
 def cut(origins: Origins, parallelism: Parallelism, comm: Communicator) -> Cut:
-    """Return the cut of pipeline stages in the resumed checkpoint, if it has as many stages; else
-    None.
-
-    Collective.
-    """
+    """Return the resumed checkpoint's pipeline cut, if it has as many stages. Collective."""
     ranks = parallelism.axes.pp
 
     def find() -> Cut:
@@ -80,12 +74,9 @@ def cut(origins: Origins, parallelism: Parallelism, comm: Communicator) -> Cut:
 
 
 def bucket_bytes(origins: Origins, comm: Communicator) -> int | None:
-    """Return the resumed checkpoint's size of buckets, if it was written on this layout of several
-    nodes.
+    """Return the resumed checkpoint's bucket size, if it has this layout of nodes. Collective.
 
-    Collective.
-
-    A checkpoint that records no size is from a version whose overlapped buckets had a fixed size.
+    Return None on one node. A checkpoint that records no size had buckets of a fixed size.
     """
 
     def find() -> int | None:
@@ -122,7 +113,7 @@ def start_afresh(origins: Origins, replica: Replica, is_private: bool = False) -
     parents = initial_weights.initialize(origins.weights, replica, comm)
     if replica.teacher:
         parents.append(replica.teacher)
-    # steps before the first checkpoint count
+    # A private run keeps its ledger, since steps before the first checkpoint count too.
     kept = ledger.FILE if is_private and folder.resume != "never" else ""
 
     def set_aside() -> None:
@@ -160,6 +151,7 @@ class _Loaded(NamedTuple):
 
 
 Search = Callable[[Callable[[CheckpointReader], _Loaded]], _Loaded | None]
+"""search(read) tries `read` on the checkpoints, newest first, until one can be loaded."""
 
 
 def _restore(loaded: _Loaded, replica: Replica, comm: Communicator) -> Progress:
@@ -168,13 +160,12 @@ def _restore(loaded: _Loaded, replica: Replica, comm: Communicator) -> Progress:
     layout_index = arrays.layout_index(replica)
     counters = meta["counters"]
     named = {"loss_scale": meta["loss_scale"]} | (meta.get("strategy") or {})
-    restoring.restore(
-        replica, loaded.read, counters[layout_index if layout_index < len(counters) else 0], named
-    )
+    layout_counters = counters[layout_index] if layout_index < len(counters) else counters[0]
+    restoring.restore(replica, loaded.read, layout_counters, named)
     progress = Progress.of(meta["progress"])
-    earlier = loaded.source.record.parents
+    parents = [parent for parent in loaded.source.record.parents if parent["relation"] != "resume"]
     resumed = comm.on_root(lambda: initial_weights.parent("resume", loaded.source))
-    progress.parents = [*(parent for parent in earlier if parent["relation"] != "resume"), resumed]
+    progress.parents = [*parents, resumed]
     return progress
 
 

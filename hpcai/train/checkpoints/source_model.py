@@ -1,4 +1,4 @@
-"""Opens the model that --weights names, and checks it against the run's model and data."""
+"""Open the model that --weights names, and check it against the run's model and data."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def download(path: str | None, comm: Communicator) -> None:
 
 
 def open_for(path: str, whole: Model, fetch: bool = True) -> CheckpointReader:
-    """Open a checkpoint. fetch: also download the weights of a model on the hub.
+    """Open a checkpoint for this model. With `fetch`, download the weights of a model on the hub.
 
     Raises: CheckpointError if it does not exist, or its parameters are not those of the whole
         model.
@@ -38,13 +38,12 @@ def open_for(path: str, whole: Model, fetch: bool = True) -> CheckpointReader:
         name: tuple(parameter.whole or parameter.shape)
         for name, parameter in models.parameters(whole).items()
     }
-    if differing := next(
-        (name for name in expected | stored if expected.get(name) != stored.get(name)), None
-    ):
-        raise CheckpointError(
-            f"--weights {path} has {_shape(stored, differing)}, but the model of this run "
-            f"{_shape(expected, differing)}; give the options that made the checkpoint's model"
-        )
+    for name in expected | stored:
+        if expected.get(name) != stored.get(name):
+            raise CheckpointError(
+                f"--weights {path} has {_describe(stored, name)}, but the model of this run "
+                f"{_describe(expected, name)}; give the options that made the checkpoint's model"
+            )
     return checkpoint
 
 
@@ -61,5 +60,5 @@ def require_data(where: str, meta: dict[str, Any], data: DataSpec, transfer: boo
         log.warn(warning)
 
 
-def _shape(shapes: dict[str, tuple[int, ...]], name: str) -> str:
+def _describe(shapes: dict[str, tuple[int, ...]], name: str) -> str:
     return f"{name} of shape {shapes[name]}" if name in shapes else f"no {name}"

@@ -1,4 +1,4 @@
-"""Restores a run's folders if a fresh run is refused after it has begun to write.
+"""Restore a run's folders if a fresh run is refused after it has begun to write.
 
 Some refusals need the first step, such as those for too little memory or for a broken sample. By
 then the files of an earlier run were moved aside, and the corrected command would no longer find
@@ -29,7 +29,7 @@ class FolderUndo:
         self._files = files
         self._folders = folder.local_folders()
         self._existed: set[Path] = set()
-        self._asides: dict[Path, Path] = {}
+        self._previous_folders: dict[Path, Path] = {}
         self._metrics: bytes | None = None
 
     def record(self) -> None:
@@ -40,9 +40,8 @@ class FolderUndo:
         """
         self._existed = {path for path in self._outputs() if path.exists()}
         for folder in self._folders:
-            self._asides[folder] = folder / naming.next_previous(
-                path.name for path in _children(folder)
-            )
+            names = [path.name for path in _children(folder)]
+            self._previous_folders[folder] = folder / naming.next_previous(names)
         metrics = outputs.metrics_path(self._files)
         if self._files.monitoring.metrics_file and metrics.is_file():
             # it is not moved aside, and a fresh run empties it
@@ -59,12 +58,9 @@ class FolderUndo:
             yield
         except (*REFUSALS, RankFailed) as refusal:
             try:
-                has_moved = any(aside.exists() for aside in self._asides.values())
-                if (
-                    self._asides
-                    and not has_begun()
-                    and (has_moved or isinstance(refusal, REFUSALS))
-                ):
+                has_moved = any(previous.exists() for previous in self._previous_folders.values())
+                is_refused_here = isinstance(refusal, REFUSALS)
+                if self._previous_folders and not has_begun() and (has_moved or is_refused_here):
                     self._restore()
             except OSError as error:
                 log.warn(f"the run's folder could not be restored: {error}")
@@ -75,9 +71,9 @@ class FolderUndo:
 
         Raises: OSError.
         """
-        moves = [
-            move for folder, aside in self._asides.items() for move in _moves_back(aside, folder)
-        ]
+        moves: list[tuple[Path, Path]] = []
+        for folder, previous in self._previous_folders.items():
+            moves += _moves_back(previous, folder)
         replaced = {target for _, target in moves}
         for path in self._outputs():
             if path.is_file() and (path in replaced or path not in self._existed):
@@ -86,9 +82,9 @@ class FolderUndo:
             source.rename(target)
         if self._metrics is not None:
             outputs.metrics_path(self._files).write_bytes(self._metrics)
-        for aside in self._asides.values():
-            if aside.exists():
-                for folder in (*_children(aside), aside):
+        for previous in self._previous_folders.values():
+            if previous.exists():
+                for folder in (*_children(previous), previous):
                     folder.rmdir()
         tensorboard = outputs.tensorboard_folder(self._files)
         if tensorboard.exists() and tensorboard not in self._existed:
@@ -113,12 +109,12 @@ def _children(folder: Path) -> list[Path]:
     return sorted(folder.iterdir()) if folder.is_dir() else []
 
 
-def _moves_back(aside: Path, folder: Path) -> Iterator[tuple[Path, Path]]:
-    """Yield the renames that undo a move into `aside`.
+def _moves_back(previous: Path, folder: Path) -> Iterator[tuple[Path, Path]]:
+    """Yield the renames that undo a move into `previous`.
 
     A folder that has stayed, for its lock, gets its contents back.
     """
-    for source in _children(aside):
+    for source in _children(previous):
         target = folder / source.name
         if source.is_dir() and target.is_dir():
             yield from ((child, target / child.name) for child in _children(source))

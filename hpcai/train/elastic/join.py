@@ -32,14 +32,14 @@ def main() -> int:
     transport = job.merge_with_parents()
     given_up = list[RankFailed]()
 
-    def joined() -> tuple[Communicator, tuple[newcomers.Invitation, Dataset, Replica]]:
+    def join_ranks() -> tuple[Communicator, tuple[newcomers.Invitation, Dataset, Replica]]:
         comm = job.join(transport)
         return comm, newcomers.join(comm)
 
     with deadlines.collective_deadline(
         "joining the others", RanksLost.exit_code, job.JOIN_TIMEOUT_S
     ):
-        outcome = run_and_agree(transport, joined, given_up)
+        outcome = run_and_agree(transport, join_ranks, given_up)
         if outcome is None:
             return deadlines.quit()  # the other ranks continue without this one
     comm, (invitation, dataset, replica) = outcome[0]

@@ -1,5 +1,4 @@
-"""Replacements for ranks that failed: spare ranks, which wait from the start, or new ranks, which
-are started.
+"""Replacements for failed ranks: spare ranks that wait from the start, or newly spawned ranks.
 
 Rank 0 sends a replacement the plan and the progress, and a new rank the data. The state comes from
 the memory of other ranks.
@@ -34,7 +33,7 @@ QUIET_S = 0.25
 """New ranks are started after this long without a failure.
 
 Ranks often fail within moments of one another. If a rank fails while Open MPI starts others, Open
-MPI and its launcher wait for ever.
+MPI and its launcher hang.
 """
 
 
@@ -50,12 +49,12 @@ def use_spares(training: Training) -> bool:
     if not membership.spares_needed:
         return True
 
-    def welcomed() -> RankState:
+    def welcome_spares() -> RankState:
         transport = membership.with_spares()
         assert transport is not None
         return _welcome(training, Communicator(transport))
 
-    state = run_and_agree(membership.world, welcomed, membership.given_up)
+    state = run_and_agree(membership.world, welcome_spares, membership.given_up)
     if state is None:
         return False
     membership.spares -= membership.spares_needed
@@ -72,31 +71,28 @@ def spawn_ranks(training: Training) -> bool:
     find the surviving ranks again.
     """
     transport = training.membership.world
-    larger = None
+    grown = None
     failure = "a new one failed"
     time.sleep(QUIET_S)
     if not transport.all_agree(True):
         return False
     try:
-        larger = transport.grow(
-            training.membership.target_size - training.comm.size,
-            [*commands.python(), "-m", "hpcai.train.elastic.join"],
-        )
+        missing = training.membership.target_size - training.comm.size
+        grown = transport.grow(missing, [*commands.python(), "-m", "hpcai.train.elastic.join"])
     except (RankFailed, LaunchError) as error:
         failure = str(error)
-    if not transport.all_agree(
-        larger is not None
-    ):  # all earlier ranks agree first, so that all vote with the new ranks or none does
-        if larger is not None:
-            larger.revoke()
-    elif larger is not None:
+    # The old ranks agree first, so that either all of them vote with the new ranks, or none does.
+    all_have_grown = transport.all_agree(grown is not None)
+    if grown is not None and not all_have_grown:
+        grown.revoke()
+    elif grown is not None:
         state = run_and_agree(
-            larger,
-            lambda: _welcome(training, Communicator(larger), with_data=True),
+            grown,
+            lambda: _welcome(training, Communicator(grown), with_data=True),
             training.membership.given_up,
         )
         if state is not None:
-            training.membership.world = larger
+            training.membership.world = grown
             training.switch_to(*state)
             return True
     if not transport.all_agree(True):
@@ -106,24 +102,23 @@ def spawn_ranks(training: Training) -> bool:
 
 
 def _welcome(training: Training, comm: Communicator, with_data: bool = False) -> RankState:
-    """Send plan and state to the replacements, the last ranks of `comm`, and the data if they lack
-    them.
+    """Send plan and state, and maybe the data, to the replacements: the last ranks of `comm`.
 
     Collective; the replacements call `join`.
     """
     comm.transport.connect_all()
-    now = training.progress, training.replica.decided, training.summed_votes
-    before = training.run.recoveries, training.lost, training.failed_at
-    share_of_cores = host.cores_per_rank()
-    token = training.run.locks.token
     invitation = Invitation(
-        training.plan,
-        *now,
-        training.membership.target_size,
-        share_of_cores,
-        *before,
-        token,
-        training.in_script,
+        plan=training.plan,
+        progress=training.progress,
+        decided=training.replica.decided,
+        summed_votes=training.summed_votes,
+        target_ranks=training.membership.target_size,
+        cores=host.cores_per_rank(),
+        recoveries=training.run.recoveries,
+        lost=training.lost,
+        failed_at=training.failed_at,
+        token=training.run.locks.token,
+        in_script=training.in_script,
     )
     comm.broadcast_object(invitation)
     if with_data:
@@ -144,7 +139,7 @@ def _welcome(training: Training, comm: Communicator, with_data: bool = False) ->
 def _send_dataset(comm: Communicator, dataset: Dataset) -> None:
     """Send the data set to new ranks.
 
-    Of files they get the index, so they neither list nor scan them. Collective.
+    For data in files they get the index, so they neither list nor scan the files. Collective.
     """
     if comm.broadcast_object(dataset.source().in_files):
         CommunicatorRanks(comm).share(lambda: dataset)
@@ -163,7 +158,7 @@ def _receive_dataset(comm: Communicator, plan: TrainingPlan) -> Dataset:
 
 
 def require_data(option: str, dataset: Dataset) -> None:
-    """Raise UsageError if new ranks could not get the data. option: the value of --data."""
+    """Raise UsageError if new ranks could not get the data. `option` is the value of --data."""
     source = dataset.source()
     if source.in_files:
         try:
@@ -218,10 +213,7 @@ def join(comm: Communicator, dataset: Dataset | None = None) -> tuple[Invitation
     blas.limit_threads(invitation.cores)
     if dataset is None:
         dataset = _receive_dataset(comm, invitation.plan)
-    return (
-        invitation,
-        dataset,
-        transfer.rebuild_replica(
-            invitation.plan, dataset, comm, None, set(), invitation.decided, joined=True
-        ),
+    replica = transfer.rebuild_replica(
+        invitation.plan, dataset, comm, None, set(), invitation.decided, joined=True
     )
+    return invitation, dataset, replica

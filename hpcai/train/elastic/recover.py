@@ -63,19 +63,18 @@ def recover(training: Training) -> None:
     Raises, on all ranks alike: RanksLost if the only copies of a shard were on failed ranks;
     StallError if the same step has stalled twice although no rank failed.
     """
-    began = perf_counter()
-    before = training.comm.size
+    started = perf_counter()
+    size_before = training.comm.size
     training.failed_at = time.time()
-    names = list(range(before))
+    old_ranks = list(range(size_before))
     training.lost = []
-    _regroup(training, names)
+    _regroup(training, old_ranks)
     if not training.lost:
         _require_recoverable(training)
-    finish_recovery(training, names)
-    training.run.note_recovery(training.lost, before, perf_counter() - began)
-    training.run.announce_recovery(
-        f"; {training.membership.spares} spare left" if training.failures.spare_ranks else ""
-    )
+    finish_recovery(training, old_ranks)
+    training.run.note_recovery(training.lost, size_before, perf_counter() - started)
+    spares = f"; {training.membership.spares} spare left" if training.failures.spare_ranks else ""
+    training.run.announce_recovery(spares)
 
 
 def _require_recoverable(training: Training) -> None:
@@ -90,18 +89,18 @@ def _require_recoverable(training: Training) -> None:
     training.repeated = step_number
 
 
-def finish_recovery(training: Training, names: list[int]) -> None:
-    """Complete a recovery, on surviving and joining ranks, once the surviving ranks have found each
-    other.
+def finish_recovery(training: Training, old_ranks: list[int]) -> None:
+    """Start the ranks that are still missing, and rebuild all that depends on the ranks.
 
-    Start new ranks if some are still missing, and rebuild all that depends on the ranks.
-    Collective. names: the former numbers of the ranks.
+    Collective among surviving and joining ranks, once the survivors have found each other.
+
+    old_ranks: the number that each present rank had before the failure.
     """
     while not _replace_missing(training):
-        _regroup(training, names)
+        _regroup(training, old_ranks)
     job.adopt(training.comm)
     timeouts.start_watchdog(training.comm)
-    # ranks that have joined do so too
+    # The survivors have switched already, but ranks that have joined have not.
     training.switch_to(RankState(training.comm, training.replica, training.progress))
     training.resized()
 
@@ -116,16 +115,16 @@ def _replace_missing(training: Training) -> bool:
         return newcomers.spawn_ranks(training)
 
 
-def _regroup(training: Training, names: list[int]) -> None:
+def _regroup(training: Training, old_ranks: list[int]) -> None:
     """Continue on the surviving ranks, with spare ranks for failed ones.
 
-    Move the names of failed ranks to training.lost.
+    The failed ranks' old numbers are moved from `old_ranks` to `training.lost`.
     """
     with deadlines.collective_deadline("the recovery from a failure", RanksLost.exit_code):
         while True:
             failed = _shrink(training)
-            training.lost += [name for rank, name in enumerate(names) if rank in failed]
-            names[:] = [name for rank, name in enumerate(names) if rank not in failed]
+            training.lost += [old for rank, old in enumerate(old_ranks) if rank in failed]
+            old_ranks[:] = [old for rank, old in enumerate(old_ranks) if rank not in failed]
             if newcomers.use_spares(training):
                 return
 
@@ -140,18 +139,13 @@ def _shrink(training: Training) -> list[int]:
         assert transport is not None
         comm = Communicator(transport)
         try:
-            reports = comm.allgather_object(
-                SurvivorReport(
-                    training.comm.rank, training.replica.decided, _shards(training.replica)
-                )
-            )
+            old = training.replica
+            local_report = SurvivorReport(training.comm.rank, old.decided, _shards(old))
+            reports = comm.allgather_object(local_report)
             state = _rebuild(training, comm, reports)
-            old, new = training.replica, state.replica
-            return (
-                state,
-                reports,
-                old.strategy.hand_over(old.state, new.state, RunTrainer(training, new)),
-            )
+            new = state.replica
+            steps = old.strategy.hand_over(old.state, new.state, RunTrainer(training, new))
+            return state, reports, steps
         except (RanksLost, NonFiniteError):
             job.adopt(comm)
             # spare ranks receive no message, and end when no training rank is left
@@ -181,9 +175,8 @@ def _rebuild(training: Training, comm: Communicator, reports: list[SurvivorRepor
     _align_step(training, reports)
     # The longest history counts, and of equally long ones the lowest rank's.
     _, negated_rank = comm.allreduce_object((training.progress.epochs, -comm.rank), max)
-    progress = Progress(
-        **comm.broadcast_object(dataclasses.asdict(training.progress), -negated_rank)
-    )
+    fields = comm.broadcast_object(dataclasses.asdict(training.progress), -negated_rank)
+    progress = Progress(**fields)
     if progress.privacy is not None:
         ledger.count_repetition(progress.privacy)
     if old.role.servers and not old.role.lockstep and comm.size == 1:
@@ -199,10 +192,8 @@ def _rebuild(training: Training, comm: Communicator, reports: list[SurvivorRepor
 
 def _shards(replica: Replica) -> list[int]:
     """Return the ranks whose shards this rank has."""
-    return [
-        replica.mesh.dp.rank,
-        *(entry.source_rank for entry in replica.persistent() if entry.placement == "mirror"),
-    ]
+    mirrored = [entry.source_rank for entry in replica.persistent() if entry.placement == "mirror"]
+    return [replica.mesh.dp.rank, *mirrored]
 
 
 def _require_shards(training: Training, shards: Collection[int]) -> None:
@@ -225,41 +216,36 @@ def _require_shards(training: Training, shards: Collection[int]) -> None:
 
 
 def _align_step(training: Training, reports: list[SurvivorReport]) -> None:
-    """Bring this rank to the step of the others: finish a decided step, or undo the changes of an
-    undecided one.
-    """
+    """Bring this rank to the others' step: finish a decided step, or undo an undecided one."""
     replica = training.replica
     step_number = training.progress.step
     if not replica.role.lockstep:
-        # a failure finds such ranks at the same point: see Strategy.together
+        # A failure finds such ranks at the same point: see Strategy.together.
         return
-    decided = max(
-        (report.decided for report in reports if report.decided is not None),
-        key=lambda decision: decision[0],
-        default=None,
-    )
-    if decided is not None and decided[0] == step_number:
-        totals = decided[1]
-        if not math.isfinite(totals.grad_norm) and not skips_overflow(replica.state):
-            # update would ask all ranks
-            raise NonFiniteError(f"the gradient became infinite in step {step_number + 1}")
-        if replica.decided is None or replica.decided[0] != step_number:
-            replica.decided = decided
-            replica.updated = False
-        if not replica.updated:
-            step.update(replica, totals, step_number, training.schedule(step_number))
-        training.completed(
-            StepReport(
-                totals.loss_sum,
-                totals.targets,
-                totals.grad_norm,
-                totals.comm_s,
-                totals.comm_s,
-                totals.votes,
-            )
-        )
-    else:
+    decisions = [report.decided for report in reports if report.decided is not None]
+    latest = max(decisions, key=lambda decision: decision[0], default=None)
+    if latest is None or latest[0] != step_number:
         replica.undo.restore(step_number, replica.persistent())
+        return
+
+    _, totals = latest
+    if not math.isfinite(totals.grad_norm) and not skips_overflow(replica.state):
+        # The update would raise too, but by a collective with the failed ranks.
+        raise NonFiniteError(f"the gradient became infinite in step {step_number + 1}")
+    if replica.decided is None or replica.decided[0] != step_number:
+        replica.decided = latest
+        replica.updated = False
+    if not replica.updated:
+        step.update(replica, totals, step_number, training.schedule(step_number))
+    report = StepReport(
+        loss_sum=totals.loss_sum,
+        targets=totals.targets,
+        grad_norm=totals.grad_norm,
+        step_s=totals.comm_s,  # the time of the whole step is unknown
+        comm_s=totals.comm_s,
+        votes=totals.votes,
+    )
+    training.completed(report)
 
 
 def prepare(failures: Failures, comm: Communicator) -> Membership:

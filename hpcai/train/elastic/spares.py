@@ -50,16 +50,17 @@ def warm_up(plan: TrainingPlan, dataset: Dataset) -> None:
 
     A user's own model is skipped, since a step may change its state.
     """
-    if memory_check.whole_model_fits(plan, dataset) and not plan.model.is_own:
-        plan = plan.for_ranks(1)._replace(
-            batching=plan.batching._replace(size=1), compute=plan.compute._replace(device="cpu")
-        )
-        with contextlib.suppress(Exception):  # the run itself will raise and report the error
-            replica = new_replica(plan, dataset, threads.alone())
-            x, target = dataset.source().gather(np.zeros(1, np.int64), replica.params.dtype)
-            if dataset.sample_weights is not None:
-                target = beside_weights(target, dataset.sample_weights[:1])
-            train_step(replica, x, target, 1, 0, 0.0)
+    if not memory_check.whole_model_fits(plan, dataset) or plan.model.is_own:
+        return
+    plan = plan.for_ranks(1)._replace(
+        batching=plan.batching._replace(size=1), compute=plan.compute._replace(device="cpu")
+    )
+    with contextlib.suppress(Exception):  # the run itself will raise and report the error
+        replica = new_replica(plan, dataset, threads.alone())
+        x, target = dataset.source().gather(np.zeros(1, np.int64), replica.params.dtype)
+        if dataset.sample_weights is not None:
+            target = beside_weights(target, dataset.sample_weights[:1])
+        train_step(replica, x, target, batch=1, step=0, lr=0.0)
 
 
 def training_ranks(
@@ -116,12 +117,12 @@ def _attend_shrink(membership: Membership) -> bool:
     Return whether no further rank failed meanwhile.
     """
 
-    def counted() -> None:
+    def attend() -> None:
         membership.training(spare=True)
         if membership.spares == membership.world.size:
             _end(membership)
 
-    return run_and_agree(membership.world, counted, membership.given_up) is not None
+    return run_and_agree(membership.world, attend, membership.given_up) is not None
 
 
 def _take_over(membership: Membership, dataset: Dataset) -> Takeover | None:

@@ -1,3 +1,1 @@
-"""The options of training: their declarations, their readers, and the checks of options that are
-incompatible.
-"""
+"""The options of training: their declarations, their readers, and the checks of combinations."""

@@ -29,6 +29,7 @@ from hpcai.core.choices import (
     taking,
     unmet,
 )
+from hpcai.core.integers import ceil_div, round_up
 from hpcai.core.text import counted
 from hpcai.data.sources import (
     TABLE_OPTIONS,
@@ -80,9 +81,7 @@ _BUILTIN = Allowed(lambda name: not is_own(name))
 _NO_TABLE = Allowed(
     lambda name: not is_own(name) and form_of(name) != "table" and not is_loaded(name)
 )
-"""Data without validation samples of their own: a small table gets some, and a folder may have
-some.
-"""
+"""Data without validation samples of their own; a small table or a folder may have some."""
 _READS_TEXT = allowed(taking(MODELS, "context"))._replace(
     test=lambda name: name not in MODELS or "context" in MODELS[name].options
 )
@@ -330,23 +329,34 @@ RULES: list[tuple[Requirements, Requirements]] = [
         },
     ),
 ]
-"""Pairs (conditions, requirements): options that meet all the conditions must meet the requirements
-too.
-"""
+"""Pairs (conditions, requirements): options that meet the former must meet the latter too."""
 
 
 def check(options: Options) -> None:
-    """Raise UsageError for options that do not work together, as far as this shows without the
-    mesh.
-    """
+    """Raise UsageError for options that do not work together, on whatever mesh."""
+    _check_reducers(options)
+    _check_signals(options)
+    automatic = FINE_TUNING if fine_tunes(options) else SMALL_TABLE
+    for name in options.auto_options or ():
+        if name not in automatic:
+            raise UsageError(f"--auto-options: expected some of {', '.join(automatic)}, got {name}")
+    _enforce([*_rules_of_rows(options), *RULES], _settings(options))
+    _check_numbers(options)
+
+
+def _check_reducers(options: Options) -> None:
+    """Raise UsageError for unknown codecs or robust rules, and for codecs in the wrong place."""
     layer_codecs = [codec for _, codec in options.compress_layers]
-    for codec in [options.compress] * (options.compress != "auto") + layer_codecs:
+    is_auto = options.compress == "auto"
+    codecs = layer_codecs if is_auto else [options.compress, *layer_codecs]
+    for codec in codecs:
         if not is_own_codec(codec):
-            by_name(codec, 1)
-    if options.compress == "auto" and (own := next(filter(is_own_codec, layer_codecs), None)):
+            by_name(codec, 1)  # raises for an unknown name
+    user_codecs = [codec for codec in layer_codecs if is_own_codec(codec)]
+    if is_auto and user_codecs:
         raise UsageError(
-            f"--compress auto times only built-in codecs, but --compress-layers has {own}; name a "
-            "codec instead"
+            "--compress auto times only built-in codecs, but --compress-layers has "
+            f"{user_codecs[0]}; name a codec instead"
         )
     if options.robust is not None:
         robust.by_name(options.robust)
@@ -354,6 +364,9 @@ def check(options: Options) -> None:
         raise UsageError(
             "--compress reproducible applies to all arrays; leave --compress-layers out"
         )
+
+
+def _check_signals(options: Options) -> None:
     for name in options.signals:
         if name not in known_signals():
             raise UsageError(f"--signals knows {', '.join(known_signals())}; got {name}")
@@ -362,28 +375,24 @@ def check(options: Options) -> None:
                 "--signals: KILL and STOP cannot be handled, and INT (Ctrl-C) always asks the run "
                 "to leave"
             )
-    automatic = FINE_TUNING if fine_tunes(options) else SMALL_TABLE
-    if unknown := [name for name in options.auto_options or () if name not in automatic]:
-        raise UsageError(
-            f"--auto-options: expected some of {', '.join(automatic)}, got {unknown[0]}"
-        )
-    _enforce([*_rules_of_rows(options), *RULES], _settings(options))
-    _check_numbers(options)
 
 
 def needing_cpu(options: Options) -> str:
-    """Return the first of the given options that work on a CPU only, as on a command line; empty if
-    a GPU would do.
-    """
+    """Return the first options that rule out a GPU, as on a command line; empty if none does."""
     settings = vars(options)
     for conditions, requires in [*_rules_of_rows(options), *RULES]:
-        if (
-            needs_cpu(requires)
-            and conditions.keys() <= settings.keys()
-            and not unmet(conditions, settings)
-        ):
-            return " with ".join(spelled(option, settings[option]) for option in conditions)
+        if needs_cpu(requires) and _conditions_hold(conditions, settings):
+            return _describe_conditions(conditions, settings)
     return ""
+
+
+def _conditions_hold(conditions: Requirements, settings: Mapping[str, Any]) -> bool:
+    """Return whether a rule applies. One about the mesh does not while the mesh is unknown."""
+    return conditions.keys() <= settings.keys() and not unmet(conditions, settings)
+
+
+def _describe_conditions(conditions: Requirements, settings: Mapping[str, Any]) -> str:
+    return " with ".join(spelled(option, settings[option]) for option in conditions)
 
 
 def needs_cpu(requires: Requirements) -> bool:
@@ -406,19 +415,16 @@ def fine_tunes(options: Options) -> bool:
     """
     if not options.weights or form_of(options.data) != "text" or is_own(options.data):
         return False
-    return (
-        bool(options.lora_rank)
-        or is_chat(options.data)
-        or hub.folder_of(options.weights) is not None
-    )
+    if options.lora_rank or is_chat(options.data):
+        return True
+    return hub.folder_of(options.weights) is not None
 
 
 def require_for_loaders(options: Options) -> None:
     """Raise UsageError for options that do not work with data that the ranks read together."""
     for name in unmet(_FOR_LOADERS, vars(options)):
-        raise UsageError(
-            _refusal("data from loaders", name, getattr(options, name), allowed(_FOR_LOADERS[name]))
-        )
+        expected = allowed(_FOR_LOADERS[name])
+        raise UsageError(_refusal("data from loaders", name, getattr(options, name), expected))
 
 
 def check_mesh(options: Options, dp: int, tp: int, pp: int) -> None:
@@ -428,7 +434,9 @@ def check_mesh(options: Options, dp: int, tp: int, pp: int) -> None:
     """
     axes = Sizes(dp, tp, pp)
     mesh_rules = [
-        rule for rule in RULES if any(axis in part for part in rule for axis in Sizes._fields)
+        (conditions, requires)
+        for conditions, requires in RULES
+        if any(axis in conditions or axis in requires for axis in Sizes._fields)
     ]
     _enforce([*_rules_of_rows(options), *mesh_rules], _settings(options) | axes._asdict())
     _check_numbers_on_mesh(options, axes)
@@ -448,11 +456,13 @@ def check_start(options: Options, dp: int) -> None:
             "--guard-action drop needs 3 or more data-parallel ranks to tell which one is wrong, "
             f"got {dp}"
         )
-    if options.robust is not None and dp < (least := robust.least_ranks(options.robust)):
-        raise UsageError(
-            f"--robust {options.robust} needs {least} or more data-parallel ranks for a right "
-            f"majority, got {dp}"
-        )
+    if options.robust is not None:
+        min_ranks = robust.least_ranks(options.robust)
+        if dp < min_ranks:
+            raise UsageError(
+                f"--robust {options.robust} needs {min_ranks} or more data-parallel ranks for a "
+                f"right majority, got {dp}"
+            )
 
 
 def _rules_of_rows(options: Options) -> Iterator[tuple[Requirements, Requirements]]:
@@ -460,12 +470,11 @@ def _rules_of_rows(options: Options) -> Iterator[tuple[Requirements, Requirement
 
     The user's own objects have no row.
     """
+    has_codec_row = options.compress != "auto" and not is_own_codec(options.compress)
     rows = {
         "optimizer": OPTIMIZERS.get(options.optimizer),
         "model": MODELS.get(options.model or ""),
-        "compress": None
-        if options.compress == "auto" or is_own_codec(options.compress)
-        else codec_table.row(options.compress),
+        "compress": codec_table.row(options.compress) if has_codec_row else None,
         "strategy": strategies.row(options.strategy),
     }
     return (
@@ -478,9 +487,9 @@ def _rules_of_rows(options: Options) -> Iterator[tuple[Requirements, Requirement
 def _enforce(rules: list[tuple[Requirements, Requirements]], settings: Mapping[str, Any]) -> None:
     """Raise UsageError for the first rule whose conditions hold and whose requirements do not."""
     for conditions, requires in rules:
-        if conditions.keys() <= settings.keys() and not unmet(conditions, settings):
+        if _conditions_hold(conditions, settings):
             for name in unmet(requires, settings):
-                subject = " with ".join(spelled(option, settings[option]) for option in conditions)
+                subject = _describe_conditions(conditions, settings)
                 raise UsageError(_refusal(subject, name, settings[name], allowed(requires[name])))
 
 
@@ -490,23 +499,24 @@ def _refusal(subject: str, name: str, actual: Any, expected: Allowed) -> str:
     subject: the options that forbid this value.
     """
     got = spelled(name, actual)
-    sentence = (
-        f"needs {spelled(name, expected.words)}, got {got}"
-        if expected.words
-        else f"does not work with {got}"
-    )
+    if expected.words:
+        sentence = f"{subject} needs {spelled(name, expected.words)}, got {got}"
+    else:
+        sentence = f"{subject} does not work with {got}"
     if name == "data" and not is_own(actual):  # a path that lacks its kind is the usual mistake
         completed = with_kind(actual, expected.words.partition(":")[0])
         if expected.test(completed):
-            return f"{subject} {sentence}; write --data {completed}"
-    return f"{subject} {sentence}{f'; {expected.reason}' if expected.reason else ''}"
+            return f"{sentence}; write --data {completed}"
+    return f"{sentence}; {expected.reason}" if expected.reason else sentence
 
 
 def spelled(name: str, value: Any) -> str:
     """Return an option or a mesh axis with its value, as on a command line.
 
-    >>> spelled("find_lr", True), spelled("tp", 2), spelled("ignore_columns", ("a", "b")), spelled("teacher", None)
-    ('--find-lr', '--mesh tp=2', '--ignore-columns a,b', 'no --teacher')
+    >>> spelled("find_lr", True), spelled("tp", 2), spelled("teacher", None)
+    ('--find-lr', '--mesh tp=2', 'no --teacher')
+    >>> spelled("ignore_columns", ("a", "b"))
+    '--ignore-columns a,b'
     """
     if name in Sizes._fields:
         return f"--mesh {name}={value}"
@@ -518,10 +528,11 @@ def spelled(name: str, value: Any) -> str:
 def value_text(value: Any) -> str:
     """Return an option's value as on a command line; of a list, the first nine parts."""
     if isinstance(value, (list, tuple)):
-        return ",".join(
-            "=".join(map(str, part)) if isinstance(part, (list, tuple)) else str(part)
-            for part in value[:9]
-        )
+        parts = []
+        for part in value[:9]:
+            is_pair = isinstance(part, (list, tuple))
+            parts.append("=".join(map(str, part)) if is_pair else str(part))
+        return ",".join(parts)
     return f"{value:g}" if isinstance(value, float) else str(value)
 
 
@@ -544,12 +555,12 @@ def _check_numbers(options: Options) -> None:
         )
     if _ROUNDS.test(strategy):
         round_steps = int(strategy.partition(":")[2])
-        for name, least in (("fragments", options.fragments), ("delay", options.delay + 1)):
-            if round_steps < least:
+        for name, min_steps in (("fragments", options.fragments), ("delay", options.delay + 1)):
+            if round_steps < min_steps:
                 subject = spelled(name, getattr(options, name))
                 raise UsageError(
-                    f"{subject} needs rounds of at least {counted(least, 'step')}, got --strategy "
-                    f"{strategy}"
+                    f"{subject} needs rounds of at least {counted(min_steps, 'step')}, got "
+                    f"--strategy {strategy}"
                 )
 
 
@@ -564,23 +575,20 @@ def _check_numbers_on_mesh(options: Options, axes: Sizes) -> None:
             "or give fewer --servers"
         )
     parts = workers * options.micro_batches
-    # a resumed run must keep its batch; planning/checks.py covers runs without one
-    is_free = options.resume == "never"
-    if is_free and batch % parts and options.micro_batches > 1 and options.elastic == "never":
+    # A resumed run must keep its batch; planning/checks.py covers runs without a checkpoint.
+    is_fresh = options.resume == "never"
+    if is_fresh and batch % parts and options.micro_batches > 1 and options.elastic == "never":
         raise UsageError(
             f"--batch {batch} does not divide into {options.micro_batches} micro-batches on each "
-            f"of dp={workers} ranks; --batch {-(-batch // parts) * parts} divides"
+            f"of dp={workers} ranks; --batch {round_up(batch, parts)} divides"
         )
-    if is_free and batch < workers:
+    if is_fresh and batch < workers:
         raise UsageError(
             f"--batch {batch} is smaller than the number of ranks, {workers}; give each rank at "
             "least one sample"
         )
-    if (
-        options.compress == "reproducible"
-        and options.balance == "auto"
-        and -(-batch // options.fixed_micro_batch) < axes.dp
-    ):
+    balances_micro_batches = options.compress == "reproducible" and options.balance == "auto"
+    if balances_micro_batches and ceil_div(batch, options.fixed_micro_batch) < axes.dp:
         raise UsageError(
             f"--balance auto needs a fixed micro-batch for each rank, but --batch {batch} has "
             f"fewer than dp={axes.dp}; take a smaller --fixed-micro-batch"

@@ -1,11 +1,13 @@
-"""Read a --config file: YAML with limits on its size, depth and number of values, which also hold
-after aliases are expanded.
+"""Read a --config file: YAML with limits on its size, depth and number of values.
+
+The limits also hold after aliases are expanded.
 """
 
 from __future__ import annotations
 
 import os
 import stat
+from dataclasses import dataclass
 from typing import Any
 
 import yaml
@@ -28,7 +30,7 @@ def read(path: str) -> dict[str, Any]:
 
     Raises: UsageError, one line.
     """
-    text = _text(path)
+    text = _read_text(path)
     try:
         _require_bounded(path, text)
         root = yaml.compose(text, Loader=yaml.SafeLoader)
@@ -45,10 +47,10 @@ def read(path: str) -> dict[str, Any]:
         raise UsageError(
             f"--config: expected a YAML file of options, got a file that starts with {text[:40]!r}"
         )
-    return _value(path, root)
+    return _plain_value(path, root)
 
 
-def _text(path: str) -> str:
+def _read_text(path: str) -> str:
     """Return the text of a regular file.
 
     Raises: UsageError for another kind of file, a long one, or one that is not UTF-8.
@@ -76,65 +78,68 @@ def _text(path: str) -> str:
         raise UsageError(f"--config {path} is not UTF-8 text") from None
 
 
+@dataclass
+class _OpenCollection:
+    """A list or mapping that is being parsed, and the number of values in it so far."""
+
+    anchor: str | None
+    values: int
+
+
 def _require_bounded(path: str, text: str) -> None:
     """Raise UsageError for too many values or too deep nesting, before any value is built.
 
     Aliases count as if written out.
     """
-    anchored: dict[str, int] = {}
-    # for each open collection: its anchor, and the number of values in it so far
-    open_collections: list[list[Any]] = [["", 0]]
+    anchor_sizes: dict[str, int] = {}
+    open_collections = [_OpenCollection(anchor=None, values=0)]  # the document
+
+    def add_value(anchor: str | None, size: int) -> None:
+        open_collections[-1].values += size
+        if anchor:
+            anchor_sizes[anchor] = size
+
     for event in yaml.parse(text, Loader=yaml.SafeLoader):
         if isinstance(event, yaml.CollectionStartEvent):
-            open_collections.append([event.anchor, 1])
+            open_collections.append(_OpenCollection(event.anchor, values=1))
         elif isinstance(event, yaml.CollectionEndEvent):
-            _count(open_collections, anchored, *open_collections.pop())
+            closed = open_collections.pop()
+            add_value(closed.anchor, closed.values)
         elif isinstance(event, yaml.AliasEvent):
-            if event.anchor not in anchored:
+            if event.anchor not in anchor_sizes:
                 raise UsageError(
                     f"--config {path}: the alias *{event.anchor} has no anchor, or its value "
                     "contains it"
                 )
-            _count(open_collections, anchored, None, anchored[event.anchor])
+            add_value(None, anchor_sizes[event.anchor])
         elif isinstance(event, yaml.ScalarEvent):
-            _count(open_collections, anchored, event.anchor, 1)
+            add_value(event.anchor, 1)
         if len(open_collections) > MAX_DEPTH + 1:
             raise UsageError(
                 f"--config {path} is nested deeper than {MAX_DEPTH} levels, the limit for a file "
                 "of options"
             )
-        if sum(values for _, values in open_collections) > MAX_VALUES:
+        if sum(collection.values for collection in open_collections) > MAX_VALUES:
             raise UsageError(
                 f"--config {path} has more than {MAX_VALUES:,} values, the limit for a file of "
                 "options"
             )
 
 
-def _count(
-    open_collections: list[list[Any]], anchored: dict[str, int], anchor: str | None, values: int
-) -> None:
-    """Add the size of a completed value to the open collection that contains it."""
-    open_collections[-1][1] += values
-    if anchor:
-        anchored[anchor] = values
-
-
-def _value(path: str, node: yaml.Node) -> Any:
+def _plain_value(path: str, node: yaml.Node) -> Any:
     """Return a node as strings, lists and dicts, without YAML's types."""
     if not node.tag.startswith(_STANDARD) or ":python/" in node.tag:
         raise UsageError(f"--config {path} has the tag {node.tag!r}; options are plain values")
     if isinstance(node, yaml.ScalarNode):
         return None if node.tag == _NULL else node.value
     if isinstance(node, yaml.SequenceNode):
-        return [_value(path, child) for child in node.value]
+        return [_plain_value(path, child) for child in node.value]
     mapping: dict[str, Any] = {}
     for key, value in node.value:
-        if not isinstance(key, yaml.ScalarNode) or key.value in mapping:
-            problem = (
-                f"{key.value!r} twice"
-                if isinstance(key, yaml.ScalarNode)
-                else "a name that is not text"
-            )
-            raise UsageError(f"--config {path} has {problem} (line {key.start_mark.line + 1})")
-        mapping[key.value] = _value(path, value)
+        line = key.start_mark.line + 1
+        if not isinstance(key, yaml.ScalarNode):
+            raise UsageError(f"--config {path} has a name that is not text (line {line})")
+        if key.value in mapping:
+            raise UsageError(f"--config {path} has {key.value!r} twice (line {line})")
+        mapping[key.value] = _plain_value(path, value)
     return mapping

@@ -15,9 +15,7 @@ from hpcai.train.options.options import FINE_TUNING, OWN_LR, SMALL_TABLE, Option
 
 @dataclasses.dataclass(frozen=True)
 class PendingOptions(Options):
-    """Options whose defaults and checks wait until planning/files.py has looked at --weights and at
-    the path of --data.
-    """
+    """Options whose defaults and checks wait for planning/files.py to read --weights and --data."""
 
     given: frozenset[str] = frozenset()
 
@@ -25,9 +23,9 @@ class PendingOptions(Options):
 def filled_or_pending(options: Options, given: Collection[str]) -> Options:
     """Return the checked options with their defaults, if no file decides these. Does no I/O.
 
+    Args:
+        given: the names of the options that the user gave.
     Raises: UsageError.
-
-    given: the names of the options that the user gave.
     """
     if options.weights is not None or _may_be_any_kind(options.data):
         return PendingOptions(**vars(options), given=frozenset(given))
@@ -35,9 +33,7 @@ def filled_or_pending(options: Options, given: Collection[str]) -> Options:
 
 
 def _may_be_any_kind(data: str) -> bool:
-    """Return whether --data lacks its kind, and the text alone does not tell it: a path may be a
-    folder.
-    """
+    """Return whether only the file system can tell the kind of --data, as for a folder."""
     if own_name.is_own(data) or data in sources.SOURCES or ":" in data:
         return False
     return "/" in data or sources.is_pattern(data) or not sources.kind_by_suffix(data)
@@ -52,13 +48,11 @@ def filled(options: Options, given: Collection[str]) -> Options:
     data = options.data
     if not own_name.is_own(data):
         data = sources.with_kind(data) or data
-    model = options.model or {"text": "gpt", "sparse": "logistic"}.get(
-        sources.form_of(data) or "", "mlp"
-    )
+    default_models = {"text": "gpt", "sparse": "logistic"}
+    model = options.model or default_models.get(sources.form_of(data) or "", "mlp")
     options = dataclasses.replace(options, data=data, model=model)
-    mirrors_shards = options.elastic != "never" and strategies.shards(
-        options.strategy, options.zero
-    )
+    is_elastic = options.elastic != "never"
+    mirrors_shards = is_elastic and strategies.shards(options.strategy, options.zero)
     computed = {
         "auto_options": _auto_options(options, model, given),
         "epochs": 20 if options.steps is None else None,
@@ -76,23 +70,23 @@ def filled(options: Options, given: Collection[str]) -> Options:
 
 
 def _auto_options(options: Options, model: str, given: Collection[str]) -> tuple[str, ...]:
-    """Return the options that get other defaults if the data turn out to be a small table, or for
-    fine-tuning.
-    """
+    """Return the options that get other defaults for fine-tuning, or for a small table."""
+    fixed = set(given)
     if compatibility.fine_tunes(options):
-        fixed = {
-            *given,
-            *["epochs"] * ("steps" in given),
-            *["lr"] * (options.optimizer not in ("adam", "adamw")),
-        }
+        if "steps" in given:
+            fixed.add("epochs")
+        if options.optimizer not in ("adam", "adamw"):
+            fixed.add("lr")
         if options.strategy != "sync" or options.private or options.compress == "reproducible":
             fixed |= {"clip_norm", "micro_batches"}
         return tuple(name for name in FINE_TUNING if name not in fixed)
-    if model not in ("mlp", "softmax") or not (
-        sources.form_of(options.data) == "table" or own_name.is_own(options.data)
-    ):
+    if model not in ("mlp", "softmax"):
         return ()
-    fixed = set(given) if model == "mlp" else {*given, "hidden"}
+    may_be_table = sources.form_of(options.data) == "table" or own_name.is_own(options.data)
+    if not may_be_table:
+        return ()
+    if model != "mlp":
+        fixed.add("hidden")
     if fixed & {"epochs", "steps", "patience"}:  # the user decides when the run ends
         fixed |= {"validation", "patience", "epochs", "weight_decay"}
     if options.optimizer != "adam" or options.loss_reduction != "mean":

@@ -1,8 +1,7 @@
-"""Names of a user's own models, data, optimizers and codecs: package.module:function or
-file.py:function.
+"""Names of a user's own models, data, optimizers and codecs.
 
-The fields of Options are strings, so there an object is attached to its name (`UserObject`). The
-plan holds an `OwnObject`.
+A name is package.module:function or file.py:function. The fields of Options are strings, so there
+an object is attached to its name (`UserObject`). The plan holds an `OwnObject`.
 """
 
 from __future__ import annotations
@@ -32,10 +31,7 @@ class UserObject(str):
     value: Any
 
     def __new__(cls, name: str, value: Any) -> UserObject:
-        """name: as written on a command line, or a text for display if the object has no such name.
-
-        value: the object.
-        """
+        """`name` is as on a command line, or a text for display if the object has no such name."""
         instance = super().__new__(cls, name)
         instance.value = value
         return instance
@@ -51,7 +47,7 @@ class OwnObject:
     Pickle keeps only the name, by which another process imports the object.
 
     name: package.module:function or file.py:function; a text for display if the object has no such
-    name.
+        name.
     value: the object, if this process was given it; None if it is imported.
     """
 
@@ -63,8 +59,7 @@ class OwnObject:
 
 
 def own_object(option: str) -> OwnObject | None:
-    """Return the object that a value of --model, --data or --optimizer stands for; None for a name
-    that hpcai knows.
+    """Return the user's object behind --model, --data or --optimizer; None for a built-in name.
 
     >>> own_object("mine:model"), own_object("mlp"), own_object(as_option([1, 2], "data")).value
     (OwnObject(name='mine:model'), None, [1, 2])
@@ -108,8 +103,10 @@ def short_name(name: str) -> str:
 
 
 def as_option(value: Any, kind: str) -> str:
-    """Return a Python value as the value of an option: a string unchanged, a function under its
-    importable name if it has one, and any other object under a name for display.
+    """Return a Python value as the value of an option.
+
+    A string stays as it is. A function gets its importable name if it has one, and any other object
+    a name for display.
     """
     if isinstance(value, str):
         return value
@@ -124,18 +121,19 @@ def _name_of(function: Callable[..., Any]) -> str:
     if function.__module__ != "__main__":
         return f"{function.__module__}:{function.__qualname__}"
     main = sys.modules["__main__"]
-    if spec := getattr(main, "__spec__", None):
+    spec = getattr(main, "__spec__", None)
+    if spec:
         return f"{spec.name}:{function.__qualname__}"
     file = getattr(main, "__file__", None) or ""
     return f"{Path(file).absolute()}:{function.__qualname__}" if file.endswith(".py") else ""
 
 
-def require_names(kinds: dict[str, str]) -> None:
+def require_names(values_by_flag: dict[str, str]) -> None:
     """Raise UsageError for objects that ranks started later could not find.
 
     kinds: values of options by their flags.
     """
-    for flag, name in kinds.items():
+    for flag, name in values_by_flag.items():
         if isinstance(name, UserObject) and not is_name(name):
             raise UsageError(
                 f"--elastic grow starts ranks that must build the {flag.strip('-')} too; give a "

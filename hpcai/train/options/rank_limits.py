@@ -1,5 +1,4 @@
-"""The options whose cost on a rank grows with the number of ranks, and the number from which a run
-is warned or refused.
+"""The options that do not scale to any number of ranks, and their limits.
 
 Only a limit past which results would be wrong refuses a run. The others are estimates from counts
 (docs/notes/scale.md).
@@ -20,10 +19,11 @@ from hpcai.train.options.options import Options
 class RankLimit(NamedTuple):
     """A row of the table.
 
-    option: as on the command line. applies: whether a run has it. max_ranks: of data-parallel
-    ranks.
-    reason, advice: for the message. refuses: whether a run past the limit is refused, and not only
-    warned.
+    option: as on the command line.
+    applies: returns whether a run has the option.
+    max_ranks: the limit on data-parallel ranks.
+    reason, advice: for the message.
+    refuses: whether a run past the limit is refused, and not only warned.
     """
 
     option: str
@@ -93,8 +93,8 @@ LIMITS = (
 
 
 def check(options: Options, dp: int) -> None:
-    """Raise UsageError if a run on `dp` data-parallel ranks passes a limit that refuses it."""
-    for limit in _passed(options, dp):
+    """Raise UsageError if a run on `dp` data-parallel ranks exceeds a hard limit."""
+    for limit in _exceeded_limits(options, dp):
         if limit.refuses:
             raise UsageError(
                 f"{limit.option} expected at most {limit.max_ranks:,} data-parallel ranks, got "
@@ -103,8 +103,8 @@ def check(options: Options, dp: int) -> None:
 
 
 def warn(options: Options, dp: int) -> None:
-    """Print a warning for each limit that the run passes. On rank 0."""
-    for limit in _passed(options, dp):
+    """Print a warning for each limit that the run exceeds. On rank 0."""
+    for limit in _exceeded_limits(options, dp):
         problem = (
             f"{limit.option} may be slow on more than {limit.max_ranks:,} data-parallel ranks, "
             f"since {limit.reason}"
@@ -112,5 +112,5 @@ def warn(options: Options, dp: int) -> None:
         log.warn(f"{problem}; if it is, {limit.advice}")
 
 
-def _passed(options: Options, dp: int) -> list[RankLimit]:
+def _exceeded_limits(options: Options, dp: int) -> list[RankLimit]:
     return [limit for limit in LIMITS if dp > limit.max_ranks and limit.applies(options)]

@@ -1,10 +1,9 @@
-"""Readers of options: each checks the type and bounds of a value, alike for the command line,
-variables and files.
+"""Readers that check an option's type and bounds, alike for the command line, variables and files.
 
 A reader converts a string, or a list or mapping from a file, into a value. It also accepts the
 values that it returns, and raises ValueError for anything else. Its docstring describes the
-accepted values in error messages and --help. Numbers consist of the digits 0 to 9, without
-underscores or leading zeros, since other programs read those differently.
+accepted values in error messages and --help, so it must have no line break. Numbers consist of the
+digits 0 to 9, without underscores or leading zeros, since other programs read those differently.
 """
 
 from __future__ import annotations
@@ -41,16 +40,15 @@ def choice(*words: str) -> Reader:
 
     YAML's no means "never" and yes means "always", if these are among the words.
     """
-    switched = dict.fromkeys(_OFF[:3], "never") | dict.fromkeys(_ON[:3], "always")
+    yaml_synonyms = dict.fromkeys(_OFF[:3], "never") | dict.fromkeys(_ON[:3], "always")
 
     def read(value: Any) -> str:
-        word = switched.get(str(value).lower(), value)
+        word = yaml_synonyms.get(str(value).lower(), value)
         if value in words:
             return str(value)
         if word not in words:
-            raise UnknownChoice(
-                did_you_mean("cuda" if str(value).lower() == "gpu" else str(value), words)
-            )
+            typed = "cuda" if str(value).lower() == "gpu" else str(value)
+            raise UnknownChoice(did_you_mean(typed, words))
         return str(word)
 
     return with_description(f"one of {', '.join(words)}", read)
@@ -61,11 +59,9 @@ def choice_or_own(*words: str) -> Reader:
     read_word = choice(*words)
 
     def read(value: Any) -> str:
-        return (
-            str(value)
-            if isinstance(value, str) and own_name.is_own(value)
-            else str(read_word(value))
-        )
+        if isinstance(value, str) and own_name.is_own(value):
+            return str(value)
+        return str(read_word(value))
 
     return with_description(f"{read_word.__doc__}, or package.module:function", read)
 
@@ -119,8 +115,10 @@ def fraction_or_pattern(value: Any) -> float | str:
     """a number above 0 below 1, or a pattern N:M such as 2:4"""
     if not isinstance(value, str) or ":" not in value:
         return float(number(above=0, below=1)(value))
-    group = integer(2, 64)(value.partition(":")[2])
-    return f"{integer(1, group - 1)(value.partition(':')[0])}:{group}"
+    n_text, _, m_text = value.partition(":")
+    m = integer(2, 64)(m_text)
+    n = integer(1, m - 1)(n_text)
+    return f"{n}:{m}"
 
 
 def prune_target(value: Any) -> float | str:
@@ -140,7 +138,8 @@ def names(value: Any) -> tuple[str, ...]:
 
 
 def augmentations(value: Any) -> tuple[str, ...]:  # noqa: D103 (its docstring comes from the table)
-    if len(words := names(value)) > augment.MAX_AUGMENTATIONS:
+    words = names(value)
+    if len(words) > augment.MAX_AUGMENTATIONS:
         raise ValueError
     return tuple(map(augment.canonical, words))
 
@@ -155,72 +154,72 @@ def column_names(value: Any) -> tuple[str, ...]:
     """names separated by commas, or a list of them"""
     if isinstance(value, (list, tuple)):  # a DataFrame may number its columns
         return names([str(part) if type(part) is int else part for part in value])
-    is_listed = not isinstance(value, str) or (
-        value.lstrip().startswith("[") and value.rstrip().endswith("]")
-    )
-    return names(value if is_listed else value.split(","))  # Depth [m] keeps its bracket
+    if not isinstance(value, str):
+        return names(value)
+    is_bracketed = value.lstrip().startswith("[") and value.rstrip().endswith("]")
+    return names(value if is_bracketed else value.split(","))  # Depth [m] keeps its bracket
 
 
-def column_kinds(value: Any) -> tuple[tuple[str, str], ...]:
-    """NAME=KIND pairs separated by commas, where a kind is number, category, date, date:dmy,
-    date:mdy or ignore
-    """
+def column_kinds(value: Any) -> tuple[tuple[str, str], ...]:  # noqa: D103 (set below)
     if isinstance(value, str):  # a name may contain commas and =
         *parts, rest = re.split(f"=\\s*({'|'.join(KINDS)})\\s*(?:,|$)", value)
-        value = [*zip(parts[::2], parts[1::2], strict=True), *[rest] * bool(rest.strip())]
-    pairs = patterns(
-        [part.rsplit("=", 1) if isinstance(part, str) else part for part in value]
-        if isinstance(value, list)
-        else value
-    )
+        value = list(zip(parts[::2], parts[1::2], strict=True))
+        if rest.strip():
+            value.append(rest)
+    if isinstance(value, list):
+        value = [part.rsplit("=", 1) if isinstance(part, str) else part for part in value]
+    pairs = patterns(value)
     if any(kind not in KINDS for _, kind in pairs):
         raise ValueError
     return pairs
 
 
+column_kinds.__doc__ = (
+    "NAME=KIND pairs separated by commas, where a kind is number, category, date, date:dmy, "
+    "date:mdy or ignore"
+)
+
+
 def cell_values(value: Any) -> tuple[str, ...]:
     """texts or numbers separated by commas, or a list of them"""
-    parts = (
-        value.split(",")
-        if isinstance(value, str)
-        else value
-        if isinstance(value, (list, tuple))
-        else [value]
-    )
+    parts: Any
+    if isinstance(value, str):
+        parts = value.split(",")
+    elif isinstance(value, (list, tuple)):
+        parts = value
+    else:
+        parts = [value]
     return names([str(part) if type(part) in (int, float) else part for part in parts])
 
 
 def patterns(value: Any) -> tuple[tuple[str, str], ...]:
     """pattern=choice pairs separated by commas, or a mapping of patterns to choices"""
-    pairs = (
-        list(value.items())
-        if isinstance(value, dict)
-        else [_pair(part) for part in _parts(value) if part != ""]
-    )
+    pairs: list[Any]
+    if isinstance(value, dict):
+        pairs = list(value.items())
+    else:
+        pairs = [_pair(part) for part in _parts(value) if part != ""]
     if len(pairs) > MAX_NAMES or any(len(pair) != 2 for pair in pairs):
         raise ValueError
     return tuple((text(pattern).strip(), text(kind).strip()) for pattern, kind in pairs)
 
 
 def _pair(part: Any) -> list[Any]:
-    return (
-        part.split("=")
-        if isinstance(part, str)
-        else list(part)
-        if isinstance(part, (list, tuple))
-        else []
-    )
+    """Return the sides of "name=value", or the items of a list; nothing for anything else."""
+    if isinstance(part, str):
+        return part.split("=")
+    if isinstance(part, (list, tuple)):
+        return list(part)
+    return []
 
 
 def class_weights(value: Any) -> str | tuple[float, ...] | tuple[tuple[str, float], ...]:
     """balanced, NAME=W,NAME=W,... or W,W,..., where weights are numbers from 0 and not all are 0"""
     if isinstance(value, str) and value.strip() == "balanced":
         return "balanced"
-    parts = _parts(
-        [[key, weight] for key, weight in value.items()]
-        if isinstance(value, dict)
-        else _plain(value)
-    )
+    if isinstance(value, dict):
+        value = list(value.items())
+    parts = _parts(_plain(value))
     pairs = [
         part.rsplit("=", 1) if isinstance(part, str) and "=" in part else _plain(part)
         for part in parts
@@ -251,22 +250,26 @@ _PRIVACY = {
 }
 
 
-def privacy(value: Any) -> tuple[tuple[str, float], ...]:
-    """epsilon=E,delta=D or noise_multiplier=S,delta=D, optionally with clip=C (E 0.01 to 100, S 0.3
-    to 1000, D from 1e-12)
-    """
-    pairs = (
-        list(value.items()) if isinstance(value, dict) else [_pair(part) for part in _parts(value)]
-    )
+def privacy(value: Any) -> tuple[tuple[str, float], ...]:  # noqa: D103 (set below)
+    pairs: list[Any]
+    if isinstance(value, dict):
+        pairs = list(value.items())
+    else:
+        pairs = [_pair(part) for part in _parts(value)]
     settings = {str(name).strip().replace("-", "_"): _plain(setting) for name, setting in pairs}
-    if len(settings) < len(pairs) or set(settings) - {"clip"} not in (
-        {"epsilon", "delta"},
-        {"noise_multiplier", "delta"},
-    ):
+    has_duplicates = len(settings) < len(pairs)
+    required = set(settings) - {"clip"}
+    if has_duplicates or required not in ({"epsilon", "delta"}, {"noise_multiplier", "delta"}):
         raise ValueError
     return tuple(
         (name, read(settings[name])) for name, read in _PRIVACY.items() if name in settings
     )
+
+
+privacy.__doc__ = (
+    "epsilon=E,delta=D or noise_multiplier=S,delta=D, optionally with clip=C (E 0.01 to 100, S "
+    "0.3 to 1000, D from 1e-12)"
+)
 
 
 def _plain(value: Any) -> Any:

@@ -25,7 +25,7 @@ class OptionsRecord:
         return dataclasses.asdict(self.options)
 
     def value(self, name: str) -> Any:
-        """Return an option for a manifest, by its present or earlier name."""
+        """Return an option for a manifest, by its present name or by one in RENAMED."""
         return getattr(self.options, name)
 
     def affecting_results(self) -> dict[str, Any]:
@@ -33,13 +33,11 @@ class OptionsRecord:
         return remarks.recorded(self.options)
 
     def changes_since(self, stored: Any) -> str:
-        """Describe the differences from a checkpoint's `affecting_results`, to be appended to a
-        message.
-        """
+        """Describe the differences from a checkpoint's `affecting_results`, to end a message."""
         return remarks.changed(stored, self.options)
 
     def warn_of_rank_limits(self, dp: int) -> None:
-        """Warn of the options that may be slow on so many data-parallel ranks."""
+        """Warn of the options that may be slow on `dp` data-parallel ranks."""
         rank_limits.warn(self.options, dp)
 
     def remarks(

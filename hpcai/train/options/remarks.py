@@ -1,5 +1,4 @@
-"""Remarks at the start of a run: on options with no effect or a surprising one, and on options that
-differ from a checkpoint's.
+"""Remarks at the start of a run, on options that are idle, surprising or changed since a resume.
 
 A remark never ends a run. Combinations that do are in compatibility.py.
 """
@@ -138,12 +137,14 @@ def at_start(
     validates: bool,
     arrays: Sequence[str] = (),
 ) -> list[str]:
-    """Return a line for each option that has no effect, or a surprising one, on this mesh in a run
-    of `total` steps.
+    """Return a line for each option that has no effect in this run, or a surprising one.
 
-    samples: the number of training samples. per_epoch: steps in an epoch. validates: whether the
-    data have validation samples.
-    arrays: the names of the model's arrays.
+    Args:
+        axes: the sizes of the mesh.
+        samples: the number of training samples.
+        per_epoch, total: the steps in an epoch, and in the run.
+        validates: whether the data have validation samples.
+        arrays: the names of the model's arrays.
     """
     lines = [
         *without_effect(options, axes),
@@ -167,17 +168,16 @@ def without_effect(options: Options, axes: Sizes) -> list[str]:
     if options.compress != "none":
         settings["zero"] = 0  # compressed gradients are all-reduced whole, also with --zero 1
     for field in dataclasses.fields(options):
+        if getattr(options, field.name) == field.default:
+            continue
         conditions = EFFECTIVE_WITH.get(field.name, {})
-        if getattr(options, field.name) != field.default and (
-            missing := unmet(conditions, settings)
-        ):
+        missing = unmet(conditions, settings)
+        if missing:
+            actual = spelled(missing[0], settings[missing[0]])
             expected = " and ".join(
                 spelled(name, allowed(values).words) for name, values in conditions.items()
             )
-            lines.append(
-                f"{flag(field.name)} does nothing with "
-                f"{spelled(missing[0], settings[missing[0]])}; it is for {expected}"
-            )
+            lines.append(f"{flag(field.name)} does nothing with {actual}; it is for {expected}")
     return lines
 
 
@@ -186,53 +186,73 @@ def _unused_patterns(options: Options, arrays: Sequence[str]) -> list[str]:
 
     An array takes its first match.
     """
-    patterns = [pattern for pattern, _ in options.compress_layers]
-    used = {
-        next((i for i, pattern in enumerate(patterns) if fnmatch(name, pattern)), -1)
-        for name in arrays
-    }
-    unused = [pattern for i, pattern in enumerate(patterns) if arrays and i not in used]
-    return [
-        f"--compress-layers {pattern} does nothing, since patterns before it match all its arrays"
-        if any(fnmatch(name, pattern) for name in arrays)
-        else f"--compress-layers {pattern} matches no array of the model; it has {', '.join(arrays)}"[
-            :900
-        ]
-        for pattern in unused
-    ]
+    if not arrays:
+        return []
+    lines = []
+    unmatched = set(arrays)
+    for pattern, _ in options.compress_layers:
+        matches = {name for name in arrays if fnmatch(name, pattern)}
+        subject = f"--compress-layers {pattern}"
+        if not matches:
+            line = f"{subject} matches no array of the model; it has {', '.join(arrays)}"
+            lines.append(line[:900])
+        elif not matches & unmatched:
+            lines.append(f"{subject} does nothing, since patterns before it match all its arrays")
+        unmatched -= matches
+    return lines
 
 
 def _surprises(
     options: Options, samples: int, per_epoch: int, total: int, validates: bool
 ) -> Iterator[str]:
-    """Yield a line for each option whose effect is surprising for this amount of data and this
-    number of steps.
-    """
-    length = counted(total, "step")
+    """Yield a line for each option whose effect is surprising for this much data and training."""
+    if options.batch > samples:
+        yield (
+            f"--batch {options.batch} is more than the {counted(samples, 'training sample')}: "
+            "each step uses all of them"
+        )
+
     epochs = options.epochs
     steps = options.steps
-    if options.batch > samples:
-        yield f"--batch {options.batch} is more than the {counted(samples, 'training sample')}: each step uses all of them"
-    if epochs and steps and epochs * per_epoch < steps:
-        yield f"--epochs {epochs} ends the run after {counted(epochs * per_epoch, 'step')}, before --steps {steps}"
-    if epochs and steps and epochs * per_epoch > steps:
-        yield f"--steps {steps} ends the run before --epochs {epochs}, which would take {counted(epochs * per_epoch, 'step')}"
-    if options.patience is not None and (
-        options.keep_best or ("" if validates else "test")
-    ).startswith("test"):
+    if epochs and steps:
+        epoch_steps = counted(epochs * per_epoch, "step")
+        if epochs * per_epoch < steps:
+            yield f"--epochs {epochs} ends the run after {epoch_steps}, before --steps {steps}"
+        elif epochs * per_epoch > steps:
+            yield (
+                f"--steps {steps} ends the run before --epochs {epochs}, which would take "
+                f"{epoch_steps}"
+            )
+
+    stops_by_test = options.keep_best.startswith("test") if options.keep_best else not validates
+    if options.patience is not None and stops_by_test:
         yield (
             f"--patience {options.patience} ends the run by the test data, so figures on them "
             "will look better than on new data; give --validation FRACTION"
         )
     if options.lora_rank and options.zero:
-        yield f"--zero {options.zero} shards only the state of the adapters; --mesh with tp or pp divides the frozen parameters"
+        yield (
+            f"--zero {options.zero} shards only the state of the adapters; --mesh with tp or pp "
+            "divides the frozen parameters"
+        )
+
+    length = counted(total, "step")
     too_long = f"is as long as the run of {length} or longer"
     if options.lr_warmup_steps >= total:
-        yield f"--lr-warmup-steps {options.lr_warmup_steps} {too_long}: the learning rate rises until the end"
+        yield (
+            f"--lr-warmup-steps {options.lr_warmup_steps} {too_long}: the learning rate rises "
+            "until the end"
+        )
     if options.lr_schedule == "step" and options.lr_decay_steps >= total:
-        yield f"--lr-schedule step with --lr-decay-steps {options.lr_decay_steps} never lowers the learning rate in {length}"
+        yield (
+            f"--lr-schedule step with --lr-decay-steps {options.lr_decay_steps} never lowers the "
+            f"learning rate in {length}"
+        )
     if options.compress != "none" and options.compress_warmup_steps >= total:
-        yield f"--compress-warmup-steps {options.compress_warmup_steps} {too_long}: nothing is compressed"
+        yield (
+            f"--compress-warmup-steps {options.compress_warmup_steps} {too_long}: nothing is "
+            "compressed"
+        )
 
 
 def _limits_of_robust(options: Options) -> Iterator[str]:
@@ -242,32 +262,24 @@ def _limits_of_robust(options: Options) -> Iterator[str]:
     is_sparse = options.model in SPARSE or form_of(options.data) == "sparse"
     has_embedding = options.model in LANGUAGE and not options.lora_rank
     if options.robust.startswith(("median", "trimmed")) and (is_sparse or has_embedding):
+        unit = "feature" if is_sparse else "token"
         yield (
-            f"--robust {options.robust} drops the gradient of a "
-            f"{'feature' if is_sparse else 'token'} that only a few ranks see in a step, so rare "
-            "ones are hardly learned; take --robust clip"
+            f"--robust {options.robust} drops the gradient of a {unit} that only a few ranks see "
+            "in a step, so rare ones are hardly learned; take --robust clip"
         )
     if options.keep_best is not None or options.patience is not None:
-        yield (
-            f"--robust does not protect evaluations: a wrong rank can mislead "
-            f"{'--keep-best' if options.patience is None else '--patience'}"
-        )
+        misled = "--keep-best" if options.patience is None else "--patience"
+        yield f"--robust does not protect evaluations: a wrong rank can mislead {misled}"
 
 
 def recorded(options: Options) -> dict[str, Any]:
     """Return the options that a checkpoint stores for a later comparison, as JSON values."""
-    return dict(
-        json.loads(
-            strict_json.dumps(
-                {name: getattr(options, name) for name in (*AFFECT_RESULTS, *AFFECT_COSINE)}
-            )
-        )
-    )
+    values = {name: getattr(options, name) for name in (*AFFECT_RESULTS, *AFFECT_COSINE)}
+    return dict(json.loads(strict_json.dumps(values)))
 
 
 def changed(before: Any, options: Options) -> str:
-    """Describe the options that differ from a checkpoint's, to be appended to a message; return ""
-    if none differ.
+    """Describe the options that differ from a checkpoint's, to end a message; "" if none does.
 
     >>> from hpcai.train.options import parser
     >>> changed(recorded(parser.parse(["--lr", "0.001"])), parser.parse(["--lr", "0.1"]))

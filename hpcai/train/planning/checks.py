@@ -1,4 +1,4 @@
-"""Checks options against the number of ranks and against the data, before a run writes any file.
+"""Check options against the number of ranks and against the data, before a run writes any file.
 
 All run on one rank.
 """
@@ -34,9 +34,7 @@ def require_ranks(options: Options, ranks: int) -> None:
 
 
 def require_mesh(options: Options, ranks: int) -> None:
-    """Raise UsageError for options that cannot work on this many ranks, as far as this shows
-    without any file.
-    """
+    """Raise UsageError for options that cannot work on this many ranks. Reads no file."""
     axes = mesh.sizes(options.mesh, ranks)
     compatibility.check_mesh(options, *axes)
     compatibility.check_start(options, axes.dp)
@@ -45,10 +43,10 @@ def require_mesh(options: Options, ranks: int) -> None:
         ModelSpec.from_options(options).transformer().check(axes.tp)
     if axes.pp > 1:
         chunks = options.pipeline_chunks or 1
+        # These calls are made only for the errors that they raise.
         if options.model in LANGUAGE:
-            stages.balanced_cut(
-                [1.0] * ModelSpec.from_options(options).transformer().max_stages, axes.pp * chunks
-            )
+            max_stages = ModelSpec.from_options(options).transformer().max_stages
+            stages.balanced_cut([1.0] * max_stages, axes.pp * chunks)
         schedules.plan(options.pipeline_schedule, axes.pp, options.micro_batches, chunks)
 
 
@@ -73,7 +71,8 @@ def require_data(options: Options, dataset: Dataset, ranks: int) -> None:
             DataSpec.of(dataset),
             transfer=True,
         )
-    if lora := from_options.lora(options):
+    lora = from_options.lora(options)
+    if lora:
         base_model.require(lora, origins, parts.build_model(model, dataset))
     if options.teacher:
         resumes = bool(origins.readable_resumed_meta())
@@ -87,9 +86,7 @@ def require_data(options: Options, dataset: Dataset, ranks: int) -> None:
 
 
 def require_own_objects(options: Options, dataset: Dataset, ranks: int, on_device: str) -> None:
-    """Raise UsageError if the user's own model, optimizer or codec does not work with the data, or
-    on this device.
-    """
+    """Raise UsageError if the user's model, optimizer or codec fails on this data or device."""
     for name in filter(own_name.is_own_codec, from_options.compression(options).all_codecs):
         own_codec.check(name, device.library_of(on_device))
     settings = from_options.model(options)
@@ -111,9 +108,9 @@ def _require_f16_range(dataset: Dataset) -> None:
     """Raise UsageError for features that are too large for --dtype f16."""
     if dataset.context or dataset.samples is not None:
         return
-    sides = [x for x in (dataset.x_train, dataset.x_test, dataset.x_validation) if x is not None]
-    ends = [float(end) * dataset.scale + dataset.shift for x in sides for end in (x.min(), x.max())]
-    worst = max(ends, key=abs)
+    splits = [x for x in (dataset.x_train, dataset.x_test, dataset.x_validation) if x is not None]
+    extremes = [float(extreme) for x in splits for extreme in (x.min(), x.max())]
+    worst = max((extreme * dataset.scale + dataset.shift for extreme in extremes), key=abs)
     limit = float(np.finfo(np.float16).max)
     if abs(worst) > limit:
         raise UsageError(

@@ -1,6 +1,4 @@
-"""Completes the options that the parser leaves pending, since their defaults depend on --weights or
-on the path of --data.
-"""
+"""Complete the pending options, whose defaults depend on --weights or on the path of --data."""
 
 from __future__ import annotations
 
@@ -32,15 +30,15 @@ def complete(options: Options) -> Options:
         return options
     given = options.given
     options = _with_values(options, {})
-    shortens = (
-        "context" not in given
-        if options.auto_options is None
-        else "context" in options.auto_options
-    )
-    longest = FINE_TUNING["context"] if shortens and compatibility.fine_tunes(options) else None
-    return defaults.filled(
-        _with_values(options, inherited.shape_of_weights(options, given, longest)), given
-    )
+    if options.auto_options is None:
+        context_is_default = "context" not in given
+    else:
+        context_is_default = "context" in options.auto_options
+    max_context = None
+    if context_is_default and compatibility.fine_tunes(options):
+        max_context = FINE_TUNING["context"]
+    shape = inherited.shape_of_weights(options, given, max_context)
+    return defaults.filled(_with_values(options, shape), given)
 
 
 def complete_on_root(options: Options, comm: Communicator) -> Options:
@@ -51,19 +49,17 @@ def complete_on_root(options: Options, comm: Communicator) -> Options:
     if not isinstance(options, PendingOptions):
         return options
 
-    def chosen() -> dict[str, Any]:
+    def changed_values() -> dict[str, Any]:
         return {
             name: value
             for name, value in vars(complete(options)).items()
             if value is not getattr(options, name)
         }
 
-    return _with_values(options, comm.on_root(chosen))
+    return _with_values(options, comm.on_root(changed_values))
 
 
 def _with_values(options: Options, values: dict[str, Any]) -> Options:
-    """Return options that are not pending."""
-    return Options(
-        **{field.name: getattr(options, field.name) for field in dataclasses.fields(Options)}
-        | values
-    )
+    """Return plain `Options`, no longer pending, with these values replaced."""
+    current = {field.name: getattr(options, field.name) for field in dataclasses.fields(Options)}
+    return Options(**(current | values))

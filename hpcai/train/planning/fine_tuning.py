@@ -1,8 +1,7 @@
-"""Defaults for fine-tuning a language model: the defaults for training from random parameters would
-destroy what it knows.
+"""Defaults for fine-tuning a language model.
 
-The parser lists in `auto_options` the options that the user did not give. They get their values
-here.
+The defaults for training from scratch would destroy what the model knows. The parser lists in
+`auto_options` the options that the user did not give. They get their values here.
 """
 
 from __future__ import annotations
@@ -13,6 +12,7 @@ import os
 from collections.abc import Callable
 from typing import Any
 
+from hpcai.core.integers import round_up
 from hpcai.data import conversations, sources
 from hpcai.data.dataset import Dataset
 from hpcai.errors import CheckpointError, DataError
@@ -23,28 +23,28 @@ from hpcai.train.options.options import FINE_TUNING, LORA_LR, Options
 from hpcai.train.planning import from_options, inherited
 
 MICRO_BATCH_TOKENS = 1024
-"""The most tokens of a micro-batch, unless one window has more.
+"""The maximum tokens of a micro-batch, unless one window has more.
 
-Larger products are hardly faster, and take more memory.
+Larger matmuls are hardly faster, and take more memory.
 """
 
 EPOCH_STEPS = 16
-"""The batch is halved until an epoch has this many steps, since a few large steps learn little from
-a small data set.
+"""The batch is halved until an epoch has this many steps.
+
+A few large steps would learn little from a small data set.
 """
 
-FEW_WINDOWS, MIN_CONTEXT = 2 * EPOCH_STEPS, 64
-"""For the same reason the context is halved until the data fill this many windows, but not below
-this length.
-"""
+FEW_WINDOWS = 2 * EPOCH_STEPS
+"""For the same reason the context is halved until the data fill this many windows."""
+
+MIN_CONTEXT = 64
+"""The context is not halved below this length."""
 
 SMALL_FILE_BYTES = 1 << 20
 """A larger file has enough windows, and is not read to count them."""
 
 WARMUP_FRACTION = 0.1
-"""The part of a run's steps over which the learning rate rises, up to FINE_TUNING's number of
-steps.
-"""
+"""The warm-up takes this fraction of a run's steps, up to FINE_TUNING's number of steps."""
 
 
 def fitting_context(
@@ -57,42 +57,40 @@ def fitting_context(
     if "context" not in (options.auto_options or ()) or ":" not in options.data:
         return {}
     with contextlib.suppress(CheckpointError, OSError):  # reported when the checkpoint is read
-        if context := origins.resumed_meta.get("identity", {}).get("context"):
-            return _limited(options, context)
+        resumed_context = origins.resumed_meta.get("identity", {}).get("context")
+        if resumed_context:
+            return _limit_context(options, resumed_context)
     path = sources.place_of(options.data, options.data_dir)
-    if (
-        sources.is_loaded(options.data)
-        or not os.path.isfile(path)
-        or os.path.getsize(path) > SMALL_FILE_BYTES
-    ):
+    if sources.is_loaded(options.data) or not os.path.isfile(path):
+        return {}
+    if os.path.getsize(path) > SMALL_FILE_BYTES:
         return {}
     is_chat = sources.is_chat(options.data)
     chosen: dict[str, Any] = {}
-    tried = options
+    candidate = options
     while True:
         try:
-            dataset = load(tried)
+            dataset = load(candidate)
         except DataError:
             # a text may be too short for this context; the run reports the error that remains
             dataset = None
-        if is_chat and (
-            dataset is None
-            or any(conversations.TOO_LONG in warning for warning in dataset.warnings)
-        ):
+        is_too_short = dataset is None or any(
+            conversations.TOO_LONG in warning for warning in dataset.warnings
+        )
+        if is_chat and is_too_short:
             return chosen
-        chosen = {"context": tried.context, "architecture": tried.architecture}
-        if (
-            dataset is not None and dataset.train_samples >= FEW_WINDOWS
-        ) or tried.context // 2 < MIN_CONTEXT:
+        chosen = {"context": candidate.context, "architecture": candidate.architecture}
+        has_enough_windows = dataset is not None and dataset.train_samples >= FEW_WINDOWS
+        if has_enough_windows or candidate.context // 2 < MIN_CONTEXT:
             return chosen
-        tried = dataclasses.replace(tried, **_limited(tried, tried.context // 2))
+        candidate = dataclasses.replace(
+            candidate, **_limit_context(candidate, candidate.context // 2)
+        )
 
 
-def _limited(options: Options, longest: int) -> dict[str, Any]:
-    """Return a context of at most this length, and an architecture that keeps the positions of
-    --weights.
-    """
-    shape = inherited.shape_of_weights(options, inherited.FREE, longest)
+def _limit_context(options: Options, max_context: int) -> dict[str, Any]:
+    """Return a limited context, and an architecture that keeps the positions of --weights."""
+    shape = inherited.shape_of_weights(options, inherited.FREE, max_context)
     return {name: shape[name] for name in ("context", "architecture") if name in shape}
 
 
@@ -111,26 +109,30 @@ def defaults(
     if "lr" in values and options.lora_rank:
         values["lr"] = LORA_LR
     if "batch" in values:
-        while (
-            dataset is not None
-            and values["batch"] > 1
-            and dataset.train_samples < EPOCH_STEPS * values["batch"]
-        ):
-            values["batch"] //= 2
-        step = axes.dp * options.micro_batches  # a rank needs a sample for each micro-batch
-        if options.micro_batches > 1 or values["batch"] < step:
-            values["batch"] = -(-values["batch"] // step) * step
-        values["batch"] = origins.readable_resumed_meta().get("identity", values)["batch"]
-    windows, uneven = divmod(values.get("batch", options.batch), axes.dp)
-    if "micro_batches" in values and windows and not uneven:
-        most = 1 if axes.pp > 1 else max(1, MICRO_BATCH_TOKENS // options.context)
-        values["micro_batches"] = windows // max(
-            size for size in range(1, most + 1) if windows % size == 0
-        )
+        values["batch"] = _default_batch(values["batch"], dataset, axes.dp, options.micro_batches)
+        resumed = origins.readable_resumed_meta()
+        if "identity" in resumed:
+            values["batch"] = resumed["identity"]["batch"]
+    windows_per_rank, remainder = divmod(values.get("batch", options.batch), axes.dp)
+    if "micro_batches" in values and windows_per_rank and not remainder:
+        max_size = 1 if axes.pp > 1 else max(1, MICRO_BATCH_TOKENS // options.context)
+        divisors = [size for size in range(1, max_size + 1) if windows_per_rank % size == 0]
+        values["micro_batches"] = windows_per_rank // max(divisors)
     if "lr_warmup_steps" in values and dataset is not None:
         steps = from_options.total_steps(dataclasses.replace(options, **values), dataset)
         values["lr_warmup_steps"] = min(values["lr_warmup_steps"], int(WARMUP_FRACTION * steps))
     return values
+
+
+def _default_batch(batch: int, dataset: Dataset | None, dp: int, micro_batches: int) -> int:
+    """Return the batch size, halved for a small data set, and large enough for all ranks."""
+    if dataset is not None:
+        while batch > 1 and dataset.train_samples < EPOCH_STEPS * batch:
+            batch //= 2
+    min_batch = dp * micro_batches  # a rank needs a sample for each micro-batch
+    if micro_batches > 1 or batch < min_batch:
+        return round_up(batch, min_batch)
+    return batch
 
 
 def note(options: Options) -> str:

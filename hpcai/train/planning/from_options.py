@@ -1,4 +1,4 @@
-"""Cuts settled options into the groups of a plan. No function here does I/O or communicates."""
+"""Sort resolved options into the groups of a plan. No function here does I/O or communicates."""
 
 from __future__ import annotations
 
@@ -38,11 +38,11 @@ PRUNING_STEPS = 20
 def plan_of(
     options: Options, dataset: Dataset, ranks: int, opened: Origins | None = None
 ) -> TrainingPlan:
-    """Return the plan of a run with exactly these options on so many training ranks.
+    """Return the plan of a run with exactly these options on this number of training ranks.
 
+    Args:
+        opened: the `origins` of these options, if they have been read already.
     Raises: UsageError.
-
-    opened: the `origins` of these options, if they have been read already.
     """
     total = total_steps(options, dataset)
     return TrainingPlan(
@@ -102,16 +102,19 @@ def data(options: Options) -> groups.DataSettings:
 
 
 def _reading(options: Options) -> DataOptions:
-    stops_early = "validation" in (options.auto_options or ())
+    validation = None
+    if options.validation is not None:
+        validation = Validation(options.validation, options.seed)
+    validation_if_small = None
+    if "validation" in (options.auto_options or ()):
+        validation_if_small = Validation(SMALL_TABLE["validation"], options.seed)
     return DataOptions(
         label=options.label_column,
         ignore=options.ignore_columns,
         context=options.context,
         categorical=options.categorical_columns,
         task=options.task,
-        validation=None
-        if options.validation is None
-        else Validation(options.validation, options.seed),
+        validation=validation,
         hash_bits=options.hash_bits if options.model in SPARSE else 0,
         impute=options.impute,
         columns=options.columns,
@@ -122,9 +125,7 @@ def _reading(options: Options) -> DataOptions:
         group=options.group_column,
         time=options.time_column,
         weight=options.weight_column,
-        validation_if_small=Validation(SMALL_TABLE["validation"], options.seed)
-        if stops_early
-        else None,
+        validation_if_small=validation_if_small,
     )
 
 
@@ -161,9 +162,8 @@ def lora(options: Options) -> groups.LoraSettings | None:
     """Return the settings of --lora-rank."""
     if options.lora_rank is None:
         return None
-    adapters = Adapters(
-        options.lora_rank, options.lora_alpha or 2.0 * options.lora_rank, options.lora_targets
-    )
+    alpha = options.lora_alpha or 2.0 * options.lora_rank
+    adapters = Adapters(options.lora_rank, alpha, options.lora_targets)
     return groups.LoraSettings(adapters, options.tokenizer, shares_base=options.elastic == "never")
 
 
@@ -175,7 +175,7 @@ def teacher(options: Options) -> groups.TeacherSettings | None:
 
 
 def compute(options: Options) -> groups.Compute:
-    """Return the device and the types of numbers."""
+    """Return the device and the precision."""
     formats = (options.dtype, options.pulls, options.compress, options.compress_layers)
     return groups.Compute(
         device=options.device,
@@ -189,17 +189,17 @@ def compute(options: Options) -> groups.Compute:
 
 def optimizer(options: Options) -> groups.OptimizerSettings:
     """Return the settings of the optimizer."""
-    values = (
-        {} if is_own(options.optimizer) else choices.values(OPTIMIZERS[options.optimizer], options)
-    )
+    values = {}
+    if not is_own(options.optimizer):
+        values = choices.values(OPTIMIZERS[options.optimizer], options)
     values.pop("lr", None)
+    prunes = options.prune not in (None, "keep")
     return groups.OptimizerSettings(
         name=str(options.optimizer),
         own=own_object(options.optimizer),
         values=values,
         clip_norm=options.clip_norm,
-        tracks_movement=options.prune not in (None, "keep")
-        and options.prune_importance == "movement",
+        tracks_movement=prunes and options.prune_importance == "movement",
     )
 
 
@@ -225,21 +225,25 @@ def pruning(options: Options, total: int) -> PruningPlan | None:
     fraction, group = fraction_and_group(prune)
     end = begin + max(0, total - begin) // 2 if options.prune_end is None else options.prune_end
     if end >= total:
+        flag_to_change = "--prune-begin" if options.prune_end is None else "--prune-end"
         raise UsageError(
             f"--prune {prune} is reached after {counted(end, 'step')}, but the run ends after "
-            f"{counted(total, 'step')}; give "
-            f"{'--prune-begin' if options.prune_end is None else '--prune-end'} an earlier step, "
-            "or train longer"
+            f"{counted(total, 'step')}; give {flag_to_change} an earlier step, or train longer"
         )
-    every = options.prune_every or max(1, (end - begin) // PRUNING_STEPS)
-    held = options.weights is not None
     return PruningPlan(
-        fraction, begin, end, every, options.prune_ranking, options.prune_arrays, held, group
+        fraction=fraction,
+        begin=begin,
+        end=end,
+        every=options.prune_every or max(1, (end - begin) // PRUNING_STEPS),
+        ranking=options.prune_ranking,
+        arrays=options.prune_arrays,
+        held=options.weights is not None,
+        among=group,
     )
 
 
 def parallelism(options: Options, ranks: int) -> groups.Parallelism:
-    """Return how so many ranks divide the work. Raises: UsageError if --mesh does not fit them."""
+    """Return how the ranks divide the work. Raises: UsageError if --mesh does not fit them."""
     return groups.Parallelism(
         axes=mesh.sizes(options.mesh, ranks),
         micro_batches=options.micro_batches,
@@ -280,11 +284,9 @@ def compression(options: Options) -> groups.CompressionSettings:
 
 def robust(options: Options) -> groups.RobustSettings | None:
     """Return the settings of --robust."""
-    return (
-        None
-        if options.robust is None
-        else groups.RobustSettings(options.robust, options.robust_momentum)
-    )
+    if options.robust is None:
+        return None
+    return groups.RobustSettings(options.robust, options.robust_momentum)
 
 
 def guard(options: Options) -> groups.GuardSettings | None:
@@ -341,8 +343,6 @@ def reports(options: Options) -> groups.ReportSettings:
 
 def text_sample(options: Options) -> groups.TextSample | None:
     """Return the settings of --sample-bytes."""
-    return (
-        groups.TextSample(options.sample_bytes, options.seed, data(options))
-        if options.sample_bytes
-        else None
-    )
+    if not options.sample_bytes:
+        return None
+    return groups.TextSample(options.sample_bytes, options.seed, data(options))

@@ -1,8 +1,8 @@
-"""Resolves options into a plan: against the device and the data, and then, in the locked folder,
-against the checkpoints.
+"""Resolve options into a plan.
 
-Rank 0 makes each decision that needs files, and sends only the chosen values, so every rank keeps
-its users' objects.
+`draft` resolves them against the device and the data, and `finalize`, in the locked folder, against
+the checkpoints. Rank 0 makes each decision that needs files, and sends only the chosen values, so
+every rank keeps its users' objects.
 """
 
 from __future__ import annotations
@@ -41,21 +41,23 @@ def draft(options: Options, comm: Communicator, ranks: int) -> tuple[TrainingPla
 
     Writes nothing. Collective.
 
-    options: complete (see files.py). ranks: how many train.
+    Args:
+        options: the completed options (see files.py).
+        ranks: how many ranks train.
     Raises: UsageError, DataError, CheckpointError, on all ranks.
     """
     origins = from_options.origins(options)
     if device.library(from_options.compute(options), comm) is np:
-        options = _with(options, {"device": "cpu"})
+        options = _override(options, {"device": "cpu"})
     if options.guard:
         guard.require_equal_arithmetic(comm)
 
     options, dataset = _with_data(options, origins, comm, ranks)
     if options.device == "auto":
-        options = _with(
-            options, comm.on_root(lambda: _device_for_own_objects(options, dataset, ranks))
-        )
-    if private := options.private:
+        chosen = comm.on_root(lambda: _device_for_own_objects(options, dataset, ranks))
+        options = _override(options, chosen)
+    if options.private:
+        private = options.private
         model = from_options.model(options)
         comm.on_root(
             lambda: budget.require(
@@ -80,53 +82,45 @@ def finalize(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> Traini
     memory_check.require(plan, dataset, comm)
     source_model.download(plan.origins.weights, comm)
     plan = with_codec(plan, dataset, comm)
-    # takes time at the first call, which should not be in a step
+    # The first call is slow, and should not fall into a step.
     comm.on_root(lambda: provenance.for_options(plan.record))
     return plan
 
 
 def with_kept_zeros(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> TrainingPlan:
     """Return the plan with --prune keep if it resumes a pruned run. Collective."""
-    return _revised(
-        plan, kept_zeros.choose(plan.record.options, plan.origins, comm), dataset, comm.size
-    )
+    chosen = kept_zeros.choose(plan.record.options, plan.origins, comm)
+    return _replan(plan, chosen, dataset, comm.size)
 
 
 def with_codec(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> TrainingPlan:
     """Return the plan with a codec in place of --compress auto. Collective."""
     if plan.compression.codec != "auto":
         return plan
-    chosen = plan.compression.with_codec(auto_compress.choose(plan, dataset, comm))
-    return _revised(
-        plan, {"compress": chosen.codec, "compress_layers": chosen.exceptions}, dataset, comm.size
-    )
+    compression = plan.compression.with_codec(auto_compress.choose(plan, dataset, comm))
+    chosen = {"compress": compression.codec, "compress_layers": compression.exceptions}
+    return _replan(plan, chosen, dataset, comm.size)
 
 
 def with_synchronous_steps(plan: TrainingPlan, dataset: Dataset) -> TrainingPlan:
-    """Return the plan of a rehearsal. Ranks that do not wait for each other would have no common
-    step time.
-    """
-    options = _with(
-        plan.record.options,
-        {"strategy": strategies.synchronous_equivalent(plan.strategy.name), "pulls": "exact"},
-    )
+    """Return the plan of a trial run, whose ranks must be synchronous to have one step time."""
+    strategy = strategies.synchronous_equivalent(plan.strategy.name)
+    options = _override(plan.record.options, {"strategy": strategy, "pulls": "exact"})
     return from_options.plan_of(options, dataset, math.prod(plan.parallelism.axes), plan.origins)
 
 
 def load_local(options: Options, origins: Origins | None = None) -> Dataset:
-    """Return the data set of complete options, on this rank only, and split as in the runs that
-    they build on.
-    """
+    """Return the data set on this rank only, split as in the runs that the options build on."""
     origins = origins or from_options.origins(options)
-    options = _with(options, small_table.inherited(options, origins))
+    options = _override(options, small_table.inherited(options, origins))
     return data.load_local(from_options.data(options), origins)
 
 
-def _with(options: Options, chosen: Mapping[str, Any]) -> Options:
+def _override(options: Options, chosen: Mapping[str, Any]) -> Options:
     return dataclasses.replace(options, **chosen) if chosen else options
 
 
-def _revised(
+def _replan(
     plan: TrainingPlan, chosen: Mapping[str, Any], dataset: Dataset, ranks: int
 ) -> TrainingPlan:
     """Return the plan with these options changed.
@@ -135,7 +129,7 @@ def _revised(
     """
     if not chosen:
         return plan
-    options = _with(plan.record.options, chosen)
+    options = _override(plan.record.options, chosen)
     compatibility.check(options)
     compatibility.check_mesh(options, *plan.parallelism.axes)
     return from_options.plan_of(options, dataset, ranks, plan.origins)
@@ -145,29 +139,27 @@ def _with_data(
     options: Options, origins: Origins, comm: Communicator, ranks: int
 ) -> tuple[Options, Dataset]:
     """Return the options with the defaults for their data, and the data set. Collective."""
-    provisional = (
-        comm.on_root(lambda: fine_tuning.defaults(options, origins, ranks))
-        if options.weights
-        else {}
-    )
-    if not provisional:
+    provisional: dict[str, Any] = {}
+    if options.weights:
+        provisional = comm.on_root(lambda: fine_tuning.defaults(options, origins, ranks))
+    if not provisional:  # the run does not fine-tune
         dataset, chosen = _load(options, origins, comm, ranks)
-        return _with(options, chosen), dataset
+        return _override(options, chosen), dataset
 
     def fitting_context() -> dict[str, Any]:
         return fine_tuning.fitting_context(
-            _with(options, provisional), origins, lambda tried: load_local(tried, origins)
+            _override(options, provisional), origins, lambda tried: load_local(tried, origins)
         )
 
+    # The context decides the windows, and their number then decides the final defaults.
     context = CommunicatorRanks(comm).on_root(fitting_context)
-    dataset, _ = _load(_with(options, provisional | context), origins, comm, ranks)
-    shortened = _with(options, context)
-    final = _with(
-        shortened, comm.on_root(lambda: fine_tuning.defaults(shortened, origins, ranks, dataset))
-    )
+    dataset, _ = _load(_override(options, provisional | context), origins, comm, ranks)
+    shortened = _override(options, context)
+    defaults = comm.on_root(lambda: fine_tuning.defaults(shortened, origins, ranks, dataset))
+    final = _override(shortened, defaults)
     if comm.rank == 0:
         log.notice(fine_tuning.note(final))
-    return _with(final, {"auto_options": ()}), dataset
+    return _override(final, {"auto_options": ()}), dataset
 
 
 def _load(
@@ -181,7 +173,7 @@ def _load(
     if data_files.is_read_together(settings):
         compatibility.require_for_loaders(options)
         dataset = data.load(settings, origins, comm)
-        # all ranks have the data set
+        # All ranks have the data set, so return only its name, which on_root broadcasts.
         CommunicatorRanks(comm).on_root(lambda: prepare(options, origins, ranks, dataset).name)
         return dataset, {"auto_options": ()}
     dataset = data.broadcast_dataset(
@@ -190,18 +182,14 @@ def _load(
         lambda: load_local(options, origins),
         function=data.function_of(settings),
     )
-    return dataset, CommunicatorRanks(comm).on_root(
-        lambda: small_table.choose(options, origins, dataset)
-    )
+    chosen = CommunicatorRanks(comm).on_root(lambda: small_table.choose(options, origins, dataset))
+    return dataset, chosen
 
 
 def prepare(
     options: Options, origins: Origins, ranks: int, opened: Dataset | None = None
 ) -> Dataset:
-    """Reject options that cannot work, load the data unless `opened` has them, and print their
-    notes.
-
-    On rank 0.
+    """Check the options, load the data unless `opened` is given, and print their notes. On rank 0.
 
     Raises: UsageError, DataError.
     """
@@ -209,15 +197,12 @@ def prepare(
     if options.plot:
         curve.require_matplotlib()
     dataset = opened or load_local(options, origins)
-    options = _with(options, small_table.choose(options, origins, dataset))
+    options = _override(options, small_table.choose(options, origins, dataset))
     checks.require_data(options, dataset, ranks)
-    if (
-        options.strategy == "hogwild"
-        and dataset.samples
-        and isinstance(dataset.samples[0], SparseRows)
-    ):
-        # this reorders the cells; later each rank would need a copy for that
-        _ = dataset.samples[0].frequent
+    train_source = dataset.samples[0] if dataset.samples else None
+    if options.strategy == "hogwild" and isinstance(train_source, SparseRows):
+        # The first access reorders the cells. After the broadcast each rank would need a copy.
+        _ = train_source.frequent
     for note in filter(None, (*dataset.notes, small_table.note(options, dataset))):
         print(note if note.startswith(" ") else f"hpcai: {note}", file=sys.stderr)
     for warning in dataset.warnings:
@@ -226,9 +211,7 @@ def prepare(
 
 
 def _device_for_own_objects(options: Options, dataset: Dataset, ranks: int) -> dict[str, str]:
-    """Choose the device for --device auto where all ranks have GPUs: the CPU if one of the user's
-    objects needs it.
-    """
+    """Choose the device for --device auto on GPUs: the CPU if a user's object needs it."""
     try:
         checks.require_own_objects(options, dataset, ranks, "cuda")
     except UsageError as error:

@@ -1,4 +1,4 @@
-"""Defaults for small tables, on which the usual model learns the training rows by heart.
+"""Defaults for small tables, on which the usual model would memorize the training rows.
 
 The parser lists in `auto_options` the options that the user did not give. They get their values
 here, once the size of the table is known. A resumed run takes the values of its checkpoint.
@@ -28,23 +28,23 @@ def inherited(options: Options, origins: Origins) -> dict[str, Any]:
     rows.
     """
     values: dict[str, Any] = {}
+    auto_options = options.auto_options or ()
     with contextlib.suppress(CheckpointError, OSError):  # reported when the checkpoint is read
-        if resumed := origins.resumed_meta:
-            earlier = (resumed.get("provenance") or {}).get("options", {})
-            chosen = [name for name in earlier.get("auto_options") or () if name in SMALL_TABLE]
+        resumed = origins.resumed_meta
+        if resumed:
+            stored = (resumed.get("provenance") or {}).get("options", {})
             values = {
-                name: earlier[name]
-                for name in chosen
-                if name in (options.auto_options or ()) or name == "validation"
+                name: stored[name]
+                for name in stored.get("auto_options") or ()
+                if name in SMALL_TABLE and (name in auto_options or name == "validation")
             }
             values["auto_options"] = tuple(values)
         elif options.weights or options.teacher:
             values = {"auto_options": ()}
             for source, name in ((options.weights, "hidden"), (options.teacher, "validation")):
                 meta = finding.newest(source).meta if source else {}
-                if "columns" in (meta.get("encoding") or {}) and (
-                    name == "validation" or name in (options.auto_options or ())
-                ):
+                trained_on_table = "columns" in (meta.get("encoding") or {})
+                if trained_on_table and (name in auto_options or name == "validation"):
                     values[name] = meta["identity"].get(name)
     if options.validation is not None:
         values.pop("validation", None)
@@ -58,29 +58,26 @@ def choose(options: Options, origins: Origins, dataset: Dataset) -> dict[str, An
 
     Runs on one rank.
     """
-    earlier = inherited(options, origins)
-    rows = sum(
-        len(y) for y in (dataset.y_train, dataset.y_test, dataset.y_validation) if y is not None
-    )
+    inherited_values = inherited(options, origins)
+    splits = (dataset.y_train, dataset.y_test, dataset.y_validation)
+    rows = sum(len(y) for y in splits if y is not None)
     if "columns" not in (dataset.encoding or {}) or dataset.features or rows > SMALL_TABLE_ROWS:
-        return earlier | {"auto_options": ()}
+        return inherited_values | {"auto_options": ()}
     if origins.readable_resumed_meta():
-        return earlier
+        return inherited_values
     skipped = () if dataset.validates else ("validation", "patience")
-    values = {
-        name: SMALL_TABLE[name]
-        for name in earlier.get("auto_options", options.auto_options) or ()
-        if name not in skipped
-    }
+    names = inherited_values.get("auto_options", options.auto_options) or ()
+    values = {name: SMALL_TABLE[name] for name in names if name not in skipped}
     if "weight_decay" in values:
-        values["weight_decay"] = float(f"{values['weight_decay'] / dataset.train_samples:.2g}")
-    return earlier | values | {"auto_options": tuple(values)}
+        per_sample = values["weight_decay"] / dataset.train_samples
+        values["weight_decay"] = float(f"{per_sample:.2g}")  # two digits, since it is printed
+    return inherited_values | values | {"auto_options": tuple(values)}
 
 
 def note(options: Options, dataset: Dataset) -> str:
     """Describe the options that were chosen for a small table; empty if there are none."""
     chosen = " ".join(spelled(name, getattr(options, name)) for name in options.auto_options or ())
-    return (
-        chosen
-        and f"for a table of only {counted(dataset.train_samples, 'training row')} the defaults are {chosen}"
-    )
+    if not chosen:
+        return ""
+    rows = counted(dataset.train_samples, "training row")
+    return f"for a table of only {rows} the defaults are {chosen}"

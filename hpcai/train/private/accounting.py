@@ -19,11 +19,10 @@ StepCounts = Mapping[tuple[float, float], int]
 """(sample rate, noise multiplier) -> the number of such steps."""
 
 LARGE_EPSILON = 500.0
-"""Above this value epsilon is the bound from Renyi divergences: privacy loss distributions would
-take too much memory.
-"""
+"""Above this, epsilon is the RDP bound, since privacy loss distributions would be too large."""
 
 ORDERS = (2, 3, 4, 8, 16, 32)
+"""The orders of the Renyi divergences in the RDP bound."""
 
 
 def require_library() -> None:
@@ -41,8 +40,7 @@ def interval(steps: StepCounts) -> float:
 
 
 def epsilon(steps: StepCounts, delta: float) -> float:
-    """Return an upper bound of epsilon after these steps, as dp_accounting.pld.PLDAccountant gives
-    it.
+    """Return an upper bound of epsilon after these steps, as dp_accounting's PLDAccountant does.
 
     Cost: about 0.1 s.
     """
@@ -54,16 +52,16 @@ def epsilon(steps: StepCounts, delta: float) -> float:
     renyi = dp.rdp.RdpAccountant(ORDERS)
     for (rate, noise), count in steps.items():
         renyi.compose(dp.PoissonSampledDpEvent(rate, dp.GaussianDpEvent(noise)), count)
-    bound = float(renyi.get_epsilon(delta))
-    if bound > LARGE_EPSILON and any(
-        rate * count > LARGE_EPSILON for (rate, _), count in steps.items()
-    ):
-        return bound
-    parts = (_one_step(*kind, interval(steps)).self_compose(count) for kind, count in steps.items())
-    return min(
-        bound,
-        float(functools.reduce(lambda a, b: a.compose(b), parts).get_epsilon_for_delta(delta)),
+    rdp_bound = float(renyi.get_epsilon(delta))
+    has_many_epochs = any(rate * count > LARGE_EPSILON for (rate, _), count in steps.items())
+    if rdp_bound > LARGE_EPSILON and has_many_epochs:
+        return rdp_bound
+    grid = interval(steps)
+    distributions = (
+        _one_step(rate, noise, grid).self_compose(count) for (rate, noise), count in steps.items()
     )
+    composed = functools.reduce(lambda a, b: a.compose(b), distributions)
+    return min(rdp_bound, float(composed.get_epsilon_for_delta(delta)))
 
 
 @functools.lru_cache(maxsize=8)
@@ -91,8 +89,7 @@ def with_more(steps: StepCounts, rate: float, noise: float, count: int) -> StepC
 
 
 def noise_for(budget: float, delta: float, before: StepCounts, rate: float, count: int) -> float:
-    """Return about the smallest noise multiplier with which `count` further steps keep epsilon
-    within the budget.
+    """Return about the smallest noise multiplier that keeps `count` more steps within the budget.
 
     Raises: UsageError if no multiplier suffices.
     Cost: about 8 calls of `epsilon`.
@@ -101,25 +98,30 @@ def noise_for(budget: float, delta: float, before: StepCounts, rate: float, coun
 
     @functools.cache
     def excess(log_noise: float) -> float:
-        return math.log(
-            (epsilon(with_more(before, rate, math.exp(log_noise), count), delta) + 1e-9) / budget
-        )
+        """Return log(epsilon / budget), which falls as the noise grows."""
+        spent = epsilon(with_more(before, rate, math.exp(log_noise), count), delta)
+        return math.log((spent + 1e-9) / budget)
 
-    least = math.log(MIN_NOISE_MULTIPLIER)
-    most = math.log(MAX_NOISE_MULTIPLIER)
-    low = high = 0.0
+    # Bracket the root, starting from a multiplier of 1.
+    min_log_noise = math.log(MIN_NOISE_MULTIPLIER)
+    max_log_noise = math.log(MAX_NOISE_MULTIPLIER)
+    low = 0.0
+    high = 0.0
     while excess(high) > 0:
-        if high == most:
+        if high == max_log_noise:
             raise UsageError(
                 f"--private: no noise multiplier up to {MAX_NOISE_MULTIPLIER:g} gives epsilon "
                 f"{budget:g}; raise epsilon"
             )
         low = high
-        high = min(most, high + 1)
+        high = min(max_log_noise, high + 1)
     while excess(low) <= 0:
-        if low == least:
+        if low == min_log_noise:
             return MIN_NOISE_MULTIPLIER
-        low, high = max(least, low - 0.5), low
+        high = low
+        low = max(min_log_noise, low - 0.5)
+
+    # Round the root to four decimals, on the safe side.
     noise = round(math.exp(brentq(excess, low, high, xtol=1e-4)) * 1.0002, 4)
     while epsilon(with_more(before, rate, noise, count), delta) > budget:
         noise = round(noise * 1.001, 4)
@@ -127,16 +129,16 @@ def noise_for(budget: float, delta: float, before: StepCounts, rate: float, coun
 
 
 def steps_within(
-    budget: float, delta: float, before: StepCounts, rate: float, noise: float, most: int
+    budget: float, delta: float, before: StepCounts, rate: float, noise: float, max_steps: int
 ) -> int:
-    """Return how many further steps, up to `most`, keep epsilon within the budget."""
-    fit = 0
-    count = most
-    too_many = most + 1
-    while too_many - fit > 1:
+    """Return how many further steps, up to `max_steps`, keep epsilon within the budget."""
+    allowed = 0
+    count = max_steps
+    too_many = max_steps + 1
+    while too_many - allowed > 1:
         if epsilon(with_more(before, rate, noise, count), delta) <= budget:
-            fit = count
+            allowed = count
         else:
             too_many = count
-        count = (fit + too_many) // 2
-    return fit
+        count = (allowed + too_many) // 2
+    return allowed

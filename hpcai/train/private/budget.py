@@ -1,6 +1,4 @@
-"""The privacy budget in the training loop: the checks before a private run, the opening of its
-ledger, and each step's charge.
-"""
+"""The privacy budget in the training loop: checks before a run, its ledger, each step's charge."""
 
 from __future__ import annotations
 
@@ -38,10 +36,10 @@ def require(settings: Mapping[str, float], dataset: Dataset, model: Model, dtype
     delta = settings["delta"]
     samples = dataset.train_samples
     if delta * samples >= 1:
+        suggestion = 10.0 ** -(len(str(samples)) + 1)
         raise UsageError(
             f"--private: expected a delta below 1 / {counted(samples, 'training sample')}, got "
-            f"{delta:g}, with which a run could publish whole samples; take "
-            f"delta={10.0 ** -(len(str(samples)) + 1):g}"
+            f"{delta:g}, with which a run could publish whole samples; take delta={suggestion:g}"
         )
     x, target = dataset.source(train=False).gather(np.zeros(1, np.int64), DTYPES[dtype])
     per_sample.require(model, x, target, np.dtype(DTYPES[dtype]))
@@ -56,34 +54,39 @@ def start(
     replica: Replica,
     run: Run,
 ) -> Progress:
-    """Return the progress as `resume.start` does, with a ledger of all earlier steps and the noise
-    of this start.
+    """Return the progress as `resume.start` does, with the privacy ledger. Collective.
 
-    Collective.
+    The ledger has all earlier steps, and the noise of this start.
 
-    rate: the fraction of the samples in a batch. total: the steps of the whole run.
+    Args:
+        rate: the fraction of the samples in a batch.
+        total: the steps of the whole run.
     Raises: UsageError if the budget is spent; CheckpointError if the spent budget is unknown. Both
         before any file is moved.
     """
     folder = Path(origins.folder.run_dir)
     resumed = resume.restored(origins, record, replica, run.resume)
 
-    def opened() -> ledger.Ledger:
-        earlier = (
-            _fresh_starts(origins, folder) if resumed is None else _resumed_starts(resumed, folder)
-        )
-        step = 0 if resumed is None else resumed.step
-        return ledger.opened(earlier, dict(settings), rate, step, total)
+    def open_ledger() -> ledger.Ledger:
+        if resumed is None:
+            starts = _fresh_starts(origins, folder)
+            step = 0
+        else:
+            starts = _resumed_starts(resumed, folder)
+            step = resumed.step
+        return ledger.opened(starts, dict(settings), rate, step, total)
 
-    book = run.comm.on_root(opened)
+    run_ledger = run.comm.on_root(open_ledger)
     progress = resumed or resume.start_afresh(origins, replica, is_private=True)
-    progress.privacy = book
+    progress.privacy = run_ledger
     return progress
 
 
 def _fresh_starts(origins: Origins, folder: Path) -> list[ledger.Start]:
-    """Return the starts that made --weights, which may have seen the same samples, and with
-    --resume those of this run that ended before its first checkpoint.
+    """Return the starts that a run without a checkpoint must count.
+
+    These made --weights, and may have seen the same samples. With --resume they also include this
+    run's starts that ended before its first checkpoint.
     """
     of_weights = privacy.spent(finding.newest(origins.weights)) if origins.weights else []
     in_folder = [] if origins.folder.resume == "never" else ledger.read(folder / ledger.FILE)
@@ -91,17 +94,15 @@ def _fresh_starts(origins: Origins, folder: Path) -> list[ledger.Start]:
 
 
 def _resumed_starts(progress: Progress, folder: Path) -> list[ledger.Start]:
-    """Return the starts of the resumed checkpoint, of the file in that checkpoint's run, and of the
-    file in this run's folder.
-    """
+    """Return the starts in the resumed checkpoint, in its run's ledger file, and in this run's."""
     path = progress.parents[-1]["path"]
     saved = ledger.starts_of(progress.privacy, path)
-    listed = ledger.merged(
-        ledger.read(finding.find_file(path, ledger.FILE)), ledger.read(folder / ledger.FILE)
-    )
-    if not any(
+    beside_checkpoint = ledger.read(finding.find_file(path, ledger.FILE))
+    listed = ledger.merged(beside_checkpoint, ledger.read(folder / ledger.FILE))
+    is_up_to_date = any(
         entry["id"] == saved[-1]["id"] and entry["steps"] >= saved[-1]["steps"] for entry in listed
-    ):
+    )
+    if not is_up_to_date:
         raise CheckpointError(
             f"checkpoint {path} lacks its run's latest {ledger.FILE}, which counts the steps "
             f"after the checkpoint; copy that file into {folder}"
@@ -114,34 +115,31 @@ def announce(training: Training, has_weights: bool) -> None:
 
     On rank 0.
     """
-    book = training.progress.privacy
+    run_ledger = training.progress.privacy
     step = training.progress.step
     dataset = training.dataset
-    assert book is not None
-    last = ledger.last_step(book, step, training.total)
-    current = book["starts"][-1]
+    assert run_ledger is not None
+    last = ledger.last_step(run_ledger, step, training.total)
+    current = run_ledger["starts"][-1]
     steps = accounting.with_more(
-        ledger.counts(book["starts"]),
+        ledger.counts(run_ledger["starts"]),
         current["sample_rate"],
         current["noise_multiplier"],
         max(0, last - step),
     )
-    epsilon = accounting.rounded_up(accounting.epsilon(steps, book["delta"]))
-    unit = (
-        f"windows of {counted(dataset.context, dataset.unit[:-1])}"
-        if dataset.context
-        else "training samples"
-    )
-    public = (
-        "the last tenth of the text, which is for testing"
-        if dataset.context
-        else "the test samples"
-    )
+    epsilon = accounting.rounded_up(accounting.epsilon(steps, run_ledger["delta"]))
+    if dataset.context:
+        unit = f"windows of {counted(dataset.context, dataset.unit[:-1])}"
+        unprotected = "the last tenth of the text, which is for testing"
+    else:
+        unit = "training samples"
+        unprotected = "the test samples"
+    if has_weights:
+        unprotected += ", and the data from which --weights learned"
     training.reporter.say(
         f"hpcai: private: noise multiplier {current['noise_multiplier']:g} gives each of "
-        f"{dataset.train_samples:,} {unit} epsilon {epsilon:g} at delta {book['delta']:g}. Not "
-        "protected: "
-        f"{public}{', and the data from which --weights learned' if has_weights else ''}"
+        f"{dataset.train_samples:,} {unit} epsilon {epsilon:g} at delta {run_ledger['delta']:g}. "
+        f"Not protected: {unprotected}"
     )
     if last < training.total:
         training.reporter.advise(
@@ -151,19 +149,19 @@ def announce(training: Training, has_weights: bool) -> None:
 
 
 def settle(training: Training) -> None:
-    """List exactly the steps that were made, and shorten the run to the steps that its budget still
-    allows.
-
-    Collective.
+    """Write the exact steps made to the ledger, and shorten the run to its budget. Collective.
 
     The loop calls this before its first step, after a recovery, and when it ends.
+
     Raises: OSError; UsageError if failures have left no step at all.
     """
-    if (book := training.progress.privacy) is not None:
-        _write(training, book["starts"][-1]["steps"])
-        training.total = ledger.last_step(book, training.progress.step, training.total)
-        if not training.total:
-            raise UsageError("--private: steps in which ranks failed have spent the whole budget")
+    run_ledger = training.progress.privacy
+    if run_ledger is None:
+        return
+    _write_ledger(training, run_ledger["starts"][-1]["steps"])
+    training.total = ledger.last_step(run_ledger, training.progress.step, training.total)
+    if not training.total:
+        raise UsageError("--private: steps in which ranks failed have spent the whole budget")
 
 
 def make_step(training: Training) -> None:
@@ -172,13 +170,13 @@ def make_step(training: Training) -> None:
     Collective.
     Raises: OSError.
     """
-    book = training.progress.privacy
+    run_ledger = training.progress.privacy
     replica = training.replica
     step = training.progress.step
-    assert book is not None
-    current = book["starts"][-1]
+    assert run_ledger is not None
+    current = run_ledger["starts"][-1]
     if current["steps"] >= training.reserved_steps:
-        _write(training, ledger.reservation(book, training.total))
+        _write_ledger(training, ledger.reservation(run_ledger, training.total))
     assert training.privacy is not None
     clip = training.privacy.get("clip", DEFAULT_CLIP)
     batch = min(training.batching.size, training.dataset.train_samples)
@@ -190,8 +188,8 @@ def make_step(training: Training) -> None:
     training.completed(report)
 
 
-def _write(training: Training, steps: int) -> None:
-    book = training.progress.privacy
-    assert book is not None
-    training.comm.on_root(lambda: ledger.write(training.folder / ledger.FILE, book, steps))
+def _write_ledger(training: Training, steps: int) -> None:
+    run_ledger = training.progress.privacy
+    assert run_ledger is not None
+    training.comm.on_root(lambda: ledger.write(training.folder / ledger.FILE, run_ledger, steps))
     training.reserved_steps = steps

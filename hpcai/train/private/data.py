@@ -1,5 +1,4 @@
-"""The data of private training: nothing but their number and shape is learned from the training
-samples.
+"""The data of private training, which reveal only the number and shape of the training samples.
 
 A plain run learns classes, scales and the task from the training samples, and stores them with a
 digest in its checkpoints. A private run learns them from the test samples, which are public, and
@@ -36,14 +35,12 @@ def load(settings: DataSettings, data_options: DataOptions) -> Dataset:
     """Return the data set. Raises: UsageError for data that cannot be private; DataError."""
     folder = Path(settings.folder) if settings.folder else None
     if settings.own is not None:
-        dataset = _of_arrays(
-            own_name.short_name(settings.source), _own_arrays(settings.own), settings, data_options
-        )
+        name = own_name.short_name(settings.source)
+        dataset = _dataset_from_arrays(name, _own_arrays(settings.own), settings, data_options)
     elif settings.source.startswith("npz:"):
         named = npz.read(sources.files(settings.source, folder)[0])
-        dataset = _of_arrays(
-            settings.source, _split_arrays(settings.source, named), settings, data_options
-        )
+        parts = _split_arrays(settings.source, named)
+        dataset = _dataset_from_arrays(settings.source, parts, settings, data_options)
     else:  # the form of the other sources that --private allows is fixed
         dataset = sources.load_dataset(settings.source, folder, data_options)
     if dataset.context and data_options.tokens is not text.BYTES:
@@ -58,8 +55,7 @@ def load(settings: DataSettings, data_options: DataOptions) -> Dataset:
 
 
 def _with_separate_windows(dataset: Dataset, content: Array, tokens: text.Tokens) -> Dataset:
-    """Return a text whose training windows are tokenized one by one, each from its own span of the
-    bytes `content`.
+    """Return the text data set with each training window tokenized from its own span of bytes.
 
     A span begins every `stride` bytes, the mean length of a window in the public test part. It has
     two strides, so that it rarely lacks tokens.
@@ -109,19 +105,18 @@ def _split_arrays(name: str, named: Any) -> dict[str, Any]:
     """Return the four arrays by the names of npz.SPLIT. Raises: UsageError for anything else."""
     for keys in (npz.SPLIT, npz.SPLIT_SHORT):
         if isinstance(named, dict) and set(named) == set(keys):
-            parts = {key: named[given] for key, given in zip(npz.SPLIT, keys, strict=True)}
-            if all(
-                hasattr(part, "__array__") or type(part) in (tuple, list) for part in parts.values()
-            ):
+            parts = {
+                key: named[source_key] for key, source_key in zip(npz.SPLIT, keys, strict=True)
+            }
+            if all(map(_is_array_like, parts.values())):
                 return parts
     kind = type(named).__name__
-    got = (
-        ", ".join(map(str, named))
-        if isinstance(named, dict)
-        else f"a {kind} of {len(named)}"
-        if kind == "tuple"
-        else f"a {kind}"
-    )
+    if isinstance(named, dict):
+        got = ", ".join(map(str, named))
+    elif kind == "tuple":
+        got = f"a tuple of {len(named)}"
+    else:
+        got = f"a {kind}"
     raise UsageError(
         f"--private: expected the arrays x, y, x_test and y_test as data, but {name} has "
         f"{got[:200]}. Only x and y are protected; the test samples must be public or made up, "
@@ -129,17 +124,22 @@ def _split_arrays(name: str, named: Any) -> dict[str, Any]:
     )
 
 
+def _is_array_like(value: Any) -> bool:
+    return hasattr(value, "__array__") or type(value) in (tuple, list)
+
+
 def _is_cut_from(x: Array, x_test: Array) -> bool:
     """Return whether the test rows are a view of x, or a copy of its first or last rows.
 
     Other copies go unnoticed.
     """
-    return np.shares_memory(x, x_test) or any(
-        np.array_equal(end, x_test) for end in (x[: len(x_test)], x[-len(x_test) :])
-    )
+    if np.shares_memory(x, x_test):
+        return True
+    rows = len(x_test)
+    return np.array_equal(x[:rows], x_test) or np.array_equal(x[-rows:], x_test)
 
 
-def _of_arrays(
+def _dataset_from_arrays(
     name: str, parts: dict[str, Any], settings: DataSettings, data_options: DataOptions
 ) -> Dataset:
     """Return the data set that has the test samples' encoding."""
@@ -157,6 +157,7 @@ def _of_arrays(
             f"--private: expected public test samples, but x_test of {name} has training samples; "
             "give others"
         )
+    # The test samples stand in for the training samples, so that all is learned from them.
     public = arrays.from_arrays(
         parts["x_test"],
         parts["y_test"],

@@ -1,5 +1,4 @@
-"""The ledger of a private run: how many steps of which noise it has made, including the steps that
-no checkpoint has.
+"""The ledger of a private run: its steps and their noise, including steps in no checkpoint.
 
 A step spends privacy when it is made, since metrics and callbacks see its result. So the file
 privacy.json in the run's folder reserves steps before they are made, and a resumed run counts all
@@ -33,11 +32,11 @@ from hpcai.train.private import accounting
 
 Ledger = dict[str, Any]
 
-RESERVATIONS, FEWEST_RESERVED = 200, 4
-"""A run reserves its steps in about this many parts, of at least this many steps.
+RESERVATIONS = 200
+"""A run reserves its steps in about this many parts. A killed run loses the rest of a part."""
 
-A killed run loses the rest of a part.
-"""
+MIN_RESERVED = 4
+"""The minimum steps of a part."""
 
 NEARLY_ALL = 0.99
 """A budget of which this fraction is spent allows no new plan."""
@@ -73,10 +72,13 @@ def opened(
 ) -> Ledger:
     """Return the ledger with a new start, which continues after `step` of `total` steps.
 
-    settings: those of --private.
-
     With a budget, a run that continues its plan keeps its noise, and ends early by the steps that
     were lost. Another plan gets the noise that the rest of the budget allows.
+
+    Args:
+        earlier: the earlier starts.
+        settings: the values of --private.
+        rate: the sample rate of the new start.
     Raises: UsageError if the budget allows no step.
     """
     budget = settings.get("epsilon")
@@ -89,18 +91,15 @@ def opened(
     if budget is not None:
         plan = [budget, delta, total]
         spent = accounting.epsilon(before, delta)
-        if earlier and (
-            (earlier[-1]["plan"], earlier[-1]["sample_rate"]) == (plan, rate) or not left
-        ):
-            noise = earlier[-1]["noise_multiplier"]
-            plan = earlier[-1]["plan"]
+        last = earlier[-1] if earlier else None
+        if last is not None and ((last["plan"], last["sample_rate"]) == (plan, rate) or not left):
+            noise = last["noise_multiplier"]
+            plan = last["plan"]
         elif spent < NEARLY_ALL * budget:
             noise = accounting.noise_for(budget, delta, before, rate, left)
-        limit = (
-            0
-            if noise is None
-            else accounting.steps_within(budget, delta, before, rate, noise, left)
-        )
+        limit = 0
+        if noise is not None:
+            limit = accounting.steps_within(budget, delta, before, rate, noise, left)
         if left and not limit:
             raise UsageError(
                 f"--private: {counted(sum(before.values()), 'earlier step')} have spent epsilon "
@@ -121,7 +120,9 @@ def opened(
 def last_step(ledger: Ledger, step: int, total: int) -> int:
     """Return the step after which the run must end.
 
-    step: the steps done; total: the steps that the options ask for.
+    Args:
+        step: the steps done.
+        total: the steps that the options ask for.
     """
     start = ledger["starts"][-1]
     return total if start["limit"] is None else min(total, step + start["limit"] - start["steps"])
@@ -135,23 +136,20 @@ def count_repetition(ledger: Ledger) -> None:
 
 
 def reservation(ledger: Ledger, total: int) -> int:
-    """Return the number of steps of the current start, made and future, that the file should list
-    now.
-    """
+    """Return how many steps of the current start, made and future, the file should list now."""
     start = ledger["starts"][-1]
-    steps: int = start["steps"] + max(FEWEST_RESERVED, total // RESERVATIONS)
+    steps: int = start["steps"] + max(MIN_RESERVED, total // RESERVATIONS)
     return steps if start["limit"] is None else min(steps, start["limit"])
 
 
 def statement(ledger: Ledger) -> dict[str, Any]:
-    """Return the guarantee after the ledger's steps, with the current start's noise multiplier and
-    sample rate, as JSON.
-    """
+    """Return the privacy guarantee after the ledger's steps, as JSON."""
     steps = counts(ledger["starts"])
     current = ledger["starts"][-1]
-    guarantee = {
+    return {
         "epsilon": accounting.epsilon(steps, ledger["delta"]),
         "delta": ledger["delta"],
         "steps": sum(steps.values()),
+        "noise_multiplier": current["noise_multiplier"],
+        "sample_rate": current["sample_rate"],
     }
-    return guarantee | {name: current[name] for name in ("noise_multiplier", "sample_rate")}

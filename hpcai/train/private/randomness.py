@@ -51,8 +51,7 @@ def _uniform(count: int, dtype: np.dtype) -> Array:
 
 
 def poisson_sample(n: int, rate: float) -> Array:
-    """Return the indices, in order, of a batch that has each of n samples independently with the
-    probability `rate`.
+    """Return the sorted indices of a batch that has each of n samples with probability `rate`.
 
     Cost: proportional to the batch, since the gaps between indices are drawn, which have a
         geometric distribution.
@@ -62,19 +61,16 @@ def poisson_sample(n: int, rate: float) -> Array:
     parts = []
     last = -1
     while last < n:
-        gaps = np.log(_uniform(int(1.2 * n * rate) + 16, np.dtype(np.float64))) / math.log1p(-rate)
+        count = int(1.2 * n * rate) + 16  # nearly always enough for one pass
+        gaps = np.log(_uniform(count, np.dtype(np.float64))) / math.log1p(-rate)
         parts.append(last + np.cumsum(gaps.astype(np.int64) + 1))
         last = int(parts[-1][-1])
     index = np.concatenate(parts)
     return index[index < n]
 
 
-def add_noise_into(x: Array, deviation: float) -> Array:
-    """Add independent Gaussian noise to each element of x, (n,) f32 or f64, by the Box-Muller
-    transform.
-
-    Returns x.
-    """
+def add_noise_into(x: Array, std: float) -> Array:
+    """Add Gaussian noise to x, (n,) f32 or f64, by the Box-Muller transform, and return x."""
     for begin in range(0, len(x), 2 * PAIRS):
         block = x[begin : begin + 2 * PAIRS]
         half = (len(block) + 1) // 2
@@ -82,7 +78,7 @@ def add_noise_into(x: Array, deviation: float) -> Array:
         np.log(radius, out=radius)
         radius *= -2
         np.sqrt(radius, out=radius)
-        radius *= deviation
+        radius *= std
         angle = _words(half, x.itemsize).view(f"i{x.itemsize}").astype(x.dtype)
         angle *= math.tau * 2.0 ** (-8 * x.itemsize)
         block[:half] += np.cos(angle) * radius

@@ -1,5 +1,4 @@
-"""One step of DP-SGD: a Poisson sample, each sample's gradient clipped, the sum with Gaussian
-noise, divided by a constant.
+"""One step of DP-SGD: Poisson sampling, per-sample clipping, and a sum with Gaussian noise.
 
 Only that noisy sum leaves this module. The loss and the size of the batch do not.
 Source: Abadi et al., arXiv:1607.00133.
@@ -30,7 +29,8 @@ from hpcai.train.step import cut_micro_batches, publish_parameters, update
 class Mechanism(NamedTuple):
     """The public constants of a step.
 
-    clip: the limit of a sample's gradient norm. batch: the expected number of samples.
+    clip: the maximum norm of a sample's gradient.
+    batch: the expected number of samples.
     """
 
     sample_rate: float
@@ -52,97 +52,96 @@ def private_step(
         lambda: randomness.poisson_sample(dataset.train_samples, mechanism.sample_rate)
     )
     comm_s = noisy_mean_into(replica, dataset, batch, mechanism)
-    before = perf_counter()
+    comm_started = perf_counter()
     votes = world.allreduce(np.array(replica.extra_sums(step), np.float64))
-    comm_s += perf_counter() - before
+    comm_s += perf_counter() - comm_started
     targets = mechanism.batch * dataset.targets_a_sample
     totals = replica.strategy.finalize(replica.state, Totals(0.0, targets, math.nan, comm_s, votes))
     replica.decided = (step, totals)
     replica.updated = False
     update(replica, totals, step, lr)
-    return publish_parameters(
-        replica, StepReport(0.0, targets, totals.grad_norm, perf_counter() - started, comm_s, votes)
-    )
+    report = StepReport(0.0, targets, totals.grad_norm, perf_counter() - started, comm_s, votes)
+    return publish_parameters(replica, report)
 
 
 def noisy_mean_into(
     replica: Replica, dataset: Dataset, batch: Array, mechanism: Mechanism
 ) -> float:
-    """Set the replica's gradients to (the sum of the clipped gradients of `batch` + noise) / the
-    expected size of a batch.
+    """Set the gradients to (sum of clipped gradients + noise) / expected batch size. Collective.
 
-    batch: the indices of the samples of all ranks, possibly none. Collective.
+    Args:
+        batch: the indices of the samples of all ranks, possibly none.
     Returns: the seconds of the sum over ranks.
     """
     mesh = replica.mesh
     index = sharding.shard(batch, mesh.dp.rank, mesh.dp.size)
-    rows = memory.empty(
-        (0 if dataset.context else len(index), dataset.x_train.shape[-1]), replica.params.dtype
+    buffer_rows = 0 if dataset.context else len(index)
+    buffer = memory.empty((buffer_rows, dataset.x_train.shape[-1]), replica.params.dtype)
+    x, target = take(dataset, index, buffer)
+    micro_batches = cut_micro_batches(x, target, 0, replica.micro_batches)
+    # A pipeline takes all micro-batches at once; otherwise one at a time saves memory.
+    groups = (
+        [micro_batches] if mesh.pp.size > 1 else [[micro_batch] for micro_batch in micro_batches]
     )
-    micros = cut_micro_batches(*take(dataset, index, rows), 0, replica.micro_batches)
-    deviation = mechanism.noise_multiplier * mechanism.clip / mechanism.batch
+    std = mechanism.noise_multiplier * mechanism.clip / mechanism.batch
     replica.gradients.begin()
     with np.errstate(all="ignore"):  # a sample whose gradient is not finite is left out, silently
-        for number, group in enumerate(
-            [micros] if mesh.pp.size > 1 else [[micro] for micro in micros]
-        ):
-            _add_clipped(
-                replica, group, mechanism, dataset.targets_a_sample, 0.0 if number else deviation
-            )
-    before = perf_counter()
+        for number, group in enumerate(groups):
+            group_std = std if number == 0 else 0.0  # noise is added once
+            _add_clipped(replica, group, mechanism, dataset.targets_a_sample, group_std)
+    comm_started = perf_counter()
     replica.gradients.finish()
     for bucket in range(len(replica.buckets)):
         replica.strategy.filled(replica.state, bucket)
-    return perf_counter() - before
+    return perf_counter() - comm_started
 
 
 def _add_clipped(
     replica: Replica,
-    micros: Sequence[MicroBatch],
+    micro_batches: Sequence[MicroBatch],
     mechanism: Mechanism,
     targets: int,
-    deviation: float,
+    std: float,
 ) -> None:
-    """Add the clipped gradients of micro-batches that pass through the model together, and noise of
-    this deviation, once.
+    """Add the clipped gradients of micro-batches that run together, and noise once. Collective.
 
-    targets: of a sample, whose loss is their mean. Collective.
+    Args:
+        targets: the number of targets of a sample, whose loss is their mean.
+        std: the standard deviation of the noise.
     """
     model = replica.model
     sink = replica.gradients
-    if (external := per_sample.external(model)) is not None:
-        (micro,), params, grads = micros, replica.weights[0], sink[0]
+    external = per_sample.external(model)
+    if external is not None:
+        (micro_batch,) = micro_batches
+        params = replica.weights[0]
+        grads = sink[0]
         external.sum_into(
             grads,
             params,
-            micro.x,
-            micro.target,
+            micro_batch.x,
+            micro_batch.target,
             mechanism.clip,
             1 / mechanism.batch,
             randomness.secret_number(),
         )
-        _finish_layer(replica, 0, grads, deviation)
+        _finish_layer(replica, 0, grads, std)
         return
-    for number, gradients in enumerate(_per_sample_gradients(replica, micros, targets)):
-        weights = (
-            clip_factors(replica, gradients, len(micros[number].x), mechanism.clip)
-            / mechanism.batch
-        )
+    for number, gradients in enumerate(_per_sample_gradients(replica, micro_batches, targets)):
+        factors = clip_factors(replica, gradients, len(micro_batches[number].x), mechanism.clip)
+        weights = factors / mechanism.batch
         for i, layer in reversed(list(enumerate(model.layers))):
             if layer.parameters and layer.shares_parameters_with is None:
                 grads = sink[i]
                 for key, out in grads.items():
                     clipping.sum_into(out, gradients.pop(f"{layer.name}.{key}", []), weights)
-                _finish_layer(replica, i, grads, 0.0 if number else deviation)
+                _finish_layer(replica, i, grads, std if number == 0 else 0.0)
 
 
 def _per_sample_gradients(
-    replica: Replica, micros: Sequence[MicroBatch], targets: int
+    replica: Replica, micro_batches: Sequence[MicroBatch], targets: int
 ) -> list[dict[str, PerSample]]:
-    """Run forward and backward; return each micro-batch's per-sample gradients of this rank's
-    parameters.
-
-    Collective.
+    """Run forward and backward, and return each micro-batch's per-sample gradients. Collective.
 
     Dropout gets a secret in place of the step's number. With known masks, a sample would change the
     gradients of the samples after it, whose positions in the batch it shifts.
@@ -150,28 +149,27 @@ def _per_sample_gradients(
     split = tensor.split(replica.mesh.tp)
     layers = replica.model.layers
     passes = replica.pipeline.deferred(
-        micros, replica.weights, 1 / targets, randomness.secret_number()
+        micro_batches, replica.weights, 1 / targets, randomness.secret_number()
     )
-    return [
-        per_sample.gradients(
-            [
-                per_sample.LayerPass(layers[i], caches[i], dy, len(micro.x), split)
-                for i, dy in deferred
-            ]
-        )
-        if len(micro.x)
-        else {}
-        for micro, (caches, deferred) in zip(micros, passes, strict=True)
-    ]
+    gradients: list[dict[str, PerSample]] = []
+    for micro_batch, (caches, deferred) in zip(micro_batches, passes, strict=True):
+        samples = len(micro_batch.x)
+        if not samples:
+            gradients.append({})
+            continue
+        layer_passes = [
+            per_sample.LayerPass(layers[i], caches[i], dy, samples, split) for i, dy in deferred
+        ]
+        gradients.append(per_sample.gradients(layer_passes))
+    return gradients
 
 
 def clip_factors(
     replica: Replica, gradients: dict[str, PerSample], samples: int, limit: float
 ) -> Array:
-    """Return the factor for each sample's gradient, whose norm spans the parameters of all stages
-    and parts.
+    """Return the factor that clips each sample's gradient. Collective.
 
-    Collective.
+    The norm spans the parameters of all pipeline stages and tensor-parallel parts.
     """
     mesh = replica.mesh
     squares = np.zeros(samples)
@@ -186,16 +184,18 @@ def clip_factors(
     return clipping.factors(squares, limit)
 
 
-def _finish_layer(replica: Replica, i: int, grads: dict[str, Array], deviation: float) -> None:
-    """Add noise to this rank's chunk of layer i's gradients, so that each element of the sum over
-    ranks has noise once.
+def _finish_layer(replica: Replica, i: int, grads: dict[str, Array], std: float) -> None:
+    """Add noise to this rank's chunk of layer i's gradients, and mark the layer as filled.
+
+    So each element of the sum over ranks has noise once.
     """
     mesh = replica.mesh
-    for key, out in grads.items() if deviation else ():
-        chunk = out.reshape(-1)[mesh.dp.chunk(out.size)]
-        if mesh.tp.size > 1 and replica.model.layers[i].parameters[key].whole is None:
-            # copies must stay equal
-            chunk += mesh.tp.broadcast(randomness.add_noise_into(np.zeros_like(chunk), deviation))
-        else:
-            randomness.add_noise_into(chunk, deviation)
+    if std:
+        for key, out in grads.items():
+            chunk = out.reshape(-1)[mesh.dp.chunk(out.size)]
+            if mesh.tp.size > 1 and replica.model.layers[i].parameters[key].whole is None:
+                # The tensor-parallel copies of this parameter must get the same noise.
+                chunk += mesh.tp.broadcast(randomness.add_noise_into(np.zeros_like(chunk), std))
+            else:
+                randomness.add_noise_into(chunk, std)
     replica.gradients.filled(i)

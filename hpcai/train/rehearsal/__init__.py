@@ -1,1 +1,1 @@
-"""Short trial runs that write no checkpoint: --dry-run, --find-lr and the doctor's speed estimates."""
+"""Trial runs that write no checkpoint: --dry-run, --find-lr and the doctor's speed estimates."""

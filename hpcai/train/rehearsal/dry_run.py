@@ -1,12 +1,10 @@
-"""Rehearsals of a run: --dry-run prints what would be trained, and --find-lr searches for a
-learning rate.
+"""Trial runs: --dry-run prints what would be trained, and --find-lr searches for a learning rate.
 
-A rehearsal does not write, lock or change any part of a run.
+A trial run does not write, lock or change any part of a real run.
 """
 
 from __future__ import annotations
 
-import contextlib
 import statistics
 from collections.abc import Iterator
 from itertools import islice
@@ -18,6 +16,7 @@ import numpy as np
 from hpcai.comm.background import Background
 from hpcai.comm.communicator import Communicator
 from hpcai.core import log
+from hpcai.core.integers import ceil_div
 from hpcai.core.text import counted, duration
 from hpcai.core.xp import Array, namespace
 from hpcai.data import sharding
@@ -49,11 +48,11 @@ The first step does not count, since it loads the kernels.
 """
 
 MAX_LISTED_LAYERS = 60
-"""The largest number of layers that are listed."""
+"""The maximum number of layers that are listed."""
 
 
 def run(options: Options, comm: Communicator) -> None:
-    """Carry out --dry-run or --find-lr, on all ranks. Collective.
+    """Run --dry-run or --find-lr, on all ranks. Collective.
 
     Raises: UsageError, DataError, CheckpointError.
     """
@@ -103,8 +102,7 @@ def _layers_if_memory_suffices(
     need = memory_check.predict_with_samples(plan, dataset, comm)
     problem = memory_check.shortage(plan, need, comm)
     if not problem:
-        # listing the layers allocates one layer's parameters, so it waits until they are known to
-        # fit
+        # Listing the layers allocates one layer's parameters, so check first that they fit.
         layers = comm.on_root(
             lambda: layer_summaries(parts.build_model(plan.model, dataset), dataset)
         )
@@ -125,29 +123,26 @@ def estimate_activation_bytes(
     It errs on the low side, since it can refuse a run.
     """
     axes = plan.parallelism.axes
-    samples = -(
-        -min(plan.batching.size, dataset.train_samples)
-        // (axes.dp * plan.parallelism.micro_batches)
-    )
+    batch = min(plan.batching.size, dataset.train_samples)
+    samples = ceil_div(batch, axes.dp * plan.parallelism.micro_batches)
     if plan.compression.fixed_micro_batch:
         samples = min(samples, plan.compression.fixed_micro_batch)
-    outputs = [layer.elements for layer in layers]
-    elements = max(outputs) if plan.parallelism.recompute else sum(outputs) // axes.pp
+    layer_elements = [layer.elements for layer in layers]
+    elements = max(layer_elements) if plan.parallelism.recompute else sum(layer_elements) // axes.pp
     return samples * elements * plan.compute.summed.itemsize // axes.tp
 
 
 def _steps(
     batching: Batching, dataset: Dataset, replica: Replica
 ) -> Iterator[tuple[Array, Array, int, int]]:
-    """Yield the inputs of each step, without end: x, target, samples of the global batch, and the
-    step's number.
-    """
-    samples = min(batching.size, dataset.train_samples)
+    """Yield (x, target, global batch size, step) for each step, without end."""
+    max_samples = min(batching.size, dataset.train_samples)
     dataset = placement.to_device(dataset, namespace(replica.params))
-    rows = sample_buffer(dataset, samples, replica)
+    buffer = sample_buffer(dataset, max_samples, replica)
     step = 0
     while True:
-        yield *batch_of(dataset, batching, replica, step, rows), step
+        x, target, samples = batch_of(dataset, batching, replica, step, buffer)
+        yield x, target, samples, step
         step += 1
 
 
@@ -159,13 +154,14 @@ def _range_test(
     Collective.
     """
     finder = lr_finder.RangeTest()
-    for x, target, count, step in _steps(batching, dataset, replica):
-        with contextlib.suppress(NonFiniteError):
-            report = train_step(replica, x, target, count, step, finder.lr)
-            if finder.record(report.loss_sum / report.targets):
-                continue
-        return finder.tried
-    raise AssertionError("steps have no end")
+    for x, target, samples, step in _steps(batching, dataset, replica):
+        try:
+            report = train_step(replica, x, target, samples, step, finder.lr)
+        except NonFiniteError:
+            break
+        if not finder.record(report.loss_sum / report.targets):
+            break
+    return finder.tried
 
 
 def _describe(
@@ -186,7 +182,7 @@ def _describe(
         replica.strategy.restored(replica.state)
     done = 0 if progress is None else progress.step
     total = plan.total_steps
-    by_use = comm.allreduce_object(persistent_bytes(replica), _larger_by_use)
+    by_use = comm.allreduce_object(persistent_bytes(replica), _max_by_use)
     by_use[memory_check.ACTIVATIONS] = activation_bytes
     comm.on_root(lambda: _print_plan(plan, dataset, replica, layers, by_use, done, total))
     times = [
@@ -198,33 +194,34 @@ def _describe(
         comm.on_root(lambda: _print_time(step_s, max(0, total - done)))
 
 
-def _larger_by_use(a: dict[str, int], b: dict[str, int]) -> dict[str, int]:
+def _max_by_use(a: dict[str, int], b: dict[str, int]) -> dict[str, int]:
     return {use: max(a[use], b[use]) for use in a}
 
 
 def persistent_bytes(replica: Replica) -> dict[str, int]:
     """Return the bytes that this rank keeps from step to step, by their use."""
-    arrays = [
-        (entry, entry.array.nbytes) for entry in replica.persistent() if entry.array is not None
-    ]
-    frozen = {
-        device.address(x): x.nbytes
-        for layer in (replica.base.params if replica.base else ())
-        for x in layer.values()
-    }
+    compression = 0
+    strategy = 0
+    mirrors = 0
+    for entry in replica.persistent():
+        if entry.array is None:
+            continue
+        if entry.name.startswith(("memory", "residual", "owed", "reducer.")):
+            compression += entry.array.nbytes
+        if entry.name.startswith("outer.") or entry.name == "replica.public":
+            strategy += entry.array.nbytes
+        if entry.placement == "mirror":
+            mirrors += entry.array.nbytes
+    frozen = {}  # by address, so that tied parameters count once
+    if replica.base:
+        for layer in replica.base.params:
+            for array in layer.values():
+                frozen[device.address(array)] = array.nbytes
     return memory_bytes(replica.buffers) | {
         "frozen parameters": sum(frozen.values()),
-        "compression": sum(
-            size
-            for entry, size in arrays
-            if entry.name.startswith(("memory", "residual", "owed", "reducer."))
-        ),
-        "strategy": sum(
-            size
-            for entry, size in arrays
-            if entry.name.startswith("outer.") or entry.name == "replica.public"
-        ),
-        "copies of shards": sum(size for entry, size in arrays if entry.placement == "mirror"),
+        "compression": compression,
+        "strategy": strategy,
+        "copies of shards": mirrors,
     }
 
 
@@ -237,27 +234,22 @@ def _print_plan(
     done: int,
     total: int,
 ) -> None:
-    """Print the remarks on options, the layers, the memory and other facts, and the number of
-    steps.
-
-    On rank 0.
-    """
+    """Print the remarks on options, the layers, the memory and the steps. Call it on rank 0."""
     per_epoch = sharding.steps_per_epoch(dataset.train_samples, plan.batching.size)
     arrays = [slot.name for slot in replica.whole.layout.slots]
-    for remark in plan.record.remarks(
+    remarks = plan.record.remarks(
         replica.mesh.sizes, dataset.train_samples, per_epoch, total, dataset.validates, arrays
-    ):
+    )
+    for remark in remarks:
         log.notice(remark)
     print("\n".join(_table(layers)))
     for name, text in _facts(plan, dataset, replica, by_use):
         _print_fact(name, text)
     folder = plan.origins.folder
-    resumed = (
-        f", {done:,} of them done, by "
-        f"{folder.resume if folder.resume != 'auto' else folder.run_dir}"
-        if done
-        else ""
-    )
+    resumed = ""
+    if done:
+        source = folder.run_dir if folder.resume == "auto" else folder.resume
+        resumed = f", {done:,} of them done, by {source}"
     _print_fact("steps", f"{total:,} ({per_epoch:,} an epoch{resumed})")
 
 
@@ -288,15 +280,13 @@ def _memory_text(by_use: dict[str, int]) -> str:
 
 
 def _step_seconds(replica: Replica, x: Array, target: Array, count: int, step: int) -> float:
-    begin = perf_counter()
+    started = perf_counter()
     train_step(replica, x, target, count, step, 1e-9)
-    return perf_counter() - begin
+    return perf_counter() - started
 
 
 class LayerSummary(NamedTuple):
-    """A layer: its name, the shape and number of elements of its output for one sample, and its
-    number of parameters.
-    """
+    """A row of the table of layers. `shape` and `elements` describe its output for one sample."""
 
     name: str
     shape: tuple[int, ...]
@@ -310,22 +300,16 @@ def layer_summaries(model: Model, dataset: Dataset) -> list[LayerSummary]:
     Only one layer's parameters are in memory at a time, since the whole model may not fit into a
     rank's memory.
     """
-    shapes: list[tuple[int, ...]] = []
+    summaries = []
     x = np.zeros((1, *dataset.shape), np.int64 if dataset.context else np.float32)
     for layer, cache in zip(model.layers, models.caches(model), strict=True):
         cache["moment"] = None
         x = forward_with_zeros(layer, cache, x)
-        shapes.append(x.shape)
-
-    counts = [
-        sum(int(np.prod(parameter.shape)) for parameter in layer.parameters.values())
-        * (not layer.shares_parameters_with)
-        for layer in model.layers
-    ]
-    return [
-        LayerSummary(layer.name, shape[1:], int(np.prod(shape)), count)
-        for layer, shape, count in zip(model.layers, shapes, counts, strict=True)
-    ]
+        count = sum(int(np.prod(parameter.shape)) for parameter in layer.parameters.values())
+        if layer.shares_parameters_with:  # they are counted there
+            count = 0
+        summaries.append(LayerSummary(layer.name, x.shape[1:], int(np.prod(x.shape)), count))
+    return summaries
 
 
 def _table(layers: list[LayerSummary]) -> list[str]:
@@ -338,32 +322,41 @@ def _table(layers: list[LayerSummary]) -> list[str]:
     if len(layers) > MAX_LISTED_LAYERS:
         more = layers[MAX_LISTED_LAYERS:]
         rows.append((f"and {len(more)} more", "", f"{sum(layer.parameters for layer in more):,}"))
-    widths = [max(len(row[i]) for row in rows) for i in range(3)]
-    return [f"  {a:<{widths[0]}}  {b:<{widths[1]}}  {c:>{widths[2]}}" for a, b, c in rows]
+    name_width, shape_width, count_width = (
+        max(map(len, column)) for column in zip(*rows, strict=True)
+    )
+    return [
+        f"  {name:<{name_width}}  {shape:<{shape_width}}  {count:>{count_width}}"
+        for name, shape, count in rows
+    ]
 
 
 def _facts(
     plan: TrainingPlan, dataset: Dataset, replica: Replica, by_use: dict[str, int]
 ) -> Iterator[tuple[str, str]]:
     """Yield the names and texts of the facts about model, data and ranks."""
-    whole = sum(int(np.prod(p.whole or p.shape)) for p in models.parameters(replica.whole).values())
-    frozen = (
-        "" if replica.base is None else f" in adapters and {replica.base.elements:,} frozen ones"
-    )
-    yield "model", f"{replica.whole.name}, {whole:,} parameters{frozen}, {plan.compute.dtype}"
+    parameters = models.parameters(replica.whole).values()
+    count = sum(int(np.prod(parameter.whole or parameter.shape)) for parameter in parameters)
+    model = f"{replica.whole.name}, {count:,} parameters"
+    if replica.base is not None:
+        model += f" in adapters and {replica.base.elements:,} frozen ones"
+    yield "model", f"{model}, {plan.compute.dtype}"
     yield "memory of a rank", _memory_text(by_use)
-    classes = f", {counted(dataset.classes, 'class', 'classes')}" if dataset.classes else ""
-    held = f", {dataset.validating.test_samples:,} for validation" if dataset.validates else ""
+
     shape = " x ".join(map(str, dataset.shape))
-    parts = (
-        f"{counted(dataset.train_samples, 'training sample')} of {shape}{classes}, "
-        f"{dataset.test_samples:,} for testing{held}"
-    )
-    yield "data", f"{dataset.name}: {parts}"
+    data = f"{dataset.name}: {counted(dataset.train_samples, 'training sample')} of {shape}"
+    if dataset.classes:
+        data += f", {counted(dataset.classes, 'class', 'classes')}"
+    data += f", {dataset.test_samples:,} for testing"
+    if dataset.validates:
+        data += f", {dataset.validating.test_samples:,} for validation"
+    yield "data", data
+
     axes = ", ".join(f"{name}={count}" for name, count in replica.mesh.sizes._asdict().items())
     yield "ranks", f"{replica.mesh.world.size} ({axes}; {replica.mesh.world.transport.describe()})"
-    if device_words := device.describe(namespace(replica.params)):
-        yield "device", device_words
+    device_description = device.describe(namespace(replica.params))
+    if device_description:
+        yield "device", device_description
     yield "gradients", _gradient_exchange(plan.strategy.name, plan.compression.codec, replica)
 
 
@@ -378,28 +371,20 @@ def _gradient_exchange(strategy: str, codec: str, replica: Replica) -> str:
     shards = f", --zero {replica.zero}" if replica.zero else ""
     if replica.zero > 1:
         return f"reduce-scatter while backward computes them{shards}"
-    if replica.role.servers:
-        coded = f", --compress {codec}" if codec != "none" else ""
-        return (
-            f"pushed to {counted(replica.role.servers, 'server')}, "
-            f"{replica.buffers.grads.nbytes / 2**20:,.1f} MiB{coded}"
-        )
-    how = (
-        f"--compress {codec}"
-        if codec != "none"
-        else "reduce-scatter"
-        if replica.zero
-        else "all-reduce"
-    )
-    where = (
-        "through shared memory"
-        if dp.shares_memory and replica.algorithm in ("auto", "node")
-        else "by messages"
-    )
-    overlapped = (
-        ", during backward"
-        if isinstance(replica.carrier, Background) and replica.mesh.only_dp
-        else ""
-    )
     size = f"{replica.buffers.grads.nbytes / 2**20:,.1f} MiB"
-    return f"{how} {where}, {size} in {counted(len(replica.buckets), 'bucket')}{overlapped}{shards}"
+    if replica.role.servers:
+        compression = f", --compress {codec}" if codec != "none" else ""
+        return f"pushed to {counted(replica.role.servers, 'server')}, {size}{compression}"
+
+    if codec != "none":
+        collective = f"--compress {codec}"
+    elif replica.zero:
+        collective = "reduce-scatter"
+    else:
+        collective = "all-reduce"
+    in_shared_memory = dp.shares_memory and replica.algorithm in ("auto", "node")
+    transport = "through shared memory" if in_shared_memory else "by messages"
+    text = f"{collective} {transport}, {size} in {counted(len(replica.buckets), 'bucket')}"
+    if isinstance(replica.carrier, Background) and replica.mesh.only_dp:
+        text += ", during backward"
+    return text + shards

@@ -18,18 +18,23 @@ from hpcai.errors import UsageError
 from hpcai.train.groups import Outputs
 from hpcai.train.reporting import curve
 
-LOWEST, HIGHEST, STEPS = 1e-7, 10.0, 120
-"""The first rate, the last rate, and the number of steps."""
+MIN_LR = 1e-7
+MAX_LR = 10.0
 
-SMOOTHING, DIVERGENCE_RATIO = 0.9, 4.0
-"""The weight of the past in the running mean of losses; the test ends when this mean is more than
-DIVERGENCE_RATIO times the best mean.
-"""
+STEPS = 120
+"""The steps in which the learning rate grows exponentially from MIN_LR to MAX_LR."""
 
-SKIPPED, MIN_STEPS = 10, 20
-"""The steps at the start that are ignored, since the mean has not settled; the fewest steps that
-allow a suggestion.
-"""
+SMOOTHING = 0.9
+"""The decay of the exponential moving average of the losses."""
+
+DIVERGENCE_RATIO = 4.0
+"""The test ends when that average exceeds its minimum by this factor."""
+
+SKIPPED = 10
+"""The steps at the start that are ignored, since the average has not settled."""
+
+MIN_STEPS = 20
+"""A shorter test gives no suggestion."""
 
 PRINTED_ROWS = 12
 """About how many rows are printed."""
@@ -54,14 +59,15 @@ class RangeTest:
     @property
     def lr(self) -> float:
         """Return the learning rate of the next step."""
-        return LOWEST * (HIGHEST / LOWEST) ** (len(self.tried) / (STEPS - 1))
+        return MIN_LR * (MAX_LR / MIN_LR) ** (len(self.tried) / (STEPS - 1))
 
     def record(self, loss: float) -> bool:
         """Record the loss of a step made with `lr`; return whether to make another step."""
         if not math.isfinite(loss):
             return False
         self._mean = SMOOTHING * self._mean + (1 - SMOOTHING) * loss
-        smoothed = self._mean / (1 - SMOOTHING ** (len(self.tried) + 1))
+        bias_correction = 1 - SMOOTHING ** (len(self.tried) + 1)
+        smoothed = self._mean / bias_correction
         self.tried.append(RateTrial(self.lr, loss, smoothed))
         if len(self.tried) > SKIPPED:
             self._best = min(self._best, smoothed)
@@ -69,8 +75,9 @@ class RangeTest:
 
 
 def suggested(tried: list[RateTrial]) -> float | None:
-    """Return the rate at which the smoothed loss falls steepest over the rate's logarithm; None if
-    the loss falls nowhere, or there are fewer than MIN_STEPS steps.
+    """Return the rate at which the smoothed loss falls steepest over the rate's logarithm.
+
+    Return None if the loss falls nowhere, or there are fewer than MIN_STEPS steps.
 
     A running mean lags behind by SMOOTHING / (1 - SMOOTHING) steps, in which the rate grows several
     times. So the mean is smoothed once more backwards, from its lowest point.
@@ -78,14 +85,16 @@ def suggested(tried: list[RateTrial]) -> float | None:
     if len(tried) < MIN_STEPS:
         return None
     losses = np.array([trial.smoothed for trial in tried])
-    upto = SKIPPED + int(losses[SKIPPED:].argmin()) + 1
-    centred = np.empty(upto)
-    mean = losses[upto - 1]
-    for i in reversed(range(upto)):
+    end = SKIPPED + int(losses[SKIPPED:].argmin()) + 1
+    centered = np.empty(end)
+    mean = losses[end - 1]
+    for i in reversed(range(end)):
         mean = SMOOTHING * mean + (1 - SMOOTHING) * losses[i]
-        centred[i] = mean
-    slopes = np.diff(centred)[SKIPPED:]
-    return tried[SKIPPED + int(slopes.argmin())].lr if len(slopes) and slopes.min() < 0 else None
+        centered[i] = mean
+    slopes = np.diff(centered)[SKIPPED:]
+    if len(slopes) and slopes.min() < 0:
+        return tried[SKIPPED + int(slopes.argmin())].lr
+    return None
 
 
 def report(
@@ -103,7 +112,7 @@ def _report(tried: list[RateTrial], optimizer: str, batch: int, outputs: Outputs
     folder = outputs.folder
     if not tried:
         raise UsageError(
-            f"the loss is not finite even at --lr {LOWEST:g}; check the data, or begin with other "
+            f"the loss is not finite even at --lr {MIN_LR:g}; check the data, or begin with other "
             "parameters"
         )
     print(f"  {'lr':>9}  {'loss':>10}  smoothed")
@@ -125,9 +134,8 @@ def _report(tried: list[RateTrial], optimizer: str, batch: int, outputs: Outputs
         rates, losses, smoothed = (list(column) for column in zip(*tried, strict=True))
         title = f"{optimizer}, batch {batch}"
         curve.range_test(rates, losses, smoothed, rate, folder / "find-lr.png", title)
-    verdict = (
-        "no suggestion: the loss does not fall at any rate"
-        if rate is None
-        else f"suggestion: --lr {rate:.2g}"
-    )
+    if rate is None:
+        verdict = "no suggestion: the loss does not fall at any rate"
+    else:
+        verdict = f"suggestion: --lr {rate:.2g}"
     print(f"{verdict}   (written: {', '.join(map(str, written))})", flush=True)

@@ -1,6 +1,4 @@
-"""Predict the time of a step with each --strategy on this machine, from measured times of computing
-and communicating.
-"""
+"""Predict the time of a step with each --strategy, from times measured on this machine."""
 
 from __future__ import annotations
 
@@ -26,23 +24,24 @@ ROUNDS = {"local:8": 8, "diloco:32": 32}
 """Strategy -> the steps after which its replicas are averaged."""
 
 MIN_SPEEDUP = 1.3
-"""Local steps must be this many times as fast to be advised, since they may cost accuracy
-(bench/results/strategies.md).
+"""Local steps are advised only from this speedup, since they may cost accuracy.
+
+See bench/results/strategies.md.
 """
 
 
 UNEVEN = 1.1
-"""--balance auto is listed if the slowest rank takes more than this many times as long as all ranks
-would with balanced batches.
-"""
+"""--balance auto is listed if the slowest rank takes this many times as long as a balanced step."""
 
 
 class StepTimes(NamedTuple):
     """Seconds measured on this machine.
 
-    computing: each rank's compute time in a step. reduced: how much longer each codec makes a step.
-    agreed: averaging the parameters of all replicas. mixed: a round of gossip. votes: the
-    all-reduce of losses and votes that ends a synchronous step.
+    computing: each rank's compute time in a step.
+    reduced: how much longer each codec makes a step; the first is no compression.
+    agreed: averaging the parameters of all replicas.
+    mixed: a round of gossip.
+    votes: the all-reduce of losses and votes that ends a synchronous step.
     """
 
     computing: Sequence[float]
@@ -53,10 +52,10 @@ class StepTimes(NamedTuple):
 
 
 def table(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
-    """Return a Markdown table with a step's predicted time for each strategy, for `python -m
-    hpcai.doctor --strategy`.
+    """Return a Markdown table with a step's predicted time for each strategy. Collective.
 
-    Collective.
+    `python -m hpcai.doctor --strategy` prints it.
+
     Raises: UsageError for another dtype than f32, a mesh or ZeRO, and if memory is too small.
     """
     plan = plan._replace(strategy=StrategySettings("sync", {}))
@@ -68,11 +67,11 @@ def table(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
     computing = comm.allgather(by_rank).tolist()
     reduced = auto_compress.predicted(plan, replica, dataset, comm, auto_compress.CANDIDATES)
     params = replica.params.copy()  # not zeros, which the lossless codec would send in no time
-    neighbours = peers(TOPOLOGIES["exp"].round(comm.size, 0, plan.batching.seed), comm.rank)
+    neighbors = peers(TOPOLOGIES["exp"].round(comm.size, 0, plan.batching.seed), comm.rank)
     agreed = measure_seconds(
         comm, partial(comm.allreduce, params, "mean", algorithm=plan.reduction.algorithm)
     )
-    mixed = measure_seconds(comm, partial(mix_into, params, comm, neighbours))
+    mixed = measure_seconds(comm, partial(mix_into, params, comm, neighbors))
     votes = measure_seconds(comm, partial(comm.allreduce, np.zeros(2 + signals.COUNT)))
     lines = [
         f"{replica.model.name} on {dataset.name}, batch {plan.batching.size} on "
@@ -97,32 +96,34 @@ def _rows(measured: StepTimes) -> list[str]:
 
 def predicted(measured: StepTimes) -> dict[str, float]:
     """Return the seconds of a step for each value of --strategy, some with further options."""
-    computing, reduced, agreed, mixed, votes = measured
-    slowest = max(computing)
-    even = len(computing) / sum(1 / seconds for seconds in computing)
-    compressed = best(reduced)
-    steps = {"sync": slowest + reduced[0].seconds + votes}
-    if compressed.name != reduced[0].name:
-        steps[f"sync --compress {compressed.name}"] = slowest + compressed.seconds + votes
-    if slowest > UNEVEN * even:
-        steps["sync --balance auto"] = even + reduced[0].seconds + votes
-    steps |= {name: slowest + agreed / every for name, every in ROUNDS.items()}
-    return steps | {"gossip:exp": slowest + mixed}
+    slowest_s = max(measured.computing)
+    balanced_s = len(measured.computing) / sum(1 / seconds for seconds in measured.computing)
+    uncompressed = measured.reduced[0]
+    fastest = best(measured.reduced)
+    steps = {"sync": slowest_s + uncompressed.seconds + measured.votes}
+    if fastest.name != uncompressed.name:
+        steps[f"sync --compress {fastest.name}"] = slowest_s + fastest.seconds + measured.votes
+    if slowest_s > UNEVEN * balanced_s:
+        steps["sync --balance auto"] = balanced_s + uncompressed.seconds + measured.votes
+    for name, local_steps in ROUNDS.items():
+        steps[name] = slowest_s + measured.agreed / local_steps
+    steps["gossip:exp"] = slowest_s + measured.mixed
+    return steps
 
 
 def _advice(steps: dict[str, float]) -> str:
     """Return the advice: a synchronous strategy, unless local steps are much faster."""
     synchronous = {name: step for name, step in steps.items() if name.startswith("sync")}
-    first = min(synchronous, key=synchronous.__getitem__)
-    first = first if steps["sync"] > 1.05 * steps[first] else "sync"
-    local = min(ROUNDS, key=steps.__getitem__)
-    gain = steps[first] / steps[local]
-    if gain < MIN_SPEEDUP:
+    fastest = min(synchronous, key=synchronous.__getitem__)
+    best_sync = fastest if steps["sync"] > 1.05 * steps[fastest] else "sync"
+    best_local = min(ROUNDS, key=steps.__getitem__)
+    speedup = steps[best_sync] / steps[best_local]
+    if speedup < MIN_SPEEDUP:
         return (
-            f"--strategy {first}; local steps would be {gain:.2f}x as fast, which is not worth the "
-            "risk to accuracy"
+            f"--strategy {best_sync}; local steps would be {speedup:.2f}x as fast, which is not "
+            "worth the risk to accuracy"
         )
     return (
-        f"--strategy {local}: {gain:.1f}x as fast as {first}; compare their losses, since replicas "
-        "differ between rounds"
+        f"--strategy {best_local}: {speedup:.1f}x as fast as {best_sync}; compare their losses, "
+        "since replicas differ between rounds"
     )

@@ -18,30 +18,28 @@ from hpcai.train.groups import Outputs
 
 def metrics_path(outputs: Outputs) -> Path:
     """Return the path of the metrics file."""
-    given = outputs.monitoring.metrics_file
-    return Path(given) if given else outputs.folder / "metrics.jsonl"
+    metrics_file = outputs.monitoring.metrics_file
+    return Path(metrics_file) if metrics_file else outputs.folder / "metrics.jsonl"
 
 
 def files(outputs: Outputs) -> list[Path]:
     """Return all files that a run writes, except checkpoints."""
     folder = outputs.folder
     if outputs.of_range_test:
-        return [folder / "find-lr.json", *[folder / "find-lr.png"] * outputs.plot]
-    trace_files = [outputs.trace_file] if outputs.trace_file else []
-    pictures = (
-        [folder / "loss.png", *(path.with_suffix(".png") for path in trace_files)]
-        if outputs.plot
-        else []
-    )
-    textfiles = [Path(outputs.monitoring.textfile)] if outputs.monitoring.textfile else []
-    return [
-        folder / "summary.json",
-        folder / "events.jsonl",
-        metrics_path(outputs),
-        *textfiles,
-        *trace_files,
-        *pictures,
-    ]
+        paths = [folder / "find-lr.json"]
+        if outputs.plot:
+            paths.append(folder / "find-lr.png")
+        return paths
+    paths = [folder / "summary.json", folder / "events.jsonl", metrics_path(outputs)]
+    if outputs.monitoring.textfile:
+        paths.append(Path(outputs.monitoring.textfile))
+    if outputs.trace_file:
+        paths.append(outputs.trace_file)
+    if outputs.plot:
+        paths.append(folder / "loss.png")
+        if outputs.trace_file:
+            paths.append(outputs.trace_file.with_suffix(".png"))
+    return paths
 
 
 def tensorboard_folder(outputs: Outputs) -> Path:
@@ -55,17 +53,13 @@ def require_packages(outputs: Outputs) -> None:
 
 
 def require_writable(outputs: Outputs, origins: Origins) -> None:
-    """Raise UsageError for a file that cannot be written, even if it is opened only at the run's
-    end.
-
-    Call it on rank 0.
-    """
-    model = hub.folder_of(origins.weights) if origins.weights else None
+    """Raise UsageError now for a file that the run could not write later. Call it on rank 0."""
+    weights_folder = hub.folder_of(origins.weights) if origins.weights else None
     for name, folder in (
         ("--run-dir", origins.folder.run_dir),
         ("--checkpoint-dir", origins.folder.checkpoint_dir),
     ):
-        if model and folder and Path(folder).resolve() == model.resolve():
+        if weights_folder and folder and Path(folder).resolve() == weights_folder.resolve():
             raise UsageError(
                 f"{name} {folder} is the folder of --weights, whose files the run would replace; "
                 "give another one"
@@ -81,29 +75,29 @@ def require_writable(outputs: Outputs, origins: Origins) -> None:
 
 
 def tokenizer_files(path: Path | None, template: ChatTemplate | None = None) -> dict[str, bytes]:
-    """Return by name the contents of the run's tokenizer.json, of the settings beside it, and of
-    the template it trains on.
-    """
-    contents: dict[str, bytes] = {}
-    if path is not None:
-        contents = (
-            tokenizer_folder.read(path.parent) if path.name == FILE else {FILE: path.read_bytes()}
-        )
+    """Return the contents of tokenizer.json, its settings and the chat template, by file name."""
+    contents: dict[str, bytes]
+    if path is None:
+        contents = {}
+    elif path.name == FILE:
+        contents = tokenizer_folder.read(path.parent)
+    else:
+        contents = {FILE: path.read_bytes()}
     return contents if template is None else template.stored_in(contents)
 
 
 def write_tokenizer(contents: Mapping[str, bytes], folders: Sequence[Path]) -> None:
-    """Write the `tokenizer_files` into the run's folder, and next to its checkpoints if they lie
-    elsewhere: readers of checkpoints look there.
+    """Write the `tokenizer_files` where readers of checkpoints look for them. Call it on rank 0.
 
-    Call it on rank 0.
+    folders: the run's folder first, then that of its checkpoints.
     """
-    for target, content in (
-        (folder / name, content) for folder in folders for name, content in contents.items()
-    ):
-        if target.parent.parent != folders[0] and not (
-            target.is_file() and target.read_bytes() == content
-        ):
+    for folder in folders:
+        for name, content in contents.items():
+            target = folder / name
+            if target.parent.parent == folders[0]:  # readers find the copy in the run's folder
+                continue
+            if target.is_file() and target.read_bytes() == content:
+                continue
             target.parent.mkdir(parents=True, exist_ok=True)
             temporary = target.with_name(f".{target.name}.writing")
             temporary.write_bytes(content)

@@ -1,6 +1,4 @@
-"""The provenance of a checkpoint: all options, the versions of packages and kernels, the code's
-commit, the machine.
-"""
+"""The provenance of a checkpoint: options, package versions, the code's commit, the machine."""
 
 from __future__ import annotations
 
@@ -22,8 +20,7 @@ from hpcai.train.options.record import OptionsRecord
 PACKAGES = ("numpy", "mpi4py", "numba", "ml_dtypes", "threadpoolctl", "cupy", "torch")
 
 GIT_S = 5.0
-"""The time limit of git, which is slow on some file systems. After it, the commit is not recorded.
-"""
+"""The timeout of git, which is slow on some file systems. After it, no commit is recorded."""
 
 
 @functools.lru_cache(maxsize=1)
@@ -40,7 +37,7 @@ def for_options(record: OptionsRecord) -> dict[str, Any]:
 
 
 def _gpu() -> str:
-    """Describe the current GPU and its libraries, on which the last bits of products depend."""
+    """Describe the current GPU and its libraries, on which the last bits of matmuls depend."""
     cupy = device.import_cupy()
     runtime = cupy.cuda.runtime
     name = runtime.getDeviceProperties(runtime.getDevice())["name"].decode()
@@ -53,14 +50,14 @@ def surroundings() -> dict[str, Any]:
 
     Cost: about 10 ms, for git.
     """
-    versions = {name: version for name in PACKAGES if (version := _version(name))}
+    versions = {"hpcai": __version__, "python": platform.python_version()}
+    for package in PACKAGES:
+        version = _version(package)
+        if version:
+            versions[package] = version
+    versions["kernels"] = native.digest()
     return {
-        "versions": {
-            "hpcai": __version__,
-            "python": platform.python_version(),
-            **versions,
-            "kernels": native.digest(),
-        },
+        "versions": versions,
         "code": _code(),
         "machine": {
             "host": platform.node(),
@@ -82,8 +79,9 @@ def _version(package: str) -> str:
 
 
 def _code() -> dict[str, str] | None:
-    """Return the current folder's commit and the SHA-256 of its uncommitted changes ("" if none);
-    None without git.
+    """Return the working folder's commit and the SHA-256 of its uncommitted changes.
+
+    "changes" is "" if there are none. Return None without git.
     """
     commit = _git("rev-parse", "HEAD")
     changes = _git("diff", "HEAD", "--binary", "--no-ext-diff")

@@ -1,5 +1,4 @@
-"""Statistics of all ranks during a run: waiting times, the residual of compression, energy and free
-disk space.
+"""Statistics of all ranks during a run: waiting, compression residuals, energy, disk space.
 
 Rank 0 requests them every few seconds by a vote (see signals.py), so that all ranks combine them
 after the same step.
@@ -30,29 +29,26 @@ INTERVAL_S = 10.0
 """Seconds between two gatherings of the statistics."""
 
 MAX_OVERHEAD = 1e-3
-"""Statistics are gathered less often if they take more than this fraction of the time, as with very
-large residuals.
-"""
+"""Statistics are gathered less often if they take more than this fraction of the time."""
 
 MIN_SPAN_S = 1.0
 """The waiting fraction of a shorter interval is noise, and is not reported."""
 
 MAX_LISTED_RANKS = 64
-"""With more ranks than this, waiting times are not reported by rank; only the slowest rank is
-named.
-"""
+"""With more ranks, waiting times are not reported by rank; only the slowest rank is named."""
 
 
 class RankTotals(NamedTuple):
     """The statistics of some ranks since the last time.
 
-    Parameter servers always wait, so they count only for the last two.
+    Parameter servers always wait, so they count only for the last two fields.
 
-    waited_s: the sum of the waiting times. least_waited: the shortest of them, and its rank.
-    by_rank: the waiting times; empty if there are more than MAX_LISTED_RANKS ranks.
-    shortest_s, longest_s: of the times that ranks spent in steps.
-    residual: the largest norm; None without error feedback.
-    readings: of each machine's energy.
+    waited_s: the sum of the waiting times.
+    least_waited: the shortest of them, and its rank.
+    by_rank: (rank, waiting time) pairs; empty if there are more than MAX_LISTED_RANKS ranks.
+    shortest_s, longest_s: the extremes of the times that ranks spent in steps.
+    residual: the largest norm of a residual; None without error feedback.
+    readings: each machine's energy reading.
     """
 
     waited_s: float = 0.0
@@ -78,10 +74,13 @@ class RankTotals(NamedTuple):
 
 
 class RankStats:
-    """This rank's statistics. due: the time at which rank 0 requests them again."""
+    """This rank's statistics.
+
+    folder: the run's folder, whose free space is reported.
+    due: the time at which rank 0 requests the statistics again.
+    """
 
     def __init__(self, replica: Replica, folder: Path):
-        """folder: the run's folder, whose free space is reported."""
         self.folder = folder
         self.due = perf_counter() + INTERVAL_S
         xp = namespace(replica.params)
@@ -89,24 +88,26 @@ class RankStats:
         self.meter = energy.Meter(energy.rapl, *gpus)
         self.energy = dict[str, Any]()
         self.machine = host.boot_id() or os.uname().nodename
-        self.before = (0.0, 0.0)
+        self._reported_waited_s = 0.0
+        self._reported_spent_s = 0.0
 
     def restart(self) -> None:
         """Reset the waiting times, after the set of ranks has changed."""
-        self.before = 0.0, 0.0
+        self._reported_waited_s = 0.0
+        self._reported_spent_s = 0.0
 
     def compare(
         self, replica: Replica, comm: Communicator, waiting: stragglers.WaitTimer
     ) -> dict[str, Any]:
         """Return the statistics of all ranks, as the values of the event "ranks". Collective."""
         workers = comm.size - waiting.servers
-        began = perf_counter()
-        own = self._own_totals(replica, comm.rank, workers, waiting)
-        spent_s = perf_counter() - began
-        totals = comm.allreduce_object(own, RankTotals.merge)
+        started = perf_counter()
+        local = self._local_totals(replica, comm.rank, workers, waiting)
+        spent_s = perf_counter() - started
+        totals = comm.allreduce_object(local, RankTotals.merge)
         self.due = perf_counter() + max(INTERVAL_S, spent_s / MAX_OVERHEAD)
         self.energy = energy.sum_over_machines(list(totals.readings.items()))
-        # a request to the shared file system
+        # Only rank 0 asks, since this is a request to the shared file system.
         free_bytes = self._free_bytes() if comm.rank == 0 else None
         values: dict[str, Any] = {
             "energy": self.energy,
@@ -116,24 +117,25 @@ class RankStats:
         if workers > 1 and totals.by_rank:
             values["waited_s"] = [waited_s for _, waited_s in totals.by_rank]
         if workers > 1 and totals.shortest_s > MIN_SPAN_S:
-            least_s, late_rank = totals.least_waited
-            cost_s = stragglers.straggler_cost_s(totals.waited_s, least_s, workers)
+            min_waited_s, late_rank = totals.least_waited
+            cost_s = stragglers.straggler_cost_s(totals.waited_s, min_waited_s, workers)
             values |= {"waiting_share": cost_s / totals.longest_s, "late_rank": late_rank}
         return values
 
-    def _own_totals(
+    def _local_totals(
         self, replica: Replica, rank: int, workers: int, waiting: stragglers.WaitTimer
     ) -> RankTotals:
         """Return this rank's statistics since the last call."""
-        waited_s = waiting.waited_s - self.before[0]
-        spent_s = waiting.spent_s - self.before[1]
-        self.before = waiting.waited_s, waiting.spent_s
-        own = RankTotals(
+        waited_s = waiting.waited_s - self._reported_waited_s
+        spent_s = waiting.spent_s - self._reported_spent_s
+        self._reported_waited_s = waiting.waited_s
+        self._reported_spent_s = waiting.spent_s
+        local = RankTotals(
             residual=residual_norm(replica), readings={self.machine: self.meter.read()}
         )
         if rank >= workers:
-            return own
-        return own._replace(
+            return local
+        return local._replace(
             waited_s=waited_s,
             least_waited=(waited_s, rank),
             by_rank=((rank, waited_s),) if workers <= MAX_LISTED_RANKS else (),
@@ -151,10 +153,8 @@ class RankStats:
 def residual_norm(replica: Replica) -> float | None:
     """Return the norm of this rank's residual over all buckets; None without error feedback."""
     compression = find_state(replica.state, CompressionState)
-    norms = (
-        []
-        if compression is None
-        else [reducer.residual_norm(replica.mesh.dp) for reducer in compression.reducers]
-    )
+    if compression is None:
+        return None
+    norms = [reducer.residual_norm(replica.mesh.dp) for reducer in compression.reducers]
     known = [norm for norm in norms if norm is not None]
     return math.hypot(*known) if known else None

@@ -1,6 +1,4 @@
-"""The outputs of a run for users and programs: progress, the final table, metrics, summary and
-plot.
-"""
+"""The outputs of a run for users and programs: progress, final table, metrics, summary, plot."""
 
 from __future__ import annotations
 
@@ -12,6 +10,7 @@ from collections import deque
 from collections.abc import Iterator
 from functools import partial
 from math import isfinite, log
+from pathlib import Path
 from time import perf_counter
 from typing import Any
 
@@ -19,6 +18,7 @@ import numpy as np
 
 from hpcai.comm.communicator import Communicator
 from hpcai.core import strict_json
+from hpcai.core.integers import ceil_div
 from hpcai.core.log import notice
 from hpcai.core.text import counted
 from hpcai.core.version import __version__
@@ -44,10 +44,11 @@ from hpcai.train.reporting.rank_stats import RankStats
 from hpcai.train.reporting.stragglers import WaitTimer
 from hpcai.train.state.arrays import whole_layout
 
-RECENT_STEPS, NOISE = 10, 1.2
-"""A run from --weights warns if the mean loss of this many steps is this many times the loss at
-which the run began.
-"""
+RECENT_STEPS = 10
+"""A run from --weights watches the mean loss of this many steps."""
+
+NOISE = 1.2
+"""It warns if that mean exceeds the loss at which the run began by this factor."""
 
 
 class Reporter:
@@ -80,15 +81,14 @@ class Reporter:
         self.folder = files.folder
         self.metrics_path = outputs.metrics_path(files)
         self.first = progress.step
-        self.started = self.epoch_started = perf_counter()
+        self.started = perf_counter()
+        self.epoch_started = self.started
         self.reports: list[StepReport] = []
         self.last: deque[StepReport] = deque(maxlen=KEPT_STEPS)
         self.corruptions: list[dict[str, Any]] = []
         self.checked_steps = 0
-        self.waiting, self.rank_stats = (
-            WaitTimer(run.comm, replica.role.servers),
-            RankStats(replica, self.folder),
-        )
+        self.waiting = WaitTimer(run.comm, replica.role.servers)
+        self.rank_stats = RankStats(replica, self.folder)
         self.has_warned = False
         run.options = record.by_name()
         run.new_line = partial(ProgressLine, total, per_epoch, unit=dataset.unit)
@@ -101,21 +101,22 @@ class Reporter:
     def open(self, changes: str = "") -> None:
         """Open the run's events; print where the run begins and remarks on its options. On rank 0.
 
+        Args:
+            changes: describes the options that differ from the resumed checkpoint's.
         Raises: OSError.
-
-        changes: describes the options that differ from the resumed checkpoint's.
         """
         self.run.open_events(changes)
         axes = self.replica.mesh.sizes
         arrays = [slot.name for slot in self.replica.whole.layout.slots]
-        for remark in self.record.remarks(
+        remarks = self.record.remarks(
             axes,
             self.dataset.train_samples,
             self.per_epoch,
             self.total,
             self.dataset.validates,
             arrays,
-        ):
+        )
+        for remark in remarks:
             self.advise(remark)
 
     def _emit(self, kind: Kind, values: dict[str, Any]) -> None:
@@ -136,7 +137,7 @@ class Reporter:
     def switch_ranks(self, replica: Replica, progress: Progress) -> None:
         """Continue on the run's new ranks.
 
-        A new rank 0 takes its last steps for those of the summary.
+        A new rank 0 has only the reports of its last steps for the summary.
         """
         self.replica = replica
         self.progress = progress
@@ -158,7 +159,8 @@ class Reporter:
 
     def advise(self, text: str) -> None:
         """Log advice, on rank 0."""
-        if (line := self.run.events.line) is not None:
+        line = self.run.events.line
+        if line is not None:
             line.close()
             notice(text)
 
@@ -173,15 +175,18 @@ class Reporter:
         self.reports.append(report)
         shown = {} if record["loss"] is None else {"loss": record["loss"]}
         events.line.show(number, shown, lambda: self._samples_per_s(last=50))
-        if self.progress.initial_loss is not None and len(self.reports) >= RECENT_STEPS:
-            losses = [
-                report.loss_sum / report.targets
-                for report in (*self.reports[:1], *self.reports[-RECENT_STEPS:])
-            ]
-            if (recent := statistics.fmean(losses[1:])) > NOISE * max(
-                self.progress.initial_loss, losses[0]
-            ):
-                self._warn_of_rise(f"the loss of the last {RECENT_STEPS} steps", recent)
+        initial_loss = self.progress.initial_loss
+        if initial_loss is not None and len(self.reports) >= RECENT_STEPS:
+            self._check_recent_losses(initial_loss)
+
+    def _check_recent_losses(self, initial_loss: float) -> None:
+        """Warn if the last steps' loss is clearly above the one at which fine-tuning began."""
+        first_loss = self.reports[0].loss_sum / self.reports[0].targets
+        recent_loss = statistics.fmean(
+            [report.loss_sum / report.targets for report in self.reports[-RECENT_STEPS:]]
+        )
+        if recent_loss > NOISE * max(initial_loss, first_loss):
+            self._warn_of_rise(f"the loss of the last {RECENT_STEPS} steps", recent_loss)
 
     def initial(self, loss: float, accuracy: float | None) -> None:
         """Report the evaluation before the first step."""
@@ -194,21 +199,21 @@ class Reporter:
 
     def _warn_of_rise(self, name: str, loss: float) -> None:
         """Warn, once, that training has made the model of --weights worse."""
-        if not self.has_warned:
-            self.has_warned = True
-            earlier = any(
-                record["test_loss"] < (self.progress.initial_loss or 0)
-                for record in self.progress.history
-            )
-            advice = (
-                "take fewer --epochs, or --keep-best test_loss"
-                if earlier
-                else f"try --lr {self.settings.lr / 10:g}"
-            )
-            self.run.events.warn(
-                f"{name} is {loss:.4f}, above the test loss {self.progress.initial_loss:.4f} "
-                f"before the first step: training makes the model worse; {advice}"
-            )
+        if self.has_warned:
+            return
+        self.has_warned = True
+        initial_loss = self.progress.initial_loss
+        had_improved = any(
+            record["test_loss"] < (initial_loss or 0) for record in self.progress.history
+        )
+        if had_improved:
+            advice = "take fewer --epochs, or --keep-best test_loss"
+        else:
+            advice = f"try --lr {self.settings.lr / 10:g}"
+        self.run.events.warn(
+            f"{name} is {loss:.4f}, above the test loss {initial_loss:.4f} "
+            f"before the first step: training makes the model worse; {advice}"
+        )
 
     def _record(self, number: int, lr: float, report: StepReport) -> dict[str, Any]:
         """Return a step as a line of the metrics."""
@@ -217,7 +222,7 @@ class Reporter:
             "epoch": (number - 1) // self.per_epoch + 1,
             "loss": None if self.progress.privacy else report.loss_sum / report.targets,
             "lr": lr,
-            # a step that f16 skipped
+            # The norm is not finite in a step that f16's loss scaling skipped.
             "grad_norm": report.grad_norm if isfinite(report.grad_norm) else None,
             "samples_per_s": report.targets / report.step_s,
             "step_ms": 1e3 * report.step_s,
@@ -228,66 +233,60 @@ class Reporter:
         """Report an epoch by its record (see Progress)."""
         if self.comm.rank != 0:
             return
-        accuracy = record["test_accuracy"]
         number = self.progress.epochs
-        score = f"test loss {record['test_loss']:.4f}" + (
-            "" if accuracy is None else f"   test accuracy {accuracy:.4f}"
-        )
-        if "validation_loss" in record:
-            score += f"   validation loss {record['validation_loss']:.4f}"
-            validation_accuracy = record["validation_accuracy"]
-            score += "" if validation_accuracy is None else f" accuracy {validation_accuracy:.4f}"
-        score += (
-            f"   {extra}"
-            if (extra := metrics.format_regression(record, self.dataset.target_name))
-            else ""
-        )
-        seconds = perf_counter() - self.epoch_started
-        first = (
-            f"epsilon {accounting.rounded_up(record['epsilon']):.3f}"
-            if self.progress.privacy
-            else f"loss {record['loss']:.4f}"
-        )
         if number == 1 or number % 20 == 0 or self.settings.prints_each_epoch:
-            self.say(
-                f"epoch {number:>3}/{-(-self.total // self.per_epoch)}   {first}   {score}   "
-                f"{seconds:.1f} s"
-            )
+            self.say(self._epoch_line(number, record))
         self.epoch_started = perf_counter()
         self._emit("epoch", record | {"epoch": number})
-        if (
-            self.progress.initial_loss is not None
-            and record["test_loss"] > self.progress.initial_loss
-        ):
+        initial_loss = self.progress.initial_loss
+        if initial_loss is not None and record["test_loss"] > initial_loss:
             self._warn_of_rise("the test loss", record["test_loss"])
+
+    def _epoch_line(self, number: int, record: dict[str, Any]) -> str:
+        """Return the line that is printed after an epoch."""
+        fields = [f"epoch {number:>3}/{ceil_div(self.total, self.per_epoch)}"]
+        if self.progress.privacy:
+            fields.append(f"epsilon {accounting.rounded_up(record['epsilon']):.3f}")
+        else:
+            fields.append(f"loss {record['loss']:.4f}")
+        fields.append(f"test loss {record['test_loss']:.4f}")
+        if record["test_accuracy"] is not None:
+            fields.append(f"test accuracy {record['test_accuracy']:.4f}")
+        if "validation_loss" in record:
+            validation = f"validation loss {record['validation_loss']:.4f}"
+            if record["validation_accuracy"] is not None:
+                validation += f" accuracy {record['validation_accuracy']:.4f}"
+            fields.append(validation)
+        regression = metrics.format_regression(record, self.dataset.target_name)
+        if regression:
+            fields.append(regression)
+        fields.append(f"{perf_counter() - self.epoch_started:.1f} s")
+        return "   ".join(fields)
 
     def finish(
         self, timelines: trace.Timelines, text: str, extras: dict[str, Any]
     ) -> dict[str, Any]:
-        """Write the summary, plot and trace, print the tables and the sampled text, and return the
-        summary.
+        """Write and print the run's results, and return the summary. Call it on rank 0.
 
-        Call it on rank 0.
-
-        timelines: of the last step, by rank. extras: the summary's entries about classes, outputs
-        and the best epoch.
+        Args:
+            timelines: each rank's timeline of the last step.
+            text: the text that a language model has generated, if any.
+            extras: the summary's entries about classes, outputs and the best epoch.
         """
         self.run.events.close_metrics()
         path = self.folder / "summary.json"
-        earlier = (
-            read_summary(path) if not self.reports and self.progress.step == self.first else {}
-        )
-        if earlier.get("steps", -1) >= self.progress.step:
-            more = (
-                "a greater --patience, or none,"
-                if "stopped_early" in extras
-                else "more --epochs or --steps"
-            )
-            self.say(f"nothing was left to do; give {more} to continue")
-            say(text)
-            return earlier
-        if skipped := sum(not isfinite(report.grad_norm) for report in self.reports):
-            # a step that f16 skipped
+        made_steps = bool(self.reports) or self.progress.step != self.first
+        existing = {} if made_steps else read_summary(path)
+        if existing.get("steps", -1) >= self.progress.step:
+            if "stopped_early" in extras:
+                remedy = "a greater --patience, or none,"
+            else:
+                remedy = "more --epochs or --steps"
+            self.say(f"nothing was left to do; give {remedy} to continue")
+            _print_sample(text)
+            return existing
+        skipped = sum(not isfinite(report.grad_norm) for report in self.reports)
+        if skipped:
             self.advise(
                 f"{skipped:,} of {counted(len(self.reports), 'step')} changed no parameter: with "
                 "--dtype f16 a gradient overflowed, so the scale of the loss was halved; train "
@@ -298,20 +297,7 @@ class Reporter:
         self._emit("end", summary)
         written = [path, self.metrics_path, self.folder / "checkpoints"]
         if self.files.plot:
-            title = (
-                f"{self.dataset.name}, {self.replica.model.name}, {counted(self.comm.size, 'rank')}"
-            )
-            unit = curve.loss_unit(self.replica.whole.loss.name, self.dataset)
-            target = self.dataset.target_name
-            curve.plot(
-                self.metrics_path,
-                self.progress.history,
-                self.folder / "loss.png",
-                title,
-                unit,
-                target,
-            )
-            written.append(self.folder / "loss.png")
+            written.append(self._plot_losses())
         if self.files.trace_file:
             written += trace.write_outputs(
                 self.files.trace_file, timelines, self.replica, self.files.plot
@@ -319,10 +305,20 @@ class Reporter:
             if not any(timelines.values()):
                 self.say("no step was made, so there is no trace")
         print(summaries.table(summary, written, self.dataset.target_name), flush=True)
-        if by_class := metrics.format_class_table(summary, self.dataset.classes):
-            print(f"\n{by_class}", flush=True)
-        say(text)
+        class_table = metrics.format_class_table(summary, self.dataset.classes)
+        if class_table:
+            print(f"\n{class_table}", flush=True)
+        _print_sample(text)
         return summary
+
+    def _plot_losses(self) -> Path:
+        """Write loss.png, and return its path."""
+        path = self.folder / "loss.png"
+        title = f"{self.dataset.name}, {self.replica.model.name}, {counted(self.comm.size, 'rank')}"
+        unit = curve.loss_unit(self.replica.whole.loss.name, self.dataset)
+        target = self.dataset.target_name
+        curve.plot(self.metrics_path, self.progress.history, path, title, unit, target)
+        return path
 
     @contextlib.contextmanager
     def closing(self) -> Iterator[None]:
@@ -395,24 +391,28 @@ class Reporter:
             summary["recoveries"] = self.run.recoveries
         if find_state(self.replica.state, CompressionState) is not None:
             summary["compression"] = summaries.compression(self.replica)
-        return summary | {
-            key: last[key]
-            for key in ("weight_norm", "test_mae", "test_rmse", "test_r2")
-            if key in last
-        }
+        for key in ("weight_norm", "test_mae", "test_rmse", "test_r2"):
+            if key in last:
+                summary[key] = last[key]
+        return summary
 
     def _samples_per_s(self, last: int | None = None) -> float:
-        """Return the speed over the last steps, without the very first step, which compiles or
-        loads kernels.
-        """
-        reports = (self.reports[1:] or self.reports)[-(last or 0) :]
-        return sum(r.targets for r in reports) / sum(r.step_s for r in reports) if reports else 0.0
+        """Return the throughput of the `last` steps; by default of all."""
+        reports = self.reports[1:] or self.reports  # the first step compiles or loads kernels
+        if last:
+            reports = reports[-last:]
+        if not reports:
+            return 0.0
+        return sum(report.targets for report in reports) / sum(report.step_s for report in reports)
 
-    def _median(self, name: str) -> float:
-        return statistics.median([getattr(r, name) for r in self.reports]) if self.reports else 0.0
+    def _median(self, field: str) -> float:
+        if not self.reports:
+            return 0.0
+        values: list[float] = [getattr(report, field) for report in self.reports]
+        return statistics.median(values)
 
 
-def say(text: str) -> None:
+def _print_sample(text: str) -> None:
     """Print a sample of text, below the table."""
     if text:
         print(f"\n{text}", flush=True)

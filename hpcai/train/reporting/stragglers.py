@@ -1,6 +1,4 @@
-"""Stragglers: the rank for which the others waited in the steps of a run, and the time that this
-cost.
-"""
+"""Stragglers: the rank for which the others waited during a run, and the time that this cost."""
 
 from __future__ import annotations
 
@@ -17,13 +15,13 @@ MIN_SHOWN_FRACTION = 0.05
 
 
 class WaitTimer:
-    """The time that this rank waited in all steps so far except the first, which compiles kernels."""
+    """The time that this rank waited in all steps but the first, which compiles kernels.
+
+    servers: the number of parameter servers. They are the last ranks and always wait, so they are
+        not compared.
+    """
 
     def __init__(self, comm: Communicator, servers: int = 0):
-        """servers: the number of parameter servers.
-
-        They are the last ranks and always wait, so they are not compared.
-        """
         self.comm = comm
         self.servers = servers
         self.steps = 0
@@ -35,9 +33,9 @@ class WaitTimer:
     def timing_step(self) -> Iterator[None]:
         """Measure the step that runs within this context."""
         waited = self._waited_s()
-        begin = perf_counter()
+        started = perf_counter()
         yield
-        self.add_step(self._waited_s() - waited, perf_counter() - begin)
+        self.add_step(self._waited_s() - waited, perf_counter() - started)
 
     def add_step(self, waited_s: float, spent_s: float) -> None:
         """Count a step that took `spent_s` seconds, of which this rank waited `waited_s`."""
@@ -53,10 +51,9 @@ class WaitTimer:
         return sum(comm.waited_s for comm in self.comm.family if not is_level(comm))
 
     def settle(self) -> None:
-        """Compare the ranks, and set `summary` on rank 0; it stays None with one rank or only one
-        step.
+        """Compare the ranks, and set `summary` on rank 0. Collective.
 
-        Collective.
+        It stays None with one rank or only one step.
         """
         by_rank = self.comm.gather_object((self.waited_s, self.spent_s))
         times = (by_rank or [])[: self.comm.size - self.servers]
@@ -74,34 +71,31 @@ def find_straggler(waited_s: list[float], spent_s: float) -> dict[str, Any]:
     >>> find_straggler([3.0, 1.0, 3.5], 20.0)
     {'waited_s': [3.0, 1.0, 3.5], 'late_rank': 1, 'cost_s': 2.25, 'share': 0.1125}
     """
-    least = min(waited_s)
-    cost_s = straggler_cost_s(sum(waited_s), least, len(waited_s))
+    min_waited_s = min(waited_s)
+    cost_s = straggler_cost_s(sum(waited_s), min_waited_s, len(waited_s))
     return {
         "waited_s": waited_s,
-        "late_rank": waited_s.index(least),
+        "late_rank": waited_s.index(min_waited_s),
         "cost_s": cost_s,
         "share": cost_s / spent_s,
     }
 
 
-def straggler_cost_s(total_s: float, least_s: float, ranks: int) -> float:
-    """Return how much longer the other ranks waited on average than the straggler, from the sum and
-    the least of all waits.
+def straggler_cost_s(total_s: float, min_s: float, ranks: int) -> float:
+    """Return how much longer the other ranks waited, on average, than the straggler.
+
+    total_s, least_s: the sum and the minimum of all ranks' waiting times.
     """
-    return (total_s - least_s) / (ranks - 1) - least_s
+    return (total_s - min_s) / (ranks - 1) - min_s
 
 
 def row(summary: dict[str, Any]) -> list[tuple[str, str]]:
-    """Return a row for the final table; an empty list if waiting cost less than MIN_SHOWN_FRACTION."""
+    """Return the final table's row about waiting; an empty list if waiting cost little."""
     waiting = summary.get("waiting")
     if waiting is None or waiting["share"] < MIN_SHOWN_FRACTION:
         return []
     cost_s = waiting["cost_s"]
     cost = f"{cost_s:.1f} s" if cost_s >= 1 else f"{1e3 * cost_s:.0f} ms"
-    return [
-        (
-            "waiting",
-            f"ranks waited {cost} ({waiting['share']:.0%} of the steps' time) for rank "
-            f"{waiting['late_rank']}",
-        )
-    ]
+    share = waiting["share"]
+    text = f"ranks waited {cost} ({share:.0%} of the steps' time) for rank {waiting['late_rank']}"
+    return [("waiting", text)]

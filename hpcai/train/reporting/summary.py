@@ -19,143 +19,149 @@ from hpcai.train.replica import Replica
 from hpcai.train.reporting import stragglers
 
 SHOWN_BUCKETS = 8
+"""The table lists the compression of at most this many buckets."""
+
+Row = tuple[str, str]
+"""A row of the final table: its name, and its text."""
 
 
 def options_by_name(record: OptionsRecord) -> dict[str, Any]:
-    """Return the options by name, and also by their earlier names, which programs may still read."""
+    """Return the options by name, and also by their old names, which programs may still read."""
     by_name = record.by_name()
-    return by_name | {earlier: by_name[name] for earlier, name in RENAMED.items()}
+    return by_name | {old_name: by_name[name] for old_name, name in RENAMED.items()}
 
 
 def table(summary: dict[str, Any], written: list[Path], target: str = "") -> str:
-    """Return the final table, for stdout. target: the name of the regression target, or ""."""
+    """Return the final table, for stdout.
+
+    Args:
+        written: the files that the run has written.
+        target: the name of the regression target, or "".
+    """
     rows = [
-        ("ranks", f"{summary['ranks']}{_axes(summary['mesh'])} ({summary['mpi']})"),
-        ("parameters", f"{summary['parameters']:,}{_frozen(summary)}"),
+        ("ranks", f"{summary['ranks']}{_mesh_suffix(summary['mesh'])} ({summary['mpi']})"),
+        ("parameters", f"{summary['parameters']:,}{_frozen_suffix(summary)}"),
         ("steps", f"{summary['steps']:,}"),
-        _privacy_row(summary["privacy"])
-        if "privacy" in summary
-        else (
-            "training loss",
-            _format_metric(summary["epoch_losses"][-1]) if summary["epoch_losses"] else "-",
-        ),
-        ("test loss", f"{_format_metric(summary['test_loss'])}{_bits(summary)}"),
+        *_loss_rows(summary),
+        *_quality_rows(summary, target),
+        *_speed_rows(summary),
+        *_fault_rows(summary),
+        *_parallelism_rows(summary),
+        *_compression_rows(summary),
     ]
-    if "initial_test_loss" in summary:
-        rows.append(("", f"{_format_metric(summary['initial_test_loss'])} before the first step"))
-    rows += _quality_rows(summary, target)
-    rows += [
-        ("throughput", f"{summary['samples_per_s']:,.0f} {summary['unit']}/s"),
-        (
-            "step",
-            f"{summary['step_ms']:.2f} ms, of which communication {summary['comm_ms']:.2f} ms",
-        ),
-        ("wall time", f"{summary['wall_s']:.1f} s"),
-    ]
-    if "recoveries" in summary:
-        worst = max(recovery["seconds"] for recovery in summary["recoveries"])
-        lost = sum(len(recovery["lost"]) for recovery in summary["recoveries"])
-        rows.append(
-            (
-                "failures",
-                f"{counted(lost, 'rank')} failed; the others continued after {worst:.2f} s at most",
-            )
-        )
-    if guard := summary.get("guard"):
-        faults = (
-            f"{counted(len(guard['corruptions']), 'fault')} (see summary.json)"
-            if guard["corruptions"]
-            else "no fault"
-        )
-        rows.append(("guard", f"{counted(guard['checked_steps'], 'step')} checked, {faults}"))
-    if len(shares := summary.get("shares", ())) > 1:
-        uneven = (
-            f"a rank takes {min(shares)} to {max(shares)} of {sum(shares)} parts of a batch, by "
-            "its speed"
-        )
-        rows.append(
-            (
-                "shares",
-                uneven
-                if max(shares) - min(shares) > 1
-                else "equal: no rank is slower than the others",
-            )
-        )
-    rows += stragglers.row(summary)
-    if "bubble" in summary:
-        rows.append(
-            (
-                "pipeline",
-                f"{summary['bubble']:.1%} idle in the last step, "
-                f"{summary['bubble_in_theory']:.1%} in theory",
-            )
-        )
-    if any(count > 1 for count in summary["mesh"].values()) and (
-        summary["options"]["zero"] or not _only_dp(summary["mesh"])
-    ):
-        memory = {name: size for name, size in summary["memory"].items() if size}
-        rows.append(
-            (
-                "memory of a rank",
-                ", ".join(f"{name} {_size(size)}" for name, size in memory.items()),
-            )
-        )
-    rows += _compression_rows(summary)
     rows += [("written" if i == 0 else "", str(path)) for i, path in enumerate(written)]
     width = max(len(name) for name, _ in rows)
     return "\n".join(f"  {name:<{width}}  {text}" for name, text in rows)
 
 
-def _privacy_row(privacy: dict[str, Any]) -> tuple[str, str]:
+def _loss_rows(summary: dict[str, Any]) -> list[Row]:
+    """Return the rows of the losses. A private run shows its guarantee, not its training loss."""
+    if "privacy" in summary:
+        rows = [_privacy_row(summary["privacy"])]
+    elif summary["epoch_losses"]:
+        rows = [("training loss", _format_metric(summary["epoch_losses"][-1]))]
+    else:
+        rows = [("training loss", "-")]
+    rows.append(
+        ("test loss", f"{_format_metric(summary['test_loss'])}{_bits_per_byte_suffix(summary)}")
+    )
+    if "initial_test_loss" in summary:
+        rows.append(("", f"{_format_metric(summary['initial_test_loss'])} before the first step"))
+    return rows
+
+
+def _speed_rows(summary: dict[str, Any]) -> list[Row]:
+    step = f"{summary['step_ms']:.2f} ms, of which communication {summary['comm_ms']:.2f} ms"
+    return [
+        ("throughput", f"{summary['samples_per_s']:,.0f} {summary['unit']}/s"),
+        ("step", step),
+        ("wall time", f"{summary['wall_s']:.1f} s"),
+    ]
+
+
+def _fault_rows(summary: dict[str, Any]) -> list[Row]:
+    """Return the rows about failed ranks and about --guard."""
+    rows = []
+    if "recoveries" in summary:
+        longest_s = max(recovery["seconds"] for recovery in summary["recoveries"])
+        lost = sum(len(recovery["lost"]) for recovery in summary["recoveries"])
+        ranks = counted(lost, "rank")
+        text = f"{ranks} failed; the others continued after {longest_s:.2f} s at most"
+        rows.append(("failures", text))
+    guard = summary.get("guard")
+    if guard:
+        if guard["corruptions"]:
+            faults = f"{counted(len(guard['corruptions']), 'fault')} (see summary.json)"
+        else:
+            faults = "no fault"
+        rows.append(("guard", f"{counted(guard['checked_steps'], 'step')} checked, {faults}"))
+    return rows
+
+
+def _parallelism_rows(summary: dict[str, Any]) -> list[Row]:
+    """Return the rows about load balance, stragglers, pipeline bubbles and sharded memory."""
+    rows = []
+    shares = summary.get("shares", ())
+    if len(shares) > 1:
+        if max(shares) - min(shares) > 1:
+            text = (
+                f"a rank takes {min(shares)} to {max(shares)} of {sum(shares)} parts of a batch, "
+                "by its speed"
+            )
+        else:
+            text = "equal: no rank is slower than the others"
+        rows.append(("shares", text))
+    rows += stragglers.row(summary)
+    if "bubble" in summary:
+        theory = summary["bubble_in_theory"]
+        text = f"{summary['bubble']:.1%} idle in the last step, {theory:.1%} in theory"
+        rows.append(("pipeline", text))
+    has_several_ranks = any(count > 1 for count in summary["mesh"].values())
+    if has_several_ranks and (summary["options"]["zero"] or not _only_dp(summary["mesh"])):
+        uses = [f"{name} {_format_bytes(size)}" for name, size in summary["memory"].items() if size]
+        rows.append(("memory of a rank", ", ".join(uses)))
+    return rows
+
+
+def _privacy_row(privacy: dict[str, Any]) -> Row:
     """Return the row of the guarantee, with epsilon rounded up."""
     spent = f"{counted(privacy['steps'], 'step')}, noise multiplier {privacy['noise_multiplier']:g}"
-    return (
-        "privacy",
-        f"epsilon {rounded_up(privacy['epsilon']):g} at delta {privacy['delta']:g}   ({spent})",
-    )
+    epsilon = rounded_up(privacy["epsilon"])
+    return "privacy", f"epsilon {epsilon:g} at delta {privacy['delta']:g}   ({spent})"
 
 
-def _size(nbytes: int) -> str:
-    return f"{nbytes / 2**20:,.1f} MiB" if nbytes >= 2**20 / 10 else f"{nbytes / 2**10:.1f} KiB"
+def _format_bytes(nbytes: int) -> str:
+    if nbytes >= 2**20 / 10:
+        return f"{nbytes / 2**20:,.1f} MiB"
+    return f"{nbytes / 2**10:.1f} KiB"
 
 
-def _quality_rows(summary: dict[str, Any], target: str) -> list[tuple[str, str]]:
-    """Return rows for test metrics that only some tasks have, for the best epoch, and for early
-    stopping.
-    """
-    rows = list[tuple[str, str]]()
+def _quality_rows(summary: dict[str, Any], target: str) -> list[Row]:
+    """Return the rows of the task's own test metrics, of the best epoch and of early stopping."""
+    rows: list[Row] = []
     if summary.get("test_r2") is not None:
-        rows.append(
-            ("test R2", f"{_format_metric(summary['test_r2'])}   (a constant predictor: 0)")
-        )
-    names = (
-        ((summary.get("encoding") or {}).get("label") or {}).get("values", ())
-        if "outputs" in summary
-        else ()
-    )
-    for name, errors in zip(names[:MAX_SHOWN], summary.get("outputs", ()), strict=False):
+        r2 = _format_metric(summary["test_r2"])
+        rows.append(("test R2", f"{r2}   (a constant predictor: 0)"))
+    output_names: list[str] = []
+    if "outputs" in summary:
+        label = (summary.get("encoding") or {}).get("label") or {}
+        output_names = label.get("values", ())
+    for name, errors in zip(output_names[:MAX_SHOWN], summary.get("outputs", ()), strict=False):
         rows.append(("", format_regression(errors, name)))
-    if "test_rmse" in summary and not names:
-        mae, rmse = (format_amount(summary[key]) for key in ("test_mae", "test_rmse"))
-        rows.append(
-            (
-                "test error",
-                f"mean absolute {mae}, root mean square {rmse}   (in the unit of "
-                f"{target or 'the target'})",
-            )
-        )
+    if "test_rmse" in summary and not output_names:
+        mae = format_amount(summary["test_mae"])
+        rmse = format_amount(summary["test_rmse"])
+        unit = target or "the target"
+        text = f"mean absolute {mae}, root mean square {rmse}   (in the unit of {unit})"
+        rows.append(("test error", text))
     if summary["test_accuracy"] is not None:
         constant = summary["constant_score"]
         baseline = "" if constant is None else f"   (a constant predictor: {constant:.4f})"
         rows.append(("test accuracy", f"{summary['test_accuracy']:.4f}{baseline}"))
-    if (best := summary.get("best")) is not None:
-        rows.append(
-            (
-                "best epoch",
-                f"{best['metric'].replace('_', ' ')} {best['value']:.4f}, after step "
-                f"{best['step']:,}",
-            )
-        )
+    best = summary.get("best")
+    if best is not None:
+        metric = best["metric"].replace("_", " ")
+        rows.append(("best epoch", f"{metric} {best['value']:.4f}, after step {best['step']:,}"))
     if "stopped_early" in summary:
         rows.append(("early end", summary["stopped_early"]))
     if "overfitting" in summary:
@@ -163,33 +169,28 @@ def _quality_rows(summary: dict[str, Any], target: str) -> list[tuple[str, str]]
     return rows
 
 
-def _compression_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
-    """Return rows about the bytes that compression saved, in all and by bucket."""
-    if (report := summary.get("compression")) is None:
+def _compression_rows(summary: dict[str, Any]) -> list[Row]:
+    """Return the rows about the bytes that compression saved, in all and by bucket."""
+    report = summary.get("compression")
+    if report is None:
         return []
-    smallest = summary["options"]["compress_smallest"]
-    if all(bucket["elements"] < smallest for bucket in report["buckets"]):
-        least = counted(smallest, "element")
-        return [
-            (
-                "compression",
-                f"none: buckets of less than {least} are left as they are (--compress-smallest)",
-            )
-        ]
+    buckets = report["buckets"]
+    min_elements = summary["options"]["compress_smallest"]
+    if all(bucket["elements"] < min_elements for bucket in buckets):
+        limit = counted(min_elements, "element")
+        text = f"none: buckets of less than {limit} are left as they are (--compress-smallest)"
+        return [("compression", text)]
     unit = "a step" if summary["options"]["strategy"] == "sync" else "an exchange"
     sender = report.get("sender", "rank")
     rows = [("compression", f"{report['name']}: {_describe_compression(report, sender, unit)}")]
-    shown = report["buckets"][:SHOWN_BUCKETS] if len(report["buckets"]) > 1 else []
-    rows += [
-        (
-            "" if i else "  by bucket",
-            f"{counted(bucket['elements'], 'element')}: "
-            f"{_describe_compression(bucket, sender, unit)}",
-        )
-        for i, bucket in enumerate(shown)
-    ]
-    if len(shown) < len(report["buckets"]) and shown:
-        rows.append(("", f"and {len(report['buckets']) - len(shown)} more (in summary.json)"))
+    if len(buckets) == 1:
+        return rows
+    for i, bucket in enumerate(buckets[:SHOWN_BUCKETS]):
+        name = "  by bucket" if i == 0 else ""
+        size = counted(bucket["elements"], "element")
+        rows.append((name, f"{size}: {_describe_compression(bucket, sender, unit)}"))
+    if len(buckets) > SHOWN_BUCKETS:
+        rows.append(("", f"and {len(buckets) - SHOWN_BUCKETS} more (in summary.json)"))
     return rows
 
 
@@ -197,27 +198,25 @@ def _format_metric(value: float | None, form: str = ".4f") -> str:
     return "not finite" if value is None else f"{value:{form}}"
 
 
-def _frozen(summary: dict[str, Any]) -> str:
-    if not (frozen := summary.get("frozen_parameters")):
+def _frozen_suffix(summary: dict[str, Any]) -> str:
+    frozen = summary.get("frozen_parameters")
+    if not frozen:
         return ""
     return f" in adapters, {summary['parameters'] / frozen:.1%} of the {frozen:,} frozen ones"
 
 
-def _bits(summary: dict[str, Any]) -> str:
-    return (
-        f"   ({_format_metric(summary['bits_per_byte'])} bits per byte)"
-        if "bits_per_byte" in summary
-        else ""
-    )
+def _bits_per_byte_suffix(summary: dict[str, Any]) -> str:
+    if "bits_per_byte" not in summary:
+        return ""
+    return f"   ({_format_metric(summary['bits_per_byte'])} bits per byte)"
 
 
-def _axes(mesh: dict[str, int]) -> str:
+def _mesh_suffix(mesh: dict[str, int]) -> str:
     """Describe a mesh in words; empty for data parallelism alone."""
-    return (
-        ""
-        if _only_dp(mesh)
-        else f" ({', '.join(f'{axis}={count}' for axis, count in mesh.items())})"
-    )
+    if _only_dp(mesh):
+        return ""
+    sizes = ", ".join(f"{axis}={count}" for axis, count in mesh.items())
+    return f" ({sizes})"
 
 
 def _only_dp(mesh: dict[str, int]) -> bool:
@@ -225,13 +224,14 @@ def _only_dp(mesh: dict[str, int]) -> bool:
 
 
 def compression(replica: Replica) -> dict[str, Any]:
-    """Return the bytes of the last step and the mean coding time of compression, in all and for
-    each bucket.
+    """Return the last step's bytes and the mean coding time, in all and for each bucket.
 
-    sender: whose bytes are counted, "rank", or "node" on several nodes with several data-parallel
-    ranks.
+    Two of the keys need a word:
+
+    sender: whose bytes are counted: "rank", or "node" if there are several nodes with several
+        data-parallel ranks.
     error: on this rank, the norm of its residual over the norm of the mean gradient; None without
-    error feedback.
+        error feedback.
     """
     buckets = []
     dp = replica.mesh.dp
@@ -271,17 +271,16 @@ def compression(replica: Replica) -> dict[str, Any]:
 
 
 def _describe_compression(report: dict[str, Any], sender: str, unit: str) -> str:
-    """Describe the bytes sent with and without compression, the coding time and the residual. unit:
-    "a step" or "an exchange".
+    """Describe the bytes sent with and without compression, the coding time and the residual.
+
+    unit: "a step" or "an exchange".
     """
-    ratio = (
-        f" ({report['plain_bytes'] / report['sent_bytes']:.1f}x)" if report["sent_bytes"] else ""
-    )
-    text = (
-        f"a {sender} sends {report['sent_bytes']:,.0f} bytes {unit} instead of "
-        f"{report['plain_bytes']:,.0f}{ratio}, "
-    )
-    residual = (
-        f", residual {report['error']:.0%} of the mean" if report.get("error") is not None else ""
-    )
-    return f"{text}coding {report['coding_ms']:.2f} ms{residual}"
+    sent = report["sent_bytes"]
+    uncompressed = report["plain_bytes"]
+    text = f"a {sender} sends {sent:,.0f} bytes {unit} instead of {uncompressed:,.0f}"
+    if sent:
+        text += f" ({uncompressed / sent:.1f}x)"
+    text += f", coding {report['coding_ms']:.2f} ms"
+    if report.get("error") is not None:
+        text += f", residual {report['error']:.0%} of the mean"
+    return text

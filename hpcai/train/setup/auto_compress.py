@@ -1,6 +1,4 @@
-"""--compress auto: predict from measurements which codec is fastest for this model on this machine,
-and print why.
-"""
+"""--compress auto: predict the fastest codec for this model from measurements on this machine."""
 
 from __future__ import annotations
 
@@ -33,14 +31,10 @@ from hpcai.train.setup import memory_check
 from hpcai.train.step import cut_micro_batches
 
 CANDIDATES = ("none", "bf16", "int8", "int4", "powersgd:4")
-"""The choices that "auto" considers: no compression, and the codecs that cost no accuracy in
-bench/results/convergence.md.
-"""
+"""What "auto" considers: the codecs that cost no accuracy in bench/results/convergence.md."""
 
 BACKWARD_FRACTION = 2 / 3
-"""The fraction of a step's compute time that backward takes: it has two matrix products for each
-one of forward.
-"""
+"""Backward's fraction of a step's compute time: it has two matmuls for each one of forward."""
 
 TABLE_CODECS = (
     "none",
@@ -79,9 +73,9 @@ def choose(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
         reason = "there is only one rank"
         name = "none"
     else:
-        predictions = predicted(
-            plan, new_replica(uncompressed(plan), dataset, comm), dataset, comm, CANDIDATES
-        )
+        replica = new_replica(uncompressed(plan), dataset, comm)
+        predictions = predicted(plan, replica, dataset, comm, CANDIDATES)
+        del replica  # frees its memory
         best = advice.best(predictions)
         reason = "; ".join(
             f"{prediction.name} {1e3 * prediction.seconds:.2f} ms" for prediction in predictions
@@ -93,7 +87,11 @@ def choose(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
 
 
 def predicted(
-    plan: TrainingPlan, plain: Replica, dataset: Dataset, comm: Communicator, names: tuple[str, ...]
+    plan: TrainingPlan,
+    baseline: Replica,
+    dataset: Dataset,
+    comm: Communicator,
+    names: tuple[str, ...],
 ) -> list[Prediction]:
     """Predict, for each codec, how much longer the exchange of gradients makes a step.
 
@@ -102,25 +100,24 @@ def predicted(
     With overlap, the time that backward hides is subtracted, and measuring that time changes the
     replica's parameters.
     """
-    largest = max(4 * (bucket.stop - bucket.start) for bucket in plain.buckets)
-    link = advice.measure_link(comm, largest, plan.reduction.algorithm)
+    largest_bytes = max(4 * (bucket.stop - bucket.start) for bucket in baseline.buckets)
+    link = advice.measure_link(comm, largest_bytes, plan.reduction.algorithm)
     compression = plan.compression._replace(warmup_steps=0)
-    sizes = [bucket.stop - bucket.start for bucket in plain.buckets]
+    sizes = [bucket.stop - bucket.start for bucket in baseline.buckets]
     exact_sums: Sequence[Any] = [exact()] * len(sizes)
     predictions = []
     for name in names:
         reducers = build_reducers(
-            compression.with_codec(name), plain.model, plain.buckets, comm.size
+            compression.with_codec(name), baseline.model, baseline.buckets, comm.size
         )
-        predictions.append(
-            advice.predict(
-                list(zip(sizes, reducers or exact_sums, strict=True)), comm, link
-            )._replace(name=name)
-        )
-    if not isinstance(plain.carrier, Background) or len(sizes) == 1:
+        buckets = list(zip(sizes, reducers or exact_sums, strict=True))
+        predictions.append(advice.predict(buckets, comm, link)._replace(name=name))
+    if not isinstance(baseline.carrier, Background) or len(sizes) == 1:
         return predictions
-    backward_s = BACKWARD_FRACTION * computing_s(plain, plan.batching.size, dataset, comm, steps=5)
-    return advice.with_overlap(predictions, advice.measure_overlap(comm, largest), backward_s)
+    backward_s = BACKWARD_FRACTION * computing_s(
+        baseline, plan.batching.size, dataset, comm, steps=5
+    )
+    return advice.with_overlap(predictions, advice.measure_overlap(comm, largest_bytes), backward_s)
 
 
 def computing_s(
@@ -144,7 +141,7 @@ def own_computing_s(
     assert base is not None
     for step in range(steps):
         comm.barrier()
-        begin = perf_counter()
+        started = perf_counter()
         replica.pipeline.run(
             replica.plan,
             cut_micro_batches(x, target, 0, replica.micro_batches),
@@ -156,28 +153,27 @@ def own_computing_s(
         base.optimizer.update(
             replica.params, replica.buffers.grads, replica.buffers.optimizer, step, 1e-6, 1.0
         )
-        times.append(perf_counter() - begin)
-    return statistics.median(times[2:])
+        times.append(perf_counter() - started)
+    return statistics.median(times[2:])  # the first steps warm up
 
 
 def table(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
-    """Return a Markdown table with the predicted cost of each choice, for `python -m hpcai.doctor
-    --compress`.
+    """Return a Markdown table with the predicted cost of each codec. Collective.
 
-    Collective.
+    `python -m hpcai.doctor --compress` prints it.
 
     Raises: UsageError for another dtype than f32, a mesh or ZeRO, and if memory is too small.
     """
     require_plain(plan.compute.dtype, plan.parallelism)
     memory_check.require(plan, dataset, comm)
-    plain = new_replica(uncompressed(plan), dataset, comm)
-    computing = computing_s(plain, plan.batching.size, dataset, comm)
-    predictions = predicted(plan, plain, dataset, comm, TABLE_CODECS)
+    baseline = new_replica(uncompressed(plan), dataset, comm)
+    computing = computing_s(baseline, plan.batching.size, dataset, comm)
+    predictions = predicted(plan, baseline, dataset, comm, TABLE_CODECS)
     sender = "node" if has_two_levels(comm.layout) else "rank"
     lines = [
-        f"{plain.model.name} on {dataset.name}, batch {plan.batching.size} on "
-        f"{counted(comm.size, 'rank')}: {plain.buffers.grads.nbytes:,} bytes of gradient in "
-        f"{counted(len(plain.buckets), 'bucket')}; forward, backward and optimizer take "
+        f"{baseline.model.name} on {dataset.name}, batch {plan.batching.size} on "
+        f"{counted(comm.size, 'rank')}: {baseline.buffers.grads.nbytes:,} bytes of gradient in "
+        f"{counted(len(baseline.buckets), 'bucket')}; forward, backward and optimizer take "
         f"{1e3 * computing:.2f} ms",
         "",
         f"| --compress | sent by a {sender} | coding | transport | of that hidden by backward | "
@@ -186,18 +182,17 @@ def table(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
     ]
     for prediction in predictions:
         step = computing + prediction.seconds
-        plain_step = computing + predictions[0].seconds
+        baseline_step = computing + predictions[0].seconds
         lines.append(
             f"| {prediction.name} | {prediction.sent:,.0f} B | {1e3 * prediction.coding_s:.2f} ms "
             f"| {1e3 * prediction.wire_s:.2f} ms | {1e3 * prediction.hidden_s:.2f} ms | "
-            f"{1e3 * step:.2f} ms | {plain_step / step:.2f}x |"
+            f"{1e3 * step:.2f} ms | {baseline_step / step:.2f}x |"
         )
     best = advice.best([candidate for candidate in predictions if candidate.name in CANDIDATES])
-    recommendation = (
-        "do not compress: no codec that keeps the accuracy is faster"
-        if best.name == "none"
-        else f"--compress {best.name}"
-    )
+    if best.name == "none":
+        recommendation = "do not compress: no codec that keeps the accuracy is faster"
+    else:
+        recommendation = f"--compress {best.name}"
     return "\n".join([*lines, "", f"advice: {recommendation}"])
 
 

@@ -1,4 +1,4 @@
-"""Loads a run's data set on all ranks, and finds its tokenizer and chat template."""
+"""Load a run's data set on all ranks, and find its tokenizer and chat template."""
 
 from __future__ import annotations
 
@@ -36,8 +36,9 @@ from hpcai.train.private import data as private_data
 from hpcai.train.setup import data_files
 
 MAX_RUN_DAYS = 7
-"""For a checkpoint that lacks the date which its chat template wrote, this many days before the
-checkpoint are tried.
+"""How many days back to search for the date that a resumed run's chat template wrote.
+
+Only checkpoints that do not record this date need the search.
 """
 
 
@@ -46,7 +47,8 @@ class _Reading(NamedTuple):
 
     Attributes:
         time: the time for a chat template that reads the clock, in ISO format; else empty.
-        as_released: whether to read tokenizers and conversations as earlier versions did.
+        as_released: whether to read tokenizers and conversations as released versions did, for
+            the checkpoints that those wrote.
         with_settings: see data.text.of_content.
     """
 
@@ -65,17 +67,15 @@ def load(settings: DataSettings, origins: Origins, comm: Communicator) -> Datase
 
 
 def function_of(settings: DataSettings) -> str:
-    """Return how messages name the user's function or objects that make the data; empty if hpcai
-    reads them.
-    """
+    """Return the name in messages of the user's data function or objects; else empty."""
     return "" if settings.own is None else f"--data {settings.own.name}"
 
 
 def load_local(settings: DataSettings, origins: Origins) -> Dataset:
-    """Return the data set on this rank only. A resumed run gets it as the earlier run read it."""
+    """Return the data set on this rank only. A resumed run reads it as it did before."""
     parent = origins.readable_parent_meta()
     resumed = origins.readable_resumed_meta()
-    earlier = resumed or parent
+    previous_meta = resumed or parent
     template = chat_template(settings, origins)
     time = ""
     if template and template.reads_clock:
@@ -83,62 +83,58 @@ def load_local(settings: DataSettings, origins: Origins) -> Dataset:
 
     def read(reading: _Reading) -> Dataset:
         data_options = settings.reading._replace(
-            like=older.encoding_of(earlier),
+            like=older.encoding_of(previous_meta),
             tokens=tokens_of(settings, origins, reading.with_settings, reading.as_released),
             template=template and template._replace(now=reading.time),
             as_released=reading.as_released,
         )
-        with (
-            progress.waiting_for(function_of(settings))
-            if settings.own
-            else contextlib.nullcontext()
-        ):
+        waiting: contextlib.AbstractContextManager[Any] = contextlib.nullcontext()
+        if settings.own:
+            waiting = progress.waiting_for(function_of(settings))
+        with waiting:
             return load_like(lambda options: _load(settings, options), data_options)
 
     reading = _Reading(time)
     if resumed.get("data") and (template or tokenizer(settings, origins)):
-        reading, dataset = _with_fingerprint(
-            resumed["data"], read, [reading, *_earlier_readings(settings, origins, resumed, time)]
-        )
+        candidates = [reading, *_legacy_readings(settings, origins, resumed, time)]
+        reading, dataset = _match_fingerprint(resumed["data"], read, candidates)
     else:
         dataset = read(reading)
     if reading.time:
         dataset = dataset._replace(contents=contents(dataset) | {TEMPLATE_TIME: reading.time})
-    return as_checkpoint_read(dataset, resumed) if resumed and dataset.samples is None else dataset
+    if resumed and dataset.samples is None:
+        return as_checkpoint_read(dataset, resumed)
+    return dataset
 
 
-def _earlier_readings(
+def _legacy_readings(
     settings: DataSettings, origins: Origins, resumed: dict[str, Any], time: str
 ) -> Iterator[_Reading]:
-    """Yield the ways in which an earlier version may have read the file of a resumed run."""
+    """Yield the ways in which the version that wrote an old checkpoint may have read its data."""
     yield _Reading(time, as_released=True)
     if not sources.is_chat(settings.source):
         yield _Reading(as_released=True, with_settings=True)
     elif time and TEMPLATE_TIME not in resumed:
         manifest = Path(origins.resumed_path) / naming.MANIFEST
-        written = (
-            datetime.fromtimestamp(manifest.stat().st_mtime)
-            if manifest.is_file()
-            else datetime.now()
-        )
+        if manifest.is_file():
+            written = datetime.fromtimestamp(manifest.stat().st_mtime)
+        else:
+            written = datetime.now()
         for days in (*range(MAX_RUN_DAYS + 1), -1):  # the run's time zone may have been ahead
-            yield _Reading(
-                (written - timedelta(days)).isoformat(timespec="seconds"), as_released=True
-            )
+            date = written - timedelta(days)
+            yield _Reading(date.isoformat(timespec="seconds"), as_released=True)
 
 
-def _with_fingerprint(
+def _match_fingerprint(
     expected: Contents, read: Callable[[_Reading], Dataset], readings: list[_Reading]
 ) -> tuple[_Reading, Dataset]:
-    """Return the first reading that gives this fingerprint, else the first of all, and its data
-    set.
-    """
+    """Return the first reading that gives this fingerprint, else the first, with its data set."""
     for reading in readings:
         with contextlib.suppress(DataError):
             dataset = read(reading)
-            if dataset.samples is not None or not changed(
-                expected, dataset.contents or contents(dataset)
-            ):
+            if dataset.samples is not None:  # such data have no fingerprint
+                return reading, dataset
+            if not changed(expected, dataset.contents or contents(dataset)):
                 return reading, dataset
     return readings[0], read(readings[0])
 
@@ -158,9 +154,8 @@ def _load(settings: DataSettings, reading: DataOptions) -> Dataset:
                 "arrays or samples; give (DataFrame, LABEL)"
             )
     else:
-        dataset = sources.load_dataset(
-            settings.source, Path(settings.folder) if settings.folder else None, reading
-        )
+        folder = Path(settings.folder) if settings.folder else None
+        dataset = sources.load_dataset(settings.source, folder, reading)
     if settings.for_own_model:
         return dataset
     dataset = arrays.with_flat_labels(dataset)
@@ -172,42 +167,43 @@ def tokens_of(
 ) -> Tokens:
     """Return the run's tokenizer: that of --tokenizer, else of the resumed run, else of --weights.
 
-    with_settings, as_released: see data.text.of_file. Raises: CheckpointError, UsageError.
+    Args:
+        with_settings, as_released: see data.text.of_file.
+    Raises: CheckpointError, UsageError.
     """
     path = tokenizer(settings, origins)
     if path is None:
-        is_text = sources.form_of(settings.source) == "text" and not sources.is_loaded(
-            settings.source
-        )
-        if is_text and origins.weights and hub.folder_of(origins.weights):
-            return load_tokenizer(
-                origins.weights, finding.newest(origins.weights).described.inputs.classes
-            )
+        data = settings.source
+        is_text_file = sources.form_of(data) == "text" and not sources.is_loaded(data)
+        if is_text_file and origins.weights and hub.folder_of(origins.weights):
+            vocab_size = finding.newest(origins.weights).described.inputs.classes
+            return load_tokenizer(origins.weights, vocab_size)
         return BYTES
+
+    # The checkpoint that the tokenizer belongs to, if any, knows the model's vocabulary.
     source = origins.weights or ("" if settings.tokenizer else str(path.parent))
-    classes = 0
-    own = None
+    vocab_size = 0
+    stored = None
     with contextlib.suppress(CheckpointError):  # a new run has no checkpoint yet
         if source:
             checkpoint = finding.newest(source)
-            classes, own = (
-                checkpoint.meta.get("inputs", {}).get("classes", 0),
-                finding.find_file(checkpoint.path, FILE),
-            )
-    if settings.tokenizer and classes and (own is None or not _is_copy(own, path)):
-        # the user's own added tokens are never dropped
-        classes = max(classes, of_file(path, False, 0, as_released).size)
-    tokens = of_file(path, with_settings, classes, as_released)
-    # some models know more tokens than their tokenizer has
-    return tokens._replace(size=max(tokens.size, classes))
+            stored = finding.find_file(checkpoint.path, FILE)
+            vocab_size = checkpoint.meta.get("inputs", {}).get("classes", 0)
+    if settings.tokenizer and vocab_size and (stored is None or not _is_copy(stored, path)):
+        # The user's own added tokens are never dropped.
+        vocab_size = max(vocab_size, of_file(path, False, 0, as_released).size)
+    tokens = of_file(path, with_settings, vocab_size, as_released)
+    # Some models know more tokens than their tokenizer has.
+    return tokens._replace(size=max(tokens.size, vocab_size))
 
 
 def _is_copy(copy: Path, original: Path) -> bool:
-    """Return whether a tokenizer.json is another one, as it is or with its settings resolved."""
+    """Return whether a tokenizer.json equals another, verbatim or with its settings resolved."""
     content = copy.read_bytes()
-    return content == original.read_bytes() or content == tokenizer_folder.read(
-        original.parent, [FILE]
-    ).get(original.name)
+    if content == original.read_bytes():
+        return True
+    resolved = tokenizer_folder.read(original.parent, [FILE])
+    return content == resolved.get(original.name)
 
 
 def tokenizer(settings: DataSettings, origins: Origins) -> Path | None:
@@ -218,72 +214,74 @@ def tokenizer(settings: DataSettings, origins: Origins) -> Path | None:
     if sources.form_of(settings.source) != "text":
         return None
     stored = _resumed_file(origins, FILE)
-    if settings.tokenizer is None and stored:
+    if settings.tokenizer is not None:
+        named = Path(settings.tokenizer)
+        for path in (named, named / FILE):
+            if path.is_file():
+                return stored if stored and _is_copy(stored, path) else path
+        raise UsageError(f"--tokenizer {named} is no file, nor a folder with a {FILE}")
+    if stored:
         return stored
-    if settings.tokenizer is None and sources.is_loaded(settings.source):
-        beside = Path(sources.place_of(settings.source, settings.folder)) / FILE
-        if beside.is_file():
-            return beside
-    if settings.tokenizer is None:
-        return (
-            finding.find_file(finding.newest(origins.weights).path, FILE)
-            if origins.weights
-            else None
-        )
-    named = Path(settings.tokenizer)
-    if existing := next((path for path in (named, named / FILE) if path.is_file()), None):
-        return stored if stored and _is_copy(stored, existing) else existing
-    raise UsageError(f"--tokenizer {named} is no file, nor a folder with a {FILE}")
+    if sources.is_loaded(settings.source):
+        beside_data = Path(sources.place_of(settings.source, settings.folder)) / FILE
+        if beside_data.is_file():
+            return beside_data
+    if origins.weights:
+        return finding.find_file(finding.newest(origins.weights).path, FILE)
+    return None
 
 
 def _resumed_file(origins: Origins, name: str) -> Path | None:
-    """Return a file that the resumed run keeps beside its checkpoints or in its folder; None if
-    there is none.
-    """
+    """Return a file that the resumed run keeps in its folder or beside its checkpoints, or None."""
     if origins.folder.resume == "never":
         return None
-    if (
-        origins.folder.resume == "auto"
-        and (in_run_dir := Path(origins.folder.run_dir) / name).is_file()
-    ):
-        return in_run_dir
+    if origins.folder.resume == "auto":
+        in_run_dir = Path(origins.folder.run_dir) / name
+        if in_run_dir.is_file():
+            return in_run_dir
     with contextlib.suppress(CheckpointError, OSError):  # reported when the checkpoint is read
-        has_bytes = origins.resumed_meta.get("inputs", {}).get("classes") == BYTES.size
-        if (resumed := origins.resumed_path) and not has_bytes:
-            # above such a run a tokenizer may lie by chance
+        # A run on bytes has no tokenizer, even if one happens to lie in a folder above it.
+        trained_on_bytes = origins.resumed_meta.get("inputs", {}).get("classes") == BYTES.size
+        resumed = origins.resumed_path
+        if resumed and not trained_on_bytes:
             return finding.find_file(resumed, name)
     return None
 
 
 def chat_template(settings: DataSettings, origins: Origins) -> chat.ChatTemplate | None:
-    """Return the template of a run on conversations: the resumed run's, else that of --tokenizer or
-    --weights, else a plain one.
+    """Return the chat template of a run on conversations; None for other data.
+
+    It is the resumed run's, else that of --tokenizer or --weights, else a plain one.
 
     Raises: CheckpointError, UsageError.
     """
     if not sources.is_chat(settings.source):
         return None
-    if resumed := origins.resumed_path:
-        stored = _resumed_file(origins, chat.TEMPLATE_FILE) or _resumed_file(
-            origins, chat.CONFIG_FILE
-        )
-        if template := chat.find(resumed) or (stored and chat.in_folder(stored.parent)):
+    resumed = origins.resumed_path
+    if resumed:
+        stored = _resumed_file(origins, chat.TEMPLATE_FILE)
+        if not stored:
+            stored = _resumed_file(origins, chat.CONFIG_FILE)
+        template = chat.find(resumed)
+        if not template and stored:
+            template = chat.in_folder(stored.parent)
+        if template:
             return template
-    if (
-        settings.tokenizer
-        and (path := tokenizer(settings, origins))
-        and path.name == FILE
-        and (template := chat.in_folder(path.parent))
-    ):
-        return template
-    ends: list[int] = []
+    if settings.tokenizer:
+        path = tokenizer(settings, origins)
+        if path and path.name == FILE:
+            template = chat.in_folder(path.parent)
+            if template:
+                return template
+    eos_ids: list[int] = []
     if origins.weights:
         source = finding.newest(origins.weights)
-        if template := chat.find(source.path):
+        template = chat.find(source.path)
+        if template:
             return template
-        ends = list(source.described.inputs.eos_token_ids)
+        eos_ids = list(source.described.inputs.eos_token_ids)
     tokens = tokens_of(settings, origins)
-    return conversations.plain_template(tokens.decode(tokens.begin), tokens.decode(ends[:1]))
+    return conversations.plain_template(tokens.decode(tokens.begin), tokens.decode(eos_ids[:1]))
 
 
 def broadcast_dataset(
@@ -292,26 +290,33 @@ def broadcast_dataset(
     elsewhere: Callable[[], Dataset] | None = None,
     function: str = "",
 ) -> Dataset:
-    """Load the data set on rank 0 and broadcast it, so that one process reads the files and all
-    ranks raise the same error.
+    """Load the data set on rank 0 and broadcast it. Collective.
 
-    Collective. The ranks of a node hold one copy of large arrays and of sparse rows. Other objects
-    that produce samples are not sent: every other rank makes its own by calling `elsewhere`, by
-    default `load`. function: see `function_of`.
+    So one process reads the files, and all ranks raise the same error. The ranks of a node hold one
+    copy of large arrays and of sparse rows. Other objects that produce samples are not sent: every
+    other rank makes its own.
+
+    Args:
+        load: loads the data set.
+        elsewhere: makes such objects on the other ranks; by default `load`.
+        function: see `function_of`.
     """
     ranks = CommunicatorRanks(comm)
-    loaded: list[Dataset] = []
+    loaded: list[Dataset] = []  # stays empty except on rank 0; on_root would broadcast a result
 
     def describe() -> tuple[Dataset, bool, bool]:
+        """Load the data set; return it with (shape, dtype) for each array, and its kind."""
         dataset = load()
-        loaded.append(dataset if dataset.contents else dataset._replace(contents=contents(dataset)))
-        empty: dict[str, Any] = {
-            name: (array.shape, array.dtype) for name, array in _arrays(loaded[0]).items()
+        if not dataset.contents:
+            dataset = dataset._replace(contents=contents(dataset))
+        loaded.append(dataset)
+        specs: dict[str, Any] = {
+            name: (array.shape, array.dtype) for name, array in _arrays(dataset).items()
         }
         is_sparse = dataset.samples is not None and all(
             isinstance(part, SparseRows) for part in dataset.samples
         )
-        return loaded[0]._replace(samples=None, **empty), dataset.samples is not None, is_sparse
+        return dataset._replace(samples=None, **specs), dataset.samples is not None, is_sparse
 
     with liveness.waiting_for(function, comm):
         described, has_samples, is_sparse = ranks.on_root(describe)
@@ -339,15 +344,15 @@ def _samples(comm: Communicator, load: Callable[[], Dataset]) -> tuple[Any, ...]
     Raises: if one rank fails, its own error on that rank, and DataError with the first error on the
         other ranks.
     """
-    own_error: Exception | None = None
+    local_error: Exception | None = None
 
     def make() -> tuple[tuple[Any, ...] | None, list[int]]:
-        nonlocal own_error
+        nonlocal local_error
         try:
             samples = load().samples
             return samples, [len(part) for part in samples or ()]
         except Exception as error:
-            own_error = error
+            local_error = error
             raise DataError(
                 f"another rank could not make the data: {type(error).__name__}: {error}"
             ) from None
@@ -355,15 +360,16 @@ def _samples(comm: Communicator, load: Callable[[], Dataset]) -> tuple[Any, ...]
     try:
         samples, lengths = CommunicatorRanks(comm).on_all(make)
     except DataError:
-        if own_error is None:
+        if local_error is None:
             raise
-    if own_error is not None:
-        raise own_error
-    of_root = comm.broadcast_object(lengths)
-    if other := votes.first(comm, lengths != of_root and f"rank {comm.rank} {lengths}"):
+    if local_error is not None:
+        raise local_error
+    root_lengths = comm.broadcast_object(lengths)
+    mismatch = votes.first(comm, lengths != root_lengths and f"rank {comm.rank} {lengths}")
+    if mismatch:
         raise DataError(
-            f"the data objects of rank 0 have lengths {of_root}, but on {other}; lengths must be "
-            "equal"
+            f"the data objects of rank 0 have lengths {root_lengths}, but on {mismatch}; lengths "
+            "must be equal"
         )
     return samples
 
@@ -378,4 +384,5 @@ def _arrays(dataset: Dataset) -> dict[str, Any]:
         "y_validation",
         "sample_weights",
     )
-    return {name: array for name in names if (array := getattr(dataset, name)) is not None}
+    fields = {name: getattr(dataset, name) for name in names}
+    return {name: array for name, array in fields.items() if array is not None}

@@ -1,5 +1,6 @@
-"""Opens the data that the ranks read together: --data data-files:PATH, token-files:PATH, and
-loaders that are given to `fit`.
+"""Open the data that the ranks read together.
+
+These are --data data-files:PATH and token-files:PATH, and loaders that are given to `fit`.
 """
 
 from __future__ import annotations
@@ -30,76 +31,76 @@ if TYPE_CHECKING:
 def loaders_in(data: Any) -> tuple[Loader, ...]:
     """Return the loaders that the argument `data` of `fit` consists of, if any.
 
-    Raises: UsageError unless two or three.
+    Raises: UsageError unless there are two or three, and nothing else.
     """
-    module = sys.modules.get("hpcai.data.loading.loader")  # without this module there is no loader
+    module = sys.modules.get("hpcai.data.loading.loader")
+    if not module:  # then there is no loader, and other runs should not pay for the import
+        return ()
     parts = tuple(data) if isinstance(data, (tuple, list)) and len(data) < 5 else (data,)
-    count = sum(isinstance(part, module.Loader) for part in parts) if module else 0
-    if count and not 2 <= count == len(parts) <= 3:
+    count = sum(isinstance(part, module.Loader) for part in parts)
+    if not count:
+        return ()
+    if count != len(parts) or count not in (2, 3):
         raise UsageError(
             "data: expected loaders as (training, test) or (training, test, validation), got "
             f"{count} of them"
         )
-    return parts if count else ()
+    return parts
 
 
 def with_loader_options(data: Any, options: dict[str, Any]) -> dict[str, Any]:
     """Return the options of `fit` with the batch and the seed of the training loader, if any.
 
-    Raises: UsageError for others.
+    Raises: UsageError if the options give another batch or seed.
     """
-    if not (loaders := loaders_in(data)):
+    loaders = loaders_in(data)
+    if not loaders:
         return options
     if loaders[0].drop_last:
         raise UsageError(
             "expected a training loader without drop_last, since fit trains on every sample"
         )
-    own = {"batch": loaders[0].batch, "seed": loaders[0].seed}
-    if name := next(
-        (name for name, value in own.items() if options.get(name, value) != value), None
-    ):
-        raise UsageError(
-            f"{name}: expected the training loader's {own[name]}, got {options[name]}; give it to "
-            "the loader only"
-        )
-    return options | own
+    loader_options = {"batch": loaders[0].batch, "seed": loaders[0].seed}
+    for name, value in loader_options.items():
+        if options.get(name, value) != value:
+            raise UsageError(
+                f"{name}: expected the training loader's {value}, got {options[name]}; give it to "
+                "the loader only"
+            )
+    return options | loader_options
 
 
 def is_read_together(settings: DataSettings) -> bool:
     """Return whether the data are read through loaders. Raises: UsageError, as `loaders_in`."""
-    return bool(loaders_in(settings.own and settings.own.value)) or sources.is_loaded(
-        settings.source
-    )
+    loaders = loaders_in(settings.own and settings.own.value)
+    return bool(loaders) or sources.is_loaded(settings.source)
 
 
 def dataset(
     settings: DataSettings, origins: Origins, comm: Communicator, tokens: Callable[[], Tokens]
 ) -> Dataset:
-    """Return a data set that the ranks read together.
+    """Return a data set that the ranks read together. Collective.
 
-    Collective. tokens: returns the run's tokenizer, on rank 0.
-
+    Args:
+        tokens: returns the run's tokenizer, on rank 0.
     Raises: UsageError, DataError, on all ranks.
     """
-    # here, since other runs need none of their modules
+    # Imported here, since other runs need none of these modules.
     from hpcai.data.loading import fitting, training
 
     loaders = loaders_in(settings.own and settings.own.value)
     tokenizer = functools.cache(tokens) if sources.form_of(settings.source) == "text" else None
-    vocabulary = (
-        comm.on_root(lambda: _vocabulary(settings, origins.weights, tokenizer()))
-        if tokenizer
-        else 0
-    )
+    vocabulary = 0
+    if tokenizer:
+        vocabulary = comm.on_root(lambda: _vocabulary(settings, origins.weights, tokenizer()))
     resumed, parent = comm.on_root(
         lambda: (origins.readable_resumed_meta(), origins.readable_parent_meta())
     )
     warnings: list[str] = []
-    parts = (
-        _of_loaders(loaders, settings, comm, warnings)
-        if loaders
-        else _open(settings, comm, vocabulary, warnings)
-    )
+    if loaders:
+        parts = _sources_of_loaders(loaders, settings, comm, warnings)
+    else:
+        parts = _open(settings, comm, vocabulary, warnings)
     resumed_window = (resumed.get("data") or {}).get(training.WINDOW)
     if resumed_window and parts[0].window:
         parts[0].window = resumed_window
@@ -129,31 +130,26 @@ def _vocabulary(settings: DataSettings, weights: str | None, tokens: Tokens) -> 
 
 
 def _require_one_tokenizer(settings: DataSettings, weights: str | None) -> None:
-    """Raise UsageError if the token files, --tokenizer and --weights have tokenizers with different
-    vocabularies.
-    """
+    """Raise UsageError unless the token files, --tokenizer and --weights share a vocabulary."""
     paths: list[Path | None] = [Path(sources.place_of(settings.source, settings.folder)) / FILE]
     if settings.tokenizer:
-        paths.append(
-            Path(settings.tokenizer) / FILE
-            if Path(settings.tokenizer).is_dir()
-            else Path(settings.tokenizer)
-        )
-    with contextlib.suppress(CheckpointError):
-        paths += [finding.find_file(finding.newest(weights).path, FILE)] if weights else []
+        named = Path(settings.tokenizer)
+        paths.append(named / FILE if named.is_dir() else named)
+    if weights:
+        with contextlib.suppress(CheckpointError):
+            paths.append(finding.find_file(finding.newest(weights).path, FILE))
     require_one_vocabulary(paths)
 
 
 def _open(
     settings: DataSettings, comm: Communicator, vocabulary: int, warnings: list[str]
 ) -> list[FileSource]:
-    """Return the sources for training, testing and maybe validation of --data KIND:PATH, within one
-    limit on memory.
+    """Open the splits of --data KIND:PATH, within one memory limit. Collective.
 
-    Collective.
-
-    vocabulary: for token files, the size of the tokenizer; else 0. warnings: gets those about files
-    that are left out.
+    Args:
+        vocabulary: for token files, the size of the tokenizer; else 0.
+        warnings: the warnings about skipped files are appended to it.
+    Returns: the sources for training, testing and maybe validation.
     """
     from hpcai.data.loading import (
         encoders,
@@ -181,11 +177,8 @@ def _open(
         )
     places = listing.places_of(sources.place_of(settings.source, settings.folder))
     indexes = index.build_splits(places, reading, Storage(), ranks, held_out.training_splits)
-    ranks.on_all(
-        lambda: media.require_for(
-            [column for split in indexes.values() for column in split.columns]
-        )
-    )
+    columns = [column for split in indexes.values() for column in split.columns]
+    ranks.on_all(lambda: media.require_for(columns))
     indexes = {name: survey.intact_index(split, ranks, warnings) for name, split in indexes.items()}
     divide = functools.partial(held_out.divide, indexes, settings.reading.validation)
     holds_out = settings.reading.validation is not None or not held_out.has_test_files(indexes)
@@ -197,10 +190,10 @@ def _open(
     ]
 
 
-def _of_loaders(
+def _sources_of_loaders(
     loaders: Sequence[Loader], settings: DataSettings, comm: Communicator, warnings: list[str]
 ) -> list[FileSource]:
-    """Return the sources of a user's loaders. As `_open`."""
+    """Return the sources of a user's loaders, as `_open` does for files."""
     from hpcai.data.loading import feed, held_out, splits, survey
     from hpcai.data.loading.file_source import FileSource
 
@@ -216,22 +209,30 @@ def _of_loaders(
             "place of loaders"
         )
     parts = [
-        FileSource(survey.intact(one.feed, warnings), one.decoder.steps, one.workers, one.window)
-        for one in loaders
+        FileSource(
+            survey.intact(loader.feed, warnings),
+            loader.decoder.steps,
+            loader.workers,
+            loader.window,
+        )
+        for loader in loaders
     ]
     if settings.reading.validation is None:
         return parts
+    # Hold out the validation samples from the training loader's.
     train = parts[0]
     ranks = train.feed.ranks
     indexes = dict(zip(splits.NAMED, (part.feed.index for part in parts), strict=False))
-    kept, _, held = ranks.share(lambda: held_out.divide(indexes, settings.reading.validation))
-    train.feed.release()
-    kept_feed, held_feed = feed.feeds_within(
-        [kept, held], ranks, train.feed.memory, train.feed.caches
+    train_index, _, validation_index = ranks.share(
+        lambda: held_out.divide(indexes, settings.reading.validation)
     )
-    window = min(train.window, kept.samples)
+    train.feed.release()
+    train_feed, validation_feed = feed.feeds_within(
+        [train_index, validation_index], ranks, train.feed.memory, train.feed.caches
+    )
+    window = min(train.window, train_index.samples)
     return [
-        FileSource(kept_feed, train.steps, loaders[0].workers, window),
+        FileSource(train_feed, train.steps, loaders[0].workers, window),
         parts[1],
-        FileSource(held_feed, train.steps),
+        FileSource(validation_feed, train.steps),
     ]

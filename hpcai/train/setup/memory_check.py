@@ -38,8 +38,11 @@ SAMPLES = "cached samples"
 
 
 class MemoryPool(NamedTuple):
-    """Memory that some ranks share: its name in messages, a key that identifies the pool, and the
-    free bytes.
+    """Memory that some ranks share.
+
+    name: its name in messages.
+    key: identifies the pool across ranks.
+    free: the free bytes.
     """
 
     name: str
@@ -49,10 +52,11 @@ class MemoryPool(NamedTuple):
 
 
 class _PoolUse(NamedTuple):
-    """A pool, as the rank saw it that found the least free.
+    """The use of a pool by several ranks.
 
-    first: the lowest rank that uses it, and its place among that rank's pools. ranks: how many use
-    it.
+    first: the lowest rank that uses it, and its index among that rank's pools.
+    ranks: how many ranks use it.
+    pool: the pool, as seen by the rank that found the least free memory.
     """
 
     first: tuple[int, int]
@@ -61,10 +65,10 @@ class _PoolUse(NamedTuple):
 
 
 class MemoryNeed(NamedTuple):
-    """The predicted memory of a rank: a lower bound on what the rank holds between steps, or at the
-    start.
+    """A lower bound on the memory that a rank holds between steps, or at the start.
 
-    elements: the parameters of the whole model. states: the number of arrays of optimizer state.
+    elements: the parameters of the whole model.
+    states: the number of arrays of optimizer state.
     by_use: bytes by their use.
     """
 
@@ -74,22 +78,19 @@ class MemoryNeed(NamedTuple):
 
 
 def require(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> None:
-    """Raise UsageError, on all ranks alike, if the ranks of a node need more memory than is free
-    there.
-
-    Collective.
-    """
-    if problem := shortage(plan, predict_with_samples(plan, dataset, comm), comm):
+    """Raise UsageError, on all ranks, if a node's ranks need more than is free. Collective."""
+    problem = shortage(plan, predict_with_samples(plan, dataset, comm), comm)
+    if problem:
         raise UsageError(problem)
 
 
 def predict(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> MemoryNeed:
-    """Return the memory that a rank needs without activations. Allocates no parameters. Collective."""
-    elements, largest, states = comm.on_root(lambda: _parameters(plan, dataset))
+    """Return a rank's memory without activations. Allocates no parameters. Collective."""
+    elements, largest, states = comm.on_root(lambda: _count_parameters(plan, dataset))
     axes = plan.parallelism.axes
     # initial values are drawn on the host, so a GPU does not hold them
     on_host = placement.library(plan.compute, comm) is np
-    by_use = _bytes_by_use(plan, elements, largest * on_host, axes, states)
+    by_use = _bytes_by_use(plan, elements, largest if on_host else 0, axes, states)
     if plan.lora is not None:
         frozen = comm.on_root(lambda: parts.build_model(plan.model, dataset).layout.size)
         by_use["frozen parameters"] = _frozen_bytes(
@@ -116,25 +117,25 @@ def _frozen_bytes(compute: Compute, elements: int, axes: meshes.Sizes, shared: b
 
     shared: whether a node holds one copy.
     """
-    return elements * compute.stored.itemsize // (axes.tp * axes.pp * (axes.dp if shared else 1))
+    sharing_ranks = axes.tp * axes.pp
+    if shared:
+        sharing_ranks *= axes.dp
+    return elements * compute.stored.itemsize // sharing_ranks
 
 
 def shortage(plan: TrainingPlan, need: MemoryNeed, comm: Communicator) -> str:
-    """Return a message, the same on all ranks, if the ranks that share a pool need more than is
-    free; else "".
-
-    Collective.
-    """
+    """Return an error message if a pool is too small for its ranks; else "". Collective."""
     xp = placement.library(plan.compute, comm)
     rank_bytes = sum(need.by_use.values())
-    own_pools = pools() if xp is np else [_device(xp)]
+    local_pools = pools() if xp is np else [_device_pool(xp)]
     # A process's own limit matters only if it is too low. Leaving it out keeps the table as short
     # as the list of nodes.
-    own_pools = [pool for pool in own_pools if pool.is_shared or rank_bytes > pool.free]
-    own_uses = {pool.key: _PoolUse((comm.rank, i), 1, pool) for i, pool in enumerate(own_pools)}
-    for _, ranks, pool in sorted(comm.allreduce_object(own_uses, _merge_uses).values()):
+    local_pools = [pool for pool in local_pools if pool.is_shared or rank_bytes > pool.free]
+    local_uses = {pool.key: _PoolUse((comm.rank, i), 1, pool) for i, pool in enumerate(local_pools)}
+    uses = comm.allreduce_object(local_uses, _merge_uses)
+    for _, ranks, pool in sorted(uses.values()):
         if ranks * rank_bytes > pool.free:
-            activations = " and their activations" * (ACTIVATIONS in need.by_use)
+            activations = " and their activations" if ACTIVATIONS in need.by_use else ""
             return (
                 f"{need.elements:,} parameters{activations} do not fit into memory: "
                 f"{counted(ranks, 'rank needs', 'ranks need')} at least {_gb(ranks * rank_bytes)} "
@@ -156,10 +157,8 @@ def _merge_uses(a: dict[str, _PoolUse], b: dict[str, _PoolUse]) -> dict[str, _Po
 
 
 def whole_model_fits(plan: TrainingPlan, dataset: Dataset) -> bool:
-    """Return whether each rank of this node could hold the whole model in the memory that is free
-    now, by the same bound.
-    """
-    elements, largest, states = _parameters(plan, dataset)
+    """Return whether each rank of this node could hold the whole model in the free memory."""
+    elements, largest, states = _count_parameters(plan, dataset)
     frozen = parts.build_model(plan.model, dataset).layout.size if plan.lora else 0
     rank_bytes = needed(plan, elements, largest, meshes.Sizes(), states)
     rank_bytes += _frozen_bytes(plan.compute, frozen, meshes.Sizes(), shared=False)
@@ -170,8 +169,9 @@ def whole_model_fits(plan: TrainingPlan, dataset: Dataset) -> bool:
 def needed(plan: TrainingPlan, elements: int, largest: int, axes: meshes.Sizes, states: int) -> int:
     """Return the bytes that a rank needs at least.
 
-    elements, largest: the sizes of the whole model and of its largest array. states: the number of
-    arrays of optimizer state.
+    Args:
+        elements, largest: the sizes of the whole model and of its largest array.
+        states: the number of arrays of optimizer state.
     """
     return sum(_bytes_by_use(plan, elements, largest, axes, states).values())
 
@@ -179,47 +179,60 @@ def needed(plan: TrainingPlan, elements: int, largest: int, axes: meshes.Sizes, 
 def _bytes_by_use(
     plan: TrainingPlan, elements: int, largest: int, axes: meshes.Sizes, states: int
 ) -> dict[str, int]:
-    """Return the parts of `needed`."""
+    """Return the terms of `needed`, by their use."""
     local = elements / (axes.tp * axes.pp)
-    dp = axes.dp
+    shard = local / axes.dp
     zero = plan.parallelism.zero
     codec = plan.compression.codec
-    half = plan.compute.is_half
     stored_size = plan.compute.stored.itemsize
     computed_size = plan.compute.summed.itemsize
     strategy_arrays = strategies.extra_arrays(
         plan.strategy.name, plan.strategy.values, codec, plan.compute.dtype
     )
-    state_shard, gradient_shard, parameter_shard = (
-        local / dp if zero >= stage else local for stage in (1, 2, 3)
-    )
-    has_residuals = (
-        codec not in ("none", "auto", "reproducible") and plan.compression.error_feedback
-    )
-    widens_parameters = zero < 3 and plan.compute.device == "cpu"
+
+    # Mixed precision adds f32 master parameters, and f32 copies of unsharded 16-bit arrays.
+    optimizer_size = states * computed_size
+    f32_copies = 0
+    if plan.compute.is_half:
+        optimizer_size += 4
+        if zero < 3 and plan.compute.device == "cpu":
+            f32_copies += 1  # of the parameters
+        if zero < 2:
+            f32_copies += 1  # of the gradients
+
+    if codec == "reproducible":
+        compression_size = 8  # the fixed-point sums
+    elif codec not in ("none", "auto") and plan.compression.error_feedback:
+        compression_size = 4  # the residuals
+    else:
+        compression_size = 0
+
+    has_mirrors = plan.failures.mirrors_shards and zero and axes.dp > 1
+    initial_bytes = min(largest, local) * 8  # drawn in f64, an array at a time
+    if zero == 3:
+        initial_bytes += local * computed_size
+
     by_use = {
-        "parameters": parameter_shard * stored_size,
-        "gradients": gradient_shard * (stored_size if zero < 2 else computed_size),
-        "optimizer": state_shard * (states * computed_size + 4 * half),  # with the master copy
-        # f32 copies of 16-bit parameters and gradients
-        "buffers": local * 4 * half * (widens_parameters + (zero < 2)),
-        "compression": local * (4 * has_residuals + 8 * (codec == "reproducible")),
+        "parameters": (shard if zero >= 3 else local) * stored_size,
+        "gradients": shard * computed_size if zero >= 2 else local * stored_size,
+        "optimizer": (shard if zero >= 1 else local) * optimizer_size,
+        "buffers": local * 4 * f32_copies,
+        "compression": local * compression_size,
         "strategy": local * computed_size * strategy_arrays,
         "robust rule": local * computed_size * _robust_arrays(plan.robust),
-        "copies of shards": local
-        / dp
-        * (states + 1)
-        * computed_size
-        * bool(plan.failures.mirrors_shards and zero and dp > 1),
-        # drawn in f64, an array at a time
-        "initial values": local * computed_size * (zero > 2) + min(largest, local) * 8,
+        "copies of shards": shard * (states + 1) * computed_size if has_mirrors else 0,
+        "initial values": initial_bytes,
     }
     return {use: int(size) for use, size in by_use.items()}
 
 
 def _robust_arrays(robust: RobustSettings | None) -> int:
     """Return how many parameter-sized arrays --robust keeps."""
-    return 0 if robust is None else robust.rule.startswith("centered") + bool(robust.momentum)
+    if robust is None:
+        return 0
+    has_center = robust.rule.startswith("centered")
+    has_momentum = bool(robust.momentum)
+    return int(has_center) + int(has_momentum)
 
 
 def out_of_memory(model: ModelSettings, steps: int, error: MemoryError) -> UsageError:
@@ -231,31 +244,31 @@ def out_of_memory(model: ModelSettings, steps: int, error: MemoryError) -> Usage
 
 
 def _fewer_activations(model: ModelSettings) -> list[str]:
-    return ["a smaller --batch", "more --micro-batches", *["--recompute"] * model.is_language]
+    remedies = ["a smaller --batch", "more --micro-batches"]
+    if model.is_language:
+        remedies.append("--recompute")
+    return remedies
 
 
 def pools() -> list[MemoryPool]:
-    """Return the pools of memory that limit this process: its machine, its control groups, and its
-    own limit (ulimit -v).
-    """
+    """Return the pools that limit this process: its machine, its cgroups, and its ulimit -v."""
     node = os.uname().nodename
     boot = host.boot_id()
     limits = []
-    if (free := memory.machine()) is not None:
+    free = memory.machine()
+    if free is not None:
         limits.append(MemoryPool(f"node {node}", boot, free))
     for group, free in memory.control_groups():
-        limits.append(
-            MemoryPool(
-                f"the control group {group} on node {node}", f"{boot} {_group_key(group)}", free
-            )
-        )
-    if (free := memory.limit()) is not None:
+        name = f"the control group {group} on node {node}"
+        limits.append(MemoryPool(name, f"{boot} {_group_key(group)}", free))
+    free = memory.limit()
+    if free is not None:
         name = f"the limit of process {os.getpid()} on node {node} (ulimit -v)"
         limits.append(MemoryPool(name, f"{boot} {os.getpid()}", free, is_shared=False))
     return limits
 
 
-def _device(xp: Any) -> MemoryPool:
+def _device_pool(xp: Any) -> MemoryPool:
     """Return the memory of this rank's device, which several ranks may share."""
     gpu = xp.cuda.Device()
     node = os.uname().nodename
@@ -275,10 +288,8 @@ def _group_key(group: Path) -> str:
     return f"{status.st_dev} {status.st_ino}"
 
 
-def _parameters(plan: TrainingPlan, dataset: Dataset) -> tuple[int, int, int]:
-    """Return the number of trained parameters, the size of the largest array, and the number of
-    arrays of optimizer state.
-    """
+def _count_parameters(plan: TrainingPlan, dataset: Dataset) -> tuple[int, int, int]:
+    """Return the trained parameters, the largest array's size, and the optimizer's state arrays."""
     model = parts.build_model(plan.model, dataset)
     if plan.lora is not None:
         model = lora.adapted(model, plan.lora.adapters)
@@ -289,28 +300,26 @@ def _parameters(plan: TrainingPlan, dataset: Dataset) -> tuple[int, int, int]:
 
 
 def _advice(plan: TrainingPlan, ranks: int, need: MemoryNeed) -> str:
-    """Return the end of a message about a shortage. ranks: how many share the pool."""
-    helps = [
-        *(_fewer_activations(plan.model) if ACTIVATIONS in need.by_use else []),
-        "a smaller model",
-    ]
+    """Return the advice after a shortage. `ranks` is the number of ranks that share the pool."""
+    remedies = _fewer_activations(plan.model) if ACTIVATIONS in need.by_use else []
+    remedies.append("a smaller model")
     if SAMPLES in need.by_use:
-        helps.append(
+        remedies.append(
             f"a smaller --data-memory (a rank caches {_gb(need.by_use[SAMPLES])} GB of samples)"
         )
     if plan.origins.weights and not plan.lora:
-        helps.append("--lora-rank 8")
+        remedies.append("--lora-rank 8")
     zero = plan.parallelism.zero
     row = OPTIMIZERS.get(plan.optimizer.name)
-    refused = row is not None and unmet(row.requires, {"zero": 3})
-    if plan.parallelism.axes.dp > 1 and zero < 3 and not refused and plan.strategy.is_sync:
-        helps.append(f"--zero {zero + 1}" if zero == 2 else f"--zero {zero + 1} to 3")
+    forbids_zero = row is not None and unmet(row.requires, {"zero": 3})
+    if plan.parallelism.axes.dp > 1 and zero < 3 and not forbids_zero and plan.strategy.is_sync:
+        remedies.append("--zero 3" if zero == 2 else f"--zero {zero + 1} to 3")
     if need.states:
-        helps.append("--optimizer sgd")
+        remedies.append("--optimizer sgd")
     if plan.model.is_language:
-        helps.append("a --mesh with more tp or pp")
-    helps.append("more memory" if ranks == 1 else "fewer ranks on a node")
-    return f"What helps: {', '.join(helps)}"
+        remedies.append("a --mesh with more tp or pp")
+    remedies.append("more memory" if ranks == 1 else "fewer ranks on a node")
+    return f"What helps: {', '.join(remedies)}"
 
 
 def _gb(count: float) -> str:

@@ -1,3 +1,1 @@
-"""The persistent state of a replica: writing it to checkpoints, reading it back, and moving it to
-another set of ranks.
-"""
+"""The persistent state of a replica: saving it, restoring it, and moving it to other ranks."""

@@ -1,5 +1,4 @@
-"""A rank's persistent state as runs of flat arrays, from which a checkpoint can be read on any
-mesh.
+"""A rank's persistent state as runs of flat arrays, which any mesh can read from a checkpoint.
 
 A whole array is flat, in the layout of the model on a single rank. Every rank's arrays are pieces
 of the whole array: some layers (pipeline), a part of each array (tensor), a shard of a part (ZeRO).
@@ -30,10 +29,10 @@ Fewer ranks write if chunks would be smaller than this.
 
 
 def whole_layout(model: Model) -> Layout:
-    """Return the layout of the whole model on a single rank, for any division of `model` among
-    ranks.
-    """
-    return arena.layout({name: p.whole or p.shape for name, p in models.parameters(model).items()})
+    """Return the layout of the whole model on a single rank, however `model` is divided."""
+    parameters = models.parameters(model)
+    shapes = {name: parameter.whole or parameter.shape for name, parameter in parameters.items()}
+    return arena.layout(shapes)
 
 
 def flat_layout(replica: Replica) -> FlatLayout:
@@ -54,37 +53,38 @@ def runs(replica: Replica) -> list[ArrayRun]:
     """Return the runs that this rank writes, without copies."""
     dp = replica.mesh.dp
     entries = replica.persistent()
-    own_runs = list[ArrayRun]()
-    shared_bytes = sum(
+    local_runs = list[ArrayRun]()
+    replicated_bytes = sum(
         entry.array.nbytes
         for entry in entries
         if entry.array is not None and entry.placement == "replicated"
     )
-    writers = max(1, min(dp.size, shared_bytes // SMALLEST_SHARD_BYTES))
+    writers = max(1, min(dp.size, replicated_bytes // SMALLEST_SHARD_BYTES))
     for entry in entries:
         array = entry.array
         if array is None:
             continue
         if entry.placement == "replicated" and dp.rank < writers:
             chunk = schedule.split(array.size, writers, dp.rank)
-            own_runs.append(ArrayRun(entry.name, chunk.start, array[chunk]))
+            local_runs.append(ArrayRun(entry.name, chunk.start, array[chunk]))
         elif entry.placement == "shard":
-            own_runs += [
+            local_runs += [
                 ArrayRun(entry.name, piece.flat.start, array[piece.shard]) for piece in entry.pieces
             ]
         elif entry.placement == "per_rank":
-            own_runs.append(ArrayRun(f"{entry.name}.{dp.rank}", entry.start, array))
+            local_runs.append(ArrayRun(f"{entry.name}.{dp.rank}", entry.start, array))
         elif entry.placement == "per_node":
-            own_runs.append(
-                ArrayRun(f"{entry.name}.{dp.layout.node_of(dp.rank)}", entry.start, array)
-            )
+            node = dp.layout.node_of(dp.rank)
+            local_runs.append(ArrayRun(f"{entry.name}.{node}", entry.start, array))
         elif entry.placement == "owner_share":
-            own_runs.append(ArrayRun(entry.name, entry.start, array))
+            local_runs.append(ArrayRun(entry.name, entry.start, array))
         elif entry.placement == "global" and dp.rank == 0:
-            own_runs.append(ArrayRun(entry.name, 0, array.reshape(-1)))
-    if dp.rank == 0 and (untrained := replica.untrained.to_save()):
-        own_runs.append(ArrayRun(bundle.UNTRAINED, 0, bundle.pack(untrained)))
-    return own_runs
+            local_runs.append(ArrayRun(entry.name, 0, array.reshape(-1)))
+    if dp.rank == 0:
+        untrained = replica.untrained.to_save()
+        if untrained:
+            local_runs.append(ArrayRun(bundle.UNTRAINED, 0, bundle.pack(untrained)))
+    return local_runs
 
 
 def counters(replica: Replica) -> list[Any]:
@@ -102,9 +102,8 @@ def named_counters(replica: Replica) -> dict[str, Any]:
 
 
 def _is_named(entry: PersistentArray) -> bool:
-    return entry.placement == "counter" and entry.name.startswith(
-        ("loss_scale", "outer.", "gossip.", "server.", "shares", "ranges")
-    )
+    prefixes = ("loss_scale", "outer.", "gossip.", "server.", "shares", "ranges")
+    return entry.placement == "counter" and entry.name.startswith(prefixes)
 
 
 def put_counters(
@@ -115,15 +114,10 @@ def put_counters(
     Reducer i gets counter i, or the last counter if there are fewer.
     """
     reducers = [entry for entry in entries if entry.placement == "counter" and not _is_named(entry)]
-    for entry, counter in [
-        *zip(reducers, _repeat_last(reducer_counters, len(reducers)), strict=False)
-    ]:
-        assert entry.put is not None
-        entry.put(counter)
+    if reducer_counters:
+        for i, entry in enumerate(reducers):
+            assert entry.put is not None
+            entry.put(reducer_counters[min(i, len(reducer_counters) - 1)])
     for entry in entries:
         if _is_named(entry) and entry.put is not None and entry.name in named:
             entry.put(named[entry.name])
-
-
-def _repeat_last(values: list[Any], count: int) -> list[Any]:
-    return [values[min(i, len(values) - 1)] for i in range(count)] if values else []

@@ -1,4 +1,4 @@
-"""Restores a rank's persistent state from a checkpoint of any mesh and number of ranks.
+"""Restore a rank's persistent state from a checkpoint of any mesh and number of ranks.
 
 `read` takes this rank's share of each array from the files, and leaves the replica as it is, so
 that an older checkpoint can be tried after an error. `restore` then exchanges the shares among the
@@ -26,23 +26,21 @@ from hpcai.train.replica import Replica
 from hpcai.train.state import arrays
 
 Filling = Callable[[], None]
-"""Fills entries of the state from what was read.
+"""A deferred step of `restore`, which fills entries of the state from what was read.
 
-All data-parallel ranks call their fillings in the same order.
+All data-parallel ranks call their fillings in the same order, since some are collective.
 """
 
 
 class LoadedState(NamedTuple):
-    """What one rank has read from a checkpoint. untrained: the model's untrained state, on rank 0."""
+    """What one rank has read from a checkpoint. Only rank 0 has the `untrained` state."""
 
     fillings: list[Filling]
     untrained: dict[str, Array]
 
 
 def stored_name(source: CheckpointReader, entry: PersistentArray) -> str:
-    """Return the checkpoint's name for the entry, or for the entry's fallback array; empty if the
-    checkpoint has neither.
-    """
+    """Return the checkpoint's name for the entry or for its fallback; empty if it has neither."""
     names = (entry.name, f"replica.{entry.name}", entry.fallback)
     return next((name for name in names if name in source.dtypes), "")
 
@@ -52,8 +50,9 @@ def read(replica: Replica, source: CheckpointReader, only_parameters: bool = Fal
 
     Collective among data-parallel ranks, before it reads anything.
 
-    only_parameters: take only the parameters, with the terms of LoRA's adapters.
-    Raises: CheckpointError, on the ranks that meet a damage.
+    Args:
+        only_parameters: take only the parameters, with LoRA's adapters merged into them.
+    Raises: CheckpointError, on the ranks that find damage.
     """
     entries = replica.persistent()
     if only_parameters:
@@ -70,7 +69,9 @@ def restore(
     Collective among data-parallel ranks.
     """
     while loaded.fillings:
-        loaded.fillings.pop(0)()  # which frees its share
+        fill = loaded.fillings.pop(0)
+        fill()
+        del fill  # frees its share before the next one runs
     arrays.put_counters(replica.persistent(), reducer_counters, named)
     replica.untrained.restore(loaded.untrained)
     replica.strategy.restored(replica.state)
@@ -94,43 +95,39 @@ class _StateReader:
     def read(self, entries: Sequence[PersistentArray]) -> list[Filling]:
         """Read what these entries need."""
         residuals = [entry for entry in entries if entry.name in consistency.PARTIAL]
-        takers: dict[str, list[PersistentArray]] = {}
+        entries_by_name: dict[str, list[PersistentArray]] = {}
         own_copies = []
         for entry in entries:
             name = "params" if self.merges else stored_name(self.source, entry)
-            if (
-                not name
-                or entry.name in consistency.PARTIAL
-                or entry.placement not in ("replicated", "shard", "per_rank")
-            ):
+            is_residual = entry.name in consistency.PARTIAL
+            is_flat = entry.placement in ("replicated", "shard", "per_rank")
+            if not name or is_residual or not is_flat:
                 continue
-            if entry.placement == "per_rank" and self._copies(name) == (
-                entry.among or self.dp.size
-            ):
+            # With as many ranks as wrote it, each rank gets its own array back.
+            ranks = entry.among or self.dp.size
+            if entry.placement == "per_rank" and self._copies(name) == ranks:
                 own_copies.append((name, entry))
             else:
-                takers.setdefault(name, []).append(entry)
+                entries_by_name.setdefault(name, []).append(entry)
 
         # Servers and workers have other entries, but every rank reads a share for all.
-        names = self.dp.allreduce_object(set(takers), operator.or_)
-        holders = self.dp.allreduce_object(
-            max((entry.among or self.dp.size for entry in residuals), default=0), max
-        )
-        levels = self.dp.levels() if _placed(residuals, "per_node") else None
+        names = self.dp.allreduce_object(set(entries_by_name), operator.or_)
+        local_holders = max((entry.among or self.dp.size for entry in residuals), default=0)
+        holders = self.dp.allreduce_object(local_holders, max)
+        levels = self.dp.levels() if _with_placement(residuals, "per_node") else None
 
         fillings = []
         for name in sorted(names):
-            fillings += self._whole(name, takers.get(name, []))
+            fillings += self._read_common(name, entries_by_name.get(name, []))
         for name, entry in own_copies:
-            fillings.append(
-                partial(_put, self._share(f"{name}.{self.dp.rank}", ALONE), _destinations([entry]))
-            )
-        fillings.append(self._globals(_placed(entries, "global")))
+            share = self._share(f"{name}.{self.dp.rank}", ALONE)
+            fillings.append(partial(_put, share, _destinations([entry])))
+        fillings.append(self._read_globals(_with_placement(entries, "global")))
         if holders and ("memory" in self.source.dtypes or "residual" in self.source.dtypes):
-            fillings += self._residuals(residuals, holders, levels and levels.node)
+            fillings += self._read_residuals(residuals, holders, levels and levels.node)
         return fillings
 
-    def _whole(self, name: str, entries: Sequence[PersistentArray]) -> list[Filling]:
+    def _read_common(self, name: str, entries: Sequence[PersistentArray]) -> list[Filling]:
         """Read a share of an array that is the same for all ranks.
 
         If each writer had its own, that is the mean of theirs.
@@ -140,9 +137,9 @@ class _StateReader:
         if not copies:
             return [partial(assembly.assemble, self.dp, share, _destinations(entries))]
         means = _destinations(entries, 1 / copies)
-        return [partial(_zero, means), self._adding([Summand(share, self.everything)], means)]
+        return [partial(_zero, means), self._sum_filling([Summand(share, self.everything)], means)]
 
-    def _globals(self, entries: Sequence[PersistentArray]) -> Filling:
+    def _read_globals(self, entries: Sequence[PersistentArray]) -> Filling:
         """Read, on the first rank, the arrays that are in no layout.
 
         They fit only the layout that wrote them.
@@ -156,69 +153,70 @@ class _StateReader:
             by_name = self.dp.broadcast_object(stored)
             for entry in entries:
                 values = by_name.get(entry.name)
-                if (
-                    values is not None
-                    and entry.array is not None
-                    and values.size == entry.array.size
-                ):
-                    entry.array[...] = to_library(values, namespace(entry.array)).reshape(
-                        entry.array.shape
-                    )
+                array = entry.array
+                if values is not None and array is not None and values.size == array.size:
+                    array[...] = to_library(values, namespace(array)).reshape(array.shape)
 
         return put
 
-    def _residuals(
+    def _read_residuals(
         self, entries: Sequence[PersistentArray], holders: int, node: Communicator | None
     ) -> list[Filling]:
-        """Read shares of the residuals, such that the mean gradient is owed what it was owed in the
-        checkpoint.
+        """Read shares of the residuals, such that their effect on the mean gradient is preserved.
 
         A rank or a node gets its own residual again if there are as many of them as before. All
         other residuals go into a pool, which is divided evenly.
 
-        holders: how many ranks compute gradients. node: this node's ranks, if nodes have residuals.
+        Args:
+            holders: how many ranks compute gradients.
+            node: this node's ranks, if nodes have residuals.
         """
         dp = self.dp
         nodes = len(dp.layout.nodes)
         learners = consistency.learners(self.source.meta)
-        of_rank = _destinations(_placed(entries, "per_rank"), 1 / learners)
-        of_node = _destinations(_placed(entries, "per_node"), holders / nodes / learners)
-        rank_slices = boxes.merged(slice(start, start + array.size) for start, array, _ in of_rank)
+        rank_destinations = _destinations(_with_placement(entries, "per_rank"), 1 / learners)
+        node_destinations = _destinations(
+            _with_placement(entries, "per_node"), holders / nodes / learners
+        )
+        rank_slices = boxes.merged(
+            slice(start, start + array.size) for start, array, _ in rank_destinations
+        )
         fillings: list[Filling] = [partial(_zero, _destinations(entries))]
         pool: list[Summand] = []
 
         if self._copies("memory") not in (0, holders):
             pool.append(Summand(self._share("memory", _readers(dp)), self.everything))
         elif dp.rank < self._copies("memory"):
-            own = self._share(f"memory.{dp.rank}", ALONE)
-            fillings.append(partial(_put, own, of_rank))
-            pool.append(Summand(own, _outside(rank_slices, own.size)))
+            local = self._share(f"memory.{dp.rank}", ALONE)
+            fillings.append(partial(_put, local, rank_destinations))
+            pool.append(Summand(local, _complement(rank_slices, local.size)))
 
         if node is not None and self._copies("residual") == nodes:
             share = self._share(f"residual.{dp.layout.node_of(dp.rank)}", _readers(node))
-            fillings.append(partial(assembly.assemble, node, share, of_node))
-            fillings.append(partial(_scale, of_node, holders / learners))
+            fillings.append(partial(assembly.assemble, node, share, node_destinations))
+            fillings.append(partial(_scale, node_destinations, holders / learners))
             pool.append(Summand(share, rank_slices))
         elif self._copies("residual"):
             pool.append(Summand(self._share("residual", _readers(dp)), self.everything))
 
-        fillings.append(self._adding(pool, [*of_rank, *of_node]))
+        fillings.append(self._sum_filling(pool, [*rank_destinations, *node_destinations]))
         if "owed" in self.source.dtypes:
-            fillings += self._owed(entries, holders / nodes)
+            fillings += self._read_owner_residuals(entries, holders / nodes)
         return fillings
 
-    def _owed(self, entries: Sequence[PersistentArray], ranks_per_node: float) -> list[Filling]:
-        """Read a share of the residuals of the chunks' owners, which are in units of the mean
-        gradient.
+    def _read_owner_residuals(
+        self, entries: Sequence[PersistentArray], ranks_per_node: float
+    ) -> list[Filling]:
+        """Read a share of the residuals of the chunks' owners.
 
-        Elements that have no owner now go to the other residuals.
+        They are in units of the mean gradient. Elements that have no owner now go to the other
+        residuals.
         """
         share = self._share("owed", _readers(self.dp))
-        owners = _destinations(_placed(entries, "owner_share"))
+        owners = _destinations(_with_placement(entries, "owner_share"))
         unowned = [entry for entry in entries if not entry.has_owners]
-        others = _destinations(_placed(unowned, "per_rank")) + _destinations(
-            _placed(unowned, "per_node"), ranks_per_node
-        )
+        others = _destinations(_with_placement(unowned, "per_rank"))
+        others += _destinations(_with_placement(unowned, "per_node"), ranks_per_node)
 
         def add_to_others() -> None:
             if votes.any_true(self.dp, others):
@@ -226,16 +224,16 @@ class _StateReader:
 
         return [partial(assembly.assemble, self.dp, share, owners), add_to_others]
 
-    def _adding(self, terms: Sequence[Summand], destinations: Sequence[Destination]) -> Filling:
+    def _sum_filling(
+        self, terms: Sequence[Summand], destinations: Sequence[Destination]
+    ) -> Filling:
         return partial(assembly.add_sum, self.dp, self.layout.size, terms, destinations)
 
     def _share(self, name: str, readers: Readers) -> Array:
         return assembly.read_share(self.source, name, self.layout, readers, self.index)
 
     def _merged_share(self) -> Array:
-        """Return this rank's chunk of parameters that are converted or computed as they are read,
-        in an array of zeros.
-        """
+        """Return zeros with this rank's chunk of the converted or LoRA-merged parameters."""
         chunk = self.dp.chunk(self.layout.size)
         flat = np.zeros(self.layout.size, self.dtype)
         adapters.fill_merged(flat, self.layout, [chunk], self.source)
@@ -244,9 +242,7 @@ class _StateReader:
         return share
 
     def _copies(self, name: str) -> int:
-        """Return how many ranks or nodes have written an array of their own under this name, for
-        this rank's parameters.
-        """
+        """Return how many ranks or nodes have written an array of their own under this name."""
         layouts = (
             range(len(self.source.layouts)) if self.same_layout is None else [self.same_layout]
         )
@@ -257,7 +253,7 @@ def _readers(comm: Communicator) -> Readers:
     return Readers(comm.rank, comm.size)
 
 
-def _placed(entries: Sequence[PersistentArray], placement: str) -> list[PersistentArray]:
+def _with_placement(entries: Sequence[PersistentArray], placement: str) -> list[PersistentArray]:
     return [entry for entry in entries if entry.placement == placement]
 
 
@@ -275,7 +271,7 @@ def _destinations(entries: Sequence[PersistentArray], weight: float = 1.0) -> li
     return destinations
 
 
-def _outside(slices: Sequence[slice], size: int) -> list[slice]:
+def _complement(slices: Sequence[slice], size: int) -> list[slice]:
     """Return the slices of range(size) that lie between these sorted slices."""
     starts = [0, *(part.stop for part in slices)]
     stops = [*(part.start for part in slices), size]

@@ -1,5 +1,4 @@
-"""Copies of a rank's state at one moment: `Snapshot` for writing a checkpoint, `Undo` for repeating
-a step after a failure.
+"""Copies of a rank's state: `Snapshot` to write a checkpoint, `Undo` to repeat a step.
 
 A GPU copies its arrays to the host on a separate stream and computes meanwhile. Only work that
 changes an array waits for the copies, so the next step's forward pass does not wait.
@@ -27,10 +26,14 @@ COPIES_LABEL = "the copies for a checkpoint"
 
 
 class Snapshot:
-    """Copies the arrays of one replica to host memory, for each of its checkpoints."""
+    """Copies the arrays of one replica to host memory, for each of its checkpoints.
+
+    Args:
+        xp: the library of the arrays.
+        transport: provides the timeout of waits.
+    """
 
     def __init__(self, xp: Any, transport: Transport):
-        """xp: the library of the arrays. transport: provides the time limit of waits."""
         self._xp = xp
         self._transport = transport
         self._stream: Any = None
@@ -46,7 +49,7 @@ class Snapshot:
         return self._xp is not np
 
     def pin(self, buffer: Array | None) -> None:
-        """Let a GPU copy directly into this buffer, instead of the buffer that was pinned before."""
+        """Pin this buffer in place of the previous one, so that a GPU can copy into it directly."""
         if self._xp is not np and buffer is not self._buffer:
             self._buffer = buffer
             self._pinned = None if buffer is None else pinned.Pinned(self._xp.cuda.runtime, buffer)
@@ -54,9 +57,7 @@ class Snapshot:
 
     @contextlib.contextmanager
     def copying(self) -> Iterator[Callable[[Array, Array], None]]:
-        """Yield a function copy(into, x), for a contiguous array `x` and an equally large part of
-        the buffer.
-        """
+        """Yield copy(into, x), which copies a contiguous array into its part of the buffer."""
         if self._xp is np:
             yield copy_into
             return
@@ -72,9 +73,10 @@ class Snapshot:
 
     def _copy(self, into: Array, x: Array) -> None:
         cuda = self._xp.cuda.runtime
-        to = into.__array_interface__["data"][0]
+        destination = into.__array_interface__["data"][0]
+        source = x.data.ptr  # type: ignore[attr-defined]
         self._arrays.append(x)  # keeps the GPU from reusing its memory
-        cuda.memcpyAsync(to, x.data.ptr, x.nbytes, cuda.memcpyDefault, self._stream.ptr)  # type: ignore[attr-defined]
+        cuda.memcpyAsync(destination, source, x.nbytes, cuda.memcpyDefault, self._stream.ptr)
 
     def wait_before_change(self) -> None:
         """Make later work on the current stream wait for the copies.
@@ -125,7 +127,7 @@ class Undo:
         early = [entry for entry in entries if entry.early]
         last = self._before if len(self._before) == len(early) else [(None, None)] * len(early)
         self._before = [
-            (_copied(entry.array, into), entry.counter)
+            (_copy_reusing(entry.array, into), entry.counter)
             for entry, (into, _) in zip(early, last, strict=True)
         ]
         if self.untrained is not None:
@@ -133,24 +135,24 @@ class Undo:
         self.step = step
 
     def restore(self, step: int, entries: list[PersistentArray]) -> None:
-        """Restore the state with which step `step` began, if it was copied, so that the step can be
-        repeated.
-        """
+        """Restore the state with which step `step` began, if it was saved."""
         if self.step != step:
             return
         if self.untrained is not None and self._untrained_before:
             self.untrained.access.write(self._untrained_before)
-        for entry, (array, counter) in zip(
-            [entry for entry in entries if entry.early], self._before, strict=True
-        ):
+        early = [entry for entry in entries if entry.early]
+        for entry, (array, counter) in zip(early, self._before, strict=True):
             if entry.array is not None:
                 entry.array[...] = array
             elif entry.put is not None:
                 entry.put(counter)
 
 
-def _copied(array: Array | None, into: Array | None) -> Array | None:
-    if array is None or into is None or into.shape != array.shape:
-        return None if array is None else array.copy()
+def _copy_reusing(array: Array | None, into: Array | None) -> Array | None:
+    """Return a copy of the array, in `into` if that has its shape."""
+    if array is None:
+        return None
+    if into is None or into.shape != array.shape:
+        return array.copy()
     into[...] = array
     return into

@@ -1,5 +1,4 @@
-"""Rebuilds a replica on another set of ranks, from this rank's former replica and from other ranks,
-in one loop over the state.
+"""Rebuild a replica on another set of ranks, from this rank's former replica and from other ranks.
 
 Residuals of compression are kept. The mean divides by the number of ranks, so a residual is scaled
 by the ratio of the new number of ranks to the old number. Where a node has one residual, its ranks
@@ -31,9 +30,11 @@ def rebuild_replica(
 ) -> Replica:
     """Return a replica on the ranks of `comm`, at the same step. Collective.
 
-    old: this rank's former replica; None on a rank that joins. alive: the surviving ranks of `old`,
-    which come first in `comm`.
-    decided: the last decided step. joined: whether any ranks join.
+    Args:
+        old: this rank's former replica; None on a rank that joins.
+        alive: the surviving ranks of `old`, which come first in `comm`.
+        decided: the last decided step.
+        joined: whether any ranks join.
     Raises: RankFailed.
     """
     base = None if old is None else old.base
@@ -61,17 +62,15 @@ def _bucket_bytes(old: Replica | None, comm: Communicator) -> int | None:
     """
     if len(comm.layout.nodes) == 1:
         return None
-    own = old.bucket_bytes if old is not None and len(old.mesh.world.layout.nodes) > 1 else None
-    return votes.first(comm, own)
+    had_several_nodes = old is not None and len(old.mesh.world.layout.nodes) > 1
+    local = old.bucket_bytes if old is not None and had_several_nodes else None
+    return votes.first(comm, local)
 
 
 def carry_over(old: Replica | None, fresh: Replica, alive: set[int]) -> None:
-    """Fill the state of a fresh replica from this rank's former replica, if any, and from other
-    ranks.
-
-    Collective.
-    """
+    """Fill a fresh replica from this rank's former one, if any, and other ranks. Collective."""
     dp = fresh.mesh.dp
+    size = fresh.model.layout.size
     old_entries = [] if old is None else old.persistent()
     by_name = {
         entry.name: entry
@@ -80,7 +79,7 @@ def carry_over(old: Replica | None, fresh: Replica, alive: set[int]) -> None:
     }
     replica_state = {entry.name: entry for entry in old_entries if _is_replica_state(entry)}
     residual = _rescaled_residual(old, dp.size)
-    node_residual = _summed_on_node(residual, fresh)
+    node_residual = _sum_on_node(residual, fresh)
     same_buckets = old is not None and old.buckets == fresh.buckets
     for entry in fresh.persistent():
         source = by_name.get(entry.name)
@@ -91,63 +90,57 @@ def carry_over(old: Replica | None, fresh: Replica, alive: set[int]) -> None:
             if source is not None and entry.put is not None:
                 entry.put(source.counter)
         elif entry.placement == "shard":
-            _take_shard(entry, _assemble(entry, fresh.model.layout.size, old_entries, alive, dp))
+            _take_shard(entry, _assemble(entry, size, old_entries, alive, dp))
         elif entry.placement == "replicated" and source is not None:
-            was_sharded = source.placement == "shard"
-            array[:] = (
-                _assemble(entry, fresh.model.layout.size, old_entries, alive, dp)
-                if was_sharded
-                else source.array
-            )
+            if source.placement == "shard":
+                array[:] = _assemble(entry, size, old_entries, alive, dp)
+            else:
+                array[:] = source.array
         elif _is_replica_state(entry):
-            if (source := replica_state.get(entry.name) or by_name.get(entry.fallback)) is not None:
+            source = replica_state.get(entry.name) or by_name.get(entry.fallback)
+            if source is not None:
                 array[...] = source.array
         elif entry.placement == "per_rank" and residual is not None:
             array[:] = residual[entry.start : entry.start + array.size]
         elif entry.placement == "per_node" and node_residual is not None:
             array[:] = node_residual[entry.start : entry.start + array.size]
-        elif (
-            entry.placement == "global"
-            and same_buckets
-            and source is not None
-            and _same_shape(source.array, array)
-        ):
+        elif entry.placement == "global" and same_buckets and _same_shape(source, array):
+            assert source is not None
             array[...] = source.array
     fresh.untrained.take_over(None if old is None else old.untrained)
     if old is not None and old.balance is not None and fresh.balance is not None:
         fresh.balance.shares = old.balance.among(sorted(alive), fresh.mesh.dp.size)
 
 
-def _same_shape(source: Array | None, target: Array) -> bool:
-    return source is not None and source.shape == target.shape
+def _same_shape(entry: PersistentArray | None, array: Array) -> bool:
+    return entry is not None and entry.array is not None and entry.array.shape == array.shape
 
 
 def _is_replica_state(entry: PersistentArray) -> bool:
-    """Return whether the entry is the state of a replica that differs from other replicas, rather
-    than a residual.
-    """
+    """Return whether the entry is a diverged replica's own state, rather than a residual."""
     return entry.placement == "per_rank" and entry.name.startswith("replica.")
 
 
-def _start_newcomers_at_mean(fresh: Replica, new: bool) -> None:
-    """Give new replicas the mean of the other replicas' own state.
+def _start_newcomers_at_mean(fresh: Replica, is_new: bool) -> None:
+    """Give new replicas the mean of the other replicas' own state. Collective.
 
     The next exchange then has the same result as without them, and the inner optimizer's moments
-    fit the step number. Collective. new: whether this rank joins.
+    fit the step number.
+
+    is_new: whether this rank joins.
     """
     dp = fresh.mesh.dp
-    survivors = dp.allreduce(np.array([float(not new)]))[0]
+    weight = 0.0 if is_new else 1.0
+    survivors = dp.allreduce(np.array([weight]))[0]
     for entry in filter(_is_replica_state, fresh.persistent()):
         assert entry.array is not None
-        total = dp.allreduce(entry.array * (not new))
-        if new:
+        total = dp.allreduce(entry.array * weight)
+        if is_new:
             entry.array[...] = total / survivors
 
 
 def _rescaled_residual(old: Replica | None, ranks: int) -> Array | None:
-    """Return this rank's total residual, flat and scaled for `ranks` ranks; None if the rank keeps
-    no residual.
-    """
+    """Return this rank's total residual, flat and scaled for `ranks` ranks; None without one."""
     entries = [] if old is None else old.persistent()
     placements = ("per_rank", "per_node", "owner_share")
     residuals = [
@@ -166,21 +159,19 @@ def _rescaled_residual(old: Replica | None, ranks: int) -> Array | None:
     return flat
 
 
-def _summed_on_node(residual: Array | None, fresh: Replica) -> Array | None:
-    """Return the sum of the ranks' flat residuals on this node; None unless `fresh` has a residual
-    for each node.
+def _sum_on_node(residual: Array | None, fresh: Replica) -> Array | None:
+    """Return the sum of the flat residuals of this node's ranks. Collective.
 
-    Collective.
+    Return None unless `fresh` has a residual for each node.
     """
     if not any(entry.placement == "per_node" for entry in fresh.persistent()):
         return None
     levels = fresh.mesh.dp.levels()
     assert levels is not None
-    total = (
-        namespace(fresh.params).zeros(fresh.model.layout.size, np.float32)
-        if residual is None
-        else residual.copy()
-    )
+    if residual is None:
+        total = namespace(fresh.params).zeros(fresh.model.layout.size, np.float32)
+    else:
+        total = residual.copy()
     levels.node.allreduce(total)
     return total
 
@@ -192,51 +183,44 @@ def _assemble(
     alive: set[int],
     comm: Communicator,
 ) -> Array:
-    """Return a flat array assembled from the survivors' shards and their mirrors of lost shards, or
-    from the one rank that held the whole array.
+    """Return the full flat array of an entry. Collective.
 
-    Collective.
-
-    The arrays are summed as integers, which keeps every bit: each element is zero on all ranks but
-    one.
+    It comes from the survivors' shards and their mirrors of lost shards, or from the one rank that
+    held all of it. The arrays are summed as integers, which keeps every bit: each element is zero
+    on all ranks but one.
     """
     assert entry.array is not None
-    whole = namespace(entry.array).zeros(size, entry.array.dtype)
+    full = namespace(entry.array).zeros(size, entry.array.dtype)
     for old_entry in old_entries:
-        if (
-            old_entry.name == entry.name
-            and old_entry.placement == "replicated"
-            and old_entry.array is not None
-        ):
-            whole[:] = old_entry.array
-        if old_entry.name == entry.name and (
-            old_entry.placement == "shard"
-            or (old_entry.placement == "mirror" and old_entry.source_rank not in alive)
-        ):
+        if old_entry.name != entry.name:
+            continue
+        if old_entry.placement == "replicated" and old_entry.array is not None:
+            full[:] = old_entry.array
+        mirrors_lost_rank = old_entry.placement == "mirror" and old_entry.source_rank not in alive
+        if old_entry.placement == "shard" or mirrors_lost_rank:
             for piece in old_entry.pieces:
                 assert old_entry.array is not None
-                whole[piece.flat] = old_entry.array[piece.shard]
-    comm.allreduce(whole.view(np.int32 if whole.itemsize == 4 else np.int64))
-    return whole
+                full[piece.flat] = old_entry.array[piece.shard]
+    comm.allreduce(full.view(np.int32 if full.itemsize == 4 else np.int64))
+    return full
 
 
-def _take_shard(entry: PersistentArray, whole: Array) -> None:
+def _take_shard(entry: PersistentArray, full: Array) -> None:
     assert entry.array is not None
     for piece in entry.pieces:
-        entry.array[piece.shard] = whole[piece.flat]
+        entry.array[piece.shard] = full[piece.flat]
 
 
-def broadcast_state(fresh: Replica, root: int = 0) -> None:
+def broadcast_state(replica: Replica, root: int = 0) -> None:
     """Send the state that is equal on all ranks from rank `root` to the other ranks. Collective."""
-    dp = fresh.mesh.dp
-    entries = fresh.persistent()
+    dp = replica.mesh.dp
+    entries = replica.persistent()
     for entry in entries:
         if entry.placement in ("replicated", "global") and entry.array is not None:
             dp.broadcast(entry.array, root)
-    fresh.untrained.broadcast(root)
-    counters = dp.broadcast_object(
-        {entry.name: entry.counter for entry in entries if entry.placement == "counter"}, root
-    )
+    replica.untrained.broadcast(root)
+    counters = {entry.name: entry.counter for entry in entries if entry.placement == "counter"}
+    counters = dp.broadcast_object(counters, root)
     for entry in entries:
         if entry.put is not None:
             entry.put(counters[entry.name])

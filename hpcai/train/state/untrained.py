@@ -30,9 +30,7 @@ from hpcai.reduce.verify import digest
 
 
 class UntrainedRules(NamedTuple):
-    """The features of a run that change how ranks share these arrays: --strategy sync, --guard,
-    --robust and --private.
-    """
+    """The features of a run that change how ranks share these arrays."""
 
     is_sync: bool = True
     is_guarded: bool = False
@@ -45,8 +43,9 @@ class UntrainedState:
 
     Creating it gives all ranks rank 0's state. Collective.
 
-    exists: whether the model is of a kind that can have state. source: the rank whose values count.
-    changing: the names of the values that passes write; equal on all ranks.
+    exists: whether the model is of a kind that can have state.
+    source: the rank whose values count.
+    changing: the names of the values that forward passes write; equal on all ranks.
     """
 
     def __init__(
@@ -63,9 +62,13 @@ class UntrainedState:
         self._rules = rules
         self._dp = dp
         self._has_stepped = False
+        # The values that this rank has seen the model write.
         self._written = set[str]()
+        # The digests that the values outside `changing` had when all ranks were given them.
         self._digests = dict[str, str]()
         self._constant_digests = _digests(constants) if rules.is_guarded else {}
+        # For --guard: the (version, digest) of each changing value after the last pass, and the
+        # values whose bits have changed since without a write.
         self._resting = dict[str, tuple[Hashable, str]]()
         self._flipped = set[str]()
         self.exists = access is not NO_STATE
@@ -78,16 +81,12 @@ class UntrainedState:
             return
         self.access.write(self._from_source(self.access.names()))
         self.changing = set(self._dp.broadcast_object(self.changing, source))
-        self._digests = self._present_digests()
+        self._digests = self._current_digests()
         self._resting.clear()
         self._flipped.clear()
 
     def after_step(self) -> None:
-        """Make the values that the step has written equal on all ranks, if all ranks make each step
-        together.
-
-        Collective.
-        """
+        """Synchronize the values that the step has written, with --strategy sync. Collective."""
         if not self.exists or not self._rules.is_sync:
             return
         if self._has_stepped:
@@ -109,16 +108,16 @@ class UntrainedState:
         found.update(
             name for name, ranks in ranks_by_name.items() if not self._may_be_damage(name, ranks)
         )
-        if self._rules.is_private and self._dp.rank == 0 and (new := sorted(found - self.changing)):
-            _warn(
-                f"the model writes {name_list(new)}; no noise protects such values, so with "
-                "--private checkpoints lack them"
+        newly_found = sorted(found - self.changing)
+        if self._rules.is_private and self._dp.rank == 0 and newly_found:
+            log.warn(
+                f"the model writes {name_list(newly_found)}; no noise protects such values, so "
+                "with --private checkpoints lack them"
             )
         self.changing |= found
 
     def _may_be_damage(self, name: str, ranks: int) -> bool:
-        """Return whether the guard must judge a value that has changed on so many ranks although no
-        write was seen.
+        """Return whether a value that changed on `ranks` ranks without a write may be corrupted.
 
         Writes through `tensor.data` leave no mark. But memory does not fail in the same array on
         two ranks.
@@ -132,9 +131,7 @@ class UntrainedState:
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
-        """Note the values that the model writes within this context, so that the guard takes no
-        write for damage.
-        """
+        """Record the model's writes within this context, so that the guard does not flag them."""
         if not self._rules.is_guarded:
             yield
             return
@@ -151,11 +148,7 @@ class UntrainedState:
             )
 
     def damaged(self) -> list[str]:
-        """Return the names of this rank's values that should have stayed as they were, but have
-        not.
-
-        Collective.
-        """
+        """Return the names of this rank's values that changed but should not have. Collective."""
         self._find_changing()
         now = _digests(self.constants)
         return [
@@ -164,7 +157,7 @@ class UntrainedState:
             *self._flipped,
         ]
 
-    def _marks(self) -> dict[str, tuple[Hashable, str]]:
+    def _versions_and_digests(self) -> dict[str, tuple[Hashable, str]]:
         """Return the version and the digest of each changing array."""
         versions = self.access.versions()
         arrays = self.access.read(self.changing & versions.keys())
@@ -174,12 +167,11 @@ class UntrainedState:
         """Note the changing arrays whose bits have changed between two passes, without a write."""
         if not self._resting:
             return
-        for name, (version, bits) in self._marks().items():
-            if (
-                name in self._resting
-                and self._resting[name][0] == version
-                and self._resting[name][1] != bits
-            ):
+        for name, (version, bits) in self._versions_and_digests().items():
+            if name not in self._resting:
+                continue
+            resting_version, resting_bits = self._resting[name]
+            if version == resting_version and bits != resting_bits:
                 self._flipped.add(name)
 
     def before_step(self) -> dict[str, Array]:
@@ -188,10 +180,9 @@ class UntrainedState:
         return copied(self.access, names) if names else {}
 
     def take_over(self, old: UntrainedState | None) -> None:
-        """Continue the state of the ranks' former replicas; None on a rank that joins, which is
-        never rank 0.
+        """Continue from the state of the ranks' former replicas. Collective.
 
-        Collective.
+        old: None on a rank that joins, which is never rank 0.
         """
         if old is not None:
             self._constant_digests = old._constant_digests
@@ -207,8 +198,8 @@ class UntrainedState:
     def read(self, checkpoint: CheckpointReader, resumes: bool) -> dict[str, Array]:
         """Return the values to take from a checkpoint, on rank 0, and warn of the others.
 
-        resumes: False for --weights.
-
+        Args:
+            resumes: False for --weights.
         Raises: CheckpointError if the checkpoint is damaged.
         """
         if self._dp.rank:
@@ -219,50 +210,49 @@ class UntrainedState:
         if not resumes:  # the new run has its own loss
             stored = {name: array for name, array in stored.items() if not name.startswith(LOSS)}
             present = {name: array for name, array in present.items() if not name.startswith(LOSS)}
-        taken = {name: array for name, array in stored.items() if name in names}
+        loaded = {name: array for name, array in stored.items() if name in names}
         if not resumes:
-            for name in own_settings(self.access, taken):
-                del taken[name]
-        if kept := [name for name in present if name not in taken]:
-            _warn(
-                f"{checkpoint.path} has no fitting values of {name_list(kept)}; the model keeps "
+            for name in own_settings(self.access, loaded):
+                del loaded[name]
+        missing = [name for name in present if name not in loaded]
+        if missing:
+            log.warn(
+                f"{checkpoint.path} has no fitting values of {name_list(missing)}; the model keeps "
                 "those of rank 0"
             )
-        if unused := [name for name in stored if name not in names]:
-            _warn(f"{checkpoint.path} has {name_list(unused)}, which the model lacks")
-        return taken
+        unexpected = [name for name in stored if name not in names]
+        if unexpected:
+            log.warn(f"{checkpoint.path} has {name_list(unexpected)}, which the model lacks")
+        return loaded
 
     def restore(self, values: Mapping[str, Array]) -> None:
         """Give all ranks the values that `read` returned. Collective."""
         self.access.write(values)
         self.broadcast()
 
-    def _present_digests(self) -> dict[str, str]:
+    def _current_digests(self) -> dict[str, str]:
         return _digests(self.access.read(set(self.access.names()) - self.changing))
 
     def _altered(self) -> list[str]:
-        """Return the names of the values that were not known to change, and differ from those that
-        all ranks were given.
-        """
+        """Return the names of the values outside `changing` that have changed nevertheless."""
         return [
-            name for name, now in self._present_digests().items() if now != self._digests.get(name)
+            name for name, now in self._current_digests().items() if now != self._digests.get(name)
         ]
 
     def _share_changing(self) -> None:
         if not self.changing or self._dp.size == 1 or self._rules.is_private:
             return
-        own = self.access.read(self.changing)
-        shared = self._medians(own) if self._rules.is_robust else self._from_source(self.changing)
+        local = self.access.read(self.changing)
+        shared = self._medians(local) if self._rules.is_robust else self._from_source(self.changing)
         # A value with the shape of a rank's batch belongs to that rank.
-        self.access.write(
-            {
-                name: array
-                for name, array in shared.items()
-                if name not in own or fits(name, array, own[name])
-            }
-        )
+        matching = {
+            name: array
+            for name, array in shared.items()
+            if name not in local or fits(name, array, local[name])
+        }
+        self.access.write(matching)
         if self._rules.is_guarded:
-            self._resting = self._marks()
+            self._resting = self._versions_and_digests()
 
     def _from_source(self, names: Collection[str]) -> dict[str, Array]:
         """Return the source's values of these names. Collective."""
@@ -275,15 +265,16 @@ class UntrainedState:
             packed = np.empty(size, np.int8)
         return bundle.unpack(dp.broadcast(packed, self.source))
 
-    def _medians(self, own: dict[str, Array]) -> dict[str, Array]:
-        """Return the median over ranks of each element; of a serialized value, the most frequent
-        one.
+    def _medians(self, local: dict[str, Array]) -> dict[str, Array]:
+        """Return each element's median over ranks. Collective.
 
-        Collective.
+        For a serialized value, return the most frequent one.
         """
-        gathered = [bundle.unpack(packed) for packed in self._dp.allgather_object(bundle.pack(own))]
+        gathered = [
+            bundle.unpack(packed) for packed in self._dp.allgather_object(bundle.pack(local))
+        ]
         medians = {}
-        for name, array in own.items():
+        for name, array in local.items():
             copies = [
                 values[name]
                 for values in gathered
@@ -299,7 +290,3 @@ class UntrainedState:
 
 def _digests(arrays: Mapping[str, Array]) -> dict[str, str]:
     return {name: digest(array) for name, array in arrays.items()}
-
-
-def _warn(text: str) -> None:
-    log.warn(text)

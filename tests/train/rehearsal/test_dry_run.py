@@ -129,7 +129,7 @@ def test_rates_grow_by_the_same_factor_until_the_loss_does():
         if not finder.record(1.0):
             break
     np.testing.assert_allclose(
-        rates, np.geomspace(lr_finder.LOWEST, lr_finder.HIGHEST, lr_finder.STEPS)
+        rates, np.geomspace(lr_finder.MIN_LR, lr_finder.MAX_LR, lr_finder.STEPS)
     )
     finder = RangeTest()
     losses = [1.0] * 30 + [1e9]

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from hpcai.train.rehearsal.lr_finder import HIGHEST, LOWEST, SMOOTHING, STEPS, RangeTest
+from hpcai.train.rehearsal.lr_finder import MAX_LR, MIN_LR, SMOOTHING, STEPS, RangeTest
 
 
 def test_smoothed_losses_are_weighted_means_from_the_first_step_on():
@@ -15,6 +15,6 @@ def test_smoothed_losses_are_weighted_means_from_the_first_step_on():
     ]
     assert [trial.smoothed for trial in finder.tried] == pytest.approx(means)
     assert [trial.lr for trial in finder.tried] == pytest.approx(
-        np.geomspace(LOWEST, HIGHEST, STEPS)
+        np.geomspace(MIN_LR, MAX_LR, STEPS)
     )
     assert [trial.loss for trial in finder.tried] == losses

@@ -106,7 +106,7 @@ def test_the_prediction_matches_the_buffers_of_a_rank(tmp_path, text):
                     0 if replica.buffers.computed is None else replica.buffers.computed.nbytes
                 )
                 plan = planned.plan_of(chosen, dataset, comm.size)
-                elements, _, states = memory_check._parameters(plan, dataset)
+                elements, _, states = memory_check._count_parameters(plan, dataset)
                 initial = elements / (axes.tp * axes.pp) * 4 if chosen.zero == 3 else 0
                 predicted = memory_check.needed(plan, elements, 0, axes, states) - initial
                 return predicted, kept["parameters"] + kept["gradients"] + kept[
@@ -121,7 +121,7 @@ def test_ranks_of_a_pool_are_counted_together(tmp_path, monkeypatch):
     """Each of four ranks fits alone, in pairs they fit, all four on one node do not."""
     options = parser.parse(["--hidden", "64", "--run-dir", str(tmp_path / "run"), "--steps", "1"])
     plan = planned.plan_of(options, sources.digits(), 4)
-    elements, largest, states = memory_check._parameters(plan, sources.digits())
+    elements, largest, states = memory_check._count_parameters(plan, sources.digits())
     assert states == 2
     rank_bytes = memory_check.needed(plan, elements, largest, sizes("", 4), states)
 
