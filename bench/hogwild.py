@@ -156,7 +156,7 @@ def learning(
         learn(
             replica.state,
             rows,
-            orders.of(number),
+            orders.get(number),
             ends,
             np.linspace(begin, end, PARTS),
             lambda: orders.draw(number + 1),

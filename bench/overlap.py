@@ -100,11 +100,11 @@ def main() -> None:
     for _ in range(5):
         watch = Stopwatch(comm)
         replica = sides["never"]
-        plain, replica.carrier = replica.carrier, watch  # type: ignore[assignment]
+        plain, replica.executor = replica.executor, watch  # type: ignore[assignment]
         comm.barrier()
         watch.begin = perf_counter()
         step(replica)
-        replica.carrier = plain
+        replica.executor = plain
         possible.append(hideable(watch, comm))
 
     calls: dict[str, Callable[[], Any]] = {

@@ -31,7 +31,7 @@ from hpcai.train.planning import from_options
 from hpcai.train.private.step import Mechanism, private_step
 from hpcai.train.replica import new_replica
 from hpcai.train.step import train_step
-from hpcai.train.training import batch_of, sample_buffer
+from hpcai.train.training import load_batch, sample_buffer
 
 EPSILON = 3.0
 DELTA = 1e-5
@@ -107,7 +107,10 @@ def sides(comm: Communicator, values: dict[str, Any]) -> dict[str, Callable[[], 
     def plain_step() -> None:
         step = next(steps)
         train_step(
-            plain, *batch_of(dataset, from_options.batching(options), plain, step, rows), step, 1e-4
+            plain,
+            *load_batch(dataset, from_options.batching(options), plain, step, rows),
+            step,
+            1e-4,
         )
 
     return {

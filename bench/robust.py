@@ -96,7 +96,7 @@ def network(dataset: Dataset) -> models.Model:
 def ours(dataset: Dataset, rule: str, attack: str, steps: int) -> float:
     """Return the test accuracy of `hpcai.fit` on thread ranks."""
     reducer = robust.by_name("trimmed:1" if rule == "mean" else rule)
-    batch_of = step_functions.batch_of
+    load_batch = step_functions.load_batch
     reduce = robust.trimmed(0).reduce if rule == "mean" else reducer.reduce
     vectors = np.zeros((RANKS, network(dataset).layout.size), np.float32)
 
@@ -110,7 +110,7 @@ def ours(dataset: Dataset, rule: str, attack: str, steps: int) -> float:
         return reduce(x, comm, state)
 
     def flipped(data: Any, options: Any, of_rank: Any, *more: Any) -> Any:
-        x, target, samples = batch_of(data, options, of_rank, *more)
+        x, target, samples = load_batch(data, options, of_rank, *more)
         return (
             x,
             dataset.classes - 1 - target
@@ -132,7 +132,7 @@ def ours(dataset: Dataset, rule: str, attack: str, steps: int) -> float:
         contextlib.redirect_stdout(io.StringIO()),
         contextlib.redirect_stderr(io.StringIO()),
         mock.patch.object(replica, "robust_rule", return_value=reducer._replace(reduce=attacked)),
-        mock.patch.object(step_functions, "batch_of", flipped),
+        mock.patch.object(step_functions, "load_batch", flipped),
     ):
         options |= {
             "robust": "median",

@@ -115,13 +115,13 @@ def steps_of(begun: tuple[Any, Any, Any], sample_s: float = 0.0) -> Callable[[in
     """
     from hpcai.train.planning import from_options
     from hpcai.train.step import train_step
-    from hpcai.train.training import batch_of, sample_buffer
+    from hpcai.train.training import load_batch, sample_buffer
 
     options, dataset, replica = begun
     rows = sample_buffer(dataset, options.batch, replica)
 
     def compute(at: int) -> Any:
-        x, target, samples = batch_of(dataset, from_options.batching(options), replica, at, rows)
+        x, target, samples = load_batch(dataset, from_options.batching(options), replica, at, rows)
         time.sleep(sample_s * len(x))
         return train_step(replica, x, target, samples, at, options.lr)
 

@@ -110,7 +110,7 @@ def main() -> None:
         cells += [f"{median_ratio(times['across'], times[rival]):.2f}" for rival in ("one", "mpi")]
         cells += [
             str(len(across.replica.buckets)),
-            "yes" if isinstance(across.replica.carrier, Background) else "no",
+            "yes" if isinstance(across.replica.executor, Background) else "no",
         ]
         rows.append(f"| {' | '.join(cells)} |")
     if one_node.rank == 0:

@@ -76,17 +76,17 @@ def steps(options: Any, dataset: Any, replica: Any, numbers: range) -> None:
     from hpcai.strategies.strategy import find_state
     from hpcai.train.planning import from_options
     from hpcai.train.step import train_step
-    from hpcai.train.training import batch_of, sample_buffer
+    from hpcai.train.training import load_batch, sample_buffer
 
     rows = sample_buffer(dataset, options.batch, replica)
 
     def compute(at: int) -> Any:
-        x, target, samples = batch_of(dataset, from_options.batching(options), replica, at, rows)
+        x, target, samples = load_batch(dataset, from_options.batching(options), replica, at, rows)
         return train_step(replica, x, target, samples, at, options.lr)
 
     make_steps(replica, compute, numbers)
     if (replicas := find_state(replica.state, DivergedReplicas)) is not None:
-        replicas.carrier.wait()
+        replicas.executor.wait()
 
 
 def make_steps(replica: Any, compute: Callable[[int], Any], numbers: range) -> None:
@@ -95,11 +95,11 @@ def make_steps(replica: Any, compute: Callable[[int], Any], numbers: range) -> N
     compute(step): makes a step on this rank's part of the batch.
     """
     from hpcai.strategies.decentralised.push_sum import PushSum
-    from hpcai.strategies.parameter_server.asynchronous import Stale
+    from hpcai.strategies.parameter_server.asynchronous import AsyncServerState
     from hpcai.strategies.strategy import find_state
 
     failure = None
-    if (servers := find_state(replica.state, Stale)) is not None:
+    if (servers := find_state(replica.state, AsyncServerState)) is not None:
         servers.begin(numbers.start, len(numbers))
         failure = servers.make_steps(compute).failure
     elif (gossip := find_state(replica.state, PushSum)) is not None:

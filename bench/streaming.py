@@ -31,7 +31,7 @@ def stepping(comm: Any, flags: str) -> Callable[[int], tuple[float, int]]:
     """
     from hpcai.train.planning import from_options
     from hpcai.train.step import train_step
-    from hpcai.train.training import batch_of, sample_buffer
+    from hpcai.train.training import load_batch, sample_buffer
 
     options, dataset, replica = begun(flags, comm)
     rows = sample_buffer(dataset, options.batch, replica)
@@ -40,7 +40,7 @@ def stepping(comm: Any, flags: str) -> Callable[[int], tuple[float, int]]:
         before = sent_bytes()
         report = train_step(
             replica,
-            *batch_of(dataset, from_options.batching(options), replica, at, rows),
+            *load_batch(dataset, from_options.batching(options), replica, at, rows),
             at,
             options.lr,
         )

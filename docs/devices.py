@@ -46,7 +46,7 @@ def rows() -> Iterator[tuple[str, str, str]]:
             }
             yield (
                 " with ".join(
-                    f"`{compatibility.spelled(name, value)}`" for name, value in given.items()
+                    f"`{compatibility.format_option(name, value)}`" for name, value in given.items()
                 ),
                 "",
                 _reason(requires),

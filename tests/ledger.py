@@ -22,7 +22,7 @@ def keep(folder):
     file = os.open(folder / f"{LEDGER}{os.getpid()}", os.O_CREAT | os.O_APPEND | os.O_WRONLY)
     local_step = replicas._local_step
     apply = local_sgd._apply
-    completed = Training.completed
+    completed = Training.complete_step
 
     def note(*words):
         os.write(file, (" ".join(map(str, words)) + "\n").encode())
@@ -57,7 +57,7 @@ def keep(folder):
 
     replicas._local_step = step
     local_sgd._apply = applied
-    Training.completed = counted
+    Training.complete_step = counted
 
 
 def wrong(folder, steps):

@@ -30,14 +30,14 @@ from hpcai.strategies.strategy import State, find_state
 from hpcai.strategies.wrappers.compressed import CompressionState
 from hpcai.train import buckets
 from hpcai.train.builders import parts
-from hpcai.train.options.compatibility import spelled
+from hpcai.train.options.compatibility import format_option
 from hpcai.train.options.options import Options
 from hpcai.train.plan import TrainingPlan
 from hpcai.train.planning import checks
 from hpcai.train.replica import Replica, new_replica
 from hpcai.train.setup.auto_compress import BACKWARD_FRACTION
 from hpcai.train.step import train_step
-from hpcai.train.training import batch_of, sample_buffer
+from hpcai.train.training import load_batch, sample_buffer
 
 MAX_TIMED_STEPS = 25
 TIMED_S = 1.5
@@ -129,7 +129,8 @@ def require_modeled(options: Options, ranks: int) -> None:
     for name in unmet(MODELED, settings):
         expected = allowed(MODELED[name])
         raise UsageError(
-            f"expected options that a forecast models, got {spelled(name, settings[name])}; "
+            "expected options that a forecast models, got "
+            f"{format_option(name, settings[name])}; "
             f"{expected.reason}"
         )
 
@@ -159,7 +160,7 @@ class StepRehearsal:
         self.samples = ceil_div(plan.batching.size, shape.ranks)
         self.overlaps = _overlaps(plan, self.replica, constants, speed.cores)
         self._clock = _StepClock(self._log, self.replica.buckets)
-        self.replica.carrier = self._clock if self.overlaps else Deferred()
+        self.replica.executor = self._clock if self.overlaps else Deferred()
         strategy = self.replica.strategy
         self.replica.strategy = strategy._replace(
             filled=functools.partial(self._clock.reduce, strategy.filled)
@@ -199,7 +200,7 @@ class StepRehearsal:
         batching = self._plan.batching._replace(size=self.samples * comm.size)
         buffer = sample_buffer(self._dataset, self.samples, reader)
         first_step = 0
-        x, target, _ = batch_of(self._dataset, batching, reader, first_step, buffer)
+        x, target, _ = load_batch(self._dataset, batching, reader, first_step, buffer)
         is_timed = self._speed.computing_s is None and len(x) > 0
         index = np.arange(self.samples if is_timed else 0) % max(1, len(x))
         return x[index], target[index]

@@ -34,7 +34,7 @@ from hpcai.strategies.strategy import (
     Strategy,
     Trainer,
     Wrapped,
-    wrapping,
+    wrap_strategy,
 )
 from hpcai.strategies.sync_points import LocalSums, run_to_sync_point
 
@@ -109,7 +109,7 @@ class EpochOrders:
         self.drawn = [order for part in parts for order in part]
         self.known = [-1] * len(self.drawn)
 
-    def of(self, epoch: int) -> Array:
+    def get(self, epoch: int) -> Array:
         """Return the order of an epoch, and draw it now if it is not known. Collective."""
         if self.known[epoch % len(self.known)] != epoch:
             self.draw(epoch)
@@ -201,7 +201,7 @@ def hogwild() -> Strategy:
         _barrier(state)
 
     inner = sharded(0)
-    return wrapping(inner, init)._replace(
+    return wrap_strategy(inner, init)._replace(
         restored=restored,
         agreed=agreed,
         role=lambda state: inner.role(state.inner)._replace(lockstep=False),
@@ -223,7 +223,7 @@ def _run(state: Hogwild, trainer: Trainer) -> bool:
         return order
 
     orders = state.orders_of(len(samples), shuffle)
-    rows = orders.of(epoch)[first * batch : (first + len(steps)) * batch]
+    rows = orders.get(epoch)[first * batch : (first + len(steps)) * batch]
     ends = np.minimum(batch * np.arange(1, len(steps) + 1), len(rows))
     draw_next = None
     if first == 0 and steps.start + per_epoch < trainer.total_steps:

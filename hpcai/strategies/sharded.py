@@ -66,7 +66,7 @@ class Sharded:
 
 def sharded(
     stage: int,
-    left_out: Sequence[slice] = (),
+    duplicated: Sequence[slice] = (),
     owned: Callable[[Setup, int], list[Piece]] | None = None,
 ) -> Strategy:
     """Return a strategy that sums gradients over data-parallel ranks.
@@ -75,7 +75,7 @@ def sharded(
 
     Args:
         stage: 0 for no shards, or ZeRO's 1 to 3.
-        left_out: slices of the layout that another rank of the mesh also has; that rank alone
+        duplicated: slices of the layout that another rank of the mesh also has; that rank alone
             counts them in global norms.
         owned: returns the pieces that a data-parallel rank updates at stage 1; by default its
             chunk of every unit.
@@ -87,7 +87,7 @@ def sharded(
         3: (_skip_bucket, _release_parameters),
     }[stage]
     return Strategy(
-        init=lambda setup: _init(setup, stage, left_out, owned or _owned),
+        init=lambda setup: _init(setup, stage, duplicated, owned or _owned),
         scale=lambda state, step: 1.0,
         filled=reduce_bucket,
         finalize=_finalize,
@@ -107,7 +107,7 @@ def _owned(setup: Setup, rank: int) -> list[Piece]:
 def _init(
     setup: Setup,
     stage: int,
-    left_out: Sequence[slice],
+    duplicated: Sequence[slice],
     owned_at: Callable[[Setup, int], list[Piece]],
 ) -> Sharded:
     model = setup.model
@@ -172,8 +172,8 @@ def _init(
         owned=owned,
         owned_by=owned_by,
         shards=stage > 0,
-        counted=_counted_slices(grad_spans, left_out),
-        counted_params=_counted_slices(param_spans, left_out),
+        counted=_counted_slices(grad_spans, duplicated),
+        counted_params=_counted_slices(param_spans, duplicated),
         updated=segments,
         role=Role(setup.mesh.world, groups=1.0, portion=(dp.rank, dp.size)),
         collectives=dp,
@@ -192,8 +192,10 @@ def _flat_empty(dp: Communicator, size: int, dtype: np.dtype, xp: Any) -> Array:
     return padded[start : start + size]
 
 
-def _counted_slices(segments: list[tuple[slice, slice]], left_out: Sequence[slice]) -> list[slice]:
-    """Return the slices of a buffer that remain when `left_out` is cut out of the flat layout.
+def _counted_slices(
+    segments: list[tuple[slice, slice]], duplicated: Sequence[slice]
+) -> list[slice]:
+    """Return the slices of a buffer that remain when `duplicated` is cut out of the flat layout.
 
     segments: pairs of a slice of the flat layout and the matching slice of the buffer.
     """
@@ -201,7 +203,7 @@ def _counted_slices(segments: list[tuple[slice, slice]], left_out: Sequence[slic
     for flat, span in segments:
         start = flat.start
         shift = span.start - flat.start
-        for hole in sorted(left_out, key=lambda hole: hole.start):
+        for hole in sorted(duplicated, key=lambda hole: hole.start):
             if hole.start < flat.stop and hole.stop > start:
                 spans.append(slice(start + shift, max(start, hole.start) + shift))
                 start = min(hole.stop, flat.stop)

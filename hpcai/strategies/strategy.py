@@ -353,7 +353,7 @@ def get_state(state: State, kind: type[T]) -> T:
     return match
 
 
-def wrapping(inner: Strategy, make: Callable[[State, Setup], State]) -> Strategy:
+def wrap_strategy(inner: Strategy, make: Callable[[State, Setup], State]) -> Strategy:
     """Return a strategy that delegates to `inner`, with its state wrapped by `make`.
 
     Callers override the functions that they change with `_replace`.

@@ -99,7 +99,11 @@ def load(path: str | Path) -> Saved:
         for key, flat in checkpoint.arrays.items()
         if key.startswith("optimizer.")
     }
-    history = Progress.of(checkpoint.meta["progress"]).history if source.kind == "training" else []
+    history = (
+        Progress.from_fields(checkpoint.meta["progress"]).history
+        if source.kind == "training"
+        else []
+    )
     return Saved(
         step=source.step,
         parameters=parameters,
@@ -350,7 +354,7 @@ def fit(
     Raises: UsageError, DataError, FolderTaken, CheckpointError, NonFiniteError, SilentCorruption,
         RanksLost, Preempted, OSError, on all ranks alike.
     """
-    user_objects.require_guard()
+    user_objects.require_main_guard()
     event.require_sinks(sinks)
     if not (comm is None or isinstance(comm, Communicator) or handles.is_communicator(comm)):
         raise UsageError(

@@ -130,7 +130,7 @@ def checkpoint(retention: Retention, step: int) -> str | None:
     return None
 
 
-def better_epoch(
+def describe_overfitting(
     history: Sequence[Mapping[str, Any]], settings: EarlyStopping, first_epoch: int = 1
 ) -> str:
     """Describe the best epoch if the model has overfitted since; else return "".

@@ -88,7 +88,7 @@ def before_first_step(training: Training) -> None:
     if not starts_from_weights or not training.dataset.context or training.privacy is not None:
         return
     with training.replica.together(), training.replica.agreed():
-        test = evaluate(training.replica, training.placed)
+        test = evaluate(training.replica, training.device_dataset)
     training.reporter.initial(test.loss, test.accuracy)
     for parent in training.progress.parents:
         if parent["relation"] == "weights" and math.isfinite(test.loss):
@@ -107,7 +107,7 @@ def _evaluate_and_checkpoint(training: Training) -> None:
         early_stopping.update_best(progress, epoch_record, stopping)
         _close_epoch(training, epoch_record)
     stops_early = early_stopping.patience_exhausted(progress, stopping)
-    run_ends = progress.step == training.total or stops_early
+    run_ends = progress.step == training.total_steps or stops_early
     if run_ends and progress.samples:
         # The run ends within an epoch, which stays open in the checkpoint for a later resume.
         partial_record = _epoch_record(training)
@@ -123,11 +123,11 @@ def _evaluate_and_checkpoint(training: Training) -> None:
 
 def _epoch_record(training: Training) -> dict[str, Any]:
     """Evaluate the model and return this epoch's record. Collective."""
-    test = evaluate(training.replica, training.placed)
-    training.evaluated = test
+    test = evaluate(training.replica, training.device_dataset)
+    training.last_evaluation = test
     metrics = {"test_loss": test.loss, "test_accuracy": test.accuracy, **test.regression}
     if training.dataset.validates:
-        validation = evaluate(training.replica, training.placed.validating)
+        validation = evaluate(training.replica, training.device_dataset.validating)
         metrics |= {"validation_loss": validation.loss, "validation_accuracy": validation.accuracy}
     base = find_state(training.replica.state, Sharded)
     assert base is not None
@@ -219,7 +219,7 @@ def _sample_text(training: Training) -> str:
     sample = training.text_sample
     if sample is None:
         return ""
-    tokens = training.tokens or data.tokens_of(sample.data, training.origins)
+    tokens = training.tokens or data.load_tokens(sample.data, training.origins)
     context = sample.data.reading.context
     return sample_text(
         _predictor(training.replica),
@@ -233,10 +233,10 @@ def _sample_text(training: Training) -> str:
 
 def _detailed_metrics(training: Training) -> dict[str, Any]:
     """Return the last evaluation's metrics of each class or output, for the summary. Collective."""
-    if training.evaluated is None and not training.dataset.context:
+    if training.last_evaluation is None and not training.dataset.context:
         # no step was left, or the ranks have changed since
-        training.evaluated = evaluate(training.replica, training.placed)
-    evaluation = training.evaluated
+        training.last_evaluation = evaluate(training.replica, training.device_dataset)
+    evaluation = training.last_evaluation
     if evaluation is None:
         return {}
     counts = None
@@ -263,7 +263,7 @@ def _early_stopping_summary(training: Training) -> dict[str, Any]:
     if early_stopping.patience_exhausted(progress, stopping):
         summary["stopped_early"] = early_stopping.stop_reason(progress)
     first_epoch = progress.omitted_epochs + 1
-    overfitting = early_stopping.better_epoch(progress.history, stopping, first_epoch)
+    overfitting = early_stopping.describe_overfitting(progress.history, stopping, first_epoch)
     if overfitting:
         summary["overfitting"] = overfitting
     return summary

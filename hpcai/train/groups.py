@@ -116,7 +116,7 @@ class Compute(NamedTuple):
     device: "cpu" or "cuda"; "auto" only while a plan is made.
     quantize: the rounding of quantization-aware training, if any.
     uses_bf16: whether parameters or messages are bf16.
-    needing_cpu: the options that rule out a GPU, as on a command line; empty if there are none.
+    cpu_only_options: the options that rule out a GPU, as on a command line; may be empty.
     """
 
     device: str
@@ -124,7 +124,7 @@ class Compute(NamedTuple):
     tf32: bool
     quantize: str | None
     uses_bf16: bool
-    needing_cpu: str
+    cpu_only_options: str
 
     @property
     def is_half(self) -> bool:
@@ -132,14 +132,14 @@ class Compute(NamedTuple):
         return self.dtype in rounding.STORAGE
 
     @property
-    def stored(self) -> np.dtype:
+    def storage_dtype(self) -> np.dtype:
         """The type in which parameters are stored and sent."""
         return np.dtype(DTYPES[self.dtype])
 
     @property
-    def summed(self) -> np.dtype:
+    def compute_dtype(self) -> np.dtype:
         """The type of sums and of the optimizer's state."""
-        return np.dtype(np.float32) if self.is_half else self.stored
+        return np.dtype(np.float32) if self.is_half else self.storage_dtype
 
 
 class OptimizerSettings(NamedTuple):
@@ -324,14 +324,14 @@ class EarlyStopping(NamedTuple):
 class Outputs(NamedTuple):
     """The files of a run, except for checkpoints.
 
-    of_range_test: whether it is a run of --find-lr.
+    is_range_test: whether it is a run of --find-lr.
     """
 
     folder: Path
     monitoring: Monitoring
     plot: bool
     trace_file: Path | None
-    of_range_test: bool
+    is_range_test: bool
 
 
 class ReportSettings(NamedTuple):

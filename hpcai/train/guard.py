@@ -36,7 +36,7 @@ from hpcai.train import step as steps
 from hpcai.train.groups import GuardSettings
 from hpcai.train.replica import Replica
 from hpcai.train.state import transfer
-from hpcai.train.training import Training, batch_of, sample_buffer
+from hpcai.train.training import Training, load_batch, sample_buffer
 
 SPIKE = 10.0
 """A gradient is a spike if its norm is this many times the largest recent norm."""
@@ -98,8 +98,8 @@ def decide(
         _handle_fault(training, outcome, when)
         replica.undo.restore(step, replica.persistent())
         # Dropping a rank has changed the shares of the batch.
-        x, target, batch = batch_of(
-            training.placed, training.batching, replica, step, training.sample_buffer
+        x, target, batch = load_batch(
+            training.device_dataset, training.batching, replica, step, training.sample_buffer
         )
         spike_norm = None
         outcome = _checked_step(training, Batch(step, x, target, batch))
@@ -155,7 +155,7 @@ def _is_scheduled(training: Training, number: int) -> bool:
     )
     return (
         number % _settings(training).every == 0
-        or number == training.total
+        or number == training.total_steps
         or bool(saves and training.is_due(number))
     )
 
@@ -279,9 +279,9 @@ def _share_of(training: Training, local: Batch, part: int, replayer: int) -> Bat
     if training.dataset.source().in_memory:
         largest_share = max(replica.shares or [1])
         max_samples = ceil_div(local.samples * largest_share, sum(replica.shares) or dp.size)
-        buffer = sample_buffer(training.placed, max_samples, replica)
-        x, target, samples = batch_of(
-            training.placed, training.batching, replica, local.step, buffer, part
+        buffer = sample_buffer(training.device_dataset, max_samples, replica)
+        x, target, samples = load_batch(
+            training.device_dataset, training.batching, replica, local.step, buffer, part
         )
         return Batch(local.step, x, target, samples)
     specs = dp.allgather_object([(array.shape, array.dtype) for array in (local.x, local.target)])
@@ -341,7 +341,7 @@ def _verified_step(
         outcome = error
     finally:
         base.collectives = replica.mesh.dp
-    return outcome, (repr(watched.own_loss), *digests), verified.fault
+    return outcome, (repr(watched.local_loss), *digests), verified.fault
 
 
 def _seeded(

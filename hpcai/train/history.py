@@ -93,7 +93,7 @@ class Progress:
         return fields | {"best": None if self.best is None else _json_record(self.best)}
 
     @classmethod
-    def of(cls, fields: dict[str, Any]) -> Progress:
+    def from_fields(cls, fields: dict[str, Any]) -> Progress:
         """Return the progress that a manifest holds."""
         history = [
             {k: float(v) if isinstance(v, str) else v for k, v in record.items()}

@@ -223,7 +223,7 @@ def _read_tokenizer(
         contents.update(outputs.tokenizer_files(tokenizer, chat_template))
 
     comm.on_root(read)
-    tokens = comm.on_all(lambda: data.tokens_of(settings, origins)) if samples_text else None
+    tokens = comm.on_all(lambda: data.load_tokens(settings, origins)) if samples_text else None
     return _RunTokenizer(contents, tokens)
 
 
@@ -260,7 +260,7 @@ def _begin(training: Training) -> None:
     """
     run = training.run
     origins = training.origins
-    steps_are_left = run.step < training.total
+    steps_are_left = run.step < training.total_steps
     if run.comm.on_root(lambda: resume.is_outdated(origins, training.saver.store, run.step)):
         run.saved_step = -1  # so that this step is saved again
     if steps_are_left:
@@ -340,7 +340,7 @@ def _train(training: Training) -> None:
     try:
         training.bind_source()
         after_step(training)
-        for _ in training.run.remaining_steps(training.total):
+        for _ in training.run.remaining_steps(training.total_steps):
             _step(training)
             training.membership.given_up.clear()
             after_step(training)

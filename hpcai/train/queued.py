@@ -139,7 +139,7 @@ class QueuedSteps:
                 communicator.
         Raises: NonFiniteError, on all ranks, for the step before.
         """
-        executor = self._replica.carrier
+        executor = self._replica.executor
         targets, _ = steps.targets_and_scale(self._replica, batch.target, batch.samples, batch.step)
         step = _Pending(batch, targets, lr, signals.no_votes(), self._events[batch.step % 2])
         step.events.began.record()
@@ -180,7 +180,7 @@ class QueuedSteps:
         """
         step = self._pending
         self._pending = None
-        if step is not None and self._replica.carrier.idle():
+        if step is not None and self._replica.executor.idle():
             with contextlib.suppress(Exception):  # the other error says more
                 report = self._read(step)
                 if math.isfinite(report.loss_sum) and math.isfinite(report.grad_norm):
@@ -228,7 +228,7 @@ class QueuedSteps:
             contributes = mesh.tp.rank == 0 and mesh.pp.rank == 0
             self._sums[WEIGHT] = self._weight_of(batch) if contributes else 0.0
         step.events.computed.record()
-        replica.carrier.wait()
+        replica.executor.wait()
         return unreduced
 
     def _weight_of(self, batch: Batch) -> Any:

@@ -89,7 +89,7 @@ class Replica:
     model: this rank's layers.
     plan: this rank's pipeline schedule.
     starts: where each layer's gradients start in the flat layout.
-    carrier: the executor of the buckets' reductions; a background thread if they overlap backward.
+    executor: the executor of the buckets' reductions; a background thread if they overlap backward.
     grain: the samples of a fixed micro-batch; 0 without.
     snapshot: copies the state for a checkpoint.
     untrained: the arrays that the model computes with besides its parameters.
@@ -103,7 +103,7 @@ class Replica:
     base: the frozen model of a LoRA run; `whole` and `model` then have only the adapters'
         parameters.
     undo: the state that a step changes before it is decided (see elastic/recover.py).
-    own_loss: the sum of this rank's losses in the last step.
+    local_loss: the sum of this rank's losses in the last step.
     bucket_bytes: the size by which `buckets` were cut.
     prefix: the array in which the loss and the votes are summed; None if they are summed as f64.
     """
@@ -118,7 +118,7 @@ class Replica:
     state: State
     starts: list[int]
     buckets: list[slice]
-    carrier: Background | Deferred
+    executor: Background | Deferred
     grain: int
     micro_batches: int
     chunks: int
@@ -141,7 +141,7 @@ class Replica:
     teacher: dict[str, str] | None = None
     base: BaseModel | None = None
     undo: Undo = field(default_factory=Undo)
-    own_loss: float = 0.0
+    local_loss: float = 0.0
     guard: GuardState = field(default_factory=GuardState)
     bucket_bytes: int = BUCKET_BYTES
     prefix: step_sums.Prefix | None = None
@@ -227,8 +227,8 @@ def new_replica(
     """
     mesh = meshes.mesh(comm, plan.parallelism.axes)
     xp = device.library(plan.compute, comm, gpu)
-    storage = plan.compute.stored
-    dtype = plan.compute.summed
+    storage = plan.compute.storage_dtype
+    dtype = plan.compute.compute_dtype
 
     # The model, and this rank's part of it.
     split = tensor.split(mesh.tp)
@@ -341,7 +341,7 @@ def new_replica(
         state=state,
         starts=models.starts(model),
         buckets=buckets if plan.parallelism.zero < 2 else [],
-        carrier=Background() if overlap else Deferred(),
+        executor=Background() if overlap else Deferred(),
         grain=grain,
         micro_batches=plan.parallelism.micro_batches,
         chunks=plan.parallelism.chunks,
@@ -368,7 +368,7 @@ def new_replica(
 def _for_tensor_cores(compute: Compute, model: Model) -> Model:
     """Return the model as a GPU runs it under --dtype and --tf32."""
     if compute.is_half:
-        model = half.in_16_bits(model, compute.stored)
+        model = half.in_16_bits(model, compute.storage_dtype)
     return tf32.with_tf32(model) if compute.tf32 else model
 
 

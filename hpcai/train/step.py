@@ -88,7 +88,7 @@ def decide_step(replica: Replica, x: Array, target: Array, batch: int, step: int
     sums, comm_s = exact_sums or _sum_into(replica, x, target, batch, scale, step)
     loss_sum, *extra_sums = sums
     if not math.isfinite(loss_sum) and _is_robust(replica):
-        loss_sum = finite_sum(replica.own_loss, replica.mesh.dp)
+        loss_sum = finite_sum(replica.local_loss, replica.mesh.dp)
     loss_sum, factor = _apply_target_weights(replica, loss_sum, extra_sums, targets)
     if not math.isfinite(loss_sum):
         raise non_finite_loss(replica, x, step, loss_sum)
@@ -167,12 +167,12 @@ def _sum_into(
     waited_before = mesh.dp.waited_s
     try:
         loss = forward_and_backward(replica, Batch(step, x, target, batch), scale, unreduced)
-        replica.own_loss = float(loss)
+        replica.local_loss = float(loss)
         comm_started = perf_counter()
         weights = _local_weights(replica, target)
-        replica.carrier.wait()
+        replica.executor.wait()
     except BaseException as error:
-        replica.carrier.abandon(error)
+        replica.executor.abandon(error)
         raise
     if weights and _is_robust(replica):
         weights = [bounded_weight(weights[0], mesh.dp)]
@@ -194,7 +194,7 @@ def forward_and_backward(replica: Replica, batch: Batch, scale: float, unreduced
 
     def reduce_filled(layer: int) -> None:
         while len(unreduced) > 1 and replica.buckets[unreduced[0]].start >= replica.starts[layer]:
-            replica.carrier.start(reduce_bucket, replica, unreduced.pop(0))
+            replica.executor.start(reduce_bucket, replica, unreduced.pop(0))
 
     # Buckets are cut from the end of the gradient, as backward fills it, and are reduced as soon as
     # they are full. The last one has no computation to overlap with, so the caller reduces it.
@@ -232,7 +232,7 @@ def _reduce_rest(
     group = replica.role.group
     prefix = replica.prefix
     if prefix is not None:
-        step_sums.pack(prefix.array, replica.own_loss, extra_sums[: signals.COUNT], weights)
+        step_sums.pack(prefix.array, replica.local_loss, extra_sums[: signals.COUNT], weights)
     for i in unreduced:
         reduce_bucket(replica, i)
     # The prefix has no room for the timings of --balance.
@@ -243,7 +243,7 @@ def _reduce_rest(
         if sums is not None:
             return sums
     # tensor-parallel ranks all have the sum
-    loss = replica.own_loss if replica.mesh.tp.rank == 0 else 0.0
+    loss = replica.local_loss if replica.mesh.tp.rank == 0 else 0.0
     total: list[float] = group.allreduce(np.array([loss, *extra_sums, *weights])).tolist()
     return total
 

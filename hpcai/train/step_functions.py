@@ -10,7 +10,7 @@ from hpcai.errors import DataError
 from hpcai.train import guard
 from hpcai.train.private import budget
 from hpcai.train.step import Decide, train_step
-from hpcai.train.training import RunTrainer, Training, batch_of
+from hpcai.train.training import RunTrainer, Training, load_batch
 
 
 def choose(training: Training) -> Callable[[Training], None]:
@@ -31,15 +31,15 @@ def plain_step(training: Training, decide: Decide | None = None) -> None:
     if replica.strategy.run(replica.state, RunTrainer(training, replica)):
         return
     before = perf_counter()
-    x, target, samples = batch_of(
-        training.placed, training.batching, replica, step, training.sample_buffer
+    x, target, samples = load_batch(
+        training.device_dataset, training.batching, replica, step, training.sample_buffer
     )
-    training.taken_s = perf_counter() - before
+    training.load_s = perf_counter() - before
     if training.failures.is_elastic:
         replica.undo.save(step, replica.persistent())
     with training.reporter.waiting.timing_step():
         report = train_step(replica, x, target, samples, step, training.schedule(step), decide)
-    training.completed(report)
+    training.complete_step(report)
 
 
 def guarded_step(training: Training) -> None:

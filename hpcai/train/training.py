@@ -71,7 +71,7 @@ class Training:
     progress: Progress
     reporter: Reporter
     schedule: Schedule
-    total: int
+    total_steps: int
     summed_votes: Array = field(default_factory=signals.no_votes)
     """The sums of all ranks' votes in the last step."""
     lost: list[int] = field(default_factory=list)
@@ -80,9 +80,9 @@ class Training:
     """The time at which this failure was noticed, in seconds since 1970."""
     steps_until_sync: int = 1
     """The maximum of steps between two sync points, for a strategy that makes its own steps."""
-    repeated: int = -1
+    stalled_step: int = -1
     """The step after which ranks last stalled and began again although none had failed."""
-    evaluated: Evaluation | None = None
+    last_evaluation: Evaluation | None = None
     """The last evaluation by the present ranks; None after ranks have failed or joined."""
     is_replacement: bool = False
     """Whether this rank was started in place of a failed rank."""
@@ -90,7 +90,7 @@ class Training:
     """Whether a program continues after the run, on ranks that were there from the start."""
     reserved_steps: int = 0
     """The steps of this start that the ledger's file lists, in a private run."""
-    taken_s: float = 0.0
+    load_s: float = 0.0
     """The seconds that this rank spent loading its samples of the last step."""
     tokens: Tokens | None = None
     """The tokenizer for --sample-bytes, if read before the files of --weights were moved aside."""
@@ -104,7 +104,7 @@ class Training:
     failures: Failures = field(init=False)
     guard: GuardSettings | None = field(init=False)
     privacy: Mapping[str, float] | None = field(init=False)
-    placed: Dataset = field(init=False)
+    device_dataset: Dataset = field(init=False)
     """The data set, on the replica's device if it fits."""
     queued: QueuedSteps | None = field(init=False, default=None)
     """Makes the steps on a GPU, unless the options need each step's result at once."""
@@ -125,14 +125,16 @@ class Training:
         self._give_state_to_run()
         xp = namespace(self.replica.params)
         if plan.batching.augmentations:  # they run on the host
-            self.placed = self.dataset
+            self.device_dataset = self.dataset
         else:
-            self.placed = device.to_device(self.dataset, xp)
-        self.resized()
+            self.device_dataset = device.to_device(self.dataset, xp)
+        self.reset_for_new_ranks()
         self.queued = queued_steps(plan, self.replica, self.progress, self.reporter)
         if self.queued is not None:
-            read = partial(take_batch, self.placed, plan.batching, self.replica)
-            self.batches = DeviceBatches(xp, read, self.sample_buffer, self.placed.is_packed)
+            read = partial(read_batch, self.device_dataset, plan.batching, self.replica)
+            self.batches = DeviceBatches(
+                xp, read, self.sample_buffer, self.device_dataset.is_packed
+            )
 
     @property
     def comm(self) -> Communicator:
@@ -166,7 +168,11 @@ class Training:
     def is_due(self, step: int) -> bool:
         """Return whether an evaluation, a checkpoint or the end is due after this step."""
         every = self.checkpointing.every_steps
-        return step % self.per_epoch == 0 or step == self.total or (every > 0 and step % every == 0)
+        return (
+            step % self.per_epoch == 0
+            or step == self.total_steps
+            or (every > 0 and step % every == 0)
+        )
 
     def checkpoints_to_fit(self) -> int:
         """Return how many more checkpoints must fit into the store; 0 if unknown. Collective."""
@@ -185,7 +191,7 @@ class Training:
         if not every:
             return 1
         interval = min(every, self.per_epoch)
-        return (self.total - 1) // interval - self.progress.step // interval + 1
+        return (self.total_steps - 1) // interval - self.progress.step // interval + 1
 
     def switch_to(self, state: RankState) -> None:
         """Continue with this state, among its ranks."""
@@ -209,9 +215,9 @@ class Training:
         self.replica.votes = self.run.votes
         self.run.state = ReplicaState(self.plan.record, self.replica, self.progress)
 
-    def resized(self) -> None:
+    def reset_for_new_ranks(self) -> None:
         """Reset what depends on the set of ranks, after it has changed."""
-        self.evaluated = None
+        self.last_evaluation = None
         self.steps_until_sync = 1
         self.reserved_steps = 0
         self.allocate()
@@ -228,9 +234,9 @@ class Training:
         else:
             max_grains = ceil_div(grains, parts)
         max_samples = min(batch, max_grains * grain)
-        self.sample_buffer = sample_buffer(self.placed, max_samples, self.replica)
+        self.sample_buffer = sample_buffer(self.device_dataset, max_samples, self.replica)
 
-    def completed(self, report: StepReport) -> None:
+    def complete_step(self, report: StepReport) -> None:
         """Count and report a step."""
         self.progress.add(report.loss_sum, report.targets)
         self.summed_votes = report.votes
@@ -240,7 +246,7 @@ class Training:
             update_s = self.replica.update_s
             samples_s = report.step_s - report.comm_s - update_s
             if samples_s > 0:  # the time is unknown if a rank failed in the step
-                balance.record(samples_s + self.taken_s, update_s, report.targets)
+                balance.record(samples_s + self.load_s, update_s, report.targets)
             if balance.rebalance(report.votes[signals.COUNT :].tolist()):
                 self.allocate()
         self.reporter.step(self.progress.step, self.schedule(self.progress.step - 1), report)
@@ -275,11 +281,11 @@ class RunTrainer:
         self._replica = replica
         self.mesh = replica.mesh
         self.votes = replica.votes
-        self.dataset = training.placed
+        self.dataset = training.device_dataset
         self.batch_size = training.batching.size
         self.seed = training.batching.seed
         self.step = training.progress.step
-        self.total_steps = training.total
+        self.total_steps = training.total_steps
 
     def next_steps(self) -> range:
         """Return the steps up to the next sync point.
@@ -295,7 +301,7 @@ class RunTrainer:
     def batch(self, step: int) -> Batch:
         """Return this rank's part of a step's global batch."""
         training = self._training
-        x, target, samples = batch_of(
+        x, target, samples = load_batch(
             self.dataset, training.batching, self._replica, step, training.sample_buffer
         )
         return Batch(step, x, target, samples)
@@ -328,10 +334,10 @@ class RunTrainer:
         steps_per_interval = int(SYNC_INTERVAL_S / max(step_s, 1e-6))
         self._training.steps_until_sync = max(1, min(steps_per_interval, KEPT_STEPS // 2))
         for report in reports:
-            self._training.completed(report)
+            self._training.complete_step(report)
 
 
-def batch_of(
+def load_batch(
     dataset: Dataset,
     batching: Batching,
     replica: Replica,
@@ -346,11 +352,11 @@ def batch_of(
         part: another data-parallel rank, whose samples to return instead. Only for data in memory.
     """
     xp = namespace(replica.params)
-    x, target, total = take_batch(dataset, batching, replica, step, rows, part)
+    x, target, total = read_batch(dataset, batching, replica, step, rows, part)
     return to_library(x, xp), to_library(target, xp), total
 
 
-def take_batch(
+def read_batch(
     dataset: Dataset,
     batching: Batching,
     replica: Replica,
@@ -358,7 +364,7 @@ def take_batch(
     rows: Array,
     part: int | None = None,
 ) -> tuple[Array, Array, int]:
-    """Return what `batch_of` does, but in the library of the data."""
+    """Return what `load_batch` does, but in the library of the data."""
     local_part, parts = replica.role.portion
     if part is None:
         part = local_part

@@ -25,7 +25,7 @@ from hpcai.train.buckets import HANDOVER_S
 from hpcai.train.options.parser import parse
 from hpcai.train.planning import from_options
 from hpcai.train.step import train_step
-from hpcai.train.training import batch_of, sample_buffer
+from hpcai.train.training import load_batch, sample_buffer
 from tests import command
 from tests.train import planned
 from tests.train.planned import new_replica
@@ -91,7 +91,7 @@ def real_step(options, shape, monkeypatch):
     def program(comm):
         replica = new_replica(options, dataset, comm)
         for step in range(2):
-            x, target, samples = batch_of(
+            x, target, samples = load_batch(
                 dataset,
                 from_options.batching(options),
                 replica,
@@ -100,7 +100,7 @@ def real_step(options, shape, monkeypatch):
             )
             train_step(replica, x, target, samples, step, 1e-3)
             watched.add(comm.rank)
-        return isinstance(replica.carrier, Background)
+        return isinstance(replica.executor, Background)
 
     overlaps = threads.run(shape.ranks, program)[0]
     return calls, sent, overlaps

@@ -592,7 +592,7 @@ def test_losses_that_are_not_finite_come_back_also_from_manifests_of_before(text
     )
     assert b"NaN" in before
     for raw in (now, before):
-        actual = Progress.of(manifest.decode(raw, NAME).meta["progress"]).history[0]
+        actual = Progress.from_fields(manifest.decode(raw, NAME).meta["progress"]).history[0]
         assert actual["loss"] == math.inf
         assert math.isnan(actual["test_loss"])
         assert actual["step"] == 1

@@ -48,7 +48,7 @@ def test_arrays_of_waits_that_failed_live_until_a_step_is_done(monkeypatch):
         membership=Membership(None, 2),
         comm=run.comm,
         progress=SimpleNamespace(step=0, privacy=None),
-        total=2,
+        total_steps=2,
         bind_source=lambda: None,
     )
     assert loop._train_surviving(training) == {}

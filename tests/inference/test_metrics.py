@@ -157,8 +157,8 @@ def test_counts_of_lost_ranks_are_computed_again(tmp_path, monkeypatch):
     finish = loop.finish
 
     def after_others_failed(run):
-        run.evaluated.counts[:] = 0  # what others had is not here
-        run.resized()
+        run.last_evaluation.counts[:] = 0  # what others had is not here
+        run.reset_for_new_ranks()
         return finish(run)
 
     monkeypatch.setattr(loop, "finish", after_others_failed)

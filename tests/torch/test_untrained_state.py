@@ -339,13 +339,13 @@ def test_a_dropped_rank_gets_the_state_of_the_others(comm, fit, three, monkeypat
 
 def test_a_rank_with_wrong_samples_does_not_spoil_written_buffers(comm, fit, three, monkeypatch):
     net = Stateful(comm.rank)
-    batch_of = step_functions.batch_of
+    load_batch = step_functions.load_batch
 
     def spoiled(*arguments):
-        x, target, samples = batch_of(*arguments)
+        x, target, samples = load_batch(*arguments)
         return x * np.float32(np.nan if comm.rank == 0 else 1), target, samples
 
-    monkeypatch.setattr(step_functions, "batch_of", spoiled)
+    monkeypatch.setattr(step_functions, "load_batch", spoiled)
     net.register_forward_hook(lambda module, x, y: module.extra.update(wrong=bool(y.isnan().any())))
     trained = fit(net, robust="median", steps=12)
     assert net.rebound.isfinite().all()

@@ -98,11 +98,11 @@ AFTERWARDS = ("shrunk", "welcomed")
 if __name__ == "__main__":
     cut = sys.argv.index("--")
     strikes = sys.argv[1:cut]
-    batch_of = training.batch_of
+    load_batch = training.load_batch
 
     def note(data, options, replica, at, rows):
         begun["at"] = at
-        return batch_of(data, options, replica, at, rows)
+        return load_batch(data, options, replica, at, rows)
 
     take = Server.take
     follow = ServerMirror._apply_copy
@@ -114,7 +114,7 @@ if __name__ == "__main__":
 
         return noted
 
-    step_functions.batch_of = training.batch_of = note
+    step_functions.load_batch = training.load_batch = note
     Server.take, ServerMirror._apply_copy = note_word(take), note_word(follow)
     if "--strategy" in sys.argv and any(name in sys.argv for name in ("ps:async", "ps:ssp:2")):
         marks.leave(Path(os.environ["STRIKES"]).parent / "marks")

@@ -100,7 +100,7 @@ def test_a_replica_between_nodes_follows_the_tuning(
     replica = replica_of(options(tmp_path, *TWO_LAYERS, *flags.split()))
     assert replica.bucket_bytes == nbytes
     assert len(replica.buckets) == (2 if nbytes <= MIB else 1)
-    assert isinstance(replica.carrier, Background) == overlaps
+    assert isinstance(replica.executor, Background) == overlaps
 
 
 @pytest.mark.parametrize("overlap, nbytes", [("auto", 25 * MIB), ("always", MIB)])

@@ -457,7 +457,7 @@ def test_another_metric_begins_with_no_best_epoch():
 
 
 def test_a_best_value_that_is_not_finite_is_read_as_a_number():
-    progress = Progress.of(
+    progress = Progress.from_fields(
         {"history": [], "best": {"metric": "test_loss", "step": 1, "value": "inf"}}
     )
     assert progress.best["value"] == np.inf

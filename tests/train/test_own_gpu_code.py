@@ -64,9 +64,7 @@ def test_the_layer_of_the_page_learns_however_it_assigns_its_gradient(
     tmp_path, monkeypatch, cupy, assignment
 ):
     (program,) = [
-        block.text
-        for block in pages.blocks(pages.DOCS / "core/gpu.md")
-        if "nn.Layer" in block.text
+        block.text for block in pages.blocks(pages.DOCS / "core/gpu.md") if "nn.Layer" in block.text
     ]
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(job, "default", lambda comm: threads.alone())
@@ -155,7 +153,7 @@ NEED_THE_CPU = (
 
 @pytest.mark.parametrize("flags", NEED_THE_CPU)
 def test_options_that_need_the_cpu_take_it_with_auto_and_refuse_cuda_with_a_reason(flags):
-    assert compatibility.needing_cpu(parser.parse([*flags.split(), "--device", "auto"]))
+    assert compatibility.cpu_only_options(parser.parse([*flags.split(), "--device", "auto"]))
     with pytest.raises(UsageError, match="--device cuda; ."):
         parser.parse([*flags.split(), "--device", "cuda"])
 

@@ -22,13 +22,13 @@ def train(ranks=4, **options):
 
 def spoil(monkeypatch, ranks, factor):
     """Multiply the samples of these ranks."""
-    batch_of = step_functions.batch_of
+    load_batch = step_functions.load_batch
 
     def spoiled(dataset, options, replica, *more):
-        x, target, samples = batch_of(dataset, options, replica, *more)
+        x, target, samples = load_batch(dataset, options, replica, *more)
         return x * np.float32(factor if replica.mesh.dp.rank in ranks else 1), target, samples
 
-    monkeypatch.setattr(step_functions, "batch_of", spoiled)
+    monkeypatch.setattr(step_functions, "load_batch", spoiled)
 
 
 @pytest.mark.parametrize(

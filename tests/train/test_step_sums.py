@@ -103,7 +103,7 @@ def one_step(chosen, monkeypatch, step=0, losses=None):
             step,
             0.1,
         )
-        return report, replica.own_loss, callers.count(comm) - before
+        return report, replica.local_loss, callers.count(comm) - before
 
     return threads.run(3, program)
 

@@ -23,7 +23,7 @@ from hpcai.strategies.strategy import (
     Strategy,
     Wrapped,
     get_state,
-    wrapping,
+    wrap_strategy,
 )
 
 CHUNK_ELEMENTS = 1 << 20
@@ -115,12 +115,12 @@ class Choco(Wrapped):
 
     public: the parameters of this replica as other ranks know them.
     known: the public parameters of its peers.
-    coding: the state of the codec.
+    codec_state: the state of the codec.
     """
 
     public: Array
     known: list[Array]
-    coding: Any
+    codec_state: Any
 
 
 def choco(
@@ -166,17 +166,19 @@ def choco(
 
     def persistent(state: Choco) -> list[PersistentArray]:
         def put(counter: Any) -> None:
-            if type(counter) is type(state.coding):
-                state.coding = counter
+            if type(counter) is type(state.codec_state):
+                state.codec_state = counter
 
         public = PersistentArray("replica.public", "per_rank", state.public, fallback="params")
         return [
             *inner.persistent(state.inner),
             public,
-            PersistentArray("gossip.coding", "counter", counter=state.coding, put=put),
+            PersistentArray("gossip.coding", "counter", counter=state.codec_state, put=put),
         ]
 
-    return wrapping(inner, init)._replace(publish=publish, persistent=persistent, restored=restored)
+    return wrap_strategy(inner, init)._replace(
+        publish=publish, persistent=persistent, restored=restored
+    )
 
 
 def _choco_step(
@@ -184,7 +186,7 @@ def _choco_step(
 ) -> None:
     """Publish this replica's change, and move towards the public copies of the peers."""
     params = state.buffers.params
-    payload, state.coding = codec.encode(params - state.public, state.coding)
+    payload, state.codec_state = codec.encode(params - state.public, state.codec_state)
     add_decoded(codec, state.public, payload, 1.0)
     payloads = exchange(payload, comm, others)
     for other, copy, received in zip(others, state.known, payloads, strict=True):

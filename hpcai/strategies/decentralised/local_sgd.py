@@ -35,7 +35,7 @@ from hpcai.strategies.strategy import (
     Wrapped,
     find_state,
     get_state,
-    wrapping,
+    wrap_strategy,
 )
 from hpcai.strategies.wrappers.compressed import CompressionState, reduce_into, with_reducers
 
@@ -55,14 +55,14 @@ class ExchangePlan(NamedTuple):
     delay: int = 0
     alpha: float = 0.0
 
-    def leaves(self, i: int, done: int) -> bool:
+    def starts_exchange(self, i: int, done: int) -> bool:
         """Return whether the exchange of fragment i starts after `done` steps."""
         offset = (i + 1) * self.every // len(self.fragments)
         return done > 0 and (done - offset) % self.every == 0
 
-    def arrives(self, i: int, done: int) -> bool:
+    def ends_exchange(self, i: int, done: int) -> bool:
         """Return whether the outer step of fragment i is made after `done` steps."""
-        return self.leaves(i, done - self.delay)
+        return self.starts_exchange(i, done - self.delay)
 
 
 @dataclass
@@ -73,7 +73,7 @@ class Outer(Wrapped):
     anchor: the outer parameters.
     sent: the changes, which an exchange replaces by their means.
     optimizer: the outer optimizer's state.
-    under_way: for each fragment, whether its outer step is pending.
+    in_flight: for each fragment, whether its outer step is pending.
     gaps: the padding of the layout.
     """
 
@@ -81,7 +81,7 @@ class Outer(Wrapped):
     anchor: Array
     sent: Array
     optimizer: OptimizerState
-    under_way: list[bool]
+    in_flight: list[bool]
     gaps: list[slice]
 
 
@@ -113,7 +113,7 @@ def outer(
             anchor=anchor,
             sent=sent,
             optimizer=optimizer.init(anchor),
-            under_way=[False] * len(plan.fragments),
+            in_flight=[False] * len(plan.fragments),
             gaps=arena.gaps(setup.model.layout),
         )
 
@@ -122,15 +122,15 @@ def outer(
         if done == 0:  # replicas diverge after this step
             state.anchor[...] = state.buffers.params
         for i in range(len(plan.fragments)):
-            if plan.leaves(i, done):
+            if plan.starts_exchange(i, done):
                 _start_exchange(state, plan, i)
-            if state.under_way[i] and plan.arrives(i, done):
+            if state.in_flight[i] and plan.ends_exchange(i, done):
                 with state.replicas.together():
-                    state.replicas.carrier.wait()
+                    state.replicas.executor.wait()
                 _outer_step(state, plan, i, optimizer, lr)
         inner.publish(state.inner)
 
-    return wrapping(inner, init)._replace(
+    return wrap_strategy(inner, init)._replace(
         publish=publish,
         persistent=lambda state: [*inner.persistent(state.inner), *_persistent(state, plan)],
     )
@@ -142,12 +142,12 @@ def _start_exchange(state: Outer, plan: ExchangePlan, i: int) -> None:
     replica = state.replicas
     change = state.sent[where]
     namespace(change).subtract(state.anchor[where], state.buffers.params[where], out=change)
-    state.under_way[i] = True
+    state.in_flight[i] = True
     reducers = find_state(state.inner, CompressionState)
     if reducers is None:
-        replica.carrier.start(_mean_into, replica, change)
+        replica.executor.start(_mean_into, replica, change)
     else:
-        replica.carrier.start(reduce_into, reducers, i, change, replica.across, replica.algorithm)
+        replica.executor.start(reduce_into, reducers, i, change, replica.across, replica.algorithm)
 
 
 def _mean_into(replica: DivergedReplicas, change: Array) -> None:
@@ -165,7 +165,7 @@ def _outer_step(state: Outer, plan: ExchangePlan, i: int, optimizer: Optimizer, 
     params = state.buffers.params[where]
     outer_state = {name: array[where] for name, array in state.optimizer.items()}
     optimizer.update(anchor, state.sent[where], outer_state, 0, lr, 1.0)
-    state.under_way[i] = False
+    state.in_flight[i] = False
     if plan.alpha:
         params *= plan.alpha
         params += (1 - plan.alpha) * anchor
@@ -188,9 +188,9 @@ def _persistent(state: Outer, plan: ExchangePlan) -> list[PersistentArray]:
         # Pending steps of another schedule are dropped.
         is_same_schedule = isinstance(counter, list) and counter[:-1] == schedule
         if is_same_schedule and len(counter[-1]) == len(plan.fragments):
-            state.under_way[:] = counter[-1]
+            state.in_flight[:] = counter[-1]
 
-    counter = [*schedule, list(state.under_way)]
+    counter = [*schedule, list(state.in_flight)]
     return [
         *arrays,
         PersistentArray("outer.sent", "replicated", state.sent),

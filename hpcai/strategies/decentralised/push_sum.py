@@ -39,7 +39,7 @@ from hpcai.strategies.strategy import (
     Trainer,
     Wrapped,
     get_state,
-    wrapping,
+    wrap_strategy,
 )
 from hpcai.strategies.sync_points import LocalSums, run_to_sync_point, train_step
 
@@ -99,7 +99,7 @@ class PushSum(Wrapped):
             self.pause_messages()
         except BaseException as error:
             self.channel.paused.set()
-            self.replicas.carrier.abandon(error)
+            self.replicas.executor.abandon(error)
             raise
         self.channel.end()
         params = self.buffers.params
@@ -110,12 +110,12 @@ class PushSum(Wrapped):
     def resume_messages(self) -> None:
         """Handle messages in the background, during computation."""
         self.channel.paused.clear()
-        self.replicas.carrier.start(self.channel.progress)
+        self.replicas.executor.start(self.channel.progress)
 
     def pause_messages(self) -> None:
         """Stop the background work, so that this thread may use the channel."""
         self.channel.paused.set()
-        self.replicas.carrier.wait()
+        self.replicas.executor.wait()
 
 
 def push_sum(inner: Strategy) -> Strategy:
@@ -162,7 +162,7 @@ def push_sum(inner: Strategy) -> Strategy:
         run_to_sync_point(trainer, steps, work, state.replicas.across.size)
         return True
 
-    return wrapping(inner, init)._replace(
+    return wrap_strategy(inner, init)._replace(
         update=update,
         publish=publish,
         agreed=lambda state: contextlib.nullcontext(),

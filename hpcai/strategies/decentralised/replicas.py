@@ -31,7 +31,7 @@ from hpcai.strategies.strategy import (
     Trainer,
     Wrapped,
     get_state,
-    wrapping,
+    wrap_strategy,
 )
 
 
@@ -58,7 +58,7 @@ class DivergedReplicas(Wrapped):
     across: one rank of each replica, all with the same part of the model.
     buckets: see Setup.
     warmup: see `diverging`.
-    carrier: the executor that runs collectives beside the steps.
+    executor: the executor that runs collectives beside the steps.
     local_params: a copy of this replica's parameters while `buffers` has the agreed ones, and until
         a checkpoint is read.
     elastic: whether the run continues without ranks that fail.
@@ -71,7 +71,7 @@ class DivergedReplicas(Wrapped):
     buckets: list[slice]
     algorithm: str
     warmup: int
-    carrier: Background | Deferred
+    executor: Background | Deferred
     local_params: Array | None
     elastic: bool
     step: int = 0
@@ -127,7 +127,7 @@ def diverging(
             buckets=setup.buckets,
             algorithm=setup.algorithm,
             warmup=warmup,
-            carrier=Background() if uses_thread else Deferred(),
+            executor=Background() if uses_thread else Deferred(),
             local_params=inner_state.buffers.params.copy(),
             elastic=elastic,
         )
@@ -150,7 +150,7 @@ def diverging(
 
     @contextlib.contextmanager
     def agreed(state: DivergedReplicas) -> Iterator[None]:
-        state.carrier.wait()
+        state.executor.wait()
         params = state.buffers.params
         state.local_params = params.copy()
         state.across.allreduce(params, "mean", algorithm=state.algorithm)
@@ -160,7 +160,7 @@ def diverging(
         finally:
             restored(state)
 
-    return wrapping(inner, _no_state)._replace(
+    return wrap_strategy(inner, _no_state)._replace(
         init=init,
         scale=scale,
         filled=filled,
@@ -186,7 +186,7 @@ def _run(state: DivergedReplicas, trainer: Trainer) -> bool:
     for step in trainer.next_steps():
         with trainer.timed():
             _local_step(state, trainer, step)
-    state.carrier.wait()
+    state.executor.wait()
     with state.together():
         reports, step_s = sync_points.sum_reports(
             trainer.mesh, progress.reports, state.across.size, progress.failure

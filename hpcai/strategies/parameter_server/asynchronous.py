@@ -66,13 +66,13 @@ from hpcai.strategies.strategy import (
     UpdateSlices,
     Wrapped,
     get_state,
-    wrapping,
+    wrap_strategy,
 )
 from hpcai.strategies.sync_points import LocalSums, run_to_sync_point, train_step
 
 
 @dataclass
-class Stale(Wrapped):
+class AsyncServerState(Wrapped):
     """The state of `asynchronous_servers`.
 
     served: the state of `synchronous_servers`.
@@ -165,7 +165,7 @@ def asynchronous_servers(
     """
     replica = sharded(0)
 
-    def init(served: ParameterServerState, setup: Setup) -> Stale:
+    def init(served: ParameterServerState, setup: Setup) -> AsyncServerState:
         base = served.base
         everything = slice(0, setup.model.layout.size)
         local_mesh = replica_mesh(setup.mesh)
@@ -183,29 +183,29 @@ def asynchronous_servers(
             counted_params=[everything],
             updated=segments,
         )
-        return Stale(served, served, local, local_mesh.world, side, ledger, elastic)
+        return AsyncServerState(served, served, local, local_mesh.world, side, ledger, elastic)
 
-    def scale(state: Stale, step: int) -> float:
+    def scale(state: AsyncServerState, step: int) -> float:
         return state.ledger.parts  # a push is the mean gradient of a part, if parts are equal
 
-    def filled(state: Stale, i: int) -> None:
+    def filled(state: AsyncServerState, i: int) -> None:
         assert isinstance(state.side, ParameterWorker)
         state.side.fill(i)
 
-    def finalize(state: Stale, totals: Totals) -> Totals:
+    def finalize(state: AsyncServerState, totals: Totals) -> Totals:
         return replica.finalize(state.local, totals)
 
-    def update(state: Stale, totals: Totals, step: int, lr: float) -> None:
+    def update(state: AsyncServerState, totals: Totals, step: int, lr: float) -> None:
         assert isinstance(state.side, ParameterWorker)
         state.side.metrics = PartMetrics(totals.loss_sum, totals.grad_norm)
         replica.update(state.local, totals, step, lr)
 
     @contextlib.contextmanager
-    def agreed(state: Stale) -> Iterator[None]:
+    def agreed(state: AsyncServerState) -> Iterator[None]:
         pull_parameters(state.served)
         yield
 
-    def persistent(state: Stale) -> list[PersistentArray]:
+    def persistent(state: AsyncServerState) -> list[PersistentArray]:
         entries = list(inner.persistent(state.served))
         if state.mirror:
             entries += state.mirror.persistent()
@@ -218,12 +218,12 @@ def asynchronous_servers(
             )
         return entries
 
-    def restored(state: Stale) -> None:
+    def restored(state: AsyncServerState) -> None:
         inner.restored(state.served)
         if state.mirror:
             state.mirror.backup.renew(state.buffers.optimizer)
 
-    return wrapping(inner, init)._replace(
+    return wrap_strategy(inner, init)._replace(
         scale=scale,
         filled=filled,
         finalize=finalize,
@@ -233,7 +233,7 @@ def asynchronous_servers(
         persistent=persistent,
         restored=restored,
         role=lambda state: state.role,
-        together=Stale.together,
+        together=AsyncServerState.together,
         run=_run,
         hand_over=_hand_over,
     )
@@ -249,7 +249,7 @@ def _new_side(
 ) -> ParameterWorker | Server:
     """Return this rank's worker or server. Collective."""
     cluster = served.cluster
-    is_server = bool(cluster.own)
+    is_server = bool(cluster.local_slices)
     mirror = None
     if mirrored and len(cluster.pieces) > 1:
         servers = setup.mesh.dp.split(0 if is_server else None)
@@ -257,7 +257,7 @@ def _new_side(
             mirror = ServerMirror(served, setup, servers, ledger)
     sends_rows = (
         setup.model.name in SPARSE
-        and served.pushes.coding is None
+        and served.pushes.compression is None
         and not elastic
         and ignores_zero_gradients(setup.optimizer)
     )
@@ -271,7 +271,7 @@ def _new_side(
     return ParameterWorker(served, ledger)
 
 
-def _run(state: Stale, trainer: Trainer) -> bool:
+def _run(state: AsyncServerState, trainer: Trainer) -> bool:
     """Make the steps up to the next sync point.
 
     After a failure of ranks, first complete the steps that were under way.
@@ -322,7 +322,7 @@ def _work(
     return failure, waited_s
 
 
-def _hand_over(state: Stale, new_state: State, trainer: Trainer) -> list[StepReport]:
+def _hand_over(state: AsyncServerState, new_state: State, trainer: Trainer) -> list[StepReport]:
     """Merge the surviving ranks' records of applied gradients into the new ledger.
 
     The next `run` completes the steps.
@@ -337,7 +337,7 @@ def _hand_over(state: Stale, new_state: State, trainer: Trainer) -> list[StepRep
                 applied[server] = parts
     pieces = {server: state.served.base.owned_by(server) for server in applied}
     merged = merge_ledgers(state.ledger, applied, pieces)
-    get_state(new_state, Stale).ledger.load_json(merged.to_json())
+    get_state(new_state, AsyncServerState).ledger.load_json(merged.to_json())
     return []
 
 

@@ -46,16 +46,16 @@ class ServerCluster(NamedTuple):
         return self.comm.size - len(self.pieces)
 
     @property
-    def own(self) -> list[slice]:
+    def local_slices(self) -> list[slice]:
         """The slices that this rank serves; none on a worker."""
-        return self.of(self.comm.rank)
+        return self.slices_of(self.comm.rank)
 
     @property
     def servers(self) -> range:
         """The ranks of the servers."""
         return range(self.workers, self.comm.size)
 
-    def of(self, rank: int) -> list[slice]:
+    def slices_of(self, rank: int) -> list[slice]:
         """Return the slices that a rank serves."""
         return self.pieces[rank - self.workers] if rank >= self.workers else []
 
@@ -96,34 +96,34 @@ class Pushes:
     gradients: on a server, for each worker and bucket, the gradient of this server's piece.
     """
 
-    def __init__(self, cluster: ServerCluster, grads: Array, coding: PushCompression | None):
-        parts = None if coding else cluster.comm.parts(grads)
+    def __init__(self, cluster: ServerCluster, grads: Array, compression: PushCompression | None):
+        parts = None if compression else cluster.comm.parts(grads)
         self.cluster = cluster
         self.grads = grads
-        self.coding = coding
+        self.compression = compression
         self.in_memory = parts is not None
 
         # A server keeps its pieces of each worker's gradient back to back.
-        is_server = bool(cluster.own)
+        is_server = bool(cluster.local_slices)
         workers = range(cluster.workers if is_server else 0)
         pieces = []
         size = 0
-        for span in cluster.own:
+        for span in cluster.local_slices:
             end = size + span.stop - span.start
             pieces.append(Piece(span, slice(size, end)))
             size = end
         self._sources = parts or [np.zeros(size, grads.dtype) for _ in workers]
-        self.gradients = [[self.of(worker, piece) for piece in pieces] for worker in workers]
+        self.gradients = [[self.gradient(worker, piece) for piece in pieces] for worker in workers]
 
-        has_residual = coding and coding.feedback and not is_server
+        has_residual = compression and compression.feedback and not is_server
         self.residual = np.zeros_like(grads) if has_residual else None
         # One codec state for each bucket and server.
         count = len(cluster.pieces[0]) * len(cluster.pieces)
-        self.states = [coding.codec.init(grads) if coding else None for _ in range(count)]
+        self.states = [compression.codec.init(grads) if compression else None for _ in range(count)]
         self._incoming: dict[tuple[int, int], tuple[Payload, list[Pending]]] = {}
         self._payloads: dict[tuple[int, int], Payload] = {}
 
-    def of(self, worker: int, piece: Piece) -> Array:
+    def gradient(self, worker: int, piece: Piece) -> Array:
         """Return a worker's gradient of a piece that this server owns; in memory, of any piece."""
         return self._sources[worker][piece.flat if self.in_memory else piece.shard]
 
@@ -162,12 +162,12 @@ class Pushes:
         for request in pending:
             request.wait()
         into = self.gradients[worker][i]
-        if self.coding and self._encodes(into.size):
-            decode_into(into, self.coding.codec, payload)
+        if self.compression and self._encodes(into.size):
+            decode_into(into, self.compression.codec, payload)
 
     def persistent(self) -> list[PersistentArray]:
         """Return a worker's residual, and the codec's counters."""
-        if self.coding is None:
+        if self.compression is None:
             return []
 
         def put(counter: Any) -> None:
@@ -183,7 +183,7 @@ class Pushes:
         return entries
 
     def _encodes(self, size: int) -> bool:
-        return self.coding is not None and size >= max(1, self.coding.smallest)
+        return self.compression is not None and size >= max(1, self.compression.smallest)
 
     def _encode(self, where: slice, index: int) -> Payload:
         """Return the arrays to send for a slice of the gradient.
@@ -191,9 +191,9 @@ class Pushes:
         index: which of the codec's states belongs to this slice.
         """
         x = self.grads[where]
-        if self.coding is None or not self._encodes(x.size):
+        if self.compression is None or not self._encodes(x.size):
             return (x,)
-        codec = self.coding.codec
+        codec = self.compression.codec
         state = self.states[index]
         if self.residual is None:
             payload, self.states[index] = codec.encode(x, state)
@@ -203,8 +203,8 @@ class Pushes:
 
     def _empty_payload(self, x: Array) -> Payload:
         """Return uninitialized arrays of the shapes that the codec sends for x."""
-        assert self.coding is not None
-        payload, _ = self.coding.codec.encode(np.zeros_like(x), self.coding.codec.init(x))
+        assert self.compression is not None
+        payload, _ = self.compression.codec.encode(np.zeros_like(x), self.compression.codec.init(x))
         return tuple(np.empty_like(part) for part in payload)
 
 

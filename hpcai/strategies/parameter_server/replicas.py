@@ -78,7 +78,7 @@ class ServerMirror:
         if not pushes.in_memory:
             sends = []
             for piece in self.served.base.owned:
-                sends += start_send(comm, pushes.of(worker, piece), self.right)
+                sends += start_send(comm, pushes.gradient(worker, piece), self.right)
             self._outgoing[worker] = sends
         self.unacknowledged.add(worker)
         self._expect(self.right)
@@ -117,7 +117,7 @@ class ServerMirror:
         receives = list[Pending]()
         for piece in backup.owned:
             if pushes.in_memory:
-                backup.grads[piece.shard] = pushes.of(int(request.worker), piece)
+                backup.grads[piece.shard] = pushes.gradient(int(request.worker), piece)
             else:
                 receives += start_receive(self.cluster.comm, backup.grads[piece.shard], self.left)
         for pending in receives:

@@ -27,9 +27,9 @@ from hpcai.strategies.parameter_server.worker import END, PULL, PUSH, ServerRequ
 class Server:
     """A server, which handles the workers' requests in the order of their arrival.
 
-    behind: the first step that lacks gradients.
+    first_open_step: the first step that lacks gradients.
     updates: the number of gradients applied in the run.
-    read: for each worker, `updates` at its last pull.
+    updates_at_pull: for each worker, `updates` at its last pull.
     applied: the gradients applied since the last sync point or failure.
     mirror: None if servers do not mirror each other.
     """
@@ -48,9 +48,9 @@ class Server:
         self.ledger = ledger
         self.mirror = mirror
         self.applied = Applied()
-        self.behind = 0
+        self.first_open_step = 0
         self.updates = 0
-        self.read = [0] * self.cluster.workers
+        self.updates_at_pull = [0] * self.cluster.workers
         self._tasks: Iterator[BatchPart] = iter(())
         self._pulls: dict[int, BatchPart] = {}
         self._finished = Counter[int]()
@@ -74,7 +74,7 @@ class Server:
             for source, request in zip(sources, requests, strict=True):
                 self._handle(source, request)
             for worker, task in list(self._pulls.items()):
-                is_fresh_enough = task.step - self.behind <= self.bound
+                is_fresh_enough = task.step - self.first_open_step <= self.bound
                 awaits_mirror = self.mirror and worker in self.mirror.unacknowledged
                 if is_fresh_enough and not awaits_mirror:
                     self.answer(worker, self._pulls.pop(worker))
@@ -85,7 +85,7 @@ class Server:
 
     def _begin(self) -> None:
         ledger = self.ledger
-        self.behind = ledger.first
+        self.first_open_step = ledger.first
         self.updates = ledger.first * ledger.parts + len(ledger.done)
         self._tasks = ledger.remaining()
         self._finished = Counter(task.step for task in ledger.done)
@@ -95,8 +95,8 @@ class Server:
             self.mirror.begin(self._expect)
 
     def _advance(self) -> None:
-        while self._finished[self.behind] == self.ledger.parts:
-            self.behind += 1
+        while self._finished[self.first_open_step] == self.ledger.parts:
+            self.first_open_step += 1
 
     def _expect(self, source: int) -> None:
         if source not in self._inbox.expected:
@@ -124,7 +124,7 @@ class Server:
         """
         self._wait_for_gradient(worker, request)
         if request.kind == PUSH:
-            staleness = self.updates - self.read[worker]
+            staleness = self.updates - self.updates_at_pull[worker]
             rate = request.rate / max(self.ledger.parts, 1 + staleness)
             request = request._replace(rate=rate, worker=worker, update=self.updates)
             if self.mirror:
@@ -139,14 +139,14 @@ class Server:
 
     def _wait_for_gradient(self, worker: int, request: ServerRequest) -> None:
         """Wait for a worker's gradient."""
-        for i in range(len(self.cluster.own)):
+        for i in range(len(self.cluster.local_slices)):
             self.served.pushes.wait(worker, i)
 
     def _update(self, request: ServerRequest) -> None:
         base = self.served.base
         for piece in self.ledger.missing(request.task, base.owned):
             state = {name: array[piece.shard] for name, array in base.buffers.optimizer.items()}
-            gradient = self.served.pushes.of(int(request.worker), piece)
+            gradient = self.served.pushes.gradient(int(request.worker), piece)
             base.optimizer.update(
                 self.params[piece.flat],
                 gradient,
@@ -158,7 +158,7 @@ class Server:
 
     def answer(self, worker: int, task: BatchPart) -> None:
         """Send a worker its part and the current parameters."""
-        self.read[worker] = self.updates
+        self.updates_at_pull[worker] = self.updates
         self._send_part(worker, task)
         if task != NO_PART:
             self._send_parameters(worker)
@@ -173,16 +173,17 @@ class Server:
 
         Copies are sent, so that the parameters can be updated during the send.
         """
-        for i in range(len(self.cluster.own)):
+        for i in range(len(self.cluster.local_slices)):
             self.served.pushes.expect(worker, i)
         if self._in_memory:
             return
         if worker not in self._copies:
             self._copies[worker] = [
-                np.empty(span.stop - span.start, self.served.sent_as) for span in self.cluster.own
+                np.empty(span.stop - span.start, self.served.sent_as)
+                for span in self.cluster.local_slices
             ]
         self._wait_for_sends(worker)
-        for copy, span in zip(self._copies[worker], self.cluster.own, strict=True):
+        for copy, span in zip(self._copies[worker], self.cluster.local_slices, strict=True):
             cast_into(copy, self.params[span])
         sends = []
         for copy in self._copies[worker]:

@@ -44,7 +44,7 @@ class RowIndex:
     >>> shapes = {"a.weight": (99,), "a.bias": (1,)}
     >>> index = RowIndex(layout(shapes), [[slice(0, 50)], [slice(50, 128)]])
     >>> features = np.array([3, 70])
-    >>> [(index.features(features, server), index.of(features, server)) for server in (0, 1)]
+    >>> [(index.features(features, server), index.positions(features, server)) for server in (0, 1)]
     [(array([3]), array([3])), (array([70]), array([ 70, 112]))]
     """
 
@@ -70,7 +70,7 @@ class RowIndex:
         ]
         return features[np.logical_or.reduce(owned)]
 
-    def of(self, features: Array, server: int) -> Array:
+    def positions(self, features: Array, server: int) -> Array:
         """Return the positions of a server's parameters that are sent for these features."""
         rows = [
             (start + width * features[:, None] + np.arange(width)).reshape(-1)
@@ -118,7 +118,7 @@ class RowWorker(ParameterWorker):
         self._indices.clear()
         for number, server in enumerate(servers):
             owned = self._index.features(features, number).astype(FEATURE_DTYPE)
-            self._indices.append(self._index.of(owned.astype(np.int64), number))
+            self._indices.append(self._index.positions(owned.astype(np.int64), number))
             self._send([server], ServerRequest(PULL, *self.task, features=len(owned)))
             _wait_all(start_send(comm, owned, server))
         for indices, server in zip(self._indices, servers, strict=True):
@@ -158,7 +158,7 @@ class RowServer(Server):
         features = np.empty(int(request.features), FEATURE_DTYPE)
         _wait_all(start_receive(self.cluster.comm, features, worker))
         server = self.cluster.comm.rank - self.cluster.workers
-        self._indices[worker] = self._index.of(features.astype(np.int64), server)
+        self._indices[worker] = self._index.positions(features.astype(np.int64), server)
         self._pulls[worker] = request.task
 
     def _send_parameters(self, worker: int) -> None:

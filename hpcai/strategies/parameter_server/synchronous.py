@@ -22,7 +22,7 @@ from hpcai.strategies.parameter_server.pushes import (
     divide_buckets,
 )
 from hpcai.strategies.sharded import Sharded, sharded
-from hpcai.strategies.strategy import Role, Setup, Strategy, Wrapped, wrapping
+from hpcai.strategies.strategy import Role, Setup, Strategy, Wrapped, wrap_strategy
 
 
 @dataclass
@@ -42,12 +42,12 @@ class ParameterServerState(Wrapped):
 
 
 def synchronous_servers(
-    servers: int, coding: PushCompression | None = None, sent_as: np.dtype | None = None
+    servers: int, compression: PushCompression | None = None, sent_as: np.dtype | None = None
 ) -> Strategy:
     """Return a strategy in which the last `servers` ranks keep parameters for the others.
 
     Args:
-        coding: how pushes are compressed; by default not at all.
+        compression: how pushes are compressed; by default not at all.
         sent_as: see ParameterServerState; by default the parameters' dtype.
     Cost: without shared memory a worker sends its gradient once and receives the parameters once; a
         server receives its slices from every worker.
@@ -57,7 +57,7 @@ def synchronous_servers(
         pieces = list[Piece]()
         offset = 0
         cluster = ServerCluster(setup.mesh.dp, divide_buckets(setup.buckets, servers))
-        for span in cluster.of(rank):
+        for span in cluster.slices_of(rank):
             size = span.stop - span.start
             if size:
                 pieces.append(Piece(span, slice(offset, offset + size)))
@@ -73,17 +73,17 @@ def synchronous_servers(
             inner=base,
             base=base,
             cluster=cluster,
-            pushes=Pushes(cluster, base.buffers.grads, coding),
+            pushes=Pushes(cluster, base.buffers.grads, compression),
             sent_as=sent_as or base.buffers.params.dtype,
             role=role,
         )
 
     def scale(state: ParameterServerState, step: int) -> float:
         # residuals are those of a mean of gradients, as in compressed.py
-        return state.cluster.workers if coding else 1.0
+        return state.cluster.workers if compression else 1.0
 
     inner = sharded(1, owned=owned)
-    return wrapping(inner, init)._replace(
+    return wrap_strategy(inner, init)._replace(
         scale=scale,
         filled=_push_bucket,
         publish=pull_parameters,
@@ -99,16 +99,16 @@ def _push_bucket(state: ParameterServerState, i: int) -> None:
     pushes = state.pushes
     # The barrier compares the ranks' calls, so that no server waits for a worker that has failed.
     cluster.comm.barrier()
-    if not cluster.own:
+    if not cluster.local_slices:
         pushes.send(i)
         return
     for worker in range(cluster.workers):
         pushes.expect(worker, i)
     for worker in range(cluster.workers):
         pushes.wait(worker, i)
-    total = state.buffers.grads[cluster.own[i]]
+    total = state.buffers.grads[cluster.local_slices[i]]
     sum_into(total, [gradient[i] for gradient in pushes.gradients])
-    if pushes.coding:
+    if pushes.compression:
         total /= cluster.workers
 
 

@@ -124,7 +124,7 @@ class ParameterWorker:
         if task == NO_PART:
             return task
         receives = list[tuple[slice, list[Pending]]]()
-        for span in self.cluster.of(server):
+        for span in self.cluster.slices_of(server):
             if self._shared is not None:
                 self.params[span] = self._shared[server][span]
             else:

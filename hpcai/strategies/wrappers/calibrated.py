@@ -21,7 +21,7 @@ from hpcai.strategies.strategy import (
     Totals,
     Wrapped,
     find_state,
-    wrapping,
+    wrap_strategy,
 )
 from hpcai.strategies.wrappers.robust import Robust, bounded
 
@@ -70,5 +70,7 @@ def calibrated(inner: Strategy, ranges: Ranges) -> Strategy:
             PersistentArray("ranges", "counter", counter=known, put=put),
         ]
 
-    strategy = wrapping(inner, lambda inner_state, setup: Calibrated(inner_state, setup.mesh.world))
+    strategy = wrap_strategy(
+        inner, lambda inner_state, setup: Calibrated(inner_state, setup.mesh.world)
+    )
     return strategy._replace(scale=scale, finalize=finalize, update=update, persistent=persistent)

@@ -24,7 +24,7 @@ from hpcai.strategies.strategy import (
     Strategy,
     Totals,
     Wrapped,
-    wrapping,
+    wrap_strategy,
 )
 
 
@@ -64,7 +64,7 @@ def with_reducers(
             inner_state, slices, reducers, arena.gaps(setup.model.layout), dp.layout, dp.rank
         )
 
-    return wrapping(inner, init)._replace(
+    return wrap_strategy(inner, init)._replace(
         persistent=lambda state: [*inner.persistent(state.inner), *_persistent(state)]
     )
 
@@ -176,5 +176,5 @@ def reproducible(inner: Strategy) -> Strategy:
             PersistentArray("exponent", "counter", counter=state.exponent, put=put, early=True),
         ]
 
-    strategy = wrapping(inner, lambda inner_state, setup: ReproducibleState(inner_state))
+    strategy = wrap_strategy(inner, lambda inner_state, setup: ReproducibleState(inner_state))
     return strategy._replace(persistent=persistent)

@@ -27,7 +27,7 @@ from hpcai.strategies.strategy import (
     Wrapped,
     find_state,
     get_state,
-    wrapping,
+    wrap_strategy,
 )
 
 FIRST_SCALE = 2.0**15
@@ -132,7 +132,7 @@ def mixed(inner: Strategy) -> Strategy:
         loss_scale = PersistentArray("loss_scale", "counter", counter=counter, put=put)
         return [*inner.persistent(state.inner), loss_scale]
 
-    return wrapping(inner, init)._replace(
+    return wrap_strategy(inner, init)._replace(
         scale=lambda state, step: inner.scale(state.inner, step) * state.scale,
         filled=filled,
         finalize=finalize,

@@ -37,7 +37,7 @@ from hpcai.strategies.strategy import (
     UpdateSlices,
     Wrapped,
     get_state,
-    wrapping,
+    wrap_strategy,
 )
 
 MAX_MESSAGE_ELEMENTS = 1 << 27
@@ -118,7 +118,7 @@ def orthogonalised(
                 with unless_skipped(scale, params):
                     orthogonal.step_into(params, local_direction, matrix.shape, lr, weight_decay)
 
-    return wrapping(inner, init)._replace(update=update)
+    return wrap_strategy(inner, init)._replace(update=update)
 
 
 def _gather_momentum(

@@ -61,7 +61,7 @@ def prunable(
     arrays: Sequence[str],
     by_layer: bool,
     by_inputs: bool,
-    left_out: Sequence[slice],
+    duplicated: Sequence[slice],
 ) -> Prunable:
     """Return this rank's parts of the arrays that match the patterns (see pruning.prunable).
 
@@ -69,7 +69,7 @@ def prunable(
         arrays: patterns of names.
         by_layer: whether each array is ranked separately.
         by_inputs: whether consecutive inputs are compared, as for N:M sparsity.
-        left_out: slices of the flat layout that another rank counts.
+        duplicated: slices of the flat layout that another rank counts.
     Raises: UsageError.
     """
     model = base.setup.model
@@ -100,7 +100,7 @@ def prunable(
         present = [UpdateSlices(where, where, where, where)] if is_complete else updated
         if is_local:
             counted = present
-        elif where in left_out:
+        elif where in duplicated:
             counted = []
         else:
             counted = updated

@@ -24,7 +24,7 @@ from hpcai.strategies.strategy import (
     Totals,
     Wrapped,
     get_state,
-    wrapping,
+    wrap_strategy,
 )
 from hpcai.strategies.wrappers.prunable import Prunable, prunable, prune, prune_inputs
 
@@ -92,7 +92,7 @@ class Pruned(Wrapped):
 
 
 def pruned(
-    inner: Strategy, plan: PruningPlan, whole: Model, left_out: Sequence[slice] = ()
+    inner: Strategy, plan: PruningPlan, whole: Model, duplicated: Sequence[slice] = ()
 ) -> Strategy:
     """Return `inner` with weights that become and stay 0, the same on any mesh.
 
@@ -100,7 +100,7 @@ def pruned(
 
     Args:
         whole: the model of which `setup.model` is this rank's part.
-        left_out: see `sharded`.
+        duplicated: see `sharded`.
     Raises: UsageError if the plan's arrays do not exist.
     """
 
@@ -137,13 +137,19 @@ def pruned(
             PersistentArray("pruned", "counter", counter=int(state.begun), put=put),
         ]
 
-    strategy = wrapping(inner, lambda inner_state, setup: _init(inner_state, plan, whole, left_out))
+    strategy = wrap_strategy(
+        inner, lambda inner_state, setup: _init(inner_state, plan, whole, duplicated)
+    )
     return strategy._replace(finalize=finalize, update=update, persistent=persistent)
 
 
-def _init(inner_state: State, plan: PruningPlan, whole: Model, left_out: Sequence[slice]) -> Pruned:
+def _init(
+    inner_state: State, plan: PruningPlan, whole: Model, duplicated: Sequence[slice]
+) -> Pruned:
     base = get_state(inner_state, Sharded)
-    weights = prunable(base, whole, plan.arrays, plan.ranking == "layer", plan.among > 0, left_out)
+    weights = prunable(
+        base, whole, plan.arrays, plan.ranking == "layer", plan.among > 0, duplicated
+    )
     return Pruned(inner_state, weights, plan.held)
 
 

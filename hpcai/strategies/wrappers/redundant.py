@@ -15,7 +15,7 @@ from hpcai.strategies.strategy import (
     Totals,
     Wrapped,
     get_state,
-    wrapping,
+    wrap_strategy,
 )
 
 
@@ -66,6 +66,6 @@ def redundant(inner: Strategy, whole: bool) -> Strategy:
         inner.restored(state.inner)
         state.backup.renew(state.buffers.optimizer)
 
-    return wrapping(inner, init)._replace(
+    return wrap_strategy(inner, init)._replace(
         finalize=finalize, update=update, persistent=persistent, restored=restored
     )

@@ -12,7 +12,7 @@ from hpcai.core.xp import Array
 from hpcai.reduce.counting import Counting
 from hpcai.reduce.reducer import Reducer
 from hpcai.strategies.sharded import Sharded
-from hpcai.strategies.strategy import PersistentArray, Setup, Strategy, Wrapped, wrapping
+from hpcai.strategies.strategy import PersistentArray, Setup, Strategy, Wrapped, wrap_strategy
 
 OUTLIER_RATIO = 4.0
 """A rank's contribution to a statistic is clipped to this multiple of the ranks' median."""
@@ -71,7 +71,7 @@ def robust(inner: Strategy, reducer: Reducer, beta: float) -> Strategy:
             *(entry for entry in entries if entry.array is not None),
         ]
 
-    return wrapping(inner, init)._replace(
+    return wrap_strategy(inner, init)._replace(
         scale=lambda state, step: inner.scale(state.inner, step) * state.inner.setup.mesh.dp.size,
         filled=filled,
         persistent=persistent,

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from hpcai import ops
 from hpcai.parallel.stages import TiedParameter
-from hpcai.strategies.strategy import Setup, State, Strategy, Totals, Wrapped, wrapping
+from hpcai.strategies.strategy import Setup, State, Strategy, Totals, Wrapped, wrap_strategy
 
 
 @dataclass
@@ -49,4 +49,4 @@ def tied(inner: Strategy, parameter: TiedParameter, shards: bool) -> Strategy:
             if buffers.computed is not None:
                 ops.cast_into(buffers.computed[parameter.where], buffers.stored[parameter.where])
 
-    return wrapping(inner, init)._replace(filled=filled, finalize=finalize, publish=publish)
+    return wrap_strategy(inner, init)._replace(filled=filled, finalize=finalize, publish=publish)

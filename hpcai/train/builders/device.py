@@ -45,8 +45,8 @@ def library(compute: Compute, comm: Communicator, gpu: int | None = None) -> Any
     """
     if compute.device == "cpu":
         return np
-    if compute.needing_cpu:
-        return _fall_back_to_cpu(comm, f"{compute.needing_cpu} needs it")
+    if compute.cpu_only_options:
+        return _fall_back_to_cpu(comm, f"{compute.cpu_only_options} needs it")
     xp = np
     problem = ""
     try:

@@ -22,7 +22,7 @@ PROBE_SIZE = 1000
 
 def build(name: str) -> Codec:
     """Return the codec of that name. Raises: UsageError."""
-    codec = user_objects.built_codec(name)
+    codec = user_objects.build_codec(name)
     if not isinstance(codec, Codec):
         raise UsageError(
             f"--compress {name} gave {type(codec).__name__}; expected an hpcai.compress.codec.Codec"

@@ -41,7 +41,7 @@ _ALIAS = "hpcai_own_"
 """The prefix of the names of modules that are read from a file."""
 
 
-def require_guard() -> None:
+def require_main_guard() -> None:
     """Raise UsageError if a script calls `fit` while it is only imported for its objects."""
     frame: Any = sys._getframe(2)
     if frame.f_globals.get("__name__", "").startswith(_ALIAS):
@@ -373,7 +373,7 @@ def data(
     Raises: UsageError, DataError.
     """
     name = own.name
-    built = built_data(own)
+    built = build_data(own)
     options = (options or DataOptions())._replace(validation=validation)
     if is_table(built, options):
         from hpcai.data.table.reader import read_frames  # here, since it imports Arrow
@@ -415,12 +415,12 @@ def data(
     )
 
 
-def built_data(own: OwnObject) -> Any:
+def build_data(own: OwnObject) -> Any:
     """Return the user's data as they are. Raises: UsageError."""
     return _build(f"--data {own.name}", own, None)
 
 
-def built_codec(name: str) -> Any:
+def build_codec(name: str) -> Any:
     """Return the user's codec of that name as it is. Raises: UsageError."""
     return _build(f"--compress {name}", OwnObject(name), None)
 

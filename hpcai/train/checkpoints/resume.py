@@ -162,7 +162,7 @@ def _restore(loaded: _Loaded, replica: Replica, comm: Communicator) -> Progress:
     named = {"loss_scale": meta["loss_scale"]} | (meta.get("strategy") or {})
     layout_counters = counters[layout_index] if layout_index < len(counters) else counters[0]
     restoring.restore(replica, loaded.read, layout_counters, named)
-    progress = Progress.of(meta["progress"])
+    progress = Progress.from_fields(meta["progress"])
     parents = [parent for parent in loaded.source.record.parents if parent["relation"] != "resume"]
     resumed = comm.on_root(lambda: initial_weights.parent("resume", loaded.source))
     progress.parents = [*parents, resumed]

@@ -80,13 +80,13 @@ def recover(training: Training) -> None:
 def _require_recoverable(training: Training) -> None:
     """Raise StallError if the same step stalls a second time without a failed rank."""
     step_number = training.progress.step
-    if training.repeated == step_number:
+    if training.stalled_step == step_number:
         job.adopt(training.comm)
         raise StallError(
             f"ranks stalled twice after step {step_number:,} although none has failed; see "
             "--stall-timeout"
         )
-    training.repeated = step_number
+    training.stalled_step = step_number
 
 
 def finish_recovery(training: Training, old_ranks: list[int]) -> None:
@@ -102,7 +102,7 @@ def finish_recovery(training: Training, old_ranks: list[int]) -> None:
     timeouts.start_watchdog(training.comm)
     # The survivors have switched already, but ranks that have joined have not.
     training.switch_to(RankState(training.comm, training.replica, training.progress))
-    training.resized()
+    training.reset_for_new_ranks()
 
 
 def _replace_missing(training: Training) -> bool:
@@ -160,7 +160,7 @@ def _shrink(training: Training) -> list[int]:
     failed = sorted(set(range(training.comm.size)) - {report.rank for report in reports})
     training.switch_to(state)
     for report in steps:
-        training.completed(report)
+        training.complete_step(report)
     return failed
 
 
@@ -245,7 +245,7 @@ def _align_step(training: Training, reports: list[SurvivorReport]) -> None:
         comm_s=totals.comm_s,
         votes=totals.votes,
     )
-    training.completed(report)
+    training.complete_step(report)
 
 
 def prepare(failures: Failures, comm: Communicator) -> Membership:

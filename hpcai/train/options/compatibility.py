@@ -377,7 +377,7 @@ def _check_signals(options: Options) -> None:
             )
 
 
-def needing_cpu(options: Options) -> str:
+def cpu_only_options(options: Options) -> str:
     """Return the first options that rule out a GPU, as on a command line; empty if none does."""
     settings = vars(options)
     for conditions, requires in [*_rules_of_rows(options), *RULES]:
@@ -392,7 +392,7 @@ def _conditions_hold(conditions: Requirements, settings: Mapping[str, Any]) -> b
 
 
 def _describe_conditions(conditions: Requirements, settings: Mapping[str, Any]) -> str:
-    return " with ".join(spelled(option, settings[option]) for option in conditions)
+    return " with ".join(format_option(option, settings[option]) for option in conditions)
 
 
 def needs_cpu(requires: Requirements) -> bool:
@@ -402,7 +402,7 @@ def needs_cpu(requires: Requirements) -> bool:
 
 def _settings(options: Options) -> dict[str, Any]:
     """Return the options by name, with the CPU for --device auto if an option needs it."""
-    if options.device == "auto" and needing_cpu(options):
+    if options.device == "auto" and cpu_only_options(options):
         return vars(options) | {"device": "cpu"}
     return vars(options)
 
@@ -498,9 +498,9 @@ def _refusal(subject: str, name: str, actual: Any, expected: Allowed) -> str:
 
     subject: the options that forbid this value.
     """
-    got = spelled(name, actual)
+    got = format_option(name, actual)
     if expected.words:
-        sentence = f"{subject} needs {spelled(name, expected.words)}, got {got}"
+        sentence = f"{subject} needs {format_option(name, expected.words)}, got {got}"
     else:
         sentence = f"{subject} does not work with {got}"
     if name == "data" and not is_own(actual):  # a path that lacks its kind is the usual mistake
@@ -510,12 +510,12 @@ def _refusal(subject: str, name: str, actual: Any, expected: Allowed) -> str:
     return f"{sentence}; {expected.reason}" if expected.reason else sentence
 
 
-def spelled(name: str, value: Any) -> str:
+def format_option(name: str, value: Any) -> str:
     """Return an option or a mesh axis with its value, as on a command line.
 
-    >>> spelled("find_lr", True), spelled("tp", 2), spelled("teacher", None)
+    >>> format_option("find_lr", True), format_option("tp", 2), format_option("teacher", None)
     ('--find-lr', '--mesh tp=2', 'no --teacher')
-    >>> spelled("ignore_columns", ("a", "b"))
+    >>> format_option("ignore_columns", ("a", "b"))
     '--ignore-columns a,b'
     """
     if name in Sizes._fields:
@@ -557,7 +557,7 @@ def _check_numbers(options: Options) -> None:
         round_steps = int(strategy.partition(":")[2])
         for name, min_steps in (("fragments", options.fragments), ("delay", options.delay + 1)):
             if round_steps < min_steps:
-                subject = spelled(name, getattr(options, name))
+                subject = format_option(name, getattr(options, name))
                 raise UsageError(
                     f"{subject} needs rounds of at least {counted(min_steps, 'step')}, got "
                     f"--strategy {strategy}"

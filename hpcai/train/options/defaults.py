@@ -56,7 +56,7 @@ def filled(options: Options, given: Collection[str]) -> Options:
     computed = {
         "auto_options": _auto_options(options, model, given),
         "epochs": 20 if options.steps is None else None,
-        "lr": lr_of(options.optimizer),
+        "lr": default_lr(options.optimizer),
         "redundancy": int(mirrors_shards),
         "pipeline_chunks": 2 if options.pipeline_schedule == "interleaved" else 1,
         "run_dir": f"runs/{own_name.short_name(data)}-{own_name.short_name(model)}",
@@ -94,7 +94,7 @@ def _auto_options(options: Options, model: str, given: Collection[str]) -> tuple
     return tuple(name for name in SMALL_TABLE if name not in fixed)
 
 
-def lr_of(optimizer: str) -> float:
+def default_lr(optimizer: str) -> float:
     """Return an optimizer's default learning rate."""
     row = OPTIMIZERS.get(optimizer)
     return OWN_LR if row is None else float(row.options["lr"])

@@ -18,7 +18,13 @@ from hpcai.data.sources import form_of, names_with_option
 from hpcai.nn.table import LANGUAGE, MODELS, SPARSE
 from hpcai.parallel.mesh import Sizes
 from hpcai.strategies import named as strategies
-from hpcai.train.options.compatibility import SEVERAL, data_of, spelled, strategy_of, value_text
+from hpcai.train.options.compatibility import (
+    SEVERAL,
+    data_of,
+    format_option,
+    strategy_of,
+    value_text,
+)
 from hpcai.train.options.options import RENAMED, Options, flag
 
 
@@ -173,9 +179,9 @@ def without_effect(options: Options, axes: Sizes) -> list[str]:
         conditions = EFFECTIVE_WITH.get(field.name, {})
         missing = unmet(conditions, settings)
         if missing:
-            actual = spelled(missing[0], settings[missing[0]])
+            actual = format_option(missing[0], settings[missing[0]])
             expected = " and ".join(
-                spelled(name, allowed(values).words) for name, values in conditions.items()
+                format_option(name, allowed(values).words) for name, values in conditions.items()
             )
             lines.append(f"{flag(field.name)} does nothing with {actual}; it is for {expected}")
     return lines

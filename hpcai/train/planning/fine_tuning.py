@@ -18,7 +18,7 @@ from hpcai.data.dataset import Dataset
 from hpcai.errors import CheckpointError, DataError
 from hpcai.parallel.mesh import sizes
 from hpcai.train.checkpoints.origins import Origins
-from hpcai.train.options.compatibility import fine_tunes, spelled
+from hpcai.train.options.compatibility import fine_tunes, format_option
 from hpcai.train.options.options import FINE_TUNING, LORA_LR, Options
 from hpcai.train.planning import from_options, inherited
 
@@ -47,7 +47,7 @@ WARMUP_FRACTION = 0.1
 """The warm-up takes this fraction of a run's steps, up to FINE_TUNING's number of steps."""
 
 
-def fitting_context(
+def choose_context(
     options: Options, origins: Origins, load: Callable[[Options], Dataset]
 ) -> dict[str, Any]:
     """Choose a shorter default context for a small file, and the architecture with it.
@@ -137,5 +137,7 @@ def _default_batch(batch: int, dataset: Dataset | None, dp: int, micro_batches: 
 
 def note(options: Options) -> str:
     """Describe the options that were chosen."""
-    flags = " ".join(spelled(name, getattr(options, name)) for name in options.auto_options or ())
+    flags = " ".join(
+        format_option(name, getattr(options, name)) for name in options.auto_options or ()
+    )
     return f"for fine-tuning the defaults are {flags}"

@@ -183,7 +183,7 @@ def compute(options: Options) -> groups.Compute:
         tf32=options.tf32,
         quantize=options.quantize,
         uses_bf16=any("bf16" in str(value) for value in formats),
-        needing_cpu="" if options.device == "cpu" else compatibility.needing_cpu(options),
+        cpu_only_options="" if options.device == "cpu" else compatibility.cpu_only_options(options),
     )
 
 
@@ -205,7 +205,7 @@ def optimizer(options: Options) -> groups.OptimizerSettings:
 
 def learning_rate(options: Options) -> groups.LearningRate:
     """Return the schedule of the learning rate."""
-    peak = defaults.lr_of(options.optimizer) if options.lr is None else options.lr
+    peak = defaults.default_lr(options.optimizer) if options.lr is None else options.lr
     return groups.LearningRate(
         peak, options.lr_schedule, options.lr_warmup_steps, options.lr_decay_steps
     )
@@ -326,7 +326,7 @@ def outputs(options: Options) -> groups.Outputs:
         ),
         plot=options.plot,
         trace_file=Path(options.trace_file) if options.trace_file else None,
-        of_range_test=options.find_lr,
+        is_range_test=options.find_lr,
     )
 
 

@@ -146,13 +146,13 @@ def _with_data(
         dataset, chosen = _load(options, origins, comm, ranks)
         return _override(options, chosen), dataset
 
-    def fitting_context() -> dict[str, Any]:
-        return fine_tuning.fitting_context(
+    def choose_context() -> dict[str, Any]:
+        return fine_tuning.choose_context(
             _override(options, provisional), origins, lambda tried: load_local(tried, origins)
         )
 
     # The context decides the windows, and their number then decides the final defaults.
-    context = CommunicatorRanks(comm).on_root(fitting_context)
+    context = CommunicatorRanks(comm).on_root(choose_context)
     dataset, _ = _load(_override(options, provisional | context), origins, comm, ranks)
     shortened = _override(options, context)
     defaults = comm.on_root(lambda: fine_tuning.defaults(shortened, origins, ranks, dataset))

@@ -83,12 +83,14 @@ def rounded_up(value: float) -> float:
     return math.ceil(1000 * value) / 1000
 
 
-def with_more(steps: StepCounts, rate: float, noise: float, count: int) -> StepCounts:
+def add_steps(steps: StepCounts, rate: float, noise: float, count: int) -> StepCounts:
     """Return the steps with `count` further steps."""
     return {**steps, (rate, noise): steps.get((rate, noise), 0) + count}
 
 
-def noise_for(budget: float, delta: float, before: StepCounts, rate: float, count: int) -> float:
+def calibrate_noise(
+    budget: float, delta: float, before: StepCounts, rate: float, count: int
+) -> float:
     """Return about the smallest noise multiplier that keeps `count` more steps within the budget.
 
     Raises: UsageError if no multiplier suffices.
@@ -99,7 +101,7 @@ def noise_for(budget: float, delta: float, before: StepCounts, rate: float, coun
     @functools.cache
     def excess(log_noise: float) -> float:
         """Return log(epsilon / budget), which falls as the noise grows."""
-        spent = epsilon(with_more(before, rate, math.exp(log_noise), count), delta)
+        spent = epsilon(add_steps(before, rate, math.exp(log_noise), count), delta)
         return math.log((spent + 1e-9) / budget)
 
     # Bracket the root, starting from a multiplier of 1.
@@ -123,12 +125,12 @@ def noise_for(budget: float, delta: float, before: StepCounts, rate: float, coun
 
     # Round the root to four decimals, on the safe side.
     noise = round(math.exp(brentq(excess, low, high, xtol=1e-4)) * 1.0002, 4)
-    while epsilon(with_more(before, rate, noise, count), delta) > budget:
+    while epsilon(add_steps(before, rate, noise, count), delta) > budget:
         noise = round(noise * 1.001, 4)
     return noise
 
 
-def steps_within(
+def max_steps_within(
     budget: float, delta: float, before: StepCounts, rate: float, noise: float, max_steps: int
 ) -> int:
     """Return how many further steps, up to `max_steps`, keep epsilon within the budget."""
@@ -136,7 +138,7 @@ def steps_within(
     count = max_steps
     too_many = max_steps + 1
     while too_many - allowed > 1:
-        if epsilon(with_more(before, rate, noise, count), delta) <= budget:
+        if epsilon(add_steps(before, rate, noise, count), delta) <= budget:
             allowed = count
         else:
             too_many = count

@@ -119,9 +119,9 @@ def announce(training: Training, has_weights: bool) -> None:
     step = training.progress.step
     dataset = training.dataset
     assert run_ledger is not None
-    last = ledger.last_step(run_ledger, step, training.total)
+    last = ledger.last_step(run_ledger, step, training.total_steps)
     current = run_ledger["starts"][-1]
-    steps = accounting.with_more(
+    steps = accounting.add_steps(
         ledger.counts(run_ledger["starts"]),
         current["sample_rate"],
         current["noise_multiplier"],
@@ -141,7 +141,7 @@ def announce(training: Training, has_weights: bool) -> None:
         f"{dataset.train_samples:,} {unit} epsilon {epsilon:g} at delta {run_ledger['delta']:g}. "
         f"Not protected: {unprotected}"
     )
-    if last < training.total:
+    if last < training.total_steps:
         training.reporter.advise(
             "private: steps that were lost count too, so the budget ends the run after step "
             f"{last:,}"
@@ -159,8 +159,10 @@ def settle(training: Training) -> None:
     if run_ledger is None:
         return
     _write_ledger(training, run_ledger["starts"][-1]["steps"])
-    training.total = ledger.last_step(run_ledger, training.progress.step, training.total)
-    if not training.total:
+    training.total_steps = ledger.last_step(
+        run_ledger, training.progress.step, training.total_steps
+    )
+    if not training.total_steps:
         raise UsageError("--private: steps in which ranks failed have spent the whole budget")
 
 
@@ -176,7 +178,7 @@ def make_step(training: Training) -> None:
     assert run_ledger is not None
     current = run_ledger["starts"][-1]
     if current["steps"] >= training.reserved_steps:
-        _write_ledger(training, ledger.reservation(run_ledger, training.total))
+        _write_ledger(training, ledger.reservation(run_ledger, training.total_steps))
     assert training.privacy is not None
     clip = training.privacy.get("clip", DEFAULT_CLIP)
     batch = min(training.batching.size, training.dataset.train_samples)
@@ -185,7 +187,7 @@ def make_step(training: Training) -> None:
         replica.undo.save(step, replica.persistent())
     with training.reporter.waiting.timing_step():
         report = private_step(replica, training.dataset, mechanism, step, training.schedule(step))
-    training.completed(report)
+    training.complete_step(report)
 
 
 def _write_ledger(training: Training, steps: int) -> None:

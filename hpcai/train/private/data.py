@@ -95,7 +95,7 @@ def _first_tokens(span: str, tokens: text.Tokens, count: int) -> Array:
 
 
 def _own_arrays(own: OwnObject) -> dict[str, Any]:
-    built = user_objects.built_data(own)
+    built = user_objects.build_data(own)
     if type(built) in (tuple, list) and len(built) == 4:
         built = dict(zip(npz.SPLIT, built, strict=True))
     return _split_arrays(own.name, built)

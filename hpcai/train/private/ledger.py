@@ -96,10 +96,10 @@ def opened(
             noise = last["noise_multiplier"]
             plan = last["plan"]
         elif spent < NEARLY_ALL * budget:
-            noise = accounting.noise_for(budget, delta, before, rate, left)
+            noise = accounting.calibrate_noise(budget, delta, before, rate, left)
         limit = 0
         if noise is not None:
-            limit = accounting.steps_within(budget, delta, before, rate, noise, left)
+            limit = accounting.max_steps_within(budget, delta, before, rate, noise, left)
         if left and not limit:
             raise UsageError(
                 f"--private: {counted(sum(before.values()), 'earlier step')} have spent epsilon "

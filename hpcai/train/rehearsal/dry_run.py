@@ -39,7 +39,7 @@ from hpcai.train.replica import Replica, new_replica
 from hpcai.train.reporting import outputs
 from hpcai.train.setup import memory_check
 from hpcai.train.step import train_step
-from hpcai.train.training import batch_of, sample_buffer
+from hpcai.train.training import load_batch, sample_buffer
 
 TIMED_STEPS = 6
 """The number of steps that --dry-run times.
@@ -66,7 +66,7 @@ def run(options: Options, comm: Communicator) -> None:
 def _rehearse(options: Options, comm: Communicator) -> None:
     plan, dataset = resolve.draft(options, comm, comm.size)
     origins = plan.origins
-    finds_lr = plan.outputs.of_range_test
+    finds_lr = plan.outputs.is_range_test
     comm.on_root(origins.folder.require_checkpoint)
     if finds_lr:
         comm.on_root(lambda: outputs.require_writable(plan.outputs, origins))
@@ -129,7 +129,7 @@ def estimate_activation_bytes(
         samples = min(samples, plan.compression.fixed_micro_batch)
     layer_elements = [layer.elements for layer in layers]
     elements = max(layer_elements) if plan.parallelism.recompute else sum(layer_elements) // axes.pp
-    return samples * elements * plan.compute.summed.itemsize // axes.tp
+    return samples * elements * plan.compute.compute_dtype.itemsize // axes.tp
 
 
 def _steps(
@@ -141,7 +141,7 @@ def _steps(
     buffer = sample_buffer(dataset, max_samples, replica)
     step = 0
     while True:
-        x, target, samples = batch_of(dataset, batching, replica, step, buffer)
+        x, target, samples = load_batch(dataset, batching, replica, step, buffer)
         yield x, target, samples, step
         step += 1
 
@@ -385,6 +385,6 @@ def _gradient_exchange(strategy: str, codec: str, replica: Replica) -> str:
     in_shared_memory = dp.shares_memory and replica.algorithm in ("auto", "node")
     transport = "through shared memory" if in_shared_memory else "by messages"
     text = f"{collective} {transport}, {size} in {counted(len(replica.buckets), 'bucket')}"
-    if isinstance(replica.carrier, Background) and replica.mesh.only_dp:
+    if isinstance(replica.executor, Background) and replica.mesh.only_dp:
         text += ", during backward"
     return text + shards

@@ -63,7 +63,7 @@ def table(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
     memory_check.require(auto_compress.uncompressed(plan), dataset, comm)
     replica = new_replica(auto_compress.uncompressed(plan), dataset, comm)
     by_rank = np.zeros(comm.size)
-    by_rank[comm.rank] = auto_compress.own_computing_s(replica, plan.batching.size, dataset, comm)
+    by_rank[comm.rank] = auto_compress.local_compute_s(replica, plan.batching.size, dataset, comm)
     computing = comm.allgather(by_rank).tolist()
     reduced = auto_compress.predicted(plan, replica, dataset, comm, auto_compress.CANDIDATES)
     params = replica.params.copy()  # not zeros, which the lossless codec would send in no time

@@ -25,7 +25,7 @@ def metrics_path(outputs: Outputs) -> Path:
 def files(outputs: Outputs) -> list[Path]:
     """Return all files that a run writes, except checkpoints."""
     folder = outputs.folder
-    if outputs.of_range_test:
+    if outputs.is_range_test:
         paths = [folder / "find-lr.json"]
         if outputs.plot:
             paths.append(folder / "find-lr.png")

@@ -112,7 +112,7 @@ def predicted(
         )
         buckets = list(zip(sizes, reducers or exact_sums, strict=True))
         predictions.append(advice.predict(buckets, comm, link)._replace(name=name))
-    if not isinstance(baseline.carrier, Background) or len(sizes) == 1:
+    if not isinstance(baseline.executor, Background) or len(sizes) == 1:
         return predictions
     backward_s = BACKWARD_FRACTION * computing_s(
         baseline, plan.batching.size, dataset, comm, steps=5
@@ -123,11 +123,11 @@ def predicted(
 def computing_s(
     replica: Replica, batch: int, dataset: Dataset, comm: Communicator, steps: int = 12
 ) -> float:
-    """Return the largest `own_computing_s` of all ranks. Collective."""
-    return comm.allreduce_object(own_computing_s(replica, batch, dataset, comm, steps), max)
+    """Return the largest `local_compute_s` of all ranks. Collective."""
+    return comm.allreduce_object(local_compute_s(replica, batch, dataset, comm, steps), max)
 
 
-def own_computing_s(
+def local_compute_s(
     replica: Replica, batch: int, dataset: Dataset, comm: Communicator, steps: int = 12
 ) -> float:
     """Return the median seconds of forward, backward and optimizer on this rank's samples.

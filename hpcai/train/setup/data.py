@@ -60,7 +60,7 @@ class _Reading(NamedTuple):
 def load(settings: DataSettings, origins: Origins, comm: Communicator) -> Dataset:
     """Return the data set on all ranks. Collective."""
     if data_files.is_read_together(settings):
-        return data_files.dataset(settings, origins, comm, lambda: tokens_of(settings, origins))
+        return data_files.dataset(settings, origins, comm, lambda: load_tokens(settings, origins))
     return broadcast_dataset(
         comm, lambda: load_local(settings, origins), function=function_of(settings)
     )
@@ -84,7 +84,7 @@ def load_local(settings: DataSettings, origins: Origins) -> Dataset:
     def read(reading: _Reading) -> Dataset:
         data_options = settings.reading._replace(
             like=older.encoding_of(previous_meta),
-            tokens=tokens_of(settings, origins, reading.with_settings, reading.as_released),
+            tokens=load_tokens(settings, origins, reading.with_settings, reading.as_released),
             template=template and template._replace(now=reading.time),
             as_released=reading.as_released,
         )
@@ -162,7 +162,7 @@ def _load(settings: DataSettings, reading: DataOptions) -> Dataset:
     return arrays.standardized(dataset) if reading.like is None else dataset
 
 
-def tokens_of(
+def load_tokens(
     settings: DataSettings, origins: Origins, with_settings: bool = False, as_released: bool = False
 ) -> Tokens:
     """Return the run's tokenizer: that of --tokenizer, else of the resumed run, else of --weights.
@@ -280,7 +280,7 @@ def chat_template(settings: DataSettings, origins: Origins) -> chat.ChatTemplate
         if template:
             return template
         eos_ids = list(source.described.inputs.eos_token_ids)
-    tokens = tokens_of(settings, origins)
+    tokens = load_tokens(settings, origins)
     return conversations.plain_template(tokens.decode(tokens.begin), tokens.decode(eos_ids[:1]))
 
 

@@ -120,7 +120,7 @@ def _frozen_bytes(compute: Compute, elements: int, axes: meshes.Sizes, shared: b
     sharing_ranks = axes.tp * axes.pp
     if shared:
         sharing_ranks *= axes.dp
-    return elements * compute.stored.itemsize // sharing_ranks
+    return elements * compute.storage_dtype.itemsize // sharing_ranks
 
 
 def shortage(plan: TrainingPlan, need: MemoryNeed, comm: Communicator) -> str:
@@ -184,8 +184,8 @@ def _bytes_by_use(
     shard = local / axes.dp
     zero = plan.parallelism.zero
     codec = plan.compression.codec
-    stored_size = plan.compute.stored.itemsize
-    computed_size = plan.compute.summed.itemsize
+    stored_size = plan.compute.storage_dtype.itemsize
+    computed_size = plan.compute.compute_dtype.itemsize
     strategy_arrays = strategies.extra_arrays(
         plan.strategy.name, plan.strategy.values, codec, plan.compute.dtype
     )

@@ -13,7 +13,7 @@ from hpcai.strategies.decentralised.replicas import DivergedReplicas
 from hpcai.strategies.strategy import get_state
 from hpcai.train.planning import from_options
 from hpcai.train.step import train_step
-from hpcai.train.training import batch_of
+from hpcai.train.training import load_batch
 from tests.train.planned import load, new_replica
 from tests.train.test_loop import final, options, train
 
@@ -149,7 +149,7 @@ def test_streaming_matches_a_single_process_reference(tmp_path, every, count, de
         replica.strategy.restored(replica.state)
         start = replica.params.copy()
         for step in range(steps):
-            x, target, batch = batch_of(
+            x, target, batch = load_batch(
                 dataset,
                 from_options.batching(chosen),
                 replica,
@@ -157,7 +157,7 @@ def test_streaming_matches_a_single_process_reference(tmp_path, every, count, de
                 np.empty((30, dataset.x_train.shape[-1])),
             )
             train_step(replica, x, target, batch, step, lr)
-        get_state(replica.state, DivergedReplicas).carrier.wait()
+        get_state(replica.state, DivergedReplicas).executor.wait()
         return dataset, replica.model.layout, start, replica.params.copy()
 
     dataset, where, start, _ = (results := threads.run(ranks, program))[0]

@@ -62,16 +62,16 @@ def slow_rank_0(monkeypatch, factor, parts):
 
     parts: gets (rank, step, part) of each.
     """
-    inner = training.batch_of
+    inner = training.load_batch
     clocks = Counter()
 
-    def batch_of(dataset, chosen, replica, at, rows):
+    def load_batch(dataset, chosen, replica, at, rows):
         rank = replica.mesh.world.rank
         parts.append((rank, at, replica.role.portion[0]))
         clocks[threading.get_ident()] += factor if rank == 0 else 1
         return inner(dataset, chosen, replica, at, rows)
 
-    monkeypatch.setattr(training, "batch_of", batch_of)
+    monkeypatch.setattr(training, "load_batch", load_batch)
     for module in (push_sum, sync_points):
         monkeypatch.setattr(module, "perf_counter", lambda: float(clocks[threading.get_ident()]))
 
@@ -221,7 +221,7 @@ def test_all_ranks_raise_one_replicas_error_and_can_start_again(tmp_path, monkey
 
 
 def test_a_rank_that_fails_otherwise_releases_the_others(tmp_path, monkeypatch):
-    monkeypatch.setattr(training, "batch_of", lambda *arguments: 1 / 0)
+    monkeypatch.setattr(training, "load_batch", lambda *arguments: 1 / 0)
     with pytest.raises(ZeroDivisionError):
         train(4, options(tmp_path, "--steps", "20", "--strategy", "gossip:async"))
 

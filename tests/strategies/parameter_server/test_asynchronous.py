@@ -109,16 +109,16 @@ def slowed(monkeypatch, seconds, seen=None):
 
     seen: gets (step, parameters) of each part as it begins.
     """
-    inner = training.batch_of
+    inner = training.load_batch
 
-    def batch_of(dataset, chosen, replica, at, rows):
+    def load_batch(dataset, chosen, replica, at, rows):
         if seen is not None:
             seen.append((at, replica.params.copy()))
         if replica.mesh.world.rank == 0:
             time.sleep(seconds)
         return inner(dataset, chosen, replica, at, rows)
 
-    monkeypatch.setattr(training, "batch_of", batch_of)
+    monkeypatch.setattr(training, "load_batch", load_batch)
 
 
 @pytest.mark.parametrize("mode, bound", [("ssp:2", 2), ("async", None)])
@@ -222,14 +222,14 @@ def not_finite(monkeypatch):
 
 
 def unreadable(monkeypatch):
-    inner = training.batch_of
+    inner = training.load_batch
 
-    def batch_of(dataset, chosen, replica, at, rows):
+    def load_batch(dataset, chosen, replica, at, rows):
         if replica.mesh.world.rank == 1 and at > 5:
             raise OSError("the disk is gone")
         return inner(dataset, chosen, replica, at, rows)
 
-    monkeypatch.setattr(training, "batch_of", batch_of)
+    monkeypatch.setattr(training, "load_batch", load_batch)
 
 
 @pytest.mark.parametrize(
@@ -265,7 +265,7 @@ def test_all_ranks_raise_one_workers_error_and_can_start_again(
 
 
 def test_a_rank_that_fails_otherwise_releases_the_others(tmp_path, way, monkeypatch):
-    for where, name in ((training, "batch_of"), (Server, "_update")):
+    for where, name in ((training, "load_batch"), (Server, "_update")):
         with monkeypatch.context() as faulty, pytest.raises(ZeroDivisionError):
             faulty.setattr(where, name, lambda *arguments: 1 / 0)
             train(

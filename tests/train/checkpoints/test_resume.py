@@ -224,7 +224,7 @@ def test_a_run_counts_its_epochs_on_when_a_checkpoint_omits_the_first_records(
     capsys.readouterr()
     assert epoch_losses(tmp_path, 30) == whole[-4:]
     assert re.findall(r"^epoch +(\d+)/", capsys.readouterr().err, re.MULTILINE) == ["9", "10"]
-    stored = Progress.of(finding.newest(str(tmp_path / "run")).meta["progress"])
+    stored = Progress.from_fields(finding.newest(str(tmp_path / "run")).meta["progress"])
     assert (stored.omitted_epochs, [record["step"] for record in stored.history]) == (8, [27, 30])
 
 
@@ -250,5 +250,5 @@ def test_the_records_of_200_000_epochs_leave_room_for_thousands_of_nodes(further
     raw = manifest.write({"progress": fields, "shards": []})
     assert manifest.LARGEST_BYTES - len(raw) > 5000 * 400
     assert manifest.MAX_VALUES - manifest._count_values(raw) > 5000 * (12 + 4 * 11)
-    assert Progress.of(fields).epochs == 200_000
+    assert Progress.from_fields(fields).epochs == 200_000
     assert fields["history"][-1] == progress.history[-1]

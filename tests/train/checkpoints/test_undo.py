@@ -53,7 +53,7 @@ STAGES = {
     "reports": ("Reporter.open", UsageError("refused")),
     "later checkpoints": ("Run.leave_branch", CheckpointError("refused")),
     "first evaluation": ("before_first_step", DataError("refused")),
-    "first batch": ("step_functions.batch_of", DataError("refused")),
+    "first batch": ("step_functions.load_batch", DataError("refused")),
     "memory": ("step_functions.train_step", MemoryError()),
 }
 """What a run does between moving an earlier run aside and the end of its first step, and how each
@@ -138,7 +138,7 @@ def test_a_run_that_fails_keeps_its_files(earlier, tmp_path, monkeypatch, name, 
 
 
 def test_the_refusal_is_shown_even_if_the_folder_cannot_be_restored(tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr(step_functions, "batch_of", raising(DataError("broken sample")))
+    monkeypatch.setattr(step_functions, "load_batch", raising(DataError("broken sample")))
     monkeypatch.setattr(undo, "_moves_back", raising(OSError("no space")))
     with pytest.raises(DataError, match="broken sample"):
         fit(tmp_path, 1)
@@ -166,7 +166,7 @@ def test_a_refused_run_leaves_a_metrics_file_of_another_name_as_it_was(tmp_path,
     metrics = tmp_path / "losses.jsonl"
     fit(tmp_path / "run", metrics_file=str(metrics))
     before = metrics.read_bytes()
-    monkeypatch.setattr(step_functions, "batch_of", raising(DataError("refused")))
+    monkeypatch.setattr(step_functions, "load_batch", raising(DataError("refused")))
     with pytest.raises(DataError):
         fit(tmp_path / "run", metrics_file=str(metrics))
     assert metrics.read_bytes() == before != b""

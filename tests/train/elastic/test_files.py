@@ -95,12 +95,12 @@ import hpcai
 from hpcai.data import transforms
 from hpcai.train.training import Training
 
-def completed(training, report, original=Training.completed):
+def completed(training, report, original=Training.complete_step):
     if os.environ["OMPI_COMM_WORLD_RANK"] == "1" and training.progress.step == 3:
         os.kill(os.getpid(), signal.SIGKILL)
     original(training, report)
 
-Training.completed = completed
+Training.complete_step = completed
 folder, run = sys.argv[1:]
 flip = transforms.flip(column="x")
 loaders = [hpcai.data.loader(folder, 32, split=split, transform=flip) for split in ("train", "test")]

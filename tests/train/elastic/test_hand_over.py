@@ -20,7 +20,7 @@ from hpcai.errors import RankFailed
 from hpcai.optim.optimizers import Optimizer
 from hpcai.strategies import sync_points
 from hpcai.strategies.decentralised import local_sgd
-from hpcai.strategies.parameter_server.asynchronous import Stale
+from hpcai.strategies.parameter_server.asynchronous import AsyncServerState
 from hpcai.strategies.parameter_server.server import Server
 from hpcai.train.builders import parts
 from hpcai.train.elastic import recover
@@ -92,7 +92,7 @@ def test_gradients_that_servers_have_applied_are_not_computed_again(tmp_path, mo
     """
     applied = []
     take = Server.take
-    begin = Stale.begin
+    begin = AsyncServerState.begin
     part_counts = {}
 
     def count(params, grads, state, step, lr, scale):
@@ -111,7 +111,7 @@ def test_gradients_that_servers_have_applied_are_not_computed_again(tmp_path, mo
         parts, "build_optimizer", lambda *arguments: Optimizer("sgd", lambda params: {}, count)
     )
     monkeypatch.setattr(Server, "take", recording_take)
-    monkeypatch.setattr(Stale, "begin", recording_begin)
+    monkeypatch.setattr(AsyncServerState, "begin", recording_begin)
     flags = (
         "--model softmax --dtype f64 --steps 30 --strategy ps:async --servers 2 --elastic shrink"
     )

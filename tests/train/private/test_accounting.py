@@ -40,13 +40,13 @@ def test_a_hopeless_run_gets_a_bound_at_once():
 
 def test_the_noise_is_the_least_that_keeps_the_budget():
     before = {(0.05, 3.0): 100}
-    noise = accounting.noise_for(2.0, 1e-5, before, 0.05, 300)
+    noise = accounting.calibrate_noise(2.0, 1e-5, before, 0.05, 300)
     assert 1.998 < accounting.epsilon(before | {(0.05, noise): 300}, 1e-5) <= 2
-    assert accounting.steps_within(2.0, 1e-5, before, 0.05, noise, 1000) == 300
+    assert accounting.max_steps_within(2.0, 1e-5, before, 0.05, noise, 1000) == 300
     with pytest.raises(UsageError, match="no noise multiplier up to 1000"):
-        accounting.noise_for(0.01, 1e-9, {}, 1.0, 10**4)
+        accounting.calibrate_noise(0.01, 1e-9, {}, 1.0, 10**4)
 
 
 def test_a_budget_that_any_noise_keeps_gets_the_smallest_multiplier(monkeypatch):
     monkeypatch.setattr(accounting, "epsilon", lambda steps, delta: 0.5)
-    assert accounting.noise_for(1.0, 1e-5, {}, 0.1, 1) == accounting.MIN_NOISE_MULTIPLIER
+    assert accounting.calibrate_noise(1.0, 1e-5, {}, 0.1, 1) == accounting.MIN_NOISE_MULTIPLIER

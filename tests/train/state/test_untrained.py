@@ -109,15 +109,15 @@ def test_a_random_optimizer_is_no_corruption():
 
 def spoil_rank_1(monkeypatch, change):
     """Change rank 1's samples and targets, also where the guard replays them."""
-    batch_of = step_functions.batch_of
+    load_batch = step_functions.load_batch
 
     def spoiled(dataset, options, replica, step, rows, part=None):
-        x, target, samples = batch_of(dataset, options, replica, step, rows, part)
+        x, target, samples = load_batch(dataset, options, replica, step, rows, part)
         is_wrong = (replica.mesh.dp.rank if part is None else part) == 1
         return (*change(x, target), samples) if is_wrong else (x, target, samples)
 
-    monkeypatch.setattr(step_functions, "batch_of", spoiled)
-    monkeypatch.setattr(guard, "batch_of", spoiled)
+    monkeypatch.setattr(step_functions, "load_batch", spoiled)
+    monkeypatch.setattr(guard, "load_batch", spoiled)
 
 
 ROBUST = {
