@@ -21,7 +21,7 @@ def keep(folder):
     folder.mkdir(parents=True, exist_ok=True)
     file = os.open(folder / f"{LEDGER}{os.getpid()}", os.O_CREAT | os.O_APPEND | os.O_WRONLY)
     local_step = replicas._local_step
-    apply = local_sgd._apply
+    apply = local_sgd._outer_step
     completed = Training.complete_step
 
     def note(*words):
@@ -56,7 +56,7 @@ def keep(folder):
         completed(run, outcome)
 
     replicas._local_step = step
-    local_sgd._apply = applied
+    local_sgd._outer_step = applied
     Training.complete_step = counted
 
 

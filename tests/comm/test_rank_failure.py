@@ -51,7 +51,7 @@ def test_arrays_of_waits_that_failed_live_until_a_step_is_done(monkeypatch):
         total_steps=2,
         bind_source=lambda: None,
     )
-    assert loop._train_surviving(training) == {}
+    assert loop._train_with_recovery(training) == {}
     assert steps == [True, False]
 
 
