@@ -99,11 +99,9 @@ def load(path: str | Path) -> Saved:
         for key, flat in checkpoint.arrays.items()
         if key.startswith("optimizer.")
     }
-    history = (
-        Progress.from_fields(checkpoint.meta["progress"]).history
-        if source.kind == "training"
-        else []
-    )
+    history = []
+    if source.kind == "training":
+        history = Progress.from_fields(checkpoint.meta["progress"]).history
     return Saved(
         step=source.step,
         parameters=parameters,

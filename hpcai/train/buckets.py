@@ -57,7 +57,7 @@ def choose_size(comm: Communicator, may_overlap: bool, previous_size: int | None
 
     Args:
         may_overlap: whether the options allow overlap with backward.
-        earlier: the size with which this run has trained between nodes so far, if any.
+        previous_size: the size with which this run has trained between nodes so far, if any.
     """
     if len(comm.layout.nodes) == 1:
         return OVERLAPPED_BUCKET_BYTES if may_overlap else BUCKET_BYTES

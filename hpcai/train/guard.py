@@ -246,7 +246,7 @@ def _is_random(
 
     Args:
         members: the number of replicas that have samples.
-        own_digest: computes this rank's gradient again, and returns its digest.
+        local_digest: computes this rank's gradient again, and returns its digest.
     """
     mesh = training.replica.mesh
     if fault.random and not training.replica.guard.passed:

@@ -95,10 +95,7 @@ class Progress:
     @classmethod
     def from_fields(cls, fields: dict[str, Any]) -> Progress:
         """Return the progress that a manifest holds."""
-        history = [
-            {k: float(v) if isinstance(v, str) else v for k, v in record.items()}
-            for record in fields["history"]
-        ]
+        history = [_parse_record(record) for record in fields["history"]]
         best = fields.get("best")
         if best is not None and isinstance(best["value"], str):
             best = best | {"value": float(best["value"])}
@@ -107,7 +104,14 @@ class Progress:
 
 
 def _json_record(record: dict[str, Any]) -> dict[str, Any]:
-    return {k: _as_json(v) for k, v in record.items()}
+    return {name: _as_json(value) for name, value in record.items()}
+
+
+def _parse_record(record: dict[str, Any]) -> dict[str, Any]:
+    """Return an epoch's record from JSON, in which NaN and infinity are text."""
+    return {
+        name: float(value) if isinstance(value, str) else value for name, value in record.items()
+    }
 
 
 def _as_json(value: Any) -> Any:

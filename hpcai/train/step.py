@@ -188,7 +188,7 @@ def forward_and_backward(replica: Replica, batch: Batch, scale: float, unreduced
     The sum is a number, or on a GPU a 0-d array.
 
     Args:
-        waiting: the indexes of the buckets to reduce. Those whose reduction has started are
+        unreduced: the indexes of the buckets to reduce. Those whose reduction has started are
             removed from the list.
     """
 

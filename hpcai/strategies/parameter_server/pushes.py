@@ -26,8 +26,9 @@ from hpcai.parallel.zero import Piece
 from hpcai.reduce.combine import decode_into
 from hpcai.strategies.strategy import PersistentArray
 
-HEADERS, ARRAYS = 0, 1
-"""Lanes of messages between workers and servers."""
+# The lanes of messages between workers and servers.
+HEADERS = 0
+ARRAYS = 1
 
 
 class ServerCluster(NamedTuple):

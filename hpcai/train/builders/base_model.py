@@ -83,7 +83,7 @@ def load(
     No parameter crosses the network. Collective.
 
     Args:
-        earlier: this rank's base model before a failure; then only ranks that join read.
+        previous: this rank's base model before a failure; then only ranks that join read.
         xp: the library of the result. Each GPU gets a copy of its own, and the host's is freed.
     Raises: CheckpointError, on all ranks.
     """

@@ -129,10 +129,7 @@ def _name_of(function: Callable[..., Any]) -> str:
 
 
 def require_names(values_by_flag: dict[str, str]) -> None:
-    """Raise UsageError for objects that ranks started later could not find.
-
-    kinds: values of options by their flags.
-    """
+    """Raise UsageError for objects that ranks started later could not find."""
     for flag, name in values_by_flag.items():
         if isinstance(name, UserObject) and not is_name(name):
             raise UsageError(

@@ -142,7 +142,9 @@ def batching(options: Options) -> groups.Batching:
 def total_steps(options: Options, dataset: Dataset) -> int:
     """Return the number of steps of a whole run."""
     per_epoch = sharding.steps_per_epoch(dataset.train_samples, options.batch)
-    return min(options.steps or sys.maxsize, (options.epochs or sys.maxsize) * per_epoch)
+    max_steps = options.steps or sys.maxsize
+    max_epochs = options.epochs or sys.maxsize
+    return min(max_steps, max_epochs * per_epoch)
 
 
 def model(options: Options) -> groups.ModelSettings:

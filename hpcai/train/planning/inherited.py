@@ -27,7 +27,7 @@ def shape_of_weights(
 
     Args:
         given: the names of the options that the user gave.
-        longest: limits the context. With a shorter --context the model keeps its positions.
+        max_context: limits the context. With a shorter --context the model keeps its positions.
     Raises: UsageError, CheckpointError.
     """
     if options.weights is None or options.model not in (None, *table.LANGUAGE):

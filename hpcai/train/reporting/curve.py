@@ -147,10 +147,11 @@ def _draw_test_metrics(
         bottom, top = axes.get_ylim()
         axes.set(ylabel="test accuracy (fraction)", ylim=(max(bottom, 0), min(top, 1)))
         return
-    for key, label, color in (
+    errors = (
         ("test_mae", "mean absolute", "tab:green"),
         ("test_rmse", "root mean square", "tab:orange"),
-    ):
+    )
+    for key, label, color in errors:
         axes.plot(
             ends,
             series.get(key, [nan] * len(ends)),

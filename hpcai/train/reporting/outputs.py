@@ -55,10 +55,11 @@ def require_packages(outputs: Outputs) -> None:
 def require_writable(outputs: Outputs, origins: Origins) -> None:
     """Raise UsageError now for a file that the run could not write later. Call it on rank 0."""
     weights_folder = hub.folder_of(origins.weights) if origins.weights else None
-    for name, folder in (
-        ("--run-dir", origins.folder.run_dir),
-        ("--checkpoint-dir", origins.folder.checkpoint_dir),
-    ):
+    folders = {
+        "--run-dir": origins.folder.run_dir,
+        "--checkpoint-dir": origins.folder.checkpoint_dir,
+    }
+    for name, folder in folders.items():
         if weights_folder and folder and Path(folder).resolve() == weights_folder.resolve():
             raise UsageError(
                 f"{name} {folder} is the folder of --weights, whose files the run would replace; "

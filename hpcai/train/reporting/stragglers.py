@@ -84,7 +84,7 @@ def find_straggler(waited_s: list[float], spent_s: float) -> dict[str, Any]:
 def straggler_cost_s(total_s: float, min_s: float, ranks: int) -> float:
     """Return how much longer the other ranks waited, on average, than the straggler.
 
-    total_s, least_s: the sum and the minimum of all ranks' waiting times.
+    total_s, min_s: the sum and the minimum of all ranks' waiting times.
     """
     return (total_s - min_s) / (ranks - 1) - min_s
 

@@ -226,7 +226,7 @@ def _only_dp(mesh: dict[str, int]) -> bool:
 def compression(replica: Replica) -> dict[str, Any]:
     """Return the last step's bytes and the mean coding time, in all and for each bucket.
 
-    Two of the keys need a word:
+    Among the keys are:
 
     sender: whose bytes are counted: "rank", or "node" if there are several nodes with several
         data-parallel ranks.
