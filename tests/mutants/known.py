@@ -54,18 +54,18 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
     ): "how much is done at a time",
     (
         "hpcai/compress/top_k.py",
-        "position = sample.size - 1 - int(target * sample.size)",
-        "position = sample.size + 1 - int(target * sample.size)",
+        "kth = sample.size - 1 - int(target_fraction * sample.size)",
+        "kth = sample.size + 1 - int(target_fraction * sample.size)",
     ): "another threshold to begin with: what is chosen is the same",
     (
         "hpcai/compress/top_k.py",
-        "while target < 0.5:",
-        "while target <= 0.5:",
+        "while target_fraction < 0.5:",
+        "while target_fraction <= 0.5:",
     ): "one more try before all elements are taken: what is chosen is the same",
     (
         "hpcai/compress/top_k.py",
-        "return lines[:: max(1, len(lines) * LINE // SAMPLE)].reshape(-1)",
-        "return lines[:: max(1, len(lines) / LINE // SAMPLE)].reshape(-1)",
+        "return lines[:: max(1, len(lines) * CACHE_LINE_ELEMENTS // SAMPLE_SIZE)].reshape(-1)",
+        "return lines[:: max(1, len(lines) / CACHE_LINE_ELEMENTS // SAMPLE_SIZE)].reshape(-1)",
     ): "a sample of another size",
     (
         "hpcai/compress/codec.py",
@@ -178,8 +178,8 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
     ): "a bound far beyond every number of a manifest",
     (
         "hpcai/checkpoint/shards.py",
-        "LONGEST_BYTES = 1 << 26",
-        "LONGEST_BYTES = 1 << 27",
+        "MAX_RUN_BYTES = 1 << 26",
+        "MAX_RUN_BYTES = 1 << 27",
     ): "how much is done at a time",
     (
         "hpcai/parallel/stages.py",
