@@ -23,7 +23,7 @@ NEEDED = (
 
 
 @contextlib.contextmanager
-def recorded(output: list[str]) -> Iterator[None]:
+def capture_output(output: list[str]) -> Iterator[None]:
     """Append to `output` what the body and its child processes print, and print it afterwards."""
     with tempfile.TemporaryFile() as log:
         streams = {number: os.dup(number) for number in (1, 2)}
@@ -41,49 +41,49 @@ def recorded(output: list[str]) -> Iterator[None]:
 
 
 def first_error(output: str, error: BaseException) -> str:
-    """Return the first error of the compiler or else of CMake in one line, with the compiler's
-    version.
-    """
-    line = re.search(r"^(.*\berror: .*)", output, re.M) or re.search(
-        r"^CMake Error[^\n]*?:\s((?:  .*\n|\n)+|.*)", output, re.M
-    )
+    """Return the first error of the compiler, or else of CMake, with the compiler's version."""
+    match = re.search(r"^(.*\berror: .*)", output, re.M)
+    if not match:
+        match = re.search(r"^CMake Error[^\n]*?:\s((?:  .*\n|\n)+|.*)", output, re.M)
+    text = match[1].replace(f"{Path.cwd()}/", "") if match else f"{type(error).__name__}: {error}"
     compiler = re.search(r"CXX compiler identification is (.*\d)", output)
-    text = line[1].replace(f"{Path.cwd()}/", "") if line else f"{type(error).__name__}: {error}"
-    return " ".join((f"{compiler[1]}: {text}" if compiler else text).split())[:400]
+    if compiler:
+        text = f"{compiler[1]}: {text}"
+    return " ".join(text.split())[:400]
 
 
 class BuildNative(BuildCMake):
-    """The CMake build, made optional. The reason of a failure goes into the package, where
-    hpcai.ops.native.remedy reads it.
+    """The CMake build, made optional.
+
+    The reason for a failure goes into the package, where hpcai.ops.native.remedy reads it.
     """
 
     def run(self):
         required = os.environ.get("HPCAI_KERNELS")
         if required not in (None, "required"):
             sys.exit(f"hpcai: HPCAI_KERNELS is required or not set, got {required!r}")
-        package = Path(
-            "." if self.editable_mode else self.get_finalized_command("build_py").build_lib, "hpcai"
-        )
+        root = "." if self.editable_mode else self.get_finalized_command("build_py").build_lib
+        package = Path(root, "hpcai")
         note = package / "build_error.txt"
         output = [""]
         note.unlink(missing_ok=True)
         try:
-            with recorded(output):
+            with capture_output(output):
                 super().run()
         except (Exception, SystemExit) as error:
-            why = first_error(output[-1], error)
+            reason = first_error(output[-1], error)
             if required:
                 sys.exit(
                     "hpcai: HPCAI_KERNELS=required, but the native kernels could not be built "
-                    f"({why}). They need {NEEDED}"
+                    f"({reason}). They need {NEEDED}"
                 )
             package.mkdir(parents=True, exist_ok=True)
             for outdated in package.glob(f"_native.{sys.implementation.cache_tag}*.so"):
                 outdated.unlink()
-            note.write_text(why, encoding="utf-8")
+            note.write_text(reason, encoding="utf-8")
             warn(
                 "hpcai: installing without native kernels: numpy does their work, slower "
-                f"({why}). They need {NEEDED}"
+                f"({reason}). They need {NEEDED}"
             )
 
 
@@ -96,9 +96,7 @@ def warn(message: str) -> None:
 
 
 class BuildText(build_py):
-    """Puts the text of the CUDA kernels into the package, since cupy compiles it where the package
-    runs.
-    """
+    """Copies the CUDA sources into the package, since cupy compiles them at run time."""
 
     def run(self):
         super().run()

@@ -1,8 +1,9 @@
-"""All-reduce beyond `python -m hpcai.bench`: each of hpcai's paths, all dtypes and operations,
-Gloo, and the memory's roofline.
+"""All-reduce in more detail than `python -m hpcai.bench`.
+
+It covers each of hpcai's paths, all dtypes and operations, Gloo, and the memory roofline.
 
     mpirun -n 2 python -m bench.allreduce -b 4 -e 256M --against mpi,gloo --plot allreduce.png
-    python -m bench.allreduce --against best --ranks 2    # all MPIs that are installed, see bench/rivals.py
+    python -m bench.allreduce --against best --ranks 2    # all installed MPIs; see bench/rivals.py
 
 Neighboring elements and all ranks differ, and results are checked against an exact sum before
 anything is timed. Candidates take turns, A B A B; a time is the slowest rank's; medians are
@@ -28,7 +29,17 @@ import numpy as np
 
 import hpcai
 from bench import rivals
-from bench.harness import interleaved, machine, size_of, some_of, start_gloo
+from bench.harness import size_of
+from bench.harness.cli import new_parser, some_of
+from bench.harness.machine import machine
+from bench.harness.output import (
+    headless_pyplot,
+    print_header,
+    print_on_root,
+    print_row,
+)
+from bench.harness.processes import start_gloo
+from bench.harness.timing import interleaved
 from hpcai.bench.kinds import KINDS
 from hpcai.bench.patterns import KnownValues
 from hpcai.bench.sizes import upward
@@ -51,7 +62,7 @@ LABELS = {
     "roofline": "memory roofline",
 }
 
-OURS = ("symmetric", "ordinary", "auto", "ring", "segments", "attach", "copies")
+HPCAI_PATHS = ("symmetric", "ordinary", "auto", "ring", "segments", "attach", "copies")
 
 COLUMNS = {
     "size": ("size", "11"),
@@ -70,7 +81,7 @@ ALLREDUCE = KINDS["allreduce"]
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="bench.allreduce", description=__doc__.splitlines()[0])
+    parser = new_parser("allreduce", __doc__)
     parser.add_argument(
         "-b", "--begin", type=size_of, default=4, help="smallest size in bytes (K, M, G)"
     )
@@ -92,8 +103,8 @@ def main() -> None:
     parser.add_argument(
         "--of",
         default="symmetric,ordinary",
-        type=some_of(*OURS),
-        help=f"hpcai's candidates: {', '.join(OURS)}",
+        type=some_of(*HPCAI_PATHS),
+        help=f"hpcai's candidates: {', '.join(HPCAI_PATHS)}",
     )
     parser.add_argument(
         "--rewrite",
@@ -119,15 +130,10 @@ def main() -> None:
 def run(arguments: argparse.Namespace) -> None:
     """Measure all candidates at all sizes on the ranks of this job."""
     comm = hpcai.init()
-    beside = [
-        f"{name}:{dtype}"
-        for dtype in arguments.beside.split(",")
-        if dtype
-        for name in arguments.of.split(",")
-    ]
-    names = [
-        name for name in [*arguments.of.split(","), *beside, *arguments.against.split(",")] if name
-    ]
+    ours = arguments.of.split(",")
+    other_dtypes = filter(None, arguments.beside.split(","))
+    beside = [f"{name}:{dtype}" for dtype in other_dtypes for name in ours]
+    names = [name for name in [*ours, *beside, *arguments.against.split(",")] if name]
     torch = start_gloo(comm) if "gloo" in names else None
     if "gloo" in names and torch is None:
         raise SystemExit("--against gloo needs torch: pip install torch")
@@ -140,40 +146,30 @@ def run(arguments: argparse.Namespace) -> None:
     if comm.rank == 0:
         summary(results)
         if arguments.json:
-            arguments.json.write_text(
-                strict_json.dumps(
-                    {"machine": machine(comm), "ranks": comm.size, "results": results}, indent=1
-                )
-            )
+            content = {"machine": machine(comm), "ranks": comm.size, "results": results}
+            arguments.json.write_text(strict_json.dumps(content, indent=1))
         if arguments.plot:
             plot(results, arguments, comm)
 
 
 def against_best(parser: argparse.ArgumentParser, arguments: argparse.Namespace) -> None:
     """Run bench.rivals with the options that both commands have."""
-    if (
-        launch().name
-        or arguments.against != "best"
-        or (arguments.dtype, arguments.op) != ("f32", "sum")
-    ):
+    is_f32_sum = (arguments.dtype, arguments.op) == ("f32", "sum")
+    if launch().name or arguments.against != "best" or not is_f32_sum:
         parser.error(
             "--against best starts its own jobs, of f32 sums: leave out mpirun, other rivals, "
             "--dtype and --op"
         )
-    sizes = [
+    flags = [
+        f"--ranks={arguments.ranks}",
         f"-b={arguments.begin}",
         f"-e={arguments.end}",
         f"-f={arguments.factor}",
         f"-n={arguments.rounds}",
     ]
-    rivals.main(
-        [
-            "allreduce",
-            f"--ranks={arguments.ranks}",
-            *sizes,
-            *([f"--json={arguments.json}"] if arguments.json else []),
-        ]
-    )
+    if arguments.json:
+        flags.append(f"--json={arguments.json}")
+    rivals.main(["allreduce", *flags])
 
 
 def measure(
@@ -191,16 +187,16 @@ def measure(
         call = candidate(comm, kind, x, arguments.op, torch)
         wrong[name] = check(comm, x, call, arguments.op) if arguments.check else 0
         x[:] = 0  # sums of zeros stay zeros, however often they are repeated
-        sides[name], reduced[name] = call, x
-        if name == "symmetric" and (floor := roofline(comm, x, arguments.op)) is not None:
+        sides[name] = call
+        reduced[name] = x
+        floor = roofline(comm, x, arguments.op) if name == "symmetric" else None
+        if floor is not None:
             sides["roofline"] = floor
             wrong["roofline"] = 0
-    arrays = (
-        {name: np.zeros(n, x.dtype) for name, x in reduced.items()} if arguments.rewrite else {}
-    )
-    prepare: dict[str, Callable[[], Any]] | None = {
-        name: partial(np.copyto, reduced[name], arrays[name]) for name in arrays
-    } or None
+    prepare: dict[str, Callable[[], Any]] = {}
+    if arguments.rewrite:
+        for name, x in reduced.items():
+            prepare[name] = partial(np.copyto, x, np.zeros(n, x.dtype))
     inner = max(1, min(300, int(3e5 / (size * comm.size / 1e3 + 300))))
     interleaved(comm, sides, arguments.warmup, inner, prepare=prepare)
     rounds = arguments.rounds if size < 32 << 20 else max(5, arguments.rounds // 3)
@@ -221,11 +217,8 @@ def measure(
             "wrong": wrong[name],
         }
         records.append(record)
-        if comm.rank == 0:
-            print(
-                "  " + " ".join(f"{record[key]:>{form}}" for key, (_, form) in COLUMNS.items()),
-                flush=True,
-            )
+        cells = [f"{record[key]:>{form}}" for key, (_, form) in COLUMNS.items()]
+        print_on_root(comm, "  " + " ".join(cells))
     return records
 
 
@@ -234,7 +227,7 @@ def candidate(comm: Communicator, name: str, x: Array, op: str, torch: Any) -> C
     if name in ("symmetric", "ordinary", "auto"):
         return lambda: comm.allreduce(x, op)
     if name in ("segments", "attach"):
-        return partial(way(comm, name).allreduce, x, op)
+        return partial(communicator_using(comm, name).allreduce, x, op)
     if name == "copies":
         beside = comm.symmetric_empty(x.size, x.dtype)
 
@@ -257,10 +250,8 @@ def candidate(comm: Communicator, name: str, x: Array, op: str, torch: Any) -> C
 
 
 @functools.cache
-def way(comm: Communicator, name: str) -> Communicator:
-    """Return a communicator of the same ranks that uses the named method for ordinary arrays of
-    every size.
-    """
+def communicator_using(comm: Communicator, name: str) -> Communicator:
+    """Return a communicator that moves ordinary arrays of every size by the named method."""
     group = comm.split(0)
     assert group is not None
     group.staged_up_to(1 << 40 if name == "segments" else 0).__enter__()
@@ -276,8 +267,9 @@ def check(comm: Communicator, x: Array, call: Callable[[], Any], op: str) -> int
 
 
 def roofline(comm: Communicator, x: Array, op: str) -> Callable[[], Any] | None:
-    """Return a call that makes the node all-reduce's memory accesses without synchronization; None
-    if `x` is not symmetric.
+    """Return a call with the memory accesses of a node's all-reduce, but no synchronization.
+
+    Returns None if `x` is not symmetric.
     """
     where = comm.addresses(x)
     if where is None:
@@ -288,9 +280,7 @@ def roofline(comm: Communicator, x: Array, op: str) -> Callable[[], Any] | None:
 
 
 def summary(results: list[dict[str, Any]]) -> None:
-    """Print the ratios of the rivals' times to hpcai's: the smallest, and the geometric mean from
-    16 KiB up.
-    """
+    """Print the rivals' times over hpcai's: the minimum, and the geometric mean from 16 KiB."""
     count_of = {r["size"]: r["count"] for r in results if ":" not in r["candidate"]}
     times = {
         (r["candidate"], size): r["time_us"]
@@ -306,8 +296,9 @@ def summary(results: list[dict[str, Any]]) -> None:
         "geometric mean from 16 KiB",
         "share of the roofline from 64 MiB",
     )
-    print(f"\n| {' | '.join(heads)} |\n|---|---|---|---|---|")
-    for ours in [name for name in OURS if (name, sizes[0]) in times]:
+    print()
+    print_header(*heads)
+    for ours in [name for name in HPCAI_PATHS if (name, sizes[0]) in times]:
         large = [
             times["roofline", s] / times[ours, s]
             for s in sizes
@@ -321,16 +312,12 @@ def summary(results: list[dict[str, Any]]) -> None:
             upper = [log(ratios[s]) for s in sizes if s >= 16 << 10]
             mean = f"{exp(statistics.mean(upper)):.2f}" if upper else ""
             label = LABELS.get(theirs) or f"as many {theirs.partition(':')[2]}"
-            print(f"| {LABELS[ours]} | {label} | {ratios[at]:.2f} ({at} B) | {mean} | {share} |")
+            print_row(LABELS[ours], label, f"{ratios[at]:.2f} ({at} B)", mean, share)
 
 
 def plot(results: list[dict[str, Any]], arguments: Any, comm: Communicator) -> None:
     """Plot bandwidth over size on logarithmic axes."""
-    import matplotlib
-
-    matplotlib.use("Agg")
-    from matplotlib import pyplot
-
+    pyplot = headless_pyplot()
     figure, axes = pyplot.subplots(figsize=(7, 4.5), layout="constrained")
     styles = {
         "symmetric": "o-",
@@ -343,12 +330,12 @@ def plot(results: list[dict[str, Any]], arguments: Any, comm: Communicator) -> N
     }
     styles |= {"mpi": "^--", "gloo": "x--", "roofline": ":"}
     for name in dict.fromkeys(r["candidate"] for r in results):
-        own = [r for r in results if r["candidate"] == name]
+        records = [r for r in results if r["candidate"] == name]
         label = comm.transport.describe() if name == "mpi" else LABELS[name]
         color = "0.4" if name == "roofline" else None
         axes.loglog(
-            [r["size"] for r in own],
-            [r["algbw_GBs"] for r in own],
+            [r["size"] for r in records],
+            [r["algbw_GBs"] for r in records],
             styles[name],
             markersize=3,
             label=label,

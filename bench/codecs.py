@@ -1,29 +1,30 @@
-"""Codecs on one core: the memory bandwidth of each operation, as a share of a plain copy's
-bandwidth.
+"""Codecs on one core: each operation's memory bandwidth, relative to that of a plain copy.
 
     python -m bench.codecs            # 64 MiB of f32
 
-Arrays are cut as reducers cut them: 1 MiB at a time, or whole for codecs that select from the whole
-array.
-Copy and operation take turns; a share is the median over the turns. ratio: bytes of the array over
-bytes of the payload.
-Error: root mean square of (decoded - x) over that of x, for normally distributed x.
+Arrays are cut as reducers cut them: 1 MiB at a time, or not at all for codecs that select from the
+entire array. Copy and operation take turns; a share is the median over the turns.
+
+ratio: bytes of the array over bytes of the payload.
+error: root mean square of (decoded - x) over that of x, for normally distributed x.
 """
 
 from __future__ import annotations
 
-import argparse
 import os
 import statistics
 from collections.abc import Callable
-from time import perf_counter
 from typing import Any
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 import numpy as np
 
-from bench.harness import processor, size_of
+from bench.harness import size_of
+from bench.harness.cli import new_parser
+from bench.harness.machine import processor
+from bench.harness.output import print_header, print_row
+from bench.harness.timing import seconds_per_call
 from hpcai.compress import cast, quantize, random_k, sign, top_k
 from hpcai.compress.codec import Codec, add_decoded, encode_keeping, payload_bytes
 from hpcai.reduce import combine
@@ -42,7 +43,7 @@ CODECS = {
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="bench.codecs", description=__doc__.splitlines()[0])
+    parser = new_parser("codecs", __doc__)
     parser.add_argument(
         "--bytes", type=size_of, default=size_of("64M"), help="size of the array (K, M, G)"
     )
@@ -50,12 +51,9 @@ def main() -> None:
     arguments = parser.parse_args()
     x = np.random.default_rng(0).normal(size=arguments.bytes // 4).astype(np.float32)
     print(f"{arguments.bytes} bytes of f32, one core. {processor()}\n")
-    print(
-        "| codec | ratio | error | encode | encode with memory | decode and add |\n"
-        "|---|---|---|---|---|---|"
-    )
+    print_header("codec", "ratio", "error", "encode", "encode with memory", "decode and add")
     for name, codec in CODECS.items():
-        print(f"| {name} | {' | '.join(row(codec, x, arguments.rounds))} |", flush=True)
+        print_row(name, *row(codec, x, arguments.rounds))
     print(
         "\n"
         f"top-k 1 % against numpy's argpartition of the magnitudes: {against_argpartition(x):.1f}x"
@@ -63,10 +61,8 @@ def main() -> None:
 
 
 def row(codec: Codec, x: Any, rounds: int) -> list[str]:
-    """Return the cells of a row: ratio, error, and each operation's share of a copy's bandwidth
-    with its time.
-    """
-    memory = np.zeros_like(x)
+    """Return a row's cells: ratio, error, and each operation's bandwidth share and time."""
+    residual = np.zeros_like(x)
     acc = np.zeros_like(x)
     cuts = combine.gather_parts(x.size, codec.cut)
     payloads = [codec.encode(x[cut], codec.init(x))[0] for cut in cuts]
@@ -87,7 +83,7 @@ def row(codec: Codec, x: Any, rounds: int) -> list[str]:
 
     def keep() -> None:
         for cut in cuts:
-            encode_keeping(codec, x[cut], memory[cut], codec.init(x))
+            encode_keeping(codec, x[cut], residual[cut], codec.init(x))
 
     def add() -> None:
         for payload, cut in zip(payloads, cuts, strict=True):
@@ -106,33 +102,25 @@ def row(codec: Codec, x: Any, rounds: int) -> list[str]:
 
 
 def beside_copy(x: Any, call: Callable[[], Any], nbytes: int, rounds: int) -> tuple[float, float]:
-    """Return the bandwidth of `call` relative to a copy of x, and its seconds; both are medians
-    over turns.
-    """
+    """Return the medians of `call`'s bandwidth relative to a copy of x, and of its seconds."""
     y = np.empty_like(x)
     shares = []
     times = []
     for turn in range(rounds + 2):
-        copying = timed(lambda: np.copyto(y, x))
-        calling = timed(call)
+        copy_s = seconds_per_call(lambda: np.copyto(y, x))
+        call_s = seconds_per_call(call)
         if turn >= 2:
-            shares.append(nbytes / calling / (2 * x.nbytes / copying))
-            times.append(calling)
+            shares.append(nbytes / call_s / (2 * x.nbytes / copy_s))
+            times.append(call_s)
     return statistics.median(shares), statistics.median(times)
-
-
-def timed(call: Callable[[], Any]) -> float:
-    """Return the seconds of one call."""
-    begin = perf_counter()
-    call()
-    return perf_counter() - begin
 
 
 def against_argpartition(x: Any) -> float:
     """Return the median ratio of argpartition's time to top-k's."""
     k = x.size // 100
     turns = [
-        timed(lambda: np.argpartition(np.abs(x), x.size - k)) / timed(lambda: top_k.largest(x, k))
+        seconds_per_call(lambda: np.argpartition(np.abs(x), x.size - k))
+        / seconds_per_call(lambda: top_k.largest(x, k))
         for _ in range(5)
     ]
     return statistics.median(turns)

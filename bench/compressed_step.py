@@ -1,7 +1,8 @@
-"""Compression beyond `python -m hpcai.bench`: every --compress against its predicted time, torch's
-hooks and MPI_Allreduce.
+"""Every --compress against its predicted time, torch's hooks and MPI_Allreduce.
 
-    bench/two_hosts.sh 1gbit 1 python -m bench.compressed_step --torch    # 64 MiB: matrices of 2048 x 2048
+    bench/two_hosts.sh 1gbit 1 python -m bench.compressed_step --torch
+
+The default gradient has 64 MiB, in matrices of 2048 x 2048.
 
 Times include encoding, transfer and decoding, with error feedback. predicted: the estimate of
 hpcai.reduce.advice, which `python -m hpcai.doctor --compress` and `--compress auto` use. error: of
@@ -22,7 +23,13 @@ import numpy as np
 
 import hpcai
 from bench import torch_hooks
-from bench.harness import interleaved, machine, size_of, start_gloo
+from bench.harness import size_of
+from bench.harness.cli import new_parser
+from bench.harness.machine import machine
+from bench.harness.output import print_header, print_row
+from bench.harness.processes import start_gloo
+from bench.harness.stats import median_ratio
+from bench.harness.timing import interleaved
 from hpcai.bench.compression import MATRIX_SIDE, RepeatedMean, matrices, random_gradient
 from hpcai.comm.communicator import Communicator
 from hpcai.reduce import advice
@@ -34,9 +41,7 @@ LIBRARY = "MPI_Allreduce, f32"
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(
-        prog="bench.compressed_step", description=__doc__.splitlines()[0]
-    )
+    parser = new_parser("compressed_step", __doc__)
     parser.add_argument(
         "--bytes", type=size_of, default=size_of("64M"), help="size of the gradient (K, M, G)"
     )
@@ -60,7 +65,7 @@ def main() -> None:
         name: advice.predict([(n, reducer)], comm, link).seconds
         for name, reducer in reducers.items()
     }
-    sides: dict[str, Callable[[], Any]] = {LIBRARY: library(comm, gradient.copy())}
+    sides: dict[str, Callable[[], Any]] = {LIBRARY: mpi_allreduce(comm, gradient.copy())}
     sides |= {
         name: RepeatedMean(comm, reducer, comm.adopt(gradient))
         for name, reducer in reducers.items()
@@ -79,7 +84,7 @@ def main() -> None:
         report(comm, arguments, times, predicted, errors)
 
 
-def library(comm: Communicator, x: Any) -> Callable[[], Any]:
+def mpi_allreduce(comm: Communicator, x: Any) -> Callable[[], Any]:
     """Return the library's own sum, of zeros, so that repeating it does not overflow."""
     x[:] = 0
     return lambda: comm.transport.library_allreduce(x, "sum")  # type: ignore[attr-defined]
@@ -104,24 +109,23 @@ def report(
 ) -> None:
     """Print a table in Markdown."""
     print(f"{arguments.bytes} bytes of f32, {comm.size} ranks. {machine(comm)}\n")
-    print(
-        "| | median | MPI f32 takes | bf16 takes | predicted | error of the sum of "
-        f"{arguments.sums} |"
+    print_header(
+        "",
+        "median",
+        "MPI f32 takes",
+        "bf16 takes",
+        "predicted",
+        f"error of the sum of {arguments.sums}",
     )
-    print("|---|---|---|---|---|---|")
     for name, values in times.items():
         cells = [f"{1e3 * statistics.median(values):.1f} ms"]
         for other in (LIBRARY, "bf16"):
             against = times.get(other)
-            cells.append(
-                f"{statistics.median(b / a for a, b in zip(values, against, strict=True)):.2f}x"
-                if against
-                else ""
-            )
+            cells.append(f"{median_ratio(against, values):.2f}x" if against else "")
         if name in predicted:
             off = predicted[name] / statistics.median(values) - 1
             cells += [f"{1e3 * predicted[name]:.1f} ms ({off:+.0%})", f"{errors[name]:.4f}"]
-        print(f"| {name} | {' | '.join(cells)} |")
+        print_row(name, *cells)
 
 
 if __name__ == "__main__":

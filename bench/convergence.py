@@ -1,18 +1,14 @@
-"""What compression does to accuracy: trainings that differ in --compress alone, with and without
-error feedback.
+"""What compression does to accuracy, with and without error feedback.
 
-    mpirun -n 4 python -m bench.convergence --out runs/convergence.jsonl       # goes on where an earlier call stopped
+    mpirun -n 4 python -m bench.convergence --out runs/convergence.jsonl    # skips finished runs
     python -m bench.convergence --report runs/convergence.jsonl --plot bench/results/convergence.png
 
-Fashion-MNIST, `cnn` and an `mlp` of three layers, three seeds. Every run is what `python -m
-hpcai.train` does with these options.
+The runs differ only in --compress: Fashion-MNIST, `cnn` and an `mlp` of three layers, three seeds.
+Every run is what `python -m hpcai.train` does with these options.
 """
 
 from __future__ import annotations
 
-import argparse
-import contextlib
-import io
 import itertools
 import json
 import os
@@ -22,6 +18,15 @@ from collections.abc import Iterator
 from pathlib import Path
 from time import perf_counter
 from typing import Any
+
+from bench.harness.cli import new_parser
+from bench.harness.output import (
+    headless_pyplot,
+    print_header,
+    print_row,
+    silenced,
+)
+from bench.harness.records import read_records
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
@@ -46,6 +51,8 @@ COMMON = (
     "--lr-warmup-steps 100 --checkpoint-steps 0"
 )
 SEEDS = (0, 1, 2)
+KEY_FIELDS = ("seed", "model", "choice", "feedback")
+SUMMARY_FIELDS = ("epoch_losses", "epoch_test_accuracies", "test_accuracy", "wall_s", "ranks")
 
 
 def cells() -> Iterator[tuple[int, str, str, bool]]:
@@ -63,7 +70,7 @@ def run(out: Path, minutes: float) -> None:
 
     comm = hpcai.init()
     begin = perf_counter()
-    done = comm.on_root(lambda: [key(record) for record in read(out)])
+    done = comm.on_root(lambda: [key(record) for record in read_records(out)])
     for cell in cells():
         if list(cell) in done:
             continue
@@ -71,60 +78,43 @@ def run(out: Path, minutes: float) -> None:
             return
         seed, model, choice, feedback = cell
         with tempfile.TemporaryDirectory() as folder:
-            flags = f"{COMMON} {MODELS[model]} --seed {seed} --compress {choice} --run-dir {folder}/run".split()
-            options = parse(flags + ["--no-error-feedback"] * (not feedback))
-            with (
-                contextlib.redirect_stdout(io.StringIO()),
-                contextlib.redirect_stderr(io.StringIO()),
-            ):
+            flags = f"{COMMON} {MODELS[model]} --seed {seed} --compress {choice}".split()
+            flags += ["--run-dir", f"{folder}/run"]
+            if not feedback:
+                flags.append("--no-error-feedback")
+            options = parse(flags)
+            with silenced():
                 summary = fit(options, comm)
         if comm.rank == 0:
-            record = dict(zip(("seed", "model", "choice", "feedback"), cell, strict=True))
-            record |= {
-                name: summary[name]
-                for name in (
-                    "epoch_losses",
-                    "epoch_test_accuracies",
-                    "test_accuracy",
-                    "wall_s",
-                    "ranks",
-                )
-            }
+            record = dict(zip(KEY_FIELDS, cell, strict=True))
+            record |= {name: summary[name] for name in SUMMARY_FIELDS}
             with out.open("a") as file:
                 file.write(json.dumps(record, allow_nan=False) + "\n")
             print(cell, summary["test_accuracy"], f"{summary['wall_s']:.1f} s", flush=True)
 
 
-def read(path: Path) -> list[dict[str, Any]]:
-    """Return the records of a file, none if there is no file."""
-    return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
-
-
 def key(record: dict[str, Any]) -> list[Any]:
     """Return the values that identify a record."""
-    return [record[name] for name in ("seed", "model", "choice", "feedback")]
+    return [record[name] for name in KEY_FIELDS]
 
 
 def report(records: list[dict[str, Any]]) -> None:
-    """Tables in Markdown: mean accuracy over the seeds, in points of per cent, and its distance to
-    no compression.
-    """
+    """Print the mean accuracy over the seeds in percent, and its distance to no compression."""
     for model in MODELS:
         print(f"\n`{MODELS[model]}`, {len(SEEDS)} seeds\n")
-        print(
-            "| --compress | accuracy | against none | without error feedback | against none |\n"
-            "|---|---|---|---|---|"
+        print_header(
+            "--compress", "accuracy", "against none", "without error feedback", "against none"
         )
         plain = accuracy(records, model, "none", True)
         for choice in CHOICES:
             cells = []
             for feedback in (True, False):
-                here = accuracy(records, model, choice, feedback)
-                if here and plain:
-                    mean = statistics.mean(here)
-                    spread = statistics.pstdev(here)
+                accuracies = accuracy(records, model, choice, feedback)
+                if accuracies and plain:
+                    mean = statistics.mean(accuracies)
+                    spread = statistics.pstdev(accuracies)
                     cells += [f"{mean:.2f} ± {spread:.2f}", f"{mean - statistics.mean(plain):+.2f}"]
-            print(f"| {choice} | {' | '.join(cells)} |")
+            print_row(choice, *cells)
 
 
 def accuracy(records: list[dict[str, Any]], model: str, choice: str, feedback: bool) -> list[float]:
@@ -138,11 +128,7 @@ def accuracy(records: list[dict[str, Any]], model: str, choice: str, feedback: b
 
 def plot(records: list[dict[str, Any]], path: Path) -> None:
     """Mean test accuracy after each epoch, with error feedback (solid) and without (dashed)."""
-    import matplotlib
-
-    matplotlib.use("Agg")
-    from matplotlib import pyplot
-
+    pyplot = headless_pyplot()
     figure, rows = pyplot.subplots(1, len(MODELS), figsize=(11, 4.5), layout="constrained")
     for axes, model in zip(rows, MODELS, strict=True):
         for number, (choice, feedback) in enumerate(itertools.product(CHOICES, (True, False))):
@@ -172,7 +158,7 @@ def plot(records: list[dict[str, Any]], path: Path) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="bench.convergence", description=__doc__.splitlines()[0])
+    parser = new_parser("convergence", __doc__)
     parser.add_argument("--out", type=Path, help="file of JSON lines, one a run")
     parser.add_argument("--minutes", type=float, default=9.0, help="begin no run after so long")
     parser.add_argument("--report", type=Path, help="print tables of such a file")
@@ -181,7 +167,7 @@ def main() -> None:
     if arguments.out:
         run(arguments.out, arguments.minutes)
     if arguments.report:
-        records = read(arguments.report)
+        records = read_records(arguments.report)
         report(records)
         if arguments.plot:
             plot(records, arguments.plot)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from functools import partial
 
+from bench.harness.output import print_header, print_row
 from hpcai.comm import cost_model
 from hpcai.comm.algorithms import counter, table
 from hpcai.comm.algorithms.schedule import Call, Schedule
@@ -65,11 +66,18 @@ def chain(layout: NodeLayout, call: Call) -> int:
 def main() -> None:
     f32 = Call("allreduce", BUCKET_BYTES // 4, 4)
     half = Call("allreduce", BUCKET_BYTES // 2, 2, widens=True)
-    print(
-        "| nodes x ranks | placement | algorithm | rails | f32 | 16 bits | int8 | bf16 codec | "
-        "chain of 8 B | 2 log2 N + 2 |"
+    print_header(
+        "nodes x ranks",
+        "placement",
+        "algorithm",
+        "rails",
+        "f32",
+        "16 bits",
+        "int8",
+        "bf16 codec",
+        "chain of 8 B",
+        "2 log2 N + 2",
     )
-    print("|---" * 10 + "|")
     for nodes, per_node in SIZES:
         for placement in PLACEMENTS:
             layout = layout_of(nodes, per_node, placement)
@@ -88,7 +96,7 @@ def main() -> None:
                 chain(layout, Call("allreduce", 2, 4)),
                 f"{2 * math.log2(nodes) + 2:.1f}",
             ]
-            print(f"| {' | '.join(map(str, cells))} |", flush=True)
+            print_row(*cells)
 
 
 if __name__ == "__main__":

@@ -1,5 +1,4 @@
-"""The channel to solvers: the cost of a step, how busy the learner stays, and training while solver
-ranks are killed.
+"""The channel to solvers: a step's cost, the learner's utilization, and training under kills.
 
 python -m bench.coupling step|busy
 python -m bench.coupling kills [--kills 100]      # needs Open MPI
@@ -24,6 +23,9 @@ from typing import Any
 import numpy as np
 
 import hpcai
+from bench.harness.cli import new_parser
+from bench.harness.output import print_header, print_row
+from bench.harness.processes import MPIRUN, python_module
 from hpcai import coupling
 
 ROOT = Path(__file__).parents[1]
@@ -45,15 +47,15 @@ def step_learner() -> None:
 
     def by_channel(reads: bool) -> float:
         began = perf_counter()
-        own = 0.0
+        solver_s = 0.0
         for action[0] in range(STEPS):
             channel.send(0, {"action": action})
             report = channel.receive(0)
-            own += report.reward
+            solver_s += report.reward
             if reads:
                 np.vdot(report.observations["u"], report.observations["u"])
         assert report.observations["u"][-1, 0] == STEPS
-        return perf_counter() - began - own
+        return perf_counter() - began - solver_s
 
     def by_messages(reads: bool, sign: int) -> float:
         channel.send(0, {"action": [0.0, sign * STEPS]})
@@ -70,20 +72,17 @@ def step_learner() -> None:
         "`MPI_Send` of the interior, by a vector type": lambda reads: by_messages(reads, 1),
         "`MPI_Send` of contiguous bytes, without a halo": lambda reads: by_messages(reads, -1),
     }
-    rounds = (
-        np.array([[[side(False), side(True)] for side in sides.values()] for _ in range(ROUNDS)])
-        / STEPS
-        * 1e6
-    )
-    print("| 1 MiB of observations | us a step | and the learner reads all once |\n|---|---|---|")
-    for name, columns in zip(
-        sides, np.percentile(rounds, (50, 25, 75), axis=0).transpose(1, 2, 0), strict=True
-    ):
-        print(f"| {name} |", *("{:.0f} ({:.0f} to {:.0f}) |".format(*column) for column in columns))
+    seconds = [[[side(False), side(True)] for side in sides.values()] for _ in range(ROUNDS)]
+    step_us = np.array(seconds) / STEPS * 1e6
+    quartiles = np.percentile(step_us, (50, 25, 75), axis=0).transpose(1, 2, 0)
+    print_header("1 MiB of observations", "us a step", "and the learner reads all once")
+    for name, columns in zip(sides, quartiles, strict=True):
+        cells = [f"{median:.0f} ({low:.0f} to {high:.0f})" for median, low, high in columns]
+        print_row(name, *cells)
 
 
 def busy_learner() -> None:
-    """Print the share of the time in which the learner computes, if it spends 2 ms on each report."""
+    """Print the share of the time in which the learner computes, at 2 ms for each report."""
     channel = coupling.Channel(hpcai.init(program="learner"), 2)
     for group in channel.groups:
         channel.reset(group)
@@ -119,8 +118,8 @@ def busy_learner() -> None:
                 busy += side()
             shares[name].append(busy / (perf_counter() - began))
     for name, values in shares.items():
-        print(
-            f"| {name} | {statistics.median(values):.1%} | {min(values):.1%} to {max(values):.1%} |"
+        print_row(
+            name, f"{statistics.median(values):.1%}", f"{min(values):.1%} to {max(values):.1%}"
         )
 
 
@@ -129,12 +128,14 @@ def kills_learner(solver: str, kills: int) -> None:
     from hpcai import rl
 
     channel = coupling.Channel(hpcai.init(program="learner"), 2, spares=1, command=[solver])
-    last = [0]
+    last_drop_step = 0
 
     def enough(agent: Any) -> bool:
+        nonlocal last_drop_step
         print(ITERATION, file=sys.stderr, flush=True)
-        last[0] = agent.steps if channel.dropped < kills else last[0]
-        return agent.steps > last[0] + 2000
+        if channel.dropped < kills:
+            last_drop_step = agent.steps
+        return agent.steps > last_drop_step + 2000
 
     agent = rl.ppo(
         rl.Environments(channel),
@@ -147,8 +148,8 @@ def kills_learner(solver: str, kills: int) -> None:
     )
     returns = [record["return"] for record in agent.history if record["episodes"]]
     assert sum(record["dropped"] for record in agent.history) <= channel.dropped
-    print(
-        f"| {channel.dropped} | {agent.steps:,} | {returns[0]:.1f} | {np.mean(returns[-5:]):.1f} |"
+    print_row(
+        channel.dropped, f"{agent.steps:,}", f"{returns[0]:.1f}", f"{np.mean(returns[-5:]):.1f}"
     )
 
 
@@ -157,58 +158,37 @@ def connected_solvers(solver: Path) -> list[int]:
     pids = []
     for folder in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
-            if (folder / "exe").readlink() == solver and "hpcai-coupling" in (
-                folder / "maps"
-            ).read_text():
+            is_solver = (folder / "exe").readlink() == solver
+            if is_solver and "hpcai-coupling" in (folder / "maps").read_text():
                 pids.append(int(folder.name))
     return pids
 
 
 def kill(solver: Path, kills: int) -> int:
-    """Run a learner, and kill a random solver rank soon after each recovery and a further
-    iteration.
+    """Run a learner, and kill a random solver rank an iteration after each recovery.
 
     Return the exit code.
     """
-    command = [
-        str(BIN / "mpirun"),
-        "--with-ft",
-        "ulfm",
-        "--prtemca",
-        "state_base_recoverable",
-        "1",
-        "--map-by",
-        ":OVERSUBSCRIBE",
-    ]
-    command += [
-        "--bind-to",
-        "none",
-        "--mca",
-        "mpi_yield_when_idle",
-        "1",
-        "-n",
-        "1",
-        sys.executable,
-        "-m",
-        "bench.coupling",
-        "kills",
-        f"--kills={kills}",
-    ]
-    command += [f"--learner={solver}", ":", "-n", "6", str(solver)]
+    fault_tolerance = ["--with-ft", "ulfm", "--prtemca", "state_base_recoverable", "1"]
+    placement = ["--map-by", ":OVERSUBSCRIBE", "--bind-to", "none"]
+    launcher = [MPIRUN, *fault_tolerance, *placement, "--mca", "mpi_yield_when_idle", "1"]
+    learner = python_module("bench.coupling", "kills", f"--kills={kills}", f"--learner={solver}")
+    command = [*launcher, "-n", "1", *learner, ":", "-n", "6", str(solver)]
     rng = random.Random(0)
     with (
         tempfile.TemporaryFile("a+") as log,
         subprocess.Popen(command, stderr=log, cwd=ROOT) as job,
     ):
 
+        def logged() -> bytes:
+            return os.pread(log.fileno(), 1 << 24, 0)
+
         def dropped() -> int:
-            return os.pread(log.fileno(), 1 << 24, 0).count(b"is dropped")
+            return logged().count(b"is dropped")
 
         def has_recovered() -> bool:
-            return (
-                ITERATION.encode()
-                in os.pread(log.fileno(), 1 << 24, 0).rpartition(b"is dropped")[2]
-            )
+            _, _, since_last_drop = logged().rpartition(b"is dropped")
+            return ITERATION.encode() in since_last_drop
 
         while job.poll() is None and (before := dropped()) < kills:
             while job.poll() is None and not has_recovered():
@@ -228,52 +208,34 @@ def kill(solver: Path, kills: int) -> int:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser("python -m bench.coupling", description=__doc__)
+    parser = new_parser("coupling", __doc__)
     parser.add_argument("what", choices=("step", "busy", "kills"))
     parser.add_argument("--kills", type=int, default=100)
     parser.add_argument("--learner", metavar="SOLVER", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.learner:
-        {
-            "step": step_learner,
-            "busy": busy_learner,
-            "kills": lambda: kills_learner(options.learner, options.kills),
-        }[options.what]()
+        if options.what == "step":
+            step_learner()
+        elif options.what == "busy":
+            busy_learner()
+        else:
+            kills_learner(options.learner, options.kills)
         return
     with tempfile.TemporaryDirectory() as folder:
         solver = Path(folder, "solver").resolve()
         source = ROOT / (
             "examples/burgers/solver.c" if options.what == "kills" else "bench/coupling_solver.c"
         )
-        subprocess.run(
-            [
-                BIN / "mpicc",
-                "-O3",
-                f"-I{Path(coupling.__file__).parent}",
-                source,
-                "-o",
-                solver,
-                "-lm",
-            ],
-            check=True,
-        )
+        include = f"-I{Path(coupling.__file__).parent}"
+        subprocess.run([BIN / "mpicc", "-O3", include, source, "-o", solver, "-lm"], check=True)
         if options.what == "kills":
             sys.exit(kill(solver, options.kills))
         ranks, sleep_us = ("1", "0") if options.what == "step" else ("8", "3000")
-        learner = [
-            "taskset",
-            "-c",
-            "0",
-            sys.executable,
-            "-m",
-            "bench.coupling",
-            options.what,
-            f"--learner={solver}",
-        ]
+        program = python_module("bench.coupling", options.what, f"--learner={solver}")
+        learner = ["taskset", "-c", "0", *program]
         solvers = ["taskset", "-c", "1", str(solver), str(MEGABYTE_ROWS), sleep_us]
-        subprocess.run(
-            [BIN / "mpirun", "-n", "1", *learner, ":", "-n", ranks, *solvers], check=True, cwd=ROOT
-        )
+        command = [MPIRUN, "-n", "1", *learner, ":", "-n", ranks, *solvers]
+        subprocess.run(command, check=True, cwd=ROOT)
 
 
 if __name__ == "__main__":

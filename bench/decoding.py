@@ -1,9 +1,10 @@
-"""A public model in f32, bf16, int8 and int4, against llama.cpp, CTranslate2, transformers and the
-memory's speed.
+"""Decoding in f32, bf16, int8 and int4, against other engines and the memory bandwidth.
+
+The rivals are llama.cpp, CTranslate2 and transformers, on a public model.
 
     python -m bench.decoding_rivals convert MODEL FOLDER
-    mpirun -n 2 -bind-to core python -m bench.decoding --folder FOLDER --llama-cpp
-    llama-batched-bench [--part speed|perplexity]
+    mpirun -n 2 -bind-to core python -m bench.decoding --folder FOLDER \\
+        --llama-cpp llama-batched-bench [--part speed|perplexity]
 
 Without --folder only hpcai runs. Rivals have a thread on each core; hpcai has a rank on each. Sides
 take turns. Prompts have 64 random tokens, and 32 greedy steps follow. llama.cpp's times include no
@@ -29,7 +30,9 @@ from typing import Any
 import numpy as np
 
 import hpcai
-from bench.harness import machine, some_of
+from bench.harness.cli import new_parser, some_of
+from bench.harness.machine import machine
+from bench.harness.output import print_on_root, print_row
 from hpcai.comm.communicator import Communicator
 from hpcai.inference.decoder import ModelRunner, TokenBatch
 from hpcai.inference.engine import Engine, GenerationRequest
@@ -79,23 +82,18 @@ def llama_cpp(
     options: argparse.Namespace, form: str, prompts: list[list[int]]
 ) -> tuple[float, float]:
     """Return llama.cpp's best seconds. With many requests flash attention is faster."""
-    times = [
-        _llama_cpp(options, form, flash, prompts)
-        for flash in (["on", "off"] if len(prompts) == 1 else ["on"])
-    ]
+    flash_settings = ["on", "off"] if len(prompts) == 1 else ["on"]
+    times = [_llama_cpp(options, form, flash, prompts) for flash in flash_settings]
     return min(times, key=lambda pair: pair[1])
 
 
 def _llama_cpp(
     options: argparse.Namespace, form: str, flash: str, prompts: list[list[int]]
 ) -> tuple[float, float]:
-    sizes = (
-        f"-c {SLOTS * 256} -npp {PROMPT} -ntg {STEPS} -npl {len(prompts)} -t {os.cpu_count()} -fa "
-        f"{flash}"
-    )
     command = (
-        f"{options.llama_cpp} -m {options.folder}/{form}.gguf {sizes} --no-mmap --output-format "
-        "jsonl"
+        f"{options.llama_cpp} -m {options.folder}/{form}.gguf "
+        f"-c {SLOTS * 256} -npp {PROMPT} -ntg {STEPS} -npl {len(prompts)} "
+        f"-t {os.cpu_count()} -fa {flash} --no-mmap --output-format jsonl"
     )
     lines = _start(shlex.split(command)).communicate()[0].splitlines()
     result = json.loads(next(line for line in lines if line.startswith("{")))
@@ -119,12 +117,13 @@ def generate(engine: Engine, prompts: list[list[int]]) -> tuple[float, float]:
 
 
 def read_memory(comm: Communicator, array: np.ndarray, prompts: Any) -> tuple[float, float]:
-    """Return twice the seconds in which all ranks read an array each."""
+    """Return the seconds in which all ranks read an array each, as both times of a side."""
     begin = perf_counter()
     for _ in range(3):
         np.dot(array, array)
     comm.barrier()
-    return ((perf_counter() - begin) / 3,) * 2
+    seconds = (perf_counter() - begin) / 3
+    return seconds, seconds
 
 
 def rivals(options: argparse.Namespace, form: str) -> dict[str, Side]:
@@ -146,14 +145,16 @@ def speed(comm: Communicator, options: argparse.Namespace) -> None:
     array = np.ones(1 << 26, np.float32)
     assert single is not None
     shared = restore(options.model, meshes.mesh(comm, meshes.Sizes(tp=comm.size)))
-    whole = restore(options.model, meshes.mesh(single, meshes.Sizes())) if comm.rank == 0 else None
+    unsharded = (
+        restore(options.model, meshes.mesh(single, meshes.Sizes())) if comm.rank == 0 else None
+    )
     prompts = np.random.default_rng(0).integers(100, 10_000, (SLOTS, PROMPT)).tolist()
     for form in options.formats.split(","):
         build = partial(
             Engine, slots=SLOTS, cache_tokens=SLOTS * 256, quantize="" if form == "f32" else form
         )
         engine = build(shared)
-        alone: Any = build(whole) if whole else None
+        alone: Any = build(unsharded) if unsharded else None
         together = {
             f"hpcai, {comm.size} ranks": partial(generate, engine),
             "memory": partial(read_memory, comm, array),
@@ -171,28 +172,39 @@ def speed(comm: Communicator, options: argparse.Namespace) -> None:
                 comm.barrier()
         weights = comm.allreduce(np.array([engine.weight_bytes]))[0]
         if comm.rank == 0:
-            median = {turn: np.median(values, 0) for turn, values in times.items()}
-            bandwidth = (
-                comm.size * array.nbytes / np.median(times["memory", 1] + times["memory", SLOTS])
-            )
-            share = weights / median[next(iter(together)), 1][1] / bandwidth
-            one_core = array.nbytes / np.median(
-                times["memory, 1 core", 1] + times["memory, 1 core", SLOTS]
-            )
-            print(
-                f"{form}: {weights / 1e6:.0f} MB at {share:.0%} of {bandwidth / 1e9:.1f} GB/s; 1 "
-                f"core: {one_core / 1e9:.1f} GB/s"
-            )
-            for name in (name for name in sides if not name.startswith("memory")):
-                rates = (
-                    1 / median[name, 1][1],
-                    SLOTS / median[name, SLOTS][1],
-                    SLOTS * PROMPT / median[name, SLOTS][0],
-                )
-                print(
-                    f"| {form} | {name} | " + " | ".join(f"{rate:,.0f}" for rate in rates) + " |",
-                    flush=True,
-                )
+            print_speeds(form, times, weights, comm.size, array.nbytes)
+
+
+def print_speeds(
+    form: str,
+    times: dict[tuple[str, int], list[Any]],
+    weight_bytes: int,
+    ranks: int,
+    read_bytes: int,
+) -> None:
+    """Print the memory bandwidth, and each side's tokens per second.
+
+    `times` has the seconds of the prompts and of a decoding step, by side and number of requests.
+    """
+    median = {turn: np.median(values, 0) for turn, values in times.items()}
+    prefill_s = {turn: pair[0] for turn, pair in median.items()}
+    step_s = {turn: pair[1] for turn, pair in median.items()}
+    bandwidth = ranks * read_bytes / np.median(times["memory", 1] + times["memory", SLOTS])
+    one_core = read_bytes / np.median(times["memory, 1 core", 1] + times["memory, 1 core", SLOTS])
+    share = weight_bytes / step_s[f"hpcai, {ranks} ranks", 1] / bandwidth
+    print(
+        f"{form}: {weight_bytes / 1e6:.0f} MB at {share:.0%} of {bandwidth / 1e9:.1f} GB/s; "
+        f"1 core: {one_core / 1e9:.1f} GB/s"
+    )
+    for name in dict.fromkeys(name for name, _ in times):
+        if name.startswith("memory"):
+            continue
+        rates = (
+            1 / step_s[name, 1],
+            SLOTS / step_s[name, SLOTS],
+            SLOTS * PROMPT / prefill_s[name, SLOTS],
+        )
+        print_row(form, name, *(f"{rate:,.0f}" for rate in rates))
 
 
 def _loss(runner: ModelRunner, window: list[int]) -> float:
@@ -204,9 +216,9 @@ def _loss(runner: ModelRunner, window: list[int]) -> float:
         positions,
         np.arange(WINDOW // PAGE, dtype=np.int32)[None],
     )
-    scores = runner.compute_logits(runner.run(runner.embed(rows), rows), rows)
-    scores = scores - scores.max(1, keepdims=True)
-    return float((np.log(np.exp(scores).sum(1)) - scores[positions, window[1:]]).mean())
+    logits = runner.compute_logits(runner.run(runner.embed(rows), rows), rows)
+    logits = logits - logits.max(1, keepdims=True)
+    return float((np.log(np.exp(logits).sum(1)) - logits[positions, window[1:]]).mean())
 
 
 def perplexity(comm: Communicator, options: argparse.Namespace) -> None:
@@ -218,9 +230,8 @@ def perplexity(comm: Communicator, options: argparse.Namespace) -> None:
     tokens = load_tokenizer(restored.path, restored.encoding["classes"]).prompt(
         Path(options.text).read_text()
     )
-    windows = [list(tokens[i : i + WINDOW]) for i in range(0, len(tokens) - WINDOW + 1, WINDOW)][
-        : options.windows
-    ]
+    starts = range(0, len(tokens) - WINDOW + 1, WINDOW)[: options.windows]
+    windows = [list(tokens[start : start + WINDOW]) for start in starts]
     for form in options.formats.split(","):
         runner = ModelRunner(restored, WINDOW // PAGE, "" if form == "f32" else form)
         losses = {"hpcai": np.mean([_loss(runner, window) for window in windows])}
@@ -238,9 +249,7 @@ def perplexity(comm: Communicator, options: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = new_parser("decoding", __doc__)
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
     parser.add_argument("--part", choices=["speed", "perplexity"], default="speed")
     parser.add_argument("--formats", type=some_of(*FORMATS), default=",".join(FORMATS))
@@ -253,8 +262,7 @@ def main() -> None:
     options = parser.parse_args()
     comm = hpcai.init()
     blas.limit_threads(1)
-    if comm.rank == 0:
-        print(machine(comm), flush=True)
+    print_on_root(comm, machine(comm))
     {"speed": speed, "perplexity": perplexity}[options.part](comm, options)
 
 

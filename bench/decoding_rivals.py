@@ -27,9 +27,7 @@ CORES = os.cpu_count() or 1
 
 @cache
 def torch_model(model: str, form: str) -> Any:
-    """Return transformers' model in f32 or bf16, or in f32 with the weights that llama.cpp has for
-    int8 or int4.
-    """
+    """Return transformers' model; for int8 and int4, in f32 with llama.cpp's weights."""
     import torch
     from transformers import AutoModelForCausalLM
 
@@ -43,14 +41,15 @@ def torch_model(model: str, form: str) -> Any:
         for name, weight in loaded.named_parameters():
             if weight.ndim == 2:
                 weight.data = torch.from_numpy(
-                    gguf.dequantize(*_quantised(name, weight.detach().numpy(), form))
+                    gguf.dequantize(*_quantize(name, weight.detach().numpy(), form))
                 )
     return loaded
 
 
-def _quantised(name: str, weight: np.ndarray, form: str) -> tuple[np.ndarray, Any]:
-    """Return a matrix and its type as llama-quantize writes them; the embedding of int4 has 8 bits
-    there too.
+def _quantize(name: str, weight: np.ndarray, form: str) -> tuple[np.ndarray, Any]:
+    """Return a matrix and its type as llama-quantize writes them.
+
+    With int4, the embedding has 8 bits there too.
     """
     import gguf
 
@@ -92,7 +91,7 @@ def convert(model: str, folder: Path) -> None:
                     .swapaxes(1, 2)
                     .reshape(weight.shape)
                 )
-            data, kind = _quantised(name, weight, form) if weight.ndim == 2 else (weight, None)
+            data, kind = _quantize(name, weight, form) if weight.ndim == 2 else (weight, None)
             writer.add_tensor(names.get_name(name, try_suffixes=(".weight",)), data, raw_dtype=kind)
         writer.write_header_to_file()
         writer.write_kv_data_to_file()
@@ -111,11 +110,8 @@ def run_transformers(
     times = [perf_counter()]
     with torch.inference_mode():
         if not steps:
-            return float(
-                np.mean(
-                    [loaded(window[None], labels=window[None]).loss.item() for window in tokens]
-                )
-            )
+            losses = [loaded(window[None], labels=window[None]).loss.item() for window in tokens]
+            return float(np.mean(losses))
         for _ in range(steps + 1):
             output = loaded(tokens, past_key_values=past, use_cache=True, logits_to_keep=1)
             tokens = output.logits.argmax(-1)

@@ -8,9 +8,6 @@ the images, with the labels alone or with the teacher too.
 
 from __future__ import annotations
 
-import argparse
-import contextlib
-import io
 import statistics
 import tempfile
 from pathlib import Path
@@ -19,7 +16,9 @@ from typing import Any
 import numpy as np
 
 import hpcai
-from bench import harness
+from bench.harness.cli import new_parser
+from bench.harness.machine import processor
+from bench.harness.output import silenced
 from hpcai.data import sources
 
 IMAGES = 3000
@@ -34,7 +33,7 @@ def halved(x: np.ndarray) -> np.ndarray:
 
 def accuracy(hidden: tuple[int, ...], data: str, run: Path, **options: Any) -> float:
     """Train an mlp, and return its accuracy on the test images in percent."""
-    with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
+    with silenced():
         done = hpcai.fit(
             "mlp", data, hidden=hidden, run_dir=str(run), checkpoint_steps=0, **options
         )
@@ -43,39 +42,42 @@ def accuracy(hidden: tuple[int, ...], data: str, run: Path, **options: Any) -> f
 
 def main() -> None:
     """Print the accuracies of each seed, and the share of the gap that is closed."""
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = new_parser("distil", __doc__)
     parser.add_argument("--seeds", type=int, default=3, help="students of each kind (3)")
     parser.add_argument("--epochs", type=int, default=60, help="of each student (60)")
     parser.add_argument("--data-dir", type=Path, help="folder of MNIST")
-    chosen = parser.parse_args()
-    whole = sources.load("mnist", chosen.data_dir)
+    arguments = parser.parse_args()
+    mnist = sources.load("mnist", arguments.data_dir)
     kept = np.random.default_rng(0).permutation(60_000)[:IMAGES]
-    with tempfile.TemporaryDirectory(prefix="bench-") as place:
-        folder = Path(place)
-        test: dict[str, Any] = {"x_test": halved(whole.x_test), "y_test": whole.y_test}
-        np.savez(folder / "all.npz", x_train=halved(whole.x_train), y_train=whole.y_train, **test)
+    with tempfile.TemporaryDirectory(prefix="bench-") as temporary:
+        folder = Path(temporary)
+        test: dict[str, Any] = {"x_test": halved(mnist.x_test), "y_test": mnist.y_test}
+        np.savez(folder / "all.npz", x_train=halved(mnist.x_train), y_train=mnist.y_train, **test)
         np.savez(
             folder / "some.npz",
-            x_train=halved(whole.x_train[kept]),
-            y_train=whole.y_train[kept],
+            x_train=halved(mnist.x_train[kept]),
+            y_train=mnist.y_train[kept],
             **test,
         )
-        top = accuracy(TEACHER, f"npz:{folder}/all.npz", folder / "teacher", epochs=5, lr=0.001)
-        print(f"{harness.processor()}\nteacher {top:.2f} %", flush=True)
+        teacher = accuracy(TEACHER, f"npz:{folder}/all.npz", folder / "teacher", epochs=5, lr=0.001)
+        print(f"{processor()}\nteacher {teacher:.2f} %", flush=True)
         closed = []
-        for seed in range(chosen.seeds):
-            how: dict[str, Any] = {"epochs": chosen.epochs, "lr": 0.002, "batch": 100, "seed": seed}
-            alone = accuracy(STUDENT, f"npz:{folder}/some.npz", folder / "alone", **how)
+        for seed in range(arguments.seeds):
+            options: dict[str, Any] = {
+                "epochs": arguments.epochs,
+                "lr": 0.002,
+                "batch": 100,
+                "seed": seed,
+            }
+            alone = accuracy(STUDENT, f"npz:{folder}/some.npz", folder / "alone", **options)
             taught = accuracy(
                 STUDENT,
                 f"npz:{folder}/some.npz",
                 folder / "taught",
                 teacher=str(folder / "teacher"),
-                **how,
+                **options,
             )
-            closed.append((taught - alone) / (top - alone))
+            closed.append((taught - alone) / (teacher - alone))
             print(
                 f"seed {seed}: alone {alone:.2f} %, taught {taught:.2f} %: {closed[-1]:.0%} of "
                 "the gap closed",

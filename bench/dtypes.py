@@ -1,7 +1,8 @@
-"""The all-reduce of complex, unsigned and Fortran-ordered arrays against that of as many bytes of
-f32, and against MPI's.
+"""All-reduce of complex, unsigned and Fortran-ordered arrays, against f32 and against MPI.
 
-mpirun -bind-to core -n 2 python -m bench.dtypes
+    mpirun -bind-to core -n 2 python -m bench.dtypes
+
+All arrays of a column have the same number of bytes.
 """
 
 from __future__ import annotations
@@ -13,7 +14,10 @@ from typing import Any
 import numpy as np
 
 import hpcai
-from bench.harness import interleaved, size_of
+from bench.harness import size_of
+from bench.harness.output import print_header, print_row
+from bench.harness.stats import median_ratio
+from bench.harness.timing import interleaved
 
 SIZES = ("64", "16K", "256K", "4M", "64M")
 ARRAYS: dict[str, tuple[Any, Any]] = {
@@ -43,13 +47,14 @@ def main() -> None:
         sides[RIVAL] = partial(MPI.COMM_WORLD.Allreduce, MPI.IN_PLACE, arrays["complex128"])
         times = interleaved(comm, sides, 25, max(1, min(2000, (32 << 20) // nbytes)))
         for name, seconds in times.items():
-            ratio = statistics.median(a / b for a, b in zip(seconds, times["f32"], strict=True))
+            ratio = median_ratio(seconds, times["f32"])
             ratios[name].append(
                 f"{1e6 * statistics.median(seconds):,.1f} us" if name == "f32" else f"{ratio:.2f}"
             )
     if comm.rank == 0:
-        print(f"| bytes | {' | '.join(SIZES)} |\n{'|---' * (1 + len(SIZES))}|")
-        print("\n".join(f"| {name} | {' | '.join(cells)} |" for name, cells in ratios.items()))
+        print_header("bytes", *SIZES)
+        for name, cells in ratios.items():
+            print_row(name, *cells)
 
 
 if __name__ == "__main__":

@@ -1,5 +1,4 @@
-"""The cost of --encrypt between hosts: an all-reduce over TLS against the same call without it, in
-alternating rounds.
+"""The cost of --encrypt between hosts: an all-reduce with and without TLS, in alternating rounds.
 
 bench/two_hosts.sh 1gbit 1 python -m bench.encryption
 bench/two_hosts.sh 10gbit 1 python -m bench.encryption --sizes 8,65536,67108864
@@ -7,30 +6,24 @@ bench/two_hosts.sh 10gbit 1 python -m bench.encryption --sizes 8,65536,67108864
 
 from __future__ import annotations
 
-import argparse
 import statistics
-import time
+from functools import partial
 
 import numpy as np
 
 import hpcai
+from bench.harness.cli import new_parser
+from bench.harness.output import print_on_root, table_header, table_row
+from bench.harness.stats import median_ratio
+from bench.harness.timing import slowest_rank_seconds
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import identity
 from hpcai.comm.transport.mpi.transport import MpiTransport
 from hpcai.comm.transport.tls import route
 
 
-def seconds(comm: Communicator, x: np.ndarray, calls: int) -> float:
-    """Return the slowest rank's time of a call."""
-    comm.barrier()
-    begin = time.perf_counter()
-    for _ in range(calls):
-        comm.allreduce(x)
-    return float(comm.allreduce(np.array([(time.perf_counter() - begin) / calls]), "max")[0])
-
-
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = new_parser("encryption", __doc__)
     parser.add_argument(
         "--sizes", default="8,65536,1048576,16777216", help="bytes of the f32 arrays"
     )
@@ -41,20 +34,30 @@ def main() -> None:
     duplicate = plain.mpi.Dup()
     # a job has only one kind
     encrypted = Communicator(MpiTransport(duplicate, route=route.meet(duplicate)))
-    rows = ["| bytes | plain | encrypted | encrypted / plain |", "|---|---|---|---|"]
+    rows = [table_header("bytes", "plain", "encrypted", "encrypted / plain")]
     for nbytes in map(int, args.sizes.split(",")):
         x = np.zeros(nbytes // 4, np.float32)
         calls = max(2, min(200, (8 << 20) // nbytes))
-        rounds = [
-            (seconds(plain, x, calls), seconds(encrypted, x, calls)) for _ in range(args.rounds + 1)
-        ][1:]
-        plain_s, encrypted_s = (statistics.median(times) for times in zip(*rounds, strict=True))
-        ratio = statistics.median(second / first for first, second in rounds)
+        plain_times = []
+        encrypted_times = []
+        for _ in range(args.rounds + 1):
+            plain_times.append(slowest_rank_seconds(plain, partial(plain.allreduce, x), calls))
+            encrypted_times.append(
+                slowest_rank_seconds(encrypted, partial(encrypted.allreduce, x), calls)
+            )
+        del plain_times[0], encrypted_times[0]  # the warm-up round
+        plain_s = statistics.median(plain_times)
+        encrypted_s = statistics.median(encrypted_times)
+        ratio = median_ratio(encrypted_times, plain_times)
         rows.append(
-            f"| {nbytes:,} | {1e3 * plain_s:.3f} ms | {1e3 * encrypted_s:.3f} ms | {ratio:.2f} |"
+            table_row(
+                f"{nbytes:,}",
+                f"{1e3 * plain_s:.3f} ms",
+                f"{1e3 * encrypted_s:.3f} ms",
+                f"{ratio:.2f}",
+            )
         )
-    if plain.rank == 0:
-        print("\n".join([f"{plain.size} ranks, {plain.transport.describe()}", *rows]))
+    print_on_root(plain, "\n".join([f"{plain.size} ranks, {plain.transport.describe()}", *rows]))
 
 
 if __name__ == "__main__":

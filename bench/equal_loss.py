@@ -1,9 +1,10 @@
 """The time that each codec needs on a slow link to reach the loss of uncompressed training.
 
     python -m bench.equal_loss --text input.txt --curves runs/curves.json
-    bench/two_hosts.sh 100mbit 1 python -m bench.equal_loss --text input.txt --curves
-    runs/curves.json bench/two_hosts.sh 25mbit 2 python -m bench.equal_loss --models digits
-    --choices int8 --steps 200 --seeds 1
+    bench/two_hosts.sh 100mbit 1 python -m bench.equal_loss \\
+        --text input.txt --curves runs/curves.json
+    bench/two_hosts.sh 25mbit 2 python -m bench.equal_loss \\
+        --models digits --choices int8 --steps 200 --seeds 1
 
 Without --curves the ranks train on the link, the codecs in turns, and the time is the sum of the
 steps' measured times.
@@ -20,7 +21,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import statistics
 from pathlib import Path
 from time import perf_counter
 
@@ -29,7 +29,10 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 import numpy as np
 
 import hpcai
-from bench.harness import interleaved, machine
+from bench.harness.cli import new_parser
+from bench.harness.machine import machine
+from bench.harness.output import print_header, print_row
+from bench.harness.timing import interleaved, medians
 from bench.trainings import Training
 from hpcai.comm.communicator import Communicator
 
@@ -61,7 +64,7 @@ ByChoice = dict[str, np.ndarray]
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="bench.equal_loss", description=__doc__.splitlines()[0])
+    parser = new_parser("equal_loss", __doc__)
     parser.add_argument(
         "--curves", type=Path, help="a JSON file; curves that it holds are not computed again"
     )
@@ -113,10 +116,8 @@ def train_in_turns(
                     begin = perf_counter()
                     curves[choice][seed, step] = training.step()
                     step_s[choice][step] += (perf_counter() - begin) / seeds
-    return curves, {
-        choice: max(comm.allgather_object(seconds), key=np.sum)
-        for choice, seconds in step_s.items()
-    }
+    slowest_s = {choice: max(comm.allgather_object(step_s[choice]), key=np.sum) for choice in flags}
+    return curves, slowest_s
 
 
 def write_curves(arguments: argparse.Namespace, model: str, flags: dict[str, str]) -> None:
@@ -134,18 +135,16 @@ def write_curves(arguments: argparse.Namespace, model: str, flags: dict[str, str
 def time_stored_curves(
     comm: Communicator, path: Path, model: str, flags: dict[str, str]
 ) -> tuple[ByChoice, ByChoice]:
-    """Return the stored losses, (seeds, steps), and for each step the median seconds of a few steps
-    on these ranks.
+    """Return the stored losses, (seeds, steps), and the seconds of each step, (steps,).
+
+    Every step gets the median time of a few steps on these ranks.
     """
     stored = json.loads(path.read_text())
     curves = {choice: np.array(stored[f"{model} {choice}"]) for choice in flags}
-    times = interleaved(
-        comm, {choice: Training(flags[choice], comm).step for choice in flags}, 5, 5
-    )
-    return curves, {
-        choice: np.full(curves[choice].shape[1], statistics.median(times[choice]))
-        for choice in flags
-    }
+    sides = {choice: Training(flags[choice], comm).step for choice in flags}
+    median_s = medians(interleaved(comm, sides, 5, 5))
+    step_s = {choice: np.full(curves[choice].shape[1], median_s[choice]) for choice in flags}
+    return curves, step_s
 
 
 def losses(comm: Communicator, flags: str, steps: int) -> list[float]:
@@ -167,10 +166,7 @@ def report(curves: ByChoice, step_s: ByChoice) -> None:
     target = smooth["none"][7 * window]
     reached = {choice: np.flatnonzero(curve <= target) + window for choice, curve in smooth.items()}
     uncompressed_s = step_s["none"][: reached["none"][0]].sum()
-    print(
-        f"| `--compress` | last loss | steps to {target:.3f} | step | time | sooner |\n"
-        "|---|---|---|---|---|---|"
-    )
+    print_header("`--compress`", "last loss", f"steps to {target:.3f}", "step", "time", "sooner")
     for choice, curve in smooth.items():
         steps = "not reached"
         time = ""
@@ -180,9 +176,13 @@ def report(curves: ByChoice, step_s: ByChoice) -> None:
             seconds = step_s[choice][:steps].sum()
             time = f"{seconds:.1f} s"
             sooner = f"{uncompressed_s / seconds:.2f}x"
-        print(
-            f"| {choice} | {curve[-1]:.4f} | {steps} | {1e3 * np.median(step_s[choice]):.1f} ms | "
-            f"{time} | {sooner} |"
+        print_row(
+            choice,
+            f"{curve[-1]:.4f}",
+            steps,
+            f"{1e3 * np.median(step_s[choice]):.1f} ms",
+            time,
+            sooner,
         )
 
 

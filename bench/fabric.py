@@ -1,7 +1,9 @@
 """hpcai's collectives between nodes against those of the launching MPI, interleaved in one job.
 
-    HPCAI_RANKS_PER_NODE=1 mpirun -n 2 python -m bench.fabric      # MPI's shared memory stands in for a fast fabric
+    HPCAI_RANKS_PER_NODE=1 mpirun -n 2 python -m bench.fabric
     bench/two_hosts.sh 10gbit 1 python -m bench.fabric --rows allreduce
+
+In the first command, MPI's shared memory stands in for a fast fabric.
 
 Sizes are the powers of two from 8 bytes to 64 MiB, and 3/4 of every second one. All calls are in
 place. MPI's reduce-scatter and all-to-all are also timed with a second array, and the faster form
@@ -13,7 +15,6 @@ median over the rounds of MPI's time divided by hpcai's.
 
 from __future__ import annotations
 
-import argparse
 import itertools
 import statistics
 from collections.abc import Callable
@@ -22,7 +23,13 @@ from typing import Any, NamedTuple
 import numpy as np
 
 import hpcai
-from bench.harness import bind_to_core, interleaved, machine, size_of, some_of
+from bench.harness import size_of
+from bench.harness.cli import new_parser, some_of
+from bench.harness.cores import bind_to_core
+from bench.harness.machine import machine
+from bench.harness.output import print_on_root, table_header, table_row
+from bench.harness.stats import median_ratio
+from bench.harness.timing import interleaved
 from hpcai import ops
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import DTYPES, Array
@@ -32,8 +39,12 @@ Side = Callable[[], Any]
 
 
 class Row(NamedTuple):
-    """A collective, the name of its dtype, the size from which its mean counts, and whether MPI's
-    two arrays swap roles.
+    """A row of the table.
+
+    Attributes:
+        kind: the collective.
+        from_bytes: the smallest size that counts in the mean.
+        swaps: whether MPI's two arrays swap roles after each call.
     """
 
     kind: str
@@ -107,14 +118,13 @@ def measure(comm: Communicator, row: Row, nbytes: int, rounds: int) -> tuple[flo
     once_s = statistics.median(interleaved(comm, {"hpcai": sides["hpcai"]}, 1, 3)["hpcai"])
     calls = max(2, min(2000, int(0.005 / once_s)))
     times = interleaved(comm, sides, rounds, calls, uncounted=max(1, calls // 4))
-    own = np.array(times.pop("hpcai"))
-    return float(np.median(own)), float(
-        min(np.median(np.array(rival) / own) for rival in times.values())
-    )
+    hpcai_s = times.pop("hpcai")
+    ratio = min(median_ratio(rival_s, hpcai_s) for rival_s in times.values())
+    return statistics.median(hpcai_s), ratio
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="bench.fabric", description=__doc__.splitlines()[0])
+    parser = new_parser("fabric", __doc__)
     parser.add_argument("--rows", default=",".join(ROWS), type=some_of(*ROWS), help=", ".join(ROWS))
     parser.add_argument(
         "-b", "--begin", type=size_of, default=SIZES[0], help="smallest size in bytes (K, M, G)"
@@ -133,12 +143,9 @@ def main() -> None:
     bind_to_core(comm)
     sizes = [size for size in SIZES if arguments.begin <= size <= arguments.end]
     shown = [size for size in sizes if size in SHOWN]
-    say = print if comm.rank == 0 else lambda line: None
-    say(f"{comm.layout}. {machine(comm)}\n")
-    say(
-        f"| | {' | '.join(map(format_size, shown))} | mean | mean, no power of two | lowest |\n"
-        f"{'|---' * (len(shown) + 4)}|"
-    )
+    print_on_root(comm, f"{comm.layout}. {machine(comm)}\n")
+    titles = [*map(format_size, shown), "mean", "mean, no power of two", "lowest"]
+    print_on_root(comm, table_header("", *titles))
     for name in arguments.rows.split(","):
         results = {size: measure(comm, ROWS[name], size, arguments.rounds) for size in sizes}
         ratios = {
@@ -148,18 +155,25 @@ def main() -> None:
         means = [
             statistics.geometric_mean(values or [1]) for values in (list(ratios.values()), uneven)
         ]
-        cells = " | ".join(
-            f"{ratio:.2f}" for ratio in (*(results[size][1] for size in shown), *means)
-        )
-        lowest = min(ratios, key=ratios.__getitem__)
-        say(f"| {name} | {cells} | {ratios[lowest]:.2f} at {format_size(lowest)} |")
+        cells = [f"{results[size][1]:.2f}" for size in shown]
+        cells += [f"{mean:.2f}" for mean in means]
+        print_on_root(comm, table_row(name, *cells, lowest_ratio(ratios)))
         if arguments.all_sizes:
-            say(
-                "; ".join(
-                    f"{format_size(size)}: {1e6 * seconds:.1f} us, {ratio:.2f}"
-                    for size, (seconds, ratio) in results.items()
-                )
-            )
+            print_on_root(comm, all_sizes(results))
+
+
+def lowest_ratio(ratios: dict[int, float]) -> str:
+    """Describe the lowest ratio and the size at which it occurs."""
+    size = min(ratios, key=ratios.__getitem__)
+    return f"{ratios[size]:.2f} at {format_size(size)}"
+
+
+def all_sizes(results: dict[int, tuple[float, float]]) -> str:
+    """Describe the time and the ratio at every size."""
+    return "; ".join(
+        f"{format_size(size)}: {1e6 * seconds:.1f} us, {ratio:.2f}"
+        for size, (seconds, ratio) in results.items()
+    )
 
 
 if __name__ == "__main__":

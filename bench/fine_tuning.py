@@ -1,8 +1,7 @@
-"""Fine-tuning against transformers' Trainer over Gloo: the losses of the same batches, the time of
-a step, and the bytes.
+"""Fine-tuning against transformers' Trainer over Gloo: losses, step time and gradient bytes.
 
-    mpirun -n 2 --bind-to core python -m bench.fine_tuning HuggingFaceTB/SmolLM2-135M-Instruct
-    --data chat --lora-rank 8
+    mpirun -n 2 --bind-to core python -m bench.fine_tuning HuggingFaceTB/SmolLM2-135M-Instruct \\
+        --data chat --lora-rank 8
 
 Both libraries live in the same ranks, and take their steps in turn. The rival needs transformers,
 accelerate and peft.
@@ -10,7 +9,6 @@ accelerate and peft.
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 import statistics
@@ -23,7 +21,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 import hpcai
-from bench import harness
+from bench.harness.cli import new_parser
+from bench.harness.output import print_on_root, print_row
+from bench.harness.processes import start_gloo
 from hpcai.checkpoint import finding
 from hpcai.checkpoint.described import StoredModel
 from hpcai.comm.communicator import Communicator
@@ -89,7 +89,7 @@ def windows_of(
 
 
 def as_features(x: np.ndarray, target: np.ndarray) -> Iterator[dict[str, Any]]:
-    """Yield windows as transformers takes packed sequences: positions begin anew in each sequence."""
+    """Yield windows as packed sequences for transformers: positions restart in each sequence."""
     for tokens, following in zip(x, target, strict=True):
         positions = np.concatenate(
             [np.arange(rows.stop - rows.start) for rows in packing_of(following[None]).sequences]
@@ -104,7 +104,7 @@ def as_features(x: np.ndarray, target: np.ndarray) -> Iterator[dict[str, Any]]:
 
 
 def rival_model(name: str, options: Options, replica: Replica, folder: Path) -> Any:
-    """Return transformers' model without dropout; with LoRA, in peft with hpcai's initial adapters."""
+    """Return transformers' model without dropout; for LoRA, with hpcai's initial adapters."""
     import torch
     import transformers
 
@@ -125,10 +125,11 @@ def rival_model(name: str, options: Options, replica: Replica, folder: Path) -> 
     model = peft.PeftModel.from_pretrained(model, folder, is_trainable=True)
     for module in model.modules():  # the matrices that hpcai joins have one A
         for first, *others in (("q_proj", "k_proj", "v_proj"), ("gate_proj", "up_proj")):
-            for other in others if hasattr(module, first) else ():
-                getattr(module, other).lora_A["default"].weight = (
-                    getattr(module, first).lora_A["default"].weight
-                )
+            if not hasattr(module, first):
+                continue
+            for other in others:
+                shared = getattr(module, first).lora_A["default"].weight
+                getattr(module, other).lora_A["default"].weight = shared
     return model
 
 
@@ -142,19 +143,9 @@ def compare(
     import torch
     import transformers
 
-    fixed = [
-        "--weights",
-        name,
-        "--lr-schedule",
-        "constant",
-        "--lr-warmup-steps",
-        "0",
-        "--dropout",
-        "0",
-    ]
-    plan, dataset = resolve.draft(
-        comm.on_root(lambda: files.read_options([*fixed, *arguments])), comm, comm.size
-    )
+    constant_lr = ["--lr-schedule", "constant", "--lr-warmup-steps", "0"]
+    flags = ["--weights", name, *constant_lr, "--dropout", "0", *arguments]
+    plan, dataset = resolve.draft(comm.on_root(lambda: files.read_options(flags)), comm, comm.size)
     options = plan.record.options
     assert options.steps is not None
     assert options.lr is not None
@@ -179,13 +170,14 @@ def compare(
             seconds[-1] = perf_counter() - seconds[-1]
 
         def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **_: Any) -> None:
-            theirs.extend([logs["loss"]] if "loss" in logs else [])
-            if comm.rank == 0 and "loss" in logs:
-                both = (
-                    f"hpcai {ours[-1].loss:.6f} in {ours[-1].seconds:.2f} s, Trainer "
-                    f"{theirs[-1]:.6f} in {seconds[-1]:.2f} s"
-                )
-                print(f"step {len(ours)}: {both}", flush=True)
+            if "loss" not in logs:
+                return
+            theirs.append(logs["loss"])
+            print_on_root(
+                comm,
+                f"step {len(ours)}: hpcai {ours[-1].loss:.6f} in {ours[-1].seconds:.2f} s, "
+                f"Trainer {theirs[-1]:.6f} in {seconds[-1]:.2f} s",
+            )
 
     settings = transformers.TrainingArguments(
         output_dir=str(folder / "trainer"),
@@ -221,27 +213,23 @@ def compare(
 
 def main() -> None:
     """Print the losses of both libraries, and a row of the table."""
-    command = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    command.add_argument("model", help="a name on the hub, or a folder")
-    command.add_argument(
+    parser = new_parser("fine_tuning", __doc__)
+    parser.add_argument("model", help="a name on the hub, or a folder")
+    parser.add_argument(
         "--data", choices=("chat", "text"), default="chat", help="text: the loss counts all tokens"
     )
-    args, more = command.parse_known_args()
+    args, more = parser.parse_known_args()
     comm = hpcai.init()
     os.environ |= {
         "RANK": str(comm.rank),
         "LOCAL_RANK": str(comm.rank),
         "WORLD_SIZE": str(comm.size),
         "OMP_NUM_THREADS": "1",
-    }
-    os.environ |= {
         "LOCAL_WORLD_SIZE": str(comm.size),
         "MASTER_ADDR": "127.0.0.1",
         "HF_HUB_DISABLE_TELEMETRY": "1",
     }
-    harness.start_gloo(comm)
+    start_gloo(comm)
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "orders"
         path.write_text("".join(json.dumps(order) + "\n" for order in orders(600)))
@@ -263,9 +251,12 @@ def main() -> None:
         print(
             "| largest difference of losses | hpcai, s | Trainer, s | ratio | bytes of gradients |"
         )
-        print(
-            f"| {difference:.1e} | {our_s:.2f} | {their_s:.2f} | {their_s / our_s:.2f} | "
-            f"{replica.buffers.grads.nbytes:,} |"
+        print_row(
+            f"{difference:.1e}",
+            f"{our_s:.2f}",
+            f"{their_s:.2f}",
+            f"{their_s / our_s:.2f}",
+            f"{replica.buffers.grads.nbytes:,}",
         )
 
 

@@ -1,10 +1,8 @@
-"""The forecast of a step against the trainer's measured steps, on two network namespaces at 1 and
-10 Gbit/s.
+"""The forecast of a step against measured steps, on two network namespaces at 1 and 10 Gbit/s.
 
     python -m bench.forecast        # as root; MPI=mpich or MPI=intel as for two_hosts.sh
 
-It writes bench/results/forecast.md, and ends with exit code 1 if a forecast is off by more than 25
-%.
+It writes bench/results/forecast.md. The exit code is 1 if a forecast is off by more than 25 %.
 """
 
 from __future__ import annotations
@@ -25,7 +23,11 @@ from typing import Any
 import numpy as np
 
 import hpcai
-from bench.harness import machine
+from bench.harness.cli import new_parser
+from bench.harness.machine import machine
+from bench.harness.output import table_header, table_row
+from bench.harness.processes import python_module
+from bench.harness.records import read_records
 from hpcai.bench import forecast
 from hpcai.bench.forecast_report import StepForecast
 from hpcai.comm import threads
@@ -59,11 +61,14 @@ STEPS = 16
 UNCOUNTED_STEPS = 3
 """In the first steps kernels are loaded, and the ranks try their link."""
 
-METHOD = """Two network namespaces with one rank and one core each, joined by a token bucket; untuned, without the lossless codec.
-{machine}. The MLP is 784-1024-1024-10 with a batch of 1,024. The GPT has 4 layers of width 256, and 4 sequences of 128 bytes a
-rank. "Measured" is the median `step_ms` of a run of `hpcai.train`. "On both hosts" is the forecast under the launcher, where it
-measures the link, and the computing on both ranks at once. "Alone" is the forecast of one process that is given that link. The
-link is the measured one, not the token bucket's rate: headers take 4 % of that, and TCP needs the core."""
+METHOD = """\
+Two network namespaces with one rank and one core each, joined by a token bucket; untuned, without
+the lossless codec. {machine}. The MLP is 784-1024-1024-10 with a batch of 1,024. The GPT has 4
+layers of width 256, and 4 sequences of 128 bytes a rank. "Measured" is the median `step_ms` of a
+run of `hpcai.train`. "On both hosts" is the forecast under the launcher, where it measures the
+link, and the computing on both ranks at once. "Alone" is the forecast of one process that is given
+that link. The link is the measured one, not the token bucket's rate: headers take 4 % of that, and
+TCP needs the core."""
 
 
 def write_data(folder: Path) -> None:
@@ -96,17 +101,11 @@ def forecast_of(training: list[str], comm: Communicator, *link: str) -> StepFore
 
 def measured_s(training: list[str], run_dir: Path, comm: Communicator) -> float:
     """Train, and return the median seconds of a step. Collective."""
-    fit(
-        parse(
-            [*training, "--steps", str(STEPS), "--checkpoint-steps", "0", "--run-dir", str(run_dir)]
-        ),
-        comm,
-    )
-    lines = comm.on_root(lambda: (run_dir / "metrics.jsonl").read_text().splitlines())
-    return (
-        float(statistics.median(json.loads(line)["step_ms"] for line in lines[UNCOUNTED_STEPS:]))
-        / 1e3
-    )
+    flags = [*training, "--steps", str(STEPS), "--checkpoint-steps", "0", "--run-dir", str(run_dir)]
+    fit(parse(flags), comm)
+    records = comm.on_root(lambda: read_records(run_dir / "metrics.jsonl"))
+    step_ms = statistics.median(record["step_ms"] for record in records[UNCOUNTED_STEPS:])
+    return float(step_ms) / 1e3
 
 
 def on_hosts(folder: Path, rounds: int) -> None:
@@ -142,15 +141,7 @@ def on_hosts(folder: Path, rounds: int) -> None:
 
 def compare(rate: str, folder: Path, rounds: int) -> dict[str, Any]:
     """Return the result of `on_hosts` at this rate, with the forecasts of one process."""
-    program = [
-        sys.executable,
-        "-m",
-        "bench.forecast",
-        "--on-hosts",
-        str(folder),
-        "--rounds",
-        str(rounds),
-    ]
+    program = python_module("bench.forecast", "--on-hosts", folder, "--rounds", rounds)
     command = [str(FOLDER / "two_hosts.sh"), rate, "1", *program]
     ended = subprocess.run(
         command, cwd=FOLDER.parent, stdin=subprocess.DEVNULL, capture_output=True, text=True
@@ -161,9 +152,8 @@ def compare(rate: str, folder: Path, rounds: int) -> dict[str, Any]:
     for name, row in result["rows"].items():
         link = ["--link-gbit", str(row["gbit"]), "--latency-us", str(row["latency_us"])]
         with contextlib.redirect_stderr(io.StringIO()):  # notes on the data
-            row["alone_s"] = (
-                forecast_of(options_of(name, folder), threads.alone(), *link).rows[0].step_s
-            )
+            alone = forecast_of(options_of(name, folder), threads.alone(), *link)
+        row["alone_s"] = alone.rows[0].step_s
     return result
 
 
@@ -188,9 +178,15 @@ def page(results: dict[str, dict[str, Any]], rounds: int) -> str:
         "",
         textwrap.fill(method, 130),
         "",
-        "| rate | measured link | run | measured | forecast on both hosts | forecast alone | "
-        "communication in the forecast |",
-        "|---" * 7 + "|",
+        table_header(
+            "rate",
+            "measured link",
+            "run",
+            "measured",
+            "forecast on both hosts",
+            "forecast alone",
+            "communication in the forecast",
+        ),
     ]
     for rate, result in results.items():
         for name, row in result["rows"].items():
@@ -204,7 +200,7 @@ def page(results: dict[str, dict[str, Any]], rounds: int) -> str:
             cells += [
                 f"{1e3 * measured * (1 + error):.1f} ms ({error:+.0%})" for error in errors_of(row)
             ]
-            lines.append(f"| {' | '.join(cells)} | {row['share']:.0%} |")
+            lines.append(table_row(*cells, f"{row['share']:.0%}"))
     on_both, alone = largest_errors(results)
     summary = (
         f"The largest error is {on_both:.0%} on both hosts and {alone:.0%} alone; the aim is "
@@ -214,7 +210,7 @@ def page(results: dict[str, dict[str, Any]], rounds: int) -> str:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="bench.forecast", description=__doc__.splitlines()[0])
+    parser = new_parser("forecast", __doc__)
     parser.add_argument("--rates", default="1gbit,10gbit", help="of the link, as tc spells them")
     parser.add_argument(
         "--rounds",

@@ -1,8 +1,7 @@
-"""`make gpu-check`: what hpcai does on this machine's GPU, within 9 minutes: laws, bandwidths,
-collectives, training.
+"""`make gpu-check`: tests, bandwidths, collectives and training on this GPU, within 9 minutes.
 
     python -m bench.gpu_check                         # writes bench/results/gpu.md and gpu.json
-    python -m bench.gpu_check --rehearse --to /tmp    # the same on a simulated GPU, with small sizes: finds typos, not speeds
+    python -m bench.gpu_check --rehearse --to /tmp    # on a simulated GPU: finds typos, not speeds
 
 Each part runs in its own process with a time limit. A part that fails, crashes or times out is
 reported as a row, and the next part runs. The exit code is 1 if a law does not hold or was not
@@ -11,7 +10,6 @@ tried.
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import json
 import os
@@ -28,14 +26,16 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from bench.harness import processor
+from bench.harness.cli import new_parser
+from bench.harness.machine import processor
+from bench.harness.output import table_header, table_row
+from bench.harness.processes import MPIRUN
 from hpcai.core import strict_json
 
 ROOT = Path(__file__).parents[1]
 WHOLE_S = 9 * 60 - 20
 """The total time budget, including the build that make did before (--since)."""
 
-MPIRUN = str(Path(sys.executable).with_name("mpirun"))
 RANKS = "tests/comm/test_gpu_ranks.py"
 LAWS = (
     "tests/ops/gpu/test_device.py",
@@ -69,11 +69,14 @@ MPS = "nvidia-cuda-mps-control"
 
 
 class Part(NamedTuple):
-    """Arguments for this Python, run on `ranks` processes (0: without a launcher) with a time limit
-    in seconds.
+    """A part of the check, which runs in its own process.
 
-    tool: an NVIDIA program that the part needs; it is skipped without it. law: whether a failure of
-    the part fails the check.
+    Attributes:
+        command: the arguments for this Python.
+        limit_s: the time limit.
+        ranks: the number of processes; 0 for one without a launcher.
+        tool: an NVIDIA program without which the part is skipped.
+        law: whether a failure of the part fails the check.
     """
 
     name: str
@@ -118,7 +121,7 @@ PARTS = (
 
 def main() -> int:
     """Run the parts, print the table as it grows, and write it. Returns the exit code."""
-    parser = argparse.ArgumentParser(prog="bench.gpu_check", description=__doc__.splitlines()[0])
+    parser = new_parser("gpu_check", __doc__)
     parser.add_argument(
         "--rehearse", action="store_true", help="on the simulated GPU of tests/standin, in small"
     )
@@ -147,17 +150,17 @@ def check(parts: Sequence[Part], since: float, rehearse: bool, folder: Path) -> 
     about = machine(rehearse)
     for part in parts:
         left_s = WHOLE_S - (time.time() - since)
-        rows, fine = (
-            run(part, min(part.limit_s, left_s), rehearse)
-            if left_s > 5
-            else ([note_row("no time was left")], False)
-        )
-        broken |= part.law and not fine
+        if left_s > 5:
+            rows, succeeded = run(part, min(part.limit_s, left_s), rehearse)
+        else:
+            rows = [note_row("no time was left")]
+            succeeded = False
+        if part.law and not succeeded:
+            broken = True
         results[part.name] = rows
         for row in rows:
-            print(
-                f"{part.name}: {row['what']}{': ' * bool(row['what'])}{row['measured']}", flush=True
-            )
+            label = f"{part.name}: {row['what']}" if row["what"] else part.name
+            print(f"{label}: {row['measured']}", flush=True)
         write(folder, results, time.time() - since, about)
     print(f"\n{folder / 'gpu.md'} and gpu.json are written")
     return int(broken)
@@ -167,19 +170,17 @@ def run(part: Part, limit_s: float, rehearse: bool) -> tuple[list[dict[str, Any]
     """Return the rows of one part, and whether it ended well."""
     if part.tool and shutil.which(part.tool[0]) is None:
         return [note_row(f"{part.tool[0]} is not installed")], True
-    command = [
-        sys.executable,
-        *part.command,
-        *(SHORTER.get(part.command[1], ()) if rehearse else ()),
-    ]
+    command = [sys.executable, *part.command]
+    if rehearse:
+        command += SHORTER.get(part.command[1], ())
     if part.ranks:
         command = [MPIRUN, "-n", str(part.ranks), *command]
-    with contextlib.ExitStack() as ends:
+    with contextlib.ExitStack() as stack:
         env = environment(rehearse)
-        # so that a hang is an error with words before the part is ended
+        # so that a hang reports an error before the part is killed
         env["HPCAI_TIMEOUT_S"] = f"{max(5, 0.6 * limit_s):.0f}"
         if part.tool == (MPS,):
-            env |= ends.enter_context(sharing())
+            env |= stack.enter_context(sharing())
         else:
             command = [*part.tool, *command]
         code, text = output(command, env, limit_s)
@@ -212,11 +213,14 @@ def output(command: Sequence[str], env: dict[str, str], limit_s: float) -> tuple
         code = None
         with contextlib.suppress(subprocess.TimeoutExpired):
             code = process.wait(limit_s)
-        # a launcher ends its ranks at the first
-        for how in (signal.SIGTERM, signal.SIGKILL) if code is None else ():
-            with contextlib.suppress(subprocess.TimeoutExpired, ProcessLookupError):
-                os.killpg(process.pid, how)
-                process.wait(5)
+        if code is None:
+            for signal_number in (
+                signal.SIGTERM,
+                signal.SIGKILL,
+            ):  # SIGTERM lets mpirun end its ranks
+                with contextlib.suppress(subprocess.TimeoutExpired, ProcessLookupError):
+                    os.killpg(process.pid, signal_number)
+                    process.wait(5)
         file.seek(0)
         return code, file.read().decode(errors="replace")
 
@@ -225,36 +229,35 @@ def output(command: Sequence[str], env: dict[str, str], limit_s: float) -> tuple
 def sharing() -> Iterator[dict[str, str]]:
     """Run NVIDIA's MPS, and yield the variables with which processes use the GPU concurrently."""
     with tempfile.TemporaryDirectory() as folder:
-        own = {"CUDA_MPS_PIPE_DIRECTORY": folder, "CUDA_MPS_LOG_DIRECTORY": folder}
-        subprocess.run([MPS, "-d"], env=os.environ | own, check=False)
+        variables = {"CUDA_MPS_PIPE_DIRECTORY": folder, "CUDA_MPS_LOG_DIRECTORY": folder}
+        subprocess.run([MPS, "-d"], env=os.environ | variables, check=False)
         try:
-            yield own
+            yield variables
         finally:
             subprocess.run(
-                [MPS], input=b"quit\n", env=os.environ | own, check=False, stdout=subprocess.DEVNULL
+                [MPS],
+                input=b"quit\n",
+                env=os.environ | variables,
+                check=False,
+                stdout=subprocess.DEVNULL,
             )
 
 
 def environment(rehearse: bool) -> dict[str, str]:
-    """Return the parts' environment: a real GPU, or the simulated one in its place, with few of the
-    laws' cases.
-    """
-    kept = {name: value for name, value in os.environ.items() if name != "OPENBLAS_CORETYPE"}
-    kept |= {
+    """Return the parts' environment. A rehearsal has a simulated GPU and fewer test cases."""
+    env = {name: value for name, value in os.environ.items() if name != "OPENBLAS_CORETYPE"}
+    env |= {
         "HPCAI_CUPY": "real",
         "OMPI_ALLOW_RUN_AS_ROOT": "1",
         "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
         "PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe",
     }
-    paths = [str(ROOT / "tests/standin")] * rehearse + [
-        str(ROOT),
-        *kept.get("PYTHONPATH", "").split(":"),
-    ]
-    return (
-        kept
-        | {"PYTHONPATH": ":".join(filter(None, paths))}
-        | ({"HPCAI_SHARE": "30"} if rehearse else {})
-    )
+    paths = [str(ROOT), *env.get("PYTHONPATH", "").split(":")]
+    if rehearse:
+        paths.insert(0, str(ROOT / "tests/standin"))
+        env["HPCAI_SHARE"] = "30"
+    env["PYTHONPATH"] = ":".join(filter(None, paths))
+    return env
 
 
 def note_row(text: str) -> dict[str, Any]:
@@ -263,8 +266,10 @@ def note_row(text: str) -> dict[str, Any]:
 
 
 def rows(text: str) -> Iterator[dict[str, Any]]:
-    """Parse a part's output: rows of bench.gpu_parts, pytest's failures and last line, and
-    compute-sanitizer's summary.
+    """Yield the rows in a part's output.
+
+    These are the rows of bench.gpu_parts, pytest's failures and last line, and compute-sanitizer's
+    summary.
     """
     for line in text.splitlines():
         if line.startswith('{"what"'):
@@ -284,13 +289,12 @@ def write(
     """Write the table as Markdown and as JSON."""
     folder.mkdir(parents=True, exist_ok=True)
     lines = ["# On a GPU", "", f"`make gpu-check`, {spent_s:.0f} s. {about}", ""]
-    lines += ["| part | what | measured | target | |", "|---|---|---|---|---|"]
+    lines += [table_header("part", "what", "measured", "target", "")]
     for name, parts in results.items():
         for row in parts:
             mark = {True: "yes", False: "**no**", None: ""}[row["good"]]
             lines.append(
-                f"| {name} | {row['what']} | {row['measured'].replace('|', '/')} | "
-                f"{row['target']} | {mark} |"
+                table_row(name, row["what"], row["measured"].replace("|", "/"), row["target"], mark)
             )
     (folder / "gpu.md").write_text("\n".join(lines) + "\n")
     (folder / "gpu.json").write_text(
@@ -299,21 +303,19 @@ def write(
     )
 
 
-def machine(rehearse: bool) -> str:
-    """Return the GPU, its driver, the processor and versions, in words."""
+def gpu_name() -> str:
+    """Return the name, driver and memory of each GPU."""
     query = ["nvidia-smi", "--query-gpu=name,driver_version,memory.total", "--format=csv,noheader"]
-    gpu = "a simulated GPU: times mean nothing"
-    if not rehearse:
-        done = (
-            subprocess.run(query, capture_output=True, text=True, check=False)
-            if shutil.which(query[0])
-            else None
-        )
-        gpu = (
-            "; ".join(done.stdout.strip().splitlines())
-            if done is not None and done.returncode == 0
-            else "no nvidia-smi"
-        )
+    if shutil.which(query[0]):
+        done = subprocess.run(query, capture_output=True, text=True, check=False)
+        if done.returncode == 0:
+            return "; ".join(done.stdout.strip().splitlines())
+    return "no nvidia-smi"
+
+
+def machine(rehearse: bool) -> str:
+    """Describe the GPU, its driver, the processor and the versions."""
+    gpu = "a simulated GPU: times mean nothing" if rehearse else gpu_name()
     versions = [
         f"{name} {release}"
         for name in ("cupy-cuda13x", "cupy-cuda12x", "torch", "mpi4py")

@@ -9,7 +9,6 @@ The real cupy runs on the simulated GPU of tests/standin, which counts its calls
 from __future__ import annotations
 
 import contextlib
-import io
 import os
 import tempfile
 from collections import Counter
@@ -17,6 +16,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+from bench.harness.output import print_header, print_row, silenced
 from hpcai.comm import threads
 from hpcai.core import strict_json
 from hpcai.train import loop
@@ -46,11 +46,15 @@ class Counted(Exception):
 
 def main() -> None:
     os.environ["STANDIN_DRY"] = "1"
-    print(
-        "| model | kernels | cuBLAS calls | copies and fills on the GPU | bytes to the host | "
-        "waits | allocations |"
+    print_header(
+        "model",
+        "kernels",
+        "cuBLAS calls",
+        "copies and fills on the GPU",
+        "bytes to the host",
+        "waits",
+        "allocations",
     )
-    print("|---" * 7 + "|")
     for name, flags in RUNS.items():
         calls = calls_of_a_step(flags)
         kinds = Counter(call.kind for call in calls)
@@ -58,7 +62,7 @@ def main() -> None:
         on_device = kinds["on device"] + kinds["memset"]
         waits = kinds["wait"] + kinds["poll"]  # without kernels, the first poll succeeds
         cells = name, kinds["kernel"], kinds["gemm"], on_device, to_host, waits, kinds["allocation"]
-        print("| " + " | ".join(map(str, cells)) + " |", flush=True)
+        print_row(*cells)
 
 
 def calls_of_a_step(flags: str) -> list[Any]:
@@ -84,8 +88,7 @@ def calls_of_a_step(flags: str) -> list[Any]:
         write_data()
         options = parser.parse([*flags.split(), "--device", "cuda", "--run-dir", "run"])
         with (
-            contextlib.redirect_stdout(io.StringIO()),
-            contextlib.redirect_stderr(io.StringIO()),
+            silenced(),
             contextlib.suppress(Counted),
         ):
             threads.run(1, lambda comm: loop.fit(options, comm))

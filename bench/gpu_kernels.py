@@ -1,6 +1,4 @@
-"""Bandwidths of the CUDA kernels, each beside that of a copy on the device which is measured at the
-same time.
-"""
+"""Bandwidths of the CUDA kernels, each relative to a device copy measured at the same time."""
 
 from __future__ import annotations
 
@@ -18,13 +16,17 @@ from hpcai.core.xp import bfloat16
 from hpcai.ops.gpu.collective_launches import fold_pair
 from hpcai.reduce.power_sgd import power_sgd
 
-BUFFERS, CALLS, TURNS = 3, 12, 5
-"""Sets of arrays that calls use in turn to defeat caches; calls that are timed together;
-repetitions.
-"""
+BUFFERS = 3
+"""Sets of arrays that the calls use in turn, to defeat the caches."""
 
-ELEMENTS, FEW = 64 << 20, 2000
-"""Elements of an array, normally and with --small."""
+CALLS = 12
+"""Calls that are timed together."""
+
+TURNS = 5
+ELEMENTS = 64 << 20
+
+FEW = 2000
+"""Elements of an array with --small."""
 
 Call = Callable[[], object]
 
@@ -39,8 +41,12 @@ class Row(NamedTuple):
 
 
 class Kernel(NamedTuple):
-    """Bytes moved per element, the target share of a copy's bandwidth, and a function that returns
-    a call on n elements.
+    """A kernel to measure.
+
+    Attributes:
+        nbytes: the bytes moved per element.
+        target: the share of a copy's bandwidth to reach.
+        prepare: returns a call on n elements.
     """
 
     nbytes: float
@@ -49,8 +55,9 @@ class Kernel(NamedTuple):
 
 
 def seconds(xp: Any, calls: Sequence[Call], turns: int) -> float:
-    """Return the device's time for a call: calls follow each other without a pause, so that the
-    host's part of them does not count.
+    """Return the device time of a call.
+
+    Calls are queued back to back, so that their host time does not count.
     """
     times = []
     for turn in range(turns + 1):
@@ -82,8 +89,8 @@ def copy_rate(xp: Any, nbytes: int, turns: int) -> float:
 
 def normal(xp: Any, n: int) -> Any:
     """Normally distributed numbers; the same ones come again after a while."""
-    some = np.random.default_rng(0).normal(size=1 << 16).astype(np.float32)
-    return xp.asarray(some)[xp.arange(n) % some.size]
+    block = np.random.default_rng(0).normal(size=1 << 16).astype(np.float32)
+    return xp.asarray(block)[xp.arange(n) % block.size]
 
 
 def _half(xp: Any, n: int) -> Any:
@@ -95,8 +102,8 @@ def _encoding(form: str) -> Callable[[Any, int], Call]:
         scales = xp.empty(ops.block_count(n), np.float32)
         packed = xp.empty(ops.packed_bytes(n, form), np.uint8)
         x = normal(xp, n)
-        memory = xp.zeros(n, np.float32)
-        return lambda: ops.encode_blocks_into(scales, packed, x, form, memory)
+        residual = xp.zeros(n, np.float32)
+        return lambda: ops.encode_blocks_into(scales, packed, x, form, residual)
 
     return prepare
 
@@ -113,13 +120,13 @@ def _coding_rows(verb: str) -> Callable[[Any, int], Call]:
 
     def prepare(xp: Any, n: int) -> Call:
         x = normal(xp, n)
-        memory = xp.zeros(n, np.float32)
+        residual = xp.zeros(n, np.float32)
         coder = row_coder_for(quantize.int8(), x)
         assert coder is not None
         row_elements = n if verb == "average" else n // 4 + 2 * ops.BLOCK
         rows = xp.zeros((4, coder.payload_bytes(row_elements) // 8 + 1), np.uint64)
         if verb == "encode":
-            return lambda: coder.encode(rows, x, memory, True, 0.25)
+            return lambda: coder.encode(rows, x, residual, True, 0.25)
         return lambda: getattr(coder, verb)(x, rows)
 
     return prepare
@@ -137,10 +144,17 @@ def _folding_ranks(xp: Any, n: int) -> Call:
 
 
 def _folding_pair(xp: Any, n: int) -> Call:
-    own = normal(xp, n)
-    came = normal(xp, n)
+    local = normal(xp, n)
+    received = normal(xp, n)
     return lambda: fold_pair(
-        own, own.data.ptr, own.data.ptr, came.data.ptr, own.nbytes, own.dtype, "sum", 1
+        local,
+        local.data.ptr,
+        local.data.ptr,
+        received.data.ptr,
+        local.nbytes,
+        local.dtype,
+        "sum",
+        1,
     )
 
 
@@ -153,23 +167,23 @@ def _hop_of_lanes(xp: Any, n: int) -> Call:
 def _casting(xp: Any, n: int) -> Call:
     out = xp.empty(n, bfloat16)
     x = normal(xp, n)
-    memory = xp.zeros(n, np.float32)
-    return lambda: ops.cast_keeping_into(out, x, memory)
+    residual = xp.zeros(n, np.float32)
+    return lambda: ops.cast_keeping_into(out, x, residual)
 
 
 def _largest(xp: Any, n: int) -> Call:
     x = normal(xp, n)
-    memory = xp.zeros(n, np.float32)
-    return lambda: top_k.largest(x, n // 100, memory)
+    residual = xp.zeros(n, np.float32)
+    return lambda: top_k.largest(x, n // 100, residual)
 
 
 def _random(xp: Any, n: int) -> Call:
     codec = random_k.random_k(0.01)
     x = normal(xp, n)
-    memory = xp.zeros(n, np.float32)
+    residual = xp.zeros(n, np.float32)
     assert codec.keep is not None
     keep = codec.keep
-    return lambda: keep(x, memory, 0)
+    return lambda: keep(x, residual, 0)
 
 
 KERNELS = {
@@ -221,11 +235,11 @@ def _power_sgd(comm: Communicator) -> Callable[[Any, int], Call]:
         rows = 1 << int(n.bit_length() // 2)
         reducer = power_sgd(4, [(0, (rows, n // rows))])
         x = normal(xp, n)
-        memory = xp.zeros(n, np.float32)
+        residual = xp.zeros(n, np.float32)
         state = reducer.init(x)
         keep = reducer.keep
         assert keep is not None
-        return lambda: keep(x, memory, comm, state)
+        return lambda: keep(x, residual, comm, state)
 
     return prepare
 

@@ -1,7 +1,7 @@
 """Parts of `bench.gpu_check`, each in a process of its own, since a fault of a GPU ends a process.
 
-    python -m bench.gpu_parts kernels              # bandwidths of kernels beside that of a copy on the device
-    python -m bench.gpu_parts threads              # collectives of 4 ranks that are threads with streams of their own
+    python -m bench.gpu_parts kernels              # bandwidths of kernels, against a device copy
+    python -m bench.gpu_parts threads              # collectives of 4 thread ranks, a stream each
     mpirun -n 2 python -m bench.gpu_parts processes
     python -m bench.gpu_parts training             # loss curves on GPU and CPU
     python -m bench.gpu_parts mlp                  # steps against PyTorch; gpt too
@@ -12,10 +12,8 @@ compute-sanitizer.
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import io
-import json
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -27,6 +25,11 @@ import numpy as np
 
 import hpcai
 from bench.gpu_kernels import TURNS, Row, copy_rate, kernels
+from bench.harness.cli import new_parser
+from bench.harness.output import print_on_root
+from bench.harness.records import read_records
+from bench.harness.stats import median_ratio
+from bench.harness.timing import max_over_ranks
 from hpcai.comm import threads
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.gpu.device import device_of
@@ -56,19 +59,17 @@ def all_reduce_s(comm: Communicator, xp: Any, nbytes: int, calls: int) -> float:
         device.synchronize(x)
         comm.barrier()
         spent = (time.perf_counter() - begin) / count
-    _right(comm.allreduce(x), comm.size**2)
+    _require_equal(comm.allreduce(x), comm.size**2)
     return spent
 
 
-def _right(x: Any, expected: int) -> None:
+def _require_equal(x: Any, expected: int) -> None:
     if not bool((x == expected).all()):
         raise ValueError("an all-reduce gave wrong numbers")
 
 
 def of_threads(comm: Communicator, xp: Any, small: bool) -> Iterator[Row]:
-    """Time the all-reduce of ranks that are threads on one GPU: the cost of kernels and their
-    ordering without processes.
-    """
+    """Time the all-reduce of thread ranks on one GPU: kernels and ordering, without processes."""
     ranks = 4
     nbytes = 40_000 if small else 256 << 20
 
@@ -111,7 +112,7 @@ def of_processes(comm: Communicator, xp: Any, small: bool) -> Iterator[Row]:
 
 
 def short_calls(comm: Communicator, xp: Any, calls: int) -> tuple[int, float]:
-    """Make so many all-reduces, or fewer in LONGEST_S. Returns their number and all their seconds."""
+    """Make up to `calls` all-reduces within LONGEST_S. Return their number and total time."""
     x = comm.symmetric_empty(1024, np.float32, xp)
     done = 0
     spent = 0.0
@@ -121,8 +122,8 @@ def short_calls(comm: Communicator, xp: Any, calls: int) -> tuple[int, float]:
         for _ in range(calls // 10):
             comm.allreduce(x, "max")
         device.synchronize(x)
-        spent = float(comm.allreduce(np.array([spent + time.perf_counter() - begin]), "max")[0])
-        _right(x, comm.size - 1 + done)
+        spent = max_over_ranks(comm, spent + time.perf_counter() - begin)
+        _require_equal(x, comm.size - 1 + done)
         done += calls // 10
     return done, spent
 
@@ -158,7 +159,7 @@ def losses(comm: Communicator, options: Sequence[str]) -> list[float]:
     with tempfile.TemporaryDirectory() as folder:
         with contextlib.redirect_stdout(io.StringIO()):
             fit(parse([*options, "--run-dir", folder]), comm)
-        records = map(json.loads, (Path(folder) / "metrics.jsonl").read_text().splitlines())
+        records = read_records(Path(folder) / "metrics.jsonl")
         return [record["loss"] for record in records if "step" in record and "loss" in record]
 
 
@@ -175,15 +176,14 @@ def steps(model: str, comm: Communicator, xp: Any, small: bool) -> Iterator[Row]
         arguments.against = ""
         times, _ = step.compared(arguments, comm)
     for name, seconds in times.items():
-        ratio = step.ratio(times, name)
-        beside = "" if name == "hpcai" else f", {ratio:.2f} of hpcai's time"
-        good = None if name == "hpcai" else ratio >= 1
-        yield Row(
-            f"a step of {name}",
-            f"{1e3 * np.median(seconds):.2f} ms{beside}",
-            "1.0" if beside else "",
-            good,
-        )
+        measured = f"{1e3 * np.median(seconds):.2f} ms"
+        if name == "hpcai":
+            yield Row("a step of hpcai", measured)
+        else:
+            ratio = median_ratio(seconds, times["hpcai"])
+            yield Row(
+                f"a step of {name}", f"{measured}, {ratio:.2f} of hpcai's time", "1.0", ratio >= 1
+            )
 
 
 PARTS: dict[str, Callable[[Communicator, Any, bool], Iterator[Row]]] = {
@@ -198,14 +198,13 @@ PARTS: dict[str, Callable[[Communicator, Any, bool], Iterator[Row]]] = {
 
 def main() -> None:
     """Print the rows of one part, each when it is there."""
-    parser = argparse.ArgumentParser(prog="bench.gpu_parts", description=__doc__.splitlines()[0])
+    parser = new_parser("gpu_parts", __doc__)
     parser.add_argument("part", choices=PARTS)
     parser.add_argument("--small", action="store_true", help="arrays of some kilobytes")
     arguments = parser.parse_args()
     comm = hpcai.init()
     for row in PARTS[arguments.part](comm, device.gpu(comm.split_by_node().rank), arguments.small):
-        if comm.rank == 0:
-            print(strict_json.dumps(row._asdict()), flush=True)
+        print_on_root(comm, strict_json.dumps(row._asdict()))
 
 
 if __name__ == "__main__":

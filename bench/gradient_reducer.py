@@ -1,8 +1,7 @@
-"""`GradientReducer.mean` of many small arrays against a loop of mpi4py's Allreduce, interleaved in
-one job.
+"""`GradientReducer.mean` of many small arrays against a loop of mpi4py's Allreduce, interleaved.
 
     mpirun -n 2 python -m bench.gradient_reducer
-    HPCAI_RANKS_PER_NODE=1 mpirun -n 2 python -m bench.gradient_reducer    # MPI's shared memory stands in for a fast fabric
+    HPCAI_RANKS_PER_NODE=1 mpirun -n 2 python -m bench.gradient_reducer    # on simulated nodes
 
 The loop only sums, in place, and gets a flat list. The reducer also divides and checks. A figure is
 the median over the rounds of the loop's time divided by the reducer's.
@@ -10,7 +9,6 @@ the median over the rounds of the loop's time divided by the reducer's.
 
 from __future__ import annotations
 
-import argparse
 import statistics
 from collections.abc import Callable
 from functools import partial
@@ -19,7 +17,12 @@ from typing import Any
 import numpy as np
 
 import hpcai
-from bench.harness import bind_to_core, interleaved, machine
+from bench.harness.cli import new_parser
+from bench.harness.cores import bind_to_core
+from bench.harness.machine import machine
+from bench.harness.output import print_on_root, table_header, table_row
+from bench.harness.stats import median_ratio
+from bench.harness.timing import interleaved
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array
 
@@ -28,9 +31,7 @@ COLUMNS = ("list", "dict of dicts", "weighted", "int8")
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(
-        prog="bench.gradient_reducer", description=__doc__.splitlines()[0]
-    )
+    parser = new_parser("gradient_reducer", __doc__)
     parser.add_argument("--arrays", type=int, default=400)
     parser.add_argument(
         "--elements",
@@ -46,23 +47,16 @@ def main() -> None:
     bind_to_core(comm)
     lines = [
         f"{arguments.arrays} arrays, {comm.layout}. {machine(comm)}\n",
-        f"| elements | loop | reducer, list | {' | '.join(COLUMNS)} |",
-        "|---" * (3 + len(COLUMNS)) + "|",
+        table_header("elements", "loop", "reducer, list", *COLUMNS),
     ]
     for elements in arguments.elements:
         times = interleaved(
             comm, sides(comm, arguments.arrays, elements), arguments.rounds, arguments.calls
         )
         cells = [f"{1e6 * statistics.median(times[name]):.0f} us" for name in (LOOP, "list")]
-        for name in COLUMNS:
-            ratios = [
-                loop_s / reducer_s
-                for loop_s, reducer_s in zip(times[LOOP], times[name], strict=True)
-            ]
-            cells.append(f"{statistics.median(ratios):.2f}")
-        lines.append(f"| {elements} | {' | '.join(cells)} |")
-    if comm.rank == 0:
-        print("\n".join(lines))
+        cells += [f"{median_ratio(times[LOOP], times[name]):.2f}" for name in COLUMNS]
+        lines.append(table_row(elements, *cells))
+    print_on_root(comm, "\n".join(lines))
 
 
 def sides(comm: Communicator, count: int, elements: int) -> dict[str, Callable[[], Any]]:

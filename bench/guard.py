@@ -1,15 +1,13 @@
 """What --guard finds, and its cost.
 
-python -m bench.guard flips                  plant bit flips in runs on 4 thread ranks
-python -m bench.guard clean                  count false alarms
+python -m bench.guard flips    # plant bit flips in runs on 4 thread ranks
+python -m bench.guard clean    # count false alarms
 mpirun -bind-to core -n 2 python -m bench.guard cost
 """
 
 from __future__ import annotations
 
-import argparse
 import contextlib
-import io
 import statistics
 import tempfile
 import threading
@@ -22,7 +20,16 @@ from unittest import mock
 import numpy as np
 
 import hpcai
-from bench.harness import machine
+from bench.harness.cli import new_parser
+from bench.harness.machine import machine
+from bench.harness.output import (
+    print_header,
+    print_on_root,
+    print_row,
+    silenced,
+    table_header,
+    table_row,
+)
 from hpcai import ops
 from hpcai.comm.communicator import Communicator
 from hpcai.errors import SilentCorruption
@@ -53,8 +60,10 @@ PROMISED = [kind for kind in KINDS if not kind.startswith("unchecked")]
 class Flip(NamedTuple):
     """A planted fault.
 
-    step: from 1. place: of the element in its array, from 0 to 1. call: which of the step's calls
-    it hits.
+    Attributes:
+        step: counted from 1.
+        place: the element's position in its array, from 0 to 1.
+        call: which of the step's calls it hits.
     """
 
     kind: str
@@ -69,9 +78,9 @@ def flip_bit(array: Any, flip: Flip) -> None:
     """Invert one bit of one element."""
     if array.size:
         bits = array.view(f"u{array.itemsize}")
-        bits[np.unravel_index(int(flip.place * array.size), array.shape)] ^= 1 << flip.bit % (
-            8 * array.itemsize
-        )
+        index = np.unravel_index(int(flip.place * array.size), array.shape)
+        bit = flip.bit % (8 * array.itemsize)
+        bits[index] ^= 1 << bit
 
 
 @contextlib.contextmanager
@@ -80,28 +89,28 @@ def planted(flip: Flip) -> Iterator[list[int]]:
 
     Yields a list that gets the step of each flipped bit.
     """
-    here = threading.local()
+    local = threading.local()
     flipped = list[int]()
 
     def strike(array: Any) -> None:
         flip_bit(array, flip)
-        flipped.append(here.step)
+        flipped.append(local.step)
 
     def due(*kinds: str) -> bool:
-        if (
-            flip.kind.removeprefix("unchecked ") not in kinds
-            or getattr(here, "rank", None) != flip.rank
-        ):
+        is_faulty_rank = getattr(local, "rank", None) == flip.rank
+        if not is_faulty_rank or flip.kind.removeprefix("unchecked ") not in kinds:
             return False
         if flip.kind == "core":
-            return bool(here.step >= flip.step)
-        here.calls += here.step == flip.step
-        return here.step == flip.step and here.calls == flip.call + 1
+            return bool(local.step >= flip.step)
+        if local.step != flip.step:
+            return False
+        local.calls += 1
+        return bool(local.calls == flip.call + 1)
 
     def step(run: Any) -> None:
-        here.rank = getattr(here, "rank", run.comm.rank)  # the number before any rank has left
-        here.step = run.progress.step + 1
-        here.calls = 0
+        local.rank = getattr(local, "rank", run.comm.rank)  # the number before any rank has left
+        local.step = run.progress.step + 1
+        local.calls = 0
         if due("weights"):
             strike(run.replica.params)
         if due("optimizer"):
@@ -139,9 +148,8 @@ def planted(flip: Flip) -> Iterator[list[int]]:
     def exchange(name: str) -> Callable[..., Any]:
         def call(self: Communicator, x: Any) -> Any:
             originals[name](self, x)
-            if x.nbytes > 16 * self.size and due(
-                *{"payload": ["payload"], "received": ["received"]}.get(flip.kind, [])
-            ):
+            is_targeted = flip.kind in ("payload", "received") and x.nbytes > 16 * self.size
+            if is_targeted and due(flip.kind):
                 # the row from another rank
                 strike(x[(self.rank + 1 + flip.bit % (self.size - 1)) % self.size])
             return x
@@ -169,7 +177,7 @@ def train(ranks: int = RANKS, samples: int = 640, **options: Any) -> hpcai.Train
     x = rng.standard_normal((samples + 32, 16), np.float32)
     y = (x @ rng.standard_normal((16, 16))).argmax(1)
     data = x[:samples], y[:samples], x[samples:], y[samples:]
-    usual: dict[str, Any] = {
+    defaults: dict[str, Any] = {
         "model": "mlp",
         "data": data,
         "hidden": (16,),
@@ -180,11 +188,10 @@ def train(ranks: int = RANKS, samples: int = 640, **options: Any) -> hpcai.Train
     }
     with (
         tempfile.TemporaryDirectory() as folder,
-        contextlib.redirect_stdout(io.StringIO()),
-        contextlib.redirect_stderr(io.StringIO()),
+        silenced(),
     ):
         chosen: dict[str, Any] = (
-            usual | {"guard": True, "guard_every": EVERY, "run_dir": folder} | options
+            defaults | {"guard": True, "guard_every": EVERY, "run_dir": folder} | options
         )
 
         def program(comm: Communicator) -> hpcai.Trained:
@@ -216,10 +223,11 @@ def outcome(flip: Flip, clean: dict[str, Any]) -> tuple[str, int]:
         try:
             trained = train()
         except SilentCorruption as error:
-            named = {1: "named", 2: "link"}.get(
-                len(error.ranks) * (flip.rank in error.ranks), "misnamed"
-            )
-            return named, int(str(error).partition(" step ")[2].partition(";")[0]) - flipped[0]
+            named = "misnamed"
+            if flip.rank in error.ranks:
+                named = {1: "named", 2: "link"}.get(len(error.ranks), "misnamed")
+            found_at_step = int(str(error).partition(" step ")[2].partition(";")[0])
+            return named, found_at_step - flipped[0]
     assert flipped, flip
     if trained.summary["guard"]["corruptions"]:
         return "repeated", 0
@@ -233,13 +241,13 @@ def flips(count: int, kinds: list[str]) -> None:
     """Print a row for each kind of fault."""
     clean = train().parameters
     columns = ("named", "link", "misnamed", "repeated", "harmless", "missed")
-    print(f"| flip | {' | '.join(columns)} | most steps |\n|{'---|' * 8}")
+    print_header("flip", *columns, "most steps")
     for kind in kinds:
         rng = np.random.default_rng(list(KINDS).index(kind))
         outcomes = [outcome(draw(kind, rng), clean) for _ in range(count)]
         counts = Counter(name for name, _ in outcomes)
-        cells = " | ".join(str(counts[column]) for column in columns)
-        print(f"| {KINDS[kind]} | {cells} | {max(steps for _, steps in outcomes)} |", flush=True)
+        cells = [counts[column] for column in columns]
+        print_row(KINDS[kind], *cells, max((steps for _, steps in outcomes)))
 
 
 def cost(steps: int) -> None:
@@ -298,16 +306,13 @@ def cost(steps: int) -> None:
     rates = (1, 10, 100, 500, 2000)
     lines = [
         machine(comm),
-        "| model | step | unchecked | of which the guard | checked | "
-        f"{' | '.join(map(str, rates))} |",
-        f"|{'---|' * 10}",
+        table_header("model", "step", "unchecked", "of which the guard", "checked", *rates),
     ]
     for name, options in models.items():
         times.clear()
         with (
             tempfile.TemporaryDirectory() as folder,
-            contextlib.redirect_stdout(io.StringIO()),
-            contextlib.redirect_stderr(io.StringIO()),
+            silenced(),
             mock.patch.object(loop, "_step", timed),
             mock.patch.object(loop, "after_step", return_value=None),
             mock.patch.object(guard, "_is_scheduled", lambda run, number: number % len(turns) == 1),
@@ -324,20 +329,17 @@ def cost(steps: int) -> None:
             for kind in ("plain", "unchecked", "within unchecked", "checked")
         ]
         plain, unchecked, within, checked = comm.allreduce(np.array(medians), "mean")
-        shares = " | ".join(
+        shares = [
             f"{(checked - plain + (every - 1) * within) / every / plain:.1%}" for every in rates
-        )
-        ratios = f"{unchecked / plain:.3f}x | {within / plain:.2%} | {checked / plain:.2f}x"
-        lines.append(f"| {name} | {1e3 * plain:.2f} ms | {ratios} | {shares} |")
-    if comm.rank == 0:
-        print("\n".join(lines))
+        ]
+        ratios = [f"{unchecked / plain:.3f}x", f"{within / plain:.2%}", f"{checked / plain:.2f}x"]
+        lines.append(table_row(name, f"{1e3 * plain:.2f} ms", *ratios, *shares))
+    print_on_root(comm, "\n".join(lines))
 
 
 def main() -> None:
     """Run one of the three measurements."""
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = new_parser("guard", __doc__)
     parser.add_argument("part", choices=("flips", "clean", "cost"))
     parser.add_argument(
         "--count",
@@ -348,16 +350,15 @@ def main() -> None:
         "--kinds", nargs="+", choices=KINDS, default=list(KINDS), help="of flips (all)"
     )
     parser.add_argument("--seed", type=int, default=0, help="of the clean run")
-    chosen = parser.parse_args()
-    if chosen.part == "flips":
-        flips(chosen.count or 125, chosen.kinds)
-    elif chosen.part == "clean":
-        summary = train(
-            3, 32_000, steps=chosen.count or 100_000, guard_every=20, seed=chosen.seed
-        ).summary
+    arguments = parser.parse_args()
+    if arguments.part == "flips":
+        flips(arguments.count or 125, arguments.kinds)
+    elif arguments.part == "clean":
+        steps = arguments.count or 100_000
+        summary = train(3, 32_000, steps=steps, guard_every=20, seed=arguments.seed).summary
         print(f"{summary['steps']:,} steps: {summary['guard']}")
     else:
-        cost(chosen.count or 300)
+        cost(arguments.count or 300)
 
 
 if __name__ == "__main__":

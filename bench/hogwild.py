@@ -4,7 +4,9 @@
     mpirun -n 2 python -m bench.hogwild --learn
     python -m bench.hogwild --read
     mpirun -n 2 python -m bench.hogwild --learn --data words:book.txt
-    mpirun -n 2 python -m bench.hogwild --learn --data csv:table.csv --label-column salary     # and other options of hpcai.train
+    mpirun -n 2 python -m bench.hogwild --learn --data csv:table.csv --label-column salary
+
+Further options are those of hpcai.train.
 
 Samples are clicks from a seeded generator, unless other data are named: FIELDS categories each,
 hashed to 2^20 features, of which some are frequent and most rare. Their log loss cannot fall below
@@ -16,7 +18,6 @@ SGDClassifier if it is installed, on the same samples.
 
 from __future__ import annotations
 
-import argparse
 import itertools
 import math
 import os
@@ -31,7 +32,11 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from bench.harness import interleaved
+from bench.harness.cli import new_parser
+from bench.harness.output import print_row
+from bench.harness.stats import paired_ratios
+from bench.harness.timing import interleaved
+from hpcai.core.integers import ceil_div
 
 if TYPE_CHECKING:
     from hpcai.comm.communicator import Communicator
@@ -40,13 +45,27 @@ if TYPE_CHECKING:
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
-FEATURES, FIELDS, SAMPLES, PASSAGE = 1 << 20, 20, 500_000, 20
-"""Features, those of a click, clicks, and words in a passage; a fifth is for testing."""
+FEATURES = 1 << 20
 
-RATE, EPOCHS, PARTS, SEEDS, ROUNDS, TIMED = 0.02, 3, 20, 5, 15, 1_000_000
-"""The learning rate, which falls to 0 over the epochs in so many parts of each; seeds; how often
-each way is timed, and for about how many steps.
-"""
+FIELDS = 20
+"""The features of a click."""
+
+SAMPLES = 500_000
+"""The number of clicks; a fifth is for testing."""
+
+PASSAGE = 20
+"""The words in a passage."""
+
+LR = 0.02
+"""The initial learning rate. It falls to 0 over the epochs, in PARTS steps per epoch."""
+
+EPOCHS = 3
+PARTS = 20
+SEEDS = 5
+ROUNDS = 15
+
+TIMED_STEPS = 1_000_000
+"""About this many steps are timed in a round."""
 
 
 def clicks(seed: int) -> tuple[CsrMatrix, Any]:
@@ -60,11 +79,11 @@ def clicks(seed: int) -> tuple[CsrMatrix, Any]:
     values = (sizes ** rng.random((SAMPLES, FIELDS))).astype(np.int64)
     features = (values * 2_654_435_761 + np.arange(FIELDS) * 40_503_000_017) % FEATURES
     weight = rng.normal(0, 0.4, FEATURES)
-    likely = 1 / (1 + np.exp(1.5 - weight[features].sum(1)))
+    probability = 1 / (1 + np.exp(1.5 - weight[features].sum(1)))
     cells = packed(features.reshape(-1), np.ones(features.size))
-    return CsrMatrix(
-        cells, np.arange(0, features.size + 1, FIELDS), (rng.random(SAMPLES) < likely) * 1.0
-    ), likely
+    starts = np.arange(0, features.size + 1, FIELDS)
+    labels = (rng.random(SAMPLES) < probability).astype(float)
+    return CsrMatrix(cells, starts, labels), probability
 
 
 def passages(path: Path) -> CsrMatrix:
@@ -80,15 +99,12 @@ def passages(path: Path) -> CsrMatrix:
     ]
     features = np.array(groups).reshape(3, count, PASSAGE).transpose(1, 0, 2).reshape(-1) % FEATURES
     starts = np.arange(0, len(features) + 1, 3 * PASSAGE)
-    return CsrMatrix(
-        packed(features, np.ones(len(features))), starts, (np.arange(count) >= count // 2) * 1.0
-    )
+    labels = (np.arange(count) >= count // 2).astype(float)
+    return CsrMatrix(packed(features, np.ones(len(features))), starts, labels)
 
 
-def loaded(data: str, more: list[str], seed: int) -> tuple[Dataset, float]:
-    """Return the data, and the log loss of the generator's probabilities on the test samples; NaN
-    if there is none.
-    """
+def load_data(data: str, more: list[str], seed: int) -> tuple[Dataset, float]:
+    """Return the data, and the generator's log loss on the test samples (NaN for real data)."""
     from hpcai.data import svmlight
     from hpcai.train.options.parser import parse
     from hpcai.train.planning import files, resolve
@@ -97,13 +113,12 @@ def loaded(data: str, more: list[str], seed: int) -> tuple[Dataset, float]:
     if kind == "words":
         return svmlight.dataset("words", passages(Path(path))), math.nan
     if kind != "clicks":
-        return resolve.load_local(
-            files.complete(parse(["--data", data, "--model", "logistic", *more]))
-        ), math.nan
-    matrix, likely = clicks(seed)
+        options = files.complete(parse(["--data", data, "--model", "logistic", *more]))
+        return resolve.load_local(options), math.nan
+    matrix, probability = clicks(seed)
     dataset = svmlight.dataset("clicks", matrix)
     assert dataset.samples is not None
-    p = np.where(matrix.labels, likely, 1 - likely)[dataset.samples[1].index]
+    p = np.where(matrix.labels, probability, 1 - probability)[dataset.samples[1].index]
     return dataset, float(-np.log(p).mean())
 
 
@@ -111,21 +126,20 @@ def log_loss(replica: Any, rows: SparseRows) -> float:
     """Return the mean log loss of the replica's parameters on these rows."""
     from hpcai.ops.reference.sparse import unpacked
 
-    (own,) = (layer for layer in replica.weights if layer)
+    (params,) = (layer for layer in replica.weights if layer)
     cells, labels = rows.take(np.arange(len(rows)))
     features, values = unpacked(cells)
-    z = (own["weight"][features] * values).sum(1, dtype=np.float64) + own["bias"][0]
+    z = (params["weight"][features] * values).sum(1, dtype=np.float64) + params["bias"][0]
     return float(np.logaddexp(0, np.where(labels, -z, z)).mean())
 
 
 def fresh_replica(comm: Communicator, dataset: Any) -> Any:
     """Return a fresh replica."""
+    from bench.harness.training import build_replica
     from hpcai.train.options.parser import parse
-    from hpcai.train.planning import from_options
-    from hpcai.train.replica import new_replica
 
     options = parse(["--data", "svmlight:clicks", "--strategy", "hogwild", "--optimizer", "sgd"])
-    replica = new_replica(from_options.plan_of(options, dataset, comm.size), dataset, comm)
+    replica = build_replica(options, dataset, comm)
     replica.strategy.restored(replica.state)
     return replica
 
@@ -133,8 +147,7 @@ def fresh_replica(comm: Communicator, dataset: Any) -> Any:
 def learning(
     comm: Communicator, dataset: Any, seed: int = 0, parts: int = 1
 ) -> tuple[Any, Callable[..., None]]:
-    """Return a fresh replica, and a function that learns all samples once, in a drawn order,
-    together with the other ranks.
+    """Return a fresh replica, and a function that trains one shuffled epoch on all ranks.
 
     The function takes the learning rates before and after the epoch. parts: it learns one of so
     many parts of the samples.
@@ -151,7 +164,7 @@ def learning(
     )
     numbers = itertools.count()
 
-    def epoch(begin: float = RATE, end: float = RATE) -> None:
+    def epoch(begin: float = LR, end: float = LR) -> None:
         number = next(numbers)
         learn(
             replica.state,
@@ -174,13 +187,14 @@ def scikit(rows: SparseRows) -> dict[str, Callable[[], object]]:
         return {}
     from hpcai.ops.reference.sparse import unpacked
 
-    (features, values), starts = unpacked(rows.matrix.cells), rows.matrix.starts
+    features, values = unpacked(rows.matrix.cells)
+    starts = rows.matrix.starts
     x = csr_matrix((values, features.astype(np.int32), starts.astype(np.int32)))[rows.index]
     y = rows.matrix.labels[rows.index]
 
     def learning(shuffle: bool) -> Callable[[], object]:
         model = SGDClassifier(
-            loss="log_loss", penalty=None, learning_rate="constant", eta0=RATE, shuffle=shuffle
+            loss="log_loss", penalty=None, learning_rate="constant", eta0=LR, shuffle=shuffle
         )
         return lambda: model.partial_fit(x, y, classes=[0, 1])
 
@@ -189,14 +203,12 @@ def scikit(rows: SparseRows) -> dict[str, Callable[[], object]]:
 
 def speed(comm: Communicator, alone: Communicator, data: str, more: list[str]) -> None:
     """Print the steps a second of each way."""
-    dataset, _ = loaded(data, more, 0)
+    dataset, _ = load_data(data, more, 0)
     assert dataset.samples is not None
     rows = dataset.samples[0]
-    (_, single), (_, together), (_, apart) = (
-        learning(alone, dataset),
-        learning(comm, dataset),
-        learning(alone, dataset, 0, comm.size),
-    )
+    _, single = learning(alone, dataset)
+    _, together = learning(comm, dataset)
+    _, apart = learning(alone, dataset, 0, comm.size)
     all_ranks = {
         f"{comm.size} ranks": together,
         f"{comm.size} ranks, each with parameters of its own": apart,
@@ -205,38 +217,44 @@ def speed(comm: Communicator, alone: Communicator, data: str, more: list[str]) -
         name: side if comm.rank == 0 else lambda: None
         for name, side in ({"1 rank": single} | scikit(rows)).items()
     }
-    epochs = -(-TIMED // len(rows))
+    epochs = ceil_div(TIMED_STEPS, len(rows))
     times = interleaved(comm, only_first | all_ranks, ROUNDS, epochs, uncounted=epochs)
     if comm.rank == 0:
         for name, seconds in times.items():
-            ratios = [a / b for a, b in zip(times["1 rank"], seconds, strict=True)]
+            ratios = paired_ratios(times["1 rank"], seconds)
             million = len(rows) / statistics.median(seconds) / 1e6
-            print(
-                f"| {name} | {million:.2f} | {statistics.median(ratios):.2f} | {min(ratios):.2f} "
-                f"to {max(ratios):.2f} |"
+            print_row(
+                name,
+                f"{million:.2f}",
+                f"{statistics.median(ratios):.2f}",
+                f"{min(ratios):.2f} to {max(ratios):.2f}",
             )
 
 
 def quality(comm: Communicator, alone: Communicator, data: str, more: list[str]) -> None:
     """Print the log loss that one rank and all ranks reach in the same number of steps."""
     for seed in range(SEEDS):
-        (dataset, best), losses = loaded(data, more, seed), []
+        dataset, best = load_data(data, more, seed)
+        losses = []
         assert dataset.samples is not None
         for group in (alone, comm):
             replica, epoch = learning(group, dataset, seed)
             for number in range(EPOCHS):
-                epoch(RATE * (1 - number / EPOCHS), RATE * (1 - (number + 1) / EPOCHS))
+                epoch(LR * (1 - number / EPOCHS), LR * (1 - (number + 1) / EPOCHS))
             comm.barrier()
             losses.append(log_loss(replica, dataset.samples[1]))
         if comm.rank == 0:
             single, together = losses
-            print(
-                f"| {seed} | {best:.4f} | {single:.4f} | {together:.4f} | "
-                f"{together / single - 1:+.2%} |"
+            print_row(
+                seed,
+                f"{best:.4f}",
+                f"{single:.4f}",
+                f"{together:.4f}",
+                f"{together / single - 1:+.2%}",
             )
 
 
-def reading(comm: Communicator) -> None:
+def print_read_speed(comm: Communicator) -> None:
     """Print how fast the samples are read from a file, also by scikit-learn if it is installed."""
     from hpcai.data import svmlight
     from hpcai.ops.reference.sparse import unpacked
@@ -247,9 +265,8 @@ def reading(comm: Communicator) -> None:
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "clicks.svm"
         with path.open("w") as file:
-            for label, row in zip(
-                matrix.labels[kept].astype(int).tolist(), features[kept].tolist(), strict=True
-            ):
+            labels = matrix.labels[kept].astype(int).tolist()
+            for label, row in zip(labels, features[kept].tolist(), strict=True):
                 file.write(f"{label} {' '.join(f'{feature}:1' for feature in row)}\n")
         sides: dict[str, Callable[[], object]] = {"hpcai": lambda: svmlight.matrix(path)}
         if find_spec("sklearn"):
@@ -258,13 +275,13 @@ def reading(comm: Communicator) -> None:
             sides["scikit-learn"] = lambda: load_svmlight_file(str(path))
         size = path.stat().st_size
         for name, seconds in interleaved(comm, sides, 5, 1).items():
-            print(f"| {name} | {size / statistics.median(seconds) / 1e6:.0f} MB/s |")
+            print_row(name, f"{size / statistics.median(seconds) / 1e6:.0f} MB/s")
 
 
 def main() -> None:
     import hpcai
 
-    parser = argparse.ArgumentParser(prog="bench.hogwild", description=__doc__.splitlines()[0])
+    parser = new_parser("hogwild", __doc__)
     parser.add_argument("--speed", action="store_true", help="steps a second")
     parser.add_argument("--read", action="store_true", help="how fast a file of clicks is read")
     parser.add_argument(
@@ -280,7 +297,7 @@ def main() -> None:
     if arguments.speed:
         speed(comm, alone, arguments.data, more)
     if arguments.read:
-        reading(alone)
+        print_read_speed(alone)
     if arguments.learn:
         quality(comm, alone, arguments.data, more)
 

@@ -1,5 +1,4 @@
-"""Products for prediction on one thread: weights of 8 and 4 bits, and with 90 % zeros, against f32
-here and in onnxruntime.
+"""Matmuls with int8, int4 and 90 % sparse weights on one thread, against f32 and onnxruntime.
 
     python -m bench.integers
 
@@ -10,7 +9,6 @@ MatMulNBits, with inputs of f32, and rounded to 8 bits.
 
 from __future__ import annotations
 
-import statistics
 from collections.abc import Callable
 from typing import Any
 
@@ -19,7 +17,9 @@ import onnxruntime
 from onnx import helper, numpy_helper
 
 import hpcai
-from bench import harness
+from bench.harness.machine import processor
+from bench.harness.output import print_header, print_row
+from bench.harness.timing import interleaved, medians
 from hpcai import ops
 from hpcai.core import xp
 from hpcai.core.xp import Array
@@ -51,7 +51,7 @@ def f32(weight: Array) -> Callable[[Array], Array]:
 
 
 def int8(levels: Array, scales: Array) -> Callable[[Array], Array]:
-    """Return onnxruntime's product with a matrix of 8 bits, of inputs that are rounded to 8 bits."""
+    """Return onnxruntime's matmul with int8 weights and inputs quantized to 8 bits."""
     constants = {
         "w": levels,
         "scale": INPUTS[0],
@@ -74,13 +74,13 @@ def int4(levels: Array, scales: Array, inputs: int) -> Callable[[Array], Array]:
     inputs: its `accuracy_level`: 1 for f32, 4 for 8 bits.
     """
     k, n = levels.shape
-    whole = np.pad(levels.astype(np.int8).T + 8, ((0, 0), (0, -k % GROUP))).astype(np.uint8)
-    stored = whole.reshape(n, -1, GROUP)
+    padded = np.pad(levels.astype(np.int8).T + 8, ((0, 0), (0, -k % GROUP))).astype(np.uint8)
+    stored = padded.reshape(n, -1, GROUP)
     constants = {
         "w": stored[..., ::2] | stored[..., 1::2] << 4,
         "scales": np.ascontiguousarray(scales.T).reshape(-1),
     }
-    how: dict[str, Any] = {
+    attributes: dict[str, Any] = {
         "K": k,
         "N": n,
         "bits": 4,
@@ -89,7 +89,7 @@ def int4(levels: Array, scales: Array, inputs: int) -> Callable[[Array], Array]:
         "domain": "com.microsoft",
     }
     return session(
-        [helper.make_node("MatMulNBits", ["x", "w", "scales"], ["y"], **how)],
+        [helper.make_node("MatMulNBits", ["x", "w", "scales"], ["y"], **attributes)],
         constants,
         levels.shape,
     )
@@ -124,10 +124,10 @@ def products(
     k: int, n: int, rng: np.random.Generator
 ) -> dict[str, tuple[Callable[[Array], Array], Array]]:
     """Return for each kind of product its function and the matrix that it stands for."""
-    whole = rng.normal(size=(k, n)).astype(np.float32)
-    pruned = whole * (rng.random((k, n)) >= ZEROS)
-    levels8, scale = quantised.rounded(whole, np.dtype(np.int8), 0)
-    levels4, groups = quantised.rounded(whole, xp.int4, 0, GROUP)
+    dense = rng.normal(size=(k, n)).astype(np.float32)
+    pruned = dense * (rng.random((k, n)) >= ZEROS)
+    levels8, scale = quantised.rounded(dense, np.dtype(np.int8), 0)
+    levels4, groups = quantised.rounded(dense, xp.int4, 0, GROUP)
     real8 = quantised.dequantise(levels8, scale)
     real4 = quantised.dequantise(levels4, groups, GROUP)
     scales = scale.reshape(-1)
@@ -135,8 +135,8 @@ def products(
     ours4 = quantised.int4_matmul(levels4, groups, GROUP)
     sparse90 = sparse_multiply(pruned)
     return {
-        "f32": (lambda x: ops.matmul_into(np.empty((len(x), n), np.float32), x, whole), whole),
-        "f32, onnxruntime": (f32(whole), whole),
+        "f32": (lambda x: ops.matmul_into(np.empty((len(x), n), np.float32), x, dense), dense),
+        "f32, onnxruntime": (f32(dense), dense),
         "int8": (lambda x: ours8(x, None), real8),
         "int8, onnxruntime": (int8(levels8, scales), real8),
         "int4": (lambda x: ours4(x, None), real4),
@@ -150,27 +150,21 @@ def main() -> None:
     """Print a table of microseconds, row by row."""
     comm = hpcai.init()
     with blas.one_thread():
-        measured(comm)
+        measure(comm)
 
 
-def measured(comm: Any) -> None:
+def measure(comm: Any) -> None:
     """Measure all products, and print each row of the table when it is known."""
     rng = np.random.default_rng(0)
     versions = f"numpy {np.__version__}, onnxruntime {onnxruntime.__version__}"
     print(
-        f"{harness.processor()}; {native.lanes()}, for 8 and 4 bits "
+        f"{processor()}; {native.lanes()}, for 8 and 4 bits "
         f"{native.kernels().levels_name()}; {versions}"
     )
     for number, ((k, n), batches) in enumerate(SIZES.items()):
         variants = products(k, n, rng)
         if number == 0:
-            print(
-                "| inputs x outputs | rows | "
-                + " | ".join(variants)
-                + " |\n"
-                + "|---" * (len(variants) + 2)
-                + "|"
-            )
+            print_header("inputs x outputs", "rows", *variants)
         for batch in batches:
             x = ((rng.integers(0, 256, (batch, k)) - INPUTS[1]) * INPUTS[0]).astype(np.float32)
             for name, (call, weight) in variants.items():
@@ -180,12 +174,10 @@ def measured(comm: Any) -> None:
             sides: dict[str, Any] = {
                 name: lambda call=call, x=x: call(x) for name, (call, _) in variants.items()
             }
-            times = harness.interleaved(
-                comm, sides, ROUNDS, inner=max(1, (1 << 22) // (batch * k * n))
-            )
-            median = {name: 1e6 * statistics.median(some) for name, some in times.items()}
+            times = interleaved(comm, sides, ROUNDS, inner=max(1, (1 << 22) // (batch * k * n)))
+            median = medians(times, 1e6)
             cells = [f"{us:,.1f} us ({median['f32'] / us:.1f}x)" for us in median.values()]
-            print(f"| {k} x {n} | {batch} | {' | '.join(cells)} |", flush=True)
+            print_row(f"{k} x {n}", batch, *cells)
 
 
 if __name__ == "__main__":

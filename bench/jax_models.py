@@ -1,5 +1,6 @@
-"""bench.step's models in JAX, as its users write them: one jitted step, parameters donated;
-data-parallel over JAX's own Gloo.
+"""bench.step's models in JAX, as its users write them.
+
+There is one jitted step with donated parameters, data-parallel over JAX's own Gloo.
 
 Each rank has one core: XLA computes with as many threads as the process may use cores, so bind the
 ranks before `load`.
@@ -8,12 +9,12 @@ ranks before `load`.
 from __future__ import annotations
 
 import os
-import socket
 from collections.abc import Callable
 from typing import Any
 
 import numpy as np
 
+from bench.harness.processes import free_port
 from hpcai.comm.communicator import Communicator
 from hpcai.nn.layers import Layer
 from hpcai.nn.models import Model
@@ -28,14 +29,10 @@ def load(comm: Communicator) -> Any:
     except ImportError:
         return None
 
-    def free_port() -> int:
-        with socket.socket() as probe:
-            probe.bind(("127.0.0.1", 0))
-            return probe.getsockname()[1]
-
     if comm.size > 1:
         jax.config.update("jax_cpu_collectives_implementation", "gloo")
-        jax.distributed.initialize(f"127.0.0.1:{comm.on_root(free_port)}", comm.size, comm.rank)
+        port = comm.on_root(lambda: free_port("127.0.0.1"))
+        jax.distributed.initialize(f"127.0.0.1:{port}", comm.size, comm.rank)
     return jax
 
 
@@ -48,33 +45,31 @@ def step(
     x: Any,
     y: Any,
 ) -> Callable[[], float]:
-    """Return a function that makes a training step from these parameters and returns the mean loss
-    over all ranks.
-    """
+    """Return a function that makes a training step and returns the mean loss over all ranks."""
     from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
     mesh = Mesh(np.array(jax.devices()), ("data",))
     rows = NamedSharding(mesh, PartitionSpec("data"))
-    whole = NamedSharding(mesh, PartitionSpec())
+    replicated = NamedSharding(mesh, PartitionSpec())
 
-    def placed(value: Any) -> Any:
-        return jax.make_array_from_process_local_data(whole, np.asarray(value))
+    def replicate(value: Any) -> Any:
+        return jax.make_array_from_process_local_data(replicated, np.asarray(value))
 
     inputs, labels = (
         jax.make_array_from_process_local_data(rows, np.ascontiguousarray(array))
         for array in (x, y.astype(np.int32))
     )
     start, update = (adam_state, adamw) if options.model == "gpt" else (momentum_state, momentum)
-    params = {name: placed(value) for name, value in initial.items()}
-    state = jax.tree.map(placed, start(initial))
+    params = {name: replicate(value) for name, value in initial.items()}
+    state = jax.tree.map(replicate, start(initial))
 
     def loss_of(params: Any, x: Any, y: Any) -> Any:
-        scores = (
+        output = (
             gpt(jax, options, params, x)
             if options.model == "gpt"
             else layers(jax, model, params, x)
         )
-        logits = scores.reshape(y.size, -1)
+        logits = output.reshape(y.size, -1)
         chosen = jax.numpy.take_along_axis(jax.nn.log_softmax(logits), y.reshape(-1, 1), 1)
         return -chosen.mean()
 
@@ -82,7 +77,9 @@ def step(
         loss, grads = jax.value_and_grad(loss_of)(params, x, y)
         return *update(jax, options, params, grads, state), loss
 
-    jitted = jax.jit(train_step, donate_argnums=(0, 1), out_shardings=(whole, whole, whole))
+    jitted = jax.jit(
+        train_step, donate_argnums=(0, 1), out_shardings=(replicated, replicated, replicated)
+    )
 
     def call() -> float:
         nonlocal params, state
@@ -138,9 +135,8 @@ def gpt(jax: Any, options: Options, params: Any, x: Any) -> Any:
     def norm(name: str, x: Any) -> Any:
         mean = x.mean(-1, keepdims=True)
         variance = x.var(-1, keepdims=True)
-        return (x - mean) * jax.lax.rsqrt(variance + 1e-5) * params[f"{name}.weight"] + params[
-            f"{name}.bias"
-        ]
+        normalized = (x - mean) * jax.lax.rsqrt(variance + 1e-5)
+        return normalized * params[f"{name}.weight"] + params[f"{name}.bias"]
 
     def linear(name: str, x: Any, *, transposed: bool) -> Any:
         weight = params[f"{name}.weight"]

@@ -1,8 +1,7 @@
-"""How well a small gpt learns a text with each optimizer and strategy at equal tokens, over several
-learning rates.
+"""How well a small gpt learns a text with each optimizer and strategy, at equal tokens.
 
-    python -m bench.language --data text:input.txt --to FILE "muon 1100" "adamw 1375"    # parts of PARTS, one run after the other
-    python -m bench.language --to FILE                                                # the table
+    python -m bench.language --data text:input.txt --to FILE "muon 1100" "adamw 1375"    # train
+    python -m bench.language --to FILE                                                   # report
 
 Ranks are threads of one process, since the result does not depend on the transport. An existing
 file is continued: finished runs are skipped, and an interrupted run resumes from its last
@@ -11,10 +10,7 @@ checkpoint, which lies beside the file.
 
 from __future__ import annotations
 
-import argparse
-import contextlib
 import itertools
-import json
 import math
 import os
 import shutil
@@ -23,7 +19,9 @@ from pathlib import Path
 from time import process_time
 from typing import Any, NamedTuple
 
-from hpcai.core import strict_json
+from bench.harness.cli import new_parser
+from bench.harness.output import silenced, table_header, table_row
+from bench.harness.records import append_record, read_records
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
@@ -68,32 +66,16 @@ PARTS = {
 }
 
 
-def learned(part: Part, rate: float, seed: int, data: str, folder: Path) -> dict[str, Any]:
-    """Make one run, or end it; return its tokens, its bits a byte on the test data, and its seconds
-    of processor time here.
-    """
+def train(part: Part, rate: float, seed: int, data: str, folder: Path) -> dict[str, Any]:
+    """Make or resume a run. Return its tokens, test bits per byte and processor time."""
     from hpcai.comm import threads
     from hpcai.train.loop import fit
     from hpcai.train.options.parser import parse
 
-    flags = [
-        *part.flags.split(),
-        "--lr",
-        str(rate),
-        "--seed",
-        str(seed),
-        "--data",
-        data,
-        "--run-dir",
-        str(folder),
-    ]
-    options = parse(flags)
+    flags = ["--lr", str(rate), "--seed", str(seed), "--data", data, "--run-dir", str(folder)]
+    options = parse([*part.flags.split(), *flags])
     begin = process_time()
-    with (
-        open(os.devnull, "w") as quiet,
-        contextlib.redirect_stdout(quiet),
-        contextlib.redirect_stderr(quiet),
-    ):
+    with silenced():
         summary = threads.run(part.ranks, lambda comm: fit(options, comm))[0]
     shutil.rmtree(folder)
     tokens = summary["steps"] * options.batch * options.context
@@ -105,12 +87,9 @@ def learned(part: Part, rate: float, seed: int, data: str, folder: Path) -> dict
 
 
 def table(records: Sequence[dict[str, Any]]) -> Iterator[str]:
-    """Return the lines of a table in Markdown: bits a byte on the test data by learning rate, of
-    all seeds.
-    """
+    """Yield a Markdown table of the test bits per byte of all seeds, by learning rate."""
     rates = sorted({record["rate"] for record in records})
-    yield f"| | tokens | {' | '.join(f'rate {rate}' for rate in rates)} |"
-    yield "|---" * (2 + len(rates)) + "|"
+    yield table_header("", "tokens", *(f"rate {rate}" for rate in rates))
     for name in PARTS:
         runs = [record for record in records if record["part"] == name]
         if runs:
@@ -118,32 +97,26 @@ def table(records: Sequence[dict[str, Any]]) -> Iterator[str]:
                 ", ".join(f"{record['bits']:.3f}" for record in runs if record["rate"] == rate)
                 for rate in rates
             )
-            yield f"| {name} | {max(record['tokens'] for record in runs):,} | {' | '.join(bits)} |"
+            yield table_row(name, f"{max(record['tokens'] for record in runs):,}", *bits)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="bench.language", description=__doc__.splitlines()[0])
+    parser = new_parser("language", __doc__)
     parser.add_argument("--to", type=Path, required=True, help="file of JSON lines, one a run")
     parser.add_argument("--data", default="", help="as of hpcai.train")
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"some of: {', '.join(PARTS)}")
     arguments = parser.parse_args()
-    records = (
-        [json.loads(line) for line in arguments.to.read_text().splitlines()]
-        if arguments.to.exists()
-        else []
-    )
+    records = read_records(arguments.to)
     done = {(record["part"], record["rate"], record["seed"]) for record in records}
     for name in arguments.parts:
         for rate, seed in itertools.product(PARTS[name].rates, PARTS[name].seeds):
             if (name, rate, seed) not in done:
-                folder = arguments.to.with_name(
-                    f"{arguments.to.name}-{name}-{rate}-{seed}".replace(" ", "-")
+                run_name = f"{arguments.to.name}-{name}-{rate}-{seed}".replace(" ", "-")
+                result = train(
+                    PARTS[name], rate, seed, arguments.data, arguments.to.with_name(run_name)
                 )
-                new_record = {"part": name, "rate": rate, "seed": seed} | learned(
-                    PARTS[name], rate, seed, arguments.data, folder
-                )
-                with arguments.to.open("a") as file:
-                    file.write(strict_json.dumps(new_record) + "\n")
+                new_record = {"part": name, "rate": rate, "seed": seed} | result
+                append_record(arguments.to, new_record)
                 records.append(new_record)
     print(*table(records), sep="\n")
 

@@ -4,13 +4,12 @@
 
 Each rank has two sockets to the rank with its local number on the other host. Through them it sends
 and receives its share of the array's bytes, and folds nothing: by `send` and by `splice`, which
-copies nothing, each in the better of two
-sizes of pieces. "Copying" is hpcai as with HPCAI_ZERO_COPY=0; several ranks a host always copy.
+copies nothing, each with the better of two chunk sizes. "Copying" is hpcai as with
+HPCAI_ZERO_COPY=0; several ranks a host always copy.
 """
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import ctypes
 import fcntl
@@ -23,7 +22,11 @@ from typing import Any
 import numpy as np
 
 import hpcai
-from bench.harness import interleaved, machine, size_of
+from bench.harness import size_of
+from bench.harness.cli import new_parser
+from bench.harness.machine import machine
+from bench.harness.output import print_header, print_on_root, table_row
+from bench.harness.timing import interleaved
 from hpcai.comm import links
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import host
@@ -32,7 +35,7 @@ PIECES = (512 << 10, 1 << 20)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="bench.links", description=__doc__.splitlines()[0])
+    parser = new_parser("links", __doc__)
     parser.add_argument("--sizes", default="1M,4M,16M,64M", help="bytes of the arrays")
     parser.add_argument("-n", "--turns", type=int, default=11)
     arguments = parser.parse_args()
@@ -48,11 +51,15 @@ def main() -> None:
     assert other is not None
     if comm.rank == 0:
         print(f"{machine(comm)}; Gbit/s from each host; ranks a host: {shape.per_node}\n")
-        print(
-            "| bytes | `send` | `splice` | hpcai, copying | hpcai | hpcai / copying | hpcai / the "
-            "faster plain way |"
+        print_header(
+            "bytes",
+            "`send`",
+            "`splice`",
+            "hpcai, copying",
+            "hpcai",
+            "hpcai / copying",
+            "hpcai / the faster plain way",
         )
-        print("|---" * 7 + "|")
     pipe = os.pipe()
     fcntl.fcntl(pipe[1], fcntl.F_SETPIPE_SZ, PIECES[-1])
     for size in arguments.sizes.split(","):
@@ -78,8 +85,7 @@ def main() -> None:
             f"{np.median(rates['hpcai'] / rate):.2f}"
             for rate in (rates["copying"], max(rivals, key=np.median))
         ]
-        if comm.rank == 0:
-            print(f"| {size} | {' | '.join(cells)} |", flush=True)
+        print_on_root(comm, table_row(size, *cells))
 
 
 class Splicer:

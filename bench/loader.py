@@ -1,16 +1,16 @@
-"""`mpirun -n 1 python -m bench.loader FOLDER PART` measures the loader, on files that it makes in
-FOLDER.
+"""The loader's speed and memory, on files that the benchmark makes in FOLDER.
 
-speed   samples a second against a pyarrow scan, Hugging Face `datasets` and litData, where these are installed (1 rank)
+    mpirun -n 1 python -m bench.loader FOLDER PART
+
+speed   samples a second against pyarrow, Hugging Face `datasets` and litData, if installed (1 rank)
 start   the time to the first batch over 10,000 shards
 step    the share of a training step that a cached batch takes
 large   the peak memory of training on 50 GB of sparse files
-fetch   samples of another node's memory, by the loader's messages and by MPI_Get (a rank on each of 2 nodes)
+fetch   samples from another node, by the loader's messages and by MPI_Get (2 nodes of 1 rank)
 """
 
 from __future__ import annotations
 
-import argparse
 import os
 import resource
 import statistics
@@ -26,12 +26,17 @@ import pyarrow.dataset
 import pyarrow.parquet as pq
 
 import hpcai
+from bench.harness.cli import new_parser
+from bench.harness.output import print_row
+from bench.harness.timing import seconds_per_call
 from hpcai.comm.communicator import Communicator
+from hpcai.core.integers import ceil_div
 
-BATCH, REPEATS, SLOW_S = 256, 3, 1.5
-"""A rival that needs longer than SLOW_S for an epoch is measured for this time, after its first
-batch.
-"""
+BATCH = 256
+REPEATS = 3
+
+SLOW_S = 1.5
+"""A rival that needs longer for an epoch is measured for this time, after its first batch."""
 
 
 def tables(rng: np.random.Generator) -> dict[str, Callable[[], pa.Table]]:
@@ -56,11 +61,12 @@ def tables(rng: np.random.Generator) -> dict[str, Callable[[], pa.Table]]:
     }
 
 
-def made(folder: Path, table: Callable[[], pa.Table], count: int, groups: int = 4) -> Path:
+def write_shards(folder: Path, table: Callable[[], pa.Table], count: int, groups: int = 4) -> Path:
     if not folder.exists():
         folder.mkdir(parents=True)
         rows = table()
-        pq.write_table(rows, first := folder / "00000.parquet", -(-len(rows) // groups))
+        first = folder / "00000.parquet"
+        pq.write_table(rows, first, ceil_div(len(rows), groups))
         for number in range(1, count):
             (folder / f"{number:05d}.parquet").write_bytes(first.read_bytes())
     return folder
@@ -88,7 +94,7 @@ def readers(folder: Path, comm: Communicator) -> dict[str, Callable[[], Iterable
 
     cached = hpcai.data.loader(paths, BATCH, comm)
     sum(lengths(cached))
-    found: dict[str, Callable[[], Iterable[int]]] = {
+    sides: dict[str, Callable[[], Iterable[int]]] = {
         "hpcai in order": lambda: lengths(
             hpcai.data.loader(paths, BATCH, comm, shuffle=False, cache=False)
         ),
@@ -107,8 +113,8 @@ def readers(folder: Path, comm: Communicator) -> dict[str, Callable[[], Iterable
         import datasets
 
         stream = datasets.IterableDataset.from_parquet(paths).with_format("numpy")
-        found["datasets in order"] = lambda: lengths(stream.iter(BATCH))
-        found["datasets shuffled"] = lambda: lengths(
+        sides["datasets in order"] = lambda: lengths(stream.iter(BATCH))
+        sides["datasets shuffled"] = lambda: lengths(
             stream.shuffle(0, buffer_size=10_000).iter(BATCH)
         )
     if find_spec("litdata"):
@@ -121,43 +127,45 @@ def readers(folder: Path, comm: Communicator) -> dict[str, Callable[[], Iterable
             dataset = litdata.StreamingDataset(
                 str(folder), item_loader=ParquetLoader(low_memory=not shuffles), shuffle=shuffles
             )
-            found[name] = lambda dataset=dataset: (1 for _ in dataset)  # type: ignore[misc]  # single samples: no collation is counted
-    return found
+            # single samples, so that no collation is counted
+            sides[name] = lambda dataset=dataset: (1 for _ in dataset)  # type: ignore[misc]
+    return sides
 
 
 def rate(lengths: Iterable[int], begin: float) -> float:
+    """Return the samples per second of an epoch that started at `begin`."""
     count = 0
-    first = (0, 0.0)
+    first_count = 0
+    first_time = 0.0
     for length in lengths:
         count += length
-        first = first if first[0] else (count, perf_counter())
-        if (elapsed := perf_counter() - first[1]) > SLOW_S:
-            return (count - first[0]) / elapsed
+        if not first_count:
+            first_count = count
+            first_time = perf_counter()
+        elapsed = perf_counter() - first_time
+        if elapsed > SLOW_S:
+            return (count - first_count) / elapsed
     return count / (perf_counter() - begin)
 
 
 def speed(folder: Path, comm: Communicator, only: str | None) -> None:
     for name, table in tables(np.random.default_rng(0)).items():
         if only in (None, name):
-            sides = readers(made(folder / name, table, 30), comm)
+            sides = readers(write_shards(folder / name, table, 30), comm)
             rates: dict[str, list[float]] = {side: [] for side in sides}
             for _ in range(REPEATS):
                 for side, read in sides.items():
                     begin = perf_counter()
                     rates[side].append(rate(read(), begin))
             for side, values in rates.items():
-                print(f"| {name} | {side} | {statistics.median(values) / 1e3:,.0f} |", flush=True)
+                print_row(name, side, f"{statistics.median(values) / 1e3:,.0f}")
 
 
 def start(folder: Path, comm: Communicator, _: str | None) -> None:
-    source = comm.on_root(
-        lambda: made(
-            folder / "many",
-            lambda: pa.table({"id": np.arange(100), "text": ["a"] * 100}),
-            10_000,
-            1,
-        )
-    )
+    def table() -> pa.Table:
+        return pa.table({"id": np.arange(100), "text": ["a"] * 100})
+
+    source = comm.on_root(lambda: write_shards(folder / "many", table, 10_000, 1))
     begin = perf_counter()
     loader = hpcai.data.loader(source, BATCH, comm, shuffle=10_000, cache=False)
     opened = perf_counter()
@@ -194,8 +202,7 @@ def step(folder: Path, comm: Communicator, _: str | None) -> None:
     loader = hpcai.data.loader(source, 128, comm, split="train")
     seconds = []
     for _epoch in range(4):
-        begin = perf_counter()
-        seconds.append((sum(1 for _ in loader), perf_counter() - begin)[1] / len(loader))
+        seconds.append(seconds_per_call(lambda: sum(1 for _ in loader)) / len(loader))
     trained = hpcai.fit(
         "mlp", str(source), comm, hidden=(1024, 1024), steps=150, run_dir=str(folder / "run")
     )
@@ -273,9 +280,7 @@ PARTS = {"speed": speed, "start": start, "step": step, "large": large, "fetch": 
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(
-        "python -m bench.loader", description=__doc__, formatter_class=argparse.RawTextHelpFormatter
-    )
+    parser = new_parser("loader", __doc__)
     parser.add_argument("folder", type=Path)
     parser.add_argument("part", choices=PARTS)
     parser.add_argument(

@@ -1,5 +1,6 @@
-"""`python -m bench.loader_memory FOLDER` measures the loader's peak memory against its limit, on
-files that it makes in FOLDER.
+"""The loader's peak memory against its limit, on files that the benchmark makes in FOLDER.
+
+    python -m bench.loader_memory FOLDER
 
 Each case runs in a fresh process: first on a tiny set of its format, so that all libraries are
 loaded, and then on the real one. The result is the growth of the peak resident set (VmHWM). It
@@ -29,6 +30,9 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 import hpcai
+from bench.harness.cli import new_parser
+from bench.harness.output import print_header, print_row
+from bench.harness.processes import python_module
 from hpcai.comm import threads
 from hpcai.core import strict_json
 from hpcai.data import __main__ as commands
@@ -49,9 +53,7 @@ def parquet(stem: Path, columns: int, rows: int, group: int | None = None) -> No
 
 
 def repeated_texts(stem: Path, columns: int, rows: int) -> None:
-    """After a row group of short texts, each has one text of 5 kB, which its dictionary stores
-    once.
-    """
+    """Write a row group of short texts, then two that repeat one dictionary-encoded 5 kB text."""
     with pq.ParquetWriter(f"{stem}.parquet", pa.schema({"text": pa.string()})) as writer:
         for length in (1, 5000, 5000):
             writer.write_table(pa.table({"text": ["x" * length] * (rows // 3)}))
@@ -76,9 +78,8 @@ def arrow_texts(stem: Path, columns: int, rows: int) -> None:
 
 
 def json_lines(stem: Path, columns: int, rows: int, compressed: bool = False) -> None:
-    content = (
-        strict_json.dumps({f"c{i}": "x" * 70 for i in range(columns)}) + "\n"
-    ).encode() * rows
+    line = strict_json.dumps({f"c{i}": "x" * 70 for i in range(columns)}) + "\n"
+    content = line.encode() * rows
     if compressed:
         Path(f"{stem}.jsonl.gz").write_bytes(gzip.compress(content, 1))
     else:
@@ -225,9 +226,8 @@ def use(folder: Path, case: MemoryCase) -> None:
 
 
 def status_mb(field: str) -> float:
-    return (
-        int(re.findall(rf"{field}:\s*(\d+)", Path("/proc/self/status").read_text())[0]) * 1024 / 1e6
-    )
+    kib = re.findall(rf"{field}:\s*(\d+)", Path("/proc/self/status").read_text())[0]
+    return int(kib) * 1024 / 1e6
 
 
 def growth_mb(folder: Path, case: MemoryCase) -> float:
@@ -243,16 +243,12 @@ def in_fresh_process(parent: Path, name: str) -> float:
     with tempfile.TemporaryDirectory(dir=parent) as folder:
         make(Path(folder, "tiny"), case._replace(files=1, rows=3))
         make(Path(folder, "real"), case)
-        command = [sys.executable, "-m", "bench.loader_memory", folder, "--child", name]
-        return float(
-            subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout.split()[
-                -1
-            ]
-        )
+        command = python_module("bench.loader_memory", folder, "--child", name)
+        return float(subprocess.check_output(command, text=True).split()[-1])
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser("python -m bench.loader_memory", description=__doc__)
+    parser = new_parser("loader_memory", __doc__)
     parser.add_argument("folder", type=Path, help="with 1 GB of room")
     parser.add_argument("--only", default="", metavar="REGEX", help="the names of the cases to run")
     parser.add_argument("--child", help=argparse.SUPPRESS)
@@ -260,19 +256,14 @@ def main() -> None:
     if arguments.child:
         print(growth_mb(arguments.folder, CASES[arguments.child]))
         return
-    print(
-        "| case | files | columns | rows a file | action | limit, MB | growth, MB |\n"
-        "|---|---|---|---|---|---|---|"
-    )
+    print_header("case", "files", "columns", "rows a file", "action", "limit, MB", "growth, MB")
     excess = 0.0
     for name, case in CASES.items():
         if re.search(arguments.only, name):
             growth = in_fresh_process(arguments.folder, name)
             excess = max(excess, growth - case.limit_mb)
-            shape = f"{case.files:,} | {case.columns:,} | {case.rows:,}"
-            print(
-                f"| {name} | {shape} | {case.action} | {case.limit_mb} | {growth:.0f} |", flush=True
-            )
+            shape = [f"{case.files:,}", f"{case.columns:,}", f"{case.rows:,}"]
+            print_row(name, *shape, case.action, case.limit_mb, f"{growth:.0f}")
     sys.exit(excess > ALLOWANCE_MB)
 
 

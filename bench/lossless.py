@@ -1,5 +1,6 @@
-"""The lossless codec against no coding, in turns: all-reduces, and training steps, whose parameters
-must have the same bits.
+"""The lossless codec against no coding, in all-reduces and training steps.
+
+The results of both sides must have the same bits.
 
     bench/two_hosts.sh 1gbit 1 python -m bench.lossless --text input.txt
 
@@ -9,7 +10,6 @@ does.
 
 from __future__ import annotations
 
-import argparse
 import os
 import statistics
 from collections.abc import Callable
@@ -21,7 +21,12 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 import numpy as np
 
 import hpcai
-from bench.harness import interleaved, machine, size_of
+from bench.harness import size_of
+from bench.harness.cli import new_parser
+from bench.harness.machine import machine
+from bench.harness.output import print_header, print_on_root, table_row
+from bench.harness.stats import median_ratio
+from bench.harness.timing import interleaved
 from bench.trainings import Training
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import DTYPES
@@ -48,7 +53,7 @@ Side = tuple[Callable[[], Any], Any]
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="bench.lossless", description=__doc__.splitlines()[0])
+    parser = new_parser("lossless", __doc__)
     parser.add_argument(
         "--arrays", default=ARRAYS, help="f32 and bf16 are normally distributed; bits are random"
     )
@@ -59,10 +64,7 @@ def main() -> None:
     comm = hpcai.init()
     if comm.rank == 0:
         print(f"{comm.size} ranks. {machine(comm)}\n")
-        print(
-            "| | fewer bytes | trial | without | with | speed | same bits |\n"
-            "|---|---|---|---|---|---|---|"
-        )
+        print_header("", "fewer bytes", "trial", "without", "with", "speed", "same bits")
     for name in filter(None, arguments.arrays.split(",")):
         kind = name.split(":")[0]
         nbytes = size_of(name.split(":")[1])
@@ -80,8 +82,9 @@ def main() -> None:
 
 
 def all_reduce(kind: str, nbytes: int, comm: Communicator) -> Side:
-    """Return a side that averages the same array again and again; random bits get their maximum,
-    which keeps them random.
+    """Return a side that averages the same array repeatedly.
+
+    Random bits are reduced by their maximum, which keeps them random.
     """
     rng = np.random.default_rng(comm.rank)
     if kind == "bits":
@@ -106,9 +109,9 @@ def compare(
     for setting in ("0", "auto"):
         os.environ["HPCAI_LOSSLESS"] = setting
         known = set(comm.family)
-        own = comm.split(0)
-        assert own is not None
-        calls[setting], result = make(own)
+        side_comm = comm.split(0)
+        assert side_comm is not None
+        calls[setting], result = make(side_comm)
         results.append(result)
         calls[setting]()  # the ranks choose
     family = set(comm.family) - known
@@ -124,16 +127,15 @@ def compare(
         for count in ("plain_bytes", "coded_bytes")
     )
     same = all(comm.allgather_object(results[0].tobytes() == results[1].tobytes()))
-    speed = statistics.median(a / b for a, b in zip(times["0"], times["auto"], strict=True))
-    trials = ", ".join(
-        f"{1 / choice.trial:.2f}x{', declined' * (not choice.chosen)}"
-        for choice in choices
-        if choice.trial
-    )
-    cells = [name, f"{plain / coded:.2f}x" if coded else "", trials]
+    speed = median_ratio(times["0"], times["auto"])
+    trials = []
+    for choice in choices:
+        if choice.trial:
+            remark = "" if choice.chosen else ", declined"
+            trials.append(f"{1 / choice.trial:.2f}x{remark}")
+    cells = [name, f"{plain / coded:.2f}x" if coded else "", ", ".join(trials)]
     cells += [f"{1e3 * statistics.median(values):.1f} ms" for values in times.values()]
-    if comm.rank == 0:
-        print(f"| {' | '.join(cells)} | {speed:.3f}x | {'yes' if same else 'NO'} |", flush=True)
+    print_on_root(comm, table_row(*cells, f"{speed:.3f}x", "yes" if same else "NO"))
 
 
 if __name__ == "__main__":

@@ -6,6 +6,7 @@ tests/scale/.
 
 from __future__ import annotations
 
+from bench.harness.output import print_header, print_row
 from tests.scale import costs
 from tests.scale.costs import RankCost
 
@@ -50,18 +51,16 @@ def cells_of(cost: RankCost) -> list[int]:
 
 
 def main() -> None:
-    print(f"| {' | '.join(COLUMNS)} |")
-    print("|---" * len(COLUMNS) + "|")
+    print_header(*COLUMNS)
     for name, options in costs.TRAININGS.items():
         for nodes, per_node in LAYOUTS:
             if nodes * per_node == 16:
                 costs.measure(16, per_node, options)  # loads what this layout needs
             last_leader = (nodes - 1) * per_node
-            for rank, cost in costs.measure(
-                nodes * per_node, per_node, options, others=[last_leader]
-            ).items():
-                figures = " | ".join(f"{figure:,}" for figure in (rank, *cells_of(cost)))
-                print(f"| {name} | {nodes:,} x {per_node} | {figures} |", flush=True)
+            by_rank = costs.measure(nodes * per_node, per_node, options, others=[last_leader])
+            for rank, cost in by_rank.items():
+                figures = [f"{figure:,}" for figure in (rank, *cells_of(cost))]
+                print_row(name, f"{nodes:,} x {per_node}", *figures)
 
 
 if __name__ == "__main__":

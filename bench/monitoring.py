@@ -7,7 +7,6 @@ writes, and in a comparison of the ranks is measured as well.
 
 from __future__ import annotations
 
-import argparse
 import statistics
 import tempfile
 from pathlib import Path
@@ -16,8 +15,10 @@ from typing import Any
 from unittest import mock
 
 import hpcai
-from bench.harness import machine
-from bench.versions import interval
+from bench.harness.cli import new_parser
+from bench.harness.machine import machine
+from bench.harness.stats import median_with_interval
+from bench.harness.timing import seconds_per_call
 from hpcai.monitor import energy
 from hpcai.monitor.event import Wait
 from hpcai.monitor.prometheus import WRITE_S, Prometheus
@@ -50,8 +51,10 @@ class Alternating:
             self.blocks.append([])
         else:
             self.blocks[-1].append(now - self.last)
-            self.within += [now - began] * on
-        self.last, self.count = now, self.count + 1
+            if on:
+                self.within.append(now - began)
+        self.last = now
+        self.count += 1
         return None
 
 
@@ -69,21 +72,11 @@ def counters(folder: Path, packages: int = 2) -> Path:
     return folder
 
 
-def mean_s(call: Any, times: int) -> float:
-    """Return the seconds of a call."""
-    began = perf_counter()
-    for _ in range(times):
-        call()
-    return (perf_counter() - began) / times
-
-
 def main() -> None:
     """Print shares of a step's time."""
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = new_parser("monitoring", __doc__)
     parser.add_argument("--steps", type=int, default=6000, help="of the run (6000)")
-    chosen = parser.parse_args()
+    parsed = parser.parse_args()
     comm = hpcai.init()
     alternating = Alternating()
     compared = list[float]()
@@ -95,10 +88,10 @@ def main() -> None:
         compared.append(perf_counter() - began)
         return comparison
 
-    with tempfile.TemporaryDirectory(prefix="bench-") as place:
-        folder = Path(place)
+    with tempfile.TemporaryDirectory(prefix="bench-") as temporary:
+        folder = Path(temporary)
         options: dict[str, Any] = {
-            "steps": chosen.steps,
+            "steps": parsed.steps,
             "run_dir": comm.on_root(lambda: str(folder / "run")),
         }
         patched = mock.patch.object(
@@ -118,13 +111,13 @@ def main() -> None:
             sink._refresh()
             sink._write()
 
-        writing = mean_s(write, 200)
+        writing = seconds_per_call(write, 200)
         meter = energy.Meter(lambda: energy.rapl(counters(folder / "powercap")))
-        reading = mean_s(meter.read, 1000)
+        reading = seconds_per_call(meter.read, 1000)
     times = [statistics.median(block) for block in alternating.blocks if len(block) == BLOCK - 1]
     off = statistics.median(times[1::2])
     within = statistics.median(alternating.within)
-    ratio, low, high = interval(
+    ratio, low, high = median_with_interval(
         [on / off for on, off in zip(times[::2], times[1::2], strict=False)]
     )
     print(machine(comm))

@@ -9,7 +9,6 @@ another task.
 
 from __future__ import annotations
 
-import argparse
 import statistics
 import tempfile
 from pathlib import Path
@@ -17,8 +16,9 @@ from typing import Any
 
 import numpy as np
 
-from bench import harness
 from bench.distil import accuracy, halved
+from bench.harness.cli import new_parser
+from bench.harness.machine import processor
 from hpcai.data import sources
 
 IMAGES = 10_000
@@ -27,9 +27,7 @@ HIDDEN = (300, 300)
 
 def main() -> None:
     """Print the mean accuracy for each beginning, fraction of zeros and kind of importance."""
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = new_parser("movement", __doc__)
     parser.add_argument("--seeds", type=int, default=3, help="runs of each kind (3)")
     parser.add_argument("--epochs", type=int, default=10, help="of each run (10)")
     parser.add_argument(
@@ -38,12 +36,12 @@ def main() -> None:
         help="of the weights that become 0 (0.5,0.9,0.97,0.99)",
     )
     parser.add_argument("--data-dir", type=Path, help="folder of MNIST")
-    chosen = parser.parse_args()
-    print(harness.processor(), flush=True)
-    with tempfile.TemporaryDirectory(prefix="bench-") as place:
-        folder = Path(place)
+    arguments = parser.parse_args()
+    print(processor(), flush=True)
+    with tempfile.TemporaryDirectory(prefix="bench-") as temporary:
+        folder = Path(temporary)
         for name, source, where, images in (
-            ("first", "mnist", chosen.data_dir, None),
+            ("first", "mnist", arguments.data_dir, None),
             ("second", "fashion-mnist", None, IMAGES),
         ):
             dataset = sources.load(source, where)
@@ -56,37 +54,35 @@ def main() -> None:
                 x_test=test[0],
                 y_test=test[1],
             )
-        print(
-            "MNIST "
-            f"{accuracy(HIDDEN, f'npz:{folder}/first.npz', folder / 'trained', epochs=5, lr=0.001):.2f} "
-            "%",
-            flush=True,
-        )
+        first_data = f"npz:{folder}/first.npz"
+        pretrained = accuracy(HIDDEN, first_data, folder / "trained", epochs=5, lr=0.001)
+        print(f"MNIST {pretrained:.2f} %", flush=True)
         for begin, weights in (("random", {}), ("trained", {"weights": str(folder / "trained")})):
             kinds: list[dict[str, Any]] = [{}]
-            for fraction in chosen.fractions.split(","):
+            for fraction in arguments.fractions.split(","):
                 kinds += [
                     {"prune": float(fraction), "prune_importance": importance}
                     for importance in ("magnitude", "movement")
                 ]
-            for how in kinds:
+            for pruning in kinds:
                 common: dict[str, Any] = {
-                    "epochs": chosen.epochs,
+                    "epochs": arguments.epochs,
                     "lr": 0.001,
                     "batch": 100,
                     "optimizer": "adam",
                     **weights,
-                    **how,
+                    **pruning,
                 }
                 data = f"npz:{folder}/second.npz"
                 run = folder / "run"
-                reached = [
-                    accuracy(HIDDEN, data, run, seed=seed, **common) for seed in range(chosen.seeds)
+                accuracies = [
+                    accuracy(HIDDEN, data, run, seed=seed, **common)
+                    for seed in range(arguments.seeds)
                 ]
-                spread = f"{min(reached):.2f} to {max(reached):.2f}"
+                spread = f"{min(accuracies):.2f} to {max(accuracies):.2f}"
                 print(
-                    f"{begin:8} {' '.join(map(str, how.values())) or 'dense':16} "
-                    f"{statistics.mean(reached):.2f} % ({spread})",
+                    f"{begin:8} {' '.join(map(str, pruning.values())) or 'dense':16} "
+                    f"{statistics.mean(accuracies):.2f} % ({spread})",
                     flush=True,
                 )
 

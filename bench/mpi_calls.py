@@ -1,7 +1,7 @@
 """The calls that do not work in place against mpi4py's, interleaved in one job.
 
     mpirun -n 2 python -m bench.mpi_calls                           # on a node
-    HPCAI_RANKS_PER_NODE=1 mpirun -n 2 python -m bench.mpi_calls    # MPI's shared memory stands in for a fast fabric
+    HPCAI_RANKS_PER_NODE=1 mpirun -n 2 python -m bench.mpi_calls    # on simulated nodes
 
 A size is that of a rank's array of f32, or of its row in a scatter; uneven parts have half to one
 and a half times the mean. Both sides write to an array that exists. In `allgatherv` and `alltoallv`
@@ -12,7 +12,6 @@ rounds of MPI's time divided by hpcai's.
 
 from __future__ import annotations
 
-import argparse
 import itertools
 import statistics
 from collections.abc import Callable
@@ -22,7 +21,14 @@ from typing import Any, NamedTuple
 import numpy as np
 
 import hpcai
-from bench.harness import bind_to_core, interleaved, machine, size_of, some_of
+from bench.fabric import all_sizes, lowest_ratio
+from bench.harness import size_of
+from bench.harness.cli import new_parser, some_of
+from bench.harness.cores import bind_to_core
+from bench.harness.machine import machine
+from bench.harness.output import print_on_root, table_header, table_row
+from bench.harness.stats import median_ratio
+from bench.harness.timing import interleaved
 from hpcai.comm import plans
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array
@@ -43,9 +49,8 @@ class Sides(NamedTuple):
 
 
 def values(comm: Communicator, *shape: int, dtype: Any = np.float32) -> Array:
-    return (
-        ((np.arange(np.prod(shape), dtype=np.int32) + comm.rank) % 13).astype(dtype).reshape(shape)
-    )
+    elements = (np.arange(np.prod(shape), dtype=np.int32) + comm.rank) % 13
+    return elements.astype(dtype).reshape(shape)
 
 
 def reduce(comm: Communicator, world: Any, n: int) -> Sides:
@@ -110,20 +115,19 @@ def allgatherv(comm: Communicator, world: Any, n: int, is_known: bool = False) -
     counts = np.linspace(n / 2, 3 * n / 2, comm.size).astype(np.int64)
     x = values(comm, counts[comm.rank])
     out = values(comm, counts.sum())
-    own_count = counts[comm.rank : comm.rank + 1].copy()
+    local_count = counts[comm.rank : comm.rank + 1].copy()
 
     def by_mpi() -> None:
         if not is_known:
-            world.Allgather(own_count, counts)
+            world.Allgather(local_count, counts)
         world.Allgatherv(x, [out, counts])
 
     return Sides(lambda: comm.allgatherv(x, out=out), by_mpi, out)
 
 
 def alltoallv(comm: Communicator, world: Any, n: int, is_known: bool = False) -> Sides:
-    sent = np.roll(np.linspace(n / 2, 3 * n / 2, comm.size) // comm.size, comm.rank).astype(
-        np.int64
-    )
+    counts = np.linspace(n / 2, 3 * n / 2, comm.size) // comm.size
+    sent = np.roll(counts, comm.rank).astype(np.int64)
     received = comm.alltoall(sent.copy())
     x = values(comm, sent.sum())
     out = values(comm, received.sum())
@@ -141,9 +145,10 @@ def changing_allgatherv(comm: Communicator, world: Any, n: int) -> Sides:
     extras = range(plans.MAX_PLANS + 1)
     x = values(comm, n + extras[-1])
     out = values(comm, comm.size * n + extras[-1])
-    arguments = [
-        (x[: n + extra * (comm.rank == 0)], out[: comm.size * n + extra]) for extra in extras
-    ]
+    arguments = []
+    for extra in extras:
+        local_count = n + extra if comm.rank == 0 else n
+        arguments.append((x[:local_count], out[: comm.size * n + extra]))
     ours = itertools.cycle(arguments)
     theirs = itertools.cycle(arguments)
     counts = np.zeros(comm.size, np.int64)
@@ -200,13 +205,11 @@ def measure(comm: Communicator, name: str, nbytes: int, rounds: int) -> tuple[fl
     once_s = statistics.median(interleaved(comm, both, 1, 2)["hpcai"])
     calls = max(2, min(2000, int(TURN_S / once_s)))
     times = interleaved(comm, both, rounds, calls, uncounted=max(1, calls // 4))
-    return statistics.median(times["hpcai"]), float(
-        np.median(np.divide(times["mpi"], times["hpcai"]))
-    )
+    return statistics.median(times["hpcai"]), median_ratio(times["mpi"], times["hpcai"])
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="bench.mpi_calls", description=__doc__.splitlines()[0])
+    parser = new_parser("mpi_calls", __doc__)
     parser.add_argument("--rows", default=",".join(ROWS), type=some_of(*ROWS), help=", ".join(ROWS))
     parser.add_argument(
         "-e", "--end", type=size_of, default=SIZES[-1], help="largest size in bytes (K, M, G)"
@@ -218,11 +221,8 @@ def main() -> None:
     arguments = parser.parse_args()
     comm = hpcai.init()
     bind_to_core(comm)
-    say = print if comm.rank == 0 else lambda line: None
-    say(f"{comm.layout}. {machine(comm)}\n")
-    say(
-        f"| | {' | '.join(map(format_size, SHOWN))} | mean | lowest |\n{'|---' * (len(SHOWN) + 3)}|"
-    )
+    print_on_root(comm, f"{comm.layout}. {machine(comm)}\n")
+    print_on_root(comm, table_header("", *map(format_size, SHOWN), "mean", "lowest"))
     for name in arguments.rows.split(","):
         row = ROWS[name]
         sizes = [
@@ -232,17 +232,11 @@ def main() -> None:
             continue
         results = {size: measure(comm, name, size, arguments.rounds) for size in sizes}
         ratios = {size: ratio for size, (_, ratio) in results.items()}
-        cells = " | ".join(f"{ratios[size]:.2f}" if size in ratios else "" for size in SHOWN)
-        lowest = min(ratios, key=ratios.__getitem__)
+        cells = [f"{ratios[size]:.2f}" if size in ratios else "" for size in SHOWN]
         mean = statistics.geometric_mean(ratios.values())
-        say(f"| {name} | {cells} | {mean:.2f} | {ratios[lowest]:.2f} at {format_size(lowest)} |")
+        print_on_root(comm, table_row(name, *cells, f"{mean:.2f}", lowest_ratio(ratios)))
         if arguments.all_sizes:
-            say(
-                "; ".join(
-                    f"{format_size(size)}: {1e6 * time:.1f} us, {ratio:.2f}"
-                    for size, (time, ratio) in results.items()
-                )
-            )
+            print_on_root(comm, all_sizes(results))
 
 
 if __name__ == "__main__":

@@ -1,5 +1,4 @@
-"""How much of the communication the training step hides behind backward, with and without --overlap
-interleaved.
+"""How much communication --overlap hides behind backward.
 
     bench/two_hosts.sh 1gbit 1 python -m bench.overlap --hidden 1024,1024 --batch 512
 
@@ -11,7 +10,6 @@ reports the share of that time which overlap gains.
 
 from __future__ import annotations
 
-import argparse
 import functools
 import os
 import statistics
@@ -24,18 +22,20 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 import numpy as np
 
 import hpcai
-from bench.harness import interleaved, machine
+from bench.harness.cli import new_parser
+from bench.harness.machine import machine
+from bench.harness.output import print_header, print_row
+from bench.harness.timing import interleaved
+from bench.harness.training import build_replica
 from bench.step import random_batch
 from hpcai.comm.communicator import Communicator
 from hpcai.train.options.parser import parse
-from hpcai.train.planning import from_options
-from hpcai.train.replica import Replica, new_replica
+from hpcai.train.replica import Replica
 from hpcai.train.step import train_step
 
 
 class Stopwatch:
-    """A carrier that makes its calls in `wait`, as without overlap, and records when each was
-    submitted and how long it took.
+    """Defers its calls to `wait`, as without overlap, and records their submit and run times.
 
     All ranks begin a call together, so that waiting for other ranks does not count as
     communication.
@@ -65,7 +65,7 @@ class Stopwatch:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="bench.overlap", description=__doc__.splitlines()[0])
+    parser = new_parser("overlap", __doc__)
     parser.add_argument("--hidden", default="1024,1024")
     parser.add_argument("--batch", type=int, default=512, help="samples a rank")
     parser.add_argument("--bucket-bytes", type=int, default=1 << 20)
@@ -76,19 +76,9 @@ def main() -> None:
     x, y, dataset = random_batch(comm, arguments.batch)
 
     def make(overlap: str) -> Replica:
-        options = [
-            "--hidden",
-            arguments.hidden,
-            "--optimizer",
-            "momentum",
-            "--bucket-bytes",
-            str(arguments.bucket_bytes),
-        ]
-        return new_replica(
-            from_options.plan_of(parse([*options, "--overlap", overlap]), dataset, comm.size),
-            dataset,
-            comm,
-        )
+        flags = ["--hidden", arguments.hidden, "--optimizer", "momentum", "--overlap", overlap]
+        flags += ["--bucket-bytes", str(arguments.bucket_bytes)]
+        return build_replica(parse(flags), dataset, comm)
 
     sides = {name: make(name) for name in ("never", "always")}
     count = iter(range(1 << 30))
@@ -114,31 +104,29 @@ def main() -> None:
     gained = statistics.median(a - b for a, b in zip(times["never"], times["always"], strict=True))
     if comm.rank == 0:
         never, always = (1e3 * statistics.median(times[name]) for name in ("never", "always"))
-        can = statistics.median(possible)
+        hideable_s = statistics.median(possible)
         print(
             f"MLP 784-{arguments.hidden.replace(',', '-')}-10, batch {arguments.batch} a rank, "
             f"{comm.size} ranks."
         )
         print(f"{machine(comm)}\n")
-        print(
-            "| without overlap | with overlap | gained | can be hidden | share |\n"
-            "|---|---|---|---|---|"
-        )
-        print(
-            f"| {never:.1f} ms | {always:.1f} ms | {1e3 * gained:.1f} ms | {1e3 * can:.1f} ms | "
-            f"{gained / can:.0%} |"
+        print_header("without overlap", "with overlap", "gained", "can be hidden", "share")
+        print_row(
+            f"{never:.1f} ms",
+            f"{always:.1f} ms",
+            f"{1e3 * gained:.1f} ms",
+            f"{1e3 * hideable_s:.1f} ms",
+            f"{gained / hideable_s:.0%}",
         )
 
 
 def hideable(watch: Stopwatch, comm: Communicator) -> float:
-    """Return how much shorter the step could be, from the slowest rank's times (see the module
-    docstring).
-    """
+    """Return the seconds that overlap could save, as the module's docstring derives them."""
     ready, took = (comm.allreduce(np.array(values), "max") for values in (watch.ready, watch.took))
     waited = comm.allreduce(np.array([watch.waited]), "max")[0]
     done = 0.0
-    for r, c in zip(ready, took, strict=True):
-        done = max(done, r) + c
+    for ready_s, reduce_s in zip(ready, took, strict=True):
+        done = max(done, ready_s) + reduce_s
     return float(waited + took.sum() - max(done, waited))
 
 

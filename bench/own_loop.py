@@ -15,7 +15,9 @@ from time import perf_counter
 import numpy as np
 
 import hpcai
-from bench import harness
+from bench.harness.cores import bind_to_core
+from bench.harness.machine import machine
+from bench.harness.output import print_header, print_row
 from hpcai.comm.communicator import Communicator
 
 STEPS = 50_000
@@ -34,7 +36,7 @@ def vote_by_hand(comm: Communicator, folder: str) -> float:
 
 
 def with_run(values: int, tracks: bool, comm: Communicator, folder: str) -> float:
-    """Return the seconds of a loop over `run.steps`, with its metrics file and its last checkpoint."""
+    """Return the seconds of a `run.steps` loop, with its metrics file and last checkpoint."""
     logged = {f"value{i}": 1 / (i + 3) for i in range(values)}
     with hpcai.Run(folder, comm) as run:
         run.track(count=0)
@@ -59,10 +61,10 @@ LOOPS: dict[str, Callable[[Communicator, str], float]] = {
 
 def main() -> None:
     comm = hpcai.init()
-    harness.bind_to_core(comm)
+    bind_to_core(comm)
     seconds: dict[str, list[float]] = {name: [] for name in LOOPS}
-    with tempfile.TemporaryDirectory() as own_folder:
-        folder = comm.broadcast_object(own_folder)
+    with tempfile.TemporaryDirectory() as local_folder:
+        folder = comm.broadcast_object(local_folder)
         for round_number in range(ROUNDS):
             for i, (name, loop) in enumerate(LOOPS.items()):
                 comm.barrier()
@@ -71,9 +73,10 @@ def main() -> None:
                 )
         comm.barrier()
     if comm.rank == 0:
-        print(f"{harness.machine(comm)}; {comm.layout}\n\n| a step of | us |\n|---|---|")
+        print(f"{machine(comm)}; {comm.layout}\n")
+        print_header("a step of", "us")
         for name, times in seconds.items():
-            print(f"| {name} | {1e6 * statistics.median(times) / STEPS:.1f} |")
+            print_row(name, f"{1e6 * statistics.median(times) / STEPS:.1f}")
 
 
 if __name__ == "__main__":

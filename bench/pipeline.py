@@ -20,7 +20,10 @@ from typing import Any
 import numpy as np
 
 import hpcai
-from bench.harness import machine
+from bench.harness.cli import new_parser
+from bench.harness.machine import machine
+from bench.harness.output import headless_pyplot, print_header, print_row
+from bench.harness.timing import max_over_ranks
 from hpcai.comm.communicator import Communicator
 from hpcai.nn import losses, models
 from hpcai.nn.layers import Layer, Parameter, product
@@ -35,7 +38,7 @@ WIDTH = 128
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="bench.pipeline", description=__doc__.splitlines()[0])
+    parser = new_parser("pipeline", __doc__)
     parser.add_argument("--micro-batches", type=int, default=16)
     parser.add_argument(
         "--chunks", type=int, default=2, help="stages a rank of the interleaved schedule"
@@ -58,8 +61,8 @@ def main() -> None:
             comm.barrier()
             begin = perf_counter()
             pipeline = run()
-            seconds = float(comm.allreduce(np.array([perf_counter() - begin]), "max")[0])
-            timelines[name] = gathered(comm, pipeline, begin)
+            seconds = max_over_ranks(comm, perf_counter() - begin)
+            timelines[name] = gather_timelines(comm, pipeline, begin)
             if turn:
                 results[name].append((seconds, schedules.bubble(timelines[name])))
     if comm.rank == 0:
@@ -123,7 +126,9 @@ def rest(seconds: float) -> None:
         sleep(seconds)
 
 
-def gathered(comm: Communicator, pipeline: Pipeline, begin: float) -> list[list[TimedAction]]:
+def gather_timelines(
+    comm: Communicator, pipeline: Pipeline, begin: float
+) -> list[list[TimedAction]]:
     all_ranks = comm.allgather_object(
         [(*work.action, work.start - begin, work.end - begin) for work in pipeline.timeline]
     )
@@ -144,30 +149,34 @@ def report(
         f"{arguments.ms} ms each; messages of {ROWS * WIDTH * 4:,} bytes; {arguments.turns} "
         f"turns. {machine(comm)}.\n"
     )
-    print(
-        "| schedule | step | idle, measured | idle, in theory | measured / theory | range over "
-        "turns |"
+    print_header(
+        "schedule",
+        "step",
+        "idle, measured",
+        "idle, in theory",
+        "measured / theory",
+        "range over turns",
     )
-    print("|---|---|---|---|---|---|")
     for name, turns in results.items():
         chunks = arguments.chunks if name == "interleaved" else 1
         equal = dict.fromkeys("FIW", arguments.ms / chunks)
         theory = schedules.bubble_in_theory(name, comm.size, arguments.micro_batches, equal, chunks)
         seconds, idle = (statistics.median(column) for column in zip(*turns, strict=True))
-        least = min(idle for _, idle in turns)
-        most = max(idle for _, idle in turns)
-        print(
-            f"| {name} | {1e3 * seconds:.1f} ms | {idle:.2%} | {theory:.2%} | {idle / theory:.3f} "
-            f"| {least:.2%} - {most:.2%} |"
+        min_idle = min(idle for _, idle in turns)
+        max_idle = max(idle for _, idle in turns)
+        print_row(
+            name,
+            f"{1e3 * seconds:.1f} ms",
+            f"{idle:.2%}",
+            f"{theory:.2%}",
+            f"{idle / theory:.3f}",
+            f"{min_idle:.2%} - {max_idle:.2%}",
         )
 
 
 def picture(path: Path, timelines: dict[str, list[list[TimedAction]]]) -> None:
     """Draw all schedules, one below the other."""
-    import matplotlib
-
-    matplotlib.use("Agg")
-    from matplotlib import pyplot
+    pyplot = headless_pyplot()
     from matplotlib.patches import Patch
 
     from hpcai.train.reporting.trace import COLORS, NAMES, draw

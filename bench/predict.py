@@ -1,8 +1,7 @@
-"""Predictions for a table of a million rows: how much faster more ranks are, and whether kills lose
-or repeat a row.
+"""Predictions for a million rows: the speedup of more ranks, and whether kills corrupt the output.
 
     python -m bench.predict                 # one rank against two, in turn
-    python -m bench.predict --kills 10      # ends so many runs at random instants, each on another number of ranks
+    python -m bench.predict --kills 10      # kills runs of 1 to 3 ranks at random times
 
 The table is made here, in the shape of the flights of nycflights13: 13 numbers, 3 categories and a
 delay.
@@ -10,7 +9,6 @@ delay.
 
 from __future__ import annotations
 
-import argparse
 import os
 import random
 import re
@@ -18,7 +16,6 @@ import resource
 import signal
 import statistics
 import subprocess
-import sys
 import tempfile
 import time
 from pathlib import Path
@@ -27,6 +24,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 import hpcai
+from bench.harness.cli import new_parser
+from bench.harness.processes import python_module
 
 NUMBERS = 13
 CATEGORIES = (16, 3, 99)
@@ -36,17 +35,9 @@ TRAINED = 60_000
 def table(path: Path, rows: int, seed: int) -> None:
     """Write a table in which the delay follows from three columns."""
     rng = np.random.default_rng(seed)
+    header = [f"n{i}" for i in range(NUMBERS)] + [f"c{i}" for i in range(len(CATEGORIES))]
     with path.open("w") as file:
-        file.write(
-            ",".join(
-                [
-                    *(f"n{i}" for i in range(NUMBERS)),
-                    *(f"c{i}" for i in range(len(CATEGORIES))),
-                    "delay",
-                ]
-            )
-            + "\n"
-        )
+        file.write(",".join([*header, "delay"]) + "\n")
         for _ in range(0, rows, 10_000):
             x = rng.integers(0, 2400, (10_000, NUMBERS))
             codes = [rng.integers(0, count, 10_000) for count in CATEGORIES]
@@ -54,30 +45,15 @@ def table(path: Path, rows: int, seed: int) -> None:
             for numbers, *names, late in zip(
                 x.tolist(), *(column.tolist() for column in codes), delay.tolist(), strict=True
             ):
-                file.write(
-                    f"{','.join(map(str, numbers))},{','.join(f'K{name}' for name in names)},{late:.1f}\n"
-                )
+                cells = [*map(str, numbers), *(f"K{name}" for name in names), f"{late:.1f}"]
+                file.write(",".join(cells) + "\n")
 
 
 def start(ranks: int, run: Path, data: Path, output: Path) -> subprocess.Popen[str]:
     """Start the command, in a session of its own."""
-    command = [
-        "mpirun",
-        "-n",
-        str(ranks),
-        sys.executable,
-        "-m",
-        "hpcai.predict",
-        str(run),
-        "--data",
-        str(data),
-    ]
-    return subprocess.Popen(
-        [*command, "--output", str(output)],
-        stdout=subprocess.PIPE,
-        text=True,
-        start_new_session=True,
-    )
+    program = python_module("hpcai.predict", run, "--data", data, "--output", output)
+    command = ["mpirun", "-n", str(ranks), *program]
+    return subprocess.Popen(command, stdout=subprocess.PIPE, text=True, start_new_session=True)
 
 
 def work(stdout: str) -> float:
@@ -88,34 +64,32 @@ def work(stdout: str) -> float:
     return rows / a_second
 
 
-class Taken(NamedTuple):
+class RunTimes(NamedTuple):
     """Seconds of work as the command reports them, of wall time, and of processor time per rank."""
 
     work: float
-    whole: float
+    wall: float
     processor: float
 
 
-def taken(ranks: int, run: Path, data: Path, output: Path) -> Taken:
+def time_run(ranks: int, run: Path, data: Path, output: Path) -> RunTimes:
     """Return the seconds that the command takes on so many ranks."""
     output.unlink(missing_ok=True)
     began = time.perf_counter()
     before = resource.getrusage(resource.RUSAGE_CHILDREN)
     with start(ranks, run, data, output) as job:
         stdout, _ = job.communicate()
-    whole = time.perf_counter() - began
+    wall = time.perf_counter() - began
     after = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return Taken(
+    return RunTimes(
         work(stdout),
-        whole,
+        wall,
         (after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime) / ranks,
     )
 
 
-def apart(count: int, run: Path, data: Path, folder: Path) -> float:
-    """Return the seconds of so many runs of one rank at the same time, each for all rows: the
-    machine's own limit.
-    """
+def time_separate_runs(count: int, run: Path, data: Path, folder: Path) -> float:
+    """Return the seconds of `count` simultaneous one-rank runs: the machine's own limit."""
     outputs = [folder / f"apart{i}.csv" for i in range(count)]
     jobs = [start(1, run, data, output) for output in outputs]
     longest = max(work(job.communicate()[0]) for job in jobs)
@@ -125,9 +99,7 @@ def apart(count: int, run: Path, data: Path, folder: Path) -> float:
 
 
 def kills(count: int, run: Path, data: Path, folder: Path, longest_s: float) -> None:
-    """End runs at random instants until one is complete, and compare its file with that of an
-    undisturbed run.
-    """
+    """Kill runs at random times, let one finish, and compare its file with an undisturbed one."""
     rng = random.Random(0)
     output = folder / "killed.csv"
     for i in range(count + 1):
@@ -136,29 +108,25 @@ def kills(count: int, run: Path, data: Path, folder: Path, longest_s: float) -> 
                 time.sleep(1 + rng.random() * longest_s / count)
                 os.killpg(job.pid, signal.SIGKILL)
             job.communicate()
-        print(
-            f"run {i + 1}: {'ended' if i < count else 'complete'}, the file is "
-            f"{'' if output.exists() else 'not '}there",
-            flush=True,
-        )
+        outcome = "ended" if i < count else "complete"
+        presence = "there" if output.exists() else "not there"
+        print(f"run {i + 1}: {outcome}, the file is {presence}", flush=True)
     same = output.read_bytes() == (folder / "1.csv").read_bytes()
     print(f"{count} kills: the file {'has the same bytes' if same else 'DIFFERS'}")
 
 
 def main() -> None:
     """Print the seconds of each run, and the median ratio."""
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = new_parser("predict", __doc__)
     parser.add_argument("--rows", type=int, default=1_000_000, help="in whole 10,000 (1000000)")
     parser.add_argument("--ranks", type=int, default=2, help="compared with one (2)")
     parser.add_argument("--repeats", type=int, default=3, help="runs of each (3)")
     parser.add_argument("--kills", type=int, default=0, help="how many runs to end (0)")
-    chosen = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="bench-") as place:
-        folder = Path(place)
+    arguments = parser.parse_args()
+    with tempfile.TemporaryDirectory(prefix="bench-") as temporary:
+        folder = Path(temporary)
         table(folder / "train.csv", TRAINED, 0)
-        table(folder / "new.csv", chosen.rows, 1)
+        table(folder / "new.csv", arguments.rows, 1)
         columns: dict[str, Any] = {
             "label_column": "delay",
             "categorical_columns": tuple(f"c{i}" for i in range(len(CATEGORIES))),
@@ -173,20 +141,19 @@ def main() -> None:
         )
         speedups = []
         bound = []
-        for _ in range(chosen.repeats):
+        for _ in range(arguments.repeats):
             single, more = (
-                taken(n, folder / "run", folder / "new.csv", folder / f"{n}.csv")
-                for n in (1, chosen.ranks)
+                time_run(n, folder / "run", folder / "new.csv", folder / f"{n}.csv")
+                for n in (1, arguments.ranks)
             )
             speedups.append(single.work / more.work)
-            bound.append(
-                chosen.ranks
-                * single.work
-                / apart(chosen.ranks, folder / "run", folder / "new.csv", folder)
+            separate_s = time_separate_runs(
+                arguments.ranks, folder / "run", folder / "new.csv", folder
             )
-            for ranks, each in ((1, single), (chosen.ranks, more)):
+            bound.append(arguments.ranks * single.work / separate_s)
+            for ranks, each in ((1, single), (arguments.ranks, more)):
                 print(
-                    f"{ranks} ranks: {each.work:.2f} s, from start to end {each.whole:.2f} s, "
+                    f"{ranks} ranks: {each.work:.2f} s, from start to end {each.wall:.2f} s, "
                     f"processor {each.processor:.2f} s"
                 )
             ratio = single.processor / more.processor
@@ -195,16 +162,16 @@ def main() -> None:
                 flush=True,
             )
         print(
-            f"medians of {chosen.repeats}: {statistics.median(speedups):.2f} times as fast",
+            f"medians of {arguments.repeats}: {statistics.median(speedups):.2f} times as fast",
             end="; ",
         )
         print(
-            f"{chosen.ranks} separate runs at the same time do {statistics.median(bound):.2f} "
+            f"{arguments.ranks} separate runs at the same time do {statistics.median(bound):.2f} "
             "times the work of one"
         )
-        assert (folder / "1.csv").read_bytes() == (folder / f"{chosen.ranks}.csv").read_bytes()
-        if chosen.kills:
-            kills(chosen.kills, folder / "run", folder / "new.csv", folder, single.work)
+        assert (folder / "1.csv").read_bytes() == (folder / f"{arguments.ranks}.csv").read_bytes()
+        if arguments.kills:
+            kills(arguments.kills, folder / "run", folder / "new.csv", folder, single.work)
 
 
 if __name__ == "__main__":

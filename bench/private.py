@@ -1,5 +1,4 @@
-"""Private training: the time of a step against a plain step, and the accuracy on MNIST against
-Opacus.
+"""Private training: step time against a plain step, and accuracy on MNIST against Opacus.
 
 mpirun -n 2 -bind-to core python -m bench.private steps
 python -m bench.private mnist --data-dir FOLDER
@@ -7,7 +6,6 @@ python -m bench.private mnist --data-dir FOLDER
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import io
 import itertools
@@ -22,14 +20,16 @@ from typing import Any
 import numpy as np
 
 import hpcai
-from bench import harness
+from bench.harness.cli import new_parser
+from bench.harness.output import print_on_root, table_header, table_row
+from bench.harness.timing import interleaved
+from bench.harness.training import build_replica
 from hpcai.comm.communicator import Communicator
 from hpcai.data import sources
 from hpcai.data.dataset import Dataset
 from hpcai.train.options import own_name, parser
 from hpcai.train.planning import from_options
 from hpcai.train.private.step import Mechanism, private_step
-from hpcai.train.replica import new_replica
 from hpcai.train.step import train_step
 from hpcai.train.training import load_batch, sample_buffer
 
@@ -96,10 +96,7 @@ def sides(comm: Communicator, values: dict[str, Any]) -> dict[str, Callable[[], 
         dataset = Dataset(
             "text", noise.reshape(-1), labels[:0], noise[0], labels[:0], (128,), 256, context=128
         )
-    plain, private = (
-        new_replica(from_options.plan_of(options, dataset, comm.size), dataset, comm)
-        for _ in range(2)
-    )
+    plain, private = (build_replica(options, dataset, comm) for _ in range(2))
     rows = sample_buffer(dataset, options.batch, plain)
     steps = itertools.count()
     mechanism = Mechanism(options.batch / dataset.train_samples, 1.0, 1.0, options.batch)
@@ -121,15 +118,14 @@ def sides(comm: Communicator, values: dict[str, Any]) -> dict[str, Callable[[], 
 
 def time_steps(names: str) -> None:
     comm = hpcai.init()
-    lines = ["| model | plain, ms | private, ms | ratio |", "|---|---|---|---|"]
+    lines = [table_header("model", "plain, ms", "private, ms", "ratio")]
     for name in (name for name in CASES if names in name):
-        times = harness.interleaved(
+        times = interleaved(
             comm, sides(comm, CASES[name]), rounds=5, inner=10 if "mlp" in name else 3
         )
         plain, private = (1e3 * statistics.median(times[side]) for side in ("plain", "private"))
-        lines.append(f"| {name} | {plain:.1f} | {private:.1f} | {private / plain:.2f} |")
-    if comm.rank == 0:
-        print("\n".join(lines))
+        lines.append(table_row(name, f"{plain:.1f}", f"{private:.1f}", f"{private / plain:.2f}"))
+    print_on_root(comm, "\n".join(lines))
 
 
 def by_hpcai(folder: Path | None, seed: int) -> tuple[float, float]:
@@ -190,27 +186,26 @@ def by_opacus(folder: Path | None, seed: int) -> tuple[float, float]:
         loss(module(images), labels).backward()
         optimizer.step()
     with torch.no_grad():
-        return float(
-            (module.eval()(x_test).argmax(1).numpy() == data.y_test).mean()
-        ), optimizer.noise_multiplier
+        predictions = module.eval()(x_test).argmax(1).numpy()
+    return float((predictions == data.y_test).mean()), optimizer.noise_multiplier
 
 
 def main() -> None:
-    arguments = argparse.ArgumentParser(description=__doc__)
-    arguments.add_argument("what", choices=("steps", "mnist"))
-    arguments.add_argument(
+    command_line = new_parser("private", __doc__)
+    command_line.add_argument("what", choices=("steps", "mnist"))
+    command_line.add_argument(
         "--only", default="", help="a part of the names of the cases, or hpcai or opacus"
     )
-    arguments.add_argument("--data-dir", type=Path)
-    arguments.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
-    chosen = arguments.parse_args()
-    if chosen.what == "steps":
-        time_steps(chosen.only)
+    command_line.add_argument("--data-dir", type=Path)
+    command_line.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
+    arguments = command_line.parse_args()
+    if arguments.what == "steps":
+        time_steps(arguments.only)
         return
-    for seed, train in itertools.product(chosen.seeds, (by_hpcai, by_opacus)):
-        if chosen.only in train.__name__:
+    for seed, train in itertools.product(arguments.seeds, (by_hpcai, by_opacus)):
+        if arguments.only in train.__name__:
             began = time.process_time()
-            accuracy, noise = train(chosen.data_dir, seed)
+            accuracy, noise = train(arguments.data_dir, seed)
             seconds = time.process_time() - began
             print(
                 f"{train.__name__} seed {seed}: accuracy {accuracy:.4f}, noise {noise:.4f}, "

@@ -1,5 +1,4 @@
-"""hpcai's f32 matrix product against numpy's BLAS on one core, in the three products of a linear
-layer.
+"""hpcai's f32 matmul against numpy's BLAS on one core, in the three matmuls of a linear layer.
 
 python -m bench.products
 HPCAI_LANES=v3 python -m bench.products    # both on AVX2
@@ -17,7 +16,11 @@ if os.environ.get("HPCAI_LANES") == "v3":
 import numpy as np
 
 import hpcai
-from bench.harness import bind_to_core, interleaved, processor
+from bench.harness.cores import bind_to_core
+from bench.harness.machine import processor
+from bench.harness.output import print_header, print_row
+from bench.harness.stats import median_ratio
+from bench.harness.timing import interleaved
 from hpcai.nn import memory
 from hpcai.ops import native
 
@@ -38,10 +41,7 @@ def main() -> None:
     rng = np.random.default_rng(0)
     bind_to_core(comm)
     print(f"{processor()}; hpcai on {native.lanes()}\n")
-    print(
-        "| rows, inputs, outputs | forward | input's gradient | weight's gradient |\n"
-        "|---|---|---|---|"
-    )
+    print_header("rows, inputs, outputs", "forward", "input's gradient", "weight's gradient")
     for rows, inputs, outputs in LAYERS:
         x, weight, y = (
             memory.empty(shape, np.float32)
@@ -52,16 +52,12 @@ def main() -> None:
         ratios = []
         for a, b in ((x, weight), (y, weight.T), (x.T, y)):
             out = memory.empty((len(a), b.shape[1]), np.float32)
-            own = partial(native.kernels().product, out, a, b, None)
+            ours = partial(native.kernels().product, out, a, b, None)
             blas = partial(np.matmul, a, b, out=out)
-            times = interleaved(
-                comm,
-                {"hpcai": own, "BLAS": blas},
-                7,
-                max(1, min(200, 10**8 // (a.size * b.shape[1]))),
-            )
-            ratios.append(np.median(np.divide(times["BLAS"], times["hpcai"])))
-        print(f"| {rows}, {inputs}, {outputs} | {' | '.join(f'{ratio:.2f}' for ratio in ratios)} |")
+            calls = max(1, min(200, 10**8 // (a.size * b.shape[1])))
+            times = interleaved(comm, {"hpcai": ours, "BLAS": blas}, 7, calls)
+            ratios.append(median_ratio(times["BLAS"], times["hpcai"]))
+        print_row(f"{rows}, {inputs}, {outputs}", *(f"{ratio:.2f}" for ratio in ratios))
 
 
 if __name__ == "__main__":

@@ -1,5 +1,4 @@
-"""The accuracy cost of 8 and 4 bits: post-training quantization against quantization-aware training
-in the last epochs.
+"""The accuracy cost of 8 and 4 bits: post-training against quantization-aware training.
 
     python -m bench.quantising --text input.txt
 
@@ -12,11 +11,8 @@ that hpcai.shrink makes of them.
 
 from __future__ import annotations
 
-import argparse
-import contextlib
 import dataclasses
 import functools
-import io
 import statistics
 import tempfile
 from pathlib import Path
@@ -25,14 +21,17 @@ from typing import Any
 import numpy as np
 
 import hpcai
-from bench import harness
+from bench.harness.cli import new_parser, some_of
+from bench.harness.machine import processor
+from bench.harness.output import print_row, silenced
+from bench.harness.timing import interleaved, medians
+from bench.harness.training import build_replica
 from hpcai.comm.communicator import Communicator
 from hpcai.data.dataset import take
 from hpcai.ops import blas
 from hpcai.shrink.smaller import smaller
 from hpcai.train.options import parser
 from hpcai.train.planning import from_options, resolve
-from hpcai.train.replica import new_replica
 from hpcai.train.setup import data as inputs
 from hpcai.train.step import train_step
 
@@ -54,29 +53,27 @@ MODELS: dict[str, tuple[str, tuple[int, int], dict[str, Any]]] = {
 """Name -> data, steps before and after rounding begins, options."""
 
 
-def trained(folder: Path, model: str, data: str, **options: Any) -> str:
+def train(folder: Path, model: str, data: str, **options: Any) -> str:
     """Train a model, and return its run's folder."""
-    with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
+    with silenced():
         hpcai.fit(
             model, data, run_dir=str(folder), checkpoint_steps=0, lr_schedule="cosine", **options
         )
     return str(folder)
 
 
-def judged(path: str, data: str) -> float:
+def evaluate(path: str, data: str) -> float:
     """Return bits a byte of a gpt's test text, or the percentage of test images that are wrong."""
     summary = hpcai.predictions(path, data, rows="test").summary
-    return float(
-        summary["bits_per_byte"]
-        if "bits_per_byte" in summary
-        else 100 * (1 - summary["test_accuracy"])
-    )
+    if "bits_per_byte" in summary:
+        return float(summary["bits_per_byte"])
+    return float(100 * (1 - summary["test_accuracy"]))
 
 
 def losses(folder: Path, model: str, data: str, seed: int) -> dict[str, float]:
     """Return the figure of the unrounded model, and those of rounded ones by how they were made."""
     _, (before, after), options = MODELS[model]
-    begin = trained(
+    begin = train(
         folder / "begin",
         model,
         data,
@@ -87,16 +84,14 @@ def losses(folder: Path, model: str, data: str, seed: int) -> dict[str, float]:
         **options,
     )
     further = options | {"seed": seed, "steps": after, "weights": begin, "lr": 0.0005}
-    plain = trained(folder / "plain", model, data, **further)
-    figures = {"f32": judged(plain, data)}
+    plain = train(folder / "plain", model, data, **further)
+    figures = {"f32": evaluate(plain, data)}
     for form in ("int8", "int4"):
-        figures[f"{form} after"] = judged(
-            smaller(plain, folder / f"{form}-after", {"quantize": form}, data=data).path, data
-        )
-        run = trained(folder / form, model, data, quantize=form, **further)
-        figures[f"{form} in training"] = judged(
-            smaller(run, folder / f"{form}-in", {"quantize": form}).path, data
-        )
+        quantized = smaller(plain, folder / f"{form}-after", {"quantize": form}, data=data)
+        figures[f"{form} after"] = evaluate(quantized.path, data)
+        run = train(folder / form, model, data, quantize=form, **further)
+        quantized = smaller(run, folder / f"{form}-in", {"quantize": form})
+        figures[f"{form} in training"] = evaluate(quantized.path, data)
     return figures
 
 
@@ -113,42 +108,33 @@ def step_times(comm: Communicator, model: str, data: str) -> dict[str, float]:
     sides = dict[str, Any]()
     forms = dict[str, Any](f32=None, int8="int8", int4="int4")
     for form, chosen in forms.items():
-        replica = new_replica(
-            from_options.plan_of(dataclasses.replace(plain, quantize=chosen), dataset, comm.size),
-            dataset,
-            comm,
-        )
+        replica = build_replica(dataclasses.replace(plain, quantize=chosen), dataset, comm)
         sides[form] = functools.partial(train_step, replica, x, target, plain.batch, 0, 0.001)
-    return {
-        form: 1e3 * statistics.median(some)
-        for form, some in harness.interleaved(comm, sides, 9, 1).items()
-    }
+    return medians(interleaved(comm, sides, 9, 1), 1e3)
 
 
 def main() -> None:
     """Train, and print a table for each model."""
-    arguments = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    arguments.add_argument(
+    command_line = new_parser("quantising", __doc__)
+    command_line.add_argument(
         "--seeds",
         type=lambda text: [int(word) for word in text.split(",")],
         default=[0, 1, 2],
         help="N,N,... (0,1,2)",
     )
-    arguments.add_argument(
+    command_line.add_argument(
         "--models",
-        type=harness.some_of(*MODELS),
+        type=some_of(*MODELS),
         default=",".join(MODELS),
         help="which models (all)",
     )
-    arguments.add_argument("--text", type=Path, required=True, help="the gpt's text")
-    arguments.add_argument("--times", action="store_true", help="measure steps instead")
-    chosen = arguments.parse_args()
-    print(harness.processor(), flush=True)
-    for model in chosen.models.split(","):
-        data = f"text:{chosen.text}" if MODELS[model][0] == "text" else MODELS[model][0]
-        if chosen.times:
+    command_line.add_argument("--text", type=Path, required=True, help="the gpt's text")
+    command_line.add_argument("--times", action="store_true", help="measure steps instead")
+    arguments = command_line.parse_args()
+    print(processor(), flush=True)
+    for model in arguments.models.split(","):
+        data = f"text:{arguments.text}" if MODELS[model][0] == "text" else MODELS[model][0]
+        if arguments.times:
             blas.limit_threads(1)
             times = step_times(hpcai.init(), model, data)
             print(
@@ -159,19 +145,14 @@ def main() -> None:
                 flush=True,
             )
             continue
-        every = []
-        for seed in chosen.seeds:
-            with tempfile.TemporaryDirectory(prefix="bench-") as place:
-                every.append(losses(Path(place), model, data, seed))
-            print(
-                f"{model}, seed {seed}: "
-                f"{', '.join(f'{name} {figure:.4f}' for name, figure in every[-1].items())}",
-                flush=True,
-            )
-        for name in every[0]:
-            print(
-                f"| {model} | {name} | {statistics.mean(figures[name] for figures in every):.4f} |"
-            )
+        by_seed = []
+        for seed in arguments.seeds:
+            with tempfile.TemporaryDirectory(prefix="bench-") as temporary:
+                by_seed.append(losses(Path(temporary), model, data, seed))
+            listed = ", ".join(f"{name} {figure:.4f}" for name, figure in by_seed[-1].items())
+            print(f"{model}, seed {seed}: {listed}", flush=True)
+        for name in by_seed[0]:
+            print_row(model, name, f"{statistics.mean(figures[name] for figures in by_seed):.4f}")
 
 
 if __name__ == "__main__":

@@ -25,27 +25,27 @@ def restored(
     mesh: Mesh | None = None, shape: gpt.Shape = SHAPE, scale: float = 5.0, seed: int = 0
 ) -> Restored:
     mesh = mesh or meshes.mesh(threads.alone(), meshes.Sizes())
-    whole = gpt.gpt(shape, split=tensor.split(mesh.tp))
+    full_model = gpt.gpt(shape, split=tensor.split(mesh.tp))
     cut = [
         [i * (2 * shape.layers + 2) // mesh.pp.size for i in (at, at + 1)]
         for at in range(mesh.pp.size)
     ]
     stages, _ = divide(
-        whole, mesh, np.zeros((1, shape.context), np.int64), np.dtype(np.float32), cut=cut
+        full_model, mesh, np.zeros((1, shape.context), np.int64), np.dtype(np.float32), cut=cut
     )
     flat = models.initialise(stages.model, seed)
-    for name, lengths, box, start in models.pieces(stages.model, whole):
+    for name, lengths, box, start in models.pieces(stages.model, full_model):
         if name.endswith("bias") or "norm" in name:
-            drawn = np.random.default_rng([seed, zlib.crc32(name.encode())]).normal(
-                0, 0.02, lengths
-            )
+            rng = np.random.default_rng([seed, zlib.crc32(name.encode())])
+            drawn = rng.normal(0, 0.02, lengths)
             piece = drawn[tuple(slice(*bounds) for bounds in box)].reshape(-1)
             flat[start : start + piece.size] += piece
     params = models.per_layer(stages.model, flat)
     for layer in params:
         for key, x in layer.items():
-            x *= scale if key in ("weight", "token") and x.ndim == 2 else 1
-    parameters = [piece[:2] for piece in models.pieces(whole, whole)]
+            if key in ("weight", "token") and x.ndim == 2:
+                x *= scale
+    parameters = [piece[:2] for piece in models.pieces(full_model, full_model)]
     identity = {"model": "gpt", "dtype": "f32", **shape._asdict(), "parameters": parameters}
     return Restored(
         stages.model, params, {"classes": shape.tokens}, identity, "", "random", mesh, stages

@@ -1,5 +1,4 @@
-"""PPO against stable-baselines3's PPO: environment steps until a task is solved, and steps a
-second.
+"""PPO against stable-baselines3: environment steps until a task is solved, and steps a second.
 
 python -m bench.reinforcement solve [--side hpcai|sb3] [--task CartPole-v1] [--seeds 0 1 2 3 4]
 mpirun -n 2 -bind-to core python -m bench.reinforcement speed [--task CartPole-v1] [--wide]
@@ -7,7 +6,6 @@ mpirun -n 2 -bind-to core python -m bench.reinforcement speed [--task CartPole-v
 
 from __future__ import annotations
 
-import argparse
 import os
 from collections.abc import Callable
 from time import perf_counter, sleep
@@ -17,14 +15,18 @@ import gymnasium
 import numpy as np
 
 import hpcai
+from bench.harness.cli import new_parser
+from bench.harness.output import print_header, print_row, table_row
 
 
 class Task(NamedTuple):
-    """solved: the mean return of 100 episodes to reach.
+    """An environment and the settings of both sides.
 
-    every: steps between evaluations. zoo: the tuned settings of rl-baselines3-zoo
-    (hyperparams/ppo.yml) under hpcai's names. own: hpcai's settings, chosen on the seeds 100 to
-    104.
+    Attributes:
+        solved: the mean return of 100 episodes to reach.
+        every: the steps between evaluations.
+        zoo: the tuned settings of rl-baselines3-zoo (hyperparams/ppo.yml), under hpcai's names.
+        own: hpcai's settings, chosen on the seeds 100 to 104.
     """
 
     solved: float
@@ -113,7 +115,7 @@ def train_hpcai(
 
 
 def mean_return(task: str, act: Callable[[Any], Any]) -> float:
-    """Return the mean return of the same 100 episodes for both sides, with the most likely actions."""
+    """Return the mean return of 100 fixed episodes, with the most likely actions."""
     envs = gymnasium.make_vec(task, EPISODES)
     observations, _ = envs.reset(seed=10_000)
     returns = np.zeros(EPISODES)
@@ -140,10 +142,8 @@ def solve(side: str, name: str, seed: int) -> str:
     else:
         train_hpcai(name, task.own, seed, BUDGET, check)
     steps = max(scores)
-    return (
-        f"| {name} | {side} | {seed} | "
-        f"{steps:,}{'' if scores[steps] >= task.solved else ', not solved'} | {scores[steps]:.0f} |"
-    )
+    remark = "" if scores[steps] >= task.solved else ", not solved"
+    return table_row(name, side, seed, f"{steps:,}{remark}", f"{scores[steps]:.0f}")
 
 
 def rate(train: Callable[..., None], task: str, settings: dict[str, Any], **more: Any) -> float:
@@ -205,17 +205,14 @@ def speed(task: str, settings: dict[str, Any], rounds: int) -> None:
         [[sum(comm.allgather_object(side())) for side in sides.values()] for _ in range(rounds)]
     )
     if comm.rank == 0:
-        print(f"| {task} | steps a second | 2 ranks are faster by |\n|---|---|---|")
+        print_header(task, "steps a second", "2 ranks are faster by")
         for title, column in zip(sides, rates.T, strict=True):
-            ratios = np.percentile(rates[:, 0] / column, (50, 25, 75))
-            print(
-                f"| {title} | {np.median(column):,.0f} |",
-                "{:.2f} ({:.2f} to {:.2f}) |".format(*ratios),
-            )
+            median, low, high = np.percentile(rates[:, 0] / column, (50, 25, 75))
+            print_row(title, f"{np.median(column):,.0f}", f"{median:.2f} ({low:.2f} to {high:.2f})")
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser("python -m bench.reinforcement", description=__doc__)
+    parser = new_parser("reinforcement", __doc__)
     parser.add_argument("what", choices=("solve", "speed"))
     parser.add_argument("--side", choices=("hpcai", "sb3"), default="hpcai")
     parser.add_argument("--task", choices=TASKS, default="CartPole-v1")
@@ -227,7 +224,8 @@ def main() -> None:
     options = parser.parse_args()
     if options.what == "speed":
         speed(options.task, WIDE if options.wide else TASKS[options.task].zoo, options.rounds)
-    for seed in options.seeds if options.what == "solve" else ():
+        return
+    for seed in options.seeds:
         print(solve(options.side, options.task, seed), flush=True)
 
 

@@ -1,5 +1,4 @@
-"""The ranks of bench.rivals: a library with a call for each collective, and the loop that checks
-and times it.
+"""The ranks of bench.rivals: they check and time the collectives of one library.
 
 `python -m bench.rival_ranks hpcai|mpi ADDRESS` answers the lines of bench.rivals at a socket's
 address.
@@ -16,9 +15,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from bench.jobs import answer_lines
+from bench.harness.jobs import answer_lines
 from hpcai.bench.kinds import KINDS
 from hpcai.bench.patterns import KnownValues
+from hpcai.core.integers import ceil_div
 from hpcai.core.xp import DTYPES
 
 FROM_REWRITTEN = 4 << 10
@@ -31,8 +31,11 @@ MPI shares.
 
 
 class Library(NamedTuple):
-    """How ranks call a library: their numbers, a barrier, an array of so many elements, and a
-    collective with its result.
+    """The interface to hpcai or to an MPI.
+
+    Attributes:
+        array: (elements, kind, dtype) -> a new array.
+        call: (collective, array) -> the call, and the array that will hold its result.
     """
 
     rank: int
@@ -48,9 +51,8 @@ def hpcai_library(comm: Any) -> Library:
 
     def call(collective: str, x: Any) -> tuple[Callable[[], Any], Any]:
         shaped = x.reshape(comm.size, -1) if collective == "alltoall" else x
-        return partial(getattr(comm, collective), shaped), x[
-            comm.chunk(x.size)
-        ] if collective == "reduce_scatter" else x
+        result = x[comm.chunk(x.size)] if collective == "reduce_scatter" else x
+        return partial(getattr(comm, collective), shaped), result
 
     return Library(comm.rank, comm.size, comm.barrier, array, call)
 
@@ -68,7 +70,7 @@ def mpi_library() -> Library:
         out = x
         if collective in ("reduce_scatter", "alltoall"):
             out = np.empty(x.size // (world.size if collective == "reduce_scatter" else 1), x.dtype)
-        sent, came = (
+        sent, received = (
             (x, out)
             if x.dtype == np.float32
             else ([x.view(np.uint8), kind], [out.view(np.uint8), kind])
@@ -80,7 +82,7 @@ def mpi_library() -> Library:
         if collective == "broadcast":
             return lambda: world.Bcast(sent), x
         function = world.Reduce_scatter_block if collective == "reduce_scatter" else world.Alltoall
-        return lambda: function(sent, came), out
+        return lambda: function(sent, received), out
 
     return Library(
         world.rank, world.size, world.Barrier, lambda n, kind, dtype: np.empty(n, dtype), call
@@ -127,15 +129,13 @@ class Rank:
         return "ok"
 
     def use(self, collective: str, size: str, kind: str, dtype: str) -> str:
-        """Make an array of so many bytes, a kind and a dtype, unless there is one, and check the
-        collective's result on it.
-        """
+        """Select an array. On first use, allocate it and check the collective's result on it."""
         key = (collective, size, kind, dtype)
         status = "ok"
         if key not in self.prepared:
-            P = self.library.size
             n = max(1, int(size) // DTYPES[dtype].itemsize)
-            n = n if collective in ("allreduce", "broadcast") else -(-n // P) * P
+            if collective not in ("allreduce", "broadcast"):
+                n = ceil_div(n, self.library.size) * self.library.size
             x = self.library.array(n, kind, DTYPES[dtype])
             try:
                 call, result = self.library.call(collective, x)
@@ -146,13 +146,15 @@ class Rank:
             self.prepared[key] = x, call
             if int(size) >= FROM_REWRITTEN and (collective, size, dtype) not in self.fresh:
                 self.fresh[collective, size, dtype] = np.zeros(n, x.dtype)
-        self.now = key
+        self.selected = key
         return status
 
     def time(self, count: int) -> float:
         """Return the seconds of this many calls on this rank."""
-        (x, call), barrier = self.prepared[self.now], self.library.barrier
-        fresh = self.fresh.get((*self.now[:2], self.now[3]))
+        x, call = self.prepared[self.selected]
+        barrier = self.library.barrier
+        collective, size, _, dtype = self.selected
+        fresh = self.fresh.get((collective, size, dtype))
         barrier()
         begin = perf_counter()
         if fresh is None:
@@ -174,11 +176,9 @@ def checked(library: Library, collective: str, x: Any, call: Callable[[], Any], 
     known = KnownValues(KINDS[collective], x.size, x.dtype, library.rank, library.size)
     known.fill(x)
     call()
-    return (
-        f"{collective} of {x.nbytes} bytes is wrong on rank {library.rank}"
-        if known.count_wrong(result)
-        else "ok"
-    )
+    if known.count_wrong(result):
+        return f"{collective} of {x.nbytes} bytes is wrong on rank {library.rank}"
+    return "ok"
 
 
 def main(library: str, address: str) -> None:

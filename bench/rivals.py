@@ -1,11 +1,10 @@
-"""A collective of hpcai against the best MPI that is installed, each MPI with its best setting at
-each size, interleaved.
+"""A collective of hpcai against the best installed MPI, with its best setting at each size.
 
     make bench-mpis
     python -m bench.rivals allreduce --ranks 2
     python -m bench.rivals alltoall -b 4K -e 64M --ranks 4 --json alltoall.json
     python -m bench.rivals allreduce --dtype bf16 --first-pass 4
-    python -m bench.rivals allreduce --link 10gbit -b 1M -e 64M -f 4 -n 7    # between two hosts (root; see two_hosts.sh)
+    python -m bench.rivals allreduce --link 10gbit -b 1M -e 64M -f 4 -n 7    # as root: two_hosts.sh
 
 `make bench-mpis` makes an environment for each MPI in build/mpis. First every setting of every MPI
 is tried, one after the other, at each size or at every Kth (`--first-pass K`; sizes between have
@@ -30,8 +29,12 @@ from math import exp, log
 from pathlib import Path
 from typing import Any
 
-from bench.harness import processor, size_of
-from bench.jobs import Job
+from bench.harness import size_of
+from bench.harness.cli import new_parser
+from bench.harness.jobs import Job
+from bench.harness.machine import processor
+from bench.harness.output import print_header, print_row
+from bench.harness.stats import median_ratio
 from bench.rival_settings import BETWEEN_HOSTS, MPIS, Side, settings
 from hpcai.core import strict_json
 
@@ -56,7 +59,8 @@ larger arrays.
 FROM_UPPER = 16 << 10
 """Bytes from which the geometric mean counts."""
 
-LINK_START_S, LINK_TRIED_S = 20.0, 5.0
+LINK_START_S = 20.0
+LINK_TRIED_S = 5.0
 """Between hosts: limits of a job's start, and of an answer while settings are tried.
 
 A rank that polls can keep the kernel from the core on which it handles packets.
@@ -68,9 +72,7 @@ class WrongResultError(Exception):
 
 
 def main(arguments: list[str] | None = None) -> None:
-    parser = argparse.ArgumentParser(
-        prog="bench.rivals", description=(__doc__ or "").splitlines()[0]
-    )
+    parser = new_parser("rivals", __doc__)
     parser.add_argument("collective", choices=COLLECTIVES)
     parser.add_argument("--ranks", type=int, default=2)
     parser.add_argument(
@@ -116,9 +118,8 @@ def main(arguments: list[str] | None = None) -> None:
         parser.error("--link is for allreduce")
     options.compared = options.against or (tuple(BETWEEN_HOSTS) if options.link else MPIS)
     options.kinds = KINDS[:1] if options.link else KINDS
-    if absent := [
-        mpi for mpi in options.compared if not (options.mpis / mpi / "bin/python").exists()
-    ]:
+    absent = [mpi for mpi in options.compared if not (options.mpis / mpi / "bin/python").exists()]
+    if absent:
         parser.error(f"{options.mpis} lacks {', '.join(absent)}; make them by: make bench-mpis")
     sizes = [
         options.begin * options.factor**i
@@ -140,7 +141,7 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def start(options: argparse.Namespace, side: Side) -> Job:
-    """Start a job of an MPI, or of hpcai, which runs under MPICH, or under Open MPI between hosts."""
+    """Start a job of an MPI or of hpcai, which uses MPICH, or Open MPI between hosts."""
     ours = "openmpi" if options.link else "mpich"
     prefix = options.mpis / (ours if side.mpi == "hpcai" else side.mpi)
     dropped = ("OPENBLAS_CORETYPE", "PYTHONPATH", "VIRTUAL_ENV")
@@ -176,16 +177,18 @@ def start(options: argparse.Namespace, side: Side) -> Job:
             ROOT,
             LINK_START_S,
         )
-    crowded = options.ranks > (os.cpu_count() or 1)
+    oversubscribed = options.ranks > (os.cpu_count() or 1)
     if side.mpi == "openmpi":
         environment |= {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
-        binding = ["--map-by", ":oversubscribe", "--bind-to", "none" if crowded else "core"]
+        binding = ["--map-by", ":oversubscribe", "--bind-to", "none" if oversubscribed else "core"]
     elif side.mpi == "intel":
-        environment |= {"I_MPI_PIN": "0", "I_MPI_THREAD_YIELD": "3"} if crowded else {}
+        if oversubscribed:
+            environment |= {"I_MPI_PIN": "0", "I_MPI_THREAD_YIELD": "3"}
         binding = []
     else:
-        environment |= {"MPIR_CVAR_POLLS_BEFORE_YIELD": "0"} if crowded else {}
-        binding = [] if crowded else ["-bind-to", "core"]
+        if oversubscribed:
+            environment["MPIR_CVAR_POLLS_BEFORE_YIELD"] = "0"
+        binding = [] if oversubscribed else ["-bind-to", "core"]
     return Job(
         [f"{prefix}/bin/mpirun", *binding, "-n", str(options.ranks), *serve],
         options.ranks,
@@ -201,43 +204,40 @@ def screened(options: argparse.Namespace, sizes: list[int]) -> dict[str, dict[in
     hopelessly slow.
     """
     tried = sizes[:: options.first_pass]
-    least = dict[int, float]()
+    min_times = dict[int, float]()
     best = dict[str, dict[int, Side]]()
     for mpi in options.compared:
-        fastest = best_settings(options, mpi, tried, least)
+        fastest = best_settings(options, mpi, tried, min_times)
         nearest = {size: tried[i // options.first_pass] for i, size in enumerate(sizes)}
         best[mpi] = {size: fastest[near] for size, near in nearest.items() if near in fastest}
     return best
 
 
 def best_settings(
-    options: argparse.Namespace, mpi: str, sizes: list[int], least: dict[int, float]
+    options: argparse.Namespace, mpi: str, sizes: list[int], min_times: dict[int, float]
 ) -> dict[int, Side]:
     """Return the fastest setting of an MPI at each size.
 
     least: the time of the fastest of all so far, which is updated.
     """
     fastest: dict[int, tuple[float, Side]] = {}
-    named = options.settings
-    for side in [
-        candidate
-        for candidate in settings(mpi, options.collective, options.link)
-        if not named or candidate.setting in named
-    ]:
+    for side in settings(mpi, options.collective, options.link):
+        if options.settings and side.setting not in options.settings:
+            continue
         try:
             with start(options, side) as job:
                 if options.link:
                     job.limit(LINK_TRIED_S)
                 for size in sizes:
                     time = quick_time(job, options, size, fastest.get(size, (None,))[0])
-                    if size >= FROM_UPPER and time > HOPELESS * least.get(size, time):
+                    if size >= FROM_UPPER and time > HOPELESS * min_times.get(size, time):
                         print(
                             f"# {mpi}, {side.setting}: {1e6 * time:,.0f} us at {size} B, not "
                             "tried from there on",
                             flush=True,
                         )
                         break
-                    least[size] = min(time, least.get(size, time))
+                    min_times[size] = min(time, min_times.get(size, time))
                     if size not in fastest or time < fastest[size][0]:
                         fastest[size] = time, side
         except (ConnectionError, TimeoutError, WrongResultError) as error:
@@ -250,8 +250,9 @@ def best_settings(
 
 
 def quick_time(job: Job, options: argparse.Namespace, size: int, known: float | None) -> float:
-    """Return the seconds per call: the median of three blocks, or the first block's if it takes
-    twice as long as is known already.
+    """Return the seconds per call, as the median of three blocks.
+
+    One block is enough if it takes twice as long as the `known` best time.
     """
     prepare(job, options.collective, size, "ordinary", options.dtype)
     inner = calls_of_block(job)
@@ -267,10 +268,9 @@ def prepare(job: Job, collective: str, size: int, kind: str, dtype: str) -> None
 
     Raises: WrongResultError, if the collective's result on it is wrong.
     """
-    if wrong := [
-        answer for answer in job.ask(f"use {collective} {size} {kind} {dtype}") if answer != "ok"
-    ]:
-        raise WrongResultError(wrong[0])
+    for answer in job.ask(f"use {collective} {size} {kind} {dtype}"):
+        if answer != "ok":
+            raise WrongResultError(answer)
 
 
 def calls_of_block(job: Job) -> int:
@@ -285,9 +285,7 @@ def block(job: Job, inner: int) -> float:
 def interleaved(
     options: argparse.Namespace, best: dict[str, dict[int, Side]], sizes: list[int]
 ) -> list[dict[str, Any]]:
-    """Return a record of each size: all sides' median times, and the ratios of the best rival's to
-    hpcai's.
-    """
+    """Return a record for each size: the median times, and the best rival's over hpcai's."""
     records = []
     rng = random.Random(0)
     with ExitStack() as stack:
@@ -304,17 +302,12 @@ def interleaved(
         )
         print(head, flush=True)
         for size in sizes:
-            rivals = {
-                mpi: theirs[mpi, chosen[size].setting]
-                for mpi, chosen in best.items()
-                if size in chosen
+            best_here = {
+                mpi: chosen[size].setting for mpi, chosen in best.items() if size in chosen
             }
+            rivals = {mpi: theirs[mpi, setting] for mpi, setting in best_here.items()}
             times = turns(options, ours, rivals | beside, size, rng)
-            record = record_of(
-                size,
-                times,
-                {mpi: chosen[size].setting for mpi, chosen in best.items() if size in chosen},
-            )
+            record = record_of(size, times, best_here)
             records.append(record)
             print(line(record), flush=True)
     return records
@@ -329,7 +322,8 @@ def turns(
     dtype = options.dtype
     sides = [(kind, ours, (size, kind, dtype)) for kind in options.kinds]
     sides += [(mpi, job, (size, "ordinary", dtype)) for mpi, job in rivals.items()]
-    sides += [] if dtype == "f32" else [(AS_MANY, ours, (2 * size, "ordinary", "f32"))]
+    if dtype != "f32":
+        sides.append((AS_MANY, ours, (2 * size, "ordinary", "f32")))
     rounds = options.rounds if size < 32 << 20 else max(5, options.rounds // 3)
     for _ in range(rounds):
         rng.shuffle(sides)
@@ -352,12 +346,9 @@ def record_of(size: int, times: dict[str, list[float]], chosen: dict[str, str]) 
     """
     medians = {name: statistics.median(values) for name, values in times.items()}
     rival = min(chosen, key=lambda mpi: medians[mpi], default=AS_MANY)
-
-    def ratio(theirs: str, ours: str) -> float:
-        return statistics.median(b / a for a, b in zip(times[ours], times[theirs], strict=True))
-
-    ratios = {kind: ratio(rival, kind) for kind in KINDS if kind in times}
-    ratios |= {AS_MANY: ratio(AS_MANY, "ordinary")} if AS_MANY in times else {}
+    ratios = {kind: median_ratio(times[rival], times[kind]) for kind in KINDS if kind in times}
+    if AS_MANY in times:
+        ratios[AS_MANY] = median_ratio(times[AS_MANY], times["ordinary"])
     return {
         "size": size,
         "us": {name: 1e6 * value for name, value in medians.items()},
@@ -381,14 +372,13 @@ def line(record: dict[str, Any]) -> str:
 
 def summary(records: list[dict[str, Any]]) -> None:
     """Print the smallest ratio and the geometric mean of large sizes."""
-    print(
-        f"\n| | smallest ratio (at) | geometric mean from {FROM_UPPER >> 10} KiB |\n|---|---|---|"
-    )
+    print()
+    print_header("", "smallest ratio (at)", f"geometric mean from {FROM_UPPER >> 10} KiB")
     for kind in records[0]["ratio"]:
         worst = min(records, key=lambda record: record["ratio"][kind])
         upper = [log(record["ratio"][kind]) for record in records if record["size"] >= FROM_UPPER]
         mean = f"{exp(statistics.mean(upper)):.2f}" if upper else ""
-        print(f"| {kind} | {worst['ratio'][kind]:.2f} ({worst['size']} B) | {mean} |")
+        print_row(kind, f"{worst['ratio'][kind]:.2f} ({worst['size']} B)", mean)
 
 
 if __name__ == "__main__":

@@ -1,5 +1,6 @@
-"""--robust against ByzFL under four attacks by 2 of 10 ranks: `python -m bench.robust --data mnist
---data-dir FOLDER`.
+"""--robust against ByzFL, under four attacks by 2 of 10 ranks.
+
+    python -m bench.robust --data mnist --data-dir FOLDER
 
 Both sides start from the same parameters and see the same samples. The other side is a loop in
 PyTorch with ByzFL's aggregators. Both use ByzFL's attacks, which know the vectors of all honest
@@ -9,11 +10,8 @@ Needs torch, scipy and `pip install --no-deps byzfl==0.0.11`.
 
 from __future__ import annotations
 
-import argparse
-import contextlib
 import importlib
 import importlib.util
-import io
 import sys
 import tempfile
 from collections.abc import Callable
@@ -24,6 +22,8 @@ from unittest import mock
 import numpy as np
 
 import hpcai
+from bench.harness.cli import new_parser
+from bench.harness.output import print_header, print_row, silenced
 from hpcai.data import sharding, sources
 from hpcai.data.dataset import Dataset, take
 from hpcai.nn import models
@@ -82,7 +82,7 @@ def their_rule(name: str) -> Callable[[Any], Any]:
     return rules[base]()
 
 
-def lie(attack: str, vectors: Any) -> None:
+def apply_attack(attack: str, vectors: Any) -> None:
     """Replace the last rows by the attack's vector."""
     if ATTACKS[attack]:
         vectors[HONEST:] = getattr(byzfl("attacks"), ATTACKS[attack])()(vectors[:HONEST])
@@ -104,20 +104,16 @@ def ours(dataset: Dataset, rule: str, attack: str, steps: int) -> float:
         vectors[comm.rank] = x
         comm.allreduce(np.zeros(1))
         if comm.rank == 0:
-            lie(attack, vectors)
+            apply_attack(attack, vectors)
         comm.allreduce(np.zeros(1))
         x[:] = vectors[comm.rank]
         return reduce(x, comm, state)
 
     def flipped(data: Any, options: Any, of_rank: Any, *more: Any) -> Any:
         x, target, samples = load_batch(data, options, of_rank, *more)
-        return (
-            x,
-            dataset.classes - 1 - target
-            if attack == "label flip" and of_rank.mesh.dp.rank >= HONEST
-            else target,
-            samples,
-        )
+        if attack == "label flip" and of_rank.mesh.dp.rank >= HONEST:
+            target = dataset.classes - 1 - target
+        return x, target, samples
 
     options: dict[str, Any] = {
         "hidden": (HIDDEN,),
@@ -129,8 +125,7 @@ def ours(dataset: Dataset, rule: str, attack: str, steps: int) -> float:
     }
     with (
         tempfile.TemporaryDirectory() as folder,
-        contextlib.redirect_stdout(io.StringIO()),
-        contextlib.redirect_stderr(io.StringIO()),
+        silenced(),
         mock.patch.object(replica, "robust_rule", return_value=reducer._replace(reduce=attacked)),
         mock.patch.object(step_functions, "load_batch", flipped),
     ):
@@ -140,10 +135,8 @@ def ours(dataset: Dataset, rule: str, attack: str, steps: int) -> float:
             "run_dir": folder,
             "auto_options": (),
         }
-        trained = hpcai.run_threads(RANKS, lambda comm: hpcai.fit("mlp", dataset, comm, **options))[
-            0
-        ]
-    return float(trained.summary["test_accuracy"])
+        trained = hpcai.run_threads(RANKS, lambda comm: hpcai.fit("mlp", dataset, comm, **options))
+    return float(trained[0].summary["test_accuracy"])
 
 
 def theirs(dataset: Dataset, rule: str, attack: str, steps: int) -> float:
@@ -162,60 +155,53 @@ def theirs(dataset: Dataset, rule: str, attack: str, steps: int) -> float:
     aggregate = their_rule(rule)
     momenta = np.zeros((RANKS, sum(sizes)), np.float32)
 
-    def scores(index: Any, train: bool) -> tuple[Any, Any]:
-        x, target = map(
-            torch.tensor,
-            take(dataset, index, np.empty((len(index), features), np.float32), train=train),
-        )
-        return torch.relu(x.flatten(1) @ params[0] + params[1]) @ params[2] + params[
-            3
-        ], target.long()
+    def forward(index: Any, train: bool) -> tuple[Any, Any]:
+        rows = np.empty((len(index), features), np.float32)
+        x, target = map(torch.tensor, take(dataset, index, rows, train=train))
+        weight1, bias1, weight2, bias2 = params
+        hidden = torch.relu(x.flatten(1) @ weight1 + bias1)
+        return hidden @ weight2 + bias2, target.long()
 
     for step in range(steps):
         batch = sharding.global_batch(dataset.train_samples, BATCH, 0, step)
         for rank in range(RANKS):
-            y, target = scores(sharding.shard(batch, rank, RANKS), True)
-            target = (
-                dataset.classes - 1 - target
-                if attack == "label flip" and rank >= HONEST
-                else target
-            )
+            y, target = forward(sharding.shard(batch, rank, RANKS), True)
+            if attack == "label flip" and rank >= HONEST:
+                target = dataset.classes - 1 - target
             loss = (
                 torch.nn.functional.cross_entropy(y, target, reduction="sum") * RANKS / len(batch)
             )
             gradient = torch.cat([g.reshape(-1) for g in torch.autograd.grad(loss, params)]).numpy()
             momenta[rank] = BETA * momenta[rank] + (1 - BETA) * gradient
         vectors = momenta.copy()
-        lie(attack, vectors)
+        apply_attack(attack, vectors)
         with torch.no_grad():
             for p, change in zip(
                 params, torch.tensor(aggregate(vectors)).split(sizes), strict=True
             ):
                 p -= LR * change.reshape(p.shape)
-    y, target = scores(np.arange(dataset.test_samples), False)
+    y, target = forward(np.arange(dataset.test_samples), False)
     return float((y.argmax(1) == target).float().mean())
 
 
 def main() -> None:
     """Print the test accuracies in %, as hpcai's / ByzFL's."""
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = new_parser("robust", __doc__)
     parser.add_argument("--data", default="digits")
     parser.add_argument("--data-dir", type=Path)
     parser.add_argument("--steps", type=int, default=240)
     parser.add_argument("--rules", nargs="+", default=RULES)
-    chosen = parser.parse_args()
+    arguments = parser.parse_args()
     blas.limit_threads(1)
-    dataset = sources.load(chosen.data, chosen.data_dir, None, ())
-    print(f"| rule | {' | '.join(ATTACKS)} | worst |\n|{'---|' * 7}")
-    for rule in chosen.rules:
+    dataset = sources.load(arguments.data, arguments.data_dir, None, ())
+    print_header("rule", *ATTACKS, "worst")
+    for rule in arguments.rules:
         pairs = [
-            [100 * side(dataset, rule, attack, chosen.steps) for side in (ours, theirs)]
+            [100 * side(dataset, rule, attack, arguments.steps) for side in (ours, theirs)]
             for attack in ATTACKS
         ]
-        cells = " | ".join(f"{a:.1f} / {b:.1f}" for a, b in [*pairs, np.min(pairs[1:], axis=0)])
-        print(f"| {rule} | {cells} |", flush=True)
+        cells = [f"{a:.1f} / {b:.1f}" for a, b in [*pairs, np.min(pairs[1:], axis=0)]]
+        print_row(rule, *cells)
 
 
 if __name__ == "__main__":

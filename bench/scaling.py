@@ -1,5 +1,4 @@
-"""Strong and weak scaling of a gpt on the cores that are there, meshes and ZeRO side by side, and a
-prediction of larger worlds.
+"""Strong and weak scaling of a gpt by mesh and ZeRO stage, and a prediction for more ranks.
 
     mpirun -n 2 python -m bench.scaling [--plot scaling.png]
 
@@ -8,16 +7,15 @@ batch; weak: the same batch a rank. Predicted, and marked so: the same model on 
 nodes of 8. Each pipeline schedule is played through with the measured seconds of the stages'
 layers; collectives of tensor parallelism cost what they were measured to cost on this node, those
 of data parallelism what hpcai/comm/cost_model.py predicts with this machine's constants. The same
-prediction
-is made for the meshes that were measured, and its error is shown.
+prediction is made for the meshes that were measured, and its error is shown.
 """
 
 from __future__ import annotations
 
-import argparse
 import dataclasses
 import statistics
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from time import perf_counter
 from typing import Any, NamedTuple
@@ -25,11 +23,17 @@ from typing import Any, NamedTuple
 import numpy as np
 
 import hpcai
-from bench.harness import interleaved, machine
+from bench.harness.cli import new_parser
+from bench.harness.machine import machine
+from bench.harness.output import headless_pyplot, print_header, print_row
+from bench.harness.stats import median_ratio
+from bench.harness.timing import interleaved, max_over_ranks, seconds_per_call
+from bench.harness.training import build_replica
 from bench.step import random_batch
 from hpcai.comm import cost_model
 from hpcai.comm.algorithms.table import WorldShape
 from hpcai.comm.communicator import Communicator
+from hpcai.core.integers import ceil_div
 from hpcai.nn import gpt, models
 from hpcai.parallel import schedules, stages
 from hpcai.parallel.mesh import Sizes
@@ -38,7 +42,6 @@ from hpcai.train.builders.parts import build_optimizer
 from hpcai.train.options.options import Options
 from hpcai.train.options.parser import parse
 from hpcai.train.planning import from_options
-from hpcai.train.replica import new_replica
 from hpcai.train.step import train_step
 
 CONTEXT = 128
@@ -46,9 +49,14 @@ NODE = 8
 
 
 class Costs(NamedTuple):
-    """Measured seconds: of each group of layers on one sample, of the optimizer on one parameter;
-    of a tensor-parallel collective and of a byte in it; parameters and bytes of a sample's
-    activations.
+    """The measurements on which the prediction is based.
+
+    Attributes:
+        groups: the seconds of each group of layers on one sample.
+        optimizer: the optimizer's seconds per parameter.
+        call_s: the latency of a tensor-parallel collective.
+        byte_s: its seconds per byte.
+        activation: the bytes of a sample's activations.
     """
 
     groups: list[float]
@@ -60,7 +68,7 @@ class Costs(NamedTuple):
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="bench.scaling", description=__doc__.splitlines()[0])
+    parser = new_parser("scaling", __doc__)
     parser.add_argument("--layers", type=int, default=4)
     parser.add_argument("--width", type=int, default=128)
     parser.add_argument(
@@ -73,17 +81,9 @@ def main() -> None:
     parser.add_argument("--plot", type=Path)
     arguments = parser.parse_args()
     comm = hpcai.init()
-    shape = [
-        "--data",
-        "text:random",
-        "--layers",
-        str(arguments.layers),
-        "--width",
-        str(arguments.width),
-        "--optimizer",
-        "adamw",
-    ]
-    options = parse([*shape, "--batch", str(arguments.batch)])
+    shape = ["--layers", str(arguments.layers), "--width", str(arguments.width)]
+    training = ["--data", "text:random", "--optimizer", "adamw", "--batch", str(arguments.batch)]
+    options = parse([*shape, *training])
     costs = measured_costs(options, comm)
     assert comm.selection()  # read by all together
     if comm.rank == 0:
@@ -98,16 +98,16 @@ def main() -> None:
     strong(options, comm, costs, arguments.blocks)
     weak(options, comm, arguments.blocks)
     if comm.rank == 0:
-        predicted(options, comm, costs, arguments.plot)
+        print_prediction(options, comm, costs, arguments.plot)
 
 
 def splits(ranks: int) -> dict[str, list[str]]:
     """Return the flags of each configuration that is measured on this many ranks."""
     if ranks == 1:
         return {"1 rank": []}
-    flags = {
-        f"dp={ranks}{f', ZeRO-{zero}' if zero else ''}": ["--zero", str(zero)] for zero in range(4)
-    }
+    flags = {f"dp={ranks}": ["--zero", "0"]}
+    for zero in (1, 2, 3):
+        flags[f"dp={ranks}, ZeRO-{zero}"] = ["--zero", str(zero)]
     flags[f"tp={ranks}"] = ["--mesh", f"dp=1,tp={ranks}"]
     flags[f"pp={ranks}, 1f1b"] = ["--mesh", f"dp=1,pp={ranks}", "--micro-batches", str(4 * ranks)]
     flags[f"pp={ranks}, zb-h1"] = [*flags[f"pp={ranks}, 1f1b"], "--pipeline-schedule", "zb-h1"]
@@ -121,17 +121,19 @@ def side(options: Options, flags: list[str], comm: Communicator) -> tuple[Callab
         name: getattr(parsed, name)
         for name in ("mesh", "zero", "micro_batches", "pipeline_schedule", "pipeline_chunks")
     }
-    here = dataclasses.replace(options, **changes)
+    side_options = dataclasses.replace(options, **changes)
     _, _, dataset = random_batch(comm, 1, CONTEXT)
-    replica = new_replica(from_options.plan_of(here, dataset, comm.size), dataset, comm)
+    replica = build_replica(side_options, dataset, comm)
     rng = np.random.default_rng(0)
     dp = replica.mesh.dp
     share = slice(options.batch * dp.rank // dp.size, options.batch * (dp.rank + 1) // dp.size)
     x, y = (rng.integers(0, 256, (options.batch, CONTEXT))[share] for _ in range(2))
     count = iter(range(1 << 30))
-    return lambda: train_step(replica, x, y, options.batch, next(count), 1e-3), sum(
-        memory_bytes(replica.buffers).values()
-    )
+
+    def step() -> Any:
+        return train_step(replica, x, y, options.batch, next(count), 1e-3)
+
+    return step, sum(memory_bytes(replica.buffers).values())
 
 
 def strong(options: Options, comm: Communicator, costs: Costs, blocks: int) -> None:
@@ -148,54 +150,51 @@ def strong(options: Options, comm: Communicator, costs: Costs, blocks: int) -> N
     if comm.rank:
         return
     print(f"## Strong scaling: a batch of {options.batch} windows\n")
-    print(
-        "| | step | speed-up | kept by a rank | predicted step | off by |\n"
-        "|---|---|---|---|---|---|"
-    )
+    print_header("", "step", "speed-up", "kept by a rank", "predicted step", "off by")
     for name, values in times.items():
         seconds = statistics.median(values)
-        ratio = statistics.median(a / b for a, b in zip(times["1 rank"], values, strict=True))
-        guess = predict(costs, options, named(name), options.batch, comm)
-        print(
-            f"| {name} | {1e3 * seconds:.1f} ms | {ratio:.2f} | {memory[name] / 2**20:.1f} MiB | "
-            f"{1e3 * guess:.1f} ms | {guess / seconds - 1:+.0%} |"
+        ratio = median_ratio(times["1 rank"], values)
+        guess = predict(costs, options, split_of(name), options.batch, comm)
+        print_row(
+            name,
+            f"{1e3 * seconds:.1f} ms",
+            f"{ratio:.2f}",
+            f"{memory[name] / 2**20:.1f} MiB",
+            f"{1e3 * guess:.1f} ms",
+            f"{guess / seconds - 1:+.0%}",
         )
     if comm.size > 1:
         plain = times[f"dp={comm.size}"]
-        against = statistics.median(
-            b / a for a, b in zip(plain, times[f"dp={comm.size}, ZeRO-1"], strict=True)
-        )
+        against = median_ratio(times[f"dp={comm.size}, ZeRO-1"], plain)
         print(f"\nZeRO-1 takes {against:.3f} of plain data parallelism's step.\n")
 
 
 def weak(options: Options, comm: Communicator, blocks: int) -> None:
     """Half the batch on 1 rank, and that for every rank on all."""
-    each = options.batch // 2
+    batch_per_rank = options.batch // 2
     alone = comm.split(comm.rank)
     assert alone is not None
-    single_step, _ = side(dataclasses.replace(options, batch=each), [], alone)
+    single_step, _ = side(dataclasses.replace(options, batch=batch_per_rank), [], alone)
     sides: dict[str, Callable[[], Any]] = {
         "1 rank": lambda: single_step() if comm.rank == 0 else None
     }
     for name in (f"dp={comm.size}", f"dp={comm.size}, ZeRO-1") if comm.size > 1 else ():
         sides[name], _ = side(
-            dataclasses.replace(options, batch=each * comm.size), splits(comm.size)[name], comm
+            dataclasses.replace(options, batch=batch_per_rank * comm.size),
+            splits(comm.size)[name],
+            comm,
         )
     times = interleaved(comm, sides, blocks, 2)
     if comm.rank == 0:
-        print(
-            f"## Weak scaling: a batch of {each} windows a rank\n"
-            "\n"
-            "| | step | efficiency |\n"
-            "|---|---|---|"
-        )
+        print(f"## Weak scaling: a batch of {batch_per_rank} windows a rank\n")
+        print_header("", "step", "efficiency")
         for name, values in times.items():
-            ratio = statistics.median(a / b for a, b in zip(times["1 rank"], values, strict=True))
-            print(f"| {name} | {1e3 * statistics.median(values):.1f} ms | {ratio:.0%} |")
+            ratio = median_ratio(times["1 rank"], values)
+            print_row(name, f"{1e3 * statistics.median(values):.1f} ms", f"{ratio:.0%}")
         print()
 
 
-def named(name: str) -> tuple[Sizes, str, int]:
+def split_of(name: str) -> tuple[Sizes, str, int]:
     """Mesh, schedule and micro-batches of a side."""
     if name == "1 rank":
         return Sizes(), "1f1b", 1
@@ -217,11 +216,8 @@ def measured_costs(options: Options, comm: Communicator) -> Costs:
     optimizer = build_optimizer(from_options.optimizer(options), model)
     grads = flat.copy()
     state = optimizer.init(flat)
-    times = []
-    for _ in range(5):
-        begin = perf_counter()
-        optimizer.update(flat, grads, state, 0, 1e-9, 1.0)
-        times.append(perf_counter() - begin)
+    update = partial(optimizer.update, flat, grads, state, 0, 1e-9, 1.0)
+    times = [seconds_per_call(update) for _ in range(5)]
     call_s, byte_s = collective(comm)
     seconds = [group.seconds / samples for group in comm.allgather_object(groups)[0]]
     return Costs(
@@ -230,9 +226,7 @@ def measured_costs(options: Options, comm: Communicator) -> Costs:
 
 
 def collective(comm: Communicator) -> tuple[float, float]:
-    """Return the seconds of a call and of a byte of an allgather followed by a reduce-scatter among
-    these ranks.
-    """
+    """Return the latency and the seconds per byte of an allgather plus a reduce-scatter."""
     if comm.size == 1:
         return 1e-6, 1e-10
     points = []
@@ -246,7 +240,7 @@ def collective(comm: Communicator) -> tuple[float, float]:
             comm.allgather(x)
             comm.reduce_scatter(x)
             times.append(perf_counter() - begin)
-        points.append(float(comm.allreduce(np.array([statistics.median(times)]), "max")[0]))
+        points.append(max_over_ranks(comm, statistics.median(times)))
     byte_s = (points[1] - points[0]) / (4 * (1 << 19))
     return points[0], byte_s
 
@@ -254,9 +248,7 @@ def collective(comm: Communicator) -> tuple[float, float]:
 def predict(
     costs: Costs, options: Options, split: tuple[Sizes, str, int], batch: int, comm: Communicator
 ) -> float:
-    """Return the seconds of a step: the pipeline's timeline, the sum over data-parallel ranks, the
-    optimizer.
-    """
+    """Return the seconds of a step: pipeline, data-parallel all-reduce and optimizer."""
     axes, schedule, micros = split
     samples = batch / axes.dp / micros
     layers = [seconds * samples / axes.tp for seconds in costs.groups]
@@ -271,9 +263,13 @@ def predict(
         dict.fromkeys("FIW", slowest / 3),
         message_s=costs.call_s + costs.byte_s * costs.activation * samples,
     )
-    here = costs.parameters / (axes.tp * axes.pp)
+    local_parameters = costs.parameters / (axes.tp * axes.pp)
     end = max(works[-1].end for works in timelines)
-    return end + reduction(4 * here, axes, costs, comm) + costs.optimizer * here
+    return (
+        end
+        + reduction(4 * local_parameters, axes, costs, comm)
+        + costs.optimizer * local_parameters
+    )
 
 
 def reduction(nbytes: float, axes: Sizes, costs: Costs, comm: Communicator) -> float:
@@ -283,19 +279,19 @@ def reduction(nbytes: float, axes: Sizes, costs: Costs, comm: Communicator) -> f
     on_node = max(1, min(axes.dp, NODE // axes.tp))
     if axes.dp == on_node:
         return costs.call_s + costs.byte_s * nbytes
-    shape = WorldShape(-(-axes.dp // on_node), on_node, axes.dp)
+    shape = WorldShape(ceil_div(axes.dp, on_node), on_node, axes.dp)
     constants = comm.selection().constants._replace(library_call_s=0.0, library_byte_s=0.0)
     return cost_model.predict(
         cost_model.choose(int(nbytes), shape, constants), int(nbytes), shape, constants
     )
 
 
-def predicted(options: Options, comm: Communicator, costs: Costs, plot: Path | None) -> None:
+def print_prediction(options: Options, comm: Communicator, costs: Costs, plot: Path | None) -> None:
     """Weak scaling, half the batch for every rank, from 1 to 4,096 ranks.
 
     Prediction, not measurement.
     """
-    each = options.batch // 2
+    batch_per_rank = options.batch // 2
     kinds: dict[str, Callable[[int], tuple[Sizes, str, int] | None]] = {
         "dp": lambda n: (Sizes(dp=n), "1f1b", 1),
         "dp x tp=4": lambda n: (Sizes(dp=n // 4, tp=4), "1f1b", 1) if n >= 4 else None,
@@ -305,11 +301,11 @@ def predicted(options: Options, comm: Communicator, costs: Costs, plot: Path | N
             (Sizes(dp=n // 4, tp=2, pp=2), "zb-h1", 16) if n >= 4 else None
         ),
     }
-    single_s = predict(costs, options, (Sizes(), "1f1b", 1), each, comm)
+    single_s = predict(costs, options, (Sizes(), "1f1b", 1), batch_per_rank, comm)
     rows: dict[str, list[float | None]] = {}
     print(
-        f"## PREDICTION, not measured: weak scaling to 4,096 ranks, {each} windows a rank, nodes "
-        f"of {NODE}\n"
+        f"## PREDICTION, not measured: weak scaling to 4,096 ranks, "
+        f"{batch_per_rank} windows a rank, nodes of {NODE}\n"
     )
     print(
         f"Constants of the network: {comm.selection().source} "
@@ -319,29 +315,27 @@ def predicted(options: Options, comm: Communicator, costs: Costs, plot: Path | N
         f"{1e-9 / comm.selection().constants.network_byte_s:.1f} GB/s). Efficiency against one "
         "rank.\n"
     )
-    print(f"| ranks | {' | '.join(kinds)} |\n|---{'|---' * len(kinds)}|")
+    print_header("ranks", *kinds)
     for power in range(13):
         n = 1 << power
         cells = []
         for name, make in kinds.items():
             split = make(n)
             efficiency = (
-                single_s / predict(costs, options, split, each * n, comm) if split else None
+                single_s / predict(costs, options, split, batch_per_rank * n, comm)
+                if split
+                else None
             )
             rows.setdefault(name, []).append(efficiency)
             cells.append(f"{efficiency:.0%}" if efficiency else "")
-        print(f"| {n:,} | {' | '.join(cells)} |")
+        print_row(f"{n:,}", *cells)
     if plot:
         draw(plot, rows)
 
 
 def draw(path: Path, rows: dict[str, list[float | None]]) -> None:
     """Predicted efficiency over ranks."""
-    import matplotlib
-
-    matplotlib.use("Agg")
-    from matplotlib import pyplot
-
+    pyplot = headless_pyplot()
     figure, axes = pyplot.subplots(figsize=(7, 4), layout="constrained")
     for name, values in rows.items():
         points = [

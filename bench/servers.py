@@ -1,8 +1,8 @@
 """Throughput of a parameter server, and its gain when one worker is slow.
 
-    mpirun -n 3 python -m bench.servers --carry            # 2 workers and 1 server exchange 64 MiB of parameters
-    mpirun -n 5 python -m bench.servers --slow 4           # one of 4 workers needs 4 times as long for a sample
-    mpirun -n 4 python -m bench.servers --copies           # 2 workers; 2 servers with and without copies of each other's slices
+    mpirun -n 3 python -m bench.servers --carry     # 2 workers and 1 server exchange 64 MiB
+    mpirun -n 5 python -m bench.servers --slow 4    # one of 4 workers is 4 times slower
+    mpirun -n 4 python -m bench.servers --copies    # 2 workers; 2 servers with and without replicas
 
 --carry compares with the same protocol by MPI_Send and MPI_Recv of whole arrays, in turn in the
 same run. --slow compares with synchronous steps of the 4 workers; a sample's work is a sleep, so
@@ -11,57 +11,48 @@ that 2 cores do for all ranks. --copies has real work.
 
 from __future__ import annotations
 
-import argparse
 import functools
 import os
 import statistics
 import time
 from collections.abc import Callable
-from time import perf_counter
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from bench.harness import interleaved
-from bench.strategies import make_steps
+from bench.harness.cli import new_parser
+from bench.harness.output import print_row
+from bench.harness.stats import paired_ratios
+from bench.harness.timing import interleaved, slowest_rank_seconds
+from bench.strategies import make_steps, start_run
 
 if TYPE_CHECKING:
     from hpcai.comm.communicator import Communicator
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
-ELEMENTS, ROUNDS, EXCHANGES = 1 << 24, 7, 6
-"""Parameters of 4 bytes; how often each way is timed; exchanges of each worker in a round."""
+ELEMENTS = 1 << 24
+ROUNDS = 7
 
-SAMPLE_S, BATCH, STEPS, FEW = 0.001, 64, 30, 24
-"""Seconds of a sample, samples of a step, steps that are timed; those of a round in which two ways
-take turns.
-"""
+EXCHANGES = 6
+"""The exchanges of each worker in a round of --carry."""
+
+SAMPLE_S = 0.001
+BATCH = 64
+
+STEPS = 30
+"""The timed steps of --slow."""
+
+COPY_STEPS = 24
+"""The steps in a round of --copies."""
 
 
 def replica_of(flags: str, comm: Communicator, width: int) -> tuple[Any, Any, Any]:
     """Return the options, data and a fresh replica of a model with about 64 * width parameters."""
-    from hpcai.train.options.parser import parse
-    from hpcai.train.planning import from_options, resolve
-    from hpcai.train.replica import new_replica
-    from hpcai.train.setup import data
-
-    options = parse(f"--hidden {width} --batch {BATCH} --optimizer sgd --lr 1e-6 {flags}".split())
-    dataset = data.broadcast_dataset(comm, lambda: resolve.load_local(options))
-    replica = new_replica(from_options.plan_of(options, dataset, comm.size), dataset, comm)
-    replica.strategy.restored(replica.state)
-    return options, dataset, replica
+    return start_run(f"--hidden {width} --batch {BATCH} --optimizer sgd --lr 1e-6 {flags}", comm)
 
 
-def timed(comm: Communicator, work: Callable[[], object]) -> float:
-    """Return the seconds of the slowest rank."""
-    comm.barrier()
-    begin = perf_counter()
-    work()
-    return float(comm.allreduce(np.array([perf_counter() - begin]), "max")[0])
-
-
-def carry(comm: Communicator) -> None:
+def throughput(comm: Communicator) -> None:
     """Print the bytes a second that workers push and pull, and the ratio to whole arrays by MPI."""
     from hpcai.strategies.strategy import StepReport
 
@@ -69,9 +60,11 @@ def carry(comm: Communicator) -> None:
     side = replica.state.side
     params = replica.params
     grads = replica.buffers.grads
-    workers, server, raw = comm.size - 1, comm.size - 1, comm.transport.comm  # type: ignore[attr-defined]
+    workers = comm.size - 1
+    server = comm.size - 1
+    raw = comm.transport.comm  # type: ignore[attr-defined]
     optimizer = replica.state.served.base.optimizer
-    came = np.zeros_like(params)
+    received = np.zeros_like(params)
 
     def push(at: int) -> StepReport:
         for i in range(len(replica.buckets)):
@@ -79,14 +72,14 @@ def carry(comm: Communicator) -> None:
         side.push(1e-6, 1.0)
         return StepReport(0.0, 1, 0.0, 0.0, 0.0, replica.votes)
 
-    def whole() -> None:
+    def by_mpi() -> None:
         from mpi4py import MPI
 
         status = MPI.Status()
         for _ in range(EXCHANGES * (workers if comm.rank == server else 1)):
             if comm.rank == server:
-                raw.Recv(came, status=status)
-                optimizer.update(params, came, {}, 0, 1e-6, 1.0)
+                raw.Recv(received, status=status)
+                optimizer.update(params, received, {}, 0, 1e-6, 1.0)
                 raw.Send(params, status.Get_source())
             else:
                 raw.Send(grads, server)
@@ -95,20 +88,20 @@ def carry(comm: Communicator) -> None:
     def ours() -> None:
         make_steps(replica, push, range(EXCHANGES))
 
-    sides = {"hpcai": ours, "whole arrays by MPI": whole}
+    sides = {"hpcai": ours, "whole arrays by MPI": by_mpi}
     times = interleaved(comm, sides, ROUNDS, 1)
     if comm.rank == 0:
         nbytes = 2 * params.nbytes * workers * EXCHANGES
         for name, seconds in times.items():
-            print(f"| {name} | {nbytes / statistics.median(seconds) / 1e9:.2f} GB/s |")
-        ratios = [b / a for a, b in zip(*times.values(), strict=True)]
+            print_row(name, f"{nbytes / statistics.median(seconds) / 1e9:.2f} GB/s")
+        ratios = paired_ratios(times["whole arrays by MPI"], times["hpcai"])
         print(
             f"{statistics.median(ratios):.2f} times as many bytes; in single rounds "
             f"{min(ratios):.2f} to {max(ratios):.2f}"
         )
 
 
-def steps_of(begun: tuple[Any, Any, Any], sample_s: float = 0.0) -> Callable[[int], None]:
+def steps_of(run: tuple[Any, Any, Any], sample_s: float = 0.0) -> Callable[[int], None]:
     """Return a function that makes so many steps.
 
     begun: from `replica_of`; sample_s: seconds that a sample takes besides.
@@ -117,7 +110,7 @@ def steps_of(begun: tuple[Any, Any, Any], sample_s: float = 0.0) -> Callable[[in
     from hpcai.train.step import train_step
     from hpcai.train.training import load_batch, sample_buffer
 
-    options, dataset, replica = begun
+    options, dataset, replica = run
     rows = sample_buffer(dataset, options.batch, replica)
 
     def compute(at: int) -> Any:
@@ -135,12 +128,14 @@ def copies(comm: Communicator) -> None:
         steps_of(replica_of(f"{flags} --redundancy {copied}", comm, 1024)) for copied in (0, 1)
     ]
     sides: dict[str, Callable[[], None]] = {
-        str(copied): functools.partial(work, FEW) for copied, work in enumerate(works)
+        str(copied): functools.partial(work, COPY_STEPS) for copied, work in enumerate(works)
     }
     without, kept = interleaved(comm, sides, ROUNDS, 1).values()
     if comm.rank == 0:
-        ratios = sorted(b / a for a, b in zip(without, kept, strict=True))
-        times = [f"{1000 * statistics.median(seconds) / FEW:.1f}" for seconds in (without, kept)]
+        ratios = sorted(paired_ratios(kept, without))
+        times = [
+            f"{1000 * statistics.median(seconds) / COPY_STEPS:.1f}" for seconds in (without, kept)
+        ]
         print(
             f"a step takes {times[0]} ms without copies, {times[1]} ms with them: "
             f"{statistics.median(ratios):.2f} times as long"
@@ -158,17 +153,19 @@ def slow(comm: Communicator, factor: float) -> None:
             sample_s = SAMPLE_S * (factor if comm.rank == 0 else 1.0)
             work = steps_of(replica_of(f"--strategy {name}", group, 64), sample_s)
             work(3)
-            speeds[name] = STEPS * BATCH / timed(group, functools.partial(work, STEPS))
+            speeds[name] = (
+                STEPS * BATCH / slowest_rank_seconds(group, functools.partial(work, STEPS))
+            )
         comm.barrier()
     if comm.rank == 0:
         for name, speed in speeds.items():
-            print(f"| `{name}` | {speed:,.0f} samples/s | {speed / speeds['sync']:.2f} |")
+            print_row(f"`{name}`", f"{speed:,.0f} samples/s", f"{speed / speeds['sync']:.2f}")
 
 
 def main() -> None:
     import hpcai
 
-    parser = argparse.ArgumentParser(prog="bench.servers", description=__doc__.splitlines()[0])
+    parser = new_parser("servers", __doc__)
     parser.add_argument(
         "--carry", action="store_true", help="bytes a second between workers and a server"
     )
@@ -181,7 +178,7 @@ def main() -> None:
     arguments = parser.parse_args()
     comm = hpcai.init()
     if arguments.carry:
-        carry(comm)
+        throughput(comm)
     if arguments.copies:
         copies(comm)
     if arguments.slow:

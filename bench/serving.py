@@ -10,7 +10,6 @@ once. arrivals: latencies of requests that come at random.
 
 from __future__ import annotations
 
-import argparse
 import os
 import statistics
 from collections.abc import Callable
@@ -23,7 +22,11 @@ import numpy as np
 
 import hpcai
 from bench import random_gpt
-from bench.harness import interleaved, machine
+from bench.harness.cli import new_parser
+from bench.harness.machine import machine
+from bench.harness.output import print_header, print_on_root, print_row
+from bench.harness.stats import median_ratio
+from bench.harness.timing import interleaved
 from hpcai.comm.communicator import Communicator
 from hpcai.inference.engine import Engine, GenerationRequest
 from hpcai.nn import gpt
@@ -31,8 +34,14 @@ from hpcai.ops import blas
 from hpcai.parallel import mesh as meshes
 
 SHAPE = gpt.Shape(layers=8, width=512, heads=8, context=1024)
-SLOTS, PROMPT, MEAN = 16, 32, 64
-"""Requests at once, tokens of a prompt, and the mean length of answers."""
+SLOTS = 16
+"""Concurrent requests."""
+
+PROMPT = 32
+"""The tokens of a prompt."""
+
+MEAN_ANSWER = 64
+"""The mean tokens of an answer."""
 
 
 def prompt(i: int) -> tuple[int, ...]:
@@ -161,27 +170,22 @@ def _print_steps(count: int, times: dict[str, list[float]], read_bytes: int) -> 
         f"{count} at once; memory is read at {statistics.median(speed) / 1e9:.1f} GB/s by one "
         "core\n"
     )
-    print(
-        "| | ms a step | tokens/s | of 1 rank's time | weights read at, of the memory's speed |\n"
-        "|---|---|---|---|---|"
+    print_header(
+        "", "ms a step", "tokens/s", "of 1 rank's time", "weights read at, of the memory's speed"
     )
     for name, values in times.items():
-        ratio = statistics.median(
-            seconds / other for seconds, other in zip(values, times["hpcai, 1 rank"], strict=True)
-        )
+        ratio = median_ratio(values, times["hpcai, 1 rank"])
         share = statistics.median(
             weights / seconds / other for seconds, other in zip(values, speed, strict=True)
         )
         middle = statistics.median(values)
-        print(
-            f"| {name} | {1e3 * middle:.2f} | {count / middle:,.0f} | {ratio:.2f} | {share:.0%} |",
-            flush=True,
+        print_row(
+            name, f"{1e3 * middle:.2f}", f"{count / middle:,.0f}", f"{ratio:.2f}", f"{share:.0%}"
         )
 
 
 def lengths(comm: Communicator, rounds: int, compared: bool) -> None:
-    """Print tokens a second for answers of exponential lengths, in continuous and in static
-    batches.
+    """Print tokens a second for exponential answer lengths, in continuous and static batches.
 
     A static batch ends when its longest answer does. Elsewhere, as in transformers, rows of answers
     that have ended are computed until then; hpcai can also leave them out.
@@ -190,17 +194,17 @@ def lengths(comm: Communicator, rounds: int, compared: bool) -> None:
     rival = Transformers() if compared and comm.rank == 0 else None
     counts = (
         np.random.default_rng(0)
-        .exponential(MEAN, 3 * SLOTS)
+        .exponential(MEAN_ANSWER, 3 * SLOTS)
         .clip(1, SHAPE.context - PROMPT)
         .astype(int)
         .tolist()
     )
 
-    def served(at_once: int, whole: bool = False) -> None:
+    def serve(at_once: int, padded: bool = False) -> None:
         for start in range(0, len(counts), at_once):
-            some = counts[start : start + at_once]
-            for i, most in enumerate(some, start):
-                both.submit(i, GenerationRequest(prompt(i), max(some) if whole else most))
+            batch = counts[start : start + at_once]
+            for i, max_tokens in enumerate(batch, start):
+                both.submit(i, GenerationRequest(prompt(i), max(batch) if padded else max_tokens))
             while both.busy:
                 both.step()
 
@@ -211,9 +215,9 @@ def lengths(comm: Communicator, rounds: int, compared: bool) -> None:
             rival.step()
 
     sides: dict[str, tuple[Callable[[], Any], int]] = {
-        "hpcai, continuous": (lambda: served(len(counts)), sum(counts)),
-        "hpcai, static": (lambda: served(SLOTS, whole=True), sum(counts)),
-        "hpcai, static without rows that have ended": (lambda: served(SLOTS), sum(counts)),
+        "hpcai, continuous": (lambda: serve(len(counts)), sum(counts)),
+        "hpcai, static": (lambda: serve(SLOTS, padded=True), sum(counts)),
+        "hpcai, static without rows that have ended": (lambda: serve(SLOTS), sum(counts)),
     }
     if compared:
         sides["transformers, static"] = (theirs if rival else nothing, sum(counts[:SLOTS]))
@@ -221,15 +225,14 @@ def lengths(comm: Communicator, rounds: int, compared: bool) -> None:
         comm, {name: call for name, (call, _) in sides.items()}, rounds, 1, uncounted=0
     )
     if comm.rank == 0:
-        print("\n| | tokens/s | continuous is faster by |\n|---|---|---|")
+        print()
+        print_header("", "tokens/s", "continuous is faster by")
         speeds = {
             name: [sides[name][1] / seconds for seconds in values] for name, values in times.items()
         }
         for name, values in speeds.items():
-            ratio = statistics.median(
-                a / b for a, b in zip(speeds["hpcai, continuous"], values, strict=True)
-            )
-            print(f"| {name} | {statistics.median(values):,.0f} | {ratio:.2f} |", flush=True)
+            ratio = median_ratio(speeds["hpcai, continuous"], values)
+            print_row(name, f"{statistics.median(values):,.0f}", f"{ratio:.2f}")
 
 
 def arrivals(comm: Communicator, rounds: int, compared: bool) -> None:
@@ -239,17 +242,23 @@ def arrivals(comm: Communicator, rounds: int, compared: bool) -> None:
     """
     both, _ = engines(comm)
     if comm.rank == 0:
-        print(
-            "\n"
-            "| requests/s | first token, ms: p50 | p99 | between tokens, ms: p50 | p99 | tokens/s "
-            "|\n"
-            "|---|---|---|---|---|---|"
+        print()
+        print_header(
+            "requests/s",
+            "first token, ms: p50",
+            "p99",
+            "between tokens, ms: p50",
+            "p99",
+            "tokens/s",
         )
     for rate in (3, 8, 13):
         rng = np.random.default_rng(rate)
         due = np.cumsum(rng.exponential(1 / rate, rate * rounds))
         counts = (
-            rng.exponential(MEAN, len(due)).clip(1, SHAPE.context - PROMPT).astype(int).tolist()
+            rng.exponential(MEAN_ANSWER, len(due))
+            .clip(1, SHAPE.context - PROMPT)
+            .astype(int)
+            .tolist()
         )
         last = due.copy()
         first = list[float]()
@@ -268,21 +277,19 @@ def arrivals(comm: Communicator, rounds: int, compared: bool) -> None:
                 last[output.id] = now
                 seen.add(output.id)
         if comm.rank == 0:
-            middle = [
-                f"{1e3 * np.percentile(some, p):.1f}" for some in (first, between) for p in (50, 99)
+            cells = [
+                f"{1e3 * np.percentile(latencies, p):.1f}"
+                for latencies in (first, between)
+                for p in (50, 99)
             ]
-            print(
-                f"| {rate} | {' | '.join(middle)} | {sum(counts) / (perf_counter() - begin):,.0f} "
-                "|",
-                flush=True,
-            )
+            print_row(rate, *cells, f"{sum(counts) / (perf_counter() - begin):,.0f}")
 
 
 PARTS = {"steps": (steps, 15), "lengths": (lengths, 3), "arrivals": (arrivals, 12)}
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="bench.serving", description=__doc__.splitlines()[0])
+    parser = new_parser("serving", __doc__)
     parser.add_argument("--part", choices=PARTS, help="only this one")
     parser.add_argument("--rounds", type=int, help="rounds, or seconds of arrivals")
     parser.add_argument("--no-transformers", action="store_true", help="measure hpcai alone")
@@ -292,8 +299,7 @@ def main() -> None:
     for name, (part, rounds) in PARTS.items():
         if arguments.part in (None, name):
             part(comm, arguments.rounds or rounds, not arguments.no_transformers)
-    if comm.rank == 0:
-        print(f"\n{machine(comm)}")
+    print_on_root(comm, f"\n{machine(comm)}")
 
 
 if __name__ == "__main__":

@@ -1,5 +1,6 @@
-"""hpcai's schedules on a simulated fat tree of 1,024 nodes: whether "auto" chooses well, and the
-weak scaling of GPT-2 small.
+"""hpcai's schedules on a simulated fat tree of 1,024 nodes.
+
+It shows whether "auto" chooses well, and the weak scaling of GPT-2 small.
 
     nice python -m bench.simulated        # needs SimGrid: Debian's python3-simgrid
 
@@ -9,7 +10,6 @@ over 1.3 times the best time.
 
 from __future__ import annotations
 
-import argparse
 import sys
 import textwrap
 from pathlib import Path
@@ -18,6 +18,8 @@ from typing import NamedTuple
 import numpy as np
 
 from bench import simulated_replay
+from bench.harness.cli import new_parser
+from bench.harness.output import table_header, table_row
 from bench.simulated_replay import FatTree, simulate
 from hpcai.bench import forecast_cost
 from hpcai.bench.forecast_cost import CallTime
@@ -61,22 +63,28 @@ SERIES = (
     Series("int8, 200 ms of coding", "int8", 0.2),
 )
 
-METHOD = """Everything here is simulated, in SimGrid {version}. The fat tree has 32 leaf switches of 32 nodes, 32 spines and
-static routes. Links carry 200 Gbit/s in each direction, and a message between any two nodes takes 2 us. A node has one rank,
-so there is one rail. The network model is CM02, in which flows share links fairly, without TCP's window and acknowledgments
-and without the correction factors of SimGrid's default. A fold or copy takes 0.04 ns a byte, as in the untuned cost model;
-starting a message takes no time. All nodes replay rank 0's schedule in lockstep, and long runs of equal steps are
-extrapolated. On 32 nodes that differs by at most {error:.1%} from a replay of every rank's own schedule, over {checks}
-calls."""
+METHOD = """\
+Everything here is simulated, in SimGrid {version}. The fat tree has 32 leaf switches of 32 nodes,
+32 spines and static routes. Links carry 200 Gbit/s in each direction, and a message between any two
+nodes takes 2 us. A node has one rank, so there is one rail. The network model is CM02, in which
+flows share links fairly, without TCP's window and acknowledgments and without the correction
+factors of SimGrid's default. A fold or copy takes 0.04 ns a byte, as in the untuned cost model;
+starting a message takes no time. All nodes replay rank 0's schedule in lockstep, and long runs of
+equal steps are extrapolated. On 32 nodes that differs by at most {error:.1%} from a replay of every
+rank's own schedule, over {checks} calls."""
 
-ALLREDUCE = """Microseconds in SimGrid, and in parentheses as the counter predicts them with the tree's bandwidth and latency. The
-counter adds folds to transfers, which the schedules partly overlap. "auto" is untuned. `hierarchical` is the ring. The last
-column is for a tree with 16 spines, which has half the bisection bandwidth."""
+ALLREDUCE = """\
+Microseconds in SimGrid, and in parentheses as the counter predicts them with the tree's bandwidth
+and latency. The counter adds folds to transfers, which the schedules partly overlap. "auto" is
+untuned. `hierarchical` is the ring. The last column is for a tree with 16 spines, which has half
+the bisection bandwidth."""
 
-SCALING = """Milliseconds of a step of GPT-2 small (124 million parameters), with the trainer's own buckets and calls as the
-forecast records them. Their times are SimGrid's, and in parentheses the counter's. **Assumed:** a node computes for
-{computing:.0f} ms, two thirds of that in backward, and has a spare core that reduces buckets meanwhile. One core codes this
-gradient in about 200 ms ([compression.md](compression.md)); 10 ms stand for many cores or a GPU."""
+SCALING = """\
+Milliseconds of a step of GPT-2 small (124 million parameters), with the trainer's own buckets and
+calls as the forecast records them. Their times are SimGrid's, and in parentheses the counter's.
+**Assumed:** a node computes for {computing:.0f} ms, two thirds of that in backward, and has a spare
+core that reduces buckets meanwhile. One core codes this gradient in about 200 ms
+([compression.md](compression.md)); 10 ms stand for many cores or a GPU."""
 
 
 def algorithms_for(nbytes: int) -> list[str]:
@@ -99,15 +107,12 @@ def allreduce_seconds(tree: FatTree, sizes: tuple[int, ...] = SIZES) -> dict[int
 
 def auto_ratio(nodes: int, nbytes: int, seconds: dict[str, float]) -> float:
     """Return the time of the algorithm that an untuned run chooses, divided by the best time."""
-    return seconds[cost_model.choose(nbytes, WorldShape(nodes, 1, nodes), Constants())] / min(
-        seconds.values()
-    )
+    algorithm = cost_model.choose(nbytes, WorldShape(nodes, 1, nodes), Constants())
+    return seconds[algorithm] / min(seconds.values())
 
 
 def lockstep_errors(tree: FatTree, sizes: tuple[int, ...]) -> list[float]:
-    """Return by how much replays in lockstep differ from full ones, for all-reduces and for the
-    calls of int8.
-    """
+    """Return the relative errors of lockstep replays, for all-reduces and the calls of int8."""
     cases = [
         (Call("allreduce", nbytes // 4, 4), name)
         for nbytes in sizes
@@ -131,8 +136,7 @@ def allreduce_table(
     """Return the table of algorithms."""
     shape = WorldShape(TREE.nodes, 1, TREE.nodes)
     lines = [
-        f"| bytes | {' | '.join(ALGORITHMS)} | auto | auto / best | with 16 spines |",
-        "|---" * 7 + "|",
+        table_header("bytes", *ALGORITHMS, "auto", "auto / best", "with 16 spines"),
     ]
     for nbytes, seconds in times.items():
         cells = [format_size(nbytes)]
@@ -146,7 +150,7 @@ def allreduce_table(
         cells += [
             f"{auto_ratio(TREE.nodes, nbytes, of_tree[nbytes]):.2f}" for of_tree in (times, tapered)
         ]
-        lines.append(f"| {' | '.join(cells)} |")
+        lines.append(table_row(*cells))
     return lines
 
 
@@ -166,9 +170,9 @@ def gpt2_trace(nodes: int, compress: str) -> StepTrace:
         context=options.context,
     )
     speed = RankSpeed(cores=2, computing_s=COMPUTING_S, coding_s=0.0)
-    return StepRehearsal(
-        plan_of(options, dataset, nodes), dataset, WorldShape(nodes, 1, nodes), Constants(), speed
-    ).trace(threads.alone())
+    plan = plan_of(options, dataset, nodes)
+    rehearsal = StepRehearsal(plan, dataset, WorldShape(nodes, 1, nodes), Constants(), speed)
+    return rehearsal.trace(threads.alone())
 
 
 def weak_scaling() -> tuple[np.ndarray, np.ndarray]:
@@ -201,15 +205,14 @@ def weak_scaling() -> tuple[np.ndarray, np.ndarray]:
 def scaling_table(simulated: np.ndarray, counted: np.ndarray) -> list[str]:
     """Return the table of the weak scaling."""
     lines = [
-        f"| nodes | {' | '.join(series.name for series in SERIES)} |",
-        "|---" * (1 + len(SERIES)) + "|",
+        table_header("nodes", *(series.name for series in SERIES)),
     ]
     for nodes, *pairs in zip(NODE_COUNTS, simulated.T, counted.T, strict=True):
         cells = [
             f"{1e3 * by_simgrid:.1f} ({1e3 * by_counter:.1f})"
             for by_simgrid, by_counter in zip(*pairs, strict=True)
         ]
-        lines.append(f"| {nodes:,} | {' | '.join(cells)} |")
+        lines.append(table_row(f"{nodes:,}", *cells))
     return lines
 
 
@@ -241,7 +244,7 @@ def plot(path: Path, simulated: np.ndarray, counted: np.ndarray) -> None:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="bench.simulated", description=__doc__.splitlines()[0])
+    parser = new_parser("simulated", __doc__)
     parser.add_argument(
         "--output",
         type=Path,

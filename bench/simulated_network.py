@@ -35,9 +35,7 @@ PEERS: dict[str, Callable[[int, int, int], int]] = {
 
 
 def build_tree(tree: dict[str, Any]) -> list[Any]:
-    """Return the hosts of a fat tree of two levels, on which all pairs of hosts have the same
-    latency.
-    """
+    """Return the hosts of a two-level fat tree with the same latency between all pairs."""
     hosts = []
 
     def create_host(zone: Any, coordinates: list[int], number: int) -> tuple[Any, None]:
@@ -62,9 +60,7 @@ def build_tree(tree: dict[str, Any]) -> list[Any]:
 
 
 def in_lockstep(hosts: list[Any], program: list[list[Any]]) -> float:
-    """Let all hosts run one program, and return its seconds with those of the steps that it leaves
-    out.
-    """
+    """Run one program on all hosts, and return its seconds, extrapolated steps included."""
     began = marked = simgrid.Engine.clock
     skipped_s = 0.0
     messages: list[list[Any]] = []

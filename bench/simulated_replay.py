@@ -1,5 +1,4 @@
-"""Turns hpcai's schedules into replays for SimGrid (simulated_network.py), with one rank on each
-node.
+"""Turns hpcai's schedules into replays for SimGrid (simulated_network.py), one rank a node.
 
 A *full* replay runs every rank's schedule. A replay in *lockstep* runs rank 0's schedule on all
 nodes at once, with the peers moved along, and extrapolates long runs of equal steps. That needs a
@@ -82,7 +81,8 @@ def find_simgrid() -> tuple[str, str] | None:
 
 def simulate(tree: FatTree, replays: Sequence[Replay]) -> list[float]:
     """Return the simulated seconds of each replay."""
-    if (found := find_simgrid()) is None:
+    found = find_simgrid()
+    if found is None:
         raise SystemExit(
             "expected a Python with SimGrid, got none; on Debian install python3-simgrid"
         )

@@ -1,5 +1,4 @@
-"""Peak memory and time of every command at 1, 3 and 10 times its usual size: `python -m
-bench.sizes`.
+"""Peak memory and time of every command at 1, 3 and 10 times its usual input size.
 
     python -m bench.sizes --only classes,text     # what grows has one of these words in its name
 
@@ -12,7 +11,6 @@ takes at 1 and 3 times.
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 import subprocess
@@ -20,9 +18,12 @@ import sys
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from bench.harness import processor
+from bench.harness.cli import new_parser
+from bench.harness.machine import processor
+from bench.harness.output import print_header, print_row
+from bench.harness.processes import python_module
 from hpcai.core import strict_json
 
 SIZES = (1, 3, 10)
@@ -33,7 +34,8 @@ LIMIT = 4 << 30
 TOLERANCE = 1.25
 """How much steeper the second part of a line may be, since blocks of memory and times vary."""
 
-FLAT_MB, FLAT_S = 16.0, 0.5
+FLAT_MB = 16.0
+FLAT_S = 0.5
 """Growth below these is that of the allocator and the clock."""
 
 MEASURE = """
@@ -52,38 +54,34 @@ that started it.
 """
 
 
-class Used(NamedTuple):
+class Usage(NamedTuple):
     """The peak memory of a command, and its processor time."""
 
     mb: float
     seconds: float
 
 
-def used(command: list[str], log: Path) -> Used:
+def run_and_measure(command: list[str], log: Path) -> Usage:
     """Run a command and return what it used.
 
     Raises: RuntimeError, with the end of its output, if it fails.
     """
     measured = [sys.executable, "-S", "-c", MEASURE, str(LIMIT), str(log), sys.executable, *command]
     environment = os.environ | {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
-    code, mb, seconds = map(
-        float,
-        subprocess.run(measured, check=True, capture_output=True, env=environment).stdout.split(),
-    )
+    done = subprocess.run(measured, check=True, capture_output=True, env=environment)
+    code, mb, seconds = map(float, done.stdout.split())
     if code:
         raise RuntimeError(f"exit code {code:g}: {log.read_text(errors='replace').strip()[-600:]}")
-    return Used(mb, seconds)
+    return Usage(mb, seconds)
 
 
 def hpcai(arguments: str) -> None:
     """Run a command of hpcai whose use is not measured: it makes another one's input."""
-    subprocess.run(
-        [sys.executable, "-m", *f"hpcai.{arguments}".split()], check=True, capture_output=True
-    )
+    subprocess.run(python_module(*f"hpcai.{arguments}".split()), check=True, capture_output=True)
 
 
 def table(path: Path, rows: int, classes: int = 0) -> None:
-    """Write a table of 13 numbers, with a regression target or one of so many classes in each row."""
+    """Write rows of 13 numbers and a label: one of `classes` classes, or a regression target."""
     with path.open("w") as file:
         file.write(",".join([*(f"n{i}" for i in range(13)), "label"]) + "\n")
         for i in range(rows):
@@ -123,20 +121,18 @@ def tokenizer(path: Path, size: int) -> None:
     """Write a tokenizer.json of words with so many tokens."""
     known = {"[UNK]": 0} | {f"{i}": i for i in range(1, size)}
     model = {"type": "WordLevel", "vocab": known, "unk_token": "[UNK]"}
-    whole: dict[str, Any] = {
+    content: dict[str, object] = {
         "version": "1.0",
         "truncation": None,
         "padding": None,
         "added_tokens": [],
         "normalizer": None,
-    }
-    whole |= {
         "pre_tokenizer": {"type": "Whitespace"},
         "post_processor": None,
         "decoder": None,
         "model": model,
     }
-    path.write_text(strict_json.dumps(whole))
+    path.write_text(strict_json.dumps(content))
 
 
 def numbers(path: Path, count: int, size: int, line: int = 12) -> None:
@@ -153,14 +149,14 @@ NAMES = f"{CSV} --task classification"
 TOKENS = "--data text:{}/t.txt --tokenizer {}/tokenizer.json"
 
 
-def _trained(folder: Path, flags: str) -> None:
+def _train(folder: Path, flags: str) -> None:
     hpcai(f"train --run-dir {folder}/run {flags}".replace("{}", str(folder)))
 
 
 def _rows(folder: Path, times: int) -> None:
     table(folder / "t.csv", 30_000 * times)
     table(folder / "small.csv", 3_000)
-    _trained(folder, f"--data csv:{folder}/small.csv --label-column label {QUICK}")
+    _train(folder, f"--data csv:{folder}/small.csv --label-column label {QUICK}")
 
 
 def _named_rows(folder: Path, times: int) -> None:
@@ -169,7 +165,7 @@ def _named_rows(folder: Path, times: int) -> None:
 
 def _classes(folder: Path, times: int) -> None:
     table(folder / "t.csv", 10_000, 1_000 * times)
-    _trained(folder, f"{NAMES} {QUICK} --steps 5")
+    _train(folder, f"{NAMES} {QUICK} --steps 5")
 
 
 def _images(folder: Path, times: int) -> None:
@@ -179,7 +175,7 @@ def _images(folder: Path, times: int) -> None:
 def _text(folder: Path, times: int) -> None:
     text(folder / "t.txt", 1_000_000 * times)
     text(folder / "small.txt", 100_000)
-    _trained(folder, f"--data text:{folder}/small.txt {GPT}")
+    _train(folder, f"--data text:{folder}/small.txt {GPT}")
 
 
 def _long_line(folder: Path, times: int) -> None:
@@ -190,21 +186,21 @@ def _long_line(folder: Path, times: int) -> None:
 def _vocabulary(folder: Path, times: int) -> None:
     tokenizer(folder / "tokenizer.json", 3_000 * times)
     numbers(folder / "t.txt", 30_000, 3_000 * times)
-    _trained(folder, f"{TOKENS} {GPT}")
+    _train(folder, f"{TOKENS} {GPT}")
 
 
 def _tokens(folder: Path, times: int) -> None:
     text(folder / "t.txt", 100_000)
-    _trained(folder, f"--data text:{folder}/t.txt {GPT} --context 2048 --batch 1 --steps 1")
+    _train(folder, f"--data text:{folder}/t.txt {GPT} --context 2048 --batch 1 --steps 1")
 
 
 def _weights(folder: Path, times: int) -> None:
-    _trained(folder, f"--data digits --model mlp --hidden {5_000 * times},200 --steps 1")
+    _train(folder, f"--data digits --model mlp --hidden {5_000 * times},200 --steps 1")
 
 
 def _steps(folder: Path, times: int) -> None:
     """Repeat the steps of a short run under new numbers."""
-    _trained(folder, "--data digits --model softmax --steps 100")
+    _train(folder, "--data digits --model softmax --steps 100")
     metrics = folder / "run" / "metrics.jsonl"
     records = [json.loads(line) for line in metrics.read_text().splitlines()]
     with metrics.open("w") as file:
@@ -213,7 +209,7 @@ def _steps(folder: Path, times: int) -> None:
 
 
 def _versions(folder: Path, times: int) -> None:
-    _trained(folder, "--data digits --model softmax --steps 1")
+    _train(folder, "--data digits --model softmax --steps 1")
     register = (
         "import sys; from hpcai.registry.__main__ import main; [main(sys.argv[2:]) for _ in "
         "range(int(sys.argv[1]))]"
@@ -310,21 +306,21 @@ GROUPS = [
 ]
 
 
-def measured(group: Group, empty: Used) -> dict[str, list[Used]]:
+def measured(group: Group, empty: Usage) -> dict[str, list[Usage]]:
     """Return what each command uses at each size, less an empty start."""
-    usages: dict[str, list[Used]] = {name: [] for name in group.commands}
+    usages: dict[str, list[Usage]] = {name: [] for name in group.commands}
     for times in SIZES:
-        with tempfile.TemporaryDirectory(prefix="bench-") as place:
-            group.prepare(Path(place), times)
+        with tempfile.TemporaryDirectory(prefix="bench-") as temporary:
+            group.prepare(Path(temporary), times)
             for i, (name, command) in enumerate(group.commands.items()):
                 filled = (
-                    command.replace("{}", place)
-                    .replace("NEW", f"{place}/new{i}")
+                    command.replace("{}", temporary)
+                    .replace("NEW", f"{temporary}/new{i}")
                     .replace("TIMES", str(times))
                 )
-                usage = used(["-m", *f"hpcai.{filled}".split()], Path(place) / "log")
+                usage = run_and_measure(["-m", *f"hpcai.{filled}".split()], Path(temporary) / "log")
                 usages[name].append(
-                    Used(max(0.0, usage.mb - empty.mb), max(0.0, usage.seconds - empty.seconds))
+                    Usage(max(0.0, usage.mb - empty.mb), max(0.0, usage.seconds - empty.seconds))
                 )
     return usages
 
@@ -336,17 +332,14 @@ def faster(values: list[float], flat: float) -> bool:
     (False, True, False)
     """
     small, medium, large = SIZES
-    first = max(0.0, values[1] - values[0]) / (medium - small)
-    return values[2] - values[1] > max(
-        flat, TOLERANCE * max(first, values[1] / medium) * (large - medium)
-    )
+    first_slope = max(0.0, values[1] - values[0]) / (medium - small)
+    linear_growth = TOLERANCE * max(first_slope, values[1] / medium) * (large - medium)
+    return values[2] - values[1] > max(flat, linear_growth)
 
 
 def main() -> int:
     """Print a row of the table for each command; return 1 if one grows faster than its input."""
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = new_parser("sizes", __doc__)
     parser.add_argument(
         "--only",
         default="",
@@ -354,13 +347,11 @@ def main() -> int:
     )
     words = parser.parse_args().only.split(",")
     wrong = 0
-    with tempfile.TemporaryDirectory(prefix="bench-") as place:
-        empty = used(["-c", "import hpcai; hpcai.init()"], Path(place) / "log")
+    with tempfile.TemporaryDirectory(prefix="bench-") as temporary:
+        empty = run_and_measure(["-c", "import hpcai; hpcai.init()"], Path(temporary) / "log")
     print(f"{processor()}\nan empty start: {empty.mb:.0f} MB, {empty.seconds:.1f} s\n")
-    print(
-        "| what grows | command | MB at 1, 3, 10 times | seconds | faster than the input |\n"
-        "|---|---|---|---|---|",
-        flush=True,
+    print_header(
+        "what grows", "command", "MB at 1, 3, 10 times", "seconds", "faster than the input"
     )
     for group in (group for group in GROUPS if any(word in group.grows for word in words)):
         try:
@@ -373,23 +364,18 @@ def main() -> int:
         for command, usages in rows.items():
             mb = [usage.mb for usage in usages]
             seconds = [usage.seconds for usage in usages]
-            superlinear = [
-                name
-                for name, is_faster in (
-                    ("memory", faster(mb, FLAT_MB)),
-                    ("time", faster(seconds, FLAT_S)),
-                )
-                if is_faster
+            superlinear = []
+            if faster(mb, FLAT_MB):
+                superlinear.append("memory")
+            if faster(seconds, FLAT_S):
+                superlinear.append("time")
+            if superlinear:
+                wrong += 1
+            figures = [
+                ", ".join(f"{megabytes:.0f}" for megabytes in mb),
+                ", ".join(f"{duration:.1f}" for duration in seconds),
             ]
-            wrong += bool(superlinear)
-            figures = (
-                f"{', '.join(f'{megabytes:.0f}' for megabytes in mb)} | "
-                f"{', '.join(f'{duration:.1f}' for duration in seconds)}"
-            )
-            print(
-                f"| {group.grows} | {command} | {figures} | {' and '.join(superlinear) or 'no'} |",
-                flush=True,
-            )
+            print_row(group.grows, command, *figures, " and ".join(superlinear) or "no")
     return int(wrong > 0)
 
 

@@ -1,7 +1,6 @@
-"""Smaller models: what each method costs in accuracy, and what it saves in bytes and milliseconds
-on one thread.
+"""Smaller models: each method's cost in accuracy, and its savings in bytes and latency.
 
-    python -m bench.smaller --models FOLDER                 # trains what FOLDER lacks, then measures
+    python -m bench.smaller --models FOLDER    # trains what FOLDER lacks, then measures
     python -m bench.smaller --models FOLDER --train-only
     python -m bench.smaller --models FOLDER --model gpt --text FILE
 
@@ -12,7 +11,6 @@ of onnxruntime, and of openvino where it is installed.
 
 from __future__ import annotations
 
-import argparse
 import statistics
 from collections.abc import Callable
 from importlib.util import find_spec
@@ -22,7 +20,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 import hpcai
-from bench import harness, smaller_models
+from bench import smaller_models
+from bench.harness.cli import new_parser, some_of
+from bench.harness.machine import machine
+from bench.harness.output import headless_pyplot, table_header, table_row
+from bench.harness.timing import interleaved, medians
 from bench.smaller_models import METHODS, TASKS
 from hpcai.checkpoint import weights
 from hpcai.comm.communicator import Communicator
@@ -37,8 +39,12 @@ Call = Callable[[Array], Any]
 
 
 class Measured(NamedTuple):
-    """figures: lists of values over seeds, by method and name; times: median microseconds by
-    (method, runtime, batch); sizes: bytes of ONNX files by method.
+    """The results of all methods.
+
+    Attributes:
+        figures: the values of all seeds, by method and name.
+        times: median microseconds on one thread, by (method, runtime, batch).
+        sizes: the bytes of the ONNX file, by method.
     """
 
     figures: dict[str, dict[str, list[float]]]
@@ -61,8 +67,8 @@ def runtimes(path: str, folder: Path) -> tuple[dict[str, Call], int]:
         import openvino
 
         (folder / "model.onnx").write_bytes(content)
-        how = {"INFERENCE_NUM_THREADS": 1, "INFERENCE_PRECISION_HINT": "f32"}
-        compiled = openvino.compile_model(str(folder / "model.onnx"), "CPU", how)
+        config = {"INFERENCE_NUM_THREADS": 1, "INFERENCE_PRECISION_HINT": "f32"}
+        compiled = openvino.compile_model(str(folder / "model.onnx"), "CPU", config)
         calls["openvino"] = lambda x: compiled({name: x})
     return calls, len(content)
 
@@ -70,7 +76,7 @@ def runtimes(path: str, folder: Path) -> tuple[dict[str, Call], int]:
 def latencies(
     comm: Communicator, paths: dict[str, str], folder: Path, model: str, rounds: int
 ) -> tuple[dict[Any, float], dict[str, int]]:
-    """Return the median microseconds by (method, runtime, batch), and the bytes of files by method."""
+    """Return median microseconds by (method, runtime, batch), and file sizes by method."""
     sides = dict[Any, Callable[[], Any]]()
     sizes = dict[str, int]()
     rng = np.random.default_rng(0)
@@ -85,67 +91,58 @@ def latencies(
                 (name, runtime, batch): lambda call=call, x=x: call(x)
                 for runtime, call in calls.items()
             }
-    times = harness.interleaved(comm, sides, rounds, inner=5)
-    return {side: 1e6 * statistics.median(some) for side, some in times.items()}, sizes
+    times = interleaved(comm, sides, rounds, inner=5)
+    return medians(times, 1e6), sizes
 
 
 def table(measured: Measured) -> str:
     """Return the results as Markdown. Figures are means over seeds."""
     columns = list(dict.fromkeys(side[1:] for side in measured.times))
     names = list(measured.figures["dense"])
-    lines = [
-        f"| | {' | '.join(names)} | ONNX file | "
-        f"{' | '.join(f'{runtime}, {batch}' for runtime, batch in columns)} |"
-    ]
-    lines.append("|---" * (len(columns) + len(names) + 2) + "|")
+    latency_titles = [f"{runtime}, {batch}" for runtime, batch in columns]
+    lines = [table_header("", *names, "ONNX file", *latency_titles)]
     for name, size in measured.sizes.items():
-        means = [
-            f"{statistics.mean(measured.figures[name][figure]):.{3 if figure == 'bits a byte' else 2}f}"
-            for figure in names
-        ]
+        means = []
+        for figure in names:
+            digits = 3 if figure == "bits a byte" else 2
+            means.append(f"{statistics.mean(measured.figures[name][figure]):.{digits}f}")
         times = [
             (measured.times.get((name, *column)), measured.times["dense", *column])
             for column in columns
         ]
         cells = [f"{time:,.0f} us ({time / dense:.2f}x)" if time else "" for time, dense in times]
         share = f"{size / 1024:,.0f} KiB ({size / measured.sizes['dense']:.2f}x)"
-        lines.append(f"| {name} | {' | '.join([*means, share, *cells])} |")
+        lines.append(table_row(name, *means, share, *cells))
     return "\n".join(lines)
 
 
 def of_seeds(measured: Measured) -> str:
     """Return the accuracies of each seed as Markdown."""
-    some = {name: values["accuracy, %"] for name, values in measured.figures.items()}
-    lines = [f"| seed | {' | '.join(some)} |", "|---" * (len(some) + 1) + "|"]
-    for seed, row in enumerate(zip(*some.values(), strict=True)):
-        lines.append(f"| {seed} | {' | '.join(f'{value:.2f}' for value in row)} |")
+    accuracies = {name: values["accuracy, %"] for name, values in measured.figures.items()}
+    lines = [table_header("seed", *accuracies)]
+    for seed, row in enumerate(zip(*accuracies.values(), strict=True)):
+        lines.append(table_row(seed, *(f"{value:.2f}" for value in row)))
     return "\n".join(lines)
 
 
 def plot(measured: Measured, path: Path) -> None:
-    """Draw accuracy over latency for one sample: a marker for each runtime, a color for each
-    method.
-    """
-    import matplotlib
-
-    matplotlib.use("Agg")
-    from matplotlib import pyplot
-
+    """Plot accuracy over one sample's latency: a marker per runtime, a color per method."""
+    pyplot = headless_pyplot()
     figure, axes = pyplot.subplots(figsize=(7.5, 4.5), layout="constrained")
     markers = dict(zip(dict.fromkeys(side[1] for side in measured.times), "os^", strict=False))
-    least = min(side[2] for side in measured.times)
+    min_batch = min(side[2] for side in measured.times)
     for i, (name, values) in enumerate(measured.figures.items()):
-        high = statistics.mean(values["accuracy, %"])
+        accuracy = statistics.mean(values["accuracy, %"])
         across = {
-            runtime: measured.times[name, runtime, least] / 1000
+            runtime: measured.times[name, runtime, min_batch] / 1000
             for runtime in markers
-            if (name, runtime, least) in measured.times
+            if (name, runtime, min_batch) in measured.times
         }
         axes.plot(
-            [*across.values()], [high] * len(across), color=f"C{i}", linewidth=0.8, label=name
+            [*across.values()], [accuracy] * len(across), color=f"C{i}", linewidth=0.8, label=name
         )
         for runtime, x in across.items():
-            axes.plot(x, high, markers[runtime], color=f"C{i}")
+            axes.plot(x, accuracy, markers[runtime], color=f"C{i}")
     for runtime, marker in markers.items():
         axes.plot([], [], marker, color="grey", label=runtime)
     axes.set(
@@ -159,9 +156,7 @@ def plot(measured: Measured, path: Path) -> None:
 
 def main() -> None:
     """Train, measure, and print the tables."""
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = new_parser("smaller", __doc__)
     parser.add_argument(
         "--models",
         type=Path,
@@ -171,43 +166,44 @@ def main() -> None:
     parser.add_argument("--model", choices=TASKS, default="mlp", help="the dense model (mlp)")
     parser.add_argument("--text", help="for gpt: a file of text")
     parser.add_argument(
-        "--methods", type=harness.some_of(*METHODS), default=",".join(METHODS), help="A,B,... (all)"
+        "--methods", type=some_of(*METHODS), default=",".join(METHODS), help="A,B,... (all)"
     )
     parser.add_argument("--seeds", type=int, default=3, help="runs of each method (3)")
     parser.add_argument("--rounds", type=int, default=15, help="measurements of each latency (15)")
     parser.add_argument("--train-only", action="store_true", help="measure nothing")
     parser.add_argument("--plot", type=Path, help="FILE.png for accuracy over latency")
-    chosen = parser.parse_args()
-    if chosen.model == "gpt" and not chosen.text:
+    arguments = parser.parse_args()
+    if arguments.model == "gpt" and not arguments.text:
         parser.error("--model gpt needs --text")
-    chosen.models.mkdir(exist_ok=True)
-    source = smaller_models.data(chosen.models, chosen.model, chosen.text)
+    arguments.models.mkdir(exist_ok=True)
+    source = smaller_models.data(arguments.models, arguments.model, arguments.text)
     comm = hpcai.init()
     blas.limit_threads(1)
     names = [
         "dense",
-        *(name for name in METHODS if name in chosen.methods.split(",") and name != "dense"),
+        *(name for name in METHODS if name in arguments.methods.split(",") and name != "dense"),
     ]
     checkpoints = [
-        smaller_models.models(chosen.models, chosen.model, source, seed, names)
-        for seed in range(chosen.seeds)
+        smaller_models.models(arguments.models, arguments.model, source, seed, names)
+        for seed in range(arguments.seeds)
     ]
     each = {
         name: [smaller_models.figures(some[name], source) for some in checkpoints]
         for name in checkpoints[0]
     }
-    if chosen.train_only:
+    if arguments.train_only:
         return
     figures = {
         name: {figure: [values[figure] for values in some] for figure in some[0]}
         for name, some in each.items()
     }
     measured = Measured(
-        figures, *latencies(comm, checkpoints[0], chosen.models, chosen.model, chosen.rounds)
+        figures,
+        *latencies(comm, checkpoints[0], arguments.models, arguments.model, arguments.rounds),
     )
-    print(f"{harness.machine(comm)}\n\n{table(measured)}\n\n{of_seeds(measured)}")
-    if chosen.plot:
-        plot(measured, chosen.plot)
+    print(f"{machine(comm)}\n\n{table(measured)}\n\n{of_seeds(measured)}")
+    if arguments.plot:
+        plot(measured, arguments.plot)
 
 
 if __name__ == "__main__":

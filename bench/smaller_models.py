@@ -1,11 +1,7 @@
-"""The models that bench/smaller.py compares: each is trained for a while, becomes smaller, and
-learns as long again.
-"""
+"""The models that bench/smaller.py compares: trained, shrunk, and trained as long again."""
 
 from __future__ import annotations
 
-import contextlib
-import io
 import json
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -15,6 +11,7 @@ import numpy as np
 
 import hpcai
 from bench import torch_pruning
+from bench.harness.output import silenced
 from hpcai.checkpoint import weights
 from hpcai.core import strict_json
 from hpcai.data import sources
@@ -25,10 +22,12 @@ from hpcai.shrink.structured import sizes_of
 class Task(NamedTuple):
     """A dense model, and how it learns.
 
-    options: of hpcai.fit, for each half of the training; sizes: of the dense model, by default
-    those of hpcai.train; student: those of a small one, that learns with a teacher and alone;
-    batches: sizes of those whose latency is measured; images: of Fashion-MNIST for training, by
-    default all.
+    Attributes:
+        options: of hpcai.fit, for each half of the training.
+        sizes: of the dense model; by default those of hpcai.train.
+        student: the sizes of a small model that learns with a teacher and alone.
+        batches: the batch sizes whose latency is measured.
+        images: how many of Fashion-MNIST are used for training.
     """
 
     options: dict[str, Any]
@@ -78,9 +77,7 @@ if not torch_pruning.is_installed():
 
 
 def data(folder: Path, model: str, text: str) -> str:
-    """Return the name of the data: a text, or Fashion-MNIST, of which a part is written at the
-    first call.
-    """
+    """Return the name of the data: a text, or Fashion-MNIST or a cached subset of it."""
     images = TASKS[model].images
     path = folder / "fashion.npz"
     if model == "gpt":
@@ -88,17 +85,19 @@ def data(folder: Path, model: str, text: str) -> str:
     if images == 60_000:
         return "fashion-mnist"
     if not path.exists():
-        whole = sources.load("fashion-mnist", None)
+        dataset = sources.load("fashion-mnist", None)
         kept = np.random.default_rng(0).permutation(60_000)[:images]
-        x, x_test = (x.reshape(-1, 28, 28) for x in (whole.x_train[kept], whole.x_test))
-        np.savez(path, x_train=x, y_train=whole.y_train[kept], x_test=x_test, y_test=whole.y_test)
+        x, x_test = (x.reshape(-1, 28, 28) for x in (dataset.x_train[kept], dataset.x_test))
+        np.savez(
+            path, x_train=x, y_train=dataset.y_train[kept], x_test=x_test, y_test=dataset.y_test
+        )
     return f"npz:{path}"
 
 
-def _trained(run: Path, model: str, source: str, **options: Any) -> str:
+def _train_once(run: Path, model: str, source: str, **options: Any) -> str:
     """Return the run's folder, after training if it is not there yet."""
     if not (run / "summary.json").exists():
-        with contextlib.redirect_stdout(io.StringIO()), contextlib.redirect_stderr(io.StringIO()):
+        with silenced():
             hpcai.fit(
                 model, source, run_dir=str(run), checkpoint_steps=0, lr_schedule="cosine", **options
             )
@@ -120,7 +119,7 @@ def models(
     def run(name: str) -> Path:
         return folder / f"{model}-{name.replace(' %', '').replace(' ', '-')}-{seed}"
 
-    first = _trained(run("half"), model, source, **half, **task.sizes)
+    first = _train_once(run("half"), model, source, **half, **task.sizes)
     for name in names:
         method = METHODS[name]
         begin = first if method.after else paths["dense"]
@@ -130,15 +129,14 @@ def models(
                 method.shrink(begin, output, source)
             begin = str(output)
         options = task.sizes | sizes_of(weights.read(begin).identity) | method.options
-        paths[name] = (
-            _trained(run(name), model, source, weights=begin, **half, **options)
-            if method.after
-            else begin
-        )
+        if method.after:
+            paths[name] = _train_once(run(name), model, source, weights=begin, **half, **options)
+        else:
+            paths[name] = begin
     if task.student:
         alone = half | {"epochs": 2 * half["epochs"]} | task.student
-        paths["small, alone"] = _trained(run("alone"), model, source, **alone)
-        paths["small, distilled"] = _trained(
+        paths["small, alone"] = _train_once(run("alone"), model, source, **alone)
+        paths["small, distilled"] = _train_once(
             run("distilled"), model, source, teacher=paths["dense"], **alone
         )
     return paths

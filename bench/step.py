@@ -1,11 +1,10 @@
-"""Step time of data-parallel training against PyTorch DDP and JAX, both over Gloo, interleaved in
-the same processes.
+"""Step time of data-parallel training against PyTorch DDP and JAX, both over Gloo.
 
-    mpirun -n 2 python -m bench.step            # MLP 784-1024-1024-10, batch 128 a rank, SGD with momentum, f32, one thread
-    mpirun -n 2 python -m bench.step --model gpt   # 4 blocks of width 128, 8 windows of 128 bytes a rank, AdamW
-    mpirun -n 2 python -m bench.step --model cnn   # or resnet: images of 28 x 28, batch 128 a rank, SGD with momentum
-    mpirun -n 1 python -m bench.step --against '' --profile    # hpcai alone, and the time of each operation
-    mpirun -n 1 python -m bench.step --device cuda    # against PyTorch on the same GPU, eager and compiled
+    mpirun -n 2 python -m bench.step                # MLP 784-1024-1024-10, batch 128 a rank, SGD
+    mpirun -n 2 python -m bench.step --model gpt    # 4 blocks of 128, 8 windows a rank, AdamW
+    mpirun -n 2 python -m bench.step --model cnn    # or resnet: 28 x 28, batch 128 a rank, SGD
+    mpirun -n 1 python -m bench.step --against '' --profile    # hpcai alone, by operation
+    mpirun -n 1 python -m bench.step --device cuda  # against PyTorch on the same GPU
 
 All sides train the same layers on the same batch from the same initial parameters, and the losses
 of the first steps are compared before anything is timed. Then blocks of steps alternate; a block's
@@ -33,7 +32,14 @@ import numpy as np
 
 import hpcai
 from bench import jax_models, step_limit
-from bench.harness import bind_to_core, interleaved, machine, some_of, start_gloo
+from bench.harness.cli import new_parser, some_of
+from bench.harness.cores import bind_to_core
+from bench.harness.machine import machine
+from bench.harness.output import print_header, print_row
+from bench.harness.processes import start_gloo
+from bench.harness.stats import median_ratio
+from bench.harness.timing import interleaved
+from bench.harness.training import build_replica
 from bench.torch_gpt import torch_gpt
 from bench.torch_images import torch_images
 from hpcai.bench.step import random_samples
@@ -49,11 +55,10 @@ from hpcai.train.builders.parts import build_model
 from hpcai.train.options.options import Options
 from hpcai.train.options.parser import parse
 from hpcai.train.planning import from_options
-from hpcai.train.replica import new_replica
 from hpcai.train.step import train_step
 
 LR = 0.01
-MU = 0.9
+MOMENTUM = 0.9
 ADAM_LR = 1e-3
 CHANNELS = {"cnn": "32,64", "resnet": "32,64,128"}
 """The models of images."""
@@ -74,7 +79,7 @@ def main() -> None:
 
 def parser() -> argparse.ArgumentParser:
     """Return the parser of the benchmark's options."""
-    parser = argparse.ArgumentParser(prog="bench.step", description=__doc__.splitlines()[0])
+    parser = new_parser("step", __doc__)
     parser.add_argument("--model", choices=("mlp", "gpt", *CHANNELS), default="mlp")
     parser.add_argument("--hidden", default="1024,1024")
     parser.add_argument("--layers", type=int, default=4)
@@ -140,20 +145,14 @@ def compared(
     )
     product, operations = step_limit.large_product()
     times = interleaved(comm, sides | {LIMIT: product}, arguments.blocks, arguments.steps)
-    return times | {
-        LIMIT: [seconds * arguments.operations / operations for seconds in times[LIMIT]]
-    }, parts
-
-
-def ratio(times: dict[str, list[float]], name: str) -> float:
-    """Return a side's time to hpcai's: the median over blocks that followed each other."""
-    return statistics.median(b / a for a, b in zip(times["hpcai"], times[name], strict=True))
+    times[LIMIT] = [seconds * arguments.operations / operations for seconds in times[LIMIT]]
+    return times, parts
 
 
 def chosen(arguments: argparse.Namespace) -> Options:
     """hpcai's options for the model."""
     where = ["--device", arguments.device] if arguments.device != "cpu" else []
-    sgd = ["--optimizer", "momentum", "--lr", str(LR), "--momentum", str(MU)]
+    sgd = ["--optimizer", "momentum", "--lr", str(LR), "--momentum", str(MOMENTUM)]
     if arguments.model == "mlp":
         return parse([*where, "--hidden", arguments.hidden, *sgd])
     if arguments.model in CHANNELS:
@@ -169,8 +168,9 @@ def chosen(arguments: argparse.Namespace) -> Options:
 
 
 def random_batch(comm: Communicator, batch: int, context: int = 0) -> tuple[Any, Any, Dataset]:
-    """Return this rank's samples and targets, windows of text with a context, and the data set that
-    they could be from.
+    """Return this rank's random samples and targets, and an empty dataset of their kind.
+
+    With a context, the samples are windows of text.
     """
     if not context:
         return random_samples(comm.rank, batch)
@@ -186,33 +186,31 @@ def random_batch(comm: Communicator, batch: int, context: int = 0) -> tuple[Any,
 def hpcai_side(
     options: Options, comm: Communicator, x: Any, y: Any, dataset: Dataset
 ) -> tuple[Callable[[], float], list[tuple[float, ...]]]:
-    """Return a function that makes a step of hpcai, and a list that collects the step's time by
-    phase.
-    """
-    replica = new_replica(from_options.plan_of(options, dataset, comm.size), dataset, comm)
+    """Return a function that makes a step of hpcai, and the list of its times by phase."""
+    replica = build_replica(options, dataset, comm)
     parts: list[tuple[float, ...]] = []
     base = find_state(replica.state, Sharded)
     assert base is not None
     update = base.optimizer.update
-    spent = [0.0]
+    update_s = 0.0
 
     def timed(*arguments: Any) -> None:
+        nonlocal update_s
         begin = perf_counter()
         update(*arguments)
-        spent[0] = perf_counter() - begin
+        update_s = perf_counter() - begin
 
     base.optimizer = base.optimizer._replace(update=timed)
-    count = [0]
+    step_numbers = itertools.count()
     xp = namespace(replica.params)
     x = to_library(x, xp)
     y = to_library(y, xp)
 
     def step() -> float:
         assert options.lr is not None
-        done = train_step(replica, x, y, comm.size * len(x), count[0], options.lr)
-        count[0] += 1
+        done = train_step(replica, x, y, comm.size * len(x), next(step_numbers), options.lr)
         device.synchronize(replica.params)
-        parts.append((done.step_s, done.comm_s, spent[0]))
+        parts.append((done.step_s, done.comm_s, update_s))
         return done.loss_sum / done.targets
 
     return step, parts
@@ -221,9 +219,7 @@ def hpcai_side(
 def torch_sides(
     options: Options, comm: Communicator, x: Any, y: Any, dataset: Dataset, against: str
 ) -> dict[str, Callable[[], float]]:
-    """Return the steps of PyTorch: the same layers from the same parameters; none where torch is
-    not installed.
-    """
+    """Return PyTorch's steps on the same layers and parameters; none without torch."""
     torch = start_gloo(comm) if options.device == "cpu" else torch_on_gpu(comm)
     if torch is None:
         return {}
@@ -270,9 +266,7 @@ def torch_on_gpu(comm: Communicator) -> Any:
 def jax_side(
     options: Options, comm: Communicator, x: Any, y: Any, dataset: Dataset
 ) -> dict[str, Callable[[], float]]:
-    """Return a step of JAX: the same layers from the same parameters; none where JAX is not
-    installed.
-    """
+    """Return JAX's step on the same layers and parameters; none without JAX."""
     jax = jax_models.load(comm)
     if jax is None:
         return {}
@@ -280,12 +274,14 @@ def jax_side(
     initial = {
         key: value.copy() for key, value in views(models.initialise(model, 0), model.layout).items()
     }
-    name = f"JAX {jax.__version__}{' over Gloo' * (comm.size > 1)}"
+    name = f"JAX {jax.__version__}"
+    if comm.size > 1:
+        name += " over Gloo"
     return {name: jax_models.step(jax, options, comm, model, initial, x, y)}
 
 
 def momentum(torch: Any, parameters: Any) -> Any:
-    return torch.optim.SGD(parameters, LR, MU)
+    return torch.optim.SGD(parameters, LR, MOMENTUM)
 
 
 def adamw(torch: Any, parameters: Any) -> Any:
@@ -353,12 +349,11 @@ def report(
         f"a rank, {arguments.blocks} interleaved blocks of {arguments.steps} steps. "
         f"{machine(comm)}.\n"
     )
-    print("| | median | fastest block | slowest block | ratio to hpcai |\n|---|---|---|---|---|")
+    print_header("", "median", "fastest block", "slowest block", "ratio to hpcai")
     for name, values in times.items():
-        milliseconds = " | ".join(
-            f"{1e3 * f(values):.2f} ms" for f in (statistics.median, min, max)
-        )
-        print(f"| {name} | {milliseconds} | {ratio(times, name):.2f} |")
+        figures = (statistics.median(values), min(values), max(values))
+        cells = [f"{1e3 * seconds:.2f} ms" for seconds in figures]
+        print_row(name, *cells, f"{median_ratio(values, times['hpcai']):.2f}")
     if LIMIT in times:
         speed = arguments.operations / statistics.median(times[LIMIT])
         print(
@@ -367,7 +362,7 @@ def report(
             f"{speed / 1e9:.0f} GFLOP/s. ",
             end="",
         )
-        print(f"hpcai runs at {ratio(times, LIMIT):.0%} of the limit.")
+        print(f"hpcai runs at {median_ratio(times[LIMIT], times['hpcai']):.0%} of the limit.")
     step, communication, update = (
         1e3 * statistics.median(column) for column in zip(*parts, strict=True)
     )
@@ -378,11 +373,11 @@ def report(
     )
     print(f"communication (with waiting) {communication:.2f} ms, optimizer {update:.2f} ms.")
     if arguments.profile:
-        print("\n| operation | time | share |\n|---|---|---|")
+        print()
+        print_header("operation", "time", "share")
         for name, seconds in arguments.seconds.items():
-            print(
-                f"| {name} | {1e3 * seconds:.2f} ms | "
-                f"{seconds / sum(arguments.seconds.values()):.0%} |"
+            print_row(
+                name, f"{1e3 * seconds:.2f} ms", f"{seconds / sum(arguments.seconds.values()):.0%}"
             )
 
 

@@ -41,16 +41,13 @@ def operations(model: models.Model, x: Any) -> int:
 
 
 def large_product() -> tuple[Callable[[], Any], int]:
-    """Return a function that multiplies large matrices by numpy's BLAS, and its number of
-    operations.
-    """
+    """Return a function that multiplies large matrices with numpy's BLAS, and its FLOPs."""
     a, b, out = np.random.default_rng(0).random((3, SIDE, SIDE), np.float32)
     return lambda: np.matmul(a, b, out=out), 2 * SIDE**3
 
 
 def profile(step: Callable[[], Any], steps: int) -> dict[str, float]:
-    """Return the median seconds that a step spends in each operation, longest first, and in
-    everything else.
+    """Return a step's median seconds in each operation, longest first, and in everything else.
 
     Collective.
     """
@@ -63,13 +60,9 @@ def profile(step: Callable[[], Any], steps: int) -> dict[str, float]:
             spent[name][len(rest)] += perf_counter() - begin
             return result
 
-        call.__dict__.update(
-            {
-                key: getattr(operation, key)
-                for key in ("trusted", "unchecked")
-                if hasattr(operation, key)
-            }
-        )
+        for key in ("trusted", "unchecked"):
+            if hasattr(operation, key):
+                setattr(call, key, getattr(operation, key))
         return call
 
     rest: list[float] = []
@@ -83,6 +76,5 @@ def profile(step: Callable[[], Any], steps: int) -> dict[str, float]:
             step()
             rest.append(perf_counter() - begin - sum(seconds[i] for seconds in spent.values()))
     medians = {name: statistics.median(seconds) for name, seconds in spent.items()}
-    return dict(sorted(medians.items(), key=lambda item: -item[1])) | {
-        "Python and communication": statistics.median(rest)
-    }
+    longest_first = dict(sorted(medians.items(), key=lambda item: -item[1]))
+    return longest_first | {"Python and communication": statistics.median(rest)}

@@ -1,5 +1,4 @@
-"""The training step across simulated nodes, against the step on one node and the step with
-MPI_Allreduce, interleaved.
+"""The training step across simulated nodes, against one node and against MPI_Allreduce.
 
     mpirun -n 2 python -m bench.step_nodes --data-dir FOLDER_WITH_MNIST
 
@@ -11,7 +10,6 @@ median over the rounds.
 
 from __future__ import annotations
 
-import argparse
 import itertools
 import os
 import statistics
@@ -24,14 +22,18 @@ os.environ.pop("HPCAI_RANKS_PER_NODE", None)
 import numpy as np
 
 import hpcai
-from bench.harness import bind_to_core, interleaved, machine
+from bench.harness.cli import new_parser
+from bench.harness.cores import bind_to_core
+from bench.harness.machine import machine
+from bench.harness.output import print_header, table_row
+from bench.harness.stats import median_ratio
+from bench.harness.timing import interleaved
+from bench.harness.training import build_replica
 from hpcai.comm.background import Background
 from hpcai.comm.communicator import Communicator
 from hpcai.data import sharding, sources
 from hpcai.data.dataset import Dataset, take
 from hpcai.train.options.parser import parse
-from hpcai.train.planning import from_options
-from hpcai.train.replica import new_replica
 from hpcai.train.step import train_step
 
 MODELS = {
@@ -51,7 +53,7 @@ class Side:
 
     def __init__(self, flags: str, dataset: Dataset, comm: Communicator):
         options = parse(flags.split())
-        self.replica = new_replica(from_options.plan_of(options, dataset, comm.size), dataset, comm)
+        self.replica = build_replica(options, dataset, comm)
         self.batch = options.batch
         self.steps = itertools.count()
         self.batches = []
@@ -70,13 +72,8 @@ class Side:
         train_step(self.replica, x, target, self.batch, step, LR)
 
 
-def median_ratio(times: list[float], others: list[float]) -> float:
-    """Return the median of the ratios of each round."""
-    return statistics.median(time / other for time, other in zip(times, others, strict=True))
-
-
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="bench.step_nodes", description=__doc__.splitlines()[0])
+    parser = new_parser("step_nodes", __doc__)
     parser.add_argument("--data", default="mnist")
     parser.add_argument("--data-dir", type=Path)
     parser.add_argument("--options", default="", help="more options of hpcai.train, for all sides")
@@ -112,17 +109,23 @@ def main() -> None:
             str(len(across.replica.buckets)),
             "yes" if isinstance(across.replica.executor, Background) else "no",
         ]
-        rows.append(f"| {' | '.join(cells)} |")
+        rows.append(table_row(*cells))
     if one_node.rank == 0:
         print(
             f"{arguments.data}, batch {across.batch}; {nodes.layout}, simulated. "
             f"{machine(one_node)}\n"
         )
-        print(
-            "| model | one node | across nodes | with MPI_Allreduce | across / one | across / MPI "
-            "| buckets | overlap |"
+        print_header(
+            "model",
+            "one node",
+            "across nodes",
+            "with MPI_Allreduce",
+            "across / one",
+            "across / MPI",
+            "buckets",
+            "overlap",
         )
-        print("|---|---|---|---|---|---|---|---|", *rows, sep="\n")
+        print(*rows, sep="\n")
 
 
 if __name__ == "__main__":

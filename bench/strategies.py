@@ -1,6 +1,6 @@
 """Time and bytes to a target loss by each strategy, over links of several speeds.
 
-    mpirun -n 4 python -m bench.strategies --learn runs/learned.jsonl                      # steps to the target: no link matters
+    mpirun -n 4 python -m bench.strategies --learn runs/learned.jsonl    # steps to the target
     bench/two_hosts.sh 100mbit 2 python -m bench.strategies --link runs/links.jsonl --rate 100mbit
     python -m bench.strategies --report runs/learned.jsonl runs/links.jsonl
 
@@ -12,8 +12,6 @@ runs are skipped.
 
 from __future__ import annotations
 
-import argparse
-import json
 import math
 import os
 import statistics
@@ -25,7 +23,10 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from hpcai.core import strict_json
+from bench.harness.cli import new_parser
+from bench.harness.output import headless_pyplot, table_header, table_row
+from bench.harness.records import append_record, read_records
+from bench.harness.timing import max_over_ranks, seconds_per_call
 
 if TYPE_CHECKING:
     from hpcai.comm.communicator import Communicator
@@ -46,26 +47,30 @@ CHOICES = (
 )
 COMMON = "--model mlp --hidden 256 --batch 256 --optimizer adamw --lr 0.001 --checkpoint-steps 0"
 SEEDS = (0, 1, 2)
-EPOCH, EVERY = 234, 39
-"""Steps of an epoch, and after how many of them the loss on the test data is taken."""
+EPOCH = 234
+"""The steps of an epoch."""
+
+EVERY = 39
+"""The steps between evaluations."""
 
 TARGET = 0.25
 """The test loss to reach, unless another is asked for."""
 
-WARM, TIMED = 32, 32
-"""Steps over a link that do not count, and that do: whole rounds of each strategy."""
+WARM = 32
+TIMED = 32
+"""Warm-up steps and timed steps over a link. Both are complete rounds of each strategy."""
 
 
-def begun(flags: str, comm: Communicator) -> tuple[Any, Any, Any]:
+def start_run(flags: str, comm: Communicator) -> tuple[Any, Any, Any]:
     """Return the options, data and a fresh replica, as a run begins."""
+    from bench.harness.training import build_replica
     from hpcai.train.options.parser import parse
-    from hpcai.train.planning import from_options, resolve
-    from hpcai.train.replica import new_replica
+    from hpcai.train.planning import resolve
     from hpcai.train.setup import data
 
     options = parse(flags.split())
     dataset = data.broadcast_dataset(comm, lambda: resolve.load_local(options))
-    replica = new_replica(from_options.plan_of(options, dataset, comm.size), dataset, comm)
+    replica = build_replica(options, dataset, comm)
     replica.strategy.restored(replica.state)
     return options, dataset, replica
 
@@ -115,7 +120,7 @@ def learn(comm: Communicator, choice: str, seed: int, data: str, epochs: int) ->
     """Return the loss and accuracy on the test data as a run goes on."""
     from hpcai.train.epoch import evaluate
 
-    options, dataset, replica = begun(
+    options, dataset, replica = start_run(
         f"--data {data} {COMMON} --seed {seed} --strategy {choice}", comm
     )
     curve = []
@@ -128,33 +133,23 @@ def learn(comm: Communicator, choice: str, seed: int, data: str, epochs: int) ->
 
 
 def link(comm: Communicator, choice: str, rate: str, data: str) -> dict[str, Any]:
-    """Return the seconds and bytes of a step: of the slowest rank, and of what the first host
-    sends.
-    """
-    begun_with = begun(f"--data {data} {COMMON} --strategy {choice}", comm)
-    steps(*begun_with, range(WARM))
+    """Return the slowest rank's seconds of a step, and the bytes that this host sends in it."""
+    run = start_run(f"--data {data} {COMMON} --strategy {choice}", comm)
+    steps(*run, range(WARM))
     comm.barrier()
     before = sent_bytes()
-    begin = perf_counter()
-    steps(*begun_with, range(WARM, WARM + TIMED))
-    seconds = np.array([perf_counter() - begin])
-    comm.allreduce(seconds, "max")
-    return {"step_s": float(seconds[0]) / TIMED, "step_bytes": (sent_bytes() - before) / TIMED}
+    seconds = seconds_per_call(partial(steps, *run, range(WARM, WARM + TIMED)))
+    seconds = max_over_ranks(comm, seconds)
+    return {"step_s": seconds / TIMED, "step_bytes": (sent_bytes() - before) / TIMED}
 
 
 def sent_bytes(device: str = "eth0") -> int:
-    """Return the bytes that this host has sent through a network device; 0 if it has none of that
-    name.
-    """
-    lines = Path("/proc/net/dev").read_text().splitlines()
-    return next(
-        (
-            int(line.partition(":")[2].split()[8])
-            for line in lines
-            if line.strip().startswith(f"{device}:")
-        ),
-        0,
-    )
+    """Return the bytes that this host has sent through a network device; 0 if there is none."""
+    for line in Path("/proc/net/dev").read_text().splitlines():
+        name, _, counters = line.partition(":")
+        if name.strip() == device:
+            return int(counters.split()[8])
+    return 0
 
 
 def collect(
@@ -169,7 +164,7 @@ def collect(
 
     comm = hpcai.init()
     begin = perf_counter()
-    done = comm.on_root(lambda: [[record[name] for name in names] for record in read(out)])
+    done = comm.on_root(lambda: [[record[name] for name in names] for record in read_records(out)])
     for cell in cells:
         if list(cell) in done:
             continue
@@ -177,26 +172,14 @@ def collect(
             return
         new_record = dict(zip(names, cell, strict=True)) | measure(comm, *cell)
         if comm.rank == 0:
-            with out.open("a") as file:
-                file.write(strict_json.dumps(new_record) + "\n")
-            print(
-                {
-                    name: value if name != "curve" else value[-1]
-                    for name, value in new_record.items()
-                },
-                flush=True,
-            )
-
-
-def read(path: Path) -> list[dict[str, Any]]:
-    """Return the records of a file, none if there is no file."""
-    return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
+            append_record(out, new_record)
+            if "curve" in new_record:
+                new_record["curve"] = new_record["curve"][-1]
+            print(new_record, flush=True)
 
 
 def to_target(records: list[dict[str, Any]], choice: str, target: float) -> float | None:
-    """Return the steps until the test loss is at the target, the mean of the seeds; None if a seed
-    does not come to it.
-    """
+    """Return the mean steps until the test loss reaches the target; None if a seed never does."""
     counts = []
     for record in (run for run in records if run["choice"] == choice):
         at = next((step for step, loss, _ in record["curve"] if loss <= target), None)
@@ -216,24 +199,21 @@ def accuracy(records: list[dict[str, Any]], choice: str) -> float:
 def table(
     learned: list[dict[str, Any]], links: list[dict[str, Any]], target: float
 ) -> Iterator[str]:
-    """Yield the lines of a table in Markdown: accuracy, steps to the target loss, and what steps
-    take over each link.
-    """
+    """Yield a Markdown table: accuracy, steps to the target, and a step's cost over each link."""
     rates = list(dict.fromkeys(record["rate"] for record in links))
-    over = "".join(f" {rate}: ms a step | MB a step | s to that loss |" for rate in rates)
-    yield f"| `--strategy` | accuracy, % | against sync | steps to a test loss of {target} |{over}"
-    yield "|---" * (4 + 3 * len(rates)) + "|"
+    titles = ["`--strategy`", "accuracy, %", "against sync", f"steps to a test loss of {target}"]
+    for rate in rates:
+        titles += [f"{rate}: ms a step", "MB a step", "s to that loss"]
+    yield table_header(*titles)
     known = {(record["choice"], record["rate"]): record for record in links}
     plain = accuracy(learned, "sync")
-    for choice in (
-        choice for choice in CHOICES if any(record["choice"] == choice for record in learned)
-    ):
-        here = accuracy(learned, choice)
+    for choice in measured_choices(learned):
+        choice_accuracy = accuracy(learned, choice)
         count = to_target(learned, choice, target)
         cells = [
             f"`{choice}`",
-            f"{here:.2f}",
-            f"{here - plain:+.2f}",
+            f"{choice_accuracy:.2f}",
+            f"{choice_accuracy - plain:+.2f}",
             "not reached" if count is None else f"{count:.0f}",
         ]
         for timing in (known.get((choice, rate)) for rate in rates):
@@ -245,24 +225,24 @@ def table(
                 f"{step_bytes / 1e6:.2f}",
                 "" if count is None else f"{count * step_s:.0f}",
             ]
-        yield f"| {' | '.join(cells)} |"
+        yield table_row(*cells)
+
+
+def measured_choices(records: list[dict[str, Any]]) -> list[str]:
+    """Return the choices that have a record, in the order of CHOICES."""
+    present = {record["choice"] for record in records}
+    return [choice for choice in CHOICES if choice in present]
 
 
 def plot(learned: list[dict[str, Any]], links: list[dict[str, Any]], path: Path) -> None:
     """Draw how the test accuracy rises: by the number of steps, then by the time over each link."""
-    import matplotlib
-
-    matplotlib.use("Agg")
-    from matplotlib import pyplot
-
+    pyplot = headless_pyplot()
     rates = list(dict.fromkeys(record["rate"] for record in links))
     seconds = {(record["choice"], record["rate"]): record["step_s"] for record in links}
     figure, parts = pyplot.subplots(
         1, 1 + len(rates), figsize=(4.5 * (1 + len(rates)), 4.5), layout="constrained", sharey=True
     )
-    for number, choice in enumerate(
-        choice for choice in CHOICES if any(record["choice"] == choice for record in learned)
-    ):
+    for number, choice in enumerate(measured_choices(learned)):
         curves = [record["curve"] for record in learned if record["choice"] == choice]
         means = [
             100 * statistics.mean(at[2] for at in points) for points in zip(*curves, strict=True)
@@ -286,7 +266,7 @@ def plot(learned: list[dict[str, Any]], links: list[dict[str, Any]], path: Path)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="bench.strategies", description=__doc__.splitlines()[0])
+    parser = new_parser("strategies", __doc__)
     parser.add_argument("--data", default="mnist", help="mnist or fashion-mnist")
     parser.add_argument("--epochs", type=int, default=2, help="of --learn (2)")
     parser.add_argument(
@@ -321,7 +301,7 @@ def main() -> None:
             arguments.minutes,
         )
     if arguments.report:
-        learned, links = map(read, arguments.report)
+        learned, links = map(read_records, arguments.report)
         print(*table(learned, links, arguments.target), sep="\n")
         if arguments.plot:
             plot(learned, links, arguments.plot)

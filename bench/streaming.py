@@ -1,5 +1,4 @@
-"""Streaming DiLoCo over a slow link: how long replicas wait for an exchange, and how many bytes
-leave a host in a step.
+"""Streaming DiLoCo over a slow link: the wait for an exchange, and the peak bytes of a step.
 
     bench/two_hosts.sh 100mbit 1 python -m bench.streaming --data text:input.txt
 
@@ -9,14 +8,15 @@ fragment is under way.
 
 from __future__ import annotations
 
-import argparse
 import statistics
 from collections.abc import Callable
 from typing import Any
 
 import numpy as np
 
-from bench.strategies import begun, sent_bytes
+from bench.harness.cli import new_parser
+from bench.harness.output import print_header, print_row
+from bench.strategies import sent_bytes, start_run
 
 EVERY = 16
 CHOICES = (f"diloco:{EVERY}", f"diloco:{EVERY} --fragments 4 --delay 3")
@@ -25,15 +25,13 @@ MODEL = (
 )
 
 
-def stepping(comm: Any, flags: str) -> Callable[[int], tuple[float, int]]:
-    """Return a function that makes a step of a fresh replica: it returns the seconds of waiting and
-    the bytes sent.
-    """
+def make_step_function(comm: Any, flags: str) -> Callable[[int], tuple[float, int]]:
+    """Return a function that makes a step, and returns its waiting time and bytes sent."""
     from hpcai.train.planning import from_options
     from hpcai.train.step import train_step
     from hpcai.train.training import load_batch, sample_buffer
 
-    options, dataset, replica = begun(flags, comm)
+    options, dataset, replica = start_run(flags, comm)
     rows = sample_buffer(dataset, options.batch, replica)
 
     def step(at: int) -> tuple[float, int]:
@@ -52,17 +50,17 @@ def stepping(comm: Any, flags: str) -> Callable[[int], tuple[float, int]]:
 def main() -> None:
     import hpcai
 
-    parser = argparse.ArgumentParser(prog="bench.streaming", description=__doc__.splitlines()[0])
+    parser = new_parser("streaming", __doc__)
     parser.add_argument("--data", required=True, help="as of hpcai.train")
     parser.add_argument("--rounds", type=int, default=12)
     arguments = parser.parse_args()
     comm = hpcai.init()
     sides = {
-        choice: stepping(comm, f"--data {arguments.data} {MODEL} --strategy {choice}")
+        choice: make_step_function(comm, f"--data {arguments.data} {MODEL} --strategy {choice}")
         for choice in CHOICES
     }
     waited = {choice: list[float]() for choice in CHOICES}
-    most = dict.fromkeys(CHOICES, 0)
+    max_bytes = dict.fromkeys(CHOICES, 0)
     for turn in range(arguments.rounds):
         for choice, step in sides.items():
             comm.barrier()
@@ -72,19 +70,20 @@ def main() -> None:
             comm.allreduce(costs, "max")
             if turn:  # in the first one memory is new
                 waited[choice].append(float(costs[:, 0].sum()))
-                most[choice] = max(most[choice], int(costs[:, 1].max()))
+                max_bytes[choice] = max(max_bytes[choice], int(costs[:, 1].max()))
     if comm.rank == 0:
         typical = {choice: statistics.median(seconds) for choice, seconds in waited.items()}
-        print(
-            "| | ms waited in a round | bytes in a step | share of the first: waited | bytes |\n"
-            "|---|---|---|---|---|"
+        print_header(
+            "", "ms waited in a round", "bytes in a step", "share of the first: waited", "bytes"
         )
         for choice in CHOICES:
-            shares = (
-                f"{typical[choice] / typical[CHOICES[0]]:.3f} | "
-                f"{most[choice] / most[CHOICES[0]]:.3f}"
+            shares = [
+                f"{typical[choice] / typical[CHOICES[0]]:.3f}",
+                f"{max_bytes[choice] / max_bytes[CHOICES[0]]:.3f}",
+            ]
+            print_row(
+                f"`{choice}`", f"{1e3 * typical[choice]:.1f}", f"{max_bytes[choice]:,}", *shares
             )
-            print(f"| `{choice}` | {1e3 * typical[choice]:.1f} | {most[choice]:,} | {shares} |")
 
 
 if __name__ == "__main__":

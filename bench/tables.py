@@ -1,14 +1,13 @@
 """Tables: reading against pandas, and the accuracy of the defaults against scikit-learn's.
 
-python -m bench.tables --rows 10000000     # a table that is made here
-python -m bench.tables --accuracy FOLDER   # the tables that FOLDER/tables.json lists, with file, label, task and ignore
+    python -m bench.tables --rows 10000000     # a table that is made here
+    python -m bench.tables --accuracy FOLDER   # the tables that FOLDER/tables.json lists
+
+Each entry of tables.json has file, label, task and ignore.
 """
 
 from __future__ import annotations
 
-import argparse
-import contextlib
-import io
 import json
 import statistics
 import subprocess
@@ -20,6 +19,8 @@ from pathlib import Path
 import numpy as np
 
 import hpcai
+from bench.harness.cli import new_parser
+from bench.harness.output import print_header, print_row, silenced
 from hpcai.comm import threads
 from hpcai.data import sources
 
@@ -47,7 +48,9 @@ path, began = sys.argv[1], time.perf_counter()
 {}
 imported = time.perf_counter()
 {}
-print(imported - began, time.perf_counter() - imported, size, 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss)
+read = time.perf_counter()
+peak = 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+print(imported - began, read - imported, size, peak)
 """
 
 
@@ -86,16 +89,16 @@ def compare_reading(path: Path, repeats: int) -> None:
                 stdout=subprocess.PIPE,
             )
             runs[name].append([*map(float, output.stdout.split())])
-    print(
-        f"{path.stat().st_size / 1e6:,.0f} MB\n"
-        "| reader | import | reading | result | peak memory |\n"
-        "|---|---|---|---|---|"
-    )
+    print(f"{path.stat().st_size / 1e6:,.0f} MB")
+    print_header("reader", "import", "reading", "result", "peak memory")
     for name, measured in runs.items():
         import_s, read_s, size, peak = map(statistics.median, zip(*measured, strict=True))
-        print(
-            f"| {name} | {import_s:.2f} s | {read_s:.1f} s | {size / 1e6:,.0f} MB | "
-            f"{peak / 1e6:,.0f} MB ({peak / size:.2f}x) |"
+        print_row(
+            name,
+            f"{import_s:.2f} s",
+            f"{read_s:.1f} s",
+            f"{size / 1e6:,.0f} MB",
+            f"{peak / 1e6:,.0f} MB ({peak / size:.2f}x)",
         )
 
 
@@ -106,7 +109,7 @@ def compare_accuracy(folder: Path, scratch: Path) -> None:
     """
     from sklearn import linear_model, neural_network
 
-    print("| table | rows | linear | MLP | hpcai | to the better |\n|---|---|---|---|---|---|")
+    print_header("table", "rows", "linear", "MLP", "hpcai", "to the better")
     for table in json.loads((folder / "tables.json").read_text()):
         spec = f"csv:{folder / table['file']}"
         task = table["task"]
@@ -123,15 +126,11 @@ def compare_accuracy(folder: Path, scratch: Path) -> None:
         theirs = []
         with (
             warnings.catch_warnings(action="ignore"),
-            contextlib.redirect_stdout(io.StringIO()),
-            contextlib.redirect_stderr(io.StringIO()),
+            silenced(),
         ):
             for model in (linear(), *(mlp(random_state=seed) for seed in range(3))):
-                theirs.append(
-                    model.fit(data.x_train, data.y_train.ravel()).score(
-                        data.x_test, data.y_test.ravel()
-                    )
-                )
+                model.fit(data.x_train, data.y_train.ravel())
+                theirs.append(model.score(data.x_test, data.y_test.ravel()))
             for seed in range(3):
                 trained = hpcai.fit(
                     "mlp",
@@ -145,18 +144,14 @@ def compare_accuracy(folder: Path, scratch: Path) -> None:
                 ours.append(trained.summary["test_accuracy" if data.classes else "test_r2"])
         scores = theirs[0], statistics.mean(theirs[1:]), statistics.mean(ours)
         rows = len(data.x_train) + len(data.x_test)
-        listed = " | ".join(f"{score:.3f}" for score in scores)
-        print(
-            f"| {Path(table['file']).stem} | {rows:,} | {listed} | "
-            f"{scores[2] - max(scores[:2]):+.3f} |",
-            flush=True,
+        listed = [f"{score:.3f}" for score in scores]
+        print_row(
+            Path(table["file"]).stem, f"{rows:,}", *listed, f"{scores[2] - max(scores[:2]):+.3f}"
         )
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = new_parser("tables", __doc__)
     parser.add_argument("--rows", type=int, default=1_000_000)
     parser.add_argument(
         "--numbers", type=int, default=19, help="columns of numbers beside the label"

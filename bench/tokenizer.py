@@ -1,5 +1,6 @@
-"""`python -m bench.tokenizer TEXT...`: training a tokenizer on 2 ranks against Hugging Face's
-trainer on 2 threads.
+"""Training a tokenizer on 2 ranks, against Hugging Face's trainer on 2 threads.
+
+    python -m bench.tokenizer TEXT...
 
 Each round starts each side as a new program. With --compare, the benchmark compares vocabularies
 and merges instead.
@@ -7,7 +8,6 @@ and merges instead.
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 import statistics
@@ -16,6 +16,10 @@ import sys
 import tempfile
 from pathlib import Path
 from time import perf_counter
+from typing import NamedTuple
+
+from bench.harness.cli import new_parser
+from bench.harness.output import print_header, print_row
 
 SIZES = (512, 4096, 32768)
 
@@ -42,15 +46,20 @@ print(time.perf_counter() - begin)
 """
 
 
-def train(ranks: int, cases: list[tuple[Path, int]]) -> tuple[float, float, list[object]]:
-    """Return the seconds of training and of the whole program, and each case's vocabulary and
-    merges.
+class Result(NamedTuple):
+    """The seconds of training and of the entire program, and each case's vocabulary and merges."""
 
-    ranks: 0: the rival.
-    """
-    launcher = (
-        ["mpirun", *(["-bind-to", "core"] if ranks == 2 else []), "-n", str(ranks)] if ranks else []
-    )
+    training_s: float
+    program_s: float
+    tokenizers: list[object]
+
+
+def train(ranks: int, cases: list[tuple[Path, int]]) -> Result:
+    """Train a tokenizer for each text and vocabulary size. With 0 ranks, the rival does."""
+    launcher = []
+    if ranks:
+        binding = ["-bind-to", "core"] if ranks == 2 else []
+        launcher = ["mpirun", *binding, "-n", str(ranks)]
     with tempfile.TemporaryDirectory() as folder:
         arguments = [str(word) for i, case in enumerate(cases) for word in (*case, f"{folder}/{i}")]
         command = [*launcher, sys.executable, "-c", OURS if ranks else THEIRS, *arguments]
@@ -58,7 +67,7 @@ def train(ranks: int, cases: list[tuple[Path, int]]) -> tuple[float, float, list
         output = subprocess.check_output(command, env=os.environ | {"RAYON_NUM_THREADS": "2"})
         seconds = perf_counter() - begin
         models = [json.loads(Path(folder, str(i)).read_bytes())["model"] for i in range(len(cases))]
-    return (
+    return Result(
         float(output.split()[-1]),
         seconds,
         [(model["vocab"], model["merges"]) for model in models],
@@ -67,7 +76,7 @@ def train(ranks: int, cases: list[tuple[Path, int]]) -> tuple[float, float, list
 
 def main() -> None:
     """Print the table."""
-    parser = argparse.ArgumentParser("python -m bench.tokenizer", description=__doc__)
+    parser = new_parser("tokenizer", __doc__)
     parser.add_argument("texts", nargs="+", type=Path)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument(
@@ -76,32 +85,35 @@ def main() -> None:
     arguments = parser.parse_args()
     if arguments.compare:
         cases = [(text, size) for text in arguments.texts for size in SIZES]
-        expected = train(0, cases)[2]
+        expected = train(0, cases).tokenizers
         for ranks in range(1, 5):
-            equal = sum(
-                ours == theirs
-                for ours, theirs in zip(train(ranks, cases)[2], expected, strict=True)
-            )
+            actual = train(ranks, cases).tokenizers
+            equal = sum(a == b for a, b in zip(actual, expected, strict=True))
             print(f"{ranks} ranks: {equal} of {len(cases)} tokenizers are identical", flush=True)
         return
-    print(
-        "| text | MB | training: hpcai | tokenizers | ratio | whole program: hpcai | tokenizers | "
-        "ratio |\n" + "|---" * 8 + "|"
+    print_header(
+        "text",
+        "MB",
+        "training: hpcai",
+        "tokenizers",
+        "ratio",
+        "whole program: hpcai",
+        "tokenizers",
+        "ratio",
     )
     for text in arguments.texts:
-        rounds = [
-            [train(ranks, [(text, SIZES[-1])]) for ranks in (2, 0)] for _ in range(arguments.rounds)
-        ]
-        assert all(ours[2] == theirs[2] for ours, theirs in rounds), (
-            f"the tokenizers of {text} differ"
-        )
-        row = f"| {text.name} | {text.stat().st_size / 1e6:.1f} |"
-        for column in (0, 1):
-            ours, theirs = (
-                statistics.median(sides[side][:2][column] for sides in rounds) for side in (0, 1)
-            )
-            row += f" {ours:.2f} s | {theirs:.2f} s | {ours / theirs:.2f} |"
-        print(row, flush=True)
+        ours = []
+        theirs = []
+        for _ in range(arguments.rounds):
+            ours.append(train(2, [(text, SIZES[-1])]))
+            theirs.append(train(0, [(text, SIZES[-1])]))
+            assert ours[-1].tokenizers == theirs[-1].tokenizers, f"the tokenizers of {text} differ"
+        cells = [text.name, f"{text.stat().st_size / 1e6:.1f}"]
+        for field in ("training_s", "program_s"):
+            our_s = statistics.median(getattr(result, field) for result in ours)
+            their_s = statistics.median(getattr(result, field) for result in theirs)
+            cells += [f"{our_s:.2f} s", f"{their_s:.2f} s", f"{our_s / their_s:.2f}"]
+        print_row(*cells)
 
 
 if __name__ == "__main__":

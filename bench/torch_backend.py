@@ -1,10 +1,11 @@
-"""The backend "hpcai" of torch.distributed against Gloo, interleaved in the same processes, one
-thread each.
+"""The torch.distributed backend "hpcai" against Gloo, interleaved, with one thread a rank.
 
-    mpirun -n 2 python -m bench.torch_backend          # all-reduce from 1 KiB to 64 MiB, steps of DDP, FSDP2 and Trainer
-    mpirun -n 4 python -m bench.torch_backend --only steps    # one row for each kind of step; Trainer needs transformers
-    mpirun -n 1 python -m bench.torch_backend --only calls
-    GLIBC_TUNABLES= mpirun -n 2 python -m bench.torch_backend --only ddp    # malloc as without `import hpcai.torch`
+    mpirun -n 2 python -m bench.torch_backend                 # all-reduces and all steps
+    mpirun -n 4 python -m bench.torch_backend --only steps    # Trainer's row needs transformers
+    mpirun -n 1 python -m bench.torch_backend --only calls    # all-reduces of 1 KiB to 64 MiB
+    GLIBC_TUNABLES= mpirun -n 2 python -m bench.torch_backend --only ddp
+
+The last command leaves malloc as it is without `import hpcai.torch`.
 
 Sums and losses are compared before anything is timed. A block's time is the slowest rank's; ratios
 are medians over blocks that followed each other.
@@ -12,7 +13,6 @@ are medians over blocks that followed each other.
 
 from __future__ import annotations
 
-import argparse
 import importlib.util
 import itertools
 import math
@@ -33,7 +33,11 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import hpcai.torch
-from bench.harness import interleaved, machine
+from bench.harness.cli import new_parser
+from bench.harness.machine import machine
+from bench.harness.output import print_header, print_on_root, print_row, table_header, table_row
+from bench.harness.stats import median_ratio
+from bench.harness.timing import interleaved
 from hpcai.torch.work import CompletedWork
 
 SIZES = {
@@ -53,9 +57,7 @@ Sides = dict[str, Callable[[], Any]]
 
 def main() -> None:
     """Compare, and print the tables."""
-    parser = argparse.ArgumentParser(
-        prog="bench.torch_backend", description=__doc__.splitlines()[0]
-    )
+    parser = new_parser("torch_backend", __doc__)
     parser.add_argument("--blocks", type=int, default=15)
     parser.add_argument("--only", choices=("calls", "steps", "ddp", "fsdp"))
     arguments = parser.parse_args()
@@ -63,8 +65,9 @@ def main() -> None:
     dist.init_process_group("hpcai")
     comm = hpcai.init()
     gloo = dist.new_group(backend="gloo")
-    if comm.rank == 0:
-        print(f"{comm.size} ranks, one thread each, {arguments.blocks} blocks. {machine(comm)}\n")
+    print_on_root(
+        comm, f"{comm.size} ranks, one thread each, {arguments.blocks} blocks. {machine(comm)}\n"
+    )
     if arguments.only in (None, "calls"):
         calls(comm, gloo, arguments.blocks)
     if arguments.only in (None, "steps") and comm.size > 1:
@@ -77,11 +80,9 @@ def main() -> None:
 
 def calls(comm: Any, gloo: Any, blocks: int) -> None:
     """Time the all-reduce of f32 tensors."""
-    if comm.rank == 0:
-        print(
-            "| all_reduce | Gloo | hpcai | ratio | in symmetric memory | ratio |\n"
-            "|---|---|---|---|---|---|"
-        )
+    print_on_root(
+        comm, table_header("all_reduce", "Gloo", "hpcai", "ratio", "in symmetric memory", "ratio")
+    )
     ratios: list[tuple[float, float]] = []
     for name, nbytes in SIZES.items():
         tensors = [
@@ -106,9 +107,13 @@ def calls(comm: Any, gloo: Any, blocks: int) -> None:
         if comm.rank == 0:
             gloo_s, ours_s, symmetric_s = (1e6 * statistics.median(times[side]) for side in sides)
             plain, symmetric = ratios[-1]
-            print(
-                f"| {name} | {gloo_s:.1f} us | {ours_s:.1f} us | {plain:.1f} | {symmetric_s:.1f} "
-                f"us | {symmetric:.1f} |"
+            print_row(
+                name,
+                f"{gloo_s:.1f} us",
+                f"{ours_s:.1f} us",
+                f"{plain:.1f}",
+                f"{symmetric_s:.1f} us",
+                f"{symmetric:.1f}",
             )
     if comm.rank == 0:
         plain, symmetric = (
@@ -119,7 +124,7 @@ def calls(comm: Any, gloo: Any, blocks: int) -> None:
 
 def ratio(times: dict[str, list[float]], side: str, to: str) -> float:
     """Return how many times as long a side takes as another."""
-    return statistics.median(a / b for a, b in zip(times[side], times[to], strict=True))
+    return median_ratio(times[side], times[to])
 
 
 def network(widths: Sequence[int] = WIDTHS) -> torch.nn.Sequential:
@@ -165,7 +170,7 @@ def in_symmetric_memory() -> Any:
     return net
 
 
-def meeting(step: Callable[[], Any]) -> Callable[[], Any]:
+def with_barrier(step: Callable[[], Any]) -> Callable[[], Any]:
     """Wrap a step so that ranks wait for each other after it, as with any exchange."""
 
     def both() -> Any:
@@ -177,9 +182,7 @@ def meeting(step: Callable[[], Any]) -> Callable[[], Any]:
 
 
 def copies(step: Callable[[], Any]) -> int:
-    """Return how many gradients a step copies: into buckets, which may divide them on the way, and
-    back.
-    """
+    """Return how many gradients a step copies into buckets and back."""
     lengths = {a * b for a, b in itertools.pairwise(WIDTHS)}  # those of the matrices
     with torch.profiler.profile(record_shapes=True) as seen:
         step()
@@ -188,9 +191,7 @@ def copies(step: Callable[[], Any]) -> int:
 
 
 def ddp_sides(gloo: Any) -> Sides:
-    """DistributedDataParallel as it is, with gradients as views of buckets, with these in symmetric
-    memory; no exchange.
-    """
+    """Return the variants of DistributedDataParallel, and steps without any exchange."""
     return {
         "DDP, Gloo": step_of(DistributedDataParallel(network(), process_group=gloo)),
         "DDP, Gloo, gradients as views": step_of(
@@ -204,7 +205,7 @@ def ddp_sides(gloo: Any) -> Sides:
         "DDP, hpcai, the same, gradients set to 0": step_of(in_symmetric_memory(), keep=True),
         "DDP that reduces nothing": step_of(reducing_nothing(views=False)),
         "DDP that reduces nothing, gradients as views": step_of(reducing_nothing(views=True)),
-        "no exchange, but ranks wait for each other": meeting(step_of(network())),
+        "no exchange, but ranks wait for each other": with_barrier(step_of(network())),
         "no exchange": step_of(network()),
     }
 
@@ -228,8 +229,7 @@ def fsdp_sides(gloo: Any) -> Sides:
 
 
 def overview(comm: Any, gloo: Any, blocks: int) -> None:
-    """Time each kind of step over Gloo, over hpcai, and over a fake group, which reduces and
-    gathers no tensors.
+    """Time each kind of step over Gloo, over hpcai, and over a fake group that sends nothing.
 
     The fake group's time over hpcai's is the share of a step that is PyTorch's own, which no
     backend can shorten.
@@ -257,18 +257,21 @@ def overview(comm: Any, gloo: Any, blocks: int) -> None:
         )
         gloo_ms = 1e3 * statistics.median(times["gloo"])
         share = ratio(times, "fake", "hpcai")
-        if comm.rank == 0:
-            print(
-                f"| {name} | {gloo_ms:.1f} ms | {ratio(times, 'gloo', 'hpcai'):.2f} | {symmetric} "
-                f"| {100 * share:.0f} % |",
-                flush=True,
-            )
-
-    if comm.rank == 0:
-        print(
-            "| step | Gloo | ratio | `--symmetric`, against views | PyTorch's share |\n"
-            "|---|---|---|---|---|"
+        print_on_root(
+            comm,
+            table_row(
+                name,
+                f"{gloo_ms:.1f} ms",
+                f"{ratio(times, 'gloo', 'hpcai'):.2f}",
+                symmetric,
+                f"{100 * share:.0f} %",
+            ),
         )
+
+    print_on_root(
+        comm,
+        table_header("step", "Gloo", "ratio", "`--symmetric`, against views", "PyTorch's share"),
+    )
     rows: dict[str, Callable[[], Sides]] = {
         "DDP, MLP, batch 128": lambda: ddp(WIDTHS, BATCH),
         "DDP, MLP, batch 8 (communication-bound)": lambda: ddp(WIDTHS, 8),
@@ -380,16 +383,15 @@ def steps(comm: Any, sides: Sides, blocks: int) -> None:
     copied = {side: copies(step) for side, step in sides.items()}
     times = interleaved(comm, sides, blocks, 2)
     if comm.rank == 0:
-        print(
-            f"| MLP {'-'.join(map(str, WIDTHS))}, step | median | {first} takes so many times as "
-            "long | matrices copied |"
+        print_header(
+            f"MLP {'-'.join(map(str, WIDTHS))}, step",
+            "median",
+            f"{first} takes so many times as long",
+            "matrices copied",
         )
-        print("|---|---|---|---|")
         for side, values in times.items():
             median = 1e3 * statistics.median(values)
-            print(
-                f"| {side} | {median:.2f} ms | {ratio(times, first, side):.2f} | {copied[side]} |"
-            )
+            print_row(side, f"{median:.2f} ms", f"{ratio(times, first, side):.2f}", copied[side])
         print()
 
 

@@ -1,6 +1,4 @@
-"""hpcai's gpt in PyTorch, as its users write it: fused attention, one product for queries, keys and
-values.
-"""
+"""hpcai's gpt in PyTorch, as its users write it: fused attention and one QKV projection."""
 
 from __future__ import annotations
 

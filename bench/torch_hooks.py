@@ -1,6 +1,4 @@
-"""torch's ways to reduce a gradient over Gloo, as a training with DistributedDataParallel has them,
-for benches.
-"""
+"""The communication hooks of DistributedDataParallel over Gloo, as rivals in benchmarks."""
 
 from __future__ import annotations
 
@@ -11,9 +9,7 @@ import numpy as np
 
 
 class Bucket:
-    """What torch's communication hooks ask of a bucket of gradients: here one flat tensor with the
-    matrices in it.
-    """
+    """A stand-in for torch's GradBucket: one flat tensor of square matrices."""
 
     def __init__(self, flat: Any, side: int):
         self.flat = flat
@@ -43,9 +39,7 @@ class Bucket:
 def calls(
     torch: Any, gradient: np.ndarray, side: int, approximation_rank: int
 ) -> dict[str, Callable[[], Any]]:
-    """Name -> a call that reduces a copy of `gradient` once more: plain, by the fp16 hook, by the
-    PowerSGD hook.
-    """
+    """Return calls that reduce a copy of `gradient`: plain, by the fp16 hook, and by PowerSGD."""
     from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 
     def bucket() -> Bucket:

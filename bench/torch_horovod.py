@@ -1,5 +1,4 @@
-"""A step by Horovod's DistributedOptimizer as hpcai has it, against PyTorch's
-DistributedDataParallel over Gloo and over hpcai.
+"""hpcai's version of Horovod's DistributedOptimizer against DDP over Gloo and over hpcai.
 
     mpirun -n 2 python -m bench.torch_horovod
 
@@ -9,7 +8,6 @@ compared first.
 
 from __future__ import annotations
 
-import argparse
 import os
 from collections.abc import Callable
 from typing import Any
@@ -23,15 +21,15 @@ from torch.nn.parallel import DistributedDataParallel
 
 import hpcai.torch
 import hpcai.torch.horovod as hvd
-from bench.harness import machine
+from bench.harness.cli import new_parser
+from bench.harness.machine import machine
+from bench.harness.output import print_on_root
 from bench.torch_backend import BATCH, WIDTHS, network, step_of, steps
 
 
 def main() -> None:
     """Compare, and print the table."""
-    parser = argparse.ArgumentParser(
-        prog="bench.torch_horovod", description=__doc__.splitlines()[0]
-    )
+    parser = new_parser("torch_horovod", __doc__)
     parser.add_argument("--blocks", type=int, default=15)
     arguments = parser.parse_args()
     torch.set_num_threads(1)
@@ -39,8 +37,9 @@ def main() -> None:
     hvd.init()
     comm = hpcai.init()
     gloo = dist.new_group(backend="gloo")
-    if comm.rank == 0:
-        print(f"{comm.size} ranks, one thread each, {arguments.blocks} blocks. {machine(comm)}\n")
+    print_on_root(
+        comm, f"{comm.size} ranks, one thread each, {arguments.blocks} blocks. {machine(comm)}\n"
+    )
     sides = {
         "DDP, Gloo": step_of(DistributedDataParallel(network(), process_group=gloo)),
         "DDP, hpcai": step_of(DistributedDataParallel(network())),

@@ -29,10 +29,12 @@ def is_installed() -> bool:
 class Network(NamedTuple):
     """A model in PyTorch, as far as it has units.
 
-    roots: for each of shrink.units the layer by which Torch-Pruning names them, and how many
-    numbers a unit
-    has there. heads: how many the layers with heads have. kept: layers whose outputs stay whole.
-    example: an input.
+    Attributes:
+        roots: for each group of shrink.units, the layer by which Torch-Pruning names it, and the
+            channels of a unit there.
+        heads: the number of heads of each attention projection.
+        kept: layers whose outputs are not pruned.
+        example: an input.
     """
 
     net: Any
@@ -61,9 +63,8 @@ def _kept(checkpoint: weights.Weights, parts: Sequence[UnitGroup]) -> list[Array
     """Return the numbers of the units that Torch-Pruning keeps."""
     import torch_pruning
 
-    net, roots, heads, kept, example = (
-        _blocks if checkpoint.identity["model"] == "gpt" else _layers
-    )(checkpoint)
+    build = _blocks if checkpoint.identity["model"] == "gpt" else _layers
+    net, roots, heads, kept, example = build(checkpoint)
     importance = torch_pruning.importance.GroupMagnitudeImportance()
     of_heads: dict[str, Any] = {
         "prune_num_heads": True,
@@ -74,17 +75,19 @@ def _kept(checkpoint: weights.Weights, parts: Sequence[UnitGroup]) -> list[Array
     pruner = torch_pruning.BasePruner(
         net, example, importance, pruning_ratio=0.5, ignored_layers=kept, **of_heads
     )
-    stays = [np.ones(part.size, bool) for part in parts]
-    places = {layer: (some, each) for (layer, each), some in zip(roots, stays, strict=True)}
+    masks = [np.ones(part.size, bool) for part in parts]
+    places = {
+        layer: (mask, unit_size) for (layer, unit_size), mask in zip(roots, masks, strict=True)
+    }
     for group in pruner.step(interactive=True):
-        dependency, gone = group[0]
-        some, each = places[dependency.target.module]
-        some[np.asarray(gone) // each] = False
+        dependency, removed = group[0]
+        mask, unit_size = places[dependency.target.module]
+        mask[np.asarray(removed) // unit_size] = False
         group.prune()
-    assert all(some.sum() == some.size // 2 for some in stays), (
+    assert all(mask.sum() == mask.size // 2 for mask in masks), (
         "Torch-Pruning did not remove half of the units"
     )
-    return [np.flatnonzero(some) for some in stays]
+    return [np.flatnonzero(mask) for mask in masks]
 
 
 def _layers(checkpoint: weights.Weights) -> Network:
@@ -171,8 +174,8 @@ def _blocks(checkpoint: weights.Weights) -> Network:
             return x + self.down(nn.functional.gelu(self.up(self.norm2(x))))
 
     blocks = [Block(f"block{i + 1}") for i in range(count)]
-    each = blocks[0].q.out_features // heads
-    roots = [root for block in blocks for root in ((block.out, each), (block.up, 1))]
+    unit_size = blocks[0].q.out_features // heads
+    roots = [root for block in blocks for root in ((block.out, unit_size), (block.up, 1))]
     of_heads = {layer: heads for block in blocks for layer in (block.q, block.k, block.v)}
     kept = [layer for block in blocks for layer in (block.out, block.down)]
     return Network(nn.Sequential(*blocks), roots, of_heads, kept, torch.zeros(1, 4, width))

@@ -1,5 +1,4 @@
-"""What tracked state costs: the copy before each step of an elastic `Run.repeat`, and the capture
-of a checkpoint.
+"""The cost of tracked state: the copy before a step of `Run.repeat`, and a checkpoint's capture.
 
     mpirun -n 2 python -m bench.tracking
 
@@ -8,13 +7,13 @@ Each is compared with one copy of the same arrays, in interleaved rounds.
 
 from __future__ import annotations
 
-import argparse
-import statistics
-
 import numpy as np
 
 import hpcai
-from bench.harness import interleaved, machine
+from bench.harness.cli import new_parser
+from bench.harness.machine import machine
+from bench.harness.output import print_on_root, table_header, table_row
+from bench.harness.timing import interleaved, medians
 from hpcai.comm.communicator import Communicator
 from hpcai.run.tracked.state import TrackedState
 
@@ -35,28 +34,23 @@ def seconds(comm: Communicator, leaves: int, elements: int, rounds: int) -> dict
             copies[name][...] = x
 
     sides = {"copy": copy, "remember": state.remember, "capture": lambda: state.capture(0)}
-    return {
-        side: statistics.median(times)
-        for side, times in interleaved(comm, sides, rounds, 1).items()
-    }
+    return medians(interleaved(comm, sides, rounds, 1))
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="bench.tracking", description=__doc__.splitlines()[0])
+    parser = new_parser("tracking", __doc__)
     parser.add_argument("--rounds", type=int, default=9)
     arguments = parser.parse_args()
     comm = hpcai.init()
     lines = [
         f"{comm.size} ranks, f32. {machine(comm)}.\n",
-        "| arrays | one copy | remember | capture |",
-        "|---|---|---|---|",
+        table_header("arrays", "one copy", "remember", "capture"),
     ]
     for leaves, elements in SIZES:
         times = seconds(comm, leaves, elements, arguments.rounds)
         cells = [f"{1e3 * time:.1f} ms ({time / times['copy']:.1f}x)" for time in times.values()]
-        lines.append(f"| {leaves:,} of {elements:,} | {' | '.join(cells)} |")
-    if comm.rank == 0:
-        print("\n".join(lines))
+        lines.append(table_row(f"{leaves:,} of {elements:,}", *cells))
+    print_on_root(comm, "\n".join(lines))
 
 
 if __name__ == "__main__":

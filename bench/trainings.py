@@ -1,5 +1,6 @@
-"""A training run on real data that a benchmark advances step by step, without evaluation, reports
-or checkpoints.
+"""A training run on real data that a benchmark advances step by step.
+
+It has no evaluation, reports or checkpoints.
 """
 
 from __future__ import annotations
@@ -8,12 +9,11 @@ import functools
 
 import numpy as np
 
+from bench.harness.training import build_replica
 from hpcai.comm.communicator import Communicator
 from hpcai.data import sharding, sources
 from hpcai.data.dataset import Dataset, take
 from hpcai.train.options.parser import parse
-from hpcai.train.planning import from_options
-from hpcai.train.replica import new_replica
 from hpcai.train.step import train_step
 
 
@@ -32,10 +32,9 @@ class Training:
         self.options = parse(flags.split())
         self.comm = comm
         self.dataset = _dataset(self.options.data, self.options.context or 128)
-        self.replica = new_replica(
-            from_options.plan_of(self.options, self.dataset, comm.size), self.dataset, comm
-        )
-        self.steps, self._rng = 0, np.random.default_rng(self.options.seed)
+        self.replica = build_replica(self.options, self.dataset, comm)
+        self.steps = 0
+        self._rng = np.random.default_rng(self.options.seed)
 
     def step(self) -> float:
         """Make a step on a random batch, and return its mean loss. Collective."""

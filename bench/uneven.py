@@ -1,5 +1,4 @@
-"""Steps with one rank at half speed, with equal shares of the batch and with shares by speed
-(--balance auto).
+"""Steps with one rank at half speed, with equal shares of the batch and with --balance auto.
 
     mpirun -n 2 python -m bench.uneven
 
@@ -11,7 +10,6 @@ speeds of ranks that train for themselves in the same turn: so it has no communi
 
 from __future__ import annotations
 
-import argparse
 import functools
 import os
 import statistics
@@ -23,8 +21,11 @@ from typing import Any
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 import hpcai
-from bench.harness import machine
-from bench.strategies import begun, steps
+from bench.harness.cli import new_parser
+from bench.harness.machine import machine
+from bench.harness.output import print_header, print_row
+from bench.harness.stats import median_ratio
+from bench.strategies import start_run, steps
 from hpcai.comm.communicator import Communicator
 from hpcai.parallel.pipeline import Pipeline
 from hpcai.strategies import sharded
@@ -54,15 +55,16 @@ def at_half_speed(work: Callable[..., Any]) -> Callable[..., Any]:
 def balanced_shares(comm: Communicator, flags: str, count: int) -> tuple[int, ...]:
     """Return the shares after a run of this many steps."""
     with tempfile.TemporaryDirectory() as folder:
-        of_all = comm.allgather_object(folder)[0]
+        shared_folder = comm.allgather_object(folder)[0]
         summary = fit(
-            parse(f"{flags} --balance auto --steps {count} --run-dir {of_all}/run".split()), comm
+            parse(f"{flags} --balance auto --steps {count} --run-dir {shared_folder}/run".split()),
+            comm,
         )
     return tuple(comm.allgather_object(summary)[0]["shares"])
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="bench.uneven", description=__doc__.splitlines()[0])
+    parser = new_parser("uneven", __doc__)
     parser.add_argument("--batch", type=int, default=1024)
     parser.add_argument(
         "--steps", type=int, default=50, help="steps of the run that finds the shares"
@@ -71,24 +73,25 @@ def main() -> None:
     arguments = parser.parse_args()
     comm = hpcai.init()
     if comm.rank == comm.size - 1:
-        Pipeline.run, sharded.update = at_half_speed(Pipeline.run), at_half_speed(sharded.update)  # type: ignore[method-assign]
+        Pipeline.run = at_half_speed(Pipeline.run)  # type: ignore[method-assign]
+        sharded.update = at_half_speed(sharded.update)
     flags = f"{COMMON} --batch {arguments.batch}"
     shares = balanced_shares(comm, flags, arguments.steps)
     single = comm.split(comm.rank)
-    each = arguments.batch // comm.size
+    local_batch = arguments.batch // comm.size
     assert single is not None
-    alone = begun(f"{COMMON} --batch {each}", single)
-    sides = {"equal": begun(flags, comm), "auto": begun(f"{flags} --balance auto", comm)}
+    alone = start_run(f"{COMMON} --batch {local_batch}", single)
+    sides = {"equal": start_run(flags, comm), "auto": start_run(f"{flags} --balance auto", comm)}
     sides["auto"][2].balance.shares = shares
 
     times: dict[str, list[float]] = {"ideal": [], **{name: [] for name in sides}}
     for turn in range(1 + arguments.rounds):
         at = range(INNER * turn, INNER * (turn + 1))
-        for name, begun_with in sides.items():
-            steps(*begun_with, at[:1])
+        for name, run in sides.items():
+            steps(*run, at[:1])
             comm.barrier()
             begin = perf_counter()
-            steps(*begun_with, at)
+            steps(*run, at)
             comm.barrier()
             times[name].append((perf_counter() - begin) / INNER)
         steps(*alone, at[:1])
@@ -100,7 +103,8 @@ def main() -> None:
             steps(*alone, at[:1])
             count += 1
         times["ideal"].append(
-            arguments.batch / sum(comm.allgather_object(each * count / (perf_counter() - begin)))
+            arguments.batch
+            / sum(comm.allgather_object(local_batch * count / (perf_counter() - begin)))
         )
     if comm.rank == 0:
         print(
@@ -108,13 +112,10 @@ def main() -> None:
             f"{machine(comm)}\n"
             f"shares after {arguments.steps} steps: {' '.join(map(str, shares))}\n"
         )
-        print("| `--balance` | ms a step | of the ideal step |\n|---|---|---|")
+        print_header("`--balance`", "ms a step", "of the ideal step")
         for name, values in times.items():
-            ratio = statistics.median(
-                seconds / ideal
-                for seconds, ideal in zip(values[1:], times["ideal"][1:], strict=True)
-            )
-            print(f"| {name} | {1e3 * statistics.median(values[1:]):.1f} | {ratio:.2f} |")
+            ratio = median_ratio(values[1:], times["ideal"][1:])
+            print_row(name, f"{1e3 * statistics.median(values[1:]):.1f}", f"{ratio:.2f}")
 
 
 if __name__ == "__main__":

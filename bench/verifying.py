@@ -8,7 +8,6 @@ rank; unlike the time on the clock it says little of what else the machine does.
 
 from __future__ import annotations
 
-import argparse
 import hashlib
 import statistics
 import tempfile
@@ -19,7 +18,11 @@ from time import process_time
 import numpy as np
 
 import hpcai
-from bench.harness import interleaved, machine, size_of
+from bench.harness import size_of
+from bench.harness.cli import new_parser
+from bench.harness.machine import machine
+from bench.harness.output import print_header, print_row
+from bench.harness.timing import interleaved
 from hpcai.checkpoint.local import LocalStore
 from hpcai.comm import threads
 from hpcai.comm.communicator import Communicator
@@ -30,19 +33,19 @@ Measured = tuple[dict[str, list[float]], dict[str, float]]
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="bench.verifying", description=__doc__.splitlines()[0])
+    parser = new_parser("verifying", __doc__)
     parser.add_argument("--bytes", type=size_of, default=1 << 26, help="the file's size")
     parser.add_argument("--rounds", type=int, default=40)
     arguments = parser.parse_args()
     comm = hpcai.init()
     with tempfile.TemporaryDirectory(prefix=".bench-", dir=".") as temporary:
         folder = Path(comm.allgather_object(temporary)[0])
-        checked = comm.on_root(lambda: written(folder, arguments.bytes))
+        checked = comm.on_root(lambda: write_file(folder, arguments.bytes))
         report(comm, arguments.bytes, measured(comm, folder, checked, arguments.rounds))
         comm.barrier()
 
 
-def written(folder: Path, size: int) -> Pieces:
+def write_file(folder: Path, size: int) -> Pieces:
     """Write a file of random bytes, and return its pieces."""
     raw = np.random.default_rng(0).bytes(size)
     (folder / "model").mkdir()
@@ -82,25 +85,21 @@ def measured(comm: Communicator, folder: Path, listed: Pieces, rounds: int) -> M
         for name, call in (first | {"all ranks": lambda: check(comm)}).items()
     }
     times = interleaved(comm, calls, rounds, 1, 0)
-    return times, {
-        name: max(comm.allgather_object(statistics.median(values)))
-        for name, values in spent.items()
+    processor_s = {
+        name: max(comm.allgather_object(statistics.median(spent[name]))) for name in spent
     }
+    return times, processor_s
 
 
 def report(comm: Communicator, size: int, measured: Measured) -> None:
     if comm.rank:
         return
     times, spent = measured
-    print(
-        f"{size >> 20} MiB, {comm.size} ranks; {machine(comm)}\n"
-        "\n"
-        "| | median GB/s | fastest GB/s | processor time |"
-    )
-    print("|---|---|---|---|")
+    print(f"{size >> 20} MiB, {comm.size} ranks; {machine(comm)}\n")
+    print_header("", "median GB/s", "fastest GB/s", "processor time")
     for name, seconds in times.items():
         speeds = size / statistics.median(seconds) / 1e9, size / min(seconds) / 1e9
-        print(f"| {name} | {speeds[0]:.2f} | {speeds[1]:.2f} | {1e3 * spent[name]:.1f} ms |")
+        print_row(name, f"{speeds[0]:.2f}", f"{speeds[1]:.2f}", f"{1e3 * spent[name]:.1f} ms")
     print(
         "\n"
         f"By processor time: one rank {spent['hashlib'] / spent['one rank']:.2f} of hashlib's "

@@ -8,14 +8,15 @@ order, so that both see the same machine. A block's time is the slowest rank's; 
 medians, and the median of the ratios of neighboring blocks with its 95 % interval, from a bootstrap
 over pairs.
 
-    step mlp|gpt [options]         one training step of bench.step's model, with more options of hpcai.train
+    step mlp|gpt [options]         a training step of bench.step's model; options of hpcai.train
     allreduce BYTES [symmetric | staged | reached]
                                    f32, in place, as for the other collectives; BYTES may end in K
                                    or M; the latter two: an ordinary array through shared segments,
                                    or by cross-memory attach
-    gpu-step MODEL [options]       the host's part of a step of gpt or llama, on a simulated GPU that runs no kernel
-    decode REQUESTS                64 tokens for each of so many prompts, by a small random gpt on each rank
-    torch CALL BYTES               all_reduce, all_gather, reduce_scatter, all_to_all or send of PyTorch's backend
+    gpu-step MODEL [options]       the host's part of a step of gpt or llama, on a simulated GPU
+    decode REQUESTS                64 tokens for each prompt, by a small random gpt on each rank
+    torch CALL BYTES               all_reduce, all_gather, reduce_scatter, all_to_all or send of
+                                   PyTorch's backend
 """
 
 from __future__ import annotations
@@ -44,7 +45,12 @@ as in a long run.
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="bench.versions", description=__doc__.splitlines()[0])
+    # Not imported at the top: the ranks run this file with another checkout's `bench` package.
+    from bench.harness.cli import new_parser
+    from bench.harness.output import print_header, print_row
+    from bench.harness.stats import median_with_interval, paired_ratios
+
+    parser = new_parser("versions", __doc__)
     parser.add_argument("before", type=Path, help="folder of a checkout")
     parser.add_argument("now", type=Path, help="folder of another")
     parser.add_argument("--run", action="append", help="what to time; may be given several times")
@@ -61,34 +67,28 @@ def main() -> None:
         help="a folder of packages that only the first checkout needs",
     )
     arguments = parser.parse_args()
-    print("| | before | now | now / before (95 %) |\n|---|---|---|---|")
+    print_header("", "before", "now", "now / before (95 %)")
     for run in arguments.run or ["step mlp", "step gpt", "allreduce 8"]:
-        before, now = compared(arguments, run)
-        ratio, low, high = interval([b / a for a, b in zip(before, now, strict=True)])
-        a, b = (1e6 * statistics.median(values) for values in (before, now))
-        print(
-            f"| {run} | {a:.2f} us | {b:.2f} us | {ratio:.4f} ({low:.4f} to {high:.4f}) |",
-            flush=True,
-        )
+        before, now = compare(arguments, run)
+        ratio, low, high = median_with_interval(paired_ratios(now, before))
+        times = [f"{1e6 * statistics.median(seconds):.2f} us" for seconds in (before, now)]
+        print_row(run, *times, f"{ratio:.4f} ({low:.4f} to {high:.4f})")
 
 
-def compared(arguments: argparse.Namespace, run: str) -> tuple[list[float], list[float]]:
+def compare(arguments: argparse.Namespace, run: str) -> tuple[list[float], list[float]]:
     """Return the seconds per call of both sides, block by block."""
     with tempfile.TemporaryDirectory() as folder:
+        before_path = [str(arguments.before.resolve()), *arguments.path]
+        now_path = [str(arguments.now.resolve())]
         sides = [
-            Side(
-                Path(folder) / str(i),
-                arguments,
-                run,
-                [str(path.resolve()), *arguments.path * (i == 0)],
-            )
-            for i, path in enumerate((arguments.before, arguments.now))
+            Side(Path(folder) / "0", arguments, run, before_path),
+            Side(Path(folder) / "1", arguments, run, now_path),
         ]
         try:
-            count = max(
-                1, round(arguments.block_s / statistics.median(sides[0].block(1) for _ in range(9)))
-            )
-            rng, order = random.Random(0), [0, 1]
+            call_s = statistics.median(sides[0].block(1) for _ in range(9))
+            count = max(1, round(arguments.block_s / call_s))
+            rng = random.Random(0)
+            order = [0, 1]
             times: tuple[list[float], list[float]] = ([], [])
             for _ in range(arguments.blocks):
                 rng.shuffle(order)
@@ -98,15 +98,6 @@ def compared(arguments: argparse.Namespace, run: str) -> tuple[list[float], list
             for side in sides:
                 side.close()
     return times
-
-
-def interval(ratios: list[float]) -> tuple[float, float, float]:
-    """Return the median, and the range that holds 95 % of the medians of samples drawn from the
-    same ratios.
-    """
-    rng = random.Random(0)
-    drawn = sorted(statistics.median(rng.choices(ratios, k=len(ratios))) for _ in range(2000))
-    return statistics.median(ratios), drawn[50], drawn[-51]
 
 
 class Side:
@@ -163,11 +154,11 @@ def serve(address: str, kind: str, *options: str) -> None:
         in_a_gpu_run(comm, partial(answer, comm, address), *options)
         return
     makers: dict[str, Callable[..., Any]] = {
-        "step": a_step,
-        "decode": a_generation,
-        "torch": a_torch_call,
+        "step": make_step,
+        "decode": make_generation,
+        "torch": make_torch_call,
     }
-    answer(comm, address, makers.get(kind, partial(a_collective, kind))(comm, *options))
+    answer(comm, address, makers.get(kind, partial(make_collective, kind))(comm, *options))
 
 
 def answer(comm: Any, address: str, call: Callable[[], Any]) -> None:
@@ -189,7 +180,7 @@ def answer(comm: Any, address: str, call: Callable[[], Any]) -> None:
         connection.sendall(b"%.9f" % (perf_counter() - begin))
 
 
-def a_step(comm: Any, model: str, *options: str) -> Callable[[], Any]:
+def make_step(comm: Any, model: str, *options: str) -> Callable[[], Any]:
     from bench import step
 
     try:
@@ -220,9 +211,7 @@ class Timed(Exception):
 def in_a_gpu_run(
     comm: Any, time_steps: Callable[[Callable[[], Any]], None], model: str, *options: str
 ) -> None:
-    """Start a run of the model's default size, and give its whole step, from the batch to the
-    report, to `time_steps`.
-    """
+    """Start a run of the model's default size, and pass its complete step to `time_steps`."""
     root = Path(__file__).resolve().parents[1]
     os.environ["STANDIN_DRY"] = "1"
     sys.path[:0] = [str(root / "tests/standin"), str(root)]
@@ -254,7 +243,7 @@ def in_a_gpu_run(
         loop.fit(comm.on_root(lambda: parse([*flags, *options])), comm)
 
 
-def a_generation(comm: Any, requests: str) -> Callable[[], Any]:
+def make_generation(comm: Any, requests: str) -> Callable[[], Any]:
     from bench import random_gpt
     from hpcai.inference.engine import Engine, GenerationRequest
 
@@ -274,7 +263,7 @@ def a_generation(comm: Any, requests: str) -> Callable[[], Any]:
     return generate
 
 
-def a_torch_call(comm: Any, name: str, size: str) -> Callable[[], Any]:
+def make_torch_call(comm: Any, name: str, size: str) -> Callable[[], Any]:
     import torch
     import torch.distributed as dist
 
@@ -282,32 +271,31 @@ def a_torch_call(comm: Any, name: str, size: str) -> Callable[[], Any]:
     from bench.harness import size_of
 
     dist.init_process_group("hpcai")
-    whole = torch.zeros(size_of(size) // 4)
-    part = torch.zeros(len(whole) // comm.size)
+    full = torch.zeros(size_of(size) // 4)
+    part = torch.zeros(len(full) // comm.size)
 
     def ping_pong() -> None:
         for call in (dist.send, dist.recv) if comm.rank % 2 else (dist.recv, dist.send):
-            call(whole, comm.rank ^ 1)
+            call(full, comm.rank ^ 1)
 
     calls: dict[str, Callable[[], Any]] = {
-        "all_reduce": partial(dist.all_reduce, whole),
-        "all_gather": partial(dist.all_gather_into_tensor, whole, part),
-        "reduce_scatter": partial(dist.reduce_scatter_tensor, part, whole),
-        "all_to_all": partial(dist.all_to_all_single, whole.clone(), whole),
+        "all_reduce": partial(dist.all_reduce, full),
+        "all_gather": partial(dist.all_gather_into_tensor, full, part),
+        "reduce_scatter": partial(dist.reduce_scatter_tensor, part, full),
+        "all_to_all": partial(dist.all_to_all_single, full.clone(), full),
         "send": ping_pong,
     }
     return calls[name]
 
 
-def a_collective(name: str, comm: Any, size: str, way: str = "") -> Callable[[], Any]:
+def make_collective(name: str, comm: Any, size: str, way: str = "") -> Callable[[], Any]:
     import numpy as np
 
     from bench.harness import size_of
 
-    symmetric = getattr(comm, "symmetric_empty", None) or comm.empty  # as versions before called it
-    x = (symmetric if way == "symmetric" else np.empty)(
-        (comm.size, size_of(size) // 4 // comm.size), np.float32
-    )
+    symmetric = getattr(comm, "symmetric_empty", None) or comm.empty  # its name in old checkouts
+    allocate = symmetric if way == "symmetric" else np.empty
+    x = allocate((comm.size, size_of(size) // 4 // comm.size), np.float32)
     x[:] = 0
     if way in ("staged", "reached"):
         comm.staged_up_to(1 << 40 if way == "staged" else 0).__enter__()

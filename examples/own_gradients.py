@@ -1,4 +1,7 @@
-"""Your own gradients, here of a linear fit in numpy: mpirun -n 2 python examples/own_gradients.py"""
+"""Your own gradients, here of a linear fit in numpy.
+
+mpirun -n 2 python examples/own_gradients.py
+"""
 
 import numpy as np
 
@@ -16,8 +19,8 @@ class Line:
 
     def loss_and_gradients(self, p, x, target):
         """Return the loss and its gradients, as means over this rank's samples."""
-        off = self.predict(p, x) - target
-        return (off**2).mean() / 2, {"w": x.T @ off / len(x), "b": off.mean(0)}
+        error = self.predict(p, x) - target
+        return (error**2).mean() / 2, {"w": x.T @ error / len(x), "b": error.mean(0)}
 
 
 if __name__ == "__main__":

@@ -83,7 +83,7 @@ def _show(forecast: StepForecast, json_file: Path | None) -> None:
 
 @dataclasses.dataclass(frozen=True)
 class ForecastRequest:
-    """The command line. jobs: the training options for each shape."""
+    """The parsed command line. `jobs` has the training options for each shape of the job."""
 
     jobs: dict[WorldShape, Options]
     ranks_per_node: int
@@ -94,8 +94,8 @@ class ForecastRequest:
 
 def parse(arguments: Sequence[str]) -> ForecastRequest:
     """Read and check the command line. Raises: UsageError."""
-    own, training = split_at_dashes(arguments)
-    options = _parser().parse(own)
+    forecast_arguments, training_arguments = split_at_dashes(arguments)
+    options = _parser().parse(forecast_arguments)
     per_node = options.ranks_per_node
     shapes = [WorldShape(nodes, per_node, nodes * per_node) for nodes in options.nodes]
     ranks = max(shape.ranks for shape in shapes)
@@ -104,7 +104,8 @@ def parse(arguments: Sequence[str]) -> ForecastRequest:
     if options.json is not None:
         require_file(options.json)
     jobs = {
-        shape: _training_options(training, shape.ranks, options.batch_per_rank) for shape in shapes
+        shape: _training_options(training_arguments, shape.ranks, options.batch_per_rank)
+        for shape in shapes
     }
     compute_s = _scaled(options.compute_ms, 1e-3)
     coding_s = _scaled(options.coding_ms, 1e-3)
@@ -202,16 +203,14 @@ def make_forecast(request: ForecastRequest, comm: Communicator) -> StepForecast:
     machine = forecast_machine.find(comm, request.ranks_per_node, request.link)
     rows = []
     draft: TrainingPlan | None = None
-    for shape, given in request.jobs.items():
-        if draft is None or given.weights:  # the defaults of fine-tuning depend on the ranks
-            draft, dataset = resolve.draft(given, comm, shape.ranks)
+    for shape, options in request.jobs.items():
+        if draft is None or options.weights:  # the defaults of fine-tuning depend on the ranks
+            draft, dataset = resolve.draft(options, comm, shape.ranks)
             # only now, since a user's model may have loaded a library
             comm.on_all(lambda: _use_cores(request.speed))
-        plan = (
-            draft
-            if given.weights
-            else draft.for_ranks(shape.ranks)._replace(batching=from_options.batching(given))
-        )
+        plan = draft
+        if not options.weights:
+            plan = draft.for_ranks(shape.ranks)._replace(batching=from_options.batching(options))
         rows.append(_row(plan, dataset, shape, request.speed, machine, comm))
     model = parts.build_model(plan.model, dataset)
     return StepForecast(

@@ -17,11 +17,14 @@ WIDTH = 110
 class ForecastRow(NamedTuple):
     """The forecast for one number of nodes.
 
-    samples: of a rank in a step.
-    communication_s: of all collectives. communication_share: the fraction of the step that they
-    add.
-    calls, link_bytes: rank 0's collectives in a step, and the bytes that leave its node.
-    memory_bytes: the most that a node needs, at the start or in a step. memory_by_use: in a step.
+    Attributes:
+        samples: a rank's samples in a step.
+        communication_s: the time of all collectives.
+        communication_share: the fraction of the step that the collectives add.
+        calls: rank 0's collectives in a step.
+        link_bytes: the bytes that leave rank 0's node in a step.
+        memory_bytes: a node's peak memory, at the start or in a step.
+        memory_by_use: a node's memory in a step, by what it holds.
     """
 
     nodes: int
@@ -43,11 +46,13 @@ class ForecastRow(NamedTuple):
 
 
 class StepForecast(NamedTuple):
-    """A forecast.
+    """The forecast for all numbers of nodes, with what it is based on.
 
-    model: its name, and parameters: their number.
-    timed_on: the ranks that measured the computing, in words.
-    train_samples: in the data.
+    Attributes:
+        model: the model's name.
+        parameters: the number of parameters.
+        timed_on: a description of the ranks that measured the compute time.
+        train_samples: the size of the training set.
     """
 
     model: str
@@ -101,54 +106,60 @@ def as_text(forecast: StepForecast) -> str:
         *_table(forecast.rows),
         "",
         f"On {counted(last.nodes, 'node')}:",
-        *_items([exchange, f"memory of a node in a step: {uses}"]),
+        *_bullets([exchange, f"memory of a node in a step: {uses}"]),
         "",
         "The forecast assumes:",
-        *_items(assumptions(forecast)),
+        *_bullets(assumptions(forecast)),
     ]
     return "\n".join(lines)
 
 
 def assumptions(forecast: StepForecast) -> list[str]:
-    """Return what the figures rest on."""
-    found = [*_of_network(forecast), *_of_node(forecast), _of_computing(forecast)]
+    """Return the assumptions behind the figures, one sentence each."""
+    notes = [
+        *_network_assumptions(forecast),
+        *_node_assumptions(forecast),
+        _compute_assumption(forecast),
+    ]
     if forecast.speed.coding_s is not None:
-        found.append("coding: given")
+        notes.append("coding: given")
     elif forecast.speed.computing_s is not None and any(row.coding_s for row in forecast.rows):
-        found.append(f"coding: measured on {forecast.timed_on}")
-    if (batch := max(row.batch for row in forecast.rows)) > forecast.train_samples:
-        found.append(
-            f"full batches of {batch:,}, although these data have "
-            f"{counted(forecast.train_samples, 'sample')}"
-        )
-    how = "the tuning file" if forecast.machine.is_tuned else "an untuned run, whatever the link"
+        notes.append(f"coding: measured on {forecast.timed_on}")
+    max_batch = max(row.batch for row in forecast.rows)
+    if max_batch > forecast.train_samples:
+        samples = counted(forecast.train_samples, "sample")
+        notes.append(f"full batches of {max_batch:,}, although these data have {samples}")
+    tuning = "the tuning file" if forecast.machine.is_tuned else "an untuned run, whatever the link"
     return [
-        *found,
-        f"algorithms, buckets and overlap as chosen by {how}",
+        *notes,
+        f"algorithms, buckets and overlap as chosen by {tuning}",
         "equally fast ranks; no time for loading samples, evaluation or checkpoints",
         "memory: a lower bound, without the buffers of loaders and of the fabric",
     ]
 
 
-def _of_network(forecast: StepForecast) -> list[str]:
+def _network_assumptions(forecast: StepForecast) -> list[str]:
     if all(row.nodes == 1 for row in forecast.rows):
         return []
     machine = forecast.machine
     bytes_per_s = 1 / machine.constants.network_byte_s
-    found = [
+    bandwidth = (
         f"bandwidth: {8e-9 * bytes_per_s:.4g} Gbit/s a node in each direction, "
-        f"{machine.bandwidth_source}",
+        f"{machine.bandwidth_source}"
+    )
+    if machine.bandwidth_source == ASSUMED:
+        bandwidth += "; give yours as --link-gbit or --link-file"
+    notes = [
+        bandwidth,
         f"latency: {1e6 * machine.constants.message_s:.3g} us, {machine.latency_source}",
         "a network in which all nodes can send at once at that speed, without encryption",
     ]
-    if machine.bandwidth_source == ASSUMED:
-        found[0] += "; give yours as --link-gbit or --link-file"
     if bytes_per_s < min(FAST_BYTES_PER_S, SLOW_BYTES_PER_S * forecast.ranks_per_node):
-        found.append("no lossless codec, which a run may switch on at this speed")
-    return found
+        notes.append("no lossless codec, which a run may switch on at this speed")
+    return notes
 
 
-def _of_node(forecast: StepForecast) -> list[str]:
+def _node_assumptions(forecast: StepForecast) -> list[str]:
     if forecast.ranks_per_node == 1:
         return []
     machine = forecast.machine
@@ -165,7 +176,7 @@ def _of_node(forecast: StepForecast) -> list[str]:
     return [text]
 
 
-def _of_computing(forecast: StepForecast) -> str:
+def _compute_assumption(forecast: StepForecast) -> str:
     if forecast.speed.computing_s is not None:
         return "computing: given"
     return (
@@ -174,7 +185,7 @@ def _of_computing(forecast: StepForecast) -> str:
     )
 
 
-def _items(texts: list[str]) -> list[str]:
+def _bullets(texts: list[str]) -> list[str]:
     return [
         textwrap.fill(
             text, WIDTH, initial_indent="  - ", subsequent_indent="    ", break_long_words=False

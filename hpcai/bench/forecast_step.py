@@ -1,6 +1,4 @@
-"""Rehearses the trainer's own step as one rank of a large job, and returns what it computed and
-would have sent.
-"""
+"""Runs the trainer's step as one rank of a large job, and records its times and collectives."""
 
 from __future__ import annotations
 
@@ -72,10 +70,11 @@ MODELED: Requirements = {
 
 
 class EarlyBucket(NamedTuple):
-    """A bucket that a thread reduces beside backward.
+    """A gradient bucket that a background thread reduces during backward.
 
-    share: its fraction of the gradient.
-    ready_s: the seconds of computing until it is full.
+    Attributes:
+        share: its fraction of the gradient.
+        ready_s: the compute time until it is full.
     """
 
     share: float
@@ -87,10 +86,12 @@ class EarlyBucket(NamedTuple):
 class StepTrace(NamedTuple):
     """What a rank does in a step.
 
-    computing_s: forward, backward and update.
-    backward_end_s: the part of that after which the rank waits for the early buckets.
-    coding_s, calls: encoding, decoding and rounding, and the collectives, both without those of the
-    early buckets.
+    Attributes:
+        computing_s: the time of forward, backward and update.
+        backward_end_s: the compute time after which the rank waits for the early buckets.
+        coding_s: the time of encoding, decoding and rounding, without that of the early buckets.
+        calls: the collectives, without those of the early buckets.
+        early: the buckets that are reduced during backward.
     """
 
     computing_s: float
@@ -111,9 +112,7 @@ class StepTrace(NamedTuple):
 
 
 class RankSpeed(NamedTuple):
-    """A rank's cores, and its seconds of computing and of coding in a step; None: they are
-    measured.
-    """
+    """A rank's cores, and its compute and coding time in a step. None means: measure it."""
 
     cores: int = 1
     computing_s: float | None = None
@@ -121,9 +120,7 @@ class RankSpeed(NamedTuple):
 
 
 def require_modeled(options: Options, ranks: int) -> None:
-    """Raise UsageError for options that the trainer refuses on so many ranks, or that no forecast
-    covers.
-    """
+    """Raise UsageError for options that the trainer refuses or that the forecast cannot model."""
     checks.require_ranks(options, ranks)
     settings = vars(options) | mesh.sizes(options.mesh, ranks)._asdict()
     for name in unmet(MODELED, settings):
@@ -188,8 +185,9 @@ class StepRehearsal:
         return trace
 
     def _batch(self, comm: Communicator) -> tuple[Array, Array]:
-        """Return a rank's samples, which repeat if the data are few; none if the time of computing
-        is given.
+        """Return a rank's samples, repeated if the dataset is too small.
+
+        The batch is empty if the user gave the compute time.
 
         Collective.
         """
@@ -229,13 +227,13 @@ class _StepClock(Deferred):
         self._early: list[EarlyBucket] = []
         self._coding_s = 0.0
         self._backward_end_s = 0.0
-        self._began = self._own_time()
+        self._start_s = self._now()
 
     def reduce(self, filled: Callable[[State, int], None], state: State, bucket: int) -> None:
         """Call a strategy's `filled`, and count its time as coding."""
-        began = self._own_time()
+        start_s = self._now()
         filled(state, bucket)
-        self._coding_s += self._own_time() - began
+        self._coding_s += self._now() - start_s
 
     def start(self, call: Callable[..., Any], *arguments: Any) -> None:
         """Reduce an early bucket."""
@@ -243,12 +241,13 @@ class _StepClock(Deferred):
         coded_before_s = self._coding_s
         first = len(self._log.calls)
         call(*arguments)
-        share = self._lengths[len(self._early)] / sum(self._lengths)
-        self._early.append(
-            EarlyBucket(
-                share, ready_s, self._coding_s - coded_before_s, tuple(self._log.calls[first:])
-            )
+        bucket = EarlyBucket(
+            share=self._lengths[len(self._early)] / sum(self._lengths),
+            ready_s=ready_s,
+            coding_s=self._coding_s - coded_before_s,
+            calls=tuple(self._log.calls[first:]),
         )
+        self._early.append(bucket)
         del self._log.calls[first:]
 
     def wait(self) -> None:
@@ -259,22 +258,23 @@ class _StepClock(Deferred):
         """Return the step since `begin`."""
         coding_s = self._coding_s - sum(bucket.coding_s for bucket in self._early)
         return StepTrace(
-            self._computing_s(),
-            self._backward_end_s,
-            coding_s,
-            tuple(self._log.calls),
-            tuple(self._early),
+            computing_s=self._computing_s(),
+            backward_end_s=self._backward_end_s,
+            coding_s=coding_s,
+            calls=tuple(self._log.calls),
+            early=tuple(self._early),
         )
 
-    def _own_time(self) -> float:
+    def _now(self) -> float:
+        """Return the time on a clock that stops while calls are being recorded."""
         return perf_counter() - self._log.spent_s
 
     def _computing_s(self) -> float:
-        return self._own_time() - self._began - self._coding_s
+        return self._now() - self._start_s - self._coding_s
 
 
 def _overlaps(plan: TrainingPlan, replica: Replica, constants: Constants, cores: int) -> bool:
-    """Return what `new_replica` decides if a rank has so many cores, and not those of this machine."""
+    """Return whether `new_replica` would overlap on a rank with this many cores."""
     if not parts.overlaps(plan.reduction.overlap, plan.strategy, replica.zero, replica.mesh):
         return False
     sent_bytes = [replica.buffers.grads[bucket].nbytes for bucket in replica.buckets]
@@ -290,26 +290,29 @@ def _log_busy_rails(replica: Replica, layout: NodeLayout, log: CallLog) -> None:
     Rank 0 sees only its own.
     """
 
-    def telling(reduce: Callable[..., Reduced], rails: float) -> Callable[..., Reduced]:
+    def with_logging(reduce: Callable[..., Reduced], rails: float) -> Callable[..., Reduced]:
         @functools.wraps(reduce)
-        def told(*arguments: Any) -> Reduced:
+        def logged(*arguments: Any) -> Reduced:
             log.busy_rails = rails
             return reduce(*arguments)
 
-        return told
+        return logged
 
     compression = find_state(replica.state, CompressionState)
-    for bucket in compression.reducers if compression else ():
+    if not compression:
+        return
+    for bucket in compression.reducers:
         for part in bucket.parts:
             reducer = part.reducer
-            if (chunks := chunks_of(reducer)) is None:
+            chunks = chunks_of(reducer)
+            if chunks is None:
                 continue
             length = part.where.stop - part.where.start
             # a fraction, since the last rail takes the rest
             rails = length / chunks(layout, length)[0].stop
             part.reducer = reducer._replace(
-                reduce=telling(reducer.reduce, rails),
-                keep=telling(reducer.keep, rails) if reducer.keep else None,
+                reduce=with_logging(reducer.reduce, rails),
+                keep=with_logging(reducer.keep, rails) if reducer.keep else None,
             )
 
 

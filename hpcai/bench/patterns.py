@@ -39,7 +39,7 @@ class KnownValues:
         ranks: int,
         op: str = "sum",
     ):
-        """n: the array's length. op: of a reduction.
+        """Prepare the pattern for an array of `n` elements. `op` applies to reductions.
 
         Raises: ValueError if no sum would be exact.
         """
@@ -58,9 +58,8 @@ class KnownValues:
         self._offsets = max_value // 2
         self._weights = max(2, min(ranks, math.isqrt(max_value)))
         self._slopes = self._offsets // self._weights
-        self._reduced_weight = getattr(np, "sum" if op == "mean" else op)(
-            self._weight(np.arange(ranks)),
-        )
+        reduce_weights = getattr(np, "sum" if op == "mean" else op)
+        self._reduced_weight = reduce_weights(self._weight(np.arange(ranks)))
 
     def fill(self, x: Array) -> None:
         """Write this rank's input into `x`, on the host or on a GPU, and POISON into the rest."""
@@ -68,9 +67,8 @@ class KnownValues:
         x[...] = POISON
         for block in _blocks(read.stop - read.start):
             index = np.arange(read.start + block.start, read.start + block.stop)
-            copy_into(
-                x[read][block], self._values(index, self._weight(self.rank)).astype(self.dtype)
-            )
+            values = self._values(index, self._weight(self.rank))
+            copy_into(x[read][block], values.astype(self.dtype))
 
     def count_wrong(self, result: Array) -> int:
         """Return the number of wrong elements. result: the part that the collective `writes`."""

@@ -56,17 +56,17 @@ def _panels(results: BenchResults) -> list[Callable[[Any], None]]:
     panels: list[Callable[[Any], None]] = []
     for kind in KINDS.values():
         if rows := results.rows_of(kind):
-            panels.append(partial(_collective, kind.title.capitalize(), rows))
+            panels.append(partial(_draw_collective, kind.title.capitalize(), rows))
     if results.compression:
-        panels.append(partial(_compression, results.compression))
+        panels.append(partial(_draw_compression, results.compression))
     if results.step is not None:
-        panels.append(partial(_step, results.step))
+        panels.append(partial(_draw_step, results.step))
     if results.collectives:
-        panels.append(partial(_speedups, results))
+        panels.append(partial(_draw_speedups, results))
     return panels
 
 
-def _collective(title: str, rows: Sequence[CollectiveDuel], axes: Any) -> None:
+def _draw_collective(title: str, rows: Sequence[CollectiveDuel], axes: Any) -> None:
     nbytes = [row.nbytes for row in rows]
     axes.plot(
         nbytes,
@@ -85,10 +85,10 @@ def _collective(title: str, rows: Sequence[CollectiveDuel], axes: Any) -> None:
         label="MPI",
     )
     axes.set(title=title, ylabel="bus bandwidth (GB/s)", yscale="log")
-    _by_size(axes)
+    _format_size_axis(axes)
 
 
-def _speedups(results: BenchResults, axes: Any) -> None:
+def _draw_speedups(results: BenchResults, axes: Any) -> None:
     for kind, marker, color in zip(KINDS.values(), KIND_MARKERS, KIND_COLORS, strict=True):
         if rows := results.rows_of(kind):
             speedups = [row.speedup for row in rows]
@@ -104,10 +104,10 @@ def _speedups(results: BenchResults, axes: Any) -> None:
     axes.set(title="Speedup: above 1, hpcai is faster", ylabel="MPI's time / hpcai's time")
     axes.set_yscale("log", base=2)
     axes.yaxis.set_major_formatter("{x:g}")
-    _by_size(axes)
+    _format_size_axis(axes)
 
 
-def _by_size(axes: Any) -> None:
+def _format_size_axis(axes: Any) -> None:
     axes.set_xscale("log", base=2)
     axes.xaxis.get_major_locator().set_params(numticks=5)
     axes.xaxis.set_major_formatter(lambda nbytes, position: sizes.label(nbytes))
@@ -117,19 +117,19 @@ def _by_size(axes: Any) -> None:
     axes.legend(fontsize="small")
 
 
-def _compression(rows: Sequence[CodecDuel], axes: Any) -> None:
-    _bars(axes, rows[0].mpi, {row.compress: row.hpcai for row in rows})
+def _draw_compression(rows: Sequence[CodecDuel], axes: Any) -> None:
+    _draw_bars(axes, rows[0].mpi, {row.compress: row.hpcai for row in rows})
     axes.set_title(f"Compression of {sizes.label(rows[0].nbytes)}")
 
 
-def _step(duel: StepDuel, axes: Any) -> None:
-    _bars(axes, duel.mpi, {"hpcai": duel.hpcai})
+def _draw_step(duel: StepDuel, axes: Any) -> None:
+    _draw_bars(axes, duel.mpi, {"hpcai": duel.hpcai})
     axes.set_title(f"Step of {duel.model}")
 
 
-def _bars(axes: Any, mpi: SideTime, of_hpcai: dict[str, SideTime]) -> None:
-    sides = {"MPI": mpi, **of_hpcai}
-    colors = [COLORS["MPI"]] + [COLORS["hpcai"]] * len(of_hpcai)
+def _draw_bars(axes: Any, mpi: SideTime, hpcai_sides: dict[str, SideTime]) -> None:
+    sides = {"MPI": mpi, **hpcai_sides}
+    colors = [COLORS["MPI"]] + [COLORS["hpcai"]] * len(hpcai_sides)
     bars = axes.barh(
         list(sides),
         [1e3 * side.time_s for side in sides.values()],

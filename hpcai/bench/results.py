@@ -89,9 +89,10 @@ class Duel:
 class CollectiveDuel(Duel):
     """A collective at one size.
 
-    count: elements; of one rank's chunk if the array has chunks, as in nccl-tests.
-    calls: in a turn.
-    mpi_in_place: whether MPI's time is that of its call in place.
+    Attributes:
+        count: the elements; of one rank's chunk if the array has chunks, as in nccl-tests.
+        calls: the timed calls in a turn.
+        mpi_in_place: whether MPI's time is that of its in-place call.
     """
 
     collective: str
@@ -144,9 +145,10 @@ class NodeLink(NamedTuple):
 class BenchResults:
     """Everything that a run has measured.
 
-    left_out: by the name of a part or a collective.
-    warnings: reasons to doubt the times.
-    seconds: the time of all measurements.
+    Attributes:
+        left_out: the sizes that were skipped, by the name of a part or a collective.
+        warnings: reasons why the times may be unreliable.
+        seconds: the time of all measurements.
     """
 
     machine: JobMachine
@@ -165,13 +167,16 @@ class BenchResults:
 
     def duels(self) -> list[Duel]:
         """Return all comparisons."""
-        return [*self.collectives, *self.compression, *([self.step] if self.step else [])]
+        duels: list[Duel] = [*self.collectives, *self.compression]
+        if self.step:
+            duels.append(self.step)
+        return duels
 
     def wrong(self) -> dict[str, int]:
         """Return the wrong values of "hpcai" and "mpi"."""
-        of_hpcai = sum(duel.hpcai.wrong for duel in self.duels())
-        of_mpi = sum(duel.mpi.wrong for duel in [*self.collectives, *self.compression[:1]])
-        return {"hpcai": of_hpcai, "mpi": of_mpi}
+        hpcai_wrong = sum(duel.hpcai.wrong for duel in self.duels())
+        mpi_wrong = sum(duel.mpi.wrong for duel in [*self.collectives, *self.compression[:1]])
+        return {"hpcai": hpcai_wrong, "mpi": mpi_wrong}
 
     def as_json(self, verdict: dict[str, Any]) -> dict[str, Any]:
         """Return what --json writes."""

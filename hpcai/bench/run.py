@@ -65,10 +65,11 @@ def compare(comm: Communicator, options: BenchOptions) -> BenchResults:
         *survey.noise(),
         *verdict.unsteadiness(results),
     ]
-    judged = verdict.judge(results)
-    run.show(text.ending(results, judged))
-    comm.on_root(partial(_write_files, results, judged))
-    if wrong := sum(results.wrong().values()):
+    run_verdict = verdict.judge(results)
+    run.show(text.ending(results, run_verdict))
+    comm.on_root(partial(_write_files, results, run_verdict))
+    wrong = sum(results.wrong().values())
+    if wrong:
         raise HpcaiError(
             f"expected no wrong value, got {counted(wrong, 'wrong value')}; the verdict says where",
         )
@@ -159,15 +160,19 @@ def _array_library(comm: Communicator, options: BenchOptions) -> Any:
             problem = device.bf16_problem()
     except UsageError as error:
         problem = str(error)
-    if first := votes.first(comm, problem and f"--device cuda on rank {comm.rank}: {problem}"):
-        raise UsageError(first)
+    if problem:
+        problem = f"--device cuda on rank {comm.rank}: {problem}"
+    first_problem = votes.first(comm, problem)
+    if first_problem:
+        raise UsageError(first_problem)
     return xp
 
 
 def _setup_warnings(comm: Communicator, options: BenchOptions) -> list[str]:
     """Return warnings about an installation that slows either side. Collective."""
     warnings = []
-    if remedy := votes.first(comm, "" if ops.is_native() else ops.remedy()):
+    remedy = votes.first(comm, "" if ops.is_native() else ops.remedy())
+    if remedy:
         warnings.append(f"hpcai ran without its native kernels, which is much slower: {remedy}.")
     if options.device == "cpu" and votes.all_true(comm, gpus.accessible_gpus()):
         warnings.append("The nodes have GPUs, which were not measured: add --device cuda.")
@@ -175,17 +180,17 @@ def _setup_warnings(comm: Communicator, options: BenchOptions) -> list[str]:
     return warnings
 
 
-def _write_files(results: BenchResults, judged: verdict.BenchVerdict) -> None:
+def _write_files(results: BenchResults, run_verdict: verdict.BenchVerdict) -> None:
     options = results.options
     if options.json is not None:
-        content = strict_json.dumps(results.as_json(judged._asdict()), indent=1)
+        content = strict_json.dumps(results.as_json(run_verdict._asdict()), indent=1)
         _write(options.json, lambda path: path.write_text(f"{content}\n", encoding="utf-8"))
     if options.plot is not None:
-        _write(options.plot, partial(plot.draw, results, judged))
+        _write(options.plot, partial(plot.draw, results, run_verdict))
 
 
 def _write(path: Path, write: Callable[[Path], object]) -> None:
-    """Write a file whole or not at all."""
+    """Write a file atomically."""
     if path.is_char_device():  # /dev/null must not be replaced
         return
     target = path.resolve()

@@ -22,12 +22,13 @@ DATATYPES = {"float32": "FLOAT", "float64": "DOUBLE"}
 class SiteMpi:
     """Prepares calls of MPI's collectives.
 
-    It also carries the benchmark's own times, counts and decisions, so that a faulty collective of
-    hpcai can neither hide its wrong values nor make the ranks disagree.
+    The benchmark's own times, counts and decisions also go through MPI, so that a faulty collective
+    of hpcai can neither hide its wrong values nor make the ranks disagree.
 
-    world: mpi4py's communicator.
-    stages: whether GPU arrays go through pinned host memory, since MPI's collectives are not known
-    to take them.
+    Attributes:
+        world: mpi4py's communicator.
+        stages: whether GPU arrays are staged through pinned host memory, because MPI is not known
+            to be CUDA-aware.
     """
 
     def __init__(self, comm: Communicator, xp: Any = np):
@@ -75,8 +76,8 @@ class SiteMpi:
         read = kind.reads(*place)
         source: Any = x[read]
         download = partial(source.get, out=host_x[read])
-        has_result = kind.name == "broadcast" and self.world.rank == 0
-        uploaded = slice(0 if has_result else None)
+        is_broadcast_root = kind.name == "broadcast" and self.world.rank == 0
+        uploaded = slice(0) if is_broadcast_root else slice(None)  # the root has the result already
         target: Any = result[uploaded]
         upload = partial(target.set, host_result[uploaded])
 

@@ -167,19 +167,18 @@ def _contest(setting: BenchSetting, width: int) -> Contest:
     plan = plan_of(options, dataset, comm.size)
     replica = new_replica(plan, dataset, comm)
     initial = np.array(to_host(replica.params))
-    own = TrainerStep(plan, replica, *batch)
+    trainer = TrainerStep(plan, replica, *batch)
     rival = HandWrittenStep(mpi, replica.model, replica.params.copy(), *batch)
 
-    own()
+    trainer()
     rival()
-    wrong = int(mpi.total(count_different(initial, to_host(replica.params), to_host(rival.params))))
-    sides = {"hpcai": finishing(own, replica.params), "mpi": finishing(rival, replica.params)}
+    local_wrong = count_different(initial, to_host(replica.params), to_host(rival.params))
+    wrong = int(mpi.total(local_wrong))
+    sides = {"hpcai": finishing(trainer, replica.params), "mpi": finishing(rival, replica.params)}
     return Contest(sides, {}, lambda: {"hpcai": wrong})
 
 
 def count_different(initial: Array, params: Array, reference: Array) -> int:
-    """Return the number of parameters whose update differs from the reference's by more than
-    rounding.
-    """
+    """Count the parameters whose update differs from the reference's by more than rounding."""
     tolerance = TOLERANCE * np.abs(reference - initial).max() + 2 * np.spacing(np.abs(reference))
     return params.size - int(np.count_nonzero(np.abs(params - reference) <= tolerance))

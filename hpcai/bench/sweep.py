@@ -27,10 +27,10 @@ UNTIMED_ROUNDS = 2
 """One round in which libraries connect and choose algorithms, and one that sets a turn's calls."""
 
 CALIBRATIONS = 3
+"""The fastest of this many rounds sets a turn's calls, since a single one may be disturbed."""
+
 LONG_ROUND_S = 0.05
-"""The fastest of so many rounds sets a turn's calls, since one may be disturbed; one long round
-will do.
-"""
+"""One round that takes longer than this is enough for calibration."""
 
 MAX_RATIO = 8
 """A size is predicted from one that is at most this many times smaller."""
@@ -118,10 +118,11 @@ class Sweep:
                 self.left_out = LeftOut(wanted, "memory")
                 return
             reached = 0 if previous is None else previous.nbytes
-            for nbytes in [*(probe for probe in probes if reached < probe < wanted), wanted]:
-                predicted_s = (
-                    0.0 if previous is None else previous.min_cost_s * nbytes / previous.nbytes
-                )
+            probes_before = [probe for probe in probes if reached < probe < wanted]
+            for nbytes in [*probes_before, wanted]:
+                predicted_s = 0.0
+                if previous is not None:
+                    predicted_s = previous.min_cost_s * nbytes / previous.nbytes
                 if predicted_s >= self.budget.left_s():
                     self.left_out = LeftOut(wanted, "time")
                     return
@@ -162,8 +163,8 @@ class Sweep:
             share.comm,
             contest.sides,
             calls,
-            int(calls > 1),
-            contest.prepare,
+            uncounted=1 if calls > 1 else 0,
+            prepare=contest.prepare,
             clock=share.clock,
         )
         start_s = share.used_s()
@@ -178,7 +179,7 @@ class Sweep:
 
 
 def _calibrate(contest: Contest, budget: Budget) -> tuple[int, float]:
-    """Warm up. Return the calls of a turn, and the seconds of a round with one call of each side."""
+    """Warm up, and return the calls per turn and the seconds of a round of single calls."""
     rounds = rounds_of(budget.comm, contest.sides, 1, prepare=contest.prepare, clock=budget.clock)
     next(rounds)
     round_s = calls_s = math.inf

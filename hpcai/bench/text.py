@@ -68,14 +68,10 @@ def link(measured: NodeLink | None) -> str:
     """Return the line on the link between nodes."""
     if measured is None:
         return "\nLink between nodes: not measured"
-    rate = (
-        f"{measured.bytes_per_s / 1e9:.3g} GB/s ({_number(8 * measured.bytes_per_s / 1e9)} Gbit/s)"
-    )
-    return (
-        "\n"
-        f"Link between nodes, by MPI: latency {_number(1e6 * measured.latency_s)} us, {rate} from "
-        "a node"
-    )
+    latency_us = _number(1e6 * measured.latency_s)
+    gbit_per_s = _number(8 * measured.bytes_per_s / 1e9)
+    rate = f"{measured.bytes_per_s / 1e9:.3g} GB/s ({gbit_per_s} Gbit/s)"
+    return f"\nLink between nodes, by MPI: latency {latency_us} us, {rate} from a node"
 
 
 def collective_head(kind: CollectiveKind) -> str:
@@ -112,10 +108,8 @@ def collective_row(row: CollectiveDuel) -> str:
 
 def no_sizes(kind: CollectiveKind) -> str:
     """Return the note for a collective whose shortest array is longer than all sizes."""
-    return (
-        f"  No size has an element{' for each rank' if kind.is_chunked else ''}; give a larger "
-        "--end."
-    )
+    per_rank = " for each rank" if kind.is_chunked else ""
+    return f"  No size has an element{per_rank}; give a larger --end."
 
 
 def compression(rows: list[CodecDuel]) -> str:

@@ -30,7 +30,7 @@ class Referee(Protocol):
 
 
 class Budget:
-    """So many seconds from now. Every method is collective, and returns the same on all ranks."""
+    """A time budget that starts now. Every method is collective, and agrees on all ranks."""
 
     def __init__(self, comm: Referee, seconds: float, clock: Clock = time.perf_counter):
         self.comm = comm
@@ -39,7 +39,7 @@ class Budget:
         self._start = clock()
 
     def used_s(self) -> float:
-        """Return the seconds since the start, by the rank that counts the most."""
+        """Return the seconds since the start, as the maximum over ranks."""
         return float(self.comm.allreduce(np.array([self.clock() - self._start]), "max")[0])
 
     def left_s(self) -> float:
@@ -99,10 +99,9 @@ def interleaved(
     uncounted: int = 1,
     prepare: Mapping[str, Work] | None = None,
 ) -> dict[str, list[float]]:
-    """Return each side's seconds per call in so many `rounds_of`, with a rest before each turn."""
-    timed = list(
-        itertools.islice(rounds_of(comm, sides, inner, uncounted, prepare, REST_S), rounds)
-    )
+    """Return each side's seconds per call in each round, with a pause before each turn."""
+    endless = rounds_of(comm, sides, inner, uncounted, prepare, REST_S)
+    timed = list(itertools.islice(endless, rounds))
     return {name: [seconds[name] for seconds in timed] for name in sides}
 
 

@@ -58,7 +58,7 @@ def judge(results: BenchResults) -> BenchVerdict:
         return BenchVerdict(
             "wrong",
             "values are WRONG, so the times mean nothing.",
-            list(_wrong_values(results)),
+            list(_describe_wrong_values(results)),
         )
     layout = results.machine.layout
     if layout.ranks == 1:
@@ -69,7 +69,9 @@ def judge(results: BenchResults) -> BenchVerdict:
     speedups = _deciding_speedups(results)
     if not speedups:
         return BenchVerdict(
-            "none", "nothing was compared.", list(_omissions(results)) or [NOTHING_TO_COMPARE]
+            "none",
+            "nothing was compared.",
+            list(_describe_omissions(results)) or [NOTHING_TO_COMPARE],
         )
 
     outcome = _overall({outcome_of(speedup) for speedup in speedups})
@@ -78,10 +80,10 @@ def judge(results: BenchResults) -> BenchVerdict:
     if outcome in ("faster", "slower") and outcomes - {outcome, "tie"}:
         headline += ", but not everywhere"
     details = [
-        *_collectives(results),
-        *_compression(results.compression),
-        *_step(results),
-        *_omissions(results),
+        *_describe_collectives(results),
+        *_describe_compression(results.compression),
+        *_describe_step(results),
+        *_describe_omissions(results),
     ]
     if results.warnings:
         details.append(
@@ -99,7 +101,8 @@ def unsteadiness(results: BenchResults) -> Iterator[str]:
             f"The machine was noisy: in {unsteady} of {counted(len(duels), 'comparison')} the "
             f"middle half of the samples spans more than {MAX_SPREAD:.0%} of the time."
         )
-    if scarce := sum(len(duel.hpcai.samples_s) < MIN_ROUNDS for duel in duels):
+    scarce = sum(len(duel.hpcai.samples_s) < MIN_ROUNDS for duel in duels)
+    if scarce:
         yield (
             f"Fewer than {MIN_ROUNDS} samples were taken in {scarce} of "
             f"{counted(len(duels), 'comparison')}; give more --seconds or --rounds."
@@ -107,8 +110,9 @@ def unsteadiness(results: BenchResults) -> Iterator[str]:
 
 
 def _deciding_speedups(results: BenchResults) -> list[float]:
-    """Return the speedups of the collectives as a whole and of the step; without those, the best
-    codec's.
+    """Return the speedups that decide the verdict.
+
+    These are the collectives' mean and the step's; without either, the best codec's.
     """
     speedups = [_mean_speedup(results.collectives)] if results.collectives else []
     if results.step is not None:
@@ -138,7 +142,7 @@ def _who_wins(speedup: float) -> str:
     return f"MPI is {1 / speedup:.1f}x as fast"
 
 
-def _collectives(results: BenchResults) -> Iterator[str]:
+def _describe_collectives(results: BenchResults) -> Iterator[str]:
     rows = results.collectives
     if not rows:
         return
@@ -148,10 +152,11 @@ def _collectives(results: BenchResults) -> Iterator[str]:
         f"hpcai wins {tally['faster']}, ties {tally['tie']} and loses {tally['slower']}."
     )
     for kind in KINDS.values():
-        of_kind = results.rows_of(kind)
-        if spans := _lost_spans(of_kind):
-            worst = 1 / min(row.speedup for row in of_kind)
-            yield f"hpcai loses the {kind.title} at {', '.join(spans)}: MPI is up to {worst:.1f}x as fast."
+        kind_rows = results.rows_of(kind)
+        spans = ", ".join(_lost_spans(kind_rows))
+        if spans:
+            worst = 1 / min(row.speedup for row in kind_rows)
+            yield f"hpcai loses the {kind.title} at {spans}: MPI is up to {worst:.1f}x as fast."
 
 
 def _lost_spans(rows: Sequence[CollectiveDuel]) -> list[str]:
@@ -164,14 +169,15 @@ def _lost_spans(rows: Sequence[CollectiveDuel]) -> list[str]:
     return spans
 
 
-def _compression(rows: Sequence[CodecDuel]) -> Iterator[str]:
+def _describe_compression(rows: Sequence[CodecDuel]) -> Iterator[str]:
     if not rows:
         return
     size = sizes.label(rows[0].nbytes)
     codecs = [row for row in rows if row.compress not in WITHOUT_RESIDUAL]
     if not codecs:
         best = max(rows, key=lambda row: row.speedup)
-        yield f"Mean of a gradient of {size} with --compress {best.compress}: {_who_wins(best.speedup)}."
+        winner = _who_wins(best.speedup)
+        yield f"Mean of a gradient of {size} with --compress {best.compress}: {winner}."
         return
     uncompressed = max([1.0, *(row.speedup for row in rows if row.compress == "none")])
     paying = [row for row in codecs if outcome_of(row.speedup / uncompressed) == "faster"]
@@ -181,16 +187,20 @@ def _compression(rows: Sequence[CodecDuel]) -> Iterator[str]:
         )
         yield f"Compression pays at {size}. Against MPI's all-reduce: {gains}."
     else:
-        yield f"Compression does not pay at {size}: no codec beats the faster uncompressed all-reduce."
+        yield (
+            f"Compression does not pay at {size}: "
+            "no codec beats the faster uncompressed all-reduce."
+        )
 
 
-def _step(results: BenchResults) -> Iterator[str]:
-    if (step := results.step) is not None:
+def _describe_step(results: BenchResults) -> Iterator[str]:
+    step = results.step
+    if step is not None:
         times = f"hpcai {1e3 * step.hpcai.time_s:,.1f} ms, MPI {1e3 * step.mpi.time_s:,.1f} ms"
         yield f"Training step of the {step.model}: {_who_wins(step.speedup)} ({times})."
 
 
-def _omissions(results: BenchResults) -> Iterator[str]:
+def _describe_omissions(results: BenchResults) -> Iterator[str]:
     for reason, advice in (
         ("time", "give more --seconds"),
         ("memory", "start fewer ranks on a node"),
@@ -198,10 +208,13 @@ def _omissions(results: BenchResults) -> Iterator[str]:
         names = [name for name, left_out in results.left_out.items() if left_out.reason == reason]
         if names:
             titles = ", ".join(KINDS[name].title if name in KINDS else name for name in names)
-            yield f"For lack of {reason}, sizes were left out of: {titles}. To measure them, {advice}."
+            yield (
+                f"For lack of {reason}, sizes were left out of: {titles}. "
+                f"To measure them, {advice}."
+            )
 
 
-def _wrong_values(results: BenchResults) -> Iterator[str]:
+def _describe_wrong_values(results: BenchResults) -> Iterator[str]:
     for side, name in (("hpcai", "hpcai"), ("mpi", results.machine.mpi.library)):
         places = []
         for kind in KINDS.values():

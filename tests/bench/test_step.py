@@ -2,7 +2,8 @@
 
 import numpy as np
 
-from bench import harness, step_limit
+from bench import step_limit
+from bench.harness import cores
 from hpcai import nn
 from hpcai.nn import gpt
 
@@ -25,6 +26,6 @@ def test_operations_equal_a_count_by_hand():
 
 
 def test_ranks_get_cores_of_their_own_within_the_launchers_choice():
-    assert harness.choose_cpus([{0: "0,2", 1: "1,3", 2: "0,2", 3: "1,3"}] * 3) == [0, 1, 2]
-    assert harness.choose_cpus([{0: "0-1", 1: "0-1", 2: "2-3", 3: "2-3"}] * 2) == [0, 2]
-    assert harness.choose_cpus([{5: "5"}, {4: "4"}]) == [5, 4]
+    assert cores.choose_cpus([{0: "0,2", 1: "1,3", 2: "0,2", 3: "1,3"}] * 3) == [0, 1, 2]
+    assert cores.choose_cpus([{0: "0-1", 1: "0-1", 2: "2-3", 3: "2-3"}] * 2) == [0, 2]
+    assert cores.choose_cpus([{5: "5"}, {4: "4"}]) == [5, 4]

@@ -17,8 +17,9 @@ ANSWER_S = 600.0
 
 
 class Job(AbstractContextManager["Job"]):
-    """A job, and a socket to each of its ranks, which run `answer_lines` on the address that is the
-    command's last word.
+    """A job, and a socket to each of its ranks.
+
+    The socket's address is appended to the command. The ranks run `answer_lines` on it.
     """
 
     def __init__(
