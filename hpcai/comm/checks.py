@@ -535,11 +535,9 @@ def empty_problem(shape: Any, dtype: Any) -> Exception | None:
     lengths = tuple(shape) if is_sequence else (shape,)
     if not all(is_integer(length) for length in lengths):
         return TypeError(f"symmetric_empty expected a shape of integers, got {shape!r}")
-    if (
-        any(length < 0 for length in lengths)
-        or math.prod(lengths) * numpy_dtype.itemsize >= 1 << OFFSET_BITS
-        or len(lengths) > 32
-    ):
+    is_negative = any(length < 0 for length in lengths)
+    is_too_large = not is_negative and math.prod(lengths) * numpy_dtype.itemsize >= 1 << OFFSET_BITS
+    if is_negative or is_too_large or len(lengths) > 32:
         return ValueError(
             f"symmetric_empty expected lengths from 0, less than 2**{OFFSET_BITS} bytes and 32 "
             f"dimensions at most, got {shape!r}"

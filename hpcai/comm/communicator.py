@@ -250,7 +250,7 @@ class Communicator:
             key: an integer of 32 bits; a group's ranks are ordered by (key, rank). Default: the
                 rank.
         Returns: the communicator of the ranks with the same color; None where color is None.
-        Raises: ValueError (color or key is no such integer).
+        Raises: ValueError (color or key is out of range).
         """
         problem = checks.split_problem(color, key)
         self._agree("split", problem=problem)
@@ -274,7 +274,7 @@ class Communicator:
             tag: from 0 to 32767, equal on the members. Groups that several threads make at once
                 need different tags.
         Returns: the communicator of these ranks.
-        Raises: ValueError (no such ranks or tag; this rank is no member).
+        Raises: ValueError (no such ranks or tag; this rank is not a member).
         """
         if problem := checks.group_problem(ranks, tag, self.rank, self.size):
             raise problem
@@ -691,7 +691,7 @@ class Communicator:
             out: as for `allreduce`.
             algorithm: "auto", "node" or "ring".
         Returns: as `allreduce`.
-        Raises: as `allreduce`; ValueError (root is no rank).
+        Raises: as `allreduce`; ValueError (root is not a rank).
         Cost: between nodes, at most 2n elements leave a node.
         """
         if out is not None:
@@ -723,7 +723,7 @@ class Communicator:
                 `x`; ignored elsewhere.
         Returns: on the root `out`, a new array in the library of `x`, or a number; None on the
             other ranks.
-        Raises: as `allreduce`; ValueError (root is no rank, `out` does not fit).
+        Raises: as `allreduce`; ValueError (root is not a rank, `out` does not fit).
         Cost: between N nodes, n elements leave each node, along a tree of depth log2 N.
 
         >>> from hpcai.comm import threads
@@ -942,7 +942,7 @@ class Communicator:
             root: equal on all ranks.
         Returns: a copy of the root's value, also on the root.
         Raises: UsageError (not picklable, on all ranks; cannot be unpickled here), ValueError (root
-            is no rank).
+            is not a rank).
         Cost: one `broadcast` for a pickle of up to 248 bytes, else two.
         """
         collective = self._collective_of("broadcast_object", root)

@@ -22,18 +22,18 @@ def digest(key: bytes, text: bytes) -> bytes:
     return hmac.digest(key, text, "sha256")
 
 
-def receive(peer: socket.socket, count: int, limit_s: float, whole: bool = True) -> bytes:
+def receive(peer: socket.socket, count: int, limit_s: float, exact: bool = True) -> bytes:
     """Receive `count` bytes, or fewer if `limit_s` passes first.
 
     Args:
-        whole: whether it is an error if the peer closes before it has sent them all.
+        exact: whether it is an error if the peer closes before it has sent them all.
     Raises: OSError.
     """
     deadline = time.monotonic() + limit_s
     received = b""
     while len(received) < count:
         piece = peer.recv(min(4096, count - len(received)))
-        if not piece and whole:
+        if not piece and exact:
             raise ConnectionError("the other side ended")
         if not piece or time.monotonic() > deadline:
             break

@@ -86,7 +86,10 @@ def causes_first(
     A late rank may itself wait for a silent rank in another communicator.
     """
     is_late = set(late)
-    silent_ranks, late_ranks, working_ranks, other_ranks = [], [], [], []
+    silent_ranks = []
+    late_ranks = []
+    working_ranks = []
+    other_ranks = []
     for rank, answer in sorted(answers.items()):
         if is_silent(answer):
             silent_ranks.append(rank)

@@ -185,7 +185,7 @@ class Watch:
             ).start()
             return True
         elif hmac.compare_digest(question, keyed.digest(self.key, challenge + LEFT.encode())):
-            rank, calls = json.loads(keyed.receive(peer, ANSWER_BYTES, ANSWER_S, whole=False))
+            rank, calls = json.loads(keyed.receive(peer, ANSWER_BYTES, ANSWER_S, exact=False))
             self.left[rank] = {tuple(path): count for path, count in calls}
         return False
 
@@ -330,13 +330,13 @@ class Watch:
             challenge = keyed.receive(peer, keyed.DIGEST_BYTES, limit_s / 3)
             if not relayed:
                 peer.sendall(keyed.digest(self.key, challenge))
-                return json.loads(keyed.receive(peer, ANSWER_BYTES, limit_s / 3, whole=False))
+                return json.loads(keyed.receive(peer, ANSWER_BYTES, limit_s / 3, exact=False))
             request = json.dumps({"ranks": list(relayed), "limit_s": limit_s}).encode()
             question = keyed.digest(self.key, challenge + RELAY.encode())
             peer.sendall(question + len(request).to_bytes(LENGTH_BYTES, "little") + request)
             node_s = limit_s * (1 + ceil_div(len(relayed), ASKERS))
             peer.settimeout(node_s)
-            return json.loads(keyed.receive(peer, NODE_BYTES, node_s, whole=False))
+            return json.loads(keyed.receive(peer, NODE_BYTES, node_s, exact=False))
 
 
 def _may_answer(answer: RankAnswer) -> bool:

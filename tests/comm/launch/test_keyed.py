@@ -24,4 +24,4 @@ def test_an_end_before_the_last_byte_is_an_error(ended_after_five_bytes):
 
 
 def test_a_text_of_unknown_length_is_read_to_its_end(ended_after_five_bytes):
-    assert keyed.receive(ended_after_five_bytes, 100, 60, whole=False) == b"hello"
+    assert keyed.receive(ended_after_five_bytes, 100, 60, exact=False) == b"hello"

@@ -46,7 +46,7 @@ def called(watcher, key):
     ) as peer:
         peer.settimeout(5)
         peer.sendall(keyed.digest(key, keyed.receive(peer, keyed.DIGEST_BYTES, 5)))
-        return keyed.receive(peer, watch.ANSWER_BYTES, 5, whole=False)
+        return keyed.receive(peer, watch.ANSWER_BYTES, 5, exact=False)
 
 
 def test_a_rank_tells_its_collectives_and_its_stack():
@@ -425,7 +425,7 @@ def program(comm):
     assert os.waitpid(pid, 0)[1] == 0
     with socket.create_connection(("127.0.0.1", watch.watch.processes[0].port), timeout=20) as peer:
         peer.sendall(keyed.digest(watch.watch.key, keyed.receive(peer, keyed.DIGEST_BYTES, 5)))
-        assert keyed.receive(peer, watch.ANSWER_BYTES, 5, whole=False)
+        assert keyed.receive(peer, watch.ANSWER_BYTES, 5, exact=False)
 threads.run(1, program)
 """
 

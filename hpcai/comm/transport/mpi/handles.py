@@ -26,7 +26,7 @@ LOGICAL_OPERATIONS = {"LOR": "max", "LAND": "min"}
 
 
 def operation(op: Any, x: Any) -> str | None:
-    """Return hpcai's name of an mpi4py operation on `x`; None if `op` is no operation it knows."""
+    """Return hpcai's name of an mpi4py operation on `x`; None for any other `op`."""
     MPI = sys.modules.get("mpi4py.MPI")
     if MPI is None or not isinstance(op, MPI.Op):
         return None
