@@ -38,37 +38,40 @@ _MODULES = (
 """Searched in this order."""
 
 _OTHER_NAMES = {
-    **dict.fromkeys(("is_native", "lanes", "remedy"), "native"),
-    **dict.fromkeys(("select_above", "block_count", "packed_bytes", "BLOCK"), "blocks"),
-    **dict.fromkeys(("packed_levels", "packed_int4"), "packed"),
+    "is_native": "native",
+    "lanes": "native",
+    "remedy": "native",
+    "select_above": "blocks",
+    "block_count": "blocks",
+    "packed_bytes": "blocks",
+    "BLOCK": "blocks",
+    "packed_levels": "packed",
+    "packed_int4": "packed",
     "sum_of_squares": "fused",
     "cross_entropy_totals": "rows",
     "fold_ranks_into": "gpu.device",
 }
 """The exported names that the search does not find, each with its module."""
 
-_EARLIER = {"cross_entropy_slope_into": "cross_entropy_backward_into"}
-
 
 def _operations() -> Iterator[tuple[str, Any]]:
     """Yield the name and function of each operation, and import the modules on the way."""
-    for module in _MODULES:
-        for name, function in list(vars(importlib.import_module(f"{__name__}.{module}")).items()):
+    for module_name in _MODULES:
+        module = importlib.import_module(f"{__name__}.{module_name}")
+        for name, function in list(vars(module).items()):
             if name.endswith("_into") and hasattr(function, "rules"):
                 yield name, function
 
 
 def __getattr__(name: str) -> Any:
-    name = _EARLIER.get(name, name)
     attribute = None
     if name == "__all__":
         attribute = [*dict(_operations()), *_OTHER_NAMES]
     elif name in _OTHER_NAMES:
         attribute = getattr(importlib.import_module(f"{__name__}.{_OTHER_NAMES[name]}"), name)
     elif name.endswith("_into"):
-        attribute = next(
-            (function for candidate, function in _operations() if candidate == name), None
-        )
+        matches = (function for candidate, function in _operations() if candidate == name)
+        attribute = next(matches, None)
     if attribute is None:
         return released.old_attribute(__name__, name)
     globals()[name] = attribute

@@ -1,9 +1,11 @@
-"""Causal self-attention: a C++ kernel for f32; for f64 numpy, with the whole matrix of
-probabilities.
+"""Causal self-attention: a C++ kernel for f32; for f64 numpy, with the full attention matrix.
 
-x: (rows, 3 * width), the queries, keys and values of each row, heads side by side. y: (rows,
-width). norms: (sequences, heads, context), the log-sum-exp of each query's scores, from which
-backward recomputes the probabilities. spans: see `spans_into`.
+The arrays:
+    x: (rows, 3 * width), the queries, keys and values of each row, heads side by side.
+    y: (rows, width).
+    norms: (sequences, heads, context), the log-sum-exp of each query's scores, from which backward
+        recomputes the probabilities.
+    spans: see `spans_into`.
 
 Spans, and grouped-query attention with its window and cap, have kernels on GPUs only. On CPUs they
 run as references, and layers take faster ways (nn/packed.py, nn/grouped.py).
@@ -29,7 +31,9 @@ _FIT = {
 _GROUPS_FIT = {
     "rows == sequences * context": "as many rows as sequences times context",
     "min(kv_heads, members - 2, d, context) >= 1": "heads, a head's width and context from 1",
-    "heads == kv_heads * (members - 2) and size == heads * d": "a norm and an output for each query head",
+    "heads == kv_heads * (members - 2) and size == heads * d": (
+        "a norm and an output for each query head"
+    ),
     "min(window, cap) >= 0": "a window and a cap from 0",
 }
 
@@ -41,10 +45,9 @@ _GROUPS_FIT = {
     where={"context": "a context from 1"},
 )
 def spans_into(spans: Array, target: Array) -> Array:
-    """spans = for each row of packed windows (core/packing.py), the positions in its window at
-    which its sequence starts and stops.
+    """spans = where each row's sequence starts and stops in its packed window. Returns spans.
 
-    Returns spans.
+    See core/packing.py for packed windows.
     """
     return gated.spans_into(spans, target)
 
@@ -67,17 +70,12 @@ def count_targets_into(count: Array, target: Array) -> Array:
 def attention_into(
     y: Array, norms: Array, x: Array, heads: int, spans: Array | None = None
 ) -> Array:
-    """y = softmax(q k^T / sqrt(width / heads)) v for each head; a query sees only keys up to its
-    own position.
-
-    Returns y.
-    """
+    """y = causal softmax(q k^T / sqrt(width / heads)) v for each head. Returns y."""
     context = norms.shape[2]
     width = x.shape[1] // (3 * heads)
-    if spans is None and _by_kernel(x):
-        native.kernels().attention(
-            *map(native.address, (y, norms, x)), len(norms), context, heads, width, 1 / sqrt(width)
-        )
+    if spans is None and _has_kernel(x):
+        addresses = map(native.address, (y, norms, x))
+        native.kernels().attention(*addresses, len(norms), context, heads, width, 1 / sqrt(width))
         return y
     return rows.attention_into(y, norms, x, heads, spans)
 
@@ -101,7 +99,7 @@ def attention_backward_into(
     """
     context = norms.shape[2]
     width = x.shape[1] // (3 * heads)
-    if spans is None and _by_kernel(x):
+    if spans is None and _has_kernel(x):
         arrays = map(native.address, (dx, dy, y, norms, x))
         native.kernels().attention_backward(
             *arrays, len(norms), context, heads, width, 1 / sqrt(width)
@@ -123,9 +121,10 @@ def gqa_into(
 ) -> Array:
     """y = causal grouped-query attention. Returns y.
 
-    x: for each key-value head its queries, its key and its value.
-    window: a query sees this many keys, its own included; 0: all.
-    cap: scores become cap * tanh(score / cap); 0: they stay.
+    Args:
+        x: for each key-value head its queries, its key and its value.
+        window: a query sees this many keys, its own included; 0 for all.
+        cap: scores become cap * tanh(score / cap); 0 for no cap.
     """
     return gated.gqa_into(y, norms, x, spans, window, cap)
 
@@ -157,5 +156,5 @@ def gqa_backward_into(
     return gated.gqa_backward_into(dx, dy, y, norms, x, spans, window, cap)
 
 
-def _by_kernel(x: Array) -> bool:
+def _has_kernel(x: Array) -> bool:
     return native.is_native() and x.dtype == np.float32

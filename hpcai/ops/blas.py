@@ -1,4 +1,4 @@
-"""numpy's BLAS: how many threads it has, and which kernel it chose for this processor."""
+"""Settings of BLAS: the threads and the chosen kernel of numpy's, and TF32 for cuBLAS."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import contextlib
 import os
 import subprocess
 from collections.abc import Iterator
+from contextvars import ContextVar
 from typing import Any
 
 from hpcai.core import commands
@@ -18,6 +19,12 @@ THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "BLIS_N
 
 THREADED_LIBRARIES = ("blas", "blis", "lapack", "mkl", "omp")
 """Parts of the file names of the libraries that threadpoolctl can limit."""
+
+USE_TF32 = ContextVar("use_tf32", default=False)
+"""Whether this thread's f32 matmuls on a GPU round their operands to TF32, for tensor cores.
+
+CUPY_TF32=1 chooses that too.
+"""
 
 threads: int | None = None
 """The number of BLAS threads, known after a function below was called.
@@ -56,9 +63,7 @@ def default_threads(count: int) -> None:
 
 
 def describe() -> str:
-    """Return the library, version and chosen kernel of numpy's BLAS, such as "openblas 0.3.30
-    SkylakeX".
-    """
+    """Return the library, version and kernel of numpy's BLAS: "openblas 0.3.30 SkylakeX"."""
     names = [
         f"{pool['internal_api']} {pool['version']} {pool.get('architecture', '')}".strip()
         for pool in _pools()
@@ -67,13 +72,12 @@ def describe() -> str:
 
 
 def architecture() -> str:
-    """Return the chosen kernel, such as "SkylakeX", however many copies of a BLAS are loaded and in
-    whichever order.
+    """Return the chosen kernel, such as "SkylakeX".
+
+    The result does not depend on how many copies of a BLAS are loaded, or in which order.
     """
-    return (
-        ", ".join(sorted({pool["architecture"] for pool in _pools() if pool.get("architecture")}))
-        or "unknown"
-    )
+    names = {pool["architecture"] for pool in _pools() if pool.get("architecture")}
+    return ", ".join(sorted(names)) or "unknown"
 
 
 def describe_unpinned() -> str:

@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.core.integers import ceil_div  # noqa: F401  declarations name it
 from hpcai.core.xp import Array
 from hpcai.ops import native
 from hpcai.ops.reference import codecs
@@ -31,12 +32,12 @@ _EMPTY = np.empty(0, np.uint32)
 
 def block_count(n: int) -> int:
     """Return the number of blocks in an array of n elements."""
-    return -(-n // BLOCK)
+    return (n + BLOCK - 1) // BLOCK
 
 
 def packed_bytes(n: int, form: str) -> int:
     """Return the bytes of the levels of n elements."""
-    return -(-n * FORMATS[form] // 8)
+    return (n * FORMATS[form] + 7) // 8
 
 
 _FORM = {"form in FORMATS": f"form to be one of {', '.join(FORMATS)}"}
@@ -58,12 +59,14 @@ def encode_blocks_into(
     memory: Array | None = None,
     key: U32 | None = None,
 ) -> int:
-    """Write the scales and levels of x, or of x + memory; the memory then becomes the difference to
-    the decoded values.
+    """Quantize x, block by block, into scales and packed levels.
 
     Args:
-        key: None rounds to nearest even; a number below 2**32 rounds at random, by a generator of
-            (key, index).
+        form: one of FORMATS.
+        memory: the residual of error feedback. x + memory is encoded, and memory becomes that sum
+            minus the decoded values.
+        key: None rounds to nearest even; a number below 2**32 rounds stochastically, with random
+            bits that depend on (key, index).
     Returns: the number of blocks with values that are not finite. Such values decode to NaN (sign:
         the whole block does).
     Cost: int8 with memory: reads 8 bytes and writes 5 bytes an element, and writes a scale a block.
@@ -72,10 +75,10 @@ def encode_blocks_into(
     if kernels is None:
         return codecs.encode_blocks_into(scales, packed, x, form, memory, key)
     residual = native.address_or_null(memory)
-    number = list(FORMATS).index(form)
+    format_code = list(FORMATS).index(form)
     stochastic = key is not None
     return kernels.encode_blocks(
-        number,
+        format_code,
         native.address(x),
         residual,
         x.size,
@@ -118,9 +121,9 @@ def _decode(out: Array, scales: Array, packed: Array, form: str, weight: float, 
     kernels: Any = native.kernels()
     if kernels is None:
         return codecs.decode_blocks_into(out, scales, packed, form, weight, add)
-    number = list(FORMATS).index(form)
+    format_code = list(FORMATS).index(form)
     kernels.decode_blocks(
-        number,
+        format_code,
         add,
         native.address(out),
         out.size,
@@ -144,8 +147,7 @@ def _decode(out: Array, scales: Array, packed: Array, form: str, weight: float, 
 def select_above(
     x: Array, threshold: float, room: int, memory: Array | None = None
 ) -> tuple[Array, Array, int]:
-    """Return the indices (u32, ascending) and values (f32) of the elements with |x| >= threshold >
-    0, and their number.
+    """Return the elements with |x| >= threshold: their ascending indices, values, and number.
 
     With a memory, (n,) f32, memory += x in the same pass, and elements of that sum are selected.
 
@@ -157,22 +159,22 @@ def select_above(
         return codecs.select_above(x, threshold, room, memory)
     index, value = getattr(_thread_buffers, "selected", (_EMPTY, _EMPTY))
     if index.size < room:
-        index, value = _thread_buffers.selected = (
-            np.empty(room, np.uint32),
-            np.empty(room, np.float32),
-        )
-    bits = int(np.float32(threshold).view(np.uint32))
+        index = np.empty(room, np.uint32)
+        value = np.empty(room, np.float32)
+        _thread_buffers.selected = index, value
+    threshold_bits = int(np.float32(threshold).view(np.uint32))
     residual = native.address_or_null(memory)
     count = kernels.select_above(
         native.address(x),
         residual,
         x.size,
-        bits,
+        threshold_bits,
         room,
         native.address(index),
         native.address(value),
     )
-    return index[: min(count, room)], value[: min(count, room)], count
+    returned = min(count, room)
+    return index[:returned], value[:returned], count
 
 
 @takes(acc="f32 n", index="u32 k <n", value="f32 k", writes="acc")
@@ -190,11 +192,9 @@ def scatter_zero_into(out: Array, index: Array) -> Array:
 def _scatter(out: Array, index: Array, value: Array | None, weight: float) -> Array:
     kernels: Any = native.kernels()
     if kernels is None:
-        return (
-            codecs.scatter_zero_into(out, index)
-            if value is None
-            else codecs.scatter_add_into(out, index, value, weight)
-        )
+        if value is None:
+            return codecs.scatter_zero_into(out, index)
+        return codecs.scatter_add_into(out, index, value, weight)
     values = 0 if value is None else native.address(value)
     adding = value is not None
     kernels.scatter(adding, native.address(out), native.address(index), values, index.size, weight)
@@ -204,7 +204,7 @@ def _scatter(out: Array, index: Array, value: Array | None, weight: float) -> Ar
 @takes(
     rows="f32 k width",
     x="f32 n",
-    index="u32 k <-(-n//width)",
+    index="u32 k <ceil_div(n,width)",
     writes="rows",
     where={"width": "rows of at least one element"},
 )
@@ -216,7 +216,7 @@ def gather_rows_into(rows: Array, x: Array, index: Array) -> Array:
 @takes(
     x="f32 n",
     rows="f32 k width",
-    index="u32 k <-(-n//width)",
+    index="u32 k <ceil_div(n,width)",
     writes="x",
     where={"width": "rows of at least one element"},
 )
@@ -227,7 +227,7 @@ def scatter_add_rows_into(x: Array, rows: Array, index: Array, weight: float = 1
 
 @takes(
     x="f32 n",
-    index="u32 k <-(-n//width)",
+    index="u32 k <ceil_div(n,width)",
     writes="x",
     where={"width > 0": "rows of at least one element"},
 )

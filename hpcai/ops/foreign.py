@@ -1,5 +1,6 @@
-"""Arrays of other libraries, such as PyTorch and Numba, as views of numpy or cupy: by DLPack or
-`__cuda_array_interface__`.
+"""Views of other libraries' arrays (PyTorch, Numba, ...) as numpy or cupy arrays.
+
+They are made by DLPack or `__cuda_array_interface__`.
 
 On a GPU the array's library has a stream of its own. Work on the view waits for that stream, and
 that stream for the work.
@@ -59,7 +60,7 @@ class Borrowed:
         x = self.original
         cupy = import_cupy()
         interface = _interface_of(x)
-        if writable and (_is_read_only_by_dlpack(x) if interface is None else interface["data"][1]):
+        if writable and _is_read_only(x, interface):
             raise TypeError("it is read-only; pass y = cupy.array(x), which then holds the result")
         self._stream = _stream_of(x, interface)
         if hasattr(x, "__dlpack__"):  # only DLPack knows bf16; it also orders the streams
@@ -72,7 +73,7 @@ class Borrowed:
             SimpleNamespace(__cuda_array_interface__=interface | {"stream": None}, owner=x)
         )
         with _device_of(view):
-            _order(cupy, self._stream, cupy.cuda.get_current_stream().ptr)
+            _order_streams(cupy, self._stream, cupy.cuda.get_current_stream().ptr)
         return view
 
     def give_back(self) -> None:
@@ -85,7 +86,7 @@ class Borrowed:
             if self._stream is None:
                 current.synchronize()
             else:
-                _order(cupy, current.ptr, self._stream)
+                _order_streams(cupy, current.ptr, self._stream)
 
     @contextlib.contextmanager
     def using(self) -> Iterator[Array]:
@@ -96,9 +97,7 @@ class Borrowed:
 
 
 def is_foreign(x: Any) -> bool:
-    """Return whether `x` is an array that offers one of the two protocols, and is neither numpy's
-    nor cupy's.
-    """
+    """Return whether `x` is an array of another library than numpy and cupy."""
     if isinstance(x, np.ndarray) or namespace(x) is not np:
         return False
     return hasattr(type(x), "__dlpack__") or is_on_gpu(x)
@@ -115,7 +114,7 @@ def is_on_gpu(x: Any) -> bool:
 
 
 def borrow(x: Any, writable: bool = True) -> Borrowed | None:
-    """Return a view of a foreign array; None for any other value, and if `obstacle` has a reason."""
+    """Return a view of a foreign array; None for other values, or if no view is possible."""
     if not is_foreign(x):
         return None
     try:
@@ -167,11 +166,12 @@ def library_of(x: Any) -> str:
 
 
 def in_library(values: Array, library: str, like: Any = None) -> Any:
-    """Return a numpy array, which nobody else uses, as an array of a library.
+    """Convert a numpy array that nothing else uses to an array of a library.
 
-    library: as `library_of` names it.
-    like: an array of that library, whose device the result gets; by default it gets the current
-    device.
+    Args:
+        values: the array, whose memory the result may share.
+        library: as `library_of` names it.
+        like: an array of that library, whose device the result gets; by default the current one.
     """
     if library == "numpy":
         return values
@@ -180,12 +180,11 @@ def in_library(values: Array, library: str, like: Any = None) -> Any:
             return import_cupy().asarray(values)
     if library == "jax":
         jax = importlib.import_module("jax")
-        is_placed = (
-            like is not None
-            and like.committed
-            and (like.shape == values.shape or len(like.devices()) == 1)
-        )
-        return jax.device_put(values, like.sharding if is_placed else None)
+        sharding = None
+        is_committed = like is not None and like.committed
+        if is_committed and (like.shape == values.shape or len(like.devices()) == 1):
+            sharding = like.sharding
+        return jax.device_put(values, sharding)
     torch = importlib.import_module("torch")
     if values.dtype == bfloat16:
         tensor = torch.from_numpy(values.view(np.int16)).view(torch.bfloat16)
@@ -233,8 +232,15 @@ def _tensor_view(tensor: Any, writable: bool) -> Array:
     if tensor.is_neg():  # DLPack would drop the sign
         raise TypeError("its negation is pending; pass x.resolve_neg()")
     view = np.from_dlpack(tensor)
-    # before DLPack 1.0 every view was read-only
+    # With a DLPack older than 1.0, every view is read-only.
     return view if view.flags.writeable else tensor.numpy()
+
+
+def _is_read_only(x: Any, interface: dict[str, Any] | None) -> bool:
+    if interface is None:
+        return _is_read_only_by_dlpack(x)
+    is_read_only: bool = interface["data"][1]
+    return is_read_only
 
 
 def _is_read_only_by_dlpack(x: Any) -> bool:
@@ -264,7 +270,7 @@ def _stream_of(x: Any, interface: dict[str, Any] | None) -> int | None:
     return interface.get("stream") or DEFAULT_STREAMS[0]
 
 
-def _order(cupy: Any, first: int, second: int) -> None:
+def _order_streams(cupy: Any, first: int, second: int) -> None:
     """Make the stream `second` wait for the work that the stream `first` has been given so far."""
     if first == second or (first in DEFAULT_STREAMS and second in DEFAULT_STREAMS):
         return

@@ -19,6 +19,9 @@ from hpcai.ops.jit import compiled, native_or_compiled
 from hpcai.ops.sequence import gelu_backward_f32, gelu_f32
 from hpcai.ops.signature import takes
 
+SQRT_HALF = 0.7071067811865476
+INVERSE_SQRT_2_PI = 0.3989422804014327
+
 # Data: rows of bytes or floats become a batch.
 
 
@@ -33,13 +36,9 @@ def _gather(out, rows, index, scale, shift):
 @takes(out="T b k", rows="u8|bool|f32|f64 n k", index="i64 b <n", writes="out")
 def gather_into(out: Array, rows: Array, index: Array, scale: float, shift: float) -> Array:
     """out[i] = rows[index[i]] * scale + shift. Returns out."""
-    _gather(
-        out,
-        rows.view(np.uint8) if rows.dtype == bool else rows,
-        index,
-        out.dtype.type(scale),
-        out.dtype.type(shift),
-    )
+    if rows.dtype == bool:
+        rows = rows.view(np.uint8)
+    _gather(out, rows, index, out.dtype.type(scale), out.dtype.type(shift))
     return out
 
 
@@ -64,7 +63,7 @@ def relu_backward_into(dx: Array, dy: Array, y: Array) -> Array:
 def _gelu(out, x):
     for i in range(x.size):
         v = np.float64(x[i])
-        out[i] = v * 0.5 * (1.0 + math.erf(v * 0.7071067811865476))
+        out[i] = v * 0.5 * (1.0 + math.erf(v * SQRT_HALF))
 
 
 @takes(out="S *", x="S *", writes="out", same="out x")
@@ -73,7 +72,8 @@ def gelu_into(out: Array, x: Array) -> Array:
 
     out may be x. Returns out.
     """
-    (gelu_f32 if x.dtype == np.float32 else _gelu)(out.reshape(-1), x.reshape(-1))
+    loop = gelu_f32 if x.dtype == np.float32 else _gelu
+    loop(out.reshape(-1), x.reshape(-1))
     return out
 
 
@@ -81,19 +81,16 @@ def gelu_into(out: Array, x: Array) -> Array:
 def _gelu_backward(dx, dy, x):
     for i in range(x.size):
         v = np.float64(x[i])
-        slope = (
-            0.5 * (1.0 + math.erf(v * 0.7071067811865476))
-            + v * math.exp(-0.5 * v * v) * 0.3989422804014327
-        )
-        dx[i] = dy[i] * slope
+        cdf = 0.5 * (1.0 + math.erf(v * SQRT_HALF))
+        derivative = cdf + v * math.exp(-0.5 * v * v) * INVERSE_SQRT_2_PI
+        dx[i] = dy[i] * derivative
 
 
 @takes(dx="S *", dy="S *", x="S *", writes="dx", same="dx dy")
 def gelu_backward_into(dx: Array, dy: Array, x: Array) -> Array:
     """dx = dy (Phi(x) + x phi(x)), where x is gelu's input. dx may be dy. Returns dx."""
-    (gelu_backward_f32 if x.dtype == np.float32 else _gelu_backward)(
-        dx.reshape(-1), dy.reshape(-1), x.reshape(-1)
-    )
+    loop = gelu_backward_f32 if x.dtype == np.float32 else _gelu_backward
+    loop(dx.reshape(-1), dy.reshape(-1), x.reshape(-1))
     return dx
 
 
@@ -102,22 +99,22 @@ def _softmax_cross_entropy(dlogits, logits, labels, scale):
     total = 0.0
     correct = 0
     for i in range(logits.shape[0]):
-        best = 0
+        argmax = 0
         for j in range(logits.shape[1]):
-            if logits[i, j] > logits[i, best]:
-                best = j
-        top = np.float64(logits[i, best])
-        z = 0.0
+            if logits[i, j] > logits[i, argmax]:
+                argmax = j
+        max_logit = np.float64(logits[i, argmax])
+        sum_exp = 0.0
         for j in range(logits.shape[1]):
-            z += math.exp(logits[i, j] - top)
-        log_z = math.log(z)
+            sum_exp += math.exp(logits[i, j] - max_logit)
+        log_sum_exp = math.log(sum_exp)
         label = labels[i]
-        total += log_z - (logits[i, label] - top)
-        correct += best == label
+        total += log_sum_exp - (logits[i, label] - max_logit)
+        correct += argmax == label
         for j in range(logits.shape[1]):
-            dlogits[i, j] = (
-                math.exp(logits[i, j] - top - log_z) - (1.0 if j == label else 0.0)
-            ) * scale
+            probability = math.exp(logits[i, j] - max_logit - log_sum_exp)
+            one_hot = 1.0 if j == label else 0.0
+            dlogits[i, j] = (probability - one_hot) * scale
     return total, correct
 
 
@@ -145,9 +142,11 @@ def _weighted_softmax_cross_entropy(dlogits, logits, labels, weights, scale):
     for i in range(logits.shape[0]):
         row = slice(i, i + 1)
         weight = weights[labels[i]]
-        loss, right = _softmax_cross_entropy(dlogits[row], logits[row], labels[row], scale * weight)
+        loss, is_correct = _softmax_cross_entropy(
+            dlogits[row], logits[row], labels[row], scale * weight
+        )
         total += weight * loss
-        correct += right
+        correct += is_correct
     return total, correct
 
 
@@ -162,9 +161,7 @@ def _weighted_softmax_cross_entropy(dlogits, logits, labels, weights, scale):
 def weighted_softmax_cross_entropy_into(
     dlogits: Array, logits: Array, labels: Array, weights: Array, scale: float
 ) -> tuple[float, int]:
-    """Compute softmax_cross_entropy_into, with each row's loss and gradient multiplied by the
-    weight of its label.
-    """
+    """As softmax_cross_entropy_into, with each row weighted by weights[label]."""
     return _weighted_softmax_cross_entropy(dlogits, logits, labels, weights, float(scale))
 
 
@@ -221,11 +218,7 @@ def _col2im(dx, cols, kernel, pad, stride):
 
 @takes(dx="S n h w c", cols=f"T {_FIELDS}", writes="dx", where=images.FIT)
 def col2im_into(dx: Array, cols: Array, kernel: int, pad: int, stride: int = 1) -> Array:
-    """The transpose of im2col_into: dx = the sums over rows at the pixels from which im2col_into
-    reads them.
-
-    Returns dx.
-    """
+    """The transpose of im2col_into: add each row of cols to its receptive field. Returns dx."""
     _col2im(dx, cols, kernel, pad, stride)
     return dx
 
@@ -295,11 +288,11 @@ def _sum_of_squares(x):
     # Eight partial sums, so that additions do not wait for each other. The order of additions is
     # fixed.
     partial = np.zeros(8)
-    whole = x.size - x.size % 8
-    for i in range(0, whole, 8):
+    tail_start = x.size - x.size % 8
+    for i in range(0, tail_start, 8):
         for j in range(8):
             partial[j] += np.float64(x[i + j]) * np.float64(x[i + j])
-    for i in range(whole, x.size):
+    for i in range(tail_start, x.size):
         partial[0] += np.float64(x[i]) * np.float64(x[i])
     return partial.sum()
 
@@ -359,12 +352,30 @@ def nesterov_into(
 
 
 @native_or_compiled
-def _adam(p, g, m, v, lr, beta1, beta2, rest1, rest2, eps, fix1, fix2, scale, coupled, decoupled):
+def _adam(
+    p,
+    g,
+    m,
+    v,
+    lr,
+    beta1,
+    beta2,
+    one_minus_beta1,
+    one_minus_beta2,
+    eps,
+    correction1,
+    correction2,
+    scale,
+    coupled_decay,
+    decoupled_decay,
+):
     for i in range(p.size):
-        gradient = scale * g[i] + coupled * p[i]
-        m[i] = beta1 * m[i] + rest1 * gradient
-        v[i] = beta2 * v[i] + rest2 * gradient * gradient
-        p[i] -= lr * ((m[i] / fix1) / (np.sqrt(v[i] / fix2) + eps) + decoupled * p[i])
+        gradient = scale * g[i] + coupled_decay * p[i]
+        m[i] = beta1 * m[i] + one_minus_beta1 * gradient
+        v[i] = beta2 * v[i] + one_minus_beta2 * gradient * gradient
+        p[i] -= lr * (
+            (m[i] / correction1) / (np.sqrt(v[i] / correction2) + eps) + decoupled_decay * p[i]
+        )
 
 
 @takes(p="T n", g="T n", m="T n", v="T n", writes="p m v")
@@ -383,28 +394,38 @@ def adam_into(
     decay: float,
     decoupled: bool,
 ) -> None:
-    """Update p, m and v by Adam, or by AdamW if `decoupled`; fix1 and fix2 are 1 - beta**t at step
-    t, from 1.
+    """Update p, m and v by Adam, or by AdamW if `decoupled`.
+
+    fix1 and fix2 are the bias corrections 1 - beta**t of step t, counted from 1.
     """
-    coupled, separate = (0.0, decay) if decoupled else (decay, 0.0)
-    _adam(
-        p,
-        g,
-        m,
-        v,
-        *_scalars(
-            p, lr, beta1, beta2, 1 - beta1, 1 - beta2, eps, fix1, fix2, scale, coupled, separate
-        ),
-    )
+    coupled_decay = 0.0 if decoupled else decay
+    decoupled_decay = decay if decoupled else 0.0
+    rates = lr, beta1, beta2, 1 - beta1, 1 - beta2, eps, fix1, fix2
+    _adam(p, g, m, v, *_scalars(p, *rates, scale, coupled_decay, decoupled_decay))
 
 
 @native_or_compiled
-def _lamb_direction(u, p, g, m, v, beta1, beta2, rest1, rest2, eps, fix1, fix2, scale, decay):
+def _lamb_direction(
+    u,
+    p,
+    g,
+    m,
+    v,
+    beta1,
+    beta2,
+    one_minus_beta1,
+    one_minus_beta2,
+    eps,
+    correction1,
+    correction2,
+    scale,
+    decay,
+):
     for i in range(p.size):
         gradient = scale * g[i]
-        m[i] = beta1 * m[i] + rest1 * gradient
-        v[i] = beta2 * v[i] + rest2 * gradient * gradient
-        u[i] = (m[i] / fix1) / (np.sqrt(v[i] / fix2) + eps) + decay * p[i]
+        m[i] = beta1 * m[i] + one_minus_beta1 * gradient
+        v[i] = beta2 * v[i] + one_minus_beta2 * gradient * gradient
+        u[i] = (m[i] / correction1) / (np.sqrt(v[i] / correction2) + eps) + decay * p[i]
 
 
 @takes(u="T n", p="T n", g="T n", m="T n", v="T n", writes="u m v")
@@ -423,14 +444,8 @@ def lamb_direction_into(
     decay: float,
 ) -> tuple[float, float]:
     """u = LAMB's update direction for one array. Returns the sums of squares of p and of u."""
-    _lamb_direction(
-        u,
-        p,
-        g,
-        m,
-        v,
-        *_scalars(p, beta1, beta2, 1 - beta1, 1 - beta2, eps, fix1, fix2, scale, decay),
-    )
+    scalars = _scalars(p, beta1, beta2, 1 - beta1, 1 - beta2, eps, fix1, fix2, scale, decay)
+    _lamb_direction(u, p, g, m, v, *scalars)
     return sum_of_squares(p), sum_of_squares(u)
 
 

@@ -21,7 +21,9 @@ _ANGLES = {
     )
 }
 _GROUPS = {
-    "members >= 3 and size == 3 * kv_heads * (members - 2) * d": "a query, a key and a value for each query head"
+    "members >= 3 and size == 3 * kv_heads * (members - 2) * d": (
+        "a query, a key and a value for each query head"
+    )
 }
 _MEMBERS = {"members >= 3 and d >= 1": "queries, a key and a value for each key-value head"}
 _HEADS = "S rows kv_heads members d"
@@ -42,10 +44,9 @@ def _gate(y, x, a, b):
 
 @takes(y="S rows columns", x="S rows 2*columns", writes="y")
 def gate_into(y: Array, x: Array, gelu: bool = False) -> Array:
-    """y = SiLU(gate) * up, the two halves of x's columns; gelu: with GELU's approximation by tanh
-    instead.
+    """y = SiLU(gate) * up, where gate and up are the two halves of x's columns. Returns y.
 
-    Returns y.
+    With `gelu`, the activation is GELU's tanh approximation instead.
 
     Source: Shazeer, arXiv:2002.05202.
     """
@@ -67,9 +68,8 @@ def _gate_backward(dx, dy, x, a, b):
         for j in range(n):
             g = gate[j]
             sigmoid = one / (one + _exp(-g * (a + b * g * g)))
-            dgate[j] = (
-                row[j] * up[j] * sigmoid * (one + g * (one - sigmoid) * (a + three * b * g * g))
-            )
+            derivative_factor = one + g * (one - sigmoid) * (a + three * b * g * g)
+            dgate[j] = row[j] * up[j] * sigmoid * derivative_factor
             dup[j] = row[j] * g * sigmoid
 
 
@@ -91,21 +91,22 @@ def _rotary(y, x, cos, sin, scale):
         s = sin[r % len(cos)]
         for h in range(kv_heads):
             for g in range(group):
-                for kind in range(3):
-                    head = x[r, h, group + kind - 1 if kind else g]
+                for kind in range(3):  # query, key, value
+                    member = g if kind == 0 else group + kind - 1
+                    head = x[r, h, member]
                     at = ((kind * kv_heads + h) * group + g) * d
                     out = y[r, at : at + d]
-                    factor = one if kind else scale
-                    turned = half if kind < 2 else 0
+                    factor = scale if kind == 0 else one
+                    rotated_pairs = half if kind < 2 else 0
                     first = head[:half]
                     second = head[half:]
                     out_second = out[half:]
-                    for j in range(turned):
+                    for j in range(rotated_pairs):
                         out[j] = (first[j] * c[j] - second[j] * s[j]) * factor
-                    for j in range(turned):
+                    for j in range(rotated_pairs):
                         out_second[j] = (second[j] * c[j] + first[j] * s[j]) * factor
-                    rest = head[2 * turned :]
-                    out_rest = out[2 * turned :]
+                    rest = head[2 * rotated_pairs :]
+                    out_rest = out[2 * rotated_pairs :]
                     for j in range(len(rest)):
                         out_rest[j] = rest[j] * factor
 
@@ -143,21 +144,22 @@ def _rotary_backward(dx, dy, cos, sin, scale):
         s = sin[r % len(cos)]
         for h in range(kv_heads):
             for g in range(group):
-                for kind in range(3):
-                    out = dx[r, h, group + kind - 1 if kind else g]
+                for kind in range(3):  # query, key, value
+                    member = g if kind == 0 else group + kind - 1
+                    out = dx[r, h, member]
                     at = ((kind * kv_heads + h) * group + g) * d
                     head = dy[r, at : at + d]
-                    factor = one if kind else scale
-                    turned = half if kind < 2 else 0
+                    factor = scale if kind == 0 else one
+                    rotated_pairs = half if kind < 2 else 0
                     first = head[:half]
                     second = head[half:]
                     out_second = out[half:]
-                    for j in range(turned):
+                    for j in range(rotated_pairs):
                         out[j] += (first[j] * c[j] + second[j] * s[j]) * factor
-                    for j in range(turned):
+                    for j in range(rotated_pairs):
                         out_second[j] += (second[j] * c[j] - first[j] * s[j]) * factor
-                    rest = head[2 * turned :]
-                    out_rest = out[2 * turned :]
+                    rest = head[2 * rotated_pairs :]
+                    out_rest = out[2 * rotated_pairs :]
                     for j in range(len(rest)):
                         out_rest[j] += rest[j] * factor
 
@@ -203,8 +205,9 @@ def rotate_into(
 
     y may be x. Returns y.
 
-    spans: see attention.py; positions begin anew in each sequence.
-    back: rotate the other way, which turns the gradient of y into that of x.
+    Args:
+        spans: see attention.py; positions restart in each sequence.
+        back: rotate the other way, which turns the gradient of y into that of x.
     """
     return reference.rotate_into(y, x, cos, sin, spans, scale, back)
 
@@ -221,12 +224,10 @@ def rotate_into(
 def head_norm_into(
     y: Array, inverse: Array, x: Array, query: Array, key: Array, offset: float, epsilon: float
 ) -> Array:
-    """y = x with the RMSNorm of each query and each key, whose factors are offset + query and
-    offset + key.
+    """y = x with RMSNorm applied to each query head and key head. Returns y.
 
-    Returns y.
-
-    For backward, inverse = 1 / the root mean square of each head.
+    The norm's weights are offset + query and offset + key. For backward, `inverse` receives 1 / the
+    root mean square of each head.
     """
     return reference.head_norm_into(y, inverse, x, query, key, offset, epsilon)
 

@@ -1,5 +1,4 @@
-"""The operations of text generation: products with weights of 16, 8 or 4 bits, cached grouped-query
-attention, and bound calls.
+"""Operations of text generation: low-bit matmuls, cached grouped-query attention, bound calls.
 
 A token takes several hundred operations of a few microseconds each, so Python's work around them
 would take as long as they do. A function `bind_*` therefore returns a call with its arguments in
@@ -13,6 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeAlias
 
+from hpcai.core.integers import ceil_div, round_up  # noqa: F401  declarations name round_up
 from hpcai.core.xp import FOLD_CODES, Array
 from hpcai.ops import native
 from hpcai.ops.gpu.device import require_host
@@ -23,34 +23,35 @@ from hpcai.ops.signature import takes
 
 Call: TypeAlias = Callable[[], Any]
 
-_PACKED = "u8 -(-n//32) -(-k//64) 256*bits+128*(bits<16)"
+_PACKED = "u8 ceil_div(n,32) ceil_div(k,64) _block_bytes(bits)"
 _BITS = {"bits in (4, 8, 16)": "4, 8 or 16 bits"}
 
 
-def packed_lowbit(k: int, n: int, bits: int) -> tuple[int, int, int]:
-    """Return the shape of a packed matrix (k, n): the bytes for 32 columns and 64 inputs.
+def _block_bytes(bits: int) -> int:
+    """Return the bytes of 32 columns and 64 inputs. Scales add half a bit to each integer."""
+    scale_bytes = 128 if bits < 16 else 0
+    return 256 * bits + scale_bytes
 
-    Scales add half a bit to integers.
-    """
-    return -(-n // reference.COLUMNS), -(-k // reference.BLOCK), 256 * bits + 128 * (bits < 16)
+
+def packed_lowbit(k: int, n: int, bits: int) -> tuple[int, int, int]:
+    """Return the shape of a packed (k, n) matrix: (panels, blocks, bytes of a block)."""
+    return ceil_div(n, reference.COLUMNS), ceil_div(k, reference.BLOCK), _block_bytes(bits)
 
 
 @takes(packed=_PACKED, weight="f32 k n", writes="packed", strided="weight", where=_BITS)
 def pack_lowbit_into(packed: Array, weight: Array, bits: int) -> Array:
-    """packed = weight in bf16 (16 bits), or in int8 or int4 with a scale for each 32 inputs of a
-    column.
+    """packed = weight in bf16 (16 bits), int8 or int4. Returns packed.
 
-    Returns packed.
-
-    Of several scales for int4, the one with the smallest squared error wins. The bytes are the same
-    on every processor.
+    Integers have a scale for each 32 inputs of a column. Of several candidate scales for int4, the
+    one with the smallest squared error wins. The bytes are the same on every processor.
     """
     require_host("pack_lowbit_into", packed)
     if not native.is_native():
         return reference.pack_lowbit_into(packed, weight, bits)
-    row, column = (stride // weight.itemsize for stride in weight.strides)
+    k, n = weight.shape
+    row_stride, column_stride = (stride // weight.itemsize for stride in weight.strides)
     native.kernels().pack_lowbit(
-        address(packed), address(weight), row, column, *weight.shape[::-1], bits
+        address(packed), address(weight), row_stride, column_stride, n, k, bits
     )
     return packed
 
@@ -72,7 +73,7 @@ def lowbit_product_into(
 @takes(
     y="f32 rows heads*(members-2)*each",
     keys="f32|bf16 pages heads each 16",
-    values="f32|bf16 pages heads 16 -(-each//16)*16",
+    values="f32|bf16 pages heads 16 round_up(each,16)",
     x="f32 rows heads members each",
     slots="i64 rows <sequences",
     positions="i64 rows <16*longest",
@@ -108,10 +109,13 @@ def grouped_attention_into(
 
     Returns y.
 
-    x: for each key-value head its queries, its key and its value. angles: each row's cosines and
-    sines. norms: the weights of an RMSNorm of queries and of keys, with `epsilon`. scale: the
-    factor of scores. window: the keys that a query sees; 0: all. cap: scores become cap *
-    tanh(score / cap); 0: they stay.
+    Args:
+        x: for each key-value head its queries, its key and its value.
+        angles: each row's cosines and sines.
+        norms: the weights of an RMSNorm of queries and of keys, with `epsilon`; or None.
+        scale: the factor of the scores.
+        window: the number of keys that a query sees; 0 for all.
+        cap: scores become cap * tanh(score / cap); 0 for no cap.
     """
     require_host("grouped_attention_into", x)
     if keys.dtype != values.dtype:
@@ -119,9 +123,10 @@ def grouped_attention_into(
             f"grouped_attention_into: expected values of {keys.dtype} like the keys, got "
             f"{values.dtype}"
         )
-    bind_grouped_attention(
+    call = bind_grouped_attention(
         y, keys, values, x, slots, positions, tables, angles, norms, scale, window, cap, epsilon
-    )()
+    )
+    call()
     return y
 
 
@@ -133,11 +138,15 @@ def bind_grouped_attention(*arguments: Any) -> Call:
         arguments
     )
     arrays = map(address_or_null, (keys, values, x, slots, positions, tables, angles, norms))
-    sizes = len(x), tables.shape[1], x.shape[1], x.shape[2] - 2, x.shape[3], angles.shape[2], window
+    count, kv_heads, members, head_dim = x.shape
+    max_pages = tables.shape[1]
+    rotated_pairs = angles.shape[2]
+    sizes = count, max_pages, kv_heads, members - 2, head_dim, rotated_pairs, window
+    is_bf16 = keys.itemsize == 2
     return partial(
         native.kernels().grouped_attention,
         address(y),
-        keys.itemsize == 2,
+        is_bf16,
         *arrays,
         *sizes,
         scale,
@@ -182,13 +191,8 @@ def bind_gate(y: Array, x: Array, gelu: bool) -> Call:
     """Return the call of gate_into on f32."""
     if not native.is_native():
         return partial(gated.gate_into, y, x, gelu)
-    return partial(
-        native.kernels().gate,
-        address(y),
-        address(x),
-        *y.shape,
-        *(gated.GELU if gelu else gated.SILU),
-    )
+    coefficients = gated.GELU if gelu else gated.SILU
+    return partial(native.kernels().gate, address(y), address(x), *y.shape, *coefficients)
 
 
 def bind_add(total: Array, x: Array) -> Call:

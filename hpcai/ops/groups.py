@@ -1,10 +1,10 @@
-"""Quantization with a scale for each *group* of 16 elements, and a *width* in bits for each block
-of 256.
+"""Quantization with a scale per *group* of 16 elements, and a bit *width* per block of 256.
 
-A block's *top* is its largest magnitude. A group's *share* is the group's largest magnitude in
-255ths of the top, rounded up. In a block of width w the levels go from -L to L, L = 2**(w-1) - 1,
-and value = level * top / L * share / 255. A block of width 0 is zero. A block has w *planes* of 32
-bytes, each with one bit of its 256 levels. The last block is padded with zeros.
+`tops` holds each block's absmax, its largest magnitude. `shares` holds each group's scale: the
+group's absmax in 255ths of the block's, rounded up. In a block of width w the levels go from -L to
+L, L = 2**(w-1) - 1, and value = level * absmax / L * group_scale / 255. A block of width 0 is zero.
+A block has w bit *planes* of 32 bytes, each with one bit of its 256 levels. The last block is
+padded with zeros.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ _LEVELS: dict[str, Any] = {"planes": "u8 k 32", "widths": "u8 block_count(n)", *
 
 @takes(x="f32 n", memory="f32 n", writes="tops shares memory", **_SCALES)
 def group_scales_into(tops: Array, shares: Array, x: Array, memory: Array | None = None) -> None:
-    """Write the tops and shares of x. With a memory: memory += x, and write those of the sum.
+    """Write each block's absmax to `tops`, and each group's scale to `shares`.
 
-    The top of a block with a value that is not finite is NaN, and the whole block decodes to NaN.
+    With a memory: memory += x, and the sum is measured. A block with a non-finite value has the
+    absmax NaN, and all of it decodes to NaN.
     """
     kernels: Any = native.kernels()
     if kernels is None:
         codecs.group_scales_into(tops, shares, x, memory)
     else:
-        kernels.group_scales(
-            *map(native.address, (tops, shares, x)), native.address_or_null(memory), x.size
-        )
+        addresses = map(native.address, (tops, shares, x))
+        kernels.group_scales(*addresses, native.address_or_null(memory), x.size)
 
 
 @takes(x="f32 n", writes="planes", **_LEVELS)
@@ -45,7 +45,7 @@ def encode_groups_into(
 ) -> None:
     """Write the levels of x, rounded to nearest even, to the first planes.
 
-    keep: x becomes its difference to the decoded values.
+    With `keep`, x becomes the quantization error: x minus the decoded values.
 
     Raises: ValueError (widths that are not 0 or 2 to 8, or that need more planes; `keep` with a
         read-only x).

@@ -65,13 +65,12 @@ def conv2d_into(
     winner: Array | None = None,
     relu: bool = False,
 ) -> Array:
-    """y = the cross-correlation of x, padded with zeros, and weight at every stride-th pixel, plus
-    bias.
+    """y = the cross-correlation of zero-padded x with weight, plus bias. Returns y.
 
-    Returns y.
-
-    Each of the groups of outputs reads its own group of inputs. In the same pass follow
-    max_pool_into, if `pool` is a size above 1, which writes `winner`; and then ReLU, if `relu`.
+    Args:
+        groups: each group of output channels reads only its own group of input channels.
+        pool: if above 1, max_pool_into of this size follows in the same pass, and writes `winner`.
+        relu: apply ReLU last.
     """
     images.require_winner(pool, winner)
     settings = kernel, pad, stride, groups, pool
@@ -179,7 +178,7 @@ def group_norm_into(
 
     For backward, mean = the mean of each channel's group, and inverse = the factor of x - mean.
     """
-    if not _by_kernel(x):
+    if not _has_kernel(x):
         return images.group_norm_into(y, mean, inverse, x, weight, bias, groups)
     native.kernels().group_norm(
         *map(address, (y, mean, inverse, x, weight, bias)), *_sizes(x), groups, EPSILON
@@ -200,7 +199,7 @@ def group_norm_gradients_into(
     dweight: Array, dbias: Array, dy: Array, x: Array, mean: Array, inverse: Array
 ) -> None:
     """Write each image's gradients of group_norm_into's weight and bias."""
-    if not _by_kernel(x):
+    if not _has_kernel(x):
         images.group_norm_gradients_into(dweight, dbias, dy, x, mean, inverse)
         return
     native.kernels().group_norm_gradients(
@@ -222,7 +221,7 @@ def group_norm_backward_into(
     dx: Array, dy: Array, x: Array, mean: Array, inverse: Array, weight: Array, groups: int
 ) -> Array:
     """dx = the gradient of group_norm_into's input. Returns dx."""
-    if not _by_kernel(x):
+    if not _has_kernel(x):
         return images.group_norm_backward_into(dx, dy, x, mean, inverse, weight, groups)
     native.kernels().group_norm_backward(
         *map(address, (dx, dy, x, mean, inverse, weight)), *_sizes(x), groups
@@ -256,9 +255,8 @@ def _tiles(x: Array, rows: int, columns: int) -> Array:
     n = len(x)
     down = x.shape[1] // rows
     across = x.shape[2] // columns
-    return x[:, : down * rows, : across * columns].reshape(
-        n, down, rows, across, columns, x.shape[3]
-    )
+    cropped = x[:, : down * rows, : across * columns]
+    return cropped.reshape(n, down, rows, across, columns, x.shape[3])
 
 
 def _sizes(x: Array) -> tuple[int, int, int]:
@@ -266,10 +264,10 @@ def _sizes(x: Array) -> tuple[int, int, int]:
     return len(x), x.shape[1] * x.shape[2], x.shape[3]
 
 
-def _by_kernel(x: Array) -> bool:
+def _has_kernel(x: Array) -> bool:
     return native.is_native() and x.dtype == native.F32 and x.size > 0
 
 
 def convolves_by_kernel(x: Array) -> bool:
     """Return whether the C++ kernels compute convolutions of arrays like x, on the CPU."""
-    return _by_kernel(x) and (blas.threads or 1) <= MAX_BLAS_THREADS
+    return _has_kernel(x) and (blas.threads or 1) <= MAX_BLAS_THREADS

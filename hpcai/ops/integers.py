@@ -1,5 +1,4 @@
-"""Sums of integers, which are exact in any order: f32 values as lanes on shared scales, and as
-fixed-point numbers.
+"""Encodes f32 values as integers, whose sums are exact in any order: as lanes or in fixed point.
 
 *Lanes* are levels -limit..limit, stored as level + limit in u8 or u16. Each block of 256 elements
 has one scale, the same on all P ranks. If P * 2 * limit fits into a lane, one addition of i32 adds
@@ -15,18 +14,14 @@ import numpy as np
 
 from hpcai.core.xp import Array
 from hpcai.ops import native
-from hpcai.ops.blocks import BLOCK  # noqa: F401  declarations name it
+from hpcai.ops.blocks import block_count  # noqa: F401  declarations name it
 from hpcai.ops.reference import codecs
 from hpcai.ops.signature import takes
 
 
-@takes(tops="f32 -(-n//BLOCK)", x="f32 n", memory="f32 n", writes="tops memory")
+@takes(tops="f32 block_count(n)", x="f32 n", memory="f32 n", writes="tops memory")
 def block_tops_into(tops: Array, x: Array, memory: Array) -> Array:
-    """memory += x; tops = the largest magnitude of memory in each block, NaN if a value is not
-    finite.
-
-    Returns tops.
-    """
+    """memory += x; tops = each block's absmax of memory, NaN if not finite. Returns tops."""
     kernels: Any = native.kernels()
     if kernels is not None:
         kernels.block_tops(native.address(tops), native.address(x), native.address(memory), x.size)
@@ -36,16 +31,15 @@ def block_tops_into(tops: Array, x: Array, memory: Array) -> Array:
 
 @takes(
     lanes="L n",
-    scales="f32 -(-n//BLOCK)",
+    scales="f32 block_count(n)",
     memory="f32 n",
     writes="lanes memory",
     where={"0 < 2 * limit < 256**L.itemsize": "a positive 2 * limit that fits into a lane"},
 )
 def encode_lanes_into(lanes: Array, scales: Array, memory: Array, limit: int) -> Array:
-    """lanes = limit + round(memory / scale), clipped to 0..2 limit; the memory keeps the
-    difference.
+    """lanes = limit + round(memory / scale), clipped to 0..2 limit. Returns lanes.
 
-    Returns lanes.
+    The memory keeps the quantization error.
     """
     kernels: Any = native.kernels()
     if kernels is not None:
@@ -64,7 +58,7 @@ def encode_lanes_into(lanes: Array, scales: Array, memory: Array, limit: int) ->
 @takes(
     out="f32 n",
     lanes="L n",
-    scales="f32 -(-n//BLOCK)",
+    scales="f32 block_count(n)",
     writes="out",
     where={
         "min(limit, ranks) > 0 and 2 * limit * ranks < 256**L.itemsize": (
@@ -99,10 +93,9 @@ _UNIT = {"-1000 <= exponent <= 1000": "an exponent from -1000 to 1000"}
 
 @takes(sums="i64 n", x="f32 n", writes="sums", where=_UNIT)
 def add_fixed_into(sums: Array, x: Array, exponent: int) -> Array:
-    """sums += x in units of 2**exponent, rounded to nearest even. |x| must be below
-    2**(exponent+62).
+    """sums += x in units of 2**exponent, rounded to nearest even. Returns sums.
 
-    Returns sums.
+    |x| must be below 2**(exponent + 62).
     """
     kernels: Any = native.kernels()
     if kernels is None:

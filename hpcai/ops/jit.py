@@ -37,9 +37,7 @@ class NumbaLoop:
 
 
 class NativeLoop(NumbaLoop):
-    """A loop that has a twin for f32 in kernels/cpu/fused.cpp, with the same name, arguments and
-    bits.
-    """
+    """A loop with an f32 twin in kernels/cpu/fused.cpp: the same name, arguments and bits."""
 
     def __init__(self, function: Any, build: Callable[[], Any]):
         super().__init__(function, build)
@@ -56,9 +54,7 @@ class NativeLoop(NumbaLoop):
 
 
 def compiled(function: Any) -> Any:
-    """Return the function, compiled by Numba at its first call, without fast-math and without the
-    GIL.
-    """
+    """Return the function, compiled by Numba at its first call, without fast-math or the GIL."""
     return NumbaLoop(function, lambda: _compiler().cached(_with_dispatchers(function)))
 
 
@@ -84,7 +80,7 @@ def _compiler() -> Any:
 
 
 def _with_dispatchers(function: Any) -> Any:
-    """Return a copy of the function that sees Numba's objects in place of the loops that it calls."""
+    """Return a copy of the function whose globals hold Numba's dispatchers instead of loops."""
     names = dict(function.__globals__)
     for name in function.__code__.co_names:
         if isinstance(names.get(name), NumbaLoop):

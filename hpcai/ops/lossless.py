@@ -1,5 +1,4 @@
-"""The lossless codec of f32 and bf16: exponents get a code of variable length, signs and mantissas
-stay as they are.
+"""The lossless codec of f32 and bf16: a variable-length code for exponents; the rest is copied.
 
 Every bit comes back, also of NaNs, -0 and subnormal numbers. Zeros are left out, and so are lower
 halves that are 0 in a whole block, as in f32 that was widened from bf16. reference/lossless.py
@@ -10,6 +9,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from hpcai.core.integers import ceil_div
 from hpcai.core.xp import DTYPES, Array
 from hpcai.ops import native
 from hpcai.ops.gpu import device
@@ -20,10 +20,8 @@ CODED_DTYPES = (DTYPES["f32"], DTYPES["bf16"])
 
 
 def longest_payload(n: int, itemsize: int) -> int:
-    """Return the bytes of the longest payload of n elements: their own bytes, and one more for each
-    block of 256.
-    """
-    return n * itemsize + -(-n // lossless.BLOCK)
+    """Return the maximum bytes of a payload of n elements: their own, plus one per block."""
+    return n * itemsize + ceil_div(n, lossless.BLOCK)
 
 
 @takes(
@@ -38,9 +36,7 @@ def longest_payload(n: int, itemsize: int) -> int:
     },
 )
 def encode_lossless_into(payload: Array, x: Array) -> int:
-    """Write the payload of the host array x to the start of `payload`, and return its length in
-    bytes.
-    """
+    """Encode the host array x into the start of `payload`, and return the number of bytes."""
     device.require_host("encode_lossless_into", x)
     kernels: Any = native.kernels()
     if kernels is None:

@@ -28,7 +28,7 @@ _native: Any = _built
 
 T = TypeVar("T")
 
-OPERATIONS = {"sum": 0, "max": 1, "min": 2, "prod": 3}
+OPERATIONS = layers.FOLD_OPERATIONS
 F32 = np.dtype(np.float32)
 
 
@@ -50,11 +50,10 @@ def remedy() -> str:
     package = Path(__file__).parents[1]
     if _load_error:
         return f"they cannot be loaded: {_load_error}"
-    if (note := package / "build_error.txt").exists():  # written by setup.py
-        return (
-            f"their build failed with {note.read_text(encoding='utf-8')}; correct that and "
-            "reinstall"
-        )
+    note = package / "build_error.txt"  # written by setup.py
+    if note.exists():
+        build_error = note.read_text(encoding="utf-8")
+        return f"their build failed with {build_error}; correct that and reinstall"
     for folder in (Path(entry).absolute() / "hpcai" for entry in sys.path):
         if folder != package and any(folder.glob("_native*.so")):
             advice = (
@@ -65,14 +64,14 @@ def remedy() -> str:
 
 
 def in_default_float_mode(function: Callable[..., T], /, *arguments: Any, **named: Any) -> T:
-    """Call the function with subnormal numbers kept and rounding to nearest, whatever mode a
-    library has set for this thread.
+    """Call the function in the default floating-point mode.
+
+    That mode keeps subnormal numbers and rounds to nearest. A library may have set another one for
+    this thread.
     """
-    return (
-        _native.in_default_float_mode(function, *arguments, **named)
-        if is_native()
-        else function(*arguments, **named)
-    )
+    if not is_native():
+        return function(*arguments, **named)
+    return _native.in_default_float_mode(function, *arguments, **named)
 
 
 def lanes() -> str:
@@ -127,10 +126,10 @@ def cast_into(out: Array, x: Array) -> Array:
 
 @takes(out="f16|bf16 *", x="f32 *", memory="f32 *", writes="out memory")
 def cast_keeping_into(out: Array, x: Array, memory: Array) -> Array:
-    """out = x + memory in f16 or bf16, rounded to nearest even, and memory = x + memory - out, in
-    one pass.
+    """Cast to 16 bits with error feedback, in one pass. Returns out.
 
-    Returns out.
+    out = x + memory, rounded to nearest even; then memory = x + memory - out.
+
     Cost: 14 bytes an element.
     """
     if _native is None:
@@ -167,31 +166,30 @@ def divide_into(x: Array, divisor: int) -> Array:
 def fold_ranks_into(
     outs: list[int], xs: list[int], dtype: Any, op: str, start: int, stop: int
 ) -> None:
-    """Fold elements start..stop of all arrays in xs, in order, and write the result to every array
-    in outs; outs may be xs.
+    """Fold elements start..stop of the arrays xs, in order, and write the result to all outs.
 
-    outs, xs: addresses of contiguous arrays of a dtype of FOLD_CODES; the caller has checked them.
+    outs and xs are addresses of contiguous arrays of a dtype of FOLD_CODES, which the caller has
+    checked. outs may be xs.
+
     Cost: reads xs once, writes outs once.
     """
     _native.fold_ranks(FOLD_CODES[np.dtype(dtype)], OPERATIONS[op], outs, xs, 1, start, stop)
 
 
 def unify_nans(x: Array) -> None:
-    """Replace every NaN of a contiguous array of floats by the positive quiet NaN, which is the
-    only NaN that folds give.
-    """
-    x = x.view(x.real.dtype) if x.dtype.kind == "c" else x
+    """Replace every NaN of a contiguous array by the positive quiet NaN, as folds do."""
+    if x.dtype.kind == "c":
+        x = x.view(x.real.dtype)
     if _native is None:
         x[np.isnan(x)] = np.nan
     else:
-        fold_ranks_into([address(x)], [address(x)] * 2, x.dtype, "max", 0, x.size)
+        fold_ranks_into([address(x)], [address(x), address(x)], x.dtype, "max", 0, x.size)
 
 
 def node(rank: int, size: int, slots: Array, timeout_s: float, crowded: bool) -> Any:
-    """Return the node collectives of one rank, on size * slot_bytes() zeroed bytes of shared
-    memory.
+    """Return one rank's native collectives within its node; see hpcai.comm.split_by_node().
 
-    See hpcai.comm.split_by_node().
+    slots: size * slot_bytes() zeroed bytes of shared memory.
     """
     return _native.Node(rank, size, address(slots), timeout_s, crowded)
 

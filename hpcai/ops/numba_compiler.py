@@ -1,5 +1,4 @@
-"""Numba, with a cache for many ranks: one process of a node compiles a function, and the others
-load its code.
+"""Numba with a cache per node: one process compiles a function, and the others load its code.
 
 The cache is in $NUMBA_CACHE_DIR, else on the node's own disk, and never beside the source. If it
 cannot be written, each process compiles for itself.
@@ -67,7 +66,10 @@ class _NodeCache(caching.FunctionCache):
 def cached(function: Any) -> Any:
     """Return Numba's dispatcher of a function, with a cache if there is a folder for one."""
     dispatcher = numba.njit(nogil=True, error_model="numpy", boundscheck=False)(function)
-    if numba.config.DISABLE_JIT or (cache := _open_cache(function)) is None:
+    if numba.config.DISABLE_JIT:
+        return dispatcher
+    cache = _open_cache(function)
+    if cache is None:
         return dispatcher
     load_or_compile = dispatcher.compile
 

@@ -1,5 +1,4 @@
-"""Inference on CPUs: products with packed weights (f32, int4, int8, pruned), and attention over a
-paged key-value cache.
+"""Inference on CPUs: matmuls with packed weights (f32, int4, int8, pruned), and paged attention.
 
 With f32 weights and in attention, a row gets the same bits whatever other rows are in its batch.
 The int4 and int8 products also give the same bits on every processor and with numpy. C++ kernels
@@ -10,6 +9,7 @@ from __future__ import annotations
 
 from math import sqrt
 
+from hpcai.core.integers import ceil_div, round_up
 from hpcai.core.xp import Array
 from hpcai.ops import native
 from hpcai.ops.gpu.device import require_host
@@ -27,7 +27,7 @@ MOST = 1 << 16
 """The largest number of int8 products whose sum is exact in 32 bits."""
 
 _INT4_GROUPS = {"group in GROUPS": "groups of 8 to 4096 inputs, a multiple of 8"}
-_INT4_PACKED = "u8 -(-n//16) -(-k//group) 64+8*group"
+_INT4_PACKED = "u8 ceil_div(n,16) ceil_div(k,group) 64+8*group"
 _INT8_LIMITS = {
     "k <= MOST": "at most 65536 products in a sum",
     "0 <= zero <= 255 and 0 < scale < float('inf')": "a scale above 0, and a zero from 0 to 255",
@@ -39,22 +39,22 @@ _INT8_LIMITS = {
 
 def padded(n: int) -> int:
     """Return n, rounded up to whole pages or vectors."""
-    return -(-n // PAGE) * PAGE
+    return round_up(n, PAGE)
 
 
 @takes(packed="f32 k*padded(n)", weight="f32 k n", writes="packed", strided="weight")
 def pack_into(packed: Array, weight: Array) -> Array:
-    """packed = weight in the order in which `packed_product_into` reads it, which differs between
-    processors.
+    """packed = weight in the order in which `packed_product_into` reads it. Returns packed.
 
-    Returns packed.
+    That order differs between processors.
     """
     require_host("pack_into", packed)
     if not native.is_native():
         return reference.pack_into(packed, weight)
     k, n = weight.shape
-    row, column = (stride // weight.itemsize for stride in weight.strides)
-    native.kernels().pack(native.address(packed), native.address(weight), row, column, n, k)
+    row_stride, column_stride = (stride // weight.itemsize for stride in weight.strides)
+    addresses = native.address(packed), native.address(weight)
+    native.kernels().pack(*addresses, row_stride, column_stride, n, k)
     return packed
 
 
@@ -99,9 +99,11 @@ def paged_attention_into(
     require_host("paged_attention_into", x)
     if not native.is_native():
         return reference.paged_attention_into(y, keys, values, x, slots, positions, tables)
-    (_, heads, each, _), longest = keys.shape, tables.shape[1]
+    _, heads, head_dim, _ = keys.shape
+    max_pages = tables.shape[1]
     addresses = map(native.address, (y, keys, values, x, slots, positions, tables))
-    native.kernels().paged_attention(*addresses, len(x), longest, heads, each, 1 / sqrt(each))
+    scale = 1 / sqrt(head_dim)
+    native.kernels().paged_attention(*addresses, len(x), max_pages, heads, head_dim, scale)
     return y
 
 
@@ -109,16 +111,17 @@ def paged_attention_into(
 
 
 def packed_int4(k: int, n: int, group: int) -> tuple[int, int, int]:
-    """Return the shape of a packed matrix (k, n): for 16 columns and `group` inputs, the bytes of
-    scales and levels.
+    """Return the shape of a packed (k, n) matrix: (panels of 16 columns, groups, bytes).
+
+    The bytes of a group are 16 scales in f32, then the levels, two in a byte.
     """
-    return -(-n // 16), -(-k // group), 64 + 8 * group
+    return ceil_div(n, 16), ceil_div(k, group), 64 + 8 * group
 
 
 @takes(
     packed=_INT4_PACKED,
     levels="i8 k n",
-    scales="f32 -(-k//group) n",
+    scales="f32 ceil_div(k,group) n",
     writes="packed",
     strided="levels scales",
     where=_INT4_GROUPS,
@@ -158,18 +161,18 @@ def int4_product_into(
 
 
 def packed_levels(k: int, n: int) -> int:
-    """Return the bytes of a packed matrix (k, n): whole panels of 16 columns, each with its sum,
-    and steps of 4 rows.
+    """Return the bytes of a packed (k, n) matrix.
+
+    Columns are padded to panels of 16 and rows to steps of 4. Each column also stores its sum.
     """
-    return -(-n // 16) * 16 * (-(-k // 4) * 4 + 4)
+    return round_up(n, 16) * (round_up(k, 4) + 4)
 
 
 @takes(packed="u8 packed_levels(k,n)", weight="i8 k n", writes="packed", strided="weight")
 def pack_levels_into(packed: Array, weight: Array) -> Array:
-    """packed = weight in the order in which `level_product_into` reads it, which differs between
-    processors.
+    """packed = weight in the order in which `level_product_into` reads it. Returns packed.
 
-    Returns packed.
+    That order differs between processors.
     """
     require_host("pack_levels_into", packed)
     if not native.is_native():
@@ -227,7 +230,9 @@ def level_product_into(
     bias="f32 n",
     writes="out",
     where={
-        "k >= 8 and strips == -(-n // STRIP)": "at least 8 inputs, and an end for each 8 columns"
+        "k >= 8 and strips == ceil_div(n, STRIP)": (
+            "at least 8 inputs, and an end for each 8 columns"
+        )
     },
 )
 def pruned_product_into(

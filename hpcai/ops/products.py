@@ -1,5 +1,4 @@
-"""Matrix products (numpy's BLAS, or hpcai's kernel for f32), orthonormalization, and the other
-operations of an mlp for regression.
+"""Matmul (numpy's BLAS, or hpcai's kernel for f32), orthonormalization, and an MLP's other ops.
 
 This module uses no Numba, so a process that only predicts with such a model saves the second that
 importing Numba takes.
@@ -9,7 +8,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from contextvars import ContextVar
 
 import numpy as np
 
@@ -25,17 +23,14 @@ The kernel and BLAS round differently. So processor and shape decide, never a ti
 differ between ranks and after resuming.
 """
 
-ROWS, COLUMNS = 8, 32
+ROWS = 8
+COLUMNS = 32
 """The smallest result that the kernel computes faster (bench/results/products.md)."""
 
 MAX_RIGHT = math.inf if native.lanes() == "AVX-512" else 1 << 16
 """The elements of the largest right factor with which the kernel is faster."""
 
-USE_TF32 = ContextVar("use_tf32", default=False)
-"""Whether this thread's f32 products on a GPU round their factors to TF32, for tensor cores.
-
-CUPY_TF32=1 chooses that too.
-"""
+USE_TF32 = blas.USE_TF32
 
 
 @takes(out="R m n", a="S m k", b="S k n", bias="R n", writes="out", strided="a b")
@@ -56,11 +51,13 @@ def matmul_into(out: Array, a: Array, b: Array, bias: Array | None = None) -> Ar
 
 @takes(p="f32 n columns", writes="p", where={"columns": "at least one column"})
 def orthonormalise_into(p: Array, lengths: Sequence[int]) -> Array:
-    """Make the columns of each matrix orthonormal, or zero where it has lower rank, by Cholesky QR
-    in f64, twice for accuracy.
+    """Orthonormalize the columns of each matrix, by Cholesky QR in f64, twice. Returns p.
 
-    p: the matrices, stacked vertically; lengths: their numbers of rows, whose sum is n. The columns
-    of a non-finite matrix become NaN. Returns p.
+    Columns beyond a matrix's rank become zero, and those of a non-finite matrix become NaN.
+
+    Args:
+        p: the matrices, stacked vertically.
+        lengths: their numbers of rows, whose sum is n.
     Raises: ValueError if the lengths do not fit.
     """
     return layers.orthonormalise_into(p, lengths)
@@ -89,7 +86,7 @@ def relu_into(out: Array, x: Array) -> Array:
 
 @takes(dy="T b k", y="T b k", target="f32|f64 b k", writes="dy", where={"k": "at least one column"})
 def mean_squared_error_into(dy: Array, y: Array, target: Array, scale: float) -> tuple[float, int]:
-    """dy = scale * gradient of each row's mean of (y - target)**2. Returns (sum of these means, 0)."""
+    """dy = scale * the gradient of each row's mean squared error. Returns (their sum, 0)."""
     difference = np.subtract(y, target, dtype=np.float64)
     np.multiply(difference, 2 / y.shape[1] * scale, out=dy, casting="same_kind")
     return float(np.square(difference, out=difference).sum()) / y.shape[1], 0

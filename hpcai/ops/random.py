@@ -1,6 +1,4 @@
-"""Streams of random numbers: a seed is an integer from 0 to 2**64 - 1, and different seeds have
-different streams.
-"""
+"""Random streams. A seed is an integer from 0 to 2**64 - 1; different seeds never share one."""
 
 from __future__ import annotations
 
@@ -30,9 +28,8 @@ def generator(seed: int, number: int) -> np.random.Generator:
     The key is a uint64 array: numpy turns a list with numbers from 2**63 on into floats, so
     different seeds would get one key.
     """
-    return np.random.Generator(
-        np.random.Philox(key=np.array([check_seed(seed), number], np.uint64))
-    )
+    key = np.array([check_seed(seed), number], np.uint64)
+    return np.random.Generator(np.random.Philox(key=key))
 
 
 def sequence(seed: int, *numbers: int) -> np.random.SeedSequence:
@@ -42,6 +39,5 @@ def sequence(seed: int, *numbers: int) -> np.random.SeedSequence:
     like a seed and a number. The seed's upper word therefore goes last, where a missing word equals
     zero.
     """
-    low = check_seed(seed) % 2**32
-    high = check_seed(seed) >> 32
+    high, low = divmod(check_seed(seed), 2**32)
     return np.random.SeedSequence([low, *numbers, high])

@@ -17,7 +17,7 @@ def bias_gelu_into(y: Array, slope: Array, bias: Array, by_tanh: bool = False) -
 
     by_tanh: GELU's approximation by tanh, which published GPT-2s have; it differs by 5e-4 at most.
     """
-    if _by_kernel(y):
+    if _has_kernel(y):
         native.kernels().bias_gelu(address(y), address(slope), address(bias), by_tanh, *y.shape)
         return y
     if by_tanh:
@@ -30,7 +30,7 @@ def bias_gelu_into(y: Array, slope: Array, bias: Array, by_tanh: bool = False) -
 @takes(x="S rows columns", by="S rows columns", sums="T columns", writes="x sums")
 def multiply_and_sum_into(x: Array, by: Array, sums: Array) -> Array:
     """x *= by, and sums = the sums of the new x's columns. Returns x."""
-    if _by_kernel(x):
+    if _has_kernel(x):
         native.kernels().multiply_and_sum(address(x), address(by), address(sums), *x.shape)
         return x
     np.multiply(x, by, out=x)
@@ -41,7 +41,7 @@ def multiply_and_sum_into(x: Array, by: Array, sums: Array) -> Array:
 @takes(sums="T columns", x="S rows columns", writes="sums")
 def column_sums_into(sums: Array, x: Array) -> Array:
     """sums = the sums of x's columns. Returns sums."""
-    if _by_kernel(x):
+    if _has_kernel(x):
         native.kernels().column_sums(address(sums), address(x), *x.shape)
         return sums
     return np.sum(x, axis=0, out=sums)
@@ -50,7 +50,7 @@ def column_sums_into(sums: Array, x: Array) -> Array:
 @takes(top="T rows", x="S rows columns", writes="top", where={"columns": "at least one column"})
 def row_max_into(top: Array, x: Array) -> Array:
     """top = the largest element of each row; undefined for a row with NaN. Returns top."""
-    if _by_kernel(x):
+    if _has_kernel(x):
         native.kernels().row_max(address(top), address(x), *x.shape)
         return top
     return sequence.row_max_into(top, x)
@@ -69,13 +69,15 @@ def row_max_into(top: Array, x: Array) -> Array:
 def exponentials_into(
     out: Array, sums: Array, picked: Array, x: Array, top: Array, labels: Array, first: int = 0
 ) -> None:
-    """out = e**(x - top); sums = row sums of out; picked = x[label] - top if the label is one of
+    """Compute the terms of a softmax cross-entropy over some columns of the logits.
+
+    out = e**(x - top); sums = the row sums of out; picked = x[label] - top if the label is one of
     these columns, else 0.
 
     Column j stands for class first + j. A row with a negative label does not count. Its sum is
     infinite, so its gradient becomes 0, and cross_entropy_totals skips it.
     """
-    exponentials = _exponentials_by_kernel if _by_kernel(x) else sequence.exponentials_into
+    exponentials = _exponentials_by_kernel if _has_kernel(x) else sequence.exponentials_into
     exponentials(out, sums, picked, x, top, labels, first)
     sums[labels < 0] = np.inf
 
@@ -94,9 +96,7 @@ def _exponentials_by_kernel(
 
 @takes(sums="f64 rows", picked="f64 rows")
 def cross_entropy_totals(sums: Array, picked: Array) -> tuple[float, int]:
-    """Return the sum of the rows' losses, and the number of rows whose label has the largest logit;
-    see exponentials_into.
-    """
+    """Return the sum of the losses and the number of correct rows; see exponentials_into."""
     total, correct = rows.cross_entropy_totals(sums, picked)
     return float(total), int(correct)
 
@@ -121,14 +121,16 @@ def layer_norm_into(
     epsilon: float = rows.EPSILON,
     offset: float = 0.0,
 ) -> Array:
-    """y = LayerNorm (Ba et al., arXiv:1607.06450) of each row; without `bias` RMSNorm (Zhang &
-    Sennrich, arXiv:1910.07467).
+    """y = LayerNorm of each row, or RMSNorm if there is no `bias`. Returns y.
 
-    For backward, mean = each row's mean (RMSNorm: 0), and inverse = the factor of x - mean. offset:
-    is added to the weight. Returns y.
+    Args:
+        mean: receives each row's mean (RMSNorm: 0), for backward.
+        inverse: receives each row's 1 / standard deviation, for backward.
+        offset: is added to the weight.
+    Source: Ba et al., arXiv:1607.06450; Zhang & Sennrich, arXiv:1910.07467.
     """
     weight = weight + offset if offset else weight
-    if _by_kernel(x):
+    if _has_kernel(x):
         addresses = [address(array) for array in (y, mean, inverse, x, weight)]
         native.kernels().layer_norm(*addresses, native.address_or_null(bias), *x.shape, epsilon)
         return y
@@ -155,12 +157,12 @@ def layer_norm_backward_into(
     centred: bool = True,
     offset: float = 0.0,
 ) -> Array:
-    """dx = the gradient of layer_norm_into's input; centered: whether layer_norm_into had a bias.
+    """dx = the gradient of layer_norm_into's input. Returns dx.
 
-    Returns dx.
+    centred: whether layer_norm_into had a bias, and so subtracted the mean.
     """
     weight = weight + offset if offset else weight
-    if _by_kernel(x):
+    if _has_kernel(x):
         native.kernels().layer_norm_backward(
             *map(address, (dx, dy, x, mean, inverse, weight)), centred, *dx.shape
         )
@@ -181,7 +183,7 @@ def layer_norm_gradients_into(
     dweight: Array, dbias: Array | None, dy: Array, x: Array, mean: Array, inverse: Array
 ) -> None:
     """Write the gradients of weight and bias (None for RMSNorm), summed over rows."""
-    if _by_kernel(x):
+    if _has_kernel(x):
         addresses = [address(array) for array in (dy, x, mean, inverse)]
         native.kernels().layer_norm_gradients(
             address(dweight), native.address_or_null(dbias), *addresses, *dy.shape
@@ -190,7 +192,7 @@ def layer_norm_gradients_into(
     sequence.layer_norm_gradients_into(dweight, dbias, dy, x, mean, inverse)
 
 
-def _by_kernel(x: Array) -> bool:
+def _has_kernel(x: Array) -> bool:
     return native.is_native() and x.dtype == np.float32
 
 

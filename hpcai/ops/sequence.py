@@ -1,5 +1,4 @@
-"""Loops of sequence models (see jit.py): norms, embeddings, dropout, cross-entropy over a sharded
-vocabulary.
+"""Numba loops of sequence models: norms, embeddings, dropout, vocabulary-parallel cross-entropy.
 
 A row is a token. As in fused.py there is no fast-math: sums are in f64, in a fixed order. An
 exponential in f32 is a polynomial (Cephes' expf, relative error 1e-7), because loops that call the
@@ -51,29 +50,30 @@ def _normal_f32(x):
     """(Phi(x), phi(x)) of the standard normal distribution."""
     density = _exp_f32(F(-0.5) * x * x)
     t = F(1.0) / (F(1.0) + F(0.2316419) * abs(x))
-    p = t * (
-        F(0.127414796)
-        + t
-        * (F(-0.142248368) + t * (F(0.7107068705) + t * (F(-0.7265760135) + t * F(0.5307027145))))
-    )
+    p = F(-0.7265760135) + t * F(0.5307027145)
+    p = F(0.7107068705) + t * p
+    p = F(-0.142248368) + t * p
+    p = F(0.127414796) + t * p
+    p = t * p
     tail = p * density
-    return (tail if x < F(0.0) else F(1.0) - tail), density * F(0.3989422804)
+    cdf = tail if x < F(0.0) else F(1.0) - tail
+    return cdf, density * F(0.3989422804)
 
 
 @native_or_compiled
 def gelu_f32(out, x):
     """out = x Phi(x). (n,) f32."""
     for i in range(x.size):
-        phi, _ = _normal_f32(x[i])
-        out[i] = x[i] * phi
+        cdf, _ = _normal_f32(x[i])
+        out[i] = x[i] * cdf
 
 
 @native_or_compiled
 def gelu_backward_f32(dx, dy, x):
     """dx = dy (Phi(x) + x phi(x)). (n,) f32."""
     for i in range(x.size):
-        phi, density = _normal_f32(x[i])
-        dx[i] = dy[i] * (phi + x[i] * density)
+        cdf, density = _normal_f32(x[i])
+        dx[i] = dy[i] * (cdf + x[i] * density)
 
 
 # Norms: y = (x - mean) / sqrt(variance + EPSILON) * weight + bias of each row; RMS norms have no
@@ -82,80 +82,78 @@ def gelu_backward_f32(dx, dy, x):
 
 @inlined
 def _sum_of_lanes(lanes):
-    return ((lanes[0] + lanes[4]) + (lanes[1] + lanes[5])) + (
-        (lanes[2] + lanes[6]) + (lanes[3] + lanes[7])
-    )
+    """Add eight partial sums in a fixed order."""
+    left = (lanes[0] + lanes[4]) + (lanes[1] + lanes[5])
+    right = (lanes[2] + lanes[6]) + (lanes[3] + lanes[7])
+    return left + right
 
 
 @compiled
-def _layer_norm(y, means, inverse, x, weight, bias, centred, epsilon):
+def _layer_norm(y, means, inverse, x, weight, bias, centered, epsilon):
     width = x.shape[1]
-    whole = width - width % 8
+    tail_start = width - width % 8
     for i in range(x.shape[0]):
         mean = 0.0
-        if centred:
+        if centered:
             lanes = np.zeros(8)
-            for j in range(0, whole, 8):
+            for j in range(0, tail_start, 8):
                 for k in range(8):
                     lanes[k] += x[i, j + k]
-            for j in range(whole, width):
+            for j in range(tail_start, width):
                 lanes[0] += x[i, j]
             mean = _sum_of_lanes(lanes) / width
         squares = np.zeros(8)
-        for j in range(0, whole, 8):
+        for j in range(0, tail_start, 8):
             for k in range(8):
                 squares[k] += (x[i, j + k] - mean) * (x[i, j + k] - mean)
-        for j in range(whole, width):
+        for j in range(tail_start, width):
             squares[0] += (x[i, j] - mean) * (x[i, j] - mean)
         scale = 1.0 / math.sqrt(_sum_of_lanes(squares) / width + epsilon)
-        middle = x.dtype.type(mean)
-        factor = x.dtype.type(scale)
-        means[i], inverse[i] = middle, factor
-        if centred:
+        row_mean = x.dtype.type(mean)
+        inv_std = x.dtype.type(scale)
+        means[i] = row_mean
+        inverse[i] = inv_std
+        if centered:
             for j in range(width):
-                y[i, j] = (x[i, j] - middle) * factor * weight[j] + bias[j]
+                y[i, j] = (x[i, j] - row_mean) * inv_std * weight[j] + bias[j]
         else:
             for j in range(width):
-                y[i, j] = x[i, j] * factor * weight[j]
+                y[i, j] = x[i, j] * inv_std * weight[j]
 
 
 def layer_norm_into(y, mean, inverse, x, weight, bias=None, epsilon=EPSILON):
     """See rows.py."""
-    _layer_norm(
-        y,
-        mean,
-        inverse,
-        x,
-        weight,
-        weight if bias is None else bias,
-        bias is not None,
-        float(epsilon),
-    )
+    has_bias = bias is not None
+    if not has_bias:
+        bias = weight  # never read, but Numba needs an array
+    _layer_norm(y, mean, inverse, x, weight, bias, has_bias, float(epsilon))
     return y
 
 
 @compiled
-def _layer_norm_backward(dx, dy, x, means, inverse, weight, centred):
+def _layer_norm_backward(dx, dy, x, means, inverse, weight, centered):
     width = dy.shape[1]
-    whole = width - width % 8
+    tail_start = width - width % 8
     for i in range(dy.shape[0]):
         sums = np.zeros(8)
         dots = np.zeros(8)
-        middle = means[i]
-        factor = inverse[i]
-        for j in range(0, whole, 8):
+        row_mean = means[i]
+        inv_std = inverse[i]
+        for j in range(0, tail_start, 8):
             for k in range(8):
                 g = dy[i, j + k] * weight[j + k]
                 sums[k] += g
-                dots[k] += g * (x[i, j + k] - middle)
-        for j in range(whole, width):
+                dots[k] += g * (x[i, j + k] - row_mean)
+        for j in range(tail_start, width):
             g = dy[i, j] * weight[j]
             sums[0] += g
-            dots[0] += g * (x[i, j] - middle)
-        shift = dx.dtype.type(_sum_of_lanes(sums) / width if centred else 0.0)
-        slope = dx.dtype.type(_sum_of_lanes(dots) * factor / width)
+            dots[0] += g * (x[i, j] - row_mean)
+        shift = dx.dtype.type(_sum_of_lanes(sums) / width if centered else 0.0)
+        projection = dx.dtype.type(_sum_of_lanes(dots) * inv_std / width)
         for j in range(width):
-            dx[i, j] = (dy[i, j] * weight[j] - shift - (x[i, j] - middle) * factor * slope) * factor
+            dx[i, j] = (
+                dy[i, j] * weight[j] - shift - (x[i, j] - row_mean) * inv_std * projection
+            ) * inv_std
 
 
 def layer_norm_backward_into(dx, dy, x, mean, inverse, weight, centred=True):
@@ -165,30 +163,25 @@ def layer_norm_backward_into(dx, dy, x, mean, inverse, weight, centred=True):
 
 
 @compiled
-def _layer_norm_gradients(dweight, dbias, dy, x, means, inverse, centred):
+def _layer_norm_gradients(dweight, dbias, dy, x, means, inverse, centered):
     dweight[:] = 0
     dbias[:] = 0
     for i in range(dy.shape[0]):
-        middle = means[i]
-        factor = inverse[i]
+        row_mean = means[i]
+        inv_std = inverse[i]
         for j in range(dy.shape[1]):
-            dweight[j] += dy[i, j] * ((x[i, j] - middle) * factor)
-        if centred:
+            dweight[j] += dy[i, j] * ((x[i, j] - row_mean) * inv_std)
+        if centered:
             for j in range(dy.shape[1]):
                 dbias[j] += dy[i, j]
 
 
 def layer_norm_gradients_into(dweight, dbias, dy, x, mean, inverse):
     """See rows.py."""
-    _layer_norm_gradients(
-        dweight,
-        np.empty(0, dy.dtype) if dbias is None else dbias,
-        dy,
-        x,
-        mean,
-        inverse,
-        dbias is not None,
-    )
+    has_bias = dbias is not None
+    if not has_bias:
+        dbias = np.empty(0, dy.dtype)
+    _layer_norm_gradients(dweight, dbias, dy, x, mean, inverse, has_bias)
 
 
 # Embeddings.
@@ -227,18 +220,16 @@ def embed_into(
     positions: Array | None = None,
     spans: Array | None = None,
 ) -> Array:
-    """y[i] = table[tokens[i] - first] (0 for a token that is not in the table) + positions[i modulo
-    context].
+    """y[i] = table[tokens[i] - first] + positions[i % context]. Returns y.
 
-    Returns y.
-
-    spans: see attention.py; positions begin anew in each sequence.
+    A token that is not in the table has the embedding 0. With `spans` (see attention.py), positions
+    restart in each sequence.
     """
     if spans is not None:
         return reference.embed_into(y, tokens, table, first, positions, spans)
-    _embed(
-        y, tokens, table, first, np.empty((1, 0), y.dtype) if positions is None else positions, 0
-    )
+    if positions is None:
+        positions = np.empty((1, 0), y.dtype)
+    _embed(y, tokens, table, first, positions, 0)
     return y
 
 
@@ -274,15 +265,16 @@ def embed_gradients_into(
     first: int = 0,
     spans: Array | None = None,
 ) -> None:
-    """Write the gradients of table and positions (or None): for each of their rows, the sum of the
-    rows of dy that used it.
+    """Write the gradients of embed_into's table and, unless None, of its positions.
+
+    The gradient of a row is the sum of the rows of dy that used it.
     """
     if spans is not None:
         reference.embed_gradients_into(dtable, dpositions, dy, tokens, first, spans)
         return
-    _embed_backward(
-        dtable, np.empty((1, 0), dy.dtype) if dpositions is None else dpositions, dy, tokens, first
-    )
+    if dpositions is None:
+        dpositions = np.empty((1, 0), dy.dtype)
+    _embed_backward(dtable, dpositions, dy, tokens, first)
 
 
 # Dropout: only a key and the element's number decide whether an element is zeroed, so the result
@@ -345,39 +337,35 @@ def row_max_into(top, logits):
 @compiled
 def _exponentials(out, sums, picked, logits, top, labels, first):
     columns = logits.shape[1]
-    whole = columns - columns % 8
+    tail_start = columns - columns % 8
     for i in range(logits.shape[0]):
         for j in range(columns):
             out[i, j] = _exp(logits[i, j] - top[i])
         total = np.zeros(8)
-        for j in range(0, whole, 8):
+        for j in range(0, tail_start, 8):
             for k in range(8):
                 total[k] += out[i, j + k]
-        for j in range(whole, columns):
+        for j in range(tail_start, columns):
             total[0] += out[i, j]
         sums[i] = _sum_of_lanes(total)
         label = labels[i] - first
-        picked[i] = (
-            np.float64(logits[i, label]) - np.float64(top[i]) if 0 <= label < columns else 0.0
-        )
+        if 0 <= label < columns:
+            picked[i] = np.float64(logits[i, label]) - np.float64(top[i])
+        else:
+            picked[i] = 0.0
 
 
 def exponentials_into(out, sums, picked, logits, top, labels, first=0):
-    """out = e**(logits - top); sums = row sums of out; picked = label's logit - top if the label is
-    one of these columns, else 0.
-
-    out, logits: (rows, columns), column j for class first + j; sums, picked: (rows,) f64; labels:
-    (rows,) i64.
-    """
+    """See rows.py."""
     _exponentials(out, sums, picked, logits, top, labels, first)
 
 
 @native_or_compiled
 def _cross_entropy_backward(out, sums, labels, first, scale):
     for i in range(out.shape[0]):
-        factor = out.dtype.type(scale / sums[i])
+        row_factor = out.dtype.type(scale / sums[i])
         for j in range(out.shape[1]):
-            out[i, j] *= factor
+            out[i, j] *= row_factor
         label = labels[i] - first
         if 0 <= label < out.shape[1]:
             out[i, label] -= scale

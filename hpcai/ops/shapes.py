@@ -1,6 +1,4 @@
-"""Checks that the dtypes and shapes of a call match the operation's declaration; signature.py
-explains the notation.
-"""
+"""Checks dtypes and shapes against an operation's declaration; signature.py has the notation."""
 
 from __future__ import annotations
 
@@ -11,9 +9,12 @@ import numpy as np
 
 from hpcai.core.xp import DTYPES
 
-NAMES = DTYPES | {
-    name: np.dtype(kind)
-    for name, kind in {"i8": "i1", "u8": "u1", "u16": "u2", "u32": "u4", "bool": "?"}.items()
+NAMES: dict[str, np.dtype] = DTYPES | {
+    "i8": np.dtype(np.int8),
+    "u8": np.dtype(np.uint8),
+    "u16": np.dtype(np.uint16),
+    "u32": np.dtype(np.uint32),
+    "bool": np.dtype(np.bool_),
 }
 LETTERS = {
     "T": "f32|f64",
@@ -51,58 +52,68 @@ class Rule(NamedTuple):
 def parse_rule(name: str, spec: str, written: bool, strided: bool, optional: bool) -> Rule:
     """Return the rule for one array from the text `spec` of its declaration."""
     dtype, *dims = spec.split()
-    limit = dims.pop()[1:] if dims[-1].startswith("<") else None
-    return Rule(
-        name, dtype, None if dims == ["*"] else tuple(dims), limit, written, strided, optional
-    )
+    limit = None
+    if dims[-1].startswith("<"):
+        limit = dims.pop().removeprefix("<")
+    shape = None if dims == ["*"] else tuple(dims)
+    return Rule(name, dtype, shape, limit, written, strided, optional)
 
 
 def shape_checker(
     title: str, scope: dict[str, Any], rules: list[Rule], where: dict[str, str], scalars: list[str]
 ) -> tuple[Callable[..., tuple[int, ...]], list[str]]:
-    """Return a function that checks dtypes and shapes and returns the limits of index arrays, and
-    the names of the scalars that the function needs.
+    """Build the function that checks the dtypes and shapes of a call.
+
+    Args:
+        title: the operation's name, for error messages.
+        scope: the global names that the declaration's expressions may use.
+        rules: one for each array.
+        where: the declaration's conditions, each with the text of its error message.
+        scalars: the names of the operation's scalars.
+    Returns:
+        The function, and the names of the scalars that it needs. It takes the dtype and shape of
+        each array and then these scalars, and returns the upper limits of the index arrays.
     """
-    sizes = {dim for rule in rules for dim in rule.dims or () if dim.isidentifier()}
-    expressions = [
-        *where,
-        *(dim for rule in rules for dim in rule.dims or ()),
-        *(rule.limit for rule in rules if rule.limit),
-    ]
-    names_in = {text: set(compile(text, title, "eval").co_names) for text in expressions}
+    dims = [dim for rule in rules for dim in rule.dims or ()]
+    limits = [rule.limit for rule in rules if rule.limit]
+    names_in = {
+        text: set(compile(text, title, "eval").co_names) for text in (*where, *dims, *limits)
+    }
     shaping = [name for name in scalars if any(name in used for used in names_in.values())]
-    early = [text for text in where if not names_in[text] & (sizes | LETTERS.keys())]
+    bound_by_arrays = {dim for dim in dims if dim.isidentifier()} | LETTERS.keys()
+    scalar_conditions = [text for text in where if not names_in[text] & bound_by_arrays]
+    array_conditions = [text for text in where if text not in scalar_conditions]
+
+    def check_conditions(conditions: list[str], bound: dict[str, Any]) -> None:
+        for text in conditions:
+            names = names_in[text]
+            if (names & bound_by_arrays) - bound.keys():  # it concerns an array that is None
+                continue
+            if not eval(text, scope, bound):
+                values = [
+                    f"{name}={described(bound[name])}" for name in sorted(names & bound.keys())
+                ]
+                error_type = TypeError if names & LETTERS.keys() else ValueError
+                raise error_type(f"{title}: expected {where[text]}, got {', '.join(values)}")
 
     def check(*key: Any) -> tuple[int, ...]:
-        count = 2 * len(rules)
-        bound: dict[str, Any] = dict(zip(shaping, key[count:], strict=True))
-
-        def check_conditions(texts: Any) -> None:
-            for text in texts:
-                # names of arrays that are None
-                unbound = names_in[text] & (sizes | LETTERS.keys()) - bound.keys()
-                if not unbound and not eval(text, scope, bound):
-                    got = ", ".join(
-                        f"{name}={described(bound[name])}"
-                        for name in sorted(names_in[text] & bound.keys())
-                    )
-                    raise (TypeError if names_in[text] & LETTERS.keys() else ValueError)(
-                        f"{title}: expected {where[text]}, got {got}"
-                    )
-
-        check_conditions(early)
+        first_scalar = 2 * len(rules)
+        dtypes = key[0:first_scalar:2]
+        shapes = key[1:first_scalar:2]
+        bound: dict[str, Any] = dict(zip(shaping, key[first_scalar:], strict=True))
+        check_conditions(scalar_conditions, bound)
         arrays = [
-            array
-            for array in zip(rules, key[:count:2], key[1:count:2], strict=True)
-            if array[1] is not None
+            (rule, dtype, shape)
+            for rule, dtype, shape in zip(rules, dtypes, shapes, strict=True)
+            if dtype is not None
         ]
         for rule, dtype, _ in arrays:
             _bind_dtype(title, rule, dtype, bound)
-        for plain in (True, False):
+        for names_only in (True, False):  # expressions need the names of all arrays
             for rule, _, shape in arrays:
-                _bind_shape(title, rule, shape, bound, scope, plain)
-        check_conditions(text for text in where if text not in early)
-        return tuple(eval(rule.limit, scope, bound) for rule in rules if rule.limit)
+                _bind_shape(title, rule, shape, bound, scope, names_only)
+        check_conditions(array_conditions, bound)
+        return tuple(eval(limit, scope, bound) for limit in limits)
 
     return check, shaping
 
@@ -122,7 +133,7 @@ def accepted_dtypes(rule: Rule, bound: dict[str, Any]) -> list[np.dtype]:
 
 
 def require_host_dtype(title: str, rule: Rule, dtype: np.dtype) -> None:
-    """Raise TypeError for an array in the host's memory whose dtype the rule accepts only on a GPU."""
+    """Raise TypeError for a host array whose dtype the rule accepts only on a GPU."""
     if rule.dtype in STORAGE_LETTERS and dtype in HALVES:
         raise TypeError(
             f"{title}: expected {rule.name} of float32 or float64, got {dtype}, which only GPUs "
@@ -131,15 +142,12 @@ def require_host_dtype(title: str, rule: Rule, dtype: np.dtype) -> None:
 
 
 def _bind_dtype(title: str, rule: Rule, dtype: np.dtype, bound: dict[str, Any]) -> None:
-    f32 = DTYPES["f32"]
-    is_half = rule.dtype in STORAGE_LETTERS and dtype in HALVES
-    if (
-        is_half
-        and bound.get("T", f32) == f32
-        and bound.get("S", dtype) == dtype == bound.get(rule.dtype, dtype)
-    ):
-        bound.update({"T": f32, "S": dtype, rule.dtype: dtype})
-        return
+    """Check an array's dtype, and record in `bound` what it means for the capital letters."""
+    if rule.dtype in STORAGE_LETTERS and dtype in HALVES:
+        implied = {"T": DTYPES["f32"], "S": dtype, rule.dtype: dtype}
+        if all(bound.get(letter, value) == value for letter, value in implied.items()):
+            bound.update(implied)
+            return
     choices = accepted_dtypes(rule, bound)
     if dtype not in choices:
         raise TypeError(
@@ -157,11 +165,11 @@ def _bind_shape(
     shape: tuple[int, ...],
     bound: dict[str, Any],
     scope: dict[str, Any],
-    plain: bool,
+    names_only: bool,
 ) -> None:
     """Compare a shape with the sizes bound so far.
 
-    plain: bind and compare names; otherwise compare expressions of names.
+    With `names_only`, bind and compare the dims that are names; else compare the expressions.
     """
     if rule.dims is None:
         if not shape or bound.setdefault("*", shape) != shape:
@@ -169,35 +177,30 @@ def _bind_shape(
                 f"{title}: expected {rule.name} of shape {bound.get('*', '(n,)')}, got {shape}"
             )
         return
-    matches = len(shape) == len(rule.dims)
+    has_right_ndim = len(shape) == len(rule.dims)
+    matches = has_right_ndim
     for dim, size in zip(rule.dims, shape, strict=False):
-        if dim.isidentifier() == plain:
-            matches &= (bound.setdefault(dim, size) if plain else eval(dim, scope, bound)) == size
-    if not matches:
-        known = (
-            {dim: bound[dim] for dim in rule.dims if dim in bound}
-            if len(shape) == len(rule.dims)
-            else {}
-        )
-        sizes = [
-            str(eval(dim, scope, bound))
-            if not (plain or dim.isidentifier())
-            else f"{dim}={known[dim]}"
-            if dim in known
-            else dim
-            for dim in rule.dims
-        ]
-        raise ValueError(
-            f"{title}: expected {rule.name} of shape ({', '.join(sizes)}), got {shape}"
-        )
+        if names_only and dim.isidentifier():
+            matches &= bound.setdefault(dim, size) == size
+        elif not names_only and not dim.isidentifier():
+            matches &= eval(dim, scope, bound) == size
+    if matches:
+        return
+    expected = []
+    for dim in rule.dims:
+        if not names_only and not dim.isidentifier():
+            expected.append(str(eval(dim, scope, bound)))
+        elif has_right_ndim and dim in bound:
+            expected.append(f"{dim}={bound[dim]}")
+        else:
+            expected.append(dim)
+    raise ValueError(f"{title}: expected {rule.name} of shape ({', '.join(expected)}), got {shape}")
 
 
 def described(x: Any) -> str:
     """Describe an argument in a few words."""
     if isinstance(x, np.ndarray):
         return f"{type(x).__name__} of {x.dtype}{list(x.shape)}"
-    return (
-        repr(x)
-        if isinstance(x, (int, float, str, np.generic, np.dtype, type(None)))
-        else type(x).__name__
-    )
+    if x is None or isinstance(x, (int, float, str, np.generic, np.dtype)):
+        return repr(x)
+    return type(x).__name__

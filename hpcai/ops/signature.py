@@ -1,5 +1,4 @@
-"""Checks of arguments: the declared arrays and scalars of operations, and the ranges of
-hyper-parameters.
+"""Argument checks: the declared arrays and scalars of operations, and hyperparameter ranges.
 
 A call is checked once, against the operation's declaration, and kernels trust their arguments:
 
@@ -41,7 +40,7 @@ import numpy as np
 
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import shapes
-from hpcai.ops.gpu import cached_checks, device
+from hpcai.ops.gpu import cached_checks, device, memory
 from hpcai.ops.shapes import Rule, described
 
 try:
@@ -56,24 +55,33 @@ U64: TypeAlias = int
 """Annotations of integers below 2**32 and 2**64."""
 
 ARRAY_TYPES = {np.ndarray, np.memmap}
-"""The accepted types. Other subclasses may give their values another meaning, as masked arrays do.
-"""
+"""The accepted types. Other subclasses, such as masked arrays, may reinterpret their values."""
 
 MAX_CACHED_SHAPES = 1024
 """Combinations of dtypes and shapes that the check of one operation caches."""
 
+
+class ScalarType(NamedTuple):
+    """What the annotation of a scalar argument accepts."""
+
+    letter: str  # its code in the native check
+    types: set[type]
+    description: str  # for error messages
+    limit: int | None = None  # values are from 0 to below this
+
+
 INTEGER_TYPES = {int, *(np.dtype(kind).type for kind in "bhilqBHILQ")}
-SCALARS: dict[str, tuple[str, set[type], str, int | None]] = {
-    "int": ("i", INTEGER_TYPES, "an integer", None),
-    "U32": ("u", INTEGER_TYPES, "an integer from 0 to below 2**32", 2**32),
-    "U64": ("U", INTEGER_TYPES, "an integer from 0 to below 2**64", 2**64),
-    "float": ("f", INTEGER_TYPES | {float, np.float16, np.float32, np.float64}, "a number", None),
-    "bool": ("b", {bool, np.bool_}, "True or False", None),
-    "str": ("s", {str}, "a name", None),
+SCALARS = {
+    "int": ScalarType("i", INTEGER_TYPES, "an integer"),
+    "U32": ScalarType("u", INTEGER_TYPES, "an integer from 0 to below 2**32", limit=2**32),
+    "U64": ScalarType("U", INTEGER_TYPES, "an integer from 0 to below 2**64", limit=2**64),
+    "float": ScalarType(
+        "f", INTEGER_TYPES | {float, np.float16, np.float32, np.float64}, "a number"
+    ),
+    "bool": ScalarType("b", {bool, np.bool_}, "True or False"),
+    "str": ScalarType("s", {str}, "a name"),
 }
-"""Annotation -> the native check's letter for it, the accepted types, its description in messages,
-the exclusive upper limit.
-"""
+"""The annotations that declare a scalar."""
 
 
 class ArrayRule(NamedTuple):
@@ -100,7 +108,7 @@ class _Scalar(NamedTuple):
 
     name: str
     letter: str
-    kinds: set[type]
+    types: set[type]
     description: str
     limit: int | None
     optional: bool
@@ -119,9 +127,13 @@ def takes(
     A call with other arguments raises TypeError (type or dtype) or ValueError (shape, memory or
     values).
 
-    writes: names of the outputs. strided: names of arrays that need not be contiguous. same: names
-    of arrays that may be the same array, although it is written. where: conditions on dims, dtype
-    letters and scalars, each with the text that follows "expected" in its error message.
+    Args:
+        writes: names of the outputs.
+        same: names of arrays that may be the same array, although it is written.
+        strided: names of arrays that need not be contiguous.
+        where: conditions on dims, dtype letters and scalars, each with the text that follows
+            "expected" in its error message.
+        arrays: the dtypes and dims of each array, in the notation of this module's docstring.
     """
 
     def decorate(operation: Operation) -> Operation:
@@ -130,9 +142,9 @@ def takes(
             shapes.parse_rule(
                 name,
                 spec,
-                name in writes.split(),
-                name in strided.split(),
-                "None" in str(signature.parameters[name].annotation),
+                written=name in writes.split(),
+                strided=name in strided.split(),
+                optional="None" in str(signature.parameters[name].annotation),
             )
             for name, spec in arrays.items()
         ]
@@ -163,24 +175,30 @@ def _with_checks(
         return tuple(bound.arguments.values())
 
     def enter(*args: Any, **named: Any) -> Any:
-        args = args if len(args) == len(names) and not named else bind(*args, **named)
-        implementation = check(args)
-        return implementation(*args) if callable(implementation) else operation(*args)
+        if named or len(args) != len(names):
+            args = bind(*args, **named)
+        gpu_implementation = check(args)
+        if callable(gpu_implementation):
+            return gpu_implementation(*args)
+        return operation(*args)
 
     if CheckedOperation is not None:
         array_rules = [
             ArrayRule(
-                names.index(rule.name),
-                rule.written,
-                rule.strided,
-                rule.optional,
-                rule.limit is not None,
+                position=names.index(rule.name),
+                written=rule.written,
+                strided=rule.strided,
+                optional=rule.optional,
+                limited=rule.limit is not None,
             )
             for rule in rules
         ]
         scalar_rules = [
             ScalarRule(
-                names.index(scalar.name), scalar.letter, scalar.optional, scalar.name in shaping
+                position=names.index(scalar.name),
+                letter=scalar.letter,
+                optional=scalar.optional,
+                shaping=scalar.name in shaping,
             )
             for scalar in scalars
         ]
@@ -197,23 +215,26 @@ def _with_checks(
     checked: Any = functools.wraps(operation)(enter)
     checked.unchecked = operation
     checked.rules = rules
-    checked.trusted = _trusted(operation, [(names.index(rule.name), rule.name) for rule in rules])
+    checked.trusted = _trusted(operation, names, rules)
     return checked
 
 
-def _trusted(operation: Any, positions: list[tuple[int, str]]) -> Callable[..., Any]:
-    first = positions[0][0]
-    by_types: dict[tuple[Any, ...], Callable[..., Any]] = {}
+def _trusted(operation: Any, names: list[str], rules: list[Rule]) -> Callable[..., Any]:
+    """Return a function that dispatches the operation to the arrays' device, without checks."""
+    array_names = [rule.name for rule in rules]
+    array_positions = [names.index(name) for name in array_names]
+    first = array_positions[0]
+    implementations: dict[tuple[Any, ...], Callable[..., Any]] = {}
 
     def trusted(*args: Any) -> Any:
         if type(args[first]) is np.ndarray:
             return operation(*args)
-        kinds = (*map(type, args), getattr(args[first], "dtype", None))
-        if (run := by_types.get(kinds)) is None:
-            on_device = device.implementation_for(
-                operation, [name for _, name in positions], [args[at] for at, _ in positions]
-            )
-            run = by_types[kinds] = on_device or operation
+        key = (*map(type, args), getattr(args[first], "dtype", None))
+        run = implementations.get(key)
+        if run is None:
+            arrays = [args[at] for at in array_positions]
+            run = device.implementation_for(operation, array_names, arrays) or operation
+            implementations[key] = run
         return run(*args)
 
     return trusted
@@ -227,17 +248,20 @@ def _make_check(
     same: set[str],
     where: dict[str, str],
 ) -> tuple[Callable[[tuple[Any, ...]], Any], list[str]]:
-    """Return a function that checks all arguments of a call in order, and the names of the scalars
-    on which shapes depend.
+    """Build the function that checks all arguments of a call.
 
-    The function returns the upper limits of index arrays; for GPU arrays, it returns the function
-    that runs the call on the GPU.
+    Returns:
+        The function, and the names of the scalars on which shapes depend. For numpy arrays the
+        function returns the upper limits of index arrays; for GPU arrays, the implementation that
+        runs the call on the GPU.
     """
     title = operation.__name__
     check_shapes, shaping = shapes.shape_checker(
         title, operation.__globals__, rules, where, [scalar.name for scalar in scalars]
     )
     positions = [(names.index(rule.name), rule) for rule in rules]
+    array_positions = [at for at, _ in positions]
+    array_names = [rule.name for rule in rules]
     scalar_positions = [(names.index(scalar.name), scalar) for scalar in scalars]
     shaping_positions = [names.index(name) for name in shaping]
     disjoint = [(a, b, {names[a], names[b]} <= same) for a, b in _disjoint_pairs(names, rules)]
@@ -250,32 +274,32 @@ def _make_check(
         for at, scalar in scalar_positions:
             _check_scalar(title, scalar, args[at])
         key += [args[at] for at in shaping_positions]
-        limits = cache.get(cache_key := tuple(key))
+        cache_key = tuple(key)
+        limits = cache.get(cache_key)
         if limits is None:
             if len(cache) >= MAX_CACHED_SHAPES:
                 cache.clear()
             limits = cache[cache_key] = check_shapes(*key)
         for a, b, may_be_same in disjoint:
             _require_disjoint(title, names[a], args[a], names[b], args[b], may_be_same)
-        on_device = device.implementation_for(
-            operation, [rule.name for rule in rules], [args[at] for at, _ in positions]
-        )
-        if on_device is not None:
-            return on_device
-        limited = [
+        arrays = [args[at] for at in array_positions]
+        gpu_implementation = device.implementation_for(operation, array_names, arrays)
+        if gpu_implementation is not None:
+            return gpu_implementation
+        index_arrays = [
             (rule.name, args[at])
             for at, rule in positions
             if rule.limit is not None and args[at] is not None
         ]
-        for (name, x), limit in zip(limited, limits, strict=True):
+        for (name, x), limit in zip(index_arrays, limits, strict=True):
             require_indices(title, name, x, limit)
         return limits
 
     ranged = [(at, scalar.limit) for at, scalar in scalar_positions if scalar.limit is not None]
-    array_positions = [at for at, _ in positions]
-    return cached_checks.cached(
-        check, cached_checks.Positions(array_positions, shaping_positions, ranged, disjoint)
-    ), shaping
+    checked_positions = cached_checks.Positions(
+        array_positions, shaping_positions, ranged, disjoint
+    )
+    return cached_checks.cached(check, checked_positions), shaping
 
 
 def _disjoint_pairs(names: list[str], rules: list[Rule]) -> list[tuple[int, int]]:
@@ -294,18 +318,18 @@ def _check_array(title: str, rule: Rule, x: Any) -> tuple[Any, Any]:
     if type(x) not in ARRAY_TYPES:
         return device.check_array(title, rule, x)
     flags = x.flags
-    if not (
-        flags.carray if rule.written else flags.aligned and (rule.strided or flags.c_contiguous)
-    ):
+    if rule.written:
+        is_valid = flags.carray  # contiguous, aligned and writable
+    else:
+        is_valid = flags.aligned and (rule.strided or flags.c_contiguous)
+    if not is_valid:
         _raise_layout_error(title, rule.name, rule.written, x)
     shapes.require_host_dtype(title, rule, x.dtype)
     return x.dtype, x.shape
 
 
 def _scalars(signature: inspect.Signature) -> list[_Scalar]:
-    """Return the requirements on the annotated scalars; a scalar annotated with `| None` may be
-    None.
-    """
+    """Return the requirements on the annotated scalars; `| None` makes one optional."""
     scalars = []
     for name, parameter in signature.parameters.items():
         kind, _, or_none = str(parameter.annotation).partition(" | ")
@@ -326,58 +350,57 @@ def require_indices(title: str, name: str, x: Array, limit: int) -> None:
     """
     if not x.size or namespace(x) is not np:
         return
-    if np.maximum.reduce(x.view(f"u{x.itemsize}"), axis=None) >= limit:
-        # a negative number is large as unsigned
+    unsigned = x.view(f"u{x.itemsize}")  # makes negative numbers large, so one pass is enough
+    if np.maximum.reduce(unsigned, axis=None) >= limit:
         bad = x[(x < 0) | (x >= limit)][0]
         raise ValueError(f"{title}: expected every {name} from 0 to below {limit}, got {bad}")
 
 
 def _same_memory(x: Array, y: Array) -> bool:
-    return x.shape == y.shape and x.dtype == y.dtype and device.address(x) == device.address(y)
+    return x.shape == y.shape and x.dtype == y.dtype and memory.address(x) == memory.address(y)
 
 
 def _require_disjoint(
     title: str, name: str, x: Array | None, other: str, y: Array | None, may_be_same: bool
 ) -> None:
-    if (
-        x is not None
-        and y is not None
-        and device.overlap(x, y)
-        and not (may_be_same and _same_memory(x, y))
-    ):
+    if x is None or y is None or not device.overlap(x, y):
+        return
+    if not (may_be_same and _same_memory(x, y)):
         raise ValueError(
             f"{title}: expected {name} and {other} not to overlap, got arrays that share memory"
         )
 
 
 def _raise_layout_error(title: str, name: str, written: bool, x: Array) -> NoReturn:
-    flags = x.flags
-    fault = (
-        "not contiguous"
-        if not flags.c_contiguous
-        else "not aligned"
-        if not flags.aligned
-        else "read-only"
-    )
+    if not x.flags.c_contiguous:
+        problem = "not contiguous"
+    elif not x.flags.aligned:
+        problem = "not aligned"
+    else:
+        problem = "read-only"
+    expected = "contiguous and aligned"
+    if written:
+        expected += ", in writable memory"
     raise ValueError(
-        f"{title}: expected {name} to be contiguous and "
-        f"aligned{', in writable memory' * written}, got {described(x)}, which is {fault}; pass a "
-        "copy"
+        f"{title}: expected {name} to be {expected}, got {described(x)}, which is {problem}; "
+        "pass a copy"
     )
 
 
 def _check_scalar(title: str, scalar: _Scalar, value: Any) -> None:
-    if (value is None and scalar.optional) or (
-        type(value) in scalar.kinds and (scalar.limit is None or 0 <= value < scalar.limit)
-    ):
+    if value is None and scalar.optional:
+        return
+    if type(value) in scalar.types and (scalar.limit is None or 0 <= value < scalar.limit):
         return
     is_number = isinstance(value, (int, float, np.number)) and not isinstance(value, bool)
-    raise (ValueError if is_number else TypeError)(
+    error_type = ValueError if is_number else TypeError
+    raise error_type(
         f"{title}: expected {scalar.name} as {scalar.description}, got {described(value)}"
     )
 
 
-# Conversion of a user's arrays.
+_CONVERTIBLE_KINDS = {"i": "iu", "f": "iuf"}
+"""The kind of an accepted dtype -> the kinds that may be converted to it."""
 
 
 def call_converting(operation: Callable[..., Any], *args: Any) -> Any:
@@ -409,13 +432,9 @@ def converting(operation: Operation) -> Operation:
 
 
 def _convert_inputs(operation: Any, args: tuple[Any, ...]) -> list[Any] | None:
-    """Return the arguments, converted where that loses only precision; None if there is nothing to
-    convert.
-    """
-    names = list(inspect.signature(operation).parameters)
-    rules = {
-        names.index(rule.name): rule for rule in operation.rules if rule.name in names[: len(args)]
-    }
+    """Return the arguments with the inputs converted; None if there is nothing to convert."""
+    passed = list(inspect.signature(operation).parameters)[: len(args)]
+    rules = {passed.index(rule.name): rule for rule in operation.rules if rule.name in passed}
     outputs = {
         at: args[at] for at, rule in rules.items() if rule.written and type(args[at]) in ARRAY_TYPES
     }
@@ -424,13 +443,13 @@ def _convert_inputs(operation: Any, args: tuple[Any, ...]) -> list[Any] | None:
     for at, rule in rules.items():
         if not rule.written:
             converted[at] = _convert(args[at], rule, letters, outputs.values())
-    return None if all(a is b for a, b in zip(converted, args, strict=True)) else converted
+    if all(new is old for new, old in zip(converted, args, strict=True)):
+        return None
+    return converted
 
 
 def _convert(x: Any, rule: Rule, letters: dict[str, np.dtype], outputs: Iterable[Array]) -> Any:
-    """Return `x` as an array that the rule accepts; `x` itself if it fits already or cannot be
-    converted.
-    """
+    """Convert `x` to an array that the rule accepts, if that loses only precision."""
     accepted = shapes.accepted_dtypes(rule, letters)
     if isinstance(x, (list, tuple)) and accepted[-1].kind == "i":
         with contextlib.suppress(ValueError):  # lists of different lengths
@@ -439,9 +458,7 @@ def _convert(x: Any, rule: Rule, letters: dict[str, np.dtype], outputs: Iterable
         return x
     if x.dtype not in accepted:
         wider = [
-            dtype
-            for dtype in accepted
-            if x.dtype.kind in {"i": "iu", "f": "iuf"}.get(dtype.kind, "")
+            dtype for dtype in accepted if x.dtype.kind in _CONVERTIBLE_KINDS.get(dtype.kind, "")
         ]
         if not wider or not x.dtype.isnative:
             return x

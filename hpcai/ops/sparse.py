@@ -1,11 +1,10 @@
-"""SGD steps on sparse samples, in C++, for parameters that several ranks update at once without
-locks (Hogwild!).
+"""Hogwild! in C++: SGD on sparse samples, with parameters that ranks update without locks.
 
 A step reads and writes only the parameters of its own features, so two ranks seldom collide. If
 they do, one update may be lost. A cache line that two cores write in turn costs more time than a
 sample. So the parameters of frequent features are in a table of which each rank has a copy; see
 reference/sparse.py. Without the kernels numpy makes the steps.
-Source: Recht et al., arXiv:1106.5730; factorisation machines: Rendle, ICDM 2010.
+Source: Recht et al., arXiv:1106.5730; factorization machines: Rendle, ICDM 2010.
 """
 
 from __future__ import annotations
@@ -43,7 +42,10 @@ def read_samples(text: bytes) -> tuple[Array, Array, Array] | None:
     count = native.kernels().read_samples(
         native.address(raw), raw.size, *map(native.address, (labels, lengths, cells))
     )
-    return None if count < 0 else (labels[:count], lengths[:count], cells[: lengths[:count].sum()])
+    if count < 0:
+        return None
+    lengths = lengths[:count]
+    return labels[:count], lengths, cells[: lengths.sum()]
 
 
 @takes(
@@ -55,7 +57,10 @@ def read_samples(text: bytes) -> tuple[Array, Array, Array] | None:
     where=POWER_OF_TWO,
 )
 def put_first_into(cells: Array, heads: Array, starts: Array, kept: Array) -> None:
-    """See reference/sparse.py. Starts must rise, which is not checked."""
+    """Move frequent features to the front of each row; see reference/sparse.py.
+
+    Not checked: `starts` ascends.
+    """
     require_host("put_first_into", cells)
     _require_inside("starts", starts[-1], "the number of cells", cells.size)
     if not native.is_native():
@@ -104,9 +109,9 @@ def sparse_steps_into(
     share: int,
     factors: Array | None = None,
 ) -> None:
-    """See reference/sparse.py.
+    """Make an SGD step for each row in `rows`; reference/sparse.py explains the arguments.
 
-    Not checked: features are below f; starts and ends rise; heads are at most the lengths of rows.
+    Not checked: features are below f; starts and ends ascend; heads fit into their rows.
 
     Raises: TypeError for arrays on a device; ValueError if the last sample or step would read past
         the cells or rows.
@@ -120,7 +125,7 @@ def sparse_steps_into(
             f"shared: expected 1 column if there are no factors, got {shared.shape[1]}"
         )
     if not native.is_native():
-        arguments = (
+        sparse.sparse_steps_into(
             weight,
             shared,
             curvature,
@@ -137,7 +142,6 @@ def sparse_steps_into(
             share,
             factors,
         )
-        sparse.sparse_steps_into(*arguments)
         return
     tables = [
         0 if array is None else native.address(array)

@@ -24,9 +24,11 @@ Arguments = tuple[Any, ...]
 class Positions(NamedTuple):
     """Which arguments of an operation the check reads, by position.
 
-    arrays: all arrays. shaping: the scalars on which shapes depend. ranged: the scalars that must
-    be from 0 to below a limit, each with that limit. disjoint: the pairs of arrays that must not
-    overlap, and whether they may be the same array.
+    Attributes:
+        arrays: all arrays.
+        shaping: the scalars on which shapes depend.
+        ranged: the scalars that must be from 0 to below a limit, each with that limit.
+        disjoint: the pairs of arrays that must not overlap, and whether they may be the same array.
     """
 
     arrays: Sequence[int]
@@ -36,12 +38,14 @@ class Positions(NamedTuple):
 
 
 class _Accepted(NamedTuple):
-    """What is left to check of a call like an accepted one.
+    """What remains to be checked of a call like an accepted one.
 
-    run: the function that runs it.
-    itemsizes: of the arrays that are given, in their order.
-    conflicts: (first, second, lowest, highest, may_be_same), with numbers in that order: two arrays
-        overlap if the second's address minus the first's is between lowest and highest.
+    Attributes:
+        run: the function that runs the call.
+        itemsizes: of the arrays that are not None, in their order.
+        conflicts: (first, second, lowest, highest, may_be_same), where first and second index these
+            arrays. They overlap if lowest < the second's address - the first's < highest. These
+            are plain tuples, which unpack faster than named ones.
     """
 
     run: Callable[..., Any]
@@ -50,14 +54,15 @@ class _Accepted(NamedTuple):
 
 
 _is_repeated = ContextVar("is_repeated", default=False)
-_form = attrgetter("dtype", "shape", "strides")
+_layout = attrgetter("dtype", "shape", "strides")
 _address = attrgetter("data.ptr")
 
 
 @contextlib.contextmanager
 def repeating(is_repeated: bool) -> Iterator[None]:
-    """If `is_repeated`, do not check this thread's GPU calls within the context: they have passed
-    before, with equal shapes.
+    """Skip the checks of this thread's GPU calls within the context, if `is_repeated`.
+
+    The caller promises that the same calls have passed before, with equal shapes.
     """
     token = _is_repeated.set(is_repeated)
     try:
@@ -67,27 +72,31 @@ def repeating(is_repeated: bool) -> Iterator[None]:
 
 
 def cached(check: Callable[[Arguments], Any], positions: Positions) -> Callable[[Arguments], Any]:
-    """Return a function with the results and errors of `check`, which returns a function if it
-    accepts GPU arrays.
+    """Return `check` with a cache for GPU calls; results and errors stay the same.
+
+    For GPU arrays that it accepts, `check` returns the function that runs the call. A call that
+    looks wrong here is passed to `check`, which raises the error.
     """
     array_positions, shaping, ranged, _ = positions
     first_array = array_positions[0]
     known: dict[tuple[Any, ...], _Accepted] = {}
-    # of the first array, which alone decides the function
+    # The dtype of the first array alone decides which function runs.
     by_dtype: dict[Any, Callable[..., Any]] = {}
 
     def cached_check(args: Arguments) -> Any:
         if type(args[first_array]) is np.ndarray:
             return check(args)
-        if _is_repeated.get() and (run := by_dtype.get(getattr(args[first_array], "dtype", None))):
-            return run
+        if _is_repeated.get():
+            run = by_dtype.get(getattr(args[first_array], "dtype", None))
+            if run:
+                return run
         arrays = []
         for at in array_positions:
             if args[at] is not None:
                 arrays.append(args[at])
         try:
             addresses = [*map(_address, arrays)]
-            key = (*map(type, args), *map(_form, arrays), *map(args.__getitem__, shaping))
+            key = (*map(type, args), *map(_layout, arrays), *map(args.__getitem__, shaping))
             accepted = known.get(key)
         except (AttributeError, TypeError, ValueError):  # not a GPU array, or not a scalar
             return check(args)
@@ -100,7 +109,7 @@ def cached(check: Callable[[Arguments], Any], positions: Positions) -> Callable[
                 by_dtype[args[first_array].dtype] = run
             return run
         run, itemsizes, conflicts = accepted
-        if any(map(mod, addresses, itemsizes)):
+        if any(map(mod, addresses, itemsizes)):  # not aligned
             return check(args)
         for first, second, lowest, highest, may_be_same in conflicts:
             distance = addresses[second] - addresses[first]
@@ -115,7 +124,7 @@ def cached(check: Callable[[Arguments], Any], positions: Positions) -> Callable[
 
 
 def _accepted(run: Callable[..., Any], args: Arguments, positions: Positions) -> _Accepted:
-    given = [at for at in positions.arrays if args[at] is not None]
+    present = [at for at in positions.arrays if args[at] is not None]
     conflicts = []
     for first, second, may_be_same in positions.disjoint:
         x = args[first]
@@ -124,22 +133,16 @@ def _accepted(run: Callable[..., Any], args: Arguments, positions: Positions) ->
             continue
         x_start, x_stop = _extent(x)
         y_start, y_stop = _extent(y)
-        are_alike = x.dtype == y.dtype and x.shape == y.shape
-        conflicts.append(
-            (
-                given.index(first),
-                given.index(second),
-                x_start - y_stop,
-                x_stop - y_start,
-                may_be_same and are_alike,
-            )
-        )
-    return _Accepted(run, [args[at].itemsize for at in given], conflicts)
+        lowest = x_start - y_stop
+        highest = x_stop - y_start
+        may_alias = may_be_same and x.dtype == y.dtype and x.shape == y.shape
+        conflicts.append((present.index(first), present.index(second), lowest, highest, may_alias))
+    return _Accepted(run, [args[at].itemsize for at in present], conflicts)
 
 
 def _extent(x: Any) -> tuple[int, int]:
     """Return where an array's memory starts and stops, in bytes from its first element."""
-    reaches = [(length - 1) * stride for length, stride in zip(x.shape, x.strides, strict=True)]
-    return sum(reach for reach in reaches if reach < 0), sum(
-        reach for reach in reaches if reach > 0
-    ) + x.itemsize
+    offsets = [(length - 1) * stride for length, stride in zip(x.shape, x.strides, strict=True)]
+    start = sum(offset for offset in offsets if offset < 0)
+    stop = sum(offset for offset in offsets if offset > 0) + x.itemsize
+    return start, stop

@@ -1,5 +1,4 @@
-"""Launches of the kernels that the steps of collectives take (kernels/cuda/collectives.cu), on the
-current stream.
+"""Launches the kernels of the steps of collectives (kernels/cuda/collectives.cu).
 
 They work on addresses, which the schedules have laid out. `like` is any array on the current GPU.
 `bases` is an array there with an address for each rank of the node.
@@ -10,19 +9,17 @@ from __future__ import annotations
 import numpy as np
 
 from hpcai.core.xp import Array
-from hpcai.ops.gpu.device import address
-from hpcai.ops.gpu.launches import SHORT_NAMES, launch
-from hpcai.ops.native import OPERATIONS
+from hpcai.ops.gpu.launches import SHORT_NAMES, WARP, launch
+from hpcai.ops.gpu.memory import address
+from hpcai.ops.reference.layers import FOLD_OPERATIONS
 
 FILE = "collectives.cu"
 
 WORD_BYTES = 16
-"""What a thread moves at a time."""
+"""The bytes that a thread moves at a time."""
 
 LANE_BYTES = 64
-"""What a thread moves of a span or row, so that finding its place costs little."""
-
-WARP = 32
+"""The bytes that a thread moves of a span or row: enough to amortize its index arithmetic."""
 
 
 def _threads(nbytes: int) -> int:
@@ -46,30 +43,30 @@ def fold_pair(
     divisor: int,
 ) -> None:
     """out = (left OP right) / divisor."""
-    arguments = out, left, right, nbytes // dtype.itemsize, np.int32(OPERATIONS[op]), divisor
+    arguments = out, left, right, nbytes // dtype.itemsize, np.int32(FOLD_OPERATIONS[op]), divisor
     launch(like, FILE, f"fold_pair_{SHORT_NAMES[dtype]}", _threads(nbytes), *arguments)
 
 
 def fold_ranks(
     bases: Array, targets: range, offset: int, nbytes: int, dtype: np.dtype, op: str, divisor: int
 ) -> None:
-    """Fold these bytes of all ranks in their order, divide, and write the result to the ranks
-    `targets`.
-    """
-    outs = address(bases) + targets.start * bases.itemsize, np.int32(len(targets))
-    sources = address(bases), np.int32(bases.size)
-    elements = offset // dtype.itemsize, (offset + nbytes) // dtype.itemsize
-    name = f"fold_ranks_{SHORT_NAMES[dtype]}"
+    """Fold these bytes of all ranks in rank order, divide, and write to the ranks `targets`."""
+    target_table = address(bases) + targets.start * bases.itemsize
+    start = offset // dtype.itemsize
+    stop = (offset + nbytes) // dtype.itemsize
     launch(
         bases,
         "fold.cu",
-        name,
+        f"fold_ranks_{SHORT_NAMES[dtype]}",
         _threads(nbytes),
-        *outs,
-        *sources,
-        np.int32(OPERATIONS[op]),
+        target_table,
+        np.int32(len(targets)),
+        address(bases),
+        np.int32(bases.size),
+        np.int32(FOLD_OPERATIONS[op]),
         divisor,
-        *elements,
+        start,
+        stop,
     )
 
 
@@ -81,7 +78,7 @@ def copy_spans(
     Args:
         spans: (count, 3) int64: the offset from `out`, the offset from `source`, and the bytes
             there.
-        longest: the most bytes of a span.
+        longest: the bytes of the longest span.
         cast: "widen" from `dtype` to f32, "narrow" back, or empty.
     """
     name = f"{cast}_spans_{SHORT_NAMES[dtype]}" if cast else "copy_spans"
@@ -96,17 +93,8 @@ def cast(like: Array, out: int, source: int, n: int, way: str, dtype: np.dtype) 
 
 def spread(bases: Array, source: int, offset: int, nbytes: int) -> None:
     """Copy these bytes from the rank `source` to all others."""
-    launch(
-        bases,
-        FILE,
-        "spread",
-        _threads(nbytes),
-        address(bases),
-        np.int32(bases.size),
-        np.int32(source),
-        offset,
-        nbytes,
-    )
+    arguments = address(bases), np.int32(bases.size), np.int32(source), offset, nbytes
+    launch(bases, FILE, "spread", _threads(nbytes), *arguments)
 
 
 def swap_rows(bases: Array, rank: int, offset: int, row_bytes: int) -> None:

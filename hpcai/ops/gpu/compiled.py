@@ -1,5 +1,4 @@
-"""Compiles the CUDA kernels with NVRTC on the machine where they run, once a node, and caches them
-on disk.
+"""Compiles the CUDA kernels with NVRTC where they run, once per node, and caches them on disk.
 
 cupy.RawModule can compile source too. But it always flushes subnormal numbers to zero
 (cupy/cupy#9576), so a GPU would not give the CPU's bits, and its cache does not notice a changed
@@ -21,9 +20,7 @@ from hpcai.core import files, node_disk
 from hpcai.core.version import PACKAGE_DIR
 
 FUSED = {"attention.cu"}
-"""Files compiled with fused multiply-add: they are bound by arithmetic, and need not give the CPU's
-bits.
-"""
+"""Files compiled with fused multiply-add: they are compute-bound, and need not match the CPU."""
 
 
 def source_folder() -> Path:
@@ -49,12 +46,13 @@ def kernel(xp: Any, device: int, file: str, name: str) -> Any:
 
     Cost: seconds at the first use of a file on a machine.
     """
-    # of this device
-    return _module(xp, file, xp.cuda.Device(device).compute_capability).get_function(name).kernel
+    capability = xp.cuda.Device(device).compute_capability
+    return _module(xp, file, capability).get_function(name).kernel
 
 
 @functools.cache
 def _module(xp: Any, file: str, capability: str) -> Any:
+    """Load the compiled code of a file, and compile it first if it is not cached."""
     folder = source_folder()
     flags = options(file)
     headers = [
@@ -64,28 +62,33 @@ def _module(xp: Any, file: str, capability: str) -> Any:
     ]
     source = (folder / "cuda" / file).read_text()
     cache_key = repr((capability, xp.cuda.nvrtc.getVersion(), flags, source, headers)).encode()
-    name = f"hpcai-{Path(file).stem}-{hashlib.sha256(cache_key).hexdigest()[:24]}.cubin"
-    cubin = Path(os.environ.get("CUPY_CACHE_DIR") or "~/.cupy/kernel_cache").expanduser() / name
+    digest = hashlib.sha256(cache_key).hexdigest()[:24]
+    stem = Path(file).stem
+    cache_folder = Path(os.environ.get("CUPY_CACHE_DIR") or "~/.cupy/kernel_cache").expanduser()
+    cubin = cache_folder / f"hpcai-{stem}-{digest}.cubin"
+
+    def compile_source() -> bytes:
+        return xp.cuda.compiler.compile_using_nvrtc(source, flags, filename=file)[0]
+
     if not cubin.exists():
-        with node_disk.turn_to_compile(f"nvrtc-{Path(file).stem}"):
-            cubin = _find_or_compile(
-                cubin, lambda: xp.cuda.compiler.compile_using_nvrtc(source, flags, filename=file)[0]
-            )
+        with node_disk.turn_to_compile(f"nvrtc-{stem}"):
+            cubin = _find_or_compile(cubin, compile_source)
     return xp.RawModule(path=str(cubin))
 
 
 def _find_or_compile(preferred: Path, compile_source: Callable[[], bytes]) -> Path:
-    """Return the file of the compiled code: `preferred`, or one on the node's disk if the home is
-    read-only or full.
+    """Return the file of the compiled code.
+
+    That is `preferred`, or a file on the node's disk if the home folder is read-only or full.
     """
-    places = [preferred]
+    candidates = [preferred]
     if scratch := node_disk.scratch_folder():
-        places.append(scratch / "nvrtc" / preferred.name)
-    for cubin in places:
+        candidates.append(scratch / "nvrtc" / preferred.name)
+    for cubin in candidates:
         if cubin.exists():  # another rank of the node had its turn first
             return cubin
     binary = compile_source()
-    for cubin in places:
+    for cubin in candidates:
         with contextlib.suppress(OSError):
             _write(cubin, binary)
             return cubin
@@ -100,7 +103,7 @@ def _folder_of_process() -> tempfile.TemporaryDirectory[str]:
 
 
 def _write(path: Path, binary: bytes) -> None:
-    """Write a file atomically: other ranks, as threads or on other hosts, may write the same file."""
+    """Write a file atomically, since other ranks may write it at the same time."""
     path.parent.mkdir(parents=True, exist_ok=True)
     with files.replacing(path) as temporary:
         temporary.write_bytes(binary)

@@ -1,5 +1,4 @@
-"""Matrix products by cuBLAS's gemmEx, which takes 16-bit factors, sums in f32, and can write the
-sums as f32.
+"""Matrix multiplication by cuBLAS's gemmEx, which accumulates 16-bit operands in f32.
 
 cupy.matmul cannot write f32 from 16-bit factors or add to its output, and it chooses TF32 for a
 whole process.
@@ -15,8 +14,8 @@ from typing import Any
 import numpy as np
 
 from hpcai.core.xp import DTYPES, Array, bfloat16, namespace
+from hpcai.ops.blas import USE_TF32
 from hpcai.ops.gpu.launches import cast_into, require_reachable
-from hpcai.ops.products import USE_TF32
 
 F32 = DTYPES["f32"]
 F64 = DTYPES["f64"]
@@ -24,8 +23,10 @@ F64 = DTYPES["f64"]
 DATA_TYPES = {F32: 0, F64: 1, DTYPES["f16"]: 2, bfloat16: 14}
 """cudaDataType."""
 
-COMPUTE_32F, COMPUTE_64F, COMPUTE_32F_FAST_TF32 = 68, 70, 77
-"""cublasComputeType_t. With 16-bit factors COMPUTE_32F uses tensor cores."""
+# cublasComputeType_t. With 16-bit operands COMPUTE_32F uses tensor cores.
+COMPUTE_32F = 68
+COMPUTE_64F = 70
+COMPUTE_32F_FAST_TF32 = 77
 
 OP_N = 0
 OP_T = 1
@@ -75,12 +76,14 @@ def gemm(out: Any, a: Any, b: Any, alpha: float = 1.0, beta: float = 0.0) -> Arr
 
     With beta = 0, out is not read. Returns out.
 
-    a, b: (m, k) and (k, n), of one dtype. A factor is copied only if neither its rows nor its
-    columns are contiguous.
-    out: (m, n) with contiguous rows; of the factors' dtype, or f32 for 16-bit factors.
+    Args:
+        out: (m, n) with contiguous rows; of the operands' dtype, or f32 for 16-bit operands.
+        a, b: (m, k) and (k, n), of one dtype. An operand is copied only if neither its rows nor
+            its columns are contiguous.
     Raises: ValueError for a size that cuBLAS does not take.
     """
-    (m, k), n = a.shape, b.shape[1]
+    m, k = a.shape
+    n = b.shape[1]
     if not out.size:
         return out
     if k == 0:
@@ -106,15 +109,14 @@ def gemm(out: Any, a: Any, b: Any, alpha: float = 1.0, beta: float = 0.0) -> Arr
             require_reachable(xp, x, device)
     compute_type = _compute_type(xp, handle, dtype)
     host_alpha, host_beta = _scalars(alpha, beta, compute_type)
-    # cuBLAS reads a matrix by columns, so it sees each array transposed and computes out^T = b^T
-    # a^T.
-    factor_type = DATA_TYPES[dtype]
+    # cuBLAS is column-major, so it sees each array transposed and computes out^T = b^T a^T.
+    operand_type = DATA_TYPES[dtype]
     handle.library.gemmEx(
         handle.address,
         b_operation, a_operation, n, m, k,
         ctypes.addressof(host_alpha),
-        b.data.ptr, factor_type, b_leading,
-        a.data.ptr, factor_type, a_leading,
+        b.data.ptr, operand_type, b_leading,
+        a.data.ptr, operand_type, a_leading,
         ctypes.addressof(host_beta),
         out.data.ptr, DATA_TYPES[out.dtype], out_leading,
         compute_type,
@@ -124,7 +126,7 @@ def gemm(out: Any, a: Any, b: Any, alpha: float = 1.0, beta: float = 0.0) -> Arr
 
 
 def _scale(out: Array, beta: float) -> Array:
-    """Finish a product of no terms, whose factors have no address for cuBLAS."""
+    """out *= beta: the result for k = 0, whose empty operands have no address for cuBLAS."""
     if beta == 0:
         out.fill(0)
     elif beta != 1:
@@ -133,9 +135,7 @@ def _scale(out: Array, beta: float) -> Array:
 
 
 def _operand(x: Any) -> tuple[Any, int, int]:
-    """Return a factor or its contiguous copy, whether cuBLAS transposes it, and its leading
-    dimension.
-    """
+    """Return an operand (or a contiguous copy), its OP_N or OP_T, and its leading dimension."""
     rows, columns = x.shape
     row_stride, column_stride = x.strides
     size = x.itemsize
@@ -155,11 +155,9 @@ def _contiguous(x: Array) -> Array:
 def _compute_type(xp: Any, handle: _Handle, dtype: np.dtype) -> int:
     if dtype == F64:
         return COMPUTE_64F
-    if (
-        dtype == F32
-        and handle.is_ampere
-        and (USE_TF32.get() or xp._core.get_compute_type(F32) == CUPY_COMPUTE_TYPE_TF32)
-    ):
+    if dtype != F32 or not handle.is_ampere:
+        return COMPUTE_32F
+    if USE_TF32.get() or xp._core.get_compute_type(F32) == CUPY_COMPUTE_TYPE_TF32:
         return COMPUTE_32F_FAST_TF32
     return COMPUTE_32F
 
@@ -172,19 +170,19 @@ def _scalars(alpha: float, beta: float, compute_type: int) -> tuple[Any, Any]:
 
 
 def _gemm_in_f32(out: Array, a: Array, b: Array, alpha: float, beta: float) -> Array:
-    """Multiply bf16 factors on a GPU that has no such product: the same sums, from copies in f32."""
+    """Multiply bf16 operands on a GPU that lacks bf16 matmul, by copies in f32."""
     if out.dtype == F32:
-        return gemm(out, _widened(a), _widened(b), alpha, beta)
+        return gemm(out, _to_f32(a), _to_f32(b), alpha, beta)
     xp = namespace(out)
-    sums = _widened(_contiguous(out)) if beta else xp.empty(out.shape, F32)
-    gemm(sums, _widened(a), _widened(b), alpha, beta)
+    sums = _to_f32(_contiguous(out)) if beta else xp.empty(out.shape, F32)
+    gemm(sums, _to_f32(a), _to_f32(b), alpha, beta)
     if out.flags.c_contiguous:
         return cast_into(out, sums)
     out[...] = cast_into(xp.empty(out.shape, out.dtype), sums)
     return out
 
 
-def _widened(x: Array) -> Array:
+def _to_f32(x: Array) -> Array:
     if x.flags.f_contiguous and not x.flags.c_contiguous:
-        return _widened(x.T).T
+        return _to_f32(x.T).T
     return cast_into(namespace(x).empty(x.shape, F32), _contiguous(x))

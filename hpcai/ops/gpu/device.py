@@ -13,10 +13,9 @@ import numpy as np
 from hpcai.core.text import counted, one_line
 from hpcai.core.xp import Array, namespace
 from hpcai.errors import UsageError
+from hpcai.ops.gpu.memory import address as address
+from hpcai.ops.gpu.memory import enable_peer_access as enable_peer_access
 from hpcai.ops.shapes import Rule, described
-
-PEER_ACCESS_ALREADY_ENABLED = 704
-"""cudaErrorPeerAccessAlreadyEnabled."""
 
 BF16_NUMPY = "2.1.2"
 """The oldest numpy with which cupy supports bfloat16."""
@@ -32,10 +31,10 @@ def check_array(title: str, rule: Rule, x: Any) -> tuple[np.dtype, tuple[int, ..
     contiguous = x.flags.c_contiguous or rule.strided
     aligned = x.data.ptr % x.itemsize == 0
     if not (contiguous and aligned):
+        missing = "aligned" if contiguous else "contiguous"
         raise ValueError(
             f"{title}: expected {rule.name} to be contiguous and aligned, got an array of "
-            f"{x.dtype}{list(x.shape)} on a device, which is not "
-            f"{'aligned' if contiguous else 'contiguous'}; pass a copy"
+            f"{x.dtype}{list(x.shape)} on a device, which is not {missing}; pass a copy"
         )
     return x.dtype, x.shape
 
@@ -43,17 +42,17 @@ def check_array(title: str, rule: Rule, x: Any) -> tuple[np.dtype, tuple[int, ..
 def implementation_for(
     operation: Callable[..., Any], names: Sequence[str], arrays: Sequence[Array | None]
 ) -> Callable[..., Any] | None:
-    """Return the function that runs an operation on these arrays if they are on a GPU; None for
-    numpy arrays.
+    """Return the function that runs an operation on GPU arrays; None for numpy arrays.
 
     Raises: TypeError if only some arrays are on a GPU.
     """
     libraries = {name: namespace(x) for name, x in zip(names, arrays, strict=True) if x is not None}
     if all(xp is np for xp in libraries.values()):
         return None
-    if host := [name for name, xp in libraries.items() if xp is np]:
+    on_host = [name for name, xp in libraries.items() if xp is np]
+    if on_host:
         raise TypeError(
-            f"{operation.__name__}: expected all arrays on one device, got {host[0]} in the "
+            f"{operation.__name__}: expected all arrays on one device, got {on_host[0]} in the "
             "host's memory; pass cupy.asarray of it"
         )
     from hpcai.ops.gpu.dispatch import implementation
@@ -73,11 +72,6 @@ def overlap(x: Array, y: Array) -> bool:
     """Return whether two arrays may share memory."""
     xp = namespace(x)
     return xp is namespace(y) and bool(xp.may_share_memory(x, y))
-
-
-def address(x: Array) -> int:
-    """Return the address of the array's first byte, in the host's memory or on its device."""
-    return x.__array_interface__["data"][0] if namespace(x) is np else x.data.ptr  # type: ignore[attr-defined]
 
 
 def import_cupy() -> Any:
@@ -106,9 +100,8 @@ def gpu(local_rank: int) -> Any:
             "expected cupy for NVIDIA's CUDA, got cupy for AMD's ROCm, on which hpcai's kernels "
             "do not run"
         )
-    driver, built = (
-        version() // 1000 for version in (runtime.driverGetVersion, runtime.runtimeGetVersion)
-    )
+    driver = runtime.driverGetVersion() // 1000  # major versions of CUDA
+    built = runtime.runtimeGetVersion() // 1000
     if not driver:
         raise UsageError("there is no NVIDIA driver on this node")
     if driver < built:
@@ -119,7 +112,8 @@ def gpu(local_rank: int) -> Any:
     try:
         count = runtime.getDeviceCount()
         cupy.cuda.Device(local_rank % count).use()
-        probe, capability = cupy.zeros(1), int(cupy.cuda.Device().compute_capability)
+        probe = cupy.zeros(1)
+        capability = int(cupy.cuda.Device().compute_capability)
     except MemoryError as error:
         raise UsageError(
             f"expected free memory on the GPU, got none ({one_line(error)}); nvidia-smi lists its "
@@ -156,37 +150,14 @@ def bf16_problem() -> str:
     )
 
 
-def enable_peer_access(xp: Any, peer: int) -> bool:
-    """Let kernels on the current GPU address the memory of GPU `peer`.
-
-    Return False if the hardware cannot.
-    """
-    runtime = xp.cuda.runtime
-    current = xp.cuda.get_device_id()
-    if peer == current:
-        return True
-    if not runtime.deviceCanAccessPeer(current, peer):
-        return False
-    try:
-        runtime.deviceEnablePeerAccess(peer)
-    except runtime.CUDARuntimeError as error:
-        if error.status != PEER_ACCESS_ALREADY_ENABLED:
-            raise
-    return True
-
-
 def use_device_of(x: Array) -> None:
-    """Make the device of `x` this thread's current device; each thread starts with the first
-    device.
-    """
+    """Make the device of `x` this thread's current device; a new thread starts with device 0."""
     if namespace(x) is not np:
         x.device.use()  # type: ignore[attr-defined]
 
 
 def synchronize(x: Array) -> None:
-    """Wait until the device of `x` has finished all its work, for example before a time is
-    measured.
-    """
+    """Wait until the device of `x` has finished all its work."""
     if namespace(x) is not np:
         x.device.synchronize()  # type: ignore[attr-defined]
 
@@ -213,8 +184,7 @@ def describe(xp: Any) -> str:
 def fold_ranks_into(
     targets: Sequence[Array], sources: Sequence[Array], op: str, divisor: int
 ) -> None:
-    """Set each of the targets to (sources[0] OP sources[1] OP ...) / divisor, in this order, on a
-    GPU.
+    """On a GPU, set each target to (sources[0] OP sources[1] OP ...) / divisor, in this order.
 
     All arrays are flat, with one length and one dtype; targets may be sources. 16-bit values are
     folded in f32 and rounded once. CPU arrays use `native.fold_ranks_into`.

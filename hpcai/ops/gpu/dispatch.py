@@ -1,5 +1,4 @@
-"""Chooses how an operation runs on cupy arrays: by its CUDA kernel if one is registered in KERNELS,
-else by its reference.
+"""Runs an operation on cupy arrays by its CUDA kernel if it has one, else by its reference.
 
 Only this module imports cupy. All other modules ask an array for its library (xp.namespace).
 """
@@ -13,7 +12,12 @@ import cupy
 import numpy as np
 from cupyx.scipy import special
 
-from hpcai.ops.gpu import image_launches, language_launches, layer_launches, update_launches  # noqa: F401  (they register their kernels)
+from hpcai.ops.gpu import (  # noqa: F401  (they register their kernels)
+    image_launches,
+    language_launches,
+    layer_launches,
+    update_launches,
+)
 from hpcai.ops.gpu.launches import KERNELS
 from hpcai.ops.reference import codecs, gated, images, layers, rows
 
@@ -32,9 +36,8 @@ def implementation(operation: Callable[..., Any], dtype: np.dtype) -> Callable[.
     dtype: of the operation's first array.
     """
     name = operation.__name__
-    reference = next(
-        (getattr(module, name) for module in REFERENCES if hasattr(module, name)), operation
-    )
+    references = (getattr(module, name) for module in REFERENCES if hasattr(module, name))
+    reference = next(references, operation)
     if name in layer_launches.F32_ONLY and dtype == np.float64:
         return reference
     return KERNELS.get(name, reference)

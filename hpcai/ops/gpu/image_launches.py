@@ -12,64 +12,45 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, namespace
 from hpcai.ops.gpu import cublas
-from hpcai.ops.gpu.device import address
 from hpcai.ops.gpu.launches import NULL, THREADS, launch, launch_rows, typed
 from hpcai.ops.gpu.layer_launches import f32_kernel, relu_backward_into, relu_into
+from hpcai.ops.gpu.memory import address
 from hpcai.ops.reference.images import require_winner
 from hpcai.ops.reference.rows import EPSILON
 
-PIECE, SLAB_CHANNELS = 4, 32
-"""Channels that a thread takes, and that a block takes in sums over pixels."""
+PIECE = 4
+"""The channels that a thread takes."""
+
+SLAB_CHANNELS = 32
+"""The channels that a block takes in sums over pixels."""
 
 MIN_PART_PIXELS = 128
-"""Pixels that a block sums at least."""
+"""The minimum number of pixels that a block sums."""
 
 MAX_BIAS_PARTS = 1024
-"""Partial sums of a bias's gradient: enough to occupy a GPU, and few enough for one block to add
-them.
-"""
+"""Partial sums of a bias's gradient: enough to occupy a GPU, few enough for one block to add."""
 
 MAX_THREAD_PIXELS = 16
 """A mean over an image of up to this many pixels is the work of one thread."""
-
-
-def _ceil_div(a: int, b: int) -> int:
-    return -(-a // b)
 
 
 def _launch_pieces(name: str, out: Array, *arguments: Any) -> None:
     """Launch a kernel that has a thread for each piece of `out`, its first argument."""
     if out.size:
         channels = out.shape[-1]
-        launch(
-            out,
-            "images.cu",
-            typed(name, out),
-            out.size // channels * _ceil_div(channels, PIECE),
-            out,
-            *arguments,
-        )
+        threads = out.size // channels * ceil_div(channels, PIECE)
+        launch(out, "images.cu", typed(name, out), threads, out, *arguments)
 
 
 @f32_kernel
-def gather_into(out: Array, rows: Array, index: Array, scale: float, shift: float) -> Array:  # noqa: D103
+def gather_into(out: Array, rows: Array, index: Array, scale: float, shift: float) -> Array:
     name = "gather_u8" if rows.itemsize == 1 else typed("gather", rows)
-    threads = len(out) * _ceil_div(out.shape[1], PIECE)
-    launch(
-        out,
-        "images.cu",
-        name,
-        threads,
-        out,
-        rows,
-        index,
-        len(out),
-        *rows.shape,
-        np.float32(scale),
-        np.float32(shift),
-    )
+    threads = len(out) * ceil_div(out.shape[1], PIECE)
+    arguments = out, rows, index, len(out), *rows.shape, np.float32(scale), np.float32(shift)
+    launch(out, "images.cu", name, threads, *arguments)
     return out
 
 
@@ -92,7 +73,7 @@ def im2col_into(
 
 
 @f32_kernel
-def col2im_into(  # noqa: D103
+def col2im_into(
     dx: Array, cols: Array, kernel: int, pad: int, stride: int, groups: int = 1
 ) -> Array:
     sizes = map(int, (groups, dx.shape[3] // groups, kernel, pad, stride))
@@ -102,7 +83,7 @@ def col2im_into(  # noqa: D103
 
 
 @f32_kernel
-def conv2d_into(  # noqa: D103
+def conv2d_into(
     y: Array,
     x: Array,
     weight: Array,
@@ -121,19 +102,15 @@ def conv2d_into(  # noqa: D103
     launch_rows(z, "rows.cu", typed("repeat_row", z), *outputs.shape, outputs, bias, *outputs.shape)
     fields = _fields(x, len(outputs), kernel, pad, stride, groups)
     for group in range(groups):
-        cublas.gemm(
-            _columns(outputs, group, groups),
-            fields[group],
-            _columns(weight, group, groups),
-            beta=1.0,
-        )
+        group_outputs = _columns(outputs, group, groups)
+        cublas.gemm(group_outputs, fields[group], _columns(weight, group, groups), beta=1.0)
     if winner is not None:
         max_pool_into(y, winner, z, pool)
     return relu_into(y, y) if relu else y
 
 
 @f32_kernel
-def conv2d_gradients_into(  # noqa: D103
+def conv2d_gradients_into(
     dweight: Array,
     dbias: Array,
     dy: Array,
@@ -146,21 +123,19 @@ def conv2d_gradients_into(  # noqa: D103
     winner: Array | None,
     rectified: Array | None,
 ) -> None:
-    slopes = _rows(_before_pooling(dy, x, kernel, pad, stride, pool, winner, rectified))
-    fields = _fields(x, len(slopes), kernel, pad, stride, groups)
+    dz = _rows(_before_pooling(dy, x, kernel, pad, stride, pool, winner, rectified))
+    fields = _fields(x, len(dz), kernel, pad, stride, groups)
     for group in range(groups):
-        cublas.gemm(
-            _columns(dweight, group, groups), fields[group].T, _columns(slopes, group, groups)
-        )
-    pixels, channels = slopes.shape
-    slabs = _ImageParts(
-        1, pixels, channels, max(MIN_PART_PIXELS, _ceil_div(pixels, MAX_BIAS_PARTS))
-    )
-    _add_parts(_pixel_sums(slabs, slopes), dbias)
+        group_dweight = _columns(dweight, group, groups)
+        cublas.gemm(group_dweight, fields[group].T, _columns(dz, group, groups))
+    pixels, channels = dz.shape
+    part_pixels = max(MIN_PART_PIXELS, ceil_div(pixels, MAX_BIAS_PARTS))
+    slabs = _ImageParts(1, pixels, channels, part_pixels)
+    _add_parts(_pixel_sums(slabs, dz), dbias)
 
 
 @f32_kernel
-def conv2d_backward_into(  # noqa: D103
+def conv2d_backward_into(
     dx: Array,
     dy: Array,
     weight: Array,
@@ -172,16 +147,15 @@ def conv2d_backward_into(  # noqa: D103
     winner: Array | None,
     rectified: Array | None,
 ) -> Array:
-    slopes = _rows(_before_pooling(dy, dx, kernel, pad, stride, pool, winner, rectified))
+    dz = _rows(_before_pooling(dy, dx, kernel, pad, stride, pool, winner, rectified))
     if _is_pointwise(kernel, pad, stride, groups):
-        cublas.gemm(_rows(dx), slopes, weight.T)
+        cublas.gemm(_rows(dx), dz, weight.T)
         return dx
-    # so that 16-bit sums are rounded once
-    fields = namespace(dx).empty((groups, len(slopes), len(weight)), np.float32)
+    # In f32, so that 16-bit sums are rounded only once.
+    fields = namespace(dx).empty((groups, len(dz), len(weight)), np.float32)
     for group in range(groups):
-        cublas.gemm(
-            fields[group], _columns(slopes, group, groups), _columns(weight, group, groups).T
-        )
+        group_weight = _columns(weight, group, groups)
+        cublas.gemm(fields[group], _columns(dz, group, groups), group_weight.T)
     return col2im_into(dx, fields, kernel, pad, stride, groups)
 
 
@@ -223,7 +197,7 @@ def _before_pooling(
     winner: Array | None,
     rectified: Array | None,
 ) -> Array:
-    """Return the gradient of the convolution's own output."""
+    """Return the gradient of the convolution's output before pooling and ReLU."""
     require_winner(pool, winner)
     if rectified is not None:
         dy = relu_backward_into(namespace(dy).empty_like(dy), dy, rectified)
@@ -236,19 +210,19 @@ def _before_pooling(
 
 
 @f32_kernel
-def max_pool_into(out: Array, winner: Array, x: Array, size: int) -> Array:  # noqa: D103
+def max_pool_into(out: Array, winner: Array, x: Array, size: int) -> Array:
     _launch_pieces("max_pool", out, winner, x, *x.shape, int(size))
     return out
 
 
 @f32_kernel
-def max_pool_backward_into(dx: Array, dy: Array, winner: Array, size: int) -> Array:  # noqa: D103
+def max_pool_backward_into(dx: Array, dy: Array, winner: Array, size: int) -> Array:
     _launch_pieces("max_pool_backward", dx, dy, winner, *dx.shape, int(size))
     return dx
 
 
 @f32_kernel
-def avg_pool_into(out: Array, x: Array, rows: int, columns: int) -> Array:  # noqa: D103
+def avg_pool_into(out: Array, x: Array, rows: int, columns: int) -> Array:
     if (rows, columns) == x.shape[1:3] and rows * columns > MAX_THREAD_PIXELS:
         _add_parts(_pixel_sums(_slabs_of(x), x), out, divisor=rows * columns)
     else:
@@ -257,7 +231,7 @@ def avg_pool_into(out: Array, x: Array, rows: int, columns: int) -> Array:  # no
 
 
 @f32_kernel
-def avg_pool_backward_into(dx: Array, dy: Array, rows: int, columns: int) -> Array:  # noqa: D103
+def avg_pool_backward_into(dx: Array, dy: Array, rows: int, columns: int) -> Array:
     _launch_pieces("avg_pool_backward", dx, dy, *dx.shape, int(rows), int(columns))
     return dx
 
@@ -266,23 +240,20 @@ def avg_pool_backward_into(dx: Array, dy: Array, rows: int, columns: int) -> Arr
 
 
 class _ImageParts(NamedTuple):
-    """How images are divided among blocks; the fields are arguments of the kernels.
-
-    of_part: the pixels of a part.
-    """
+    """How images are divided among blocks; the fields are arguments of the kernels."""
 
     images: int
     pixels: int
     channels: int
-    of_part: int
+    part_pixels: int
 
     @property
     def parts(self) -> int:
-        return _ceil_div(self.pixels, self.of_part)
+        return ceil_div(self.pixels, self.part_pixels)
 
     @property
     def threads(self) -> int:
-        return THREADS * self.images * self.parts * _ceil_div(self.channels, SLAB_CHANNELS)
+        return THREADS * self.images * self.parts * ceil_div(self.channels, SLAB_CHANNELS)
 
     def partial_sums(self, like: Array, sums: int) -> Array:
         """Return uninitialized f32, (sums, images, parts, channels)."""
@@ -290,16 +261,14 @@ class _ImageParts(NamedTuple):
 
 
 def _slabs_of(x: Array) -> _ImageParts:
-    """Return parts that do not depend on the number of images, so that an image's result does not
-    either.
+    """Divide images into parts, regardless of the batch size, on which no result may depend.
 
     Each block of a norm reads the partial sums of all parts of its image. With this size they are
     an eighth of its own pixels.
     """
     images, height, width, channels = x.shape
-    return _ImageParts(
-        images, height * width, channels, max(MIN_PART_PIXELS, 4 * isqrt(height * width))
-    )
+    pixels = height * width
+    return _ImageParts(images, pixels, channels, max(MIN_PART_PIXELS, 4 * isqrt(pixels)))
 
 
 def _pixel_sums(slabs: _ImageParts, x: Array) -> Array:
@@ -309,8 +278,9 @@ def _pixel_sums(slabs: _ImageParts, x: Array) -> Array:
 
 
 def _add_parts(parts: Array, *outs: Array, divisor: int = 1) -> None:
-    """Write to each of one or two `outs` its sums of `parts`, divided: a row for each image, or one
-    row for all.
+    """Add up partial sums, divide them, and write them to one or two outputs.
+
+    An output has a row for each image, or one row for all.
     """
     if not parts.size:
         for out in outs:
@@ -321,71 +291,52 @@ def _add_parts(parts: Array, *outs: Array, divisor: int = 1) -> None:
     channels = parts.shape[3]
     rows = first.size // channels
     count = parts.shape[1] * parts.shape[2] // rows
-    threads = THREADS * len(outs) * rows * _ceil_div(channels, SLAB_CHANNELS)
-    launch(
-        parts,
-        "images.cu",
-        typed("add_parts", first),
-        threads,
-        first,
-        second,
-        parts,
-        rows,
-        count,
-        channels,
-        np.float32(divisor),
-    )
+    threads = THREADS * len(outs) * rows * ceil_div(channels, SLAB_CHANNELS)
+    arguments = first, second, parts, rows, count, channels, np.float32(divisor)
+    launch(parts, "images.cu", typed("add_parts", first), threads, *arguments)
 
 
 # Group normalization.
 
 
 @f32_kernel
-def group_norm_into(  # noqa: D103
+def group_norm_into(
     y: Array, mean: Array, inverse: Array, x: Array, weight: Array, bias: Array, groups: int
 ) -> Array:
     slabs = _slabs_of(x)
     parts = slabs.partial_sums(x, 2)
     launch(x, "images.cu", typed("group_moments", x), slabs.threads, parts, x, *slabs)
-    arrays = y, mean, inverse, x, weight, bias, parts
-    launch(
-        x,
-        "images.cu",
-        typed("group_norm", x),
-        slabs.threads,
-        *arrays,
-        *slabs,
-        int(groups),
-        np.float32(EPSILON),
-    )
+    arguments = y, mean, inverse, x, weight, bias, parts, *slabs, int(groups), np.float32(EPSILON)
+    launch(x, "images.cu", typed("group_norm", x), slabs.threads, *arguments)
     return y
 
 
 @f32_kernel
-def group_norm_gradients_into(  # noqa: D103
+def group_norm_gradients_into(
     dweight: Array, dbias: Array, dy: Array, x: Array, mean: Array, inverse: Array
 ) -> None:
-    _add_parts(_group_slopes(_slabs_of(x), dy, x, mean, inverse), dweight, dbias)
+    _add_parts(_partial_gradients(_slabs_of(x), dy, x, mean, inverse), dweight, dbias)
 
 
 @f32_kernel
-def group_norm_summed_gradients_into(*arrays: Array) -> None:  # noqa: D103
+def group_norm_summed_gradients_into(*arrays: Array) -> None:
     group_norm_gradients_into(*arrays)
 
 
 @f32_kernel
-def group_norm_backward_into(  # noqa: D103
+def group_norm_backward_into(
     dx: Array, dy: Array, x: Array, mean: Array, inverse: Array, weight: Array, groups: int
 ) -> Array:
     slabs = _slabs_of(x)
-    arrays = dx, dy, x, mean, inverse, weight, _group_slopes(slabs, dy, x, mean, inverse)
-    launch(
-        x, "images.cu", typed("group_norm_backward", x), slabs.threads, *arrays, *slabs, int(groups)
-    )
+    parts = _partial_gradients(slabs, dy, x, mean, inverse)
+    arguments = dx, dy, x, mean, inverse, weight, parts, *slabs, int(groups)
+    launch(x, "images.cu", typed("group_norm_backward", x), slabs.threads, *arguments)
     return dx
 
 
-def _group_slopes(slabs: _ImageParts, dy: Array, x: Array, mean: Array, inverse: Array) -> Array:
+def _partial_gradients(
+    slabs: _ImageParts, dy: Array, x: Array, mean: Array, inverse: Array
+) -> Array:
     """Return each part's gradients of weight and bias."""
     parts = slabs.partial_sums(x, 2)
     launch(

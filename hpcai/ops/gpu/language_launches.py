@@ -1,6 +1,4 @@
-"""Launches of the CUDA kernels of attention and of Llama-type models; see launches.py and
-layer_launches.py.
-"""
+"""Launches the CUDA kernels of attention and of Llama-type models; see launches.py."""
 
 from __future__ import annotations
 
@@ -10,16 +8,15 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.core.integers import ceil_div, round_up
 from hpcai.core.packing import END
 from hpcai.core.xp import DTYPES, Array, namespace
-from hpcai.ops.gpu.launches import THREADS, _pieces, kernel, launch, launch_rows, typed
+from hpcai.ops.gpu.launches import THREADS, WARP, _pieces, kernel, launch, launch_rows, typed
 from hpcai.ops.gpu.layer_launches import _floats, column_sums_into, f32_kernel, or_null
 from hpcai.ops.reference import gated, rows
 
 WIDTHS = 32, 64, 128, 256
-"""The head widths that have kernels; narrower heads are padded, and wider ones go to the
-references.
-"""
+"""The head widths that have kernels. Narrower heads are padded; wider ones use the references."""
 
 STORED = {DTYPES[name]: np.int32(number) for number, name in enumerate(("f32", "bf16", "f16"))}
 """The number of each dtype, as in `Stored` of attention.cu."""
@@ -29,8 +26,6 @@ ELEMENTS_OF_LANE = 16
 
 ROWS_OF_PART = 16
 """Rows in one partial sum of the gradients of head norms."""
-
-WARP = 32
 
 
 @functools.lru_cache(256)
@@ -42,18 +37,13 @@ def _ints(*values: int) -> tuple[np.int32, ...]:
 
 
 class HeadLayout(NamedTuple):
-    """The heads in a row of attention's input, in the order of the fields of `Shape` in
-    attention.cu.
-
-    columns: of the row. between_heads: the columns from one key-value head's queries, key or value
-    to the next one's.
-    """
+    """The heads in a row of attention's input; the fields follow `Shape` in attention.cu."""
 
     kv_heads: int
-    group: int
-    width: int
-    columns: int
-    between_heads: int
+    group: int  # query heads per key-value head
+    width: int  # of a head
+    columns: int  # of a row
+    between_heads: int  # the stride from one key-value head to the next, in columns
     first_key: int
     first_value: int
 
@@ -98,9 +88,9 @@ class _AttentionKernels(NamedTuple):
         return y
 
     def backward(self, dx: Array, dy: Array, y: Array) -> Array:
-        along = namespace(dx).empty_like(self.norms)
-        self._launch("attention_queries", self.norms.shape[1], dx, along, dy, y, self.norms, self.x)
-        self._launch("attention_keys", self.layout.kv_heads, dx, dy, along, self.norms, self.x)
+        delta = namespace(dx).empty_like(self.norms)  # each query's dot product of dy and y
+        self._launch("attention_queries", self.norms.shape[1], dx, delta, dy, y, self.norms, self.x)
+        self._launch("attention_keys", self.layout.kv_heads, dx, dy, delta, self.norms, self.x)
         return dx
 
     def _launch(self, name: str, heads: int, *arrays: Array) -> None:
@@ -108,9 +98,10 @@ class _AttentionKernels(NamedTuple):
         sequences, _, context = self.norms.shape
         width = next(size for size in WIDTHS if self.layout.width <= size)
         block = max(128, width)
-        positions_of_block = block * ELEMENTS_OF_LANE // width
-        blocks = sequences * heads * -(-context // positions_of_block)
-        sizes = _ints(sequences, context, *self.layout, min(self.window or context, context))
+        positions_per_block = block * ELEMENTS_OF_LANE // width
+        blocks = sequences * heads * ceil_div(context, positions_per_block)
+        window = min(self.window or context, context)
+        sizes = _ints(sequences, context, *self.layout, window)
         shape = (
             or_null(self.spans),
             *sizes,
@@ -127,7 +118,7 @@ def _in_f32(x: Array) -> Array:
 
 
 @f32_kernel
-def attention_into(y: Array, norms: Array, x: Array, heads: int, spans: Array | None) -> Array:  # noqa: D103
+def attention_into(y: Array, norms: Array, x: Array, heads: int, spans: Array | None) -> Array:
     layout = _side_by_side(x, int(heads))
     if layout.width > WIDTHS[-1]:
         return rows.attention_into(y, norms, _in_f32(x), heads, spans)
@@ -135,7 +126,7 @@ def attention_into(y: Array, norms: Array, x: Array, heads: int, spans: Array | 
 
 
 @f32_kernel
-def attention_backward_into(  # noqa: D103
+def attention_backward_into(
     dx: Array, dy: Array, y: Array, norms: Array, x: Array, heads: int, spans: Array | None
 ) -> Array:
     layout = _side_by_side(x, int(heads))
@@ -147,7 +138,7 @@ def attention_backward_into(  # noqa: D103
 
 
 @f32_kernel
-def gqa_into(  # noqa: D103
+def gqa_into(
     y: Array, norms: Array, x: Array, spans: Array | None, window: int, cap: float
 ) -> Array:
     if x.shape[3] > WIDTHS[-1]:
@@ -156,7 +147,7 @@ def gqa_into(  # noqa: D103
 
 
 @f32_kernel
-def gqa_backward_into(  # noqa: D103
+def gqa_backward_into(
     dx: Array,
     dy: Array,
     y: Array,
@@ -177,38 +168,31 @@ def gqa_backward_into(  # noqa: D103
 
 
 @kernel
-def spans_into(spans: Array, target: Array) -> Array:  # noqa: D103
+def spans_into(spans: Array, target: Array) -> Array:
     windows, context = target.shape
-    launch(
-        spans,
-        "llama.cu",
-        "spans",
-        windows * -(-context // WARP) * WARP,
-        spans,
-        target,
-        windows,
-        context,
-        END,
-    )
+    threads = windows * round_up(context, WARP)
+    launch(spans, "llama.cu", "spans", threads, spans, target, windows, context, END)
     return spans
 
 
 @kernel
-def count_targets_into(count: Array, target: Array) -> Array:  # noqa: D103
+def count_targets_into(count: Array, target: Array) -> Array:
     launch(count, "llama.cu", "count_targets", THREADS, count, target, target.size)
     return count
 
 
 @f32_kernel
-def gate_into(y: Array, x: Array, gelu: bool) -> Array:  # noqa: D103
-    factors = _floats(*gated.GELU if gelu else gated.SILU)
+def gate_into(y: Array, x: Array, gelu: bool) -> Array:
+    coefficients = gated.GELU if gelu else gated.SILU
+    factors = _floats(*coefficients)
     launch_rows(y, "llama.cu", typed("gate", y), *y.shape, y, x, *y.shape, *factors)
     return y
 
 
 @f32_kernel
-def gate_backward_into(dx: Array, dy: Array, x: Array, gelu: bool) -> Array:  # noqa: D103
-    factors = _floats(*gated.GELU if gelu else gated.SILU)
+def gate_backward_into(dx: Array, dy: Array, x: Array, gelu: bool) -> Array:
+    coefficients = gated.GELU if gelu else gated.SILU
+    factors = _floats(*coefficients)
     launch_rows(
         dx, "llama.cu", typed("gate_backward", dx), *dy.shape, dx, dy, x, *dy.shape, *factors
     )
@@ -220,89 +204,67 @@ def _heads(x: Array) -> tuple[Any, ...]:
     return len(x), *_ints(*x.shape[1:])
 
 
-def _warp_a_head(x: Array) -> int:
+def _warp_per_head(x: Array) -> int:
     return WARP * (x.size // x.shape[3])
 
 
 @f32_kernel
-def rotate_into(  # noqa: D103
+def rotate_into(
     y: Array, x: Array, cos: Array, sin: Array, spans: Array | None, scale: float, back: bool
 ) -> Array:
     _, kv_heads, members, width = x.shape
     angles, half = cos.shape
-    arguments = (
-        y,
-        x,
-        cos,
-        sin,
-        or_null(spans),
-        *_heads(x),
-        angles,
-        np.int32(half),
-        np.float32(scale),
-        np.bool_(back),
-    )
-    launch_rows(
-        y, "llama.cu", typed("rotate", y), len(x), kv_heads * members * (width - half), *arguments
-    )
+    arrays = y, x, cos, sin, or_null(spans)
+    scalars = *_heads(x), angles, np.int32(half), np.float32(scale), np.bool_(back)
+    items_per_row = kv_heads * members * (width - half)  # a rotated pair is one item
+    launch_rows(y, "llama.cu", typed("rotate", y), len(x), items_per_row, *arrays, *scalars)
     return y
 
 
 @f32_kernel
-def head_norm_into(  # noqa: D103
+def head_norm_into(
     y: Array, inverse: Array, x: Array, query: Array, key: Array, offset: float, epsilon: float
 ) -> Array:
-    launch(
-        y,
-        "llama.cu",
-        typed("head_norm", y),
-        _warp_a_head(x),
-        y,
-        inverse,
-        x,
-        query,
-        key,
-        *_heads(x),
-        *_floats(offset, epsilon),
-    )
+    arguments = y, inverse, x, query, key, *_heads(x), *_floats(offset, epsilon)
+    launch(y, "llama.cu", typed("head_norm", y), _warp_per_head(x), *arguments)
     return y
 
 
 @f32_kernel
-def head_norm_backward_into(  # noqa: D103
+def head_norm_backward_into(
     dx: Array, dy: Array, x: Array, inverse: Array, query: Array, key: Array, offset: float
 ) -> Array:
     arguments = dx, dy, x, inverse, query, key, *_heads(x), np.float32(offset)
-    launch(dx, "llama.cu", typed("head_norm_backward", dx), _warp_a_head(x), *arguments)
+    launch(dx, "llama.cu", typed("head_norm_backward", dx), _warp_per_head(x), *arguments)
     return dx
 
 
 @f32_kernel
-def head_norm_gradients_into(  # noqa: D103
+def head_norm_gradients_into(
     dquery: Array, dkey: Array, dy: Array, x: Array, inverse: Array
 ) -> None:
-    count = -(-len(x) // ROWS_OF_PART) * x.shape[1]
+    parts = ceil_div(len(x), ROWS_OF_PART) * x.shape[1]
     width = x.shape[3]
-    of_query, of_key = namespace(x).empty((2, count, width), np.float32)
-    arguments = of_query, of_key, dy, x, inverse, *_heads(x), ROWS_OF_PART
-    launch(x, "llama.cu", typed("head_norm_gradients", x), count * -(-width // 4), *arguments)
-    column_sums_into(dquery, of_query)
-    column_sums_into(dkey, of_key)
+    query_parts, key_parts = namespace(x).empty((2, parts, width), np.float32)
+    arguments = query_parts, key_parts, dy, x, inverse, *_heads(x), ROWS_OF_PART
+    launch(x, "llama.cu", typed("head_norm_gradients", x), parts * ceil_div(width, 4), *arguments)
+    column_sums_into(dquery, query_parts)
+    column_sums_into(dkey, key_parts)
 
 
 @f32_kernel
-def scale_into(y: Array, x: Array, factor: float) -> Array:  # noqa: D103
+def scale_into(y: Array, x: Array, factor: float) -> Array:
     launch(y, "llama.cu", typed("scale", y), _pieces(x), y, x, x.size, np.float32(factor))
     return y
 
 
 @f32_kernel
-def soft_cap_into(y: Array, tanh: Array, x: Array, cap: float) -> Array:  # noqa: D103
+def soft_cap_into(y: Array, tanh: Array, x: Array, cap: float) -> Array:
     launch(y, "llama.cu", typed("soft_cap", y), _pieces(x), y, tanh, x, x.size, np.float32(cap))
     return y
 
 
 @f32_kernel
-def soft_cap_backward_into(dx: Array, dy: Array, tanh: Array) -> Array:  # noqa: D103
+def soft_cap_backward_into(dx: Array, dy: Array, tanh: Array) -> Array:
     launch(dx, "llama.cu", typed("soft_cap_backward", dx), _pieces(dy), dx, dy, tanh, dy.size)
     return dx

@@ -1,5 +1,4 @@
-"""Launches of the CUDA kernels of collectives and codecs; compiled.py compiles their source in
-kernels/cuda.
+"""Launches the CUDA kernels of collectives and codecs, which compiled.py compiles.
 
 Each function has the name and the arguments of its operation, and registers itself in KERNELS. The
 comment at the top of a .cu file lists its kernels' parameters. A C++ `long` is an int here, and a
@@ -15,15 +14,15 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.core.integers import ceil_div
 from hpcai.core.xp import DTYPES, Array, namespace
 from hpcai.ops.gpu import compiled
-from hpcai.ops.gpu.device import address, enable_peer_access
-from hpcai.ops.native import OPERATIONS
+from hpcai.ops.gpu.memory import address, enable_peer_access
 from hpcai.ops.reference import layers
+from hpcai.ops.reference.layers import FOLD_OPERATIONS
 
 KERNELS: dict[str, Callable[..., Any]] = {}
-"""Operation's name -> the function that launches its kernel, with arguments that signature.py has
-checked.
+"""Operation's name -> the function that launches its kernel, with checked arguments.
 
 The values of indices are not checked, since that would wait for the device, so a kernel must check
 its own bounds.
@@ -31,6 +30,9 @@ its own bounds.
 
 THREADS = 256
 """Threads of a block."""
+
+WARP = 32
+"""Threads of a warp. In the kernels of codecs, a warp works on a block of 256 elements."""
 
 BLOCKS = 8
 """Blocks that one multiprocessor works on at a time."""
@@ -41,16 +43,23 @@ NULL = 0
 
 
 @functools.cache
-def _resident(xp: Any, device: int) -> int:
+def _resident_blocks(xp: Any, device: int) -> int:
+    """Return the number of blocks that a GPU runs at a time."""
     return BLOCKS * xp.cuda.Device(device).attributes["MultiProcessorCount"]
 
 
 def launch(
     like: Array, file: str, name: str, threads: int, *arguments: Any, block: int = THREADS
 ) -> None:
-    """Launch a kernel with arrays of the library of `like`.
+    """Launch a kernel on the current device and stream.
 
-    threads: the number of work items; fewer threads loop over them.
+    Args:
+        like: any array of the library that launches it.
+        file: the kernel's source in kernels/cuda.
+        name: the kernel's name.
+        threads: the number of work items; if the GPU has fewer threads, they loop over them.
+        arguments: the kernel's arguments.
+        block: the threads of a block.
     """
     if threads <= 0:
         return
@@ -60,7 +69,8 @@ def launch(
     for x in arguments:  # cupy does this for its own kernels, but not for raw ones
         if isinstance(x, array_type) and x.data.device_id != device:
             require_reachable(xp, x, device)
-    blocks = min(-(-threads // block), _resident(xp, device) * THREADS // block)
+    needed_blocks = (threads + block - 1) // block
+    blocks = min(needed_blocks, _resident_blocks(xp, device) * THREADS // block)
     compiled.kernel(xp, device, file, name)((blocks,), (block,), arguments)
 
 
@@ -78,7 +88,8 @@ def launch_rows(
     like: Array, file: str, name: str, rows: int, columns: int, *arguments: Any
 ) -> None:
     """Launch a kernel in which each block takes a row, and each thread four columns at a time."""
-    block = max(32, min(THREADS, -(-columns // 128) * 32))
+    warps = (columns + 4 * WARP - 1) // (4 * WARP)
+    block = max(WARP, min(THREADS, warps * WARP))
     launch(like, file, name, rows * block, *arguments, block=block)
 
 
@@ -94,9 +105,7 @@ def typed(name: str, x: Array) -> str:
 
 
 def _pieces(x: Array) -> int:
-    """Return the number of threads for x at 16 bytes each, plus one for an array that is not
-    aligned to 16 bytes.
-    """
+    """Return the threads for x at 16 bytes each, plus one in case x is not aligned to 16 bytes."""
     return x.nbytes // 16 + 1 if x.size else 0
 
 
@@ -104,77 +113,61 @@ def _pieces(x: Array) -> int:
 
 
 @kernel
-def fold_into(acc: Array, x: Array, op: str) -> Array:  # noqa: D103
-    launch(
-        acc,
-        "fold.cu",
-        f"fold_{SHORT_NAMES[x.dtype]}",
-        _pieces(acc),
-        acc,
-        x,
-        acc.size,
-        np.int32(OPERATIONS[op]),
-    )
+def fold_into(acc: Array, x: Array, op: str) -> Array:
+    name = f"fold_{SHORT_NAMES[x.dtype]}"
+    launch(acc, "fold.cu", name, _pieces(acc), acc, x, acc.size, np.int32(FOLD_OPERATIONS[op]))
     return acc
 
 
 @kernel
-def cast_into(out: Array, x: Array) -> Array:  # noqa: D103
-    name = (
-        f"narrow_{SHORT_NAMES[out.dtype]}" if out.itemsize == 2 else f"widen_{SHORT_NAMES[x.dtype]}"
-    )
-    launch(
-        out,
-        "fold.cu",
-        name,
-        _pieces(max(out, x, key=lambda array: array.itemsize)),
-        out,
-        x,
-        out.size,
-    )
+def cast_into(out: Array, x: Array) -> Array:
+    if out.itemsize == 2:
+        name = f"narrow_{SHORT_NAMES[out.dtype]}"
+    else:
+        name = f"widen_{SHORT_NAMES[x.dtype]}"
+    wider = x if x.itemsize > out.itemsize else out
+    launch(out, "fold.cu", name, _pieces(wider), out, x, out.size)
     return out
 
 
 @kernel
-def cast_keeping_into(out: Array, x: Array, memory: Array) -> Array:  # noqa: D103
-    launch(
-        out, "fold.cu", f"cast_keeping_{SHORT_NAMES[out.dtype]}", _pieces(x), out, x, memory, x.size
-    )
+def cast_keeping_into(out: Array, x: Array, memory: Array) -> Array:
+    name = f"cast_keeping_{SHORT_NAMES[out.dtype]}"
+    launch(out, "fold.cu", name, _pieces(x), out, x, memory, x.size)
     return out
 
 
 @kernel
-def widen_scaled_into(out: Array, x: Array, weight: float, add: bool) -> Array:  # noqa: D103
-    name = f"{'add' if add else 'put'}_scaled_{SHORT_NAMES[x.dtype]}"
+def widen_scaled_into(out: Array, x: Array, weight: float, add: bool) -> Array:
+    action = "add" if add else "put"
+    name = f"{action}_scaled_{SHORT_NAMES[x.dtype]}"
     launch(out, "fold.cu", name, _pieces(out), out, x, out.size, np.float32(weight))
     return out
 
 
 @kernel
-def divide_into(x: Array, divisor: int) -> Array:  # noqa: D103
+def divide_into(x: Array, divisor: int) -> Array:
     launch(x, "fold.cu", f"divide_{SHORT_NAMES[x.dtype]}", _pieces(x), x, int(divisor), x.size)
     return x
 
 
 @kernel
-def fold_ranks_into(  # noqa: D103
+def fold_ranks_into(
     targets: Sequence[Array], sources: Sequence[Array], op: str, divisor: int
 ) -> None:
     first = sources[0]
-    outs, xs = (_table(first, *map(address, arrays)) for arrays in (targets, sources))
-    name = f"fold_ranks_{SHORT_NAMES[first.dtype]}"
-    counts = (np.int32(len(targets)), np.int32(len(sources)))
-    code = np.int32(OPERATIONS[op])
+    target_table = _table(first, *map(address, targets))
+    source_table = _table(first, *map(address, sources))
     launch(
         first,
         "fold.cu",
-        name,
+        f"fold_ranks_{SHORT_NAMES[first.dtype]}",
         _pieces(first),
-        outs,
-        counts[0],
-        xs,
-        counts[1],
-        code,
+        target_table,
+        np.int32(len(targets)),
+        source_table,
+        np.int32(len(sources)),
+        np.int32(FOLD_OPERATIONS[op]),
         int(divisor),
         0,
         first.size,
@@ -186,11 +179,11 @@ def _table(like: Any, *numbers: int) -> Array:
 
     Gradients do not move, so one cached copy serves all steps.
     """
-    return _numbers(namespace(like), like.device.id, *numbers)
+    return _cached_table(namespace(like), like.device.id, *numbers)
 
 
 @functools.lru_cache(4096)
-def _numbers(xp: Any, device: int, *numbers: int) -> Array:
+def _cached_table(xp: Any, device: int, *numbers: int) -> Array:
     table = xp.asarray(np.array(numbers, np.uint64))
     xp.cuda.get_current_stream().synchronize()  # later calls may be on other streams
     return table
@@ -204,54 +197,26 @@ def encode_blocks_into(
     scales: Array, packed: Array, x: Array, form: str, memory: Array | None, key: int | None
 ) -> Array:
     """Launch the operation's kernel. The count of non-finite blocks stays on the device."""
-    bad = namespace(x).zeros(1, np.uint32)
-    rounding = np.bool_(key is not None), np.uint32(key or 0)
+    non_finite_blocks = namespace(x).zeros(1, np.uint32)
     residual = NULL if memory is None else memory
-    launch(
-        x,
-        "codecs.cu",
-        f"encode_{form}",
-        32 * scales.size,
-        x,
-        residual,
-        x.size,
-        scales,
-        packed,
-        *rounding,
-        bad,
-    )
-    return bad[0]
+    is_stochastic = np.bool_(key is not None)
+    seed = np.uint32(key or 0)
+    arguments = x, residual, x.size, scales, packed, is_stochastic, seed, non_finite_blocks
+    launch(x, "codecs.cu", f"encode_{form}", WARP * scales.size, *arguments)
+    return non_finite_blocks[0]
 
 
 @kernel
-def decode_blocks_into(out: Array, scales: Array, packed: Array, form: str, weight: float) -> Array:  # noqa: D103
-    launch(
-        out,
-        "codecs.cu",
-        f"decode_{form}",
-        32 * scales.size,
-        out,
-        out.size,
-        scales,
-        packed,
-        np.float32(weight),
-    )
+def decode_blocks_into(out: Array, scales: Array, packed: Array, form: str, weight: float) -> Array:
+    arguments = out, out.size, scales, packed, np.float32(weight)
+    launch(out, "codecs.cu", f"decode_{form}", WARP * scales.size, *arguments)
     return out
 
 
 @kernel
-def add_blocks_into(acc: Array, scales: Array, packed: Array, form: str, weight: float) -> Array:  # noqa: D103
-    launch(
-        acc,
-        "codecs.cu",
-        f"add_{form}",
-        32 * scales.size,
-        acc,
-        acc.size,
-        scales,
-        packed,
-        np.float32(weight),
-    )
+def add_blocks_into(acc: Array, scales: Array, packed: Array, form: str, weight: float) -> Array:
+    arguments = acc, acc.size, scales, packed, np.float32(weight)
+    launch(acc, "codecs.cu", f"add_{form}", WARP * scales.size, *arguments)
     return acc
 
 
@@ -259,71 +224,56 @@ def add_blocks_into(acc: Array, scales: Array, packed: Array, form: str, weight:
 
 
 @kernel
-def block_tops_into(tops: Array, x: Array, memory: Array) -> Array:  # noqa: D103
-    launch(x, "integers.cu", "block_tops", 32 * tops.size, tops, x, memory, x.size)
+def block_tops_into(tops: Array, x: Array, memory: Array) -> Array:
+    launch(x, "integers.cu", "block_tops", WARP * tops.size, tops, x, memory, x.size)
     return tops
 
 
 @kernel
-def encode_lanes_into(lanes: Array, scales: Array, memory: Array, limit: int) -> Array:  # noqa: D103
-    name = f"encode_u{8 * lanes.itemsize}"
-    launch(
-        lanes,
-        "integers.cu",
-        name,
-        32 * scales.size,
-        lanes,
-        scales,
-        memory,
-        memory.size,
-        np.int32(limit),
-    )
+def encode_lanes_into(lanes: Array, scales: Array, memory: Array, limit: int) -> Array:
+    arguments = lanes, scales, memory, memory.size, np.int32(limit)
+    launch(lanes, "integers.cu", f"encode_u{8 * lanes.itemsize}", WARP * scales.size, *arguments)
     return lanes
 
 
 @kernel
-def decode_lanes_into(out: Array, lanes: Array, scales: Array, limit: int, ranks: int) -> Array:  # noqa: D103
-    unit = np.int32(ranks * limit), np.float32(1) / np.float32(ranks)
-    launch(
-        out,
-        "integers.cu",
-        f"decode_u{8 * lanes.itemsize}",
-        32 * scales.size,
-        out,
-        lanes,
-        scales,
-        out.size,
-        *unit,
-    )
+def decode_lanes_into(out: Array, lanes: Array, scales: Array, limit: int, ranks: int) -> Array:
+    offset = np.int32(ranks * limit)
+    factor = np.float32(1) / np.float32(ranks)
+    arguments = out, lanes, scales, out.size, offset, factor
+    launch(out, "integers.cu", f"decode_u{8 * lanes.itemsize}", WARP * scales.size, *arguments)
     return out
 
 
 @kernel
-def add_fixed_into(sums: Array, x: Array, exponent: int) -> Array:  # noqa: D103
+def add_fixed_into(sums: Array, x: Array, exponent: int) -> Array:
     launch(sums, "integers.cu", "add_fixed", _pieces(x), sums, x, x.size, 2.0**-exponent)
     return sums
 
 
 @kernel
-def from_fixed_into(out: Array, sums: Array, exponent: int) -> Array:  # noqa: D103
+def from_fixed_into(out: Array, sums: Array, exponent: int) -> Array:
     launch(out, "integers.cu", "from_fixed", _pieces(out), out, sums, out.size, 2.0**exponent)
     return out
 
 
 # select.cu
 
-SEARCH, TILE = 3 * 2048 + 6, 4096
-"""The u32 words of a search's state, and the elements of a tile."""
+SEARCH = 3 * 2048 + 6
+"""The u32 words of a radix search's state: three histograms and six counters."""
+
+TILE = 4096
+"""The elements that a block counts and writes."""
 
 
 @kernel
-def largest(x: Array, k: int, memory: Array | None) -> tuple[Array, Array]:  # noqa: D103
+def largest(x: Array, k: int, memory: Array | None) -> tuple[Array, Array]:
     xp = namespace(x)
     return largest_into(xp.empty(k, np.uint32), xp.empty(k, np.float32), x, memory)
 
 
 def largest_into(index: Array, value: Array, x: Array, memory: Array | None) -> tuple[Array, Array]:
-    """As `largest`, into these arrays of k elements."""
+    """Write the indices and values of the `index.size` elements of largest magnitude."""
     xp = namespace(x)
     n = x.size
     k = index.size
@@ -334,79 +284,49 @@ def largest_into(index: Array, value: Array, x: Array, memory: Array | None) -> 
             memory += x
         return index, value
     search = xp.zeros(SEARCH, np.uint32)
-    tiles = xp.empty(-(-n // TILE), np.uint64)
-    source = x if memory is None else memory
-    for level in range(3):
-        residual = NULL if memory is None else memory
+    tiles = xp.empty(ceil_div(n, TILE), np.uint64)
+    residual = NULL if memory is None else memory
+    for level in range(3):  # a radix search for the k-th largest magnitude
         launch(
             x, "select.cu", "find_largest", _pieces(x), search, x, residual, n, k, np.int32(level)
         )
-    launch(x, "select.cu", "count_chosen", THREADS * tiles.size, search, source, tiles, n)
-    launch(
-        x, "select.cu", "write_chosen", THREADS * tiles.size, search, source, tiles, n, index, value
-    )
+    source = x if memory is None else memory
+    threads = THREADS * tiles.size
+    launch(x, "select.cu", "count_chosen", threads, search, source, tiles, n)
+    launch(x, "select.cu", "write_chosen", threads, search, source, tiles, n, index, value)
     return index, value
 
 
 @kernel
-def scatter_add_into(acc: Array, index: Array, value: Array, weight: float) -> Array:  # noqa: D103
-    launch(
-        acc,
-        "select.cu",
-        "scatter_add",
-        index.size,
-        acc,
-        acc.size,
-        index,
-        value,
-        index.size,
-        np.float32(weight),
-    )
+def scatter_add_into(acc: Array, index: Array, value: Array, weight: float) -> Array:
+    arguments = acc, acc.size, index, value, index.size, np.float32(weight)
+    launch(acc, "select.cu", "scatter_add", index.size, *arguments)
     return acc
 
 
 @kernel
-def scatter_zero_into(out: Array, index: Array) -> Array:  # noqa: D103
+def scatter_zero_into(out: Array, index: Array) -> Array:
     launch(out, "select.cu", "scatter_zero", index.size, out, out.size, index, index.size)
     return out
 
 
 @kernel
-def gather_rows_into(rows: Array, x: Array, index: Array) -> Array:  # noqa: D103
+def gather_rows_into(rows: Array, x: Array, index: Array) -> Array:
     launch(x, "select.cu", "gather_rows", rows.size, rows, x, x.size, index, *rows.shape)
     return rows
 
 
 @kernel
-def scatter_add_rows_into(x: Array, rows: Array, index: Array, weight: float) -> Array:  # noqa: D103
-    launch(
-        x,
-        "select.cu",
-        "scatter_add_rows",
-        rows.size,
-        x,
-        x.size,
-        rows,
-        index,
-        *rows.shape,
-        np.float32(weight),
-    )
+def scatter_add_rows_into(x: Array, rows: Array, index: Array, weight: float) -> Array:
+    arguments = x, x.size, rows, index, *rows.shape, np.float32(weight)
+    launch(x, "select.cu", "scatter_add_rows", rows.size, *arguments)
     return x
 
 
 @kernel
-def scatter_zero_rows_into(x: Array, index: Array, width: int) -> Array:  # noqa: D103
-    launch(
-        x,
-        "select.cu",
-        "scatter_zero_rows",
-        index.size * width,
-        x,
-        x.size,
-        index,
-        index.size,
-        int(width),
-    )
+def scatter_zero_rows_into(x: Array, index: Array, width: int) -> Array:
+    arguments = x, x.size, index, index.size, int(width)
+    launch(x, "select.cu", "scatter_zero_rows", index.size * width, *arguments)
     return x
 
 
@@ -422,7 +342,8 @@ def orthonormalise_into(p: Array, lengths: Sequence[int]) -> Array:
     if columns > MAX_COLUMNS:
         return layers.orthonormalise_into(p, lengths)
     begin = _table(p, *layers.starts(lengths, len(p)))
-    name = f"orthonormalise_{4 if columns <= 4 else MAX_COLUMNS}"
+    capacity = 4 if columns <= 4 else MAX_COLUMNS
+    name = f"orthonormalise_{capacity}"
     count = len(lengths)
     launch(p, "orthonormal.cu", name, THREADS * count, p, begin, count, np.int32(columns))
     return p

@@ -1,7 +1,6 @@
 """Launches of the CUDA kernels of layers; see launches.py.
 
-The kernels compute in f32: dispatch.py gives f64 to
-the references.
+The kernels compute in f32; dispatch.py sends f64 arrays to the references.
 """
 
 from __future__ import annotations
@@ -12,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, namespace
 from hpcai.ops.gpu import cublas
 from hpcai.ops.gpu.launches import NULL, THREADS, _pieces, kernel, launch, launch_rows, typed
@@ -45,7 +45,7 @@ STRIP = 128
 """The columns that a block sums."""
 
 MAX_PARTS = 1024
-"""The most partial sums of a column."""
+"""The maximum number of partial sums of a column."""
 
 
 @kernel
@@ -61,43 +61,43 @@ def matmul_into(out: Array, a: Array, b: Array, bias: Array | None = None) -> Ar
 
 
 @f32_kernel
-def add_into(out: Array, a: Array, b: Array) -> Array:  # noqa: D103
+def add_into(out: Array, a: Array, b: Array) -> Array:
     launch(out, "rows.cu", typed("add", out), _pieces(out), out, a, b, out.size)
     return out
 
 
 @f32_kernel
-def relu_into(out: Array, x: Array) -> Array:  # noqa: D103
+def relu_into(out: Array, x: Array) -> Array:
     launch(out, "rows.cu", typed("relu", x), _pieces(x), out, x, x.size)
     return out
 
 
 @f32_kernel
-def relu_backward_into(dx: Array, dy: Array, y: Array) -> Array:  # noqa: D103
+def relu_backward_into(dx: Array, dy: Array, y: Array) -> Array:
     launch(dx, "rows.cu", typed("relu_backward", y), _pieces(y), dx, dy, y, y.size)
     return dx
 
 
 @f32_kernel
-def gelu_into(out: Array, x: Array) -> Array:  # noqa: D103
+def gelu_into(out: Array, x: Array) -> Array:
     launch(out, "rows.cu", typed("gelu", x), _pieces(x), out, x, x.size)
     return out
 
 
 @f32_kernel
-def gelu_backward_into(dx: Array, dy: Array, x: Array) -> Array:  # noqa: D103
+def gelu_backward_into(dx: Array, dy: Array, x: Array) -> Array:
     launch(dx, "rows.cu", typed("gelu_backward", x), _pieces(x), dx, dy, x, x.size)
     return dx
 
 
 @f32_kernel
-def bias_gelu_into(y: Array, slope: Array, bias: Array, by_tanh: bool) -> Array:  # noqa: D103
+def bias_gelu_into(y: Array, slope: Array, bias: Array, by_tanh: bool) -> Array:
     launch_rows(y, "rows.cu", typed("bias_gelu", y), *y.shape, y, slope, bias, *y.shape, by_tanh)
     return y
 
 
 @f32_kernel
-def layer_norm_into(  # noqa: D103
+def layer_norm_into(
     y: Array,
     mean: Array,
     inverse: Array,
@@ -107,22 +107,14 @@ def layer_norm_into(  # noqa: D103
     epsilon: float = rows.EPSILON,
     offset: float = 0.0,
 ) -> Array:
-    arrays = y, mean, inverse, x, weight, NULL if bias is None else bias
-    launch_rows(
-        y,
-        "rows.cu",
-        typed("layer_norm", y),
-        *y.shape,
-        *arrays,
-        *y.shape,
-        np.float32(epsilon),
-        np.float32(offset),
-    )
+    arguments = y, mean, inverse, x, weight, NULL if bias is None else bias, *y.shape
+    scalars = np.float32(epsilon), np.float32(offset)
+    launch_rows(y, "rows.cu", typed("layer_norm", y), *y.shape, *arguments, *scalars)
     return y
 
 
 @f32_kernel
-def layer_norm_backward_into(  # noqa: D103
+def layer_norm_backward_into(
     dx: Array,
     dy: Array,
     x: Array,
@@ -132,74 +124,43 @@ def layer_norm_backward_into(  # noqa: D103
     centred: bool,
     offset: float = 0.0,
 ) -> Array:
-    arrays = dx, dy, x, mean, inverse, weight
-    launch_rows(
-        dx,
-        "rows.cu",
-        typed("layer_norm_backward", x),
-        *dx.shape,
-        *arrays,
-        *dx.shape,
-        np.bool_(centred),
-        np.float32(offset),
-    )
+    arguments = dx, dy, x, mean, inverse, weight, *dx.shape, np.bool_(centred), np.float32(offset)
+    launch_rows(dx, "rows.cu", typed("layer_norm_backward", x), *dx.shape, *arguments)
     return dx
 
 
 @f32_kernel
-def row_max_into(top: Array, x: Array) -> Array:  # noqa: D103
+def row_max_into(top: Array, x: Array) -> Array:
     launch_rows(x, "rows.cu", typed("row_max", x), *x.shape, top, x, *x.shape)
     return top
 
 
 @f32_kernel
-def exponentials_into(  # noqa: D103
+def exponentials_into(
     out: Array, sums: Array, picked: Array, x: Array, top: Array, labels: Array, first: int
 ) -> None:
-    launch_rows(
-        x,
-        "rows.cu",
-        typed("exponentials", x),
-        *x.shape,
-        out,
-        sums,
-        picked,
-        x,
-        top,
-        labels,
-        *x.shape,
-        int(first),
-    )
+    arguments = out, sums, picked, x, top, labels, *x.shape, int(first)
+    launch_rows(x, "rows.cu", typed("exponentials", x), *x.shape, *arguments)
 
 
 @f32_kernel
-def cross_entropy_backward_into(  # noqa: D103
+def cross_entropy_backward_into(
     out: Array, sums: Array, labels: Array, first: int, scale: float
 ) -> Array:
-    more = int(first), np.float32(scale)
-    launch_rows(
-        out,
-        "rows.cu",
-        typed("cross_entropy_backward", out),
-        *out.shape,
-        out,
-        sums,
-        labels,
-        *out.shape,
-        *more,
-    )
+    arguments = out, sums, labels, *out.shape, int(first), np.float32(scale)
+    launch_rows(out, "rows.cu", typed("cross_entropy_backward", out), *out.shape, *arguments)
     return out
 
 
 @f32_kernel
-def softmax_cross_entropy_into(  # noqa: D103
+def softmax_cross_entropy_into(
     dlogits: Array, logits: Array, labels: Array, scale: float
 ) -> tuple[Array, Array]:
     return _cross_entropy(dlogits, logits, labels, NULL, scale)
 
 
 @f32_kernel
-def weighted_softmax_cross_entropy_into(  # noqa: D103
+def weighted_softmax_cross_entropy_into(
     dlogits: Array, logits: Array, labels: Array, weights: Array, scale: float
 ) -> tuple[Array, Array]:
     return _cross_entropy(dlogits, logits, labels, weights, scale)
@@ -211,18 +172,11 @@ def _cross_entropy(
     xp = namespace(logits)
     rows = len(logits)
     losses = xp.empty(rows, np.float64)
-    right = xp.empty(rows, np.int64)
-    arrays = dlogits, logits, labels, weights, losses, right
-    launch_rows(
-        logits,
-        "rows.cu",
-        typed("softmax_cross_entropy", logits),
-        *logits.shape,
-        *arrays,
-        *logits.shape,
-        float(scale),
-    )
-    return _totals("sum_losses", losses, right)
+    is_correct = xp.empty(rows, np.int64)
+    arguments = dlogits, logits, labels, weights, losses, is_correct, *logits.shape, float(scale)
+    name = typed("softmax_cross_entropy", logits)
+    launch_rows(logits, "rows.cu", name, *logits.shape, *arguments)
+    return _totals("sum_losses", losses, is_correct)
 
 
 @kernel
@@ -232,9 +186,7 @@ def cross_entropy_totals(sums: Array, picked: Array) -> tuple[Array, Array]:
 
 
 def _totals(name: str, first: Array, second: Array) -> tuple[Array, Array]:
-    """Return the sum of losses and the number of correct rows, which a kernel computes from two
-    values of each row.
-    """
+    """Reduce two values per row to the sum of the losses and the number of correct rows."""
     xp = namespace(first)
     total = xp.empty((), np.float64)
     correct = xp.empty((), np.int64)
@@ -243,19 +195,19 @@ def _totals(name: str, first: Array, second: Array) -> tuple[Array, Array]:
 
 
 @f32_kernel
-def column_sums_into(sums: Array, x: Array) -> Array:  # noqa: D103
+def column_sums_into(sums: Array, x: Array) -> Array:
     _sum_columns("column_sums", x, [sums], sums, x)
     return sums
 
 
 @f32_kernel
-def multiply_and_sum_into(x: Array, by: Array, sums: Array) -> Array:  # noqa: D103
+def multiply_and_sum_into(x: Array, by: Array, sums: Array) -> Array:
     _sum_columns("multiply_and_sum", x, [sums], x, by, sums)
     return x
 
 
 @f32_kernel
-def layer_norm_gradients_into(  # noqa: D103
+def layer_norm_gradients_into(
     dweight: Array, dbias: Array | None, dy: Array, x: Array, mean: Array, inverse: Array
 ) -> None:
     arrays = dweight, NULL if dbias is None else dbias, dy, x, mean, inverse
@@ -273,26 +225,17 @@ def _sum_columns(name: str, x: Array, totals: list[Array | None], *arrays: Any) 
             if total is not None:
                 total.fill(0)
         return
-    of_part = max(ROWS_OF_PART, -(-count // MAX_PARTS))
-    parts = -(-count // of_part)
-    strips = -(-columns // STRIP)
-    partial = ended = NULL
+    rows_per_part = max(ROWS_OF_PART, ceil_div(count, MAX_PARTS))
+    parts = ceil_div(count, rows_per_part)
+    strips = ceil_div(columns, STRIP)
+    partial_sums: Any = NULL
+    finished_parts: Any = NULL
     if parts > 1:
         xp = namespace(x)
-        partial = xp.ndarray((len(totals), parts, columns), np.float32)
-        ended = _counters.of_stream(xp, strips)
-    launch(
-        x,
-        "rows.cu",
-        typed(name, x),
-        THREADS * strips * parts,
-        *arrays,
-        count,
-        columns,
-        partial,
-        ended,
-        of_part,
-    )
+        partial_sums = xp.ndarray((len(totals), parts, columns), np.float32)
+        finished_parts = _counters.of_stream(xp, strips)
+    arguments = *arrays, count, columns, partial_sums, finished_parts, rows_per_part
+    launch(x, "rows.cu", typed(name, x), THREADS * strips * parts, *arguments)
 
 
 class _Counters(threading.local):
@@ -320,7 +263,7 @@ _counters = _Counters()
 # sequence.cu
 
 MAX_COUNTED_TOKENS = 1 << 16
-"""The most tokens that sort_tokens takes; its cost is quadratic."""
+"""The maximum number of tokens for the kernel sort_tokens, whose cost is quadratic."""
 
 
 @kernel
@@ -331,34 +274,28 @@ def windows(content: Array, index: Array, context: int, phase: int = 0) -> tuple
     x = xp.empty(shape, np.int64)
     target = xp.empty(shape, np.int64)
     name = f"windows_u{8 * content.itemsize}"
-    launch(
-        x, "sequence.cu", name, x.size, x, target, content, index, content.size, *shape, int(phase)
-    )
+    arguments = x, target, content, index, content.size, *shape, int(phase)
+    launch(x, "sequence.cu", name, x.size, *arguments)
     return x, target
 
 
 @f32_kernel
-def embed_into(  # noqa: D103
+def embed_into(
     y: Array, tokens: Array, table: Array, first: int, positions: Array | None, spans: Array | None
 ) -> Array:
-    position_table, context = (NULL, 1) if positions is None else (positions, len(positions))
-    arguments = (
-        y,
-        tokens,
-        table,
-        position_table,
-        *y.shape,
-        int(first),
-        len(table),
-        context,
-        or_null(spans),
-    )
-    launch_rows(y, "sequence.cu", typed("embed", y), *y.shape, *arguments)
+    position_table = NULL
+    context = 1
+    if positions is not None:
+        position_table = positions
+        context = len(positions)
+    arrays = y, tokens, table, position_table
+    sizes = *y.shape, int(first), len(table), context
+    launch_rows(y, "sequence.cu", typed("embed", y), *y.shape, *arrays, *sizes, or_null(spans))
     return y
 
 
 @f32_kernel
-def embed_gradients_into(  # noqa: D103
+def embed_gradients_into(
     dtable: Array,
     dpositions: Array | None,
     dy: Array,
@@ -366,37 +303,20 @@ def embed_gradients_into(  # noqa: D103
     first: int,
     spans: Array | None,
 ) -> None:
-    order, ordered = _sorted(tokens)
+    order, sorted_tokens = _sorted(tokens)
     entries, columns = dtable.shape
-    begin = namespace(dy).empty(entries + 1, np.int64)
-    launch(
-        dy, "sequence.cu", "starts", entries + 1, begin, ordered, tokens.size, int(first), entries
-    )
+    starts = namespace(dy).empty(entries + 1, np.int64)  # of each entry's run of sorted tokens
+    arguments = starts, sorted_tokens, tokens.size, int(first), entries
+    launch(dy, "sequence.cu", "starts", entries + 1, *arguments)
+    name = typed("embed_gradients", dy)
     launch_rows(
-        dy,
-        "sequence.cu",
-        typed("embed_gradients", dy),
-        entries,
-        columns,
-        dtable,
-        dy,
-        order,
-        begin,
-        entries,
-        columns,
+        dy, "sequence.cu", name, entries, columns, dtable, dy, order, starts, entries, columns
     )
     if dpositions is not None:
+        name = typed("position_gradients", dy)
         shape = dpositions.shape
         launch_rows(
-            dy,
-            "sequence.cu",
-            typed("position_gradients", dy),
-            *shape,
-            dpositions,
-            dy,
-            *shape,
-            len(dy),
-            or_null(spans),
+            dy, "sequence.cu", name, *shape, dpositions, dy, *shape, len(dy), or_null(spans)
         )
 
 
@@ -417,12 +337,9 @@ def _sorted(tokens: Array) -> tuple[Array, Array]:
 
 
 @f32_kernel
-def dropout_into(y: Array, x: Array, key: int, first: int, rate: float) -> Array:  # noqa: D103
-    numbers = (
-        np.uint64(key),
-        np.uint64(first),
-        np.uint64(round(rate * 2**32)),
-        np.float32(1 / (1 - rate)),
-    )
-    launch(y, "sequence.cu", typed("dropout", x), _pieces(x), y, x, x.size, *numbers)
+def dropout_into(y: Array, x: Array, key: int, first: int, rate: float) -> Array:
+    drop_below = np.uint64(round(rate * 2**32))
+    scale = np.float32(1 / (1 - rate))
+    arguments = y, x, x.size, np.uint64(key), np.uint64(first), drop_below, scale
+    launch(y, "sequence.cu", typed("dropout", x), _pieces(x), *arguments)
     return y

@@ -13,31 +13,29 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array
 from hpcai.ops.blocks import block_count
 from hpcai.ops.gpu import launches
-from hpcai.ops.gpu.launches import THREADS, launch
-
-WARP = 32
-"""The threads that share a block of 256 elements."""
+from hpcai.ops.gpu.launches import THREADS, WARP, launch
 
 SPAN_BLOCKS = 1024
 """The blocks that share their bits in groups.cu."""
 
 
 def _matrix(rows: Array) -> tuple[Array, int, int]:
-    """Return the first arguments of a kernel on rows: the rows, their number, and the bytes of
-    each.
-    """
+    """Return a kernel's first arguments: the rows, their number, and the bytes of a row."""
     count, columns = rows.shape
     return rows, count, columns * rows.itemsize
 
 
-def _by_blocks(x: Array) -> int:
+def _warp_per_block(x: Array) -> int:
+    """Return the threads for a warp per block of x."""
     return WARP * block_count(x.size)
 
 
-def _by_fours(x: Array) -> int:
+def _thread_per_four(x: Array) -> int:
+    """Return the threads for four elements of x each."""
     return (x.size + 3) // 4
 
 
@@ -52,7 +50,7 @@ def encode_rows(
     form: a format of blocks, "bf16" or "f16".
     """
     source = x, residual, x.size, np.bool_(feedback), np.float32(scale)
-    launch(x, "codecs.cu", f"encode_rows_{form}", _by_blocks(x), *_matrix(rows), *source)
+    launch(x, "codecs.cu", f"encode_rows_{form}", _warp_per_block(x), *_matrix(rows), *source)
 
 
 def encode_group_rows(
@@ -69,20 +67,11 @@ def encode_group_rows(
     gains: of a block's 3rd to 8th bit.
     """
     layout = *_matrix(rows), x.size, np.int32(bits)
-    spans = -(-block_count(x.size) // (len(rows) * SPAN_BLOCKS))
-    launch(
-        x,
-        "groups.cu",
-        "group_scales",
-        _by_blocks(x),
-        *layout,
-        x,
-        residual,
-        np.bool_(feedback),
-        np.float32(scale),
-    )
+    spans = ceil_div(block_count(x.size), len(rows) * SPAN_BLOCKS)
+    source = x, residual, np.bool_(feedback), np.float32(scale)
+    launch(x, "groups.cu", "group_scales", _warp_per_block(x), *layout, *source)
     launch(x, "groups.cu", "group_widths", THREADS * len(rows) * spans, *layout, spans, *gains)
-    launch(x, "groups.cu", "group_planes", _by_blocks(x), *layout, residual, np.float32(scale))
+    launch(x, "groups.cu", "group_planes", _warp_per_block(x), *layout, residual, np.float32(scale))
 
 
 def decode_rows(form: str, out: Array, rows: Array, bits: int = 0) -> None:
@@ -90,16 +79,8 @@ def decode_rows(form: str, out: Array, rows: Array, bits: int = 0) -> None:
 
     form: as for `encode_rows`, or "groups" with their `bits`.
     """
-    launch(
-        out,
-        _file_of(form),
-        f"decode_rows_{form}",
-        _by_blocks(out),
-        *_matrix(rows),
-        out,
-        out.size,
-        np.int32(bits),
-    )
+    arguments = *_matrix(rows), out, out.size, np.int32(bits)
+    launch(out, _file_of(form), f"decode_rows_{form}", _warp_per_block(out), *arguments)
 
 
 def average_rows(form: str, out: Array, rows: Array, bits: int = 0) -> None:
@@ -108,17 +89,8 @@ def average_rows(form: str, out: Array, rows: Array, bits: int = 0) -> None:
     form, bits: as for `decode_rows`.
     """
     weight = np.float32(1.0 / len(rows))
-    launch(
-        out,
-        _file_of(form),
-        f"average_rows_{form}",
-        _by_blocks(out),
-        *_matrix(rows),
-        out,
-        out.size,
-        np.int32(bits),
-        weight,
-    )
+    arguments = *_matrix(rows), out, out.size, np.int32(bits), weight
+    launch(out, _file_of(form), f"average_rows_{form}", _warp_per_block(out), *arguments)
 
 
 def _file_of(form: str) -> str:
@@ -141,22 +113,13 @@ def encode_largest(
     if feedback and scale == 1:
         launches.largest_into(index, value, x, residual)
     else:
-        launch(
-            x,
-            "select.cu",
-            "scaled_sum",
-            _by_fours(x),
-            residual,
-            x,
-            x.size,
-            np.bool_(feedback),
-            np.float32(scale),
-        )
+        arguments = residual, x, x.size, np.bool_(feedback), np.float32(scale)
+        launch(x, "select.cu", "scaled_sum", _thread_per_four(x), *arguments)
         launches.largest_into(index, value, residual, None)
     if feedback:
         launches.scatter_zero_into(residual, index)
     else:
-        # a value that is not finite leaves NaN
+        # Subtract instead of zeroing, so that a non-finite value leaves NaN in the residual.
         launches.scatter_add_into(residual, index, value, -1.0)
     if scale != 1:
         residual /= np.float32(scale)
@@ -164,56 +127,46 @@ def encode_largest(
 
 def average_sparse_rows(out: Array, rows: Array, k: int) -> None:
     """Write the mean of rows from `encode_largest`, added in their order, to `out`."""
-    tiles = -(-out.size // launches.TILE)
-    launch(
-        out,
-        "select.cu",
-        "average_rows_sparse",
-        THREADS * tiles,
-        *_matrix(rows),
-        out,
-        out.size,
-        k,
-        np.float32(1.0 / len(rows)),
-    )
+    tiles = ceil_div(out.size, launches.TILE)
+    arguments = *_matrix(rows), out, out.size, k, np.float32(1.0 / len(rows))
+    launch(out, "select.cu", "average_rows_sparse", THREADS * tiles, *arguments)
 
 
 # integers.cu
 
 
 def divide_tops(tops: Array, limit: int) -> None:
-    """Turn the largest magnitudes of blocks into scales, on which they have the level `limit`."""
+    """Turn each block's absmax into the scale on which it has the level `limit`."""
     launch(tops, "integers.cu", "scales_of_tops", tops.size, tops, tops.size, np.float32(limit))
 
 
 def raise_to_largest_magnitude(largest: Array, x: Array) -> None:
     """Raise `largest`, (1,) f64 and at least 0, to the largest magnitude of x, f32. NaN wins."""
-    launch(x, "integers.cu", "raise_largest", _by_fours(x), largest, x, x.size)
+    launch(x, "integers.cu", "raise_largest", _thread_per_four(x), largest, x, x.size)
 
 
 def to_fixed_below(sums: Array, x: Array, largest: Array, bits: int) -> None:
-    """Write x to `sums`, i64, in units that lie `bits` bits below the power of two above `largest`."""
+    """Write x to `sums` in fixed point; the unit is 2**-bits of the power of 2 above `largest`."""
     launch(
-        x, "integers.cu", "to_fixed_below", _by_fours(x), sums, x, x.size, largest, np.int32(bits)
+        x,
+        "integers.cu",
+        "to_fixed_below",
+        _thread_per_four(x),
+        sums,
+        x,
+        x.size,
+        largest,
+        np.int32(bits),
     )
 
 
 def mean_of_fixed(out: Array, sums: Array, largest: Array, bits: int, ranks: int) -> None:
-    """Write the mean of `ranks` summed results of `to_fixed_below` to `out`; NaN unless `largest`
-    is finite.
+    """Write the mean of `ranks` summed results of `to_fixed_below` to `out`.
+
+    The mean is NaN unless `largest` is finite.
     """
-    launch(
-        out,
-        "integers.cu",
-        "mean_of_fixed",
-        _by_fours(out),
-        out,
-        sums,
-        out.size,
-        largest,
-        np.int32(bits),
-        np.float32(ranks),
-    )
+    arguments = out, sums, out.size, largest, np.int32(bits), np.float32(ranks)
+    launch(out, "integers.cu", "mean_of_fixed", _thread_per_four(out), *arguments)
 
 
 # rails.cu
@@ -224,47 +177,20 @@ def pad_chunks(rows: Array, x: Array, chunks: Sequence[slice]) -> None:
 
     All chunks but the last are equally long.
     """
-    launch(
-        x,
-        "rails.cu",
-        "pad_chunks",
-        _by_fours(rows),
-        rows,
-        *rows.shape,
-        x,
-        x.size,
-        len(chunks),
-        chunks[0].stop,
-    )
+    chunk_size = chunks[0].stop
+    arguments = rows, *rows.shape, x, x.size, len(chunks), chunk_size
+    launch(x, "rails.cu", "pad_chunks", _thread_per_four(rows), *arguments)
 
 
 def unpad_chunks(x: Array, rows: Array, chunks: Sequence[slice]) -> None:
     """Undo `pad_chunks`."""
-    launch(
-        x,
-        "rails.cu",
-        "unpad_chunks",
-        _by_fours(x),
-        rows,
-        rows.shape[1],
-        x,
-        x.size,
-        len(chunks),
-        chunks[0].stop,
-    )
+    chunk_size = chunks[0].stop
+    arguments = rows, rows.shape[1], x, x.size, len(chunks), chunk_size
+    launch(x, "rails.cu", "unpad_chunks", _thread_per_four(x), *arguments)
 
 
 def move_outside(source: Array, kept: slice, target: Array, weight: int) -> None:
     """As `move_outside` of reduce/by_node.py."""
     if kept.stop - kept.start < source.size:
-        bounds = source.size, kept.start, kept.stop
-        launch(
-            source,
-            "rails.cu",
-            "move_outside",
-            _by_fours(source),
-            source,
-            target,
-            *bounds,
-            np.float32(weight),
-        )
+        arguments = source, target, source.size, kept.start, kept.stop, np.float32(weight)
+        launch(source, "rails.cu", "move_outside", _thread_per_four(source), *arguments)

@@ -1,5 +1,4 @@
-"""Launches of the CUDA kernels of optimizers.cu: the optimizers' passes, sums of squares, and the
-decision of a step.
+"""Launches the kernels of optimizers.cu: updates, sums of squares, and the decision of a step.
 
 See launches.py. In the passes `scale` may be a `DeviceScale`, which the checks of operations
 refuse: call `.trusted`.
@@ -12,6 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, namespace
 from hpcai.ops.gpu.launches import NULL, SHORT_NAMES, THREADS, _pieces, kernel, launch
 
@@ -24,9 +24,10 @@ SQUARES_OF_PART = 16384
 class DeviceScale(NamedTuple):
     """The factor of the gradient in an update, which a GPU has computed and the host does not know.
 
-    value: a 0-d f64 array. NaN means that the step is skipped: the update changes nothing.
-    rounded: None, or a 16-bit array that receives the updated parameters. The gradient then has
-    that dtype too.
+    Attributes:
+        value: a 0-d f64 array. NaN means that the step is skipped: the update changes nothing.
+        rounded: None, or a 16-bit array that receives the updated parameters. The gradient then
+            has that dtype too.
     """
 
     value: Array
@@ -36,7 +37,7 @@ class DeviceScale(NamedTuple):
 Scale = float | DeviceScale
 
 
-def _numbers(p: Array, scale: Scale, *rates: float) -> list[Any]:
+def _scalar_arguments(p: Array, scale: Scale, *rates: float) -> list[Any]:
     """Return a kernel's arguments from SCALE on, in the dtype of the parameters."""
     number = p.dtype.type
     if isinstance(scale, DeviceScale):
@@ -49,90 +50,57 @@ def _update(
 ) -> None:
     rounded = scale.rounded if isinstance(scale, DeviceScale) and g.itemsize == 2 else NULL
     assert rounded is not None, "a pass that reads 16-bit gradients writes 16-bit parameters"
-    launch(
-        p,
-        FILE,
-        f"{name}_{SHORT_NAMES[g.dtype]}",
-        _pieces(p),
-        p,
-        g,
-        rounded,
-        *state,
-        p.size,
-        *_numbers(p, scale, *rates),
-    )
+    arguments = p, g, rounded, *state, p.size, *_scalar_arguments(p, scale, *rates)
+    launch(p, FILE, f"{name}_{SHORT_NAMES[g.dtype]}", _pieces(p), *arguments)
 
 
 @kernel
-def sgd_into(p: Array, g: Array, lr: float, scale: Scale, decay: float) -> None:  # noqa: D103
+def sgd_into(p: Array, g: Array, lr: float, scale: Scale, decay: float) -> None:
     _update("sgd", p, g, [], scale, lr, decay)
 
 
 @kernel
-def momentum_into(  # noqa: D103
+def momentum_into(
     p: Array, g: Array, m: Array, lr: float, mu: float, scale: Scale, decay: float
 ) -> None:
     _update("momentum", p, g, [m], scale, lr, mu, decay)
 
 
 @kernel
-def nesterov_into(  # noqa: D103
+def nesterov_into(
     p: Array, g: Array, m: Array, lr: float, mu: float, scale: Scale, decay: float
 ) -> None:
     _update("nesterov", p, g, [m], scale, lr, mu, decay)
 
 
 @kernel
-def adam_into(  # noqa: D103
+def adam_into(
     p: Array, g: Array, m: Array, v: Array, lr: float, beta1: float, beta2: float, *more: Any
 ) -> None:
     eps, fix1, fix2, scale, decay, decoupled = more
-    decays = (0.0, decay) if decoupled else (decay, 0.0)
-    _update(
-        "adam",
-        p,
-        g,
-        [m, v],
-        scale,
-        lr,
-        beta1,
-        beta2,
-        1 - beta1,
-        1 - beta2,
-        eps,
-        fix1,
-        fix2,
-        *decays,
-    )
+    coupled_decay = 0.0 if decoupled else decay
+    decoupled_decay = decay if decoupled else 0.0
+    rates = lr, beta1, beta2, 1 - beta1, 1 - beta2, eps, fix1, fix2, coupled_decay, decoupled_decay
+    _update("adam", p, g, [m, v], scale, *rates)
 
 
 @kernel
-def lamb_direction_into(  # noqa: D103
+def lamb_direction_into(
     u: Array, p: Array, g: Array, m: Array, v: Array, beta1: float, beta2: float, *more: Any
 ) -> tuple[Array, Array]:
     eps, fix1, fix2, scale, decay = more
-    numbers = _numbers(p, scale, beta1, beta2, 1 - beta1, 1 - beta2, eps, fix1, fix2, decay)
-    launch(
-        p,
-        FILE,
-        f"lamb_direction_{SHORT_NAMES[p.dtype]}",
-        _pieces(p),
-        u,
-        p,
-        g,
-        m,
-        v,
-        p.size,
-        *numbers,
+    numbers = _scalar_arguments(
+        p, scale, beta1, beta2, 1 - beta1, 1 - beta2, eps, fix1, fix2, decay
     )
+    name = f"lamb_direction_{SHORT_NAMES[p.dtype]}"
+    launch(p, FILE, name, _pieces(p), u, p, g, m, v, p.size, *numbers)
     return sum_of_squares(p), sum_of_squares(u)
 
 
 @kernel
-def lamb_step_into(p: Array, u: Array, step: Scale) -> None:  # noqa: D103
-    launch(
-        p, FILE, f"lamb_step_{SHORT_NAMES[p.dtype]}", _pieces(p), p, u, p.size, *_numbers(p, step)
-    )
+def lamb_step_into(p: Array, u: Array, step: Scale) -> None:
+    name = f"lamb_step_{SHORT_NAMES[p.dtype]}"
+    launch(p, FILE, name, _pieces(p), p, u, p.size, *_scalar_arguments(p, step))
 
 
 @kernel
@@ -146,43 +114,27 @@ def sum_squares_into(total: Array, arrays: Sequence[Array]) -> Array:
 
     Returns total.
     """
-    parts = namespace(total).empty(sum(map(_parts, arrays)), np.float64)
+    parts = namespace(total).empty(sum(map(_part_count, arrays)), np.float64)
     start = 0
     for x in arrays:
-        launch(
-            x,
-            FILE,
-            f"sum_of_squares_{SHORT_NAMES[x.dtype]}",
-            THREADS * _parts(x),
-            parts[start:],
-            x,
-            x.size,
-        )
-        start += _parts(x)
+        count = _part_count(x)
+        name = f"sum_of_squares_{SHORT_NAMES[x.dtype]}"
+        launch(x, FILE, name, THREADS * count, parts[start:], x, x.size)
+        start += count
     launch(total, FILE, "total", 1, total, parts, parts.size)
     return total
 
 
 def narrow_and_sum_squares_into(total: Array, out: Array, x: Array) -> None:
-    """Round the f32 array x into the 16-bit array `out`, and in the same pass set `total` to the
-    sum of the squares of `out`.
-    """
-    parts = namespace(total).empty(_parts(x), np.float64)
-    launch(
-        x,
-        FILE,
-        f"narrow_and_square_{SHORT_NAMES[out.dtype]}",
-        THREADS * parts.size,
-        parts,
-        out,
-        x,
-        x.size,
-    )
+    """Round f32 x into 16-bit `out`, and in the same pass sum the squares of `out` into `total`."""
+    parts = namespace(total).empty(_part_count(x), np.float64)
+    name = f"narrow_and_square_{SHORT_NAMES[out.dtype]}"
+    launch(x, FILE, name, THREADS * parts.size, parts, out, x, x.size)
     launch(total, FILE, "total", 1, total, parts, parts.size)
 
 
-def _parts(x: Array) -> int:
-    return -(-x.size // SQUARES_OF_PART)
+def _part_count(x: Array) -> int:
+    return ceil_div(x.size, SQUARES_OF_PART)
 
 
 def decide_into(
@@ -195,30 +147,19 @@ def decide_into(
     loss_scale: float,
     limit: float,
 ) -> None:
-    """Decide a step on the device.
+    """Compute a step's loss, gradient norm and gradient scale on the device.
 
     Args:
         decision: (3,) f64, receives the loss, the gradient's norm, and the value of the update's
             `DeviceScale`.
         sums: (3,) f64, over all ranks: of the loss, of the targets' weights, and of the gradient's
             squares.
-        targets: their number in the global batch.
+        targets: the number of targets in the global batch.
         by_weight: whether targets have weights.
         is_mean: whether the gradient is that of the mean loss, not of the sum.
-        loss_scale: by which the gradient was multiplied.
-        limit: of the gradient's norm; 0 for none.
+        loss_scale: the factor by which the gradient was multiplied.
+        limit: the norm to which the gradient is clipped; 0 for none.
     """
     flags = np.bool_(by_weight), np.bool_(is_mean)
-    launch(
-        sums,
-        FILE,
-        "decide",
-        1,
-        decision,
-        sums,
-        float(targets),
-        *flags,
-        float(loss_scale),
-        float(limit),
-        block=32,
-    )
+    arguments = decision, sums, float(targets), *flags, float(loss_scale), float(limit)
+    launch(sums, FILE, "decide", 1, *arguments, block=32)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from hpcai.core.integers import round_up
 from hpcai.core.xp import namespace
 
 BLOCK = 256
@@ -22,38 +23,38 @@ SMALLEST_SCALE = 2.0**-126
 
 
 def encode_blocks_into(scales, packed, x, form, memory, key):
-    """A block's scale maps its largest magnitude to the largest level; for sign, the scale is the
-    mean magnitude.
+    """Quantize x (+ memory) by blocks, and return the number of non-finite blocks.
+
+    A block's scale maps its absmax to the largest level; for sign, it is the mean magnitude.
     """
     xp = namespace(x)
     with np.errstate(all="ignore"):
-        t = x if memory is None else x + memory
-        rows = in_blocks(t)
+        values = x if memory is None else x + memory
+        rows = in_blocks(values)
         finite = xp.isfinite(rows)
         if form == "sign":
-            s = _magnitude_sums(rows) / (
-                _lengths(rows, x.size).astype(np.float32) * np.float32(2.0**-8)
-            )
+            lengths = _lengths(rows, x.size).astype(np.float32)
+            scale = _magnitude_sums(rows) / (lengths * np.float32(2.0**-8))
         else:
-            s = xp.where(finite, abs(rows), np.float32(0)).max(1) / np.float32(LARGEST[form])
-        s[s < np.float32(SMALLEST_SCALE)] = 0
-        level = _levels(rows, s, form, key)
-        bad = ~finite.all(1)
+            absmax = xp.where(finite, abs(rows), np.float32(0)).max(1)
+            scale = absmax / np.float32(LARGEST[form])
+        scale[scale < np.float32(SMALLEST_SCALE)] = 0
+        level = _levels(rows, scale, form, key)
+        non_finite_blocks = ~finite.all(1)
         if form == "sign":
-            s[bad] = np.nan
-        scales[...] = s
+            scale[non_finite_blocks] = np.nan
+        scales[...] = scale
         packed[...] = _pack(level.reshape(-1)[: x.size], finite.reshape(-1)[: x.size], form)
         if memory is not None:
-            memory[...] = t - decode_blocks_into(xp.empty_like(x), scales, packed, form, 1.0)
-    return bad.sum()
+            memory[...] = values - decode_blocks_into(xp.empty_like(x), scales, packed, form, 1.0)
+    return non_finite_blocks.sum()
 
 
 def decode_blocks_into(out, scales, packed, form, weight, add=False):
     """out = weight * scale * level, or out += that if `add`."""
     with np.errstate(all="ignore"):
-        value = np.float32(weight) * (
-            namespace(out).repeat(scales, BLOCK)[: out.size] * _unpack(packed, out.size, form)
-        )
+        scale = namespace(out).repeat(scales, BLOCK)[: out.size]
+        value = np.float32(weight) * (scale * _unpack(packed, out.size, form))
         out[...] = out + value if add else value
     return out
 
@@ -64,27 +65,18 @@ def add_blocks_into(acc, scales, packed, form, weight):
 
 
 def group_scales_into(tops, shares, x, memory):
-    """A block's top is its largest magnitude; a group's share is its own largest magnitude in
-    255ths of that, rounded up.
-    """
+    """tops = each block's absmax; shares = each group's absmax in 255ths of that, rounded up."""
     xp = namespace(x)
     with np.errstate(all="ignore"):
         if memory is not None:
             memory += x
-        largest = (
-            abs(in_blocks(x if memory is None else memory))
-            .reshape(len(tops), GROUPS, BLOCK // GROUPS)
-            .max(2)
-        )
-        top = largest.max(1)
-        tops[...] = xp.where(
-            xp.isfinite(top),
-            xp.where(top < np.float32(SMALLEST_SCALE), np.float32(0), top),
-            np.float32(np.nan),
-        )
-        shares[...] = xp.where(
-            tops[:, None] > 0, xp.ceil(largest / tops[:, None] * np.float32(255)), 0
-        ).astype(np.uint8)
+            x = memory
+        group_absmax = abs(in_blocks(x)).reshape(len(tops), GROUPS, BLOCK // GROUPS).max(2)
+        absmax = group_absmax.max(1)
+        flushed = xp.where(absmax < np.float32(SMALLEST_SCALE), np.float32(0), absmax)
+        tops[...] = xp.where(xp.isfinite(absmax), flushed, np.float32(np.nan))
+        group_scales = xp.ceil(group_absmax / tops[:, None] * np.float32(255))
+        shares[...] = xp.where(tops[:, None] > 0, group_scales, 0).astype(np.uint8)
 
 
 def encode_groups_into(planes, tops, shares, widths, x, keep):
@@ -93,57 +85,48 @@ def encode_groups_into(planes, tops, shares, widths, x, keep):
     with np.errstate(all="ignore"):
         limits, steps = _group_steps(tops, shares, widths)
         scaled = xp.where(steps > 0, in_blocks(x) * (np.float32(1) / steps), np.float32(0))
-        stored = (xp.rint(xp.minimum(xp.maximum(scaled, -limits), limits)) + limits).astype(
-            np.uint8
-        )
+        levels = xp.rint(xp.minimum(xp.maximum(scaled, -limits), limits))
+        stored = (levels + limits).astype(np.uint8)
         if keep:
             x -= (steps * (stored - limits)).reshape(-1)[: x.size]
-    eight = xp.arange(8, dtype=np.uint8)
-    bits = stored.reshape(len(tops), 1, 8, PLANE_BYTES) >> eight[:, None, None] & 1
-    written = (bits << eight[:, None]).sum(2).astype(np.uint8)[eight < widths[:, None]]
-    planes[: len(written)] = written
+    bit_index = xp.arange(8, dtype=np.uint8)
+    # (blocks, plane p, bit k, byte j)
+    bits = (stored.reshape(len(tops), 1, 8, PLANE_BYTES) >> bit_index[:, None, None]) & 1
+    all_planes = (bits << bit_index[:, None]).sum(2).astype(np.uint8)
+    used_planes = all_planes[bit_index < widths[:, None]]
+    planes[: len(used_planes)] = used_planes
 
 
 def decode_groups_into(out, planes, tops, shares, widths, weight, add):
     """out = weight * step * level, or out += that if `add`."""
     xp = namespace(out)
-    eight = xp.arange(8, dtype=np.uint8)
-    padded = xp.zeros((len(tops), 8, PLANE_BYTES), np.uint8)
-    padded[eight < widths[:, None]] = planes[: int(widths.sum())]
-    stored = (
-        ((padded[:, :, None] >> eight[:, None] & 1) << eight[:, None, None])
-        .sum(1)
-        .astype(np.float32)
-    )
+    bit_index = xp.arange(8, dtype=np.uint8)
+    all_planes = xp.zeros((len(tops), 8, PLANE_BYTES), np.uint8)
+    all_planes[bit_index < widths[:, None]] = planes[: int(widths.sum())]
+    # (blocks, plane p, bit k, byte j)
+    bits = (all_planes[:, :, None] >> bit_index[:, None]) & 1
+    stored = (bits << bit_index[:, None, None]).sum(1).astype(np.float32)
     with np.errstate(all="ignore"):
         limits, steps = _group_steps(tops, shares, widths)
-        value = (
-            np.float32(weight) * (steps * (stored.reshape(len(tops), BLOCK) - limits))
-        ).reshape(-1)[: out.size]
+        levels = stored.reshape(len(tops), BLOCK) - limits
+        value = (np.float32(weight) * (steps * levels)).reshape(-1)[: out.size]
         out[...] = out + value if add else value
     return out
 
 
 def _group_steps(tops, shares, widths):
-    """Return each block's largest level L, (blocks, 1), and the distance between the levels of each
-    element, (blocks, BLOCK).
-    """
+    """Return each block's largest level, (blocks, 1), and each element's step, (blocks, BLOCK)."""
     xp = namespace(tops)
-    limits = xp.maximum((1 << widths.astype(np.int32)) // 2 - 1, 0).astype(np.float32)[:, None]
-    steps = (
-        tops[:, None]
-        / xp.maximum(limits, np.float32(1))
-        * (shares.astype(np.float32) / np.float32(255))
-    )
-    return limits, xp.repeat(
-        xp.where(steps < np.float32(SMALLEST_SCALE), np.float32(0), steps), BLOCK // GROUPS, axis=1
-    )
+    level_counts = 1 << widths.astype(np.int32)
+    limits = xp.maximum(level_counts // 2 - 1, 0).astype(np.float32)[:, None]
+    block_steps = tops[:, None] / xp.maximum(limits, np.float32(1))
+    steps = block_steps * (shares.astype(np.float32) / np.float32(255))
+    steps = xp.where(steps < np.float32(SMALLEST_SCALE), np.float32(0), steps)
+    return limits, xp.repeat(steps, BLOCK // GROUPS, axis=1)
 
 
 def select_above(x, threshold, room, memory):
-    """Return the indices and values of the elements whose magnitude is at least `threshold`, and
-    their number.
-    """
+    """Return the indices, values and number of the elements with |x| >= threshold."""
     if memory is not None:
         memory += x
         x = memory
@@ -161,9 +144,8 @@ def largest(x, k, memory):
         memory += x
         x = memory
     magnitude = abs(x)
-    index = xp.sort(
-        xp.argsort(-xp.where(xp.isnan(magnitude), np.float32(np.inf), magnitude), kind="stable")[:k]
-    )
+    magnitude = xp.where(xp.isnan(magnitude), np.float32(np.inf), magnitude)
+    index = xp.sort(xp.argsort(-magnitude, kind="stable")[:k])
     return index.astype(np.uint32), x[index]
 
 
@@ -202,12 +184,9 @@ def scatter_zero_rows_into(x, index, width):
 
 
 def _elements(index, width, n):
-    """Return the positions of the elements of ascending rows; only the last row of the n elements
-    can be shorter.
-    """
-    positions = (index[:, None].astype(np.int64) * width + namespace(index).arange(width)).reshape(
-        -1
-    )
+    """Return the positions of the elements of ascending rows, without those from n on."""
+    row_starts = index[:, None].astype(np.int64) * width
+    positions = (row_starts + namespace(index).arange(width)).reshape(-1)
     return positions[positions < n]
 
 
@@ -221,7 +200,7 @@ def random_bits(key, counter):
 
 def in_blocks(t):
     """Return the elements as rows of BLOCK, the last padded with zeros."""
-    padded = namespace(t).zeros(-(-t.size // BLOCK) * BLOCK, np.float32)
+    padded = namespace(t).zeros(round_up(t.size, BLOCK), np.float32)
     padded[: t.size] = t
     return padded.reshape(-1, BLOCK)
 
@@ -233,8 +212,9 @@ def _lengths(rows, n):
 
 
 def _magnitude_sums(rows):
-    """Return each row's sum of magnitudes divided by 256, which cannot overflow. 16 partial sums
-    fix the order of additions.
+    """Return each row's sum of magnitudes divided by 256, which cannot overflow.
+
+    16 partial sums fix the order of additions.
     """
     rows = abs(rows) * np.float32(2.0**-8)
     part = rows[:, :16]
@@ -245,47 +225,47 @@ def _magnitude_sums(rows):
     return part[:, 0]
 
 
-def _levels(rows, s, form, key):
+def _levels(rows, scales, form, key):
+    """Return the levels of blocks as int8; with a key, rounded stochastically."""
     xp = namespace(rows)
-    inverse = xp.where(s > 0, np.float32(1) / s, np.float32(0))[:, None].astype(np.float32)
-    y = rows * inverse
+    inverse = xp.where(scales > 0, np.float32(1) / scales, np.float32(0))
+    y = rows * inverse[:, None].astype(np.float32)
     if form == "sign":
         return xp.where(xp.signbit(rows), np.int8(-1), np.int8(1))
-    random = (
-        None
-        if key is None
-        else random_bits(key, xp.arange(rows.size, dtype=np.uint32)).reshape(rows.shape)
-    )
-    u = (
-        None
-        if random is None
-        else (random >> np.uint32(8)).astype(np.float32) * np.float32(2.0**-24)
-    )
+    random = uniform = None
+    if key is not None:
+        random = random_bits(key, xp.arange(rows.size, dtype=np.uint32)).reshape(rows.shape)
+        uniform = (random >> np.uint32(8)).astype(np.float32) * np.float32(2.0**-24)
     if form == "fp8":
-        return _fp8(y, random, u)
-    top = np.float32(LARGEST[form])
-    y = xp.rint(y) if u is None else xp.clip(xp.floor(y + u), -top, top)
+        return _fp8(y, random, uniform)
+    if uniform is None:
+        y = xp.rint(y)
+    else:
+        max_level = np.float32(LARGEST[form])
+        y = xp.clip(xp.floor(y + uniform), -max_level, max_level)
     return xp.nan_to_num(y, nan=0.0, posinf=0.0, neginf=0.0).astype(np.int8)
 
 
-def _fp8(y, random, u):
-    """Encode e4m3 with integer arithmetic, which every library has: add random bits below the
-    mantissa's last bit, or round to nearest even, then drop the lower bits.
+def _fp8(y, random, uniform):
+    """Encode e4m3 with integer arithmetic, which every library has.
+
+    Add random bits below the mantissa's last bit, or round to nearest even; then drop the low bits.
     """
     xp = namespace(y)
     bits = y.view(np.uint32)
     magnitude = bits & np.uint32(0x7FFFFFFF)
-    small = magnitude < np.uint32(121 << 23)
+    is_subnormal = magnitude < np.uint32(121 << 23)
     scaled = abs(y) * np.float32(512)
-    if u is None:
+    if uniform is None:
         increment = np.uint32((1 << 19) - 1) + (magnitude >> np.uint32(20) & np.uint32(1))
-        subnormal = xp.rint(xp.where(small, scaled, np.float32(0)))
+        subnormal = xp.rint(xp.where(is_subnormal, scaled, np.float32(0)))
     else:
         increment = random >> np.uint32(12)
-        subnormal = xp.floor(xp.where(small, scaled, np.float32(0)) + u)
+        subnormal = xp.floor(xp.where(is_subnormal, scaled, np.float32(0)) + uniform)
     normal = (magnitude - np.uint32(120 << 23) + increment) >> np.uint32(20)
-    code = xp.minimum(xp.where(small, subnormal.astype(np.uint32), normal), np.uint32(0x7E))
-    return (code | (bits >> np.uint32(24) & np.uint32(0x80))).astype(np.uint8).view(np.int8)
+    code = xp.minimum(xp.where(is_subnormal, subnormal.astype(np.uint32), normal), np.uint32(0x7E))
+    sign = (bits >> np.uint32(24)) & np.uint32(0x80)
+    return (code | sign).astype(np.uint8).view(np.int8)
 
 
 def _pack(level, finite, form):
@@ -295,9 +275,8 @@ def _pack(level, finite, form):
     level = xp.where(finite, level, np.int8(NOT_FINITE[form]))
     if form != "int4":
         return level.view(np.uint8)
-    nibbles = xp.concatenate([level, xp.zeros(level.size % 2, np.int8)]).view(np.uint8) & np.uint8(
-        15
-    )
+    padded = xp.concatenate([level, xp.zeros(level.size % 2, np.int8)])
+    nibbles = padded.view(np.uint8) & np.uint8(15)
     return nibbles[::2] | nibbles[1::2] << np.uint8(4)
 
 
@@ -310,8 +289,8 @@ def _unpack(packed, n, form):
     if form == "int8":
         level = packed.view(np.int8)
     else:
-        both = xp.stack([packed & np.uint8(15), packed >> np.uint8(4)], 1).reshape(-1)[:n]
-        level = (both ^ np.uint8(8)).astype(np.int8) - np.int8(8)
+        nibbles = xp.stack([packed & np.uint8(15), packed >> np.uint8(4)], 1).reshape(-1)[:n]
+        level = (nibbles ^ np.uint8(8)).astype(np.int8) - np.int8(8)
     return xp.where(level == NOT_FINITE[form], np.float32(np.nan), level.astype(np.float32))
 
 
@@ -328,21 +307,17 @@ def _from_fp8(code):
 
 
 def block_tops_into(tops, x, memory):
-    """memory += x; tops = the largest magnitude of memory in each block, NaN if a value is not
-    finite.
-    """
+    """memory += x; tops = each block's absmax of memory, NaN if not finite."""
     xp = namespace(x)
     with np.errstate(all="ignore"):
         memory += x
-        largest = abs(in_blocks(memory)).max(1)
-    tops[...] = xp.where(xp.isfinite(largest), largest, np.float32(np.nan))
+        absmax = abs(in_blocks(memory)).max(1)
+    tops[...] = xp.where(xp.isfinite(absmax), absmax, np.float32(np.nan))
     return tops
 
 
 def encode_lanes_into(lanes, scales, memory, limit):
-    """lanes = limit + round(memory / scale), clipped to 0..2 limit; the memory keeps the
-    difference.
-    """
+    """lanes = limit + round(memory / scale), clipped to 0..2 limit; memory keeps the error."""
     xp = namespace(memory)
     with np.errstate(all="ignore"):
         scale = xp.repeat(scales, BLOCK)[: memory.size]

@@ -19,13 +19,12 @@ SILU = 1.0, 0.0
 
 def _gate(x, gelu):
     """Return gate, up, the gate's sigmoid, and the derivative of the sigmoid's argument."""
-    (a, b), gate, up = GELU if gelu else SILU, x[:, : x.shape[1] // 2], x[:, x.shape[1] // 2 :]
-    return (
-        gate,
-        up,
-        0.5 + 0.5 * namespace(x).tanh(0.5 * gate * (a + b * gate * gate)),
-        a + 3 * b * gate * gate,
-    )
+    a, b = GELU if gelu else SILU
+    half = x.shape[1] // 2
+    gate = x[:, :half]
+    up = x[:, half:]
+    sigmoid = 0.5 + 0.5 * namespace(x).tanh(0.5 * gate * (a + b * gate * gate))
+    return gate, up, sigmoid, a + 3 * b * gate * gate
 
 
 def gate_into(y, x, gelu=False):
@@ -43,15 +42,13 @@ def gate_backward_into(dx, dy, x, gelu=False):
     return dx
 
 
-def _rotated(x, cos, sin, spans=None):
-    """Return x (rows, kv_heads, any, d), with element i and element i + half of each head rotated
-    by angle i.
-    """
+def _rotate(x, cos, sin, spans=None):
+    """Return x (rows, kv_heads, any, d) with elements i and i + half rotated by angle i."""
     half = cos.shape[1]
-    which = positions_of(x, len(cos), spans)
+    positions = positions_of(x, len(cos), spans)
     y = x.copy()
-    cos = cos[which, None, None]
-    sin = sin[which, None, None]
+    cos = cos[positions, None, None]
+    sin = sin[positions, None, None]
     y[..., :half] = x[..., :half] * cos - x[..., half : 2 * half] * sin
     y[..., half : 2 * half] = x[..., half : 2 * half] * cos + x[..., :half] * sin
     return y
@@ -64,25 +61,27 @@ def rotary_into(y, x, cos, sin, scale=1.0):
     group = x.shape[2] - 2
     d = x.shape[3]
     out = y.reshape(rows, 3, kv_heads, group, d)
-    turned = _rotated(x[:, :, :-1], cos, sin)
-    out[:, 0], out[:, 1], out[:, 2] = turned[:, :, :-1] * scale, turned[:, :, -1:], x[:, :, -1:]
+    rotated = _rotate(x[:, :, :-1], cos, sin)
+    out[:, 0] = rotated[:, :, :-1] * scale  # queries
+    out[:, 1] = rotated[:, :, -1:]  # keys
+    out[:, 2] = x[:, :, -1:]  # values
     return y
 
 
 def rotary_backward_into(dx, dy, cos, sin, scale=1.0):
     """dx = the gradient of rotary_into's input."""
     dy = dy.reshape(len(dx), 3, dx.shape[1], dx.shape[2] - 2, dx.shape[3])
-    dx[:, :, :-2] = _rotated(dy[:, 0] * scale, cos, -sin)
-    dx[:, :, -2:-1] = _rotated(dy[:, 1].sum(2, keepdims=True), cos, -sin)
+    dx[:, :, :-2] = _rotate(dy[:, 0] * scale, cos, -sin)
+    dx[:, :, -2:-1] = _rotate(dy[:, 1].sum(2, keepdims=True), cos, -sin)
     dx[:, :, -1] = dy[:, 2].sum(2)
     return dx
 
 
 def rotate_into(y, x, cos, sin, spans=None, scale=1.0, back=False):
     """y = x with rotated queries times `scale`, and rotated keys."""
-    turned = _rotated(x[:, :, :-1], cos, -sin if back else sin, spans)
-    y[:, :, :-2] = turned[:, :, :-1] * scale
-    y[:, :, -2] = turned[:, :, -1]
+    rotated = _rotate(x[:, :, :-1], cos, -sin if back else sin, spans)
+    y[:, :, :-2] = rotated[:, :, :-1] * scale
+    y[:, :, -2] = rotated[:, :, -1]
     y[:, :, -1] = x[:, :, -1]
     return y
 
@@ -93,13 +92,10 @@ def _head_weights(query, key, offset, members):
 
 
 def head_norm_into(y, inverse, x, query, key, offset, epsilon):
-    """y = x with the RMSNorm of each query and key; inverse = 1 / the root mean square of each
-    head.
-    """
+    """y = x with RMSNorm of each query and key; inverse = 1 / each head's root mean square."""
     inverse[...] = 1 / namespace(x).sqrt((x * x).mean(3) + epsilon)
-    y[:, :, :-1] = (x * inverse[..., None])[:, :, :-1] * _head_weights(
-        query, key, offset, x.shape[2]
-    )
+    weights = _head_weights(query, key, offset, x.shape[2])
+    y[:, :, :-1] = (x * inverse[..., None])[:, :, :-1] * weights
     y[:, :, -1] = x[:, :, -1]
     return y
 
@@ -107,9 +103,11 @@ def head_norm_into(y, inverse, x, query, key, offset, epsilon):
 def head_norm_backward_into(dx, dy, x, inverse, query, key, offset):
     """dx = the gradient of head_norm_into's input."""
     factor = inverse[:, :, :-1, None]
-    normal = x[:, :, :-1] * factor
-    slope = dy[:, :, :-1] * _head_weights(query, key, offset, x.shape[2])
-    dx[:, :, :-1] = (slope - normal * (slope * normal).mean(3, keepdims=True)) * factor
+    normalized = x[:, :, :-1] * factor
+    dnormalized = dy[:, :, :-1] * _head_weights(query, key, offset, x.shape[2])
+    dx[:, :, :-1] = (
+        dnormalized - normalized * (dnormalized * normalized).mean(3, keepdims=True)
+    ) * factor
     dx[:, :, -1] = dy[:, :, -1]
     return dx
 
@@ -144,10 +142,10 @@ def spans_into(spans, target):
     after = np.arange(1, context + 1)
     by_window = spans.reshape(len(target), context, 2)
     by_window[:, 0, 0] = 0
-    by_window[:, 1:, 0] = np.maximum.accumulate(np.where(target == END, after, 0), 1)[:, :-1]
-    by_window[:, ::-1, 1] = np.minimum.accumulate(
-        np.where(target == END, after, context)[:, ::-1], 1
-    )
+    is_end = target == END
+    # A sequence starts after the last end before it, and stops after the next end.
+    by_window[:, 1:, 0] = np.maximum.accumulate(np.where(is_end, after, 0), 1)[:, :-1]
+    by_window[:, ::-1, 1] = np.minimum.accumulate(np.where(is_end, after, context)[:, ::-1], 1)
     return spans
 
 
@@ -174,17 +172,15 @@ def _outputs(y, x, context):
 
 
 def _scores(q, k, spans, window, cap):
-    """Return the scores, (sequences, kv_heads, group, queries, keys), and their derivative by q
-    k^T.
-    """
-    slope = 1 / sqrt(q.shape[4])
-    scores = q @ k.swapaxes(3, 4) * slope
+    """Return scores (sequences, kv_heads, group, queries, keys), and their derivative by q k^T."""
+    derivative = 1 / sqrt(q.shape[4])
+    scores = q @ k.swapaxes(3, 4) * derivative
     if cap:
         tanh = namespace(q).tanh(scores / cap)
         scores = cap * tanh
-        slope = (1 - tanh * tanh) * slope
+        derivative = (1 - tanh * tanh) * derivative
     by_head = scores.reshape(len(q), -1, *scores.shape[3:])
-    return masked(by_head, spans, window).reshape(scores.shape), slope
+    return masked(by_head, spans, window).reshape(scores.shape), derivative
 
 
 def gqa_into(y, norms, x, spans=None, window=0, cap=0.0):
@@ -195,8 +191,8 @@ def gqa_into(y, norms, x, spans=None, window=0, cap=0.0):
     context = norms.shape[2]
     q, k, v = _inputs(x, context)
     scores, _ = _scores(q, k, spans, window, cap)
-    top = scores.max(4, keepdims=True)
-    norm = top + xp.log(xp.exp(scores - top).sum(4, keepdims=True))
+    max_score = scores.max(4, keepdims=True)
+    norm = max_score + xp.log(xp.exp(scores - max_score).sum(4, keepdims=True))
     norms[...] = norm.reshape(norms.shape)
     _outputs(y, x, context)[...] = xp.exp(scores - norm) @ v
     return y
@@ -209,11 +205,11 @@ def gqa_backward_into(dx, dy, y, norms, x, spans=None, window=0, cap=0.0):
     context = norms.shape[2]
     q, k, v = _inputs(x, context)
     dq, dk, dv = _members(dx, context)
-    scores, slope = _scores(q, k, spans, window, cap)
+    scores, derivative = _scores(q, k, spans, window, cap)
     p = namespace(x).exp(scores - norms.reshape(*q.shape[:4], 1))
     dout = _outputs(dy, x, context)
-    along = (dout * _outputs(y, x, context)).sum(4, keepdims=True)
-    dscores = p * (dout @ v.swapaxes(3, 4) - along) * slope
+    delta = (dout * _outputs(y, x, context)).sum(4, keepdims=True)
+    dscores = p * (dout @ v.swapaxes(3, 4) - delta) * derivative
     dq[...] = dscores @ k
     dk[...] = (dscores.swapaxes(3, 4) @ q).sum(2, keepdims=True)
     dv[...] = (p.swapaxes(3, 4) @ dout).sum(2, keepdims=True)

@@ -13,18 +13,16 @@ from hpcai.ops.reference.rows import EPSILON
 
 
 def conv2d_into(y, x, weight, bias, kernel, pad, stride, groups=1, pool=1, winner=None, relu=False):
-    """y = the receptive fields of each group of x, as rows, times its columns of weight, plus bias;
-    then pooling and ReLU.
-    """
+    """y = im2col of each group of x times its columns of weight, plus bias; then pooling, ReLU."""
     xp = namespace(x)
     z = y if pool == 1 else _unpooled_like(x, y, kernel, pad, stride)
     if groups == 1:
         xp.matmul(_fields(x, z, kernel, pad, stride), weight, out=_rows(z))
     else:
         for inputs, outputs in _groups(x, z, groups):
-            _rows(z)[:, outputs] = xp.matmul(
-                _fields(x[..., inputs], z, kernel, pad, stride), weight[:, outputs]
-            )
+            fields = _fields(x[..., inputs], z, kernel, pad, stride)
+            _rows(z)[:, outputs] = xp.matmul(fields, weight[:, outputs])
+            del fields  # large: free it before the next group's is made
     z += bias
     if pool > 1:
         layers.max_pool_into(y, winner, z, pool)
@@ -62,9 +60,8 @@ def conv2d_backward_into(
 def require_winner(pool, winner):
     """Raise ValueError unless `winner` is given exactly if there is pooling."""
     if (winner is None) != (pool == 1):
-        raise ValueError(
-            f"conv2d: expected {'no' if pool == 1 else 'an array as'} winner for a pool of {pool}"
-        )
+        expected = "no" if pool == 1 else "an array as"
+        raise ValueError(f"conv2d: expected {expected} winner for a pool of {pool}")
 
 
 def _groups(x, y, groups):
@@ -80,16 +77,13 @@ def _unpooled_like(x, y, kernel, pad, stride):
 
 
 def _before_pooling(dy, x, kernel, pad, stride, pool, winner, rectified):
-    """Return the gradient of the convolution's own output."""
+    """Return the gradient of the convolution's output before pooling and ReLU."""
     if rectified is not None:
         dy = layers.relu_backward_into(namespace(dy).empty_like(dy), dy, rectified)
-    return (
-        dy
-        if pool == 1
-        else layers.max_pool_backward_into(
-            _unpooled_like(x, dy, kernel, pad, stride), dy, winner, pool
-        )
-    )
+    if pool == 1:
+        return dy
+    dz = _unpooled_like(x, dy, kernel, pad, stride)
+    return layers.max_pool_backward_into(dz, dy, winner, pool)
 
 
 def _rows(images):
@@ -102,13 +96,11 @@ def _fields(x, y, kernel, pad, stride):
 
 
 def group_norm_into(y, mean, inverse, x, weight, bias, groups):
-    """y = (x - mean) * inverse * weight + bias, with the mean and the variance of each group of
-    channels in each image.
-    """
+    """y = (x - mean) * inverse * weight + bias, with statistics per image and group of channels."""
     mean[...] = _group_means(x, groups)
-    centred = x - _each_pixel(mean)
-    inverse[...] = 1 / namespace(x).sqrt(_group_means(centred * centred, groups) + EPSILON)
-    y[...] = centred * _each_pixel(inverse * weight) + bias
+    centered = x - _each_pixel(mean)
+    inverse[...] = 1 / namespace(x).sqrt(_group_means(centered * centered, groups) + EPSILON)
+    y[...] = centered * _each_pixel(inverse * weight) + bias
     return y
 
 
@@ -126,11 +118,12 @@ def group_norm_summed_gradients_into(dweight, dbias, dy, x, mean, inverse):
 
 def group_norm_backward_into(dx, dy, x, mean, inverse, weight, groups):
     """dx = the gradient of group_norm_into's input."""
-    slope = dy * _each_pixel(inverse * weight)
-    centred = x - _each_pixel(mean)
-    terms = slope, slope * centred * _each_pixel(inverse * inverse)
-    shift, along = (_each_pixel(_group_means(term, groups).astype(x.dtype)) for term in terms)
-    dx[...] = slope - shift - centred * along
+    scaled_dy = dy * _each_pixel(inverse * weight)
+    centered = x - _each_pixel(mean)
+    products = scaled_dy * centered * _each_pixel(inverse * inverse)
+    shift = _each_pixel(_group_means(scaled_dy, groups).astype(x.dtype))
+    projection = _each_pixel(_group_means(products, groups).astype(x.dtype))
+    dx[...] = scaled_dy - shift - centered * projection
     return dx
 
 
@@ -141,5 +134,7 @@ def _each_pixel(values):
 def _group_means(x, groups):
     """Return (images, channels) in f64: for each channel, the mean of its group over all pixels."""
     n, h, w, c = x.shape
-    sums = x.sum((1, 2), dtype=np.float64).reshape(n, groups, c // groups).sum(2)
-    return (sums / (h * w * (c // groups)))[:, namespace(x).arange(c) // (c // groups)]
+    group_size = c // groups
+    sums = x.sum((1, 2), dtype=np.float64).reshape(n, groups, group_size).sum(2)
+    means = sums / (h * w * group_size)
+    return means[:, namespace(x).arange(c) // group_size]

@@ -15,6 +15,9 @@ import numpy as np
 
 from hpcai.core.xp import Array, namespace
 
+FOLD_OPERATIONS = {"sum": 0, "max": 1, "min": 2, "prod": 3}
+"""The operations of `fold_into`, with their codes in the C++ and CUDA kernels."""
+
 ERF: dict[object, Callable[[Array], Array]] = {np: np.vectorize(math.erf, otypes=[np.float64])}
 """The error function of each array library. gpu/dispatch.py registers cupy's."""
 
@@ -54,7 +57,8 @@ def widen_scaled_into(out, x, weight, add):
 def divide_into(x, divisor):
     """x = x / divisor; integers truncate towards zero."""
     if x.dtype.kind == "c":  # a complex division would turn an infinite part into NaN in both
-        divide_into(x.real, divisor), divide_into(x.imag, divisor)
+        divide_into(x.real, divisor)
+        divide_into(x.imag, divisor)
         return x
     if x.dtype.kind == "f":
         return namespace(x).divide(x, x.dtype.type(divisor), out=x)
@@ -99,17 +103,16 @@ def gelu_backward_into(dx, dy, x):
 
 
 def softmax_cross_entropy_into(dlogits, logits, labels, scale):
-    """dlogits = (softmax(logits) - onehot(labels)) * scale; returns the sum of the losses and the
-    count of correct rows.
+    """dlogits = (softmax(logits) - onehot(labels)) * scale.
+
+    Returns: the sum of the losses, and the number of correct rows.
     """
     loss, correct = _cross_entropy(dlogits, logits, labels, scale)
     return loss.sum(), correct
 
 
 def weighted_softmax_cross_entropy_into(dlogits, logits, labels, weights, scale):
-    """As softmax_cross_entropy_into, with row i's loss and gradient multiplied by
-    weights[labels[i]].
-    """
+    """As softmax_cross_entropy_into, with each row weighted by weights[label]."""
     weight = weights[labels]
     loss, correct = _cross_entropy(dlogits, logits, labels, (weight * scale)[:, None])
     return (weight * loss).sum(), correct
@@ -123,29 +126,26 @@ def _cross_entropy(dlogits, logits, labels, scale):
     xp = namespace(logits)
     wide = logits.astype(np.float64)
     classes = xp.arange(logits.shape[1])
-    hit = classes == labels[:, None]
-    top = wide.max(1, keepdims=True)
-    log_z = xp.log(xp.exp(wide - top).sum(1, keepdims=True)) + top
-    known = xp.where(hit.any(1, keepdims=True), 1.0, np.nan)
-    dlogits[...] = (xp.exp(wide - log_z) - hit) * known * scale
-    return ((log_z - xp.where(hit, wide, 0).sum(1, keepdims=True)) * known)[:, 0], (
-        logits.argmax(1) == labels
-    ).sum()
+    one_hot = classes == labels[:, None]
+    max_logit = wide.max(1, keepdims=True)
+    log_sum_exp = xp.log(xp.exp(wide - max_logit).sum(1, keepdims=True)) + max_logit
+    one_or_nan = xp.where(one_hot.any(1, keepdims=True), 1.0, np.nan)
+    dlogits[...] = (xp.exp(wide - log_sum_exp) - one_hot) * one_or_nan * scale
+    label_logit = xp.where(one_hot, wide, 0).sum(1, keepdims=True)
+    losses = (log_sum_exp - label_logit) * one_or_nan
+    correct = (logits.argmax(1) == labels).sum()
+    return losses[:, 0], correct
 
 
 def mean_squared_error_into(dy, y, target, scale):
-    """dy = 2 (y - target) / columns * scale; returns the sum over rows of the mean squared error,
-    and 0.
-    """
+    """dy = 2 (y - target) / columns * scale. Returns (sum of the rows' mean squared errors, 0)."""
     difference = y.astype(np.float64) - target
     dy[...] = 2 * difference / y.shape[1] * scale
     return (difference * difference).mean(1).sum(), 0
 
 
 def im2col_into(cols, x, kernel, pad, stride=1):
-    """cols = the receptive field of each output pixel as a row: (pixels, kernel*kernel*c) from x
-    (n, h, w, c).
-    """
+    """cols (pixels, kernel*kernel*c) = each output pixel's receptive field in x (n, h, w, c)."""
     n, h, w, c = x.shape
     out_h = (h + 2 * pad - kernel) // stride + 1
     out_w = (w + 2 * pad - kernel) // stride + 1
@@ -153,16 +153,14 @@ def im2col_into(cols, x, kernel, pad, stride=1):
     fields = cols.reshape(n, out_h, out_w, kernel, kernel, c)
     for i in range(kernel):
         for j in range(kernel):
-            fields[:, :, :, i, j] = padded[
-                :, i : i + out_h * stride : stride, j : j + out_w * stride : stride
-            ]
+            rows = slice(i, i + out_h * stride, stride)
+            columns = slice(j, j + out_w * stride, stride)
+            fields[:, :, :, i, j] = padded[:, rows, columns]
     return cols
 
 
 def col2im_into(dx, cols, kernel, pad, stride=1):
-    """The transpose of im2col_into: dx = the sums over rows at the pixels from which im2col_into
-    reads them.
-    """
+    """The transpose of im2col_into: add each row of cols to its receptive field."""
     n, h, w, c = dx.shape
     out_h = (h + 2 * pad - kernel) // stride + 1
     out_w = (w + 2 * pad - kernel) // stride + 1
@@ -170,17 +168,15 @@ def col2im_into(dx, cols, kernel, pad, stride=1):
     fields = cols.reshape(n, out_h, out_w, kernel, kernel, c)
     for i in range(kernel):
         for j in range(kernel):
-            padded[:, i : i + out_h * stride : stride, j : j + out_w * stride : stride] += fields[
-                :, :, :, i, j
-            ]
+            rows = slice(i, i + out_h * stride, stride)
+            columns = slice(j, j + out_w * stride, stride)
+            padded[:, rows, columns] += fields[:, :, :, i, j]
     dx[...] = padded[:, pad : pad + h, pad : pad + w]
     return dx
 
 
 def max_pool_into(out, winner, x, size):
-    """out = maximum over size x size tiles of x (n, h, w, c); winner = the index of the (first)
-    maximum in the tile.
-    """
+    """out = the maximum of each size x size tile of x; winner = its first index in the tile."""
     n, h, w, c = out.shape
     tiles = x[:, : h * size, : w * size].reshape(n, h, size, w, size, c).transpose(0, 1, 3, 5, 2, 4)
     tiles = tiles.reshape(n, h, w, c, size * size)
@@ -271,13 +267,16 @@ def nesterov_into(p, g, m, lr, mu, scale, decay):
 
 
 def adam_into(p, g, m, v, lr, beta1, beta2, eps, fix1, fix2, scale, decay, decoupled):
-    """Update p, m and v by Adam, or by AdamW if `decoupled`; fix1 and fix2 are 1 - beta**t at step
-    t, from 1.
+    """Update p, m and v by Adam, or by AdamW if `decoupled`.
+
+    fix1 and fix2 are the bias corrections 1 - beta**t of step t, counted from 1.
     """
     g = scale * g if decoupled else scale * g + decay * p
     m[...] = beta1 * m + (1 - beta1) * g
     v[...] = beta2 * v + (1 - beta2) * g * g
-    p -= lr * ((m / fix1) / (namespace(v).sqrt(v / fix2) + eps) + (decay * p if decoupled else 0))
+    direction = (m / fix1) / (namespace(v).sqrt(v / fix2) + eps)
+    weight_decay = decay * p if decoupled else 0
+    p -= lr * (direction + weight_decay)
 
 
 def lamb_direction_into(u, p, g, m, v, beta1, beta2, eps, fix1, fix2, scale, decay):

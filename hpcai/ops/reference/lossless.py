@@ -5,7 +5,7 @@ its bits are 0, and nothing follows. RAW: its own bytes follow, since coding wou
 Otherwise these parts follow:
 
 1. If MASKED, 32 bytes with a bit for each element that is not +0. The other parts then hold only
-these elements.
+   these elements.
 2. The *center*, an exponent near the mean of the exponents.
 3. A byte for each element: the sign and the upper 7 bits of the mantissa.
 4. Unless SHORT, the lower 16 bits of each mantissa.
@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array
 
 BLOCK = 256
@@ -56,49 +57,55 @@ def decode_lossless_into(out: Array, payload: Array) -> bool:
     return not reader.rest.size
 
 
-def _exponents_at(level: int, centre: int) -> Array:
+def _exponents_at(level: int, center: int) -> Array:
     """Return the exponents that the digits 0, 1 and 2 stand for."""
-    return np.array([centre - 2 * level, centre - 2 * level - 1, centre + level + 1]) % 256
+    return np.array([center - 2 * level, center - 2 * level - 1, center + level + 1]) % 256
 
 
 def _encode_block(block: Array) -> bytes:
     present = block != 0
     if not present.any():
         return bytes([ZERO])
-    masked = block.size - present.sum() > FEW_ZEROS
-    mask = (
-        np.packbits(present, bitorder="little").tobytes().ljust(BLOCK // 8, b"\0")
-        if masked
-        else b""
-    )
-    values = (block[present] if masked else block).astype(np.uint32) << (32 - 8 * block.itemsize)
-    exponents = values >> 23 & 255
-    low = values.astype("<u2")
-    normal = int(np.count_nonzero(exponents))
-    centre = (8 * int(exponents.sum()) + 7 * normal) // (8 * normal) if normal else 0
+    flags = 0
+    mask = b""
+    elements = block
+    if block.size - present.sum() > FEW_ZEROS:
+        flags |= MASKED
+        mask = np.packbits(present, bitorder="little").tobytes().ljust(BLOCK // 8, b"\0")
+        elements = block[present]
+    f32_bits = elements.astype(np.uint32) << (32 - 8 * block.itemsize)
+    exponents = (f32_bits >> 23) & 255
+    upper = ((f32_bits >> 24) & 128) | ((f32_bits >> 16) & 127)  # the sign and 7 bits of mantissa
+    lower = f32_bits.astype("<u2")
+    if not lower.any():
+        flags |= SHORT
+    normal_count = int(np.count_nonzero(exponents))
+    center = 0
+    if normal_count:
+        center = (8 * int(exponents.sum()) + 7 * normal_count) // (8 * normal_count)  # mean + 7/8
+
+    coded = bytes([flags]) + mask + bytes([center]) + upper.astype(np.uint8).tobytes()
+    if not flags & SHORT:
+        coded += lower.tobytes()
+    coded += _encode_exponents(exponents, center)
+    if len(coded) > block.nbytes:
+        return bytes([RAW]) + block.tobytes()
+    return coded
+
+
+def _encode_exponents(exponents: Array, center: int) -> bytes:
+    """Return parts 5 and 6 of a block: the levels of digits, and the outliers."""
     planes = []
     outliers = []
-    for start in range(0, values.size, GROUP):
-        left = exponents[start : start + GROUP]
+    for start in range(0, exponents.size, GROUP):
+        remaining = exponents[start : start + GROUP]
         for level in range(LEVELS):
-            digits = np.select(
-                [left == exponent for exponent in _exponents_at(level, centre)],
-                list(np.arange(3)),
-                3,
-            )
+            matches = [remaining == exponent for exponent in _exponents_at(level, center)]
+            digits = np.select(matches, list(np.arange(3)), default=3)
             planes += [digits & 1, digits >> 1]
-            left = left[digits == 3]
-        outliers += left.tolist()
-    coded = b"".join(
-        (
-            bytes([MASKED * bool(masked) + SHORT * (not low.any())]) + mask + bytes([centre]),
-            (values >> 24 & 128 | values >> 16 & 127).astype(np.uint8).tobytes(),
-            low.tobytes() if low.any() else b"",
-            np.packbits(np.concatenate(planes), bitorder="little").tobytes(),
-            bytes(outliers),
-        )
-    )
-    return coded if len(coded) <= block.nbytes else bytes([RAW]) + block.tobytes()
+            remaining = remaining[digits == 3]
+        outliers += remaining.tolist()
+    return np.packbits(np.concatenate(planes), bitorder="little").tobytes() + bytes(outliers)
 
 
 class _PayloadReader:
@@ -111,46 +118,49 @@ class _PayloadReader:
         """Return the next bytes. Raises: ValueError if the payload ends before them."""
         if count > self.rest.size:
             raise ValueError
-        taken = self.rest[:count]
+        head = self.rest[:count]
         self.rest = self.rest[count:]
-        return taken
+        return head
 
 
 def _decode_block(block: Array, reader: _PayloadReader) -> None:
     flags = int(reader.take(1)[0])
-    block[:] = reader.take(block.nbytes).view(block.dtype) if flags == RAW else 0
-    if flags in (RAW, ZERO):
+    if flags == RAW:
+        block[:] = reader.take(block.nbytes).view(block.dtype)
         return
-    where = (
-        np.flatnonzero(np.unpackbits(reader.take(BLOCK // 8), bitorder="little"))
-        if flags & MASKED
-        else np.arange(block.size)
-    )
-    if flags > MASKED | SHORT or (where >= block.size).any():
+    block[:] = 0
+    if flags == ZERO:
+        return
+    if flags & MASKED:
+        positions = np.flatnonzero(np.unpackbits(reader.take(BLOCK // 8), bitorder="little"))
+    else:
+        positions = np.arange(block.size)
+    if flags > (MASKED | SHORT) or (positions >= block.size).any():
         raise ValueError
-    centre = int(reader.take(1)[0])
-    upper = reader.take(where.size).astype(np.uint32)
-    low = 0 if flags & SHORT or block.itemsize == 2 else reader.take(2 * where.size).view("<u2")
-    exponents = _decode_exponents(where.size, centre, reader)
-    block[where] = ((upper & 128) << 24 | exponents << 23 | (upper & 127) << 16 | low) >> (
-        32 - 8 * block.itemsize
-    )
+    count = positions.size
+    center = int(reader.take(1)[0])
+    upper = reader.take(count).astype(np.uint32)
+    is_short = flags & SHORT or block.itemsize == 2
+    lower = 0 if is_short else reader.take(2 * count).view("<u2")
+    exponents = _decode_exponents(count, center, reader)
+    f32_bits = ((upper & 128) << 24) | (exponents << 23) | ((upper & 127) << 16) | lower
+    block[positions] = f32_bits >> (32 - 8 * block.itemsize)
 
 
-def _decode_exponents(count: int, centre: int, reader: _PayloadReader) -> Array:
+def _decode_exponents(count: int, center: int, reader: _PayloadReader) -> Array:
     bits = np.unpackbits(reader.rest[: 2 * LEVELS * BLOCK // 8], bitorder="little")
     exponents = np.zeros(count, np.uint32)
     outliers = list[int]()
-    read = 0
+    bits_read = 0
     for start in range(0, count, GROUP):
-        left = np.arange(start, min(count, start + GROUP))
+        remaining = np.arange(start, min(count, start + GROUP))
         for level in range(LEVELS):
-            odd, high = bits[read : read + 2 * left.size].reshape(2, left.size)
-            digits = odd + 2 * high
-            read = read + 2 * left.size
-            exponents[left[digits < 3]] = _exponents_at(level, centre)[digits[digits < 3]]
-            left = left[digits == 3]
-        outliers += left.tolist()
-    reader.take(-(-read // 8))
+            low, high = bits[bits_read : bits_read + 2 * remaining.size].reshape(2, remaining.size)
+            digits = low + 2 * high
+            bits_read = bits_read + 2 * remaining.size
+            exponents[remaining[digits < 3]] = _exponents_at(level, center)[digits[digits < 3]]
+            remaining = remaining[digits == 3]
+        outliers += remaining.tolist()
+    reader.take(ceil_div(bits_read, 8))
     exponents[outliers] = reader.take(len(outliers))
     return exponents

@@ -11,6 +11,8 @@ from math import sqrt
 
 import numpy as np
 
+from hpcai.core.integers import round_up
+
 PAGE = 16
 """Positions in a page of the key-value cache: as many as a vector in the kernels has floats."""
 
@@ -23,8 +25,7 @@ chooses one.
 """
 
 BITS = np.arange(0, 3 * STRIP, 3, dtype=np.int32)
-"""In pruned weights: the first bit of each column's input offset in a step's element of `places`.
-"""
+"""In pruned weights: the first bit of each column's input offset in an element of `places`."""
 
 
 # f32 weights, and attention.
@@ -46,26 +47,23 @@ def packed_product_into(out, x, packed, bias=None):
 
 
 def paged_attention_into(y, keys, values, x, slots, positions, tables):
-    """Write each row's key and value into the cache, then y = softmax(q k^T / sqrt(each)) v over
-    the keys up to its position.
-    """
-    heads, each = keys.shape[1:3]
-    for out, (q, k, v), slot, position in zip(
-        y, x.reshape(len(x), 3, heads, each), slots, positions, strict=True
-    ):
+    """Cache each row's key and value, then y = softmax(q k^T / sqrt(head_dim)) v, causally."""
+    heads, head_dim = keys.shape[1:3]
+    rows = x.reshape(len(x), 3, heads, head_dim)
+    for out, (q, k, v), slot, position in zip(y, rows, slots, positions, strict=True):
         page, offset = divmod(position, PAGE)
         keys[tables[slot, page], :, :, offset] = k
-        values[tables[slot, page], :, offset, :each] = v
+        values[tables[slot, page], :, offset, :head_dim] = v
+
         pages = tables[slot, : page + 1]
-        seen_keys = keys[pages].transpose(1, 2, 0, 3).reshape(heads, each, -1)[..., : position + 1]
-        seen_values = (
-            values[pages]
-            .transpose(1, 0, 2, 3)
-            .reshape(heads, len(pages) * PAGE, -1)[:, : position + 1, :each]
-        )
-        scores = (q[:, :, None] * seen_keys).sum(1) / np.float32(sqrt(each))
-        p = np.exp(scores - scores.max(1, keepdims=True))
-        out[...] = ((p / p.sum(1, keepdims=True))[..., None] * seen_values).sum(1).reshape(-1)
+        paged_keys = keys[pages].transpose(1, 2, 0, 3).reshape(heads, head_dim, -1)
+        paged_values = values[pages].transpose(1, 0, 2, 3).reshape(heads, len(pages) * PAGE, -1)
+        visible_keys = paged_keys[..., : position + 1]
+        visible_values = paged_values[:, : position + 1, :head_dim]
+        scores = (q[:, :, None] * visible_keys).sum(1) / np.float32(sqrt(head_dim))
+        exponentials = np.exp(scores - scores.max(1, keepdims=True))
+        probabilities = exponentials / exponentials.sum(1, keepdims=True)
+        out[...] = (probabilities[..., None] * visible_values).sum(1).reshape(-1)
     return y
 
 
@@ -78,18 +76,17 @@ def pack_int4_into(packed, levels, scales, group):
     Levels are stored plus 8, two in a byte. Each 8 inputs of a column are 4 bytes: inputs 0 and 2,
     4 and 6, 1 and 3, 5 and 7, the first of a pair in the low bits.
     """
-    (panels, groups, _), (k, n) = packed.shape, levels.shape
+    panels, groups, _ = packed.shape
+    k, n = levels.shape
     padded_levels = np.full((groups * group, panels * 16), 8, np.uint8)
     padded_levels[:k, :n] += levels.view(np.uint8)
-    parts = padded_levels.reshape(groups, group // 8, 2, 2, 2, panels, 16).transpose(
-        5, 0, 1, 6, 4, 2, 3
-    )
-    packed[:, :, 64:] = (parts[..., 0] | parts[..., 1] << 4).reshape(panels, groups, -1)
-    padded = np.zeros((groups, panels * 16), np.float32)
-    padded[:, :n] = scales
-    packed[:, :, :64] = np.ascontiguousarray(
-        padded.reshape(groups, panels, 16).transpose(1, 0, 2)
-    ).view(np.uint8)
+    parts = padded_levels.reshape(groups, group // 8, 2, 2, 2, panels, 16)
+    pairs = parts.transpose(5, 0, 1, 6, 4, 2, 3)
+    packed[:, :, 64:] = (pairs[..., 0] | pairs[..., 1] << 4).reshape(panels, groups, -1)
+    padded_scales = np.zeros((groups, panels * 16), np.float32)
+    padded_scales[:, :n] = scales
+    panel_scales = padded_scales.reshape(groups, panels, 16).transpose(1, 0, 2)
+    packed[:, :, :64] = np.ascontiguousarray(panel_scales).view(np.uint8)
     return packed
 
 
@@ -97,11 +94,8 @@ def _unpacked(packed, group):
     """Return the levels (groups, group, columns), as f64, and the scales (groups, columns)."""
     panels, groups, _ = packed.shape
     pairs = packed[:, :, 64:].reshape(panels, groups, group // 8, 16, 2, 2)
-    levels = (
-        np.stack([pairs & 15, pairs >> 4], -1)
-        .transpose(1, 2, 5, 6, 4, 0, 3)
-        .reshape(groups, group, -1)
-    )
+    levels = np.stack([pairs & 15, pairs >> 4], -1)
+    levels = levels.transpose(1, 2, 5, 6, 4, 0, 3).reshape(groups, group, -1)
     scales = np.ascontiguousarray(packed[:, :, :64]).view(np.float32)
     return levels.astype(np.float64) - 8, scales.transpose(1, 0, 2).reshape(groups, -1)
 
@@ -115,13 +109,11 @@ def int4_product_into(out, x, packed, group, bias=None):
     out[...] = 0
     for i in range(len(levels)):
         inputs = x[:, i * group : (i + 1) * group]
-        top = np.abs(inputs).max(1, keepdims=True)
-        scale = np.where(
-            np.isfinite(top), np.maximum(top / np.float32(32767), SMALLEST), np.float32(np.nan)
-        )
-        integers = np.rint(
-            np.where(np.isfinite(top), inputs, 0) / np.where(np.isfinite(top), scale, np.float32(1))
-        )
+        absmax = np.abs(inputs).max(1, keepdims=True)
+        finite = np.isfinite(absmax)
+        scale = np.maximum(absmax / np.float32(32767), SMALLEST)
+        scale = np.where(finite, scale, np.float32(np.nan))
+        integers = np.rint(np.where(finite, inputs, 0) / np.where(finite, scale, np.float32(1)))
         sums = integers.astype(np.float64) @ levels[i, : inputs.shape[1], : out.shape[1]]
         out += sums.astype(np.float32) * (scale * scales[i, : out.shape[1]])
     if bias is not None:
@@ -133,10 +125,9 @@ def int4_product_into(out, x, packed, group, bias=None):
 
 
 def round_to_levels(x, scale, zero):
-    """Return x as levels from 0 to 255, as ONNX's QuantizeLinear: x / scale, rounded to even, plus
-    zero.
+    """Quantize x to levels from 0 to 255, as ONNX's QuantizeLinear does.
 
-    NaN becomes 0.
+    A level is x / scale, rounded to even, plus `zero`. NaN becomes 0.
     """
     with np.errstate(over="ignore"):
         levels = np.rint(x / np.float32(scale)) + np.float32(zero)
@@ -173,31 +164,32 @@ def pack_pruned(weight):
     inputs adds 0 times the first input.
     """
     k, n = weight.shape
-    padded = np.zeros((k + 1, -(-n // STRIP) * STRIP), np.float32)
+    padded = np.zeros((k + 1, round_up(n, STRIP)), np.float32)
     padded[:k, :n] = weight
     columns, rows = np.nonzero(padded.T)
     rows = np.append(rows, k).astype(np.int32)
-    following = np.searchsorted(columns, np.arange(padded.shape[1] + 1))
-    at = following[:-1].reshape(-1, STRIP)
-    end = following[1:].reshape(-1, STRIP)
-    numbers = np.arange(padded.shape[1]).reshape(-1, STRIP)
+    column_starts = np.searchsorted(columns, np.arange(padded.shape[1] + 1))
+    # For each column, by strips: the index in `rows` of its next weight, and of its end.
+    cursor = column_starts[:-1].reshape(-1, STRIP)
+    end = column_starts[1:].reshape(-1, STRIP)
+    strip_columns = np.arange(padded.shape[1]).reshape(-1, STRIP)
     steps = []
     while True:
-        row = np.where(at < end, rows[at], k)
+        row = np.where(cursor < end, rows[cursor], k)
         start = np.minimum(row.min(1), k - STRIP)[:, None]
         has_weight = row < np.minimum(start + STRIP, k)
         strips = np.flatnonzero(has_weight.any(1))
         if not len(strips):
             break
         offset = np.where(has_weight, row - start, 0)
-        value = np.where(has_weight, padded[row, numbers], 0)
+        value = np.where(has_weight, padded[row, strip_columns], 0)
         steps.append((strips, start[strips, 0], offset[strips], value[strips]))
-        at = at + has_weight
+        cursor = cursor + has_weight
     if not steps:
         steps = [(np.zeros(0, int), np.zeros(0, int), np.zeros((0, STRIP)), np.zeros((0, STRIP)))]
     strips, starts, places, values = (np.concatenate(parts) for parts in zip(*steps, strict=True))
     order = np.argsort(strips, kind="stable")
-    ends = np.bincount(strips, minlength=len(numbers)).cumsum()
+    ends = np.bincount(strips, minlength=len(strip_columns)).cumsum()
     return (
         ends,
         starts[order].astype(np.int32),
@@ -211,6 +203,7 @@ def pruned_product_into(out, x, ends, starts, places, values, bias=None):
     out[...] = 0 if bias is None else bias
     for strip, (first, last) in enumerate(zip([0, *ends[:-1]], ends, strict=True)):
         columns = slice(strip * STRIP, min((strip + 1) * STRIP, out.shape[1]))
-        inputs = x[:, starts[first:last, None] + (places[first:last, None] >> BITS & 7)]
+        offsets = (places[first:last, None] >> BITS) & 7
+        inputs = x[:, starts[first:last, None] + offsets]
         out[:, columns] += (inputs * values[first:last]).sum(1)[:, : columns.stop - columns.start]
     return out

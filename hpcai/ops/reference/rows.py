@@ -1,4 +1,4 @@
-"""References of the operations in rows.py, attention.py and sequence.py, on arrays of any library."""
+"""References of the operations in rows.py, attention.py and sequence.py, for any array library."""
 
 from __future__ import annotations
 
@@ -13,15 +13,11 @@ EPSILON = 1e-5
 """Added to the variance of a row in norms."""
 
 MAX_HITS = 1 << 26
-"""Limits the elements of the one-hot matrix of embedding gradients; a larger table is done in
-parts.
-"""
+"""The maximum size of the one-hot matrix of embedding gradients; larger tables go in parts."""
 
 
 def bias_gelu_into(y, slope, bias, by_tanh=False):
-    """y = gelu(y + bias), slope = the derivative of gelu at y + bias; by_tanh: of its approximation
-    by tanh.
-    """
+    """y = gelu(y + bias), and slope = its derivative; by_tanh: with the tanh approximation."""
     y += bias
     if by_tanh:
         return _gelu_by_tanh_into(y, slope)
@@ -56,33 +52,29 @@ def row_max_into(top, x):
 
 
 def exponentials_into(out, sums, picked, x, top, labels, first=0):
-    """out = e**(x - top); sums = row sums of out; picked = x[label] - top if the label is one of
-    these columns, else 0.
-    """
+    """out = e**(x - top); sums = its row sums; picked = x[label] - top, or 0 for other labels."""
     xp = namespace(x)
     out[...] = xp.exp(x - top[:, None])
     sums[...] = xp.where(labels < 0, np.inf, out.sum(1, dtype=np.float64))
-    hit = xp.arange(first, first + x.shape[1]) == labels[:, None]
-    picked[...] = xp.where(hit, x.astype(np.float64) - top[:, None], 0).sum(1)
+    one_hot = xp.arange(first, first + x.shape[1]) == labels[:, None]
+    picked[...] = xp.where(one_hot, x.astype(np.float64) - top[:, None], 0).sum(1)
 
 
 def cross_entropy_totals(sums, picked):
-    """Return the sum of the rows' losses, and the number of rows whose label has the largest logit."""
+    """Return the sum of the losses, and the number of rows whose label has the largest logit."""
     xp = namespace(sums)
-    counts = sums != np.inf
-    return xp.where(counts, xp.log(sums) - picked, 0).sum(), (counts & (picked == 0)).sum()
+    is_counted = sums != np.inf
+    return xp.where(is_counted, xp.log(sums) - picked, 0).sum(), (is_counted & (picked == 0)).sum()
 
 
 def layer_norm_into(y, mean, inverse, x, weight, bias=None, epsilon=EPSILON, offset=0.0):
-    """y = (x - mean) * inverse * (weight + offset) + bias of each row; without a bias the mean
-    counts as 0.
-    """
+    """y = (x - mean) * inverse * (weight + offset) + bias; without a bias the mean counts as 0."""
     weight = weight + offset if offset else weight
     wide = x.astype(np.float64)
-    middle = wide.mean(1) if bias is not None else namespace(x).zeros(len(x))
-    off = wide - middle[:, None]
-    mean[...] = middle
-    inverse[...] = 1 / namespace(x).sqrt((off * off).mean(1) + epsilon)
+    row_mean = wide.mean(1) if bias is not None else namespace(x).zeros(len(x))
+    centered = wide - row_mean[:, None]
+    mean[...] = row_mean
+    inverse[...] = 1 / namespace(x).sqrt((centered * centered).mean(1) + epsilon)
     y[...] = (x - mean[:, None]) * inverse[:, None] * weight
     if bias is not None:
         y += bias
@@ -92,10 +84,12 @@ def layer_norm_into(y, mean, inverse, x, weight, bias=None, epsilon=EPSILON, off
 def layer_norm_backward_into(dx, dy, x, mean, inverse, weight, centred=True, offset=0.0):
     """dx = the gradient of layer_norm_into's input."""
     weight = weight + offset if offset else weight
-    slope = (dy * weight).astype(np.float64)
-    normal = (x - mean[:, None]) * inverse[:, None]
-    shift = slope.mean(1, keepdims=True) if centred else 0
-    dx[...] = (slope - shift - normal * (slope * normal).mean(1, keepdims=True)) * inverse[:, None]
+    dnormalized = (dy * weight).astype(np.float64)
+    normalized = (x - mean[:, None]) * inverse[:, None]
+    shift = dnormalized.mean(1, keepdims=True) if centred else 0
+    dx[...] = (
+        dnormalized - shift - normalized * (dnormalized * normalized).mean(1, keepdims=True)
+    ) * inverse[:, None]
     return dx
 
 
@@ -110,17 +104,15 @@ def layer_norm_gradients_into(dweight, dbias, dy, x, mean, inverse):
 
 
 def attention_into(y, norms, x, heads, spans=None):
-    """y = softmax(q k^T / sqrt(width / heads)) v for each head; a query sees only keys up to its
-    own position.
-    """
+    """y = causal softmax(q k^T / sqrt(width / heads)) v for each head."""
     if not x.size:
         return y
     xp = namespace(x)
     context = norms.shape[2]
-    q, k, v = _parts(x, heads, context)
+    q, k, v = _split_qkv(x, heads, context)
     scores = _scores(q, k, spans)
-    top = scores.max(3)
-    norms[...] = top + xp.log(xp.exp(scores - top[..., None]).sum(3))
+    max_score = scores.max(3)
+    norms[...] = max_score + xp.log(xp.exp(scores - max_score[..., None]).sum(3))
     _by_head(y, heads, context)[...] = xp.matmul(xp.exp(scores - norms[..., None]), v)
     return y
 
@@ -131,18 +123,19 @@ def attention_backward_into(dx, dy, y, norms, x, heads, spans=None):
         return dx
     xp = namespace(x)
     context = norms.shape[2]
-    (q, k, v), (dq, dk, dv) = _parts(x, heads, context), _parts(dx, heads, context)
+    q, k, v = _split_qkv(x, heads, context)
+    dq, dk, dv = _split_qkv(dx, heads, context)
     p = xp.exp(_scores(q, k, spans) - norms[..., None])
-    by_head = _by_head(dy, heads, context)
-    dv[...] = xp.matmul(p.swapaxes(2, 3), by_head)
-    along = (by_head * _by_head(y, heads, context)).sum(3, keepdims=True)
-    ds = p * (xp.matmul(by_head, v.swapaxes(2, 3)) - along) / sqrt(q.shape[-1])
-    dq[...] = xp.matmul(ds, k)
-    dk[...] = xp.matmul(ds.swapaxes(2, 3), q)
+    dy_heads = _by_head(dy, heads, context)
+    dv[...] = xp.matmul(p.swapaxes(2, 3), dy_heads)
+    delta = (dy_heads * _by_head(y, heads, context)).sum(3, keepdims=True)
+    dscores = p * (xp.matmul(dy_heads, v.swapaxes(2, 3)) - delta) / sqrt(q.shape[-1])
+    dq[...] = xp.matmul(dscores, k)
+    dk[...] = xp.matmul(dscores.swapaxes(2, 3), q)
     return dx
 
 
-def _parts(x, heads, context):
+def _split_qkv(x, heads, context):
     """Return views of queries, keys and values: (3, sequences, heads, context, width / heads)."""
     return x.reshape(len(x) // context, context, 3, heads, -1).transpose(2, 0, 3, 1, 4)
 
@@ -162,7 +155,7 @@ def positions_of(x, context, spans=None):
 
 
 def masked(scores, spans=None, window=0):
-    """Return scores (sequences, heads, queries, keys) with -inf where a query does not see a key."""
+    """Return scores (sequences, heads, queries, keys) with -inf for the keys hidden to a query."""
     xp = namespace(scores)
     context = scores.shape[3]
     position = xp.arange(context)
@@ -178,9 +171,7 @@ def masked(scores, spans=None, window=0):
 
 
 def embed_into(y, tokens, table, first=0, positions=None, spans=None):
-    """y[i] = table[tokens[i] - first] (0 for a token that is not in the table) + positions[i modulo
-    context].
-    """
+    """y[i] = table[tokens[i] - first] (0 outside the table) + positions[i % context]."""
     xp = namespace(y)
     row = tokens - first
     inside = (row >= 0) & (row < len(table))
@@ -191,9 +182,7 @@ def embed_into(y, tokens, table, first=0, positions=None, spans=None):
 
 
 def embed_gradients_into(dtable, dpositions, dy, tokens, first=0, spans=None):
-    """Write the gradients of table and positions: for each of their rows, the sum of the rows of dy
-    that used it.
-    """
+    """Write the gradients of table and positions: each row sums the rows of dy that used it."""
     _sums_into(dtable, dy, tokens - first)
     if dpositions is not None:
         _sums_into(dpositions, dy, positions_of(dy, len(dpositions), spans))
@@ -208,8 +197,8 @@ def _sums_into(out, dy, index):
     step = max(1, MAX_HITS // max(1, len(dy)))
     for start in range(0, len(out), step):
         part = out[start : start + step]
-        hits = xp.arange(start, start + len(part))[:, None] == index
-        part[...] = xp.matmul(hits.astype(dy.dtype), dy)
+        one_hot = xp.arange(start, start + len(part))[:, None] == index
+        part[...] = xp.matmul(one_hot.astype(dy.dtype), dy)
 
 
 def _mix(value):
@@ -219,7 +208,7 @@ def _mix(value):
 
 
 def dropout_into(y, x, key, first, rate):
-    """y = x / (1 - rate), or 0 with probability `rate`; only (key, first + i) decide for element i."""
+    """y = x / (1 - rate), or 0 with probability `rate`, drawn from (key, first + i)."""
     xp = namespace(x)
     number = xp.arange(x.size, dtype=np.uint64) + np.uint64(first)
     drawn = _mix(number * np.uint64(0x9E3779B97F4A7C15) + np.uint64(key)) >> np.uint64(32)
@@ -231,7 +220,6 @@ def dropout_into(y, x, key, first, rate):
 def cross_entropy_backward_into(out, sums, labels, first, scale):
     """out = scale (softmax - onehot), in place of the exponentials in out."""
     out *= (scale / sums).astype(out.dtype)[:, None]
-    out -= (namespace(out).arange(first, first + out.shape[1]) == labels[:, None]) * out.dtype.type(
-        scale
-    )
+    one_hot = namespace(out).arange(first, first + out.shape[1]) == labels[:, None]
+    out -= one_hot * out.dtype.type(scale)
     return out

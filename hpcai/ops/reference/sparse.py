@@ -37,26 +37,27 @@ def unpacked(cells: Array) -> tuple[Array, Array]:
 def features_of(cells: Array) -> Array:
     """Return the features of cells, each once, in order.
 
-    >>> features_of(packed(np.array([[7, 3], [7, 0]]), np.array([[0.5, 1.0], [2.0, 0.0]])))  # the last cell is of zeros
+    >>> cells = packed(np.array([[7, 3], [7, 0]]), np.array([[0.5, 1.0], [2.0, 0.0]]))
+    >>> features_of(cells)  # the last cell is of zeros
     array([3, 7])
     """
     return np.unique(cells[cells != 0] >> 32)
 
 
 def frequent_features(features: Array, slots: int) -> Array:
-    """Return a table (slots,) with the most frequent features, each at its number modulo `slots`,
-    and -1 elsewhere.
+    """Return a hash table (slots,) of the most frequent features; -1 marks a free slot.
 
-    Only half as many features as slots are tried, so that few collide. Slot 0 stays free. slots: a
-    power of two.
+    A feature's slot is its number modulo `slots`, a power of two. Only half as many features as
+    slots are tried, so that few collide. Slot 0 stays free.
 
-    >>> frequent_features(np.array([5, 5, 9, 9, 9, 6, 8, 8]), 4)  # 5 and 9 collide, 9 wins; 8 would be in slot 0
+    Here 5 and 9 collide and 9 wins, and 8 would be in slot 0:
+
+    >>> frequent_features(np.array([5, 5, 9, 9, 9, 6, 8, 8]), 4)
     array([-1,  9, -1, -1])
     """
     distinct, counts = np.unique(features, return_counts=True)
-    frequent = distinct[np.argsort(-counts, kind="stable")][: slots // 2][
-        ::-1
-    ]  # the most frequent last, so that it wins the slot
+    by_frequency = distinct[np.argsort(-counts, kind="stable")]
+    frequent = by_frequency[: slots // 2][::-1]  # the most frequent last, so that it wins its slot
     table = np.full(slots, -1)
     table[frequent % slots] = frequent
     table[0] = -1
@@ -64,8 +65,9 @@ def frequent_features(features: Array, slots: int) -> Array:
 
 
 def put_first_into(cells: Array, heads: Array, starts: Array, kept: Array) -> None:
-    """Move the cells of the features in `kept` to the front of each row, in stable order, and write
-    their number to `heads`.
+    """Move the cells of the features in `kept` to the front of each row, in stable order.
+
+    `heads` receives their number in each row.
     """
     features = cells >> 32
     others = kept[features % len(kept)] != features
@@ -91,8 +93,7 @@ def sparse_steps_into(
     share: int,
     factors: Array | None = None,
 ) -> None:
-    """Make one SGD step for each row in `rows`, on the loss log(1 + exp(-z)) for label 1 and log(1
-    + exp(z)) for label 0.
+    """Make one SGD step on the logistic loss of z for each row in `rows`.
 
     z = bias + sum of weight[feature] * value. With `factors` (f, k), of a factorization machine, z
     also has the product of each pair of values times the dot product of their features' factors.
@@ -112,20 +113,20 @@ def sparse_steps_into(
     count = ends[-1] if len(ends) else 0
     while (first := int(taken[0])) < count:
         taken += share
-        own = shared.copy()
+        local = shared.copy()
         last = min(first + share, count)
-        parts = np.searchsorted(ends, np.arange(first, last), "right")
-        for row, part in zip(rows[first:last], parts, strict=True):
+        intervals = np.searchsorted(ends, np.arange(first, last), "right")
+        for row, interval in zip(rows[first:last], intervals, strict=True):
             sample = cells[starts[row] : starts[row + 1]], heads[row], labels[row]
-            losses[part] += _step(weight, factors, own, *sample, rates[part])
-        pull = rates[parts[-1]] * share * curvature[:, None]
-        shared += (1 + pull) / (1 + ranks * pull) * (own - shared)
+            losses[interval] += _step(weight, factors, local, *sample, rates[interval])
+        pull = rates[intervals[-1]] * share * curvature[:, None]
+        shared += (1 + pull) / (1 + ranks * pull) * (local - shared)
 
 
 def _step(
     weight: Array,
     factors: Array | None,
-    own: Array,
+    local: Array,
     cells: Array,
     head: int,
     label: int,
@@ -133,20 +134,20 @@ def _step(
 ) -> float:
     """Make the step of one sample, and return its loss before the step."""
     features, values = unpacked(cells)
-    copied = features[:head] % len(own)
+    copied = features[:head] % len(local)
     others = features[head:]
-    z = own[0, 0] + (np.concatenate([own[copied, 0], weight[others]]) * values).sum()
+    z = local[0, 0] + (np.concatenate([local[copied, 0], weight[others]]) * values).sum()
     if factors is not None:
-        parts = np.concatenate([own[copied, 1:], factors[others]]) * values[:, None]
-        sums = parts.sum(0)
-        z += (sums**2 - (parts**2).sum(0)).sum() / 2
+        terms = np.concatenate([local[copied, 1:], factors[others]]) * values[:, None]
+        sums = terms.sum(0)
+        z += (sums**2 - (terms**2).sum(0)).sum() / 2
     change = rate * (label - 1 / (1 + np.exp(-z)))
     changes = change * values
-    own[0, 0] += change
-    np.add.at(own[:, 0], copied, changes[:head])
+    local[0, 0] += change
+    np.add.at(local[:, 0], copied, changes[:head])
     np.add.at(weight, others, changes[head:])
     if factors is not None:
-        steps = changes[:, None] * (sums - parts)
-        np.add.at(own[:, 1:], copied, steps[:head])
+        steps = changes[:, None] * (sums - terms)
+        np.add.at(local[:, 1:], copied, steps[:head])
         np.add.at(factors, others, steps[head:])
     return float(np.logaddexp(0, -z if label else z))

@@ -1,0 +1,38 @@
+"""Addresses of arrays, and access to the memory of other GPUs. Works without cupy."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from hpcai.core.xp import Array, namespace
+
+PEER_ACCESS_ALREADY_ENABLED = 704
+"""cudaErrorPeerAccessAlreadyEnabled."""
+
+
+def address(x: Array) -> int:
+    """Return the address of the array's first byte, in the host's memory or on its device."""
+    if namespace(x) is np:
+        return x.__array_interface__["data"][0]
+    return x.data.ptr  # type: ignore[attr-defined]
+
+
+def enable_peer_access(xp: Any, peer: int) -> bool:
+    """Let kernels on the current GPU address the memory of GPU `peer`.
+
+    Return False if the hardware cannot.
+    """
+    runtime = xp.cuda.runtime
+    current = xp.cuda.get_device_id()
+    if peer == current:
+        return True
+    if not runtime.deviceCanAccessPeer(current, peer):
+        return False
+    try:
+        runtime.deviceEnablePeerAccess(peer)
+    except runtime.CUDARuntimeError as error:
+        if error.status != PEER_ACCESS_ALREADY_ENABLED:
+            raise
+    return True
