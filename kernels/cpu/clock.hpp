@@ -4,8 +4,10 @@
 
 namespace hpcai::cpu {
 
-constexpr double kSuspended = 1;   // a longer pause counts as this many seconds: all ranks were suspended, or this rank had no core
-constexpr double kSignals = 0.05;  // seconds between two checks for signals, each of which takes the GIL
+// a longer pause counts as this many seconds: all ranks were suspended, or this rank had no core
+constexpr double kMaxCountedPause = 1;
+// seconds between two checks for signals, each of which takes the GIL
+constexpr double kSignalInterval = 0.05;
 
 // Seconds, as Python's time.monotonic counts them.
 inline double now() {

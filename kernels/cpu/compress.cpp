@@ -7,7 +7,8 @@
 namespace hpcai::cpu {
 namespace {
 
-// Hardware prefetching stops at each page, and a single stream then waits for memory; so prefetch AHEAD elements ahead.
+// Hardware prefetching stops at each page, and a single stream then waits for memory; so prefetch
+// kAhead elements ahead.
 constexpr std::size_t kAhead = 1024;
 
 template <int kWrite = 0>
@@ -15,64 +16,84 @@ inline __attribute__((always_inline)) void prefetch(const float* x, std::size_t 
     for (std::size_t i = 0; i < count; i += 16) __builtin_prefetch(x + i, kWrite, 3);
 }
 
-// Whole blocks are spelled out with a constant length, so that their loops unroll; the last may be shorter.
+// Whole blocks are spelled out with a constant length, so that their loops unroll; the last may be
+// shorter.
 template <class Form>
-HPCAI_TILE long encode(const float* x, float* memory, std::size_t n, float* scales, std::uint8_t* packed, Rounding rounding) {
-    long bad = 0;
+HPCAI_TILE long encode(const float* x, float* memory, std::size_t n, float* scales,
+                       std::uint8_t* packed, Rounding rounding) {
+    long non_finite_blocks = 0;
     for (std::size_t at = 0; at < n; at += kTileElements) {
-        float* kept = memory ? memory + at : nullptr;
+        float* residual = memory ? memory + at : nullptr;
         std::uint8_t* out = packed + at * Form::kBits / 8;
         const auto counter = std::uint32_t(at);
-        const bool whole = n - at >= kTileElements;
+        const bool is_full = n - at >= kTileElements;
         prefetch(x + at + kAhead, kTileElements);
-        bad += !(whole ? encode_block<Form>(OneLane{}, x + at, kept, kTileElements, scales++, out, rounding, counter)
-                       : encode_block<Form>(OneLane{}, x + at, kept, int(n - at), scales++, out, rounding, counter));
+        const bool finite = is_full ? encode_block<Form>(OneLane{}, x + at, residual, kTileElements,
+                                                         scales++, out, rounding, counter)
+                                    : encode_block<Form>(OneLane{}, x + at, residual, int(n - at),
+                                                         scales++, out, rounding, counter);
+        non_finite_blocks += !finite;
     }
-    return bad;
+    return non_finite_blocks;
 }
 
 template <class Form, bool kAdd>
-HPCAI_TILE void decode(float* out, std::size_t n, const float* scales, const std::uint8_t* packed, float weight) {
+HPCAI_TILE void decode(float* out, std::size_t n, const float* scales, const std::uint8_t* packed,
+                       float weight) {
     for (std::size_t at = 0; at < n; at += kTileElements) {
         const std::uint8_t* in = packed + at * Form::kBits / 8;
         prefetch<1>(out + at + kAhead, kTileElements);
-        if (n - at >= kTileElements) decode_block<Form, kAdd>(OneLane{}, out + at, kTileElements, *scales++, in, weight);
-        else decode_block<Form, kAdd>(OneLane{}, out + at, int(n - at), *scales++, in, weight);
+        if (n - at >= kTileElements)
+            decode_block<Form, kAdd>(OneLane{}, out + at, kTileElements, *scales++, in, weight);
+        else
+            decode_block<Form, kAdd>(OneLane{}, out + at, int(n - at), *scales++, in, weight);
     }
 }
 
 struct Codec {
     long (*encode)(const float*, float*, std::size_t, float*, std::uint8_t*, Rounding);
-    void (*decode[2])(float*, std::size_t, const float*, const std::uint8_t*, float);  // [written, added]
+    // [written, added]
+    void (*decode[2])(float*, std::size_t, const float*, const std::uint8_t*, float);
 };
 
 template <class Form>
-constexpr Codec kCodec = {vectorised<encode<Form>>, {vectorised<decode<Form, false>>, vectorised<decode<Form, true>>}};
+constexpr Codec kCodec = {vectorized<encode<Form>>,
+                          {vectorized<decode<Form, false>>, vectorized<decode<Form, true>>}};
 
 #define CODEC(NAME, FORM) kCodec<FORM>,
 constexpr Codec kCodecs[] = {HPCAI_FORMATS(CODEC)};
 
-// 64 comparisons become the bits of a word, whose set bits are the indices: no branch for each element.
-HPCAI_TILE std::size_t select(const float* x, std::size_t n, std::uint32_t threshold, std::size_t capacity, std::uint32_t* index, float* value) {
-    std::size_t found = 0, at = 0;
+// 64 comparisons become the bits of a word, whose set bits are the indices: no branch for each
+// element.
+HPCAI_TILE std::size_t select(const float* x, std::size_t n, std::uint32_t threshold,
+                              std::size_t capacity, std::uint32_t* index, float* value) {
+    std::size_t found = 0;
+    std::size_t at = 0;
     for (; at + 64 <= n; at += 64) {
         prefetch(x + at + kAhead, 64);
-        std::uint8_t reaches[64];
-        for (std::size_t i = 0; i < 64; ++i) reaches[i] = std::uint8_t((bits_of(x[at + i]) & 0x7fffffffu) >= threshold);
-        std::uint64_t places = 0;
+        std::uint8_t is_selected[64];
+        for (std::size_t i = 0; i < 64; ++i)
+            is_selected[i] = std::uint8_t((bits_of(x[at + i]) & 0x7fffffffu) >= threshold);
+        std::uint64_t selected = 0;
         for (std::size_t k = 0; k < 8; ++k) {
-            std::uint64_t eight;
-            std::memcpy(&eight, reaches + 8 * k, 8);
-            places |= (eight * 0x0102040810204080u >> 56) << (8 * k);
+            std::uint64_t word;
+            std::memcpy(&word, is_selected + 8 * k, 8);
+            selected |= (word * 0x0102040810204080u >> 56) << (8 * k);
         }
-        for (; places; places &= places - 1, ++found) {
-            const std::size_t i = at + std::size_t(__builtin_ctzll(places));
-            if (found < capacity) index[found] = std::uint32_t(i), value[found] = x[i];
+        for (; selected; selected &= selected - 1, ++found) {
+            const std::size_t i = at + std::size_t(__builtin_ctzll(selected));
+            if (found < capacity) {
+                index[found] = std::uint32_t(i);
+                value[found] = x[i];
+            }
         }
     }
     for (; at < n; ++at)
         if ((bits_of(x[at]) & 0x7fffffffu) >= threshold) {
-            if (found < capacity) index[found] = std::uint32_t(at), value[found] = x[at];
+            if (found < capacity) {
+                index[found] = std::uint32_t(at);
+                value[found] = x[at];
+            }
             ++found;
         }
     return found;
@@ -90,39 +111,44 @@ HPCAI_TILE void add(float* __restrict memory, const float* __restrict x, std::si
 
 }  // namespace
 
-long encode_blocks(int format, const float* x, float* memory, std::size_t n, float* scales, std::uint8_t* packed, bool stochastic,
-                   std::uint32_t key) {
+long encode_blocks(int format, const float* x, float* memory, std::size_t n, float* scales,
+                   std::uint8_t* packed, bool stochastic, std::uint32_t key) {
     if (format < INT8 || format > SIGN) return -1;
     return kCodecs[format].encode(x, memory, n, scales, packed, Rounding{stochastic, key});
 }
 
-bool decode_blocks(int format, bool add, float* out, std::size_t n, const float* scales, const std::uint8_t* packed, float weight) {
+bool decode_blocks(int format, bool add, float* out, std::size_t n, const float* scales,
+                   const std::uint8_t* packed, float weight) {
     if (format < INT8 || format > SIGN) return false;
     kCodecs[format].decode[add](out, n, scales, packed, weight);
     return true;
 }
 
-std::size_t select_above(const float* x, float* memory, std::size_t n, std::uint32_t threshold, std::size_t capacity, std::uint32_t* index,
-                         float* value) {
-    const auto chosen = folds().select ? folds().select : vectorised<select>;
-    if (!memory) return chosen(x, n, threshold, capacity, index, value);
+std::size_t select_above(const float* x, float* memory, std::size_t n, std::uint32_t threshold,
+                         std::size_t capacity, std::uint32_t* index, float* value) {
+    const auto select_kernel = folds().select ? folds().select : vectorized<select>;
+    if (!memory) return select_kernel(x, n, threshold, capacity, index, value);
     // In parts that stay in the cache between the addition and the selection.
     constexpr std::size_t kPart = 4096;
     std::size_t found = 0;
     for (std::size_t at = 0; at < n; at += kPart) {
-        const std::size_t count = n - at < kPart ? n - at : kPart, kept = found < capacity ? found : capacity;
-        vectorised<add>(memory + at, x + at, count);
-        found += chosen(memory + at, count, threshold, capacity - kept, index + kept, value + kept);
+        const std::size_t count = n - at < kPart ? n - at : kPart;
+        const std::size_t kept = found < capacity ? found : capacity;
+        vectorized<add>(memory + at, x + at, count);
+        found += select_kernel(memory + at, count, threshold, capacity - kept, index + kept,
+                               value + kept);
         for (std::size_t i = kept; i < found && i < capacity; ++i) index[i] += std::uint32_t(at);
     }
     return found;
 }
 
 // Scattered addresses are prefetched.
-void scatter(bool adding, float* out, const std::uint32_t* index, const float* value, std::size_t count, float weight) {
-    constexpr std::size_t kSoon = 32;
+void scatter(bool adding, float* out, const std::uint32_t* index, const float* value,
+             std::size_t count, float weight) {
+    constexpr std::size_t kPrefetchDistance = 32;
     for (std::size_t i = 0; i < count; ++i) {
-        if (i + kSoon < count) __builtin_prefetch(out + index[i + kSoon], 1);
+        if (i + kPrefetchDistance < count)
+            __builtin_prefetch(out + index[i + kPrefetchDistance], 1);
         out[index[i]] = (adding ? out[index[i]] : 0.0f) + (value ? weight * value[i] : 0.0f);
     }
 }

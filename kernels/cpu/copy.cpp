@@ -17,18 +17,21 @@ const bool kAmd = __builtin_cpu_is("amd");
 constexpr bool kAmd = false;
 #endif
 
-// glibc copies long arrays by `rep movsb`. On AMD's Zen 3 that is twenty times slower if the target's page offset is up to 16
-// bytes after the source's (glibc's bug 30994). Pieces of this many bytes are copied by vectors.
+// glibc copies long arrays by `rep movsb`. On AMD's Zen 3 that is twenty times slower if the
+// target's page offset is up to 16 bytes after the source's (glibc's bug 30994). Pieces of this
+// many bytes are copied by vectors.
 constexpr std::size_t kPiece = 2048;
 
-constexpr std::size_t kLong = 8 << 20;  // bytes from which a non-temporal copy was faster than memcpy
+// bytes from which a non-temporal copy was faster than memcpy
+constexpr std::size_t kLong = 8 << 20;
 
 #if defined(__x86_64__)
 void stream(unsigned char* out, const unsigned char* x, std::size_t bytes) {
     for (std::size_t at = 0; at < bytes; at += 64) {
         _mm_prefetch(reinterpret_cast<const char*>(x + at + 1024), _MM_HINT_NTA);
         for (std::size_t k = 0; k < 64; k += 16)
-            _mm_stream_si128(reinterpret_cast<__m128i*>(out + at + k), _mm_loadu_si128(reinterpret_cast<const __m128i*>(x + at + k)));
+            _mm_stream_si128(reinterpret_cast<__m128i*>(out + at + k),
+                             _mm_loadu_si128(reinterpret_cast<const __m128i*>(x + at + k)));
     }
     _mm_sfence();
 }
@@ -42,7 +45,8 @@ void copy(void* out, const void* x, std::size_t bytes) {
     auto* to = static_cast<unsigned char*>(out);
     const auto* from = static_cast<const unsigned char*>(x);
     const std::size_t piece = kAmd ? kPiece : std::max(bytes, std::size_t(1));
-    for (std::size_t at = 0; at < bytes; at += piece) std::memcpy(to + at, from + at, std::min(piece, bytes - at));
+    for (std::size_t at = 0; at < bytes; at += piece)
+        std::memcpy(to + at, from + at, std::min(piece, bytes - at));
 }
 
 void copy_past_cache(void* out, const void* x, std::size_t bytes) {
@@ -50,7 +54,8 @@ void copy_past_cache(void* out, const void* x, std::size_t bytes) {
     if (kAmd && bytes >= kLong) {
         auto* to = static_cast<unsigned char*>(out);
         const auto* from = static_cast<const unsigned char*>(x);
-        const std::size_t head = (64 - reinterpret_cast<std::uintptr_t>(to) % 64) % 64, middle = (bytes - head) / 64 * 64;
+        const std::size_t head = (64 - reinterpret_cast<std::uintptr_t>(to) % 64) % 64;
+        const std::size_t middle = (bytes - head) / 64 * 64;
         std::memcpy(to, from, head);
         stream(to + head, from + head, middle);
         std::memcpy(to + head + middle, from + head + middle, bytes - head - middle);

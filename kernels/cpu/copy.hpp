@@ -10,7 +10,8 @@ bool on_amd();
 // Copy bytes that will soon be read again, like memcpy.
 void copy(void* out, const void* x, std::size_t bytes);
 
-// Copy an array that will mostly not stay in the cache. On AMD's processors long copies bypass the cache.
+// Copy an array that will mostly not stay in the cache. On AMD's processors long copies bypass the
+// cache.
 void copy_past_cache(void* out, const void* x, std::size_t bytes);
 
 }  // namespace hpcai::cpu

@@ -1,5 +1,5 @@
-// Ends this process after a time, unless it is cancelled. It does not need the GIL. It counts short sleeps, so that time in which
-// the process was suspended does not count.
+// Ends this process after a time, unless it is cancelled. It does not need the GIL. It counts short
+// sleeps, so that time in which the process was suspended does not count.
 #pragma once
 
 #include <sys/socket.h>
@@ -16,17 +16,21 @@ namespace hpcai::cpu {
 
 class Deadline {
 public:
-    // launcher: a PMI-1 connection on which to ask for the end of the job, as MPI_Abort does; -1 for none.
-    Deadline(double seconds, int code, std::string words, int launcher)
-        : thread_([this, seconds, code, launcher, words = std::move(words)] {
+    // launcher: a PMI-1 connection on which to ask for the end of the job, as MPI_Abort does; -1
+    // for none.
+    Deadline(double seconds, int code, std::string message, int launcher)
+        : thread_([this, seconds, code, launcher, message = std::move(message)] {
               std::unique_lock lock(mutex_);
               for (double left = seconds; left > 0; left -= kNap) {
                   const std::chrono::duration<double> nap(std::min(left, kNap));
-                  if (changed_.wait_for(lock, nap, [this] { return off_; })) return;
+                  if (changed_.wait_for(lock, nap, [this] { return cancelled_; })) return;
               }
-              if (::write(STDERR_FILENO, words.data(), words.size()) < 0) {}  // a failure cannot be reported
+              // a failure cannot be reported
+              if (::write(STDERR_FILENO, message.data(), message.size()) < 0) {
+              }
               if (launcher >= 0) {
-                  std::this_thread::sleep_for(std::chrono::milliseconds(200));  // the launcher drops output that it has not read
+                  // the launcher drops output that it has not read
+                  std::this_thread::sleep_for(std::chrono::milliseconds(200));
                   const std::string line = "cmd=abort exitcode=" + std::to_string(code) + "\n";
                   ::send(launcher, line.data(), line.size(), MSG_NOSIGNAL);
               }
@@ -38,7 +42,7 @@ public:
     void call_off() {
         {
             std::lock_guard lock(mutex_);
-            off_ = true;
+            cancelled_ = true;
         }
         changed_.notify_all();
         if (thread_.joinable()) thread_.join();
@@ -48,7 +52,7 @@ private:
     static constexpr double kNap = 0.5;
     std::mutex mutex_;
     std::condition_variable changed_;
-    bool off_ = false;
+    bool cancelled_ = false;
     std::thread thread_;
 };
 

@@ -1,5 +1,6 @@
-// While a DefaultFloatMode lives, its thread keeps subnormal numbers, rounds to nearest and traps nothing. A library that was built
-// with -ffast-math changes the mode when it is loaded, and ranks with different modes would compute different sums.
+// While a DefaultFloatMode lives, its thread keeps subnormal numbers, rounds to nearest and traps
+// nothing. A library that was built with -ffast-math changes the mode when it is loaded, and ranks
+// with different modes would compute different sums.
 #pragma once
 #if defined(__x86_64__)
 #include <xmmintrin.h>
@@ -23,11 +24,15 @@ public:
 private:
     using Mode = unsigned long;
 #if defined(__x86_64__)
-    static constexpr Mode kDefault = 0x1f80, kStatusBits = 0x3f;  // of MXCSR
+    // The mode is the register MXCSR.
+    static constexpr Mode kDefault = 0x1f80;
+    static constexpr Mode kStatusBits = 0x3f;
     static Mode read() { return _mm_getcsr(); }
     static void write(Mode mode) { _mm_setcsr(unsigned(mode)); }
 #elif defined(__aarch64__)
-    static constexpr Mode kDefault = 0, kStatusBits = 0;  // of FPCR
+    // The mode is the register FPCR.
+    static constexpr Mode kDefault = 0;
+    static constexpr Mode kStatusBits = 0;
     static Mode read() {
         Mode mode;
         asm volatile("mrs %0, fpcr" : "=r"(mode));
@@ -35,7 +40,8 @@ private:
     }
     static void write(Mode mode) { asm volatile("msr fpcr, %0" : : "r"(mode) : "memory"); }
 #else
-    static constexpr Mode kDefault = FE_TONEAREST, kStatusBits = 0;
+    static constexpr Mode kDefault = FE_TONEAREST;
+    static constexpr Mode kStatusBits = 0;
     static Mode read() { return Mode(std::fegetround()); }
     static void write(Mode mode) { std::fesetround(int(mode)); }
 #endif

@@ -11,14 +11,17 @@
 namespace hpcai::cpu {
 namespace {
 
-// An operation whose only NaN is the positive quiet one: processors and compilers differ in which NaN a sum gives.
+// An operation whose only NaN is the positive quiet one: processors and compilers differ in which
+// NaN a sum gives.
 template <class Operation>
 struct CanonicalNan {
     template <class T>
     HPCAI_TILE static T apply(T a, T b) {
         const T result = Operation::apply(a, b);
-        if constexpr (std::is_floating_point_v<T>) return result != result ? std::numeric_limits<T>::quiet_NaN() : result;
-        else return result;
+        if constexpr (std::is_floating_point_v<T>)
+            return result != result ? std::numeric_limits<T>::quiet_NaN() : result;
+        else
+            return result;
     }
 };
 
@@ -28,20 +31,26 @@ struct Reduction {
     using Accumulator = decltype(widen(X{}));
 
     HPCAI_TILE static void fold(void* acc, const void* x, std::size_t n) {
-        hpcai::fold<CanonicalNan<Operation>>(static_cast<Accumulator*>(acc), static_cast<const X*>(x), n);
+        hpcai::fold<CanonicalNan<Operation>>(static_cast<Accumulator*>(acc),
+                                             static_cast<const X*>(x), n);
     }
-    HPCAI_TILE static void fold_ranks(void* const* outs, int n_outs, const void* const* xs, int ranks, long divisor, std::size_t from,
-                                      std::size_t to) {
-        hpcai::fold_ranks<CanonicalNan<Operation>>(reinterpret_cast<X* const*>(outs), n_outs, reinterpret_cast<const X* const*>(xs),
-                                                   ranks, Accumulator(divisor), from, to);
+    HPCAI_TILE static void fold_ranks(void* const* outs, int n_outs, const void* const* xs,
+                                      int ranks, long divisor, std::size_t from, std::size_t to) {
+        hpcai::fold_ranks<CanonicalNan<Operation>>(reinterpret_cast<X* const*>(outs), n_outs,
+                                                   reinterpret_cast<const X* const*>(xs), ranks,
+                                                   Accumulator(divisor), from, to);
     }
 };
 
 template <class Out, class X>
-void cast_loop(void* out, const void* x, std::size_t n) { hpcai::cast(static_cast<Out*>(out), static_cast<const X*>(x), n); }
+void cast_loop(void* out, const void* x, std::size_t n) {
+    hpcai::cast(static_cast<Out*>(out), static_cast<const X*>(x), n);
+}
 
 template <class Half>
-void keep_loop(void* out, const float* x, float* memory, std::size_t n) { hpcai::cast_keeping(static_cast<Half*>(out), x, memory, n); }
+void keep_loop(void* out, const float* x, float* memory, std::size_t n) {
+    hpcai::cast_keeping(static_cast<Half*>(out), x, memory, n);
+}
 
 template <class Half, bool kAdd>
 void scale_loop(float* out, const void* x, std::size_t n, float weight) {
@@ -49,18 +58,23 @@ void scale_loop(float* out, const void* x, std::size_t n, float weight) {
 }
 
 template <class T>
-void divide_as(void* x, long divisor, std::size_t n) { vectorised<hpcai::divide<T>>(static_cast<T*>(x), T(divisor), n); }
+void divide_as(void* x, long divisor, std::size_t n) {
+    vectorized<hpcai::divide<T>>(static_cast<T*>(x), T(divisor), n);
+}
 
 // Types that fold_simd.hpp has need only the baseline here.
 template <class X, auto Loop>
 constexpr auto compiled() {
-    if constexpr (std::is_same_v<decltype(widen(X{})), float>) return &Vectorised<Loop>::baseline;
-    else return vectorised<Loop>;
+    if constexpr (std::is_same_v<decltype(widen(X{})), float>)
+        return &Vectorized<Loop>::baseline;
+    else
+        return vectorized<Loop>;
 }
 
 template <class X, class... Operations>
 constexpr Reductions reductions_by() {
-    return {{compiled<X, Reduction<Operations, X>::fold_ranks>()...}, {compiled<X, Reduction<Operations, X>::fold>()...}};
+    return {{compiled<X, Reduction<Operations, X>::fold_ranks>()...},
+            {compiled<X, Reduction<Operations, X>::fold>()...}};
 }
 
 template <class X>
@@ -74,45 +88,73 @@ struct ComplexProduct {
     using C = Complex<T>;
 
     static void fold(void* acc, const void* x, std::size_t n) {
-        for (std::size_t i = 0; i < n; ++i) static_cast<C*>(acc)[i] = times(static_cast<C*>(acc)[i], static_cast<const C*>(x)[i]);
+        for (std::size_t i = 0; i < n; ++i)
+            static_cast<C*>(acc)[i] = times(static_cast<C*>(acc)[i], static_cast<const C*>(x)[i]);
     }
-    static void fold_ranks(void* const* outs, int n_outs, const void* const* xs, int ranks, long, std::size_t from, std::size_t to) {
+    static void fold_ranks(void* const* outs, int n_outs, const void* const* xs, int ranks, long,
+                           std::size_t from, std::size_t to) {
         for (std::size_t i = from; i < to; ++i) {
             C product = static_cast<const C*>(xs[0])[i];
-            for (int r = 1; r < ranks; ++r) product = times(product, static_cast<const C*>(xs[r])[i]);
+            for (int r = 1; r < ranks; ++r)
+                product = times(product, static_cast<const C*>(xs[r])[i]);
             for (int o = 0; o < n_outs; ++o) static_cast<C*>(outs[o])[i] = product;
         }
     }
-    static constexpr Reductions kTable = {{nullptr, nullptr, nullptr, fold_ranks}, {nullptr, nullptr, nullptr, fold}};
+    static constexpr Reductions kTable = {{nullptr, nullptr, nullptr, fold_ranks},
+                                          {nullptr, nullptr, nullptr, fold}};
 };
 
 // Bitwise operations are the same for all integers, so they fold bytes.
-struct BitAnd { template <class T> HPCAI_TILE static T apply(T a, T b) { return T(a & b); } };
-struct BitOr { template <class T> HPCAI_TILE static T apply(T a, T b) { return T(a | b); } };
-struct BitXor { template <class T> HPCAI_TILE static T apply(T a, T b) { return T(a ^ b); } };
+struct BitAnd {
+    template <class T>
+    HPCAI_TILE static T apply(T a, T b) {
+        return T(a & b);
+    }
+};
+struct BitOr {
+    template <class T>
+    HPCAI_TILE static T apply(T a, T b) {
+        return T(a | b);
+    }
+};
+struct BitXor {
+    template <class T>
+    HPCAI_TILE static T apply(T a, T b) {
+        return T(a ^ b);
+    }
+};
 constexpr Reductions kBitwise = reductions_by<std::uint8_t, BitAnd, BitOr, BitXor>();
 
-static_assert(F16 == 0 && BF16 == 1 && F32 == 2 && F64 == 3 && I32 == 4 && I64 == 5 && I8 == 6 && I16 == 7 && UI8 == 8 && UI16 == 9 &&
-              UI32 == 10 && UI64 == 11 && C64 == 12 && C128 == 13 && SUM == 0 && MAX == 1 && MIN == 2 && PROD == 3, "the tables' order");
+static_assert(F16 == 0 && BF16 == 1 && F32 == 2 && F64 == 3 && I32 == 4 && I64 == 5 && I8 == 6 &&
+                  I16 == 7 && UI8 == 8 && UI16 == 9 && UI32 == 10 && UI64 == 11 && C64 == 12 &&
+                  C128 == 13 && SUM == 0 && MAX == 1 && MIN == 2 && PROD == 3,
+              "the tables' order");
 
 constexpr Reductions kOtherTypes[] = {
-    kReductions<double>,     kReductions<std::int32_t>, kReductions<std::int64_t>, kWrapping<std::int8_t>,   kWrapping<std::int16_t>,
-    kWrapping<std::uint8_t>, kWrapping<std::uint16_t>,  kWrapping<std::uint32_t>,  kWrapping<std::uint64_t>, ComplexProduct<float>::kTable,
-    ComplexProduct<double>::kTable,
+    kReductions<double>,           kReductions<std::int32_t>,      kReductions<std::int64_t>,
+    kWrapping<std::int8_t>,        kWrapping<std::int16_t>,        kWrapping<std::uint8_t>,
+    kWrapping<std::uint16_t>,      kWrapping<std::uint32_t>,       kWrapping<std::uint64_t>,
+    ComplexProduct<float>::kTable, ComplexProduct<double>::kTable,
 };
 constexpr Folds kBaseline = {
     {kReductions<fp16>, kReductions<bf16>, kReductions<float>},
     {cast_loop<float, fp16>, cast_loop<float, bf16>},
     {cast_loop<fp16, float>, cast_loop<bf16, float>},
     {keep_loop<fp16>, keep_loop<bf16>},
-    {{scale_loop<fp16, false>, scale_loop<bf16, false>}, {scale_loop<fp16, true>, scale_loop<bf16, true>}},
+    {{scale_loop<fp16, false>, scale_loop<bf16, false>},
+     {scale_loop<fp16, true>, scale_loop<bf16, true>}},
     nullptr,
 };
 
 bool is_complex(Type type) { return type == C64 || type == C128; }
 Type part_of(Type complex) { return complex == C64 ? F32 : F64; }
-bool is_known(Type type, Op op) { return type >= F16 && type < BYTES && op >= SUM && op <= PROD && (!is_complex(type) || op == PROD); }
-const Reductions& reductions(Type type) { return type <= F32 ? folds().reductions[type] : kOtherTypes[type - F64]; }
+bool is_known(Type type, Op op) {
+    return type >= F16 && type < BYTES && op >= SUM && op <= PROD &&
+           (!is_complex(type) || op == PROD);
+}
+const Reductions& reductions(Type type) {
+    return type <= F32 ? folds().reductions[type] : kOtherTypes[type - F64];
+}
 
 }  // namespace
 
@@ -124,7 +166,9 @@ std::size_t itemsize_of(Type type) {
 
 const Folds& folds() {
 #if defined(HPCAI_AVX2)
-    static const Folds& chosen = simd() == Simd::AVX512 ? fold_avx512::kTable : simd() == Simd::AVX2 ? fold_avx2::kTable : kBaseline;
+    static const Folds& chosen = simd() == Simd::AVX512 ? fold_avx512::kTable
+                                 : simd() == Simd::AVX2 ? fold_avx2::kTable
+                                                        : kBaseline;
     return chosen;
 #else
     simd();  // checks the variable
@@ -133,29 +177,42 @@ const Folds& folds() {
 }
 
 bool fold(Type type, Op op, void* acc, const void* x, std::size_t n) {
-    if (is_complex(type) && op == SUM) type = part_of(type), n *= 2;
+    if (is_complex(type) && op == SUM) {
+        type = part_of(type);
+        n *= 2;
+    }
     if (!is_known(type, op)) return false;
     reductions(type).fold[op](acc, x, n);
     return true;
 }
 
-bool fold_ranks(Type type, Op op, void* const* outs, int n_outs, const void* const* xs, int ranks, long divisor, std::size_t from,
-                std::size_t to) {
-    if (is_complex(type) && op == SUM) type = part_of(type), from *= 2, to *= 2;
+bool fold_ranks(Type type, Op op, void* const* outs, int n_outs, const void* const* xs, int ranks,
+                long divisor, std::size_t from, std::size_t to) {
+    if (is_complex(type) && op == SUM) {
+        type = part_of(type);
+        from *= 2;
+        to *= 2;
+    }
     if (!is_known(type, op)) {
         if (op < BAND || op > BXOR || type < I32 || type > UI64) return false;
-        kBitwise.fold_ranks[op - BAND](outs, n_outs, xs, ranks, 1, from * itemsize_of(type), to * itemsize_of(type));
+        kBitwise.fold_ranks[op - BAND](outs, n_outs, xs, ranks, 1, from * itemsize_of(type),
+                                       to * itemsize_of(type));
         return true;
     }
-    const bool few_floats = type == F32 && to - from <= 8;  // the SIMD kernels would copy them to fill a register
-    (few_floats ? kReductions<float> : reductions(type)).fold_ranks[op](outs, n_outs, xs, ranks, divisor, from, to);
+    // the SIMD kernels would copy them to fill a register
+    const bool few_floats = type == F32 && to - from <= 8;
+    const Reductions& table = few_floats ? kReductions<float> : reductions(type);
+    table.fold_ranks[op](outs, n_outs, xs, ranks, divisor, from, to);
     return true;
 }
 
 bool cast(Type to, Type from, void* out, const void* x, std::size_t n) {
-    if (to == F32 && from <= BF16) folds().widen[from](out, x, n);
-    else if (from == F32 && to <= BF16) folds().narrow[to](out, x, n);
-    else return false;
+    if (to == F32 && from <= BF16)
+        folds().widen[from](out, x, n);
+    else if (from == F32 && to <= BF16)
+        folds().narrow[to](out, x, n);
+    else
+        return false;
     return true;
 }
 
@@ -172,14 +229,24 @@ bool widen_scaled(Type from, bool add, float* out, const void* x, std::size_t n,
 }
 
 bool divide(Type type, void* x, long divisor, std::size_t n) {
-    if (is_complex(type)) type = part_of(type), n *= 2;
-    if (type == F32) divide_as<float>(x, divisor, n);
-    else if (type == F64) divide_as<double>(x, divisor, n);
-    else if (type == I32) divide_as<std::int32_t>(x, divisor, n);
-    else if (type == I64) divide_as<std::int64_t>(x, divisor, n);
-    else if (type == UI32) divide_as<std::uint32_t>(x, divisor, n);
-    else if (type == UI64) divide_as<std::uint64_t>(x, divisor, n);
-    else return false;
+    if (is_complex(type)) {
+        type = part_of(type);
+        n *= 2;
+    }
+    if (type == F32)
+        divide_as<float>(x, divisor, n);
+    else if (type == F64)
+        divide_as<double>(x, divisor, n);
+    else if (type == I32)
+        divide_as<std::int32_t>(x, divisor, n);
+    else if (type == I64)
+        divide_as<std::int64_t>(x, divisor, n);
+    else if (type == UI32)
+        divide_as<std::uint32_t>(x, divisor, n);
+    else if (type == UI64)
+        divide_as<std::uint64_t>(x, divisor, n);
+    else
+        return false;
     return true;
 }
 

@@ -1,4 +1,5 @@
-#if !defined(__clang__)  // false alarms about the "undefined" operands in GCC 12's own headers (GCC bug 105593)
+// false alarms about the "undefined" operands in GCC 12's own headers (GCC bug 105593)
+#if !defined(__clang__)
 #pragma GCC diagnostic ignored "-Wuninitialized"
 #pragma GCC diagnostic ignored "-Wmaybe-uninitialized"
 #endif

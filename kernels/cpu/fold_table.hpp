@@ -1,20 +1,27 @@
-// The folds and casts of one instruction set: fold_simd.hpp has those for AVX2 and AVX-512, fold.cpp the baseline.
+// The folds and casts of one instruction set: fold_simd.hpp has those for AVX2 and AVX-512,
+// fold.cpp the baseline.
 #pragma once
 #include <cstddef>
 #include <cstdint>
 
 namespace hpcai::cpu {
 
-using FoldRanks = void (*)(void* const*, int, const void* const*, int, long, std::size_t, std::size_t);
+using FoldRanks = void (*)(void* const*, int, const void* const*, int, long, std::size_t,
+                           std::size_t);
 using Fold = void (*)(void*, const void*, std::size_t);
 using Keep = void (*)(void*, const float*, float*, std::size_t);
 using Scaled = void (*)(float*, const void*, std::size_t, float);
-using Select = std::size_t (*)(const float*, std::size_t, std::uint32_t, std::size_t, std::uint32_t*, float*);
+using Select = std::size_t (*)(const float*, std::size_t, std::uint32_t, std::size_t,
+                               std::uint32_t*, float*);
 
 // Elements as they are stored; distinct types, so that overloads choose the loads and stores.
 using F32Bits = float;
-struct F16Bits { std::uint16_t bits; };
-struct BF16Bits { std::uint16_t bits; };
+struct F16Bits {
+    std::uint16_t bits;
+};
+struct BF16Bits {
+    std::uint16_t bits;
+};
 
 struct Reductions {
     FoldRanks fold_ranks[4];  // [SUM, MAX, MIN, PROD]
@@ -22,15 +29,19 @@ struct Reductions {
 };
 
 struct Folds {
-    Reductions reductions[3];    // [F16, BF16, F32]
-    Fold widen[2], narrow[2];    // [F16, BF16]: to f32, from f32
-    Keep keep[2];                // [F16, BF16]: as cast_keeping of fold.hpp
-    Scaled scaled[2][2];         // [written, added][F16, BF16]: as widen_scaled of fold.hpp
-    Select select;               // as select_above of compress.hpp, or null
+    Reductions reductions[3];  // [F16, BF16, F32]
+    Fold widen[2], narrow[2];  // [F16, BF16]: to f32, from f32
+    Keep keep[2];              // [F16, BF16]: as cast_keeping of fold.hpp
+    Scaled scaled[2][2];       // [written, added][F16, BF16]: as widen_scaled of fold.hpp
+    Select select;             // as select_above of compress.hpp, or null
 };
 
-namespace fold_avx2 { extern const Folds kTable; }
-namespace fold_avx512 { extern const Folds kTable; }
+namespace fold_avx2 {
+extern const Folds kTable;
+}
+namespace fold_avx512 {
+extern const Folds kTable;
+}
 
 // The table for this processor.
 const Folds& folds();

@@ -17,11 +17,16 @@ namespace {
 
 PyTypeObject* ndarray = nullptr;
 
-template <class T> constexpr int kTypeNumber = NPY_NOTYPE;
-template <> constexpr int kTypeNumber<float> = NPY_FLOAT32;
-template <> constexpr int kTypeNumber<double> = NPY_FLOAT64;
-template <> constexpr int kTypeNumber<std::uint8_t> = NPY_UINT8;
-template <> constexpr int kTypeNumber<std::int64_t> = NPY_INT64;
+template <class T>
+constexpr int kTypeNumber = NPY_NOTYPE;
+template <>
+constexpr int kTypeNumber<float> = NPY_FLOAT32;
+template <>
+constexpr int kTypeNumber<double> = NPY_FLOAT64;
+template <>
+constexpr int kTypeNumber<std::uint8_t> = NPY_UINT8;
+template <>
+constexpr int kTypeNumber<std::int64_t> = NPY_INT64;
 
 // How Python passes a loop's parameter. nanobind converts numbers.
 template <class T>
@@ -54,20 +59,23 @@ struct Parameter<Array<T>> {
 template <auto Loop, class... Arguments>
 auto without_gil(Arguments... arguments) {
     nb::gil_scoped_release released;
-    return vectorised<Loop>(arguments...);
+    return vectorized<Loop>(arguments...);
 }
 
 // Runs the first of the loops that accepts the arrays. The loops differ only in dtypes.
 template <auto... Loops>
 struct FirstOf {
     template <class... Passed>
-    static nb::object call(Passed...) { return nb::borrow(Py_NotImplemented); }
+    static nb::object call(Passed...) {
+        return nb::borrow(Py_NotImplemented);
+    }
 };
 
 template <class Result, class... Parameters, Result (*Loop)(Parameters...), auto... Others>
 struct FirstOf<Loop, Others...> {
     static nb::object call(typename Parameter<Parameters>::Passed... passed) {
-        if (!(Parameter<Parameters>::accepts(passed) && ...)) return FirstOf<Others...>::call(passed...);
+        if (!(Parameter<Parameters>::accepts(passed) && ...))
+            return FirstOf<Others...>::call(passed...);
         if constexpr (std::is_void_v<Result>) {
             without_gil<Loop>(Parameter<Parameters>::from(passed)...);
             return nb::none();

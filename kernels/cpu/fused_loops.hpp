@@ -1,4 +1,5 @@
-// The loops that fused.cpp offers to Python. Each does the operations of its twin in Numba, in the same order and precision.
+// The loops that fused.cpp offers to Python. Each does the operations of its twin in Numba, in the
+// same order and precision.
 #pragma once
 #include <algorithm>
 #include <cmath>
@@ -54,8 +55,10 @@ HPCAI_TILE void embed(Out y, Integers tokens, In table, Index first, In position
     const Index width = y.shape[1];
     for (Index i = 0; i < tokens.size; i++) {
         float* to = y.row(i);
-        if (tokens[i] >= first && tokens[i] - first < table.shape[0]) std::copy_n(table.row(tokens[i] - first), width, to);
-        else std::fill_n(to, width, 0.0f);
+        if (tokens[i] >= first && tokens[i] - first < table.shape[0])
+            std::copy_n(table.row(tokens[i] - first), width, to);
+        else
+            std::fill_n(to, width, 0.0f);
         if (positions.shape[1] == 0) continue;
         const float* position = positions.row((begin + i) % positions.shape[0]);
         for (Index j = 0; j < width; j++) to[j] += position[j];
@@ -79,12 +82,17 @@ HPCAI_TILE void embed_backward(Out dtable, Out dpositions, In dy, Integers token
 }
 
 HPCAI_TILE void im2col(Out cols, In x, Index kernel, Index pad, Index stride) {
-    const Index h = x.shape[1], w = x.shape[2], c = x.shape[3];
-    const Index out_h = (h + 2 * pad - kernel) / stride + 1, out_w = (w + 2 * pad - kernel) / stride + 1;
+    const Index h = x.shape[1];
+    const Index w = x.shape[2];
+    const Index c = x.shape[3];
+    const Index out_h = (h + 2 * pad - kernel) / stride + 1;
+    const Index out_w = (w + 2 * pad - kernel) / stride + 1;
     float* to = cols.data;
     for (Index row = 0; row < x.shape[0] * out_h * out_w; row++) {
-        const Index image = row / (out_h * out_w), pixel = row % (out_h * out_w);
-        const Index top = pixel / out_w * stride - pad, left = pixel % out_w * stride - pad;
+        const Index image = row / (out_h * out_w);
+        const Index pixel = row % (out_h * out_w);
+        const Index top = pixel / out_w * stride - pad;
+        const Index left = pixel % out_w * stride - pad;
         for (Index i = top; i < top + kernel; i++) {
             if (i < 0 || i >= h) {
                 to = std::fill_n(to, kernel * c, 0.0f);
@@ -94,7 +102,9 @@ HPCAI_TILE void im2col(Out cols, In x, Index kernel, Index pad, Index stride) {
             const Index after = std::clamp<Index>(left + kernel - w, 0, kernel - before);
             const Index inside = kernel - before - after;
             to = std::fill_n(to, before * c, 0.0f);
-            if (inside) to = std::copy_n(x.data + ((image * h + i) * w + left + before) * c, inside * c, to);
+            if (inside)
+                to =
+                    std::copy_n(x.data + ((image * h + i) * w + left + before) * c, inside * c, to);
             to = std::fill_n(to, after * c, 0.0f);
         }
     }
@@ -102,7 +112,8 @@ HPCAI_TILE void im2col(Out cols, In x, Index kernel, Index pad, Index stride) {
 
 // Activations.
 
-// Unlike hpcai::exponential, this rounds ties upwards and limits x on both sides, as _exp_f32 in sequence.py does.
+// Unlike hpcai::exponential, this rounds ties upwards and limits x on both sides, as _exp_f32 in
+// sequence.py does.
 HPCAI_TILE float exp_f32(float x) {
     x = x < -87.0f ? -87.0f : x;
     x = x > 88.0f ? 88.0f : x;
@@ -115,48 +126,52 @@ HPCAI_TILE float exp_f32(float x) {
     p = p * r + 1.6666665459e-1f;
     p = p * r + 5.0000001201e-1f;
     p = p * r * r + r + 1.0f;
-    const auto exponent = bits_as<std::uint32_t>(n + 12582912.0f) + 127;  // n is in the last bits of the sum
+    // n is in the last bits of the sum
+    const auto exponent = bits_as<std::uint32_t>(n + 12582912.0f) + 127;
     return p * bits_as<float>(exponent << 23);
 }
 
 struct Normal {
-    float phi, density;
+    float cdf, density;
 };
 
 HPCAI_TILE Normal normal_f32(float x) {
     const float density = exp_f32(-0.5f * x * x);
     const float t = 1.0f / (1.0f + 0.2316419f * std::fabs(x));
-    const float p = t * (0.127414796f + t * (-0.142248368f + t * (0.7107068705f + t * (-0.7265760135f + t * 0.5307027145f))));
+    const float p =
+        t * (0.127414796f +
+             t * (-0.142248368f + t * (0.7107068705f + t * (-0.7265760135f + t * 0.5307027145f))));
     const float tail = p * density;
     return {x < 0.0f ? tail : 1.0f - tail, density * 0.3989422804f};
 }
 
 HPCAI_TILE void gelu_f32(Out out, In x) {
     HPCAI_INDEPENDENT
-    for (Index i = 0; i < x.size; i++) out[i] = x[i] * normal_f32(x[i]).phi;
+    for (Index i = 0; i < x.size; i++) out[i] = x[i] * normal_f32(x[i]).cdf;
 }
 
 HPCAI_TILE void gelu_backward_f32(Out dx, In dy, In x) {
     HPCAI_INDEPENDENT
     for (Index i = 0; i < x.size; i++) {
         const Normal normal = normal_f32(x[i]);
-        dx[i] = dy[i] * (normal.phi + x[i] * normal.density);
+        dx[i] = dy[i] * (normal.cdf + x[i] * normal.density);
     }
 }
 
 HPCAI_TILE void relu_backward(Out dx, In dy, In y) {
     HPCAI_INDEPENDENT
     for (Index i = 0; i < y.size; i++) {
-        const float slope = dy[i];
-        dx[i] = y[i] > 0.0f ? slope : 0.0f;
+        const float dout = dy[i];
+        dx[i] = y[i] > 0.0f ? dout : 0.0f;
     }
 }
 
-HPCAI_TILE void dropout(Out y, In x, std::uint64_t key, std::uint64_t first, std::uint64_t limit, float scale) {
+HPCAI_TILE void dropout(Out y, In x, std::uint64_t key, std::uint64_t first, std::uint64_t limit,
+                        float scale) {
     HPCAI_INDEPENDENT
     for (Index i = 0; i < x.size; i++) {
         const float kept = x[i] * scale;
-        y[i] = random_of_two(key, first + std::uint64_t(i)) >= limit ? kept : 0.0f;
+        y[i] = splitmix_bits(key, first + std::uint64_t(i)) >= limit ? kept : 0.0f;
     }
 }
 
@@ -181,38 +196,47 @@ HPCAI_TILE void gate_backward(Out dx, In dy, In x, float a, float b) {
         float* dup = dgate + n;
         const float* gates = x.row(i);
         const float* up = gates + n;
-        const float* slope = dy.row(i);
+        const float* dout = dy.row(i);
         HPCAI_INDEPENDENT
         for (Index j = 0; j < n; j++) {
             const float g = gates[j];
             const float sigmoid = 1.0f / (1.0f + exp_f32(-g * (a + b * g * g)));
-            dgate[j] = slope[j] * up[j] * sigmoid * (1.0f + g * (1.0f - sigmoid) * (a + 3.0f * b * g * g));
-            dup[j] = slope[j] * g * sigmoid;
+            dgate[j] =
+                dout[j] * up[j] * sigmoid * (1.0f + g * (1.0f - sigmoid) * (a + 3.0f * b * g * g));
+            dup[j] = dout[j] * g * sigmoid;
         }
     }
 }
 
-// Rotary positions. A row of x is (kv_heads, group + 2, d), and one of y is (3, kv_heads, group, d).
+// Rotary positions. A row of x is (kv_heads, group + 2, d), and one of y is
+// (3, kv_heads, group, d).
 
 enum Kind { QUERY, KEY, VALUE, KINDS };
 
 // One head of y, and the head of x that it is made of.
 struct Head {
     Index in_x, in_y;
-    Index turned;  // pairs of elements that turn
+    Index rotated_pairs;  // pairs of elements that are rotated
     float factor;
 };
 
-HPCAI_TILE Head head_at(const Index* shape, Index row, Index kv_head, Index query, int kind, Index half, float scale) {
-    const Index kv_heads = shape[1], members = shape[2], d = shape[3];
+HPCAI_TILE Head head_at(const Index* shape, Index row, Index kv_head, Index query, int kind,
+                        Index half, float scale) {
+    const Index kv_heads = shape[1];
+    const Index members = shape[2];
+    const Index d = shape[3];
     const Index group = members - 2;
     const Index member = kind == QUERY ? query : group + kind - KEY;
-    return {((row * kv_heads + kv_head) * members + member) * d, (((row * KINDS + kind) * kv_heads + kv_head) * group + query) * d,
-            kind == VALUE ? 0 : half, kind == QUERY ? scale : 1.0f};
+    const Index in_x = ((row * kv_heads + kv_head) * members + member) * d;
+    const Index in_y = (((row * KINDS + kind) * kv_heads + kv_head) * group + query) * d;
+    const Index rotated_pairs = kind == VALUE ? 0 : half;
+    const float factor = kind == QUERY ? scale : 1.0f;
+    return {in_x, in_y, rotated_pairs, factor};
 }
 
-HPCAI_TILE void rotate(float* out, const float* in, const float* c, const float* s, Head head, Index d) {
-    const Index half = head.turned;
+HPCAI_TILE void rotate(float* out, const float* in, const float* c, const float* s, Head head,
+                       Index d) {
+    const Index half = head.rotated_pairs;
     HPCAI_INDEPENDENT
     for (Index j = 0; j < half; j++) {
         out[j] = (in[j] * c[j] - in[half + j] * s[j]) * head.factor;
@@ -221,8 +245,9 @@ HPCAI_TILE void rotate(float* out, const float* in, const float* c, const float*
     for (Index j = 2 * half; j < d; j++) out[j] = in[j] * head.factor;
 }
 
-HPCAI_TILE void add_rotated_back(float* out, const float* in, const float* c, const float* s, Head head, Index d) {
-    const Index half = head.turned;
+HPCAI_TILE void add_rotated_back(float* out, const float* in, const float* c, const float* s,
+                                 Head head, Index d) {
+    const Index half = head.rotated_pairs;
     HPCAI_INDEPENDENT
     for (Index j = 0; j < half; j++) {
         out[j] += (in[j] * c[j] + in[half + j] * s[j]) * head.factor;
@@ -242,9 +267,13 @@ HPCAI_TILE void rotary(Out out, In in, In cos, In sin, float scale) {
         for (Index kv_head = 0; kv_head < shape[1]; kv_head++) {
             for (Index query = 0; query < shape[2] - 2; query++) {
                 for (int kind = QUERY; kind < KINDS; kind++) {
-                    const Head head = head_at(shape, row, kv_head, query, kind, cos.shape[1], scale);
-                    if (kBackward) add_rotated_back(out.data + head.in_x, in.data + head.in_y, c, s, head, shape[3]);
-                    else rotate(out.data + head.in_y, in.data + head.in_x, c, s, head, shape[3]);
+                    const Head head =
+                        head_at(shape, row, kv_head, query, kind, cos.shape[1], scale);
+                    if (kBackward)
+                        add_rotated_back(out.data + head.in_x, in.data + head.in_y, c, s, head,
+                                         shape[3]);
+                    else
+                        rotate(out.data + head.in_y, in.data + head.in_x, c, s, head, shape[3]);
                 }
             }
         }
@@ -256,42 +285,50 @@ HPCAI_TILE void rotary(Out out, In in, In cos, In sin, float scale) {
 // The sum of the losses, and the number of rows whose largest logit is the label's.
 using Score = std::pair<double, std::int64_t>;
 
-HPCAI_TILE Score cross_entropy_of_row(float* dlogits, const float* logits, Index classes, Index label, double scale) {
-    Index best = 0;
+HPCAI_TILE Score cross_entropy_of_row(float* dlogits, const float* logits, Index classes,
+                                      Index label, double scale) {
+    Index argmax = 0;
     for (Index j = 0; j < classes; j++) {
-        if (logits[j] > logits[best]) best = j;
+        if (logits[j] > logits[argmax]) argmax = j;
     }
-    const double top = logits[best];
-    double z = 0;
-    for (Index j = 0; j < classes; j++) z += std::exp(logits[j] - top);
-    const double log_z = std::log(z);
-    const double loss = log_z - (logits[label] - top);
-    for (Index j = 0; j < classes; j++) dlogits[j] = float((std::exp(logits[j] - top - log_z) - double(j == label)) * scale);
-    return {loss, best == label};
+    const double max_logit = logits[argmax];
+    double sum_exp = 0;
+    for (Index j = 0; j < classes; j++) sum_exp += std::exp(logits[j] - max_logit);
+    const double log_sum_exp = std::log(sum_exp);
+    const double loss = log_sum_exp - (logits[label] - max_logit);
+    for (Index j = 0; j < classes; j++) {
+        const double probability = std::exp(logits[j] - max_logit - log_sum_exp);
+        dlogits[j] = float((probability - double(j == label)) * scale);
+    }
+    return {loss, argmax == label};
 }
 
 HPCAI_TILE Score softmax_cross_entropy(Out dlogits, In logits, Integers labels, double scale) {
     Score total;
     for (Index i = 0; i < logits.shape[0]; i++) {
-        const auto [loss, correct] = cross_entropy_of_row(dlogits.row(i), logits.row(i), logits.shape[1], labels[i], scale);
+        const auto [loss, correct] =
+            cross_entropy_of_row(dlogits.row(i), logits.row(i), logits.shape[1], labels[i], scale);
         total.first += loss;
         total.second += correct;
     }
     return total;
 }
 
-HPCAI_TILE Score weighted_softmax_cross_entropy(Out dlogits, In logits, Integers labels, Doubles weights, double scale) {
+HPCAI_TILE Score weighted_softmax_cross_entropy(Out dlogits, In logits, Integers labels,
+                                                Doubles weights, double scale) {
     Score total;
     for (Index i = 0; i < logits.shape[0]; i++) {
         const double weight = weights[labels[i]];
-        const auto [loss, correct] = cross_entropy_of_row(dlogits.row(i), logits.row(i), logits.shape[1], labels[i], scale * weight);
+        const auto [loss, correct] = cross_entropy_of_row(
+            dlogits.row(i), logits.row(i), logits.shape[1], labels[i], scale * weight);
         total.first += weight * loss;
         total.second += correct;
     }
     return total;
 }
 
-HPCAI_TILE void cross_entropy_backward(Out out, Doubles sums, Integers labels, Index first, float scale) {
+HPCAI_TILE void cross_entropy_backward(Out out, Doubles sums, Integers labels, Index first,
+                                       float scale) {
     const Index columns = out.shape[1];
     for (Index i = 0; i < out.shape[0]; i++) {
         float* row = out.row(i);
@@ -327,29 +364,32 @@ HPCAI_TILE void nesterov(Out p, In g, Out m, float lr, float mu, float scale, fl
     }
 }
 
-HPCAI_TILE void adam(Out p, In g, Out m, Out v, float lr, float beta1, float beta2, float rest1, float rest2, float eps, float fix1,
-                     float fix2, float scale, float coupled, float decoupled) {
+HPCAI_TILE void adam(Out p, In g, Out m, Out v, float lr, float beta1, float beta2,
+                     float one_minus_beta1, float one_minus_beta2, float eps, float correction1,
+                     float correction2, float scale, float coupled, float decoupled) {
     HPCAI_INDEPENDENT
     for (Index i = 0; i < p.size; i++) {
         const float gradient = scale * g[i] + coupled * p[i];
-        const float mean = beta1 * m[i] + rest1 * gradient;
-        const float square = beta2 * v[i] + rest2 * gradient * gradient;
+        const float mean = beta1 * m[i] + one_minus_beta1 * gradient;
+        const float square = beta2 * v[i] + one_minus_beta2 * gradient * gradient;
         m[i] = mean;
         v[i] = square;
-        p[i] -= lr * ((mean / fix1) / (std::sqrt(square / fix2) + eps) + decoupled * p[i]);
+        p[i] -= lr *
+                ((mean / correction1) / (std::sqrt(square / correction2) + eps) + decoupled * p[i]);
     }
 }
 
-HPCAI_TILE void lamb_direction(Out u, In p, In g, Out m, Out v, float beta1, float beta2, float rest1, float rest2, float eps,
-                               float fix1, float fix2, float scale, float decay) {
+HPCAI_TILE void lamb_direction(Out u, In p, In g, Out m, Out v, float beta1, float beta2,
+                               float one_minus_beta1, float one_minus_beta2, float eps,
+                               float correction1, float correction2, float scale, float decay) {
     HPCAI_INDEPENDENT
     for (Index i = 0; i < p.size; i++) {
         const float gradient = scale * g[i];
-        const float mean = beta1 * m[i] + rest1 * gradient;
-        const float square = beta2 * v[i] + rest2 * gradient * gradient;
+        const float mean = beta1 * m[i] + one_minus_beta1 * gradient;
+        const float square = beta2 * v[i] + one_minus_beta2 * gradient * gradient;
         m[i] = mean;
         v[i] = square;
-        u[i] = (mean / fix1) / (std::sqrt(square / fix2) + eps) + decay * p[i];
+        u[i] = (mean / correction1) / (std::sqrt(square / correction2) + eps) + decay * p[i];
     }
 }
 

@@ -1,4 +1,4 @@
-// Group normalisation. Images are (height, width, channels); each is read from memory once.
+// Group normalization. Images are (height, width, channels); each is read from memory once.
 #pragma once
 #include "tile.hpp"
 
@@ -7,13 +7,14 @@ namespace {
 
 thread_local KeptMemory<float> scratch_channels;
 
-// sums[j] = the sum over pixels of term(get, offset of the pixel's channel j, j). Blocks of pixels keep rounding errors small.
+// sums[j] = the sum over pixels of term(get, offset of the pixel's channel j, j). Blocks of pixels
+// keep rounding errors small.
 template <class Term>
 INLINE void channel_sums(float* sums, Offset pixels, Offset channels, Term term) {
     constexpr Offset kBlock = 64;
     std::memset(sums, 0, channels * sizeof(float));
     for (Offset first = 0; first < pixels; first += kBlock)
-        along(channels, [&](std::size_t j, auto get, auto put) INLINED {
+        for_each_vector(channels, [&](std::size_t j, auto get, auto put) INLINED {
             const Offset end = smaller(first + kBlock, pixels);
             V even{}, odd{};
             for (Offset i = first; i + 1 < end; i += 2) {
@@ -34,15 +35,18 @@ INLINE void group_means(float* sums, Offset pixels, Offset channels, Offset size
     }
 }
 
-void group_norm(float* y, float* mean, float* inverse, const float* x, const float* weight, const float* bias, Offset images, Offset pixels,
-                Offset channels, Offset groups, float epsilon) {
+void group_norm(float* y, float* mean, float* inverse, const float* x, const float* weight,
+                const float* bias, Offset images, Offset pixels, Offset channels, Offset groups,
+                float epsilon) {
     float* factor = scratch_channels.of(channels);
-    for (Offset n = 0; n < images; ++n, x += pixels * channels, y += pixels * channels, mean += channels, inverse += channels) {
-        channel_sums(mean, pixels, channels, [&](auto get, Offset at, Offset) INLINED { return get(x + at); });
+    for (Offset n = 0; n < images; ++n, x += pixels * channels, y += pixels * channels,
+                mean += channels, inverse += channels) {
+        channel_sums(mean, pixels, channels,
+                     [&](auto get, Offset at, Offset) INLINED { return get(x + at); });
         group_means(mean, pixels, channels, channels / groups);
         channel_sums(inverse, pixels, channels, [&](auto get, Offset at, Offset j) INLINED {
-            const V centred = get(x + at) - get(mean + j);
-            return centred * centred;
+            const V centered = get(x + at) - get(mean + j);
+            return centered * centered;
         });
         group_means(inverse, pixels, channels, channels / groups);
         for (Offset j = 0; j < channels; ++j) {
@@ -50,39 +54,52 @@ void group_norm(float* y, float* mean, float* inverse, const float* x, const flo
             factor[j] = inverse[j] * weight[j];
         }
         for (Offset at = 0; at < pixels * channels; at += channels)
-            along(channels, [&](std::size_t j, auto get, auto put) INLINED {
-                put(y + at + j, (get(x + at + j) - get(mean + j)) * get(factor + j) + get(bias + j));
+            for_each_vector(channels, [&](std::size_t j, auto get, auto put) INLINED {
+                put(y + at + j,
+                    (get(x + at + j) - get(mean + j)) * get(factor + j) + get(bias + j));
             });
     }
 }
 
-void group_norm_gradients(float* dweight, float* dbias, const float* dy, const float* x, const float* mean, const float* inverse,
-                          Offset images, Offset pixels, Offset channels) {
+void group_norm_gradients(float* dweight, float* dbias, const float* dy, const float* x,
+                          const float* mean, const float* inverse, Offset images, Offset pixels,
+                          Offset channels) {
     for (Offset n = 0; n < images; ++n, x += pixels * channels, dy += pixels * channels) {
-        channel_sums(dbias, pixels, channels, [&](auto get, Offset at, Offset) INLINED { return get(dy + at); });
-        channel_sums(dweight, pixels, channels,
-                     [&](auto get, Offset at, Offset j) INLINED { return get(dy + at) * (get(x + at) - get(mean + j)); });
+        channel_sums(dbias, pixels, channels,
+                     [&](auto get, Offset at, Offset) INLINED { return get(dy + at); });
+        channel_sums(dweight, pixels, channels, [&](auto get, Offset at, Offset j) INLINED {
+            return get(dy + at) * (get(x + at) - get(mean + j));
+        });
         for (Offset j = 0; j < channels; ++j) dweight[j] *= inverse[j];
-        dweight += channels, dbias += channels, mean += channels, inverse += channels;
+        dweight += channels;
+        dbias += channels;
+        mean += channels;
+        inverse += channels;
     }
 }
 
-void group_norm_backward(float* dx, const float* dy, const float* x, const float* mean, const float* inverse, const float* weight,
-                         Offset images, Offset pixels, Offset channels, Offset groups) {
-    float *slope = scratch_channels.of(3 * channels), *shift = slope + channels, *factor = shift + channels;
+void group_norm_backward(float* dx, const float* dy, const float* x, const float* mean,
+                         const float* inverse, const float* weight, Offset images, Offset pixels,
+                         Offset channels, Offset groups) {
+    float* projection = scratch_channels.of(3 * channels);
+    float* shift = projection + channels;
+    float* factor = shift + channels;
     const Offset image = pixels * channels;
-    for (Offset n = 0; n < images; ++n, x += image, dy += image, dx += image, mean += channels, inverse += channels) {
-        group_norm_gradients(slope, shift, dy, x, mean, inverse, 1, pixels, channels);
+    for (Offset n = 0; n < images;
+         ++n, x += image, dy += image, dx += image, mean += channels, inverse += channels) {
+        group_norm_gradients(projection, shift, dy, x, mean, inverse, 1, pixels, channels);
         for (Offset j = 0; j < channels; ++j) {
             factor[j] = inverse[j] * weight[j];
-            slope[j] *= factor[j] * inverse[j];
+            projection[j] *= factor[j] * inverse[j];
             shift[j] *= factor[j];
         }
-        group_means(slope, pixels, channels, channels / groups);
+        group_means(projection, pixels, channels, channels / groups);
         group_means(shift, pixels, channels, channels / groups);
         for (Offset at = 0; at < image; at += channels)
-            along(channels, [&](std::size_t j, auto get, auto put) INLINED {
-                put(dx + at + j, get(dy + at + j) * get(factor + j) - get(shift + j) - (get(x + at + j) - get(mean + j)) * get(slope + j));
+            for_each_vector(channels, [&](std::size_t j, auto get, auto put) INLINED {
+                const V centered = get(x + at + j) - get(mean + j);
+                put(dx + at + j, get(dy + at + j) * get(factor + j) - get(shift + j) -
+                                     centered * get(projection + j));
             });
     }
 }

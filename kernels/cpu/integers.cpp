@@ -13,39 +13,57 @@ template <class Lane>
 HPCAI_TILE void encode(void* out, const float* scales, float* memory, std::size_t n, int limit) {
     auto* lanes = static_cast<Lane*>(out);
     std::size_t at = 0;
-    for (; at + kBlock <= n; at += kBlock) encode_lanes_block<Lane>(OneLane{}, lanes + at, memory + at, kBlock, *scales++, limit);
-    if (at < n) encode_lanes_block<Lane>(OneLane{}, lanes + at, memory + at, int(n - at), *scales, limit);
+    for (; at + kBlock <= n; at += kBlock)
+        encode_lanes_block<Lane>(OneLane{}, lanes + at, memory + at, kBlock, *scales++, limit);
+    if (at < n)
+        encode_lanes_block<Lane>(OneLane{}, lanes + at, memory + at, int(n - at), *scales, limit);
 }
 
 template <class Lane>
-HPCAI_TILE void decode(float* out, const void* in, const float* scales, std::size_t n, int offset, float factor) {
+HPCAI_TILE void decode(float* out, const void* in, const float* scales, std::size_t n, int offset,
+                       float factor) {
     const auto* lanes = static_cast<const Lane*>(in);
     std::size_t at = 0;
-    for (; at + kBlock <= n; at += kBlock) decode_lanes_block<Lane>(OneLane{}, out + at, lanes + at, kBlock, *scales++, offset, factor);
-    if (at < n) decode_lanes_block<Lane>(OneLane{}, out + at, lanes + at, int(n - at), *scales, offset, factor);
+    for (; at + kBlock <= n; at += kBlock)
+        decode_lanes_block<Lane>(OneLane{}, out + at, lanes + at, kBlock, *scales++, offset,
+                                 factor);
+    if (at < n)
+        decode_lanes_block<Lane>(OneLane{}, out + at, lanes + at, int(n - at), *scales, offset,
+                                 factor);
 }
 
-HPCAI_TILE void find_tops(float* tops, const float* x, float* memory, std::size_t n) {
+HPCAI_TILE void find_absmaxes(float* absmaxes, const float* x, float* memory, std::size_t n) {
     std::size_t at = 0;
-    for (; at + kBlock <= n; at += kBlock) *tops++ = block_top(OneLane{}, x + at, memory + at, kBlock);
-    if (at < n) *tops = block_top(OneLane{}, x + at, memory + at, int(n - at));
+    for (; at + kBlock <= n; at += kBlock)
+        *absmaxes++ = block_absmax(OneLane{}, x + at, memory + at, kBlock);
+    if (at < n) *absmaxes = block_absmax(OneLane{}, x + at, memory + at, int(n - at));
 }
 
 }  // namespace
 
-void block_tops(float* tops, const float* x, float* memory, std::size_t n) { vectorised<find_tops>(tops, x, memory, n); }
+void block_tops(float* absmaxes, const float* x, float* memory, std::size_t n) {
+    vectorized<find_absmaxes>(absmaxes, x, memory, n);
+}
 
-void encode_lanes(int lane_bytes, void* lanes, const float* scales, float* memory, std::size_t n, int limit) {
-#define ENCODE(NAME, LANE) if (lane_bytes == sizeof(LANE)) vectorised<encode<LANE>>(lanes, scales, memory, n, limit);
+void encode_lanes(int lane_bytes, void* lanes, const float* scales, float* memory, std::size_t n,
+                  int limit) {
+#define ENCODE(NAME, LANE) \
+    if (lane_bytes == sizeof(LANE)) vectorized<encode<LANE>>(lanes, scales, memory, n, limit);
     HPCAI_LANE_TYPES(ENCODE)
 }
 
-void decode_lanes(int lane_bytes, float* out, const void* lanes, const float* scales, std::size_t n, int offset, float factor) {
-#define DECODE(NAME, LANE) if (lane_bytes == sizeof(LANE)) vectorised<decode<LANE>>(out, lanes, scales, n, offset, factor);
+void decode_lanes(int lane_bytes, float* out, const void* lanes, const float* scales, std::size_t n,
+                  int offset, float factor) {
+#define DECODE(NAME, LANE) \
+    if (lane_bytes == sizeof(LANE)) vectorized<decode<LANE>>(out, lanes, scales, n, offset, factor);
     HPCAI_LANE_TYPES(DECODE)
 }
 
-void add_fixed(std::int64_t* sums, const float* x, std::size_t n, double per_unit) { vectorised<hpcai::add_fixed>(sums, x, n, per_unit); }
-void from_fixed(float* out, const std::int64_t* sums, std::size_t n, double unit) { vectorised<hpcai::from_fixed>(out, sums, n, unit); }
+void add_fixed(std::int64_t* sums, const float* x, std::size_t n, double per_unit) {
+    vectorized<hpcai::add_fixed>(sums, x, n, per_unit);
+}
+void from_fixed(float* out, const std::int64_t* sums, std::size_t n, double unit) {
+    vectorized<hpcai::from_fixed>(out, sums, n, unit);
+}
 
 }  // namespace hpcai::cpu

@@ -8,11 +8,16 @@
 namespace hpcai::cpu {
 
 #if defined(HPCAI_AVX2)
-namespace layers_avx2 { extern const Layers kTable; }
-namespace layers_avx512 { extern const Layers kTable; }
+namespace layers_avx2 {
+extern const Layers kTable;
+}
+namespace layers_avx512 {
+extern const Layers kTable;
+}
 
 const Layers& layers() {
-    return simd() == Simd::AVX512 ? layers_avx512::kTable : simd() == Simd::AVX2 ? layers_avx2::kTable : layers_baseline::kTable;
+    if (simd() == Simd::AVX512) return layers_avx512::kTable;
+    return simd() == Simd::AVX2 ? layers_avx2::kTable : layers_baseline::kTable;
 }
 #else
 const Layers& layers() { return layers_baseline::kTable; }

@@ -1,4 +1,5 @@
-// The lossless codec, as a table of functions that is filled once for each instruction set. lossless.hpp has the kernels.
+// The lossless codec, as a table of functions that is filled once for each instruction set.
+// lossless.hpp has the kernels.
 #pragma once
 #include <cstddef>
 #include <cstdint>
@@ -9,8 +10,10 @@ namespace hpcai::cpu {
 struct Lossless {
     // Returns the bytes that it wrote: at most those of x, and one more for each block.
     std::size_t (*encode)(std::uint8_t* payload, const void* x, std::size_t n, int itemsize);
-    // Returns whether the `bytes` bytes are a payload of n elements. It reads no others, whatever they hold.
-    bool (*decode)(void* out, const std::uint8_t* payload, std::size_t bytes, std::size_t n, int itemsize);
+    // Returns whether the `bytes` bytes are a payload of n elements. It reads no others, whatever
+    // they hold.
+    bool (*decode)(void* out, const std::uint8_t* payload, std::size_t bytes, std::size_t n,
+                   int itemsize);
 };
 
 extern const Lossless kLosslessBaseline, kLosslessAvx2;

@@ -8,8 +8,12 @@
 namespace hpcai::cpu {
 
 #if defined(HPCAI_AVX2)
-namespace lowbit_avx2 { extern const LowBit kTable; }
-namespace lowbit_vnni { extern const LowBit kTable; }
+namespace lowbit_avx2 {
+extern const LowBit kTable;
+}
+namespace lowbit_vnni {
+extern const LowBit kTable;
+}
 
 const LowBit& lowbit() {
     if (simd() == Simd::AVX512 && __builtin_cpu_supports("avx512vnni")) return lowbit_vnni::kTable;

@@ -1,4 +1,5 @@
-// hpcai._native: the CPU kernels for Python. Arrays come as addresses (hpcai/ops/native.py checks them); the GIL is released.
+// hpcai._native: the CPU kernels for Python. Arrays come as addresses (hpcai/ops/native.py checks
+// them); the GIL is released.
 #include <nanobind/nanobind.h>
 #include <nanobind/stl/array.h>
 #include <nanobind/stl/string.h>
@@ -36,7 +37,7 @@
 namespace nb = nanobind;
 using Address = std::uintptr_t;
 
-static void must(bool known) {
+static void require_kernel(bool known) {
     if (!known) throw std::invalid_argument("hpcai._native: no kernel for these element types");
 }
 
@@ -52,65 +53,99 @@ static hpcai::cpu::Matrix matrix(nb::handle x) {
 
 static void product(nb::handle out, nb::handle a, nb::handle b, nb::handle bias) {
     PyArrayObject* array = reinterpret_cast<PyArrayObject*>(out.ptr());
-    const hpcai::cpu::Matrix left = matrix(a), right = matrix(b);
-    const void* start = bias.is_none() ? nullptr : PyArray_DATA(reinterpret_cast<PyArrayObject*>(bias.ptr()));
+    const hpcai::cpu::Matrix left = matrix(a);
+    const hpcai::cpu::Matrix right = matrix(b);
+    const void* start =
+        bias.is_none() ? nullptr : PyArray_DATA(reinterpret_cast<PyArrayObject*>(bias.ptr()));
     const std::size_t k = PyArray_DIM(reinterpret_cast<PyArrayObject*>(a.ptr()), 1);
     nb::gil_scoped_release released;
-    hpcai::cpu::layers().product(static_cast<float*>(PyArray_DATA(array)), left, right, static_cast<const float*>(start),
-                                 PyArray_DIM(array, 0), PyArray_DIM(array, 1), k);
+    hpcai::cpu::layers().product(static_cast<float*>(PyArray_DATA(array)), left, right,
+                                 static_cast<const float*>(start), PyArray_DIM(array, 0),
+                                 PyArray_DIM(array, 1), k);
 }
 
 // A kernel's parameter as Python passes it: a pointer is an address.
-template <class T> using Passed = std::conditional_t<std::is_pointer_v<T>, Address, T>;
 template <class T>
-static T taken(Passed<T> x) {
-    if constexpr (std::is_pointer_v<T>) return reinterpret_cast<T>(x);
-    else return x;
+using Passed = std::conditional_t<std::is_pointer_v<T>, Address, T>;
+template <class T>
+static T from_python(Passed<T> x) {
+    if constexpr (std::is_pointer_v<T>)
+        return reinterpret_cast<T>(x);
+    else
+        return x;
 }
 
-// `chosen` returns the table of this processor, which has the kernel.
+// Bind a kernel of a table. `table_for_cpu` returns the table for this processor.
 template <class Table, class Result, class... Parameters>
-static void add_kernel(nb::module_& m, const char* name, const Table& (*chosen)(), Result (*Table::*kernel)(Parameters...)) {
-    m.def(name, [chosen, kernel](Passed<Parameters>... arguments) { return (chosen().*kernel)(taken<Parameters>(arguments)...); },
-          nb::call_guard<nb::gil_scoped_release>());
+static void add_kernel(nb::module_& m, const char* name, const Table& (*table_for_cpu)(),
+                       Result (*Table::*kernel)(Parameters...)) {
+    m.def(
+        name,
+        [table_for_cpu, kernel](Passed<Parameters>... arguments) {
+            return (table_for_cpu().*kernel)(from_python<Parameters>(arguments)...);
+        },
+        nb::call_guard<nb::gil_scoped_release>());
 }
 
+// Bind a kernel that runs in the default floating-point mode.
 template <class Result, class... Parameters>
 static void add_codec(nb::module_& m, const char* name, Result (*kernel)(Parameters...)) {
-    m.def(name, [kernel](Passed<Parameters>... arguments) { return kernel(taken<Parameters>(arguments)...); }, SameOnAllRanks());
+    m.def(
+        name,
+        [kernel](Passed<Parameters>... arguments) {
+            return kernel(from_python<Parameters>(arguments)...);
+        },
+        SameOnAllRanks());
 }
 
 template <class Kernel>
-static void add_layer(nb::module_& m, const char* name, Kernel hpcai::cpu::Layers::*kernel) {
+static void add_layer(nb::module_& m, const char* name, Kernel hpcai::cpu::Layers::* kernel) {
     add_kernel(m, name, &hpcai::cpu::layers, kernel);
 }
 
-// shape: slots and columns; counts: of rows, of rows that a rank takes at a time, of ranks.
+// shape: slots and columns. counts: all rows, the rows that a rank takes at a time, and the ranks.
 template <class T>
-static void steps_of(const std::array<Address, 4>& tables, const std::array<std::size_t, 2>& shape, const std::array<Address, 4>& samples,
-                         const std::array<Address, 5>& work, const std::array<std::int64_t, 3>& counts) {
+static void run_sparse_steps(const std::array<Address, 4>& tables,
+                             const std::array<std::size_t, 2>& shape,
+                             const std::array<Address, 4>& samples,
+                             const std::array<Address, 5>& work,
+                             const std::array<std::int64_t, 3>& counts) {
     const auto integers = [](Address x) { return reinterpret_cast<std::int64_t*>(x); };
     const auto table = [&](int i) { return reinterpret_cast<T*>(tables[i]); };
-    hpcai::cpu::sparse_steps<T>({table(0), table(1), table(2), table(3), shape[0], shape[1]},
-                                {reinterpret_cast<const hpcai::cpu::Cell*>(samples[0]), integers(samples[1]), integers(samples[2]), integers(samples[3])},
-                                {integers(work[0]), integers(work[1]), reinterpret_cast<const double*>(work[2]), reinterpret_cast<double*>(work[3]),
-                                 integers(work[4]), counts[0], counts[1], counts[2]});
+    const hpcai::cpu::SparseModel<T> model{table(0), table(1), table(2),
+                                           table(3), shape[0], shape[1]};
+    const hpcai::cpu::SparseSamples rows{from_python<const hpcai::cpu::Cell*>(samples[0]),
+                                         integers(samples[1]), integers(samples[2]),
+                                         integers(samples[3])};
+    const hpcai::cpu::SparseWork steps{integers(work[0]),
+                                       integers(work[1]),
+                                       from_python<const double*>(work[2]),
+                                       from_python<double*>(work[3]),
+                                       integers(work[4]),
+                                       counts[0],
+                                       counts[1],
+                                       counts[2]};
+    hpcai::cpu::sparse_steps<T>(model, rows, steps);
 }
 
-static nb::tuple words(std::initializer_list<const char*> all) {
+static nb::tuple string_tuple(std::initializer_list<const char*> all) {
     nb::list out;
     for (const char* word : all) out.append(word);
     return nb::tuple(out);
 }
 
-// A format's name and bits of a level; with several bits also the largest level and the level that stands for NaN.
+// A format's name and bits of a level; with several bits also the largest level and the level that
+// stands for NaN.
 template <class Form>
 static nb::tuple levels(const char* name) {
-    if constexpr (Form::kBits > 1) return nb::make_tuple(name, int(Form::kBits), double(Form::kLargest), int(Form::kNone));
-    else return nb::make_tuple(name, int(Form::kBits));
+    if constexpr (Form::kBits > 1)
+        return nb::make_tuple(name, int(Form::kBits), double(Form::kLargest), int(Form::kNone));
+    else
+        return nb::make_tuple(name, int(Form::kBits));
 }
 
-// Constants that Python defines too, by name, for tests/ops/test_tables.py; members of enumerations are numbered from 0.
+// Constants that Python defines too, by name, for tests/ops/test_tables.py; members of enumerations
+// are numbered from 0.
 static nb::dict tables() {
     using namespace hpcai::cpu;
     nb::dict all, letters;
@@ -119,51 +154,63 @@ static nb::dict tables() {
     HPCAI_SCALARS(LETTER)
 #define FORMAT(NAME, FORM) formats.append(levels<hpcai::FORM>(#NAME));
     HPCAI_FORMATS(FORMAT)
-    all["kinds"] = words({HPCAI_KINDS(HPCAI_NAME)});
-    all["statuses"] = words({HPCAI_STATUSES(HPCAI_NAME)});
-    all["dtypes"] = words({HPCAI_TYPES(HPCAI_NAME)});
-    all["folds"] = words({HPCAI_OPS(HPCAI_NAME)});
-    all["key"] = words({HPCAI_KEY(HPCAI_NAME)});
-    all["actions"] = words({HPCAI_ACTIONS(HPCAI_NAME)});
-    all["step"] = words({HPCAI_STEP(HPCAI_NAME)});
-    all["pack_rule"] = words({HPCAI_PACK_RULE(HPCAI_NAME)});
-    all["piece"] = words({HPCAI_PIECE(HPCAI_NAME)});
+    all["kinds"] = string_tuple({HPCAI_KINDS(HPCAI_NAME)});
+    all["statuses"] = string_tuple({HPCAI_STATUSES(HPCAI_NAME)});
+    all["dtypes"] = string_tuple({HPCAI_TYPES(HPCAI_NAME)});
+    all["folds"] = string_tuple({HPCAI_OPS(HPCAI_NAME)});
+    all["key"] = string_tuple({HPCAI_KEY(HPCAI_NAME)});
+    all["actions"] = string_tuple({HPCAI_ACTIONS(HPCAI_NAME)});
+    all["step"] = string_tuple({HPCAI_STEP(HPCAI_NAME)});
+    all["pack_rule"] = string_tuple({HPCAI_PACK_RULE(HPCAI_NAME)});
+    all["piece"] = string_tuple({HPCAI_PIECE(HPCAI_NAME)});
     all["schedule"] = nb::make_tuple(kMaxInFlight, kDigestOffset);
     all["shape_code"] = nb::make_tuple(kShapeFactor, kShapeBits);
     all["place_bits"] = kPlaceBits;
     all["slot_alignment"] = alignof(Slot);
-    all["most_ranks"] = kMostRanks;
+    all["most_ranks"] = kMaxRanks;
     all["formats"] = nb::tuple(formats);
     all["block"] = hpcai::kTileElements;
     all["smallest_scale"] = double(hpcai::kSmallestScale);
-    all["lane_types"] = words({HPCAI_LANE_TYPES(HPCAI_NAME)});
-    all["lanes"] = words({kSimdVariable, kAskAvx2, kAskBaseline});
+    all["lane_types"] = string_tuple({HPCAI_LANE_TYPES(HPCAI_NAME)});
+    all["lanes"] = string_tuple({kSimdVariable, kAskAvx2, kAskBaseline});
     all["scalars"] = letters;
-    all["array_rule"] = words({HPCAI_ARRAY_RULE(HPCAI_NAME)});
-    all["scalar_rule"] = words({HPCAI_SCALAR_RULE(HPCAI_NAME)});
+    all["array_rule"] = string_tuple({HPCAI_ARRAY_RULE(HPCAI_NAME)});
+    all["scalar_rule"] = string_tuple({HPCAI_SCALAR_RULE(HPCAI_NAME)});
     all["max_cached_shapes"] = kMaxCachedShapes;
     return all;
 }
 
 NB_MODULE(_native, m) {
     using namespace hpcai::cpu;
-#if defined(Py_GIL_DISABLED)  // Python turns the GIL on for this module, unless the user forbids that
-    if (nb::getattr(nb::module_::import_("sys").attr("flags"), "gil", nb::none()).equal(nb::int_(0)))
-        throw std::runtime_error("the kernels need the GIL; start Python without PYTHON_GIL=0 or -X gil=0");
+// Python turns the GIL on for this module, unless the user forbids that
+#if defined(Py_GIL_DISABLED)
+    if (nb::getattr(nb::module_::import_("sys").attr("flags"), "gil", nb::none())
+            .equal(nb::int_(0)))
+        throw std::runtime_error(
+            "the kernels need the GIL; start Python without PYTHON_GIL=0 or -X gil=0");
 #endif
-    nb::set_leak_warnings(false);  // objects that a program still holds at exit are freed with its process
+    // objects that a program still holds at exit are freed with its process
+    nb::set_leak_warnings(false);
     if (!hpcai::cpu::add_checked_operation(m.ptr())) throw nb::python_error();
     m.def("address", [](nb::handle x) {
         void* found = address_of(x.ptr());
         if (PyErr_Occurred()) throw nb::python_error();
         return reinterpret_cast<Address>(found);
     });
-    m.def("fold", [](int type, int op, Address acc, Address x, std::size_t n) {
-        must(fold(Type(type), Op(op), reinterpret_cast<void*>(acc), reinterpret_cast<const void*>(x), n));
-    }, SameOnAllRanks());
-    m.def("cast", [](int to, int from, Address out, Address x, std::size_t n) {
-        must(cast(Type(to), Type(from), reinterpret_cast<void*>(out), reinterpret_cast<const void*>(x), n));
-    }, SameOnAllRanks());
+    m.def(
+        "fold",
+        [](int type, int op, Address acc, Address x, std::size_t n) {
+            require_kernel(fold(Type(type), Op(op), reinterpret_cast<void*>(acc),
+                                reinterpret_cast<const void*>(x), n));
+        },
+        SameOnAllRanks());
+    m.def(
+        "cast",
+        [](int to, int from, Address out, Address x, std::size_t n) {
+            require_kernel(cast(Type(to), Type(from), reinterpret_cast<void*>(out),
+                                reinterpret_cast<const void*>(x), n));
+        },
+        SameOnAllRanks());
     m.def("in_default_float_mode", [](nb::handle function, nb::args arguments, nb::kwargs named) {
         const DefaultFloatMode mode;
         return function(*arguments, **named);
@@ -174,49 +221,43 @@ NB_MODULE(_native, m) {
     add_nests(m);
     m.def("lanes", &simd_name);
     m.def("tables", &tables);
-    m.def("encode_blocks", [](int format, Address x, Address memory, std::size_t n, Address scales, Address packed, bool stochastic, std::uint32_t key) {
-        return encode_blocks(format, reinterpret_cast<const float*>(x), reinterpret_cast<float*>(memory), n, reinterpret_cast<float*>(scales),
-                             reinterpret_cast<std::uint8_t*>(packed), stochastic, key);
-    }, SameOnAllRanks());
-    m.def("decode_blocks", [](int format, bool add, Address out, std::size_t n, Address scales, Address packed, float weight) {
-        must(decode_blocks(format, add, reinterpret_cast<float*>(out), n, reinterpret_cast<const float*>(scales),
-                           reinterpret_cast<const std::uint8_t*>(packed), weight));
-    }, SameOnAllRanks());
+    add_codec(m, "encode_blocks", &encode_blocks);
+    m.def(
+        "decode_blocks",
+        [](int format, bool add, Address out, std::size_t n, Address scales, Address packed,
+           float weight) {
+            require_kernel(decode_blocks(format, add, reinterpret_cast<float*>(out), n,
+                                         reinterpret_cast<const float*>(scales),
+                                         reinterpret_cast<const std::uint8_t*>(packed), weight));
+        },
+        SameOnAllRanks());
     add_codec(m, "group_scales", &group_scales);
     add_codec(m, "encode_groups", &encode_groups);
     add_codec(m, "decode_groups", &decode_groups);
     add_kernel(m, "encode_lossless", &lossless, &Lossless::encode);
     add_kernel(m, "decode_lossless", &lossless, &Lossless::decode);
-    m.def("select_above", [](Address x, Address memory, std::size_t n, std::uint32_t threshold, std::size_t capacity, Address index, Address value) {
-        return select_above(reinterpret_cast<const float*>(x), reinterpret_cast<float*>(memory), n, threshold, capacity,
-                            reinterpret_cast<std::uint32_t*>(index), reinterpret_cast<float*>(value));
-    }, SameOnAllRanks());
-    m.def("cast_keeping", [](int to, Address out, Address x, Address memory, std::size_t n) {
-        must(cast_keeping(Type(to), reinterpret_cast<void*>(out), reinterpret_cast<const float*>(x), reinterpret_cast<float*>(memory), n));
-    }, SameOnAllRanks());
-    m.def("widen_scaled", [](int from, bool add, Address out, Address x, std::size_t n, float weight) {
-        must(widen_scaled(Type(from), add, reinterpret_cast<float*>(out), reinterpret_cast<const void*>(x), n, weight));
-    }, SameOnAllRanks());
-    m.def("block_tops", [](Address tops, Address x, Address memory, std::size_t n) {
-        block_tops(reinterpret_cast<float*>(tops), reinterpret_cast<const float*>(x), reinterpret_cast<float*>(memory), n);
-    }, SameOnAllRanks());
-    m.def("encode_lanes", [](int lane_bytes, Address lanes, Address scales, Address memory, std::size_t n, int limit) {
-        encode_lanes(lane_bytes, reinterpret_cast<void*>(lanes), reinterpret_cast<const float*>(scales), reinterpret_cast<float*>(memory), n, limit);
-    }, SameOnAllRanks());
-    m.def("decode_lanes", [](int lane_bytes, Address out, Address lanes, Address scales, std::size_t n, int offset, float factor) {
-        decode_lanes(lane_bytes, reinterpret_cast<float*>(out), reinterpret_cast<const void*>(lanes), reinterpret_cast<const float*>(scales), n,
-                     offset, factor);
-    }, SameOnAllRanks());
-    m.def("add_fixed", [](Address sums, Address x, std::size_t n, double per_unit) {
-        add_fixed(reinterpret_cast<std::int64_t*>(sums), reinterpret_cast<const float*>(x), n, per_unit);
-    }, SameOnAllRanks());
-    m.def("from_fixed", [](Address out, Address sums, std::size_t n, double unit) {
-        from_fixed(reinterpret_cast<float*>(out), reinterpret_cast<const std::int64_t*>(sums), n, unit);
-    }, SameOnAllRanks());
-    m.def("scatter", [](bool adding, Address out, Address index, Address value, std::size_t count, float weight) {
-        scatter(adding, reinterpret_cast<float*>(out), reinterpret_cast<const std::uint32_t*>(index), reinterpret_cast<const float*>(value),
-                count, weight);
-    }, SameOnAllRanks());
+    add_codec(m, "select_above", &select_above);
+    m.def(
+        "cast_keeping",
+        [](int to, Address out, Address x, Address memory, std::size_t n) {
+            require_kernel(cast_keeping(Type(to), reinterpret_cast<void*>(out),
+                                        reinterpret_cast<const float*>(x),
+                                        reinterpret_cast<float*>(memory), n));
+        },
+        SameOnAllRanks());
+    m.def(
+        "widen_scaled",
+        [](int from, bool add, Address out, Address x, std::size_t n, float weight) {
+            require_kernel(widen_scaled(Type(from), add, reinterpret_cast<float*>(out),
+                                        reinterpret_cast<const void*>(x), n, weight));
+        },
+        SameOnAllRanks());
+    add_codec(m, "block_tops", &block_tops);
+    add_codec(m, "encode_lanes", &encode_lanes);
+    add_codec(m, "decode_lanes", &decode_lanes);
+    add_codec(m, "add_fixed", &add_fixed);
+    add_codec(m, "from_fixed", &from_fixed);
+    add_codec(m, "scatter", &scatter);
     m.def("product", &product, nb::arg(), nb::arg(), nb::arg(), nb::arg().none());
     add_layer(m, "attention", &Layers::attention);
     add_layer(m, "attention_backward", &Layers::attention_backward);
@@ -250,24 +291,49 @@ NB_MODULE(_native, m) {
     add_kernel(m, "pack_lowbit", &lowbit, &LowBit::pack);
     add_kernel(m, "lowbit_product", &lowbit, &LowBit::product);
     m.def("levels_name", &levels_name);
-    m.def("sparse_steps", [](int itemsize, const std::array<Address, 4>& tables, const std::array<std::size_t, 2>& shape,
-                             const std::array<Address, 4>& samples, const std::array<Address, 5>& work, const std::array<std::int64_t, 3>& counts) {
-        (itemsize == 4 ? steps_of<float> : steps_of<double>)(tables, shape, samples, work, counts);
-    }, nb::call_guard<nb::gil_scoped_release>());
-    m.def("put_first", [](Address cells, Address heads, Address starts, Address kept, std::size_t rows, std::size_t places) {
-        put_first(reinterpret_cast<Cell*>(cells), reinterpret_cast<std::int64_t*>(heads), reinterpret_cast<const std::int64_t*>(starts),
-                  reinterpret_cast<const std::int64_t*>(kept), rows, places);
-    }, nb::call_guard<nb::gil_scoped_release>());
-    m.def("read_samples", [](Address text, std::size_t bytes, Address labels, Address lengths, Address cells) {
-        return read_samples(reinterpret_cast<const char*>(text), bytes, reinterpret_cast<double*>(labels),
-                            reinterpret_cast<std::int64_t*>(lengths), reinterpret_cast<Cell*>(cells));
-    }, nb::call_guard<nb::gil_scoped_release>());
-    nb::class_<Deadline>(m, "Deadline").def(nb::init<double, int, std::string, int>()).def("call_off", &Deadline::call_off);
-    m.def("fold_ranks", [](int type, int op, std::vector<Address> outs, std::vector<Address> xs, long divisor, std::size_t from, std::size_t to) {
-        must(fold_ranks(Type(type), Op(op), reinterpret_cast<void* const*>(outs.data()), int(outs.size()),
-                        reinterpret_cast<const void* const*>(xs.data()), int(xs.size()), divisor, from, to));
-    }, SameOnAllRanks());
-    m.def("divide", [](int type, Address x, long divisor, std::size_t n) {
-        must(divide(Type(type), reinterpret_cast<void*>(x), divisor, n));
-    }, SameOnAllRanks());
+    m.def(
+        "sparse_steps",
+        [](int itemsize, const std::array<Address, 4>& tables,
+           const std::array<std::size_t, 2>& shape, const std::array<Address, 4>& samples,
+           const std::array<Address, 5>& work, const std::array<std::int64_t, 3>& counts) {
+            const auto run = itemsize == 4 ? run_sparse_steps<float> : run_sparse_steps<double>;
+            run(tables, shape, samples, work, counts);
+        },
+        nb::call_guard<nb::gil_scoped_release>());
+    m.def(
+        "put_first",
+        [](Address cells, Address heads, Address starts, Address kept, std::size_t rows,
+           std::size_t places) {
+            put_first(reinterpret_cast<Cell*>(cells), reinterpret_cast<std::int64_t*>(heads),
+                      reinterpret_cast<const std::int64_t*>(starts),
+                      reinterpret_cast<const std::int64_t*>(kept), rows, places);
+        },
+        nb::call_guard<nb::gil_scoped_release>());
+    m.def(
+        "read_samples",
+        [](Address text, std::size_t bytes, Address labels, Address lengths, Address cells) {
+            return read_samples(
+                reinterpret_cast<const char*>(text), bytes, reinterpret_cast<double*>(labels),
+                reinterpret_cast<std::int64_t*>(lengths), reinterpret_cast<Cell*>(cells));
+        },
+        nb::call_guard<nb::gil_scoped_release>());
+    nb::class_<Deadline>(m, "Deadline")
+        .def(nb::init<double, int, std::string, int>())
+        .def("call_off", &Deadline::call_off);
+    m.def(
+        "fold_ranks",
+        [](int type, int op, std::vector<Address> outs, std::vector<Address> xs, long divisor,
+           std::size_t from, std::size_t to) {
+            require_kernel(fold_ranks(Type(type), Op(op),
+                                      reinterpret_cast<void* const*>(outs.data()), int(outs.size()),
+                                      reinterpret_cast<const void* const*>(xs.data()),
+                                      int(xs.size()), divisor, from, to));
+        },
+        SameOnAllRanks());
+    m.def(
+        "divide",
+        [](int type, Address x, long divisor, std::size_t n) {
+            require_kernel(divide(Type(type), reinterpret_cast<void*>(x), divisor, n));
+        },
+        SameOnAllRanks());
 }

@@ -1,4 +1,5 @@
-// Loops over the leaves of a nest of small arrays, for which Python would take longer than the all-reduce.
+// Loops over the leaves of a nest of small arrays, for which Python would take longer than the
+// all-reduce.
 // Both do only the plain cases; hpcai/reduce does the others, and reports the errors.
 #pragma once
 #include <nanobind/nanobind.h>
@@ -11,13 +12,16 @@
 
 namespace hpcai::cpu {
 
-// `skeleton` is a nest whose leaves are None or indices of `leaves`. Puts each leaf of `nest` at its index.
-// Returns false unless both have the same dicts and sequences. The caller has limited the skeleton's depth.
+// `skeleton` is a nest whose leaves are None or indices of `leaves`. Puts each leaf of `nest` at
+// its index.
+// Returns false unless both have the same dicts and sequences. The caller has limited the
+// skeleton's depth.
 inline bool match_nest(PyObject* skeleton, PyObject* nest, PyObject* leaves) {
     if (skeleton == Py_None) return nest == Py_None;
     if (PyLong_CheckExact(skeleton)) {
         Py_INCREF(nest);
-        if (PyList_SetItem(leaves, PyLong_AsSsize_t(skeleton), nest) != 0) throw nanobind::python_error();
+        if (PyList_SetItem(leaves, PyLong_AsSsize_t(skeleton), nest) != 0)
+            throw nanobind::python_error();
         return true;
     }
     if (PyDict_Check(skeleton)) {
@@ -39,12 +43,17 @@ inline bool match_nest(PyObject* skeleton, PyObject* nest, PyObject* leaves) {
     return PySequence_Fast_GET_SIZE(nest) == length;
 }
 
-// Copies if both are writable, C-contiguous arrays of one shape, and both of f32 or both of f64. Returns whether it has copied.
+// Copies if both are writable, C-contiguous arrays of one shape, and both of f32 or both of f64.
+// Returns whether it has copied.
 inline bool copy_plain_array(PyArrayObject* target, PyArrayObject* source) {
-    const int type = PyArray_TYPE(target), dims = PyArray_NDIM(target);
-    if ((type != NPY_FLOAT && type != NPY_DOUBLE) || PyArray_TYPE(source) != type || PyArray_NDIM(source) != dims) return false;
+    const int type = PyArray_TYPE(target);
+    const int dims = PyArray_NDIM(target);
+    if ((type != NPY_FLOAT && type != NPY_DOUBLE) || PyArray_TYPE(source) != type ||
+        PyArray_NDIM(source) != dims)
+        return false;
     if (!PyArray_ISCARRAY(target) || !PyArray_ISCARRAY(source)) return false;
-    if (!std::equal(PyArray_DIMS(target), PyArray_DIMS(target) + dims, PyArray_DIMS(source))) return false;
+    if (!std::equal(PyArray_DIMS(target), PyArray_DIMS(target) + dims, PyArray_DIMS(source)))
+        return false;
     std::size_t bytes = type == NPY_FLOAT ? sizeof(float) : sizeof(double);
     for (int axis = 0; axis < dims; axis++) bytes *= PyArray_DIM(target, axis);
     std::memmove(PyArray_DATA(target), PyArray_DATA(source), bytes);
@@ -53,15 +62,23 @@ inline bool copy_plain_array(PyArrayObject* target, PyArrayObject* source) {
 
 inline void add_nests(nanobind::module_& m) {
     namespace nb = nanobind;
-    m.def("match_nest", [](nb::handle skeleton, nb::handle nest, nb::list leaves) { return match_nest(skeleton.ptr(), nest.ptr(), leaves.ptr()); },
-          nb::arg().none(), nb::arg().none(), nb::arg());
+    m.def(
+        "match_nest",
+        [](nb::handle skeleton, nb::handle nest, nb::list leaves) {
+            return match_nest(skeleton.ptr(), nest.ptr(), leaves.ptr());
+        },
+        nb::arg().none(), nb::arg().none(), nb::arg());
 
-    // Returns the indices of the pairs that it has not copied. numpy's type lives as long as the process.
+    // Returns the indices of the pairs that it has not copied. numpy's type lives as long as the
+    // process.
     PyObject* ndarray = nb::object(nb::module_::import_("numpy").attr("ndarray")).release().ptr();
     m.def("copy_arrays", [ndarray](nb::list targets, nb::list sources) {
-        if (targets.size() != sources.size()) throw nb::value_error("copy_arrays expected two lists of one length");
+        if (targets.size() != sources.size())
+            throw nb::value_error("copy_arrays expected two lists of one length");
         const auto as_array = [ndarray](PyObject* x) {
-            return reinterpret_cast<PyObject*>(Py_TYPE(x)) == ndarray ? reinterpret_cast<PyArrayObject*>(x) : nullptr;
+            return reinterpret_cast<PyObject*>(Py_TYPE(x)) == ndarray
+                       ? reinterpret_cast<PyArrayObject*>(x)
+                       : nullptr;
         };
         nb::list skipped;
         for (std::size_t i = 0; i < targets.size(); i++) {

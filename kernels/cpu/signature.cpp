@@ -1,12 +1,15 @@
-// CheckedOperation: an operation behind a cache of its argument checks, which hpcai/ops/signature.py declares.
+// CheckedOperation: an operation behind a cache of its argument checks, which
+// hpcai/ops/signature.py declares.
 //
 //     CheckedOperation(operation, check, bind, defaults, count, arrays, scalars, disjoint)
 //
-// `check(args)` checks everything and raises, or returns the upper limits of index arrays; for GPU arrays it returns the function
-// that runs the call instead of the operation. Accepted CPU calls are cached by dtypes, shapes and the scalars that shapes depend
-// on. A call skips `check` if it matches a cached call, its memory is as declared, its arrays do not overlap and its indices are
-// below their limits. So this file accepts nothing that `check` would refuse, and has no messages of its own. Between kernels that
-// evict the caches, the check in Python takes 10 to 20 us, and this check 1 us.
+// `check(args)` checks everything and raises, or returns the upper limits of index arrays; for GPU
+// arrays it returns the function that runs the call instead of the operation. Accepted CPU calls
+// are cached by dtypes, shapes and the scalars that shapes depend on. A call skips `check` if it
+// matches a cached call, its memory is as declared, its arrays do not overlap and its indices are
+// below their limits. So this file accepts nothing that `check` would refuse, and has no messages
+// of its own. Between kernels that evict the caches, the check in Python takes 10 to 20 us, and
+// this check 1 us.
 #include "signature.hpp"
 
 #define NPY_NO_DEPRECATED_API NPY_1_7_API_VERSION
@@ -22,8 +25,12 @@
 namespace hpcai::cpu {
 namespace {
 
-struct ArrayRule { HPCAI_ARRAY_RULE(HPCAI_FIELD) };
-struct ScalarRule { HPCAI_SCALAR_RULE(HPCAI_FIELD) };
+struct ArrayRule {
+    HPCAI_ARRAY_RULE(HPCAI_FIELD)
+};
+struct ScalarRule {
+    HPCAI_SCALAR_RULE(HPCAI_FIELD)
+};
 
 struct Pair {
     Py_ssize_t a, b;  // positions of arguments
@@ -31,7 +38,8 @@ struct Pair {
 
 using Key = std::vector<std::uint64_t>;
 
-// An accepted call. It holds the objects whose addresses are in its key, so that no other object gets these addresses.
+// An accepted call. It holds the objects whose addresses are in its key, so that no other object
+// gets these addresses.
 struct CachedCall {
     Key key;
     std::vector<PyObject*> held;
@@ -62,7 +70,8 @@ struct Rules {
 struct CheckedOperation {
     PyObject_HEAD
     vectorcallfunc call;
-    PyObject *operation, *check, *bind, *defaults, *dict;  // defaults: a tuple, of the last arguments
+    // defaults: a tuple, of the last arguments
+    PyObject *operation, *check, *bind, *defaults, *dict;
     Rules* rules;
 };
 
@@ -75,7 +84,9 @@ std::uint64_t hash_of(const Key& key) {
     return hash;
 }
 
-PyArrayObject* array_of(PyObject* x) { return Py_TYPE(x) == &PyArray_Type ? reinterpret_cast<PyArrayObject*>(x) : nullptr; }
+PyArrayObject* array_of(PyObject* x) {
+    return Py_TYPE(x) == &PyArray_Type ? reinterpret_cast<PyArrayObject*>(x) : nullptr;
+}
 
 // True if an array's memory is as declared; its dtype and shape go into the key.
 bool add_array(const ArrayRule& rule, PyObject* x, Key& key) {
@@ -85,7 +96,8 @@ bool add_array(const ArrayRule& rule, PyObject* x, Key& key) {
     }
     PyArrayObject* array = array_of(x);
     if (!array) return false;
-    const int required = rule.written ? NPY_ARRAY_CARRAY : rule.strided && !rule.limited ? NPY_ARRAY_ALIGNED : NPY_ARRAY_CARRAY_RO;
+    const int readable = rule.strided && !rule.limited ? NPY_ARRAY_ALIGNED : NPY_ARRAY_CARRAY_RO;
+    const int required = rule.written ? NPY_ARRAY_CARRAY : readable;
     if ((PyArray_FLAGS(array) & required) != required) return false;
     const int dims = PyArray_NDIM(array);
     key.push_back(reinterpret_cast<std::uint64_t>(PyArray_DESCR(array)));
@@ -94,10 +106,12 @@ bool add_array(const ArrayRule& rule, PyObject* x, Key& key) {
     return true;
 }
 
-// True if a scalar has the expected built-in type. If shapes depend on it, its type and value go into the key.
+// True if a scalar has the expected built-in type. If shapes depend on it, its type and value go
+// into the key.
 bool add_scalar(const ScalarRule& rule, PyObject* x, Key& key) {
     std::uint64_t value = 0;
     if (x == Py_None && rule.optional) {
+        // None has no value.
     } else if (rule.letter == STR) {
         if (!PyUnicode_CheckExact(x)) return false;
         value = reinterpret_cast<std::uint64_t>(x);
@@ -136,31 +150,34 @@ struct Extent {
 Extent extent(PyArrayObject* array) {
     Extent bytes{PyArray_BYTES(array), PyArray_BYTES(array)};
     for (int i = 0; i < PyArray_NDIM(array); ++i) {
-        const npy_intp reach = (PyArray_DIM(array, i) - 1) * PyArray_STRIDE(array, i);
+        const npy_intp offset = (PyArray_DIM(array, i) - 1) * PyArray_STRIDE(array, i);
         if (PyArray_DIM(array, i) == 0) return {bytes.low, bytes.low};
-        (reach < 0 ? bytes.low : bytes.high) += reach;
+        (offset < 0 ? bytes.low : bytes.high) += offset;
     }
     bytes.high += PyArray_ITEMSIZE(array);
     return bytes;
 }
 
 bool overlap(PyObject* one, PyObject* two) {
-    PyArrayObject *a = array_of(one), *b = array_of(two);
+    PyArrayObject* a = array_of(one);
+    PyArrayObject* b = array_of(two);
     if (!a || !b) return false;  // one is None
-    const Extent x = extent(a), y = extent(b);
+    const Extent x = extent(a);
+    const Extent y = extent(b);
     return x.low < y.high && y.low < x.high;
 }
 
-template <typename Whole>
+template <typename Unsigned>
 bool all_below(const void* values, std::size_t n, std::uint64_t limit) {
-    const Whole* x = static_cast<const Whole*>(values);
-    Whole top = 0;
-    for (std::size_t i = 0; i < n; ++i) top = x[i] > top ? x[i] : top;
-    return n == 0 || top < limit;
+    const Unsigned* x = static_cast<const Unsigned*>(values);
+    Unsigned maximum = 0;
+    for (std::size_t i = 0; i < n; ++i) maximum = x[i] > maximum ? x[i] : maximum;
+    return n == 0 || maximum < limit;
 }
 
-// True if all values, whole numbers, are at least 0 and below the limit: a negative one is large without its sign.
-bool below(PyArrayObject* array, std::uint64_t limit) {
+// True if all values, which are integers, are at least 0 and below the limit. As unsigned, a
+// negative one is large.
+bool values_below(PyArrayObject* array, std::uint64_t limit) {
     std::size_t n = 1;
     for (int i = 0; i < PyArray_NDIM(array); ++i) n *= std::size_t(PyArray_DIM(array, i));
     switch (PyArray_ITEMSIZE(array)) {
@@ -173,7 +190,7 @@ bool below(PyArrayObject* array, std::uint64_t limit) {
 }
 
 // True if the arguments are as declared, except for dtypes and shapes, which become the key.
-bool plain(Rules& rules, PyObject* const* args) {
+bool is_plain_call(Rules& rules, PyObject* const* args) {
     rules.key.clear();
     for (const ArrayRule& rule : rules.arrays)
         if (!add_array(rule, args[rule.position], rules.key)) return false;
@@ -190,14 +207,17 @@ const CachedCall* find(const Cache& cache, const Key& key, std::uint64_t hash) {
     return nullptr;
 }
 
-bool within(const Rules& rules, const CachedCall& cached, PyObject* const* args) {
+bool indices_in_range(const Rules& rules, const CachedCall& cached, PyObject* const* args) {
     std::size_t i = 0;
     for (const ArrayRule& rule : rules.arrays)
-        if (rule.limited && args[rule.position] != Py_None && !below(array_of(args[rule.position]), cached.limits[i++])) return false;
+        if (rule.limited && args[rule.position] != Py_None &&
+            !values_below(array_of(args[rule.position]), cached.limits[i++]))
+            return false;
     return true;
 }
 
-void remember(Rules& rules, PyObject* const* args, Key&& key, std::uint64_t hash, PyObject* limits) {
+void remember(Rules& rules, PyObject* const* args, Key&& key, std::uint64_t hash,
+              PyObject* limits) {
     CachedCall cached{std::move(key), {}, {}};
     for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(limits); ++i) {
         cached.limits.push_back(PyLong_AsUnsignedLongLong(PyTuple_GET_ITEM(limits, i)));
@@ -205,24 +225,27 @@ void remember(Rules& rules, PyObject* const* args, Key&& key, std::uint64_t hash
     }
     std::size_t limited = 0;
     for (const ArrayRule& rule : rules.arrays) {
-        if (PyArrayObject* array = array_of(args[rule.position])) cached.held.push_back(reinterpret_cast<PyObject*>(PyArray_DESCR(array)));
+        if (PyArrayObject* array = array_of(args[rule.position]))
+            cached.held.push_back(reinterpret_cast<PyObject*>(PyArray_DESCR(array)));
         limited += rule.limited && args[rule.position] != Py_None;
     }
     if (limited != cached.limits.size()) return;
     for (const ScalarRule& rule : rules.scalars)
         if (rule.shaping) cached.held.push_back(args[rule.position]);
     if (rules.cache.calls.size() >= kMaxCachedShapes) rules.cache.clear();
-    rules.cache.hashes.reserve(kMaxCachedShapes);  // so that a failed allocation leaves both lists equally long
+    // so that a failed allocation leaves both lists equally long
+    rules.cache.hashes.reserve(kMaxCachedShapes);
     rules.cache.calls.push_back(std::move(cached));
     rules.cache.hashes.push_back(hash);
     for (PyObject* object : rules.cache.calls.back().held) Py_INCREF(object);
 }
 
 // Run the check in Python. Returns its limits, or nullptr with its error set.
-PyObject* checked(CheckedOperation* wrapper, PyObject* const* args) {
+PyObject* run_python_check(CheckedOperation* wrapper, PyObject* const* args) {
     PyObject* all = PyTuple_New(wrapper->rules->count);
     if (!all) return nullptr;
-    for (Py_ssize_t i = 0; i < wrapper->rules->count; ++i) PyTuple_SET_ITEM(all, i, Py_NewRef(args[i]));
+    for (Py_ssize_t i = 0; i < wrapper->rules->count; ++i)
+        PyTuple_SET_ITEM(all, i, Py_NewRef(args[i]));
     PyObject* limits = PyObject_CallOneArg(wrapper->check, all);
     Py_DECREF(all);
     return limits;
@@ -230,12 +253,12 @@ PyObject* checked(CheckedOperation* wrapper, PyObject* const* args) {
 
 PyObject* enter(CheckedOperation* wrapper, PyObject* const* args) {
     Rules& rules = *wrapper->rules;
-    const bool is_plain = plain(rules, args);
+    const bool is_plain = is_plain_call(rules, args);
     const std::uint64_t hash = is_plain ? hash_of(rules.key) : 0;
     const CachedCall* cached = is_plain ? find(rules.cache, rules.key, hash) : nullptr;
-    if (!cached || !within(rules, *cached, args)) {
+    if (!cached || !indices_in_range(rules, *cached, args)) {
         Key key = rules.key;  // other calls may come while the check runs
-        PyObject* limits = checked(wrapper, args);
+        PyObject* limits = run_python_check(wrapper, args);
         if (!limits) return nullptr;
         if (PyCallable_Check(limits)) {
             PyObject* result = PyObject_Vectorcall(limits, args, std::size_t(rules.count), nullptr);
@@ -250,7 +273,8 @@ PyObject* enter(CheckedOperation* wrapper, PyObject* const* args) {
 }
 
 // Python binds keyword arguments, and returns all arguments in order.
-PyObject* bound(CheckedOperation* wrapper, PyObject* const* args, std::size_t nargs, PyObject* names) {
+PyObject* call_with_keywords(CheckedOperation* wrapper, PyObject* const* args, std::size_t nargs,
+                             PyObject* names) {
     PyObject* all = PyObject_Vectorcall(wrapper->bind, args, nargs, names);
     if (!all) return nullptr;
     PyObject* result = nullptr;
@@ -264,11 +288,15 @@ PyObject* bound(CheckedOperation* wrapper, PyObject* const* args, std::size_t na
 
 PyObject* call(PyObject* self, PyObject* const* args, std::size_t nargsf, PyObject* names) try {
     CheckedOperation* wrapper = reinterpret_cast<CheckedOperation*>(self);
-    const Py_ssize_t nargs = PyVectorcall_NARGS(nargsf), missing = wrapper->rules->count - nargs, defaults = PyTuple_GET_SIZE(wrapper->defaults);
-    if (missing < 0 || missing > defaults || (names && PyTuple_GET_SIZE(names) > 0)) return bound(wrapper, args, std::size_t(nargs), names);
+    const Py_ssize_t nargs = PyVectorcall_NARGS(nargsf);
+    const Py_ssize_t missing = wrapper->rules->count - nargs;
+    const Py_ssize_t defaults = PyTuple_GET_SIZE(wrapper->defaults);
+    if (missing < 0 || missing > defaults || (names && PyTuple_GET_SIZE(names) > 0))
+        return call_with_keywords(wrapper, args, std::size_t(nargs), names);
     if (missing == 0) return enter(wrapper, args);
     std::vector<PyObject*> all(args, args + nargs);
-    for (Py_ssize_t i = defaults - missing; i < defaults; ++i) all.push_back(PyTuple_GET_ITEM(wrapper->defaults, i));
+    for (Py_ssize_t i = defaults - missing; i < defaults; ++i)
+        all.push_back(PyTuple_GET_ITEM(wrapper->defaults, i));
     return enter(wrapper, all.data());
 } catch (const std::bad_alloc&) {
     return PyErr_NoMemory();
@@ -298,11 +326,14 @@ ScalarRule scalar_rule(PyObject* rule) {
 }
 
 bool read_rules(Rules& rules, PyObject* arrays, PyObject* scalars, PyObject* disjoint) {
-    for (Py_ssize_t i = 0; i < PyList_Size(arrays); ++i) rules.arrays.push_back(array_rule(PyList_GetItem(arrays, i)));
-    for (Py_ssize_t i = 0; i < PyList_Size(scalars); ++i) rules.scalars.push_back(scalar_rule(PyList_GetItem(scalars, i)));
+    for (Py_ssize_t i = 0; i < PyList_Size(arrays); ++i)
+        rules.arrays.push_back(array_rule(PyList_GetItem(arrays, i)));
+    for (Py_ssize_t i = 0; i < PyList_Size(scalars); ++i)
+        rules.scalars.push_back(scalar_rule(PyList_GetItem(scalars, i)));
     for (Py_ssize_t i = 0; i < PyList_Size(disjoint); ++i) {
         PyObject* pair = PyList_GetItem(disjoint, i);
-        rules.disjoint.push_back({PyLong_AsSsize_t(PyTuple_GetItem(pair, 0)), PyLong_AsSsize_t(PyTuple_GetItem(pair, 1))});
+        rules.disjoint.push_back({PyLong_AsSsize_t(PyTuple_GetItem(pair, 0)),
+                                  PyLong_AsSsize_t(PyTuple_GetItem(pair, 1))});
     }
     return !PyErr_Occurred();
 }
@@ -310,8 +341,9 @@ bool read_rules(Rules& rules, PyObject* arrays, PyObject* scalars, PyObject* dis
 PyObject* make(PyTypeObject* type, PyObject* args, PyObject*) {
     PyObject *operation, *check, *bind, *defaults, *arrays, *scalars, *disjoint;
     Py_ssize_t count;
-    if (!PyArg_ParseTuple(args, "OOOO!nO!O!O!", &operation, &check, &bind, &PyTuple_Type, &defaults, &count, &PyList_Type, &arrays,
-                          &PyList_Type, &scalars, &PyList_Type, &disjoint))
+    if (!PyArg_ParseTuple(args, "OOOO!nO!O!O!", &operation, &check, &bind, &PyTuple_Type, &defaults,
+                          &count, &PyList_Type, &arrays, &PyList_Type, &scalars, &PyList_Type,
+                          &disjoint))
         return nullptr;
     PyObject* self = type->tp_alloc(type, 0);
     if (!self) return nullptr;
@@ -373,7 +405,10 @@ PyObject* get(PyObject* self, PyObject* instance, PyObject*) {
 // Pickled by its name, as functions are.
 PyObject* reduce(PyObject* self, PyObject*) { return PyObject_GetAttrString(self, "__qualname__"); }
 
-PyObject* represent(PyObject* self) { return PyUnicode_FromFormat("<checked %R>", reinterpret_cast<CheckedOperation*>(self)->operation); }
+PyObject* repr(PyObject* self) {
+    return PyUnicode_FromFormat("<checked %R>",
+                                reinterpret_cast<CheckedOperation*>(self)->operation);
+}
 
 PyMemberDef members[] = {
     {"__vectorcalloffset__", T_PYSSIZET, offsetof(CheckedOperation, call), READONLY, nullptr},
@@ -398,7 +433,7 @@ PyType_Slot slots[] = {
     {Py_tp_clear, reinterpret_cast<void*>(clear)},
     {Py_tp_call, reinterpret_cast<void*>(PyVectorcall_Call)},
     {Py_tp_descr_get, reinterpret_cast<void*>(get)},
-    {Py_tp_repr, reinterpret_cast<void*>(represent)},
+    {Py_tp_repr, reinterpret_cast<void*>(repr)},
     {Py_tp_getattro, reinterpret_cast<void*>(PyObject_GenericGetAttr)},
     {Py_tp_setattro, reinterpret_cast<void*>(PyObject_GenericSetAttr)},
     {Py_tp_members, members},

@@ -1,5 +1,6 @@
-// One binary for every x86-64: kernels are compiled for three instruction sets, and the newest that the processor has is used.
-// Other processors run the baseline. CMakeLists.txt lists the extensions of each set, as HPCAI_AVX2 and HPCAI_AVX512.
+// One binary for every x86-64: kernels are compiled for three instruction sets, and the newest that
+// the processor has is used. Other processors run the baseline. CMakeLists.txt lists the extensions
+// of each set, as HPCAI_AVX2 and HPCAI_AVX512.
 #pragma once
 
 namespace hpcai::cpu {
@@ -7,7 +8,9 @@ namespace hpcai::cpu {
 enum class Simd { BASELINE, AVX2, AVX512 };
 
 // The environment variable that selects an older instruction set, and its values.
-constexpr char kSimdVariable[] = "HPCAI_LANES", kAskAvx2[] = "v3", kAskBaseline[] = "none";
+constexpr char kSimdVariable[] = "HPCAI_LANES";
+constexpr char kAskAvx2[] = "v3";
+constexpr char kAskBaseline[] = "none";
 
 // Throws std::invalid_argument if the variable has an unknown value.
 Simd detect_simd();
@@ -19,14 +22,20 @@ inline Simd simd() {
 }
 
 template <auto Loop>
-struct Vectorised;
+struct Vectorized;
 
 template <class Result, class... Arguments, Result (*Loop)(Arguments...)>
-struct Vectorised<Loop> {
-    __attribute__((noinline)) static Result baseline(Arguments... arguments) { return Loop(arguments...); }
+struct Vectorized<Loop> {
+    __attribute__((noinline)) static Result baseline(Arguments... arguments) {
+        return Loop(arguments...);
+    }
 #if defined(HPCAI_AVX2)
-    __attribute__((target(HPCAI_AVX2))) static Result avx2(Arguments... arguments) { return Loop(arguments...); }
-    __attribute__((target(HPCAI_AVX512))) static Result avx512(Arguments... arguments) { return Loop(arguments...); }
+    __attribute__((target(HPCAI_AVX2))) static Result avx2(Arguments... arguments) {
+        return Loop(arguments...);
+    }
+    __attribute__((target(HPCAI_AVX512))) static Result avx512(Arguments... arguments) {
+        return Loop(arguments...);
+    }
 #endif
     static Result call(Arguments... arguments) {
         [[maybe_unused]] const Simd set = simd();
@@ -38,8 +47,9 @@ struct Vectorised<Loop> {
     }
 };
 
-// A plain loop, as the compiler vectorises it for this processor. The loop must be always inlined (HPCAI_TILE).
+// A plain loop, as the compiler vectorizes it for this processor. The loop must be always inlined
+// (HPCAI_TILE).
 template <auto Loop>
-constexpr auto vectorised = &Vectorised<Loop>::call;
+constexpr auto vectorized = &Vectorized<Loop>::call;
 
 }  // namespace hpcai::cpu

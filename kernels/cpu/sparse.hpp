@@ -1,4 +1,5 @@
-// Hogwild! steps on sparse samples. hpcai/ops/reference/sparse.py defines them, and hpcai/ops/sparse.py explains the design.
+// Hogwild! steps on sparse samples. hpcai/ops/reference/sparse.py defines them, and
+// hpcai/ops/sparse.py explains the design.
 #pragma once
 #include <cstddef>
 #include <cstdint>
@@ -17,7 +18,8 @@ struct SparseSamples {
     const std::int64_t *starts, *heads, *labels;
 };
 
-// Steps for `count` rows, of which each rank takes `share` at a time. Those before ends[i] have the learning rate rates[i].
+// Steps for `count` rows, of which each rank takes `share` at a time. Those before ends[i] have the
+// learning rate rates[i].
 struct SparseWork {
     const std::int64_t *rows, *ends;
     const double* rates;
@@ -26,7 +28,8 @@ struct SparseWork {
     std::int64_t count, share, ranks;
 };
 
-// weight: (features); factors: (features, columns - 1); shared: (slots, columns), whose first row begins with the bias.
+// weight: (features); factors: (features, columns - 1); shared: (slots, columns), whose first row
+// begins with the bias.
 template <class T>
 struct SparseModel {
     T *weight, *factors, *shared;
@@ -35,13 +38,17 @@ struct SparseModel {
 };
 
 template <class T>
-void sparse_steps(const SparseModel<T>& model, const SparseSamples& samples, const SparseWork& work);
+void sparse_steps(const SparseModel<T>& model, const SparseSamples& samples,
+                  const SparseWork& work);
 
 // Move the cells of the features in `kept` (slots) to the front of each row, and count them.
-void put_first(Cell* cells, std::int64_t* heads, const std::int64_t* starts, const std::int64_t* kept, std::size_t rows, std::size_t places);
+void put_first(Cell* cells, std::int64_t* heads, const std::int64_t* starts,
+               const std::int64_t* kept, std::size_t rows, std::size_t places);
 
-// Parse lines `label feature:value ...`. labels and lengths need an element for each line, cells for each colon. Returns the
-// number of samples; -1 for a line that is not a sample, or has a number that needs a more careful parser.
-std::int64_t read_samples(const char* text, std::size_t bytes, double* labels, std::int64_t* lengths, Cell* cells);
+// Parse lines `label feature:value ...`. labels and lengths need an element for each line, cells
+// for each colon. Returns the number of samples; -1 for a line that is not a sample, or has a
+// number that needs a more careful parser.
+std::int64_t read_samples(const char* text, std::size_t bytes, double* labels,
+                          std::int64_t* lengths, Cell* cells);
 
 }  // namespace hpcai::cpu

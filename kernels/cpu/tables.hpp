@@ -1,5 +1,6 @@
-// Tables that Python defines too (tests/ops/test_tables.py compares them). Each is a list, LIST(EACH), written once. It generates
-// an enumeration or a struct, and the names that module.cpp gives to Python.
+// Tables that Python defines too (tests/ops/test_tables.py compares them). Each is a list,
+// LIST(EACH), written once. It generates an enumeration or a struct, and the names that module.cpp
+// gives to Python.
 #pragma once
 
 #define HPCAI_MEMBER(NAME, ...) NAME,

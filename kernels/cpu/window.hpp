@@ -11,34 +11,48 @@ thread_local KeptMemory<float> scratch_images, scratch_right;
 
 struct Convolution {
     Offset images, height, width, inputs, outputs, kernel, pad, stride, groups;
-    Offset out_height = (height + 2 * pad - kernel) / stride + 1, out_width = (width + 2 * pad - kernel) / stride + 1;
-    Offset group_inputs = inputs / groups, group_outputs = outputs / groups;
-    Offset pixels = out_height * out_width, fan_in = kernel * kernel * group_inputs;
-    Offset together = larger<Offset>(smaller(kPixels / pixels, images), 1);
-    bool is_depthwise = groups > 1 && groups == inputs && groups == outputs;
+    Offset out_height = (height + 2 * pad - kernel) / stride + 1;
+    Offset out_width = (width + 2 * pad - kernel) / stride + 1;
+    Offset group_inputs = inputs / groups;
+    Offset group_outputs = outputs / groups;
+    Offset pixels = out_height * out_width;
+    Offset fan_in = kernel * kernel * group_inputs;
+    Offset images_per_pass = larger<Offset>(smaller(kPixels / pixels, images), 1);
+    bool is_depthwise = groups > 1 && groups == inputs&& groups == outputs;
 
     Pooling pooling(Offset size) const { return {out_height, out_width, outputs, size}; }
 };
 
-// The same rectangle of each image (height, width, channels), with zeros outside the image. Its first pixel is (corner, corner).
+// The same rectangle of each image (height, width, channels), with zeros outside the image. Its
+// first pixel is (corner, corner).
 class Window {
 public:
-    Window(Offset height, Offset width, Offset channels, Offset corner, Offset rows, Offset columns, Offset together)
-        : row(columns * channels), image(rows * row), height_(height), width_(width), channels_(channels), corner_(corner),
-          rows_(rows), columns_(columns), is_image_(corner == 0 && rows == height && columns == width) {
+    Window(Offset height, Offset width, Offset channels, Offset corner, Offset rows, Offset columns,
+           Offset images_per_pass)
+        : row(columns * channels),
+          image(rows * row),
+          height_(height),
+          width_(width),
+          channels_(channels),
+          corner_(corner),
+          rows_(rows),
+          columns_(columns),
+          is_image_(corner == 0 && rows == height && columns == width) {
         if (is_image_) return;
-        copy_ = scratch_images.of(together * image);
-        std::memset(copy_, 0, together * image * sizeof(float));
+        copy_ = scratch_images.of(images_per_pass * image);
+        std::memset(copy_, 0, images_per_pass * image * sizeof(float));
     }
     // The rectangles of the first `count` images of x.
     const float* of(const float* x, Offset count) const {
         if (is_image_) return x;
-        const Offset begin = larger<Offset>(corner_, 0), bottom = smaller(corner_ + rows_, height_);
+        const Offset begin = larger<Offset>(corner_, 0);
+        const Offset bottom = smaller(corner_ + rows_, height_);
         const Offset right = smaller(corner_ + columns_, width_);
         for (Offset n = 0; n < count && begin < right; ++n)
             for (Offset i = begin; i < bottom; ++i)
                 std::memcpy(copy_ + n * image + (i - corner_) * row + (begin - corner_) * channels_,
-                            x + ((n * height_ + i) * width_ + begin) * channels_, (right - begin) * channels_ * sizeof(float));
+                            x + ((n * height_ + i) * width_ + begin) * channels_,
+                            (right - begin) * channels_ * sizeof(float));
         return copy_;
     }
     const Offset row, image;  // floats
@@ -51,7 +65,7 @@ private:
 
 // sums += the sums of the columns of x (rows, columns).
 INLINE void add_column_sums(float* sums, const float* x, Offset rows, Offset columns) {
-    along(columns, [&](std::size_t j, auto get, auto put) INLINED {
+    for_each_vector(columns, [&](std::size_t j, auto get, auto put) INLINED {
         V even{}, odd{};
         for (Offset i = 0; i + 1 < rows; i += 2) {
             even += get(x + i * columns + j);

@@ -1,13 +1,19 @@
-// Codecs with a scale for each block of 256 elements; hpcai/blocks.hpp has their arithmetic. A warp takes a block. Threads of a block
-// must be a multiple of 32 and at most 256. FORM is int8, int4, fp8 or sign.
+// Codecs with a scale for each block of 256 elements; hpcai/blocks.hpp has their arithmetic. A warp
+// takes a block. Threads of a block must be a multiple of 32 and at most 256. FORM is int8, int4,
+// fp8 or sign.
 //
-//   encode_FORM(const float* x, float* memory, long n, float* scales, unsigned char* packed, bool stochastic, unsigned key, unsigned* bad)
-//       scales and levels of x, or of x + memory, which then keeps the difference; memory may be null. bad, which may be null too,
-//       grows by the number of blocks with values that are not finite.
-//   decode_FORM(float* out, long n, const float* scales, const unsigned char* packed, float weight)      out = weight * decoded
-//   add_FORM(...)                                                                                        out += weight * decoded
+//   encode_FORM(const float* x, float* memory, long n, float* scales, unsigned char* packed,
+//               bool stochastic, unsigned key, unsigned* bad)
+//       scales and levels of x, or of x + memory, which then keeps the difference; memory may be
+//       null. `non_finite_blocks`, which may be null too, grows by the number of blocks with values
+//       that are not finite.
+//   decode_FORM(float* out, long n, const float* scales, const unsigned char* packed, float weight)
+//       out = weight * decoded
+//   add_FORM(...)
+//       out += weight * decoded
 //
-// encode_rows_CODEC, decode_rows_CODEC and average_rows_CODEC are described in payloads.hpp. CODEC is a FORM, bf16 or f16.
+// encode_rows_CODEC, decode_rows_CODEC and average_rows_CODEC are described in payloads.hpp. CODEC
+// is a FORM, bf16 or f16.
 #include "hpcai/blocks.hpp"
 #include "hpcai/fold.hpp"
 #include "payloads.hpp"
@@ -16,70 +22,84 @@ namespace hpcai {
 
 constexpr int kWarps = 8;
 
-// A lane's levels are in pieces of a few bytes; a lane's signs are half a byte, and 8 lanes combine them.
+// A lane's levels are in pieces of a few bytes; a lane's signs are half a byte, and 8 lanes combine
+// them.
 template <class Format>
-HPCAI_TILE void store_levels(std::uint8_t* packed, const std::uint8_t* own, long tile, long n) {
+HPCAI_TILE void store_levels(std::uint8_t* packed, const std::uint8_t* local, long tile, long n) {
     constexpr int kBytes = Warp::kPiece * Format::kBits / 8;
-    const long bytes = (n * Format::kBits + 7) / 8, begin = tile * Format::kBits / 8;
+    const long bytes = (n * Format::kBits + 7) / 8;
+    const long begin = tile * Format::kBits / 8;
     const unsigned lane = Warp::lane();
     if constexpr (kBytes > 0) {
         const bool aligned = phase<kBytes>(packed) == 0;
         for (int j = 0; j < 2; ++j)
-            store<kBytes>(packed, own + j * kBytes, begin + Warp::place(j * Warp::kPiece) * Format::kBits / 8, bytes, aligned);
+            store<kBytes>(packed, local + j * kBytes,
+                          begin + Warp::place(j * Warp::kPiece) * Format::kBits / 8, bytes,
+                          aligned);
     } else {
         const unsigned shift = 4 * (lane % 8);
-        std::uint32_t word[2] = {std::uint32_t(*own & 15) << shift, std::uint32_t(*own >> 4) << shift};
+        std::uint32_t word[2] = {std::uint32_t(*local & 15) << shift, std::uint32_t(*local >> 4)
+                                                                          << shift};
         for (int other = 1; other < 8; other *= 2)
-            for (auto& half : word) half |= __shfl_xor_sync(kWholeWarp, half, other);
+            for (auto& half : word) half |= __shfl_xor_sync(kFullMask, half, other);
         const long at = begin + lane % 8 / 4 * 16 + lane / 8 * 4 + lane % 4;
-        if (at < bytes) packed[at] = std::uint8_t((lane % 8 < 4 ? word[0] : word[1]) >> 8 * (lane % 4));
+        if (at < bytes)
+            packed[at] = std::uint8_t((lane % 8 < 4 ? word[0] : word[1]) >> 8 * (lane % 4));
     }
 }
 
 template <class Format>
-HPCAI_TILE void load_levels(std::uint8_t* own, const std::uint8_t* packed, long tile, long n) {
+HPCAI_TILE void load_levels(std::uint8_t* local, const std::uint8_t* packed, long tile, long n) {
     constexpr int kBytes = Warp::kPiece * Format::kBits / 8;
-    const long bytes = (n * Format::kBits + 7) / 8, begin = tile * Format::kBits / 8;
+    const long bytes = (n * Format::kBits + 7) / 8;
+    const long begin = tile * Format::kBits / 8;
     const unsigned lane = Warp::lane();
     if constexpr (kBytes > 0) {
         const bool aligned = phase<kBytes>(packed) == 0;
         for (int j = 0; j < 2; ++j)
-            load<kBytes>(own + j * kBytes, packed, begin + Warp::place(j * Warp::kPiece) * Format::kBits / 8, bytes, aligned);
+            load<kBytes>(local + j * kBytes, packed,
+                         begin + Warp::place(j * Warp::kPiece) * Format::kBits / 8, bytes, aligned);
     } else {
-        const long low = begin + lane / 2, high = low + 16;
+        const long low = begin + lane / 2;
+        const long high = low + 16;
         const unsigned shift = lane % 2 * 4;
-        *own = std::uint8_t((low < bytes ? packed[low] >> shift & 15 : 0) | (high < bytes ? (packed[high] >> shift & 15) << 4 : 0));
+        const int low_signs = low < bytes ? packed[low] >> shift & 15 : 0;
+        const int high_signs = high < bytes ? packed[high] >> shift & 15 : 0;
+        *local = std::uint8_t(low_signs | high_signs << 4);
     }
 }
 
 template <class Format, bool kKeeps>
-HPCAI_TILE void encode(float* shared, const float* x, float* memory, long n, float* scales, std::uint8_t* packed, Rounding rounding,
-                       unsigned* bad) {
+HPCAI_TILE void encode(float* shared, const float* x, float* memory, long n, float* scales,
+                       std::uint8_t* packed, Rounding rounding, unsigned* non_finite_blocks) {
     each_tile(n, [&](long tile, int count) {
-        float own[Warp::kPerLane], kept[Warp::kPerLane], scale;
+        float local[Warp::kPerLane], error_term[Warp::kPerLane], scale;
         std::uint8_t levels[Warp::kPerLane];
-        load_tile(own, x, tile, n);
-        if constexpr (kKeeps) load_tile(kept, memory, tile, n);
+        load_tile(local, x, tile, n);
+        if constexpr (kKeeps) load_tile(error_term, memory, tile, n);
         const bool finite =
-            encode_block<Format>(Warp{shared}, own, kKeeps ? kept : nullptr, count, &scale, levels, rounding, std::uint32_t(tile));
-        if constexpr (kKeeps) store_tile(memory, kept, tile, n);
+            encode_block<Format>(Warp{shared}, local, kKeeps ? error_term : nullptr, count, &scale,
+                                 levels, rounding, std::uint32_t(tile));
+        if constexpr (kKeeps) store_tile(memory, error_term, tile, n);
         store_levels<Format>(packed, levels, tile, n);
         if (Warp::lane() == 0) {
             scales[tile / kTileElements] = scale;
-            if (!finite && bad) atomicAdd(bad, 1u);
+            if (!finite && non_finite_blocks) atomicAdd(non_finite_blocks, 1u);
         }
     });
 }
 
 template <class Format, bool kAdd>
-HPCAI_TILE void decode(float* out, long n, const float* scales, const std::uint8_t* packed, float weight) {
+HPCAI_TILE void decode(float* out, long n, const float* scales, const std::uint8_t* packed,
+                       float weight) {
     each_tile(n, [&](long tile, int count) {
-        float own[Warp::kPerLane];
+        float local[Warp::kPerLane];
         std::uint8_t levels[Warp::kPerLane];
         load_levels<Format>(levels, packed, tile, n);
-        if constexpr (kAdd) load_tile(own, out, tile, n);
-        decode_block<Format, kAdd>(Warp{nullptr}, own, count, scales[tile / kTileElements], levels, weight);
-        store_tile(out, own, tile, n);
+        if constexpr (kAdd) load_tile(local, out, tile, n);
+        decode_block<Format, kAdd>(Warp{nullptr}, local, count, scales[tile / kTileElements],
+                                   levels, weight);
+        store_tile(out, local, tile, n);
     });
 }
 
@@ -92,9 +112,11 @@ struct Levels {
         std::uint8_t levels[Warp::kPerLane];
     };
 
-    HPCAI_TILE static void put(std::uint8_t* row, long tile, long n, int count, const float* own, float* kept, float* shared) {
+    HPCAI_TILE static void put(std::uint8_t* row, long tile, long n, int count, const float* local,
+                               float* error_term, float* shared) {
         Coded coded;
-        encode_block<Format>(Warp{shared}, own, kept, count, &coded.scale, coded.levels, Rounding{}, 0);
+        encode_block<Format>(Warp{shared}, local, error_term, count, &coded.scale, coded.levels,
+                             Rounding{}, 0);
         store_levels<Format>(row + 4 * tile_count(n), coded.levels, tile, n);
         if (Warp::lane() == 0) reinterpret_cast<float*>(row)[tile / kTileElements] = coded.scale;
     }
@@ -103,8 +125,9 @@ struct Levels {
         load_levels<Format>(coded.levels, row + 4 * tile_count(n), tile, n);
         return coded;
     }
-    HPCAI_TILE static void add(float* own, const Coded& coded, float weight) {
-        decode_block<Format, true>(Warp{nullptr}, own, kTileElements, coded.scale, coded.levels, weight);
+    HPCAI_TILE static void add(float* local, const Coded& coded, float weight) {
+        decode_block<Format, true>(Warp{nullptr}, local, kTileElements, coded.scale, coded.levels,
+                                   weight);
     }
 };
 
@@ -116,9 +139,10 @@ struct Halves {
         Half values[Warp::kPerLane];
     };
 
-    HPCAI_TILE static void put(std::uint8_t* row, long tile, long n, int, const float* own, float* kept, float*) {
+    HPCAI_TILE static void put(std::uint8_t* row, long tile, long n, int, const float* local,
+                               float* error_term, float*) {
         Coded coded;
-        cast_keeping(coded.values, own, kept, Warp::kPerLane);
+        cast_keeping(coded.values, local, error_term, Warp::kPerLane);
         store_tile(reinterpret_cast<Half*>(row), coded.values, tile, n);
     }
     HPCAI_TILE static Coded fetch(const std::uint8_t* row, long tile, long n) {
@@ -126,8 +150,8 @@ struct Halves {
         load_tile(coded.values, reinterpret_cast<const Half*>(row), tile, n);
         return coded;
     }
-    HPCAI_TILE static void add(float* own, const Coded& coded, float weight) {
-        widen_scaled<true>(own, coded.values, Warp::kPerLane, weight);
+    HPCAI_TILE static void add(float* local, const Coded& coded, float weight) {
+        widen_scaled<true>(local, coded.values, Warp::kPerLane, weight);
     }
 };
 
@@ -136,11 +160,12 @@ HPCAI_TILE void encode_rows(std::uint8_t* rows, long count, long row_bytes, Sour
     __shared__ float shared[Coder::kSums ? kPayloadWarps * kTileElements : 1];
     float* const of_warp = shared + (Coder::kSums ? threadIdx.x / 32 * kTileElements : 0);
     each_tile(source.n, [&](long tile, int elements) {
-        float own[Warp::kPerLane], kept[Warp::kPerLane];
-        source.get(own, kept, tile);
+        float local[Warp::kPerLane], error_term[Warp::kPerLane];
+        source.get(local, error_term, tile);
         const Chunk chunk = chunk_of_tile(tile, source.n, count);
-        Coder::put(rows + chunk.row * row_bytes, tile - chunk.begin, chunk.n, elements, own, kept, of_warp);
-        store_residual(source.residual, kept, tile, source.n, source.scale);
+        Coder::put(rows + chunk.row * row_bytes, tile - chunk.begin, chunk.n, elements, local,
+                   error_term, of_warp);
+        store_residual(source.residual, error_term, tile, source.n, source.scale);
     });
 }
 
@@ -148,33 +173,38 @@ HPCAI_TILE void encode_rows(std::uint8_t* rows, long count, long row_bytes, Sour
 
 using namespace hpcai;
 
-#define CODEC(NAME, FORM)                                                                                                        \
-    extern "C" __global__ void __launch_bounds__(32 * kWarps)                                                                  \
-        encode_##NAME(const float* x, float* memory, long n, float* scales, std::uint8_t* packed, bool stochastic, unsigned key, \
-                      unsigned* bad) {                                                                                           \
-        __shared__ float shared[FORM::kBits == 1 ? kWarps * kTileElements : 1];                                                  \
-        float* const own = shared + (FORM::kBits == 1 ? threadIdx.x / 32 * kTileElements : 0);                                   \
-        if (memory) encode<FORM, true>(own, x, memory, n, scales, packed, {stochastic, key}, bad);                               \
-        else encode<FORM, false>(own, x, memory, n, scales, packed, {stochastic, key}, bad);                                     \
-    }                                                                                                                            \
-    extern "C" __global__ void __launch_bounds__(32 * kWarps)                                                                  \
-        decode_##NAME(float* out, long n, const float* scales, const std::uint8_t* packed, float weight) {                      \
-        decode<FORM, false>(out, n, scales, packed, weight);                                                                     \
-    }                                                                                                                            \
-    extern "C" __global__ void __launch_bounds__(32 * kWarps)                                                                  \
-        add_##NAME(float* out, long n, const float* scales, const std::uint8_t* packed, float weight) {                         \
-        decode<FORM, true>(out, n, scales, packed, weight);                                                                      \
+#define CODEC(NAME, FORM)                                                                         \
+    extern "C" __global__ void __launch_bounds__(32 * kWarps)                                     \
+        encode_##NAME(const float* x, float* memory, long n, float* scales, std::uint8_t* packed, \
+                      bool stochastic, unsigned key, unsigned* non_finite_blocks) {               \
+        __shared__ float shared[FORM::kBits == 1 ? kWarps * kTileElements : 1];                   \
+        float* const local = shared + (FORM::kBits == 1 ? threadIdx.x / 32 * kTileElements : 0);  \
+        if (memory)                                                                               \
+            encode<FORM, true>(local, x, memory, n, scales, packed, {stochastic, key},            \
+                               non_finite_blocks);                                                \
+        else                                                                                      \
+            encode<FORM, false>(local, x, memory, n, scales, packed, {stochastic, key},           \
+                                non_finite_blocks);                                               \
+    }                                                                                             \
+    extern "C" __global__ void __launch_bounds__(32 * kWarps) decode_##NAME(                      \
+        float* out, long n, const float* scales, const std::uint8_t* packed, float weight) {      \
+        decode<FORM, false>(out, n, scales, packed, weight);                                      \
+    }                                                                                             \
+    extern "C" __global__ void __launch_bounds__(32 * kWarps) add_##NAME(                         \
+        float* out, long n, const float* scales, const std::uint8_t* packed, float weight) {      \
+        decode<FORM, true>(out, n, scales, packed, weight);                                       \
     }
 CODEC(int8, Int8)
 CODEC(int4, Int4)
 CODEC(fp8, Fp8)
 CODEC(sign, Sign)
 
-#define ROWS(NAME, CODER)                                                                                                       \
-    extern "C" __global__ void __launch_bounds__(32 * kPayloadWarps) encode_rows_##NAME(                                        \
-        std::uint8_t* rows, long count, long row_bytes, const float* x, float* residual, long n, bool feedback, float scale) {  \
-        encode_rows<CODER>(rows, count, row_bytes, {x, residual, n, feedback, scale});                                          \
-    }                                                                                                                           \
+#define ROWS(NAME, CODER)                                                                  \
+    extern "C" __global__ void __launch_bounds__(32 * kPayloadWarps)                       \
+        encode_rows_##NAME(std::uint8_t* rows, long count, long row_bytes, const float* x, \
+                           float* residual, long n, bool feedback, float scale) {          \
+        encode_rows<CODER>(rows, count, row_bytes, {x, residual, n, feedback, scale});     \
+    }                                                                                      \
     HPCAI_READ_ROWS(NAME, CODER{})
 ROWS(int8, Levels<Int8>)
 ROWS(int4, Levels<Int4>)

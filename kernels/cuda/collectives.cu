@@ -1,15 +1,20 @@
-// The steps of collectives. Blocks are of any number of threads in one dimension. TYPE and op are as in fold.cu, HALF is f16 or bf16.
-// `ranks` holds an address for each of `size` ranks; all are multiples of 16. Offsets count bytes.
+// The steps of collectives. Blocks are of any number of threads in one dimension. TYPE and op are
+// as in fold.cu, HALF is f16 or bf16. `ranks` holds an address for each of `size` ranks; all are
+// multiples of 16. Offsets count bytes.
 //
 //   fold_pair_TYPE(TYPE* out, const TYPE* left, const TYPE* right, long n, int op, long divisor)
-//                      out = (left OP right) / divisor, for n elements. `out` may be an operand.
+//       out = (left OP right) / divisor, for n elements. `out` may be an operand.
 //   copy_spans(char* out, const char* x, const long* spans, long count, long lanes)
-//   widen_spans_HALF(...), narrow_spans_HALF(...)        the same, from HALF to f32 and back
-//                      A span is three numbers: its offset in out, its offset in x, and its bytes in x. It gets `lanes` threads.
+//   widen_spans_HALF(...)
+//   narrow_spans_HALF(...)
+//       the same, from HALF to f32 and back
+//       A span is three numbers: its offset in out, its offset in x, and its bytes in x. It gets
+//       `lanes` threads.
 //   spread(char* const* ranks, int size, int source, long offset, long nbytes)
-//                      copies these bytes from the rank `source` to all others
+//       copies these bytes from the rank `source` to all others
 //   swap_rows(char* const* ranks, int size, int rank, long offset, long row_bytes, long lanes)
-//                      a rank's share of an all-to-all in place: one half of each pair of rows that it has with another rank
+//       a rank's share of an all-to-all in place: one half of each pair of rows that it has with
+//       another rank
 #include "hpcai/fold_ranks.hpp"
 #include "pieces.hpp"
 
@@ -24,12 +29,15 @@ template <class T, int V>
 struct Word {
     static constexpr long kBytes = sizeof(T) * V;
     T part[V];
-    HPCAI_TILE void read(const char* x) { load<V>(part, reinterpret_cast<const T*>(x), 0, V, true); }
+    HPCAI_TILE void read(const char* x) {
+        load<V>(part, reinterpret_cast<const T*>(x), 0, V, true);
+    }
     HPCAI_TILE void write(char* x) const { store<V>(reinterpret_cast<T*>(x), part, 0, V, true); }
 };
 using Byte = Word<std::uint8_t, 1>;
 
-// work(word, offset) for this lane's share of nbytes from x on: aligned words of type W, and single bytes at both ends.
+// work(word, offset) for this lane's share of nbytes from x on: aligned words of type W, and single
+// bytes at both ends.
 template <class W, class Work>
 HPCAI_TILE void each_word_of(const char* x, long nbytes, long lane, long lanes, Work work) {
     const long gap = long(-address_of(x) % W::kBytes);
@@ -42,7 +50,8 @@ HPCAI_TILE void each_word_of(const char* x, long nbytes, long lane, long lanes, 
 
 // The same with the widest words that are aligned in both arrays.
 template <class Work>
-HPCAI_TILE void each_word(const char* a, const char* b, long nbytes, long lane, long lanes, Work work) {
+HPCAI_TILE void each_word(const char* a, const char* b, long nbytes, long lane, long lanes,
+                          Work work) {
     const std::uintptr_t shift = address_of(a) ^ address_of(b);
     if (shift % 16 == 0) {
         each_word_of<Word<std::uint32_t, 4>>(a, nbytes, lane, lanes, work);
@@ -53,7 +62,8 @@ HPCAI_TILE void each_word(const char* a, const char* b, long nbytes, long lane, 
     }
 }
 
-// The work on a word. These are no lambdas, since NVRTC takes a generic lambda for a host function.
+// The work on a word. These are not lambdas, since NVRTC takes a generic lambda for a host
+// function.
 struct CopyWord {
     char* to;
     const char* from;
@@ -91,7 +101,8 @@ struct SpreadWord {
 
 // work(out, x, bytes of x, lane) for each lane of each span.
 template <class Work>
-HPCAI_TILE void each_span(char* out, const char* x, const long* spans, long count, long lanes, Work work) {
+HPCAI_TILE void each_span(char* out, const char* x, const long* spans, long count, long lanes,
+                          Work work) {
     for (long item = thread_number(); item < count * lanes; item += thread_count()) {
         const long* span = spans + 3 * (item / lanes);
         work(out + span[0], x + span[1], span[2], item % lanes);
@@ -100,14 +111,16 @@ HPCAI_TILE void each_span(char* out, const char* x, const long* spans, long coun
 
 template <class Out, class X>
 HPCAI_TILE void cast_spans(char* out, const char* x, const long* spans, long count, long lanes) {
-    each_span(out, x, spans, count, lanes, [lanes](char* to, const char* from, long nbytes, long lane) {
-        for (long i = lane; i < nbytes / long(sizeof(X)); i += lanes)
-            narrow(widen(reinterpret_cast<const X*>(from)[i]), reinterpret_cast<Out*>(to)[i]);
-    });
+    each_span(
+        out, x, spans, count, lanes, [lanes](char* to, const char* from, long nbytes, long lane) {
+            for (long i = lane; i < nbytes / long(sizeof(X)); i += lanes)
+                narrow(widen(reinterpret_cast<const X*>(from)[i]), reinterpret_cast<Out*>(to)[i]);
+        });
 }
 
 template <class Acc, class X>
-HPCAI_TILE void fold_pair(X* out, const X* left, const X* right, long n, Chosen op, Acc divisor) {
+HPCAI_TILE void fold_pair(X* out, const X* left, const X* right, long n, RuntimeOp op,
+                          Acc divisor) {
     constexpr int V = 16 / sizeof(X);
     const auto work = [op, divisor](X* to, const X* a, const X* b) {
         Acc acc[V];
@@ -123,9 +136,10 @@ HPCAI_TILE void fold_pair(X* out, const X* left, const X* right, long n, Chosen 
 
 using namespace hpcai;
 
-#define FOLD_PAIR(TYPE, ACC, X)                                                                                        \
-    extern "C" __global__ void fold_pair_##TYPE(X* out, const X* left, const X* right, long n, int op, long divisor) { \
-        fold_pair<ACC>(out, left, right, n, Chosen{op}, ACC(divisor));                                                 \
+#define FOLD_PAIR(TYPE, ACC, X)                                                                \
+    extern "C" __global__ void fold_pair_##TYPE(X* out, const X* left, const X* right, long n, \
+                                                int op, long divisor) {                        \
+        fold_pair<ACC>(out, left, right, n, RuntimeOp{op}, ACC(divisor));                      \
     }
 FOLD_PAIR(f16, float, fp16)
 FOLD_PAIR(bf16, float, bf16)
@@ -134,34 +148,43 @@ FOLD_PAIR(f64, double, double)
 FOLD_PAIR(i32, std::int32_t, std::int32_t)
 FOLD_PAIR(i64, std::int64_t, std::int64_t)
 
-extern "C" __global__ void copy_spans(char* out, const char* x, const long* spans, long count, long lanes) {
-    each_span(out, x, spans, count, lanes, [lanes](char* to, const char* from, long nbytes, long lane) {
-        each_word(to, from, nbytes, lane, lanes, CopyWord{to, from});
-    });
+extern "C" __global__ void copy_spans(char* out, const char* x, const long* spans, long count,
+                                      long lanes) {
+    each_span(out, x, spans, count, lanes,
+              [lanes](char* to, const char* from, long nbytes, long lane) {
+                  each_word(to, from, nbytes, lane, lanes, CopyWord{to, from});
+              });
 }
 
-#define CAST_SPANS(TYPE, X)                                                                                               \
-    extern "C" __global__ void widen_spans_##TYPE(char* out, const char* x, const long* spans, long count, long lanes) {  \
-        cast_spans<float, X>(out, x, spans, count, lanes);                                                                \
-    }                                                                                                                     \
-    extern "C" __global__ void narrow_spans_##TYPE(char* out, const char* x, const long* spans, long count, long lanes) { \
-        cast_spans<X, float>(out, x, spans, count, lanes);                                                                \
+#define CAST_SPANS(TYPE, X)                                                                     \
+    extern "C" __global__ void widen_spans_##TYPE(char* out, const char* x, const long* spans,  \
+                                                  long count, long lanes) {                     \
+        cast_spans<float, X>(out, x, spans, count, lanes);                                      \
+    }                                                                                           \
+    extern "C" __global__ void narrow_spans_##TYPE(char* out, const char* x, const long* spans, \
+                                                   long count, long lanes) {                    \
+        cast_spans<X, float>(out, x, spans, count, lanes);                                      \
     }
 CAST_SPANS(f16, fp16)
 CAST_SPANS(bf16, bf16)
 
-extern "C" __global__ void spread(char* const* ranks, int size, int source, long offset, long nbytes) {
+extern "C" __global__ void spread(char* const* ranks, int size, int source, long offset,
+                                  long nbytes) {
     const SpreadWord work{ranks, size, source, offset};
-    each_word_of<Word<std::uint32_t, 4>>(ranks[source] + offset, nbytes, thread_number(), thread_count(), work);
+    each_word_of<Word<std::uint32_t, 4>>(ranks[source] + offset, nbytes, thread_number(),
+                                         thread_count(), work);
 }
 
-extern "C" __global__ void swap_rows(char* const* ranks, int size, int rank, long offset, long row_bytes, long lanes) {
+extern "C" __global__ void swap_rows(char* const* ranks, int size, int rank, long offset,
+                                     long row_bytes, long lanes) {
     const long half = row_bytes / 32 * 16;
     for (long item = thread_number(); item < (size - 1) * lanes; item += thread_count()) {
-        const int peer = (rank + 1 + int(item / lanes)) % size;  // each rank begins with another peer
+        // each rank begins with another peer
+        const int peer = (rank + 1 + int(item / lanes)) % size;
         const long start = offset + (rank < peer ? 0 : half);
-        char* own = global(ranks[rank]) + start + peer * row_bytes;
+        char* local = global(ranks[rank]) + start + peer * row_bytes;
         char* other = global(ranks[peer]) + start + rank * row_bytes;
-        each_word(own, other, rank < peer ? half : row_bytes - half, item % lanes, lanes, SwapWord{own, other});
+        each_word(local, other, rank < peer ? half : row_bytes - half, item % lanes, lanes,
+                  SwapWord{local, other});
     }
 }

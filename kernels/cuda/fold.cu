@@ -1,13 +1,21 @@
-// Folds and casts; hpcai/fold.hpp has their arithmetic. n counts elements; blocks are of any number of threads in one dimension.
-// TYPE is f16, bf16, f32, f64, i32 or i64, HALF is f16 or bf16, ACC is TYPE's accumulator: f32 for 16 bits. op: 0 sum, 1 max, 2 min, 3 prod.
+// Folds and casts; hpcai/fold.hpp has their arithmetic. n counts elements; blocks are of any number
+// of threads in one dimension. TYPE is f16, bf16, f32, f64, i32 or i64, HALF is f16 or bf16, ACC is
+// TYPE's accumulator: f32 for 16 bits. op: 0 sum, 1 max, 2 min, 3 prod.
 //
-//   fold_TYPE(ACC* acc, const TYPE* x, long n, int op)                             acc = acc OP x
-//   fold_ranks_TYPE(TYPE* const* outs, int n_outs, const TYPE* const* xs, int ranks, int op, long divisor, long from, long to)
-//                                      each of outs = all of xs folded in their order, / divisor, in elements from..to
-//   divide_TYPE(TYPE* x, long divisor, long n)                                     not for 16 bits
-//   narrow_HALF(HALF* out, const float* x, long n), widen_HALF(float* out, const HALF* x, long n)
+//   fold_TYPE(ACC* acc, const TYPE* x, long n, int op)
+//       acc = acc OP x
+//   fold_ranks_TYPE(TYPE* const* outs, int n_outs, const TYPE* const* xs, int ranks, int op,
+//                   long divisor, long from, long to)
+//       each of outs = all of xs folded in their order, / divisor, in elements from..to
+//   divide_TYPE(TYPE* x, long divisor, long n)
+//       not for 16 bits
+//   narrow_HALF(HALF* out, const float* x, long n)
+//   widen_HALF(float* out, const HALF* x, long n)
 //   cast_keeping_HALF(HALF* out, const float* x, float* memory, long n)
-//   put_scaled_HALF(float* out, const HALF* x, long n, float weight), add_scaled_HALF(...)    out = or += weight x
+//   put_scaled_HALF(float* out, const HALF* x, long n, float weight)
+//       out = weight x
+//   add_scaled_HALF(...)
+//       out += weight x
 #include "hpcai/fold_ranks.hpp"
 #include "pieces.hpp"
 
@@ -15,18 +23,22 @@ namespace hpcai {
 
 // As many elements as 16 bytes hold of the wider type.
 template <class A, class B = A>
-constexpr int kTogether = 16 / int(sizeof(A) > sizeof(B) ? sizeof(A) : sizeof(B));
+constexpr int kPieceElements = 16 / int(sizeof(A) > sizeof(B) ? sizeof(A) : sizeof(B));
 
-// fold_ranks of hpcai/fold_ranks.hpp for V elements at a time. All ranks' elements are read before any is written.
+// fold_ranks of hpcai/fold_ranks.hpp for V elements at a time. All ranks' elements are read before
+// any is written.
 template <class Acc, class X>
-HPCAI_TILE void fold_pieces(X* const* outs, int n_outs, const X* const* xs, int ranks, Chosen op, Acc divisor, long from, long to) {
-    constexpr int V = kTogether<X>;
+HPCAI_TILE void fold_pieces(X* const* outs, int n_outs, const X* const* xs, int ranks, RuntimeOp op,
+                            Acc divisor, long from, long to) {
+    constexpr int V = kPieceElements<X>;
     const unsigned first = phase<V>(xs[0] + from);
     bool aligned = true;
     for (int r = 1; r < ranks; ++r) aligned = aligned && phase<V>(xs[r] + from) == first;
     for (int o = 0; o < n_outs; ++o) aligned = aligned && phase<V>(outs[o] + from) == first;
-    const long n = to - from, step = long(gridDim.x) * blockDim.x * V;
-    for (long at = (long(blockIdx.x) * blockDim.x + threadIdx.x) * V - (aligned ? first : 0); at < n; at += step) {
+    const long n = to - from;
+    const long step = long(gridDim.x) * blockDim.x * V;
+    for (long at = (long(blockIdx.x) * blockDim.x + threadIdx.x) * V - (aligned ? first : 0);
+         at < n; at += step) {
         Acc acc[V];
         X x[V];
         load<V>(x, global(xs[0]) + from, at, n, aligned);
@@ -46,14 +58,17 @@ HPCAI_TILE void fold_pieces(X* const* outs, int n_outs, const X* const* xs, int 
 
 using namespace hpcai;
 
-#define FOLD(TYPE, ACC, X)                                                                                          \
-    extern "C" __global__ void fold_##TYPE(ACC* acc, const X* x, long n, int op) {                                 \
-        constexpr int V = kTogether<ACC>;                                                                           \
-        each_piece<V>(n, [op](ACC* a, const X* b) { fold(a, b, V, Chosen{op}); }, updates(acc), reads(x));         \
-    }                                                                                                               \
-    extern "C" __global__ void fold_ranks_##TYPE(X* const* outs, int n_outs, const X* const* xs, int ranks, int op, \
-                                                 long divisor, long from, long to) {                                \
-        fold_pieces<ACC>(outs, n_outs, xs, ranks, Chosen{op}, ACC(divisor), from, to);                              \
+#define FOLD(TYPE, ACC, X)                                                                       \
+    extern "C" __global__ void fold_##TYPE(ACC* acc, const X* x, long n, int op) {               \
+        constexpr int V = kPieceElements<ACC>;                                                   \
+        each_piece<V>(                                                                           \
+            n, [op](ACC* a, const X* b) { fold(a, b, V, RuntimeOp{op}); }, updates(acc),         \
+            reads(x));                                                                           \
+    }                                                                                            \
+    extern "C" __global__ void fold_ranks_##TYPE(X* const* outs, int n_outs, const X* const* xs, \
+                                                 int ranks, int op, long divisor, long from,     \
+                                                 long to) {                                      \
+        fold_pieces<ACC>(outs, n_outs, xs, ranks, RuntimeOp{op}, ACC(divisor), from, to);        \
     }
 FOLD(f16, float, fp16)
 FOLD(bf16, float, bf16)
@@ -62,32 +77,43 @@ FOLD(f64, double, double)
 FOLD(i32, std::int32_t, std::int32_t)
 FOLD(i64, std::int64_t, std::int64_t)
 
-#define DIVIDE(TYPE, T)                                                                            \
-    extern "C" __global__ void divide_##TYPE(T* x, long divisor, long n) {                        \
-        constexpr int V = kTogether<T>;                                                            \
-        each_piece<V>(n, [divisor](T* own) { divide(own, T(divisor), V); }, updates(x));          \
+#define DIVIDE(TYPE, T)                                                                      \
+    extern "C" __global__ void divide_##TYPE(T* x, long divisor, long n) {                   \
+        constexpr int V = kPieceElements<T>;                                                 \
+        each_piece<V>(n, [divisor](T* local) { divide(local, T(divisor), V); }, updates(x)); \
     }
 DIVIDE(f32, float)
 DIVIDE(f64, double)
 DIVIDE(i32, std::int32_t)
 DIVIDE(i64, std::int64_t)
 
-#define HALF(TYPE, X)                                                                                                          \
-    extern "C" __global__ void narrow_##TYPE(X* out, const float* x, long n) {                                                \
-        each_piece<4>(n, [](X* to, const float* from) { cast(to, from, 4); }, writes(out), reads(x));                         \
-    }                                                                                                                          \
-    extern "C" __global__ void widen_##TYPE(float* out, const X* x, long n) {                                                 \
-        each_piece<4>(n, [](float* to, const X* from) { cast(to, from, 4); }, writes(out), reads(x));                         \
-    }                                                                                                                          \
-    extern "C" __global__ void cast_keeping_##TYPE(X* out, const float* x, float* memory, long n) {                           \
-        each_piece<4>(n, [](X* to, const float* from, float* kept) { cast_keeping(to, from, kept, 4); }, writes(out), reads(x), \
-                      updates(memory));                                                                                        \
-    }                                                                                                                          \
-    extern "C" __global__ void put_scaled_##TYPE(float* out, const X* x, long n, float weight) {                              \
-        each_piece<4>(n, [weight](float* to, const X* from) { widen_scaled<false>(to, from, 4, weight); }, writes(out), reads(x)); \
-    }                                                                                                                          \
-    extern "C" __global__ void add_scaled_##TYPE(float* out, const X* x, long n, float weight) {                              \
-        each_piece<4>(n, [weight](float* to, const X* from) { widen_scaled<true>(to, from, 4, weight); }, updates(out), reads(x)); \
+#define HALF(TYPE, X)                                                                            \
+    extern "C" __global__ void narrow_##TYPE(X* out, const float* x, long n) {                   \
+        each_piece<4>(                                                                           \
+            n, [](X* to, const float* from) { cast(to, from, 4); }, writes(out), reads(x));      \
+    }                                                                                            \
+    extern "C" __global__ void widen_##TYPE(float* out, const X* x, long n) {                    \
+        each_piece<4>(                                                                           \
+            n, [](float* to, const X* from) { cast(to, from, 4); }, writes(out), reads(x));      \
+    }                                                                                            \
+    extern "C" __global__ void cast_keeping_##TYPE(X* out, const float* x, float* memory,        \
+                                                   long n) {                                     \
+        each_piece<4>(                                                                           \
+            n,                                                                                   \
+            [](X* to, const float* from, float* error_term) {                                    \
+                cast_keeping(to, from, error_term, 4);                                           \
+            },                                                                                   \
+            writes(out), reads(x), updates(memory));                                             \
+    }                                                                                            \
+    extern "C" __global__ void put_scaled_##TYPE(float* out, const X* x, long n, float weight) { \
+        each_piece<4>(                                                                           \
+            n, [weight](float* to, const X* from) { widen_scaled<false>(to, from, 4, weight); }, \
+            writes(out), reads(x));                                                              \
+    }                                                                                            \
+    extern "C" __global__ void add_scaled_##TYPE(float* out, const X* x, long n, float weight) { \
+        each_piece<4>(                                                                           \
+            n, [weight](float* to, const X* from) { widen_scaled<true>(to, from, 4, weight); },  \
+            updates(out), reads(x));                                                             \
     }
 HALF(f16, fp16)
 HALF(bf16, bf16)

@@ -1,10 +1,15 @@
-// The codec dynamiq in the rows of a collective. hpcai/ops/groups.py describes tops, shares, widths and planes, and payloads.hpp rows
-// and chunks. A row holds planes, tops, shares and widths, in this order. A span of 1,024 tiles shares its bits, and its planes begin
-// at a fixed place. Three kernels encode, each with the arguments (unsigned char* rows, long count, long row_bytes, long n, int bits, ...):
+// The codec dynamiq in the rows of a collective. hpcai/ops/groups.py describes the fields, and
+// payloads.hpp rows and chunks. A row holds the planes, each tile's absmax, the groups' scales and
+// the widths, in this order. A span of 1,024 tiles shares a budget of bits, and its planes begin at
+// a fixed place. Three kernels encode, each with the arguments (unsigned char* rows, long count,
+// long row_bytes, long n, int bits, ...):
 //
-//   group_scales(..., const float* x, float* residual, bool feedback, float scale)     residual = what is encoded; its tops and shares
-//   group_widths(..., long spans, double gain3, ..., double gain8)     a block of 256 threads takes a span; a row has at most `spans`
-//   group_planes(..., float* residual, float scale)                    the planes of residual, which becomes their error, / scale
+//   group_scales(..., const float* x, float* residual, bool feedback, float scale)
+//       residual = what is encoded; writes its absmaxes and group scales
+//   group_widths(..., long spans, double gain3, ..., double gain8)
+//       a block of 256 threads takes a span; a row has at most `spans`
+//   group_planes(..., float* residual, float scale)
+//       the planes of residual, which becomes their error, / scale
 //
 // decode_rows_groups and average_rows_groups are described in payloads.hpp.
 #include "hpcai/blocks.hpp"
@@ -14,33 +19,44 @@
 
 namespace hpcai {
 
-constexpr int kGroups = 16, kPlaneWords = 8, kHeadBytes = 4 + kGroups + 1, kSpan = 1024, kMaxWidth = 8, kGains = kMaxWidth - 2;
+constexpr int kGroups = 16;
+constexpr int kPlaneWords = 8;
+constexpr int kHeadBytes = 4 + kGroups + 1;
+constexpr int kSpan = 1024;
+constexpr int kMaxWidth = 8;
+constexpr int kGains = kMaxWidth - 2;
 constexpr std::uint32_t kEachByte = 0x01010101u;
 
-HPCAI_TILE long plane_count(long tiles, int bits) { return tiles * (bits * kTileElements / 8 - kHeadBytes) / (4 * kPlaneWords); }
+HPCAI_TILE long plane_count(long tiles, int bits) {
+    return tiles * (bits * kTileElements / 8 - kHeadBytes) / (4 * kPlaneWords);
+}
 HPCAI_TILE int largest_level(int width) { return width ? (1 << (width - 1)) - 1 : 0; }
 
 // The fields of the payload of n elements.
 struct Fields {
     std::uint32_t* planes;
-    float* tops;
-    std::uint8_t *shares, *widths;
+    float* absmaxes;
+    std::uint8_t *group_scale_bytes, *widths;
     long tiles;
     int bits;
 
-    HPCAI_TILE Fields(const std::uint8_t* row, long n, int bits) : tiles(tile_count(n)), bits(bits) {
+    HPCAI_TILE Fields(const std::uint8_t* row, long n, int bits)
+        : tiles(tile_count(n)), bits(bits) {
         planes = reinterpret_cast<std::uint32_t*>(const_cast<std::uint8_t*>(row));
-        tops = reinterpret_cast<float*>(planes + plane_count(tiles, bits) * kPlaneWords);
-        shares = reinterpret_cast<std::uint8_t*>(tops + tiles);
-        widths = shares + tiles * kGroups;
+        absmaxes = reinterpret_cast<float*>(planes + plane_count(tiles, bits) * kPlaneWords);
+        group_scale_bytes = reinterpret_cast<std::uint8_t*>(absmaxes + tiles);
+        widths = group_scale_bytes + tiles * kGroups;
     }
 
     // A lane's two groups: those of its pieces in the two halves of a tile.
-    HPCAI_TILE std::uint8_t& share(long number, int half) const { return shares[number * kGroups + half * 8 + Warp::lane() / 4]; }
+    HPCAI_TILE std::uint8_t& group_scale(long number, int half) const {
+        return group_scale_bytes[number * kGroups + half * 8 + Warp::lane() / 4];
+    }
 
-    // The distance between the levels of a lane's group; NaN if the top is NaN.
+    // The distance between the levels of a lane's group; NaN if the tile's absmax is NaN.
     HPCAI_TILE float step(long number, int half, int width) const {
-        const float distance = tops[number] / float(width > 1 ? largest_level(width) : 1) * (float(share(number, half)) / 255.0f);
+        const float unit = absmaxes[number] / float(width > 1 ? largest_level(width) : 1);
+        const float distance = unit * (float(group_scale(number, half)) / 255.0f);
         return distance < kSmallestScale ? 0.0f : distance;
     }
 
@@ -54,12 +70,13 @@ struct Fields {
             const std::uint32_t wanted = before - at < 4 ? (1u << 8 * (before - at)) - 1 : ~0u;
             sum += (words[at / 4] & wanted) * kEachByte >> 24;
         }
-        for (int other = 16; other; other /= 2) sum += __shfl_xor_sync(kWholeWarp, sum, other);
+        for (int other = 16; other; other /= 2) sum += __shfl_xor_sync(kFullMask, sum, other);
         return plane_count(span, bits) + sum;
     }
 };
 
-// Bit k of byte j of a plane belongs to element 32 k + j. So a lane's four elements of a half have one bit in each byte of a word.
+// Bit k of byte j of a plane belongs to element 32 k + j. So a lane's four elements of a half have
+// one bit in each byte of a word.
 HPCAI_TILE unsigned word_of_lane() { return Warp::lane() % kPlaneWords; }
 HPCAI_TILE unsigned bit_of_lane(int half) { return Warp::lane() / kPlaneWords + 4 * half; }
 
@@ -73,20 +90,26 @@ struct Groups {
 
     HPCAI_TILE Coded fetch(const std::uint8_t* row, long tile, long n) const {
         const Fields fields(row, n, bits);
-        const long number = tile / kTileElements, first = fields.first_plane(number);
+        const long number = tile / kTileElements;
+        const long first = fields.first_plane(number);
         const int width = fields.widths[number] < kMaxWidth ? fields.widths[number] : kMaxWidth;
         const long room = plane_count(fields.tiles, bits) - first;
-        Coded coded = {{fields.step(number, 0, width), fields.step(number, 1, width)}, {0, 0}, largest_level(width)};
+        Coded coded = {{fields.step(number, 0, width), fields.step(number, 1, width)},
+                       {0, 0},
+                       largest_level(width)};
         for (int p = 0; p < kMaxWidth; ++p) {
-            const std::uint32_t word = p < width && p < room ? fields.planes[(first + p) * kPlaneWords + word_of_lane()] : 0;
-            for (int half = 0; half < 2; ++half) coded.stored[half] |= (word >> bit_of_lane(half) & kEachByte) << p;
+            const std::uint32_t word =
+                p < width && p < room ? fields.planes[(first + p) * kPlaneWords + word_of_lane()]
+                                      : 0;
+            for (int half = 0; half < 2; ++half)
+                coded.stored[half] |= (word >> bit_of_lane(half) & kEachByte) << p;
         }
         return coded;
     }
-    HPCAI_TILE static void add(float* own, const Coded& coded, float weight) {
+    HPCAI_TILE static void add(float* local, const Coded& coded, float weight) {
         for (int j = 0; j < Warp::kPerLane; ++j) {
             const int level = int(coded.stored[j / 4] >> 8 * (j % 4) & 255) - coded.offset;
-            own[j] += weight * (coded.steps[j / 4] * float(level));
+            local[j] += weight * (coded.steps[j / 4] * float(level));
         }
     }
 };
@@ -98,56 +121,63 @@ HPCAI_TILE std::int64_t key_of(double gain) {
     return key;
 }
 
-// As `_widths` of compress/dynamiq.py, for `count` tiles from `first` on. A thread has four neighbouring tiles.
-HPCAI_TILE void choose_widths(const Fields& fields, long first, int count, const double (&gains)[kGains]) {
-    constexpr int kOwn = kSpan / 256;
-    std::int64_t keys[kGains][kOwn];  // -1 past the last tile
-    int widths[kOwn], used = 0;
-    for (int i = 0; i < kOwn; ++i) {
-        const int at = kOwn * int(threadIdx.x) + i;
+// As `_widths` of compress/dynamiq.py, for `count` tiles from `first` on. A thread has four
+// neighboring tiles.
+HPCAI_TILE void choose_widths(const Fields& fields, long first, int count,
+                              const double (&gains)[kGains]) {
+    constexpr int kPerThread = kSpan / 256;
+    std::int64_t keys[kGains][kPerThread];  // -1 past the last tile
+    int widths[kPerThread];
+    int used = 0;
+    for (int i = 0; i < kPerThread; ++i) {
+        const int at = kPerThread * int(threadIdx.x) + i;
         double squares = 0.0;
-        widths[i] = at < count && fields.tops[first + at] > 0.0f ? 2 : 0;
+        widths[i] = at < count && fields.absmaxes[first + at] > 0.0f ? 2 : 0;
         if (widths[i]) {
-            const double top = fields.tops[first + at];
-            const std::uint8_t* shares = fields.shares + (first + at) * kGroups;
+            const double absmax = fields.absmaxes[first + at];
+            const std::uint8_t* group_scale_bytes =
+                fields.group_scale_bytes + (first + at) * kGroups;
             int sum = 0;
-            for (int g = 0; g < kGroups; ++g) sum += shares[g] * shares[g];
-            squares = top * top * sum;
+            for (int g = 0; g < kGroups; ++g) sum += group_scale_bytes[g] * group_scale_bytes[g];
+            squares = absmax * absmax * sum;
             ++used;
         }
         for (int g = 0; g < kGains; ++g) keys[g][i] = at < count ? key_of(gains[g] * squares) : -1;
     }
     const auto at_least = [&keys](std::int64_t key) {
-        int mine = 0;
+        int lane_value = 0;
         for (int g = 0; g < kGains; ++g)
-            for (int i = 0; i < kOwn; ++i) mine += keys[g][i] >= key;
-        return over_block<Add>(mine);
+            for (int i = 0; i < kPerThread; ++i) lane_value += keys[g][i] >= key;
+        return block_reduce<Add>(lane_value);
     };
-    const int unspent = int(plane_count(count, fields.bits)) - 2 * over_block<Add>(used);
+    const int unspent = int(plane_count(count, fields.bits)) - 2 * block_reduce<Add>(used);
     const int spare = unspent < kGains * count ? unspent : kGains * count;
     if (spare > 0) {
-        std::int64_t least = 0;  // the spare-th largest key, bit by bit
+        std::int64_t threshold = 0;  // the spare-th largest key, bit by bit
         for (int bit = 62; bit >= 0; --bit) {
-            const int reached = at_least(least | std::int64_t(1) << bit);
-            if (reached >= spare) least |= std::int64_t(1) << bit;
+            const int reached = at_least(threshold | std::int64_t(1) << bit);
+            if (reached >= spare) threshold |= std::int64_t(1) << bit;
             if (reached == spare) break;
         }
-        int for_ties = spare - at_least(least + 1);
+        int bits_for_ties = spare - at_least(threshold + 1);
 #pragma unroll
         for (int g = 0; g < kGains; ++g) {
-            int ties = 0, all;
-            for (int i = 0; i < kOwn; ++i) ties += keys[g][i] == least;
-            int earlier = before_in_block(ties, all);
-            for (int i = 0; i < kOwn; ++i) {
-                const bool is_tie = keys[g][i] == least;
-                if (widths[i] && (keys[g][i] > least || (is_tie && earlier < for_ties))) ++widths[i];
+            int ties = 0;
+            int all;
+            for (int i = 0; i < kPerThread; ++i) ties += keys[g][i] == threshold;
+            int earlier = block_exclusive_sum(ties, all);
+            for (int i = 0; i < kPerThread; ++i) {
+                const bool is_tie = keys[g][i] == threshold;
+                if (widths[i] && (keys[g][i] > threshold || (is_tie && earlier < bits_for_ties)))
+                    ++widths[i];
                 earlier += is_tie;
             }
-            for_ties -= all;
+            bits_for_ties -= all;
         }
     }
-    for (int i = 0; i < kOwn; ++i)
-        if (kOwn * int(threadIdx.x) + i < count) fields.widths[first + kOwn * threadIdx.x + i] = std::uint8_t(widths[i]);
+    for (int i = 0; i < kPerThread; ++i)
+        if (kPerThread * int(threadIdx.x) + i < count)
+            fields.widths[first + kPerThread * threadIdx.x + i] = std::uint8_t(widths[i]);
 }
 
 }  // namespace hpcai
@@ -155,73 +185,91 @@ HPCAI_TILE void choose_widths(const Fields& fields, long first, int count, const
 using namespace hpcai;
 
 extern "C" __global__ void __launch_bounds__(32 * kPayloadWarps)
-    group_scales(std::uint8_t* rows, long count, long row_bytes, long n, int bits, const float* x, float* residual, bool feedback, float scale) {
+    group_scales(std::uint8_t* rows, long count, long row_bytes, long n, int bits, const float* x,
+                 float* residual, bool feedback, float scale) {
     const Source source = {x, residual, n, feedback, scale};
     each_tile(n, [&](long tile, int) {
-        float own[Warp::kPerLane], kept[Warp::kPerLane];
-        std::uint32_t largest[2] = {0, 0};
-        source.get(own, kept, tile);
+        float local[Warp::kPerLane], error_term[Warp::kPerLane];
+        std::uint32_t group_absmax_bits[2] = {0, 0};
+        source.get(local, error_term, tile);
         for (int j = 0; j < Warp::kPerLane; ++j) {
-            kept[j] += own[j];
-            largest[j / 4] = Larger{}(largest[j / 4], bits_of(kept[j]) & 0x7fffffffu);
+            error_term[j] += local[j];
+            group_absmax_bits[j / 4] =
+                Larger{}(group_absmax_bits[j / 4], bits_of(error_term[j]) & 0x7fffffffu);
         }
-        store_tile(residual, kept, tile, n);
-        for (auto& of_group : largest)
-            for (int other = 1; other < 4; other *= 2) of_group = Larger{}(of_group, __shfl_xor_sync(kWholeWarp, of_group, other));
-        const std::uint32_t all = Warp::max(Larger{}(largest[0], largest[1]));
-        const float top = all >= kInfinity ? float_of(0x7fc00000u) : float_of(all) < kSmallestScale ? 0.0f : float_of(all);
+        store_tile(residual, error_term, tile, n);
+        for (auto& of_group : group_absmax_bits)
+            for (int other = 1; other < 4; other *= 2)
+                of_group = Larger{}(of_group, __shfl_xor_sync(kFullMask, of_group, other));
+        const std::uint32_t absmax_bits =
+            Warp::max(Larger{}(group_absmax_bits[0], group_absmax_bits[1]));
+        float absmax = float_of(absmax_bits) < kSmallestScale ? 0.0f : float_of(absmax_bits);
+        if (absmax_bits >= kInfinity) absmax = float_of(0x7fc00000u);
 
         const Chunk chunk = chunk_of_tile(tile, n, count);
         const Fields fields(rows + chunk.row * row_bytes, chunk.n, bits);
         const long number = (tile - chunk.begin) / kTileElements;
-        if (Warp::lane() == 0) fields.tops[number] = top;
+        if (Warp::lane() == 0) fields.absmaxes[number] = absmax;
         if (Warp::lane() % 4 == 0)
             for (int half = 0; half < 2; ++half) {
-                const float share = top > 0.0f ? -std::floor(-(float_of(largest[half]) / top * 255.0f)) : 0.0f;  // rounded up
-                fields.share(number, half) = std::uint8_t(int(share));
+                // rounded up
+                const float group_scale =
+                    absmax > 0.0f
+                        ? -std::floor(-(float_of(group_absmax_bits[half]) / absmax * 255.0f))
+                        : 0.0f;
+                fields.group_scale(number, half) = std::uint8_t(int(group_scale));
             }
     });
 }
 
-extern "C" __global__ void __launch_bounds__(256) group_widths(std::uint8_t* rows, long count, long row_bytes, long n, int bits, long spans,
-                                                               double gain3, double gain4, double gain5, double gain6, double gain7,
-                                                               double gain8) {
+extern "C" __global__ void __launch_bounds__(256)
+    group_widths(std::uint8_t* rows, long count, long row_bytes, long n, int bits, long spans,
+                 double gain3, double gain4, double gain5, double gain6, double gain7,
+                 double gain8) {
     const double gains[kGains] = {gain3, gain4, gain5, gain6, gain7, gain8};
     for (long span = blockIdx.x; span < count * spans; span += gridDim.x) {
         const Chunk chunk = chunk_of_row(span / spans, n, count);
         const Fields fields(rows + chunk.row * row_bytes, chunk.n, bits);
-        const long first = span % spans * kSpan, left = fields.tiles - first;
+        const long first = span % spans * kSpan;
+        const long left = fields.tiles - first;
         if (left > 0) choose_widths(fields, first, int(left < kSpan ? left : kSpan), gains);
     }
 }
 
 extern "C" __global__ void __launch_bounds__(32 * kPayloadWarps)
-    group_planes(std::uint8_t* rows, long count, long row_bytes, long n, int bits, float* residual, float scale) {
+    group_planes(std::uint8_t* rows, long count, long row_bytes, long n, int bits, float* residual,
+                 float scale) {
     each_tile(n, [&](long tile, int) {
-        float kept[Warp::kPerLane];
-        load_tile(kept, residual, tile, n);
+        float error_term[Warp::kPerLane];
+        load_tile(error_term, residual, tile, n);
         const Chunk chunk = chunk_of_tile(tile, n, count);
         const Fields fields(rows + chunk.row * row_bytes, chunk.n, bits);
-        const long number = (tile - chunk.begin) / kTileElements, first = fields.first_plane(number);
-        const int width = fields.widths[number], offset = largest_level(width);
+        const long number = (tile - chunk.begin) / kTileElements;
+        const long first = fields.first_plane(number);
+        const int width = fields.widths[number];
+        const int offset = largest_level(width);
         const float limit = float(offset);
         std::uint32_t stored[2] = {0, 0};
         for (int half = 0; half < 2; ++half) {
-            const float step = fields.step(number, half, width), inverse = step > 0.0f ? 1.0f / step : 0.0f;
+            const float step = fields.step(number, half, width);
+            const float inverse = step > 0.0f ? 1.0f / step : 0.0f;
             for (int j = 0; j < 4; ++j) {
-                float y = kept[4 * half + j] * inverse;
+                float y = error_term[4 * half + j] * inverse;
                 y = y > -limit ? y : -limit;  // also for NaN
                 y = y < limit ? y : limit;
                 const int level = int(std::nearbyint(y));
-                kept[4 * half + j] -= step * float(level);
+                error_term[4 * half + j] -= step * float(level);
                 stored[half] |= std::uint32_t(level + offset) << 8 * j;
             }
         }
-        store_residual(residual, kept, tile, n, scale);
+        store_residual(residual, error_term, tile, n, scale);
         for (int p = 0; p < width; ++p) {
-            std::uint32_t word = (stored[0] >> p & kEachByte) << bit_of_lane(0) | (stored[1] >> p & kEachByte) << bit_of_lane(1);
-            for (int other = kPlaneWords; other < 32; other *= 2) word |= __shfl_xor_sync(kWholeWarp, word, other);
-            if (Warp::lane() < kPlaneWords) fields.planes[(first + p) * kPlaneWords + word_of_lane()] = word;
+            std::uint32_t word = (stored[0] >> p & kEachByte) << bit_of_lane(0) |
+                                 (stored[1] >> p & kEachByte) << bit_of_lane(1);
+            for (int other = kPlaneWords; other < 32; other *= 2)
+                word |= __shfl_xor_sync(kFullMask, word, other);
+            if (Warp::lane() < kPlaneWords)
+                fields.planes[(first + p) * kPlaneWords + word_of_lane()] = word;
         }
     });
 }

@@ -1,56 +1,72 @@
-// PowerSGD (hpcai/reduce/power_sgd.py) for all matrices of a bucket in one launch. M is a matrix in `residual`, X the same place in x.
-// P and Q have `rank` columns and are stacked vertically in p and q. A product with so few columns is bound by memory, not arithmetic.
+// PowerSGD (hpcai/reduce/power_sgd.py) for all matrices of a bucket in one launch. M is a matrix in
+// `residual`, X the same place in x. P and Q have `rank` columns and are stacked vertically in p
+// and q. A product with so few columns is bound by memory, not arithmetic.
 //
-// The first arguments are (const Matrix* matrices, const long* first, long count, long rank). Matrix i has the work items first[i] to
-// first[i + 1], which ops/gpu/low_rank_launches.py counts. Blocks consist of whole warps.
+// The first arguments are (const Matrix* matrices, const long* first, long count, long rank).
+// Matrix i has the work items first[i] to first[i + 1], which ops/gpu/low_rank_launches.py counts.
+// Blocks consist of whole warps.
 //
-//   left_factors(..., float* p, float* residual, const float* x, const float* q)     M += X; P = M Q. A warp takes 4 rows.
-//   slab_products(..., float* slabs, const float* residual, const float* p)          M^T P of each 128 rows. A thread takes a column.
-//   right_factors(..., float* q, const float* slabs)                                 Q = the sum of these. A thread takes an element.
-//   approximate(..., float* x, float* residual, const float* p, const float* q)      X = P Q^T; M -= X. A thread takes 8 rows of a column.
-//   keep_columns(..., float* kept, const float* q)         kept = Q, except where a column of Q is zero. A warp takes a column.
+//   left_factors(..., float* p, float* residual, const float* x, const float* q)
+//       M += X; P = M Q. A warp takes 4 rows.
+//   slab_products(..., float* slabs, const float* residual, const float* p)
+//       M^T P of each 128 rows. A thread takes a column.
+//   right_factors(..., float* q, const float* slabs)
+//       Q = the sum of these. A thread takes an element.
+//   approximate(..., float* x, float* residual, const float* p, const float* q)
+//       X = P Q^T; M -= X. A thread takes 8 rows of a column.
+//   keep_columns(..., float* kept, const float* q)
+//       kept = Q, except where a column of Q is zero. A warp takes a column.
 //
 // The elements that are in no matrix; stretch i begins at starts[i] in x and at first[i] in `tail`:
-//   take_unfactored(const long* starts, const long* first, long count, float* tail, const float* x, float* residual)
+//   take_unfactored(const long* starts, const long* first, long count, float* tail, const float* x,
+//                   float* residual)
 //       tail = residual + x; residual = 0
 //   put_unfactored(const long* starts, const long* first, long count, const float* tail, float* x)
 #include "warp.hpp"
 
 namespace hpcai {
 
-constexpr int kRanks = 8, kRowsOfWarp = 4, kSlabRows = 128, kRowsOfThread = 8;
+constexpr int kRanks = 8;
+constexpr int kRowsOfWarp = 4;
+constexpr int kSlabRows = 128;
+constexpr int kRowsOfThread = 8;
 
 // start, p, q, slabs: where it begins in x and in these arrays.
 struct Matrix {
     long start, rows, columns, p, q, slabs;
 };
 
-// work(i, item of i) for all items, each by `threads` neighbouring threads.
+// work(i, item of i) for all items, each by `threads` neighboring threads.
 template <class Work>
 HPCAI_TILE void each_item(const long* first, long count, int threads, Work work) {
     const long step = long(gridDim.x) * blockDim.x / threads;
-    for (long item = (long(blockIdx.x) * blockDim.x + threadIdx.x) / threads; item < first[count]; item += step) {
-        long low = 0, high = count;
+    for (long item = (long(blockIdx.x) * blockDim.x + threadIdx.x) / threads; item < first[count];
+         item += step) {
+        long low = 0;
+        long high = count;
         while (high - low > 1) {
-            const long middle = (low + high) / 2;
-            if (first[middle] <= item) low = middle;
-            else high = middle;
+            const long mid = (low + high) / 2;
+            if (first[mid] <= item)
+                low = mid;
+            else
+                high = mid;
         }
         work(low, item - first[low]);
     }
 }
 
 // Up to kRanks columns of a factor's row, from column `from` on; zeros after its last.
-HPCAI_TILE void load_factors(float* own, const float* row, long from, long rank) {
-    for (int c = 0; c < kRanks; ++c) own[c] = from + c < rank ? row[from + c] : 0.0f;
+HPCAI_TILE void load_factors(float* local, const float* row, long from, long rank) {
+    for (int c = 0; c < kRanks; ++c) local[c] = from + c < rank ? row[from + c] : 0.0f;
 }
 
 }  // namespace hpcai
 
 using namespace hpcai;
 
-extern "C" __global__ void left_factors(const Matrix* matrices, const long* first, long count, long rank, float* p, float* residual,
-                                        const float* x, const float* q) {
+extern "C" __global__ void left_factors(const Matrix* matrices, const long* first, long count,
+                                        long rank, float* p, float* residual, const float* x,
+                                        const float* q) {
     each_item(first, count, 32, [=](long number, long item) {
         const Matrix m = matrices[number];
         const long row = item * kRowsOfWarp;
@@ -58,10 +74,13 @@ extern "C" __global__ void left_factors(const Matrix* matrices, const long* firs
             float sums[kRowsOfWarp][kRanks] = {};
             for (long column = Warp::lane(); column < m.columns; column += 32) {
                 const long at = m.start + row * m.columns + column;
-                float factors[kRanks], values[kRowsOfWarp] = {};
+                float factors[kRanks];
+                float values[kRowsOfWarp] = {};
                 load_factors(factors, q + m.q + column * rank, from, rank);
                 for (int i = 0; i < kRowsOfWarp; ++i)
-                    if (row + i < m.rows) values[i] = residual[at + i * m.columns] + (from ? 0.0f : x[at + i * m.columns]);
+                    if (row + i < m.rows)
+                        values[i] =
+                            residual[at + i * m.columns] + (from ? 0.0f : x[at + i * m.columns]);
                 for (int i = 0; i < kRowsOfWarp; ++i) {
                     if (row + i < m.rows && !from) residual[at + i * m.columns] = values[i];
                     for (int c = 0; c < kRanks; ++c) sums[i][c] += values[i] * factors[c];
@@ -73,21 +92,25 @@ extern "C" __global__ void left_factors(const Matrix* matrices, const long* firs
                 for (int c = 0; c < kRanks; ++c) {
                     if (row + i >= m.rows || from + c >= rank) continue;
                     float sum = sums[i][c];
-                    for (int other = 16; other; other /= 2) sum += __shfl_xor_sync(kWholeWarp, sum, other);
+                    for (int other = 16; other; other /= 2)
+                        sum += __shfl_xor_sync(kFullMask, sum, other);
                     if (Warp::lane() == 0) p[m.p + (row + i) * rank + from + c] = sum;
                 }
         }
     });
 }
 
-extern "C" __global__ void slab_products(const Matrix* matrices, const long* first, long count, long rank, float* slabs,
-                                         const float* residual, const float* p) {
+extern "C" __global__ void slab_products(const Matrix* matrices, const long* first, long count,
+                                         long rank, float* slabs, const float* residual,
+                                         const float* p) {
     each_item(first, count, 1, [=](long number, long item) {
         const Matrix m = matrices[number];
-        const long begin = item / m.columns * kSlabRows, column = item % m.columns;
+        const long begin = item / m.columns * kSlabRows;
+        const long column = item % m.columns;
         const long end = begin + kSlabRows < m.rows ? begin + kSlabRows : m.rows;
         for (long from = 0; from < rank; from += kRanks) {
-            float sums[kRanks] = {}, factors[kRanks];
+            float sums[kRanks] = {};
+            float factors[kRanks];
 #pragma unroll 4
             for (long row = begin; row < end; ++row) {
                 const float value = residual[m.start + row * m.columns + column];
@@ -100,21 +123,27 @@ extern "C" __global__ void slab_products(const Matrix* matrices, const long* fir
     });
 }
 
-extern "C" __global__ void right_factors(const Matrix* matrices, const long* first, long count, long rank, float* q, const float* slabs) {
+extern "C" __global__ void right_factors(const Matrix* matrices, const long* first, long count,
+                                         long rank, float* q, const float* slabs) {
     each_item(first, count, 1, [=](long number, long item) {
         const Matrix m = matrices[number];
         float sum = 0.0f;
-        for (long slab = 0; slab * kSlabRows < m.rows; ++slab) sum += slabs[m.slabs + slab * m.columns * rank + item];
+        for (long slab = 0; slab * kSlabRows < m.rows; ++slab)
+            sum += slabs[m.slabs + slab * m.columns * rank + item];
         q[m.q + item] = sum;
     });
 }
 
-extern "C" __global__ void approximate(const Matrix* matrices, const long* first, long count, long rank, float* x, float* residual,
-                                       const float* p, const float* q) {
+extern "C" __global__ void approximate(const Matrix* matrices, const long* first, long count,
+                                       long rank, float* x, float* residual, const float* p,
+                                       const float* q) {
     each_item(first, count, 1, [=](long number, long item) {
         const Matrix m = matrices[number];
-        const long row = item / m.columns * kRowsOfThread, column = item % m.columns, at = m.start + row * m.columns + column;
-        float kept[kRowsOfThread] = {}, sums[kRowsOfThread] = {};
+        const long row = item / m.columns * kRowsOfThread;
+        const long column = item % m.columns;
+        const long at = m.start + row * m.columns + column;
+        float kept[kRowsOfThread] = {};
+        float sums[kRowsOfThread] = {};
         for (int i = 0; i < kRowsOfThread; ++i)
             if (row + i < m.rows) kept[i] = residual[at + i * m.columns];
         for (long c = 0; c < rank; ++c) {
@@ -130,17 +159,21 @@ extern "C" __global__ void approximate(const Matrix* matrices, const long* first
     });
 }
 
-extern "C" __global__ void keep_columns(const Matrix* matrices, const long* first, long count, long rank, float* kept, const float* q) {
+extern "C" __global__ void keep_columns(const Matrix* matrices, const long* first, long count,
+                                        long rank, float* kept, const float* q) {
     each_item(first, count, 32, [=](long number, long column) {
         const Matrix m = matrices[number];
         std::uint32_t is_used = 0;
-        for (long row = Warp::lane(); row < m.columns && !is_used; row += 32) is_used = q[m.q + row * rank + column] != 0.0f;
+        for (long row = Warp::lane(); row < m.columns && !is_used; row += 32)
+            is_used = q[m.q + row * rank + column] != 0.0f;
         if (!Warp::max(is_used)) return;
-        for (long row = Warp::lane(); row < m.columns; row += 32) kept[m.q + row * rank + column] = q[m.q + row * rank + column];
+        for (long row = Warp::lane(); row < m.columns; row += 32)
+            kept[m.q + row * rank + column] = q[m.q + row * rank + column];
     });
 }
 
-extern "C" __global__ void take_unfactored(const long* starts, const long* first, long count, float* tail, const float* x, float* residual) {
+extern "C" __global__ void take_unfactored(const long* starts, const long* first, long count,
+                                           float* tail, const float* x, float* residual) {
     each_item(first, count, 1, [=](long number, long item) {
         const long at = starts[number] + item;
         tail[first[number] + item] = residual[at] + x[at];
@@ -148,6 +181,9 @@ extern "C" __global__ void take_unfactored(const long* starts, const long* first
     });
 }
 
-extern "C" __global__ void put_unfactored(const long* starts, const long* first, long count, const float* tail, float* x) {
-    each_item(first, count, 1, [=](long number, long item) { x[starts[number] + item] = tail[first[number] + item]; });
+extern "C" __global__ void put_unfactored(const long* starts, const long* first, long count,
+                                          const float* tail, float* x) {
+    each_item(first, count, 1, [=](long number, long item) {
+        x[starts[number] + item] = tail[first[number] + item];
+    });
 }

@@ -1,4 +1,5 @@
-// Prefix sums over the lanes of a warp and over the threads of a block, which consists of whole warps.
+// Prefix sums over the lanes of a warp and over the threads of a block, which consists of whole
+// warps.
 #pragma once
 #include "hpcai/target.hpp"
 
@@ -6,26 +7,26 @@ namespace hpcai {
 
 // The exclusive prefix sum over lanes or threads; `all` becomes the total.
 template <class T>
-HPCAI_TILE T before_in_warp(T mine, T& all) {
-    T sum = mine;
+HPCAI_TILE T warp_exclusive_sum(T lane_value, T& all) {
+    T sum = lane_value;
     for (unsigned other = 1; other < 32; other *= 2) {
         const T more = __shfl_up_sync(0xffffffffu, sum, other);
         if (threadIdx.x % 32 >= other) sum += more;
     }
     all = __shfl_sync(0xffffffffu, sum, 31);
-    return sum - mine;
+    return sum - lane_value;
 }
 template <class T>
-HPCAI_TILE T before_in_block(T mine, T& all) {
-    __shared__ T of_warps[32];
-    T before = before_in_warp(mine, all);
+HPCAI_TILE T block_exclusive_sum(T lane_value, T& all) {
+    __shared__ T per_warp[32];
+    T before = warp_exclusive_sum(lane_value, all);
     __syncthreads();
-    if (threadIdx.x % 32 == 0) of_warps[threadIdx.x / 32] = all;
+    if (threadIdx.x % 32 == 0) per_warp[threadIdx.x / 32] = all;
     __syncthreads();
     all = 0;
     for (unsigned warp = 0; warp < blockDim.x / 32; ++warp) {
         if (warp == threadIdx.x / 32) before += all;
-        all += of_warps[warp];
+        all += per_warp[warp];
     }
     return before;
 }

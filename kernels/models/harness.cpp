@@ -20,52 +20,68 @@ constexpr std::size_t kLengths[] = {9, 130, 2100, 33'000, 80'000};
 
 void require(bool holds, const char* what, const Work& work) {
     if (holds) return;
-    std::fprintf(stderr, "%s: kind %d, %zu elements, rank %d of %d\n", what, work.kind, work.n, work.rank, work.ranks);
+    std::fprintf(stderr, "%s: kind %d, %zu elements, rank %d of %d\n", what, work.kind, work.n,
+                 work.rank, work.ranks);
     std::_Exit(1);
 }
 
-std::uint32_t input(std::size_t i, int rank, int call) { return std::uint32_t(i * 7 + rank * 1000003 + call); }
+std::uint32_t input(std::size_t i, int rank, int call) {
+    return std::uint32_t(i * 7 + rank * 1000003 + call);
+}
 
 std::uint32_t expected(const Work& work, std::size_t i, int owner, int call) {
     if (work.kind == BROADCAST) return input(i, work.root, call);
     if (work.kind == ALLGATHER) return input(i, owner, call);
-    if (work.kind == ALLTOALL) return input(i + (work.rank - owner) * (work.n / work.ranks), owner, call);
+    if (work.kind == ALLTOALL)
+        return input(i + (work.rank - owner) * (work.n / work.ranks), owner, call);
     return input(i, 0, call) * work.ranks + input(0, 1, 0) * (work.ranks * (work.ranks - 1) / 2);
 }
 
 void make_calls(Node& node, std::uint32_t* symmetric, int calls) {
-    std::minstd_rand common(node.size), own(node.rank + 1);
+    std::minstd_rand shared_random(node.size);
+    std::minstd_rand local_random(node.rank + 1);
     std::vector<std::uint32_t> private_array(kHeap / 4);
     for (int call = 0; call < calls; ++call) {
-        const Kind kind = common() % 3 ? Kind(ALLREDUCE + common() % 5) : ALLREDUCE;
-        const std::size_t longest = kLengths[common() % std::size(kLengths)], rows = kind == ALLTOALL ? node.size : 1;
-        const std::size_t n = common() % longest / rows * rows;
-        const int where = common() % 4, root = common() % node.size;
-        std::uint32_t* x = where == 0 || (where == 1 && node.rank % 2) ? symmetric : private_array.data();
+        const Kind kind = shared_random() % 3 ? Kind(ALLREDUCE + shared_random() % 5) : ALLREDUCE;
+        const std::size_t longest = kLengths[shared_random() % std::size(kLengths)];
+        const std::size_t rows = kind == ALLTOALL ? node.size : 1;
+        const std::size_t n = shared_random() % longest / rows * rows;
+        const int where = shared_random() % 4;
+        const int root = shared_random() % node.size;
+        std::uint32_t* x =
+            where == 0 || (where == 1 && node.rank % 2) ? symmetric : private_array.data();
         for (std::size_t i = 0; i < n; ++i) x[i] = input(i, node.rank, call);
-        if (own() % 64 == 0) std::this_thread::sleep_for(std::chrono::milliseconds(3));  // so that others fall asleep
+        // so that others fall asleep
+        if (local_random() % 64 == 0) std::this_thread::sleep_for(std::chrono::milliseconds(3));
 
-        const Work work{kind, I32, SUM, 1, root, node.rank, node.size, reinterpret_cast<unsigned char*>(x), n, 4, node.size};
-        const bool differs = common() % 16 == 0;
+        const Work work{kind, I32,       SUM,       1,
+                        root, node.rank, node.size, reinterpret_cast<unsigned char*>(x),
+                        n,    4,         node.size};
+        const bool differs = shared_random() % 16 == 0;
         const std::int64_t key[kKey] = {1, kind, std::int64_t(n), differs && node.rank == root};
         require(node.collective(work, key) == (differs ? MISMATCH : DONE), "wrong status", work);
         for (int owner = 0; owner < node.size && !differs; ++owner) {
             if (kind == REDUCE_SCATTER && owner != node.rank) continue;
-            for (auto [i, end] = chunk(n, node.size, owner); i < end; ++i) require(x[i] == expected(work, i, owner, call), "wrong result", work);
+            for (auto [i, end] = chunk(n, node.size, owner); i < end; ++i)
+                require(x[i] == expected(work, i, owner, call), "wrong result", work);
         }
     }
 }
 
-void* zeroed(std::size_t bytes) { return mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0); }
+void* zeroed(std::size_t bytes) {
+    return mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+}
 
-// with_linux: use cross-memory attach and membarrier, if the machine has them. group: the ranks of each leader; 0: as by default.
+// with_linux: use cross-memory attach and membarrier, if the machine has them. group: the ranks of
+// each leader; 0: as by default.
 void run_ranks(int size, bool with_linux, int calls, int group = 0) {
     auto* slots = static_cast<Slot*>(zeroed(sizeof(Slot) * size));
     auto* heap = static_cast<std::uint32_t*>(zeroed(kHeap * size));
     std::vector<std::unique_ptr<Node>> nodes;
     for (int rank = 0; rank < size; ++rank) {
         Slot& slot = slots[rank];  // the counters wrap soon
-        slot.arrivals = slot.release.arrivals = slot.announcements[0].arrivals = slot.announcements[1].arrivals = -20u;
+        slot.arrivals = slot.release.arrivals = slot.announcements[0].arrivals =
+            slot.announcements[1].arrivals = -20u;
         nodes.push_back(std::make_unique<Node>(rank, size, slots, 600, true));
     }
     for (auto& node : nodes) {
@@ -74,10 +90,14 @@ void run_ranks(int size, bool with_linux, int calls, int group = 0) {
         node->attaches = with_linux && node->attach.probe();
         node->barrier.uses_membarrier = with_linux && Barrier::register_membarrier();
         node->ring.both_ways = !with_linux;
-        if (group) node->barrier.leader = node->rank / group * group, node->ring.unshared_bytes = 512;
+        if (group) {
+            node->barrier.leader = node->rank / group * group;
+            node->ring.unshared_bytes = 512;
+        }
     }
     std::vector<std::thread> threads;
-    for (auto& node : nodes) threads.emplace_back(make_calls, std::ref(*node), heap + node->rank * kHeap / 4, calls);
+    for (auto& node : nodes)
+        threads.emplace_back(make_calls, std::ref(*node), heap + node->rank * kHeap / 4, calls);
     for (auto& thread : threads) thread.join();
 }
 
@@ -85,7 +105,7 @@ void run_ranks(int size, bool with_linux, int calls, int group = 0) {
 
 int main(int argc, char** argv) {
     const int calls = argc > 1 ? std::atoi(argv[1]) : 200;
-    for (int size : {2, 3, 5, Barrier::kMostUngathered + 1})
+    for (int size : {2, 3, 5, Barrier::kMaxUngathered + 1})
         for (bool with_linux : {false, true}) run_ranks(size, with_linux, calls);
     run_ranks(8, false, calls, 3);
     run_ranks(16, true, calls, 4);

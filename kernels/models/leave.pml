@@ -1,6 +1,8 @@
-/* No rank writes into an array whose call has ended, and a call succeeds only with all ranks' work (node.cpp: protect_array).
+/* No rank writes into an array whose call has ended, and a call succeeds only with all ranks' work
+   (node.cpp: protect_array).
    Any rank may leave at either barrier, and may pause anywhere for longer than the others wait.
-   -DATTACH: by cross-memory attach, else in symmetric arrays. -DGATHERS: rank 0 releases the others.
+   -DATTACH: by cross-memory attach, else in symmetric arrays.
+   -DGATHERS: rank 0 releases the others.
    -DNO_CHECK and -DNO_CUT_OFF each leave out a part of the protocol, and must fail. */
 #define P 3
 #define ALL_REACHED(epoch) (arrivals[0] >= epoch && arrivals[1] >= epoch && arrivals[2] >= epoch)
@@ -17,7 +19,10 @@ inline pass(epoch) {
   if :: ALL_REACHED(epoch) :: goto leave fi;
 #endif
 #ifndef NO_CHECK
-  if :: anyone_left && (LEFT_BY(0, epoch) || LEFT_BY(1, epoch) || LEFT_BY(2, epoch)) -> goto leave :: else fi;
+  if
+  :: anyone_left && (LEFT_BY(0, epoch) || LEFT_BY(1, epoch) || LEFT_BY(2, epoch)) -> goto leave
+  :: else
+  fi;
 #endif
   if :: me == 0 -> released = epoch :: else fi
 }
@@ -27,7 +32,8 @@ inline write(other) {
   length[me] = 1;
   if
   :: anyone_left
-  :: else -> atomic { if :: length[me] -> assert(!reused[other]); writes[other]++ :: else fi }  /* the system call */
+  :: else ->  /* the system call */
+     atomic { if :: length[me] -> assert(!reused[other]); writes[other]++ :: else fi }
   fi
 #else
   atomic { assert(!reused[other] || unshared[other]); writes[other]++ }

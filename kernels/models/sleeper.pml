@@ -1,12 +1,14 @@
-/* No wake-up is lost (barrier.cpp: publish, wait_for), although an arrival has no fence and may wait in a store buffer.
-   A sleep has no time limit here, so a lost wake-up is a deadlock. -DNO_FENCE leaves out the sleeper's membarrier, and must fail. */
+/* No wake-up is lost (barrier.cpp: publish, wait_for), although an arrival has no fence and may
+   wait in a store buffer. A sleep has no time limit here, so a lost wake-up is a deadlock.
+   -DNO_FENCE leaves out the sleeper's membarrier, and must fail. */
 bool buffered, arrived, has_sleeper, asleep;
 
 inline drain() { arrived = arrived || buffered }
 
 active proctype Arriving() {
   buffered = 1;
-  if :: has_sleeper -> drain(); asleep = 0 :: else fi  /* futex_wake, a system call, comes after the store */
+  /* futex_wake, a system call, comes after the store */
+  if :: has_sleeper -> drain(); asleep = 0 :: else fi
 }
 
 active proctype StoreBuffer() { buffered -> drain() }

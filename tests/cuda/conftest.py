@@ -19,6 +19,6 @@ def xp(request, monkeypatch):
     """The device's library, with kernels of at most so many blocks, and each array before a guard
     page.
     """
-    monkeypatch.setattr(launches, "_resident", lambda *_: request.param)
+    monkeypatch.setattr(launches, "_resident_blocks", lambda *_: request.param)
     with devices.guarded():
         yield devices.library("cupy")

@@ -53,7 +53,7 @@ def test_sums_of_squares_do_not_depend_on_blocks_or_alignment(xp, n, monkeypatch
         x = normal(n).astype(dtype)
         assert_same(xp, ops.sum_of_squares, [x], [], loose=1e-13)
         one = float(ops.sum_of_squares(on_device(xp, x, 0)))
-        monkeypatch.setattr(launches, "_resident", lambda *_: 2)
+        monkeypatch.setattr(launches, "_resident_blocks", lambda *_: 2)
         assert float(ops.sum_of_squares(on_device(xp, x, 3))) == one
 
 

@@ -76,32 +76,32 @@ BY_HAND = (
     Fault(LLAMA, "at >= 0 && start == 0", "at >= 0", "a sequence starts after the window's first end"),
     Fault(PIECES, "const long step = long(gridDim.x) * blockDim.x * V;", "const long step = long(gridDim.x) * blockDim.x;",
           "several threads take the same elements"),
-    Fault(PIECES, "if (within(at + j, n)) x[at + j] = own[j];", "if (at + j >= 0) x[at + j] = own[j];", "writes behind the end"),
+    Fault(PIECES, "if (in_range(at + j, n)) x[at + j] = local[j];", "if (at + j >= 0) x[at + j] = local[j];", "writes behind the end"),
     Fault(FOLD, "aligned = aligned && phase<V>(xs[r] + from) == first;", "aligned = aligned && phase<V>(xs[0] + from) == first;",
           "one rank's array is not aligned"),
     Fault(WARP, "int distance = 16;", "int distance = 8;", "the maximum of half a warp before sm_80"),
-    Fault(CODECS, "half |= __shfl_xor_sync(kWholeWarp, half, other)", "half |= __shfl_xor_sync(kWholeWarp, half, other / 2)",
+    Fault(CODECS, "half |= __shfl_xor_sync(kFullMask, half, other)", "half |= __shfl_xor_sync(kFullMask, half, other / 2)",
           "signs of the wrong lanes"),
-    Fault(INTEGERS, "store_tile(memory, kept, tile, n);\n        if", "store_tile(memory, kept, tile / 512 * 512, n);\n        if",
+    Fault(INTEGERS, "store_tile(memory, error_term, tile, n);\n        if", "store_tile(memory, error_term, tile / 512 * 512, n);\n        if",
           "two warps write the memory of one tile"),
-    Fault(INTEGERS, "if (Warp::lane() == 0) tops", "if (Warp::lane() == 0 && count == 256) tops", "the last tile has no largest magnitude"),
-    Fault(OPTIMIZERS, "at < n && at < (part + 1) * kOfPart", "at < n", "parts of squares overlap"),
+    Fault(INTEGERS, "if (Warp::lane() == 0) absmaxes", "if (Warp::lane() == 0 && count == 256) absmaxes", "the last tile has no largest magnitude"),
+    Fault(OPTIMIZERS, "at < n && at < (part + 1) * kPartSize", "at < n", "parts of squares overlap"),
     Fault(OPTIMIZERS, "if (threadIdx.x == 0) parts[part] = sum;", "if (part == 0) parts[part] = sum;", "only the first part is written"),
     Fault(SEQUENCE, "if (known) from.get", "from.get", "a token that is not in the table"),
     Fault(SEQUENCE, "const long end = begin[entry + 1];", "const long end = begin[entry + 1] + 1;", "two entries take the same row"),
     Fault(PAYLOADS, "(tile / kTileElements + 1) * rows - 1", "tile / kTileElements * rows", "a tile goes to the row before"),
-    Fault(PAYLOADS, "kept[j] /= scale", "kept[j] *= 1.0f / scale", "a residual is rounded twice"),
-    Fault(GROUPS, "earlier < for_ties", "earlier <= for_ties", "equal gains get more bits than there are"),
+    Fault(PAYLOADS, "error_term[j] /= scale", "error_term[j] *= 1.0f / scale", "a residual is rounded twice"),
+    Fault(GROUPS, "earlier < bits_for_ties", "earlier <= bits_for_ties", "equal gains get more bits than there are"),
     Fault(GROUPS, "return plane_count(span, bits) + sum;", "return sum;", "all spans write the same planes"),
-    Fault(RAILS, " || within(at + j - begin, end - begin)", "", "a residual moves from the edge of its chunk"),
+    Fault(RAILS, " || in_range(at + j - begin, end - begin)", "", "a residual moves from the edge of its chunk"),
     Fault(LOW_RANK, "if (!Warp::max(is_used)) return;", "", "a column of zeros stays zero"),
-    Fault(SELECT, "key > least || equal < need", "key > least || equal <= need", "one equal element too many"),
+    Fault(SELECT, "key > threshold || equal < need", "key > threshold || equal <= need", "one equal element too many"),
     Fault(IMAGES, "if (carry) index[dim] -= sizes[dim];", "if (carry) index[dim] = 0;", "a thread loses its place at a carry"),
-    Fault(IMAGES, "if (within(i, h) && within(j, w))", "if (within(i, h) && j < w)", "the left padding is the last row's end"),
+    Fault(IMAGES, "if (in_range(i, h) && in_range(j, w))", "if (in_range(i, h) && j < w)", "the left padding is the last row's end"),
     Fault(IMAGES, "ceil_div(lowest, stride)", "lowest / stride", "a pixel gathers from a field that does not hold it"),
     Fault(IMAGES, "value[k] > largest[k] ||", "value[k] >= largest[k] ||", "the last of equal values wins"),
     Fault(IMAGES, " || value[k] != value[k])", ")", "pooling loses a NaN"),
-    Fault(IMAGES, "smaller(of_part, pixels - part * of_part)", "of_part", "the last part of an image counts as a whole one"),
+    Fault(IMAGES, "smaller(part_size, pixels - part * part_size)", "part_size", "the last part of an image counts as a whole one"),
 )  # fmt: skip
 
 BROKEN = "does not compile"
@@ -113,11 +113,11 @@ UNSEEN = (
     # for other blocks: the emulator runs one block after the other
     "if (threadIdx.x == 0) last = atomicAdd(ended",
     # without it a number of 1e-12 changes by its 1e-12th
-    "if (lane < R) gram.of[lane][lane] += little;",
+    "if (lane < R) gram.of[lane][lane] += ridge;",
     "for (int half = 8; half; half /= 2) part += __shfl_xor_sync(",  # which waits for all lanes
 )
 """The code that follows barriers whose absence no test can detect."""
-MASK = re.compile(r"(?<=_sync\()(0xffffffffu|kWholeWarp)(?=,)")
+MASK = re.compile(r"(?<=_sync\()(0xffffffffu|kFullMask)(?=,)")
 
 
 class Planted(NamedTuple):

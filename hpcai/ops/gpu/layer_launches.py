@@ -283,7 +283,7 @@ def windows(content: Array, index: Array, context: int, phase: int = 0) -> tuple
 def embed_into(
     y: Array, tokens: Array, table: Array, first: int, positions: Array | None, spans: Array | None
 ) -> Array:
-    position_table = NULL
+    position_table: Any = NULL
     context = 1
     if positions is not None:
         position_table = positions

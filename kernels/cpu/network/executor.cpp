@@ -13,23 +13,34 @@
 namespace hpcai::cpu {
 namespace {
 
-constexpr std::size_t kMaxRoutines = 1024, kMaxSteps = 1 << 18;  // that are kept; the steps take 22 MiB
-// So many are kept however long they are: on many nodes a training step would otherwise build its schedules again each time.
+// Limits of the cache of routines. The steps take 22 MiB.
+constexpr std::size_t kMaxRoutines = 1024;
+constexpr std::size_t kMaxSteps = 1 << 18;
+// So many routines are kept however long they are: on many nodes a training step would otherwise
+// build its schedules again each time.
 constexpr std::size_t kLongRoutines = 64;
-constexpr std::size_t kHugePage = 2 << 20, kSmallScratch = 264 << 10;  // the opening's inbox has 256 KiB
+constexpr std::size_t kHugePage = 2 << 20;
+constexpr std::size_t kSmallScratch = 264 << 10;  // the opening's inbox has 256 KiB
 
 // Seconds for which a wait yields its core before it sleeps, and then sleeps between polls.
-constexpr double kYielding = 0.001, kNap = 0.0001;
+constexpr double kYieldSeconds = 0.001;
+constexpr double kNap = 0.0001;
 constexpr double kOverlapNap = 0.0004;  // the longest sleep while another thread computes
-constexpr double kProgress = 0.00005;   // between two looks at the headers of the program's own messages
-// A wait on the connections lets MPI move its messages after so long, and then ever more rarely: the opening's last send may be
-// complete here and still lie in the library.
-constexpr double kFirstMpiPause = 0.0005, kLongestMpiPause = 0.01;
+// between two polls for the headers of the program's own messages
+constexpr double kProgress = 0.00005;
+// A wait on the connections lets MPI move its messages after so long, and then ever more rarely:
+// the opening's last send may be complete here and still lie in the library.
+constexpr double kFirstMpiPause = 0.0005;
+constexpr double kLongestMpiPause = 0.01;
 
 }  // namespace
 
 Executor::Executor(std::unique_ptr<Link> link, Node* node, bool crowded, bool has_spare_core)
-    : messages_(std::move(link)), link_(messages_.get()), node_(node), spins_(crowded ? 20 : 1000), has_spare_core_(has_spare_core) {}
+    : messages_(std::move(link)),
+      link_(messages_.get()),
+      node_(node),
+      spins_(crowded ? 20 : 1000),
+      has_spare_core_(has_spare_core) {}
 
 // After a failure MPI or another rank may still write into the scratch.
 Executor::~Executor() {
@@ -38,7 +49,8 @@ Executor::~Executor() {
 
 void Executor::add(std::uint64_t digest, Routine routine) {
     reserve(routine.scratch_bytes);
-    if (routines_.size() >= kMaxRoutines || kept_steps_ > std::max(kMaxSteps, kLongRoutines * longest_routine_)) {
+    if (routines_.size() >= kMaxRoutines ||
+        kept_steps_ > std::max(kMaxSteps, kLongRoutines * longest_routine_)) {
         routines_.clear();
         kept_steps_ = longest_routine_ = 0;
     }
@@ -52,14 +64,16 @@ const Routine* Executor::find(std::uint64_t digest) const {
     return found == routines_.end() ? nullptr : &found->second;
 }
 
-// Pages that no call touches, such as most of the opening's inbox, take no memory. A leader that sends more than a few pages takes
-// huge ones, since MPI pins or registers each page of a long message.
+// Pages that no call touches, such as most of the opening's inbox, take no memory. A leader that
+// sends more than a few pages takes huge ones, since MPI pins or registers each page of a long
+// message.
 void Executor::reserve(std::size_t scratch_bytes) {
     if (scratch_bytes <= scratch_bytes_ || failure_ != DONE) return;
     const bool is_huge = scratch_bytes > kSmallScratch && (!node_ || node_->rank == 0);
     const std::size_t page = is_huge ? kHugePage : kLine;
     const std::size_t usable = (scratch_bytes + kLine + page - 1) / page * page;
-    void* memory = mmap(nullptr, usable + page, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    void* memory =
+        mmap(nullptr, usable + page, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
     if (memory == MAP_FAILED) throw std::bad_alloc();
     if (mapping_) munmap(mapping_, mapping_bytes_);
     mapping_ = static_cast<unsigned char*>(memory);
@@ -69,21 +83,25 @@ void Executor::reserve(std::size_t scratch_bytes) {
     if (is_huge) madvise(scratch_, usable, MADV_HUGEPAGE);
 }
 
-Status Executor::run(const Routine& routine, std::uint64_t call_digest, unsigned char* array, unsigned char* source) {
+Status Executor::run(const Routine& routine, std::uint64_t call_digest, unsigned char* array,
+                     unsigned char* source) {
     if (in_call_) return NESTED;
     if (failure_ != DONE) return ABANDONED;
     const DefaultFloatMode mode;
     in_call_ = true;
     buffers_[0] = array;
-    buffers_[1] = scratch_ + reinterpret_cast<std::uintptr_t>(array) % kLine / 16 * 16;  // copies are fastest between equal alignments
+    // copies are fastest between equal alignments
+    buffers_[1] = scratch_ + reinterpret_cast<std::uintptr_t>(array) % kLine / 16 * 16;
     buffers_[2] = source;
     digest() = call_digest;
     node_key_[0] = std::int64_t(call_digest);
     is_checked_ = node_differs_ = false;
     signals_due_ = 0;
     Status status = DONE;
-    for (const Step& step : routine.steps)
-        if ((status = take(routine, step)) != DONE) break;
+    for (const Step& step : routine.steps) {
+        status = run_step(routine, step);
+        if (status != DONE) break;
+    }
     if (status != DONE && status != MISMATCH) {
         failure_ = status;
         must_keep_array |= in_flight_ > 0 && is_checked_;
@@ -94,7 +112,7 @@ Status Executor::run(const Routine& routine, std::uint64_t call_digest, unsigned
     return status;
 }
 
-inline Status Executor::take(const Routine& routine, const Step& step) {
+inline Status Executor::run_step(const Routine& routine, const Step& step) {
     unsigned char* const place = at(step.place);
     const auto bytes = std::size_t(step.nbytes);
     switch (Action(step.action)) {
@@ -106,7 +124,8 @@ inline Status Executor::take(const Routine& routine, const Step& step) {
         case FOLD: {
             void* const out = place;
             const void* const operands[] = {at(step.left), at(step.right)};
-            fold_ranks(routine.fold_type, routine.op, &out, 1, operands, 2, step.divisor, 0, bytes / itemsize_of(routine.fold_type));
+            fold_ranks(routine.fold_type, routine.op, &out, 1, operands, 2, step.divisor, 0,
+                       bytes / itemsize_of(routine.fold_type));
             return DONE;
         }
         case COPY: std::memcpy(place, at(step.left), bytes); return DONE;
@@ -126,20 +145,24 @@ void Executor::pack(const Routine& routine, const PackRule& rule) {
     for (std::int64_t i = 0; i < rule.chunks; ++i) {
         const std::int64_t chunk = rule.first_chunk + i * rule.chunk_step;
         std::int64_t start = rule.elements * chunk / rule.parts + rule.offset;
-        const std::int64_t stop = std::min(start + rule.length, rule.elements * (chunk + 1) / rule.parts);
+        const std::int64_t stop =
+            std::min(start + rule.length, rule.elements * (chunk + 1) / rule.parts);
         std::int64_t position = (rule.first_slot + i) * rule.length;
         while (start < stop) {
             const std::int64_t cell = position / rule.cell_length;
             const std::int64_t in_cell = position % rule.cell_length;
             const std::int64_t length = std::min(stop - start, rule.cell_length - in_cell);
             unsigned char* const piece = at(rule.whole) + start * rule.itemsize;
-            unsigned char* const room = at(rule.slots) + (cell * rule.pitch + in_cell) * rule.slot_itemsize;
+            unsigned char* const packed =
+                at(rule.slots) + (cell * rule.pitch + in_cell) * rule.slot_itemsize;
             if (rule.slot_itemsize == rule.itemsize) {
-                std::memcpy(rule.unpacks ? piece : room, rule.unpacks ? room : piece, std::size_t(length * rule.itemsize));
+                unsigned char* const target = rule.unpacks ? piece : packed;
+                const unsigned char* const source = rule.unpacks ? packed : piece;
+                std::memcpy(target, source, std::size_t(length * rule.itemsize));
             } else if (rule.unpacks) {
-                cast(routine.array_type, F32, piece, room, std::size_t(length));
+                cast(routine.array_type, F32, piece, packed, std::size_t(length));
             } else {
-                cast(F32, routine.array_type, room, piece, std::size_t(length));
+                cast(F32, routine.array_type, packed, piece, std::size_t(length));
             }
             start += length;
             position += length;
@@ -161,8 +184,10 @@ inline Status Executor::check(const Routine& routine) {
 Status Executor::on_node(const Routine& routine, const Step& step) {
     if (node_differs_) return DONE;
     const auto itemsize = std::size_t(step.itemsize);
-    Work work{Kind(step.kind), BYTES, routine.op, long(step.divisor), int(step.peer), node_->rank, node_->size, at(step.place),
-              std::size_t(step.nbytes) / itemsize, itemsize, int(step.owners)};
+    Work work{Kind(step.kind),    BYTES,           routine.op,
+              long(step.divisor), int(step.peer),  node_->rank,
+              node_->size,        at(step.place),  std::size_t(step.nbytes) / itemsize,
+              itemsize,           int(step.owners)};
     if (work.reduces()) work.type = routine.fold_type;
     if (step.slot) work.out = at(step.left);
     const double waited_before = node_->barrier.waited_s.load(std::memory_order_relaxed);
@@ -171,8 +196,9 @@ Status Executor::on_node(const Routine& routine, const Step& step) {
 
 Status Executor::fetch(const Routine& routine, const Step& step) {
     if (node_differs_) return DONE;
-    const Fetch work{at(step.place), std::size_t(step.nbytes), std::size_t(step.right), step.kind != 0,
-                     routine.pieces.data() + step.slot, std::size_t(step.owners), buffers_};
+    const Fetch work{at(step.place), std::size_t(step.nbytes),          std::size_t(step.right),
+                     step.kind != 0, routine.pieces.data() + step.slot, std::size_t(step.owners),
+                     buffers_};
     const double waited_before = node_->barrier.waited_s.load(std::memory_order_relaxed);
     return ended_on_node(node_->fetch(work, node_key_), waited_before);
 }
@@ -196,14 +222,15 @@ inline Status Executor::started(int error) {
 }
 
 inline Status Executor::poll(int slot, bool& complete) {
-    if ((link_error = link_->test(slot, complete))) return LINK_FAILED;
+    link_error = link_->test(slot, complete);
+    if (link_error) return LINK_FAILED;
     in_flight_ -= complete;
     return DONE;
 }
 
 inline Status Executor::wait(int slot) {
     bool complete = false;
-    for (int spins = gives_way() ? 1 : spins_; spins > 0; --spins)
+    for (int spins = yields_core() ? 1 : spins_; spins > 0; --spins)
         if (const Status status = poll(slot, complete); status != DONE || complete) return status;
     double begin = now();
     const Status status = wait_long(slot, begin);
@@ -213,37 +240,42 @@ inline Status Executor::wait(int slot) {
 }
 
 void Executor::count_wait(double seconds) {
-    if (!is_checked_) waited_s.store(waited_s.load(std::memory_order_relaxed) + seconds, std::memory_order_relaxed);
+    if (!is_checked_)
+        waited_s.store(waited_s.load(std::memory_order_relaxed) + seconds,
+                       std::memory_order_relaxed);
 }
 
 // Yield the core, then sleep. `begin` moves on by the time for which the job was suspended.
 Status Executor::wait_long(int slot, double& begin) {
-    if (!signals_due_) signals_due_ = begin + kSignals;
-    double overlap_nap = kOverlapNap / 16, progress_due = begin;
-    double mpi_pause = kFirstMpiPause, mpi_due = begin + mpi_pause;
-    for (double looked = begin;;) {
+    if (!signals_due_) signals_due_ = begin + kSignalInterval;
+    double overlap_nap = kOverlapNap / 16;
+    double progress_due = begin;
+    double mpi_pause = kFirstMpiPause;
+    double mpi_due = begin + mpi_pause;
+    for (double polled_at = begin;;) {
         bool complete = false;
         if (const Status status = poll(slot, complete); status != DONE || complete) return status;
-        const double before = std::exchange(looked, now());
-        if (looked - before > kSuspended) begin += looked - before - kSuspended;
+        const double before = std::exchange(polled_at, now());
+        if (polled_at - before > kMaxCountedPause) begin += polled_at - before - kMaxCountedPause;
         waiting_since.store(begin, std::memory_order_relaxed);
-        if (looked - begin > timeout_s) return STALLED;
+        if (polled_at - begin > timeout_s) return STALLED;
 
-        const bool expects_headers = looked >= progress_due && __atomic_load_n(expected, __ATOMIC_RELAXED) > 0;
-        const bool moves_mpi = is_on_connections() && looked >= mpi_due;
+        const bool expects_headers =
+            polled_at >= progress_due && __atomic_load_n(expected, __ATOMIC_RELAXED) > 0;
+        const bool moves_mpi = is_on_connections() && polled_at >= mpi_due;
         if (moves_mpi) {
             mpi_pause = std::min(2 * mpi_pause, kLongestMpiPause);
-            mpi_due = looked + mpi_pause;
+            mpi_due = polled_at + mpi_pause;
         }
-        if (expects_headers || moves_mpi || looked >= signals_due_) {
+        if (expects_headers || moves_mpi || polled_at >= signals_due_) {
             if (!on_wait(expects_headers || moves_mpi)) return INTERRUPTED;
-            signals_due_ = looked + kSignals;
-            progress_due = looked + kProgress;
+            signals_due_ = polled_at + kSignalInterval;
+            progress_due = polled_at + kProgress;
         }
-        if (gives_way()) {
+        if (yields_core()) {
             sleep_for(overlap_nap);
             overlap_nap = std::min(2 * overlap_nap, kOverlapNap);
-        } else if (looked - begin < kYielding) {
+        } else if (polled_at - begin < kYieldSeconds) {
             sched_yield();
         } else {
             link_->pause(kNap);

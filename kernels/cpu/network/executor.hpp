@@ -1,4 +1,5 @@
-// The native executor: runs one rank's schedules (hpcai/comm/algorithms/schedule.py) over a link, without Python between the steps.
+// The native executor: runs one rank's schedules (hpcai/comm/algorithms/schedule.py) over a link,
+// without Python between the steps.
 #pragma once
 #include <atomic>
 #include <functional>
@@ -12,25 +13,62 @@
 namespace hpcai::cpu {
 
 #define HPCAI_ACTIONS(EACH) \
-    EACH(SEND) EACH(RECEIVE) EACH(WAIT) EACH(FOLD) EACH(COPY) EACH(WIDEN) EACH(NARROW) EACH(ON_NODE) EACH(COMPARE) EACH(CHECK) \
-    EACH(PACK) EACH(FETCH)
+    EACH(SEND)              \
+    EACH(RECEIVE)           \
+    EACH(WAIT)              \
+    EACH(FOLD)              \
+    EACH(COPY)              \
+    EACH(WIDEN)             \
+    EACH(NARROW)            \
+    EACH(ON_NODE)           \
+    EACH(COMPARE)           \
+    EACH(CHECK)             \
+    EACH(PACK)              \
+    EACH(FETCH)
 enum Action : int { HPCAI_ACTIONS(HPCAI_MEMBER) };
 
-// A step as `Row` in hpcai/comm/executors/native.py has it. A place is 2 * offset in the array, 2 * offset + 1 in the scratch, or
-// -1 - offset in the source.
+// A step as `Row` in hpcai/comm/executors/native.py has it. A place is
+//   2 * offset in the array, 2 * offset + 1 in the scratch, or -1 - offset in the source.
 #define HPCAI_STEP(EACH) \
-    EACH(action) EACH(place) EACH(left) EACH(right) EACH(nbytes) EACH(slot) EACH(peer) EACH(divisor) EACH(kind) EACH(itemsize) EACH(owners)
-struct Step { HPCAI_STEP(HPCAI_INTEGER) };
+    EACH(action)         \
+    EACH(place)          \
+    EACH(left)           \
+    EACH(right)          \
+    EACH(nbytes)         \
+    EACH(slot)           \
+    EACH(peer)           \
+    EACH(divisor)        \
+    EACH(kind)           \
+    EACH(itemsize)       \
+    EACH(owners)
+struct Step {
+    HPCAI_STEP(HPCAI_INTEGER)
+};
 
 // As `PackRule` there. A step PACK has the index of its rule as its `slot`.
 #define HPCAI_PACK_RULE(EACH) \
-    EACH(whole) EACH(elements) EACH(itemsize) EACH(parts) EACH(first_chunk) EACH(chunk_step) EACH(chunks) EACH(offset) EACH(length) \
-    EACH(slots) EACH(slot_itemsize) EACH(cell_length) EACH(pitch) EACH(first_slot) EACH(unpacks)
-struct PackRule { HPCAI_PACK_RULE(HPCAI_INTEGER) };
+    EACH(whole)               \
+    EACH(elements)            \
+    EACH(itemsize)            \
+    EACH(parts)               \
+    EACH(first_chunk)         \
+    EACH(chunk_step)          \
+    EACH(chunks)              \
+    EACH(offset)              \
+    EACH(length)              \
+    EACH(slots)               \
+    EACH(slot_itemsize)       \
+    EACH(cell_length)         \
+    EACH(pitch)               \
+    EACH(first_slot)          \
+    EACH(unpacks)
+struct PackRule {
+    HPCAI_PACK_RULE(HPCAI_INTEGER)
+};
 
 constexpr std::size_t kDigestOffset = kLine - 8;  // in the scratch, as DIGEST
 
-// What carries the messages after the check, as in hpcai/comm/executors/python.py.
+// What sends the messages after the check, as in hpcai/comm/executors/python.py.
 enum class LinkKind : int { MESSAGES, CONNECTIONS, ZERO_COPY };
 
 // A schedule, with the types and the operation of its call.
@@ -47,42 +85,55 @@ struct Routine {
 
 class Executor {
 public:
-    // node: of this rank and the others on its node; null if it is alone. crowded: there are more ranks than cores.
+    // node: of this rank and the others on its node; null if it is alone. crowded: there are more
+    // ranks than cores.
     Executor(std::unique_ptr<Link> link, Node* node, bool crowded, bool has_spare_core);
     ~Executor();
     Executor(const Executor&) = delete;
     Executor& operator=(const Executor&) = delete;
 
-    // Keep the routine of the call with this digest. Old routines are dropped when there are too many.
+    // Keep the routine of the call with this digest. Old routines are dropped when there are too
+    // many.
     void add(std::uint64_t digest, Routine routine);
     const Routine* find(std::uint64_t digest) const;
-    Status run(const Routine& routine, std::uint64_t digest, unsigned char* array, unsigned char* source = nullptr);
+    Status run(const Routine& routine, std::uint64_t digest, unsigned char* array,
+               unsigned char* source = nullptr);
     // Make room for a routine that the caller keeps. Not within a call.
     void reserve(std::size_t scratch_bytes);
 
     bool in_call() const { return in_call_; }
-    // DONE, or the reason for which this rank has left a call half-way. Later calls end with ABANDONED.
+    // DONE, or the reason for which this rank has left a call half-way. Later calls end with
+    // ABANDONED.
     Status failure() const { return failure_; }
     bool failed_on_node = false;
     int link_error = 0;
-    bool is_on_connections() const { return link_ != messages_.get(); }  // in the running call, or in the one that failed
-    std::unique_ptr<TcpLink> connections;                                // null if this rank has none
-    // Set by a call that failed while MPI or another rank may still use its array: the array must never be freed.
+    // in the running call, or in the one that failed
+    bool is_on_connections() const { return link_ != messages_.get(); }
+    std::unique_ptr<TcpLink> connections;  // null if this rank has none
+    // Set by a call that failed while MPI or another rank may still use its array: the array must
+    // never be freed.
     bool must_keep_array = false;
 
     double timeout_s = 0;
-    // A long wait calls `on_wait` for signals, and often (with true) while `expected` is above 0. It returns false to end the wait.
+    // A long wait calls `on_wait` for signals, and often (with true) while `expected` is above 0.
+    // It returns false to end the wait.
     std::function<bool(bool)> on_wait;
     const std::int64_t* expected = nullptr;
-    // As in Barrier. Only waits before the check, also on the node, count in `waited_s`: later ones are for transfers.
+    // As in Barrier. Only waits before the check, also on the node, count in `waited_s`: later ones
+    // are for transfers.
     std::atomic<double> waiting_since{0}, waited_s{0};
-    // Whether a thread of this process computes beside the collectives, so that waits must leave it the core.
+    // Whether a thread of this process computes beside the collectives, so that waits must leave it
+    // the core.
     static inline std::atomic<bool> computing{false};
 
 private:
-    unsigned char* at(std::int64_t place) const { return place < 0 ? buffers_[2] + ~place : buffers_[place & 1] + (place >> 1); }
-    std::uint64_t& digest() const { return *reinterpret_cast<std::uint64_t*>(buffers_[1] + kDigestOffset); }
-    Status take(const Routine& routine, const Step& step);
+    unsigned char* at(std::int64_t place) const {
+        return place < 0 ? buffers_[2] + ~place : buffers_[place & 1] + (place >> 1);
+    }
+    std::uint64_t& digest() const {
+        return *reinterpret_cast<std::uint64_t*>(buffers_[1] + kDigestOffset);
+    }
+    Status run_step(const Routine& routine, const Step& step);
     void pack(const Routine& routine, const PackRule& rule);
     Status check(const Routine& routine);
     Status on_node(const Routine& routine, const Step& step);
@@ -93,25 +144,31 @@ private:
     Status wait(int slot);
     Status wait_long(int slot, double& begin);
     void count_wait(double seconds);
-    bool gives_way() const { return !has_spare_core_ && computing.load(std::memory_order_relaxed); }
+    bool yields_core() const {
+        return !has_spare_core_ && computing.load(std::memory_order_relaxed);
+    }
 
     const std::unique_ptr<Link> messages_;
-    Link* link_;  // that carries the messages now
+    Link* link_;  // that sends the messages now
     Node* const node_;
     const int spins_;
     const bool has_spare_core_;
     std::unordered_map<std::uint64_t, Routine> routines_;
-    std::size_t kept_steps_ = 0, longest_routine_ = 0;
+    std::size_t kept_steps_ = 0;
+    std::size_t longest_routine_ = 0;
     unsigned char* buffers_[kBuffers] = {};  // of the running call
-    unsigned char *mapping_ = nullptr, *scratch_ = nullptr;
-    std::size_t mapping_bytes_ = 0, scratch_bytes_ = 0;
+    unsigned char* mapping_ = nullptr;
+    unsigned char* scratch_ = nullptr;
+    std::size_t mapping_bytes_ = 0;
+    std::size_t scratch_bytes_ = 0;
     Status failure_ = DONE;
     bool in_call_ = false;
 
     // Of the running call.
     std::int64_t node_key_[kKey] = {};
     int in_flight_ = 0;
-    bool is_checked_ = false, node_differs_ = false;
+    bool is_checked_ = false;
+    bool node_differs_ = false;
     double signals_due_ = 0;
 };
 

@@ -11,7 +11,8 @@ namespace hpcai::cpu {
 
 constexpr int kMaxInFlight = 64;  // as MAX_IN_FLIGHT of hpcai/comm/algorithms/schedule.py
 
-// Messages between two ranks arrive in order. Each has a slot until it is complete. All methods return 0, or an error code.
+// Messages between two ranks arrive in order. Each has a slot until it is complete. All methods
+// return 0, or an error code.
 class Link {
 public:
     virtual ~Link() = default;
@@ -23,7 +24,8 @@ public:
     virtual void pause(double seconds) { sleep_for(seconds); }
 };
 
-// What Python has found out about the MPI library that mpi4py has loaded, and about the communicator.
+// What Python has found out about the MPI library that mpi4py has loaded, and about the
+// communicator.
 struct MpiBinding {
     std::uintptr_t isend, irecv, test;  // addresses of functions
     std::uintptr_t comm, byte;          // handles
@@ -31,13 +33,18 @@ struct MpiBinding {
     std::vector<int> members;  // each rank's number in `comm`; empty if that is the rank itself
 };
 
-// MPI's point-to-point calls, without mpi.h. A Handle is an int in MPICH's ABI, and a pointer in Open MPI's and in MPI 5's.
+// MPI's point-to-point calls, without mpi.h. A Handle is an int in MPICH's ABI, and a pointer in
+// Open MPI's and in MPI 5's.
 template <class Handle>
 class MpiLink final : public Link {
 public:
     explicit MpiLink(MpiBinding binding)
-        : isend_(reinterpret_cast<Send>(binding.isend)), irecv_(reinterpret_cast<Receive>(binding.irecv)),
-          test_(reinterpret_cast<Test>(binding.test)), comm_(Handle(binding.comm)), byte_(Handle(binding.byte)), tag_(binding.tag),
+        : isend_(reinterpret_cast<Send>(binding.isend)),
+          irecv_(reinterpret_cast<Receive>(binding.irecv)),
+          test_(reinterpret_cast<Test>(binding.test)),
+          comm_(Handle(binding.comm)),
+          byte_(Handle(binding.byte)),
+          tag_(binding.tag),
           members_(std::move(binding.members)) {}
 
     int send(int slot, int peer, const unsigned char* data, std::size_t bytes) override {
@@ -47,7 +54,8 @@ public:
         return irecv_(data, int(bytes), byte_, member(peer), tag_, comm_, &requests_[slot]);
     }
     int test(int slot, bool& complete) override {
-        std::uint64_t status[8];  // MPI_STATUS_IGNORE differs between the ABIs; the longest status has 32 bytes
+        // MPI_STATUS_IGNORE differs between the ABIs; the longest status has 32 bytes
+        std::uint64_t status[8];
         int flag = 0;
         const int error = test_(&requests_[slot], &flag, status);
         complete = flag;

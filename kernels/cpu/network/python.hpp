@@ -1,4 +1,5 @@
-// The class Executor for Python, with its fast path: from Python's call to the first message without checks in Python.
+// The class Executor for Python, with its fast path: from Python's call to the first message
+// without checks in Python.
 #pragma once
 #include <nanobind/nanobind.h>
 

@@ -23,12 +23,14 @@ int error_of(long result) {
 
 }  // namespace
 
-// splice knows no MSG_NOSIGNAL, so a program that does not ignore SIGPIPE as Python does would die with its neighbor. It copies.
+// splice has no MSG_NOSIGNAL, so a program that does not ignore SIGPIPE, as Python does, would die
+// with its neighbor. Such a program copies instead.
 void TcpLink::set_zero_copy(bool zero_copy) {
     zero_copy_ = zero_copy;
     if (!zero_copy) return;
     struct sigaction on_sigpipe;
-    if (sigaction(SIGPIPE, nullptr, &on_sigpipe) || on_sigpipe.sa_handler != SIG_IGN) return close_pipe();
+    if (sigaction(SIGPIPE, nullptr, &on_sigpipe) || on_sigpipe.sa_handler != SIG_IGN)
+        return close_pipe();
     if (pipe_[0] >= 0 || pipe2(pipe_, O_NONBLOCK | O_CLOEXEC)) return;
     if (fcntl(pipe_[1], F_SETPIPE_SZ, kPipeBytes) < 0) close_pipe();
 }
@@ -70,7 +72,8 @@ int TcpLink::test(int slot, bool& complete) {
 }
 
 void TcpLink::pause(double seconds) {
-    pollfd ends[] = {{receiving_.empty() ? -1 : left_, POLLIN, 0}, {sending_.empty() ? -1 : right_, POLLOUT, 0}};
+    pollfd ends[] = {{receiving_.empty() ? -1 : left_, POLLIN, 0},
+                     {sending_.empty() ? -1 : right_, POLLOUT, 0}};
     const timespec limit{0, long(1e9 * seconds)};
     ppoll(ends, 2, &limit, nullptr);
 }
@@ -79,7 +82,9 @@ void TcpLink::pause(double seconds) {
 int TcpLink::write_messages() {
     while (!sending_.empty()) {
         Message& message = messages_[sending_.front()];
-        const long written = zero_copy_ && pipe_[0] >= 0 ? splice_some(message) : ::send(right_, message.data, message.bytes, MSG_NOSIGNAL);
+        const long written = zero_copy_ && pipe_[0] >= 0
+                                 ? splice_some(message)
+                                 : ::send(right_, message.data, message.bytes, MSG_NOSIGNAL);
         if (written <= 0) return error_of(written);
         message.data += written;
         message.bytes -= std::size_t(written);
@@ -91,11 +96,16 @@ int TcpLink::write_messages() {
     return 0;
 }
 
-// As send, through the pipe. After any failure but a full connection, send takes over: it reports a broken connection too.
+// As send, through the pipe. After any failure but a full connection, send takes over: it reports a
+// broken connection too.
 long TcpLink::splice_some(const Message& message) {
     const iovec pages{message.data, message.bytes};
-    if (!piped_bytes_) piped_bytes_ = std::size_t(std::max<long>(0, vmsplice(pipe_[1], &pages, 1, SPLICE_F_NONBLOCK)));
-    const long written = piped_bytes_ ? splice(pipe_[0], nullptr, right_, nullptr, piped_bytes_, SPLICE_F_NONBLOCK) : 0;
+    if (!piped_bytes_)
+        piped_bytes_ =
+            std::size_t(std::max<long>(0, vmsplice(pipe_[1], &pages, 1, SPLICE_F_NONBLOCK)));
+    const long written =
+        piped_bytes_ ? splice(pipe_[0], nullptr, right_, nullptr, piped_bytes_, SPLICE_F_NONBLOCK)
+                     : 0;
     if (written > 0) {
         piped_bytes_ -= std::size_t(written);
         spliced_bytes_ += std::size_t(written);
@@ -117,7 +127,8 @@ int TcpLink::read_message() {
         if (message.bytes) return 0;
     }
     if (zero_copy_)
-        if (const long written = ::send(left_, "", 1, MSG_NOSIGNAL); written <= 0) return error_of(written);
+        if (const long written = ::send(left_, "", 1, MSG_NOSIGNAL); written <= 0)
+            return error_of(written);
     message.is_complete = true;
     receiving_.pop();
     return 0;

@@ -1,6 +1,8 @@
-// A link over two TCP connections: all sends go to the right neighbor on a ring, and all receives come from the left one.
+// A link over two TCP connections: all sends go to the right neighbor on a ring, and all receives
+// come from the left one.
 //
-// A connection is one stream of bytes without headers, so a receive must be exactly as long as its send.
+// A connection is one stream of bytes without headers, so a receive must be exactly as long as its
+// send.
 #pragma once
 #include "link.hpp"
 
@@ -14,8 +16,9 @@ public:
     TcpLink(const TcpLink&) = delete;
     TcpLink& operator=(const TcpLink&) = delete;
 
-    // With zero-copy, Linux reads the sender's pages until the neighbor has received the message. So the neighbor acknowledges each
-    // message by one byte, and only that completes the send. Both ends must switch between the same two messages.
+    // With zero-copy, Linux reads the sender's pages until the neighbor has received the message.
+    // So the neighbor acknowledges each message by one byte, and only that completes the send. Both
+    // ends must switch between the same two messages.
     void set_zero_copy(bool zero_copy);
     // Whether Linux lets this process put its pages into a pipe. Some containers forbid that.
     static bool has_zero_copy();
@@ -46,7 +49,8 @@ private:
 
     private:
         int slots_[kMaxInFlight] = {};
-        std::size_t first_ = 0, end_ = 0;
+        std::size_t first_ = 0;
+        std::size_t end_ = 0;
     };
 
     int write_messages();
@@ -60,7 +64,8 @@ private:
     Queue sending_, unacknowledged_, receiving_;
     bool zero_copy_ = false;
     int pipe_[2] = {-1, -1};  // through which pages reach the connection
-    std::size_t piped_bytes_ = 0, spliced_bytes_ = 0;
+    std::size_t piped_bytes_ = 0;
+    std::size_t spliced_bytes_ = 0;
 };
 
 }  // namespace hpcai::cpu

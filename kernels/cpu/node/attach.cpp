@@ -11,41 +11,59 @@ namespace hpcai::cpu {
 namespace {
 
 constexpr std::size_t kPage = 4096;
-constexpr std::size_t kPiece = 64 << 10;    // bytes that are fetched for a fold or swap: they stay in the cache
-constexpr std::size_t kLongest = 16 << 20;  // bytes of one system call, which cannot be cancelled once it has begun
+// bytes that are fetched for a fold or swap: they stay in the cache
+constexpr std::size_t kPiece = 64 << 10;
+// bytes of one system call, which cannot be cancelled once it has begun
+constexpr std::size_t kMaxCopyBytes = 16 << 20;
 
 }  // namespace
 
-bool allow_attach(int pid) { return prctl(PR_SET_PTRACER, static_cast<unsigned long>(pid), 0ul, 0ul, 0ul) == 0; }
+bool allow_attach(int pid) {
+    return prctl(PR_SET_PTRACER, static_cast<unsigned long>(pid), 0ul, 0ul, 0ul) == 0;
+}
 
 Attach::Attach(int rank, int size, Slot* slots, const Barrier& barrier)
-    : rank_(rank), size_(size), slots_(slots), barrier_(barrier), scratch_(new unsigned char[size * (kPiece + kPage)]), pieces_(size) {
+    : rank_(rank),
+      size_(size),
+      slots_(slots),
+      barrier_(barrier),
+      scratch_(new unsigned char[size * (kPiece + kPage)]),
+      pieces_(size) {
     const auto ticks = std::uint64_t(std::chrono::steady_clock::now().time_since_epoch().count());
-    slots_[rank_].probe = probe_ = reinterpret_cast<std::uintptr_t>(this) * 0x9e3779b97f4a7c15u ^ ticks;
+    probe_ = reinterpret_cast<std::uintptr_t>(this) * 0x9e3779b97f4a7c15u ^ ticks;
+    slots_[rank_].probe = probe_;
     slots_[rank_].probe_address = reinterpret_cast<std::uintptr_t>(&probe_);
 }
 
-// The value proves that a process id means the same process here. A rank writes only its own word: seccomp filters may deny just
-// writes, whatever the process.
+// The value proves that a process id means the same process here. A rank writes only its own word:
+// seccomp filters may deny just writes, whatever the process.
 bool Attach::probe() {
     std::uint64_t value = 0;
     for (int r = 0; r < size_; ++r)
-        if (!copy_piece(READ, r, slots_[r].probe_address, &value, sizeof value) || value != slots_[r].probe) return false;
-    return copy_piece(WRITE, rank_, reinterpret_cast<std::uintptr_t>(&value), &probe_, sizeof value);
+        if (!copy_piece(READ, r, slots_[r].probe_address, &value, sizeof value) ||
+            value != slots_[r].probe)
+            return false;
+    return copy_piece(WRITE, rank_, reinterpret_cast<std::uintptr_t>(&value), &probe_,
+                      sizeof value);
 }
 
 bool Attach::run(const Work& work, int announcement) {
     announcement_ = announcement;
     if (work.reduces()) return reduce(work);
-    const Range pushed = work.part(work.root);  // the root of a broadcast writes these bytes, while the others fetch the rest
+    // the root of a broadcast writes these bytes, while the others fetch the rest
+    const Range pushed = work.part(work.root);
     bool copied = true;
     for (int step = 1; step < size_ && copied; ++step) {
         const int r = work.peer(step);
-        if (work.kind == ALLTOALL) copied = swap_rows(work, r);
-        else if (work.kind == ALLGATHER) copied = copy_range(READ, r, work.part(r), work.x);
-        else if (rank_ == work.root) copied = copy_range(WRITE, r, pushed, work.x);
+        if (work.kind == ALLTOALL)
+            copied = swap_rows(work, r);
+        else if (work.kind == ALLGATHER)
+            copied = copy_range(READ, r, work.part(r), work.x);
+        else if (rank_ == work.root)
+            copied = copy_range(WRITE, r, pushed, work.x);
         else if (r == work.root)
-            copied = copy_range(READ, r, {0, pushed.first}, work.x) && copy_range(READ, r, {pushed.second, work.bytes()}, work.x);
+            copied = copy_range(READ, r, {0, pushed.first}, work.x) &&
+                     copy_range(READ, r, {pushed.second, work.bytes()}, work.x);
     }
     return copied;
 }
@@ -59,8 +77,10 @@ bool Attach::run(const Fetch& fetch, int announcement) {
             copy(fetch.target(piece), fetch.offer + piece.offset, bytes);
             continue;
         }
-        for (std::size_t at = 0; at < bytes; at += kLongest)
-            if (!copy_piece(READ, r, array_of(r) + piece.offset + at, fetch.target(piece) + at, std::min(kLongest, bytes - at))) return false;
+        for (std::size_t at = 0; at < bytes; at += kMaxCopyBytes)
+            if (!copy_piece(READ, r, array_of(r) + piece.offset + at, fetch.target(piece) + at,
+                            std::min(kMaxCopyBytes, bytes - at)))
+                return false;
     }
     return true;
 }
@@ -73,7 +93,8 @@ bool Attach::reduce(const Work& work) {
         void* mine = work.x + at;
         for (int r = 0; r < size_; ++r) {
             pieces_[r] = r == rank_ ? mine : scratch_for(r, array_of(r) + at);
-            if (r != rank_ && !copy_piece(READ, r, array_of(r) + at, pieces_[r], bytes)) return false;
+            if (r != rank_ && !copy_piece(READ, r, array_of(r) + at, pieces_[r], bytes))
+                return false;
         }
         void* result = work.result(at);
         work.fold(&result, 1, pieces_.data(), {0, bytes / work.itemsize});
@@ -90,13 +111,16 @@ bool Attach::swap_rows(const Work& work, int other) {
         const std::uint64_t theirs = array_of(other) + work.part(rank_).first + at;
         unsigned char* mine = work.x + work.part(other).first + at;
         unsigned char* fetched = scratch_for(0, theirs);
-        if (!copy_piece(READ, other, theirs, fetched, bytes) || !copy_piece(WRITE, other, theirs, mine, bytes)) return false;
+        if (!copy_piece(READ, other, theirs, fetched, bytes) ||
+            !copy_piece(WRITE, other, theirs, mine, bytes))
+            return false;
         copy(mine, fetched, bytes);
     }
     return true;
 }
 
-// Linux copies fastest between addresses with the same alignment but different page offsets (see copy.cpp).
+// Linux copies fastest between addresses with the same alignment but different page offsets (see
+// copy.cpp).
 unsigned char* Attach::scratch_for(int index, std::uint64_t source) const {
     unsigned char* begin = scratch_.get() + index * (kPiece + kPage);
     return begin + (source + kPage / 2 - reinterpret_cast<std::uintptr_t>(begin)) % kPage;
@@ -104,15 +128,20 @@ unsigned char* Attach::scratch_for(int index, std::uint64_t source) const {
 
 // Copy between the same bytes of x and of another rank's array.
 bool Attach::copy_range(Direction direction, int other, Range bytes, unsigned char* x) {
-    for (std::size_t at = bytes.first; at < bytes.second; at += kLongest)
-        if (!copy_piece(direction, other, array_of(other) + at, x + at, std::min(kLongest, bytes.second - at))) return false;
+    for (std::size_t at = bytes.first; at < bytes.second; at += kMaxCopyBytes)
+        if (!copy_piece(direction, other, array_of(other) + at, x + at,
+                        std::min(kMaxCopyBytes, bytes.second - at)))
+            return false;
     return true;
 }
 
-// This rank writes the length and then checks who has left; a rank leaves and then zeroes the length. Linux reads the length when
-// the system call begins, and stops a process only outside of this call.
-bool Attach::copy_piece(Direction direction, int other, std::uint64_t remote, void* local, std::size_t bytes) {
-    iovec here{local, bytes}, &there = slots_[rank_].remote;
+// This rank writes the length and then checks who has left; a rank leaves and then zeroes the
+// length. Linux reads the length when the system call begins, and stops a process only outside of
+// this call.
+bool Attach::copy_piece(Direction direction, int other, std::uint64_t remote, void* local,
+                        std::size_t bytes) {
+    iovec here{local, bytes};
+    iovec& there = slots_[rank_].remote;
     there.iov_base = reinterpret_cast<void*>(remote);
     __atomic_store_n(&there.iov_len, bytes, __ATOMIC_SEQ_CST);
     if (barrier_.anyone_left()) return false;
@@ -121,7 +150,8 @@ bool Attach::copy_piece(Direction direction, int other, std::uint64_t remote, vo
 }
 
 void Attach::cancel_copies() {
-    for (int r = 0; r < size_; ++r) __atomic_store_n(&slots_[r].remote.iov_len, 0, __ATOMIC_SEQ_CST);
+    for (int r = 0; r < size_; ++r)
+        __atomic_store_n(&slots_[r].remote.iov_len, 0, __ATOMIC_SEQ_CST);
 }
 
 }  // namespace hpcai::cpu

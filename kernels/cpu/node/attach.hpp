@@ -1,5 +1,6 @@
-// Collectives on private arrays by Linux's cross-memory attach: system calls copy from and to the other ranks' memory. Nothing is
-// copied twice, and an element is always folded by the same core, whose cache may still hold it in the next call.
+// Collectives on private arrays by Linux's cross-memory attach: system calls copy from and to the
+// other ranks' memory. Nothing is copied twice, and an element is always folded by the same core,
+// whose cache may still hold it in the next call.
 #pragma once
 #include <memory>
 #include <vector>
@@ -8,7 +9,8 @@
 
 namespace hpcai::cpu {
 
-// Where Yama restricts cross-memory attach: allow it to the process `pid` and its descendants. False if there is no Yama.
+// Where Yama restricts cross-memory attach: allow it to the process `pid` and its descendants.
+// False if there is no Yama.
 bool allow_attach(int pid);
 
 class Attach {
@@ -17,12 +19,12 @@ public:
 
     // Whether this rank may read and write all ranks' memory. All ranks must have been constructed.
     bool probe();
-    // Do this rank's part of the work, in the arrays of the announcements with this index. False if a copy was denied or
-    // cancelled.
+    // Do this rank's part of the work, in the arrays of the announcements with this index. False if
+    // a copy was denied or cancelled.
     bool run(const Work& work, int announcement);
     bool run(const Fetch& fetch, int announcement);
-    // After this rank has left: empty the copies that other ranks have prepared, so that a rank that is frozen before its system
-    // call copies nothing when it thaws.
+    // After this rank has left: empty the copies that other ranks have prepared, so that a rank
+    // that is frozen before its system call copies nothing when it thaws.
     void cancel_copies();
 
 private:
@@ -32,15 +34,19 @@ private:
     bool swap_rows(const Work& work, int other);
     unsigned char* scratch_for(int index, std::uint64_t source) const;
     bool copy_range(Direction direction, int other, Range bytes, unsigned char* x);
-    bool copy_piece(Direction direction, int other, std::uint64_t remote, void* local, std::size_t bytes);
-    std::uint64_t array_of(int other) const { return slots_[other].announcements[announcement_].address; }
+    bool copy_piece(Direction direction, int other, std::uint64_t remote, void* local,
+                    std::size_t bytes);
+    std::uint64_t array_of(int other) const {
+        return slots_[other].announcements[announcement_].address;
+    }
 
     const int rank_, size_;
     Slot* const slots_;
     const Barrier& barrier_;
     int announcement_ = 0;
     std::uint64_t probe_;
-    std::unique_ptr<unsigned char[]> scratch_;  // a piece of each rank; its pages are mapped when they are first used
+    // a piece of each rank; its pages are mapped when they are first used
+    std::unique_ptr<unsigned char[]> scratch_;
     std::vector<void*> pieces_;
 };
 

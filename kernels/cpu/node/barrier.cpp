@@ -23,11 +23,15 @@
 namespace hpcai::cpu {
 namespace {
 
-constexpr int kFenceAllCores = 2, kRegisterForFences = 4;  // MEMBARRIER_CMD_GLOBAL_EXPEDITED, and its registration
+// MEMBARRIER_CMD_GLOBAL_EXPEDITED, and its registration
+constexpr int kFenceAllCores = 2;
+constexpr int kRegisterForFences = 4;
 
-constexpr double kYielding = 0.001;  // seconds in which a rank yields its core before it sleeps
-constexpr double kEnds = 0.01;       // seconds between two looks for ended processes, each of three system calls a rank
-constexpr long kNap = 20'000'000, kShortNap = 200'000;  // nanoseconds
+constexpr double kYieldSeconds = 0.001;  // seconds in which a rank yields its core before it sleeps
+// seconds between two checks for ended processes, which take three system calls per rank
+constexpr double kExitCheckInterval = 0.01;
+constexpr long kNap = 20'000'000;    // nanoseconds
+constexpr long kShortNap = 200'000;  // nanoseconds
 
 inline void relax() {
 #if defined(__x86_64__)
@@ -37,48 +41,67 @@ inline void relax() {
 #endif
 }
 
-constexpr bool at_least(std::uint32_t count, std::uint32_t epoch) { return std::int32_t(count - epoch) >= 0; }
+constexpr bool at_least(std::uint32_t count, std::uint32_t epoch) {
+    return std::int32_t(count - epoch) >= 0;
+}
 static_assert(at_least(0, ~0u) && !at_least(~0u, 0), "counters wrap");
 
-bool reached(const Word& counter, std::uint32_t epoch) { return at_least(counter.load(std::memory_order_acquire), epoch); }
+bool reached(const Word& counter, std::uint32_t epoch) {
+    return at_least(counter.load(std::memory_order_acquire), epoch);
+}
 
 void futex_wait(Word& word, std::uint32_t seen, long nanoseconds) {
     const timespec limit{0, nanoseconds};
     syscall(SYS_futex, &word, FUTEX_WAIT, seen, &limit, nullptr, 0);
 }
 
-void futex_wake(Word& word) { syscall(SYS_futex, &word, FUTEX_WAKE, kMostRanks, nullptr, nullptr, 0); }
+void futex_wake(Word& word) {
+    syscall(SYS_futex, &word, FUTEX_WAKE, kMaxRanks, nullptr, nullptr, 0);
+}
 
 bool membarrier(int command) { return syscall(SYS_membarrier, command, 0, 0) == 0; }
 
 }  // namespace
 
 Barrier::Barrier(int rank, int size, Slot* slots, double timeout, bool crowded)
-    : leader(size > kMostUngathered ? 0 : kNoLeader), timeout_s(timeout), rank_(rank), size_(size), spins_(crowded ? 20 : 100), slots_(slots),
+    : leader(size > kMaxUngathered ? 0 : kNoLeader),
+      timeout_s(timeout),
+      rank_(rank),
+      size_(size),
+      spins_(crowded ? 20 : 100),
+      slots_(slots),
       epoch_(slots[rank].arrivals) {
     slots_[rank_].pid = getpid();
 }
 
-bool Barrier::register_membarrier() { return membarrier(kRegisterForFences) && membarrier(kFenceAllCores); }
+bool Barrier::register_membarrier() {
+    return membarrier(kRegisterForFences) && membarrier(kFenceAllCores);
+}
 
 void Barrier::fence_all() const {
-    if (uses_membarrier) membarrier(kFenceAllCores);
-    else std::atomic_thread_fence(std::memory_order_seq_cst);
+    if (uses_membarrier)
+        membarrier(kFenceAllCores);
+    else
+        std::atomic_thread_fence(std::memory_order_seq_cst);
 }
 
 // Only its owner writes a counter.
 void Barrier::publish(Word& counter) {
     counter.store(epoch_, std::memory_order_release);
-    if (uses_membarrier) std::atomic_signal_fence(std::memory_order_seq_cst);
-    else std::atomic_thread_fence(std::memory_order_seq_cst);
+    if (uses_membarrier)
+        std::atomic_signal_fence(std::memory_order_seq_cst);
+    else
+        std::atomic_thread_fence(std::memory_order_seq_cst);
     if (slots_[rank_].sleepers.load(std::memory_order_relaxed)) futex_wake(counter);
 }
 
-// Spin for a microsecond in all: the other ranks usually arrive soon, and a rank that shares this core waits meanwhile.
+// Spin for a microsecond in all: the other ranks usually arrive soon, and a rank that shares this
+// core waits meanwhile.
 bool Barrier::arrive_and_wait(int announcement) {
     const std::uint32_t epoch = ++epoch_;
     const bool announces = announcement != kNoAnnouncement;
-    if (announces) slots_[rank_].announcements[announcement].arrivals.store(epoch, std::memory_order_release);
+    if (announces)
+        slots_[rank_].announcements[announcement].arrivals.store(epoch, std::memory_order_release);
     publish(slots_[rank_].arrivals);
 
     int spins = spins_;
@@ -91,11 +114,14 @@ bool Barrier::arrive_and_wait(int announcement) {
     };
     Status status = DONE;
     if (gathers() && rank_ != leader) {
-        status = await(slots_[leader], slots_[leader].release.arrivals, slots_[leader].release.arrivals);
+        status =
+            await(slots_[leader], slots_[leader].release.arrivals, slots_[leader].release.arrivals);
     } else {
         for (int r = rank_ + 1; r < rank_ + size_ && status == DONE; ++r) {
             Slot& other = slots_[r < size_ ? r : r - size_];
-            status = await(other, announces ? other.announcements[announcement].arrivals : other.arrivals, other.arrivals);
+            status = await(other,
+                           announces ? other.announcements[announcement].arrivals : other.arrivals,
+                           other.arrivals);
         }
     }
     if (status == DONE && anyone_left() && is_abandoned()) status = ABANDONED;
@@ -110,7 +136,8 @@ Status Barrier::wait_for(Slot& owner, const Word& watched, Word& futex) {
     }
     double begin = now();  // shorter waits are not lateness, and are not worth reading the clock
     // On a busy core each yield may take milliseconds, in which the end of a rank goes unnoticed.
-    for (int i = 3; i < 1000 && !reached(watched, epoch_) && now() < begin + kYielding; ++i) sched_yield();
+    for (int i = 3; i < 1000 && !reached(watched, epoch_) && now() < begin + kYieldSeconds; ++i)
+        sched_yield();
     Status status = DONE;
     if (!reached(watched, epoch_)) {
         owner.sleepers.fetch_add(1, std::memory_order_seq_cst);
@@ -119,25 +146,29 @@ Status Barrier::wait_for(Slot& owner, const Word& watched, Word& futex) {
         owner.sleepers.fetch_sub(1, std::memory_order_seq_cst);
         waiting_since.store(0, std::memory_order_relaxed);
     }
-    waited_s.store(waited_s.load(std::memory_order_relaxed) + now() - begin, std::memory_order_relaxed);
+    waited_s.store(waited_s.load(std::memory_order_relaxed) + now() - begin,
+                   std::memory_order_relaxed);
     return status;
 }
 
 // `begin` moves on by the time for which the job was suspended.
 Status Barrier::sleep(const Word& watched, Word& futex, double& begin) {
-    for (double looked = begin, signals_due = begin + kSignals, ends_due = begin; !reached(watched, epoch_);) {
-        const double before = std::exchange(looked, now());
-        if (looked - before > kSuspended) begin += looked - before - kSuspended;
+    for (double polled_at = begin, signals_due = begin + kSignalInterval, ends_due = begin;
+         !reached(watched, epoch_);) {
+        const double before = std::exchange(polled_at, now());
+        if (polled_at - before > kMaxCountedPause) begin += polled_at - before - kMaxCountedPause;
         waiting_since.store(begin, std::memory_order_relaxed);
-        const bool looks_for_ends = looked >= ends_due;
-        if (looks_for_ends) ends_due = looked + kEnds;
-        const Status reason = looked - begin >= timeout_s ? STALLED : why_in_vain(looks_for_ends);
-        if (reason != DONE) return reached(watched, epoch_) ? DONE : reason;  // a rank may arrive and then end
+        const bool checks_exits = polled_at >= ends_due;
+        if (checks_exits) ends_due = polled_at + kExitCheckInterval;
+        const Status reason =
+            polled_at - begin >= timeout_s ? STALLED : reason_to_give_up(checks_exits);
+        // a rank may arrive and then end
+        if (reason != DONE) return reached(watched, epoch_) ? DONE : reason;
 
         const bool moves_messages = messages && __atomic_load_n(messages, __ATOMIC_RELAXED) > 0;
-        if (on_wait && (moves_messages || looked >= signals_due)) {
+        if (on_wait && (moves_messages || polled_at >= signals_due)) {
             if (!on_wait(moves_messages)) return INTERRUPTED;
-            signals_due = looked + kSignals;
+            signals_due = polled_at + kSignalInterval;
         }
         const std::uint32_t seen = futex.load(std::memory_order_seq_cst);
         if (!at_least(seen, epoch_)) futex_wait(futex, seen, moves_messages ? kShortNap : kNap);
@@ -145,14 +176,14 @@ Status Barrier::sleep(const Word& watched, Word& futex, double& begin) {
     return DONE;
 }
 
-// DONE while there is a reason to wait. A late rank is awaited even after other ranks have left, so that every rank's error names
-// the late rank.
-Status Barrier::why_in_vain(bool looks_for_ends) const {
+// DONE while there is a reason to wait. A late rank is awaited even after other ranks have left, so
+// that every rank's error names the late rank.
+Status Barrier::reason_to_give_up(bool checks_exits) const {
     if (revoked()) return STALLED;
     bool late = false;
     for (int r = 0; r < size_; ++r) {
         if (!is_missing(r)) continue;
-        if (looks_for_ends && has_ended(r) && is_missing(r)) return STALLED;
+        if (checks_exits && has_ended(r) && is_missing(r)) return STALLED;
         late |= !has_left(r);
     }
     return !late && is_abandoned() ? ABANDONED : DONE;
@@ -165,7 +196,8 @@ bool Barrier::is_abandoned() const {
     return false;
 }
 
-// A rank arrives and then checks who has left; this rank leaves and then checks who has arrived. So one sees the other.
+// A rank arrives and then checks who has left; this rank leaves and then checks who has arrived. So
+// one sees the other.
 bool Barrier::leave(Status reason) {
     failure_ = reason;
     slots_[rank_].left.store(reason, std::memory_order_seq_cst);
@@ -195,7 +227,8 @@ bool Barrier::await_quiet(std::uint32_t epoch, double limit_s) const {
 // From any thread. This rank's leader is missing also from the last arrival until its release.
 bool Barrier::is_missing(int rank) const {
     const std::uint32_t epoch = slots_[rank_].arrivals.load(std::memory_order_relaxed);
-    if (rank == leader && rank_ != leader && all_reached(epoch)) return !reached(slots_[leader].release.arrivals, epoch);
+    if (rank == leader && rank_ != leader && all_reached(epoch))
+        return !reached(slots_[leader].release.arrivals, epoch);
     return !reached(slots_[rank].arrivals, epoch);
 }
 
@@ -206,13 +239,15 @@ bool Barrier::watch() {
     return watches_;
 }
 
-// A pidfd is readable when its process has ended, also if nobody has waited for the process yet. None is kept, since a node may
-// have hundreds of ranks. If Linux has given the number to another process meanwhile, the wait ends at its timeout.
+// A pidfd is readable when its process has ended, also if nobody has waited for the process yet.
+// None is kept, since a node may have hundreds of ranks. If Linux has given the number to another
+// process meanwhile, the wait ends at its timeout.
 bool Barrier::has_ended(int rank) const {
     if (!watches_) return false;
     const auto pid = pid_t(slots_[rank].pid);
     pollfd process{int(syscall(SYS_pidfd_open, pid, 0)), POLLIN, 0};
-    if (process.fd < 0) return kill(pid, 0) < 0 && errno == ESRCH;  // the process is gone, or the descriptors have run out
+    // the process is gone, or the descriptors have run out
+    if (process.fd < 0) return kill(pid, 0) < 0 && errno == ESRCH;
     const bool ended = poll(&process, 1, 0) == 1 && (process.revents & POLLIN);
     close(process.fd);
     return ended;

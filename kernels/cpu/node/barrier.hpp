@@ -1,5 +1,6 @@
-// The barrier of a node's ranks, with a time limit. A rank whose wait fails *leaves*: that barrier and all later ones fail for every
-// rank that has not passed them yet. Models: sleeper.pml and leave.pml in kernels/models.
+// The barrier of a node's ranks, with a time limit. A rank whose wait fails *leaves*: that barrier
+// and all later ones fail for every rank that has not passed them yet. Models: sleeper.pml and
+// leave.pml in kernels/models.
 #pragma once
 #include <functional>
 #include <vector>
@@ -16,10 +17,13 @@ public:
     Barrier& operator=(const Barrier&) = delete;
 
     // Arrive, and wait for all ranks. False: this rank has left, and failure() says why.
-    bool pass() { return pass(kNoAnnouncement, [] {}); }
+    bool pass() {
+        return pass(kNoAnnouncement, [] {});
+    }
 
-    // The barrier at the start of a call. It waits on the announcements with this index, whose cache lines bring all that the
-    // ranks must know. A leader runs `lead` after all ranks have arrived and before any rank of its group continues.
+    // The barrier at the start of a call. It waits on the announcements with this index, whose
+    // cache lines bring all that the ranks must know. A leader runs `lead` after all ranks have
+    // arrived and before any rank of its group continues.
     template <class Lead>
     bool pass(int announcement, Lead lead) {
         if (!arrive_and_wait(announcement)) return false;
@@ -51,22 +55,27 @@ public:
     void revoke() { slots_[0].revoked.store(1, std::memory_order_seq_cst); }
     bool revoked() const { return slots_[0].revoked.load(std::memory_order_acquire); }
 
-    // An arrival needs a fence before it checks for sleepers and for ranks that have left. Ranks seldom sleep or leave, so with
-    // `uses_membarrier` those ranks make Linux run the fence on all cores. All ranks must have registered.
+    // An arrival needs a fence before it checks for sleepers and for ranks that have left. Ranks
+    // seldom sleep or leave, so with `uses_membarrier` those ranks make Linux run the fence on all
+    // cores. All ranks must have registered.
     static bool register_membarrier();
     bool uses_membarrier = false;
 
-    // The rank that gathers all arrivals and releases this rank's group; a leader's leader is itself. G groups read about (G + 1) P
-    // cache lines instead of P * P, for one more hop. kNoLeader, on all ranks or none: every rank reads all arrivals.
-    static constexpr int kNoLeader = -1, kMostUngathered = 32;
+    // The rank that gathers all arrivals and releases this rank's group; a leader's leader is
+    // itself. G groups read about (G + 1) P cache lines instead of P * P, for one more hop.
+    // kNoLeader, on all ranks or none: every rank reads all arrivals.
+    static constexpr int kNoLeader = -1;
+    static constexpr int kMaxUngathered = 32;
     int leader;
     bool gathers() const { return leader != kNoLeader; }
 
     double timeout_s;
-    // A long wait calls `on_wait` for signals, and often (with true) while `messages` is above 0. It returns false to end the wait.
+    // A long wait calls `on_wait` for signals, and often (with true) while `messages` is above 0.
+    // It returns false to end the wait.
     std::function<bool(bool)> on_wait;
     const std::int64_t* messages = nullptr;
-    // When the present wait began (CLOCK_MONOTONIC; 0: there is none), and all waits beyond the spinning, in seconds.
+    // When the present wait began (CLOCK_MONOTONIC; 0: there is none), and all waits beyond the
+    // spinning, in seconds.
     std::atomic<double> waiting_since{0}, waited_s{0};
 
 private:
@@ -76,7 +85,7 @@ private:
     void publish(Word& counter);
     Status wait_for(Slot& owner, const Word& watched, Word& futex);
     Status sleep(const Word& watched, Word& futex, double& begin);
-    Status why_in_vain(bool looks_for_ends) const;
+    Status reason_to_give_up(bool checks_exits) const;
     bool is_abandoned() const;
     bool leave(Status reason);
     bool all_reached(std::uint32_t epoch) const;

@@ -32,40 +32,48 @@ void Heap::add_block(std::int64_t id, void* base, std::size_t stride, int file) 
 }
 
 void Heap::remove_block(std::int64_t id) {
-    blocks_.erase(std::remove_if(blocks_.begin(), blocks_.end(), [&](const Block& block) { return block.id == id; }), blocks_.end());
+    blocks_.erase(std::remove_if(blocks_.begin(), blocks_.end(),
+                                 [&](const Block& block) { return block.id == id; }),
+                  blocks_.end());
 }
 
 std::int64_t Heap::place_of(const void* x, std::size_t bytes) const {
     const auto* at = static_cast<const unsigned char*>(x);
     for (const Block& block : blocks_) {
         const unsigned char* mine = block.base + std::size_t(rank_) * block.stride;
-        if (at >= mine && at + bytes <= mine + block.stride) return (block.id << kPlaceBits) | std::int64_t(at - mine);
+        if (at >= mine && at + bytes <= mine + block.stride)
+            return (block.id << kPlaceBits) | std::int64_t(at - mine);
     }
     return -1;
 }
 
 const Heap::Block& Heap::block_of(std::int64_t place) const {
-    return *std::find_if(blocks_.begin(), blocks_.end(), [&](const Block& block) { return block.id == place >> kPlaceBits; });
+    return *std::find_if(blocks_.begin(), blocks_.end(),
+                         [&](const Block& block) { return block.id == place >> kPlaceBits; });
 }
 
 // Each rank reduces its own chunk from all ranks' arrays, and writes it to all of them or keeps it.
 void Heap::run(const Work& work, std::int64_t place) {
     const auto stride = std::ptrdiff_t(block_of(place).stride);
     for (int r = 0; r < work.ranks; ++r) arrays_[r] = work.x + (r - rank_) * stride;
-    if (work.kind == ALLREDUCE) return work.fold(arrays_.data(), work.ranks, arrays_.data(), work.elements(rank_));
+    if (work.kind == ALLREDUCE)
+        return work.fold(arrays_.data(), work.ranks, arrays_.data(), work.elements(rank_));
     if (work.kind == REDUCE_SCATTER) {
         const auto [first, last] = work.part(rank_);
-        for (int r = 0; r < work.ranks; ++r) arrays_[r] = static_cast<unsigned char*>(arrays_[r]) + first;
+        for (int r = 0; r < work.ranks; ++r)
+            arrays_[r] = static_cast<unsigned char*>(arrays_[r]) + first;
         void* result = work.result(first);
         return work.fold(&result, 1, arrays_.data(), {0, (last - first) / work.itemsize});
     }
-    const Range pushed = work.part(work.root);  // the root of a broadcast writes these bytes, while the others fetch the rest
+    // the root of a broadcast writes these bytes, while the others fetch the rest
+    const Range pushed = work.part(work.root);
     for (int step = 1; step < work.ranks; ++step) {
         const int r = work.peer(step);
         auto* theirs = static_cast<unsigned char*>(arrays_[r]);
         if (work.kind == ALLTOALL) {
             const auto [from, to] = work.half_row(r);
-            swap(work.x + work.part(r).first + from, theirs + work.part(rank_).first + from, to - from);
+            swap(work.x + work.part(r).first + from, theirs + work.part(rank_).first + from,
+                 to - from);
         } else if (work.kind == ALLGATHER) {
             copy_range(work.x, theirs, work.part(r));
         } else if (rank_ == work.root) {
@@ -77,12 +85,18 @@ void Heap::run(const Work& work, std::int64_t place) {
     }
 }
 
-// Populating a private, writable mapping copies its pages. Threads that write beside the array meanwhile lose nothing.
+// Populating a private, writable mapping copies its pages. Threads that write beside the array
+// meanwhile lose nothing.
 bool Heap::unshare(const Work& work, std::int64_t place) const {
     const Block& block = block_of(place);
-    const std::size_t page = sysconf(_SC_PAGESIZE), offset = work.x - block.base, begin = offset / page * page;
-    return block.file >= 0 && mmap(block.base + begin, offset + work.bytes() - begin, PROT_READ | PROT_WRITE,
-                                   MAP_PRIVATE | MAP_FIXED | MAP_POPULATE | MAP_NORESERVE, block.file, off_t(begin)) != MAP_FAILED;
+    const std::size_t page = sysconf(_SC_PAGESIZE);
+    const std::size_t offset = work.x - block.base;
+    const std::size_t begin = offset / page * page;
+    if (block.file < 0) return false;
+    constexpr int kFlags = MAP_PRIVATE | MAP_FIXED | MAP_POPULATE | MAP_NORESERVE;
+    const std::size_t length = offset + work.bytes() - begin;
+    return mmap(block.base + begin, length, PROT_READ | PROT_WRITE, kFlags, block.file,
+                off_t(begin)) != MAP_FAILED;
 }
 
 }  // namespace hpcai::cpu

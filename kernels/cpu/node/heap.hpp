@@ -1,4 +1,5 @@
-// The symmetric heap: blocks of shared memory with a part for each rank. Collectives on its arrays copy nothing.
+// The symmetric heap: blocks of shared memory with a part for each rank. Collectives on its arrays
+// copy nothing.
 #pragma once
 #include <vector>
 
@@ -6,14 +7,16 @@
 
 namespace hpcai::cpu {
 
-constexpr int kPlaceBits = 40;  // a `place` is a block's id << 40 | an offset, so arrays have fewer than 2**40 bytes
+// a `place` is a block's id << 40 | an offset, so arrays have fewer than 2**40 bytes
+constexpr int kPlaceBits = 40;
 
 class Heap {
 public:
     Heap(int rank, int size) : rank_(rank), arrays_(size) {}
 
-    // Rank r's part begins at base + r * stride. Ids are equal on all ranks. file: a descriptor of the file that is mapped at
-    // `base`, which stays open as long as the block is here; -1 if the ranks are threads.
+    // Rank r's part begins at base + r * stride. Ids are equal on all ranks. file: a descriptor of
+    // the file that is mapped at `base`, which stays open as long as the block is here; -1 if the
+    // ranks are threads.
     void add_block(std::int64_t id, void* base, std::size_t stride, int file);
     void remove_block(std::int64_t id);
 
@@ -21,8 +24,8 @@ public:
     std::int64_t place_of(const void* x, std::size_t bytes) const;
     // Do this rank's part of the work, in all ranks' arrays at this heap address.
     void run(const Work& work, std::int64_t place);
-    // Make the pages of this rank's array private, with their values and addresses, so that other ranks cannot change them any
-    // more. False if that is impossible.
+    // Make the pages of this rank's array private, with their values and addresses, so that other
+    // ranks cannot change them any more. False if that is impossible.
     bool unshare(const Work& work, std::int64_t place) const;
 
 private:

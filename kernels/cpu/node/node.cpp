@@ -1,16 +1,27 @@
-// Every call begins with an announcement and the *opening barrier*. Then all ranks choose the same path:
+// Every call begins with an announcement and the *opening barrier*. Then all ranks choose the same
+// path:
 //
-//   arrays                                  path           file        barriers in all    copies of an element  system calls
-//   all-reduce up to 32 bytes               FOLD_INLINE    node.cpp    1                  1                     none
-//   all-reduce up to 8 KiB, private         STAGE          ring.cpp    1 (a)              1 (a)                 none
-//   private up to staged_bytes, or          STAGE          ring.cpp    1 a segment (b)    1 to fold (b),        none
-//     without cross-memory attach                                                         2 to move
-//   symmetric on all ranks, over 512 bytes  WORK_IN_PLACE  heap.cpp    2                  0 to fold, 1 to move  none
-//   all others                              ATTACH         attach.cpp  2                  1 each way            1 or 2 a peer and 64 KiB (c)
+//   arrays                                      path           file        barriers in all
+//   all-reduce up to 32 bytes                   FOLD_INLINE    node.cpp    1
+//   all-reduce up to 8 KiB, private             STAGE          ring.cpp    1 (a)
+//   private, up to staged_bytes or              STAGE          ring.cpp    1 per segment (b)
+//     without cross-memory attach
+//   symmetric on all ranks, over 512 bytes      WORK_IN_PLACE  heap.cpp    2
+//   all others                                  ATTACH         attach.cpp  2
 //
-// (a) 2 above Ring::unshared_bytes. (b) 2 in an all-reduce of more than 3 ranks. (c) All-gather and broadcast: 1 a peer and 16 MiB.
+//   path           copies of an element            system calls
+//   FOLD_INLINE    1                               none
+//   STAGE          1 to fold (a, b), 2 to move     none
+//   WORK_IN_PLACE  0 to fold, 1 to move            none
+//   ATTACH         1 each way                      1 or 2 per peer and 64 KiB (c)
+//
+// (a) 2 above Ring::unshared_bytes.
+// (b) 2 in an all-reduce of more than 3 ranks.
+// (c) All-gather and broadcast: 1 per peer and 16 MiB.
+//
 // A Fetch takes STAGE if its pieces are short or there is no cross-memory attach, else ATTACH.
-// Waits beyond a microsecond make system calls on every path. All paths fold in the order of the ranks, and so give the same bytes.
+// Waits beyond a microsecond make system calls on every path. All paths fold in the order of the
+// ranks, and so give the same bytes.
 #include "node.hpp"
 
 #include <cstring>
@@ -21,17 +32,22 @@
 namespace hpcai::cpu {
 namespace {
 
-// Bytes up to which a symmetric array is copied like a private array, to save a barrier. Copying a longer array is slow, since
-// other cores have last written most of it.
+// Bytes up to which a symmetric array is copied like a private array, to save a barrier. Copying a
+// longer array is slow, since other cores have last written most of it.
 constexpr std::size_t kTiny = 512;
 static_assert(kInline <= kTiny, "all ranks send an inline message, wherever their arrays lie");
 
 }  // namespace
 
 Node::Node(int rank, int size, void* slots, double timeout_s, bool crowded)
-    : rank(rank), size(size), barrier(rank, size, static_cast<Slot*>(slots), timeout_s, crowded),
-      ring(rank, size, static_cast<Slot*>(slots), barrier), attach(rank, size, static_cast<Slot*>(slots), barrier), heap(rank, size),
-      slots_(static_cast<Slot*>(slots)), messages_(size) {
+    : rank(rank),
+      size(size),
+      barrier(rank, size, static_cast<Slot*>(slots), timeout_s, crowded),
+      ring(rank, size, static_cast<Slot*>(slots), barrier),
+      attach(rank, size, static_cast<Slot*>(slots), barrier),
+      heap(rank, size),
+      slots_(static_cast<Slot*>(slots)),
+      messages_(size) {
     simd();  // may throw, which a collective must not
 }
 
@@ -54,8 +70,9 @@ Status Node::fetch(const Fetch& fetch, const std::int64_t* key) {
     return status;
 }
 
-// Calls alternate between two announcements: a rank overwrites one two calls later, after a barrier that all its readers had to
-// reach (announcements.pml). It is written right before the arrival: other ranks spin on its line, and would fetch it twice.
+// Calls alternate between two announcements: a rank overwrites one two calls later, after a barrier
+// that all its readers had to reach (announcements.pml). It is written right before the arrival:
+// other ranks spin on its line, and would fetch it twice.
 Status Node::run(const Work& work, const std::int64_t* key) {
     const std::int64_t place = work.bytes() <= kTiny ? -1 : heap.place_of(work.x, work.bytes());
     const Path expected = place < 0 ? private_path(work) : WORK_IN_PLACE;
@@ -79,15 +96,18 @@ Status Node::run(const Work& work, const std::int64_t* key) {
     switch (const Path path = choose(work, agreement)) {
         case NOTHING: return agreement.same_call ? DONE : MISMATCH;
         case FOLD_INLINE:
-            if (barrier.gathers()) std::memcpy(work.x, release.result, work.bytes());
-            else fold_inline(work, work.x);
+            if (barrier.gathers())
+                std::memcpy(work.x, release.result, work.bytes());
+            else
+                fold_inline(work, work.x);
             return DONE;
         case STAGE: return ring.run(work, agreement.none_symmetric) ? DONE : barrier.failure();
         default: return work_in_others(work, path);
     }
 }
 
-// A rank that leaves need not protect its offer: the others only read it, and then fail at the closing barrier.
+// A rank that leaves need not protect its offer: the others only read it, and then fail at the
+// closing barrier.
 Status Node::run(const Fetch& fetch, const std::int64_t* key) {
     const bool is_staged = fetch.is_short || !attaches;
     if (is_staged) ring.put(fetch, 0);
@@ -100,7 +120,8 @@ Status Node::run(const Fetch& fetch, const std::int64_t* key) {
 
     Release& release = slots_[barrier.gathers() ? barrier.leader : rank].release;
     if (!barrier.pass(turn(), [&] { release.agreement = compare(); })) return barrier.failure();
-    if (!(barrier.gathers() ? release.agreement : compare()).same_call) return MISMATCH;
+    const Agreement agreement = barrier.gathers() ? release.agreement : compare();
+    if (!agreement.same_call) return MISMATCH;
     if (is_staged) return ring.run(fetch) ? DONE : barrier.failure();
     mine.denied = !attach.run(fetch, turn());
     return barrier.pass() ? close_attach() : barrier.failure();
@@ -133,7 +154,8 @@ inline Node::Path Node::private_path(const Work& work) const {
 inline Node::Path Node::choose(const Work& work, Agreement agreement) const {
     if (!agreement.same_call) return NOTHING;
     if (agreement.none_symmetric) return private_path(work);
-    return agreement.all_symmetric ? WORK_IN_PLACE : attaches ? ATTACH : STAGE;
+    if (agreement.all_symmetric) return WORK_IN_PLACE;
+    return attaches ? ATTACH : STAGE;
 }
 
 inline void Node::fold_inline(const Work& work, void* out) {
@@ -141,26 +163,31 @@ inline void Node::fold_inline(const Work& work, void* out) {
     work.fold(&out, 1, messages_.data(), {0, work.n});
 }
 
-// The paths on which ranks read and write each other's arrays. The *closing barrier* says that all have finished.
+// The paths on which ranks read and write each other's arrays. The *closing barrier* says that all
+// have finished.
 Status Node::work_in_others(const Work& work, Path path) {
     const std::uint32_t opening = barrier.epoch();
-    if (path == ATTACH) announced(rank).denied = !attach.run(work, turn());
-    else heap.run(work, announced(rank).place);
+    if (path == ATTACH)
+        announced(rank).denied = !attach.run(work, turn());
+    else
+        heap.run(work, announced(rank).place);
     if (!barrier.pass()) return protect_array(work, opening);
     return path == ATTACH ? close_attach() : DONE;
 }
 
-// This rank has left, and its program may now reuse the array. Ranks that pass the opening barrier from now on leave too; those that
-// have passed it are stopped, awaited or cut off.
+// This rank has left, and its program may now reuse the array. Ranks that pass the opening barrier
+// from now on leave too; those that have passed it are stopped, awaited or cut off.
 Status Node::protect_array(const Work& work, std::uint32_t opening) {
     bool all_announced = true;
-    for (int r = 0; r < size; ++r) all_announced &= announced(r).arrivals.load(std::memory_order_acquire) == opening;
+    for (int r = 0; r < size; ++r)
+        all_announced &= announced(r).arrivals.load(std::memory_order_acquire) == opening;
     const Path path = all_announced ? choose(work, compare()) : NOTHING;
     const std::uint32_t closing = opening + 1;
     if (path == ATTACH) {
         attach.cancel_copies();
         must_keep_array = !barrier.await_quiet(closing, grace_s);
-    } else if (path == WORK_IN_PLACE && !barrier.await_quiet(closing, grace_s) && !heap.unshare(work, announced(rank).place)) {
+    } else if (path == WORK_IN_PLACE && !barrier.await_quiet(closing, grace_s) &&
+               !heap.unshare(work, announced(rank).place)) {
         must_keep_array = !barrier.await_quiet(closing, barrier.timeout_s);
     }
     return barrier.failure();

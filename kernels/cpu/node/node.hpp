@@ -11,7 +11,8 @@ namespace hpcai::cpu {
 
 class Node {
 public:
-    // slots: `size` zeroed Slots in memory that all ranks share. crowded: there are more ranks than cores.
+    // slots: `size` zeroed Slots in memory that all ranks share. crowded: there are more ranks than
+    // cores.
     Node(int rank, int size, void* slots, double timeout_s, bool crowded);
 
     // Compare the key with the other ranks' keys, then do the work. Allocates nothing.
@@ -25,14 +26,16 @@ public:
     Attach attach;
     Heap heap;
 
-    // Equal on all ranks: whether they use cross-memory attach, and by kind the bytes up to which arrays take the rings anyway.
+    // Equal on all ranks: whether they use cross-memory attach, and by kind the bytes up to which
+    // arrays take the rings anyway.
     bool attaches = false;
     std::array<std::size_t, kKinds> staged_bytes{};
     // For benchmarks, equal on all ranks: false skips the comparison of calls.
     bool checks = true;
     // Seconds for which a rank that leaves a call waits for ranks that work in its array.
     double grace_s = 2;
-    // Set by a call that failed while another rank may be within a copy to its array: the array must never be freed.
+    // Set by a call that failed while another rank may be within a copy to its array: the array
+    // must never be freed.
     bool must_keep_array = false;
 
 private:

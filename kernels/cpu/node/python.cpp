@@ -20,14 +20,17 @@ using Address = std::uintptr_t;
 // These members are read and written under the GIL.
 struct PythonNode : Node {
     using Node::Node;
-    unsigned long caller = 0;      // the thread that may take the fast path, as Python numbers it; 0: none
+    // the thread that may take the fast path, as Python numbers it; 0: none
+    unsigned long caller = 0;
     std::uint64_t fast_calls = 0;  // calls that took it
     std::vector<Piece> pieces;     // of the running concatenation
 };
 
-bool fast_path_open = true;  // closed while a background thread makes calls (see hpcai/comm/guard.py)
+// closed while a background thread makes calls (see hpcai/comm/guard.py)
+bool fast_path_open = true;
 
-// Strings from Python, in the order of their numbers. They are interned, like string literals in a program.
+// Strings from Python, in the order of their numbers. They are interned, like string literals in a
+// program.
 template <int kCount>
 struct Names {
     PyObject* interned[kCount];
@@ -47,8 +50,10 @@ struct Names {
     }
 };
 
-Names<6> kinds{{}, {"agree", "allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall"}};  // as Kind
-Names<9> operations{{}, {"", "sum", "mean", "max", "min", "prod", "band", "bor", "bxor"}};  // OPERATIONS of hpcai/comm/checks.py begins so
+// as Kind
+Names<6> kinds{{}, {"agree", "allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall"}};
+// The first names of OPERATIONS in hpcai/comm/checks.py.
+Names<9> operations{{}, {"", "sum", "mean", "max", "min", "prod", "band", "bor", "bxor"}};
 const Op kFolds[] = {SUM, SUM, SUM, MAX, MIN, PROD, BAND, BOR, BXOR};
 constexpr int kMean = 2;
 
@@ -61,11 +66,13 @@ std::int64_t dtype_code(PyArrayObject* x) {
     return number >= 0 && number < NPY_NTYPES_LEGACY ? dtype_codes[number] : -1;
 }
 
-// An array's shape in one number; 0 for one dimension, where the length suffices. Like shape_code in hpcai/comm/checks.py.
+// An array's shape in one number; 0 for one dimension, where the length suffices. Like shape_code
+// in hpcai/comm/checks.py.
 std::int64_t shape_code(PyArrayObject* x) {
     if (PyArray_NDIM(x) == 1) return 0;
     std::uint64_t code = std::uint64_t(PyArray_NDIM(x)) + 1;
-    for (int i = 0; i < PyArray_NDIM(x); ++i) code = code * kShapeFactor + std::uint64_t(PyArray_DIM(x, i));
+    for (int i = 0; i < PyArray_NDIM(x); ++i)
+        code = code * kShapeFactor + std::uint64_t(PyArray_DIM(x, i));
     return std::int64_t(code & ((std::uint64_t(1) << kShapeBits) - 1));
 }
 
@@ -77,7 +84,8 @@ bool prepare_fast_path(PyObject* bfloat16, const std::map<int, std::int64_t>& co
 }
 
 // Have long waits serve Python, often while the 64-bit counter at `messages` is above 0.
-void serve_python(PythonNode& node, unsigned long main_thread, nb::object counter, Address messages, nb::object progress) {
+void serve_python(PythonNode& node, unsigned long main_thread, nb::object counter, Address messages,
+                  nb::object progress) {
     node.barrier.messages = reinterpret_cast<const std::int64_t*>(messages);
     node.barrier.on_wait = serving_python(main_thread, counter, progress);
 }
@@ -102,13 +110,23 @@ Status try_fast_path(PythonNode& node, PyObject* const* arguments) {
     return run(node, call.work, call.key, arguments[1]);
 }
 
-// A call that Python has checked, on a contiguous numpy array. out: the address for Work::out, or 0.
-int collective(PythonNode& node, int kind, int type, int op, long divisor, int root, nb::handle array, std::vector<std::int64_t> key,
-               int owners, Address out) {
+// A call that Python has checked, on a contiguous numpy array. out: the address for Work::out, or
+// 0.
+int collective(PythonNode& node, int kind, int type, int op, long divisor, int root,
+               nb::handle array, std::vector<std::int64_t> key, int owners, Address out) {
     if (!PyArray_Check(array.ptr())) throw nb::type_error("expected a numpy array");
     auto* x = reinterpret_cast<PyArrayObject*>(array.ptr());
-    const Work work{Kind(kind), Type(type), Op(op), divisor, root, node.rank, node.size,
-                    static_cast<unsigned char*>(PyArray_DATA(x)), std::size_t(PyArray_SIZE(x)), std::size_t(PyArray_ITEMSIZE(x)), owners,
+    const Work work{Kind(kind),
+                    Type(type),
+                    Op(op),
+                    divisor,
+                    root,
+                    node.rank,
+                    node.size,
+                    static_cast<unsigned char*>(PyArray_DATA(x)),
+                    std::size_t(PyArray_SIZE(x)),
+                    std::size_t(PyArray_ITEMSIZE(x)),
+                    owners,
                     reinterpret_cast<unsigned char*>(out)};
     key.resize(kKey);
     return run(node, work, key.data(), array.ptr());
@@ -124,11 +142,13 @@ Status run(PythonNode& node, const Fetch& fetch, const std::int64_t* key) {
 }
 
 // pieces: the address of `count` of them. The caller keeps all memory alive.
-int fetch(PythonNode& node, Address offer, std::size_t offer_bytes, std::size_t longest, bool is_short, Address pieces, std::size_t count,
+int fetch(PythonNode& node, Address offer, std::size_t offer_bytes, std::size_t longest,
+          bool is_short, Address pieces, std::size_t count,
           const std::array<Address, kBuffers>& addresses, std::vector<std::int64_t> key) {
     unsigned char* buffers[kBuffers];
     for (int i = 0; i < kBuffers; ++i) buffers[i] = reinterpret_cast<unsigned char*>(addresses[i]);
-    const Fetch work{reinterpret_cast<unsigned char*>(offer), offer_bytes, longest, is_short, reinterpret_cast<Piece*>(pieces), count, buffers};
+    const Fetch work{reinterpret_cast<unsigned char*>(offer), offer_bytes, longest, is_short,
+                     reinterpret_cast<Piece*>(pieces),        count,       buffers};
     key.resize(kKey);
     return run(node, work, key.data());
 }
@@ -138,38 +158,50 @@ PyArrayObject* array_of(nb::handle array) {
     return reinterpret_cast<PyArrayObject*>(array.ptr());
 }
 
-// Concatenate a part of each rank's source. offsets, counts, totals: arrays with an int64 for each rank, which give the rows before
-// its part, in its part, and in its source. Sources of up to `short_bytes` pass through the rings.
-int concatenate(PythonNode& node, nb::handle result, nb::handle source, nb::handle offsets, nb::handle counts, nb::handle totals,
-                std::int64_t row_bytes, std::size_t short_bytes, std::uint64_t digest) {
+// Concatenate a part of each rank's source. offsets, counts, totals: arrays with an int64 for each
+// rank, which give the rows before its part, in its part, and in its source. Sources of up to
+// `short_bytes` pass through the rings.
+int concatenate(PythonNode& node, nb::handle result, nb::handle source, nb::handle offsets,
+                nb::handle counts, nb::handle totals, std::int64_t row_bytes,
+                std::size_t short_bytes, std::uint64_t digest) {
     if (node.in_call()) return NESTED;
-    const auto bytes = [&](nb::handle rows, int r) { return *static_cast<std::int64_t*>(PyArray_GETPTR1(array_of(rows), r)) * row_bytes; };
+    const auto bytes = [&](nb::handle rows, int r) {
+        return *static_cast<std::int64_t*>(PyArray_GETPTR1(array_of(rows), r)) * row_bytes;
+    };
     node.pieces.resize(std::size_t(node.size));
     std::int64_t start = 0;
     std::size_t longest = 0;
     for (int r = 0; r < node.size; ++r) {
-        const int turn = (r + node.size - node.rank) % node.size;  // each rank begins with a different peer
+        // each rank begins with a different peer
+        const int turn = (r + node.size - node.rank) % node.size;
         node.pieces[std::size_t(turn)] = {r, bytes(offsets, r), 0, start, bytes(counts, r)};
         start += bytes(counts, r);
         longest = std::max(longest, std::size_t(bytes(totals, r)));
     }
     auto* const written = static_cast<unsigned char*>(PyArray_DATA(array_of(result)));
-    const Fetch work{static_cast<unsigned char*>(PyArray_DATA(array_of(source))), std::size_t(bytes(totals, node.rank)), longest,
-                     longest <= short_bytes, node.pieces.data(), node.pieces.size(), &written};
+    const Fetch work{static_cast<unsigned char*>(PyArray_DATA(array_of(source))),
+                     std::size_t(bytes(totals, node.rank)),
+                     longest,
+                     longest <= short_bytes,
+                     node.pieces.data(),
+                     node.pieces.size(),
+                     &written};
     const std::int64_t key[kKey] = {std::int64_t(digest)};
     return run(node, work, key);
 }
 
 int agree(PythonNode& node, std::vector<std::int64_t> key) {
     key.resize(kKey);
-    return run(node, {AGREE, BYTES, SUM, 1, 0, node.rank, node.size, nullptr, 0, 1, node.size}, key.data(), Py_None);
+    return run(node, {AGREE, BYTES, SUM, 1, 0, node.rank, node.size, nullptr, 0, 1, node.size},
+               key.data(), Py_None);
 }
 
 // The NUMA node of the page at this address; -1 if Linux does not tell.
 int numa_node_of(Address address) {
     constexpr unsigned long kNodeOfAddress = 3;  // MPOL_F_NODE | MPOL_F_ADDR
     int node = -1;
-    return syscall(SYS_get_mempolicy, &node, nullptr, 0ul, address, kNodeOfAddress) == 0 ? node : -1;
+    return syscall(SYS_get_mempolicy, &node, nullptr, 0ul, address, kNodeOfAddress) == 0 ? node
+                                                                                         : -1;
 }
 
 }  // namespace
@@ -178,41 +210,67 @@ Node& node_of(nb::handle node) { return nb::cast<PythonNode&>(node); }
 
 // A subclass of numpy's array may mean something else by its elements.
 bool read_plain_call(unsigned long caller, int size, PyObject* const* arguments, PlainCall& call) {
-    PyObject *kind_name = arguments[0], *object = arguments[1], *op = arguments[2], *root = arguments[3];
-    if (caller != PyThread_get_thread_ident() || !fast_path_open || Py_TYPE(object) != &PyArray_Type) return false;
+    PyObject* kind_name = arguments[0];
+    PyObject* object = arguments[1];
+    PyObject* op = arguments[2];
+    PyObject* root = arguments[3];
+    if (caller != PyThread_get_thread_ident() || !fast_path_open ||
+        Py_TYPE(object) != &PyArray_Type)
+        return false;
     auto* x = reinterpret_cast<PyArrayObject*>(object);
-    const int kind = kinds.find(kind_name), operation = operations.find(op);
+    const int kind = kinds.find(kind_name);
+    const int operation = operations.find(op);
     const std::int64_t code = dtype_code(x);
     if (kind <= AGREE || operation < 0 || code < 0) return false;
     const bool is_fortran = !PyArray_ISCARRAY(x);  // aligned, writeable, native bytes
-    if (is_fortran && !(PyArray_ISFARRAY(x) && (kind == ALLREDUCE || kind == BROADCAST))) return false;
+    if (is_fortran && !(PyArray_ISFARRAY(x) && (kind == ALLREDUCE || kind == BROADCAST)))
+        return false;
     const bool reduces = kind == ALLREDUCE || kind == REDUCE_SCATTER;
     if (reduces != (operation > 0) || (reduces && code >= BYTES)) return false;
-    // Python takes a mean of integers in two parts (integer_mean_into of hpcai/comm/checks.py), and refuses to order complex numbers.
-    if (code >= I32 && (code < C64 ? operation == kMean : kFolds[operation] == MAX || kFolds[operation] == MIN)) return false;
+    // Python takes a mean of integers in two parts (integer_mean_into of hpcai/comm/checks.py), and
+    // refuses to order complex numbers.
+    if (code >= I32 && code < C64 && operation == kMean) return false;
+    if (code >= C64 && (kFolds[operation] == MAX || kFolds[operation] == MIN)) return false;
     if (kFolds[operation] >= BAND && (code < I32 || code > UI64)) return false;
-    const long chosen = PyLong_CheckExact(root) ? PyLong_AsLong(root) : -1;
-    if (chosen < 0 || chosen >= size) {
+    const long root_rank = PyLong_CheckExact(root) ? PyLong_AsLong(root) : -1;
+    if (root_rank < 0 || root_rank >= size) {
         PyErr_Clear();
         return false;
     }
     if (kind == ALLTOALL && (PyArray_NDIM(x) == 0 || PyArray_DIM(x, 0) != size)) return false;
     std::int64_t* key = call.key;
-    const auto n = std::size_t(PyArray_SIZE(x)), itemsize = std::size_t(PyArray_ITEMSIZE(x));
-    key[VALID] = 1, key[KIND] = kind, key[COUNT] = std::int64_t(n), key[DTYPE] = code, key[OPERATION] = operation;
-    key[CHOICE] = chosen, key[SHAPE] = shape_code(x) | std::int64_t(is_fortran) << kShapeBits;
-    call.work = {Kind(kind), reduces ? Type(code) : BYTES, kFolds[operation], operation == kMean ? size : 1, int(chosen),
-                 0, size, static_cast<unsigned char*>(PyArray_DATA(x)), n, itemsize, size};
+    const auto n = std::size_t(PyArray_SIZE(x));
+    const auto itemsize = std::size_t(PyArray_ITEMSIZE(x));
+    key[VALID] = 1;
+    key[KIND] = kind;
+    key[COUNT] = std::int64_t(n);
+    key[DTYPE] = code;
+    key[OPERATION] = operation;
+    key[CHOICE] = root_rank;
+    key[SHAPE] = shape_code(x) | std::int64_t(is_fortran) << kShapeBits;
+    call.work = {Kind(kind),
+                 reduces ? Type(code) : BYTES,
+                 kFolds[operation],
+                 operation == kMean ? size : 1,
+                 int(root_rank),
+                 0,
+                 size,
+                 static_cast<unsigned char*>(PyArray_DATA(x)),
+                 n,
+                 itemsize,
+                 size};
     return true;
 }
 
-std::function<bool(bool)> serving_python(unsigned long main_thread, nb::object kept, nb::object progress) {
+std::function<bool(bool)> serving_python(unsigned long main_thread, nb::object kept,
+                                         nb::object progress) {
     return [main_thread, kept, progress](bool on_any_thread) {
         if (!on_any_thread && PyThread_get_thread_ident() != main_thread) return true;
         const PyGILState_STATE state = PyGILState_Ensure();
-        const bool goes_on = PyErr_CheckSignals() == 0 && nb::steal(PyObject_CallNoArgs(progress.ptr())).is_valid();
+        const bool continues =
+            PyErr_CheckSignals() == 0 && nb::steal(PyObject_CallNoArgs(progress.ptr())).is_valid();
         PyGILState_Release(state);
-        return goes_on;
+        return continues;
     };
 }
 
@@ -222,17 +280,19 @@ void add_node(nb::module_& module) {
     module.def("numa_node_of", &numa_node_of);
     module.def("allow_attach", &allow_attach);
     module.def("open_fast_path", [](bool open) { fast_path_open = open; });
-    module.def("prepare_fast_path", [](nb::handle bfloat16, const std::map<int, std::int64_t>& codes) {
-        if (!prepare_fast_path(bfloat16.ptr(), codes)) throw nb::python_error();
-    });
+    module.def("prepare_fast_path",
+               [](nb::handle bfloat16, const std::map<int, std::int64_t>& codes) {
+                   if (!prepare_fast_path(bfloat16.ptr(), codes)) throw nb::python_error();
+               });
     using N = PythonNode;
     nb::class_<N>(module, "Node")
-        .def("__init__", [](N* self, int rank, int size, Address slots, double timeout_s, bool crowded) {
-            new (self) N(rank, size, reinterpret_cast<void*>(slots), timeout_s, crowded);
-        })
+        .def("__init__",
+             [](N* self, int rank, int size, Address slots, double timeout_s, bool crowded) {
+                 new (self) N(rank, size, reinterpret_cast<void*>(slots), timeout_s, crowded);
+             })
         .def_prop_ro("try_fast_path", &bind_fast_path<N, try_fast_path>)
-        .def("collective", &collective, nb::arg(), nb::arg(), nb::arg(), nb::arg(), nb::arg(), nb::arg(), nb::arg(), nb::arg(),
-             nb::arg("out") = 0)
+        .def("collective", &collective, nb::arg(), nb::arg(), nb::arg(), nb::arg(), nb::arg(),
+             nb::arg(), nb::arg(), nb::arg(), nb::arg("out") = 0)
         .def("agree", &agree)
         .def("fetch", &fetch)
         .def("concatenate", &concatenate)
@@ -244,20 +304,32 @@ void add_node(nb::module_& module) {
         .def_rw("staged_bytes", &N::staged_bytes)
         .def_rw("grace_s", &N::grace_s)
         .def("probe_attach", [](N& node) { return node.attach.probe(); })
-        .def("add_block", [](N& node, std::int64_t id, Address base, std::size_t stride, int file) {
-            node.heap.add_block(id, reinterpret_cast<void*>(base), stride, file);
-        })
+        .def("add_block",
+             [](N& node, std::int64_t id, Address base, std::size_t stride, int file) {
+                 node.heap.add_block(id, reinterpret_cast<void*>(base), stride, file);
+             })
         .def("remove_block", [](N& node, std::int64_t id) { node.heap.remove_block(id); })
-        .def_prop_rw("both_ways", [](N& node) { return node.ring.both_ways; }, [](N& node, bool on) { node.ring.both_ways = on; })
-        .def_prop_rw("leader", [](N& node) { return node.barrier.leader; }, [](N& node, int rank) {
-            if (rank < Barrier::kNoLeader || rank >= node.size) throw nb::value_error("expected a rank of the node, or -1");
-            node.barrier.leader = rank;
-        })
-        .def_prop_rw("unshared_bytes", [](N& node) { return node.ring.unshared_bytes; },
-                     [](N& node, std::size_t bytes) { node.ring.unshared_bytes = std::min(bytes, kShort); })
-        .def_prop_rw("timeout_s", [](N& node) { return node.barrier.timeout_s; }, [](N& node, double s) { node.barrier.timeout_s = s; })
-        .def_prop_ro("waiting_since", [](N& node) { return node.barrier.waiting_since.load(std::memory_order_relaxed); })
-        .def_prop_ro("waited_s", [](N& node) { return node.barrier.waited_s.load(std::memory_order_relaxed); })
+        .def_prop_rw(
+            "both_ways", [](N& node) { return node.ring.both_ways; },
+            [](N& node, bool on) { node.ring.both_ways = on; })
+        .def_prop_rw(
+            "leader", [](N& node) { return node.barrier.leader; },
+            [](N& node, int rank) {
+                if (rank < Barrier::kNoLeader || rank >= node.size)
+                    throw nb::value_error("expected a rank of the node, or -1");
+                node.barrier.leader = rank;
+            })
+        .def_prop_rw(
+            "unshared_bytes", [](N& node) { return node.ring.unshared_bytes; },
+            [](N& node, std::size_t bytes) { node.ring.unshared_bytes = std::min(bytes, kShort); })
+        .def_prop_rw(
+            "timeout_s", [](N& node) { return node.barrier.timeout_s; },
+            [](N& node, double s) { node.barrier.timeout_s = s; })
+        .def_prop_ro(
+            "waiting_since",
+            [](N& node) { return node.barrier.waiting_since.load(std::memory_order_relaxed); })
+        .def_prop_ro("waited_s",
+                     [](N& node) { return node.barrier.waited_s.load(std::memory_order_relaxed); })
         .def_prop_ro("interrupted", [](N& node) { return node.barrier.failure() == INTERRUPTED; })
         .def_prop_ro("in_call", &N::in_call)
         .def_prop_ro("revoked", [](N& node) { return node.barrier.revoked(); })

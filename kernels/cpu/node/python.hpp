@@ -1,5 +1,5 @@
-// The class Node for Python, with its fast path: from Python's call to the barrier without checks in Python. The executor
-// (network/python.cpp) has the same fast path.
+// The class Node for Python, with its fast path: from Python's call to the barrier without checks
+// in Python. The executor (network/python.cpp) has the same fast path.
 #pragma once
 #include <nanobind/nanobind.h>
 
@@ -22,19 +22,26 @@ struct PlainCall {
     Work work;
 };
 
-// Read the arguments kind, x, op and root of a call among `size` ranks. False: Python must check it.
+// Read the arguments kind, x, op and root of a call among `size` ranks. False: Python must check
+// it.
 // caller: the thread that may take the fast path.
 bool read_plain_call(unsigned long caller, int size, PyObject* const* arguments, PlainCall& call);
 
-// The `on_wait` of long waits. It runs the signal handlers and `progress` on the main thread, where the program may have MPI requests
-// of its own, and on any thread if it is called with true. An exception stays set in the thread. It keeps `kept` alive.
-std::function<bool(bool)> serving_python(unsigned long main_thread, nanobind::object kept, nanobind::object progress);
+// The `on_wait` of long waits. It runs the signal handlers and `progress` on the main thread, where
+// the program may have MPI requests of its own, and on any thread if it is called with true. An
+// exception stays set in the thread. It keeps `kept` alive.
+std::function<bool(bool)> serving_python(unsigned long main_thread, nanobind::object kept,
+                                         nanobind::object progress);
 
-// The method `try_fast_path` of an object. It is bound by hand: nanobind's dispatch takes a noticeable part of a short all-reduce.
+// The method `try_fast_path` of an object. It is bound by hand: nanobind's dispatch takes a
+// noticeable part of a short all-reduce.
 template <class T, Status (*kTry)(T&, PyObject* const*)>
 nanobind::object bind_fast_path(nanobind::handle_t<T> owner) {
-    const auto call = +[](PyObject* self, PyObject* const* arguments, Py_ssize_t count) -> PyObject* {
-        if (count != 4) return PyErr_Format(PyExc_TypeError, "expected kind, x, op and root, got %zd arguments", count);
+    const auto call =
+        +[](PyObject* self, PyObject* const* arguments, Py_ssize_t count) -> PyObject* {
+        if (count != 4)
+            return PyErr_Format(PyExc_TypeError, "expected kind, x, op and root, got %zd arguments",
+                                count);
         try {
             return PyLong_FromLong(kTry(*nanobind::inst_ptr<T>(self), arguments));
         } catch (nanobind::python_error& error) {
@@ -42,7 +49,9 @@ nanobind::object bind_fast_path(nanobind::handle_t<T> owner) {
             return nullptr;
         }
     };
-    static PyMethodDef method = {"try_fast_path", reinterpret_cast<PyCFunction>(reinterpret_cast<void (*)()>(call)), METH_FASTCALL, nullptr};
+    static PyMethodDef method = {"try_fast_path",
+                                 reinterpret_cast<PyCFunction>(reinterpret_cast<void (*)()>(call)),
+                                 METH_FASTCALL, nullptr};
     return nanobind::steal(PyCFunction_New(&method, owner.ptr()));
 }
 

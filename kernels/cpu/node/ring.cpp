@@ -7,7 +7,7 @@ namespace hpcai::cpu {
 namespace {
 
 // Prefetch cache lines for writing.
-inline void claim(const unsigned char* x, std::size_t bytes) {
+inline void prefetch_for_write(const unsigned char* x, std::size_t bytes) {
     for (std::size_t at = 0; at < bytes; at += 64) {
 #if defined(__x86_64__)
         asm volatile("prefetchw %0" : : "m"(x[at]));
@@ -20,23 +20,27 @@ inline void claim(const unsigned char* x, std::size_t bytes) {
 constexpr std::size_t kClaim = 1024;  // bytes that are claimed ahead
 
 void copy_claiming(unsigned char* out, const unsigned char* x, std::size_t bytes) {
-    claim(x, std::min(kClaim, bytes));
+    prefetch_for_write(x, std::min(kClaim, bytes));
     for (std::size_t at = 0; at < bytes; at += kClaim) {
-        if (at + kClaim < bytes) claim(x + at + kClaim, std::min(kClaim, bytes - at - kClaim));
+        if (at + kClaim < bytes)
+            prefetch_for_write(x + at + kClaim, std::min(kClaim, bytes - at - kClaim));
         std::memcpy(out + at, x + at, std::min(kClaim, bytes - at));
     }
 }
 
-constexpr std::size_t kTurn = 512;  // bytes that are copied one way before the other way has its turn
+// bytes that are copied one way before the other way has its turn
+constexpr std::size_t kTurn = 512;
 
-// out = theirs and segment = x, in turn: the lines that another core must give up travel while this core copies its own.
-void copy_both_ways(unsigned char* out, const unsigned char* theirs, std::size_t taken, unsigned char* segment, const unsigned char* x,
-                    std::size_t outgoing) {
-    claim(theirs, std::min(kTurn, taken));
-    for (std::size_t at = 0; at < std::max(taken, outgoing); at += kTurn) {
-        if (at + kTurn < taken) claim(theirs + at + kTurn, std::min(kTurn, taken - at - kTurn));
+// out = theirs and segment = x, in turn: the lines that another core must give up travel while this
+// core copies its own.
+void copy_both_ways(unsigned char* out, const unsigned char* theirs, std::size_t incoming,
+                    unsigned char* segment, const unsigned char* x, std::size_t outgoing) {
+    prefetch_for_write(theirs, std::min(kTurn, incoming));
+    for (std::size_t at = 0; at < std::max(incoming, outgoing); at += kTurn) {
+        if (at + kTurn < incoming)
+            prefetch_for_write(theirs + at + kTurn, std::min(kTurn, incoming - at - kTurn));
         if (at < outgoing) std::memcpy(segment + at, x + at, std::min(kTurn, outgoing - at));
-        if (at < taken) std::memcpy(out + at, theirs + at, std::min(kTurn, taken - at));
+        if (at < incoming) std::memcpy(out + at, theirs + at, std::min(kTurn, incoming - at));
     }
 }
 
@@ -49,7 +53,8 @@ Range sent_by(const Work& work, int rank) {
 }  // namespace
 
 bool Ring::run(const Work& work, bool has_first) {
-    if (has_first && is_short(work) && !shares_folds(work)) {  // as the loop below, in fewer instructions
+    // as the loop below, in fewer instructions
+    if (has_first && is_short(work) && !shares_folds(work)) {
         for (int r = 0; r < size_; ++r) arrays_[r] = r == rank_ ? work.x : segment(r, work.bytes());
         fold_segments(work, &arrays_[rank_], 1, 0, work.bytes());
         advance(work.bytes());
@@ -62,16 +67,21 @@ bool Ring::run(const Work& work, bool has_first) {
             put(work, at);
             if (!barrier_.pass()) return false;
         }
-        if (!work.reduces()) take(work, at);
-        else if (!reduce(work, at)) return false;
+        if (!work.reduces())
+            copy_out(work, at);
+        else if (!reduce(work, at))
+            return false;
         advance(segment_bytes(work, at));
     }
     return true;
 }
 
-std::size_t Ring::step(const Fetch& fetch) const { return std::min(fetch.longest, size_ > 2 ? kSegment : kSegment / 4); }
+std::size_t Ring::step(const Fetch& fetch) const {
+    return std::min(fetch.longest, size_ > 2 ? kSegment : kSegment / 4);
+}
 
-// The bytes of a rank's offer that a round passes. Ranks begin at different places, or one reader would get all data of a round.
+// The bytes of a rank's offer that a round passes. Ranks begin at different places, or one reader
+// would get all data of a round.
 Range Ring::window(const Fetch& fetch, int rank, std::size_t round) const {
     const std::size_t length = step(fetch);
     if (length == fetch.longest) return {0, length};
@@ -82,7 +92,9 @@ Range Ring::window(const Fetch& fetch, int rank, std::size_t round) const {
 
 void Ring::put(const Fetch& fetch, std::size_t round) {
     const auto [from, to] = window(fetch, rank_, round);
-    if (from < fetch.offer_bytes) copy(segment(rank_, step(fetch)), fetch.offer + from, std::min(to, fetch.offer_bytes) - from);
+    if (from < fetch.offer_bytes)
+        copy(segment(rank_, step(fetch)), fetch.offer + from,
+             std::min(to, fetch.offer_bytes) - from);
 }
 
 bool Ring::run(const Fetch& fetch) {
@@ -100,16 +112,20 @@ bool Ring::run(const Fetch& fetch) {
             const std::size_t to = std::min(last, offset + std::size_t(piece.nbytes));
             if (from >= to) continue;
             unsigned char* const target = fetch.target(piece) + (from - offset);
-            if (r == rank_) copy(target, fetch.offer + from, to - from);
-            else if (claims()) copy_claiming(target, segment(r, length) + (from - first), to - from);
-            else copy(target, segment(r, length) + (from - first), to - from);
+            if (r == rank_)
+                copy(target, fetch.offer + from, to - from);
+            else if (claims())
+                copy_claiming(target, segment(r, length) + (from - first), to - from);
+            else
+                copy(target, segment(r, length) + (from - first), to - from);
         }
         advance(length);
     }
     return true;
 }
 
-// An all-gather of two ranks: each copies the other's segment and its own next one at the same time.
+// An all-gather of two ranks: each copies the other's segment and its own next one at the same
+// time.
 bool Ring::gather_both_ways(const Work& work, bool has_first) {
     if (!has_first) {
         put(work, 0);
@@ -117,26 +133,31 @@ bool Ring::gather_both_ways(const Work& work, bool has_first) {
     }
     const auto [mine, mine_end] = work.part(rank_);
     const auto [theirs, theirs_end] = work.part(1 - rank_);
-    const std::size_t end = total_bytes(work), length = step(work);
+    const std::size_t end = total_bytes(work);
+    const std::size_t length = step(work);
     for (std::size_t at = 0, next = length; at < end; at = next, next += length) {
-        const std::size_t bytes = segment_bytes(work, at), taken = theirs_end - std::min(theirs + at, theirs_end);
+        const std::size_t bytes = segment_bytes(work, at);
+        const std::size_t incoming = theirs_end - std::min(theirs + at, theirs_end);
         const std::size_t outgoing = mine_end - std::min(mine + next, mine_end);
         const unsigned char* segment_here = segment(1 - rank_, bytes);
         advance(bytes);
-        unsigned char* segment_next = next < end ? segment(rank_, segment_bytes(work, next)) : nullptr;
-        copy_both_ways(work.x + theirs + at, segment_here, std::min(length, taken), segment_next, work.x + mine + next,
-                       std::min(length, outgoing));
+        unsigned char* segment_next =
+            next < end ? segment(rank_, segment_bytes(work, next)) : nullptr;
+        copy_both_ways(work.x + theirs + at, segment_here, std::min(length, incoming), segment_next,
+                       work.x + mine + next, std::min(length, outgoing));
         if (next < end && !barrier_.pass()) return false;
     }
     return true;
 }
 
-// The bytes of a segment (for each other rank, if each gets different data). Short segments let one of two ranks copy in while
-// the other copies out; with more ranks the barriers between segments cost more than that saves.
+// The bytes of a segment (for each other rank, if each gets different data). Short segments let one
+// of two ranks copy in while the other copies out; with more ranks the barriers between segments
+// cost more than that saves.
 std::size_t Ring::step(const Work& work) const {
     if (work.scatters()) return kSegment / unsigned(size_) / kLine * kLine;
     if (size_ > 2) return kSegment;
-    return work.kind == BROADCAST ? kSegment / 4 : work.kind == ALLGATHER && both_ways ? kSegment / 2 : kSegment;
+    if (work.kind == BROADCAST) return kSegment / 4;
+    return work.kind == ALLGATHER && both_ways ? kSegment / 2 : kSegment;
 }
 
 // The bytes that go through a ring in all (for each other rank, if each gets different data).
@@ -149,23 +170,26 @@ std::size_t Ring::segment_bytes(const Work& work, std::size_t at) const {
     return std::min(step(work), total_bytes(work) - at) * (work.scatters() ? unsigned(size_) : 1u);
 }
 
-// The next segment's offset in each ring: after the previous segment, which other ranks may still read, else at the ring's start.
-// Writing lines that are in another core's L1 cache is slow, so short segments go round the ring too.
+// The next segment's offset in each ring: after the previous segment, which other ranks may still
+// read, else at the ring's start. Writing lines that are in another core's L1 cache is slow, so
+// short segments go round the ring too.
 std::size_t Ring::next(std::size_t bytes) const {
-    const std::size_t begin = (ring_end_ + kSegmentAlignment - 1) / kSegmentAlignment * kSegmentAlignment;
+    const std::size_t begin =
+        (ring_end_ + kSegmentAlignment - 1) / kSegmentAlignment * kSegmentAlignment;
     return begin + bytes <= kRing ? begin : 0;
 }
 
-// A rank's next segment. With two ranks, each claims the lines that it reads, and writes its own segments there in the next lap.
-// So a line crosses between the cores once for each message, instead of being read by one core and taken back by the other.
+// A rank's next segment. With two ranks, each claims the lines that it reads, and writes its own
+// segments there in the next lap. So a line crosses between the cores once for each message,
+// instead of being read by one core and taken back by the other.
 unsigned char* Ring::segment(int rank, std::size_t bytes) const {
     const std::size_t begin = next(bytes);
     const bool swapped = claims() && swapped_ != (begin == 0 && ring_end_ > 0);
     return slots_[swapped ? 1 - rank : rank].ring + begin;
 }
 
-// Called on all ranks after they have read a segment. A rank that writes the segment after next has passed a barrier after all
-// ranks had read this segment.
+// Called on all ranks after they have read a segment. A rank that writes the segment after next has
+// passed a barrier after all ranks had read this segment.
 void Ring::advance(std::size_t bytes) {
     const std::size_t begin = next(bytes);
     if (begin == 0 && ring_end_ > 0) swapped_ = !swapped_;
@@ -173,74 +197,90 @@ void Ring::advance(std::size_t bytes) {
 }
 
 // Fold bytes `from` to `to` of arrays_, in which the other ranks' entries are segments.
-void Ring::fold_segments(const Work& work, void* const* outs, int n_outs, std::size_t from, std::size_t to) const {
-    const int shift = __builtin_ctzl(work.itemsize);  // of the types that can be folded, all sizes are powers of two
+void Ring::fold_segments(const Work& work, void* const* outs, int n_outs, std::size_t from,
+                         std::size_t to) const {
+    // of the types that can be folded, all sizes are powers of two
+    const int shift = __builtin_ctzl(work.itemsize);
     const auto fold = [&](std::size_t a, std::size_t b) {
         work.fold(outs, n_outs, arrays_.data(), {a >> shift, b >> shift});
     };
     if (!claims()) return fold(from, to);
     const auto* theirs = static_cast<const unsigned char*>(arrays_[1 - rank_]);
-    claim(theirs + from, std::min(kClaim, to - from));
+    prefetch_for_write(theirs + from, std::min(kClaim, to - from));
     for (std::size_t at = from; at < to; at += kClaim) {
-        if (at + kClaim < to) claim(theirs + at + kClaim, std::min(kClaim, to - at - kClaim));
+        if (at + kClaim < to)
+            prefetch_for_write(theirs + at + kClaim, std::min(kClaim, to - at - kClaim));
         fold(at, std::min(at + kClaim, to));
     }
 }
 
 void Ring::put(const Work& work, std::size_t at) {
     if (is_short(work)) return copy(segment(rank_, work.bytes()), work.x, work.bytes());
-    const std::size_t bytes = segment_bytes(work, at), each = bytes / unsigned(size_);
+    const std::size_t bytes = segment_bytes(work, at);
+    const std::size_t bytes_per_rank = bytes / unsigned(size_);
     unsigned char* mine = segment(rank_, bytes);
     if (work.scatters()) {
         for (int r = 0; r < size_; ++r)
             if (auto [from, to] = work.part(r); r != rank_ && from + at < to)
-                copy(mine + r * each, work.x + from + at, std::min(each, to - from - at));
+                copy(mine + r * bytes_per_rank, work.x + from + at,
+                     std::min(bytes_per_rank, to - from - at));
         return;
     }
     auto [from, to] = sent_by(work, rank_);
     from = std::min(from + at, to);
     to = std::min(from + step(work), to);
-    auto [kept, end] = shares_folds(work) ? share(bytes, rank_) : Range{};  // which no other rank needs
+    // which no other rank needs
+    auto [kept, end] = shares_folds(work) ? folded_range(bytes, rank_) : Range{};
     copy(mine, work.x + from, kept < end ? kept : to - from);
     if (kept < end) copy(mine + end, work.x + from + end, to - from - end);
 }
 
-// The bytes of a segment that a rank folds for all ranks. Parts are whole cache lines, so few ranks fold a short segment.
-Range Ring::share(std::size_t bytes, int rank) const {
+// The bytes of a segment that a rank folds for all ranks. Parts are whole cache lines, so few ranks
+// fold a short segment.
+Range Ring::folded_range(std::size_t bytes, int rank) const {
     const auto [from, to] = chunk((bytes + kLine - 1) / kLine, size_, rank);
     return {from * kLine, std::min(to * kLine, bytes)};
 }
 
 // Copy this rank's data from the other ranks' segments.
-void Ring::take(const Work& work, std::size_t at) {
-    const std::size_t bytes = segment_bytes(work, at), each = bytes / unsigned(size_);
+void Ring::copy_out(const Work& work, std::size_t at) {
+    const std::size_t bytes = segment_bytes(work, at);
+    const std::size_t bytes_per_rank = bytes / unsigned(size_);
     for (int ahead = 1; ahead < size_; ++ahead) {
         const int r = work.peer(ahead);
         auto [from, to] = work.kind == ALLTOALL ? work.part(r) : sent_by(work, r);
         if (from + at >= to) continue;
-        const unsigned char* theirs = segment(r, bytes) + (work.kind == ALLTOALL ? rank_ * each : 0);
+        const unsigned char* theirs =
+            segment(r, bytes) + (work.kind == ALLTOALL ? rank_ * bytes_per_rank : 0);
         const std::size_t count = std::min(step(work), to - from - at);
-        if (claims()) copy_claiming(work.x + from + at, theirs, count);
-        else copy(work.x + from + at, theirs, count);
+        if (claims())
+            copy_claiming(work.x + from + at, theirs, count);
+        else
+            copy(work.x + from + at, theirs, count);
     }
 }
 
-// With few ranks, each folds the whole segment. With more, each folds its chunk in its own ring, and the others copy it.
+// With few ranks, each folds the whole segment. With more, each folds its chunk in its own ring,
+// and the others copy it.
 bool Ring::reduce(const Work& work, std::size_t at) {
-    const std::size_t bytes = segment_bytes(work, at), each = bytes / unsigned(size_);
+    const std::size_t bytes = segment_bytes(work, at);
+    const std::size_t bytes_per_rank = bytes / unsigned(size_);
     auto [first, last] = work.scatters() ? work.part(rank_) : Range{0, work.bytes()};
     if (first + at >= last) return true;
     unsigned char* mine = work.x + first + at;
-    for (int r = 0; r < size_; ++r) arrays_[r] = r == rank_ ? mine : segment(r, bytes) + (work.scatters() ? rank_ * each : 0);
+    for (int r = 0; r < size_; ++r)
+        arrays_[r] =
+            r == rank_ ? mine : segment(r, bytes) + (work.scatters() ? rank_ * bytes_per_rank : 0);
     const bool shared = shares_folds(work);
-    auto [from, to] = shared ? share(bytes, rank_) : Range{0, std::min(step(work), last - first - at)};
+    auto [from, to] =
+        shared ? folded_range(bytes, rank_) : Range{0, std::min(step(work), last - first - at)};
     void* outs[] = {work.result(first + at), segment(rank_, bytes)};
     if (from < to) fold_segments(work, outs, shared ? 2 : 1, from, to);
     if (!shared) return true;
     if (!barrier_.pass()) return false;
     for (int ahead = 1; ahead < size_; ++ahead) {
         const int r = work.peer(ahead);
-        auto [a, b] = share(bytes, r);
+        auto [a, b] = folded_range(bytes, r);
         copy(mine + a, segment(r, bytes) + a, b - a);
     }
     return true;

@@ -1,5 +1,5 @@
-// Collectives on private arrays through each rank's ring buffer, in segments that fit the cache: copy in, barrier, fold or copy out.
-// No rank touches another rank's array.
+// Collectives on private arrays through each rank's ring buffer, in segments that fit the cache:
+// copy in, barrier, fold or copy out. No rank touches another rank's array.
 #pragma once
 #include <vector>
 
@@ -8,7 +8,8 @@
 
 namespace hpcai::cpu {
 
-constexpr std::size_t kShort = 8192;  // bytes up to which an all-reduce of private arrays always takes the rings
+// bytes up to which an all-reduce of private arrays always takes the rings
+constexpr std::size_t kShort = 8192;
 static_assert(kShort <= kSegment, "a short all-reduce is one segment");
 
 inline bool is_short(const Work& work) { return work.kind == ALLREDUCE && work.bytes() <= kShort; }
@@ -16,33 +17,45 @@ inline bool is_short(const Work& work) { return work.kind == ALLREDUCE && work.b
 class Ring {
 public:
     Ring(int rank, int size, Slot* slots, Barrier& barrier)
-        : unshared_bytes(barrier.gathers() ? 0 : kShort), rank_(rank), size_(size), slots_(slots), barrier_(barrier), arrays_(size) {}
+        : unshared_bytes(barrier.gathers() ? 0 : kShort),
+          rank_(rank),
+          size_(size),
+          slots_(slots),
+          barrier_(barrier),
+          arrays_(size) {}
 
-    // Copy the data that other ranks need into this rank's next segment, from byte `at` on (of each part, if the work scatters).
+    // Copy the data that other ranks need into this rank's next segment, from byte `at` on (of each
+    // part, if the work scatters).
     void put(const Work& work, std::size_t at);
-    // has_first: each rank has put its first segment before the opening barrier. False if a barrier failed.
+    // has_first: each rank has put its first segment before the opening barrier. False if a barrier
+    // failed.
     bool run(const Work& work, bool has_first);
 
-    // The same for a fetch, whose offers pass through the rings in rounds. The first is put before the opening barrier.
+    // The same for a fetch, whose offers pass through the rings in rounds. The first is put before
+    // the opening barrier.
     void put(const Fetch& fetch, std::size_t round);
     bool run(const Fetch& fetch);
 
-    // In an all-gather each of two ranks copies its own segments and the other's in turn, which pays on AMD's processors. Equal on
-    // all ranks.
+    // In an all-gather each of two ranks copies its own segments and the other's in turn, which
+    // pays on AMD's processors. Equal on all ranks.
     bool both_ways = on_amd();
-    // Up to so many bytes, kShort at most, each rank folds a whole all-reduce: it reads P - 1 arrays instead of 2, and saves a barrier.
-    // Equal on all ranks.
+    // Up to so many bytes, kShort at most, each rank folds a whole all-reduce: it reads P - 1
+    // arrays instead of 2, and saves a barrier. Equal on all ranks.
     std::size_t unshared_bytes;
 
 private:
-    static constexpr int kFew = 3;  // up to so many ranks each fold a whole segment, instead of one part for all
+    // up to so many ranks each fold a whole segment, instead of one part for all
+    static constexpr int kFew = 3;
 
     bool gather_both_ways(const Work& work, bool has_first);
-    void take(const Work& work, std::size_t at);
+    void copy_out(const Work& work, std::size_t at);
     bool reduce(const Work& work, std::size_t at);
-    void fold_segments(const Work& work, void* const* outs, int n_outs, std::size_t from, std::size_t to) const;
-    bool shares_folds(const Work& work) const { return work.kind == ALLREDUCE && size_ > kFew && work.bytes() > unshared_bytes; }
-    Range share(std::size_t bytes, int rank) const;
+    void fold_segments(const Work& work, void* const* outs, int n_outs, std::size_t from,
+                       std::size_t to) const;
+    bool shares_folds(const Work& work) const {
+        return work.kind == ALLREDUCE && size_ > kFew && work.bytes() > unshared_bytes;
+    }
+    Range folded_range(std::size_t bytes, int rank) const;
 
     std::size_t step(const Fetch& fetch) const;
     Range window(const Fetch& fetch, int rank, std::size_t round) const;

@@ -1,4 +1,5 @@
-// A collective among the ranks of a node: what it does, how its array is divided, and how it may end.
+// A collective among the ranks of a node: what it does, how its array is divided, and how it may
+// end.
 #pragma once
 #include <cstddef>
 #include <cstdint>
@@ -8,26 +9,41 @@
 
 namespace hpcai::cpu {
 
-#define HPCAI_KINDS(EACH) EACH(AGREE) EACH(ALLREDUCE) EACH(REDUCE_SCATTER) EACH(ALLGATHER) EACH(BROADCAST) EACH(ALLTOALL)
+#define HPCAI_KINDS(EACH) \
+    EACH(AGREE)           \
+    EACH(ALLREDUCE)       \
+    EACH(REDUCE_SCATTER)  \
+    EACH(ALLGATHER)       \
+    EACH(BROADCAST)       \
+    EACH(ALLTOALL)
 enum Kind : int { HPCAI_KINDS(HPCAI_MEMBER) kKinds };
 
-#define HPCAI_STATUSES(EACH)                                                         \
-    EACH(DONE)                                                                       \
-    EACH(MISMATCH)    /* the ranks made different calls */                           \
+#define HPCAI_STATUSES(EACH)                                                          \
+    EACH(DONE)                                                                        \
+    EACH(MISMATCH)    /* the ranks made different calls */                            \
     EACH(STALLED)     /* the time limit passed, a process ended, or a rank revoked */ \
-    EACH(NOT_HERE)    /* the fast path leaves the call to Python's checks */         \
-    EACH(UNREACHED)   /* Linux denied a rank access to another rank's array */       \
-    EACH(ABANDONED)   /* a rank has left this call or an earlier one half-way */     \
-    EACH(INTERRUPTED) /* a signal handler raised an exception */                     \
-    EACH(NESTED)      /* a signal handler made this call within another */           \
+    EACH(NOT_HERE)    /* the fast path leaves the call to Python's checks */          \
+    EACH(UNREACHED)   /* Linux denied a rank access to another rank's array */        \
+    EACH(ABANDONED)   /* a rank has left this call or an earlier one half-way */      \
+    EACH(INTERRUPTED) /* a signal handler raised an exception */                      \
+    EACH(NESTED)      /* a signal handler made this call within another */            \
     EACH(LINK_FAILED) /* a message to or from another node failed */
 enum Status : int { HPCAI_STATUSES(HPCAI_MEMBER) };
 
 // A call in numbers, as `key` in hpcai/comm/checks.py makes them.
-#define HPCAI_KEY(EACH) EACH(VALID) EACH(KIND) EACH(COUNT) EACH(DTYPE) EACH(OPERATION) EACH(CHOICE) EACH(SHAPE) EACH(ALGORITHM)
+#define HPCAI_KEY(EACH) \
+    EACH(VALID)         \
+    EACH(KIND)          \
+    EACH(COUNT)         \
+    EACH(DTYPE)         \
+    EACH(OPERATION)     \
+    EACH(CHOICE)        \
+    EACH(SHAPE)         \
+    EACH(ALGORITHM)
 enum KeyField : int { HPCAI_KEY(HPCAI_MEMBER) kKey };
 
-// A digest of a call's key. Keys that differ in one field never collide, others with a chance of 2**-64.
+// A digest of a call's key. Keys that differ in one field never collide, others with a chance of
+// 2**-64.
 inline std::uint64_t digest_of(const std::int64_t* key) {
     std::uint64_t digest = 0;
     for (int i = 0; i < kKey; ++i) {
@@ -37,19 +53,23 @@ inline std::uint64_t digest_of(const std::int64_t* key) {
     return digest;
 }
 
-constexpr int kMostRanks = 2048;
+constexpr int kMaxRanks = 2048;
 constexpr std::size_t kLine = 64;  // bytes of a cache line
 
 using Range = std::pair<std::size_t, std::size_t>;
 
-// Chunk `part` of n elements cut into `parts`: the same cut as hpcai.comm.algorithms.schedule.split.
+// Chunk `part` of n elements cut into `parts`: the same cut as
+// hpcai.comm.algorithms.schedule.split.
 inline Range chunk(std::size_t n, int parts, int part) {
-    static_assert(kMostRanks <= 1 << 11, "the product fits 64 bits for arrays below 2**53 elements");
-    const auto cut = [&](int i) { return std::size_t(std::uint64_t(n) * unsigned(i) / unsigned(parts)); };
+    static_assert(kMaxRanks <= 1 << 11, "the product fits 64 bits for arrays below 2**53 elements");
+    const auto cut = [&](int i) {
+        return std::size_t(std::uint64_t(n) * unsigned(i) / unsigned(parts));
+    };
     return {cut(part), cut(part + 1)};
 }
 
-// A collective on this rank's array x: n elements of `itemsize` bytes. Reductions need a `type` that fold_ranks knows.
+// A collective on this rank's array x: n elements of `itemsize` bytes. Reductions need a `type`
+// that fold_ranks knows.
 struct Work {
     Kind kind;
     Type type;
@@ -58,18 +78,23 @@ struct Work {
     int root, rank, ranks;
     unsigned char* x;
     std::size_t n, itemsize;
-    int owners;  // the first so many ranks have chunks; fewer than all only in a reduce-scatter or an all-gather
-    unsigned char* out = nullptr;  // if set, a reduce-scatter writes this rank's chunk here, and only reads x
+    // the first so many ranks have chunks; fewer than all only in a reduce-scatter or an all-gather
+    int owners;
+    // if set, a reduce-scatter writes this rank's chunk here, and only reads x
+    unsigned char* out = nullptr;
 
     std::size_t bytes() const { return n * itemsize; }
     bool reduces() const { return kind == ALLREDUCE || kind == REDUCE_SCATTER; }
-    bool scatters() const { return kind == ALLTOALL || kind == REDUCE_SCATTER; }  // each rank gets different data
+    // each rank gets different data
+    bool scatters() const { return kind == ALLTOALL || kind == REDUCE_SCATTER; }
 
     // The rank that is `step` after this rank. Each rank begins with a different peer.
     int peer(int step) const { return (rank + step) % ranks; }
 
     // The elements of a rank's chunk.
-    Range elements(int owner) const { return owner < owners ? chunk(n, owners, owner) : Range{n, n}; }
+    Range elements(int owner) const {
+        return owner < owners ? chunk(n, owners, owner) : Range{n, n};
+    }
 
     // The bytes that belong to a rank: its row in an all-to-all, else its chunk.
     Range part(int owner) const {
@@ -78,12 +103,16 @@ struct Work {
     }
 
     // Where the reduced value of this byte of x goes.
-    unsigned char* result(std::size_t at) const { return out ? out + (at - part(rank).first) : x + at; }
+    unsigned char* result(std::size_t at) const {
+        return out ? out + (at - part(rank).first) : x + at;
+    }
 
-    // Two ranks swap a row of an all-to-all, each one half of it: the bytes of the row that this rank swaps with `other`.
+    // Two ranks swap a row of an all-to-all, each one half of it: the bytes of the row that this
+    // rank swaps with `other`.
     Range half_row(int other) const {
-        const std::size_t whole = bytes() / unsigned(ranks), half = whole / 2;
-        return rank < other ? Range{0, half} : Range{half, whole};
+        const std::size_t row_bytes = bytes() / unsigned(ranks);
+        const std::size_t half = row_bytes / 2;
+        return rank < other ? Range{0, half} : Range{half, row_bytes};
     }
 
     // Fold these elements of one array of each rank, in the order of the ranks.
@@ -92,15 +121,25 @@ struct Work {
     }
 };
 
-// The buffers of a schedule, as in hpcai/comm/algorithms/schedule.py: the array, the scratch, and the input that is only read.
+// The buffers of a schedule, as in hpcai/comm/algorithms/schedule.py: the array, the scratch, and
+// the input that is only read.
 constexpr int kBuffers = 3;
 
-// Bytes that a rank copies from the offer of a rank, itself included, to one of its buffers. As PIECE_FIELDS there.
-#define HPCAI_PIECE(EACH) EACH(rank) EACH(offset) EACH(buffer) EACH(start) EACH(nbytes)
+// Bytes that a rank copies from the offer of a rank, itself included, to one of its buffers. As
+// PIECE_FIELDS there.
+#define HPCAI_PIECE(EACH) \
+    EACH(rank)            \
+    EACH(offset)          \
+    EACH(buffer)          \
+    EACH(start)           \
+    EACH(nbytes)
 #define HPCAI_INTEGER(NAME) std::int64_t NAME;
-struct Piece { HPCAI_PIECE(HPCAI_INTEGER) };
+struct Piece {
+    HPCAI_PIECE(HPCAI_INTEGER)
+};
 
-// A collective in which every rank offers bytes, and copies the pieces that it wants. It never writes to another rank.
+// A collective in which every rank offers bytes, and copies the pieces that it wants. It never
+// writes to another rank.
 struct Fetch {
     const unsigned char* offer;
     std::size_t offer_bytes;

@@ -15,25 +15,46 @@ HPCAI_TILE void narrow(float x, float& out) { out = x; }
 struct Sum {
     HPCAI_TILE static float apply(float a, float b) { return a + b; }
     HPCAI_TILE static double apply(double a, double b) { return a + b; }
-    HPCAI_TILE static std::int32_t apply(std::int32_t a, std::int32_t b) { return std::int32_t(std::uint32_t(a) + std::uint32_t(b)); }
-    HPCAI_TILE static std::int64_t apply(std::int64_t a, std::int64_t b) { return std::int64_t(std::uint64_t(a) + std::uint64_t(b)); }
+    HPCAI_TILE static std::int32_t apply(std::int32_t a, std::int32_t b) {
+        return std::int32_t(std::uint32_t(a) + std::uint32_t(b));
+    }
+    HPCAI_TILE static std::int64_t apply(std::int64_t a, std::int64_t b) {
+        return std::int64_t(std::uint64_t(a) + std::uint64_t(b));
+    }
 };
 struct Prod {
     HPCAI_TILE static float apply(float a, float b) { return a * b; }
     HPCAI_TILE static double apply(double a, double b) { return a * b; }
-    HPCAI_TILE static std::int32_t apply(std::int32_t a, std::int32_t b) { return std::int32_t(std::uint32_t(a) * std::uint32_t(b)); }
-    HPCAI_TILE static std::int64_t apply(std::int64_t a, std::int64_t b) { return std::int64_t(std::uint64_t(a) * std::uint64_t(b)); }
+    HPCAI_TILE static std::int32_t apply(std::int32_t a, std::int32_t b) {
+        return std::int32_t(std::uint32_t(a) * std::uint32_t(b));
+    }
+    HPCAI_TILE static std::int64_t apply(std::int64_t a, std::int64_t b) {
+        return std::int64_t(std::uint64_t(a) * std::uint64_t(b));
+    }
 };
 // A NaN on either side wins, as in numpy.maximum and numpy.minimum.
-struct Max { template <class T> HPCAI_TILE static T apply(T a, T b) { return (a > b || a != a) ? a : b; } };
-struct Min { template <class T> HPCAI_TILE static T apply(T a, T b) { return (a < b || a != a) ? a : b; } };
+struct Max {
+    template <class T>
+    HPCAI_TILE static T apply(T a, T b) {
+        return (a > b || a != a) ? a : b;
+    }
+};
+struct Min {
+    template <class T>
+    HPCAI_TILE static T apply(T a, T b) {
+        return (a < b || a != a) ? a : b;
+    }
+};
 
 // The operation is chosen at run time, for kernels that wait for memory anyway.
-struct Chosen {
+struct RuntimeOp {
     int op;  // 0 sum, 1 max, 2 min, 3 prod
     template <class T>
     HPCAI_TILE T apply(T a, T b) const {
-        return op == 0 ? Sum::apply(a, b) : op == 1 ? Max::apply(a, b) : op == 2 ? Min::apply(a, b) : Prod::apply(a, b);
+        if (op == 0) return Sum::apply(a, b);
+        if (op == 1) return Max::apply(a, b);
+        if (op == 2) return Min::apply(a, b);
+        return Prod::apply(a, b);
     }
 };
 
@@ -49,7 +70,8 @@ HPCAI_TILE void cast(Out* __restrict out, const X* __restrict x, std::size_t n) 
 
 // out = x + memory in 16 bits; memory = the rounding error.
 template <class Half>
-HPCAI_TILE void cast_keeping(Half* __restrict out, const float* __restrict x, float* __restrict memory, std::size_t n) {
+HPCAI_TILE void cast_keeping(Half* __restrict out, const float* __restrict x,
+                             float* __restrict memory, std::size_t n) {
     for (std::size_t i = 0; i < n; ++i) {
         const float t = x[i] + memory[i];
         narrow(t, out[i]);
@@ -57,10 +79,12 @@ HPCAI_TILE void cast_keeping(Half* __restrict out, const float* __restrict x, fl
     }
 }
 
-// out = or += weight * x.
+// out = weight * x, or out += that if kAdd.
 template <bool kAdd, class Half>
-HPCAI_TILE void widen_scaled(float* __restrict out, const Half* __restrict x, std::size_t n, float weight) {
-    for (std::size_t i = 0; i < n; ++i) out[i] = kAdd ? out[i] + weight * widen(x[i]) : weight * widen(x[i]);
+HPCAI_TILE void widen_scaled(float* __restrict out, const Half* __restrict x, std::size_t n,
+                             float weight) {
+    for (std::size_t i = 0; i < n; ++i)
+        out[i] = kAdd ? out[i] + weight * widen(x[i]) : weight * widen(x[i]);
 }
 
 // Integers truncate towards zero, as in C and in NCCL's average.

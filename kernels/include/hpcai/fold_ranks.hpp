@@ -1,6 +1,8 @@
-// fold_ranks: one element range of P arrays reduced in rank order and written to one or all of them.
-// out[i] = (((x0[i] OP x1[i]) OP x2[i]) ...) [/ divisor]. The order is the ranks', whatever the range, so that results do not
-// depend on which rank reduces which range. 16-bit values are accumulated in f32 and rounded once.
+// fold_ranks: one element range of P arrays reduced in rank order and written to one or all of
+// them.
+// out[i] = (((x0[i] OP x1[i]) OP x2[i]) ...) [/ divisor]. The order is the ranks', whatever the
+// range, so that results do not depend on which rank reduces which range. 16-bit values are
+// accumulated in f32 and rounded once.
 #pragma once
 #include "hpcai/fold.hpp"
 
@@ -10,13 +12,15 @@ HPCAI_TILE void narrow(double x, double& out) { out = x; }
 HPCAI_TILE void narrow(std::int32_t x, std::int32_t& out) { out = x; }
 HPCAI_TILE void narrow(std::int64_t x, std::int64_t& out) { out = x; }
 
-constexpr std::size_t kTile = 2048;  // elements of the accumulator that stay in the first-level cache
+// elements of the accumulator that stay in the first-level cache
+constexpr std::size_t kTile = 2048;
 
-// Two ranks, the commonest and the fastest: no accumulator in memory. outs may be the same arrays as xs.
+// Two ranks, the commonest and the fastest: no accumulator in memory. outs may be the same arrays
+// as xs.
 template <class Op, class Acc, class X>
 HPCAI_TILE void fold_two(X* out0, X* out1, const X* a, const X* b, Acc divisor, std::size_t n) {
     if (divisor == Acc(1)) {
-        HPCAI_APART
+        HPCAI_INDEPENDENT_LOOP
         for (std::size_t i = 0; i < n; ++i) {
             X result;
             narrow(Op::apply(Acc(widen(a[i])), Acc(widen(b[i]))), result);
@@ -24,7 +28,7 @@ HPCAI_TILE void fold_two(X* out0, X* out1, const X* a, const X* b, Acc divisor, 
             out1[i] = result;
         }
     } else {
-        HPCAI_APART
+        HPCAI_INDEPENDENT_LOOP
         for (std::size_t i = 0; i < n; ++i) {
             X result;
             narrow(Op::apply(Acc(widen(a[i])), Acc(widen(b[i]))) / divisor, result);
@@ -36,10 +40,11 @@ HPCAI_TILE void fold_two(X* out0, X* out1, const X* a, const X* b, Acc divisor, 
 
 template <class Op, class Acc, class X>
 HPCAI_TILE void fold_ranks(X* const* outs, int n_outs, const X* const* xs, int ranks, Acc divisor,
-                                                      std::size_t from, std::size_t to) {
+                           std::size_t from, std::size_t to) {
     if (ranks == 2) {
         X* second = n_outs == 2 ? outs[1] : outs[0];
-        fold_two<Op, Acc, X>(outs[0] + from, second + from, xs[0] + from, xs[1] + from, divisor, to - from);
+        fold_two<Op, Acc, X>(outs[0] + from, second + from, xs[0] + from, xs[1] + from, divisor,
+                             to - from);
         return;
     }
     Acc acc[kTile];

@@ -1,5 +1,5 @@
-// Differences between the compilers: the host's, nvcc, and NVRTC, whose only standard library is C's functions. HPCAI_TILE marks
-// functions that run on CPU and GPU and are always inlined.
+// Differences between the compilers: the host's, nvcc, and NVRTC, whose only standard library is
+// C's functions. HPCAI_TILE marks functions that run on CPU and GPU and are always inlined.
 #pragma once
 #if defined(__CUDACC_RTC__)
 namespace std {
@@ -31,13 +31,13 @@ __device__ __forceinline__ double nearbyint(double x) { return ::nearbyint(x); }
 
 #if defined(__CUDACC__)
 #define HPCAI_TILE __device__ __forceinline__
-#define HPCAI_APART
+#define HPCAI_INDEPENDENT_LOOP
 #else
 #define HPCAI_TILE inline __attribute__((always_inline))
 // Precedes a loop whose iterations access different memory.
 #if defined(__clang__)
-#define HPCAI_APART _Pragma("clang loop vectorize(assume_safety)")
+#define HPCAI_INDEPENDENT_LOOP _Pragma("clang loop vectorize(assume_safety)")
 #else
-#define HPCAI_APART _Pragma("GCC ivdep")
+#define HPCAI_INDEPENDENT_LOOP _Pragma("GCC ivdep")
 #endif
 #endif
