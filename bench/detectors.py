@@ -55,7 +55,7 @@ def main() -> None:
             off, on = alternating(comm, call, arguments.rounds, arguments.calls)
             size = f"{nbytes} B" if nbytes < 1024 else f"{nbytes >> 10} KiB"
             print_on_root(comm, table_row(size, kind, *cells(1e6 * off, 1e6 * on, "us")))
-    options = step.chosen(argparse.Namespace(model="mlp", hidden="1024,1024"))
+    options = step.chosen(argparse.Namespace(model="mlp", hidden="1024,1024", device="cpu"))
     x, y, dataset = step.random_batch(comm, 128)
     run, _ = step.hpcai_side(options, comm, x, y, dataset)
     print_on_root(comm)

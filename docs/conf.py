@@ -22,19 +22,13 @@ nitpicky = True
 nitpick_ignore_regex = [
     ("py:.*", r"(?!hpcai\.).*"),
     ("py:.*", r"hpcai\..*\.[A-Z]"),
-    (
-        "py:.*",
-        r"hpcai\.(core|ops|parallel|checkpoint|train\.options|nn\.split|comm\.(protocols|transport|cost_model))\..*",
-    ),
-    (
-        "py:class",
-        r"hpcai\.(comm\.background\.Deferred|comm\.layout\.NodeLayout|data\.text\.Tokens|reduce\.combine\.ErrorFeedbackState)",
-    ),
+    ("py:.*", r"hpcai\.(core|ops|parallel|checkpoint|train\.options|nn\.split)\..*"),
+    ("py:.*", r"hpcai\.comm\.(protocols|transport|cost_model)\..*"),
+    ("py:class", r"hpcai\.comm\.(background\.Deferred|layout\.NodeLayout)"),
+    ("py:class", r"hpcai\.data\.(text\.Tokens|source\.SampleSource)"),
     ("py:class", r"hpcai\.registry\.(history\.HistoryEntry|reproducing\.Reproduced)"),
-    (
-        "py:class",
-        r"hpcai\.(nn\.transformer\.Transformer|run\.tracked\.declarations\.Declared|data\.source\.SampleSource)",
-    ),
+    ("py:class", r"hpcai\.(nn\.transformer\.Transformer|run\.tracked\.declarations\.Declared)"),
+    ("py:class", r"hpcai\.reduce\.combine\.ErrorFeedbackState"),
 ]
 
 autodoc_typehints_format = "short"

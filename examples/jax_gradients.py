@@ -1,5 +1,6 @@
-"""Variational Monte Carlo in JAX, with complex gradients summed by hpcai: mpirun -n 2 python
-examples/jax_gradients.py
+"""Variational Monte Carlo in JAX, with complex gradients summed by hpcai.
+
+mpirun -n 2 python examples/jax_gradients.py
 """
 
 import jax
@@ -14,12 +15,12 @@ rng, a = np.random.default_rng(comm.rank), np.complex64(2 + 1j)  # each rank dra
 
 @jax.jit
 def moments(a, x):
-    """Return this rank's means of E, O* and O* E for psi = exp(-a x^2) in a harmonic well, where O
-    = d log psi / da.
+    """Return this rank's means of E, O* and O* E, where O = d log psi / da.
+
+    The wave function is psi = exp(-a x^2), in a harmonic well.
     """
-    log_derivative = jax.vmap(jax.grad(lambda a, x: -a * x**2, holomorphic=True), (None, 0))(
-        a, x
-    ).conj()
+    derivative = jax.grad(lambda a, x: -a * x**2, holomorphic=True)
+    log_derivative = jax.vmap(derivative, (None, 0))(a, x).conj()
     energy = a + x**2 * (0.5 - 2 * a**2)
     return jnp.stack([energy.mean(), log_derivative.mean(), (log_derivative * energy).mean()])
 

@@ -1,5 +1,6 @@
-"""A byte-level language model on a text: mpirun -n 2 python examples/language_model.py FILE
-[name=value ...], as in mesh=tp=2
+"""A byte-level language model on a text. Further words are options, as in mesh=tp=2.
+
+mpirun -n 2 python examples/language_model.py FILE [name=value ...]
 """
 
 import sys

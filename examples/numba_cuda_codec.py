@@ -1,6 +1,6 @@
-"""A codec of 2 bits an element, as Numba CUDA kernels on cupy arrays (pip install
-'numba-cuda[cu13]'):
+"""A codec of 2 bits an element, as Numba CUDA kernels on cupy arrays.
 
+    pip install 'numba-cuda[cu13]'
     mpirun -n 2 python -m hpcai.train --device cuda --compress examples/numba_cuda_codec.py:make
 
 A block of 256 elements has a scale, its mean magnitude. Each element is rounded to the nearest of
@@ -26,7 +26,8 @@ BLOCK = 4 * THREADS
 def encode_kernel(scales, codes, x):
     """Write a block's scale and codes."""
     sums = cuda.shared.array(THREADS, float32)
-    block, thread = cuda.blockIdx.x, cuda.threadIdx.x
+    block = cuda.blockIdx.x
+    thread = cuda.threadIdx.x
     start = block * BLOCK
     stop = min(start + BLOCK, x.size)
     own = float32(0)
@@ -48,7 +49,8 @@ def encode_kernel(scales, codes, x):
 @cuda.jit
 def add_kernel(acc, scales, codes, weight):
     """Add weight * a block's decoded values to acc."""
-    block, thread = cuda.blockIdx.x, cuda.threadIdx.x
+    block = cuda.blockIdx.x
+    thread = cuda.threadIdx.x
     start = block * BLOCK
     byte = codes[block * THREADS + thread]
     for k, i in enumerate(range(start + thread, min(start + BLOCK, acc.size), THREADS)):

@@ -1,5 +1,6 @@
-"""Your own model and data: mpirun -n 2 python examples/own_model.py [name=value ...], as in
-compress=int8 zero=1.
+"""Your own model and data. Further words are options, as in compress=int8 zero=1.
+
+mpirun -n 2 python examples/own_model.py [name=value ...]
 """
 
 import sys

@@ -1,5 +1,6 @@
-"""Predictions from a run's parameters, with only numpy, after examples/own_model.py: python
-examples/predict.py [RUN]
+"""Predict with numpy alone, from the parameters of a run of examples/own_model.py.
+
+python examples/predict.py [RUN]
 """
 
 import sys

@@ -1,5 +1,6 @@
-"""Training that goes on when a rank dies: until mpirun -n 2 python examples/torch_elastic.py; do
-sleep 1; done
+"""Training that goes on when a rank dies.
+
+until mpirun -n 2 python examples/torch_elastic.py; do sleep 1; done
 """
 
 import os
@@ -9,7 +10,8 @@ import torch.distributed as dist
 
 import hpcai.torch  # noqa: F401  # the backend; it ends all ranks when one dies
 
-EPOCHS, FILE = 1000, "checkpoint.pt"
+EPOCHS = 1000
+FILE = "checkpoint.pt"
 
 if __name__ == "__main__":
     dist.init_process_group("hpcai")

@@ -26,10 +26,8 @@ class Largest(lightning.LightningModule):
         return torch.optim.Adam(self.parameters(), 0.01)
 
 
-model, trainer = (
-    Largest(),
-    lightning.Trainer(devices=os.environ["LOCAL_WORLD_SIZE"], max_epochs=3, barebones=True),
-)
+model = Largest()
+trainer = lightning.Trainer(devices=os.environ["LOCAL_WORLD_SIZE"], max_epochs=3, barebones=True)
 trainer.fit(model, torch.utils.data.DataLoader(torch.rand(2048, 5), batch_size=64))
 if trainer.is_global_zero:
     print(f"{dist.get_world_size()} ranks over {dist.get_backend()}: loss {model.loss.item():.2f}")

@@ -20,7 +20,8 @@ options = parser.parse_args()
 def mean_return(envs, act):
     """Return the mean return of one episode of each group, always from the same initial flows."""
     observations, _ = envs.reset(seed=0)
-    returns, running = np.zeros(envs.num_envs), np.ones(envs.num_envs, bool)
+    returns = np.zeros(envs.num_envs)
+    running = np.ones(envs.num_envs, bool)
     while running.any():
         observations, rewards, _, truncated, _ = envs.step(act(observations))
         returns += rewards * running

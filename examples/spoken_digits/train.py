@@ -1,5 +1,6 @@
-"""Recognize spoken words: mpirun -n 2 python examples/spoken_digits/train.py FOLDER
-[takes|speakers] [name=value ...]
+"""Recognize spoken words.
+
+    mpirun -n 2 python examples/spoken_digits/train.py FOLDER [takes|speakers] [name=value ...]
 
 FOLDER holds sounds named WORD_SPEAKER_TAKE, such as 7_jackson_32.wav of the Free Spoken Digit
 Dataset. With `takes` the takes 0 to 4 are the test set, which is that data set's official split.
@@ -18,14 +19,14 @@ import hpcai
 from hpcai.data import transforms
 from hpcai.errors import DataError, UsageError
 
-RATE, TEST_TAKES = 8000, 5
-SILENCE_DB, RANGE_DB = 30, 70
+RATE = 8000
+TEST_TAKES = 5
+SILENCE_DB = 30
+RANGE_DB = 70
 
 
 def word_alone(sample, rng):
-    """Cut the silence off both ends of a spectrogram, and standardize the rest, so that loudness
-    does not count.
-    """
+    """Trim the silence from a spectrogram, and standardize it so that loudness does not count."""
     levels = sample["sound"].max(1)
     loud = np.flatnonzero(levels >= levels.max() - SILENCE_DB)
     word = np.maximum(sample["sound"][loud[0] : loud[-1] + 1], levels.max() - RANGE_DB)
@@ -85,22 +86,19 @@ def main(words):
             f"{' '.join(words) or 'no arguments'}"
         )
     x, y, speakers, takes = load(words[0], comm)
-    tests = (
-        {"takes": takes < TEST_TAKES}
-        if split == ["takes"]
-        else {name: speakers == name for name in np.unique(speakers)}
-    )
+    if split == ["takes"]:
+        tests = {"takes": takes < TEST_TAKES}
+        expected = f"takes below {TEST_TAKES} and takes from {TEST_TAKES}"
+    else:
+        tests = {name: speakers == name for name in np.unique(speakers)}
+        expected = "at least 2 speakers"
     if any(test.all() or not test.any() for test in tests.values()):
-        expected = (
-            f"takes below {TEST_TAKES} and takes from {TEST_TAKES}"
-            if split == ["takes"]
-            else "at least 2 speakers"
-        )
         raise DataError(
             f"expected {expected}, got takes {takes.min()} to {takes.max()} of "
             f"{len(set(speakers))}; record more"
         )
-    runs, correct = Path(options.pop("run_dir")), {}
+    runs = Path(options.pop("run_dir"))
+    correct = {}
     for name, test in tests.items():
         trained = hpcai.fit(
             data=(x[~test], y[~test], x[test], y[test]), comm=comm, run_dir=runs / name, **options
@@ -108,7 +106,9 @@ def main(words):
         correct[name] = trained.predict(x[test]) == y[test]
     if len(correct) > 1:
         correct["all speakers"] = np.concatenate(list(correct.values()))
-    for name, hits in correct.items() if comm.rank == 0 else ():
+    if comm.rank > 0:
+        return
+    for name, hits in correct.items():
         print(
             f"{name}: {hits.sum():,} of {len(hits):,} test recordings right, "
             f"{100 * hits.mean():.1f} %"
