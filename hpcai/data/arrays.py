@@ -1,6 +1,4 @@
-"""Data sets from arrays, DataFrames and objects that produce samples: their checks, and the values
-that a model sees.
-"""
+"""Data sets from arrays, DataFrames and objects that produce samples, with their checks."""
 
 from __future__ import annotations
 
@@ -26,17 +24,18 @@ from hpcai.data.preprocessing import (
     scale_of,
 )
 from hpcai.data.spec import DataSpec, match_columns
-from hpcai.data.table.indices import is_identifier, why_index
+from hpcai.data.table.indices import index_reason, is_identifier
 from hpcai.data.validation import Validation, split_off_validation, validation_split
 from hpcai.errors import DataError
 from hpcai.ops import foreign
 
 NamedArrays = dict[str, Array]
 
-LARGE, SMALL = 10, 0.01
-"""A feature is hard to learn from if its mean magnitude is above LARGE, or its largest magnitude
-below SMALL.
-"""
+LARGE = 10
+"""A feature is hard to learn from if its mean magnitude is above this."""
+
+SMALL = 0.01
+"""A feature is hard to learn from if its largest magnitude is below this."""
 
 MAX_PIXEL = 255
 
@@ -78,93 +77,110 @@ def array_dataset(
     Raises: DataError that names arrays that do not match, or a value that a model cannot use.
     """
     check_pair(name, {key: parts[key] for key in ("x_train", "y_train")})
-    for side in ("test", "validation") if "x_validation" in parts else ("test",):
-        require_like_training(name, parts, side)
+    require_like_training(name, parts, "test")
+    if "x_validation" in parts:
+        require_like_training(name, parts, "validation")
     parts, held = _with_validation(parts, task, validation)
     x_train = parts["x_train"]
     y = _encode_labels(name, parts["y_train"].reshape(-1), parts["y_test"].reshape(-1), task)
-    top = _largest_byte(x_train) if x_train.dtype == np.uint8 else 0
-    pixels = not top and _are_pixels(x_train)
-    flat = {key: flat_rows(name, key, parts[key]) for key in ("x_train", "x_test")}
+    max_byte = _largest_byte(x_train) if x_train.dtype == np.uint8 else 0
+    pixels = not max_byte and _are_pixels(x_train)
+    train_rows = flat_rows(name, "x_train", x_train)
+    test_rows = flat_rows(name, "x_test", parts["x_test"])
+    x_warnings = _rounding_warning(x_train, train_rows) or _scale_warning(
+        train_rows, max_byte, pixels
+    )
+
+    notes = [f"y: {y.description}"]
+    encoding: dict[str, Any] = {"label": y.encoding}
+    if max_byte:
+        notes.insert(0, f"x: {SCALED} from 0 to {max_byte}")
+    else:
+        encoding |= {"largest": _magnitude(train_rows), "whole": _are_integers(x_train)}
+    if pixels:
+        encoding["pixels"] = True
     dataset = Dataset(
         name,
-        flat["x_train"],
+        train_rows,
         y.train,
-        flat["x_test"],
+        test_rows,
         y.test,
-        x_train.shape[1:] or (1,),
-        y.classes,
-        2 / top if top else 1.0,
-        -1.0 if top else 0.0,
-        y.unit,
-        warnings=(
-            *y.warnings,
-            *(
-                _rounding_warning(x_train, flat["x_train"])
-                or _scale_warning(flat["x_train"], top, pixels)
-            ),
-        ),
-        notes=(*((f"x: {SCALED} from 0 to {top}",) if top else ()), f"y: {y.description}"),
-        encoding={"label": y.encoding}
-        | ({} if top else {"largest": _magnitude(flat["x_train"]), "whole": _are_integers(x_train)})
-        | ({"pixels": True} if pixels else {}),
+        shape=x_train.shape[1:] or (1,),
+        classes=y.classes,
+        scale=2 / max_byte if max_byte else 1.0,
+        shift=-1.0 if max_byte else 0.0,
+        target_unit=y.unit,
+        warnings=(*y.warnings, *x_warnings),
+        notes=tuple(notes),
+        encoding=encoding,
     )
     require_scale(f"{name}: x_test", parts["x_test"], dataset.scale, dataset.encoding or {})
     return split_off_validation(dataset, held)
 
 
 def _largest_byte(x: Array) -> int:
-    """Return the byte that is scaled to 1: 255 for pixels, or the largest training value if none is
-    above 127.
-    """
+    """Return the byte that is scaled to 1: 255, or the largest value if none is above 127."""
     largest = int(x.max())
     return MAX_PIXEL if largest > MAX_PIXEL // 2 else max(1, largest)
 
 
 def require_scale(where: str, x: Array, scale: float, encoding: Mapping[str, Any]) -> None:
-    """Raise DataError for samples on another scale than the training samples, such as pixels up to
-    1 instead of 255.
+    """Raise DataError for samples on another scale than in training, as pixels up to 1, not 255.
 
-    where: names the samples in the message; scale, encoding: those of the training data set.
+    Args:
+        where: names the samples in the message.
+        x: the samples.
+        scale, encoding: those of the training data set.
     """
     if not x.size or x.dtype.kind not in "buif":
         return
     magnitude = _magnitude(x)
-    top = round(2 / scale) if scale != 1 else MAX_PIXEL if encoding.get("pixels") else 0
-    largest = top or encoding.get("largest", 1.0 if "columns" in encoding else np.inf)
-    if top > 1 and magnitude > 0 and _look_normalized(x, top):
+    max_byte = 0  # the largest pixel value in training, if it had pixels
+    if scale != 1:
+        max_byte = round(2 / scale)
+    elif encoding.get("pixels"):
+        max_byte = MAX_PIXEL
+
+    # Training had pixels, but these are normalized.
+    if max_byte > 1 and magnitude > 0 and _look_normalized(x, max_byte):
+        advice = "give numbers of the same scale"
+        if scale != 1:
+            advice += ", which hpcai scales itself"
         raise DataError(
             f"{where} has numbers from {x.min():.3g} to {x.max():.3g}, but those for training are "
-            f"whole ones from 0 to {top}; give numbers of the same "
-            f"scale{', which hpcai scales itself' if scale != 1 else ''}"
+            f"whole ones from 0 to {max_byte}; {advice}"
         )
-    fractions = x.dtype == np.uint8 and magnitude > 1 and not encoding.get("whole", True)
-    if fractions or (largest <= MAX_SCALED and _are_pixels(x) and np.median(x[x > 0]) > MAX_SCALED):
-        facts = ["have fractions"] * fractions + [f"reach {largest:.3g}"] * bool(
-            np.isfinite(largest)
-        )
+
+    # Training had normalized values, but these are pixels.
+    largest = max_byte or encoding.get("largest", 1.0 if "columns" in encoding else np.inf)
+    lacks_fractions = x.dtype == np.uint8 and magnitude > 1 and not encoding.get("whole", True)
+    if lacks_fractions or (largest <= MAX_SCALED and _are_bright_pixels(x)):
+        facts = []
+        advice = "give numbers of the same scale"
+        if lacks_fractions:
+            facts.append("have fractions")
+            advice += " (if these are, as float32)"
+        if np.isfinite(largest):
+            facts.append(f"reach {largest:.3g}")
         raise DataError(
             f"{where} has integers up to {magnitude:.3g}, but those for training "
-            f"{' and '.join(facts)}; give numbers of the same "
-            f"scale{' (if these are, as float32)' * fractions}"
+            f"{' and '.join(facts)}; {advice}"
         )
 
 
-def _look_normalized(x: Array, top: int) -> bool:
-    """Return whether values look divided by `top` (they end at 1 or have fractions) or standardized
-    (many are negative).
-    """
+def _look_normalized(x: Array, max_byte: int) -> bool:
+    """Return whether pixel values look divided by `max_byte`, or standardized."""
     if x.dtype == np.uint8:
         return False
-    if x.max() <= max(1, top / 50) and (
-        (top > MAX_PIXEL // 2 and x.max() == 1) or not _are_integers(x)
-    ):
-        return True
+    if x.max() <= max(1, max_byte / 50):
+        ends_at_one = max_byte > MAX_PIXEL // 2 and x.max() == 1
+        if ends_at_one or not _are_integers(x):
+            return True
     return x.dtype.kind == "f" and bool((x < 0).mean() > MIN_NEGATIVE_FRACTION)
 
 
 def _are_integers(x: Array) -> bool:
-    """Return whether all values are integers. The first row is checked first, which mostly decides."""
+    """Return whether all values are integers. The first row is tried first, as a shortcut."""
     return x.dtype.kind != "f" or all(bool((part % 1 == 0).all()) for part in (x[:1], x))
 
 
@@ -177,38 +193,37 @@ def _are_pixels(x: Array) -> bool:
     )
 
 
+def _are_bright_pixels(x: Array) -> bool:
+    return _are_pixels(x) and bool(np.median(x[x > 0]) > MAX_SCALED)
+
+
 def _magnitude(x: Array) -> float:
     """Return the largest absolute value."""
     return max(abs(float(x.min())), abs(float(x.max())))
 
 
-def require_like_training(name: str, parts: NamedArrays, side: str) -> None:
-    """Raise DataError if x and y of a split do not match each other, or differ from the training
-    arrays in shape or dtype.
-    """
-    check_pair(
-        name,
-        {f"{kind}_{side}": parts[f"{kind}_{side}"] for kind in "xy"},
-        least=2 if side == "test" else 1,
-    )
+def require_like_training(name: str, parts: NamedArrays, split: str) -> None:
+    """Raise DataError unless a split's x and y match each other and the training arrays."""
+    pair = {key: parts[key] for key in (f"x_{split}", f"y_{split}")}
+    check_pair(name, pair, min_rows=2 if split == "test" else 1)
     x_train = parts["x_train"]
-    x = parts[f"x_{side}"]
+    x = parts[f"x_{split}"]
     if x_train.shape[1:] != x.shape[1:]:
         raise DataError(
-            f"{name}: x_train has rows of shape {x_train.shape[1:]}, x_{side} of {x.shape[1:]}; "
+            f"{name}: x_train has rows of shape {x_train.shape[1:]}, x_{split} of {x.shape[1:]}; "
             "expected one shape"
         )
     if (x_train.dtype == np.uint8) != (x.dtype == np.uint8):
         raise DataError(
-            f"{name}: x_train is {x_train.dtype}, x_{side} {x.dtype}, but bytes (uint8) are "
+            f"{name}: x_train is {x_train.dtype}, x_{split} {x.dtype}, but bytes (uint8) are "
             "scaled and others are not; give both the same dtype"
         )
     y_train = parts["y_train"]
-    y = parts[f"y_{side}"]
+    y = parts[f"y_{split}"]
     texts = [labels.dtype.kind if labels.dtype.kind in "US" else "" for labels in (y_train, y)]
-    if side == "validation" and texts[0] != texts[1]:
+    if split == "validation" and texts[0] != texts[1]:
         raise DataError(
-            f"{name}: y_train is {y_train.dtype}, y_{side} is {y.dtype}; expected texts in both, "
+            f"{name}: y_train is {y_train.dtype}, y_{split} is {y.dtype}; expected texts in both, "
             "or numbers in both"
         )
 
@@ -216,19 +231,15 @@ def require_like_training(name: str, parts: NamedArrays, side: str) -> None:
 def _with_validation(
     parts: NamedArrays, task: Task | None, validation: Validation | None
 ) -> tuple[NamedArrays, int]:
-    """Return the training and test arrays, with the validation rows after the test rows, and the
-    number of validation rows.
-    """
+    """Append the validation rows to the test rows. Return the arrays and the number appended."""
     if "x_validation" in parts:
-        return _append_to_test(parts, parts["x_validation"], parts["y_validation"]), len(
-            parts["x_validation"]
-        )
+        x = parts["x_validation"]
+        return _append_to_test(parts, x, parts["y_validation"]), len(x)
     if validation is None:
         return parts, 0
     labels = parts["y_train"].reshape(-1)
-    train, held = validation_split(
-        len(labels), validation, None if task == "regression" else labels
-    )
+    strata = None if task == "regression" else labels
+    train, held = validation_split(len(labels), validation, strata)
     kept = {f"{key}_train": parts[f"{key}_train"][train] for key in "xy"}
     return _append_to_test(parts | kept, parts["x_train"][held], parts["y_train"][held]), len(held)
 
@@ -242,15 +253,12 @@ def _append_to_test(parts: NamedArrays, x: Array, y: Array) -> NamedArrays:
     }
 
 
-def check_pair(name: str, pair: NamedArrays, least: int = 2) -> None:
-    """Check x and y: at least `least` rows, one y for each row, supported dtypes and finite values.
+def check_pair(name: str, pair: NamedArrays, min_rows: int = 2) -> None:
+    """Check x and y: enough rows, one y for each row, supported dtypes and finite values.
 
     Raises: DataError.
     """
     (x_name, x), (y_name, y) = pair.items()
-    one_hot = (
-        f"; if rows are one-hot, give {y_name}.argmax(1)" if y.ndim == 2 and y.shape[1] > 1 else ""
-    )
     for key, array, kinds, expected in (
         (x_name, x, "buif", "numbers"),
         (y_name, y, "buifUS", "numbers or texts"),
@@ -258,15 +266,16 @@ def check_pair(name: str, pair: NamedArrays, least: int = 2) -> None:
         if array.dtype.kind not in kinds:
             raise DataError(f"{name}: {key} is {str(array.dtype)[:60]}; expected {expected}")
     if x.ndim < 1 or y.ndim < 1 or len(x) != len(y) or y.size != len(y):
+        may_be_one_hot = y.ndim == 2 and y.shape[1] > 1
+        hint = f"; if rows are one-hot, give {y_name}.argmax(1)" if may_be_one_hot else ""
         raise DataError(
             f"{name}: {x_name} of shape {x.shape} and {y_name} of shape {y.shape} do not belong "
-            f"together; expected (n, ...) and (n,){one_hot}"
+            f"together; expected (n, ...) and (n,){hint}"
         )
-    if len(x) < least:
-        held_out = ", of which two are for testing" if least > 2 else ""
+    if len(x) < min_rows:
+        held_out = ", of which two are for testing" if min_rows > 2 else ""
         raise DataError(
-            f"{name}: {x_name} has {len(x)} row{'s' * (len(x) != 1)}; expected at least "
-            f"{least}{held_out}"
+            f"{name}: {x_name} has {counted(len(x), 'row')}; expected at least {min_rows}{held_out}"
         )
     if not prod(x.shape[1:]):
         raise DataError(
@@ -301,9 +310,7 @@ def flat_rows(name: str, key: str, x: Array) -> Array:
 
 
 def _rounding_warning(x: Array, rows: Array) -> tuple[str, ...]:
-    """Return a warning if f32 rounds away differences within features, such as times in seconds
-    since 1970.
-    """
+    """Return a warning if f32 rounds away differences within a feature, as in Unix times."""
     if rows.dtype != np.float32 or np.can_cast(x.dtype, np.float32):
         return ()
     flat = x.reshape(rows.shape).astype(np.float64, copy=False)
@@ -319,27 +326,25 @@ def _rounding_warning(x: Array, rows: Array) -> tuple[str, ...]:
     )
 
 
-def _inspected(rows: Array) -> Array:
+def _sampled_magnitudes(rows: Array) -> Array:
     """Return the magnitudes in at most INSPECTED_ROWS evenly spaced rows."""
     return np.abs(rows[:: ceil(len(rows) / INSPECTED_ROWS)])
 
 
 def are_pixel_values(x: Array) -> bool:
-    """Return whether numbers of any dtype look like unscaled bytes: integers from 0 to 255, and not
-    only 0 and 1.
-    """
+    """Return whether numbers look like unscaled bytes: integers up to 255, not only 0 and 1."""
     are_integers = np.allclose(x, x.round(), atol=1e-3)
     return bool(are_integers and x.min() > -0.5 and 1 < x.max().round() <= MAX_PIXEL)
 
 
 def far_features(rows: Array) -> Array:
     """Return for each feature whether it is far from 1 in size."""
-    inspected = _inspected(rows)
+    inspected = _sampled_magnitudes(rows)
     largest = inspected.max(0)
     return (inspected.mean(0, np.float64) > LARGE) | ((largest < SMALL) & (largest > 0))
 
 
-def _scale_warning(rows: Array, top: int, pixels: bool) -> tuple[str, ...]:
+def _scale_warning(rows: Array, max_byte: int, pixels: bool) -> tuple[str, ...]:
     """Return a warning if features are far from 1 in size, as the raw columns of a table are.
 
     top: see `_largest_byte`.
@@ -349,15 +354,15 @@ def _scale_warning(rows: Array, top: int, pixels: bool) -> tuple[str, ...]:
             f"x are integers up to {rows.max():.0f}, from which models learn badly; as uint8 "
             "hpcai scales them",
         )
-    inspected = _inspected(rows)
+    inspected = _sampled_magnitudes(rows)
     mean = inspected.mean(0, np.float64)
     largest = inspected.max(0)
-    if top:
-        faint = (largest < top / 50) & (mean > largest / 10) & (inspected.min(0) < largest)
+    if max_byte:
+        faint = (largest < max_byte / 50) & (mean > largest / 10) & (inspected.min(0) < largest)
         warning = (
             f"x has features that hardly differ beside others ({np.count_nonzero(faint):,} of "
-            f"{rows.shape[1]:,}), since all bytes from 0 to {top} are scaled alike; if x is no "
-            "image, subtract each feature's mean and divide by its deviation"
+            f"{rows.shape[1]:,}), since all bytes from 0 to {max_byte} are scaled alike; if x is "
+            "no image, subtract each feature's mean and divide by its deviation"
         )
         return (warning,) if faint.any() else ()
     if rows.dtype != np.float32:
@@ -373,9 +378,7 @@ def _scale_warning(rows: Array, top: int, pixels: bool) -> tuple[str, ...]:
 
 
 def standardized(dataset: Dataset) -> Dataset:
-    """Return a data set of rows of numbers with standardized features, if some feature is far from
-    1 in size; else unchanged.
-    """
+    """Standardize a data set of flat rows if some feature is far from 1 in size."""
     encoding = dataset.encoding or {}
     width = dataset.x_train.shape[-1]
     is_far = any(warning.startswith(_FAR) for warning in dataset.warnings)
@@ -394,9 +397,7 @@ def fit_scales(rows: Array) -> list[dict[str, Any]]:
 
 
 def with_scales(dataset: Dataset, scales: list[dict[str, Any]]) -> Dataset:
-    """Return a data set whose features are standardized by these scales, which the encoding keeps
-    for predictions.
-    """
+    """Standardize the features by these scales, and record them in the encoding."""
     encoding = (dataset.encoding or {"label": None}) | {"scales": scales}
     return map_inputs(dataset, lambda x: apply_scales(x, encoding))._replace(
         encoding=encoding,
@@ -412,22 +413,22 @@ def with_flat_labels(dataset: Dataset) -> Dataset:
     """Return a data set whose class numbers have the shape (n,) if they had (n, 1)."""
     if not dataset.classes or dataset.context:
         return dataset
-    sides = {side: getattr(dataset, side) for side in ("y_train", "y_test", "y_validation")}
-    flat: dict[str, Any] = {side: y[:, 0] for side, y in sides.items() if np.shape(y)[1:] == (1,)}
+    splits = {split: getattr(dataset, split) for split in ("y_train", "y_test", "y_validation")}
+    flat: dict[str, Any] = {
+        split: y[:, 0] for split, y in splits.items() if np.shape(y)[1:] == (1,)
+    }
     return dataset._replace(**flat)
 
 
 def map_inputs(dataset: Dataset, convert: Callable[[Array], Array]) -> Dataset:
     """Return a data set with the rows of each split converted."""
-    sides = {side: getattr(dataset, side) for side in ("x_train", "x_test", "x_validation")}
-    converted: dict[str, Any] = {side: convert(x) for side, x in sides.items() if x is not None}
+    splits = {split: getattr(dataset, split) for split in ("x_train", "x_test", "x_validation")}
+    converted: dict[str, Any] = {split: convert(x) for split, x in splits.items() if x is not None}
     return dataset._replace(**converted)
 
 
 def apply_scales(x: Array, encoding: Mapping[str, Any]) -> Array:
-    """Return rows of numbers, (n, features), as `standardized` gave them to the model; unchanged if
-    it did not.
-    """
+    """Standardize rows, (n, features), by the encoding's scales, if it has any."""
     if "scales" not in encoding:
         return x
     scale = scale_of(encoding["scales"])
@@ -442,11 +443,10 @@ def apply_scales(x: Array, encoding: Mapping[str, Any]) -> Array:
 
 def _encode_labels(name: str, train: Array, test: Array, task: Task | None) -> Targets:
     try:
-        targets = (
-            _text_targets(train, test, task)
-            if train.dtype.kind in "US" or test.dtype.kind in "US"
-            else make_targets(train, test, task)
-        )
+        if train.dtype.kind in "US" or test.dtype.kind in "US":
+            targets = _text_targets(train, test, task)
+        else:
+            targets = make_targets(train, test, task)
         if task is None and not targets.classes and make_targets(train, train).classes:
             raise DataError(
                 "y_train alone would be classes, but with y_test it is a regression target; "
@@ -474,9 +474,8 @@ def _text_targets(train: Array, test: Array, task: Task | None) -> Targets:
             f"y_train is {train.dtype}, y_test {test.dtype}; texts are classes: expected texts in "
             "both, or numbers in both"
         )
-    values, labels = np.unique(
-        np.concatenate([_as_unicode(train), _as_unicode(test)]), return_inverse=True
-    )
+    texts = np.concatenate([_as_unicode(train), _as_unicode(test)])
+    values, labels = np.unique(texts, return_inverse=True)
     return class_targets(labels[: len(train)], labels[len(train) :], values.tolist())
 
 
@@ -486,7 +485,7 @@ def _as_unicode(y: Array) -> Array:
         if y.dtype.kind == "S":
             return np.char.decode(y, "utf-8")
         codes = y.dtype.newbyteorder("<")
-        y.astype(codes).tobytes().decode("utf-32-le")
+        y.astype(codes).tobytes().decode("utf-32-le")  # raises for invalid code points
         return y
     except UnicodeDecodeError as error:
         raise DataError(
@@ -525,37 +524,28 @@ def from_arrays(
     ((16, 2), (4, 2), 2)
     """
     if (x_test is None) != (y_test is None):
-        raise DataError(
-            f"{name}: {'x_test' if x_test is None else 'y_test'} is given alone; give both, or "
-            "neither"
-        )
+        missing = "x_test" if x_test is None else "y_test"
+        raise DataError(f"{name}: {missing} is given alone; give both, or neither")
     columns = column_names(x)
-    pair = {"x": as_array(name, "x", x), "y": as_array(name, "y", y)}
-    held = validation if isinstance(validation, Validation) else None
-    validation_arrays = (
-        {} if held is validation else _validation_arrays(name, validation, columns or ())
-    )
-    if x_test is not None:
-        tests = {
-            "x_test": as_array(name, "x_test", x_test, columns or ()),
-            "y_test": as_array(name, "y_test", y_test),
-        }
-        parts = {"x_train": pair["x"], "y_train": pair["y"], **tests}
-        return _with_column_names(
-            array_dataset(name, parts | validation_arrays, task, held), columns
-        )
-    check_pair(name, pair, least=10)
-    train, test = hold_out(len(pair["x"]))
-    parts = {
-        f"{key}_{side}": array[index]
-        for side, index in (("train", train), ("test", test))
-        for key, array in pair.items()
-    }
-    return _with_column_names(array_dataset(name, parts | validation_arrays, task, held), columns)
+    x = as_array(name, "x", x)
+    y = as_array(name, "y", y)
+    parts = {}
+    if validation is not None and not isinstance(validation, Validation):
+        parts = _validation_arrays(name, validation, columns or ())
+        validation = None
+    if x_test is None:
+        check_pair(name, {"x": x, "y": y}, min_rows=10)
+        train, test = hold_out(len(x))
+        parts |= {"x_train": x[train], "y_train": y[train], "x_test": x[test], "y_test": y[test]}
+    else:
+        x_test = as_array(name, "x_test", x_test, columns or ())
+        y_test = as_array(name, "y_test", y_test)
+        parts |= {"x_train": x, "y_train": y, "x_test": x_test, "y_test": y_test}
+    return _with_column_names(array_dataset(name, parts, task, validation), columns)
 
 
 def _with_column_names(dataset: Dataset, columns: list[str] | None) -> Dataset:
-    """Return the data set with the column names in its encoding, if there are any and not too many."""
+    """Record the column names in the encoding, if there are any and not too many."""
     if columns is None or len(columns) > MAX_ENCODED_COLUMNS:
         return dataset
     return dataset._replace(encoding=(dataset.encoding or {}) | {"names": columns})
@@ -581,10 +571,11 @@ def _validation_arrays(name: str, validation: Any, columns: Sequence[str]) -> di
 def as_samples(name: str, x: Any, encoding: dict[str, Any]) -> Array:
     """Return samples to be predicted as an array, with the columns in the order of training.
 
-    encoding: of the training data.
-
     For a model of a table an array counts as standardized features, which are f32. Another dtype
     suggests raw columns, and gives a warning.
+
+    Args:
+        encoding: of the training data.
     """
     if encoding.get("columns") and getattr(x, "dtype", None) != np.float32:
         warnings.warn(
@@ -596,8 +587,9 @@ def as_samples(name: str, x: Any, encoding: dict[str, Any]) -> Array:
 
 
 def as_frame(value: Any) -> Any:
-    """Return a dict of columns, a structured array or an Arrow record batch as an Arrow table;
-    other values as they are.
+    """Convert a dict of columns, a structured array or a record batch to an Arrow table.
+
+    Other values are returned unchanged.
 
     Raises: DataError for columns that make no table.
     """
@@ -621,9 +613,7 @@ def is_frame(value: Any) -> bool:
 
 
 def is_label_name(value: Any, frame: Any) -> bool:
-    """Return whether a value beside a DataFrame names its label columns, and does not hold the
-    labels.
-    """
+    """Return whether a value beside a DataFrame names its label columns, instead of holding y."""
     is_list = (
         isinstance(value, (list, tuple))
         and 0 < len(value) < len(frame)
@@ -633,10 +623,10 @@ def is_label_name(value: Any, frame: Any) -> bool:
 
 
 def is_table(data: Any, options: DataOptions) -> bool:
-    """Return whether a user's data are read as a table: a DataFrame with the name of its label, or
-    with cells or options that arrays cannot have.
+    """Return whether a user's data are read as a table, and not as arrays.
 
-    A DataFrame of numbers without an identifier, beside its labels, counts as an array.
+    A table is a DataFrame with the name of its label, or with cells or options that arrays cannot
+    have. A DataFrame of numbers without an identifier, beside its labels, counts as an array.
     """
     first = data[0] if isinstance(data, (tuple, list)) and data else data
     if hasattr(first, "collect") and not hasattr(first, "__len__"):
@@ -665,19 +655,17 @@ def is_table(data: Any, options: DataOptions) -> bool:
     has_several_labels = np.ndim(data[1]) == 2 and np.shape(data[1])[1] > 1
     if x.dtype.kind not in "buif" or np.isnan(x).any() or has_several_labels:
         return True
-    if options.like is not None or not len(x):  # an earlier run has decided
+    if options.like is not None or not len(x):  # follow the checkpoint
         return "columns" in (options.like or {})
     names = column_names(data[0]) or ()
     return any(
-        is_identifier(name) and why_index(name, x[:, i].astype(np.float64))
+        is_identifier(name) and index_reason(name, x[:, i].astype(np.float64))
         for i, name in enumerate(names)
     )
 
 
 def column_names(value: Any) -> list[str] | None:
-    """Return the column names of a DataFrame; None for other values, and for columns that are only
-    numbered.
-    """
+    """Return a DataFrame's column names; None for other values, or numbered or repeated names."""
     if not is_frame(value):
         return None
     names = [*map(str, _column_keys(value))]
@@ -689,7 +677,7 @@ def _column_keys(frame: Any) -> list[Any]:
     return list(frame.column_names if hasattr(type(frame), "column_names") else frame.columns)
 
 
-def _selected(frame: Any, columns: Sequence[str], where: str) -> Any:
+def _select_columns(frame: Any, columns: Sequence[str], where: str) -> Any:
     """Return these columns of a DataFrame. Columns that are only numbered go by their numbers.
 
     Raises: DataError.
@@ -714,8 +702,11 @@ def _default_names(columns: Sequence[Any]) -> list[str]:
 def as_array(name: str, key: str, value: Any, columns: Sequence[str] | None = None) -> Array:
     """Return the value as an array.
 
-    columns: for a DataFrame, the columns to take, in order; () for columns that are only numbered,
-    None for all columns as they are.
+    Args:
+        name, key: the data set and the argument, for messages.
+        value: anything array-like.
+        columns: for a DataFrame, the columns to take, in order; () for columns that are only
+            numbered; None for all columns as they are.
 
     Raises: DataError for masked values, rows of different lengths, missing columns, and values that
         numpy cannot convert.
@@ -723,7 +714,7 @@ def as_array(name: str, key: str, value: Any, columns: Sequence[str] | None = No
     if columns:
         value = as_frame(value)
     if columns is not None and is_frame(value):
-        value = _selected(value, columns, f"{name}: {key}")
+        value = _select_columns(value, columns, f"{name}: {key}")
     if isinstance(value, np.ma.MaskedArray) and np.ma.is_masked(value):
         raise DataError(f"{name}: {key} has masked values; fill them or leave their rows out")
     try:
@@ -744,8 +735,7 @@ def from_samples(
     name: str = "samples",
     validation: Samples | None = None,
 ) -> Dataset:
-    """Return a data set of objects with `__len__` and `take(index)`, which produce samples on
-    request.
+    """Return a data set of objects that produce samples on request, with `__len__` and `take`.
 
     Args:
         train, test, validation: see Samples. Every rank has its own objects, and asks them for its
@@ -755,17 +745,17 @@ def from_samples(
     Raises: DataError for an object without these methods or without samples, or whose first sample
         does not fit the protocol.
     """
-    named = {"train": train, "test": test} | (
-        {} if validation is None else {"validation": validation}
-    )
-    for side, samples in named.items():
+    named = {"train": train, "test": test}
+    if validation is not None:
+        named["validation"] = validation
+    for split, samples in named.items():
         if not hasattr(samples, "take") or not hasattr(samples, "__len__"):
             raise DataError(
-                f"{name}: {side} is {type(samples).__name__}; expected an object with __len__ and "
+                f"{name}: {split} is {type(samples).__name__}; expected an object with __len__ and "
                 "take(index)"
             )
         if not len(samples):
-            raise DataError(f"{name}: {side} has no samples; expected at least one")
+            raise DataError(f"{name}: {split} has no samples; expected at least one")
     x, _ = take_samples((train, test), np.zeros(1, np.int64), np.float64)
     rows = np.zeros((0, int(np.prod(x.shape[1:]))))
     labels = np.zeros(0, np.int64)
@@ -775,9 +765,7 @@ def from_samples(
 
 
 def _from_objects(objects: Array) -> Array:
-    """Convert an array of objects, as pandas makes them, to texts, booleans or f64 if all are of
-    that kind.
-    """
+    """Convert an object array to texts, booleans or f64 if all elements are of that kind."""
     kinds = {type(element) for element in objects.flat}
     if kinds == {str}:
         return objects.astype(np.str_)

@@ -33,7 +33,7 @@ AUGMENTATIONS = {
 
 MAX_AUGMENTATIONS = 16
 
-MAX_COLOUR_CHANNELS = 4
+MAX_COLOR_CHANNELS = 4
 
 _READERS = {"PIXELS": integer(1, MAX_SIDE), "DEGREES": number(above=0, max=180)}
 
@@ -42,8 +42,9 @@ def parse(word: str) -> tuple[str, float | None]:
     """Return the row's name and the argument of a word such as "crop:2". Raises: ValueError."""
     kind, colon, argument = word.partition(":")
     for name in AUGMENTATIONS:
-        if name.partition(":")[:2] == (kind, colon):
-            return name, _READERS[name.partition(":")[2]](argument) if colon else None
+        name_kind, name_colon, placeholder = name.partition(":")
+        if (name_kind, name_colon) == (kind, colon):
+            return name, _READERS[placeholder](argument) if colon else None
     raise ValueError(word)
 
 
@@ -54,27 +55,27 @@ def canonical(word: str) -> str:
     ('rotate:10', 'flip')
     """
     name, argument = parse(word)
-    return (
-        name if argument is None else f"{name.partition(':')[0]}:{str(argument).removesuffix('.0')}"
-    )
+    if argument is None:
+        return name
+    kind = name.partition(":")[0]
+    return f"{kind}:{str(argument).removesuffix('.0')}"
 
 
 def check(words: Sequence[str], dataset: Dataset, image_channels: str | None) -> None:
     """Raise UsageError unless the samples are images, and large enough for these augmentations."""
     shape = dataset.shape
     if dataset.context or dataset.features or len(shape) not in (2, 3):
-        actual = (
-            "text"
-            if dataset.context
-            else "sparse samples"
-            if dataset.features
-            else f"samples of shape {shape}"
-        )
+        if dataset.context:
+            actual = "text"
+        elif dataset.features:
+            actual = "sparse samples"
+        else:
+            actual = f"samples of shape {shape}"
         raise UsageError(
             "--augment: expected images, (height, width) or (height, width, channels), got "
             f"{actual}"
         )
-    if len(shape) == 3 and image_channels is None and shape[0] <= MAX_COLOUR_CHANNELS < shape[2]:
+    if len(shape) == 3 and image_channels is None and shape[0] <= MAX_COLOR_CHANNELS < shape[2]:
         raise UsageError(
             f"--augment: samples of shape {shape} look like (channels, height, width); use "
             f"--image-channels first, or --image-channels last if images are {shape[0]} pixels "
@@ -95,14 +96,16 @@ def augmented(
 ) -> Array:
     """Return a batch of images after these augmentations, in the library of x.
 
-    The processor does the work, also for a GPU.
+    The CPU does the work, also for arrays on a GPU.
     """
-    moved = channels_first and x.ndim == 4
-    images = np.moveaxis(to_host(x), 1, 3) if moved else to_host(x)
+    moves_channels = channels_first and x.ndim == 4
+    images = to_host(x)
+    if moves_channels:
+        images = np.moveaxis(images, 1, 3)
     images = transforms.apply(_transforms(tuple(words), fill), {"image": images}, seeds)["image"]
-    return to_library(
-        np.ascontiguousarray(np.moveaxis(images, 3, 1) if moved else images), namespace(x)
-    )
+    if moves_channels:
+        images = np.moveaxis(images, 3, 1)
+    return to_library(np.ascontiguousarray(images), namespace(x))
 
 
 @functools.lru_cache(maxsize=4)

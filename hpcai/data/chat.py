@@ -33,14 +33,17 @@ CONFIG_FILE = tokenizer_folder.CONFIG
 SPECIAL_FILE = tokenizer_folder.SPECIAL
 FILES = (TEMPLATE_FILE, CONFIG_FILE, SPECIAL_FILE)
 
-MAX_SECONDS, MAX_CHARACTERS = 2.0, 1 << 24
-"""The most processor time for one conversation, and the longest text."""
+MAX_SECONDS = 2.0
+"""The CPU time limit for rendering one conversation."""
+
+MAX_CHARACTERS = 1 << 24
+"""The limit for the length of its text."""
 
 Messages = Sequence[Mapping[str, Any]]
 """A conversation: each message has a `role` (system, user, assistant or tool) and a `content`."""
 
 _MARKER = "\ue000answer\ue001"
-"""Stands for an answer whose place is sought. The characters are of Unicode's private area."""
+"""A placeholder that reveals where an answer goes. It uses Unicode's private use area."""
 
 
 class ChatTemplate(NamedTuple):
@@ -78,32 +81,32 @@ class ChatTemplate(NamedTuple):
 
         Raises: UsageError for an invalid template.
         """
-        used = {self.source, self.named.get("tool_use", self.source)}
-        return {
-            name
-            for source in used
-            for name in _SANDBOX.run(self._replace(source=source), None).split()
-        }
+        names = set()
+        for source in {self.source, self.named.get("tool_use", self.source)}:
+            names.update(_SANDBOX.run(self._replace(source=source), None).split())
+        return names
 
     def stored_in(self, files: Mapping[str, bytes]) -> dict[str, bytes]:
-        """Return the files of a tokenizer, changed so that `of_files` finds this template in them."""
+        """Return a tokenizer's files, changed so that `of_files` finds this template in them."""
         present = tokenizer_folder.special_tokens(files)
         unread = {
             name: text
             for name, text in present.items()
             if not any(name in source for source in self.sources.values())
         }
-        return tokenizer_folder.with_special_tokens(
-            tokenizer_folder.with_templates(files, self.sources), {**unread, **self.special}
-        )
+        files = tokenizer_folder.with_templates(files, self.sources)
+        return tokenizer_folder.with_special_tokens(files, {**unread, **self.special})
 
     def render(
         self, messages: Messages, add_generation_prompt: bool = False, **variables: Any
     ) -> str:
         """Return the text of a conversation.
 
-        add_generation_prompt: end with the beginning of the assistant's turn. variables: for the
-        template, such as tools.
+        Args:
+            messages: the conversation.
+            add_generation_prompt: whether to end with the beginning of the assistant's turn.
+            variables: for the template, such as tools.
+
         Raises: UsageError if the template refuses the messages, or exceeds a limit.
         """
         if not messages:
@@ -116,26 +119,24 @@ class ChatTemplate(NamedTuple):
                 )
         defaults = {"tools": None, "documents": None, **self.special}
         conversation = {
-            "messages": [*map(_plain, messages)],
+            "messages": [*map(_normalize_message, messages)],
             "add_generation_prompt": add_generation_prompt,
         }
-        source = (
-            self.source
-            if variables.get("tools") is None
-            else self.named.get("tool_use", self.source)
-        )
+        source = self.source
+        if variables.get("tools") is not None:
+            source = self.named.get("tool_use", source)
         return _SANDBOX.run(self._replace(source=source), defaults | variables | conversation)
 
     def prompt(self, tokens: Tokens, messages: Messages, **variables: Any) -> tuple[int, ...]:
         """Return the tokens after which the model writes its next answer. Raises: as `render`."""
         # a template writes the leading special tokens itself
-        return tokens.encode(self.render(messages, True, **variables))
+        return tokens.encode(self.render(messages, add_generation_prompt=True, **variables))
 
     def end_tokens(self, tokens: Tokens) -> tuple[int, ...]:
-        """Return the tokens that end an answer: the tokenizer's eos_token, and the special token
-        with which the template closes an answer.
+        """Return the tokens that end an answer.
 
-        They differ in base models. An eos_token that is not one token is left out.
+        These are the tokenizer's eos_token, and the special token with which the template closes an
+        answer; they differ in base models. An eos_token that is not one token is left out.
         """
         end = tokens.encode(self.special.get("eos_token", ""))
         ends = end if len(end) == 1 else ()
@@ -147,13 +148,18 @@ class ChatTemplate(NamedTuple):
     def with_answer_mask(
         self, tokens: Tokens, messages: Messages, limit: float = inf, **variables: Any
     ) -> tuple[Array, Array]:
-        """Return the tokens of a conversation (n,) i64, and which of them the assistant writes (n,)
-        bool.
+        """Return a conversation's tokens, (n,) i64, and a mask of the assistant's, (n,) bool.
 
         An answer includes the text that ends its turn, so that a model learns to stop. Answers with
         the weight 0 are not marked.
-        limit: answers after the first one that reaches beyond this many tokens are not marked,
-        since each costs a whole text.
+
+        Args:
+            tokens: the tokenizer.
+            messages: the conversation.
+            limit: stop marking after the first answer that reaches beyond this many tokens, since
+                each answer costs a rendering of the full text.
+            variables: for the template.
+
         Raises: as `render`; UsageError if the template leaves an answer out.
         """
         return self.masked(tokens, self.render(messages, **variables), messages, limit, variables)
@@ -166,15 +172,14 @@ class ChatTemplate(NamedTuple):
         limit: float,
         variables: Mapping[str, Any],
     ) -> tuple[Array, Array]:
-        """Return the result of `with_answer_mask` for messages that are already rendered as `text`."""
+        """Like `with_answer_mask`, for messages that are already rendered as `text`."""
         encoded = tokens.encode(text)
         mask = np.zeros(len(encoded), bool)
         for index, message in enumerate(messages):
             if is_learned(message):
-                span = self._answer_span(text, messages, index, variables)
-                start, end = (
-                    _common_length(tokens.encode(text[:offset]), encoded) for offset in span
-                )
+                char_start, char_end = self._answer_span(text, messages, index, variables)
+                start = _common_prefix_length(tokens.encode(text[:char_start]), encoded)
+                end = _common_prefix_length(tokens.encode(text[:char_end]), encoded)
                 mask[start:end] = True
                 if end > max(start, limit):
                     break
@@ -207,26 +212,29 @@ class ChatTemplate(NamedTuple):
             return call_span  # a call ends with another token than an answer does
         prompt = self.render(messages[:index], True, **variables) if index else before
         closing = self.render(marked, **variables).partition(_MARKER)[2]
-        start = len(prompt) if text.startswith(prompt) else _common_length(before, text)
-        end = len(text) - len(after) + _common_length(closing, after)
-        # some templates write a tool's result into the call's turn
-        return start, min(end, call_span[1]) if call_span else end
+        start = len(prompt) if text.startswith(prompt) else _common_prefix_length(before, text)
+        end = len(text) - len(after) + _common_prefix_length(closing, after)
+        if call_span:  # some templates write a tool's result into the call's turn
+            end = min(end, call_span[1])
+        return start, end
 
     def _call_span(
         self, text: str, messages: Messages, index: int, variables: Mapping[str, Any]
     ) -> tuple[int, int] | None:
-        """Return the span of an answer with tool calls, if the text up to it begins the whole text;
-        else None.
+        """Return the span of an answer with tool calls, found by rendering the messages up to it.
+
+        Return None for other answers, and if that rendering is not a prefix of the text.
         """
         if not index or not messages[index].get("tool_calls"):
             return None
         try:
-            whole = self.render(messages[: index + 1], **variables)
+            prefix = self.render(messages[: index + 1], **variables)
         except UsageError:
             return None  # the template demands the call's result
-        if not text.startswith(whole):
+        if not text.startswith(prefix):
             return None
-        return _common_length(self.render(messages[:index], True, **variables), whole), len(whole)
+        prompt = self.render(messages[:index], True, **variables)
+        return _common_prefix_length(prompt, prefix), len(prefix)
 
 
 def is_learned(message: Mapping[str, Any]) -> bool:
@@ -257,18 +265,19 @@ def in_folder(folder: Path) -> ChatTemplate | None:
 def of_files(
     files: Mapping[str, bytes], path_of: Callable[[str], str] = str
 ) -> ChatTemplate | None:
-    """Return the chat template in the contents of a model's `FILES`, by name; None if there is
-    none.
+    """Return the chat template in the contents of a model's `FILES`; None if there is none.
 
-    path_of: returns a file's path, for messages.
+    Args:
+        files: the contents, by name.
+        path_of: returns a file's path, for messages.
+
     Raises: CheckpointError for a damaged file or an invalid template; UsageError if the package
         jinja2 is missing.
     """
     special = tokenizer_folder.special_tokens(files, path_of)
     origin = f"the chat template in {path_of(CONFIG_FILE)}"
-    stored = tokenizer_folder.json_object(files.get(CONFIG_FILE), path_of(CONFIG_FILE)).get(
-        "chat_template"
-    )
+    config = tokenizer_folder.json_object(files.get(CONFIG_FILE), path_of(CONFIG_FILE))
+    stored = config.get("chat_template")
     if TEMPLATE_FILE in files:
         origin = path_of(TEMPLATE_FILE)
         stored = tokenizer_folder.decoded(files[TEMPLATE_FILE], origin)
@@ -300,29 +309,28 @@ def of_files(
     return template
 
 
-def _plain(message: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a message as templates expect it: with its reasoning under both usual names, and
-    without null fields, except for the content of a tool call.
+def _normalize_message(message: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a message as templates expect it.
+
+    Its reasoning is under both usual names, and it has no null fields, except for the content of a
+    tool call.
     """
-    kept = "content" if message.get("tool_calls") else None
-    fields = {name: value for name, value in message.items() if value is not None or name == kept}
-    reasoning = next(
-        (fields[name] for name in ("reasoning_content", "thinking", "reasoning") if name in fields),
-        None,
-    )
-    return (
-        fields
-        if reasoning is None
-        else {"thinking": reasoning, **fields, "reasoning_content": reasoning}
-    )
+    nullable = "content" if message.get("tool_calls") else None
+    fields = {
+        name: value for name, value in message.items() if value is not None or name == nullable
+    }
+    for name in ("reasoning_content", "thinking", "reasoning"):
+        if name in fields:
+            return {"thinking": fields[name], **fields, "reasoning_content": fields[name]}
+    return fields
 
 
-def _common_length(first: Sequence[Any], second: Sequence[Any]) -> int:
-    """Return the length of the common beginning."""
-    return next(
-        (i for i, (a, b) in enumerate(zip(first, second, strict=False)) if a != b),
-        min(len(first), len(second)),
-    )
+def _common_prefix_length(first: Sequence[Any], second: Sequence[Any]) -> int:
+    """Return the length of the common prefix."""
+    for position, (a, b) in enumerate(zip(first, second, strict=False)):
+        if a != b:
+            return position
+    return min(len(first), len(second))
 
 
 class _Sandbox:
@@ -340,13 +348,9 @@ class _Sandbox:
 
         Raises: UsageError.
         """
+        fields = [template.source, variables, template.now, MAX_SECONDS, MAX_CHARACTERS]
         try:
-            request = (
-                json.dumps(
-                    [template.source, variables, template.now, MAX_SECONDS, MAX_CHARACTERS]
-                ).encode()
-                + b"\n"
-            )
+            request = json.dumps(fields).encode() + b"\n"
         except (TypeError, ValueError, RecursionError) as error:
             raise UsageError(
                 f"expected messages of texts, numbers, lists and dicts: {error}"
@@ -361,11 +365,9 @@ class _Sandbox:
                 exit_code = 0 if line.endswith(b"\n") else self.close()
         if exit_code == -signal.SIGPROF:
             raise UsageError(f"{template.origin} takes more than {MAX_SECONDS:g} s")
-        answer = (
-            json.loads(line)
-            if line.endswith(b"\n")
-            else {"error": f"ended its process with exit code {exit_code}"}
-        )
+        if not line.endswith(b"\n"):
+            raise UsageError(f"{template.origin} ended its process with exit code {exit_code}")
+        answer = json.loads(line)
         if "error" in answer:
             raise UsageError(f"{template.origin} {' '.join(answer['error'].split())}")
         return str(answer["text"])

@@ -1,5 +1,4 @@
-"""Finds what a chat template leaves out of a conversation, and the spelling of tool calls that the
-template expects.
+"""Finds what a chat template drops from a conversation, and how it expects tool calls spelled.
 
 Two checks complement each other. A probe renders the conversation with a marker in place of each
 text, since a short text may appear by chance; conversations of one shape share their probe. And the
@@ -31,16 +30,20 @@ _STRUCTURE = ("role", "weight", "type", "required", "index")
 """Fields that steer a template, and that it need not write."""
 
 _IDS = ("id", "tool_call_id")
-_NAMED_BY_THE_USER = ("arguments", "properties")
+_USER_KEYED_FIELDS = ("arguments", "properties")
 """Objects whose keys are texts of the conversation too."""
 
 _CALLS = ("tool_calls", "function_call")
 
 
-class Said(NamedTuple):
+class TextSpan(NamedTuple):
     """A text in a conversation.
 
-    message: its index, or -1 for a variable. field: of the message, or the variable's name.
+    Attributes:
+        message: its message's index, or -1 for a variable.
+        field: the message's field, or the variable's name.
+        text: the text itself.
+        is_name: whether it is the value of a key "name".
     """
 
     message: int
@@ -52,11 +55,11 @@ class Said(NamedTuple):
 class Audit:
     """Checks the conversations of one file against a template, and collects the warnings.
 
-    refuses: whether an answer of which nothing remains is an error; otherwise it is a warning too.
+    strict: whether an answer of which nothing remains is an error; otherwise it is a warning too.
     """
 
-    def __init__(self, template: ChatTemplate, refuses: bool = True):
-        self._refuses = refuses
+    def __init__(self, template: ChatTemplate, strict: bool = True):
+        self._strict = strict
         self._template = template
         self._variables = template.variables()
         self._sources = "\n".join(template.sources.values())
@@ -72,10 +75,10 @@ class Audit:
         best = line
         fewest = None
         for spelling in _spellings(line):
-            lost = self._lost_in_probe(*_marked(spelling))
+            lost = self._lost_in_probe(*_replace_with_markers(spelling))
             if lost is None:
                 continue
-            count = sum(said.field == "tool_calls" for said in lost)
+            count = sum(span.field == "tool_calls" for span in lost)
             if count == 0:
                 return spelling
             if fewest is None or count < fewest:
@@ -84,60 +87,64 @@ class Audit:
         return best
 
     def check(self, number: int, line: Line, rendered: str) -> None:
-        """Count what line `number` says and its text lacks.
+        """Count what a line has and its rendering lacks.
 
-        Raises: UsageError if nothing remains of an answer with calls.
+        Raises: UsageError if nothing remains of an answer with tool calls.
         """
-        shape, texts = _marked(line)
-        lost = {
-            *(self._lost_in_probe(shape, texts) or ()),
-            *(said for said in texts if not _appears(said.text, rendered)),
+        shape, texts = _replace_with_markers(line)
+        lost = set(self._lost_in_probe(shape, texts) or ())
+        lost.update(span for span in texts if not _appears(span.text, rendered))
+
+        # A call that is written, but without its function's name, only gets a note.
+        calls = [span for span in texts if span.field == "tool_calls"]
+        with_written_calls = {span.message for span in calls if span not in lost}
+        lost_names = {
+            span
+            for span in calls
+            if span in lost and span.is_name and span.message in with_written_calls
         }
-        with_calls = {
-            said.message for said in texts if said.field == "tool_calls" and said not in lost
-        }
-        if names := {
-            said
-            for said in lost
-            if said.field == "tool_calls" and said.is_name and said.message in with_calls
-        }:
+        if lost_names:
             self._unnamed_calls += 1
-            lost -= names
+            lost -= lost_names
+
+        origin = self._template.origin
         problems = {
-            f"{self._template.origin} leaves out {_describe(said, line)}, or a part of it"
-            for said in lost
+            f"{origin} leaves out {_describe(span, line)}, or a part of it" for span in lost
         }
-        problems |= {
-            f"{self._template.origin} does not use {name}" for name in self._unused_switches(line)
-        }
+        problems |= {f"{origin} does not use {name}" for name in self._unused_switches(line)}
         problems |= {f"the field {short_repr(name)} is not used" for name in line.unused}
         if line.messages[-1]["role"] != "assistant":
             problems.add("the messages after the last answer are left out")
-        for index, message in enumerate(line.messages):
-            if (
-                self._refuses
-                and chat.is_learned(message)
-                and any(message.get(name) for name in _CALLS)
-            ):
-                said = {
-                    said
-                    for said in texts
-                    if said.message == index and said.field in ("content", *_CALLS)
-                }
-                if said <= lost:
-                    raise UsageError(
-                        f"expected a template that writes the tool calls of message {index + 1}, "
-                        f"but {self._template.origin} makes an empty answer of them; write the "
-                        "calls as the message's content, or give another template"
-                    )
+        if self._strict:
+            self._require_calls_written(line, texts, lost)
         for problem in sorted(problems):
             self._counts[problem] += 1
             self._first_lines.setdefault(problem, number)
 
-    def notes(self) -> list[str]:
-        """Say if calls are written without the function's name.
+    def _require_calls_written(
+        self, line: Line, texts: list[TextSpan], lost: set[TextSpan]
+    ) -> None:
+        """Raise UsageError if all texts of an answer with tool calls are lost."""
+        for index, message in enumerate(line.messages):
+            has_calls = any(message.get(name) for name in _CALLS)
+            if not has_calls or not chat.is_learned(message):
+                continue
+            answer = {
+                span
+                for span in texts
+                if span.message == index and span.field in ("content", *_CALLS)
+            }
+            if answer <= lost:
+                raise UsageError(
+                    f"expected a template that writes the tool calls of message {index + 1}, "
+                    f"but {self._template.origin} makes an empty answer of them; write the "
+                    "calls as the message's content, or give another template"
+                )
 
-        That is no warning, since it suits a model of one tool.
+    def notes(self) -> list[str]:
+        """Return a note if calls are written without the function's name.
+
+        That is not a warning, since it suits a model of one tool.
         """
         if not self._unnamed_calls:
             return []
@@ -159,7 +166,7 @@ class Audit:
             "not define it"
             for name in undefined
         ]
-        # the gravest first
+        # Unused fields come last, as they matter least.
         problems = sorted(self._counts, key=lambda problem: problem.startswith("the field"))
         for problem in problems[:MAX_WARNINGS]:
             lines.append(
@@ -173,25 +180,18 @@ class Audit:
         return lines
 
     def _unused_switches(self, line: Line) -> Iterator[str]:
-        """Yield the values that are not meant to be written, such as enable_thinking, if the
-        template does not name them.
-        """
+        """Yield the switches, such as enable_thinking, that the template never mentions."""
         for name, value in line.variables.items():
-            if (
-                name not in ("tools", "documents")
-                and name not in self._variables
-                and value not in (None, "", [], {})
-            ):
+            is_read = name in ("tools", "documents") or name in self._variables
+            if not is_read and value not in (None, "", [], {}):
                 yield f"{short_repr(name)} of chat_template_kwargs"
         for message in line.messages:
             for name, value in message.items():
                 if isinstance(value, bool) and name not in _STRUCTURE and name not in self._sources:
                     yield f"{short_repr(name)} of {message['role']} messages"
 
-    def _lost_in_probe(self, shape: str, texts: list[Said]) -> list[Said] | None:
-        """Return the texts whose markers the template does not write; None if it refuses the
-        markers.
-        """
+    def _lost_in_probe(self, shape: str, texts: list[TextSpan]) -> list[TextSpan] | None:
+        """Return the texts whose markers the template drops; None if it rejects the markers."""
         missing = self._probe(shape)
         return None if missing is None else [texts[index] for index in missing]
 
@@ -201,27 +201,25 @@ class Audit:
             rendered = self._template.render(messages, **variables).lower()
         except UsageError:
             return None
-        # arguments that are printed as a dict of Python's are no JSON
+        # Arguments that are printed as a Python dict are not JSON, and so count as lost.
         rendered = rendered.replace("{'zk", "")
         return [index for index, marker in enumerate(markers) if marker not in rendered]
 
 
-def _marked(line: Line) -> tuple[str, list[Said]]:
-    """Return the line's shape, which is JSON of the line with markers in place of its texts, and
-    these texts.
-    """
-    texts: list[Said] = []
+def _replace_with_markers(line: Line) -> tuple[str, list[TextSpan]]:
+    """Replace a line's texts by markers. Return that line as JSON (its shape), and the texts."""
+    texts: list[TextSpan] = []
     markers: list[str] = []
     ids: dict[str, str] = {}
 
     def mark(place: tuple[int, str], text: str, form: str = "zq{}qz", is_name: bool = False) -> str:
-        texts.append(Said(*place, text, is_name))
+        texts.append(TextSpan(*place, text, is_name))
         markers.append(form.format(len(markers)))
         return markers[-1]
 
     def visit(place: tuple[int, str], key: str, value: Any) -> Any:
         if isinstance(value, dict):
-            if key in _NAMED_BY_THE_USER:
+            if key in _USER_KEYED_FIELDS:
                 form = "zk{}kz" if key == "arguments" else "zq{}qz"
                 return {
                     mark(place, name, form): visit(place, "", part) for name, part in value.items()
@@ -236,7 +234,9 @@ def _marked(line: Line) -> tuple[str, list[Said]]:
             return ids.setdefault(str(value), f"{len(ids):09}")
         if key == "arguments":  # its quotes show whether the template quotes it once more
             return mark(place, str(value), '{{"zq{}qz": 1}}')
-        return mark(place, str(value), is_name=key == "name") if str(value).strip() else value
+        if not str(value).strip():
+            return value
+        return mark(place, str(value), is_name=key == "name")
 
     messages = []
     for index, message in enumerate(line.messages):
@@ -254,9 +254,7 @@ def _marked(line: Line) -> tuple[str, list[Said]]:
 
 
 def _appears(text: str, rendered: str) -> bool:
-    """Return whether a rendering has a text, or at least its words: templates trim, indent and
-    escape.
-    """
+    """Return whether a rendering has a text, or at least its words, as templates reformat."""
     if text.strip() in rendered:
         return True
     folded = rendered.casefold()
@@ -267,30 +265,32 @@ def _appears(text: str, rendered: str) -> bool:
     return all(word in folded or escaped.get(word, word) in folded for word in words)
 
 
-def _describe(said: Said, line: Line) -> str:
-    if said.message < 0:
-        return f"the field {said.field}"
-    return f"{short_repr(said.field)} of {line.messages[said.message]['role']} messages"
+def _describe(span: TextSpan, line: Line) -> str:
+    if span.message < 0:
+        return f"the field {span.field}"
+    return f"{short_repr(span.field)} of {line.messages[span.message]['role']} messages"
 
 
 def _spellings(line: Line) -> Iterator[Line]:
-    """Yield the equivalents of a line, the usual first: arguments as objects or texts, a missing
-    content as "" or null.
+    """Yield the equivalent spellings of a line's tool calls, the usual one first.
+
+    Arguments are objects or texts, and a missing content is "" or null.
     """
     for empty in ("", None):
         for spell in (_as_object, _as_text):
-            yield line._replace(
-                messages=[_respelled(message, spell, empty) for message in line.messages]
-            )
+            messages = [_respell_calls(message, spell, empty) for message in line.messages]
+            yield line._replace(messages=messages)
 
 
-def _respelled(message: Fields, spell: Callable[[Any], Any], empty: str | None) -> Fields:
+def _respell_calls(message: Fields, spell: Callable[[Any], Any], empty: str | None) -> Fields:
     def respell(call: Any) -> Any:
         if not isinstance(call, dict):
             return call
         if "function" in call:
             return call | {"function": respell(call["function"])}
-        return call | {"arguments": spell(call["arguments"])} if "arguments" in call else call
+        if "arguments" in call:
+            return call | {"arguments": spell(call["arguments"])}
+        return call
 
     calls = message.get("tool_calls")
     if not calls or not isinstance(calls, list):

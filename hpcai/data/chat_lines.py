@@ -16,7 +16,11 @@ from hpcai.errors import DataError
 
 MAX_LINE_BYTES = 1 << 24
 
-ROLES = {name: name for name in ("system", "user", "assistant", "tool")} | {
+ROLES = {
+    "system": "system",
+    "user": "user",
+    "assistant": "assistant",
+    "tool": "tool",
     "developer": "system",
     "human": "user",
     "gpt": "assistant",
@@ -72,44 +76,45 @@ def read(path: Path, as_released: bool = False) -> Iterator[tuple[int, Line]]:
         if not line.strip():
             continue
         try:
-            yield number, _line(_record(line), as_released)
+            yield number, _parse_conversation(_parse_json(line), as_released)
         except DataError as error:
             raise DataError(f"{path}, line {number:,}: {error}") from None
 
 
-def _record(line: bytes) -> Any:
+def _parse_json(line: bytes) -> Any:
     if len(line) > MAX_LINE_BYTES:
         raise DataError(f"expected at most {MAX_LINE_BYTES:,} bytes, got {len(line):,}")
     try:
         return json.loads(line.decode())
     except (ValueError, RecursionError) as error:
-        problem = (
-            f"{error.msg} at character {error.pos + 1}"
-            if isinstance(error, json.JSONDecodeError)
-            else error
-        )
+        problem = str(error)
+        if isinstance(error, json.JSONDecodeError):
+            problem = f"{error.msg} at character {error.pos + 1}"
         raise DataError(
             f"expected JSON in UTF-8 such as {EXAMPLE}, got an error: {problem}"
         ) from None
 
 
-def _line(record: Any, as_released: bool) -> Line:
+def _parse_conversation(record: Any, as_released: bool) -> Line:
     """Return a line's conversation.
 
     Each helper removes from `fields` what it uses, so that the rest can be named.
     """
     fields = dict(record) if isinstance(record, dict) else {}
-    taken = _take_messages(fields)
-    if taken is None:
+    popped = _pop_messages(fields)
+    if popped is None:
         got = f"the fields {name_list(list(fields))}" if fields else short_repr(record)
         raise DataError(
             f'expected {EXAMPLE} or {{"prompt": "...", "completion": "..."}}, got {got}'
         )
-    prompt, rest = taken
+    prompt, rest = popped
     if not _begins_with_system(prompt + rest):
-        earlier = _take_earlier_messages(fields)
-        prompt, rest = (earlier + prompt, rest) if prompt else ([], earlier + rest)
-    messages = [_message(message) for message in prompt + rest]
+        earlier = _pop_earlier_messages(fields)
+        if prompt:
+            prompt = earlier + prompt
+        else:
+            rest = earlier + rest
+    messages = [_parse_message(message) for message in prompt + rest]
     for message in messages[: len(prompt)]:
         if message["role"] == "assistant" and message.get("weight") is None and not as_released:
             message["weight"] = 0
@@ -118,11 +123,10 @@ def _line(record: Any, as_released: bool) -> Line:
             "expected a question and then a message with the role assistant, got no such answer"
         )
 
-    variables = {"tools": _take_list(fields, "tools")}
+    variables = {"tools": _pop_list(fields, "tools")}
     if not as_released:
-        variables |= {"documents": _take_list(fields, "documents")} | _take_template_arguments(
-            fields
-        )
+        variables["documents"] = _pop_list(fields, "documents")
+        variables |= _pop_template_arguments(fields)
     # some data sets repeat the first question in a field
     contents = [message["content"] for message in messages]
     unused = tuple(
@@ -131,9 +135,10 @@ def _line(record: Any, as_released: bool) -> Line:
     return Line(messages, variables, unused)
 
 
-def _take_messages(fields: Fields) -> tuple[list[Any], list[Any]] | None:
-    """Return the messages of a prompt, whose answers are not learned, and the other messages; None
-    for an unknown form.
+def _pop_messages(fields: Fields) -> tuple[list[Any], list[Any]] | None:
+    """Pop the messages from a line's fields; None for an unknown form.
+
+    Returns: the messages of a prompt, whose answers are not learned, and the other messages.
     """
     name = "messages" if "messages" in fields else "conversations"
     if isinstance(fields.get(name), list):
@@ -141,18 +146,18 @@ def _take_messages(fields: Fields) -> tuple[list[Any], list[Any]] | None:
     for question, answer in PAIRS:
         if not isinstance(fields.get(question), str | list) or answer not in fields:
             continue
-        asked = fields.pop(question)
-        answered = fields.pop(answer)
-        if not isinstance(answered, list):
-            answered = [{"role": "assistant", "content": answered}]
-        if isinstance(asked, list):
-            return asked, answered
-        more = [
+        prompt = fields.pop(question)
+        completion = fields.pop(answer)
+        if not isinstance(completion, list):
+            completion = [{"role": "assistant", "content": completion}]
+        if isinstance(prompt, list):
+            return prompt, completion
+        extras = [
             fields.pop(name)
             for name in ("input", "context")
             if isinstance(fields.get(name), str) and fields[name]
         ]
-        return [], [{"role": "user", "content": "\n\n".join([asked, *more])}, *answered]
+        return [], [{"role": "user", "content": "\n\n".join([prompt, *extras])}, *completion]
     return None
 
 
@@ -161,12 +166,13 @@ def _begins_with_system(messages: list[Any]) -> bool:
     return first.get("role", first.get("from")) in ("system", "developer")
 
 
-def _take_earlier_messages(fields: Fields) -> list[Fields]:
+def _pop_earlier_messages(fields: Fields) -> list[Fields]:
     """Return the messages in the fields `system` and `history`."""
     history = fields.pop("history", None) or []
-    if not isinstance(history, list) or not all(
+    are_pairs = isinstance(history, list) and all(
         isinstance(pair, list) and len(pair) == 2 for pair in history
-    ):
+    )
+    if not are_pairs:
         raise DataError(
             f"expected pairs of a question and its answer as history, got {short_repr(history)}"
         )
@@ -181,27 +187,26 @@ def _take_earlier_messages(fields: Fields) -> list[Fields]:
     return messages
 
 
-def _take_list(fields: Fields, name: str) -> list[Any] | None:
+def _pop_list(fields: Fields, name: str) -> list[Any] | None:
     value = fields.pop(name, None) or None
     if not isinstance(value, list | None):
         raise DataError(f"expected a list as {name}, got {short_repr(value)}")
     return value
 
 
-def _take_template_arguments(fields: Fields) -> Fields:
+def _pop_template_arguments(fields: Fields) -> Fields:
     arguments = fields.pop("chat_template_kwargs", None) or {}
     if not isinstance(arguments, dict):
         raise DataError(f"expected an object as chat_template_kwargs, got {short_repr(arguments)}")
-    if reserved := [
-        name for name in (*RESERVED_VARIABLES, "tools", "documents") if name in arguments
-    ]:
-        raise DataError(
-            f"expected chat_template_kwargs without {reserved[0]}, which cannot be set there"
-        )
+    for name in (*RESERVED_VARIABLES, "tools", "documents"):
+        if name in arguments:
+            raise DataError(
+                f"expected chat_template_kwargs without {name}, which cannot be set there"
+            )
     return arguments
 
 
-def _message(message: Any) -> Fields:
+def _parse_message(message: Any) -> Fields:
     """Return a message with a known role and a text."""
     if not isinstance(message, dict):
         raise DataError(f"expected a message with role and content, got {short_repr(message)}")
@@ -222,11 +227,8 @@ def _message(message: Any) -> Fields:
 
 
 def _text_of_part(part: Any) -> str:
-    if (
-        not isinstance(part, dict)
-        or part.get("type") != "text"
-        or not isinstance(part.get("text"), str)
-    ):
+    is_text_part = isinstance(part, dict) and part.get("type") == "text"
+    if not is_text_part or not isinstance(part.get("text"), str):
         raise DataError(
             'expected parts of content such as {"type": "text", "text": "..."}, got '
             f"{short_repr(part)}"

@@ -1,6 +1,6 @@
 """The program that renders chat templates for `chat.py`: a line of JSON in, a line of JSON out.
 
-A template is code from a stranger. jinja2's sandbox keeps it from files and from Python, but bounds
+A template is untrusted code. jinja2's sandbox keeps it from files and from Python, but bounds
 neither time nor memory, and a thread cannot be stopped. So templates run in this process, which the
 kernel limits. It imports nothing of hpcai.
 """
@@ -51,7 +51,7 @@ def _to_json(
 
 
 def _environment() -> ImmutableSandboxedEnvironment:
-    """Return an environment with the settings and functions that templates for transformers expect."""
+    """Return an environment with the settings and functions that transformers' templates expect."""
     environment = ImmutableSandboxedEnvironment(
         trim_blocks=True, lstrip_blocks=True, extensions=[_GenerationTag, ext.loopcontrols]
     )
@@ -84,24 +84,18 @@ def _answer(
     except MemoryError:
         return {"error": f"needs more than {MEMORY_BYTES >> 20:,} MiB of memory"}
     except Exception as error:  # a template can raise any class
-        return {
-            "error": (
-                f"{'is invalid' if variables is None else 'refuses these messages'}: "
-                f"{str(error)[:300]}"
-            )
-        }
-    return (
-        {"text": text}
-        if len(text) <= max_characters
-        else {"error": f"writes more than {max_characters:,} characters"}
-    )
+        problem = "is invalid" if variables is None else "refuses these messages"
+        return {"error": f"{problem}: {str(error)[:300]}"}
+    if len(text) > max_characters:
+        return {"error": f"writes more than {max_characters:,} characters"}
+    return {"text": text}
 
 
 def _main() -> None:
     hard = resource.getrlimit(resource.RLIMIT_AS)[1]
     limit = MEMORY_BYTES if hard == resource.RLIM_INFINITY else min(hard, MEMORY_BYTES)
     resource.setrlimit(resource.RLIMIT_AS, (limit, limit))
-    # it ends the process, also within a function of C
+    # The default action ends the process, even inside a C function.
     signal.signal(signal.SIGPROF, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGPROF])
     for line in sys.stdin.buffer:

@@ -1,5 +1,4 @@
-"""Conversations as a data set (--data chat:FILE): packed into windows, with a target only where the
-assistant writes.
+"""Conversations as a data set (--data chat:FILE), packed into windows, with targets in answers.
 
 A window holds whole conversations. The target of a conversation's last token is END, which tells
 the model where the next conversation begins, so that no conversation attends to another.
@@ -11,7 +10,7 @@ import bisect
 import json
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
@@ -26,17 +25,22 @@ from hpcai.data.text import BYTES, Tokens
 from hpcai.data.validation import Validation, validation_split
 from hpcai.errors import DataError, UsageError
 
-TEST_FRACTION, MAX_TESTED = 0.1, 500
-"""The part of the conversations that is for testing, and their largest number."""
+TEST_FRACTION = 0.1
+"""The fraction of the conversations that is for testing."""
+
+MAX_TESTED = 500
+"""The maximum number of conversations for testing."""
 
 TOO_LONG = "longer than --context"
 """These words are in each warning that conversations do not fit."""
 
 
 class Conversation(NamedTuple):
-    """tokens, targets: (n,) i32.
+    """A tokenized conversation.
 
-    A target is the next token if the assistant writes it, else IGNORED; the last target is END.
+    Attributes:
+        tokens: (n,) i32.
+        targets: (n,) i32: the next token if the assistant writes it, else IGNORED. The last is END.
     """
 
     tokens: Array
@@ -46,10 +50,12 @@ class Conversation(NamedTuple):
 def plain_template(begin: str = "", end: str = "") -> ChatTemplate:
     """Return the chat template for a model that has none.
 
-    begin, end: the texts of its first and its end-of-text token.
-
     A message begins on a new line: a blank before it would belong to its first token, and so to
     each answer.
+
+    Args:
+        begin: the text of the model's first token.
+        end: the text of its end-of-text token.
     """
     return ChatTemplate(
         f"{{{{ {json.dumps(begin)} }}}}"
@@ -69,16 +75,84 @@ def load(
 ) -> Dataset:
     """Return the conversations of a file of JSON lines, which may be compressed, as a data set.
 
-    What a line says appears in its text, or the data set's warnings name it.
-    as_released: read the lines as earlier versions did, for a run that one of them began: the
-        answers in a prompt are learned, tool calls keep their spelling, and of the variables only
-        `tools` reaches the template.
-    Raises: DataError, which names the line, for a line that is no conversation with an answer.
+    Everything in a line either reaches its text, or is named in the data set's warnings.
+
+    Args:
+        as_released: read the lines as old checkpoints expect: the answers in a prompt are learned,
+            tool calls keep their spelling, and of the variables only `tools` reaches the template.
+
+    Raises: DataError, which names the line, for a line that is not a conversation with an answer.
     """
     template = template or plain_template()
-    audit = Audit(template, refuses=not as_released)
-    conversations: list[Conversation] = []
-    cut = dropped = 0
+    audit = Audit(template, strict=not as_released)
+    conversations, truncated, dropped = _tokenize(
+        path, context, tokens, template, audit, as_released
+    )
+    if len(conversations) < 2:
+        fitting = f" whose answer begins within --context {context}" if dropped else ""
+        raise DataError(
+            f"{path}: expected at least 2 conversations{fitting}, got {len(conversations)}"
+        )
+
+    def pack(index: Array) -> tuple[Array, Array]:
+        return packed([conversations[i] for i in index], context)
+
+    train, test = hold_out(len(conversations), min(TEST_FRACTION, MAX_TESTED / len(conversations)))
+    x_validation = y_validation = None
+    if validation is not None:
+        kept, held = validation_split(len(train), validation)
+        x_validation, y_validation = pack(train[held])
+        train = train[kept]
+    x, y = pack(train)
+    x_test, y_test = pack(test)
+
+    filled = sum(len(conversations[i].tokens) for i in train)
+    answered = np.count_nonzero(y >= 0)
+    note = (
+        f"{counted(len(train), 'conversation')} for training fill {counted(len(x), 'window')} of "
+        f"{context} tokens to {filled / x.size:.0%}; the loss counts the {answered:,} tokens of "
+        f"answers; {len(test):,} more are for testing"
+    )
+    problems = {"cut short": truncated, "left out, since no answer begins there": dropped}
+    warnings = tuple(
+        f"{counted(count, 'conversation is', 'conversations are')} {TOO_LONG} {context} and {fate}"
+        for fate, count in problems.items()
+        if count
+    )
+    tested = y_test[y_test >= 0].tolist()
+    token_bytes = 1.0 if tokens is BYTES else len(tokens.decode(tested).encode()) / len(tested)
+    return Dataset(
+        path.stem,
+        x,
+        y,
+        x_test,
+        y_test,
+        shape=(context,),
+        classes=tokens.size,
+        context=context,
+        warnings=(*warnings, *audit.warnings()),
+        notes=(note, *audit.notes()),
+        x_validation=x_validation,
+        y_validation=y_validation,
+        bytes_a_token=token_bytes,
+    )
+
+
+def _tokenize(
+    path: Path,
+    context: int,
+    tokens: Tokens,
+    template: ChatTemplate,
+    audit: Audit,
+    as_released: bool,
+) -> tuple[list[Conversation], int, int]:
+    """Render and tokenize each line, up to its last answer token within the context.
+
+    Returns: the conversations; how many of them were truncated; and how many lines were dropped,
+        since no answer begins within the context.
+    """
+    conversations = []
+    truncated = dropped = 0
     for number, stored in chat_lines.read(path, as_released):
         try:
             line = stored if as_released else audit.spelled(stored)
@@ -98,57 +172,14 @@ def load(
         if not len(answers) or answers[0] >= context:
             dropped += 1
             continue
-        cut += answers[-1] >= context
+        if answers[-1] >= context:
+            truncated += 1
         length = answers[answers < context][-1] + 1
         targets = np.append(np.where(is_answer, encoded, IGNORED)[1:length], END)
         conversations.append(
             Conversation(encoded[:length].astype(np.int32), targets.astype(np.int32))
         )
-    if len(conversations) < 2:
-        fitting = f" whose answer begins within --context {context}" * bool(dropped)
-        raise DataError(
-            f"{path}: expected at least 2 conversations{fitting}, got {len(conversations)}"
-        )
-
-    train, test = hold_out(len(conversations), min(TEST_FRACTION, MAX_TESTED / len(conversations)))
-    held: dict[str, Any] = {}
-    if validation is not None:
-        train, validating = (train[index] for index in validation_split(len(train), validation))
-        held["x_validation"], held["y_validation"] = packed(
-            [conversations[i] for i in validating], context
-        )
-    (x, y), (x_test, y_test) = (
-        packed([conversations[i] for i in index], context) for index in (train, test)
-    )
-    filled = sum(len(conversations[i].tokens) for i in train)
-    answered = np.count_nonzero(y >= 0)
-    note = (
-        f"{counted(len(train), 'conversation')} for training fill {counted(len(x), 'window')} of "
-        f"{context} tokens to {filled / x.size:.0%}; the loss counts the {answered:,} tokens of "
-        f"answers; {len(test):,} more are for testing"
-    )
-    problems = {"cut short": cut, "left out, since no answer begins there": dropped}
-    warnings = tuple(
-        f"{counted(count, 'conversation is', 'conversations are')} {TOO_LONG} {context} and {fate}"
-        for fate, count in problems.items()
-        if count
-    )
-    tested = y_test[y_test >= 0].tolist()
-    token_bytes = 1.0 if tokens is BYTES else len(tokens.decode(tested).encode()) / len(tested)
-    dataset = Dataset(
-        path.stem,
-        x,
-        y,
-        x_test,
-        y_test,
-        (context,),
-        tokens.size,
-        context=context,
-        bytes_a_token=token_bytes,
-    )
-    return dataset._replace(
-        notes=(note, *audit.notes()), warnings=(*warnings, *audit.warnings()), **held
-    )
+    return conversations, truncated, dropped
 
 
 def packed(conversations: Sequence[Conversation], context: int) -> tuple[Array, Array]:
@@ -160,14 +191,20 @@ def packed(conversations: Sequence[Conversation], context: int) -> tuple[Array, 
     by length would fill windows a little better, but a batch would then have only short
     conversations, or only long ones.
     """
-    windows, rooms = 0, list[tuple[int, int]]()  # (free tokens, window), sorted
+    windows = 0
+    rooms: list[tuple[int, int]] = []  # (free tokens, window), sorted
     places = []
     for conversation in conversations:
         length = len(conversation.tokens)
         best = bisect.bisect_left(rooms, (length, 0))
-        free, window = rooms.pop(best) if best < len(rooms) else (context, windows)
-        windows = max(windows, window + 1)
-        places.append((window, slice(context - free, context - free + length)))
+        if best < len(rooms):
+            free, window = rooms.pop(best)
+        else:
+            free = context
+            window = windows
+            windows += 1
+        start = context - free
+        places.append((window, slice(start, start + length)))
         bisect.insort(rooms, (free - length, window))
     x = np.zeros((windows, context), np.int32)
     y = np.full((windows, context), IGNORED, np.int32)

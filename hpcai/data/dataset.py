@@ -89,9 +89,7 @@ class Dataset(NamedTuple):
 
     @property
     def is_packed(self) -> bool:
-        """Whether the samples are windows with several sequences of tokens, of which only some have
-        targets.
-        """
+        """Whether a sample packs several token sequences, of which only parts have targets."""
         return bool(self.context) and self.samples is None and self.y_train.ndim == 2
 
     @property
@@ -115,17 +113,19 @@ class Dataset(NamedTuple):
 
     @property
     def inputs(self) -> dict[str, Any]:
-        """The form of the model's samples, JSON-able, from which inference builds and feeds the
-        model.
-        """
-        weights = None if self.class_weights is None else self.class_weights.tolist()
-        names = ("shape", "classes", "scale", "shift", "context", "features")
-        targets = {"targets": self.outputs} if not self.classes and self.outputs > 1 else {}
-        return (
-            {name: getattr(self, name) for name in names}
-            | {"shape": list(self.shape), "class_weights": weights}
-            | targets
-        )
+        """The form of the samples, as JSON, from which inference builds and feeds the model."""
+        inputs = {
+            "shape": list(self.shape),
+            "classes": self.classes,
+            "scale": self.scale,
+            "shift": self.shift,
+            "context": self.context,
+            "features": self.features,
+            "class_weights": None if self.class_weights is None else self.class_weights.tolist(),
+        }
+        if not self.classes and self.outputs > 1:
+            inputs["targets"] = self.outputs
+        return inputs
 
     @property
     def class_names(self) -> list[str]:
@@ -137,7 +137,8 @@ class Dataset(NamedTuple):
     @property
     def target_name(self) -> str:
         """The name of the column that is predicted, if it has one."""
-        return str(((self.encoding or {}).get("label") or {}).get("name", ""))
+        label = (self.encoding or {}).get("label") or {}
+        return str(label.get("name", ""))
 
     @property
     def train_samples(self) -> int:
@@ -157,7 +158,9 @@ class Dataset(NamedTuple):
     @property
     def unit(self) -> str:
         """The unit in which targets are counted."""
-        return "samples" if not self.context else "bytes" if self.bytes_a_token == 1 else "tokens"
+        if not self.context:
+            return "samples"
+        return "bytes" if self.bytes_a_token == 1 else "tokens"
 
 
 class Chunk(NamedTuple):
@@ -205,19 +208,22 @@ def unseen_warnings(unseen: dict[str, list[str]]) -> list[str]:
 def take(
     dataset: Dataset, index: Array, rows: Array, train: bool = True, phase: int = 0
 ) -> tuple[Array, Array]:
-    """Return (x, target) of the samples `index`, (b,) i64.
+    """Return (x, target) of some samples.
 
-    index, rows: arrays of the same library as the data. rows: a buffer for x, which also sets its
-    dtype. phase: the token of a text at which window 0 begins.
+    Args:
+        index: (b,) i64, the samples' numbers, in the same array library as the data.
+        rows: a buffer for x, which also sets its dtype.
+        train: whether they are training samples, or else test samples.
+        phase: the token of a text at which window 0 begins.
     """
     return dataset.source(train).read(index, rows, phase)
 
 
 def constant_score(dataset: Dataset) -> float | None:
-    """Return the test score of a predictor that ignores its input: the accuracy of the most common
-    training label, or for regression the mean squared error of the training mean.
+    """Return the test score of a baseline that ignores its input.
 
-    None if the targets are not in memory.
+    That is the accuracy of the most common training label, or for regression the mean squared error
+    of the training mean. Return None if the targets are not in memory.
     """
     if not dataset.source().in_memory:
         return None
@@ -243,9 +249,7 @@ def _most_common(values: Array) -> int:
 
 
 def hold_out(n: int, fraction: float = 0.2) -> tuple[Array, Array]:
-    """Return the indices of n rows for training and for testing: a fixed shuffle, whose last
-    `fraction` is for testing.
-    """
+    """Return (train, test) indices of n rows: a fixed shuffle, with its last `fraction` as test."""
     order = np.random.Generator(np.random.Philox(key=[0, n])).permutation(n)
     cut = n - max(1, int(n * fraction))
     return order[:cut], order[cut:]

@@ -15,8 +15,7 @@ from collections.abc import Sequence
 from typing import Any
 
 PROMPT_TAIL = 8
-"""The number of a prompt's last tokens that are the context for decoding the first generated token.
-"""
+"""How many of a prompt's last tokens are the context for decoding the first generated token."""
 
 MAX_CHARACTER_BYTES = 4
 REPLACEMENT = "\ufffd"
@@ -41,10 +40,11 @@ class Utf8Detokenizer:
 
 
 class IncrementalDetokenizer:
-    """Decodes new tokens together with those of the previous piece, because the spaces between
-    tokens depend on them.
+    """Decodes new tokens together with the previous piece, since spacing depends on it.
 
-    tokenizer: of the package tokenizers. before: the prompt, which may end within a character.
+    Args:
+        tokenizer: of the package tokenizers.
+        before: the prompt, which may end within a character.
     """
 
     def __init__(self, tokenizer: Any, before: Sequence[int] = ()):
@@ -71,22 +71,20 @@ class IncrementalDetokenizer:
 
     def _piece(self) -> str:
         before = self._decode(self._before)
-        whole = self._decode(self._before + self._new)
-        if whole.startswith(before):
-            return whole[len(before) :]
+        text = self._decode(self._before + self._new)
+        if text.startswith(before):
+            return text[len(before) :]
         if before.endswith(REPLACEMENT):  # the new tokens complete the prompt's last character
-            while not whole.startswith(before):
+            while not text.startswith(before):
                 before = before[:-1]
-            return whole[len(before) :]
+            return text[len(before) :]
         return self._decode(self._new)
 
     def _decode(self, tokens: list[int]) -> str:
         return str(self._tokenizer.decode(tokens, skip_special_tokens=False))
 
     def _context(self, prompt: Sequence[int]) -> list[int]:
-        """Return the prompt's last tokens.
-
-        If they are byte tokens, only those of its last character.
+        """Return the prompt's last tokens; if they are bytes, only those of its last character.
 
         Adjacent byte tokens are decoded together, so a context that began within a character would
         spoil the new ones.

@@ -1,6 +1,4 @@
-"""Finds and opens data files: only regular files, compressed or not, and never more content than
-fits into memory.
-"""
+"""Opens data files safely: only regular files, and with limits on decompression."""
 
 from __future__ import annotations
 
@@ -71,13 +69,11 @@ def open_regular(path: Path) -> BinaryIO:
         except DataError:
             os.close(descriptor)
             raise
-        return io.BufferedReader(
-            _ReportingFile(descriptor), max(status.st_blksize, io.DEFAULT_BUFFER_SIZE)
-        )
+        buffer_size = max(status.st_blksize, io.DEFAULT_BUFFER_SIZE)
+        return io.BufferedReader(_ReportingFile(descriptor), buffer_size)
     except (OSError, ValueError) as error:  # ValueError: a null character in the name
-        raise DataError(
-            f"{str(path)!r} cannot be opened: {getattr(error, 'strerror', None) or error}"
-        ) from None
+        reason = getattr(error, "strerror", None) or error
+        raise DataError(f"{str(path)!r} cannot be opened: {reason}") from None
 
 
 class _ReportingFile(io.FileIO):
@@ -91,9 +87,8 @@ class _ReportingFile(io.FileIO):
 
 def _require_regular(path: Path, mode: int) -> None:
     if not stat.S_ISREG(mode):
-        raise DataError(
-            f"{path} is {_FILE_TYPES.get(stat.S_IFMT(mode), 'a device')}; expected a regular file"
-        )
+        file_type = _FILE_TYPES.get(stat.S_IFMT(mode), "a device")
+        raise DataError(f"{path} is {file_type}; expected a regular file")
 
 
 @contextmanager
@@ -113,10 +108,10 @@ def opened(path: Path) -> Iterator[BinaryIO]:
             kind = kind_of(file.read(16))
             file.seek(0)
             if kind == "zip":
-                content, begin = _member(path, file)
+                content, begin = _open_only_member(path, file)
                 yield bounded(path, file, content, begin)
             elif kind in _READERS:
-                yield bounded(path, file, _decompressed(path, file, kind))
+                yield bounded(path, file, _open_compressed(path, file, kind))
             else:
                 yield file
         except MemoryError:
@@ -134,10 +129,10 @@ def read_bytes(path: Path, max_bytes: int | None = None) -> bytes:
 
     Raises: DataError, as `opened` does, and for longer content.
     """
-    max_bytes, limit = (
-        available() // 2 if max_bytes is None else max_bytes,
-        "the available memory" if max_bytes is None else "what was expected",
-    )
+    limit = "what was expected"
+    if max_bytes is None:
+        max_bytes = available() // 2
+        limit = "the available memory"
     parts = []
     size = 0
     with opened(path) as content:
@@ -158,7 +153,7 @@ def kind_of(first: bytes) -> str:
     return next((kind for begin, kind in _MAGIC_NUMBERS.items() if first.startswith(begin)), "")
 
 
-def _decompressed(path: Path, file: BinaryIO, kind: str) -> BinaryIO:
+def _open_compressed(path: Path, file: BinaryIO, kind: str) -> BinaryIO:
     try:
         return cast(BinaryIO, importlib.import_module(_READERS[kind]).open(file))
     except ImportError:
@@ -167,7 +162,7 @@ def _decompressed(path: Path, file: BinaryIO, kind: str) -> BinaryIO:
         ) from None
 
 
-def _member(path: Path, file: BinaryIO) -> tuple[BinaryIO, int]:
+def _open_only_member(path: Path, file: BinaryIO) -> tuple[BinaryIO, int]:
     """Return the only file of a zip archive, and the byte at which it begins.
 
     Metadata that macOS adds does not count.
@@ -181,22 +176,21 @@ def _member(path: Path, file: BinaryIO) -> tuple[BinaryIO, int]:
         ]
         if len(members) != 1:
             names = ", ".join(repr(member.filename) for member in members[:3])
+            examples = f" ({names}, ...)" if names else ""
+            raise DataError(f"{path} holds {len(members)} files{examples}; expected one")
+        (member,) = members
+        if member.flag_bits & 1:
             raise DataError(
-                f"{path} holds {len(members)} files{f' ({names}, ...)' if names else ''}; "
-                "expected one"
-            )
-        if members[0].flag_bits & 1:
-            raise DataError(
-                f"{path}: {members[0].filename!r} in it is encrypted; extract it and give the "
-                "file itself"
+                f"{path}: {member.filename!r} in it is encrypted; extract it and give the file "
+                "itself"
             )
         try:
-            return cast(BinaryIO, archive.open(members[0])), members[0].header_offset
+            return cast(BinaryIO, archive.open(member)), member.header_offset
         except (NotImplementedError, RuntimeError) as error:
             # RuntimeError: this Python lacks the method
             raise DataError(
-                f"{path}: {members[0].filename!r} in it is compressed in an unknown way "
-                f"({error}); extract it and give that"
+                f"{path}: {member.filename!r} in it is compressed in an unknown way ({error}); "
+                "extract it and give that"
             ) from None
 
 
@@ -288,7 +282,6 @@ def first_existing(paths: Sequence[Path]) -> Path | None:
         except (FileNotFoundError, NotADirectoryError):
             continue
         except (OSError, ValueError) as error:  # ValueError: a null character in the name
-            raise DataError(
-                f"{str(path)!r} cannot be looked at: {getattr(error, 'strerror', None) or error}"
-            ) from None
+            reason = getattr(error, "strerror", None) or error
+            raise DataError(f"{str(path)!r} cannot be looked at: {reason}") from None
     return None

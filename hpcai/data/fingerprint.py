@@ -1,6 +1,4 @@
-"""The fingerprint of a data set, by which a resumed run recognizes its data and reads it as the
-earlier run did.
-"""
+"""The fingerprint of a data set, by which a resumed run recognizes its data."""
 
 from __future__ import annotations
 
@@ -21,7 +19,7 @@ Contents = dict[str, Any]
 FILE_CHECKSUMS = "contents of files"
 """The entry with the checksums of files that the ranks read together.
 
-Checkpoints of released versions lack it.
+Old checkpoints lack it.
 """
 
 
@@ -44,23 +42,17 @@ def contents(dataset: Dataset) -> Contents:
     if dataset.x_validation is not None:
         fields[f"validation {dataset.unit}"] = len(dataset.x_validation)
         assert dataset.y_validation is not None
-        held = {
-            "validation inputs": _digest(dataset.x_validation, *input_scale),
-            "validation targets": _digest(dataset.y_validation, *target_scale),
-        }
-        fields |= held
-    if not dataset.context:  # the length of samples is no property of a text
+        fields["validation inputs"] = _digest(dataset.x_validation, *input_scale)
+        fields["validation targets"] = _digest(dataset.y_validation, *target_scale)
+    if not dataset.context:  # the length of samples is not a property of a text
         fields["values a sample"] = list(dataset.shape)
-    if names := [
-        value
-        for value in ((dataset.encoding or {}).get("label") or {}).get("values", [])
-        if isinstance(value, str)
-    ]:
+    encoding = dataset.encoding or {}
+    classes = (encoding.get("label") or {}).get("values", [])
+    if names := [value for value in classes if isinstance(value, str)]:
         fields["names of classes"] = xxhash.xxh3_128("\0".join(names).encode()).hexdigest()
-    if columns := (dataset.encoding or {}).get("columns"):
-        fields["names or scales of columns"] = xxhash.xxh3_128(
-            json.dumps(columns).encode()
-        ).hexdigest()
+    if columns := encoding.get("columns"):
+        text = json.dumps(columns)
+        fields["names or scales of columns"] = xxhash.xxh3_128(text.encode()).hexdigest()
     if dataset.sample_weights is not None:
         fields["sample weights"] = _digest(dataset.sample_weights)
     return fields | {
@@ -84,8 +76,9 @@ def _describe_objects(dataset: Dataset) -> Contents:
     }
     parts = [("training", dataset, dataset.train_samples), ("test", dataset, dataset.test_samples)]
     if dataset.validates:
-        parts.append(("validation", dataset.validating, dataset.validating.test_samples))
-        fields["validation samples"] = parts[-1][2]
+        count = dataset.validating.test_samples
+        parts.append(("validation", dataset.validating, count))
+        fields["validation samples"] = count
     for side, part, count in parts:
         x, target = take(part, np.array([0, count - 1]), np.empty(0), train=side == "training")
         fields |= {
@@ -96,36 +89,33 @@ def _describe_objects(dataset: Dataset) -> Contents:
 
 
 def as_checkpoint_read(dataset: Dataset, meta: dict[str, Any]) -> Dataset:
-    """Return the data set as the checkpoint's run read it, so that the run can continue.
+    """Adapt a data set to an old checkpoint that has classes such as 01 as numbers.
 
-    meta: the checkpoint's.
+    Any other checkpoint leaves the data set unchanged.
 
-    Earlier versions of hpcai read classes such as 01 as numbers.
+    Args:
+        meta: the checkpoint's.
     """
-    old_values = ((meta.get("encoding") or {}).get("label") or {}).get("values") or []
+    saved_label = (meta.get("encoding") or {}).get("label") or {}
+    old_values = saved_label.get("values") or []
     label_encoding = (dataset.encoding or {}).get("label") or {}
     names = label_encoding.get("values") or []
     numbers = [parse_integer(name) if isinstance(name, str) else None for name in names]
-    if (
-        old_values
-        and old_values != names
-        and None not in numbers
-        and old_values == sorted(set(numbers))  # type: ignore[type-var]
-    ):
-        old_class = np.array([old_values.index(number) for number in numbers])
-        sides = ("y_train", "y_test", "y_validation")
-        y = {
-            side: old_class[array]
-            for side in sides
-            if (array := getattr(dataset, side)) is not None
-        }
-        encoding = (dataset.encoding or {}) | {"label": label_encoding | {"values": old_values}}
-        if strata := encoding.get("rows", {}).get("strata"):  # one for each class
-            encoding["rows"] = encoding["rows"] | {
-                "strata": [strata[numbers.index(value)] for value in old_values]
-            }
-        dataset = dataset._replace(classes=max(2, len(old_values)), encoding=encoding, **y)
-    return dataset
+    if not old_values or old_values == names or None in numbers:
+        return dataset
+    if old_values != sorted(set(numbers)):  # type: ignore[type-var]
+        return dataset
+
+    old_class = np.array([old_values.index(number) for number in numbers])
+    targets: dict[str, Any] = {}
+    for field in ("y_train", "y_test", "y_validation"):
+        if getattr(dataset, field) is not None:
+            targets[field] = old_class[getattr(dataset, field)]
+    encoding = (dataset.encoding or {}) | {"label": label_encoding | {"values": old_values}}
+    if strata := encoding.get("rows", {}).get("strata"):  # one for each class
+        old_strata = [strata[numbers.index(value)] for value in old_values]
+        encoding["rows"] = encoding["rows"] | {"strata": old_strata}
+    return dataset._replace(classes=max(2, len(old_values)), encoding=encoding, **targets)
 
 
 def changed(then: Contents, now: Contents) -> str:
@@ -161,10 +151,6 @@ def _is_count(value: Any) -> bool:
 
 
 def _format_count(count: Any) -> str:
-    return (
-        " x ".join(map(str, count))
-        if isinstance(count, list)
-        else f"{count:,}"
-        if isinstance(count, int)
-        else "no"
-    )
+    if isinstance(count, list):
+        return " x ".join(map(str, count))
+    return f"{count:,}" if isinstance(count, int) else "no"

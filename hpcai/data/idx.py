@@ -21,13 +21,13 @@ DEBIAN = Path("/usr/share/datasets")
 MAX_BYTES = 64 << 20
 """No published file is longer than 48 MB."""
 
-# SHA-256 of the raw content, since distributors compress it anew.
 _FILES = (
     "train-images-idx3-ubyte",
     "train-labels-idx1-ubyte",
     "t10k-images-idx3-ubyte",
     "t10k-labels-idx1-ubyte",
 )
+# These are hashes of the raw content, since distributors compress it anew.
 SHA256 = {
     "mnist": (
         "ba891046e6505d7aadcbbe25680a0738ad16aec93bde7f9b65e87a2fc25776db",
@@ -61,10 +61,10 @@ _HOW_TO_GET = {
 def load(
     name: str, paths: Sequence[Path] | Path | None = None, *, folder: Path | None = None
 ) -> Dataset:
-    """Return the data set `name` ("mnist" or "fashion-mnist") from its four files, with pixels
-    scaled to [-1, 1].
+    """Load "mnist" or "fashion-mnist" from its four files, with pixels scaled to [-1, 1].
 
-    paths: the four files, or a folder to search, which is the same as `folder`.
+    Args:
+        paths: the four files, or a folder to search, which is the same as `folder`.
 
     Raises: DataError if a file is truncated, or not the published one.
     """
@@ -91,15 +91,12 @@ def files(name: str, folder: Path | None) -> list[Path]:
 
 
 def _find(name: str, file: str, folder: Path | None) -> Path:
-    roots = [*([folder] if folder else []), DEBIAN]
-    path = first_existing(
-        [
-            directory / file_name
-            for root in roots
-            for directory in (root / name, root)
-            for file_name in (f"{file}.gz", file)
-        ]
-    )
+    roots = [folder, DEBIAN] if folder else [DEBIAN]
+    directories = [directory for root in roots for directory in (root / name, root)]
+    candidates = [
+        directory / file_name for directory in directories for file_name in (f"{file}.gz", file)
+    ]
+    path = first_existing(candidates)
     if path is None:
         searched = ", ".join(str(root) for root in [*roots[:-1], DEBIAN / name])
         raise DataError(
@@ -110,7 +107,8 @@ def _find(name: str, file: str, folder: Path | None) -> Path:
 
 def _read(path: Path, digest: str) -> Array:
     raw = read_bytes(path, MAX_BYTES)
-    if (actual := hashlib.sha256(raw).hexdigest()) != digest:
+    actual = hashlib.sha256(raw).hexdigest()
+    if actual != digest:
         raise DataError(f"{path} {_explain_mismatch(raw, actual)}")
     shape = _shape(raw)
     return np.frombuffer(raw, np.uint8, offset=4 + 4 * len(shape)).reshape(shape)

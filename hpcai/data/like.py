@@ -1,6 +1,4 @@
-"""Gives a data set in memory an earlier model's order of columns, scales, class numbers and target
-scale.
-"""
+"""Adapts an in-memory data set to a checkpoint: column order, scales, classes and target scale."""
 
 from __future__ import annotations
 
@@ -29,9 +27,7 @@ from hpcai.data.spec import (
 )
 
 MAX_GROWTH = 10
-"""Inputs without names count as being in a model's unit if they are at most this many times as
-large as those that it saw.
-"""
+"""Unnamed inputs count as in a model's unit if they exceed its training data by at most this."""
 
 FAR_TARGETS = 100
 """Targets that lie further from the model's mean, in its standard deviations, get a warning."""
@@ -46,9 +42,10 @@ def load_like(load: Callable[[DataOptions], Dataset], options: DataOptions) -> D
     before = DataSpec.of(dataset)
     dataset = read_like(dataset, model, options.task)
     after = DataSpec.of(dataset)
-    if "columns" in after.encoding and (
-        before.scales != after.scales or scale_fields(before.label) != scale_fields(after.label)
-    ):
+    was_rescaled = before.scales != after.scales or scale_fields(before.label) != scale_fields(
+        after.label
+    )
+    if "columns" in after.encoding and was_rescaled:
         # A resumed run scales the table's cells once, and must get the same bits.
         return read_like(load(options._replace(like=dict(after.encoding))), model, options.task)
     return dataset
@@ -57,10 +54,11 @@ def load_like(load: Callable[[DataOptions], Dataset], options: DataOptions) -> D
 def read_like(dataset: Dataset, model: DataSpec, task: Task | None = None) -> Dataset:
     """Return the data set as the model's run would have read it.
 
-    What does not fit stays as it is, for `require_match`.
+    What does not fit stays as it is, for `require_match`. Guesses rest on the test samples, since
+    the training samples may be private.
 
-    task: the one that the user asked for. Guesses rest on the test samples, since the training
-    samples may be private.
+    Args:
+        task: the one that the user asked for.
     """
     if dataset.context or model.context or not model.shape:
         return dataset
@@ -76,28 +74,23 @@ def read_like(dataset: Dataset, model: DataSpec, task: Task | None = None) -> Da
 
 
 def _inputs_like(dataset: Dataset, model: DataSpec) -> Dataset:
+    """Give the inputs the model's columns and scales, matching them by name, else by position."""
     data = DataSpec.of(dataset)
-    positions = column_positions(
-        [column["name"] for column in model.columns], [column["name"] for column in data.columns]
-    )
-    if positions and min(positions) >= 0:
-        kinds = [column["kind"] for column in data.columns]
-        is_alike = [column["kind"] for column in model.columns] == [
-            kinds[position] for position in positions
-        ]
-        return (
-            _scaled_like(_with_columns(dataset, model, positions), model) if is_alike else dataset
-        )
-    return _scaled_like(dataset, model) if _has_same_unit(dataset, model) else dataset
+    model_names = [column["name"] for column in model.columns]
+    positions = column_positions(model_names, [column["name"] for column in data.columns])
+    if not positions or min(positions) < 0:
+        return _scaled_like(dataset, model) if _has_same_unit(dataset, model) else dataset
+    model_kinds = [column["kind"] for column in model.columns]
+    data_kinds = [column["kind"] for column in data.columns]
+    if model_kinds != [data_kinds[position] for position in positions]:
+        return dataset
+    return _scaled_like(_with_columns(dataset, model, positions), model)
 
 
 def _new_encoding(dataset: Dataset) -> dict[str, Any]:
-    """Return a copy of the encoding for samples that change, and so without a table's checksums of
-    its rows.
-    """
-    return {
-        key: value for key, value in (dataset.encoding or {"label": None}).items() if key != "rows"
-    }
+    """Return a copy of the encoding without the row checksums, which changes would invalidate."""
+    encoding = dataset.encoding or {"label": None}
+    return {key: value for key, value in encoding.items() if key != "rows"}
 
 
 def _with_columns(dataset: Dataset, model: DataSpec, positions: list[int]) -> Dataset:
@@ -126,38 +119,30 @@ def _with_columns(dataset: Dataset, model: DataSpec, positions: list[int]) -> Da
         encoding["columns"] = columns
     for key in {"columns", "names", "scales"} & set(encoding):
         encoding[key] = [encoding[key][position] for position in positions]
-    dataset = arrays.map_inputs(
-        dataset, lambda x: np.where(np.less(features, 0), 0, x.take(features, 1))
-    )
-    if unused := [names[feature] for feature in sorted(set(range(len(names))) - set(features))]:
+    is_absent = np.less(features, 0)
+    dataset = arrays.map_inputs(dataset, lambda x: np.where(is_absent, 0, x.take(features, 1)))
+    unused = [names[feature] for feature in sorted(set(range(len(names))) - set(features))]
+    if unused:
         warning = f"not used, since the checkpoint's model does not take them: {name_list(unused)}"
         dataset = dataset._replace(warnings=(*dataset.warnings, warning))
     return dataset._replace(shape=(len(features),), encoding=encoding)
 
 
 def _has_same_unit(dataset: Dataset, model: DataSpec) -> bool:
-    """Return whether inputs that meet the model by position are numbers as its run read them, and
-    not already scaled.
-    """
+    """Return whether inputs that are matched by position are raw numbers, as the model's were."""
     data = DataSpec.of(dataset)
     if dataset.x_test.dtype == np.uint8 and model.scale != 1 and model.shift == data.shift:
         return True
     is_other_table = "columns" in data.encoding and (model.inputs or not data.inputs)
-    if (
-        prod(model.shape) != prod(data.shape)
-        or model.features
-        or not data.is_numeric
-        or is_other_table
-    ):
+    has_same_size = prod(model.shape) == prod(data.shape)
+    if not has_same_size or model.features or not data.is_numeric or is_other_table:
         return False
     if "scales" in model.encoding:
         return True
     x = _unscaled(dataset.x_test[: arrays.INSPECTED_ROWS], data)
     if model.scales:  # a model of a table also takes arrays of standardized features
-        return (
-            _distance_from_standard(scale_of(model.scales).apply(x))
-            <= _distance_from_standard(x) + 1
-        )
+        scaled = scale_of(model.scales).apply(x)
+        return _distance_from_standard(scaled) <= _distance_from_standard(x) + 1
     if model.scale != 1:
         return arrays.are_pixel_values(x)
     is_in_range = float(np.abs(x).max()) <= MAX_GROWTH * model.encoding.get("largest", 0)
@@ -165,9 +150,7 @@ def _has_same_unit(dataset: Dataset, model: DataSpec) -> bool:
 
 
 def _distance_from_standard(x: Array) -> float:
-    """Return by how many powers of 2 the root mean square of the columns that vary differs from 1,
-    summed over them.
-    """
+    """Return the sum of |log2(root mean square)| over the columns that vary."""
     varying = x[:, x.min(0) < x.max(0)].astype(np.float64)
     return float(np.abs(np.log2(np.square(varying).mean(0))).sum() / 2)
 
@@ -188,7 +171,7 @@ def _scaled_like(dataset: Dataset, model: DataSpec) -> Dataset:
         scales = model.scales or [model.common_scale] * len(data.inputs)
         if scales == data.scales:
             return dataset
-        # categories follow them
+        # The numeric columns come first, and the categories after them.
         numbers = [column for column in data.columns if column["kind"] == "number"]
         encoding["columns"] = [*map(_with_scale, numbers, scales), *data.columns[len(numbers) :]]
         dataset = arrays.map_inputs(
@@ -205,9 +188,9 @@ def _scaled_like(dataset: Dataset, model: DataSpec) -> Dataset:
                 f"x: {arrays.SCALED} from 0 to {2 / model.scale:.0f}, as in the checkpoint"
             )
         dataset = dataset._replace(scale=model.scale, shift=model.shift, notes=tuple(notes))
-    return (
-        arrays.with_scales(dataset, model.scales) if model.scales and not data.scales else dataset
-    )
+    if model.scales and not data.scales:
+        return arrays.with_scales(dataset, model.scales)
+    return dataset
 
 
 def _with_scale(column: dict[str, Any], scale: dict[str, Any]) -> dict[str, Any]:
@@ -215,28 +198,29 @@ def _with_scale(column: dict[str, Any], scale: dict[str, Any]) -> dict[str, Any]
 
 
 def _classes_like(dataset: Dataset, model: DataSpec) -> Dataset:
+    """Number the classes as the model does."""
     data = DataSpec.of(dataset)
     if not data.classes:
         return _as_classes(dataset, model) if data.label.get("kind") == "number" else dataset
-    own = data.class_names or [*range(data.classes)]
-    if not data.class_names and min(class_positions(own, model.class_names)) < 0:
+    data_classes = data.class_names or [*range(data.classes)]
+    if not data.class_names and min(class_positions(data_classes, model.class_names)) < 0:
         return dataset
-    classes = classes_like(model, own)
-    if classes == own:
+    classes = classes_like(model, data_classes)
+    if classes == data_classes:
         return dataset
-    numbers = np.array(class_positions(own, classes))
+    numbers = np.array(class_positions(data_classes, classes))
     if dataset.class_weights is not None:
         weights = np.ones(len(classes))
-        weights[numbers] = dataset.class_weights[: len(own)]
+        weights[numbers] = dataset.class_weights[: len(data_classes)]
         dataset = dataset._replace(class_weights=weights)
-    return _with_label(
-        dataset, data.label | {"kind": "classes", "values": classes}, lambda y: numbers[y]
-    )
+    label = data.label | {"kind": "classes", "values": classes}
+    return _with_label(dataset, label, lambda y: numbers[y])
 
 
 def _as_classes(dataset: Dataset, model: DataSpec) -> Dataset:
-    """Return a regression as a classification if all its targets are classes of the model: a few
-    rows look like numbers.
+    """Turn a regression into a classification if all its targets are classes of the model.
+
+    With few rows, integer classes are mistaken for a regression target.
     """
     label = DataSpec.of(dataset).label
     classes = model.class_names or [*range(model.classes)]
@@ -252,6 +236,7 @@ def _as_classes(dataset: Dataset, model: DataSpec) -> Dataset:
 
 
 def _target_like(dataset: Dataset, model: DataSpec) -> Dataset:
+    """Scale the regression target as the model does."""
     data = DataSpec.of(dataset)
     are_numbers = data.label.get("kind") in ("number", "classes") and not any(
         isinstance(name, str) for name in data.class_names
@@ -263,14 +248,18 @@ def _target_like(dataset: Dataset, model: DataSpec) -> Dataset:
         return dataset
 
     def rescaled(y: Array) -> Array:
-        values = (
-            np.array(data.class_names, np.float64)[y] if data.classes else decoded(y, 0, data.label)
-        )
+        if data.classes:
+            values = np.array(data.class_names, np.float64)[y]
+        else:
+            values = decoded(y, 0, data.label)
         return scale_of([scale]).apply(values[:, None])
 
     kept = {key: value for key, value in data.label.items() if key not in ("values", "boolean")}
     dataset = _with_label(dataset, _with_scale(kept | {"kind": "number"}, scale), rescaled)
-    if dataset.samples is None and (distance := np.median(np.abs(dataset.y_test))) > FAR_TARGETS:
+    if dataset.samples is not None:
+        return dataset
+    distance = np.median(np.abs(dataset.y_test))
+    if distance > FAR_TARGETS:
         warning = (
             f"y is {distance:.3g} standard deviations from the targets of the checkpoint's model; "
             "give y in their unit"
@@ -283,11 +272,8 @@ def _targets(dataset: Dataset) -> dict[str, Array]:
     """Return the arrays of targets by their fields. The splits of sparse rows share one matrix."""
     if dataset.samples is not None:
         return {"labels": dataset.samples[0].matrix.labels}
-    return {
-        side: y
-        for side in ("y_train", "y_test", "y_validation")
-        if (y := getattr(dataset, side)) is not None
-    }
+    fields = {name: getattr(dataset, name) for name in ("y_train", "y_test", "y_validation")}
+    return {name: y for name, y in fields.items() if y is not None}
 
 
 def _with_label(

@@ -1,5 +1,4 @@
-"""Arrays that all ranks compute alike, such as an epoch's order: one process of a node computes
-each, and the others map it.
+"""Computes an array that all ranks need, such as an epoch's order, once per node, and shares it.
 
 Nothing here is collective, so ranks may ask at any time, from any thread, or never, and need no
 communicator. The first process that asks binds an abstract Unix socket whose name is a digest of
@@ -39,8 +38,7 @@ MIN_BYTES = 1 << 20
 
 WAIT_S = 10.0
 WAIT_S_PER_BYTE = 5e-8
-"""A process waits for another's result for WAIT_S, and about ten times as long as a shuffle takes.
-"""
+"""A process waits for another's result for WAIT_S, plus about ten times a shuffle's duration."""
 
 NAMES = 3
 """The number of names to try in turn, since a frozen process keeps its name."""
@@ -74,17 +72,17 @@ def once_per_node(function: Callable[..., Array], *arguments: Any, nbytes: int) 
     compute = partial(function, *arguments)
     if nbytes < MIN_BYTES or sys.platform != "linux":
         return compute()
-    name = _name(function, arguments)
+    name = _socket_name(function, arguments)
     for number in range(NAMES):
         if _lacks_memory.is_set():
             break
-        array = _by_name(f"{name}-{number}", compute, WAIT_S + WAIT_S_PER_BYTE * nbytes)
+        array = _fetch_or_compute(f"{name}-{number}", compute, WAIT_S + WAIT_S_PER_BYTE * nbytes)
         if array is not None:
             return array
     return compute()
 
 
-def _name(function: Callable[..., Array], arguments: tuple[Any, ...]) -> str:
+def _socket_name(function: Callable[..., Array], arguments: tuple[Any, ...]) -> str:
     """Return the name of a call's socket.
 
     Other jobs on the node may run other versions, whose results may differ.
@@ -96,10 +94,10 @@ def _name(function: Callable[..., Array], arguments: tuple[Any, ...]) -> str:
     return f"\0hpcai-{os.geteuid()}-{xxhash.xxh3_128_hexdigest(' '.join(parts).encode())}"
 
 
-def _by_name(name: str, compute: Callable[[], Array], timeout_s: float) -> Array | None:
-    """Return the array of the process that has this name, or take the name and compute it.
+def _fetch_or_compute(name: str, compute: Callable[[], Array], timeout_s: float) -> Array | None:
+    """Get the array from the process that owns this socket name, or take the name and compute it.
 
-    None if neither works.
+    Return None if neither works.
     """
     for _ in range(CONNECT_ATTEMPTS):
         try:
@@ -149,7 +147,7 @@ def _receive(name: str, timeout_s: float) -> Array | None:
         _lacks_memory.set()
         return None
     try:
-        return _mapped(handles[0])
+        return _mmap_array(handles[0])
     finally:
         os.close(handles[0])
 
@@ -165,7 +163,7 @@ def _offer(listener: socket.socket, compute: Callable[[], Array]) -> Array:
     warning = ""
     try:
         file = _file_with(array)
-        array = _mapped(file.fileno())
+        array = _mmap_array(file.fileno())
     except OSError as error:
         file = None
         _lacks_memory.set()
@@ -174,9 +172,10 @@ def _offer(listener: socket.socket, compute: Callable[[], Array]) -> Array:
             f"({error.strerror}), so each holds its own {in_bytes(array.nbytes)}"
         )
     try:
-        threading.Thread(
+        server = threading.Thread(
             target=_serve, args=(listener, file, warning), name="hpcai-node-cache", daemon=True
-        ).start()
+        )
+        server.start()
     except RuntimeError:  # the limit of threads
         listener.close()
     weakref.finalize(array, _stop_listening, listener)
@@ -200,7 +199,7 @@ def _new_file() -> IO[bytes]:
     return tempfile.TemporaryFile(dir=mapping.FOLDER)
 
 
-def _mapped(handle: int) -> Array:
+def _mmap_array(handle: int) -> Array:
     return np.frombuffer(mmap.mmap(handle, 0, access=mmap.ACCESS_COPY), np.int64)
 
 

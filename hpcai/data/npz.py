@@ -1,6 +1,4 @@
-"""Reads untrusted npz archives: nothing is unpickled, and a header alone cannot make the reader
-allocate memory.
-"""
+"""Reads untrusted npz archives: nothing is unpickled, and no header alone causes an allocation."""
 
 from __future__ import annotations
 
@@ -58,16 +56,13 @@ def load(path: Path, task: Task | None = None, validation: Validation | None = N
                 f"{path} has x_validation and y_validation; leave --validation out, or these arrays"
             )
         if "x" in named:
-            arrays.check_pair(f"npz:{path}", named, least=10)
+            arrays.check_pair(f"npz:{path}", named, min_rows=10)
             named = _split(**named)
         dataset = arrays.array_dataset(f"npz:{path}", named | held, task, validation)
-        return (
-            dataset._replace(
-                notes=(*dataset.notes, f"arrays that are not read: {_list_names(unread)}")
-            )
-            if unread
-            else dataset
-        )
+        if unread:
+            note = f"arrays that are not read: {_list_names(unread)}"
+            dataset = dataset._replace(notes=(*dataset.notes, note))
+        return dataset
     except MemoryError:
         raise DataError(
             f"{path} does not fit into memory, of which {available():,} bytes are available"
@@ -94,9 +89,7 @@ def read(
 def _read(
     path: Path, sets: Sequence[Sequence[str]], optional: Sequence[str] = ()
 ) -> tuple[dict[str, Array], list[str]]:
-    """Return the arrays as `read` does, with the optional ones if all are present, and the names of
-    the unread arrays.
-    """
+    """Like `read`, plus the optional arrays if all are present. Also return the unread names."""
     with files.open_regular(path) as file:
         kind = files.kind_of(file.read(16))
         if kind == "npy":
@@ -105,10 +98,8 @@ def _read(
                 "x=x, y=y)"
             )
         if kind != "zip":
-            raise DataError(
-                f"{path} is {f'{kind}, ' if kind else ''}not an npz archive; np.savez(file, x=x, "
-                "y=y) writes one"
-            )
+            actual = f"{kind}, not an npz archive" if kind else "not an npz archive"
+            raise DataError(f"{path} is {actual}; np.savez(file, x=x, y=y) writes one")
         with files.reporting_damage(path):
             archive = zipfile.ZipFile(file)
             members = _select_members(path, archive.infolist(), sets, optional)
@@ -123,13 +114,11 @@ def _read(
             name: _read_array(f"{path}: {name}", archive, info, size)
             for name, info in members.items()
         }
-        unread = sorted(
-            {info.filename.removesuffix(".npy") for info in archive.infolist()} - set(named)
-        )
+        all_names = {info.filename.removesuffix(".npy") for info in archive.infolist()}
+        unread = sorted(all_names - set(named))
     if "x_test" in named and "x" in named:
-        named = {
-            {"x": "x_train", "y": "y_train"}.get(name, name): array for name, array in named.items()
-        }
+        full_names = {"x": "x_train", "y": "y_train"}
+        named = {full_names.get(name, name): array for name, array in named.items()}
     return named, unread
 
 
@@ -150,19 +139,23 @@ def _select_members(
     Raises: DataError unless the archive has exactly one set, with each name once.
     """
     names = [info.filename.removesuffix(".npy") for info in members]
-    present = [set(candidate) for candidate in sets if set(candidate) <= set(names)]
-    sets = [
+    present = [candidate for candidate in sets if set(candidate) <= set(names)]
+    # A set that is part of another present one does not count.
+    maximal = [
         candidate
-        for candidate in sets
-        if set(candidate) in present and not any(set(candidate) < other for other in present)
+        for candidate in present
+        if not any(set(candidate) < set(other) for other in present)
     ]
-    if len(sets) != 1:
+    if len(maximal) != 1:
+        actual = _list_names(sorted(set(names))) or "(none)"
+        not_both = ", not both" if maximal else ""
         raise DataError(
-            f"{path} has arrays {_list_names(sorted(set(names))) or '(none)'}; "
-            "expected x and y, or x_train, y_train, x_test and y_test"
-            + (", not both" if sets else "")
+            f"{path} has arrays {actual}; expected x and y, or x_train, y_train, x_test and "
+            f"y_test{not_both}"
         )
-    chosen = [*sets[0], *(optional if set(optional) <= set(names) else ())]
+    chosen = list(maximal[0])
+    if set(optional) <= set(names):
+        chosen += optional
     if twice := [name for name in chosen if names.count(name) > 1]:
         raise DataError(
             f"{path} has two arrays of the name {twice[0]}; write it anew with one of them"
@@ -176,9 +169,8 @@ def _read_array(
     """Read one array of the archive. `where` names it in errors."""
     if info.flag_bits & 1:
         raise DataError(f"{where} is encrypted; write the archive without a password")
-    if info.file_size > max(
-        files.FREE_BYTES, files.MAX_EXPANSION * min(info.compress_size, archive_bytes)
-    ):
+    compressed_bytes = min(info.compress_size, archive_bytes)
+    if info.file_size > max(files.FREE_BYTES, files.MAX_EXPANSION * compressed_bytes):
         raise DataError(
             f"{where} expands to {info.file_size:,} bytes, more than {files.MAX_EXPANSION} times "
             "its size; if that is right, write it with np.savez, uncompressed"
@@ -192,16 +184,15 @@ def _read_array(
                 f"{where} is compressed in an unknown way ({error}); write it with np.savez"
             ) from None
         with member:
-            shape, by_columns, dtype = _read_header(where, member, info.file_size)
+            shape, is_fortran, dtype = _read_header(where, member, info.file_size)
             values = _read_into(where, member, np.empty(prod(shape), dtype))
-        return values.reshape(shape[::-1]).T if by_columns else values.reshape(shape)
+        return values.reshape(shape[::-1]).T if is_fortran else values.reshape(shape)
 
 
 def _read_header(
     where: str, member: IO[bytes], size: int
 ) -> tuple[tuple[int, ...], bool, np.dtype]:
-    """Return shape, order and dtype, after checking that the member has as many bytes as they
-    promise.
+    """Return (shape, is_fortran, dtype), after checking them against the member's size.
 
     Raises: DataError.
     """
@@ -214,7 +205,7 @@ def _read_header(
             f"{where} is an array of format {first[-2]}.{first[-1]}; expected 1.0 or 2.0, as "
             "np.savez writes numbers"
         )
-    shape, by_columns, dtype = reader(member)
+    shape, is_fortran, dtype = reader(member)
     if dtype.hasobject:
         raise DataError(
             f"{where} has Python objects, which only pickle could read; write numbers or, of y, "
@@ -227,7 +218,7 @@ def _read_header(
             f"{where} promises {str(dtype)[:40]} of shape {str(shape)[:40]}, "
             f"{counted(promised, 'byte')}, and has {actual:,}; write it anew"
         )
-    return shape, by_columns, dtype
+    return shape, is_fortran, dtype
 
 
 def _read_into(where: str, member: IO[bytes], values: Array) -> Array:

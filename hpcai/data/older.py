@@ -1,4 +1,4 @@
-"""Completes the manifests of earlier versions, from the options and the data that they name."""
+"""Reads old checkpoints: fills in what their manifests lack, from the data that they name."""
 
 from __future__ import annotations
 
@@ -23,19 +23,18 @@ ADDED = {
     "validation": None,
     "quantize": None,
 }
-"""Model options that the first version with this format did not have, each with the value that
-describes that version.
-"""
+"""Model options that old manifests lack, each with the value that applies to those."""
 
 
 def completed(meta: Mapping[str, Any], path: str) -> dict[str, Any]:
     """Return a manifest's `meta` with everything that a model needs to compute.
 
-    path: the checkpoint's, for messages.
+    An old manifest has only the name of its data, and not the form of its samples (`inputs`,
+    `encoding`). Tables and arrays are then read again, with a warning, since they may have changed.
 
-    Until 2026-12-21 a manifest did not store the form of its model's samples (`inputs`,
-    `encoding`), only the name of its data. Tables and arrays are therefore read again, with a
-    warning, since they may have changed.
+    Args:
+        path: the checkpoint's, for messages.
+
     Raises: CheckpointError if they cannot be read, or for a checkpoint of hpcai.rl or
         hpcai.Embeddings.
     """
@@ -52,7 +51,8 @@ def completed(meta: Mapping[str, Any], path: str) -> dict[str, Any]:
     if "inputs" in meta:
         return dict(meta)
     identity = ADDED | meta["identity"]
-    if (known := _known_form(identity)) is not None:
+    known = _known_form(identity)
+    if known is not None:
         return {**meta, "identity": identity, "inputs": known.inputs | {"own_model": False}}
     inputs, encoding = _read_form(
         path, identity.get("data"), identity.get("label"), tuple(identity.get("ignore", ()))
@@ -77,13 +77,13 @@ def encoding_of(meta: Mapping[str, Any]) -> dict[str, Any] | None:
 
     meta: the checkpoint's; empty for no checkpoint.
     """
-    return meta.get("inputs", {}) | (meta.get("encoding") or FIRST_READING) if meta else None
+    if not meta:
+        return None
+    return dict(meta.get("inputs", {}) | (meta.get("encoding") or FIRST_READING))
 
 
 def _known_form(identity: Mapping[str, Any]) -> Dataset | None:
-    """Return a data set, maybe without rows, in the form that the model takes; None if the training
-    data must be read.
-    """
+    """Return a data set in the form that the model takes; None if its data must be read."""
     empty = np.empty((0, 1), np.uint8)
     spec = identity.get("data", "")
     if identity["model"] == "gpt":

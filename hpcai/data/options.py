@@ -17,7 +17,7 @@ SMALL_TABLE_ROWS = 10_000
 """A table of at most this many labeled rows is small: training takes other defaults for it."""
 
 ADVICE = "These options read the table: "
-"""Ends the refusal of a table, before the options that resolve all its problems."""
+"""Introduces the options that resolve all problems, at the end of a table's error."""
 
 
 class DataOptions(NamedTuple):
@@ -48,11 +48,11 @@ class DataOptions(NamedTuple):
             for testing.
         weight: the column with each row's weight in the training loss.
         validation_if_small: applies to a small table if `validation` is None.
-        like: the inputs and the encoding of an earlier run (see DataSpec.parse). The data get its
+        like: the inputs and the encoding of a checkpoint (see DataSpec.parse). The data get its
             order of columns, their kinds, scales and categories, its class numbers and its target's
             scale.
         template: turns a conversation into text; None: a plain template.
-        as_released: read conversations as earlier versions did (see `conversations.load`).
+        as_released: read conversations as old checkpoints expect (see `conversations.load`).
     """
 
     label: str | Sequence[str] | None = None

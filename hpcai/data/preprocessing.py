@@ -1,6 +1,4 @@
-"""Preprocessing that is fitted on the training rows: standardization of numbers, and the encoding
-of labels as targets.
-"""
+"""Preprocessing that is fitted on the training rows: standardization, and encoding of labels."""
 
 from __future__ import annotations
 
@@ -16,10 +14,10 @@ from hpcai.core.xp import Array
 from hpcai.errors import DataError
 
 FEW_CLASSES = 20
-"""Integer labels with at most this many different values are classes; with more, only if they count
-from 0 without a gap.
+"""Integer labels with at most this many distinct values are classes.
 
-In either case a class must have at least two labels on average.
+With more, they are only if they count from 0 without a gap. In either case a class must have at
+least two labels on average.
 """
 
 MAX_CLASSES = 1_000
@@ -32,15 +30,13 @@ MAX_EXACT = 2**53
 """Above this number f64 cannot represent all integers."""
 
 MAX_DEVIATIONS = 1e15
-"""The limit for distances from the mean, in deviations.
+"""The limit for distances from the mean, in standard deviations.
 
 No model can use larger numbers: their squares soon overflow f32.
 """
 
 _MAX_PLAIN_EXPONENT = 300
-"""A column whose largest magnitude is between 2^-300 and 2^300 needs no exponent: its squares and
-differences fit f64.
-"""
+"""A column with magnitudes from 2^-300 to 2^300 needs no exponent: its squares fit f64."""
 
 MAX_ENCODED_COLUMNS = 20_000
 """A checkpoint's manifest describes the columns of a table only if there are at most this many."""
@@ -66,18 +62,20 @@ def is_number(cell: str) -> bool:
 
 
 def parse_integer(cell: str) -> int | None:
-    """Return the exact integer in a cell, in any spelling; None if the cell is not an integer or is
-    very long.
+    """Return the exact integer in a cell, in any notation; None if there is none, or it is huge.
 
-    >>> parse_integer("9007199254740993.0"), parse_integer("9.007199254740993e15"), parse_integer("0.5"), parse_integer("1e5000")
-    (9007199254740993, 9007199254740993, None, None)
+    >>> parse_integer("9007199254740993.0"), parse_integer("9.007199254740993e15")
+    (9007199254740993, 9007199254740993)
+    >>> parse_integer("0.5"), parse_integer("1e5000")
+    (None, None)
     """
     if len(cell) > _MAX_DIGITS or not is_number(cell):
         return None
     exact = Decimal(cell.strip())
-    if not exact.is_finite() or exact.adjusted() >= _MAX_DIGITS or exact != (integer := int(exact)):
+    if not exact.is_finite() or exact.adjusted() >= _MAX_DIGITS:
         return None
-    return integer
+    integer = int(exact)
+    return integer if exact == integer else None
 
 
 def round_trips(cell: str, number: float) -> bool:
@@ -91,10 +89,10 @@ def round_trips(cell: str, number: float) -> bool:
     if len(cell) > _MAX_DIGITS:
         return False
     exact = Decimal(cell.strip())
-    return exact in (
-        Decimal(repr(float(number))),
-        Decimal(f"{number:.{len(exact.as_tuple().digits) - 1}e}"),
-    )
+    shortest = Decimal(repr(float(number)))
+    digits = len(exact.as_tuple().digits)
+    same_precision = Decimal(f"{number:.{digits - 1}e}")
+    return exact in (shortest, same_precision)
 
 
 class Scale(NamedTuple):
@@ -102,8 +100,11 @@ class Scale(NamedTuple):
 
     z is 0 in a column whose deviation is 0, which has no information, and where x is NaN: a missing
     number counts as the mean.
-    mean, deviation: (columns,) f64; exponent: (columns,) integers, 0 except for columns of huge or
-    tiny numbers.
+
+    Attributes:
+        mean: (columns,) f64.
+        deviation: (columns,) f64, the standard deviation.
+        exponent: (columns,) integers, 0 except for columns of huge or tiny numbers.
     """
 
     mean: Array
@@ -123,22 +124,22 @@ class Scale(NamedTuple):
     def described(self, column: int) -> dict[str, Any]:
         """Return one column's scale as a JSON-able dict."""
         fields = {"mean": float(self.mean[column]), "deviation": float(self.deviation[column])}
-        return fields | ({"exponent": int(self.exponent[column])} if self.exponent[column] else {})
+        if self.exponent[column]:
+            fields["exponent"] = int(self.exponent[column])
+        return fields
 
 
 def scale_of(columns: Sequence[Mapping[str, Any]]) -> Scale:
     """Return the scale of columns from their dicts: the inverse of `Scale.described`."""
-    mean, deviation = (
-        np.array([column[key] for column in columns], np.float64) for key in ("mean", "deviation")
-    )
     return Scale(
-        mean, deviation, np.array([column.get("exponent", 0) for column in columns], np.int64)
+        mean=np.array([column["mean"] for column in columns], np.float64),
+        deviation=np.array([column["deviation"] for column in columns], np.float64),
+        exponent=np.array([column.get("exponent", 0) for column in columns], np.int64),
     )
 
 
 def fit_scale(x: Array) -> Scale:
-    """Return the scale of x: (rows, columns) with at least one row, of finite numbers or NaN for
-    missing ones.
+    """Fit the scale of x: (rows >= 1, columns), finite numbers or NaN for missing ones.
 
     A constant column has the deviation 0, however its sum is rounded. For other columns the mean is
     computed twice, the second time after the first mean is subtracted, so that columns with little
@@ -155,24 +156,18 @@ def fit_scale(x: Array) -> Scale:
     exponent = np.where(np.abs(exponent) > _MAX_PLAIN_EXPONENT, exponent, 0).astype(np.int64)
     scaled = np.ldexp(x, -exponent) if exponent.any() else x
     rough_mean = scaled.mean(0, where=present)
-    centred = scaled - rough_mean
-    correction = centred.mean(0, where=present)
-    centred -= correction
+    centered = scaled - rough_mean
+    correction = centered.mean(0, where=present)
+    centered -= correction
     constant = minimum == maximum
-    deviation = np.where(
-        constant, 0.0, np.sqrt(np.square(centred, out=centred).sum(0, where=present) / len(x))
-    )
-    return Scale(
-        np.where(constant, np.ldexp(minimum, -exponent), rough_mean + correction),
-        deviation,
-        exponent,
-    )
+    sum_of_squares = np.square(centered, out=centered).sum(0, where=present)
+    std = np.where(constant, 0.0, np.sqrt(sum_of_squares / len(x)))
+    mean = np.where(constant, np.ldexp(minimum, -exponent), rough_mean + correction)
+    return Scale(mean, std, exponent)
 
 
 def column_groups(rows: int, columns: int) -> list[slice]:
-    """Return slices of columns that are large enough to be worth a pass, and small enough to take
-    little memory.
-    """
+    """Split columns into slices of about _GROUP numbers each, to bound temporary memory."""
     step = max(1, _GROUP // max(1, rows))
     return [slice(begin, min(begin + step, columns)) for begin in range(0, columns, step)]
 
@@ -211,7 +206,7 @@ def make_targets(train: Array, test: Array, task: Task | None = None) -> Targets
     Raises: DataError for too many classes, and for regression targets that f64 cannot represent or
         that are too far from the mean.
     """
-    train, test = _of_one_dtype(train, test)
+    train, test = _to_common_dtype(train, test)
     if task == "regression" or (task is None and not _are_integers(train[:100])):
         # without sorting millions of labels
         return _regression_targets(train, test)
@@ -222,40 +217,36 @@ def make_targets(train: Array, test: Array, task: Task | None = None) -> Targets
     if is_classification:
         train = np.searchsorted(values, train)
         test = np.searchsorted(values, test)
-        targets = class_targets(
-            train, test, [_plain(value) for value in values.tolist()], requested=task is not None
-        )
+        classes = [_plain(value) for value in values.tolist()]
+        targets = class_targets(train, test, classes, requested=task is not None)
     else:
         targets = _regression_targets(train, test)
-    return (
-        targets
-        if task
-        else targets._replace(
-            description=targets.description + _other_task_advice(values, is_classification)
-        )
-    )
+    if task:
+        return targets
+    advice = _other_task_advice(values, is_classification)
+    return targets._replace(description=targets.description + advice)
 
 
 def _other_task_advice(values: Array, is_classification: bool) -> str:
     """Return advice on how to choose the other task for integer labels; empty for other labels."""
-    if (
-        not _are_integers(values)
-        or len(values) < 3
-        or max(-float(values[0]), float(values[-1])) > MAX_EXACT
-    ):
+    if not _are_integers(values) or len(values) < 3:
         return ""
-    return (
-        "; --task regression takes its values as numbers"
-        if is_classification
-        else "; --task classification takes its values as classes"
-    )
+    if max(-float(values[0]), float(values[-1])) > MAX_EXACT:
+        return ""
+    if is_classification:
+        return "; --task regression takes its values as numbers"
+    return "; --task classification takes its values as classes"
 
 
 def class_targets(train: Array, test: Array, values: list[Any], requested: bool = False) -> Targets:
-    """Return class targets. Raises: DataError for too many classes.
+    """Return class targets.
 
-    train, test: indices into `values`, the classes; requested: whether the user asked for
-    classification.
+    Args:
+        train, test: indices into `values`.
+        values: the classes.
+        requested: whether the user asked for classification.
+
+    Raises: DataError for too many classes.
     """
     if len(values) > (MAX_REQUESTED_CLASSES if requested else MAX_CLASSES):
         advice = (
@@ -284,11 +275,11 @@ def class_targets(train: Array, test: Array, values: list[Any], requested: bool 
     return Targets(
         train.astype(np.int64),
         test.astype(np.int64),
-        max(2, len(values)),
-        1.0,
-        encoding,
-        description,
-        tuple(warnings),
+        classes=max(2, len(values)),
+        unit=1.0,
+        encoding=encoding,
+        description=description,
+        warnings=tuple(warnings),
     )
 
 
@@ -326,11 +317,15 @@ def outputs_of(encoding: Mapping[str, Any]) -> int:
 
 
 def decoded(scores: Array, classes: int, label: dict[str, Any] | None) -> Array:
-    """Return the label, as written in the data, for each row of scores (n, outputs): (n,), or (n,
-    labels) for several.
+    """Convert a model's outputs to labels, as they are written in the data.
 
-    label: the label's encoding. Without an encoding, return class numbers, (n,), or for regression
-    the scores unchanged.
+    Args:
+        scores: (n, outputs), logits or regression outputs.
+        classes: their number; 0 for regression.
+        label: the label's encoding. Without one, return class numbers, or for regression the
+            outputs unchanged.
+
+    Returns: (n,), or (n, labels) for several labels.
     """
     label = label or {}
     if label.get("kind") == "number":
@@ -342,11 +337,10 @@ def decoded(scores: Array, classes: int, label: dict[str, Any] | None) -> Array:
     if not classes:
         return scores
     best = scores.argmax(1)
-    return (
-        best
-        if "values" not in label
-        else np.asarray(class_values(label))[np.minimum(best, len(label["values"]) - 1)]
-    )
+    if "values" not in label:
+        return best
+    # A model of a single class still has two outputs.
+    return np.asarray(class_values(label))[np.minimum(best, len(label["values"]) - 1)]
 
 
 def class_values(label: Mapping[str, Any]) -> list[Any]:
@@ -377,7 +371,8 @@ def encoded(values: Array, label: Mapping[str, Any]) -> Array:
     order = np.argsort(known)
     position = np.minimum(np.searchsorted(known, values, sorter=order), len(known) - 1)
     classes = order[position]
-    if len(wrong := np.flatnonzero(known[classes] != values)):
+    wrong = np.flatnonzero(known[classes] != values)
+    if len(wrong):
         raise DataError(
             f"{printable(str(values[wrong[0]]))!r} is none of the model's classes "
             f"({name_list(list(map(str, known.tolist())))})"
@@ -395,7 +390,7 @@ def _plain(value: Any) -> Any:
 
 
 def are_classes(values: Array, labels: int) -> bool:
-    """Return whether so many labels with these sorted, different values are classes.
+    """Return whether this many labels with these sorted, distinct values are classes.
 
     See `make_targets`.
     """
@@ -408,25 +403,26 @@ def are_classes(values: Array, labels: int) -> bool:
 
 
 def _regression_targets(train: Array, test: Array) -> Targets:
-    both = [_exact_floats(part) for part in (train, test)]
-    scale = fit_scale(both[0][:, None])
+    train_floats = _exact_floats(train)[:, None]
+    test_floats = _exact_floats(test)[:, None]
+    scale = fit_scale(train_floats)
     warnings = []
     if not scale.deviation[0]:
         warnings.append(
             f"all rows for training have the label {train[0]}: there is nothing to learn"
         )
         scale = scale._replace(deviation=np.ones(1))
-    z = [scale.apply(part[:, None]) for part in both]
-    if not (np.abs(z[1]) < MAX_DEVIATIONS).all():
-        worst = test[np.abs(z[1][:, 0]).argmax()]
+    z_train = scale.apply(train_floats)
+    z_test = scale.apply(test_floats)
+    if not (np.abs(z_test) < MAX_DEVIATIONS).all():
+        worst = test[np.abs(z_test[:, 0]).argmax()]
         raise DataError(
             f"the label {worst} of a row for testing is too far from the training rows' to be "
             "predicted; leave it out"
         )
     unit = float(np.ldexp(scale.deviation[0], scale.exponent[0]))
-    return Targets(
-        z[0], z[1], 0, unit, {"kind": "number"} | scale.described(0), "regression", tuple(warnings)
-    )
+    encoding = {"kind": "number"} | scale.described(0)
+    return Targets(z_train, z_test, 0, unit, encoding, "regression", tuple(warnings))
 
 
 def _exact_floats(values: Array) -> Array:
@@ -436,45 +432,38 @@ def _exact_floats(values: Array) -> Array:
     """
     with np.errstate(over="ignore"):
         floats = values.astype(np.float64)
-    doubtful = (
-        values[np.abs(floats) >= MAX_EXACT]
-        if values.dtype.kind in "iuO"
-        else values[~np.isfinite(floats)]
-    )
-    wrong = next(
-        (
-            value
-            for value in doubtful.tolist()
-            if not np.isfinite(np.float64(value)) or int(float(value)) != value
-        ),
-        None,
-    )
-    if wrong is not None:
-        raise DataError(
-            f"the label {wrong} is beyond what f64 holds exactly, so regression would change it; "
-            "if it names a class, give --task classification"
-        )
+    if values.dtype.kind in "iuO":
+        suspects = values[np.abs(floats) >= MAX_EXACT]
+    else:
+        suspects = values[~np.isfinite(floats)]
+    for value in suspects.tolist():
+        if not np.isfinite(np.float64(value)) or int(float(value)) != value:
+            raise DataError(
+                f"the label {value} is beyond what f64 holds exactly, so regression would change "
+                "it; if it names a class, give --task classification"
+            )
     return floats
 
 
-def _of_one_dtype(train: Array, test: Array) -> tuple[Array, Array]:
-    """Return both arrays in one dtype that holds all their values: numpy would promote i64 and u64
-    to f64, which merges large values.
+def _to_common_dtype(train: Array, test: Array) -> tuple[Array, Array]:
+    """Convert both arrays to one dtype that holds all their values.
+
+    numpy would promote i64 and u64 to f64, which merges large values.
     """
-    parts = [
+    train, test = (
         part.astype(np.int64) if part.dtype.kind == "b" else np.asarray(part)
         for part in (train, test)
-    ]
-    kinds = {part.dtype.kind for part in parts}
+    )
+    kinds = {train.dtype.kind, test.dtype.kind}
     if kinds == {"i", "u"}:
-        exact = [part.astype(object) for part in parts]
-        low = min(part.min() for part in exact)
-        high = max(part.max() for part in exact)
-        return tuple(
-            part.astype(np.int64 if high < 2**63 else np.uint64 if low >= 0 else object)
-            for part in exact
-        )  # type: ignore
-    if kinds <= {"i"} or kinds <= {"u"} or "O" in kinds:
-        return parts[0], parts[1]
-    floats = [_exact_floats(part) for part in parts]
-    return floats[0], floats[1]
+        train = train.astype(object)
+        test = test.astype(object)
+        dtype: Any = object
+        if max(train.max(), test.max()) < 2**63:
+            dtype = np.int64
+        elif min(train.min(), test.min()) >= 0:
+            dtype = np.uint64
+        return train.astype(dtype), test.astype(dtype)
+    if kinds == {"i"} or kinds == {"u"} or "O" in kinds:
+        return train, test
+    return _exact_floats(train), _exact_floats(test)

@@ -23,15 +23,19 @@ _PROBED = 64
 """Ranks compare about this many rows of their arrays, and this many values of each row."""
 
 MIN_SHARED = 1 / 3
-"""A rank's rows are no shard if rank 0 has this fraction of them.
+"""A rank's rows are not a shard if rank 0 has this fraction of them.
 
 Two random halves of the same rows share half.
 """
 
 
 class RowHashes(NamedTuple):
-    """Hashes of a rank's rows with their targets, for training and held out; and of the targets
-    alone, in their order.
+    """Hashes of a rank's rows, in their order.
+
+    Attributes:
+        train: of the training rows with their targets.
+        held_out: the same for the test and validation rows.
+        targets: of all targets alone.
     """
 
     train: Array
@@ -45,16 +49,25 @@ class RowHashes(NamedTuple):
 
 
 def require_same(comm: Any, data: Any, advice: str) -> None:
-    """Raise DataError on all ranks if a rank's arrays differ from rank 0's, judged by some of their
-    rows.
+    """Raise DataError on all ranks if a sample of a rank's rows differs from rank 0's. Collective.
 
-    Collective.
-
-    comm: a Communicator; data: arrays in a tuple, list, dict or Dataset; ranks other than 0 may
-    have None in their place. Functions and objects that produce samples are not compared.
+    Args:
+        comm: a Communicator.
+        data: arrays in a tuple, list, dict or Dataset; ranks other than 0 may have None in their
+            place. Functions and objects that produce samples are not compared.
+        advice: ends the message.
     """
-    if differing := votes.first(comm, _differs_from_root(comm, data) and f"rank {comm.rank}"):
+    if differing := _first_rank_where(comm, _differs_from_root(comm, data)):
         raise DataError(f"{differing} has other arrays than rank 0; {advice}")
+
+
+def _first_rank_where(comm: Any, condition: bool) -> Any:
+    """Return "rank N" for the lowest rank on which the condition holds, if any. Collective."""
+    return votes.first(comm, condition and f"rank {comm.rank}")
+
+
+def _is_frame_with_label_name(data: Any) -> bool:
+    return len(data) == 2 and is_frame(data[0]) and is_label_name(data[1], data[0])
 
 
 def _differs_from_root(comm: Any, data: Any) -> bool:
@@ -62,25 +75,20 @@ def _differs_from_root(comm: Any, data: Any) -> bool:
     if comm.size == 1:
         return False
     first = comm.on_root(lambda: _probes(data))
-    own = _probes(data)
-    return bool(first) and any(rows for rows, _ in own) and not _probes_match(first, own)
+    local = _probes(data)
+    return bool(first) and any(rows for rows, _ in local) and not _probes_match(first, local)
 
 
 def _probes(data: Any) -> list[tuple[int, Array]]:
-    """Return the length and some values of each array; an empty list if there are none that can be
-    compared.
-    """
+    """Return the length and some values of each array; [] if the data cannot be compared."""
     if isinstance(data, Dataset):
         data = () if data.samples else (data.x_train, data.y_train, data.x_test, data.y_test)
     if isinstance(data, dict):
         data = [value for _, value in sorted(data.items())]
-    if is_frame(data) or (
-        isinstance(data, (tuple, list))
-        and len(data) == 2
-        and is_frame(data[0])
-        and is_label_name(data[1], data[0])
-    ):
-        data = [data if is_frame(data) else data[0]]
+    if is_frame(data):
+        data = [data]
+    elif isinstance(data, (tuple, list)) and _is_frame_with_label_name(data):
+        data = [data[0]]
     if not isinstance(data, (tuple, list)):
         return []
     try:
@@ -98,11 +106,8 @@ def _probe(value: Any) -> tuple[int, Array]:
     rows = 0 if value is None else len(value)
     if not rows:
         return 0, np.zeros(0)
-    if (
-        not isinstance(value, (tuple, list))
-        and not hasattr(value, "__array__")
-        and not foreign.is_on_gpu(value)
-    ):
+    is_host_array = isinstance(value, (tuple, list)) or hasattr(value, "__array__")
+    if not is_host_array and not foreign.is_on_gpu(value):
         raise TypeError(type(value).__name__)
     value = getattr(value, "iloc", value)  # pandas selects by position only with iloc
     picked = [
@@ -114,43 +119,42 @@ def _probe(value: Any) -> tuple[int, Array]:
 
 
 def _probes_match(first: list[tuple[int, Array]], second: list[tuple[int, Array]]) -> bool:
-    """Return whether two ranks' probes are equal except for rounding, which differs between
-    processors.
-    """
+    """Return whether two ranks' probes are equal up to rounding, which differs between CPUs."""
     if [rows for rows, _ in first] != [rows for rows, _ in second]:
         return False
     for (_, left), (_, right) in zip(first, second, strict=True):
         if left.shape != right.shape or left.dtype.kind != right.dtype.kind:
             return False
-        tolerance = np.sqrt(np.finfo(left.dtype).eps) if left.dtype.kind == "f" else 0
-        if not (
-            np.allclose(left, right, tolerance, tolerance, equal_nan=True)
-            if tolerance
-            else (left == right).all()
-        ):
+        if left.dtype.kind == "f":
+            tolerance = np.sqrt(np.finfo(left.dtype).eps)
+            is_equal = np.allclose(left, right, tolerance, tolerance, equal_nan=True)
+        else:
+            is_equal = (left == right).all()
+        if not is_equal:
             return False
     return True
 
 
 def require_no_shards(comm: Any, data: Any, advice: str) -> None:
-    """Raise DataError on all ranks if a rank has other rows than rank 0; warn if it seems to have
-    drawn them from the same rows.
+    """Raise DataError on all ranks if a rank has other rows than rank 0. Collective.
 
-    Collective. comm, data: as for `require_same`.
+    Only warn if it seems to have drawn them from the same rows. The arguments are as for
+    `require_same`.
+
     Cost: a hash of each row, only if the ranks' arrays differ.
     """
     differs = _differs_from_root(comm, data)
     if not votes.any_true(comm, differs):
         return
-    own = comm.on_all(lambda: _hashes(data) if differs or comm.rank == 0 else None, slow=True)
-    root = comm.broadcast_object(own)
+    local = comm.on_all(lambda: _hashes(data) if differs or comm.rank == 0 else None, slow=True)
+    root = comm.broadcast_object(local)
     is_same = not differs or (
-        own is not None and root is not None and np.array_equal(own.all, root.all)
+        local is not None and root is not None and np.array_equal(local.all, root.all)
     )
-    is_related = is_same or _has_same_origin(own, root)
-    if unrelated := votes.first(comm, not is_related and f"rank {comm.rank}"):
+    is_related = is_same or _has_same_origin(local, root)
+    if unrelated := _first_rank_where(comm, not is_related):
         raise DataError(f"{unrelated} has other arrays than rank 0; {advice}")
-    other = votes.first(comm, not is_same and f"rank {comm.rank}")
+    other = _first_rank_where(comm, not is_same)
     if other and comm.rank == 0:
         log.warn(
             f"{other} has rows that rank 0 lacks, as after a split without a seed, and only rank "
@@ -158,18 +162,19 @@ def require_no_shards(comm: Any, data: Any, advice: str) -> None:
         )
 
 
-def _has_same_origin(own: RowHashes | None, root: RowHashes | None) -> bool:
-    """Return whether two ranks seem to have split the same rows, and then left a part out or scaled
-    it by its own statistics.
+def _has_same_origin(local: RowHashes | None, root: RowHashes | None) -> bool:
+    """Return whether two ranks seem to have split the same rows differently.
+
+    Each may then have dropped a part, or scaled its rows by its own statistics.
     """
-    if own is None or root is None:
+    if local is None or root is None:
         return False
-    if len(own.train) and np.isin(own.train, root.all).mean() >= MIN_SHARED:
+    if len(local.train) and np.isin(local.train, root.all).mean() >= MIN_SHARED:
         return True
-    is_split_anew = not np.array_equal(own.held_out, root.held_out) and not np.array_equal(
-        own.targets, root.targets
-    )
-    return is_split_anew and np.array_equal(np.sort(own.targets), np.sort(root.targets))
+    if np.array_equal(local.held_out, root.held_out) or np.array_equal(local.targets, root.targets):
+        return False
+    # The same targets in another order
+    return np.array_equal(np.sort(local.targets), np.sort(root.targets))
 
 
 def _pairs(data: Any) -> list[tuple[Any, Any]]:
@@ -189,7 +194,7 @@ def _pairs(data: Any) -> list[tuple[Any, Any]]:
         return [(data[x], data.get(y)) for x, y in keys if data.get(x) is not None]
     if is_frame(data):
         return [(data, None)]
-    if len(data) == 2 and is_frame(data[0]) and is_label_name(data[1], data[0]):
+    if _is_frame_with_label_name(data):
         return [(data[0], None)]
     return [(x, y) for x, y in zip(data[::2], data[1::2], strict=True) if x is not None]
 
@@ -200,9 +205,11 @@ def _hashes(data: Any) -> RowHashes | None:
     targets = []
     try:
         for x, y in _pairs(data):
-            of_x = row_hashes(x)
-            targets.append(np.zeros_like(of_x) if y is None else row_hashes(y))
-            rows.append(of_x + np.uint64(3) * targets[-1])
-        return RowHashes(rows[0], np.concatenate([rows[0][:0], *rows[1:]]), np.concatenate(targets))
+            x_hashes = row_hashes(x)
+            y_hashes = np.zeros_like(x_hashes) if y is None else row_hashes(y)
+            targets.append(y_hashes)
+            rows.append(x_hashes + np.uint64(3) * y_hashes)
+        held_out = np.concatenate([rows[0][:0], *rows[1:]])  # the empty array sets the dtype
+        return RowHashes(rows[0], held_out, np.concatenate(targets))
     except (TypeError, ValueError, IndexError):
         return None

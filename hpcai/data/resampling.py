@@ -26,13 +26,12 @@ def resized(images: Array, height: int, width: int) -> Array:
     from PIL import Image
 
     def scaled(pixels: Array) -> Array:
-        return np.asarray(
-            Image.fromarray(pixels).resize((width, height), Image.Resampling.BILINEAR)
-        )
+        image = Image.fromarray(pixels).resize((width, height), Image.Resampling.BILINEAR)
+        return np.asarray(image)
 
-    source = _with_channels(
-        images if images.dtype == np.uint8 else images.astype(np.float32, copy=False)
-    )
+    source = _with_channels(images)
+    if source.dtype != np.uint8:
+        source = source.astype(np.float32, copy=False)
     out = np.empty((len(images), height, width, source.shape[3]), source.dtype)
     for image, result in zip(source, out, strict=True):
         if image.dtype == np.uint8 and image.shape[2] == 3:
@@ -44,13 +43,10 @@ def resized(images: Array, height: int, width: int) -> Array:
 
 
 def rotated(images: Array, angles: Array, fill: float) -> Array:
-    """Return images, (b, h, w) or (b, h, w, c), each rotated anticlockwise by its angle in radians,
-    in their dtype.
-    """
+    """Rotate images, (b, h, w) or (b, h, w, c), counterclockwise by their angles in radians."""
     b, h, w, c = _with_channels(images).shape
-    framed = np.full(
-        (b, h + 3, w + 3, c), fill, np.float64 if images.dtype.itemsize > 4 else np.float32
-    )
+    dtype = np.float64 if images.dtype.itemsize > 4 else np.float32
+    framed = np.full((b, h + 3, w + 3, c), fill, dtype)
     framed[:, 1:-2, 1:-2] = _with_channels(images)
     out = np.empty((b, h, w, c), framed.dtype)
     _rotate_into(out, framed, angles)
@@ -61,7 +57,7 @@ def rotated(images: Array, angles: Array, fill: float) -> Array:
 def _rotate_into(out: Array, framed: Array, angles: Array) -> None:
     """Interpolate bilinearly.
 
-    framed: the images with 1 pixel before and 2 behind, so that a position needs no test.
+    framed: the images padded by 1 pixel before and 2 after, so that no bounds check is needed.
     """
     b, h, w, c = out.shape
     middle_y = (h - 1) / 2
@@ -72,14 +68,10 @@ def _rotate_into(out: Array, framed: Array, angles: Array) -> None:
         image = framed[i]
         for row in range(h):
             for column in range(w):
-                y = min(
-                    max(middle_y + 1 + cos * (row - middle_y) + sin * (column - middle_x), 0.0),
-                    h + 1.0,
-                )
-                x = min(
-                    max(middle_x + 1 - sin * (row - middle_y) + cos * (column - middle_x), 0.0),
-                    w + 1.0,
-                )
+                y = middle_y + 1 + cos * (row - middle_y) + sin * (column - middle_x)
+                x = middle_x + 1 - sin * (row - middle_y) + cos * (column - middle_x)
+                y = min(max(y, 0.0), h + 1.0)
+                x = min(max(x, 0.0), w + 1.0)
                 top = int(y)
                 left = int(x)
                 down = y - top
@@ -97,5 +89,6 @@ def _with_channels(images: Array) -> Array:
 
 
 def _as_dtype(values: Array, dtype: np.dtype) -> Array:
-    rounds = dtype.kind in "bui" and values.dtype.kind == "f"
-    return (np.rint(values, out=values) if rounds else values).astype(dtype, copy=False)
+    if dtype.kind in "bui" and values.dtype.kind == "f":
+        np.rint(values, out=values)
+    return values.astype(dtype, copy=False)

@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, to_library
 from hpcai.data.node_cache import once_per_node
 from hpcai.ops import random
@@ -23,67 +24,70 @@ def steps_per_epoch(n: int, batch: int) -> int:
     >>> steps_per_epoch(10, 4)
     3
     """
-    return -(-n // batch)
+    return ceil_div(n, batch)
 
 
 def global_batch(n: int, batch: int, seed: int, step: int, xp: Any = np) -> Array:
-    """Return the indices of the samples of global step `step`: (batch,) i64, fewer at an epoch's
-    end.
+    """Return the indices of a step's global batch: (batch,) i64, fewer at an epoch's end.
 
     Each epoch shuffles all n samples by (seed, epoch) and cuts them into batches, so every sample
-    occurs exactly once an epoch.
-    xp: the array library of the result; an epoch's order is copied to a device once.
+    occurs exactly once per epoch.
+
+    Args:
+        xp: the array library of the result; an epoch's order is copied to a device once.
     """
     epoch, position = divmod(step, steps_per_epoch(n, batch))
-    permutation = (
-        _cached_order(n, seed, epoch) if xp is np else _order_on_device(n, seed, epoch, xp)
-    )
+    if xp is np:
+        permutation = _cached_order(n, seed, epoch)
+    else:
+        permutation = _order_on_device(n, seed, epoch, xp)
     return permutation[position * batch : (position + 1) * batch]
 
 
 def shard(index: Array, rank: int, size: int, grain: int = 1, shares: Sequence[int] = ()) -> Array:
-    """Return this rank's contiguous part of a global batch, in whole grains of `grain` samples (the
-    last may be shorter).
+    """Return this rank's contiguous part of a global batch, which may be empty.
 
-    shares: the lengths of the ranks' parts relative to each other; by default parts differ by one
-    grain at most. Parts may be empty. Gradients are sums over samples divided by the global count,
-    so no sample is dropped or counted twice.
+    Gradients are sums over samples divided by the global count, so no sample is dropped or counted
+    twice.
+
+    Args:
+        index: the samples of the global batch.
+        rank, size: this rank, and the number of ranks.
+        grain: parts consist of units of this many samples; the last unit may be shorter.
+        shares: the relative lengths of the parts; by default they differ by one unit at most.
     """
-    return index[
-        shard_start(len(index), rank, size, grain, shares) : shard_start(
-            len(index), rank + 1, size, grain, shares
-        )
-    ]
+    start = shard_start(len(index), rank, size, grain, shares)
+    stop = shard_start(len(index), rank + 1, size, grain, shares)
+    return index[start:stop]
 
 
 def shard_start(n: int, rank: int, size: int, grain: int = 1, shares: Sequence[int] = ()) -> int:
-    """Return the position of the first sample of this rank's part in a global batch of n samples,
-    as `shard` cuts it.
+    """Return where a rank's part starts in a global batch of n samples; see `shard`.
 
     >>> [shard_start(12, rank, 3, shares=(3, 2, 1)) for rank in range(3)]
     [0, 6, 10]
     """
-    before, total = (sum(shares[:rank]), sum(shares)) if shares else (rank, size)
-    return grain * (-(-n // grain) * before // total)
+    units = (n + grain - 1) // grain  # inlined ceil_div: this runs in every step
+    if shares:
+        return grain * (units * sum(shares[:rank]) // sum(shares))
+    return grain * (units * rank // size)
 
 
 def phase(context: int, seed: int, epoch: int) -> int:
-    """Return the token, below `context`, at which an epoch's first window begins, so that each
-    epoch cuts the text elsewhere.
-    """
+    """Return the random offset, below `context`, of an epoch's first window of a text."""
     return int(random.generator(seed, epoch).integers(context)) if context else 0
 
 
 def order(n: int, seed: int, epoch: int, xp: Any = np) -> Array:
     """Return the order of the samples in an epoch: (n,) i64.
 
-    Cost: 17 to 50 ns and 8 bytes a sample, once a node.
+    Cost: 17 to 50 ns and 8 bytes per sample, once per node.
     """
     return to_library(shuffled(n, seed, epoch), xp)
 
 
 def shuffled(n: int, seed: int, stream: int) -> Array:
-    """Return the numbers below n in the order that a stream of the seed gives them.
+    """Return the permutation of n that a random stream of the seed gives.
 
     A node holds one copy.
     """

@@ -1,6 +1,6 @@
 """Sources: the one way in which training gets the samples of a split.
 
-That of files is in loading/file_source.py.
+The source for files is in loading/file_source.py.
 """
 
 from __future__ import annotations
@@ -23,8 +23,7 @@ if TYPE_CHECKING:
 
 
 class Samples(Protocol):
-    """The protocol of objects that produce samples on request, for data that is not an array in
-    memory.
+    """The protocol of objects that produce samples on request, for data that is not in memory.
 
     Every rank has its own object, and asks it for its shard of each batch.
     """
@@ -33,19 +32,25 @@ class Samples(Protocol):
         """Return the number of samples, which is the same on all ranks."""
 
     def take(self, index: Array, /) -> tuple[Any, Any]:
-        """Return (x, target) of the samples `index`, (b,) i64: arrays with a row for each sample,
-        in that order.
+        """Return (x, target) of the samples `index`, (b,) i64, with a row for each in that order.
 
-        x: (b, ...) floats, which become the run's dtype, or integers. target: (b,) integers below
-        `classes`, (b, context) tokens, or (b, k) regression targets. The same indices give the same
-        samples on every rank.
+        The same indices give the same samples on every rank.
+
+        Returns:
+            x: (b, ...) floats, which become the run's dtype, or integers.
+            target: (b,) integers below `classes`, (b, context) tokens, or (b, k) regression
+                targets.
         """
 
 
 class BatchDivision(NamedTuple):
-    """How global batches are drawn and cut into parts.
+    """How global batches are drawn and divided into parts. It is equal on all ranks.
 
-    It is equal on all ranks. grain, shares: see sharding.shard.
+    Attributes:
+        batch: the size of a global batch.
+        seed: determines the order.
+        parts: the number of parts.
+        grain, shares: see sharding.shard.
     """
 
     batch: int
@@ -68,9 +73,7 @@ class SampleSource:
     """
 
     in_memory = False
-    """Whether the samples are the data set's arrays, so that reading is fast and repeatable, and
-    calls no communicator.
-    """
+    """Whether the samples are arrays, so that reading is fast, repeatable and not collective."""
 
     in_files = False
     """Whether the ranks read the samples from files together.
@@ -107,8 +110,7 @@ class SampleSource:
     def share(
         self, step: int, division: BatchDivision, part: int, buffer: Array
     ) -> tuple[Array, Array, Array, int]:
-        """Return x, the targets and the indices of a part of a step's global batch, and that
-        batch's length.
+        """Return (x, targets, indices, size of the global batch) for a part of a step's batch.
 
         Collective for files, unless `bind` was told that the ranks are asynchronous.
         """
@@ -123,15 +125,16 @@ class SampleSource:
         return 0
 
     def bind(self, comm: Communicator, asynchronous: bool = False) -> None:
-        """Prepare to give shares to these ranks, which may be others than before.
+        """Prepare to give shares to these ranks, which may have changed. Collective.
 
-        The order stays. Collective.
+        The order of the samples stays the same.
 
-        asynchronous: whether a rank may ask for any part of any step, without the other ranks.
+        Args:
+            asynchronous: whether a rank may ask for any part of any step, without the other ranks.
         """
 
     def pending_bytes(self) -> int:
-        """Return about the memory that a rank has yet to take for these samples."""
+        """Estimate the memory that a rank has yet to allocate for these samples."""
         return 0
 
 
@@ -263,10 +266,10 @@ def windows(content: Array, index: Array, context: int, phase: int = 0) -> tuple
     where={"b <= capacity": "a buffer that holds the batch"},
 )
 def batch_into(out: Array, rows: Array, index: Array, dataset: Any) -> Array:
-    """Fill the first len(index) rows of `out` with scaled and shifted samples, and return them as
-    (b, *dataset.shape).
+    """Gather scaled and shifted rows into the start of `out`, and return them as (b, *shape).
 
-    dataset: a Dataset or a RowSource.
+    Args:
+        dataset: a Dataset or a RowSource, with the `scale`, `shift` and `shape`.
     """
     ops.gather_into.trusted(out[: len(index)], rows, index, dataset.scale, dataset.shift)
     return out[: len(index)].reshape(len(index), *dataset.shape)
@@ -285,43 +288,44 @@ def take_samples(
     x, target = (foreign.as_numpy(array) for array in source.take(requested))
     if len(x) != len(requested) or len(target) != len(requested) or x.ndim < 2:
         raise DataError(
-            f"take gave x of shape {x.shape} and targets of shape {target.shape} for "
+            f"take() returned x of shape {x.shape} and targets of shape {target.shape} for "
             f"{counted(len(requested), 'sample')}; expected ({len(requested)}, ...) and "
             f"({len(requested)},) or ({len(requested)}, k)"
         )
     if x.dtype.kind not in "fiub" or target.dtype.kind not in "fiub":
-        raise DataError(f"take gave x of {x.dtype} and targets of {target.dtype}; expected numbers")
+        raise DataError(
+            f"take() returned x of {x.dtype} and targets of {target.dtype}; expected numbers"
+        )
     x = np.ascontiguousarray(x, dtype if x.dtype.kind == "f" else np.int64)
     target = np.ascontiguousarray(target, np.float64 if target.dtype.kind == "f" else np.int64)
     return x[: len(index)], target[: len(index)]
 
 
 def check_batch(x: Array, target: Array, shape: tuple[int, ...], classes: int) -> None:
-    """Raise DataError for samples whose shape is not `shape`, that of the first sample, and for
-    labels that are not classes.
-    """
+    """Raise DataError unless the samples have this shape and the labels fit the classes."""
     if len(x) and x.shape[1:] != shape:
         raise DataError(
-            f"take gave samples of shape {x.shape[1:]}, but before of shape {shape}; expected one "
-            "shape"
+            f"take() returned samples of shape {x.shape[1:]}, but before of shape {shape}; "
+            "expected one shape"
         )
-    if not classes and target.dtype.kind == "i" and target.ndim == 1:
+    are_labels = target.dtype.kind == "i" and target.ndim == 1
+    if not classes:
+        if are_labels:
+            raise DataError(
+                "take() returned integer targets; set `.classes` to their number, or return floats"
+            )
+        return
+    if target.dtype.kind != "i" or (target.ndim == 2 and x.dtype.kind == "f"):
         raise DataError(
-            "take gave integers as targets, but the objects have no attribute classes (how many); "
-            "give it, or floats"
+            f"take() returned targets of {target.dtype} of shape {target.shape}; expected integers "
+            f"from 0 to below the {classes} classes, (b,)"
         )
-    if classes and (target.dtype.kind != "i" or (target.ndim == 2 and x.dtype.kind == "f")):
-        actual = f"{target.dtype} of shape {target.shape}"
-        raise DataError(
-            f"take gave targets of {actual}; expected integers from 0 to below the {classes} "
-            "classes, (b,)"
-        )
-    if classes and target.dtype.kind == "i" and target.ndim == 1 and len(target):
+    if are_labels and len(target):
         lowest = int(target.min())
         highest = int(target.max())
         if lowest < 0 or highest >= classes:
             wrong = lowest if lowest < 0 else highest
             raise DataError(
-                f"take gave the label {wrong}; expected integers from 0 to below the {classes} "
-                "classes"
+                f"take() returned the label {wrong}; expected integers from 0 to below the "
+                f"{classes} classes"
             )

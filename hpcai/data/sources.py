@@ -81,8 +81,7 @@ def _read_table(spec: str, paths: list[Path], options: DataOptions) -> Dataset:
 
 
 def table_files(spec: str, folder: Path | None) -> tuple[dict[str, list[Path]], list[str]]:
-    """Return the files of csv:PATH by split or under "all", and warnings about a folder's other
-    files.
+    """Return the files of csv:PATH by split (or under "all"), and warnings about other files.
 
     Raises: DataError.
     """
@@ -102,7 +101,7 @@ def _tables_at(path: Path) -> tuple[dict[str, list[Path]], list[str]]:
     return {split: [*map(Path, paths)] for split, paths in found.items()}, warnings
 
 
-def _only_in_parts(spec: str, *_: Any) -> Any:
+def _refuse_in_memory(spec: str, *_: Any) -> Any:
     raise UsageError(
         f"{spec}: expected data that fit into memory here; hpcai.data.loader reads such files in "
         "batches"
@@ -119,17 +118,18 @@ _NOTES = (".md", ".txt", ".json", ".pdf", ".html", ".yml", ".yaml", ".names", ".
 
 
 TABLE_OPTIONS = (
-    *(
-        "label_column",
-        "ignore_columns",
-        "categorical_columns",
-        "columns",
-        "impute",
-        "missing_values",
-        "decimal",
-        "encoding",
-    ),
-    *("no_header", "group_column", "time_column", "weight_column"),
+    "label_column",
+    "ignore_columns",
+    "categorical_columns",
+    "columns",
+    "impute",
+    "missing_values",
+    "decimal",
+    "encoding",
+    "no_header",
+    "group_column",
+    "time_column",
+    "weight_column",
 )
 """The training options that only tables take."""
 
@@ -147,21 +147,10 @@ SOURCES = {
         _read_table,
         "table",
         suffixes=(
-            *(
-                ".csv",
-                ".tsv",
-                ".tab",
-                ".dat",
-                ".data",
-                ".arff",
-                ".parquet",
-                ".pq",
-                ".feather",
-                ".arrow",
-                ".json",
-                ".jsonl",
-            ),
-            *(".ndjson", ".xlsx", ".xlsm", ".xlsb", ".xls", ".ods", ".dta", ".sas7bdat", ".xpt"),
+            *(".csv", ".tsv", ".tab", ".dat", ".data", ".arff"),
+            *_STREAMED_TABLES,
+            *(".xlsx", ".xlsm", ".xlsb", ".xls", ".ods"),
+            *(".dta", ".sas7bdat", ".xpt"),
         ),
         options=(*TABLE_OPTIONS, "hash_bits", "task"),
     ),
@@ -207,28 +196,28 @@ SOURCES = {
     ),
     "data-files:PATH": Source(
         "files of any size, as a folder, a pattern or a URL: Parquet, images, WebDataset and more",
-        _only_in_parts,
-        _only_in_parts,
+        _refuse_in_memory,
+        _refuse_in_memory,
         "arrays",
         suffixes=(".tar", ".tgz"),
         options=(
-            *(
-                "label_column",
-                "ignore_columns",
-                "categorical_columns",
-                "columns",
-                "impute",
-                "missing_values",
-                "decimal",
-            ),
-            *("task", "data_memory", "skip_broken"),
+            "label_column",
+            "ignore_columns",
+            "categorical_columns",
+            "columns",
+            "impute",
+            "missing_values",
+            "decimal",
+            "task",
+            "data_memory",
+            "skip_broken",
         ),
         loaded=True,
     ),
     "token-files:PATH": Source(
         "a folder or URL with tokens of any size, as .npy or .bin files",
-        _only_in_parts,
-        _only_in_parts,
+        _refuse_in_memory,
+        _refuse_in_memory,
         "text",
         options=("context", "tokenizer", "data_memory", "skip_broken"),
         loaded=True,
@@ -247,7 +236,7 @@ def find(spec: str) -> Source | None:
     """Return the row for a spec such as "mnist" or "csv:table.csv"; None if there is none."""
     kind, colon, path = spec.partition(":")
     if kind == "chat" and path.isidentifier():
-        # a function in a user's module, as before there was this source
+        # MODULE:FUNCTION, with a user's module that is named chat
         return None
     return SOURCES.get(f"{kind}:PATH" if colon else spec)
 
@@ -265,7 +254,8 @@ def is_chat(spec: str) -> bool:
 
 def is_loaded(spec: str) -> bool:
     """Return whether a spec names files that the ranks read together through loaders."""
-    return (source := find(spec)) is not None and source.loaded
+    source = find(spec)
+    return source is not None and source.loaded
 
 
 def place_of(spec: str, folder: str | None) -> str:
@@ -275,12 +265,12 @@ def place_of(spec: str, folder: str | None) -> str:
     """
     require(spec)
     place = os.path.expanduser(spec.partition(":")[2])
-    below = folder or read_environment()[1]
-    return (
-        os.path.join(below, place)
-        if below and not os.path.exists(place) and os.path.exists(os.path.join(below, place))
-        else place
-    )
+    data_folder = folder or read_environment()[1]
+    if data_folder and not os.path.exists(place):
+        in_folder = os.path.join(data_folder, place)
+        if os.path.exists(in_folder):
+            return in_folder
+    return place
 
 
 def names_with_form(*forms: Form) -> list[str]:
@@ -318,22 +308,25 @@ def kinds(names: Iterable[str] = SOURCES) -> list[str]:
 
 
 def read_environment() -> tuple[str | None, Path | None]:
-    """Return the meaning of $HPCAI_DATA: (the name of a data set, None), or (None, the folder of
-    data files).
+    """Parse $HPCAI_DATA as (the name of a data set, None) or (None, the folder of data files).
 
     Names of data sets come first, so a folder called mnist is written ./mnist. A value that is
     neither counts as a name.
+
     Raises: UsageError for a path that is not a folder.
     """
     value = os.path.expanduser(os.environ.get("HPCAI_DATA", ""))
+    if not value:
+        return None, None
     is_name = value in SOURCES or value.lower().startswith(tuple(f"{kind}:" for kind in kinds()))
-    is_folder = bool(value) and not is_name and ("/" in value or os.path.isdir(value))
-    if is_folder and not os.path.isdir(value):
+    if not is_name and os.path.isdir(value):
+        return None, Path(value)
+    if not is_name and "/" in value:
         raise UsageError(
             f"$HPCAI_DATA is {value!r}, which is no folder; expected a folder, or a data set as "
             f"in csv:{value}"
         )
-    return (None if is_folder else value or None), (Path(value) if is_folder else None)
+    return value, None
 
 
 def load_dataset(spec: str, folder: Path | None, options: DataOptions) -> Dataset:
@@ -373,22 +366,10 @@ def load(
             has_header, group and time.
     Raises: UsageError for an unknown name, DataError for data that is absent or damaged.
     """
-    return load_dataset(
-        spec,
-        folder,
-        DataOptions(
-            label,
-            ignore,
-            context,
-            categorical,
-            task,
-            validation,
-            tokens,
-            hash_bits,
-            impute,
-            **table,
-        ),
+    options = DataOptions(
+        label, ignore, context, categorical, task, validation, tokens, hash_bits, impute, **table
     )
+    return load_dataset(spec, folder, options)
 
 
 def files(spec: str, folder: Path | None = None) -> list[Path]:
@@ -405,27 +386,28 @@ def require(spec: str) -> Source:
     Raises: UsageError for an unknown name, or a kind without its path.
     """
     kind, colon, path = spec.partition(":")
-    if (source := find(spec)) and (path or not colon):
+    source = find(spec)
+    if source and (path or not colon):
         return source
-    hint = (
-        f" (is {completed} meant?)"
-        if (completed := with_kind(spec))
-        else did_you_mean(kind, kinds())
-    )
+    completed = with_kind(spec)
+    hint = f" (is {completed} meant?)" if completed else did_you_mean(kind, kinds())
     for short, name in zip(kinds(), SOURCES, strict=True):
         hint = hint.replace(f"is {short} meant", f"is {name} meant")
     raise UsageError(f"unknown data set {spec!r}{hint}; there are {', '.join(SOURCES)}")
 
 
 def with_kind(spec: str, kind: str = "") -> str:
-    """Return a bare path, pattern or URL as a spec KIND:PATH; empty if `spec` has a kind already,
-    or none is found.
+    """Complete a bare path, pattern or URL to KIND:PATH; "" if it has a kind or none is found.
 
-    A folder's files decide its kind, and a file's suffix. kind: of an existing file with an unknown
-    suffix.
+    A folder's files decide its kind, and a file's suffix.
 
-    >>> with_kind("table.csv.gz"), with_kind("other"), with_kind("csv:table.csv"), with_kind("clicks/*.parquet")
-    ('csv:table.csv.gz', '', '', 'data-files:clicks/*.parquet')
+    Args:
+        kind: the kind of an existing file with an unknown suffix.
+
+    >>> with_kind("table.csv.gz"), with_kind("clicks/*.parquet")
+    ('csv:table.csv.gz', 'data-files:clicks/*.parquet')
+    >>> with_kind("other"), with_kind("csv:table.csv")
+    ('', '')
     """
     if re.match(r"\w+://", spec) and spec.partition(":")[0] not in kinds():
         return f"data-files:{spec}"
@@ -446,7 +428,7 @@ def is_pattern(place: str) -> bool:
 
 
 def kind_by_suffix(name: str) -> str:
-    """Return the kind that the ending of a file's name suggests; empty if none does. Does no I/O."""
+    """Return the kind that a file name's suffix suggests, or "". Does no I/O."""
     for suffix in reversed(Path(name).suffixes[-2:]):
         for kind, source in zip(kinds(), SOURCES.values(), strict=True):
             if suffix.lower() in source.suffixes:
@@ -455,8 +437,10 @@ def kind_by_suffix(name: str) -> str:
 
 
 def _kind_of_folder(folder: str) -> str:
-    """Return token-files for tokens beside a tokenizer, csv for tables that only its reader takes,
-    else data-files.
+    """Guess a folder's kind from its files.
+
+    That is token-files for tokens beside a tokenizer, csv if all files are tables that the loader
+    cannot read, and else data-files.
     """
     has_tokenizer = os.path.isfile(os.path.join(folder, text.FILE))
     has_tables = False
@@ -466,27 +450,24 @@ def _kind_of_folder(folder: str) -> str:
             return "data-files"
         folders[:] = sorted(name for name in folders if not name.startswith("."))
         for name in sorted(name.lower() for name in names):
-            if (
-                name.startswith(".")
-                or name.endswith(_NOTES)
-                or name.partition(".")[0] in ("readme", "license", "licence")
-            ):
+            is_readme = name.partition(".")[0] in ("readme", "license", "licence")
+            if name.startswith(".") or name.endswith(_NOTES) or is_readme:
                 continue
-            if kind_by_suffix(name) != "csv" or {*Path(name).suffixes[-2:]} & {*_STREAMED_TABLES}:
-                return (
-                    "token-files"
-                    if has_tokenizer and name.endswith((".npy", ".bin"))
-                    else "data-files"
-                )
-            has_tables = True
+            is_streamed = any(suffix in _STREAMED_TABLES for suffix in Path(name).suffixes[-2:])
+            if kind_by_suffix(name) == "csv" and not is_streamed:
+                has_tables = True
+            elif has_tokenizer and name.endswith((".npy", ".bin")):
+                return "token-files"
+            else:
+                return "data-files"
     return "csv" if has_tables else "data-files"
 
 
 def digits() -> Dataset:
-    """Return the UCI handwritten digits embedded in the package: 1,797 images of 8x8 pixels from 0
-    to 16 (CC BY 4.0, see digits.LICENSE), scaled to [-1, 1].
+    """Return the UCI handwritten digits in the package (CC BY 4.0, see digits.LICENSE).
 
-    Every fifth image is for testing, so that both parts have images of all writers.
+    They are 1,797 images of 8x8 pixels from 0 to 16, scaled to [-1, 1]. Every fifth image is for
+    testing, so that both parts have images of all writers.
 
     >>> digits().x_train.shape, digits().x_test.shape
     ((1438, 64), (359, 64))

@@ -1,6 +1,4 @@
-"""Sparse samples in memory: rows of cells, each with a feature's index and its value (see
-ops/reference/sparse.py).
-"""
+"""Sparse samples in memory: rows of (feature, value) cells, as in ops/reference/sparse.py."""
 
 from __future__ import annotations
 
@@ -84,9 +82,8 @@ class SparseRows:
         if self.is_shared:
             self.matrix = self.matrix._replace(cells=self.matrix.cells.copy())
         cells, starts, _ = self.matrix
-        features, values = unpacked(
-            cells[np.random.default_rng(0).integers(0, len(cells), SAMPLED_CELLS)]
-        )
+        sampled = np.random.default_rng(0).integers(0, len(cells), SAMPLED_CELLS)
+        features, values = unpacked(cells[sampled])
         cells_per_row = len(cells) / (len(starts) - 1)
         sizes = np.abs(values).astype(np.float64) * cells_per_row
         kept = frequent_features(features, SLOTS)
@@ -96,9 +93,8 @@ class SparseRows:
         curvature = np.bincount(slots[is_frequent], sizes[is_frequent] / SAMPLED_CELLS, SLOTS)
         curvature[0] = 1.0
         ops.put_first_into(cells, heads, starts, kept)
-        return FrequentFeatures(
-            kept, heads, np.minimum(curvature * (1 + sizes.mean()) / 4, MAX_CURVATURE)
-        )
+        curvature = np.minimum(curvature * (1 + sizes.mean()) / 4, MAX_CURVATURE)
+        return FrequentFeatures(kept, heads, curvature)
 
     def take(self, index: Array) -> tuple[Array, Array]:
         """Return (x, target) of these rows."""
@@ -113,7 +109,13 @@ class SparseRows:
 
 
 class RowSplit(NamedTuple):
-    """Indices of a table's rows. others: the test rows, followed by `held` validation rows."""
+    """The indices of a table's rows by split.
+
+    Attributes:
+        train: the training rows.
+        others: the test rows, followed by the validation rows.
+        held: the number of validation rows.
+    """
 
     train: Array
     others: Array
@@ -125,7 +127,8 @@ def sparse_dataset(
 ) -> Dataset:
     """Return the rows of a matrix as a data set. The targets `y` replace the matrix's labels."""
     labels = np.zeros((len(matrix.starts) - 1, *y.train.shape[1:]), y.train.dtype)
-    labels[rows.train], labels[rows.others] = y.train, y.test
+    labels[rows.train] = y.train
+    labels[rows.others] = y.test
     matrix = matrix._replace(labels=labels)
     cut = len(rows.others) - rows.held
     parts = [

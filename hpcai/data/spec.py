@@ -1,7 +1,7 @@
-"""What a model's samples are, and the one comparison by which columns and classes meet by name.
+"""Describes a model's samples, and matches columns and classes by name.
 
-A source reads its data like the earlier model (DataOptions.like). `require_match` then refuses what
-still differs.
+A source reads its data like the checkpoint's model (DataOptions.like). `require_match` then rejects
+what still differs.
 """
 
 from __future__ import annotations
@@ -46,9 +46,7 @@ class DataSpec(NamedTuple):
 
     @classmethod
     def parse(cls, stored: Mapping[str, Any]) -> DataSpec:
-        """Return the spec of a checkpoint's inputs and encoding in one mapping, as in
-        DataOptions.like and Restored.encoding.
-        """
+        """Return the spec of a checkpoint's inputs and encoding, merged as in DataOptions.like."""
         fields = {
             name: stored[name]
             for name in ("classes", "scale", "shift", "context", "features")
@@ -75,9 +73,7 @@ class DataSpec(NamedTuple):
 
     @property
     def columns(self) -> list[dict[str, Any]]:
-        """The named inputs as a table's encoding describes them, each number with its scale; empty
-        without names.
-        """
+        """The named inputs with their scales, as a table's encoding has them; empty if unnamed."""
         if "columns" in self.encoding or not self.inputs:
             return list(self.encoding.get("columns") or ())
         scales = self.scales or [self.common_scale] * len(self.inputs)
@@ -88,9 +84,7 @@ class DataSpec(NamedTuple):
 
     @property
     def is_numeric(self) -> bool:
-        """Whether each input is one number of a sample: there are no categories, dates or hashed
-        columns.
-        """
+        """Whether all inputs are plain numbers: no categories, dates or hashed columns."""
         columns = self.encoding.get("columns") or ()
         return not self.features and all(
             column["kind"] == "number" and "date" not in column for column in columns
@@ -98,12 +92,11 @@ class DataSpec(NamedTuple):
 
     @property
     def scales(self) -> list[dict[str, Any]]:
-        """How each number of a sample is standardized (see preprocessing.scale_of); empty if none
-        is.
-        """
+        """How each feature is standardized (see preprocessing.scale_of); empty if none is."""
         scales = list(self.encoding.get("scales", ()))
         for column in self.encoding.get("columns") or ():
-            scales += [scale_fields(column)] * len(column.get("values", [None]))
+            features = len(column["values"]) if "values" in column else 1
+            scales += [scale_fields(column)] * features
         return scales
 
     @property
@@ -126,26 +119,22 @@ class DataSpec(NamedTuple):
 
     @property
     def class_names(self) -> list[Any]:
-        """The classes as the data write them, in the order of the model's outputs; empty if they
-        are only numbered.
-        """
+        """The classes as the data write them, in the order of the outputs; empty if unnamed."""
         return list(self.label["values"]) if self.label.get("kind") == "classes" else []
 
     def table_encoding(self, label: str = LABELS[0]) -> dict[str, Any] | None:
-        """Return the encoding by which a table becomes this model's scaled samples; None if its
-        inputs have no names.
+        """Return the encoding that turns a table into this model's samples; None without names.
 
-        label: the name of the label's column, if the model has none for it.
+        Args:
+            label: the name of the label's column, if the model has none for it.
         """
         if not self.inputs:
             return None
         if "columns" in self.encoding:
             return dict(self.encoding)
-        plain = (
-            {"kind": "classes", "values": [*range(self.classes)]}
-            if self.classes
-            else {"kind": "number", **UNSCALED}
-        )
+        plain: dict[str, Any] = {"kind": "number", **UNSCALED}
+        if self.classes:
+            plain = {"kind": "classes", "values": [*range(self.classes)]}
         return {
             "columns": self.columns,
             "label": {"name": label, **(self.label or plain)},
@@ -165,9 +154,7 @@ def _folded(name: str) -> str:
 
 
 def _class_key(value: Any) -> str:
-    """Return what remains of a class in any format: 1, 1.0, "1" and "True" are one, as are "Cat"
-    and "cat".
-    """
+    """Return a key that is equal for 1, 1.0, "1" and "True", and for "Cat" and "cat"."""
     text = _folded(str(value))
     if not is_number(text):
         return {"false": "0", "true": "1"}.get(text, text)
@@ -178,9 +165,7 @@ def _class_key(value: Any) -> str:
 def _positions(
     wanted: Sequence[Any], present: Sequence[Any], key: Callable[[Any], str]
 ) -> list[int]:
-    """Return where each wanted value is present, or -1: as it is, else by a key that is unique on
-    both sides.
-    """
+    """Return each wanted value's position, or -1: by equality, else by an unambiguous key."""
     position_of = {value: position for position, value in enumerate(present)}
     matches = match_names(wanted, position_of, key)
     return [position_of[matches[value]] if value in matches else -1 for value in wanted]
@@ -209,8 +194,7 @@ def _listed(values: Iterable[Any]) -> str:
 
 
 def match_columns(wanted: Sequence[str], present: Sequence[str], where: str) -> list[str]:
-    """Return the present name of each wanted column: the same, else the only one that differs just
-    in case.
+    """Return the present name of each wanted column: exact, else the only match ignoring case.
 
     Raises: DataError that names the columns that are missing, or one that is present twice.
 
@@ -238,11 +222,13 @@ def classes_like(model: DataSpec, data_classes: Sequence[Any]) -> list[Any]:
     """Return the classes of a run that starts from a model.
 
     Shared classes keep their numbers, and new ones take those of the classes that the data lack.
-    Wholly other classes stay as they are.
+    If no class is shared, the data's classes stay as they are.
 
     >>> model = DataSpec.parse({"label": {"kind": "classes", "values": ["cat", "bee", "ant"]}})
-    >>> classes_like(model, ["ant", "cat"]), classes_like(model, ["ant", "cat", "dog"]), classes_like(model, [1, 2])
-    (['cat', 'bee', 'ant'], ['cat', 'dog', 'ant'], [1, 2])
+    >>> classes_like(model, ["ant", "cat"]), classes_like(model, ["ant", "cat", "dog"])
+    (['cat', 'bee', 'ant'], ['cat', 'dog', 'ant'])
+    >>> classes_like(model, [1, 2])
+    [1, 2]
     """
     classes = model.class_names or [*range(model.classes)]
     numbers = class_positions(data_classes, classes)
@@ -267,9 +253,10 @@ class ChosenLabel(NamedTuple):
     notes: tuple[str, ...] = ()
 
 
-def choose_label(names: Sequence[str], asked: str | None, where: str) -> ChosenLabel:
-    """Return the column that was asked for, else the only one of LABELS, else the one called label;
-    all up to case.
+def choose_label(names: Sequence[str], requested: str | None, where: str) -> ChosenLabel:
+    """Return the requested column, else the only one named in LABELS, else the one named label.
+
+    Case is ignored.
 
     Raises: UsageError that asks for --label-column.
 
@@ -277,12 +264,12 @@ def choose_label(names: Sequence[str], asked: str | None, where: str) -> ChosenL
     'Target'
     """
     advice = "name the label with --label-column"
-    if asked:
-        [position] = column_positions([asked], names)
+    if requested:
+        [position] = column_positions([requested], names)
         if position < 0:
-            hint = did_you_mean(asked, names[:1000])
+            hint = did_you_mean(requested, names[:1000])
             raise UsageError(
-                f"{where}: expected a column {printable(asked)!r}{hint}, got "
+                f"{where}: expected a column {printable(requested)!r}{hint}, got "
                 f"{list_columns(names)}; {advice}"
             )
         return ChosenLabel(names[position])
@@ -301,18 +288,15 @@ def choose_label(names: Sequence[str], asked: str | None, where: str) -> ChosenL
             f"{advice}"
         )
     label = candidates.pop(position)
-    return ChosenLabel(
-        label,
-        (
-            f"the label is the column {label!r}, not {name_list(candidates)}; --label-column "
-            "names another",
-        ),
+    note = (
+        f"the label is the column {label!r}, not {name_list(candidates)}; --label-column names "
+        "another"
     )
+    return ChosenLabel(label, (note,))
 
 
 def require_match(model: DataSpec, data: DataSpec, where: str, transfer: bool = False) -> list[str]:
-    """Raise DataError unless a model's inputs and outputs mean in these data what they meant in its
-    training.
+    """Raise DataError unless a model's inputs and outputs mean the same in these data.
 
     Args:
         where: names the model in messages.
@@ -325,7 +309,8 @@ def require_match(model: DataSpec, data: DataSpec, where: str, transfer: bool = 
         difference = compare(model, data)
         if difference is None:
             continue
-        if not difference.is_unknown and not (transfer and difference.can_be_learned):
+        is_tolerated = difference.is_unknown or (transfer and difference.can_be_learned)
+        if not is_tolerated:
             raise DataError(f"{where} {difference.text}")
         if compare is not _compare_forms:
             warnings.append(f"{where} {difference.text}")
@@ -333,9 +318,12 @@ def require_match(model: DataSpec, data: DataSpec, where: str, transfer: bool = 
 
 
 class _Mismatch(NamedTuple):
-    """text: follows the model's name.
+    """A difference between a model and data.
 
-    can_be_learned: by further training. is_unknown: one side has no names to compare.
+    Attributes:
+        text: the message, after the model's name.
+        can_be_learned: whether further training can bridge it.
+        is_unknown: whether one side has no names to compare.
     """
 
     text: str
@@ -387,29 +375,27 @@ def _scaling(spec: DataSpec) -> list[dict[str, Any]]:
 
 
 def _describe_scaling(spec: DataSpec) -> str:
-    return (
-        "scales for each column"
-        if spec.scales
-        else f"scale {spec.scale:.6g} and shift {spec.shift:.6g}"
-    )
+    if spec.scales:
+        return "scales for each column"
+    return f"scale {spec.scale:.6g} and shift {spec.shift:.6g}"
 
 
 def _compare_columns(model: DataSpec, data: DataSpec) -> _Mismatch | None:
     positions = column_positions(model.inputs, data.inputs)
-    both = (
+    summary = (
         f"was trained on the columns {name_list(model.inputs)}, but this run has "
         f"{name_list(data.inputs)}"
     )
     if max(positions) < 0:
         return _Mismatch(
-            f"{both}; give the same names to columns that mean the same", can_be_learned=True
+            f"{summary}; give the same names to columns that mean the same", can_be_learned=True
         )
     if missing := _unmatched(model.inputs, positions):
-        return _Mismatch(f"{both}, without {name_list(missing)}; add or rename these")
+        return _Mismatch(f"{summary}, without {name_list(missing)}; add or rename these")
     if extra := _unmatched(data.inputs, column_positions(data.inputs, model.inputs)):
-        return _Mismatch(f"{both}; leave out {name_list(extra)}")
-    expected = _meanings(model)
-    actual = _meanings(data)
+        return _Mismatch(f"{summary}; leave out {name_list(extra)}")
+    expected = _feature_fields(model)
+    actual = _feature_fields(data)
     for name, meaning, position in zip(model.inputs, expected, positions, strict=True):
         if meaning != actual[position]:
             text = (
@@ -421,14 +407,14 @@ def _compare_columns(model: DataSpec, data: DataSpec) -> _Mismatch | None:
             )
     if positions != sorted(positions) and not model.features:
         # a hashed feature's place follows from its name
-        return _Mismatch(f"{both}; give them in the model's order")
+        return _Mismatch(f"{summary}; give them in the model's order")
     return None
 
 
-def _meanings(spec: DataSpec) -> list[list[dict[str, Any]]]:
-    """Return for each input what decides its features.
+def _feature_fields(spec: DataSpec) -> list[list[dict[str, Any]]]:
+    """Return, for each input, the fields that decide its features.
 
-    How a file spells numbers and dates does not.
+    The notation of numbers and dates is not among them.
     """
     meanings = defaultdict(list)
     for column in spec.columns:
@@ -457,18 +443,18 @@ def _compare_classes(model: DataSpec, data: DataSpec) -> _Mismatch | None:
     numbers = class_positions(actual, expected)
     if numbers == [*range(len(actual))]:
         return None
-    both = f"has the classes {_listed(expected)}, but this run has {_listed(actual)}"
+    summary = f"has the classes {_listed(expected)}, but this run has {_listed(actual)}"
     if data.classes > model.classes and not model.encoding.get("own_model"):
         return _Mismatch(
-            f"{both}; its {model.classes:,} outputs are too few for "
+            f"{summary}; its {model.classes:,} outputs are too few for "
             f"{_listed(_unmatched(actual, numbers))}"
         )
     if not model.class_names or not data.class_names:
-        return _Mismatch(f"{both}, which are taken in this order", is_unknown=True)
+        return _Mismatch(f"{summary}, which are taken in this order", is_unknown=True)
     if any(number not in (-1, position) for position, number in enumerate(numbers)):
-        return _Mismatch(f"{both}; give them in the model's order")
+        return _Mismatch(f"{summary}; give them in the model's order")
     return _Mismatch(
-        f"{both}: it has not learned {_listed(_unmatched(actual, numbers))}", can_be_learned=True
+        f"{summary}: it has not learned {_listed(_unmatched(actual, numbers))}", can_be_learned=True
     )
 
 
@@ -484,9 +470,8 @@ def _compare_targets(model: DataSpec, data: DataSpec) -> _Mismatch | None:
     expected = label_columns(model.label)
     actual = label_columns(data.label)
     if has_other_target(model, data):
-        positions = column_positions(
-            [column["name"] for column in actual], [column["name"] for column in expected]
-        )
+        actual_names = [column["name"] for column in actual]
+        positions = column_positions(actual_names, [column["name"] for column in expected])
         is_in_place = all(position in (-1, i) for i, position in enumerate(positions))
         text = (
             f"predicts {printable(model.target)}, but this run {printable(data.target)}; see "

@@ -12,6 +12,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 
+from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array
 from hpcai.errors import UsageError
 
@@ -20,13 +21,16 @@ MAX_CHANNELS = 8
 _FRAMES_AT_ONCE = 256
 """Bounds the memory for a long sound."""
 
-_HZ_A_MEL, _KNEE_MEL, _LOG_STEP = 200 / 3, 15.0, math.log(6.4) / 27
+_HZ_PER_MEL = 200 / 3
+_KNEE_MEL = 15.0
+_LOG_STEP = math.log(6.4) / 27
 """Slaney's mel scale is linear up to 1 kHz, and logarithmic above."""
 
 
 class MelBank(NamedTuple):
-    """A Hann window, and triangular filters without their zeros: filter i has the entries from
-    starts[i] to starts[i + 1].
+    """A Hann window, and triangular mel filters in CSR form.
+
+    Filter i has the `bins` and `weights` from starts[i] to starts[i + 1].
     """
 
     window: Array
@@ -40,15 +44,12 @@ def mel_bank(sample_rate: int, window: int, bands: int) -> MelBank:
 
     Raises: UsageError if a filter covers no frequency bin.
     """
-    linear = sample_rate / 2 / _HZ_A_MEL
-    mels = np.linspace(
-        0,
-        linear if linear < _KNEE_MEL else _KNEE_MEL + math.log(linear / _KNEE_MEL) / _LOG_STEP,
-        bands + 2,
-    )
-    edges = _HZ_A_MEL * np.where(
-        mels < _KNEE_MEL, mels, _KNEE_MEL * np.exp(_LOG_STEP * (mels - _KNEE_MEL))
-    )
+    max_mel = sample_rate / 2 / _HZ_PER_MEL
+    if max_mel >= _KNEE_MEL:
+        max_mel = _KNEE_MEL + math.log(max_mel / _KNEE_MEL) / _LOG_STEP
+    mels = np.linspace(0, max_mel, bands + 2)
+    above_knee = _KNEE_MEL * np.exp(_LOG_STEP * (mels - _KNEE_MEL))
+    edges = _HZ_PER_MEL * np.where(mels < _KNEE_MEL, mels, above_knee)
     hz = np.fft.rfftfreq(window, 1 / sample_rate)
     filters = np.array(
         [
@@ -63,15 +64,12 @@ def mel_bank(sample_rate: int, window: int, bands: int) -> MelBank:
         )
     rows, bins = np.nonzero(filters)
     hann = np.hanning(window + 1)[:-1].astype(np.float32)
-    return MelBank(
-        hann, bins, filters[rows, bins].astype(np.float32), np.searchsorted(rows, np.arange(bands))
-    )
+    weights = filters[rows, bins].astype(np.float32)
+    return MelBank(hann, bins, weights, starts=np.searchsorted(rows, np.arange(bands)))
 
 
 def log_mel(sound: Array, bank: MelBank, hop: int, floor: float) -> Array:
-    """Return the power of a sound, (time,), in each frame and band: (1 + time // hop, bands) f32,
-    in decibels.
-    """
+    """Return the log-mel spectrogram of a sound, (time,): (1 + time // hop, bands) f32, in dB."""
     window = len(bank.window)
     padded = np.zeros(len(sound) + window, np.float32)
     padded[window // 2 : window // 2 + len(sound)] = sound
@@ -87,21 +85,21 @@ def log_mel(sound: Array, bank: MelBank, hop: int, floor: float) -> Array:
 
 
 def resampled(sound: Array, rate: int, new_rate: int) -> Array:
-    """Return a sound, (time, ...), at another sample rate as f32, without the frequencies above
-    half of either rate.
-    """
+    """Resample a sound, (time, ...), by FFT. The result is f32, band-limited to both rates."""
     if rate == new_rate:
         return sound.astype(np.float32)
     down = rate // math.gcd(rate, new_rate)
     up = new_rate // math.gcd(rate, new_rate)
-    # 50 ms of silence keep the end from the beginning
-    periods = _fast_length(-(-(len(sound) + rate // 20 + 1) // down))
-    spectrum = np.fft.rfft(sound, periods * down, 0)[: (periods * min(up, down) + 1) // 2]
-    return (
-        np.fft.irfft(spectrum, periods * up, 0)[: -(-len(sound) * up // down)] * (up / down)
-    ).astype(np.float32)
+    # 50 ms of silence keep the end from wrapping around into the beginning.
+    padded_length = len(sound) + rate // 20 + 1
+    periods = _fast_length(ceil_div(padded_length, down))
+    shared_bins = (periods * min(up, down) + 1) // 2
+    spectrum = np.fft.rfft(sound, periods * down, 0)[:shared_bins]
+    new_length = ceil_div(len(sound) * up, down)
+    result = np.fft.irfft(spectrum, periods * up, 0)[:new_length]
+    return (result * (up / down)).astype(np.float32)
 
 
-def _fast_length(least: int) -> int:
-    """Return a length from `least` on that has only small prime factors."""
-    return min(odd << (-(-least // odd) - 1).bit_length() for odd in (1, 3, 5, 9, 15))
+def _fast_length(min_length: int) -> int:
+    """Return the smallest length from `min_length` on that is a power of 2 times a small odd."""
+    return min(odd << (ceil_div(min_length, odd) - 1).bit_length() for odd in (1, 3, 5, 9, 15))

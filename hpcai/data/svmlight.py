@@ -1,9 +1,8 @@
-"""Reads sparse samples in the format of svmlight and libsvm: one sample a line, `label
-feature:value feature:value ...`.
+"""Reads sparse samples in the format of svmlight and libsvm.
 
-Features are integers from 0 or 1; a feature that a line omits is 0. Comments (`# ...`) and `qid:N`
-are ignored. A file is read in blocks of lines, so reading takes little more memory than the samples
-do.
+Each line is a sample: `label feature:value feature:value ...`. Features are integers from 0 or 1; a
+feature that a line omits is 0. Comments (`# ...`) and `qid:N` are ignored. A file is read in blocks
+of lines, so reading takes little more memory than the samples do.
 """
 
 from __future__ import annotations
@@ -55,7 +54,7 @@ def matrix(path: Path) -> CsrMatrix:
     """
     empty = (np.zeros(0), np.zeros(0, np.int64), np.zeros(0, np.int64))
     blocks = [empty, *(_parse(path, first, block) for first, block in _blocks(path))]
-    labels, lengths, cells = (np.concatenate([block[i] for block in blocks]) for i in range(3))
+    labels, lengths, cells = map(np.concatenate, zip(*blocks, strict=True))
     return CsrMatrix(cells, np.concatenate([[0], np.cumsum(lengths)]), labels)
 
 
@@ -68,12 +67,12 @@ def dataset(
     """
     cells, _, labels = matrix
     train, others = hold_out(len(labels))
-    kept, held = (
-        validation_split(len(train), validation, labels[train])
-        if validation
-        else (np.arange(len(train)), np.zeros(0, np.int64))
-    )
-    train, others = train[kept], np.concatenate([others, train[held]])
+    kept = np.arange(len(train))
+    held = np.zeros(0, np.int64)
+    if validation:
+        kept, held = validation_split(len(train), validation, labels[train])
+    others = np.concatenate([others, train[held]])
+    train = train[kept]
     y = make_targets(labels[train], labels[others], task)
     features = matrix.features
     samples = sparse.sparse_dataset(name, matrix, y, RowSplit(train, others, len(held)), features)
@@ -91,14 +90,15 @@ def _blocks(path: Path) -> Iterator[tuple[int, bytes]]:
     with files.opened(path) as content:
         while part := content.read(BLOCK_BYTES):
             lines, newline, rest = (rest + part).rpartition(b"\n")
+            lines += newline
+            next_number = number + lines.count(b"\n")
             if len(rest) > BLOCK_BYTES:
                 raise DataError(
-                    f"{path}: line {number + lines.count(10) + bool(newline):,} is longer than "
-                    f"{BLOCK_BYTES:,} bytes"
+                    f"{path}: line {next_number:,} is longer than {BLOCK_BYTES:,} bytes"
                 )
-            if newline:
-                yield number, lines + newline
-                number += lines.count(10) + 1
+            if lines:
+                yield number, lines
+            number = next_number
     if rest:
         yield number, rest
 
@@ -108,8 +108,10 @@ def _parse(path: Path, first: int, block: bytes) -> tuple[Array, Array, Array]:
 
     Raises: DataError.
     """
-    if (parsed := read_samples(block)) is not None:
+    parsed = read_samples(block)
+    if parsed is not None:
         return parsed
+    # The fast parser has refused the block. This one handles comments, and names an invalid line.
     samples = list[list[bytes]]()
     for number, line in enumerate(_IGNORED.sub(b"", block).split(b"\n"), first):
         if not _is_sample(line):
@@ -118,26 +120,28 @@ def _parse(path: Path, first: int, block: bytes) -> tuple[Array, Array, Array]:
                 "expected a number and feature:value pairs, as in 1 3:0.5 17:2, with whole "
                 f"features from 0 to below {MAX_FEATURES:,} and values that f32 holds"
             )
-        samples += [line.split()] if line.strip() else []
+        if line.strip():
+            samples.append(line.split())
     pairs = [cell.split(b":") for _, *cells in samples for cell in cells]
     cells = packed(
         np.array([int(feature) for feature, _ in pairs], np.int64),
         np.array([float(value) for _, value in pairs]),
     )
-    return (
-        np.array([float(label) for label, *_ in samples]),
-        np.array([len(sample) - 1 for sample in samples], np.int64),
-        cells,
-    )
+    labels = np.array([float(label) for label, *_ in samples])
+    lengths = np.array([len(sample) - 1 for sample in samples], np.int64)
+    return labels, lengths, cells
 
 
 def _is_sample(line: bytes) -> bool:
     """Return whether a line is empty, or has a label and valid pairs."""
     if not _LINE.fullmatch(line):
         return False
-    label, *pairs = [cell.split(b":") for cell in line.split()] or [[b"0"]]
+    if not line.strip():
+        return True
+    label, *cells = line.split()
+    pairs = (cell.split(b":") for cell in cells)
     largest = float(np.finfo(np.float32).max)
-    return math.isfinite(float(label[0])) and all(
+    return math.isfinite(float(label)) and all(
         int(feature[:20]) < MAX_FEATURES and abs(float(value)) <= largest
         for feature, value in pairs
     )

@@ -1,7 +1,7 @@
-"""Tokenizers, and text as a data set: a sample is a window of tokens, and the last tenth of a file
-is for testing.
+"""Tokenizers, and text as a data set.
 
-A language model reads bytes, or the tokens of the tokenizer.json in its run's folder.
+A sample is a window of tokens, and the last tenth of a file is for testing. A language model reads
+bytes, or the tokens of the tokenizer.json in its run's folder.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ needs about 90 bytes of memory for each byte of a piece.
 """
 
 HEAD_BYTES = 4096
-"""So many bytes of a file show whether it is JSON."""
+"""This many bytes of a file show whether it is JSON."""
 
 JSON_AS_TEXT = "holds JSON, whose keys, quotes and escapes are read as text"
 
@@ -84,9 +84,7 @@ class Tokens(NamedTuple):
     source: bytes = b""
 
     def prompt(self, text: str) -> tuple[int, ...]:
-        """Return the tokens of a text that a model is to continue, without the special tokens that
-        end a text.
-        """
+        """Tokenize a text that a model is to continue: with leading special tokens, but no EOS."""
         return self.begin + self.encode(text)
 
     def decode(self, tokens: Iterable[int]) -> str:
@@ -116,8 +114,11 @@ def of_file(
 ) -> Tokens:
     """Return the tokenizer in a tokenizer.json, with the settings beside it.
 
-    as_released: of the settings take only the added tokens, as earlier versions did.
-    Other arguments and Raises: as for `of_content`; OSError.
+    Args:
+        with_settings, vocabulary: see `of_content`.
+        as_released: of the settings take only the added tokens, as old checkpoints expect.
+
+    Raises: as `of_content`; OSError.
     """
     if path.name != FILE or not path.is_file():
         return of_content(path.read_bytes(), str(path), with_settings, vocabulary)
@@ -137,10 +138,14 @@ def of_content(
 ) -> Tokens:
     """Return the tokenizer for the content of a tokenizer.json.
 
-    with_settings: apply the file's truncation, padding, dropout and special tokens to each text, as
-    earlier versions did.
-    vocabulary: the number of tokens of the model, if there is one; config: its
-    tokenizer_config.json. See `_fitted`.
+    Args:
+        raw: the file's content.
+        path: the file, for messages.
+        with_settings: apply the file's truncation, padding, dropout and special tokens to each
+            text, as old checkpoints expect.
+        vocabulary: the model's vocabulary size, if there is a model; see `_fit_added_tokens`.
+        config: the content of its tokenizer_config.json.
+
     Raises: CheckpointError for content that is not a tokenizer; UsageError if the package
         tokenizers is missing.
     """
@@ -157,12 +162,11 @@ def of_content(
             f"{path} is not a tokenizer: {error}; expected a tokenizer.json, or a folder that has "
             "one"
         ) from None
-    if vocabulary and (fitted := _fitted(tokenizer, vocabulary, config, path)):
+    if vocabulary and (fitted := _fit_added_tokens(tokenizer, vocabulary, config, path)):
         raw = fitted
         tokenizer = Tokenizer.from_buffer(fitted)
-    if folder.json_object(config or None, f"the {CONFIG_FILE} beside {path}").get(
-        "split_special_tokens"
-    ):
+    settings = folder.json_object(config or None, f"the {CONFIG_FILE} beside {path}")
+    if settings.get("split_special_tokens"):
         tokenizer.encode_special_tokens = True
     if not with_settings:  # the settings are meant for the batches of the tokenizer's own training
         tokenizer.no_truncation()
@@ -173,9 +177,8 @@ def of_content(
     def encode(text: str) -> tuple[int, ...]:
         try:
             if len(text) > LONG_TEXT and threading.active_count() > 1:
-                return tuple(
-                    tokenizer.encode_batch([text], add_special_tokens=with_settings)[0].ids
-                )
+                (encoding,) = tokenizer.encode_batch([text], add_special_tokens=with_settings)
+                return tuple(encoding.ids)
             return tuple(tokenizer.encode(text, add_special_tokens=with_settings).ids)
         except Exception as error:  # as above
             raise UsageError(f"{path} has no tokens for this text: {error}") from None
@@ -185,33 +188,30 @@ def of_content(
         token for token, added in tokenizer.get_added_tokens_decoder().items() if added.special
     )
     return Tokens(
-        encode,
-        partial(IncrementalDetokenizer, tokenizer),
-        size,
-        _leading_special_tokens(tokenizer, path),
-        special,
-        raw,
+        encode=encode,
+        decoder=partial(IncrementalDetokenizer, tokenizer),
+        size=size,
+        begin=_leading_special_tokens(tokenizer, path),
+        special=special,
+        source=raw,
     )
 
 
-def _fitted(tokenizer: Any, vocabulary: int, config: bytes, path: str) -> bytes:
-    """Return the tokenizer.json whose added tokens are those of the model; nothing if they are
-    already.
-
-    Raises: CheckpointError.
+def _fit_added_tokens(tokenizer: Any, vocabulary: int, config: bytes, path: str) -> bytes:
+    """Return a tokenizer.json with exactly the model's added tokens; b"" if nothing changes.
 
     As in transformers, the added tokens of tokenizer_config.json count too. An added token that the
     model lacks, such as that of Gemma 3's images, is dropped, so that its spelling is ordinary
     text.
+
+    Raises: CheckpointError.
     """
     from tokenizers import AddedToken
 
     known = {added.content for added in tokenizer.get_added_tokens_decoder().values()}
     try:
-        listed = sorted(
-            json.loads(config or "{}").get("added_tokens_decoder", {}).items(),
-            key=lambda pair: int(pair[0]),
-        )
+        by_id = json.loads(config or "{}").get("added_tokens_decoder", {})
+        listed = sorted(by_id.items(), key=lambda pair: int(pair[0]))
         flags = ("single_word", "lstrip", "rstrip", "normalized", "special")
         missing = [
             AddedToken(added["content"], **{name: added[name] for name in flags if name in added})
@@ -227,10 +227,8 @@ def _fitted(tokenizer: Any, vocabulary: int, config: bytes, path: str) -> bytes:
     if not missing and max(tokenizer.get_added_tokens_decoder(), default=0) < vocabulary:
         return b""
     fields = json.loads(tokenizer.to_str())
-    return json.dumps(
-        fields
-        | {"added_tokens": [added for added in fields["added_tokens"] if added["id"] < vocabulary]}
-    ).encode()
+    fields["added_tokens"] = [added for added in fields["added_tokens"] if added["id"] < vocabulary]
+    return json.dumps(fields).encode()
 
 
 def _leading_special_tokens(tokenizer: Any, path: str) -> tuple[int, ...]:
@@ -248,12 +246,8 @@ def _leading_special_tokens(tokenizer: Any, path: str) -> tuple[int, ...]:
         raise CheckpointError(
             f"{path} is not a tokenizer: its post_processor names tokens that it has not"
         ) from None
-    return tuple(
-        token
-        for token, _ in takewhile(
-            lambda pair: pair[1], zip(encoding.ids, encoding.special_tokens_mask, strict=True)
-        )
-    )
+    count = len(list(takewhile(bool, encoding.special_tokens_mask)))
+    return tuple(encoding.ids[:count])
 
 
 def load(path: Path, context: int, known: Tokens = BYTES) -> Dataset:
@@ -261,7 +255,9 @@ def load(path: Path, context: int, known: Tokens = BYTES) -> Dataset:
 
     Byte tokens accept any encoding without null bytes.
 
-    known: the tokenizer.
+    Args:
+        known: the tokenizer.
+
     Raises: DataError for a file that is not text, or is too short for a window in each part.
     """
     text = content(path)
@@ -283,8 +279,8 @@ def load(path: Path, context: int, known: Tokens = BYTES) -> Dataset:
         no_labels,
         test,
         no_labels,
-        (context,),
-        known.size,
+        shape=(context,),
+        classes=known.size,
         context=context,
         bytes_a_token=token_bytes,
     )
@@ -341,8 +337,9 @@ def _first_piece(raw: bytes) -> bytes:
 
     If `raw` is shorter than two pieces, it is the whole text.
     """
-    if end := raw.find(b"\n", PIECE_BYTES) + 1:
-        return raw[:end]
+    line_end = raw.find(b"\n", PIECE_BYTES)
+    if line_end >= 0:
+        return raw[: line_end + 1]
     if len(raw) < 2 * PIECE_BYTES:
         return raw
     end = raw.rfind(b" ", PIECE_BYTES)
@@ -357,16 +354,15 @@ def content(path: Path) -> Array:
     """Return the bytes of a file, decompressed. Raises: DataError for a file that is not text."""
     raw = files.read_bytes(path)
     kind = files.kind_of(raw[:16])
-    if kind or (null := raw.find(0)) >= 0:
-        problem = (
-            f"is {kind}, not plain text"
-            if kind
-            else f"is not plain text: byte {null:,} is null, as in binary files and UTF-16"
-        )
-        raise DataError(
-            f"{path} {problem}; give its text as UTF-8 (iconv -f UTF-16 -t UTF-8, pdftotext)"
-        )
-    return np.frombuffer(raw, np.uint8)
+    if kind:
+        problem = f"is {kind}, not plain text"
+    elif b"\0" in raw:
+        problem = f"is not plain text: byte {raw.find(0):,} is null, as in binary files and UTF-16"
+    else:
+        return np.frombuffer(raw, np.uint8)
+    raise DataError(
+        f"{path} {problem}; give its text as UTF-8 (iconv -f UTF-16 -t UTF-8, pdftotext)"
+    )
 
 
 def require_one_vocabulary(paths: Iterable[Path | None]) -> None:
@@ -374,7 +370,7 @@ def require_one_vocabulary(paths: Iterable[Path | None]) -> None:
     vocabularies = {}
     for path in paths:
         if path is not None and path.is_file():
-            # reported where the tokenizer is read
+            # A damaged file is reported where the tokenizer is read.
             with contextlib.suppress(ValueError, LookupError, TypeError):
                 vocabularies[path] = json.loads(path.read_bytes())["model"]["vocab"]
     for first, other in pairwise(vocabularies):

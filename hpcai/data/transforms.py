@@ -1,4 +1,4 @@
-"""Work on the samples of a batch: augmentation of images, and features of sounds.
+"""Transforms of the samples of a batch: augmentation of images, and features of sounds.
 
 A batch is a dict of arrays by column; a column whose samples differ in shape is a 1-d object array
 of arrays. An image is (height, width) or (height, width, channels). Time is the first dim of a
@@ -28,10 +28,10 @@ from hpcai.ops.random import check_seed
 _P = ParamSpec("_P")
 
 MAX_SIDE = 1 << 14
-"""The most pixels of a size or a padding."""
+"""The maximum size or padding, in pixels."""
 
 MAX_LENGTH = 1 << 28
-"""The most values of a length in time."""
+"""The maximum length in time, in values."""
 
 MAX_SAMPLE_RATE = 1_000_000
 
@@ -65,9 +65,7 @@ class Transform(NamedTuple):
 
 
 class _PicklableApply:
-    """A transform's function, which pickle stores as the call that makes it, so that ranks which
-    join a run can get it.
-    """
+    """A transform's function, pickled as the call that creates it, for ranks that join a run."""
 
     def __init__(self, make: Callable[[], Transform], made: Transform | None = None):
         self._make = make
@@ -84,9 +82,9 @@ def _picklable(maker: Callable[_P, Transform]) -> Callable[_P, Transform]:
     @functools.wraps(maker)
     def make(*args: _P.args, **kwargs: _P.kwargs) -> Transform:
         transform = maker(*args, **kwargs)
-        return transform._replace(
-            apply=_PicklableApply(functools.partial(make, *args, **kwargs), transform)
-        )
+        # pickle needs the module's own attribute, which released.py may have wrapped.
+        remake = functools.partial(globals()[maker.__name__], *args, **kwargs)
+        return transform._replace(apply=_PicklableApply(remake, transform))
 
     return make
 
@@ -99,16 +97,18 @@ def sample_seeds(seed: int, epoch: int, ids: Array) -> Array:
     Source: Steele, Lea and Flood, Fast splittable pseudorandom number generators, OOPSLA 2014
         (SplitMix64).
     """
-    key = _child(_child(np.array([check_seed(seed)], np.uint64), 0), epoch)
-    return _child(key, np.asarray(ids).astype(np.uint64))
+    key = _splitmix(_splitmix(np.array([check_seed(seed)], np.uint64), 0), epoch)
+    return _splitmix(key, np.asarray(ids).astype(np.uint64))
 
 
 def uniform(seeds: Array, count: int) -> Array:
     """Return `count` random numbers from 0 to below 1 for each seed: (b, count) f64."""
-    return (_child(seeds[:, None], np.arange(count, dtype=np.uint64)) >> np.uint64(11)) * 2.0**-53
+    return (
+        _splitmix(seeds[:, None], np.arange(count, dtype=np.uint64)) >> np.uint64(11)
+    ) * 2.0**-53
 
 
-def _child(keys: Array, counter: Any) -> Array:
+def _splitmix(keys: Array, counter: Any) -> Array:
     """Return output number `counter` of the SplitMix64 generators whose states are `keys`."""
     z = keys + (np.array(counter, np.uint64, ndmin=1) + np.uint64(1)) * _GOLDEN
     z = (z ^ (z >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
@@ -128,8 +128,8 @@ def apply(
         transforms: each a Transform, or a function f(sample, rng) as for `per_sample`.
         batch: arrays by column, each with a row for each sample.
         seeds: the result of `sample_seeds` for the samples of the batch.
-    Raises: UsageError for a member that is no transform; DataError for a column that is missing or
-        has another form.
+    Raises: UsageError for a member that is not a transform; DataError for a column that is missing
+        or has another form.
     """
     result = dict(batch)
     seeds = np.asarray(seeds, np.uint64)
@@ -141,8 +141,9 @@ def apply(
                 f"got {len(values)}"
             )
     for transform in as_transforms(transforms):
-        result = transform.apply(result, _child(seeds, stream))
-        stream += transform.random
+        result = transform.apply(result, _splitmix(seeds, stream))
+        if transform.random:
+            stream += 1
     return result
 
 
@@ -151,11 +152,8 @@ def as_transforms(transforms: Any) -> list[Transform]:
 
     Raises: UsageError.
     """
-    members = (
-        transforms
-        if isinstance(transforms, Sequence) and not isinstance(transforms, (str, Transform))
-        else [transforms]
-    )
+    is_sequence = isinstance(transforms, Sequence) and not isinstance(transforms, (str, Transform))
+    members = transforms if is_sequence else [transforms]
     return [member if isinstance(member, Transform) else per_sample(member) for member in members]
 
 
@@ -184,13 +182,11 @@ def per_sample(function: Callable[..., Any], random: bool = True) -> Transform:
     def run(batch: dict[str, Array], seeds: Array) -> dict[str, Array]:
         if not len(seeds):
             return dict(batch)
-        given = {column: [_copy(cell) for cell in values] for column, values in batch.items()}
+        inputs = {column: [_copy(cell) for cell in values] for column, values in batch.items()}
         samples: list[dict[str, Any]] = []
         for i, seed in enumerate(seeds.tolist()):
-            sample = function(
-                {column: cells[i] for column, cells in given.items()},
-                np.random.Generator(np.random.PCG64(seed)),
-            )
+            rng = np.random.Generator(np.random.PCG64(seed))
+            sample = function({column: cells[i] for column, cells in inputs.items()}, rng)
             if not isinstance(sample, Mapping):
                 raise DataError(
                     f"transform {name}: expected a dict by column as its result, got "
@@ -205,8 +201,8 @@ def per_sample(function: Callable[..., Any], random: bool = True) -> Transform:
         result = {}
         for column in samples[0]:
             cells = [sample[column] for sample in samples]
-            is_passed_on = column in given and all(map(operator.is_, cells, given[column]))
-            result[column] = _restacked(cells, batch[column]) if is_passed_on else stack(cells)
+            is_passed_on = column in inputs and all(map(operator.is_, cells, inputs[column]))
+            result[column] = _restack(cells, batch[column]) if is_passed_on else stack(cells)
         return result
 
     return Transform(name, run, random)
@@ -216,7 +212,7 @@ def _copy(cell: Any) -> Any:
     return cell.copy() if isinstance(cell, (np.ndarray, np.void)) else cell
 
 
-def _restacked(cells: list[Any], before: Array) -> Array:
+def _restack(cells: list[Any], before: Array) -> Array:
     """Return the cells that a function has passed on, maybe changed in place, as a column."""
     if not isinstance(before, np.ndarray):
         return stack(cells)
@@ -229,20 +225,15 @@ def _restacked(cells: list[Any], before: Array) -> Array:
 
 
 def as_column(cells: Sequence[Any]) -> Array:
-    """Return cells as one array if they are arrays of one shape and dtype, else as a 1-d object
-    array.
-    """
-    if (
-        all(isinstance(cell, np.ndarray) for cell in cells)
-        and len({(cell.shape, cell.dtype) for cell in cells}) == 1
-    ):
+    """Stack cells if they are arrays of one shape and dtype, else return a 1-d object array."""
+    are_arrays = all(isinstance(cell, np.ndarray) for cell in cells)
+    if are_arrays and len({(cell.shape, cell.dtype) for cell in cells}) == 1:
         return np.stack(cells)
     return np.fromiter(cells, object, len(cells))
 
 
 def stack(samples: Sequence[Any]) -> Array:
-    """Return samples as a column: one array if they are numbers of one shape, else a 1-d object
-    array.
+    """Stack samples if they are numbers of one shape, else return a 1-d object array.
 
     No value changes.
 
@@ -257,7 +248,8 @@ def stack(samples: Sequence[Any]) -> Array:
     if len(types) == 1 and isinstance(samples[0], (np.number, np.bool_)):
         return np.array(samples)
     cells = [
-        _of_list(sample) if isinstance(sample, (list, tuple)) else sample for sample in samples
+        _list_to_array(sample) if isinstance(sample, (list, tuple)) else sample
+        for sample in samples
     ]
     if all(isinstance(cell, _NUMBERS) and not isinstance(cell, np.character) for cell in cells):
         arrays = [np.asarray(cell) for cell in cells]
@@ -266,7 +258,7 @@ def stack(samples: Sequence[Any]) -> Array:
     return np.fromiter(cells, object, len(cells))
 
 
-def _of_list(cell: Sequence[Any]) -> Any:
+def _list_to_array(cell: Sequence[Any]) -> Any:
     """Return a list as an array if one holds its values, else as it is."""
     array = stack(cell) if cell else np.zeros(0)
     return cell if array.dtype == object else array
@@ -293,7 +285,7 @@ def is_exact(original: Array, converted: Array) -> bool:
         return np.array_equal(converted.astype(original.dtype), original, equal_nan=True)
 
 
-def _of_column(
+def _column_transform(
     name: str,
     column: str,
     kind: str,
@@ -301,20 +293,25 @@ def _of_column(
     random: bool,
     **settings: Any,
 ) -> Transform:
-    """Return the transform that replaces a column by work(samples, seeds), where the samples have
-    one shape.
+    """Return a transform that replaces one column.
+
+    Args:
+        name: the transform's name.
+        column: the column to replace.
+        kind: a key of _DIMS, which says what the samples must be.
+        work: work(samples, seeds) returns the new column, for samples of one shape.
+        random: whether it is an augmentation.
+        settings: its arguments, for the description, which is part of a run's fingerprint.
     """
     if not isinstance(column, str):
         raise UsageError(f"column: expected the name of one column, got {short_repr(column)}")
-    description = f"{name}({', '.join(f'{key}={value!r}' for key, value in ({'column': column} | settings).items())})"
+    arguments = [f"{key}={value!r}" for key, value in ({"column": column} | settings).items()]
+    description = f"{name}({', '.join(arguments)})"
 
-    def checked(samples: Array, seeds: Array) -> Array:
-        if (
-            samples.ndim - 1 not in _DIMS[kind]
-            or samples.dtype.kind not in "buifV"
-            or samples.dtype.names
-        ):
-            # V: bf16
+    def check_and_apply(samples: Array, seeds: Array) -> Array:
+        # bf16 has the kind V, as structured dtypes do.
+        is_numeric = samples.dtype.kind in "buifV" and not samples.dtype.names
+        if samples.ndim - 1 not in _DIMS[kind] or not is_numeric:
             raise DataError(
                 f"{name}: expected {kind} in column {column!r}, numbers of shape {_FORMS[kind]}, "
                 f"got {samples.dtype} of shape {samples.shape[1:]}"
@@ -324,21 +321,21 @@ def _of_column(
                 f"{name}: expected images with pixels in column {column!r}, got the shape "
                 f"{samples.shape[1:]}"
             )
-        return work(
-            samples if samples.dtype.isnative else samples.astype(samples.dtype.newbyteorder("=")),
-            seeds,
-        )
+        if not samples.dtype.isnative:
+            samples = samples.astype(samples.dtype.newbyteorder("="))
+        return work(samples, seeds)
 
     def run(batch: dict[str, Array], seeds: Array) -> dict[str, Array]:
         values = _column(name, batch, column)
-        if not len(values) and (
-            values.ndim - 1 not in _DIMS[kind] or values.dtype == object or 0 in values.shape[1:]
-        ):
-            return dict(batch)  # the samples' shape is unknown
+        if not len(values):
+            has_shape = values.ndim - 1 in _DIMS[kind] and 0 not in values.shape[1:]
+            if values.dtype == object or not has_shape:
+                return dict(batch)
         if values.dtype != object:
-            return batch | {column: checked(values, seeds)}
+            return batch | {column: check_and_apply(values, seeds)}
         results = [
-            checked(np.asarray(cell)[None], seeds[i : i + 1])[0] for i, cell in enumerate(values)
+            check_and_apply(np.asarray(cell)[None], seeds[i : i + 1])[0]
+            for i, cell in enumerate(values)
         ]
         return batch | {column: as_column([np.asarray(result) for result in results])}
 
@@ -354,12 +351,12 @@ def _column(name: str, batch: Mapping[str, Array], column: str) -> Array:
     return np.asarray(batch[column])
 
 
-def _below(fractions: Array, bound: Any) -> Array:
+def _to_integers(fractions: Array, bound: Any) -> Array:
     """Return uniform numbers as integers from 0 to below `bound`."""
     return (fractions * bound).astype(np.int64)
 
 
-def _size(size: Any) -> tuple[int, int]:
+def _parse_size(size: Any) -> tuple[int, int]:
     sides = tuple(size) if isinstance(size, (tuple, list)) else (size, size)
     if len(sides) != 2:
         raise UsageError(
@@ -370,7 +367,7 @@ def _size(size: Any) -> tuple[int, int]:
     return int(sides[0]), int(sides[1])
 
 
-def _filling(fill: float, dtype: np.dtype) -> Array:
+def _fill_value(fill: float, dtype: np.dtype) -> Array:
     """Return `fill` in the samples' dtype.
 
     Raises: DataError if integers of that dtype cannot hold it.
@@ -382,30 +379,28 @@ def _filling(fill: float, dtype: np.dtype) -> Array:
     return value
 
 
-def _framed(samples: Array, shape: tuple[int, ...], fill: float) -> Array:
-    """Return the middle of each sample, with `shape` in its first dims; `fill` surrounds a sample
-    that is smaller.
-    """
-    out = np.full(
-        (len(samples), *shape, *samples.shape[1 + len(shape) :]), _filling(fill, samples.dtype)
-    )
-
-    def middle(sizes: Sequence[int]) -> tuple[slice, ...]:
-        common = [min(pair) for pair in zip(shape, samples.shape[1:], strict=False)]
-        return slice(None), *(
-            slice((n - k) // 2, (n - k) // 2 + k) for n, k in zip(sizes, common, strict=False)
-        )
-
-    out[middle(shape)] = samples[middle(samples.shape[1:])]
+def _crop_or_pad(samples: Array, shape: tuple[int, ...], fill: float) -> Array:
+    """Center-crop or pad each sample to `shape` in its first dims. The padding is `fill`."""
+    trailing = samples.shape[1 + len(shape) :]
+    out = np.full((len(samples), *shape, *trailing), _fill_value(fill, samples.dtype))
+    source = [slice(None)]
+    target = [slice(None)]
+    for old, new in zip(samples.shape[1:], shape, strict=False):
+        length = min(old, new)
+        source.append(slice((old - length) // 2, (old - length) // 2 + length))
+        target.append(slice((new - length) // 2, (new - length) // 2 + length))
+    out[tuple(target)] = samples[tuple(source)]
     return out
 
 
 def _random_windows(samples: Array, shape: tuple[int, ...], seeds: Array) -> Array:
     """Return a window of each sample, with `shape` in its first dims, at a random position."""
-    rest = samples.shape[1 + len(shape) :]
-    windows = sliding_window_view(samples, (*shape, *rest), tuple(range(1, samples.ndim)))
-    corners = _below(uniform(seeds, len(shape)), windows.shape[1 : 1 + len(shape)])
-    return np.ascontiguousarray(windows[np.arange(len(samples)), *corners.T, *[0] * len(rest)])
+    trailing = samples.shape[1 + len(shape) :]
+    windows = sliding_window_view(samples, (*shape, *trailing), tuple(range(1, samples.ndim)))
+    corners = _to_integers(uniform(seeds, len(shape)), windows.shape[1 : 1 + len(shape)])
+    # A window spans the trailing dims, so it has only one position in them.
+    index = (np.arange(len(samples)), *corners.T, *[0] * len(trailing))
+    return np.ascontiguousarray(windows[index])
 
 
 @_picklable
@@ -425,24 +420,22 @@ def crop(
         padding: pixels that are added on each side first.
         fill: the value of these pixels.
     """
-    require(
-        padding=(padding, integer(0 if size is not None else 1, MAX_SIDE)), fill=(fill, number())
-    )
-    window = None if size is None else _size(size)
+    min_padding = 1 if size is None else 0
+    require(padding=(padding, integer(min_padding, MAX_SIDE)), fill=(fill, number()))
+    window = None if size is None else _parse_size(size)
 
     def work(images: Array, seeds: Array) -> Array:
         shape = window or images.shape[1:3]
         padded = tuple(
-            max(side + 2 * padding, least)
-            for side, least in zip(images.shape[1:3], shape, strict=True)
+            max(side + 2 * padding, window_side)
+            for side, window_side in zip(images.shape[1:3], shape, strict=True)
         )
-        return _random_windows(
-            images if padded == images.shape[1:3] else _framed(images, padded, fill), shape, seeds
-        )
+        if padded != images.shape[1:3]:
+            images = _crop_or_pad(images, padded, fill)
+        return _random_windows(images, shape, seeds)
 
-    return _of_column(
-        "crop", column, "images", work, True, size=window, padding=int(padding), fill=float(fill)
-    )
+    settings: dict[str, Any] = {"size": window, "padding": int(padding), "fill": float(fill)}
+    return _column_transform("crop", column, "images", work, random=True, **settings)
 
 
 @_picklable
@@ -452,36 +445,35 @@ def center_crop(size: int | tuple[int, int], fill: float = 0, column: str = "ima
     Pixels of `fill` surround a smaller image.
     """
     require(fill=(fill, number()))
-    window = _size(size)
-    return _of_column(
-        "center_crop",
-        column,
-        "images",
-        lambda images, _: _framed(images, window, fill),
-        False,
-        size=window,
-        fill=float(fill),
+    window = _parse_size(size)
+
+    def work(images: Array, _: Array) -> Array:
+        return _crop_or_pad(images, window, fill)
+
+    return _column_transform(
+        "center_crop", column, "images", work, random=False, size=window, fill=float(fill)
     )
 
 
 @_picklable
 def resize(size: int | tuple[int, int], column: str = "image") -> Transform:
-    """Scale each image to (height, width), or so that its shorter side has `size` pixels: bilinear,
-    with antialiasing.
+    """Scale each image to (height, width), or so that its shorter side has `size` pixels.
+
+    The interpolation is bilinear, with antialiasing.
 
     Raises: UsageError without the package Pillow.
     """
     from hpcai.data import resampling
 
-    target = _size(size)
+    target = _parse_size(size)
     keeps_ratio = not isinstance(size, (tuple, list))
     resampling.require_pillow()
 
     def work(images: Array, _: Array) -> Array:
         sides = images.shape[1:3]
-        height, width = (
-            (side * target[0] // min(sides) for side in sides) if keeps_ratio else target
-        )
+        height, width = target
+        if keeps_ratio:
+            height, width = (side * target[0] // min(sides) for side in sides)
         if max(height, width) > MAX_SIDE:
             raise DataError(
                 f"resize: expected a result of at most {MAX_SIDE:,} pixels a side, got {height:,} "
@@ -490,24 +482,23 @@ def resize(size: int | tuple[int, int], column: str = "image") -> Transform:
             )
         return resampling.resized(images, height, width)
 
-    return _of_column(
-        "resize", column, "images", work, False, size=target[0] if keeps_ratio else target
+    return _column_transform(
+        "resize", column, "images", work, random=False, size=target[0] if keeps_ratio else target
     )
 
 
 @_picklable
 def resized_crop(
     size: int | tuple[int, int],
-    least_area: float = 0.08,
+    min_area: float = 0.08,
     stretch: float = 4 / 3,
     column: str = "image",
 ) -> Transform:
-    """Cut a window of random area, shape and position out of each image, and scale it as `resize`
-    does.
+    """Crop a window of random area, shape and position from each image, and `resize` it.
 
     Args:
         size: the result's side, or (height, width).
-        least_area: the window covers from this fraction of the image to all of it, but ends at the
+        min_area: the window covers from this fraction of the image to all of it, but ends at the
             image's edges.
         stretch: the window's width is from 1 / stretch to stretch times its height.
     Raises: UsageError without the package Pillow.
@@ -516,33 +507,32 @@ def resized_crop(
     from hpcai.data import resampling
 
     require(
-        least_area=(least_area, number(above=0, max=1)),
+        min_area=(min_area, number(above=0, max=1)),
         stretch=(stretch, number(min=1, max=MAX_SIDE)),
     )
-    target = _size(size)
+    target = _parse_size(size)
     resampling.require_pillow()
 
     def work(images: Array, seeds: Array) -> Array:
         out = np.empty((len(images), *target, *images.shape[3:]), images.dtype)
         sides = images.shape[1:3]
-        for i, (area, ratio, *corner) in enumerate(uniform(seeds, 4).tolist()):
-            area = math.prod(sides) * (least_area + area * (1 - least_area))
-            ratio = stretch ** (2 * ratio - 1)
-            height, width = np.clip(
-                [round(math.sqrt(area / ratio)), round(math.sqrt(area * ratio))], 1, sides
-            )
-            top, left = _below(np.array(corner), (sides[0] - height + 1, sides[1] - width + 1))
-            out[i] = resampling.resized(
-                images[i : i + 1, top : top + height, left : left + width], *target
-            )[0]
+        for i, (area_draw, ratio_draw, *corner_draws) in enumerate(uniform(seeds, 4).tolist()):
+            area = math.prod(sides) * (min_area + area_draw * (1 - min_area))
+            ratio = stretch ** (2 * ratio_draw - 1)
+            wanted = [round(math.sqrt(area / ratio)), round(math.sqrt(area * ratio))]
+            height, width = np.clip(wanted, 1, sides)
+            positions = (sides[0] - height + 1, sides[1] - width + 1)
+            top, left = _to_integers(np.array(corner_draws), positions)
+            window = images[i : i + 1, top : top + height, left : left + width]
+            out[i] = resampling.resized(window, *target)[0]
         return out
 
     settings: dict[str, Any] = {
         "size": target,
-        "least_area": float(least_area),
+        "least_area": float(min_area),  # this key is part of the fingerprint in checkpoints
         "stretch": float(stretch),
     }
-    return _of_column("resized_crop", column, "images", work, True, **settings)
+    return _column_transform("resized_crop", column, "images", work, random=True, **settings)
 
 
 @_picklable
@@ -556,13 +546,14 @@ def flip(vertical: bool = False, column: str = "image") -> Transform:
         out[chosen] = np.flip(images[chosen], 1 if vertical else 2)
         return out
 
-    return _of_column("flip", column, "images", work, True, vertical=bool(vertical))
+    return _column_transform("flip", column, "images", work, random=True, vertical=bool(vertical))
 
 
 @_picklable
 def rotate(degrees: float, fill: float = 0, column: str = "image") -> Transform:
-    """Rotate each image about its center by a random angle from -degrees to degrees: bilinear, with
-    `fill` outside the image.
+    """Rotate each image about its center by a random angle from -degrees to degrees.
+
+    The interpolation is bilinear, with `fill` outside the image.
     """
     from hpcai.data import resampling
 
@@ -570,10 +561,10 @@ def rotate(degrees: float, fill: float = 0, column: str = "image") -> Transform:
 
     def work(images: Array, seeds: Array) -> Array:
         angles = (2 * uniform(seeds, 1)[:, 0] - 1) * math.radians(degrees)
-        return resampling.rotated(images, angles, float(_filling(fill, images.dtype)))
+        return resampling.rotated(images, angles, float(_fill_value(fill, images.dtype)))
 
-    return _of_column(
-        "rotate", column, "images", work, True, degrees=float(degrees), fill=float(fill)
+    return _column_transform(
+        "rotate", column, "images", work, random=True, degrees=float(degrees), fill=float(fill)
     )
 
 
@@ -584,17 +575,19 @@ def erase(size: int | tuple[int, int], fill: float = 0, column: str = "image") -
     Source: DeVries and Taylor, arXiv:1708.04552 (cutout).
     """
     require(fill=(fill, number()))
-    box = _size(size)
+    box = _parse_size(size)
 
     def work(images: Array, seeds: Array) -> Array:
         out = images.copy()
-        value = _filling(fill, images.dtype)
-        corners = _below(uniform(seeds, 2), images.shape[1:3]) - np.array(box) // 2
+        value = _fill_value(fill, images.dtype)
+        corners = _to_integers(uniform(seeds, 2), images.shape[1:3]) - np.array(box) // 2
         for image, (top, left) in zip(out, corners.tolist(), strict=True):
             image[max(top, 0) : top + box[0], max(left, 0) : left + box[1]] = value
         return out
 
-    return _of_column("erase", column, "images", work, True, size=box, fill=float(fill))
+    return _column_transform(
+        "erase", column, "images", work, random=True, size=box, fill=float(fill)
+    )
 
 
 @_picklable
@@ -620,71 +613,65 @@ def normalize(
         )
 
     def work(samples: Array, _: Array) -> Array:
-        if wrong := {len(means), len(stds)} - {1, samples.shape[-1] if samples.ndim > 1 else 1}:
+        channels = samples.shape[-1] if samples.ndim > 1 else 1
+        if wrong := {len(means), len(stds)} - {1, channels}:
             raise DataError(
                 f"normalize: expected {max(wrong)} channels in the last dim of column {column!r}, "
                 f"as mean and std have, got the shape {samples.shape[1:]}"
             )
-        top = np.iinfo(samples.dtype).max if samples.dtype in (np.uint8, np.uint16) else 1
+        white = np.iinfo(samples.dtype).max if samples.dtype in (np.uint8, np.uint16) else 1
         out = samples.astype(np.float32, order="C")
-        width = math.prod(out.shape[2:])  # numpy is slow on a last dim of 3
+        # numpy is slow on a last dim of 3, so the channels are merged into the image's rows.
+        width = math.prod(out.shape[2:])
         rows = out.reshape(math.prod(out.shape[:2]), width) if out.ndim > 2 else out
         for operation, values in ((np.subtract, means), (np.divide, stds)):
-            operand = (np.array(values, np.float64) * top).astype(np.float32)
-            operation(
-                rows,
-                operand if len(values) == 1 else np.tile(operand, rows.shape[1] // len(values)),
-                out=rows,
-            )
+            operand = (np.array(values, np.float64) * white).astype(np.float32)
+            if len(values) > 1:
+                operand = np.tile(operand, rows.shape[1] // len(values))
+            operation(rows, operand, out=rows)
         return out
 
-    return _of_column(
-        "normalize",
-        column,
-        "arrays",
-        work,
-        False,
-        mean=[*map(float, means)],
-        std=[*map(float, stds)],
-    )
+    settings: dict[str, Any] = {"mean": [*map(float, means)], "std": [*map(float, stds)]}
+    return _column_transform("normalize", column, "arrays", work, random=False, **settings)
 
 
 @_picklable
 def fixed_length(length: int, fill: float = 0, column: str = "sound") -> Transform:
-    """Give each sound `length` values, or each spectrogram `length` frames: cut both ends, or pad
-    them with `fill`.
+    """Cut or pad each sound to `length` values, or each spectrogram to `length` frames.
+
+    Both ends are cut, or padded with `fill`, equally.
     """
     require(length=(length, integer(1, MAX_LENGTH)), fill=(fill, number()))
+
+    def work(sounds: Array, _: Array) -> Array:
+        return _crop_or_pad(sounds, (length,), fill)
+
     settings: dict[str, Any] = {"length": int(length), "fill": float(fill)}
-    return _of_column(
-        "fixed_length",
-        column,
-        "sounds",
-        lambda sounds, _: _framed(sounds, (length,), fill),
-        False,
-        **settings,
-    )
+    return _column_transform("fixed_length", column, "sounds", work, random=False, **settings)
 
 
 @_picklable
-def shift(most: int, fill: float = 0, column: str = "sound") -> Transform:
-    """Move each sound or spectrogram in time by a random number of values or frames from -most to
-    most; `fill` moves in.
+def shift(max_shift: int, fill: float = 0, column: str = "sound") -> Transform:
+    """Shift each sound or spectrogram in time by a random amount.
+
+    Args:
+        max_shift: the largest shift in either direction, in values or frames.
+        fill: the value that is shifted in.
     """
-    require(most=(most, integer(1, MAX_LENGTH)), fill=(fill, number()))
+    require(max_shift=(max_shift, integer(1, MAX_LENGTH)), fill=(fill, number()))
 
     def work(sounds: Array, seeds: Array) -> Array:
-        return _random_windows(
-            _framed(sounds, (sounds.shape[1] + 2 * most,), fill), sounds.shape[1:2], seeds
-        )
+        padded = _crop_or_pad(sounds, (sounds.shape[1] + 2 * max_shift,), fill)
+        return _random_windows(padded, sounds.shape[1:2], seeds)
 
-    return _of_column("shift", column, "sounds", work, True, most=int(most), fill=float(fill))
+    # The key "most" is part of the fingerprint in checkpoints.
+    settings: dict[str, Any] = {"most": int(max_shift), "fill": float(fill)}
+    return _column_transform("shift", column, "sounds", work, random=True, **settings)
 
 
 @_picklable
 def mask(frames: int = 0, bands: int = 0, fill: float = 0, column: str = "sound") -> Transform:
-    """Set a random run of up to `frames` frames, and one of up to `bands` bands, of each
-    spectrogram to `fill`.
+    """Set up to `frames` adjacent frames and `bands` adjacent bands of a spectrogram to `fill`.
 
     Source: Park et al., arXiv:1904.08779 (SpecAugment).
     """
@@ -697,33 +684,23 @@ def mask(frames: int = 0, bands: int = 0, fill: float = 0, column: str = "sound"
     def work(spectrograms: Array, seeds: Array) -> Array:
         draws = uniform(seeds, 4)
         sizes = np.array(spectrograms.shape[1:])
-        widths = _below(draws[:, :2], np.minimum((frames, bands), sizes) + 1)
-        starts = _below(draws[:, 2:], sizes - widths + 1)
+        widths = _to_integers(draws[:, :2], np.minimum((frames, bands), sizes) + 1)
+        starts = _to_integers(draws[:, 2:], sizes - widths + 1)
         out = spectrograms.copy()
-        value = _filling(fill, spectrograms.dtype)
-        for sample, start, stop in zip(
-            out, starts.tolist(), (starts + widths).tolist(), strict=True
-        ):
-            sample[start[0] : stop[0]] = sample[:, start[1] : stop[1]] = value
+        value = _fill_value(fill, spectrograms.dtype)
+        stops = starts + widths
+        for sample, start, stop in zip(out, starts.tolist(), stops.tolist(), strict=True):
+            sample[start[0] : stop[0]] = value
+            sample[:, start[1] : stop[1]] = value
         return out
 
-    return _of_column(
-        "mask",
-        column,
-        "spectrograms",
-        work,
-        True,
-        frames=int(frames),
-        bands=int(bands),
-        fill=float(fill),
-    )
+    settings: dict[str, Any] = {"frames": int(frames), "bands": int(bands), "fill": float(fill)}
+    return _column_transform("mask", column, "spectrograms", work, random=True, **settings)
 
 
 @_picklable
 def resample(sample_rate: int, column: str = "sound") -> Transform:
-    """Convert each sound from the rate in the column "sample_rate" to this rate in Hz, and update
-    that column.
-    """
+    """Resample each sound to this rate in Hz, reading and updating the column "sample_rate"."""
     require(sample_rate=(sample_rate, integer(1, MAX_SAMPLE_RATE)))
 
     def work(sounds: Array, rates: Array) -> Array:  # the rates take the place of the seeds
@@ -740,7 +717,9 @@ def resample(sample_rate: int, column: str = "sound") -> Transform:
         ]
         return stack(converted) if converted else sounds
 
-    by_rates = _of_column("resample", column, "sounds", work, False, sample_rate=int(sample_rate))
+    by_rates = _column_transform(
+        "resample", column, "sounds", work, random=False, sample_rate=int(sample_rate)
+    )
 
     def run(batch: dict[str, Array], _: Array) -> dict[str, Array]:
         rate_column = _rate_column(batch, column)
@@ -749,14 +728,14 @@ def resample(sample_rate: int, column: str = "sound") -> Transform:
                 f"resample: expected a column 'sample_rate', got {name_list([*batch]) or 'none'}"
             )
         rates = np.asarray(batch[rate_column])
-        if len(wrong := rates[~((rates >= 1) & (rates <= MAX_SAMPLE_RATE) & (rates % 1 == 0))]):
+        wrong = rates[~((rates >= 1) & (rates <= MAX_SAMPLE_RATE) & (rates % 1 == 0))]
+        if len(wrong):
             raise DataError(
                 f"resample: expected whole sample rates from 1 to {MAX_SAMPLE_RATE:,} Hz, got "
                 f"{wrong[0]}"
             )
-        return by_rates.apply(batch, rates.astype(np.int64)) | {
-            rate_column: np.full(len(rates), sample_rate, np.int64)
-        }
+        result = by_rates.apply(batch, rates.astype(np.int64))
+        return result | {rate_column: np.full(len(rates), sample_rate, np.int64)}
 
     return by_rates._replace(apply=run)
 
@@ -782,7 +761,7 @@ def log_mel(
         bands: the number of mel bands.
         window, hop: the values in a frame and between two frames; by default those of 25 ms and 10
             ms.
-        floor: the least power; silence becomes 10 * log10(floor).
+        floor: the minimum power; silence becomes 10 * log10(floor).
     Raises: UsageError if a band is narrower than the window resolves.
     """
     require(
@@ -804,17 +783,19 @@ def log_mel(
             out[i] = spectra.log_mel(sound if sound.ndim == 1 else sound.mean(1), bank, hop, floor)
         return out
 
-    settings = {
+    settings: dict[str, Any] = {
         "sample_rate": int(sample_rate),
         "bands": int(bands),
         "window": int(window),
         "hop": int(hop),
+        "floor": float(floor),
     }
-    at_rate = _of_column("log_mel", column, "sounds", work, False, **settings, floor=float(floor))
+    at_rate = _column_transform("log_mel", column, "sounds", work, random=False, **settings)
 
     def run(batch: dict[str, Array], seeds: Array) -> dict[str, Array]:
         rates = np.asarray(batch.get(_rate_column(batch, column), ()))
-        if len(other := rates[rates != sample_rate]):
+        other = rates[rates != sample_rate]
+        if len(other):
             raise DataError(
                 f"log_mel: expected sounds of {sample_rate} Hz, got {other[0]} Hz; "
                 f"give sample_rate={other[0]}, or put resample({sample_rate}) before log_mel"
@@ -829,14 +810,13 @@ def _rate_column(batch: Mapping[str, Array], column: str) -> str:
 
     Each column of sounds after the first has its own.
     """
-    own = f"{column}_sample_rate"
-    return own if own in batch else "sample_rate"
+    specific = f"{column}_sample_rate"
+    return specific if specific in batch else "sample_rate"
 
 
 def _require_waveforms(name: str, column: str, sounds: Array) -> None:
-    if sounds.dtype.kind != "f" or math.prod(sounds.shape[2:]) not in range(
-        1, spectra.MAX_CHANNELS + 1
-    ):
+    channels = math.prod(sounds.shape[2:])
+    if sounds.dtype.kind != "f" or not 1 <= channels <= spectra.MAX_CHANNELS:
         raise DataError(
             f"{name}: expected waveforms in column {column!r}, floats of shape (time,) or (time, "
             f"channels) with at most {spectra.MAX_CHANNELS} channels, got {sounds.dtype} of shape "

@@ -24,8 +24,11 @@ STREAM = 2**63
 
 
 class Validation(NamedTuple):
-    """fraction: the part of the training samples to hold out, above 0 and below 1; seed: draws
-    these samples.
+    """How to hold out validation samples.
+
+    Attributes:
+        fraction: the part of the training samples to hold out, above 0 and below 1.
+        seed: draws these samples.
     """
 
     fraction: float
@@ -37,7 +40,9 @@ def validation_split(
 ) -> tuple[Array, Array]:
     """Split n samples, and return the sorted indices for training and for validation.
 
-    labels: (n,) or (n, 1); if they have few different values, each value gives the same fraction.
+    Args:
+        labels: (n,) or (n, 1); if they have few distinct values, each gives the same fraction.
+
     Raises: DataError if either part would be empty.
 
     >>> train, validation = validation_split(10, Validation(0.2, 0), np.arange(10) % 2)
@@ -53,9 +58,8 @@ def validation_split(
     order = random.generator(validation.seed, STREAM).permutation(n)
     if labels is not None and np.shape(labels)[1:] == (1,):
         labels = labels[:, 0]
-    values, group, sizes = np.unique(
-        np.zeros(n) if labels is None else labels, return_inverse=True, return_counts=True
-    )
+    strata = np.zeros(n) if labels is None else labels
+    values, group, sizes = np.unique(strata, return_inverse=True, return_counts=True)
     if len(values) * 2 > n:  # regression targets, or texts that name single samples
         values = values[:1]
         group = np.zeros(n, np.int64)
@@ -70,9 +74,7 @@ def validation_split(
 
 
 def _quotas(sizes: Array, count: int) -> Array:
-    """Return how many samples each group gives, by the largest remainder: `count` in all, if each
-    group can keep one.
-    """
+    """Apportion `count` among groups by largest remainder, leaving each at least one sample."""
     exact = sizes * (count / sizes.sum())
     quotas = np.minimum(np.floor(exact).astype(np.int64), sizes - 1)
     order = np.argsort(quotas - exact, kind="stable")
@@ -85,8 +87,7 @@ def _quotas(sizes: Array, count: int) -> Array:
 
 
 def split(dataset: Dataset, validation: Validation | None) -> Dataset:
-    """Return the data set with some training samples held out for validation; of a text, its tail
-    in one piece.
+    """Hold out some training samples for validation; of a text, its tail.
 
     Call this only if no scale was fitted on the training rows. Tables and arrays split before they
     fit their scales.
@@ -99,9 +100,8 @@ def split(dataset: Dataset, validation: Validation | None) -> Dataset:
         return dataset._replace(samples=(Subset(first, train), others[0], Subset(first, held)))
     if dataset.context:
         return _split_text(dataset, validation)
-    train, held = validation_split(
-        dataset.train_samples, validation, dataset.y_train if dataset.classes else None
-    )
+    labels = dataset.y_train if dataset.classes else None
+    train, held = validation_split(dataset.train_samples, validation, labels)
     x = dataset.x_train
     y = dataset.y_train
     return dataset._replace(
@@ -126,9 +126,7 @@ def _split_text(dataset: Dataset, validation: Validation) -> Dataset:
 
 
 def split_off_validation(dataset: Dataset, count: int) -> Dataset:
-    """Return the data set with its last `count` test rows as validation rows, on which no scale was
-    fitted either.
-    """
+    """Return the data set with its last `count` test rows as validation rows."""
     if not count:
         return dataset
     x = dataset.x_test

@@ -436,7 +436,7 @@ def _open_arrays(
     arrays.require_scale(f"{name}: x", x, encoding["scale"], encoding)
     target = None
     if "y" in named and selection.labelled:
-        arrays.check_pair(name, named, least=0)
+        arrays.check_pair(name, named, min_rows=0)
         target = _encode_targets(name, named["y"].reshape(-1), encoding)
     rows = arrays.flat_rows(name, "x", x)
     if "scales" in encoding:

@@ -241,7 +241,9 @@ def test_a_language_model_trains_and_writes_with_the_file(tmp_path):
     shape = {"layers": 1, "width": 32, "heads": 2, "context": 16, "batch": 8}
     run = {"optimizer": "adamw", "lr": 1e-2, "steps": 80, "run_dir": str(tmp_path / "run")}
     hpcai.fit("gpt", f"text:{tmp_path}/a.txt", tokenizer=str(tmp_path / "t.json"), **shape, **run)
-    assert "".join(hpcai.complete(run["run_dir"], " to be, or not", max_tokens=5)) == " to be: that is"
+    assert (
+        "".join(hpcai.complete(run["run_dir"], " to be, or not", max_tokens=5)) == " to be: that is"
+    )
 
 
 def test_a_folder_means_the_files_below_it_but_not_those_behind_a_link_to_a_folder(tmp_path):

@@ -131,7 +131,7 @@ def test_the_score_of_a_constant_predictor():
 @pytest.mark.parametrize(
     "target, classes, words",
     [
-        (np.zeros(2, np.int64), 0, "no attribute classes"),
+        (np.zeros(2, np.int64), 0, "returned integer targets"),
         (
             np.zeros(2),
             3,

@@ -89,8 +89,8 @@ def test_objects_produce_the_samples_of_a_step():
     [
         (7, "train is int; expected an object with __len__"),
         (Rows(length=0), "train has no samples"),
-        (Rows(X[:, 0]), r"take gave x of shape \(1,\)"),
-        (Rows(X.astype(object)), "take gave x of object"),
+        (Rows(X[:, 0]), r"take\(\) returned x of shape \(1,\)"),
+        (Rows(X.astype(object)), r"take\(\) returned x of object"),
     ],
 )
 def test_objects_that_break_the_protocol_are_refused(train, words):

@@ -38,7 +38,7 @@ class Counted:
             return first + np.arange(5)
 
         self.function = numbers
-        self.name = node_cache._name(numbers, (self.first,))
+        self.name = node_cache._socket_name(numbers, (self.first,))
 
     def ask(self):
         array = node_cache.once_per_node(self.function, self.first, nbytes=node_cache.MIN_BYTES)
@@ -87,10 +87,10 @@ def test_a_frozen_owner_is_replaced_by_one_other(monkeypatch, listens):
         frozen.bind(f"{counted.name}-0")
         if listens:
             frozen.listen()
-        by_name = node_cache._by_name
+        by_name = node_cache._fetch_or_compute
         monkeypatch.setattr(
             node_cache,
-            "_by_name",
+            "_fetch_or_compute",
             lambda name, f, wait_s: by_name(name, f, 0.01 if name[-1] == "0" else wait_s),
         )
         kept = [counted.ask() for _ in range(3)]

@@ -86,7 +86,7 @@ def test_every_transform_obeys_the_laws_and_is_in_the_reference():
         for name, f in inspect.getmembers(t, inspect.isfunction)
         if f.__annotations__.get("return") == "Transform"
     }
-    assert makers - {"_of_column"} == set(MEMBERS)
+    assert makers - {"_column_transform"} == set(MEMBERS)
     if pages.DOCS.exists():
         assert set(MEMBERS) <= set(
             re.findall(
@@ -264,7 +264,7 @@ def test_resize_agrees_with_pytorch():
 
 def test_resized_crop_scales_windows_of_the_stated_areas_and_shapes():
     pillow = pytest.importorskip("PIL.Image")
-    transform = t.resized_crop(64, least_area=0.25, stretch=1.5)
+    transform = t.resized_crop(64, min_area=0.25, stretch=1.5)
     x = images(150, (60, 60))
     out = run(transform, positions(150, 60, 60))  # enlarging keeps the values of the corners
     first = np.rint(out[:, 0, 0]).astype(int)

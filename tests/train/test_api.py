@@ -212,11 +212,15 @@ class Odd(mine.Rows):
             r"rank 0 has external.bias of shape \(3,\) where rank 1 has nothing",
         ),
         ("length", DataError, r"of rank 0 have lengths \[240, 60\], but on rank 1 \[239, 60\]"),
-        ("shape", DataError, r"take gave samples of shape \(4,\), but before of shape \(5,\)"),
+        (
+            "shape",
+            DataError,
+            r"take\(\) returned samples of shape \(4,\), but before of shape \(5,\)",
+        ),
         (
             "label",
             DataError,
-            "take gave the label [345]; expected integers from 0 to below the 3 classes",
+            r"take\(\) returned the label [345]; expected integers from 0 to below the 3 classes",
         ),
         (
             "optimizer",

@@ -1,3 +1,1 @@
-"""The loader: batches from files that may outgrow memory, each sample once an epoch on any number
-of ranks.
-"""
+"""The loader: batches from files of any size, each sample once per epoch, on any ranks."""

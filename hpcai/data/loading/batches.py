@@ -1,6 +1,4 @@
-"""Turns rows as the loader holds them into the batches that a program gets: decodes and transforms
-them, ahead and on threads.
-"""
+"""Decodes and transforms stored rows into the batches that a program gets, on worker threads."""
 
 from __future__ import annotations
 
@@ -15,12 +13,12 @@ import numpy as np
 
 from hpcai.core.xp import Array
 from hpcai.data import transforms
-from hpcai.data.loading import columns as forms
+from hpcai.data.loading import columns as columnar
 from hpcai.data.loading import media
 from hpcai.data.loading.columns import MEDIA, BrokenCell, Rows
 from hpcai.data.loading.feed import Share
 from hpcai.data.loading.index import Broken, SourceIndex
-from hpcai.data.loading.reading import INTACT, count_of, read_block
+from hpcai.data.loading.reading import INTACT, num_rows, read_block
 
 SAMPLE_RATE = "sample_rate"
 
@@ -28,20 +26,23 @@ MIN_AHEAD_BYTES = 16 << 20
 """Batches that are decoded ahead may take an eighth of a rank's memory, or these bytes."""
 
 EXAMPLE_SAMPLES = 8
-"""The samples from which a rank that has had none learns the form of a share."""
+"""A rank with an empty first share decodes this many samples to learn the shapes and dtypes."""
 
 EXAMPLE_BLOCKS = 32
-"""The most blocks in which it looks for intact ones."""
+"""The maximum number of blocks in which it looks for intact samples."""
 
 
-class OwnFunction(transforms.Transform):
-    """A user's plain function as a transform. It gets random numbers, and is applied in tests too."""
+class UserFunction(transforms.Transform):
+    """A user's plain function as a transform. It gets an RNG, yet also applies in evaluation."""
 
 
 class Decoded(NamedTuple):
     """This rank's share of a batch.
 
-    ids, total: see Share; broken: the samples that the share lacks, by number.
+    Attributes:
+        values: the samples, by column.
+        ids, total: see Share.
+        broken: the samples that were dropped from the share, by number.
     """
 
     values: dict[str, Array]
@@ -69,7 +70,7 @@ class Decoder:
 
         Raises: DataError for a broken sample unless the options skip it, and as transforms do.
         """
-        return self._finished(self._decode(share, seed, epoch))
+        return self._finish(self._decode(share, seed, epoch))
 
     def _decode(self, share: Share, seed: int, epoch: int) -> Decoded:
         """Return the intact samples of a share. Several threads may call this at once."""
@@ -77,22 +78,23 @@ class Decoder:
         broken: dict[int, Broken] = {}
         if INTACT.name in rows and not rows[INTACT.name].all():
             intact = np.flatnonzero(rows[INTACT.name])
-            rows = forms.taken(rows, intact)
+            rows = columnar.take_rows(rows, intact)
             ids = ids[intact]
         values = {
-            column.name: forms.cells_of(column, rows[column.name]) for column in self.index.columns
+            column.name: columnar.from_stored(column, rows[column.name])
+            for column in self.index.columns
         }
         if self.media:
-            values, broken = self._with_media(values, ids)
+            values, broken = self._decode_media(values, ids)
             ids = ids[~np.isin(ids, [*broken])] if broken else ids
         if self.steps and len(ids):
             values = transforms.apply(self.steps, values, transforms.sample_seeds(seed, epoch, ids))
         return Decoded(values, ids, total, broken)
 
-    def _finished(self, batch: Decoded) -> Decoded:
-        """Raise the error for a broken sample, and give an empty share its form.
+    def _finish(self, batch: Decoded) -> Decoded:
+        """Raise the error for a broken sample, and give an empty share its shapes and dtypes.
 
-        Batches come here in their order.
+        Call this in the order of the batches.
         """
         if batch.broken and not self.index.format.options.skip_broken:
             raise next(iter(batch.broken.values())).error()
@@ -104,35 +106,37 @@ class Decoder:
         return batch if len(batch.ids) else batch._replace(values=dict(self._empty))
 
     def _example(self) -> Decoded | None:
-        """Return a few samples from storage; None if the columns alone tell the form of a share, or
-        none is intact.
+        """Return a few samples from storage, as a template for empty shares.
+
+        Return None if the columns alone determine the shapes and dtypes, or no sample is intact.
         """
         index = self.index
-        if not self.is_slow and all(
-            column.kind not in ("list", "object") for column in index.columns
-        ):
+        has_ragged = any(column.kind in ("list", "object") for column in index.columns)
+        if not self.is_slow and not has_ragged:
             return None
-        for block in range(0, len(index.rows), 1 + len(index.rows) // EXAMPLE_BLOCKS):
+        stride = 1 + len(index.rows) // EXAMPLE_BLOCKS
+        for block in range(0, len(index.rows), stride):
             rows, _ = next(read_block(index, block))
-            for start in range(0, count_of(rows), EXAMPLE_SAMPLES):
-                chosen = np.arange(start, min(start + EXAMPLE_SAMPLES, count_of(rows)))
-                example = self._decode(
-                    Share(forms.taken(rows, chosen), index.starts[block] + chosen, 0), 0, 0
+            for start in range(0, num_rows(rows), EXAMPLE_SAMPLES):
+                chosen = np.arange(start, min(start + EXAMPLE_SAMPLES, num_rows(rows)))
+                share = Share(
+                    columnar.take_rows(rows, chosen), index.starts[block] + chosen, total=0
                 )
+                example = self._decode(share, seed=0, epoch=0)
                 if len(example.ids):
                     return example
         return None
 
-    def _with_media(self, values: Rows, ids: Array) -> tuple[dict[str, Array], dict[int, Broken]]:
-        """Return the batch with its images and sounds decoded, and without the samples that are
-        broken.
-        """
+    def _decode_media(self, values: Rows, ids: Array) -> tuple[dict[str, Array], dict[int, Broken]]:
+        """Decode the images and sounds, and return the intact samples and the broken ones."""
         results = {}
         broken = {}
         for column in self.media:
-            decode = functools.partial(_decoded, column.kind, self.index.format.options.image_mode)
+            decode = functools.partial(
+                _decode_cell, column.kind, self.index.format.options.image_mode
+            )
             results[column.name] = [
-                forms.decoded(decode, content) for content in values[column.name]
+                columnar.try_decode(decode, content) for content in values[column.name]
             ]
             for sample, result in zip(ids.tolist(), results[column.name], strict=True):
                 if isinstance(result, BrokenCell):
@@ -141,7 +145,7 @@ class Decoder:
             intact = ~np.isin(ids, [*broken])
             values = {name: cells[intact] for name, cells in values.items()}
             values |= {
-                name: forms.as_column([*cells])
+                name: columnar.as_column([*cells])
                 for name, cells in values.items()
                 if cells.dtype == object
             }
@@ -150,7 +154,7 @@ class Decoder:
             }
         sounds = [column.name for column in self.media if column.kind == "sound"]
         for name, pairs in results.items():
-            values[name] = forms.as_column([array for array, _ in pairs])
+            values[name] = columnar.as_column([array for array, _ in pairs])
             if name in sounds:
                 rate_column = SAMPLE_RATE if name == sounds[0] else f"{name}_{SAMPLE_RATE}"
                 values[rate_column] = np.array([rate for _, rate in pairs], np.int64)
@@ -173,16 +177,15 @@ class Decoder:
         try:
             while True:
                 waiting.extend(itertools.islice(shares, workers + 1 - len(waiting) - len(started)))
-                # as cells, and stacked
+                # A batch is in memory twice: as cells, and stacked.
                 allowed = limit // (2 * self._largest_bytes) if self._largest_bytes else 0
                 while waiting and len(started) <= allowed:
                     started.append(pool.submit(self._decode, waiting.popleft(), seed, epoch))
                 if not started:
                     return
-                batch = self._finished(started.popleft().result())
-                self._largest_bytes = max(
-                    self._largest_bytes, sum(map(_bytes_of, batch.values.values()))
-                )
+                batch = self._finish(started.popleft().result())
+                batch_bytes = sum(map(_bytes_of, batch.values.values()))
+                self._largest_bytes = max(self._largest_bytes, batch_bytes)
                 yield batch
         finally:
             pool.shutdown(wait=False, cancel_futures=True)
@@ -194,8 +197,10 @@ def _bytes_of(column: Any) -> int:
     return sum(getattr(cell, "nbytes", 8) for cell in column)
 
 
-def _decoded(kind: str, image_mode: str | None, content: bytes | None) -> tuple[Any, int]:
+def _decode_cell(kind: str, image_mode: str | None, content: bytes | None) -> tuple[Any, int]:
     """Return a cell's array and its sample rate, which is 0 for an image and for a missing cell."""
     if content is None:
         return None, 0
-    return (media.image(content, image_mode), 0) if kind == "image" else media.sound(content)
+    if kind == "image":
+        return media.image(content, image_mode), 0
+    return media.sound(content)

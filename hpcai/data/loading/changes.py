@@ -19,26 +19,22 @@ SOURCE_BYTES = 8 << 20
 """The bytes that are read for the checksums of a source, in equal parts from its shards."""
 
 MIN_BYTES = 16 << 10
-"""The least part of a file. It reaches beyond the zeros at the end of a tar."""
+"""The minimum that is read of a file. It reaches beyond the zeros at the end of a tar."""
 
 MAX_PIECES = 8
 PIECE_BYTES = 64 << 10
 
 FOLDER_SHARDS = 64
-"""In a folder of images or sounds only this many shards have a checksum, since the start opens no
-others.
-"""
+"""Only this many shards of an image or sound folder get a checksum, to keep the start fast."""
 
 
-def budget_of(shards: int) -> int:
-    """Return the most bytes that a checksum reads of a file, in a source of this many shards."""
+def checksum_budget(shards: int) -> int:
+    """Return the maximum bytes that a checksum reads per file, in a source of this many shards."""
     return max(MIN_BYTES, SOURCE_BYTES // shards)
 
 
 def checksum(storage: Storage, files: Sequence[DataFile], budget: int) -> int:
-    """Return a hash of the files' sizes and of `budget` bytes of each, spread evenly from the end,
-    where footers lie.
-    """
+    """Hash the files' sizes and `budget` bytes of each, sampled evenly from the footer backward."""
     state = xxhash.xxh3_64()
     for file in files:
         state.update(file.size.to_bytes(8, "little"))
@@ -53,7 +49,7 @@ def checksum(storage: Storage, files: Sequence[DataFile], budget: int) -> int:
 def require_unchanged(
     storage: Storage, shard: FileShard, file: DataFile, expected: int, budget: int, symptom: str
 ) -> None:
-    """Raise StorageError if a file has another content than at the start.
+    """Raise StorageError if a file's content has changed since the start.
 
     One that was only touched or copied passes.
 
@@ -62,13 +58,13 @@ def require_unchanged(
         budget: as for `checksum`.
         symptom: the error of reading the file, if there was one.
     """
-    now = storage.if_modified(file, surely=bool(symptom))
+    now = storage.if_modified(file, force=bool(symptom))
     if now is None:
         return
     if now.size != file.size or (expected and checksum(storage, shard.files, budget) != expected):
+        problem = symptom or "expected its content at the start, got another"
         raise StorageError(
-            f"{file.path} was written again while it was in use: "
-            f"{symptom or 'expected its content at the start, got another'}; restore the file, or "
+            f"{file.path} was written again while it was in use: {problem}; restore the file, or "
             "start anew"
         )
     is_proven = expected and file.size <= budget

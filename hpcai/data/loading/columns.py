@@ -1,5 +1,4 @@
-"""Columns, and the form in which the loader holds their values: flat buffers, which ranks can
-share, gather and send.
+"""Column types, and the stored form of their values: flat buffers that ranks can share and send.
 
 A column of numbers is a numpy array with a row for each sample. Every other column is an Arrow
 array with the bytes of each cell.
@@ -17,6 +16,7 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
+from hpcai.core.integers import round_up
 from hpcai.core.text import name_list, one_line
 from hpcai.core.xp import Array
 from hpcai.data.loading import lazy_arrow as pa
@@ -25,15 +25,15 @@ from hpcai.data.transforms import is_exact
 from hpcai.errors import DataError, HpcaiError
 
 Kind = Literal["numbers", "nullable", "list", "text", "bytes", "image", "sound", "object", "null"]
-"""A cell of "numbers" has a fixed shape, a "nullable" is an integer, a boolean or None, and a
-"list" has any number of numbers.
+"""The kind of a column's cells.
 
-Images and sounds are held as their files' bytes. An "object" is any other value, such as a dict. A
-"null" column has no value, so its kind is unknown.
+A cell of "numbers" has a fixed shape, a "nullable" is an integer, a boolean or None, and a "list"
+has any number of numbers. Images and sounds are stored as their files' bytes. An "object" is any
+other value, such as a dict. A "null" column has no value, so its kind is unknown.
 """
 
 Rows = dict[str, Any]
-"""The values of some samples by column, in the form that the loader holds."""
+"""The values of some samples by column, in the stored form."""
 
 MEDIA: tuple[Kind, ...] = ("image", "sound")
 
@@ -53,13 +53,15 @@ ENCODED = ("hpcai_json", "hpcai_npy")
 Each cell uses one.
 """
 
-_GAPS = bytes.fromhex("f59c1e6ab3d74708c2e95b10a48d3f76")
-"""Random bytes that begin a held list of integers or booleans of which some are missing; the list
-follows as JSON.
+_JSON_LIST_MARK = bytes.fromhex("f59c1e6ab3d74708c2e95b10a48d3f76")
+"""A magic prefix that marks a stored list of integers or booleans with nulls; JSON follows it.
 
 The mark is on the cell and not on the column, since Parquet's footer does not tell a missing
 element from an empty list.
 """
+
+_CELL_OVERHEAD = 9
+"""The bytes of a cell's i64 offset and its null flag."""
 
 
 class FileColumn(NamedTuple):
@@ -83,91 +85,81 @@ class FileColumn(NamedTuple):
 
     @property
     def width(self) -> int:
-        """The bytes that each cell takes: all of them for numbers, else those of its offset."""
+        """The fixed bytes per cell: its values for numbers, else its offset and null flag."""
+        if self.kind == "numbers":
+            return int(self.dtype.itemsize * math.prod(self.shape))
         if self.kind == "nullable":
-            return 9 + int(self.dtype.itemsize)
-        return int(self.dtype.itemsize * math.prod(self.shape)) if self.kind == "numbers" else 9
+            return _CELL_OVERHEAD + int(self.dtype.itemsize)
+        return _CELL_OVERHEAD
 
     def __str__(self) -> str:
         if self.kind == "nullable":
             return f"{self.dtype} or None"
+        if self.kind == "list":
+            return f"list of {self.dtype}"
         if self.kind != "numbers":
-            return f"list of {self.dtype}" if self.kind == "list" else self.kind
-        numbers = f"{self.dtype} {self.shape}" if self.shape else str(self.dtype)
-        return (
-            f"{numbers}, {len(self.classes)} classes ({name_list(self.classes)})"
-            if self.classes
-            else numbers
-        )
+            return self.kind
+        text = f"{self.dtype} {self.shape}" if self.shape else str(self.dtype)
+        if self.classes:
+            text += f", {len(self.classes)} classes ({name_list(self.classes)})"
+        return text
 
 
-def of_schema(schema: pa.Schema) -> tuple[FileColumn, ...]:
-    """Return the columns of an Arrow schema. Raises: ValueError if two have one name."""
+def from_schema(schema: pa.Schema) -> tuple[FileColumn, ...]:
+    """Return the columns of an Arrow schema. Raises: ValueError if two have the same name."""
     if len(set(schema.names)) < len(schema.names):
-        raise ValueError(
-            "two columns have the name "
-            f"{next(name for name in schema.names if schema.names.count(name) > 1)!r}"
-        )
+        duplicate = next(name for name in schema.names if schema.names.count(name) > 1)
+        raise ValueError(f"two columns have the name {duplicate!r}")
     features = _features(schema)
     classes = class_names(schema)
     columns = []
     for field in schema:
-        column = (
-            FileColumn(field.name, "object")
-            if field.metadata == OBJECTS
-            else of_type(field.name, field.type)
-        )
-        if pa.types.is_struct(field.type) and (
-            kind := _FEATURES.get(str(features.get(field.name, {}).get("_type")))
-        ):
-            column = FileColumn(field.name, kind)
+        if field.metadata == OBJECTS:
+            column = FileColumn(field.name, "object")
+        else:
+            column = from_arrow_type(field.name, field.type)
+        feature_type = str(features.get(field.name, {}).get("_type"))
+        if pa.types.is_struct(field.type) and feature_type in _FEATURES:
+            column = FileColumn(field.name, _FEATURES[feature_type])
         columns.append(column._replace(classes=classes.get(field.name, ())))
     return tuple(columns)
 
 
 def class_names(schema: pa.Schema) -> dict[str, tuple[str, ...]]:
-    """Return the names of the classes of each column that Hugging Face's `datasets` marks as
-    labels.
-    """
-    features = _features(schema).items()
+    """Return the class names of each column that Hugging Face's `datasets` marks as ClassLabel."""
     return {
         name: tuple(feature.get("names", ()))
-        for name, feature in features
+        for name, feature in _features(schema).items()
         if feature.get("_type") == "ClassLabel"
     }
 
 
 def _features(schema: pa.Schema) -> dict[str, dict[str, Any]]:
-    features = (
-        json.loads((schema.metadata or {}).get(b"huggingface", b"{}"))
-        .get("info", {})
-        .get("features")
-        or {}
-    )
+    metadata = json.loads((schema.metadata or {}).get(b"huggingface", b"{}"))
+    features = metadata.get("info", {}).get("features") or {}
     return {name: feature for name, feature in features.items() if isinstance(feature, dict)}
 
 
-def of_type(name: str, arrow_type: pa.DataType) -> FileColumn:
+def from_arrow_type(name: str, arrow_type: pa.DataType) -> FileColumn:
     """Return the column for values of an Arrow type."""
     types = pa.types
     if isinstance(arrow_type, pa.FixedShapeTensorType):
         shape = tuple(arrow_type.shape[axis] for axis in _axes(arrow_type))
-        return of_type(name, arrow_type.value_type)._replace(shape=shape)
+        return from_arrow_type(name, arrow_type.value_type)._replace(shape=shape)
     if isinstance(arrow_type, pa.BaseExtensionType):
-        return of_type(name, arrow_type.storage_type)
+        return from_arrow_type(name, arrow_type.storage_type)
     if types.is_dictionary(arrow_type):
-        return of_type(name, arrow_type.value_type)
+        return from_arrow_type(name, arrow_type.value_type)
     if (
         types.is_integer(arrow_type)
         or types.is_floating(arrow_type)
         or types.is_boolean(arrow_type)
         or _is_time(arrow_type)
     ):
-        return FileColumn(
-            name, "numbers", pa.array([], arrow_type).to_numpy(zero_copy_only=False).dtype
-        )
+        dtype = pa.array([], arrow_type).to_numpy(zero_copy_only=False).dtype
+        return FileColumn(name, "numbers", dtype)
     if is_list(arrow_type):
-        inner = of_type(name, arrow_type.value_type)
+        inner = from_arrow_type(name, arrow_type.value_type)
         if inner.kind == "numbers" and types.is_fixed_size_list(arrow_type):
             return inner._replace(shape=(arrow_type.list_size, *inner.shape))
         if inner.kind == "numbers" and not inner.shape:
@@ -187,11 +179,9 @@ def of_type(name: str, arrow_type: pa.DataType) -> FileColumn:
     )
     if any(check(arrow_type) for check in binary):
         return FileColumn(name, "bytes")
-    return (
-        FileColumn(name, "null")
-        if types.is_null(arrow_type)
-        else FileColumn(name, "object", arrow_type=arrow_type)
-    )
+    if types.is_null(arrow_type):
+        return FileColumn(name, "null")
+    return FileColumn(name, "object", arrow_type=arrow_type)
 
 
 def _axes(tensor: pa.FixedShapeTensorType) -> Sequence[int]:
@@ -228,32 +218,32 @@ def times_as_in_tables(values: Any) -> Any:
     return values.cast(pa.string()) if pa.types.is_time(arrow_type) else values
 
 
-def with_gaps(column: FileColumn) -> FileColumn:
-    """Return the column that holds missing values too.
+def as_nullable(column: FileColumn) -> FileColumn:
+    """Return the nullable version of a column.
 
-    Floats have NaN for them, but would round integers.
+    Floats stay as they are, since they have NaN. Integers do not become floats, which would round.
     """
     if column.kind != "numbers" or column.dtype.kind in "fmM":
         return column
     return column._replace(kind="object" if column.shape else "nullable")
 
 
-def has_gaps(values: Any) -> bool:
-    """Return whether an Arrow array of a column of numbers lacks any."""
-    values = _plain(values)
-    return bool(values.null_count) or (is_list(values.type) and has_gaps(values.flatten()))
+def has_nulls(values: Any) -> bool:
+    """Return whether an Arrow array of numbers has nulls at any depth."""
+    values = _unwrap(values)
+    return bool(values.null_count) or (is_list(values.type) and has_nulls(values.flatten()))
 
 
-def common(first: FileColumn, second: FileColumn) -> FileColumn | None:
+def common_column(first: FileColumn, second: FileColumn) -> FileColumn | None:
     """Return the column that holds the values of both; None if there is none."""
     if first == second:
         return first
     for one, other in ((first, second), (second, first)):
         if one.kind == "null" or (_has_empty_lists(one) and other.kind in ("list", "object")):
-            return with_gaps(other)
+            return as_nullable(other)
         if one.kind == "nullable" or (one.kind == "object" and one.shape):
-            complete = common(one._replace(kind="numbers"), other)
-            return complete and with_gaps(complete)
+            complete = common_column(one._replace(kind="numbers"), other)
+            return complete and as_nullable(complete)
     if (first.kind, first.shape, first.classes) != (second.kind, second.shape, second.classes):
         return None
     if first.dtype is None or second.dtype is None:
@@ -284,12 +274,12 @@ class MissingValues(DataError):
 
 
 class BrokenCell(NamedTuple):
-    """Takes the place of a cell that cannot be read, so that it costs one sample and not its block."""
+    """Replaces a cell that cannot be read, so that only one sample is lost and not its block."""
 
     reason: str
 
 
-def decoded(decode: Callable[[Any], Any], content: Any) -> Any:
+def try_decode(decode: Callable[[Any], Any], content: Any) -> Any:
     """Return decode(content), or a BrokenCell if the content makes that fail, or is one."""
     if isinstance(content, BrokenCell):
         return content
@@ -301,67 +291,71 @@ def decoded(decode: Callable[[Any], Any], content: Any) -> Any:
         return BrokenCell(one_line(error) or type(error).__name__)
 
 
-def held_rows(columns: Sequence[FileColumn], values: Mapping[str, Any], count: int) -> Rows:
-    """Return `count` samples as the loader holds them.
+def to_stored_rows(columns: Sequence[FileColumn], values: Mapping[str, Any], count: int) -> Rows:
+    """Convert `count` samples to the stored form.
 
-    If cells are broken, they are blank, and the rows have REASONS too.
+    Broken cells become blank, and the rows then have a REASONS column too.
 
-    values: by column, as `held` takes them; a column that is absent has missing cells.
+    Args:
+        values: by column, as `to_stored` takes them. An absent column counts as all missing.
+
     Raises: MissingValues.
     """
     reasons: dict[int, str] = {}
 
-    def bisected(column: FileColumn, cells: Any, start: int) -> Rows:
-        result = decoded(lambda part: held(column, part), cells)
+    def convert(column: FileColumn, cells: Any, start: int) -> Rows:
+        """Convert the cells; on failure, bisect them to isolate the broken ones."""
+        result = try_decode(lambda part: to_stored(column, part), cells)
         if not isinstance(result, BrokenCell):
             return {column.name: result}
-        if half := len(cells) // 2:
-            return joined(
-                [
-                    bisected(column, cells[:half], start),
-                    bisected(column, cells[half:], start + half),
-                ]
-            )
+        half = len(cells) // 2
+        if half:
+            left = convert(column, cells[:half], start)
+            right = convert(column, cells[half:], start + half)
+            return concat_rows([left, right])
         reasons.setdefault(start, f"column {column.name!r}: {result.reason}")
-        return blank([column], 1)
+        return blank_rows([column], 1)
 
     rows: Rows = {}
     for column in columns:
         cells = values[column.name] if column.name in values else [None] * count
-        rows |= bisected(column, cells, 0)
+        rows |= convert(column, cells, 0)
     if reasons:
         rows[REASONS] = np.array([reasons.get(row) for row in range(count)], object)
     return rows
 
 
-def held(column: FileColumn, values: Any) -> Any:
-    """Return values in the form that the loader holds.
+def to_stored(column: FileColumn, values: Any) -> Any:
+    """Convert a column's values to the stored form.
 
-    values: a numpy array, an Arrow array, or a list of cells.
+    Args:
+        values: a numpy array, an Arrow array, or a list of cells.
 
     Raises: MissingValues, and any error of a library for a broken cell.
     """
     if isinstance(values, np.ndarray):
-        return _widened(column, values)
+        return _cast_exactly(column, values)
     if isinstance(values, list):
-        return _held_cells(column, values)
-    values = _plain(values)
+        return _store_cells(column, values)
+    values = _unwrap(values)
     if column.kind in ("object", "null"):
-        return _held_cells(column._replace(dtype=None), objects_of(column, values))
+        return _store_cells(column._replace(dtype=None), objects_of(column, values))
     if column.kind == "numbers":
-        if column.dtype.kind in "biu" and has_gaps(values):
+        if column.dtype.kind in "biu" and has_nulls(values):
             raise MissingValues(
                 f"column {column.name!r}: expected {column} in each row, as the file states, got "
                 "missing values"
             )
-        return _numbers(column, values).reshape(len(values), *column.shape)
+        return _flat_numbers(column, values).reshape(len(values), *column.shape)
     if pa.types.is_null(values.type):
         return pa.nulls(len(values), pa.large_binary())
     if column.kind == "nullable":
         offsets = np.arange(len(values) + 1) * column.dtype.itemsize
-        return of_buffers(offsets, _numbers(column, values).view(np.uint8), missing_in(values))
+        return from_buffers(
+            offsets, _flat_numbers(column, values).view(np.uint8), null_mask(values)
+        )
     if column.kind == "list":
-        return _held_lists(column, values)
+        return _store_lists(column, values)
     if pa.types.is_struct(values.type):
         content = values.flatten()[values.type.get_field_index("bytes")]
         if content.null_count > values.null_count:
@@ -370,116 +364,115 @@ def held(column: FileColumn, values: Any) -> Any:
                 "path"
             )
         values = content
-    values = values.cast(_large(values.type))
+    values = values.cast(_large_type(values.type))
     values.validate(full=column.kind == "text")  # Parquet's reader does not check UTF-8
     return values.view(pa.large_binary())
 
 
-def _held_cells(column: FileColumn, cells: list[Any]) -> Any:
+def _store_cells(column: FileColumn, cells: list[Any]) -> Any:
     if BrokenCell in map(type, cells):
         raise ValueError(next(cell.reason for cell in cells if isinstance(cell, BrokenCell)))
     if column.kind in ("object", "null"):
-        return pa.array(
-            [pickle.dumps(_as_array(cell, column), 5) for cell in cells], pa.large_binary()
-        )
+        pickles = [pickle.dumps(_as_array(cell, column), protocol=5) for cell in cells]
+        return pa.array(pickles, pa.large_binary())
     if column.kind == "numbers":
         return np.array(cells, column.dtype)
     if column.kind in ("nullable", "list"):
-        numbers = pa.from_numpy_dtype(column.dtype)
-        return held(
-            column, pa.array(cells, pa.large_list(numbers) if column.kind == "list" else numbers)
-        )
-    return pa.array(cells, pa.large_string() if column.kind == "text" else pa.large_binary()).view(
-        pa.large_binary()
-    )
+        number_type = pa.from_numpy_dtype(column.dtype)
+        cell_type = pa.large_list(number_type) if column.kind == "list" else number_type
+        return to_stored(column, pa.array(cells, cell_type))
+    cell_type = pa.large_string() if column.kind == "text" else pa.large_binary()
+    return pa.array(cells, cell_type).view(pa.large_binary())
 
 
 def objects_of(column: FileColumn, values: pa.Array) -> list[Any]:
     """Return Arrow's values as the cells of a column of objects."""
-    values = _plain(values)
+    values = _unwrap(values)
     if pa.types.is_struct(values.type) and tuple(field.name for field in values.type) == ENCODED:
         texts, arrays = (field.to_pylist() for field in values.flatten())
         return [
-            of_npy(array) if text is None else json.loads(text)
+            from_npy(array) if text is None else json.loads(text)
             for text, array in zip(texts, arrays, strict=True)
         ]
     if column.dtype is None:
-        column = column._replace(dtype=of_type("", values.type).dtype)
+        column = column._replace(dtype=from_arrow_type("", values.type).dtype)
     return [_as_array(cell, column) for cell in values.to_pylist()]
 
 
-def _held_lists(column: FileColumn, values: pa.Array) -> pa.Array:
-    elements = _plain(values.flatten())
-    ends = np.concatenate(
-        [[0], np.cumsum(values.value_lengths().fill_null(0).to_numpy(), dtype=np.int64)]
-    )
-    lists = of_buffers(
-        ends * column.dtype.itemsize, _numbers(column, elements).view(np.uint8), missing_in(values)
-    )
+def _store_lists(column: FileColumn, values: pa.Array) -> pa.Array:
+    elements = _unwrap(values.flatten())
+    lengths = values.value_lengths().fill_null(0).to_numpy()
+    ends = np.concatenate([[0], np.cumsum(lengths, dtype=np.int64)])
+    content = _flat_numbers(column, elements).view(np.uint8)
+    lists = from_buffers(ends * column.dtype.itemsize, content, null_mask(values))
     if not elements.null_count or column.dtype.kind in "fmM":
         return lists
+
+    # Integers and booleans have no NaN, so a list with a null is stored as JSON.
     cells = lists.to_pylist()
-    for row in np.unique(
-        np.searchsorted(ends, np.flatnonzero(missing_in(elements)), "right") - 1
-    ).tolist():
+    rows_of_nulls = np.searchsorted(ends, np.flatnonzero(null_mask(elements)), "right") - 1
+    for row in np.unique(rows_of_nulls).tolist():
         text = json.dumps(values[row].as_py()).encode()
-        cells[row] = _GAPS + text.ljust(len(text) + -len(text) % column.dtype.itemsize)
+        cells[row] = _JSON_LIST_MARK + text.ljust(round_up(len(text), column.dtype.itemsize))
     return pa.array(cells, pa.large_binary())
 
 
-def _plain(values: Any) -> pa.Array:
+def _unwrap(values: Any) -> pa.Array:
     """Return Arrow's values as one array, without an extension type or a dictionary."""
     if isinstance(values, pa.ChunkedArray):
         values = values.chunk(0) if values.num_chunks == 1 else values.combine_chunks()
-    if isinstance(values.type, pa.FixedShapeTensorType) and _axes(values.type) != sorted(
-        _axes(values.type)
-    ):
-        storage = values.storage
-        size = storage.type.list_size
-        within = np.arange(size).reshape(values.type.shape).transpose(_axes(values.type)).ravel()
-        starts = (storage.offset + np.arange(len(storage))) * size
-        elements = storage.values.take(np.add.outer(starts, within).ravel())
-        return pa.FixedSizeListArray.from_arrays(elements, size, mask=storage.is_null())
+    if isinstance(values.type, pa.FixedShapeTensorType):
+        axes = _axes(values.type)
+        if axes != sorted(axes):
+            return _transposed_tensors(values, axes)
     if isinstance(values, pa.ExtensionArray):
         values = values.storage
     if isinstance(values, pa.DictionaryArray):
-        values = values.cast(
-            pa.dictionary(pa.int64(), _large(values.type.value_type))
-        ).dictionary_decode()
+        large_type = pa.dictionary(pa.int64(), _large_type(values.type.value_type))
+        values = values.cast(large_type).dictionary_decode()
     return values
 
 
-def _large(arrow_type: pa.DataType) -> pa.DataType:
-    kind = of_type("", arrow_type).kind
-    return (
-        pa.large_string()
-        if kind == "text"
-        else pa.large_binary()
-        if kind == "bytes"
-        else arrow_type
-    )
+def _transposed_tensors(values: Any, axes: Sequence[int]) -> pa.Array:
+    """Return tensors with permuted axes as flat lists in their logical order."""
+    storage = values.storage
+    size = storage.type.list_size
+    within = np.arange(size).reshape(values.type.shape).transpose(axes).ravel()
+    starts = (storage.offset + np.arange(len(storage))) * size
+    elements = storage.values.take(np.add.outer(starts, within).ravel())
+    return pa.FixedSizeListArray.from_arrays(elements, size, mask=storage.is_null())
 
 
-def _numbers(column: FileColumn, values: pa.Array) -> Array:
-    """Return the flat values of an Arrow array of numbers, or of lists of a fixed size; NaN, NaT or
-    0 for a missing number.
-    """
+def _large_type(arrow_type: pa.DataType) -> pa.DataType:
+    """Return the variant of a string or binary type with 64-bit offsets; other types unchanged."""
+    kind = from_arrow_type("", arrow_type).kind
+    if kind == "text":
+        return pa.large_string()
+    if kind == "bytes":
+        return pa.large_binary()
+    return arrow_type
+
+
+def _flat_numbers(column: FileColumn, values: pa.Array) -> Array:
+    """Flatten an Arrow array of numbers or of fixed-size lists. Nulls become NaN, NaT or 0."""
     is_nested = pa.types.is_fixed_size_list(values.type)
     is_untyped = pa.types.is_null(values.type)
     if is_untyped or (values.null_count and not pa.types.is_floating(values.type)):
-        size = math.prod(column.shape if is_untyped else of_type("", values.type).shape)
-        numbers = np.full(
-            (len(values), size), np.array(None if column.dtype.kind in "fmM" else 0, column.dtype)
-        )
+        shape = column.shape if is_untyped else from_arrow_type("", values.type).shape
+        size = math.prod(shape)
+        filler = np.array(None if column.dtype.kind in "fmM" else 0, column.dtype)
+        numbers = np.full((len(values), size), filler)
         if values.null_count < len(values):
-            numbers[~missing_in(values)] = _numbers(column, values.drop_null()).reshape(-1, size)
+            numbers[~null_mask(values)] = _flat_numbers(column, values.drop_null()).reshape(
+                -1, size
+            )
         return numbers.reshape(-1)
     if is_nested:
-        return _numbers(column, _plain(values.flatten()))
-    return _widened(column, values.to_numpy(zero_copy_only=False))
+        return _flat_numbers(column, _unwrap(values.flatten()))
+    return _cast_exactly(column, values.to_numpy(zero_copy_only=False))
 
 
-def _widened(column: FileColumn, numbers: Array) -> Array:
+def _cast_exactly(column: FileColumn, numbers: Array) -> Array:
     """Return a file's numbers in the dtype of all files.
 
     Raises: MissingValues if that changes any.
@@ -507,10 +500,10 @@ def _as_array(cell: Any, column: FileColumn) -> Any:
         array = np.array(cell, column.dtype)
     if column.shape:
         array = array.reshape(column.shape)
-    return array.tolist() if array.dtype == object else _widened(column, array)
+    return array.tolist() if array.dtype == object else _cast_exactly(column, array)
 
 
-def of_npy(content: bytes) -> Array:
+def from_npy(content: bytes) -> Array:
     """Return the array of an .npy file, in the machine's byte order."""
     array = np.load(io.BytesIO(content), allow_pickle=False)
     return array.astype(array.dtype.newbyteorder("="), copy=False)
@@ -519,7 +512,7 @@ def of_npy(content: bytes) -> Array:
 def require_valid(values: Any) -> None:
     """Raise ArrowInvalid for damaged offsets in an Arrow array.
 
-    A text that is no UTF-8 is left to `held_rows`.
+    Text that is not UTF-8 is left to `to_stored_rows`.
     """
     for chunk in getattr(values, "chunks", [values]):
         try:
@@ -547,13 +540,19 @@ def _with_bytes(arrow_type: pa.DataType) -> pa.DataType:
     return binary.get(str(arrow_type), arrow_type)
 
 
-def missing_in(values: pa.Array) -> Array:
+def null_mask(values: pa.Array) -> Array:
     """Return whether each cell is missing."""
     return values.is_null().to_numpy(zero_copy_only=False)
 
 
-def of_buffers(offsets: Array, content: Array, missing: Array) -> pa.Array:
-    """Return cells of bytes without a copy. offsets: (n + 1,) i64; content: u8; missing: (n,) bool."""
+def from_buffers(offsets: Array, content: Array, missing: Array) -> pa.Array:
+    """Return a binary Arrow array over these buffers, without a copy.
+
+    Args:
+        offsets: (n + 1,) i64.
+        content: u8.
+        missing: (n,) bool.
+    """
     valid = pa.py_buffer(np.packbits(~missing, bitorder="little")) if missing.any() else None
     return pa.Array.from_buffers(
         pa.large_binary(), len(missing), [valid, pa.py_buffer(offsets), pa.py_buffer(content)]
@@ -569,17 +568,18 @@ def buffers(cells: pa.Array) -> tuple[Array, Array]:
     return offsets - offsets[0], np.frombuffer(content or b"", np.uint8)[offsets[0] : offsets[-1]]
 
 
-def blank(columns: Sequence[FileColumn], count: int) -> Rows:
+def blank_rows(columns: Sequence[FileColumn], count: int) -> Rows:
     """Return rows of zeros and missing cells."""
-    return {
-        column.name: np.zeros((count, *column.shape), column.dtype)
-        if column.kind == "numbers"
-        else pa.nulls(count, pa.large_binary())
-        for column in columns
-    }
+    rows = {}
+    for column in columns:
+        if column.kind == "numbers":
+            rows[column.name] = np.zeros((count, *column.shape), column.dtype)
+        else:
+            rows[column.name] = pa.nulls(count, pa.large_binary())
+    return rows
 
 
-def taken(rows: Rows, index: Array) -> Rows:
+def take_rows(rows: Rows, index: Array) -> Rows:
     """Return a copy of these rows. index: i64, within the rows."""
     if all(isinstance(values, np.ndarray) for values in rows.values()):
         return {name: values.take(index, 0) for name, values in rows.items()}
@@ -592,69 +592,68 @@ def taken(rows: Rows, index: Array) -> Rows:
     }
 
 
-def joined(parts: Sequence[Rows]) -> Rows:
+def concat_rows(parts: Sequence[Rows]) -> Rows:
     """Return the rows of all parts, of which there is at least one."""
     if len(parts) == 1:
         return parts[0]
-    return {
-        name: (np.concatenate if isinstance(values, np.ndarray) else pa.concat_arrays)(
-            [part[name] for part in parts]
-        )
-        for name, values in parts[0].items()
-    }
+    rows = {}
+    for name, values in parts[0].items():
+        concatenate = np.concatenate if isinstance(values, np.ndarray) else pa.concat_arrays
+        rows[name] = concatenate([part[name] for part in parts])
+    return rows
 
 
-def size_of(rows: Mapping[str, Any]) -> int:
+def nbytes_of(rows: Mapping[str, Any]) -> int:
     """Return the bytes of rows."""
     return sum(values.nbytes for values in rows.values())
 
 
-def cells_of(column: FileColumn, values: Any) -> Array:
-    """Return held values as a user gets them: one array if the cells are numbers of one shape, else
-    a 1-d object array.
+def from_stored(column: FileColumn, values: Any) -> Array:
+    """Convert stored values to what a user gets.
 
-    Images and sounds stay bytes.
+    That is one array if the cells are numbers of one shape, else a 1-d object array. Images and
+    sounds stay bytes.
     """
     if column.kind == "numbers":
         return values
     if column.kind == "nullable":
         cells = np.full(len(values), None)
         offsets, content = buffers(values)
-        present = ~missing_in(values)
+        present = ~null_mask(values)
         cells[present] = content.view(column.dtype)[offsets[:-1][present] // column.dtype.itemsize]
         return cells
     if column.kind == "list":
-        return _lists(column, values)
+        return _load_lists(column, values)
     if column.kind in ("object", "null"):
-        # `held` made these bytes, not the file
+        # `to_stored` made these bytes, not the file
         return as_column([pickle.loads(cell) for cell in values.to_pylist()])
-    return (values.view(pa.large_string()) if column.kind == "text" else values).to_numpy(
-        zero_copy_only=False
-    )
+    if column.kind == "text":
+        values = values.view(pa.large_string())
+    return values.to_numpy(zero_copy_only=False)
 
 
-def _lists(column: FileColumn, values: pa.Array) -> Array:
+def _load_lists(column: FileColumn, values: pa.Array) -> Array:
+    """Return stored lists as a 2-d array if they all have one length, else as an object array."""
     offsets, content = buffers(values)
     numbers = content.view(column.dtype).copy()
     ends = offsets // column.dtype.itemsize
     incomplete = []
     if column.dtype.kind in "biu" and len(content):
-        candidates = (content.take(offsets[:-1], mode="clip") == _GAPS[0]).nonzero()[0].tolist()
+        candidates = (
+            (content.take(offsets[:-1], mode="clip") == _JSON_LIST_MARK[0]).nonzero()[0].tolist()
+        )
         incomplete = [
             row
             for row in candidates
-            if content[offsets[row] : offsets[row + 1]].tobytes().startswith(_GAPS)
+            if content[offsets[row] : offsets[row + 1]].tobytes().startswith(_JSON_LIST_MARK)
         ]
-    if (
-        len(values)
-        and not values.null_count
-        and not incomplete
-        and (ends[1:] - ends[:-1] == ends[1]).all()
-    ):
+    is_complete = not values.null_count and not incomplete
+    if len(values) and is_complete and (ends[1:] - ends[:-1] == ends[1]).all():
         return numbers.reshape(len(values), ends[1])
     lists = [numbers[start:stop] for start, stop in itertools.pairwise(ends.tolist())]
     for row in incomplete:
-        lists[row] = json.loads(values[row].as_py().removeprefix(_GAPS))
-    for row in np.flatnonzero(missing_in(values)) if values.null_count else ():
-        lists[row] = None
+        lists[row] = json.loads(values[row].as_py().removeprefix(_JSON_LIST_MARK))
+    if values.null_count:
+        for row in np.flatnonzero(null_mask(values)):
+            lists[row] = None
     return np.fromiter(lists, object, len(lists))

@@ -10,18 +10,19 @@ from collections.abc import Iterator
 import numpy as np
 
 from hpcai.core.xp import Array
-from hpcai.data.loading import columns as forms
+from hpcai.data.loading import columns as columnar
 from hpcai.data.loading.columns import Rows
 from hpcai.data.loading.index import SourceIndex
-from hpcai.data.loading.reading import Piece, count_of, read_block, stored_columns
+from hpcai.data.loading.reading import Piece, num_rows, read_block, stored_columns
 
 ARRAY_BYTES = 500
-"""About the memory of an array beside its values."""
+"""The approximate overhead of an array object."""
 
 
 class BlockCursor:
-    """Keeps the latest pieces of blocks, and its place in the latest block, so that ascending calls
-    read each block once.
+    """Random access to the samples in storage, with a FIFO cache of pieces of blocks.
+
+    It remembers its place in the latest block, so ascending requests read each block once.
     """
 
     def __init__(self, index: SourceIndex):
@@ -29,38 +30,44 @@ class BlockCursor:
         self._lock = threading.Lock()
         self._unread: Iterator[Piece] = iter(())
         self._position = 0
-        self._kept = collections.OrderedDict[int, Rows]()
-        """The pieces by their first samples, oldest first."""
-        self._kept_starts: list[int] = []
-        self._kept_bytes = 0
+        """The number of the next sample that `_unread` yields."""
+        self._cached = collections.OrderedDict[int, Rows]()
+        """The cached pieces by the number of their first sample, oldest first."""
+        self._cached_starts: list[int] = []
+        self._cached_bytes = 0
 
     def take(self, ids: Array, max_bytes: int) -> Rows:
-        """Return the samples with these ascending numbers.
+        """Return the samples with these numbers.
 
-        max_bytes: of the pieces to keep beside the latest.
+        Args:
+            ids: ascending sample numbers.
+            max_bytes: the size limit of the cache, not counting the latest piece.
         """
         parts = []
         with self._lock:
             while len(ids):
-                start, rows = self._find(int(ids[0])) or self._read(int(ids[0]), max_bytes)
-                count = np.searchsorted(ids, start + count_of(rows))
-                parts.append(forms.taken(rows, ids[:count] - start))
+                sample = int(ids[0])
+                start, rows = self._find(sample) or self._read(sample, max_bytes)
+                count = np.searchsorted(ids, start + num_rows(rows))
+                parts.append(columnar.take_rows(rows, ids[:count] - start))
                 ids = ids[count:]
-        return forms.joined(parts or [forms.blank(stored_columns(self._index), 0)])
+        return columnar.concat_rows(parts or [columnar.blank_rows(stored_columns(self._index), 0)])
 
     def _find(self, sample: int) -> tuple[int, Rows] | None:
-        if before := bisect.bisect(self._kept_starts, sample):
-            start = self._kept_starts[before - 1]
-            if sample < start + count_of(self._kept[start]):
-                return start, self._kept[start]
+        """Return (first sample, rows) of the cached piece that contains a sample, if any."""
+        before = bisect.bisect(self._cached_starts, sample)
+        if before:
+            start = self._cached_starts[before - 1]
+            if sample < start + num_rows(self._cached[start]):
+                return start, self._cached[start]
         return None
 
     def _read(self, sample: int, max_bytes: int) -> tuple[int, Rows]:
-        """Return the piece with a sample, after the number of its first one."""
-        while self._kept_bytes > max_bytes:
-            start, rows = self._kept.popitem(last=False)
-            self._kept_starts.remove(start)
-            self._kept_bytes -= _footprint(rows)
+        """Read and cache the piece that contains a sample, and return (first sample, rows)."""
+        while self._cached_bytes > max_bytes:
+            start, rows = self._cached.popitem(last=False)
+            self._cached_starts.remove(start)
+            self._cached_bytes -= _footprint(rows)
 
         block = int(np.searchsorted(self._index.starts, sample, "right")) - 1
         block_start, block_stop = self._index.starts[block : block + 2].tolist()
@@ -72,16 +79,16 @@ class BlockCursor:
         while stop <= sample:
             rows, _ = next(self._unread)
             start = stop
-            stop += count_of(rows)
+            stop += num_rows(rows)
         if stop == block_stop:
             list(self._unread)  # runs the block's last checks, and closes its file
         self._position = stop
 
-        self._kept[start] = rows
-        bisect.insort(self._kept_starts, start)
-        self._kept_bytes += _footprint(rows)
+        self._cached[start] = rows
+        bisect.insort(self._cached_starts, start)
+        self._cached_bytes += _footprint(rows)
         return start, rows
 
 
 def _footprint(rows: Rows) -> int:
-    return forms.size_of(rows) + ARRAY_BYTES * len(rows)
+    return columnar.nbytes_of(rows) + ARRAY_BYTES * len(rows)

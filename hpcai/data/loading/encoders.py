@@ -32,7 +32,7 @@ ADDED_COLUMNS = (
     "__key__",
     *(f"__index_level_{level}__" for level in range(8)),
 )
-"""The columns that formats and pandas add. They are no inputs."""
+"""The columns that formats and pandas add. They are not inputs."""
 
 
 def input_columns(batch: Columns, label: str | None, where: str) -> list[str]:
@@ -111,9 +111,8 @@ class ArrayInputs:
             raise DataError(
                 f"expected finite numbers in {name_list(self.names)}, got NaN or infinity"
             )
-        x = arrays.apply_scales(x, spec.encoding).astype(
-            self.dtype, order="C", copy=spec.scale != 1
-        )
+        x = arrays.apply_scales(x, spec.encoding)
+        x = x.astype(self.dtype, order="C", copy=spec.scale != 1)
         if spec.scale != 1:
             x *= spec.scale
             x += spec.shift
@@ -121,8 +120,7 @@ class ArrayInputs:
 
 
 class TableInputs:
-    """The inputs of a model whose columns have names: scaled numbers, dates and one-hot categories,
-    as for a table in memory.
+    """Encodes named columns as for an in-memory table: scaled numbers, dates, one-hot categories.
 
     Attributes:
         unseen: by column, some of the values that have no feature.
@@ -166,7 +164,7 @@ class ClassTargets:
     Args:
         name: of the column.
         classes: the model's, in the order of its outputs.
-        stated: the names that the files give to the column's numbers, if they do.
+        stated: the class names that the files declare for the column's integers, if any.
     """
 
     def __init__(self, name: str, classes: Sequence[Any], stated: Sequence[str] = ()):
@@ -199,11 +197,12 @@ class ClassTargets:
         return np.array([self._numbers[label] for label in labels], np.int64)
 
     def _learn_spellings(self, labels: list[Any]) -> None:
+        """Map labels that are other spellings of a class, as "1" is of 1. Raises: DataError."""
         for label in labels:
             is_missing = label is None or label != label
-            [number] = (
-                [-1] if self._is_stated or is_missing else class_positions([label], self.classes)
-            )
+            number = -1
+            if not self._is_stated and not is_missing:
+                [number] = class_positions([label], self.classes)
             if number < 0:
                 known = name_list([str(name) for name in self.classes])
                 actual = short_repr(self._stated.get(label, label))
@@ -250,9 +249,8 @@ def without_missing_labels(
     if len(cells) and isinstance(cells[0], Decimal):
         cells = cells.astype(np.float64)
     if cells.dtype.kind in "uif":
-        found = cells[
-            np.isin(cells, np.array([float(mark) for mark in marks if is_number(mark)]))
-        ].tolist()
+        numeric_marks = np.array([float(mark) for mark in marks if is_number(mark)])
+        found = cells[np.isin(cells, numeric_marks)].tolist()
     else:
         found = [cell for cell in cells.tolist() if isinstance(cell, str) and cell in marks]
     if found:

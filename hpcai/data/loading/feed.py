@@ -1,5 +1,9 @@
-"""Turns an index into this rank's shares of the batches of an epoch, from a cache of all samples or
-window by window.
+"""Turns an index into this rank's share of each batch of an epoch.
+
+The samples reach memory in one of three ways, which all give the same order:
+1. A cache holds all samples.
+2. Otherwise the shuffle windows are streamed: one is in memory while the next is read.
+3. A window that does not fit is read in several passes, each of which keeps a part of it.
 """
 
 from __future__ import annotations
@@ -11,11 +15,11 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.comm.algorithms.schedule import ceil_div
 from hpcai.core import log
+from hpcai.core.integers import ceil_div
 from hpcai.core.text import counted, in_bytes
 from hpcai.core.xp import Array
-from hpcai.data.loading import columns as forms
+from hpcai.data.loading import columns as columnar
 from hpcai.data.loading import order, reading
 from hpcai.data.loading.columns import Rows
 from hpcai.data.loading.cursor import BlockCursor
@@ -28,37 +32,42 @@ from hpcai.errors import DataError
 
 WINDOW_BYTES = 256 << 20
 WINDOW_BLOCKS = 16
-"""By default a window has these bytes, or this many blocks if they are larger, but at most a
-quarter of a rank's memory.
+"""A default window has WINDOW_BYTES or WINDOW_BLOCKS blocks, whichever is larger, but takes at most
+a quarter of a rank's memory.
 """
 
 ORDERED_BYTES = 8 << 20
-"""Without shuffling a window has these bytes for each rank."""
+"""The size of a window per rank when the samples are not shuffled."""
 
 CACHE_SHARE = 0.8
-"""The part of the ranks' memory that a cache may take. The rest is for reading and for batches."""
+"""The fraction of the ranks' memory that a cache may take. The rest is for reading and batches."""
 
 ALLOCATOR_FACTOR = 1.5
 """Rows that have just been read take up to this many times their size."""
 
 SLACK_BYTES = 2 * TASK_BYTES
-"""A store may pass a rank's limit by this much, since ranks get whole tasks."""
+"""A store may exceed a rank's limit by this much, since ranks get whole read tasks."""
 
 RUN_BYTES = 1 << 20
-MESSAGE_RUN_BYTES = 8 << 20
-RUN_BATCHES = 1024
-"""A rank gathers about these bytes at a time, on one node and on several, in at most this many
-batches.
-"""
+"""About the bytes that a rank fetches at once from shared memory."""
 
-Cut = Callable[[int], tuple[int, int]]
-"""cut(n) returns where this rank's share of a global batch of n samples starts and stops."""
+MESSAGE_RUN_BYTES = 8 << 20
+"""About the bytes that a rank fetches at once when some come from other nodes."""
+
+RUN_BATCHES = 1024
+"""The maximum number of batches in one fetch."""
+
+ShareBounds = Callable[[int], tuple[int, int]]
+"""Maps the size of a global batch to the (start, stop) of this rank's share within it."""
 
 
 class Share(NamedTuple):
     """This rank's part of a global batch.
 
-    ids: its samples' numbers, if asked for; total: the samples of the global batch.
+    Attributes:
+        rows: the samples, by column.
+        ids: the samples' numbers in the index; only valid if the caller asked for them.
+        total: the size of the global batch.
     """
 
     rows: Rows
@@ -66,10 +75,8 @@ class Share(NamedTuple):
     total: int
 
 
-class _HeldSpan(NamedTuple):
-    """The positions from start to stop of an epoch, all in one window, and the store that now has
-    their samples.
-    """
+class _LoadedSpan(NamedTuple):
+    """Positions [start, stop) of an epoch, all in one window, whose samples are now in `store`."""
 
     start: int
     stop: int
@@ -78,7 +85,9 @@ class _HeldSpan(NamedTuple):
 
 
 class Feed:
-    """The samples of an index on these ranks. The order never depends on how they are held.
+    """Reads the samples of an index into the ranks' memory, and hands out batches of them.
+
+    The order of the samples never depends on whether they are cached or streamed.
 
     Args:
         memory: the bytes that each rank may use.
@@ -87,7 +96,7 @@ class Feed:
 
     Attributes:
         caches: whether all samples are kept. It becomes false if they turn out too large.
-        broken: the parts that were found broken, by their first samples.
+        broken: the parts that were found broken, by the number of their first sample.
     """
 
     def __init__(
@@ -97,12 +106,12 @@ class Feed:
         self.ranks = ranks
         self.memory = memory
         self.lent = lent
-        self._has_media = any(column.kind in forms.MEDIA for column in index.columns)
+        self._has_media = any(column.kind in columnar.MEDIA for column in index.columns)
+        # Ranks get whole blocks, so one may hold up to a block more than the mean.
         self._imbalance = int(index.sizes.max()) if ranks.size > 1 else 0
         self._working_bytes = max(0, reading.working_bytes(index) - reading.FIXED_WORKING_BYTES)
-        self.caches = cache and index.size / ranks.size + self._imbalance <= CACHE_SHARE * (
-            memory - lent
-        )
+        cache_bytes = index.size / ranks.size + self._imbalance
+        self.caches = cache and cache_bytes <= CACHE_SHARE * (memory - lent)
         self.broken: dict[int, Broken] = {}
         self._cache: SampleStore | None = None
         self._cursor = BlockCursor(index)
@@ -121,48 +130,49 @@ class Feed:
         index = self.index
         if self.caches:
             return index.samples
-        size = min(self.memory / 4, max(WINDOW_BYTES, WINDOW_BLOCKS * index.sizes.mean()))
-        return max(1, min(int(size / index.size * index.samples), index.samples))
+        wanted_bytes = max(WINDOW_BYTES, WINDOW_BLOCKS * index.sizes.mean())
+        window_bytes = min(self.memory / 4, wanted_bytes)
+        samples = int(window_bytes / index.size * index.samples)
+        return max(1, min(samples, index.samples))
 
     def needed_bytes(self, window: int) -> int:
-        """Return about the part of `memory` that a rank uses if this many samples are shuffled
-        together.
-        """
+        """Estimate how much of `memory` a rank uses if `window` samples are shuffled together."""
         if self.caches:
             size = (self.index.size / self.ranks.size + self._imbalance) / CACHE_SHARE
         else:
-            load = self._load(
-                window / self.index.samples * self.index.size or self._ordered_bytes()
-            )
-            size = load + ALLOCATOR_FACTOR * (load + self._ahead(load))
+            shuffled_bytes = window / self.index.samples * self.index.size
+            rank_bytes = self._bytes_per_rank(shuffled_bytes or self._unshuffled_window_bytes())
+            size = rank_bytes + ALLOCATOR_FACTOR * (rank_bytes + self._prefetch_bytes(rank_bytes))
         return min(int(size) + 1 + self._working_bytes, self.memory)
 
     @property
-    def _room(self) -> int:
+    def _budget(self) -> int:
         """The bytes that a rank has for samples."""
-        own = self.memory - self.lent
-        return max(own - self._working_bytes, own // 4, 1)
+        available = self.memory - self.lent
+        return max(available - self._working_bytes, available // 4, 1)
 
-    def _load(self, size: float) -> int:
-        """Return about the most that one rank gets of blocks with these bytes."""
-        return int(min(size, size / self.ranks.size + self._imbalance))
+    def _bytes_per_rank(self, total_bytes: float) -> int:
+        """Estimate the largest part that one rank gets of blocks with this total size."""
+        return int(min(total_bytes, total_bytes / self.ranks.size + self._imbalance))
 
-    def _ahead(self, load: int) -> int:
-        """Return the bytes that a rank reads ahead of windows of which it holds `load` bytes."""
-        wanted = max(load, 4 * ORDERED_BYTES, 4 * int(self.index.sizes.mean()))
-        left = int((self._room - load) / ALLOCATOR_FACTOR) - load
+    def _prefetch_bytes(self, rank_bytes: int) -> int:
+        """Return how far a rank reads ahead while it holds `rank_bytes` of a window."""
+        budget = self._budget
+        wanted = max(rank_bytes, 4 * ORDERED_BYTES, 4 * int(self.index.sizes.mean()))
+        free = int((budget - rank_bytes) / ALLOCATOR_FACTOR) - rank_bytes
         if self._has_media:
-            left -= self._room // 4  # for the batches that are decoded ahead
-        return min(wanted, self._room // 4, max(left, self._room // 16), self.index.size)
+            free -= budget // 4  # for the batches that are decoded ahead
+        allowed = min(budget // 4, max(free, budget // 16))
+        return min(wanted, allowed, self.index.size)
 
-    def _ordered_bytes(self) -> int:
-        """Return the size of a window without shuffling."""
+    def _unshuffled_window_bytes(self) -> int:
+        """Return the size of a window when the samples keep the order of the files."""
         if self.caches:
             return self.index.size + 1
         per_rank = max(ORDERED_BYTES, int(self.index.sizes.mean()))
         if self.ranks.size == 1:
             per_rank = TASK_BYTES // 2  # a window of one task is not copied into the store
-        return max(1, min(per_rank, self._room // 4)) * self.ranks.size
+        return max(1, min(per_rank, self._budget // 4)) * self.ranks.size
 
     def cache(self) -> SampleStore | None:
         """Return the store of all samples, which the first call reads; None if they are not cached.
@@ -175,7 +185,10 @@ class Feed:
         return self._cache
 
     def release(self) -> None:
-        """Free the samples, which the next use reads again. Not collective, but all ranks call it."""
+        """Free the samples; the next use reads them again.
+
+        Not collective, but all ranks must call it.
+        """
         self._cache = None
         self._cursor = BlockCursor(self.index)
 
@@ -192,20 +205,25 @@ class Feed:
     def _read(
         self, blocks: Array, keep: reading.Keep | None = None, scale: float = 1.0
     ) -> SampleStore | None:
-        """Return a store with the rows of these blocks; None if they don't fit.
+        """Return a store with the rows of these blocks; None if they don't fit. Collective.
 
-        keep, scale: see ReadAhead. Collective.
+        Args:
+            blocks: the blocks to read.
+            keep: selects the samples to keep; by default all.
+            scale: the fraction of the samples that `keep` selects.
         """
-        columns = (
-            stored_columns(self.index) if keep is None else (*stored_columns(self.index), NUMBER)
-        )
-        load = int(scale * self._load(self.index.sizes[blocks].sum()))
-        if load > max(self._room // 4, SLACK_BYTES):
+        columns = stored_columns(self.index)
+        if keep is not None:
+            columns = (*columns, NUMBER)
+        budget = self._budget
+        rank_bytes = int(scale * self._bytes_per_rank(self.index.sizes[blocks].sum()))
+        if rank_bytes > max(budget // 4, SLACK_BYTES):
             release_freed_memory()
-        ahead = min(max(self._room // 16, 2 * SLACK_BYTES), MAX_TRANSIT_BYTES)
-        store = SampleStore(self.ranks, columns, load, self._room - self._room // 16 + SLACK_BYTES)
+        prefetch = min(max(budget // 16, 2 * SLACK_BYTES), MAX_TRANSIT_BYTES)
+        limit = budget - budget // 16 + SLACK_BYTES
+        store = SampleStore(self.ranks, columns, rank_bytes, limit)
         reader = ReadAhead(
-            self.index, [blocks], self.ranks.rank, self.ranks.size, ahead, keep, scale
+            self.index, [blocks], self.ranks.rank, self.ranks.size, prefetch, keep, scale
         )
         with closing(reader), suppress(StoreFull):
             self.broken.update(store.fill(reader))
@@ -220,148 +238,178 @@ class Feed:
         start: int,
         stop: int,
         batch: int,
-        cut: Cut,
+        share_bounds: ShareBounds,
         with_ids: bool,
     ) -> Iterator[Share]:
-        """Yield this rank's share of each global batch from position `start` to `stop` of an epoch.
+        """Yield this rank's share of each global batch in a range of an epoch.
 
-        Collective: all ranks advance alike, unless one node caches all samples. window: see
-        order.windows.
+        A position is a place in the epoch's shuffled order. The positions are loaded into memory
+        one span at a time. A batch can cross the end of a span, so its fragments are collected
+        until it is complete.
+
+        Collective: all ranks must advance together, unless one node caches all samples.
+
+        Args:
+            seed: with `epoch`, determines the order.
+            epoch: the number of the epoch.
+            window: about how many samples are shuffled together; 0 keeps the order of the files.
+            start: the position at which the first batch starts.
+            stop: the position at which the last batch ends; that batch may be short.
+            batch: the size of a global batch.
+            share_bounds: tells which part of a global batch belongs to this rank.
+            with_ids: whether the caller needs `Share.ids`.
         """
-        batches = range(start, stop, batch)
-        parts: list[Share] = []  # a batch may have samples of several spans
-        with closing(self._spans(seed, epoch, window, start, stop)) as spans:
+        batch_starts = range(start, stop, batch)
+        pending: list[Share] = []  # the fragments of the current batch
+        with closing(self._load_spans(seed, epoch, window, start, stop)) as spans:
             for span in spans:
-                for part, ends_batch in self._parts(span, seed, batches, cut, with_ids):
-                    parts.append(part)
-                    if ends_batch:
-                        share = _joined(parts)
-                        parts.clear()
+                fragments = self._fetch_fragments(span, seed, batch_starts, share_bounds, with_ids)
+                for fragment, completes_batch in fragments:
+                    pending.append(fragment)
+                    if completes_batch:
+                        share = _concatenate(pending)
+                        pending.clear()
                         yield share
 
-    def _parts(
-        self, span: _HeldSpan, seed: int, batches: range, cut: Cut, with_ids: bool
+    def _fetch_fragments(
+        self,
+        span: _LoadedSpan,
+        seed: int,
+        batch_starts: range,
+        share_bounds: ShareBounds,
+        with_ids: bool,
     ) -> Iterator[tuple[Share, bool]]:
-        """Yield this rank's samples in a span for each batch that touches it, and whether the batch
-        ends there.
+        """Yield (fragment, completes_batch) for each batch that overlaps a span.
 
-        batches: the positions at which the global batches start.
+        The fragment is the part of this rank's share that lies in the span, and may be empty. A
+        fetch can cost messages, so one fetch serves many batches. See `shares` for the arguments.
         """
         window = span.window
+        # The cache numbers its rows as the index does; other stores number them within the window.
         is_cache = span.store is self._cache
-        permuted = order.permutation(window.stop - window.start, seed, window.stream)
-        ids_of = order.numbering(self.index.starts, window.blocks)
-        batch = batches.step
-        first = span.start - (span.start - batches.start) % batch
-        run = batch * self._batches_per_fetch(span.store, batch)
-        for run_start in range(first, span.stop, run):
-            starts = np.arange(run_start, min(run_start + run, span.stop), batch)
-            totals = np.minimum(batch, batches.stop - starts)
-            own = starts[:, None] + cut(batch)
-            own[-1] = starts[-1:] + cut(int(totals[-1]))  # only the last batch may be short
-            own_starts, own_stops = own.clip(span.start, span.stop).T
+        permute = order.permutation(window.stop - window.start, seed, window.stream)
+        to_index_ids = order.numbering(self.index.starts, window.blocks)
+        batch = batch_starts.step
+        # The first batch may have started in the previous span.
+        first_start = span.start - (span.start - batch_starts.start) % batch
+        fetch_length = batch * self._batches_per_fetch(span.store, batch)
 
-            numbers = permuted(order.ranges(own_starts, own_stops) - window.start)
-            ids = ids_of(numbers) if with_ids or is_cache else numbers
-            rows = span.store.fetch(ids if is_cache else numbers)
+        for fetch_start in range(first_start, span.stop, fetch_length):
+            # Find the positions of this rank's share of each batch, clipped to the span.
+            starts = np.arange(fetch_start, min(fetch_start + fetch_length, span.stop), batch)
+            sizes = np.minimum(batch, batch_starts.stop - starts)
+            bounds = starts[:, None] + share_bounds(batch)
+            bounds[-1] = starts[-1:] + share_bounds(int(sizes[-1]))  # only the last may be short
+            share_starts, share_stops = bounds.clip(span.start, span.stop).T
 
-            done = 0
-            for start, total, count in zip(
-                starts.tolist(), totals.tolist(), (own_stops - own_starts).tolist(), strict=True
-            ):
-                part = slice(done, done + count)
-                done += count
-                share = Share(
-                    {name: values[part] for name, values in rows.items()}, ids[part], total
-                )
-                yield share, start + total <= span.stop
+            # Fetch the samples that the shuffle puts at those positions.
+            window_ids = permute(order.ranges(share_starts, share_stops) - window.start)
+            ids = to_index_ids(window_ids) if with_ids or is_cache else window_ids
+            rows = span.store.fetch(ids if is_cache else window_ids)
+
+            # Slice them into one fragment per batch.
+            counts = (share_stops - share_starts).tolist()
+            offset = 0
+            for start, size, count in zip(starts.tolist(), sizes.tolist(), counts, strict=True):
+                part = slice(offset, offset + count)
+                offset += count
+                columns = {name: values[part] for name, values in rows.items()}
+                completes_batch = start + size <= span.stop
+                yield Share(columns, ids[part], size), completes_batch
 
     def _batches_per_fetch(self, store: SampleStore, batch: int) -> int:
         share_bytes = max(store.row_bytes, NUMBER.width) * ceil_div(batch, self.ranks.size)
-        run_bytes = min(RUN_BYTES if store.is_shared else MESSAGE_RUN_BYTES, self.memory / 32)
-        return max(1, min(int(run_bytes / share_bytes), RUN_BATCHES))
+        wanted_bytes = RUN_BYTES if store.is_shared else MESSAGE_RUN_BYTES
+        fetch_bytes = min(wanted_bytes, self.memory / 32)
+        return max(1, min(int(fetch_bytes / share_bytes), RUN_BATCHES))
 
-    def _spans(
-        self, seed: int, epoch: int, length: int, start: int, stop: int
-    ) -> Generator[_HeldSpan]:
-        """Hold the positions from start to stop in turn: in the cache, else by windows while they
-        fit, else in passes.
+    def _load_spans(
+        self, seed: int, epoch: int, window_length: int, start: int, stop: int
+    ) -> Generator[_LoadedSpan]:
+        """Load the positions [start, stop) of an epoch, and yield each span while it is in memory.
+
+        A span is normally one window. Once a window does not fit, it and all later ones are read
+        in passes.
         """
         cache = self.cache()
+        unshuffled_bytes = self._unshuffled_window_bytes()
         windows = order.windows(
-            self.index.rows, self.index.sizes, seed, epoch, length, self._ordered_bytes()
+            self.index.rows, self.index.sizes, seed, epoch, window_length, unshuffled_bytes
         )
         windows = [
             window for window in windows if max(window.start, start) < min(window.stop, stop)
         ]
-        with closing((cache for _ in windows) if cache else self._stream(windows)) as stores:
+        stores = (cache for _ in windows) if cache else self._stream_windows(windows)
+        with closing(stores):
             for window in windows:
-                first = max(window.start, start)
-                last = min(window.stop, stop)
-                if store := next(stores, None):
-                    yield _HeldSpan(first, last, window, store)
+                span_start = max(window.start, start)
+                span_stop = min(window.stop, stop)
+                store = next(stores, None)
+                if store is None:
+                    yield from self._read_in_passes(window, seed, span_start, span_stop)
                 else:
-                    yield from self._passes(window, seed, first, last)
+                    yield _LoadedSpan(span_start, span_stop, window, store)
 
-    def _stream(self, windows: Sequence[OrderWindow]) -> Generator[SampleStore]:
-        """Yield a store with each window, and read the next meanwhile.
+    def _stream_windows(self, windows: Sequence[OrderWindow]) -> Generator[SampleStore]:
+        """Yield a store filled with each window in turn, and prefetch the next meanwhile.
 
-        End early unless there is room for that.
+        Stop early if the memory does not suffice for that.
         """
-        load = self._load(max(self.index.sizes[window.blocks].sum() for window in windows))
-        ahead = self._ahead(load)
-        # The next window is read while the store still has the present one.
-        limit = math.ceil((self._room - ALLOCATOR_FACTOR * ahead) / (1 + ALLOCATOR_FACTOR))
-        if load > limit:
+        largest = max(self.index.sizes[window.blocks].sum() for window in windows)
+        rank_bytes = self._bytes_per_rank(largest)
+        prefetch = self._prefetch_bytes(rank_bytes)
+        # The next window is read while the store still has the current one.
+        limit = math.ceil((self._budget - ALLOCATOR_FACTOR * prefetch) / (1 + ALLOCATOR_FACTOR))
+        if rank_bytes > limit:
             return
         store = SampleStore(
-            self.ranks, stored_columns(self.index), load, limit + SLACK_BYTES, is_reused=True
+            self.ranks, stored_columns(self.index), rank_bytes, limit + SLACK_BYTES, is_reused=True
         )
-        reader = ReadAhead(
-            self.index,
-            (window.blocks for window in windows),
-            self.ranks.rank,
-            self.ranks.size,
-            ahead,
-        )
+        blocks = (window.blocks for window in windows)
+        reader = ReadAhead(self.index, blocks, self.ranks.rank, self.ranks.size, prefetch)
         with closing(store), closing(reader), suppress(StoreFull):
             for _ in windows:
                 self.broken.update(store.fill(reader))
-                if self._has_media and self._room < WINDOW_BYTES:
-                    release_freed_memory()  # decoding uses another allocator than reading
+                if self._has_media and self._budget < WINDOW_BYTES:
+                    release_freed_memory()  # decoding and reading use different allocators
                 yield store
 
-    def _passes(self, window: OrderWindow, seed: int, start: int, stop: int) -> Iterator[_HeldSpan]:
-        """Read a window as often as the memory requires.
+    def _read_in_passes(
+        self, window: OrderWindow, seed: int, start: int, stop: int
+    ) -> Iterator[_LoadedSpan]:
+        """Yield the positions [start, stop) of a window in spans that fit into memory.
 
-        Each pass keeps only the samples of the next positions.
+        Each pass reads the whole window, and keeps only the samples of the next span. If they
+        don't fit after all, the span is halved.
         """
         samples = window.stop - window.start
-        size = int(self.index.sizes[window.blocks].sum())
-        capacity = CACHE_SHARE * self._room
-        count = samples
-        if self._load(size) > capacity:
-            count = max(1, int(samples * capacity / self._load(size + samples * NUMBER.width)))
+        window_bytes = int(self.index.sizes[window.blocks].sum())
+        capacity = CACHE_SHARE * self._budget
+        per_pass = samples
+        if self._bytes_per_rank(window_bytes) > capacity:
+            # A partial store also holds the number of each sample.
+            needed = self._bytes_per_rank(window_bytes + samples * NUMBER.width)
+            per_pass = max(1, int(samples * capacity / needed))
         while start < stop:
-            end = min(start + count, stop)
-            if count == samples:
+            end = min(start + per_pass, stop)
+            if per_pass == samples:
                 store = self._read(window.blocks)
             else:
                 self._warn_of_passes(window)
                 keep = order.between(
                     samples, seed, window.stream, start - window.start, end - window.start
                 )
-                store = self._read(window.blocks, keep, count / samples)
+                store = self._read(window.blocks, keep, per_pass / samples)
             if store is not None:
                 with closing(store):
-                    yield _HeldSpan(start, end, window, store)
+                    yield _LoadedSpan(start, end, window, store)
                 start = end
-            elif count > 1:
-                count = ceil_div(count, 2)
+            elif per_pass > 1:
+                per_pass = ceil_div(per_pass, 2)
             else:
                 raise DataError(
-                    f"{self.index.name}: expected samples of at most {in_bytes(self._room)} each, "
-                    "got a larger one; allow more memory, or read fewer columns"
+                    f"{self.index.name}: expected samples of at most {in_bytes(self._budget)} "
+                    "each, got a larger one; allow more memory, or read fewer columns"
                 )
 
     def _warn_of_passes(self, window: OrderWindow) -> None:
@@ -374,23 +422,25 @@ class Feed:
             )
 
     def peek(self, ids: Array, keep: bool = False) -> Rows:
-        """Return these samples without the other ranks: from the cache if it is on this node, else
-        from storage.
+        """Return samples from the cache if this node has it, else from storage. Not collective.
 
-        keep: whether the latest blocks stay in half of the memory, for calls that don't ascend.
+        Args:
+            ids: the samples' numbers in the index.
+            keep: whether to keep recently read blocks, in up to half of the memory. That speeds up
+                random access.
         """
         if self._cache is not None and self._cache.is_shared:
             return self._cache.fetch(ids)
         by_id = np.argsort(ids, kind="stable")
-        rows = self._cursor.take(ids[by_id], self._room // 2 if keep else 0)
-        return forms.taken(rows, np.argsort(by_id))
+        rows = self._cursor.take(ids[by_id], self._budget // 2 if keep else 0)
+        return columnar.take_rows(rows, np.argsort(by_id))
 
 
-def _joined(parts: Sequence[Share]) -> Share:
+def _concatenate(parts: Sequence[Share]) -> Share:
     if len(parts) == 1:
         return parts[0]
     return Share(
-        forms.joined([part.rows for part in parts]),
+        columnar.concat_rows([part.rows for part in parts]),
         np.concatenate([part.ids for part in parts]),
         parts[0].total,
     )
@@ -399,10 +449,10 @@ def _joined(parts: Sequence[Share]) -> Share:
 def feeds_within(
     indexes: Sequence[SourceIndex], ranks: LoaderRanks, memory: int, cache: bool = True
 ) -> list[Feed]:
-    """Return feeds that together keep to one limit. Not collective.
+    """Return a feed for each index, all within one memory limit. Not collective.
 
-    The first is held and shuffled as if it were alone. The others are for `peek`, and are cached if
-    they fit into what it leaves.
+    The first feed caches and shuffles as if it were alone. The others are for `peek`, and are
+    cached if they fit into the memory that it leaves.
     """
     first = Feed(indexes[0], ranks, memory, cache)
     spare = memory - first.reserved

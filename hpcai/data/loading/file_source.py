@@ -13,10 +13,10 @@ from hpcai.comm.communicator import Communicator
 from hpcai.core import log
 from hpcai.core.xp import Array
 from hpcai.data import sharding
-from hpcai.data.loading import columns as forms
+from hpcai.data.loading import columns as columnar
 from hpcai.data.loading import order
-from hpcai.data.loading.batches import Decoded, Decoder, OwnFunction
-from hpcai.data.loading.feed import Cut, Feed, Share
+from hpcai.data.loading.batches import Decoded, Decoder, UserFunction
+from hpcai.data.loading.feed import Feed, Share, ShareBounds
 from hpcai.data.loading.index import SourceIndex
 from hpcai.data.loading.ranks import CommunicatorRanks, LoaderRanks
 from hpcai.data.source import BatchDivision, SampleSource, take_samples
@@ -49,9 +49,8 @@ class FileSource(SampleSource):
         self.feed = feed
         self.steps = steps
         self.window = window
-        self.plain = Decoder(
-            feed.index, [step for step in steps if isinstance(step, OwnFunction) or not step.random]
-        )
+        eval_steps = [step for step in steps if isinstance(step, UserFunction) or not step.random]
+        self.plain = Decoder(feed.index, eval_steps)
         self._decoder = Decoder(feed.index, steps)
         self._workers = workers
         self._may_cache = feed.caches
@@ -81,7 +80,8 @@ class FileSource(SampleSource):
 
     def values(self, index: Array) -> dict[str, Array]:
         """Return these samples by column."""
-        return self.plain.decode(Share(self.feed.peek(index), index, len(index)), 0, 0).values
+        share = Share(self.feed.peek(index), index, len(index))
+        return self.plain.decode(share, seed=0, epoch=0).values
 
     def take(self, index: Array) -> tuple[Array, Array]:
         """See Samples."""
@@ -102,15 +102,14 @@ class FileSource(SampleSource):
         try:
             return encode(values)
         except DataError:
+            # Encode the samples one by one, to find the one at fault.
             for row, sample in enumerate(ids.tolist()):
                 cells = {name: column[row : row + 1] for name, column in values.items()}
                 try:
-                    encode(
-                        {
-                            name: forms.as_column([*cell]) if cell.dtype == object else cell
-                            for name, cell in cells.items()
-                        }
-                    )
+                    for name, cell in cells.items():
+                        if cell.dtype == object:
+                            cells[name] = columnar.as_column([*cell])
+                    encode(cells)
                 except DataError as error:
                     raise DataError(f"{self.feed.index.describe(sample)}: {error}") from None
             raise
@@ -131,7 +130,9 @@ class FileSource(SampleSource):
         epoch, number = divmod(step, sharding.steps_per_epoch(len(self), batch))
         return epoch, number * batch
 
-    def _fetch_together(self, step: int, division: BatchDivision, cut: Cut) -> Decoded:
+    def _fetch_together(
+        self, step: int, division: BatchDivision, share_bounds: ShareBounds
+    ) -> Decoded:
         epoch, start = self._position(step, division.batch)
         if self._batches is None or not start or self._next != (step, division):
             self._close()
@@ -142,7 +143,7 @@ class FileSource(SampleSource):
                 start,
                 len(self),
                 division.batch,
-                cut,
+                share_bounds,
                 with_ids=True,
             )
             self._batches = self._decoder.ahead(shares, division.seed, epoch, self._workers)
@@ -151,15 +152,16 @@ class FileSource(SampleSource):
         self._next = (step + 1, division)
         return decoded
 
-    def _fetch_alone(self, step: int, division: BatchDivision, cut: Cut) -> Decoded:
+    def _fetch_alone(
+        self, step: int, division: BatchDivision, share_bounds: ShareBounds
+    ) -> Decoded:
         epoch, start = self._position(step, division.batch)
         if self._order is None or (self._order.seed, self._order.epoch) != (division.seed, epoch):
             self._order = _EpochOrder(self.feed.index, division.seed, epoch, self.window)
         total = min(division.batch, len(self) - start)
-        ids = self._order.ids(start + np.arange(*cut(total)))
-        return self._decoder.decode(
-            Share(self.feed.peek(ids, keep=True), ids, total), division.seed, epoch
-        )
+        ids = self._order.ids(start + np.arange(*share_bounds(total)))
+        share = Share(self.feed.peek(ids, keep=True), ids, total)
+        return self._decoder.decode(share, division.seed, epoch)
 
     def pending_bytes(self) -> int:
         """See SampleSource."""
@@ -226,9 +228,7 @@ class _EpochOrder:
 def _window_lookup(
     index: SourceIndex, window: order.OrderWindow, seed: int
 ) -> Callable[[Array], Array]:
-    """Return the function that gives the samples at those positions of an epoch which lie in this
-    window.
-    """
-    permuted = order.permutation(window.stop - window.start, seed, window.stream)
-    ids_of = order.numbering(index.starts, window.blocks)
-    return lambda positions: ids_of(permuted(positions - window.start))
+    """Return a function that maps an epoch's positions within this window to sample numbers."""
+    permute = order.permutation(window.stop - window.start, seed, window.stream)
+    to_index_ids = order.numbering(index.starts, window.blocks)
+    return lambda positions: to_index_ids(permute(positions - window.start))

@@ -1,6 +1,4 @@
-"""Finds the spec of training files: their inputs with scales and categories, and their label with
-its classes or its unit.
-"""
+"""Fits the spec of training files: the inputs' scales and categories, and the label's encoding."""
 
 from __future__ import annotations
 
@@ -15,7 +13,7 @@ import numpy as np
 from hpcai.core.text import counted, name_list, short_repr
 from hpcai.core.xp import Array
 from hpcai.data import arrays
-from hpcai.data.loading import columns as forms
+from hpcai.data.loading import columns as columnar
 from hpcai.data.loading.columns import FileColumn, Rows
 from hpcai.data.loading.encoders import ADDED_COLUMNS, flat_labels, input_columns, stacked
 from hpcai.data.loading.feed import Share
@@ -47,14 +45,12 @@ PROBED = 64
 MIN_FITTED_ROWS = 256
 MAX_FITTED_ROWS = 100_000
 MAX_FITTED_CELLS = 1 << 21
-"""Scales and categories are fitted on all training rows up to these limits, and else on as many
-random ones.
-"""
+"""Scales and categories are fitted on all training rows, or on a random sample of these sizes."""
 
 FITTED_BYTES = 64 << 20
 MIN_FITTED_BLOCKS = 8
 MAX_FITTED_BLOCKS = 512
-"""The random rows come from blocks of about these bytes together."""
+"""The random rows come from a few blocks, of about FITTED_BYTES in total."""
 
 FITTING_STREAM = 2**63 + 2
 """The random stream that draws those rows."""
@@ -88,10 +84,10 @@ class FileOptions(NamedTuple):
     Attributes:
         name: of the data set.
         dtype: of the model's inputs.
-        reading: the options on columns and labels, and the earlier model.
+        reading: the options on columns and labels, and the checkpoint's model to follow.
         for_own_model: whether a user's model gets the samples. Only bytes are then scaled.
-        numbers_only: whether texts and dates are inputs only if the options or the earlier model
-            ask for them.
+        numbers_only: whether texts and dates are inputs only if the options or the checkpoint ask
+            for them.
     """
 
     name: str
@@ -102,12 +98,12 @@ class FileOptions(NamedTuple):
 
     @property
     def model(self) -> DataSpec:
-        """The spec of the earlier model; without a shape if there is none."""
+        """The spec of the checkpoint's model; without a shape if there is none."""
         return DataSpec.parse(self.reading.like or {})
 
     @property
-    def names_table(self) -> bool:
-        """Whether an option is given that only a table can obey."""
+    def has_table_options(self) -> bool:
+        """Whether an option is set that applies only to tables."""
         reading = self.reading
         return bool(
             reading.categorical
@@ -205,9 +201,7 @@ class TrainingRows:
 
 
 def _random_samples(index: SourceIndex, count: int) -> Array:
-    """Return the sorted numbers of at most `count` samples of a few random blocks, or all if there
-    are no more.
-    """
+    """Return the sorted numbers of at most `count` random samples, from a few random blocks."""
     if index.samples <= count:
         return np.arange(index.samples)
     rng = random.generator(0, FITTING_STREAM)
@@ -215,60 +209,73 @@ def _random_samples(index: SourceIndex, count: int) -> Array:
     affordable = int(np.searchsorted(np.cumsum(index.sizes[blocks]), FITTED_BYTES))
     part = index.of_blocks(np.sort(blocks[: max(affordable, MIN_FITTED_BLOCKS)]))
     chosen = np.sort(rng.choice(part.samples, min(count, part.samples), replace=False))
+    # Map the numbers within those blocks back to numbers in the index.
     block_of = np.searchsorted(part.starts, chosen, "right") - 1
-    return (
-        index.starts[np.sort(blocks[: len(part.rows)])][block_of] + chosen - part.starts[block_of]
-    )
+    starts_in_index = index.starts[np.sort(blocks[: len(part.rows)])]
+    return starts_in_index[block_of] + chosen - part.starts[block_of]
 
 
 def fit_label(rows: TrainingRows, options: FileOptions) -> FittedLabel:
-    """Return the label: that of the options, else of the earlier model, else by its name.
+    """Choose the label column and its task, and fit the scale of a regression target.
+
+    The column is the one that the options name, else the checkpoint's, else one with a usual name.
 
     Raises: UsageError, DataError.
     """
     model = options.model
     columns = [*rows.first]
-    asked = options.reading.label
-    if not asked and model.target and column_positions([model.target], columns) != [-1]:
-        asked = model.target
-    name, notes = choose_label(
-        columns, asked if asked is None or isinstance(asked, str) else ",".join(asked), options.name
-    )
+    requested = options.reading.label
+    if not requested and model.target and column_positions([model.target], columns) != [-1]:
+        requested = model.target
+    if requested is not None and not isinstance(requested, str):
+        requested = ",".join(requested)
+    name, notes = choose_label(columns, requested, options.name)
     cells = rows.first[name]
     if isinstance(cells[0], Decimal):
         cells = cells.astype(np.float64)
-    if not _is_regression(cells, name, options):
-        if flat_labels(cells).ndim > 1 or cells.dtype.kind not in "buifOU":
-            raise DataError(
-                f"column {name!r}: expected one class for each sample, got {cells.dtype} of shape "
-                f"{cells.shape[1:]}"
-            )
-        encoding: dict[str, Any] = {"name": name, "kind": "classes"}
-        if cells.dtype == bool:
-            encoding["boolean"] = True
-        return FittedLabel(name, 0, encoding, _is_transformed(rows, name), notes)
+    if _is_regression(cells, name, options):
+        _require_numbers(rows, name, cells)
+        return _regression_label(rows, name, cells, notes, options)
 
-    if cells.ndim > 2 or cells.dtype.kind not in "buif":
-        found = (
-            short_repr(cells[0])
-            if cells.dtype == object
-            else f"{cells.dtype} of shape {cells.shape[1:]}"
+    if flat_labels(cells).ndim > 1 or cells.dtype.kind not in "buifOU":
+        raise DataError(
+            f"column {name!r}: expected one class for each sample, got {cells.dtype} of shape "
+            f"{cells.shape[1:]}"
         )
+    encoding: dict[str, Any] = {"name": name, "kind": "classes"}
+    if cells.dtype == bool:
+        encoding["boolean"] = True
+    return FittedLabel(name, 0, encoding, _is_transformed(rows, name), notes)
+
+
+def _require_numbers(rows: TrainingRows, name: str, cells: Array) -> None:
+    """Raise DataError or UsageError unless a column can be a regression target."""
+    if cells.ndim > 2 or cells.dtype.kind not in "buif":
+        if cells.dtype == object:
+            found = short_repr(cells[0])
+        else:
+            found = f"{cells.dtype} of shape {cells.shape[1:]}"
         raise DataError(
             f"column {name!r}: expected numbers to predict, got {found}; store them as numbers"
         )
     classes = stated_classes(rows.source.feed.index, name)
-    if all(map(is_number, classes)) and any(
-        float(text) != position for position, text in enumerate(classes)
-    ):
+    are_numbers = all(map(is_number, classes))
+    if are_numbers and any(float(text) != position for position, text in enumerate(classes)):
         raise UsageError(
             f"column {name!r}: expected numbers to predict, got the classes {name_list(classes)}, "
             "which are stored by position; store the numbers in a column of their own, or leave "
             "--task out"
         )
+
+
+def _regression_label(
+    rows: TrainingRows, name: str, cells: Array, notes: tuple[str, ...], options: FileOptions
+) -> FittedLabel:
+    """Return a regression label, with the checkpoint's scale if it applies, else a fitted one."""
+    model = options.model
     if cells[0].size > 1:
         return FittedLabel(name, cells[0].size, None, notes=notes)
-    encoding = {"name": name, "kind": "number"}
+    encoding: dict[str, Any] = {"name": name, "kind": "number"}
     is_same_target = not has_other_target(model, DataSpec.parse({"label": encoding}))
     if options.for_own_model and not model.label:
         return FittedLabel(name, 1, encoding | scale_fields({}), notes=notes)
@@ -286,19 +293,19 @@ def fit_label(rows: TrainingRows, options: FileOptions) -> FittedLabel:
 
 
 def _is_regression(cells: Array, name: str, options: FileOptions) -> bool:
-    """Return the task: that of the options, else of the earlier model if the label is the same,
-    else by the label's type.
-    """
+    """Decide the task: by the options, else by a checkpoint with this label, else by the dtype."""
     if options.reading.task:
         return options.reading.task == "regression"
     model = options.model
+    is_float = cells.dtype.kind == "f"
     is_same_target = model.shape and not has_other_target(
         model, DataSpec.parse({"label": {"name": name}})
     )
-    if is_same_target and cells.dtype.kind in "uif":
-        has_fractions = cells.dtype.kind == "f" and bool((cells % 1).any())
-        return has_fractions if model.classes else cells.dtype.kind == "f" or model.target == name
-    return cells.dtype.kind == "f"
+    if not is_same_target or cells.dtype.kind not in "uif":
+        return is_float
+    if model.classes:
+        return is_float and bool((cells % 1).any())
+    return is_float or model.target == name
 
 
 def _is_transformed(rows: TrainingRows, name: str) -> bool:
@@ -307,7 +314,7 @@ def _is_transformed(rows: TrainingRows, name: str) -> bool:
     column = _stored_column(source.feed.index, name)
     if not source.plain.steps or column is None:
         return bool(source.plain.steps)
-    stored = forms.cells_of(column, source.feed.peek(rows.ids)[name])
+    stored = columnar.from_stored(column, source.feed.peek(rows.ids)[name])
     return not np.array_equal(flat_labels(stored), flat_labels(rows.drawn[name]))
 
 
@@ -317,7 +324,7 @@ def _stored_column(index: SourceIndex, name: str) -> FileColumn | None:
 
 
 def stated_classes(index: SourceIndex, label: str) -> tuple[str, ...]:
-    """Return the names that the files give to the numbers of a label; none if they give no names."""
+    """Return the class names that the files declare for an integer label, if any."""
     column = _stored_column(index, label)
     return column.classes if column else ()
 
@@ -363,7 +370,7 @@ def classes_in(source: FileSource, label: FittedLabel) -> list[Any]:
 
 
 def _distinct_in_files(column: FileColumn, rows: Rows, ids: Array) -> set[Any]:
-    return _distinct(column.name, forms.cells_of(column, rows[column.name]))
+    return _distinct(column.name, columnar.from_stored(column, rows[column.name]))
 
 
 def _distinct_after_transforms(source: FileSource, name: str, rows: Rows, ids: Array) -> set[Any]:
@@ -385,7 +392,7 @@ def _distinct_after_transforms(source: FileSource, name: str, rows: Rows, ids: A
 def _distinct(name: str, cells: Array) -> set[Any]:
     """Return the different labels, with None for a missing one.
 
-    Raises: DataError for cells that are no single values.
+    Raises: DataError for cells that are not scalars.
     """
     cells = flat_labels(cells)
     labels = (cells if cells.dtype == object else np.unique(cells)).tolist()
@@ -409,10 +416,14 @@ def _union(first: set[Any], second: set[Any]) -> set[Any]:
 def with_classes(
     label: FittedLabel, by_split: Sequence[list[Any]], samples: int, options: FileOptions
 ) -> FittedLabel:
-    """Return the label with the classes of all splits: those for training first, or in the earlier
-    model's order.
+    """Return the label with the classes of all splits.
 
-    samples: the number of training samples.
+    The training classes come first, unless a checkpoint gives the order.
+
+    Args:
+        by_split: the classes of each split, with the training split first.
+        samples: the number of training samples.
+
     Raises: DataError.
     """
     classes = [*dict.fromkeys(name for split in by_split for name in split)]
@@ -435,12 +446,8 @@ def with_classes(
             "classes"
         )
     is_guessed = not options.reading.task and not options.model.shape
-    if (
-        is_guessed
-        and are_names == {False}
-        and len(classes) > 2
-        and not _look_like_classes(classes, samples)
-    ):
+    are_many_integers = are_names == {False} and len(classes) > 2
+    if is_guessed and are_many_integers and not _look_like_classes(classes, samples):
         count = counted(len(classes), "different integer")
         warnings.append(
             f"column {label.name!r} has {count}, which count as classes; --task regression takes "
@@ -475,7 +482,7 @@ def fit_inputs(rows: TrainingRows, label: str, options: FileOptions) -> FittedIn
     has_arrays = not has_models_columns and any(
         isinstance(rows.first[name][0], np.ndarray) for name in names
     )
-    if has_arrays and options.names_table:
+    if has_arrays and options.has_table_options:
         raise UsageError(
             f"{options.name}: options such as --columns and --impute are for tables, but the "
             f"column {names[0]!r} has arrays; leave them out"
@@ -485,18 +492,15 @@ def fit_inputs(rows: TrainingRows, label: str, options: FileOptions) -> FittedIn
     else:
         is_by_position = bool(model.shape) and not model.inputs
         is_table = not has_arrays and not is_by_position and not options.for_own_model
-    if is_table or options.names_table:
-        as_numbers = options.numbers_only and not options.names_table and not has_models_columns
+    if is_table or options.has_table_options:
+        as_numbers = (
+            options.numbers_only and not options.has_table_options and not has_models_columns
+        )
         return _table_inputs(rows, names if as_numbers else others, others, options)
     if not names:
         raise _no_inputs(options)
-    inputs = _array_inputs(
-        rows,
-        names,
-        has_arrays,
-        options,
-        follows_model=has_models_columns or not model.inputs or has_arrays,
-    )
+    follows_model = has_models_columns or not model.inputs or has_arrays
+    inputs = _array_inputs(rows, names, has_arrays, options, follows_model)
     return inputs._replace(notes=(*inputs.notes, *_unused_note(others, names)))
 
 
@@ -525,13 +529,10 @@ def _array_inputs(
 ) -> FittedInputs:
     """Return inputs that are a column of arrays or columns of numbers.
 
-    They have the earlier model's scales, if there is one.
+    They have the checkpoint's scales if `follows_model` and the shapes agree.
     """
-    x = rows.source.encoded(
-        functools.partial(stacked, names=names),
-        rows.first,
-        np.arange(min(PROBED, len(rows.source))),
-    )
+    probed_ids = np.arange(min(PROBED, len(rows.source)))
+    x = rows.source.encoded(functools.partial(stacked, names=names), rows.first, probed_ids)
     model = options.model
     follows_model = follows_model and model.is_numeric and x[0].size == np.prod(model.shape or (0,))
     inputs = FittedInputs(names, x.shape[1:], {} if has_arrays else {INPUTS: names}, x.dtype)
@@ -539,35 +540,26 @@ def _array_inputs(
         # predictions then refuse bytes that have missed the transforms
         inputs.encoding["whole"] = False
 
-    if (
-        follows_model
-        and model.scale != 1
-        and (x.dtype == np.uint8 or not has_arrays or arrays.are_pixel_values(x))
-    ):
-        return inputs._replace(
-            scale=model.scale, shift=model.shift, notes=("x: scaled as in the checkpoint",)
-        )
+    has_saved_scale = follows_model and model.scale != 1
+    if has_saved_scale and (x.dtype == np.uint8 or not has_arrays or arrays.are_pixel_values(x)):
+        note = "x: scaled as in the checkpoint"
+        return inputs._replace(scale=model.scale, shift=model.shift, notes=(note,))
     if x.dtype == np.uint8:
         return inputs._replace(scale=BYTE_SCALE, shift=BYTE_SHIFT, notes=(f"x: {arrays.SCALED}",))
     if follows_model and model.scales and x.ndim == 2:
         inputs.encoding["scales"] = model.scales
         return inputs._replace(notes=("x: each feature is standardized as in the checkpoint",))
-    may_standardize = (
-        not follows_model
-        and not options.for_own_model
-        and x.ndim == 2
-        and x.shape[1] <= MAX_ENCODED_COLUMNS
-    )
-    if (
-        may_standardize
-        and arrays.far_features(drawn := rows.stacked(names).astype(np.float32)).any()
-    ):
-        inputs.encoding["scales"] = _usable(arrays.fit_scales(drawn), rows)
-        return inputs._replace(
-            notes=("x: each feature is standardized by the training rows, in predictions too",)
-        )
-    is_ids = options.for_own_model and x.dtype.kind in "iu"
-    if not is_ids and (largest := float(np.abs(x, dtype=np.float64).max(initial=0))) > LARGE:
+    is_tabular = x.ndim == 2 and x.shape[1] <= MAX_ENCODED_COLUMNS
+    if is_tabular and not follows_model and not options.for_own_model:
+        drawn = rows.stacked(names).astype(np.float32)
+        if arrays.far_features(drawn).any():
+            inputs.encoding["scales"] = _without_zero_std(arrays.fit_scales(drawn), rows)
+            note = "x: each feature is standardized by the training rows, in predictions too"
+            return inputs._replace(notes=(note,))
+    if options.for_own_model and x.dtype.kind in "iu":
+        return inputs  # probably ids for an embedding
+    largest = float(np.abs(x, dtype=np.float64).max(initial=0))
+    if largest > LARGE:
         warning = (
             f"inputs reach {largest:.3g}, and are not standardized; models learn best from values "
             "near 1"
@@ -576,10 +568,8 @@ def _array_inputs(
     return inputs
 
 
-def _usable(scales: list[dict[str, Any]], rows: TrainingRows) -> list[dict[str, Any]]:
-    """Return the scales without a std of 0, which silences a feature, unless it is known to be
-    constant in all rows.
-    """
+def _without_zero_std(scales: list[dict[str, Any]], rows: TrainingRows) -> list[dict[str, Any]]:
+    """Replace a std of 0, which silences a feature, by 1 unless all rows were seen."""
     if rows.is_complete:
         return scales
     return [
@@ -592,7 +582,9 @@ def _table_inputs(
 ) -> FittedInputs:
     """Return the inputs that the reader of tables finds in these columns.
 
-    others: all columns that may be inputs.
+    Args:
+        names: the columns to encode.
+        others: all columns that may be inputs, for the note on unused ones.
     """
     from hpcai.data.table.reader import fit_columns  # here, since it imports Arrow
 
@@ -610,7 +602,7 @@ def _table_inputs(
             "store them as one column of arrays"
         )
     if encoding["columns"] != options.model.columns:
-        encoding["columns"] = _usable(encoding["columns"], rows)
+        encoding["columns"] = _without_zero_std(encoding["columns"], rows)
     spec = DataSpec.parse(encoding)
     notes = (*fitted.notes, *_unused_note(others, [*frame]))
     if not rows.is_complete and not options.model.shape:
@@ -619,9 +611,10 @@ def _table_inputs(
             *notes,
         )
     are_plain = all(name in frame and frame[name].dtype.kind in "buif" for name in spec.inputs)
-    if spec.is_numeric and are_plain and not options.names_table and not encoding.get("missing"):
+    needs_table = options.has_table_options or encoding.get("missing")
+    if spec.is_numeric and are_plain and not needs_table:
         if not options.model.shape and _are_near_one(rows, spec.inputs):
-            # as arrays, and as in released versions
+            # Small numbers stay unscaled, as they do in arrays.
             unscaled = _array_inputs(rows, spec.inputs, False, options, follows_model=False)
             return unscaled._replace(
                 notes=tuple(_unused_note(others, spec.inputs)), warnings=fitted.warnings
@@ -634,7 +627,5 @@ def _table_inputs(
 
 
 def _are_near_one(rows: TrainingRows, names: Sequence[str]) -> bool:
-    """Return whether these columns of numbers are all of a size that models learn from without
-    scaling.
-    """
+    """Return whether these columns are all of a magnitude that needs no scaling."""
     return not arrays.far_features(rows.stacked(names).astype(np.float32)).any()

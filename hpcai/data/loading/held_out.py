@@ -1,6 +1,4 @@
-"""Opens the splits of a source for training or predictions, and holds out samples for those that
-its files lack.
-"""
+"""Chooses the splits of a source, and holds out samples for those that its files lack."""
 
 from __future__ import annotations
 
@@ -18,11 +16,10 @@ from hpcai.data.validation import Validation, validation_split
 from hpcai.errors import DataError, UsageError
 
 MAX_SHUFFLED = 1 << 21
-"""Of more samples whole blocks are held out, since a choice of single ones takes memory for each.
-"""
+"""Above this many samples whole blocks are held out, since choosing single ones costs memory."""
 
 MIN_BLOCKS = 25
-"""The fewest blocks of which some may be held out."""
+"""The minimum number of blocks for holding out whole blocks."""
 
 FILES = "files"
 """The field of an encoding that records the split of files."""
@@ -72,13 +69,13 @@ def divide(indexes: Mapping[str, SourceIndex], validation: Validation | None) ->
 
 
 def _split(index: SourceIndex, validation: Validation | None) -> tuple[SourceIndex, SourceIndex]:
-    """Return the samples that stay, and those for validation, or without it for testing."""
+    """Return (remaining, held out): held out for validation, or for testing if that is None."""
     if index.samples <= MAX_SHUFFLED:
         if index.samples < 2:
             raise DataError(
                 f"{index.name}: expected a sample for training and one to hold out, got only 1"
             )
-        held = _held(index.samples, validation)
+        held = _held_out_ids(index.samples, validation)
         return index.without(held), index.subset(held)
     blocks = len(index.rows)
     if blocks < MIN_BLOCKS:
@@ -89,11 +86,11 @@ def _split(index: SourceIndex, validation: Validation | None) -> tuple[SourceInd
         )
     if validation is not None:
         validation = validation._replace(fraction=max(validation.fraction, 1 / blocks))
-    held = _held(blocks, validation)
+    held = _held_out_ids(blocks, validation)
     return index.of_blocks(np.delete(np.arange(blocks), held)), index.of_blocks(held)
 
 
-def _held(count: int, validation: Validation | None) -> Array:
+def _held_out_ids(count: int, validation: Validation | None) -> Array:
     if validation is None:
         return np.sort(hold_out(count)[1])
     return validation_split(count, validation)[1]

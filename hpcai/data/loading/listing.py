@@ -1,4 +1,4 @@
-"""Accounts for every file of a source: it has samples of a split, or it is left out for a reason."""
+"""Lists a source's files: each has samples of a split, or is left out for a stated reason."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from hpcai.data.loading.storage import DataFile, FoundFile, Storage, location
 from hpcai.errors import DataError, UsageError
 
 MAX_RANGE = 1_000_000
-"""The most numbers in a range such as {000..999}."""
+"""The maximum length of a range such as {000..999}."""
 
 NAMED_FILES = 3
 """The number of files that a message names for each reason."""
@@ -42,9 +42,8 @@ _RANGE = re.compile(r"\{(\d+)\.\.(\d+)\}")
 def places_of(source: Any) -> tuple[str, ...]:
     """Return a source as paths, patterns or URLs. Raises: UsageError."""
     members = source if isinstance(source, (list, tuple)) else [source]
-    if not members or not all(
-        isinstance(member, (str, os.PathLike)) and os.fspath(member) for member in members
-    ):
+    are_paths = all(isinstance(item, (str, os.PathLike)) and os.fspath(item) for item in members)
+    if not members or not are_paths:
         raise UsageError(
             "source: expected a folder, file, pattern or URL, or a list of these, got "
             f"{short_repr(source)}"
@@ -57,14 +56,14 @@ class Listing:
 
     Attributes:
         name: the source, for messages.
-        form: its format; by default that of the files.
+        format_class: its format; by default that of the files.
         files: those with samples, each with its split; in the order of the places, and sorted
             within each.
         left_out: all other files, by the reason.
-        notes: those of them that may be a format's records.
+        notes: the left-out files that may be a format's metadata.
         missing: by name, those of `files` that do not exist, each with the reason to expect it.
-        counts: by name, the samples of a file, and the record that states them.
-        partitions: the columns that the names of folders hold.
+        counts: by name, a file's number of samples, and the metadata file that states it.
+        partitions: the columns whose values are in folder names.
     """
 
     def __init__(
@@ -72,7 +71,7 @@ class Listing:
         places: Sequence[str],
         options: ReadOptions,
         storage: Storage,
-        form: type[FileFormat] | None = None,
+        format_class: type[FileFormat] | None = None,
     ):
         self.name = places[0] if len(places) == 1 else f"{places[0]} and {len(places) - 1:,} more"
         self.left_out: dict[str, list[DataFile]] = collections.defaultdict(list)
@@ -82,132 +81,139 @@ class Listing:
         self._gaps: list[DataFile] = []
         self._root, found = _find(places, storage)
         self._places = {entry.path: place for place, entries in found for entry in entries}
-        self.files = [
-            DataFile(
-                entry.path,
-                location(entry.path)[len(self._root) :],
-                entry.size,
-                version=entry.version,
-            )
-            for _, entries in found
-            for entry in entries
-        ]
+        entries = [entry for _, group in found for entry in group]
+        self.files = []
+        for entry in entries:
+            name = location(entry.path)[len(self._root) :]
+            self.files.append(DataFile(entry.path, name, entry.size, version=entry.version))
         self._drop_runs()
-        self._choose_format(storage, form)
-        self._drop_links(
-            {entry.path: entry.real for _, entries in found for entry in entries if entry.real}
-        )
-        if self.form.splits_by_folder:
+        self._choose_format(storage, format_class)
+        self._drop_links({entry.path: entry.real for entry in entries if entry.real})
+        if self.format_class.splits_by_folder:
             self.files = folders.at_class_level(with_splits(self.files, by_folder=True))
         else:
             self._follow_records(storage)
             self._drop_packed_copies()
             self._follow_totals()
             self.files = with_splits(self.files, by_folder=False)
-            self._gaps += self._asked_for(records.absent_by_number(self.files))
-        self.partitions = () if self.form.splits_by_folder else partitions.columns_of(self.files)
+            self._gaps += self._in_scope(records.absent_by_number(self.files))
+        self.partitions = (
+            () if self.format_class.splits_by_folder else partitions.columns_of(self.files)
+        )
 
     def _drop(self, reason: str, applies: Callable[[DataFile], object]) -> None:
+        """Move the files to which a test applies from `files` to `left_out`."""
         kept: list[DataFile] = []
         for file in self.files:
-            (self.left_out[reason] if applies(file) else kept).append(file)
+            if applies(file):
+                self.left_out[reason].append(file)
+            else:
+                kept.append(file)
         self.files = kept
 
     def _drop_runs(self) -> None:
         """Leave out the folders of hpcai's own runs, whose metrics would pass for samples."""
-        folders_of = {
-            name: {
-                file.name.removesuffix(name)
-                for file in self.files
-                if file.name.endswith(f"/{name}")
-            }
-            for name in ("metrics.jsonl", ".lock")
-        }
-        if runs := tuple(folders_of["metrics.jsonl"] & folders_of[".lock"]):
+
+        def folders_with(base: str) -> set[str]:
+            names = (file.name for file in self.files)
+            return {name.removesuffix(base) for name in names if name.endswith(f"/{base}")}
+
+        runs = tuple(folders_with("metrics.jsonl") & folders_with(".lock"))
+        if runs:
             self._drop("of training runs", lambda file: file.name.startswith(runs))
 
-    def _has_part(self, file: DataFile, pattern: re.Pattern[str]) -> bool:
-        """Return whether a file or one of its folders has such a name, and the user has not written
-        that name.
-        """
+    def _has_unnamed_part(self, file: DataFile, pattern: re.Pattern[str]) -> bool:
+        """Return whether a component of a file's path matches, and the user did not name it."""
         if not pattern.search(f"/{file.name}"):
             return False
         written = self._places[file.path].split("/")
-        start = len(os.path.commonprefix([written, location(file.path).split("/")]))  # noqa: RUF071
-        below = "/".join(["", *location(file.path).split("/")[start:]])
-        parts = (match[1] for match in pattern.finditer(below))
-        return any(
-            not any(
-                own[:1] == part[0] and fnmatch.fnmatchcase(part, own) for own in written[start:]
+        actual = location(file.path).split("/")
+        start = len(os.path.commonprefix([written, actual]))  # noqa: RUF071
+        below = "/".join(["", *actual[start:]])
+        for match in pattern.finditer(below):
+            part = match[1]
+            # As in a shell, a wildcard names it only if the first character is spelled out.
+            is_named = any(
+                wildcard[:1] == part[0] and fnmatch.fnmatchcase(part, wildcard)
+                for wildcard in written[start:]
             )
-            for part in parts
-        )
+            if not is_named:
+                return True
+        return False
 
-    def _choose_format(self, storage: Storage, form: type[FileFormat] | None) -> None:
-        if log := next((file for file in self.files if _TABLE_LOG.search(f"/{file.name}")), None):
+    def _choose_format(self, storage: Storage, format_class: type[FileFormat] | None) -> None:
+        """Set `format_class`, and leave out hidden files, metadata and other formats' files."""
+        log = next((file for file in self.files if _TABLE_LOG.search(f"/{file.name}")), None)
+        if log:
             raise DataError(
                 f"{log.path} is the log of a Hudi, Delta or Iceberg table, whose folder keeps "
                 "deleted rows too; expected plain files: give the list of the table's present "
                 "files"
             )
-        self._drop("hidden", lambda file: self._has_part(file, _HIDDEN))
+        self._drop("hidden", lambda file: self._has_unnamed_part(file, _HIDDEN))
         hidden = self.left_out.pop("hidden", [])
-        underscored = {file.path for file in self.files if self._has_part(file, _UNDERSCORED)}
-        if form is None:
-            form, own = table.choose(self.files, self._options, self.name, storage)
+        underscored = {
+            file.path for file in self.files if self._has_unnamed_part(file, _UNDERSCORED)
+        }
+        if format_class is None:
+            format_class, matching = table.choose(self.files, self._options, self.name, storage)
         else:
-            own = [
+            matching = [
                 file
                 for file in self.files
-                if file.name.lower().endswith(form.suffixes) and not table.is_note(file, form)
+                if file.name.lower().endswith(format_class.suffixes)
+                and not table.is_note(file, format_class)
             ]
-        self.form = form
-        names = {file.name for file in own}
-        if self.form.splits_by_folder:
+        self.format_class = format_class
+        names = {file.name for file in matching}
+        if self.format_class.splits_by_folder:
             # a class may be named _silence_, so only copies are left out
-            suspects = (file for file in own if file.path in underscored)
+            suspects = (file for file in matching if file.path in underscored)
             underscored = {
                 file.path for file in suspects if re.sub("(?<![^/])_[^/]*/", "", file.name) in names
             }
-        if underscored and any(file.path not in underscored for file in own):
+        if underscored and any(file.path not in underscored for file in matching):
             self._drop(
                 "whose name or folder begins with _",
                 lambda file: file.path in underscored and file.name in names,
             )
             self._drop(NOTES, lambda file: file.path in underscored)
-        self._drop(NOTES, lambda file: file.name not in names and table.is_note(file, self.form))
         self._drop(
-            f"that are no {self.form.name} of a known type", lambda file: file.name not in names
+            NOTES, lambda file: file.name not in names and table.is_note(file, self.format_class)
+        )
+        self._drop(
+            f"that are no {self.format_class.name} of a known type",
+            lambda file: file.name not in names,
         )
         self.notes = [file for file in self.left_out[NOTES] if file.path not in underscored]
         for file in hidden:
             base = file.name.rpartition("/")[2].lower()
-            has_samples = base.endswith(self.form.suffixes) and not base.startswith(
-                ("._", "cache-")
-            )
-            self.left_out["that are hidden or temporary" if has_samples else NOTES].append(file)
+            has_suffix = base.endswith(self.format_class.suffixes)
+            has_samples = has_suffix and not base.startswith(("._", "cache-"))
+            reason = "that are hidden or temporary" if has_samples else NOTES
+            self.left_out[reason].append(file)
 
-    def _drop_links(self, reals: dict[str, str]) -> None:
-        """Keep one name of a file that has several by symbolic links, if possible its own.
-
-        Each split keeps one.
-        """
-        counts = collections.Counter(reals.values())
+    def _drop_links(self, real_paths: dict[str, str]) -> None:
+        """Keep one name per split of a file that has symbolic links, if possible its real name."""
+        counts = collections.Counter(real_paths.values())
         groups = collections.defaultdict(list)
         for file in self.files:
-            if counts[real := reals.get(file.path, "")] > 1:
-                column = file.name.rpartition("/")[2] if self.form is Npy else ""
+            real = real_paths.get(file.path, "")
+            if counts[real] > 1:
+                column = file.name.rpartition("/")[2] if self.format_class is Npy else ""
                 groups[real, splits_named(file.name), column].append(file)
         links: set[str] = set()
         for (real, _, _), group in groups.items():
-            group.sort(key=lambda file, real=real: not real.endswith(f"/{file.name}"))  # type: ignore[misc]
+            originals = [file for file in group if real.endswith(f"/{file.name}")]
             bases = {file.name.rpartition("/")[2] for file in group}
-            if len(bases) == 1 or real.endswith(f"/{group[0].name}"):
-                # else a cache that stores equal content once
-                links.update(file.path for file in group[1:])
+            # Otherwise the links point into a cache that stores equal content once.
+            if originals or len(bases) == 1:
+                kept = (originals or group)[0]
+                links.update(file.path for file in group if file is not kept)
         self._drop("that are links to other files of the source", lambda file: file.path in links)
 
     def _drop_packed_copies(self) -> None:
+        """Of a.jsonl and a.jsonl.gz, keep the name that sorts first."""
         chosen = {
             unpacked_name(file.name): file
             for file in sorted(self.files, key=lambda file: file.name, reverse=True)
@@ -218,47 +224,44 @@ class Listing:
         )
 
     def _follow_records(self, storage: Storage) -> None:
+        """Apply the format's own lists of shards: drop unlisted files, and note missing ones."""
         present = {file.name: file for file in self.files + self.notes}
         dropped = {file.name for group in self.left_out.values() for file in group}
         names = sorted(present)
-        stale: dict[str, str] = {}
-        for record in records.read(self.form, present, storage):
+        stale: dict[str, str] = {}  # the reason to drop each unlisted file
+        for record in records.read(self.format_class, present, storage):
             if record.entries.keys() & stale.keys() and record.file.name in stale:
                 continue
             unpacked = set(map(unpacked_name, record.entries))
             reason = f"that {record.file.name.rpartition('/')[2]} does not list"
-            below = names[
-                bisect.bisect_left(names, record.folder) : bisect.bisect(
-                    names, f"{record.folder}\U0010ffff"
-                )
-            ]
-            stale |= {
-                name: NOTES if unpacked_name(name) in unpacked else reason
-                for name in below
-                if record.omits(name)
-            }
-            self.counts |= {
-                name: (count, record.file.path)
-                for name, count in record.entries.items()
-                if count is not None
-            }
+            folder_start = bisect.bisect_left(names, record.folder)
+            folder_stop = bisect.bisect(names, f"{record.folder}\U0010ffff")
+            for name in names[folder_start:folder_stop]:
+                if record.omits(name):
+                    stale[name] = NOTES if unpacked_name(name) in unpacked else reason
+            for name, count in record.entries.items():
+                if count is not None:
+                    self.counts[name] = (count, record.file.path)
             absent = (
                 name for name in record.entries if name not in present and name not in dropped
             )
-            for file in self._asked_for((record.file, name) for name in absent):
+            for file in self._in_scope((record.file, name) for name in absent):
                 self._add_missing(
                     file, f"expected this file, which {record.file.path} lists, got none"
                 )
         for reason in sorted(set(stale.values())):
-            self._drop(reason, lambda file, reason=reason: stale.get(file.name) == reason)  # type: ignore[misc]
+            self._drop(
+                reason,
+                lambda file, reason=reason: stale.get(file.name) == reason,  # type: ignore[misc]
+            )
 
     def _follow_totals(self) -> None:
-        """A folder must have all shards of a series.
+        """Note the shards that a series such as 00003-of-00008 lacks.
 
-        A pattern that matches only some causes a warning.
+        They count as missing from a folder, but only cause a warning if the source is a pattern.
         """
         unnamed = [file for file in self.files if self._places[file.path] != location(file.path)]
-        for file in self._asked_for(records.absent_by_total(unnamed)):
+        for file in self._in_scope(records.absent_by_total(unnamed)):
             if file.path.startswith(f"{self._places[file.path]}/"):
                 advice = "a pattern such as FOLDER/* takes a part of a series"
                 self._add_missing(
@@ -267,8 +270,12 @@ class Listing:
             else:
                 self._gaps.append(file)
 
-    def _asked_for(self, absent: Iterator[tuple[DataFile, str]]) -> list[DataFile]:
-        """Return those of the absent names that the place of their neighbor would have included."""
+    def _in_scope(self, absent: Iterator[tuple[DataFile, str]]) -> list[DataFile]:
+        """Return the absent files that the user's path or pattern would have matched.
+
+        Args:
+            absent: each absent name, after a neighboring file that exists.
+        """
         files = []
         for neighbor, name in absent:
             place = self._places[neighbor.path]
@@ -302,13 +309,12 @@ class Listing:
         """
         if split == ALL:
             return self.files
-        if twice := next(
-            (file for file in self.files if file.split and file.split not in NAMED), None
-        ):
-            raise DataError(
-                f"{twice.path}: expected a name that marks one split, got {twice.split}; name its "
-                "folder as the source"
-            )
+        for file in self.files:
+            if file.split and file.split not in NAMED:
+                raise DataError(
+                    f"{file.path}: expected a name that marks one split, got {file.split}; name "
+                    "its folder as the source"
+                )
         named = self.named_splits
         if split is None and len(named) > 1:
             raise DataError(
@@ -333,44 +339,44 @@ class Listing:
         unmarked = [file for file in self.files if named and not file.split]
         wanted = {SPLITS.get(split or "", split) for split in splits}
         if unmarked and None in wanted:
-            yield f"took the split {named[0]} together with {describe(unmarked, 'of no split')}; give a split, or 'all'"
+            others = describe(unmarked, "of no split")
+            yield f"took the split {named[0]} together with {others}; give a split, or 'all'"
         elif unmarked and named[0] in wanted and OTHER not in wanted:
             yield f"skipped {describe(unmarked, 'whose names mark no split')}"
-        yield from (
-            f"skipped {describe(group, reason)}"
-            for reason, group in self.left_out.items()
-            if reason != NOTES
-        )
+        for reason, group in self.left_out.items():
+            if reason != NOTES:
+                yield f"skipped {describe(group, reason)}"
         if self._gaps:
             yield f"did not find {describe(self._gaps, 'that the numbers of the others imply')}"
-        if self.partitions and self.form.skips_unwanted:
+        if self.partitions and self.format_class.skips_unwanted:
             keys = name_list([column.name for column in self.partitions])
-            yield f"skipped the partitions' columns {keys}, which files of {self.form.name} cannot have"
-        if self.form.splits_by_folder and self._options.wants("label"):
-            for split in sorted(
-                {file.split for chosen in splits for file in self.of_split(chosen)}
-            ):
+            yield (
+                f"skipped the partitions' columns {keys}, which files of "
+                f"{self.format_class.name} cannot have"
+            )
+        if self.format_class.splits_by_folder and self._options.wants("label"):
+            used = {file.split for chosen in splits for file in self.of_split(chosen)}
+            for split in sorted(used):
                 yield from folders.class_warnings(self.files, split)
 
 
 def files_by_split(place: str, suffixes: Sequence[str]) -> tuple[dict[str, list[str]], list[str]]:
-    """Return the paths of the tables with these endings by split, or under "all"; and the warnings
-    about other files.
+    """Return the tables with these suffixes by split (or under "all"), and warnings about others.
 
     Raises: UsageError, DataError.
     """
-    form = type(
+    format_class = type(
         "Tables",
         (FileFormat,),
         {"name": "tables", "suffixes": tuple(suffixes), "skips_unwanted": True},
     )
-    listing = Listing([place], ReadOptions(0), Storage(), form)
-    if missing := next((file for file in listing.files if file.name in listing.missing), None):
-        raise DataError(f"{missing.path}: {listing.missing[missing.name]}")
+    listing = Listing([place], ReadOptions(0), Storage(), format_class)
+    for file in listing.files:
+        if file.name in listing.missing:
+            raise DataError(f"{file.path}: {listing.missing[file.name]}")
     splits = each_split(listing) if listing.files else []
-    return {
-        split or ALL: [file.path for file in listing.of_split(split)] for split in splits
-    }, list(listing.warnings(splits))
+    paths = {split or ALL: [file.path for file in listing.of_split(split)] for split in splits}
+    return paths, list(listing.warnings(splits))
 
 
 def each_split(listing: Listing) -> Sequence[str | None]:
@@ -380,10 +386,8 @@ def each_split(listing: Listing) -> Sequence[str | None]:
 
 def describe(files: Sequence[DataFile], reason: str) -> str:
     """Return the number of files, the reason, and the first paths."""
-    return printable(
-        f"{counted(len(files), 'file')} {reason}, as "
-        f"{', '.join(file.path for file in files[:NAMED_FILES])}"
-    )
+    examples = ", ".join(file.path for file in files[:NAMED_FILES])
+    return printable(f"{counted(len(files), 'file')} {reason}, as {examples}")
 
 
 def _find(places: Sequence[str], storage: Storage) -> tuple[str, list[tuple[str, list[FoundFile]]]]:
@@ -394,8 +398,8 @@ def _find(places: Sequence[str], storage: Storage) -> tuple[str, list[tuple[str,
     seen: set[str] = set()
     found = []
     roots = []
-    for given in (expanded for pattern in places for expanded in _expanded(pattern)):
-        place = given.rstrip("/") if "://" in given else os.path.abspath(os.path.expanduser(given))
+    for place in (expanded for pattern in places for expanded in _expand_range(pattern)):
+        place = place.rstrip("/") if "://" in place else os.path.abspath(os.path.expanduser(place))
         entries = storage.find(place)
         paths = [
             entry.path
@@ -406,15 +410,16 @@ def _find(places: Sequence[str], storage: Storage) -> tuple[str, list[tuple[str,
             raise DataError(
                 f"{place}: expected a file, or a folder or pattern with files, but there is none"
             )
-        if twice := next((path for path in paths if path in seen), None):
-            raise DataError(f"expected each file once, got {twice} twice")
+        for path in paths:
+            if path in seen:
+                raise DataError(f"expected each file once, got {path} twice")
         seen.update(paths)
         place = location(place)
         ends = [location(paths[0]), location(paths[-1])]
-        roots.append(f"{place}/" if ends[0].startswith(f"{place}/") else _common_folder(ends))
-        found.append(
-            (place, [entry for entry in entries if location(entry.path).startswith(roots[-1])])
-        )
+        is_folder = ends[0].startswith(f"{place}/")
+        root = f"{place}/" if is_folder else _common_folder(ends)
+        roots.append(root)
+        found.append((place, [entry for entry in entries if location(entry.path).startswith(root)]))
     return _common_folder(roots), found
 
 
@@ -427,10 +432,10 @@ def _common_folder(paths: list[str]) -> str:
     return common[: common.rfind("/") + 1]
 
 
-def _expanded(place: str) -> list[str]:
-    """Return a place once for each number of its range.
+def _expand_range(place: str) -> list[str]:
+    """Expand a brace range.
 
-    >>> _expanded("a-{08..10}.tar")
+    >>> _expand_range("a-{08..10}.tar")
     ['a-08.tar', 'a-09.tar', 'a-10.tar']
     """
     match = _RANGE.search(place)
@@ -441,7 +446,7 @@ def _expanded(place: str) -> list[str]:
         raise UsageError(
             f"{place}: expected a range of 1 to {MAX_RANGE:,} rising numbers, got {match[0]}"
         )
-    return [
-        f"{place[: match.start()]}{number:0{len(match[1])}}{place[match.end() :]}"
-        for number in numbers
-    ]
+    prefix = place[: match.start()]
+    suffix = place[match.end() :]
+    digits = len(match[1])
+    return [f"{prefix}{number:0{digits}}{suffix}" for number in numbers]

@@ -19,8 +19,8 @@ from hpcai.core.xp import Array
 from hpcai.data import sharding, transforms
 from hpcai.data.loading import index as indexing
 from hpcai.data.loading import listing, media, splits
-from hpcai.data.loading.batches import Decoded, Decoder, OwnFunction
-from hpcai.data.loading.feed import Cut, Feed
+from hpcai.data.loading.batches import Decoded, Decoder, UserFunction
+from hpcai.data.loading.feed import Feed, ShareBounds
 from hpcai.data.loading.formats.format import ReadOptions
 from hpcai.data.loading.index import Broken, describe_broken
 from hpcai.data.loading.order import MAX_EPOCH
@@ -35,10 +35,10 @@ MAX_WORKERS = 256
 MAX_SEED = 2**64 - 1
 MIN_MEMORY = 1 << 16
 MIN_DEFAULT_MEMORY = 32 << 20
-"""What a loader gets if others use all of the default limit."""
+"""A loader's limit if other loaders use all of the default limit."""
 
 _defaults: weakref.WeakKeyDictionary[Loader, int] = weakref.WeakKeyDictionary()
-"""The living loaders that share the default limit, each with the default at its start."""
+"""The live loaders that share the default memory limit, each with that limit at its creation."""
 _defaults_lock = threading.Lock()
 
 _SIZE = re.compile(r"\s*(\d{1,15}(?:\.\d+)?)\s*(?:([kmgt])(i?))?b?\s*", re.IGNORECASE)
@@ -100,25 +100,20 @@ def loader(
     """
     ranks = _ranks_of(comm)
 
-    def checked() -> dict[str, Any]:
+    def check_arguments() -> dict[str, Any]:
         require(
             batch=(batch, integer(1, MAX_BATCH)),
             workers=(workers, integer(0, MAX_WORKERS)),
             timeout=(timeout, number(above=0, max=86400)),
         )
-        for name, value in (
-            ("drop_last", drop_last),
-            ("cache", cache),
-            ("skip_broken", skip_broken),
-        ):
-            require(**{name: (value, one_of(False, True))})
-        require(seed=(seed, integer(0, MAX_SEED)))
         require(
+            drop_last=(drop_last, one_of(False, True)),
+            cache=(cache, one_of(False, True)),
+            skip_broken=(skip_broken, one_of(False, True)),
+            seed=(seed, integer(0, MAX_SEED)),
             split=(split, one_of(None, *dict.fromkeys((*splits.CHOICES, *splits.SPLITS)))),
             image_mode=(image_mode, one_of("RGB", "L", "RGBA", None)),
-        )
-        require(
-            token_dtype=(token_dtype, one_of(None, "uint8", "uint16", "uint32", "int32", "int64"))
+            token_dtype=(token_dtype, one_of(None, "uint8", "uint16", "uint32", "int32", "int64")),
         )
         if not isinstance(shuffle, bool):
             require(shuffle=(shuffle, integer(min=1)))
@@ -127,11 +122,11 @@ def loader(
         return {
             "source": sorted(listing.places_of(source)),
             "seed": seed,
-            "columns": _names(columns),
-            "ignore": _names(ignore or None),
+            "columns": _column_names(columns),
+            "ignore": _column_names(ignore or None),
             "shuffle": str(shuffle),
-            "the number of transforms": len(_steps(transform)),
-            "memory": _bytes(memory),
+            "the number of transforms": len(_transform_list(transform)),
+            "memory": _parse_bytes(memory),
             "batch": batch,
             "split": split,
             "drop_last": drop_last,
@@ -141,32 +136,33 @@ def loader(
             "skip_broken": skip_broken,
         }
 
-    sameness.require(
-        ranks, ranks.on_all(checked), "the loader divides the samples among the ranks itself"
-    )
+    arguments = ranks.on_all(check_arguments)
+    sameness.require(ranks, arguments, "the loader divides the samples among the ranks itself")
     limit = memory_limit(memory, ranks)
     options = ReadOptions(
-        limit // 2,
-        _names(columns),
-        split,
-        context and int(context),
-        token_dtype,
-        image_mode,
-        bool(skip_broken),
-        _names(ignore or None) or (),
+        block_limit=limit // 2,
+        columns=_column_names(columns),
+        split=split,
+        context=context and int(context),
+        token_dtype=token_dtype,
+        image_mode=image_mode,
+        skip_broken=bool(skip_broken),
+        ignore=_column_names(ignore or None) or (),
     )
     index = indexing.build(listing.places_of(source), options, Storage(timeout), ranks)
-    feed = Feed(index, ranks, _unclaimed(limit, ranks) if memory is None else limit, cache)
-    window = feed.default_window() if shuffle is True else min(int(shuffle), feed.index.samples)
-    if drop_last and batch > feed.index.samples:
+    feed_memory = _unclaimed_memory(limit, ranks) if memory is None else limit
+    feed = Feed(index, ranks, feed_memory, cache)
+    window = feed.default_window() if shuffle is True else min(int(shuffle), index.samples)
+    if drop_last and batch > index.samples:
         raise UsageError(
             "with drop_last expected a batch of at most the "
-            f"{counted(feed.index.samples, 'sample')}, got {batch:,}"
+            f"{counted(index.samples, 'sample')}, got {batch:,}"
         )
-    ranks.on_all(lambda: media.require_for(feed.index.columns))
-    decoder = Decoder(feed.index, _steps(transform))
-    for warning in feed.index.warnings if ranks.rank == 0 else ():
-        warnings.warn(warning, stacklevel=2)
+    ranks.on_all(lambda: media.require_for(index.columns))
+    decoder = Decoder(index, _transform_list(transform))
+    if ranks.rank == 0:
+        for warning in index.warnings:
+            warnings.warn(warning, stacklevel=2)
     result = Loader(feed, decoder, int(batch), int(seed), window, bool(drop_last), int(workers))
     if memory is None:
         with _defaults_lock:
@@ -174,82 +170,74 @@ def loader(
     return result
 
 
-def _unclaimed(default: int, ranks: LoaderRanks) -> int:
+def _unclaimed_memory(default: int, ranks: LoaderRanks) -> int:
     """Return the part of the default limit that this process's other loaders leave. Collective."""
     with _defaults_lock:
         others = dict(_defaults)
-    # their samples have lowered the free memory since
-    whole_limit = max([default, *others.values()])
-    left = whole_limit - sum(other.feed.needed_bytes(other.window) for other in others)
-    return ranks.allreduce_object(min(default, max(left, MIN_DEFAULT_MEMORY)), min)
+    # The default follows the free memory, which the other loaders' samples have lowered already.
+    total = max([default, *others.values()])
+    free = total - sum(other.feed.needed_bytes(other.window) for other in others)
+    return ranks.allreduce_object(min(default, max(free, MIN_DEFAULT_MEMORY)), min)
 
 
 def memory_limit(memory: int | str | None, ranks: LoaderRanks) -> int:
     """Return the bytes that each rank may use; see `loader`. Collective. Raises: UsageError."""
-    return _bytes(memory) or max(MIN_MEMORY, ranks.memory_per_rank() // 2)
+    return _parse_bytes(memory) or max(MIN_MEMORY, ranks.memory_per_rank() // 2)
 
 
 def _ranks_of(comm: Any) -> LoaderRanks:
     if isinstance(comm, LoaderRanks):
         return comm
     communicator = job.default(comm)
-    stated = os.environ.get("WORLD_SIZE", "1")
-    if (
-        comm is None
-        and communicator.size == 1
-        and "RANK" in os.environ
-        and stated.isdecimal()
-        and int(stated) > 1
-    ):
+    world_size = os.environ.get("WORLD_SIZE", "1")
+    is_torchrun_job = "RANK" in os.environ and world_size.isdecimal() and int(world_size) > 1
+    if comm is None and communicator.size == 1 and is_torchrun_job:
         raise UsageError(
-            f"expected ranks of MPI, got 1 of the {stated} that $WORLD_SIZE names, so each would "
-            "get all samples; under torchrun give comm=hpcai.torch.data.ranks()"
+            f"expected ranks of MPI, got 1 of the {world_size} that $WORLD_SIZE names, so each "
+            "would get all samples; under torchrun give comm=hpcai.torch.data.ranks()"
         )
     return CommunicatorRanks(communicator)
 
 
-def _steps(transform: Any) -> list[transforms.Transform]:
-    """Return the transforms.
-
-    A plain function may draw random numbers, but is not known to be for training only.
-    """
-    members = (
-        transform
-        if isinstance(transform, list) or type(transform) is tuple
-        else []
-        if transform is None
-        else [transform]
-    )
-    return [
-        member
-        if isinstance(member, transforms.Transform)
-        else OwnFunction(*transforms.per_sample(member))
-        for member in members
-    ]
+def _transform_list(transform: Any) -> list[transforms.Transform]:
+    """Return the `transform` argument as a list of transforms, wrapping plain functions."""
+    if transform is None:
+        return []
+    # A Transform is itself a NamedTuple, hence the exact type.
+    is_sequence = isinstance(transform, list) or type(transform) is tuple
+    members = transform if is_sequence else [transform]
+    steps = []
+    for member in members:
+        if not isinstance(member, transforms.Transform):
+            member = UserFunction(*transforms.per_sample(member))
+        steps.append(member)
+    return steps
 
 
-def _names(columns: Any) -> tuple[str, ...] | None:
+def _column_names(columns: Any) -> tuple[str, ...] | None:
+    """Return a name or a list of names as a tuple without duplicates. Raises: UsageError."""
+    if columns is None:
+        return None
     names = [columns] if isinstance(columns, str) else columns
-    if columns is not None and not (
-        isinstance(names, (list, tuple)) and names and all(isinstance(n, str) for n in names)
-    ):
+    is_list = isinstance(names, (list, tuple))
+    if not (is_list and names and all(isinstance(name, str) for name in names)):
         raise UsageError(f"columns: expected a list of names, got {short_repr(columns)}")
-    return None if columns is None else tuple(dict.fromkeys(names))
+    return tuple(dict.fromkeys(names))
 
 
-def _bytes(memory: Any) -> int | None:
+def _parse_bytes(memory: Any) -> int | None:
     """Return a size in bytes. Raises: UsageError.
 
-    >>> _bytes("2GB"), _bytes("1.5 MiB"), _bytes(2e9)
+    >>> _parse_bytes("2GB"), _parse_bytes("1.5 MiB"), _parse_bytes(2e9)
     (2000000000, 1572864, 2000000000)
     """
     if memory is None:
         return None
     if match := _SIZE.fullmatch(str(memory)):
-        size = int(
-            float(match[1])
-            * (1024 if match[3] else 1000) ** " kmgt".index((match[2] or " ").lower())
-        )
+        amount, prefix, is_binary = match.groups()
+        base = 1024 if is_binary else 1000
+        exponent = "kmgt".index(prefix.lower()) + 1 if prefix else 0
+        size = int(float(amount) * base**exponent)
         if size >= MIN_MEMORY:
             return size
     raise UsageError(
@@ -298,7 +286,7 @@ class Loader:
         self._batches: Generator[Decoded] | None = None
         self._broken_samples: dict[int, Broken] = {}
         self._reported = len(feed.index.broken)
-        self._gave_last = False
+        self._yielded_last = False
 
     @property
     def samples(self) -> int:
@@ -312,10 +300,11 @@ class Loader:
 
     @property
     def classes(self) -> list[str]:
-        """The names that the labels' numbers stand for, if the source has such names, as a folder
-        of images does.
-        """
-        return next(([*column.classes] for column in self.feed.index.columns if column.classes), [])
+        """The class names of the integer labels, if the source has any, as image folders do."""
+        for column in self.feed.index.columns:
+            if column.classes:
+                return list(column.classes)
+        return []
 
     @property
     def cached(self) -> bool:
@@ -329,23 +318,23 @@ class Loader:
         The count is None for a file whose damage hides it. Samples that other ranks could not
         decode are added at the end of an epoch.
         """
-        parts = (self.feed.broken, self._broken_samples)
-        return [*self.feed.index.broken, *(part[key] for part in parts for key in sorted(part))]
+        broken = list(self.feed.index.broken)
+        for by_sample in (self.feed.broken, self._broken_samples):
+            broken += [by_sample[sample] for sample in sorted(by_sample)]
+        return [*broken]
 
     def __len__(self) -> int:
-        """Return the number of batches in a whole epoch."""
-        return (
-            self.samples // self.batch
-            if self.drop_last
-            else sharding.steps_per_epoch(self.samples, self.batch)
-        )
+        """Return the number of batches in a full epoch."""
+        if self.drop_last:
+            return self.samples // self.batch
+        return sharding.steps_per_epoch(self.samples, self.batch)
 
     def __repr__(self) -> str:
         index = self.feed.index
+        mode = "cached" if self.cached else "streamed"
         return (
             f"<Loader of {index.name}: {counted(self.samples, 'sample')}, {in_bytes(index.size)}, "
-            f"{'cached' if self.cached else 'streamed'}, epoch {self.epoch}, position "
-            f"{self.position:,}>"
+            f"{mode}, epoch {self.epoch}, position {self.position:,}>"
         )
 
     def __iter__(self) -> Iterator[dict[str, Array]]:
@@ -353,62 +342,63 @@ class Loader:
 
         Raises: DataError, and the errors of transforms.
         """
-        if self._gave_last:
-            self._move(self.epoch + 1, 0)
+        if self._yielded_last:
+            self._seek(self.epoch + 1, 0)
         epoch = self.epoch
         try:
             while self.epoch == epoch and self._remaining():
                 yield self._next()
             if self.epoch == epoch:
-                self._move(epoch + 1, 0)
+                self._seek(epoch + 1, 0)
         finally:
-            if self._gave_last and self.epoch == epoch:
-                # as where islice or zip never asks for more
-                self._move(epoch + 1, 0)
+            if self._yielded_last and self.epoch == epoch:
+                # The caller stopped after the last batch, as islice and zip do.
+                self._seek(epoch + 1, 0)
 
     def endless(self) -> Iterator[dict[str, Array]]:
-        """Return an iterator over the batches of one epoch after the other, for `next` in each
-        step.
+        """Return an iterator that cycles through the epochs, for calling `next` in each step.
 
-        Unlike a generator it goes on after an error, so it also serves the ranks that `Run.repeat`
-        has left after a failure.
+        Unlike a generator it survives an error, so it still works on the ranks that remain after
+        `Run.repeat` has recovered from a failure.
         """
         return iter(self._next_of_any_epoch, None)
 
     def _next_of_any_epoch(self) -> dict[str, Array]:
         if not self._remaining():
-            self._move(self.epoch + 1, 0)
+            self._seek(self.epoch + 1, 0)
         batch = self._next()
-        if self._gave_last:
-            self._move(self.epoch + 1, 0)
+        if self._yielded_last:
+            self._seek(self.epoch + 1, 0)
         return batch
 
     def _remaining(self) -> int:
-        """Return the number of samples that this epoch has yet to give."""
+        """Return the number of samples that this epoch has yet to yield."""
         rest = self.samples - self.position
-        return rest - rest % self.batch * self.drop_last
+        if self.drop_last:
+            return rest - rest % self.batch
+        return rest
 
     def _next(self) -> dict[str, Array]:
-        self._batches = self._batches or self._from_position(self._own_share)
+        self._batches = self._batches or self._from_position(self._share_bounds)
         try:
             decoded = next(self._batches)
         except BaseException:
             self._close()  # the position has not moved, so another loop tries the same batch again
             raise
-        self.position = self.position + decoded.total
+        self.position += decoded.total
         self.last_batch = decoded.total
         self._broken_samples.update(decoded.broken)
         if not self._remaining():
-            self._gave_last = True
+            self._yielded_last = True
             self._report_broken()
         return decoded.values
 
-    def _own_share(self, total: int) -> tuple[int, int]:
+    def _share_bounds(self, total: int) -> tuple[int, int]:
         rank = self.feed.ranks.rank
         size = self.feed.ranks.size
         return sharding.shard_start(total, rank, size), sharding.shard_start(total, rank + 1, size)
 
-    def _from_position(self, cut: Cut) -> Generator[Decoded]:
+    def _from_position(self, share_bounds: ShareBounds) -> Generator[Decoded]:
         stop = self.position + self._remaining()
         shares = self.feed.shares(
             self.seed,
@@ -417,84 +407,79 @@ class Loader:
             self.position,
             stop,
             self.batch,
-            cut,
+            share_bounds,
             self.decoder.is_slow,
         )
         return self.decoder.ahead(shares, self.seed, self.epoch, self.workers)
 
     def _report_broken(self) -> None:
-        if self.feed.index.format.options.skip_broken:
-            if self.decoder.media:
-                self._broken_samples = self.feed.ranks.allreduce_object(
-                    self._broken_samples, operator.or_
-                )
-            broken = self.broken
-            reported = self._reported
-            self._reported = len(broken)
-            if len(broken) > reported and self.feed.ranks.rank == 0:
-                warnings.warn(describe_broken(broken, self.samples), stacklevel=4)
+        if not self.feed.index.format.options.skip_broken:
+            return
+        ranks = self.feed.ranks
+        if self.decoder.media:
+            self._broken_samples = ranks.allreduce_object(self._broken_samples, operator.or_)
+        broken = self.broken
+        has_new = len(broken) > self._reported
+        self._reported = len(broken)
+        if has_new and ranks.rank == 0:
+            warnings.warn(describe_broken(broken, self.samples), stacklevel=4)
 
     def _close(self) -> None:
         if self._batches is not None:
             self._batches.close()
         self._batches = None
 
-    def _move(self, epoch: int, position: int) -> None:
+    def _seek(self, epoch: int, position: int) -> None:
         self._close()
         self.epoch = epoch
         self.position = position
-        self._gave_last = False
+        self._yielded_last = False
 
     def set_epoch(self, epoch: int) -> None:
-        """Go to the start of an epoch, unless the loader is in that epoch already, as after a
-        resume.
+        """Go to the start of an epoch, unless the loader is already in it, as after a resume.
 
-        All ranks call this.
+        All ranks must call this.
         """
         require(epoch=(epoch, integer(0, MAX_EPOCH)))
         if epoch != self.epoch:
-            self._move(int(epoch), 0)
+            self._seek(int(epoch), 0)
 
     def state(self) -> dict[str, Any]:
-        """Return the position after the latest batch, as a small JSON value that is the same on all
-        ranks.
+        """Return the position after the latest batch, as a small JSON value.
 
-        Not collective.
+        It is the same on all ranks. Not collective.
         """
-        place = {
+        return {
+            "format": STATE_FORMAT,
             "seed": self.seed,
             "epoch": self.epoch,
             "position": self.position,
             "window": self.window,
-        }
-        files = {
             "samples": self.samples,
             "files": self.feed.index.fingerprint,
             "digest": self.feed.index.digest,
         }
-        return {"format": STATE_FORMAT} | place | files
 
     def from_state(self, state: Mapping[str, Any]) -> Loader:
         """Continue with the sample that was next when `state` was taken, and return this loader.
 
-        Collective.
+        Collective. The number of ranks and the batch size may have changed since. The state's seed
+        and window replace the loader's.
 
-        The ranks and the batch may differ from then. The state's seed and window replace the
-        loader's.
-        Raises: UsageError for a value that is no state, or that differs between ranks; DataError
+        Raises: UsageError for a value that is not a state, or that differs between ranks; DataError
             for the state of other files.
         """
         ranks = self.feed.ranks
-        own = ranks.on_all(lambda: self.position_in(state))
-        sameness.require(ranks, {"state": own})
-        self.go_to(own)
+        position = ranks.on_all(lambda: self.position_in(state))
+        sameness.require(ranks, {"state": position})
+        self.go_to(position)
         return self
 
     def go_to(self, position: dict[str, int]) -> None:
-        """Continue from a result of `position_in`, which is the same on all ranks. Not collective."""
+        """Continue from a result of `position_in`, the same on all ranks. Not collective."""
         self.seed = position["seed"]
         self.window = position["window"]
-        self._move(position["epoch"], position["position"])
+        self._seek(position["epoch"], position["position"])
 
     def rebind(self, comm: Communicator) -> None:
         """Share the remaining batches among other ranks, which read the samples again.
@@ -511,29 +496,26 @@ class Loader:
 
         Raises: as `from_state`.
         """
-        own = self.state()
-        if (
-            not isinstance(state, Mapping)
-            or state.get("format") != STATE_FORMAT
-            or not state.keys() >= own.keys() - {"digest"}
-        ):
+        current = self.state()
+        required_keys = current.keys() - {"digest"}
+        has_format = isinstance(state, Mapping) and state.get("format") == STATE_FORMAT
+        if not (has_format and state.keys() >= required_keys):
             raise UsageError(
                 f"expected the result of Loader.state(), of format {STATE_FORMAT}, got "
                 f"{short_repr(state)}"
             )
         require(samples=(state["samples"], integer(min=0)))
-        if (state["samples"], state["files"]) != (own["samples"], own["files"]):
-            then = (
-                counted(state["samples"], "sample")
-                if state["samples"] != own["samples"]
-                else "other names or sizes"
-            )
+        if (state["samples"], state["files"]) != (current["samples"], current["files"]):
+            if state["samples"] != current["samples"]:
+                saved = counted(state["samples"], "sample")
+            else:
+                saved = "other names or sizes"
             raise DataError(
-                f"{self.feed.index.name}: expected the files of the state, with {then}, got "
+                f"{self.feed.index.name}: expected the files of the state, with {saved}, got "
                 f"{counted(self.samples, 'sample')}; restore the files, or begin a new epoch with "
                 "set_epoch"
             )
-        if state.get("digest", own["digest"]) != own["digest"]:  # older states have none
+        if state.get("digest", current["digest"]) != current["digest"]:  # the digest is optional
             raise DataError(
                 f"{self.feed.index.name}: expected the files of the state, got other content "
                 "under the same names; restore the files, or begin a new epoch with set_epoch"
@@ -544,10 +526,6 @@ class Loader:
             "position": self.samples,
             "window": self.samples,
         }
-        require(
-            **{
-                f"the state's {name}": (state[name], integer(0, most))
-                for name, most in limits.items()
-            }
-        )
+        for name, limit in limits.items():
+            require(**{f"the state's {name}": (state[name], integer(0, limit))})
         return {name: int(state[name]) for name in limits}

@@ -1,6 +1,6 @@
 """Decodes images with Pillow and sounds with soundfile.
 
-Both libraries let other threads run meanwhile.
+Both libraries release the GIL while they decode.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ IMAGE_SUFFIXES = (
 SOUND_SUFFIXES = (".wav", ".flac", ".ogg", ".opus", ".mp3", ".aiff", ".aif", ".au")
 
 MAX_VALUES = 1 << 28
-"""The most values of a decoded sample. A small file can stand for more than fits into memory."""
+"""The maximum number of values in a decoded sample, against decompression bombs."""
 
 _FORMATS = ("JPEG", "PNG", "WEBP", "BMP", "GIF", "TIFF", "PPM")
 """Pillow's other decoders are rare in data sets, and one starts a program."""
@@ -76,8 +76,10 @@ def require(kind: str, column: str) -> None:
 def image(content: bytes, mode: str | None) -> Array:
     """Return an image upright, as (height, width) or (height, width, channels).
 
-    mode: Pillow's, such as "RGB" or "L"; None keeps the file's. Images of more than 8 bits keep
-    theirs, since Pillow would clip them.
+    Args:
+        content: the file's bytes.
+        mode: Pillow's, such as "RGB" or "L"; None keeps the file's. Images of more than 8 bits keep
+            theirs, since Pillow would clip them.
     """
     from PIL import Image, UnidentifiedImageError
 
@@ -93,7 +95,7 @@ def image(content: bytes, mode: str | None) -> Array:
         if opened.format == "PNG":
             _require_png_checksums(content)
         array = pixels(_upright(opened), mode)
-        # which Pillow widens to 32
+        # Pillow widens 16-bit pixels to 32 bits.
         has_16_bits = opened.mode == "I" and opened.format in ("PNG", "PPM")
         return array.astype(np.uint16) if has_16_bits else array
 
@@ -120,13 +122,13 @@ def _require_png_checksums(content: bytes) -> None:
         end = start + 8 + size
         if name == b"IEND":
             return
-        if name == b"IDAT" and zlib.crc32(memoryview(content)[start + 4 : end]) != int.from_bytes(
-            content[end : end + 4]
-        ):
-            raise ValueError(
-                f"expected pixels that match their checksum at byte {end:,}; the file is cut or "
-                "damaged"
-            )
+        if name == b"IDAT":
+            stored_crc = int.from_bytes(content[end : end + 4])
+            if zlib.crc32(memoryview(content)[start + 4 : end]) != stored_crc:
+                raise ValueError(
+                    f"expected pixels that match their checksum at byte {end:,}; the file is cut "
+                    "or damaged"
+                )
         start = end + 4
 
 
@@ -141,13 +143,15 @@ def raw_image(size: tuple[int, int], stored_mode: str, content: bytes, mode: str
 def pixels(opened: Any, mode: str | None) -> Array:
     """Return a Pillow image as an array. mode: see `image`."""
     if mode not in (None, opened.mode) and not opened.mode.startswith(("I", "F")):
-        opened = (opened.convert("RGBA") if "transparency" in opened.info else opened).convert(mode)
+        if "transparency" in opened.info:
+            opened = opened.convert("RGBA")
+        opened = opened.convert(mode)
     array = np.array(opened)
     return array.astype(array.dtype.newbyteorder("="), copy=False)
 
 
 def sound(content: bytes) -> tuple[Array, int]:
-    """Return a sound as f32 from -1 to 1, (time,) or (time, channels), and its sample rate in Hz."""
+    """Return a sound as f32 in [-1, 1], (time,) or (time, channels), and its sample rate in Hz."""
     import soundfile
 
     try:
@@ -155,25 +159,27 @@ def sound(content: bytes) -> tuple[Array, int]:
     except soundfile.LibsndfileError as error:
         raise ValueError(f"expected a sound that soundfile reads: {error.error_string}") from None
     with opened:
-        if (stated := _stated_bytes(content)) > len(content) and stated < _UNKNOWN_SIZE:
+        declared = _declared_bytes(content)
+        if len(content) < declared < _UNKNOWN_SIZE:
             raise ValueError(
-                f"expected at least {stated:,} bytes, as the headers say, got {len(content):,}; "
+                f"expected at least {declared:,} bytes, as the headers say, got {len(content):,}; "
                 "the file is cut"
             )
         _require_size(opened.frames * opened.channels)
         waveform = opened.read(opened.frames, dtype="float32")
-        if len(waveform) < (stated := _stated_frames(opened, content)):
+        declared = _declared_frames(opened, content)
+        if len(waveform) < declared:
             raise ValueError(
-                f"expected {stated:,} frames, as the header says, got {len(waveform):,}; the file "
-                "is cut or damaged"
+                f"expected {declared:,} frames, as the header says, got {len(waveform):,}; the "
+                "file is cut or damaged"
             )
         return waveform, opened.samplerate
 
 
-def _stated_bytes(content: bytes) -> int:
+def _declared_bytes(content: bytes) -> int:
     """Return where a file's headers say that its sound ends, or 0.
 
-    libsndfile takes a cut file for a shorter sound.
+    libsndfile would take a truncated file for a shorter sound.
     """
     magic = content[:4]
     if magic in (b".snd", b"dns."):
@@ -188,19 +194,15 @@ def _stated_bytes(content: bytes) -> int:
             return start + 8 if content[start : start + 4] in (b"data", b"SSND") else 0
         name, size = struct.unpack_from(_CHUNKS[magic], content, start)
         if name in (b"data", b"SSND"):
-            return (
-                start
-                + 8
-                + (int.from_bytes(content[28:36], "little") if magic == b"RF64" else int(size))
-            )
+            if magic == b"RF64":  # the real size is in the ds64 chunk
+                size = int.from_bytes(content[28:36], "little")
+            return start + 8 + int(size)
         start += 8 + size + size % 2
     return 0
 
 
 def _ogg_end(content: bytes) -> int:
-    """Return the end of the page that is marked as the last; if there is none, of a further page's
-    header.
-    """
+    """Return the end of the end-of-stream page, or else of the header of a further page."""
     header = struct.Struct("<5xB20xB")
     end = 0
     while content.startswith(b"OggS", end) and end + header.size <= len(content):
@@ -212,18 +214,16 @@ def _ogg_end(content: bytes) -> int:
     return end + header.size
 
 
-def _stated_frames(opened: Any, content: bytes) -> int:
+def _declared_frames(opened: Any, content: bytes) -> int:
     """Return the length that a sound's header states, or 0."""
     if opened.format == "NIST":
         count = re.search(rb"sample_count -i (\d+)", content[:1024])
         return int(count[1]) if count else 0
     if opened.subtype.startswith("MPEG"):
         # without a Xing header in the first frame the length is an estimate
-        tag_bytes = (
-            sum(byte << 7 * i for i, byte in enumerate(content[9:5:-1]))
-            if content.startswith(b"ID3")
-            else 0
-        )
+        tag_bytes = 0
+        if content.startswith(b"ID3"):  # its size has 7 bits per byte, big-endian
+            tag_bytes = sum(byte << 7 * i for i, byte in enumerate(content[9:5:-1]))
         if not re.search(b"Xing|Info", content[tag_bytes : tag_bytes + 64]):
             return 0
     return int(opened.frames)

@@ -1,5 +1,4 @@
-"""The order of the samples in an epoch: a function of the blocks' lengths, the seed, the epoch and
-the window's length.
+"""The order of an epoch: a function of the block lengths, the seed, the epoch and the window size.
 
 The blocks are shuffled and cut into *windows*, and the samples of each window are shuffled. Only
 the present window has to be in memory. A window as long as the data is a shuffle of the whole set.
@@ -14,7 +13,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.comm.algorithms.schedule import ceil_div
+from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array
 from hpcai.data.node_cache import once_per_node
 from hpcai.data.sharding import shuffled
@@ -34,7 +33,8 @@ MAX_EPOCH = 2**32 - 1
 class OrderWindow(NamedTuple):
     """The positions from start to stop of an epoch, which have the samples of `blocks`.
 
-    stream: of the seed's random numbers, which shuffles the samples; None keeps their order.
+    Attributes:
+        stream: the random stream that shuffles the samples; None keeps their order.
     """
 
     start: int
@@ -48,8 +48,13 @@ def windows(
 ) -> list[OrderWindow]:
     """Return the windows of an epoch.
 
-    rows, sizes: the samples and the bytes of each block. window: about the number of samples that
-    are shuffled together; 0 keeps the order of the files, in windows of about `bytes_in_order`.
+    Args:
+        rows: the number of samples in each block.
+        sizes: the bytes of each block.
+        seed: with `epoch`, determines the order.
+        epoch: the number of the epoch.
+        window: about how many samples are shuffled together; 0 keeps the order of the files.
+        bytes_in_order: the approximate size of a window if `window` is 0.
     """
     total = int(rows.sum())
     if window >= total:
@@ -58,24 +63,19 @@ def windows(
     bounds = once_per_node(
         _window_bounds, rows, sizes, blocks, window, bytes_in_order, nbytes=4 * rows.nbytes
     )
-    cuts, starts = bounds.reshape(2, -1).tolist()
-    return [
-        OrderWindow(
-            starts[i - 1],
-            starts[i],
-            blocks[cuts[i - 1] : cuts[i]],
-            (i << 32 | epoch) if window else None,
-        )
-        for i in range(1, len(cuts))
-    ]
+    block_bounds, sample_bounds = bounds.reshape(2, -1).tolist()
+    result = []
+    for i in range(1, len(block_bounds)):
+        window_blocks = blocks[block_bounds[i - 1] : block_bounds[i]]
+        stream = (i << 32 | epoch) if window else None
+        result.append(OrderWindow(sample_bounds[i - 1], sample_bounds[i], window_blocks, stream))
+    return result
 
 
 def _window_bounds(
     rows: Array, sizes: Array, blocks: Array, window: int, bytes_in_order: int
 ) -> Array:
-    """Return where each window begins and the last ends: first among `blocks`, then among the
-    samples.
-    """
+    """Return the windows' boundaries as offsets into `blocks`, followed by the same in samples."""
     starts = np.concatenate([[0], np.cumsum(rows[blocks])])
     if window:
         total = int(starts[-1])
@@ -97,7 +97,7 @@ def run_bounds(values: Array) -> Array:
 
 
 def unshuffled(n: int) -> Array:
-    """Return the numbers below n. A node holds one copy."""
+    """Return arange(n), of which a node holds one copy."""
     return once_per_node(_numbers_below, n, nbytes=8 * n)
 
 
@@ -124,9 +124,7 @@ def permutation(n: int, seed: int, stream: int | None) -> Callable[[Array], Arra
 def between(
     n: int, seed: int, stream: int | None, start: int, stop: int
 ) -> Callable[[Array], Array]:
-    """Return the function that tells for each sample whether `permutation` puts it at a position
-    from start to stop.
-    """
+    """Return a vectorized test of whether `permutation` puts a sample in [start, stop)."""
     if stream is not None and n <= TABLE_LIMIT:
         is_between = np.zeros(n, np.bool_)
         is_between[shuffled(n, seed, stream)[start:stop]] = True
@@ -153,7 +151,8 @@ def _feistel(tables: Array, n: int, positions: Array) -> Array:
         high -= base * (high >= base)
         high, low = low, high
     samples = high * base + low
-    if len(beyond := np.flatnonzero(samples >= n)):
+    beyond = np.flatnonzero(samples >= n)
+    if len(beyond):  # cycle walking
         samples[beyond] = _feistel(tables, n, samples[beyond])
     return samples
 
@@ -166,26 +165,26 @@ def _inverse_feistel(tables: Array, n: int, samples: Array) -> Array:
         high -= table.take(low)
         high += base * (high < 0)
     positions = high * base + low
-    if len(beyond := np.flatnonzero(positions >= n)):
+    beyond = np.flatnonzero(positions >= n)
+    if len(beyond):
         positions[beyond] = _inverse_feistel(tables, n, positions[beyond])
     return positions
 
 
 def numbering(index_starts: Array, blocks: Array) -> Callable[[Array], Array]:
-    """Return the function that gives the samples' numbers in the index for their numbers within
-    these blocks.
-    """
-    starts, shifts = once_per_node(_shifts, index_starts, blocks, nbytes=4 * blocks.nbytes).reshape(
-        2, -1
-    )
+    """Return a function that maps sample numbers within `blocks` to sample numbers in the index."""
+    table = once_per_node(_shifts, index_starts, blocks, nbytes=4 * blocks.nbytes)
+    starts, shifts = table.reshape(2, -1)
     if len(shifts) == 1:
         return lambda numbers: numbers + shifts[0]
     return lambda numbers: numbers + shifts[np.searchsorted(starts, numbers, "right") - 1]
 
 
 def _shifts(index_starts: Array, blocks: Array) -> Array:
-    """Return where each run of consecutive blocks starts among the samples of `blocks`, and then
-    how much later in the index.
+    """Return the lookup table of `numbering`, for runs of consecutive blocks.
+
+    The first half has each run's start among the samples of `blocks`. The second half has the
+    offset from there to its start in the index.
     """
     rows = index_starts[blocks + 1] - index_starts[blocks]
     starts = np.cumsum(rows) - rows

@@ -18,7 +18,7 @@ _NULL = "__HIVE_DEFAULT_PARTITION__"
 _INTEGER = re.compile(r"-?[0-9]{1,18}")
 
 
-def texts_of(file: DataFile) -> dict[str, str]:
+def folder_values(file: DataFile) -> dict[str, str]:
     """Return the values that a file's folders hold, by column."""
     return {
         unquote(key): unquote(value)
@@ -28,11 +28,9 @@ def texts_of(file: DataFile) -> dict[str, str]:
 
 
 def columns_of(files: Sequence[DataFile]) -> tuple[FileColumn, ...]:
-    """Return the columns that the folders of these files hold: int32 or text, as pyarrow infers
-    them.
-    """
+    """Return the columns that the files' folders hold, typed as pyarrow infers: int32 or text."""
     one_per_folder = {file.name.rpartition("/")[0]: file for file in files}
-    rows = [texts_of(file) for file in one_per_folder.values()]
+    rows = [folder_values(file) for file in one_per_folder.values()]
     columns = []
     for name in dict.fromkeys(name for row in rows for name in row):
         texts = [row[name] for row in rows if name in row]
@@ -46,7 +44,7 @@ def columns_of(files: Sequence[DataFile]) -> tuple[FileColumn, ...]:
 
 def cells_of(file: DataFile, column: FileColumn, count: int) -> Any:
     """Return the cells of a partition's column for `count` rows of a file."""
-    text = texts_of(file).get(column.name)
+    text = folder_values(file).get(column.name)
     if column.kind == "text":
         return [text] * count
     return np.full(count, float(text or "nan"), column.dtype)

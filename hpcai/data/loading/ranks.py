@@ -23,6 +23,7 @@ from hpcai.comm.message import MESSAGE_BYTES
 from hpcai.comm.transport.shared_memory import mapping
 from hpcai.comm.watchdog import timeouts
 from hpcai.core import log, memory
+from hpcai.core.integers import round_up
 from hpcai.core.text import counted, in_bytes
 from hpcai.core.xp import Array
 from hpcai.errors import DataError
@@ -30,12 +31,10 @@ from hpcai.errors import DataError
 T = TypeVar("T")
 
 BROADCAST_BYTES = 1 << 26
-"""The bytes that are broadcast between two meetings of all ranks, so that none waits long enough to
-count as stalled.
-"""
+"""The bytes that are broadcast between two barriers, so that no rank's wait counts as a stall."""
 
 SHARED_BYTES = 1 << 20
-"""The least size of a value of which the ranks of a node hold one copy."""
+"""The ranks of a node share one copy of a value of at least this size."""
 
 ALIGNMENT = 64
 
@@ -46,7 +45,7 @@ _has_warned = threading.Event()
 
 
 class LoaderRanks:
-    """The few collectives that a loader needs; this class itself is one rank alone.
+    """The few collectives that a loader needs. This base class implements them for a single rank.
 
     All methods are collective.
     """
@@ -79,12 +78,13 @@ class LoaderRanks:
     def broadcast_bytes(self, content: Array, takes_part: bool) -> None:
         """Copy rank 0's bytes into those of the ranks that take part.
 
-        Rank 0 does, and all have as many bytes.
+        Rank 0 must take part, and `content` has the same length on all ranks.
         """
 
     def alltoall(self, parts: Mapping[int, bytes]) -> dict[int, Any]:
-        """Send each part to its rank, which is not this one, and return the buffers that were sent
-        here by rank.
+        """Send each part to the rank that is its key, and return the received buffers by sender.
+
+        No part may be addressed to this rank.
         """
         return {}
 
@@ -93,15 +93,17 @@ class LoaderRanks:
 
         If it fails on any rank, all raise the error of the lowest such rank.
 
-        The work calls no collectives. It is waited for while it makes progress, which rank 0 shows
-        under the name `activity`.
+        `work` must not call collectives. The ranks wait as long as it makes progress, which rank 0
+        shows under the name `activity`.
         """
         if self.size == 1 and patience.is_working():
             return work()
         slow = patience.SlowWork(self, work, self._timeout_s(), activity)
         self._run(slow)
-        if slow.failure and slow.failure[0] != self.rank:
-            raise slow.failure[1]
+        if slow.failure:
+            failed_rank, error = slow.failure
+            if failed_rank != self.rank:
+                raise error
         return slow.result()
 
     def _timeout_s(self) -> float:
@@ -121,26 +123,27 @@ class LoaderRanks:
         return self.on_all(work if self.rank == 0 else lambda: None, activity)
 
     def share(self, work: Callable[[], T], activity: str = LOADING) -> T:
-        """As `on_root`, but each node holds one copy of the result's contiguous arrays, so nobody
-        may write to them.
+        """Like `on_root`, but each node holds one copy of the result's contiguous arrays.
+
+        No rank may write to them.
         """
         if self.size == 1:
             return self.on_all(work, activity)
         packed = self._on_root_alone(lambda: _pack(work()), activity)
         if packed is not None and packed.nbytes >= SHARED_BYTES:
-            described = self.broadcast_object(packed._replace(content=None))
+            received = self.broadcast_object(packed._replace(content=None))
         else:
-            described = self.broadcast_object(packed)
-        content = described.content
+            received = self.broadcast_object(packed)
+        content = received.content
         if content is None:
-            content = _broadcast_bytes_to_nodes(self, packed and packed.content, described.nbytes)
+            content = _broadcast_bytes_to_nodes(self, packed and packed.content, received.nbytes)
         result: T = pickle.loads(
-            described.head, buffers=[content[start:stop] for start, stop in described.spans]
+            received.head, buffers=[content[start:stop] for start, stop in received.spans]
         )
         return result
 
     def memory_per_rank(self) -> int:
-        """Return the least over all ranks of a rank's share of its node's free memory, in bytes."""
+        """Return the minimum over all ranks of a rank's share of its node's free bytes."""
         return self.allreduce_object(memory.available() // len(self.node_ranks), min)
 
 
@@ -193,7 +196,10 @@ class CommunicatorRanks(LoaderRanks):
 
     @property
     def messages(self) -> Communicator:
-        """The same ranks, for messages that cannot meet the program's. The first use is collective."""
+        """A duplicate communicator, whose messages cannot mix with the program's.
+
+        The first use is collective.
+        """
         self._messages = self._messages or self.comm.split(0)
         assert self._messages is not None
         return self._messages
@@ -208,21 +214,24 @@ class CommunicatorRanks(LoaderRanks):
             rank: np.empty(sizes[rank, 0], np.uint8) for rank in np.flatnonzero(sizes).tolist()
         }
         sent = {rank: np.frombuffer(part, np.uint8) for rank, part in parts.items()}
-        pending = [
-            start(buffer[begin : begin + MESSAGE_BYTES], rank)
-            for start, buffers in ((comm.irecv, received), (comm.isend, sent))
-            for rank, buffer in buffers.items()
-            for begin in range(0, len(buffer), MESSAGE_BYTES)
-        ]
+        pending = []
+        for post, buffers in ((comm.irecv, received), (comm.isend, sent)):
+            for rank, buffer in buffers.items():
+                for start in range(0, len(buffer), MESSAGE_BYTES):
+                    pending.append(post(buffer[start : start + MESSAGE_BYTES], rank))
         for message in pending:
             message.wait()
         return received
 
 
 class _PackedValue(NamedTuple):
-    """A pickle without the bytes of its arrays.
+    """A pickle with out-of-band buffers.
 
-    spans: where those of each start and stop in `content`, which has `nbytes`.
+    Attributes:
+        head: the pickle without the bytes of its arrays.
+        spans: the (start, stop) of each array in `content`.
+        nbytes: the size of `content`.
+        content: the arrays' bytes; None if they are sent separately.
     """
 
     head: bytes
@@ -237,8 +246,9 @@ def _pack(value: Any) -> _PackedValue:
     spans = []
     nbytes = 0
     for buffer in buffers:
-        spans.append((nbytes, nbytes + buffer.raw().nbytes))
-        nbytes = spans[-1][1] + -spans[-1][1] % ALIGNMENT
+        stop = nbytes + buffer.raw().nbytes
+        spans.append((nbytes, stop))
+        nbytes = round_up(stop, ALIGNMENT)
     content = np.zeros(nbytes, np.uint8)
     for (start, stop), buffer in zip(spans, buffers, strict=True):
         content[start:stop] = buffer.raw()
@@ -248,14 +258,13 @@ def _pack(value: Any) -> _PackedValue:
 class NodeBuffer:
     """Bytes that the ranks of each node share. Collective.
 
-    A rank that cannot share, as where /dev/shm has no room for `bytes_per_rank`, has bytes of its
-    own.
+    A rank that cannot share, as when /dev/shm has no room for `bytes_per_rank`, gets private
+    memory.
 
     Attributes:
         group: the ranks with the same bytes as this one, ascending.
-        is_whole: whether all ranks have the same bytes.
-        alone: the ranks that have bytes of their own though their node has other ranks, as bits of
-            an integer.
+        spans_all_ranks: whether all ranks have the same bytes.
+        private_mask: a bit for each rank that has private memory though its node has other ranks.
     """
 
     def __init__(self, ranks: LoaderRanks, bytes_per_rank: int):
@@ -265,34 +274,34 @@ class NodeBuffer:
         if handle >= 0:
             weakref.finalize(self, os.close, handle)
         has_neighbors = len(members) > 1
-        shares = (
+        can_share = (
             has_neighbors and handle >= 0 and _free_bytes(handle) > bytes_per_rank * len(members)
         )
-        own_bit = 1 << ranks.rank if has_neighbors and not shares else 0
+        private_bit = 1 << ranks.rank if has_neighbors and not can_share else 0
         # the node's first rank keeps the file open until here
-        self.alone: int = ranks.allreduce_object(own_bit, operator.or_)
-        self.group = self.sharing(members) if shares else (ranks.rank,)
-        self.is_whole = len(self.group) == ranks.size
+        self.private_mask: int = ranks.allreduce_object(private_bit, operator.or_)
+        self.group = self.sharing(members) if can_share else (ranks.rank,)
+        self.spans_all_ranks = len(self.group) == ranks.size
         self._is_root = ranks.rank == 0
-        self._handle = handle if shares else -1
+        self._handle = handle if can_share else -1
         self._bytes = np.empty(0, np.uint8)
 
     def sharing(self, members: Sequence[int]) -> Sequence[int]:
         """Return those of a node's ranks that have the node's bytes."""
-        if not self.alone:
+        if not self.private_mask:
             return members
-        return tuple(member for member in members if not self.alone >> member & 1)
+        return tuple(member for member in members if not self.private_mask >> member & 1)
 
     def warn_if_private(self, what: str) -> None:
         """Warn on rank 0, once in a process, if some ranks cannot share.
 
         what: the data that they then hold.
         """
-        if self.alone and self._is_root and not _has_warned.is_set():
+        if self.private_mask and self._is_root and not _has_warned.is_set():
             _has_warned.set()
+            holders = counted(self.private_mask.bit_count(), "rank holds", "ranks hold")
             log.warn(
-                f"{mapping.FOLDER} is too small or not shared, so "
-                f"{counted(self.alone.bit_count(), 'rank holds', 'ranks hold')} {what} in private "
+                f"{mapping.FOLDER} is too small or not shared, so {holders} {what} in private "
                 "memory"
             )
 
@@ -304,23 +313,20 @@ class NodeBuffer:
         All ranks of a group ask for the same size, and call `reserve` before they write.
         """
         if size > len(self._bytes):
-            size_held = size + size // 4
+            capacity = size + size // 4
             if self._handle < 0:
-                self._bytes = np.empty(size_held, np.uint8)
+                self._bytes = np.empty(capacity, np.uint8)
             else:
-                os.ftruncate(self._handle, size_held)
-                self._bytes = np.frombuffer(mmap.mmap(self._handle, size_held), np.uint8)
+                os.ftruncate(self._handle, capacity)
+                self._bytes = np.frombuffer(mmap.mmap(self._handle, capacity), np.uint8)
         return self._bytes[:size]
 
     def reserve(self, part: Array) -> None:
-        """Take the memory for a contiguous part of `array`, since a write without it could end in a
-        bus error.
-        """
+        """Allocate the pages of a contiguous part of `array`, so that a write cannot SIGBUS."""
         if self._handle >= 0 and part.nbytes:
             try:
-                os.posix_fallocate(
-                    self._handle, part.ctypes.data - self._bytes.ctypes.data, part.nbytes
-                )
+                offset = part.ctypes.data - self._bytes.ctypes.data
+                os.posix_fallocate(self._handle, offset, part.nbytes)
             except OSError as error:
                 needed = in_bytes(len(self._bytes) / 1.25)
                 raise DataError(
@@ -337,38 +343,33 @@ def broadcast_to_nodes(
     """
     content = None if source is None else source.reshape(-1).view(np.uint8)
     nbytes = math.prod(shape) * dtype.itemsize
-    return (
-        _broadcast_bytes_to_nodes(CommunicatorRanks(comm), content, nbytes)
-        .view(dtype)
-        .reshape(shape)
-    )
+    shared = _broadcast_bytes_to_nodes(CommunicatorRanks(comm), content, nbytes)
+    return shared.view(dtype).reshape(shape)
 
 
 def _broadcast_bytes_to_nodes(ranks: LoaderRanks, source: Array | None, nbytes: int) -> Array:
     shared = NodeBuffer(ranks, nbytes // len(ranks.node_ranks))
-    writes = shared.group[0] == ranks.rank
-    if shared.alone:
+    is_writer = shared.group[0] == ranks.rank
+    if shared.private_mask:
         ranks.on_all(lambda: _require_room_for_copies(ranks, shared, nbytes))
         shared.warn_if_private(f"a copy of {in_bytes(nbytes)} each")
 
     def allocate() -> Array:
         target = shared.array(nbytes)
-        if writes:
+        if is_writer:
             shared.reserve(target)
         if source is not None and ranks.rank == 0:
             target[:] = source
         return target
 
     target = ranks.on_all(allocate)
-    if not shared.is_whole:
-        ranks.broadcast_bytes(target, writes)
+    if not shared.spans_all_ranks:
+        ranks.broadcast_bytes(target, is_writer)
     return target
 
 
 def _require_room_for_copies(ranks: LoaderRanks, shared: NodeBuffer, nbytes: int) -> None:
-    """Raise DataError if the copies of this node do not fit, since Linux would kill a rank without
-    a message.
-    """
+    """Raise DataError if this node's copies do not fit, since the OOM killer gives no message."""
     sharing = len(shared.sharing(ranks.node_ranks))
     copies = len(ranks.node_ranks) - max(0, sharing - 1)
     free = memory.available()

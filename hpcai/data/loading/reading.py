@@ -15,7 +15,7 @@ import numpy as np
 
 from hpcai.core import progress
 from hpcai.core.xp import Array
-from hpcai.data.loading import columns as forms
+from hpcai.data.loading import columns as columnar
 from hpcai.data.loading.columns import FileColumn, Rows
 from hpcai.data.loading.formats.format import BLOCK_BYTES, even_blocks
 from hpcai.data.loading.index import REMOTE_THREADS, Broken, SourceIndex
@@ -32,12 +32,10 @@ FIXED_WORKING_BYTES = 32 << 20
 """The memory that reading may take beyond a rank's limit."""
 
 MAX_ARRAYS = 8192
-"""A task joins its parts once they have this many arrays, since each takes up to 1 kB beside its
-values.
-"""
+"""A task concatenates its parts once they have this many arrays, each with up to 1 kB overhead."""
 
 TESTED_AT_ONCE = 1 << 16
-"""The samples that a Keep is asked about in the search for the first that it keeps."""
+"""The chunk size for testing whether a block has any sample to keep."""
 
 PLAN_BYTES_PER_BLOCK = 100
 """About the memory that dividing a window takes."""
@@ -49,9 +47,7 @@ It is false for the rows that stand in for broken ones.
 """
 
 NUMBER = FileColumn("\0number", "numbers", np.dtype(np.int64))
-"""If only some rows of a window are kept, they have this column too, with their numbers in the
-window.
-"""
+"""If only some rows of a window are kept, this extra column has their numbers in the window."""
 
 Keep = Callable[[Array], Array]
 """keep(numbers) returns for each of these samples of a window whether to keep it."""
@@ -62,8 +58,9 @@ class ReadPlan(NamedTuple):
 
     Attributes:
         blocks: the window's blocks.
-        cuts, row_starts, byte_starts: where each task begins and the last ends, in blocks, in
-            samples, and about in bytes.
+        cuts: the tasks' boundaries in `blocks`.
+        row_starts: the same boundaries in samples.
+        byte_starts: the same boundaries in bytes, approximately.
         owners: the rank that reads each task.
     """
 
@@ -87,8 +84,7 @@ class ReadPlan(NamedTuple):
 
 
 Piece = tuple[Rows, list[tuple[int, Broken]]]
-"""Some rows of a task, and the broken parts among them, each after the number of its first sample.
-"""
+"""Some rows of a task, and the broken parts among them as (first sample, part)."""
 
 
 def stored_columns(index: SourceIndex) -> tuple[FileColumn, ...]:
@@ -106,12 +102,12 @@ def read_block(index: SourceIndex, block: int) -> Iterator[Piece]:
     if skips:
         first = next(parts)
         if isinstance(first, Broken):
-            yield from _stand_ins(index, block, first)
+            yield from _placeholders(index, block, first)
             return
         # A block is skipped as a whole, since its parts depend on the memory.
         rest = collections.deque(parts, maxlen=1)
-        if rest and isinstance(last := rest[0], Broken):
-            yield from _stand_ins(index, block, last)
+        if rest and isinstance(rest[0], Broken):
+            yield from _placeholders(index, block, rest[0])
             return
         parts = index.read(block) if rest else iter([first])
     start = int(index.starts[block])
@@ -119,27 +115,29 @@ def read_block(index: SourceIndex, block: int) -> Iterator[Piece]:
         progress.advance()
         if isinstance(rows, Broken):
             raise rows.error()
-        reasons = rows.pop(forms.REASONS, ())
+        reasons = rows.pop(columnar.REASONS, ())
         bad = np.flatnonzero(reasons).tolist() if len(reasons) else []
         broken = [
             (start + row, Broken(index.describe(start + row), reasons[row], 1)) for row in bad
         ]
         if skips:
-            rows[INTACT.name] = np.ones(count_of(rows), np.bool_)
+            rows[INTACT.name] = np.ones(num_rows(rows), np.bool_)
             rows[INTACT.name][bad] = False
         elif broken:
-            raise broken[0][1].error()
-        start += count_of(rows)
+            _, first_broken = broken[0]
+            raise first_broken.error()
+        start += num_rows(rows)
         yield rows, broken
 
 
-def _stand_ins(index: SourceIndex, block: int, broken: Broken) -> Iterator[Piece]:
+def _placeholders(index: SourceIndex, block: int, broken: Broken) -> Iterator[Piece]:
+    """Yield blank rows in place of a broken block, so that later samples keep their numbers."""
     columns = stored_columns(index)
     for count in even_blocks(int(index.rows[block]), sum(column.width for column in columns)):
-        yield forms.blank(columns, count), [(int(index.starts[block]), broken)]
+        yield columnar.blank_rows(columns, count), [(int(index.starts[block]), broken)]
 
 
-def count_of(rows: Rows) -> int:
+def num_rows(rows: Rows) -> int:
     """Return the number of rows."""
     return len(next(iter(rows.values())))
 
@@ -157,16 +155,14 @@ def _read_kept(index: SourceIndex, blocks: list[int], start: int, keep: Keep) ->
         )
         if any(keep(numbers).any() for numbers in chunks):
             for rows, broken in read_block(index, block):
-                numbers = np.arange(start, start + count_of(rows))
+                numbers = np.arange(start, start + num_rows(rows))
                 start += len(numbers)
-                yield (
-                    forms.taken(rows | {NUMBER.name: numbers}, np.flatnonzero(keep(numbers))),
-                    broken,
-                )
+                numbered = rows | {NUMBER.name: numbers}
+                yield columnar.take_rows(numbered, np.flatnonzero(keep(numbers))), broken
         start = stop
 
 
-def _coalesced(pieces: Iterable[Piece]) -> Iterator[Piece]:
+def _coalesce(pieces: Iterable[Piece]) -> Iterator[Piece]:
     """Yield the same rows, with small pieces joined."""
     parts: list[Rows] = []
     broken: list[tuple[int, Broken]] = []
@@ -174,44 +170,47 @@ def _coalesced(pieces: Iterable[Piece]) -> Iterator[Piece]:
     for rows, blocks in pieces:
         parts.append(rows)
         broken += blocks
-        size += forms.size_of(rows)
+        size += columnar.nbytes_of(rows)
         is_full = size > 2 * TASK_BYTES
         if is_full or len(parts) * len(rows) > MAX_ARRAYS:
-            parts = [forms.joined(parts)]
+            parts = [columnar.concat_rows(parts)]
         if is_full:
             yield parts.pop(), broken
             broken = []
             size = 0
     if parts:
-        yield forms.joined(parts), broken
+        yield columnar.concat_rows(parts), broken
 
 
 def working_bytes(index: SourceIndex) -> int:
-    """Return about the most memory that reading one block takes."""
+    """Estimate the peak memory of reading one block."""
     size = int(index.sizes.max())
     if index.format.streams_blocks:  # each column has a page and a dictionary in memory
         size = min(size, len(index.columns) * BLOCK_BYTES)
     return 2 * size
 
 
-def _threads(index: SourceIndex) -> int:
-    """Return the number of threads that a quarter of a rank's memory allows to read ahead; it may
-    be 0.
-    """
+def _prefetch_threads(index: SourceIndex) -> int:
+    """Return how many threads can prefetch within a quarter of a rank's memory; possibly 0."""
     budget = max(FIXED_WORKING_BYTES, index.format.options.block_limit // 2)
     wanted = REMOTE_THREADS if index.shards[0].files[0].is_remote else LOCAL_THREADS
     return min(wanted, budget // working_bytes(index))
 
 
-def _tasks(
+def _assign_tasks(
     rows: Array, sizes: Array, scale: float, blocks: Array, ranks: Array, loads: Array
 ) -> Array:
-    """Cut blocks into tasks, and give each to the rank that has read least.
+    """Group blocks into tasks, and greedily give each to the rank that has read the fewest bytes.
 
-    ranks: ascending by `loads`, their bytes so far.
+    Args:
+        rows, sizes: the samples and the bytes of all blocks of the index.
+        scale: the fraction of the bytes that will be kept.
+        blocks: the blocks to divide.
+        ranks: the candidate ranks, ascending by `loads`.
+        loads: the bytes that each of them has read so far.
 
-    Returns: in one array the ranks' new loads, and the last four arrays of a ReadPlan; `owners` is
-        padded with a 0.
+    Returns: one array, which a node can share: the ranks' new loads, then the last four arrays of a
+        ReadPlan, with `owners` padded by a 0.
     """
     sizes = np.ceil(sizes[blocks] * scale).astype(np.int64)
     weights = np.maximum(sizes, TASK_BYTES // TASK_BLOCKS)
@@ -230,9 +229,12 @@ def _tasks(
 
 
 class _StartedTask(NamedTuple):
-    """size: the expected bytes.
+    """A task that has been submitted to the thread pool.
 
-    prefetched: the pieces that a thread reads, with their bytes. rest: those that it leaves.
+    Attributes:
+        size: its expected bytes.
+        prefetched: the pieces that the thread reads, each with its bytes.
+        rest: the pieces for which the thread had no room.
     """
 
     size: int
@@ -241,14 +243,13 @@ class _StartedTask(NamedTuple):
 
 
 class ReadAhead:
-    """The tasks of windows in their order.
+    """Divides windows into read tasks, and prefetches those of this rank.
 
-    Each task goes to the rank that has read least, and all ranks compute the same.
+    Each task goes to the rank that has read the least, and all ranks compute the same plan.
 
     Args:
-        windows: the blocks of each.
-        ahead: a rank reads further while it has fewer bytes than this that `pieces` has not
-            yielded.
+        windows: the blocks of each window.
+        ahead: the number of bytes to prefetch.
         keep: chooses the rows; by default all.
         scale: the expected bytes of the kept rows, as a multiple of the index's sizes.
     """
@@ -274,14 +275,14 @@ class ReadAhead:
         self._waiting = collections.deque[tuple[ReadPlan, int]]()
         self._started = collections.deque[_StartedTask]()
         self._expected_bytes = 0
-        self._held_bytes = 0
+        self._prefetched_bytes = 0
         self._lock = threading.Lock()
-        threads = _threads(index)
+        threads = _prefetch_threads(index)
         self._prefetches = threads > 0
         self._pool = ThreadPoolExecutor(max(1, threads), "hpcai-read")
 
     def _divide(self, blocks: Array) -> ReadPlan:
-        # the others have read too much to get a task
+        # There is at most one task per block, so ranks with higher loads cannot get any.
         ranks = np.argsort(self._loads, kind="stable")[: len(blocks)]
         arguments = (
             self._index.rows,
@@ -291,12 +292,12 @@ class ReadAhead:
             ranks,
             self._loads[ranks],
         )
-        packed = once_per_node(_tasks, *arguments, nbytes=PLAN_BYTES_PER_BLOCK * len(blocks))
+        packed = once_per_node(_assign_tasks, *arguments, nbytes=PLAN_BYTES_PER_BLOCK * len(blocks))
         self._loads[ranks] = packed[: len(ranks)]
         cuts, row_starts, byte_starts, owners = packed[len(ranks) :].reshape(4, -1)
         return ReadPlan(blocks, cuts, row_starts, byte_starts, owners[:-1])
 
-    def _plan(self) -> bool:
+    def _plan_next_window(self) -> bool:
         """Divide the next window. Return whether there was one."""
         blocks = next(self._windows, None)
         if blocks is None:
@@ -308,15 +309,12 @@ class ReadAhead:
 
     def start(self) -> None:
         """Start as many of this rank's tasks as `ahead` allows."""
-        while self._expected_bytes < self._ahead and (self._waiting or self._plan()):
+        while self._expected_bytes < self._ahead and (self._waiting or self._plan_next_window()):
             if self._waiting:
                 plan, task = self._waiting.popleft()
-                pieces = _coalesced(self._read(plan, task))
-                self._started.append(
-                    _StartedTask(
-                        plan.size_of(task), self._pool.submit(self._prefetch, pieces), pieces
-                    )
-                )
+                pieces = _coalesce(self._read(plan, task))
+                future = self._pool.submit(self._prefetch, pieces)
+                self._started.append(_StartedTask(plan.size_of(task), future, pieces))
                 self._expected_bytes += plan.size_of(task)
 
     def _read(self, plan: ReadPlan, task: int) -> Iterator[Piece]:
@@ -330,17 +328,20 @@ class ReadAhead:
     def _prefetch(self, pieces: Iterator[Piece]) -> collections.deque[tuple[Piece, int]]:
         """Read pieces while there is room for them, by their real sizes."""
         prefetched = collections.deque[tuple[Piece, int]]()
-        while self._prefetches and self._held_bytes < self._ahead and (piece := next(pieces, None)):
-            size = forms.size_of(piece[0])
+        while self._prefetches and self._prefetched_bytes < self._ahead:
+            piece = next(pieces, None)
+            if piece is None:
+                break
+            size = columnar.nbytes_of(piece[0])
             prefetched.append((piece, size))
             with self._lock:
-                self._held_bytes += size
+                self._prefetched_bytes += size
         return prefetched
 
     def next_window(self) -> ReadPlan:
         """Return all ranks' tasks of the next window."""
         if not self._planned:
-            self._plan()
+            self._plan_next_window()
         return self._planned.popleft()
 
     def pieces(self) -> Iterator[Piece]:
@@ -353,7 +354,7 @@ class ReadAhead:
         while prefetched:
             piece, size = prefetched.popleft()
             with self._lock:
-                self._held_bytes -= size
+                self._prefetched_bytes -= size
             yield piece
         yield from task.rest
 

@@ -1,6 +1,4 @@
-"""The records that formats keep of their own shards: files such as state.json, and names such as
-00003-of-00008.
-"""
+"""Reads the formats' own lists of shards: files like state.json, and names like 00003-of-00008."""
 
 from __future__ import annotations
 
@@ -20,8 +18,11 @@ from hpcai.data.loading.storage import DataFile, Storage
 from hpcai.errors import DataError
 
 _STATE = "state.json"
-_OF_TOTAL = re.compile(r"(.*?)(\d{1,6})([-_]of[-_])(\d{1,6})(?:-[0-9a-f]{16})?(?!\d)([^/]*)")
-_NUMBERED = re.compile(r"(.*?)(?<!\d)(\d{1,9})(\.[^/]*)")
+_OF_TOTAL = re.compile(
+    r"(?P<prefix>.*?)(?P<number>\d{1,6})[-_]of[-_](?P<total>\d{1,6})"
+    r"(?:-[0-9a-f]{16})?(?!\d)(?P<suffix>[^/]*)"
+)
+_NUMBERED = re.compile(r"(?P<prefix>.*?)(?<!\d)(?P<number>\d{1,9})(?P<suffix>\.[^/]*)")
 _STREAM_END = b"\xff\xff\xff\xff\0\0\0\0"
 
 Entries = dict[str, int | None]
@@ -43,20 +44,17 @@ def _saved_splits(content: bytes, exists: Exists) -> Entries:
 
 
 def _cached_shards(content: bytes, exists: Exists) -> Entries:
-    """Only the cache of `datasets` has files of these names.
+    """Read the dataset_info.json in the cache of Hugging Face's `datasets`.
 
-    The counts of a saved set are those from before its filters.
+    A saved data set has that file too, but with counts from before its filters, so it is ignored.
     """
     entries: Entries = {}
     for split, about in (json.loads(content).get("splits") or {}).items():
         stem = f"{about.get('dataset_name')}-{split}"
         lengths = about.get("shard_lengths") or [about.get("num_examples")]
         for number, length in enumerate(lengths):
-            entries[
-                f"{stem}-{number:05d}-of-{len(lengths):05d}.arrow"
-                if len(lengths) > 1
-                else f"{stem}.arrow"
-            ] = length
+            series = f"-{number:05d}-of-{len(lengths):05d}" if len(lengths) > 1 else ""
+            entries[f"{stem}{series}.arrow"] = length
     return entries if not exists(_STATE) and any(map(exists, entries)) else {}
 
 
@@ -88,7 +86,9 @@ _READERS: dict[type[FileFormat], dict[str, Callable[[bytes, Exists], Entries]]] 
 class ShardRecord(NamedTuple):
     """A file that lists shards.
 
-    folder: that of its name, with the slash. is_deep: whether it speaks for subfolders too.
+    Attributes:
+        folder: the folder of `file`, with a trailing slash.
+        is_deep: whether it covers subfolders too.
     """
 
     file: DataFile
@@ -97,22 +97,20 @@ class ShardRecord(NamedTuple):
     is_deep: bool
 
     def omits(self, name: str) -> bool:
-        """Return whether the record would list a file below its folder if that were a shard, and
-        does not.
-        """
+        """Return whether this record covers a file's folder, but does not list the file."""
         subfolder, slash, _ = name.removeprefix(self.folder).partition("/")
         is_listed = name in self.entries or f"{self.folder}{subfolder}/{_STATE}" in self.entries
         return not is_listed and (self.is_deep or not slash)
 
 
 def read(
-    form: type[FileFormat], files: dict[str, DataFile], storage: Storage
+    format_class: type[FileFormat], files: dict[str, DataFile], storage: Storage
 ) -> Iterator[ShardRecord]:
     """Yield the records among these files by name, the topmost first.
 
     Raises: DataError for a damaged one.
     """
-    readers = _READERS.get(form, {})
+    readers = _READERS.get(format_class, {})
 
     def record_of(file: DataFile) -> ShardRecord:
         base = file.name.rpartition("/")[2]
@@ -122,12 +120,11 @@ def read(
             entries = readers[base](content, lambda name: folder + name in files)
         except (ValueError, LookupError, TypeError, AttributeError, OSError) as error:
             raise DataError(
-                f"{file.path}: expected the index of {form.name} shards: {one_line(error)}"
+                f"{file.path}: expected the index of {format_class.name} shards: {one_line(error)}"
             ) from None
         is_deep = any("/" in name for name in entries)
-        return ShardRecord(
-            file, folder, {folder + name: count for name, count in entries.items()}, is_deep
-        )
+        full_names = {folder + name: count for name, count in entries.items()}
+        return ShardRecord(file, folder, full_names, is_deep)
 
     found = [file for name, file in files.items() if name.rpartition("/")[2] in readers]
     found.sort(key=lambda file: file.name.count("/"))
@@ -135,68 +132,84 @@ def read(
 
 
 def absent_by_total(files: Iterable[DataFile]) -> Iterator[tuple[DataFile, str]]:
-    """Yield each name that a series such as a-00000-of-00008 lacks, after a file of the series.
+    """Yield (a file of the series, name) for each name that a series like a-00000-of-00008 lacks.
 
     Raises: DataError for a series that was written twice.
     """
-    series: dict[tuple[str, str], dict[int, tuple[DataFile, re.Match[str]]]] = (
-        collections.defaultdict(dict)
+    all_series = _series_with_totals(files)
+    base_counts = collections.Counter(
+        os.path.basename(match[0]) for members in all_series for _, match in members.values()
     )
-    for file in files:
-        if match := _OF_TOTAL.fullmatch(unpacked_name(file.name)):
-            members = series[match[1], match[5]]
-            twin, _ = members.setdefault(int(match[2]), (file, match))
-            first, first_match = next(iter(members.values()))
-            if twin is not file or int(first_match[4]) != int(match[4]):
-                raise DataError(
-                    "expected the shards of one series, got "
-                    f"{(first if twin is file else twin).path} and {file.path}; delete the older "
-                    "series, or choose one by a pattern"
-                )
-    bases = collections.Counter(
-        os.path.basename(match[0]) for members in series.values() for _, match in members.values()
-    )
-    for members in series.values():
+    for members in all_series:
         file, match = next(iter(members.values()))
-        total = int(match[4])
+        total = int(match["total"])
         numbers = range(1, total + 1) if total in members else range(total)
-        is_unique = all(bases[os.path.basename(member[0])] == 1 for _, member in members.values())
-        for name in (
-            _renumbered(file.name, match, number) for number in numbers if number not in members
-        ):
-            if not (is_unique and bases[os.path.basename(unpacked_name(name))]):
-                # folders may divide one series among them
+        is_unique = all(
+            base_counts[os.path.basename(member[0])] == 1 for _, member in members.values()
+        )
+        for number in numbers:
+            if number in members:
+                continue
+            name = _renumbered(file.name, match, number)
+            # Several folders may divide one series among them.
+            is_elsewhere = is_unique and base_counts[os.path.basename(unpacked_name(name))] > 0
+            if not is_elsewhere:
                 yield file, name
 
 
+_Series = dict[int, tuple[DataFile, re.Match[str]]]
+"""The files of a series by number, each with the match of its name."""
+
+
+def _series_with_totals(files: Iterable[DataFile]) -> list[_Series]:
+    """Group the files with names like a-00000-of-00008 into series. Raises: DataError."""
+    series: dict[tuple[str, str], _Series] = collections.defaultdict(dict)
+    for file in files:
+        match = _OF_TOTAL.fullmatch(unpacked_name(file.name))
+        if not match:
+            continue
+        members = series[match["prefix"], match["suffix"]]
+        twin, _ = members.setdefault(int(match["number"]), (file, match))
+        first, first_match = next(iter(members.values()))
+        if twin is not file or int(first_match["total"]) != int(match["total"]):
+            other = first if twin is file else twin
+            raise DataError(
+                f"expected the shards of one series, got {other.path} and {file.path}; delete the "
+                "older series, or choose one by a pattern"
+            )
+    return list(series.values())
+
+
 def absent_by_number(files: list[DataFile]) -> Iterator[tuple[DataFile, str]]:
-    """As `absent_by_total`, for a few gaps in a series such as a-000, a-001.
+    """Like `absent_by_total`, for a few gaps in a series such as a-000, a-001.
 
     Splits may divide one series among them.
     """
     series: dict[tuple[str, str], list[tuple[int, DataFile]]] = collections.defaultdict(list)
     for file in files:
-        if (match := _NUMBERED.fullmatch(unpacked_name(file.inner))) and not re.search(
-            "=|[-_]of[-_]", file.name
-        ):
-            series[match[1], match[3]].append((int(match[2]), file))
+        match = _NUMBERED.fullmatch(unpacked_name(file.inner))
+        if match and not re.search("=|[-_]of[-_]", file.name):
+            series[match["prefix"], match["suffix"]].append((int(match["number"]), file))
     for pairs in series.values():
         members = dict(pairs)
         if len(members) < len(pairs):
-            # each split counts for itself, and `shard` writes no empty shard of a small one
+            # Each split has its own numbers, and `shard` writes no empty shard of a small one.
             members = {number: file for number, file in pairs if file.split == "train"}
-        first = min(members, default=2)
-        if (
-            first <= 1
-            and max(members) < 2 * len(members)
-            and (match := _NUMBERED.fullmatch(members[first].name))
-        ):
-            gaps = (number for number in range(first, max(members)) if number not in members)
-            yield from ((members[first], _renumbered(match[0], match, number)) for number in gaps)
+        if not members:
+            continue
+        first = min(members)
+        last = max(members)
+        is_mostly_complete = first <= 1 and last < 2 * len(members)
+        match = _NUMBERED.fullmatch(members[first].name)
+        if is_mostly_complete and match:
+            for number in range(first, last):
+                if number not in members:
+                    yield members[first], _renumbered(match[0], match, number)
 
 
 def _renumbered(name: str, match: re.Match[str], number: int) -> str:
-    return f"{match[1]}{number:0{len(match[2])}}{name[match.end(2) :]}"
+    digits = len(match["number"])
+    return f"{match['prefix']}{number:0{digits}}{name[match.end('number') :]}"
 
 
 def require_stream_end(reader: FileFormat, file: DataFile) -> None:

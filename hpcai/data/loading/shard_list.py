@@ -22,8 +22,10 @@ Variants = list[tuple[FileColumn, ...]]
 class ShardList:
     """A list of shards that holds each as a pickle.
 
-    variants: the different columns of the shards. content: the pickles, u8. offsets: where each
-    begins, and the last ends.
+    Args:
+        variants: the distinct tuples of columns that the shards have.
+        content: the pickles, u8.
+        offsets: where each pickle starts, followed by the end of the last.
     """
 
     def __init__(self, variants: Variants, content: Array, offsets: Array):

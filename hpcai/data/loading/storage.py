@@ -34,20 +34,20 @@ FIRST_PAUSE_S = 0.25
 """The longest pause after the first failed attempt. It doubles with each further one."""
 
 REQUEST_BYTES = 16 << 20
-"""The most bytes of one request, so that one time limit suits all requests."""
+"""The maximum size of one request, so that one timeout suits all requests."""
 
 LISTING_TIMEOUTS = 8
 """A listing makes many requests, so it may take this many times as long as one."""
 
 CHECKED_FIRST = 32
 CHECKED_EVERY = 16
-"""Whether a file at a URL has changed costs a request.
+"""Checking whether a remote file has changed costs a request.
 
-So a rank asks after its first reads, and then after one in so many.
+So a rank checks after each of its first CHECKED_FIRST reads, then after one in CHECKED_EVERY.
 """
 
 ARCHIVES_KEPT = 16
-"""The most archives of chained URLs that a rank keeps open."""
+"""The maximum number of archives of chained URLs that a rank keeps open."""
 
 _FILE = "file://"
 
@@ -55,8 +55,10 @@ _CHAIN = re.compile(r"((?:\w+::)*)(.*?)(::(?![0-9a-f:]*\]).*)?", re.DOTALL)
 """A URL's caches, its own part, and its archive, as in simplecache::zip://a.parquet::s3://b/c.zip.
 """
 
-_PASSING = frozenset((errno.EIO, errno.ESTALE, errno.ETIMEDOUT, errno.EAGAIN, errno.ESHUTDOWN))
-"""The errors of a mounted file system that may pass, as when an NFS or Lustre server restarts."""
+_TRANSIENT_ERRNOS = frozenset(
+    (errno.EIO, errno.ESTALE, errno.ETIMEDOUT, errno.EAGAIN, errno.ESHUTDOWN)
+)
+"""Transient errors of a mounted file system, as when an NFS or Lustre server restarts."""
 
 
 class StorageError(DataError):
@@ -69,8 +71,9 @@ class StorageError(DataError):
 class FoundFile(NamedTuple):
     """A file in storage.
 
-    version: a number that changes when the file is written; 0 if unknown. real: its path without
-    links.
+    Attributes:
+        version: a number that changes when the file is written; 0 if unknown.
+        real: its path with links resolved.
     """
 
     path: str
@@ -82,11 +85,13 @@ class FoundFile(NamedTuple):
 class DataFile(NamedTuple):
     """A file of a data set.
 
-    path: a local path or a URL; name: the path below the data set's folder; size: in bytes.
-
-    split: the split that the name marks, if any; inner: the name without that mark and the folders
-    of all files.
-    version: see FoundFile.
+    Attributes:
+        path: a local path or a URL.
+        name: the path below the data set's folder.
+        size: in bytes.
+        split: the split that the name marks, if any.
+        inner: the name without that mark, and without the folders that all files share.
+        version: see FoundFile.
     """
 
     path: str
@@ -107,35 +112,33 @@ class DataFile(NamedTuple):
 
 
 def is_http(path: str) -> bool:
-    """Return whether a path is a URL in which a question mark begins a query, and is no pattern."""
+    """Return whether a path is an HTTP URL, in which "?" starts a query and is not a wildcard."""
     return path.startswith(("http://", "https://"))
 
 
-def _chain(url: str) -> tuple[str, str, str]:
+def _split_chain(url: str) -> tuple[str, str, str]:
+    """Split a chained fsspec URL into (caches, the URL proper, archive); see _CHAIN."""
     match = _CHAIN.fullmatch(re.sub(r"(^|::)(zip|tar)::", r"\1\2://::", url))
     assert match
     return match[1], match[2], match[3] or ""
 
 
 def location(path: str) -> str:
-    """Return a path or URL in a form that ends in the file's name: without a query, and with an
-    archive as a folder.
+    """Normalize a path or URL to end in the file's name: no query, and an archive as a folder.
 
     >>> location("zip://a/b.parquet::https://host/c.zip?key=1")
     'https://host/c.zip/a/b.parquet'
     """
     if "://" not in path:
         return path
-    caches, own, archive = _chain(path) if "::" in path else ("", path, "")
+    caches, inner_url, archive = _split_chain(path) if "::" in path else ("", path, "")
     if archive:
-        return f"{location(archive[2:])}/{own.partition('://')[2].strip('/')}".rstrip("/")
-    return caches + (own.partition("?")[0] if is_http(own) else own)
+        return f"{location(archive[2:])}/{inner_url.partition('://')[2].strip('/')}".rstrip("/")
+    return caches + (inner_url.partition("?")[0] if is_http(inner_url) else inner_url)
 
 
 def require_within(start: int, stop: int, size: int) -> None:
-    """Raise ValueError for a range that lies outside a file of this size, as a damaged file may
-    name.
-    """
+    """Raise ValueError for a byte range outside a file of this size, as damaged metadata gives."""
     if not 0 <= start <= stop <= size:
         raise ValueError(f"expected bytes {start:,} to {stop:,}, but the file has {size:,}")
 
@@ -143,10 +146,10 @@ def require_within(start: int, stop: int, size: int) -> None:
 class Storage:
     """Access to files, for several threads at once.
 
-    timeout_s: the time limit of one request to a URL.
-
-    accepted: by path, a later version that has the listed content. has_warned: whether a modified
-    file has been named.
+    Attributes:
+        timeout_s: the timeout of one request to a URL.
+        accepted: by path, a newer version that was found to have the same content.
+        has_warned: whether the user has been warned about a modified file.
     """
 
     def __init__(self, timeout_s: float = 30.0):
@@ -173,9 +176,9 @@ class Storage:
                 entry._replace(path=_FILE + entry.path)
                 for entry in self.find(self._locate(place)[1])
             ]
-        caches, _, archive = _chain(place)
+        caches, _, archive = _split_chain(place)
 
-        def listed() -> list[FoundFile]:
+        def list_files() -> list[FoundFile]:
             system, key = self._locate(place)
             is_pattern = "*" in key if is_http(key) else glob.has_magic(key)
             entries = system.glob(key, detail=True) if is_pattern else system.find(key, detail=True)
@@ -200,37 +203,34 @@ class Storage:
 
         if not archive:
             self._locate(place)  # the imports do not count against the time limit
-        return self.retrying(place, listed, self.timeout_s * LISTING_TIMEOUTS)
+        return self.retrying(place, list_files, self.timeout_s * LISTING_TIMEOUTS)
 
-    def if_modified(self, file: DataFile, surely: bool) -> FoundFile | None:
-        """Return a file's present state, if that is not the listed one.
+    def if_modified(self, file: DataFile, force: bool) -> FoundFile | None:
+        """Return a file's current state if it has changed since the listing, else None.
 
-        surely: whether to ask in any case; see CHECKED_EVERY.
+        Args:
+            force: whether to check a remote file in any case; see CHECKED_EVERY.
         """
         is_local = not file.is_remote or file.path.startswith(_FILE)
 
-        def look() -> FoundFile:
+        def stat_file() -> FoundFile:
             if is_local:
-                return _found(file.path, os.stat(file.path.removeprefix(_FILE)), "")
+                return _found_file(file.path, os.stat(file.path.removeprefix(_FILE)), "")
             with self._borrow(file.path) as (system, key):
                 info = system.info(key)
             return FoundFile(file.path, info.get("size") or file.size, _remote_version(info))
 
         if not file.version:
             return None
-        if (
-            not is_local
-            and not surely
-            and (reads := next(self._remote_reads)) >= CHECKED_FIRST
-            and reads % CHECKED_EVERY
-        ):
+        if not is_local and not force:
+            reads = next(self._remote_reads)
+            if reads >= CHECKED_FIRST and reads % CHECKED_EVERY:
+                return None
+        current = self.retrying(file.path, stat_file, None if is_local else self.timeout_s)
+        known_version = self.accepted.get(file.path, file.version)
+        if current.size == file.size and current.version == known_version:
             return None
-        now = self.retrying(file.path, look, None if is_local else self.timeout_s)
-        return (
-            None
-            if (now.size, now.version) == (file.size, self.accepted.get(file.path, file.version))
-            else now
-        )
+        return current
 
     def read(self, file: DataFile, start: int = 0, stop: int | None = None) -> bytes:
         """Return a file's bytes from start to stop, by default to its end.
@@ -241,12 +241,12 @@ class Storage:
         stop = file.size if stop is None else stop
         require_within(start, stop, file.size)
         pieces = [
-            self._piece(file, begin, min(begin + REQUEST_BYTES, stop))
+            self._read_range(file, begin, min(begin + REQUEST_BYTES, stop))
             for begin in range(start, stop, REQUEST_BYTES)
         ]
         return b"".join(pieces)
 
-    def _piece(self, file: DataFile, start: int, stop: int) -> bytes:
+    def _read_range(self, file: DataFile, start: int, stop: int) -> bytes:
         def request() -> bytes:
             if file.is_remote:
                 with self._borrow(file.path) as (system, key):
@@ -271,56 +271,57 @@ class Storage:
         request: Callable[[], T],
         timeout_s: float | None = None,
     ) -> T:
-        """Return the result of `request`, which is tried again after errors that may pass.
+        """Return the result of `request`, retrying transient errors with exponential backoff.
 
-        timeout_s: for a request to a URL, of which every error may pass but a missing file or
-        permission. Without it only errors of the operating system count as the storage's, and all
-        others are raised as they are.
-        Raises: StorageError, which begins with the name, or with the result of that function.
+        Args:
+            name: what is read, or a function that returns that; for messages.
+            request: does the reading.
+            timeout_s: set for a request to a URL. Then every error is transient, except a missing
+                file or permission. Without it only errors with an errno count as the storage's,
+                and all others propagate.
+
+        Raises: StorageError.
         """
+
+        def place() -> str:
+            return name() if callable(name) else name
+
         for attempt in range(1, ATTEMPTS + 1):
             try:
                 if timeout_s is None:
                     return request()
-                with progress.waiting_for(name() if callable(name) else name):
-                    return _within(timeout_s, request)
+                with progress.waiting_for(place()):
+                    return _call_with_timeout(timeout_s, request)
             except (DataError, UsageError, MemoryError):
                 raise
             except Exception as error:
                 code = getattr(error, "errno", None)
                 if timeout_s is None and code is None:
                     raise
-                lasts = isinstance(error, (FileNotFoundError, PermissionError)) or (
-                    timeout_s is None and code not in _PASSING
-                )
-                if lasts or attempt == ATTEMPTS:
-                    reason = (
-                        "there is no such file"
-                        if isinstance(error, FileNotFoundError)
-                        else one_line(error)
-                    )
-                    tries = f" in {counted(attempt, 'attempt')}" if attempt > 1 else ""
-                    raise StorageError(
-                        f"{name() if callable(name) else name} could not be read{tries}: {reason}"
-                    ) from None
+                is_transient = timeout_s is not None or code in _TRANSIENT_ERRNOS
+                if isinstance(error, (FileNotFoundError, PermissionError)):
+                    is_transient = False
+                if not is_transient or attempt == ATTEMPTS:
+                    raise _read_error(place(), error, attempt) from None
             time.sleep(FIRST_PAUSE_S * 2 ** (attempt - 1) * _JITTER.uniform(0.5, 1))
         raise AssertionError
 
     @contextlib.contextmanager
     def _borrow(self, url: str) -> Iterator[tuple[Any, str]]:
-        """As `_locate`.
+        """Like `_locate`, but take an archive's file system from a pool, and return it afterwards.
 
         An archive stays open, since opening reads its directory, and serves one thread at a time.
         """
-        _, own, archive = _chain(url)
+        _, inner_url, archive = _split_chain(url)
         if not archive:
             yield self._locate(url)
             return
         with self._lock:
-            if idle := next((entry for entry in self._idle_archives if entry[0] == archive), None):
+            idle = next((entry for entry in self._idle_archives if entry[0] == archive), None)
+            if idle:
                 self._idle_archives.remove(idle)
         system = idle[1] if idle else self._locate(url)[0]
-        yield system, own.partition("://")[2]
+        yield system, inner_url.partition("://")[2]
         with self._lock:
             self._idle_archives.append((archive, system))
 
@@ -351,10 +352,16 @@ _JITTER = random.Random()
 """Spreads the ranks' attempts over time, and leaves the program's own random numbers alone."""
 
 
-def _within(timeout_s: float, request: Callable[[], T]) -> T:
+def _read_error(place: str, error: Exception, attempts: int) -> StorageError:
+    reason = "there is no such file" if isinstance(error, FileNotFoundError) else one_line(error)
+    tries = f" in {counted(attempts, 'attempt')}" if attempts > 1 else ""
+    return StorageError(f"{place} could not be read{tries}: {reason}")
+
+
+def _call_with_timeout(timeout_s: float, request: Callable[[], T]) -> T:
     """Return the result of a request, or raise TimeoutError.
 
-    A late request is left to its thread, which holds up no exit.
+    A late request keeps running on a daemon thread.
     """
     outcome: queue.SimpleQueue[tuple[Any, Exception | None]] = queue.SimpleQueue()
 
@@ -375,41 +382,36 @@ def _within(timeout_s: float, request: Callable[[], T]) -> T:
 
 
 def _remote_version(info: dict[str, Any]) -> int:
-    mark = next(
-        (info[key] for key in ("ETag", "etag", "CRC", "mtime", "last_modified") if info.get(key)),
-        "",
-    )
-    return zlib.crc32(str(mark).strip('"').encode())
+    keys = ("ETag", "etag", "CRC", "mtime", "last_modified")
+    tag = next((info[key] for key in keys if info.get(key)), "")
+    return zlib.crc32(str(tag).strip('"').encode())
 
 
-def _found(path: str, status: os.stat_result, real: str) -> FoundFile:
-    return FoundFile(
-        path,
-        status.st_size,
-        status.st_mtime_ns + status.st_ctime_ns,
-        path if real == path else real,
-    )
+def _found_file(path: str, status: os.stat_result, real: str) -> FoundFile:
+    if real == path:
+        real = path  # one string object in place of two equal ones
+    return FoundFile(path, status.st_size, status.st_mtime_ns + status.st_ctime_ns, real)
 
 
 def _find_local(place: str) -> list[FoundFile]:
     resolve = functools.cache(os.path.realpath)
     found: set[FoundFile] = set()
-    for path in [place] if os.path.exists(place) else glob.glob(place, recursive=True):
+    paths = [place] if os.path.exists(place) else glob.glob(place, recursive=True)
+    for path in paths:
         folder, _, name = path.rstrip("/").rpartition("/")
         status = os.lstat(path)
         real = f"{resolve(folder or '/').rstrip('/')}/{name}"
         if stat.S_ISLNK(status.st_mode):
             status = os.stat(path)
-            real = _target(real, resolve)
-        found.update(
-            _walk(path, real, (), resolve)
-            if stat.S_ISDIR(status.st_mode)
-            else [_found(path, status, real)]
-        )
+            real = _link_target(real, resolve)
+        if stat.S_ISDIR(status.st_mode):
+            found.update(_walk(path, real, (), resolve))
+        else:
+            found.add(_found_file(path, status, real))
     return sorted(found)
 
 
-def _target(link: str, resolve: Callable[[str], str]) -> str:
+def _link_target(link: str, resolve: Callable[[str], str]) -> str:
     """Return the real path of a link, in fewer requests than realpath makes.
 
     resolve: gives the real path of a folder.
@@ -429,44 +431,47 @@ def _walk(
         for entry in entries:
             real = f"{real_folder.rstrip('/')}/{entry.name}"
             if entry.is_symlink():
-                real = _target(real, resolve)
+                real = _link_target(real, resolve)
             if entry.name.startswith("."):
                 yield FoundFile(entry.path, 0)
             elif entry.is_dir():
                 yield from _walk(entry.path, real, (*parents, real_folder), resolve)
             elif entry.is_file():
-                yield _found(entry.path, entry.stat(), real)
+                yield _found_file(entry.path, entry.stat(), real)
             else:  # a link may lead nowhere
                 yield FoundFile(entry.path, 0)
 
 
 class RangeFile(io.RawIOBase):
-    """A file of a Storage for libraries that read and seek.
+    """A seekable file object over a Storage, with a read buffer.
 
-    least: the fewest bytes to request at a time.
+    Args:
+        min_request: the minimum number of bytes to request at a time.
     """
 
-    def __init__(self, storage: Storage, file: DataFile, least: int = 0):
+    def __init__(self, storage: Storage, file: DataFile, min_request: int = 0):
         self._storage = storage
         self._file = file
-        self._least = least
+        self._min_request = min_request
         self._position = 0
         self._start = 0
-        self._held = b""
+        self._buffer = b""
 
     def hold(self, start: int, stop: int) -> None:
         """Fetch this range now, in place of the many small requests for its parts."""
-        self._start, self._held = start, self._storage.read(self._file, start, stop)
+        self._buffer = self._storage.read(self._file, start, stop)
+        self._start = start
 
     def read(self, size: int | None = -1) -> bytes:
         """Return the next bytes; fewer only at the file's end."""
         start = min(self._position, self._file.size)
         end = self._file.size
         stop = end if size is None or size < 0 else min(start + size, end)
-        if start < stop and not self._start <= start <= stop <= self._start + len(self._held):
-            self.hold(start, min(max(stop, start + self._least), end))
+        is_buffered = self._start <= start and stop <= self._start + len(self._buffer)
+        if start < stop and not is_buffered:
+            self.hold(start, min(max(stop, start + self._min_request), end))
         self._position = stop
-        return self._held[start - self._start : stop - self._start] if start < stop else b""
+        return self._buffer[start - self._start : stop - self._start] if start < stop else b""
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
         """Set and return the position."""

@@ -1,5 +1,4 @@
-"""Samples that the ranks hold together: each rank puts the blocks that it has read into its node's
-shared memory.
+"""A distributed sample store: each rank puts the blocks it reads into its node's shared memory.
 
 A rank gathers samples of its own node straight from there. It gets those of other nodes by messages
 from one rank of each, for many batches at a time.
@@ -17,18 +16,18 @@ from typing import Any
 
 import numpy as np
 
-from hpcai.comm.algorithms.schedule import ceil_div
+from hpcai.core.integers import round_up
 from hpcai.core.xp import Array
-from hpcai.data.loading import columns as forms
+from hpcai.data.loading import columns as columnar
 from hpcai.data.loading import lazy_arrow
 from hpcai.data.loading.columns import FileColumn, Rows
 from hpcai.data.loading.index import Broken
 from hpcai.data.loading.ranks import ALIGNMENT, LoaderRanks, NodeBuffer
-from hpcai.data.loading.reading import INTACT, NUMBER, ReadAhead, ReadPlan, count_of
+from hpcai.data.loading.reading import INTACT, NUMBER, ReadAhead, ReadPlan, num_rows
 from hpcai.errors import DataError
 
 MAX_TRANSIT_BYTES = 512 << 20
-"""The most that a rank reads ahead for a store, or holds twice while it fills one."""
+"""The maximum that a rank prefetches for a store, or holds twice while it fills one."""
 
 MIN_MAPPED_BYTES = 1 << 18
 """Smaller pieces are not worth pages of their own."""
@@ -44,11 +43,12 @@ class StoreFull(DataError):
 
 
 class SampleStore:
-    """The rows of some tasks, numbered in the order of the tasks. Collective.
+    """The rows of some read tasks, numbered in the order of the tasks. Collective.
 
-    bytes_per_rank: about the most that a rank will hold. limit: the bytes beyond which a rank stops
-    reading with StoreFull.
-    is_reused: whether it is filled several times, for which a rank needs more than twice the limit.
+    Args:
+        bytes_per_rank: an estimate of the most that a rank will hold.
+        limit: a rank that reads more bytes than this raises StoreFull.
+        is_reused: whether it is filled several times. A rank then needs more than twice the limit.
     """
 
     def __init__(
@@ -72,16 +72,14 @@ class SampleStore:
         """The mean size of the rows, on the rank where it is largest."""
         self._memory = NodeBuffer(ranks, bytes_per_rank)
         self._memory.warn_if_private("samples, which other ranks must fetch by messages,")
-        self.is_shared = self._memory.is_whole
+        self.is_shared = self._memory.spans_all_ranks
         """Whether every rank addresses all rows, so that `fetch` is not collective."""
         self._has_cells = any(column.kind != "numbers" for column in columns)
         self._servers = self._choose_servers()
         self._rows: Rows = {}
 
     def _choose_servers(self) -> Array:
-        """Return for each rank the one that this rank asks for the rows which it has read: one for
-        each node.
-        """
+        """Return, for each rank r, the rank to ask for the rows that r has read: one per node."""
         ranks = self._ranks
         _, local_rank = ranks.layout.locate(ranks.rank)
         servers = np.arange(ranks.size)
@@ -106,13 +104,13 @@ class SampleStore:
         counts, lengths = self._measure(pieces, local_tasks)
         self._slots = np.cumsum(counts) - counts
         if self._ranks.size == 1 and len(pieces) == 1 and len(pieces[0]) == 1:
-            self._rows = pieces[0][0]
+            self._rows = pieces[0][0]  # a single piece needs no copy
         else:
             arrays = self._allocate(int(counts.sum()), lengths.sum(0))
             content_starts = np.cumsum(lengths, 0) - lengths
             self._ranks.on_all(lambda: self._write(arrays, pieces, local_tasks, content_starts))
             self._rows = {
-                name: parts[0] if len(parts) == 1 else forms.of_buffers(*parts)
+                name: parts[0] if len(parts) == 1 else columnar.from_buffers(*parts)
                 for name, parts in arrays.items()
             }
         self._numbers = self._rows.pop(NUMBER.name, None)
@@ -127,84 +125,84 @@ class SampleStore:
         broken: list[tuple[int, Broken]] = []
 
         def read() -> int:
-            held = 0
+            held_bytes = 0
             for task in plan.tasks_of(self._ranks.rank):
                 pieces[task] = []
                 for rows, parts in reader.pieces():
                     broken.extend(parts)
-                    held += forms.size_of(rows)
-                    if held > self._limit:
+                    held_bytes += columnar.nbytes_of(rows)
+                    if held_bytes > self._limit:
                         raise StoreFull("the samples take more memory than their files state")
-                    is_tight = not self._is_reused and 3 * max(held, self._expected) > self._limit
-                    pieces[task].append(_in_own_pages(rows) if is_tight else rows)
-            return held
+                    is_tight = (
+                        not self._is_reused and 3 * max(held_bytes, self._expected) > self._limit
+                    )
+                    pieces[task].append(_copy_to_mmap(rows) if is_tight else rows)
+            return held_bytes
 
         try:
-            held = self._ranks.on_all(read)  # after this no rank uses the old rows
+            held_bytes = self._ranks.on_all(read)  # after this no rank uses the old rows
         except StoreFull:
             pieces.clear()  # the traceback would keep them
             raise
-        count = sum(count_of(rows) for parts in pieces.values() for rows in parts)
-        self.row_bytes = self._ranks.allreduce_object(held / max(count, 1), max)
-        self._headroom = (
-            2 * self._limit if self._is_reused else max(RELEASE_BYTES, (self._limit - held) // 2)
-        )
+        count = sum(num_rows(rows) for parts in pieces.values() for rows in parts)
+        self.row_bytes = self._ranks.allreduce_object(held_bytes / max(count, 1), max)
+        if self._is_reused:
+            self._headroom = 2 * self._limit
+        else:
+            self._headroom = max(RELEASE_BYTES, (self._limit - held_bytes) // 2)
         if self._skips_broken:
             return pieces, list(self._ranks.allreduce_object(dict(broken), operator.or_).items())
         return pieces, broken
 
     def _measure(self, pieces: dict[int, list[Rows]], local_tasks: Array) -> tuple[Array, Array]:
-        """Return the rows of each local task, and the bytes of its cells by column; 0 for columns
-        of numbers.
+        """Return the number of rows of each local task, and its bytes in each column. Collective.
 
-        Collective.
+        The bytes are 0 for columns of numbers, whose size follows from the number of rows.
         """
         counts = np.diff(self._plan.row_starts)[local_tasks]
         lengths = np.zeros((len(local_tasks), len(self._columns)), np.int64)
         if not self._has_cells and not self._has_gaps:
             return counts, lengths
-        own_counts = [sum(map(count_of, parts)) for parts in pieces.values()]
-        own_lengths = np.zeros((len(pieces), len(self._columns)), np.int64)
-        for row, parts in zip(own_lengths, pieces.values(), strict=True):
+        local_counts = [sum(map(num_rows, parts)) for parts in pieces.values()]
+        local_lengths = np.zeros((len(pieces), len(self._columns)), np.int64)
+        for row, parts in zip(local_lengths, pieces.values(), strict=True):
             for i, column in enumerate(self._columns):
                 if column.kind != "numbers":
-                    row[i] = sum(len(forms.buffers(part[column.name])[1]) for part in parts)
-        on_node = self._ranks.allgather_on_node((list(pieces), own_counts, own_lengths))
-        for rank, (tasks, rank_counts, rank_lengths) in zip(
-            self._ranks.node_ranks, on_node, strict=True
-        ):
+                    row[i] = sum(len(columnar.buffers(part[column.name])[1]) for part in parts)
+        on_node = self._ranks.allgather_on_node((list(pieces), local_counts, local_lengths))
+        for rank, measured in zip(self._ranks.node_ranks, on_node, strict=True):
+            tasks, rank_counts, rank_lengths = measured
             if self._servers[rank] == self._ranks.rank:
-                places = np.searchsorted(local_tasks, tasks)
-                counts[places] = rank_counts
-                lengths[places] = rank_lengths
+                positions = np.searchsorted(local_tasks, tasks)
+                counts[positions] = rank_counts
+                lengths[positions] = rank_lengths
         return counts, lengths
 
     def _allocate(self, count: int, content_bytes: Array) -> dict[str, list[Array]]:
-        """Return the arrays of each column in the node's memory: its numbers, or the arguments of
-        `of_buffers`.
+        """Allocate each column in the node's memory.
+
+        A column of numbers gets one array. Others get three: offsets, content and a null mask.
         """
-        shapes: dict[str, list[tuple[Any, tuple[int, ...]]]] = {
-            column.name: [(column.dtype, (count, *column.shape))]
-            if column.kind == "numbers"
-            else [
-                (np.dtype(np.int64), (count + 1,)),
-                (np.dtype(np.uint8), (length,)),
-                (np.dtype(np.bool_), (count,)),
-            ]
-            for column, length in zip(self._columns, content_bytes.tolist(), strict=True)
-        }
+        shapes: dict[str, list[tuple[Any, tuple[int, ...]]]] = {}
+        for column, length in zip(self._columns, content_bytes.tolist(), strict=True):
+            if column.kind == "numbers":
+                shapes[column.name] = [(column.dtype, (count, *column.shape))]
+            else:
+                shapes[column.name] = [
+                    (np.dtype(np.int64), (count + 1,)),
+                    (np.dtype(np.uint8), (length,)),
+                    (np.dtype(np.bool_), (count,)),
+                ]
         sizes = [
-            dtype.itemsize * int(np.prod(shape))
+            round_up(dtype.itemsize * int(np.prod(shape)), ALIGNMENT)
             for parts in shapes.values()
             for dtype, shape in parts
         ]
-        ends = np.cumsum([0, *(ceil_div(size, ALIGNMENT) * ALIGNMENT for size in sizes)]).tolist()
+        ends = np.cumsum([0, *sizes]).tolist()
         size = ends[-1] + ALIGNMENT
-        if (
-            len(self._memory.group) == 1
-            and min(size, len(sizes) * HUGE_PAGE_BYTES) > self._headroom
-        ):
-            buffer = _in_small_pages(size)  # the first row would take a huge page for each column
+        is_private = len(self._memory.group) == 1
+        if is_private and min(size, len(sizes) * HUGE_PAGE_BYTES) > self._headroom:
+            buffer = _mmap_small_pages(size)  # the first row would take a huge page for each column
         else:
             buffer = self._memory.array(size)
         starts = iter(ends)
@@ -244,13 +242,14 @@ class SampleStore:
                     if len(parts) == 1:
                         put(parts[0], slot, piece[name])
                         continue
-                    offsets, content = forms.buffers(piece[name])
-                    put(parts[0], slot + 1, offsets[1:] + starts[i])
-                    put(parts[1], starts[i], content)
-                    put(parts[2], slot, piece[name].is_null().to_numpy(zero_copy_only=False))
+                    all_offsets, all_content, null_mask = parts
+                    offsets, content = columnar.buffers(piece[name])
+                    put(all_offsets, slot + 1, offsets[1:] + starts[i])
+                    put(all_content, starts[i], content)
+                    put(null_mask, slot, piece[name].is_null().to_numpy(zero_copy_only=False))
                     starts[i] += len(content)
-                slot += count_of(piece)
-                moved += forms.size_of(piece)
+                slot += num_rows(piece)
+                moved += columnar.nbytes_of(piece)
                 if moved > headroom:
                     moved = 0
                     release_freed_memory()
@@ -267,71 +266,81 @@ class SampleStore:
         Collective unless `is_shared`; each rank asks for its own rows.
         """
         if self.is_shared:
-            return self._local(numbers)
+            return self._fetch_local(numbers)
+        # Group the requested rows by the rank that serves them.
         rank = self._ranks.rank
         tasks = np.searchsorted(self._plan.row_starts, numbers, "right") - 1
         sources = self._servers[self._plan.owners[tasks]]
         by_source = np.argsort(sources, kind="stable")
-        asked, firsts = np.unique(sources[by_source], return_index=True)
-        requests = dict(zip(asked.tolist(), np.split(numbers[by_source], firsts[1:]), strict=False))
+        servers, group_starts = np.unique(sources[by_source], return_index=True)
+        groups = np.split(numbers[by_source], group_starts[1:])
+        requests = dict(zip(servers.tolist(), groups, strict=False))
+
+        # Exchange the requests, then the rows.
         received = self._ranks.alltoall(
             {source: wanted.tobytes() for source, wanted in requests.items() if source != rank}
         )
         replies = self._ranks.alltoall(
             {
-                source: pickle.dumps(self._local(np.frombuffer(wanted, np.int64)), 5)
+                source: pickle.dumps(self._fetch_local(np.frombuffer(wanted, np.int64)), protocol=5)
                 for source, wanted in received.items()
             }
         )
         parts = [
-            self._local(wanted) if source == rank else pickle.loads(replies[source])
+            self._fetch_local(wanted) if source == rank else pickle.loads(replies[source])
             for source, wanted in requests.items()
         ]
-        places = np.empty_like(by_source)
-        places[by_source] = np.arange(len(by_source))
-        return forms.taken(forms.joined(parts or [self._local(numbers)]), places)
 
-    def _local(self, numbers: Array) -> Rows:
+        # Restore the requested order.
+        inverse = np.empty_like(by_source)
+        inverse[by_source] = np.arange(len(by_source))
+        return columnar.take_rows(
+            columnar.concat_rows(parts or [self._fetch_local(numbers)]), inverse
+        )
+
+    def _fetch_local(self, numbers: Array) -> Rows:
         if self._numbers is not None:
-            return forms.taken(self._rows, np.searchsorted(self._numbers, numbers))
+            return columnar.take_rows(self._rows, np.searchsorted(self._numbers, numbers))
         if self.is_shared:
-            return forms.taken(self._rows, numbers)
+            return columnar.take_rows(self._rows, numbers)
         tasks = np.searchsorted(self._local_starts, numbers, "right") - 1
-        return forms.taken(self._rows, numbers - self._local_starts[tasks] + self._slots[tasks])
+        return columnar.take_rows(
+            self._rows, numbers - self._local_starts[tasks] + self._slots[tasks]
+        )
 
 
-def _in_small_pages(size: int) -> Array:
+def _mmap_small_pages(size: int) -> Array:
     pages = mmap.mmap(-1, size, mmap.MAP_PRIVATE)
     with contextlib.suppress(AttributeError, OSError):  # a system without huge pages
         pages.madvise(mmap.MADV_NOHUGEPAGE)
     return np.frombuffer(pages, np.uint8)
 
 
-def _in_own_pages(rows: Rows) -> Rows:
+def _copy_to_mmap(rows: Rows) -> Rows:
     """Return a copy that takes no more than its size and is unmapped when freed.
 
     Arrow's allocator takes up to half more.
     """
-    size = forms.size_of(rows)
+    size = columnar.nbytes_of(rows)
     if size < MIN_MAPPED_BYTES:
         return rows
-    free = _in_small_pages(size + 3 * ALIGNMENT * len(rows))
+    free = _mmap_small_pages(size + 3 * ALIGNMENT * len(rows))
 
-    def moved(array: Array) -> Array:
+    def copy_array(array: Array) -> Array:
         nonlocal free
         copy: Array = np.ndarray(array.shape, array.dtype, free)
         copy[...] = array
-        free = free[ceil_div(array.nbytes, ALIGNMENT) * ALIGNMENT :]
+        free = free[round_up(array.nbytes, ALIGNMENT) :]
         return copy
 
-    def moved_cells(cells: Any) -> Any:
-        offsets, content = forms.buffers(cells)
-        return forms.of_buffers(
-            moved(offsets), moved(content), cells.is_null().to_numpy(zero_copy_only=False)
+    def copy_cells(cells: Any) -> Any:
+        offsets, content = columnar.buffers(cells)
+        return columnar.from_buffers(
+            copy_array(offsets), copy_array(content), cells.is_null().to_numpy(zero_copy_only=False)
         )
 
     return {
-        name: moved(values) if isinstance(values, np.ndarray) else moved_cells(values)
+        name: copy_array(values) if isinstance(values, np.ndarray) else copy_cells(values)
         for name, values in rows.items()
     }
 

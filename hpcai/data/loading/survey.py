@@ -1,6 +1,4 @@
-"""One pass over all blocks of a source, each rank its part, to check the samples or to collect
-facts about them.
-"""
+"""A parallel pass over all blocks of a source, to check the samples or to collect statistics."""
 
 from __future__ import annotations
 
@@ -20,12 +18,12 @@ from hpcai.data.loading.feed import Feed, Share
 from hpcai.data.loading.index import Broken, SourceIndex, describe_broken
 from hpcai.data.loading.order import numbering, ranges, unshuffled
 from hpcai.data.loading.ranks import LoaderRanks
-from hpcai.data.loading.reading import ReadAhead, ReadPlan, count_of
+from hpcai.data.loading.reading import ReadAhead, ReadPlan, num_rows
 
 T = TypeVar("T")
 
 AHEAD_BYTES = 32 << 20
-"""The most that a rank reads ahead."""
+"""The maximum that a rank prefetches."""
 
 DECODED_AT_ONCE = 16
 
@@ -48,24 +46,25 @@ def survey(
     ahead = min(AHEAD_BYTES, index.format.options.block_limit // 4)
     reader = ReadAhead(index, [blocks], ranks.rank, ranks.size, ahead)
 
-    def own_result(plan: ReadPlan) -> T:
+    def process_local_tasks(plan: ReadPlan) -> T:
         result = empty
         for task in plan.tasks_of(ranks.rank):
-            own = plan.blocks_of(task)
-            ids_of = numbering(index.starts, own)
-            done = 0
+            task_blocks = plan.blocks_of(task)
+            to_index_ids = numbering(index.starts, task_blocks)
+            offset = 0
             for rows, broken in reader.pieces():
-                ids = ids_of(np.arange(done, done + count_of(rows)))
-                done += len(ids)
+                ids = to_index_ids(np.arange(offset, offset + num_rows(rows)))
+                offset += len(ids)
                 if len(ids):
                     result = combine(result, work(rows, ids, broken))
         return result
 
     with contextlib.closing(reader):
-        own = ranks.on_all(
-            functools.partial(own_result, reader.next_window()), "reading all samples"
+        plan = reader.next_window()
+        local_result = ranks.on_all(
+            functools.partial(process_local_tasks, plan), "reading all samples"
         )
-    yield ranks.allreduce_object(own, combine)
+    yield ranks.allreduce_object(local_result, combine)
 
 
 def find_broken(index: SourceIndex, ranks: LoaderRanks) -> tuple[list[Broken], Array]:
@@ -80,15 +79,15 @@ def find_broken(index: SourceIndex, ranks: LoaderRanks) -> tuple[list[Broken], A
         step = DECODED_AT_ONCE if decoder.media else len(ids)
         for start in range(0, len(ids), step):
             part = {name: values[start : start + step] for name, values in rows.items()}
-            found |= decoder.decode(Share(part, ids[start : start + step], 0), 0, 0).broken
+            share = Share(part, ids[start : start + step], total=0)
+            found |= decoder.decode(share, seed=0, epoch=0).broken
         return found
 
     rounds = survey(index, ranks, check, operator.or_, dict[int, Broken]())
     broken = dict(sorted(item for found in rounds for item in found.items()))
-    firsts = np.array([*broken], np.int64)
-    return [*broken.values()], ranges(
-        firsts, firsts + np.array([part.samples for part in broken.values()], np.int64)
-    )
+    starts = np.array([*broken], np.int64)
+    counts = np.array([part.samples for part in broken.values()], np.int64)
+    return [*broken.values()], ranges(starts, starts + counts)
 
 
 def intact_index(index: SourceIndex, ranks: LoaderRanks, warnings: list[str]) -> SourceIndex:

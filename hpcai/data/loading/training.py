@@ -1,6 +1,4 @@
-"""Files as the data set of a training run: a source for each split, the spec that they share, and
-their fingerprint.
-"""
+"""Files as the data set of a training run: a source per split, their spec and their fingerprint."""
 
 from __future__ import annotations
 
@@ -32,18 +30,19 @@ from hpcai.data.text import Tokens
 WINDOW = "samples shuffled together"
 """The entry of a checkpoint's fingerprint from which a resumed run takes its order."""
 
-SIDES = ("training", "test", "validation")
+SPLIT_NAMES = ("training", "test", "validation")
 
 
 def dataset_of(
     sources: Sequence[FileSource], options: FileOptions, tokens: Callable[[], Tokens] | None = None
 ) -> Dataset:
-    """Return the data set of the sources for training, testing and maybe validation, and give each
-    its `convert`.
+    """Return the data set of these sources, and set the `convert` of each. Collective.
 
-    Collective.
+    Args:
+        sources: for training, testing and optionally validation.
+        options: how columns become inputs and targets.
+        tokens: for token files, returns the tokenizer; only rank 0 calls it.
 
-    tokens: for token files, returns the tokenizer; only rank 0 calls it.
     Raises: UsageError, DataError, on all ranks.
     """
     train = sources[0]
@@ -52,34 +51,45 @@ def dataset_of(
     if len(ranks.layout.nodes) == 1:
         for source in sources[1:]:
             source.feed.cache()
-    dataset = _of_tokens(sources, options.name, tokens) if tokens else _of_columns(sources, options)
+    if tokens:
+        dataset = _token_dataset(sources, options.name, tokens)
+    else:
+        dataset = _column_dataset(sources, options)
+    # Convert one sample of each split, so that a mismatch fails now and on all ranks.
     ranks.on_root(lambda: [len(source.take(np.zeros(1, np.int64))) for source in sources])
 
-    held = "cached in the ranks' memory"
-    if not train.feed.caches:
-        held = f"streamed, {counted(train.window, 'sample')} shuffled together"
+    if train.feed.caches:
+        storage = "cached in the ranks' memory"
+    else:
+        storage = f"streamed, {counted(train.window, 'sample')} shuffled together"
     test = sources[1].feed.index
+    # Token files with their own test files need no record.
     if dataset.encoding or test.original_starts is not None:
-        # token files with their own test files need no record
-        record: dict[str, Any] = {
+        record = {
             "test": held_out.identity_of(test),
-            "validation": [*(options.reading.validation or ())],
+            "validation": list(options.reading.validation or ()),
+            "transformed": bool(train.plain.steps),
         }
-        record["transformed"] = bool(train.plain.steps)
-        dataset = dataset._replace(
-            encoding=(dataset.encoding or {"label": None}) | {held_out.FILES: record}
-        )
+        encoding = dataset.encoding or {"label": None}
+        dataset = dataset._replace(encoding=encoding | {held_out.FILES: record})
     return dataset._replace(
         samples=tuple(sources),
-        notes=(f"{index.name}: {counted(len(train), 'training sample')}, {held}", *dataset.notes),
+        notes=(
+            f"{index.name}: {counted(len(train), 'training sample')}, {storage}",
+            *dataset.notes,
+        ),
         contents=_fingerprint(sources) | (dataset.contents or {}),
     )
 
 
 def _fingerprint(sources: Sequence[FileSource]) -> dict[str, Any]:
-    by_side = dict(zip(SIDES, sources, strict=False))
-    contents: dict[str, Any] = {f"{side} samples": len(source) for side, source in by_side.items()}
-    contents |= {f"{side} files": source.feed.index.fingerprint for side, source in by_side.items()}
+    by_split = dict(zip(SPLIT_NAMES, sources, strict=False))
+    contents: dict[str, Any] = {
+        f"{split} samples": len(source) for split, source in by_split.items()
+    }
+    contents |= {
+        f"{split} files": source.feed.index.fingerprint for split, source in by_split.items()
+    }
     contents[FILE_CHECKSUMS] = _digest([source.feed.index.digest for source in sources])
     contents[WINDOW] = sources[0].window
     contents["transforms"] = _digest("\0".join(step.name for step in sources[0].steps))
@@ -90,19 +100,21 @@ def _digest(value: Any) -> str:
     return str(xxhash.xxh3_64(ascii(value).encode()).hexdigest())
 
 
-def _empty(name: str, shape: tuple[int, ...], classes: int) -> Dataset:
+def _empty_dataset(name: str, shape: tuple[int, ...], classes: int) -> Dataset:
     rows = np.zeros((0, int(np.prod(shape))))
     labels = np.zeros(0, np.int64)
     return Dataset(name, rows, labels, rows, labels, shape, classes)
 
 
-def _of_tokens(sources: Sequence[FileSource], name: str, tokens: Callable[[], Tokens]) -> Dataset:
+def _token_dataset(
+    sources: Sequence[FileSource], name: str, tokens: Callable[[], Tokens]
+) -> Dataset:
     def describe() -> Dataset:
         tokenizer = tokens()
         first = TrainingRows(sources[0]).first
         x = encoders.token_windows(name, tokenizer.size, first)[0].reshape(-1)
         context = first[TOKENS].shape[1] - 1
-        return _empty(name, (context,), tokenizer.size)._replace(
+        return _empty_dataset(name, (context,), tokenizer.size)._replace(
             context=context,
             bytes_a_token=max(1, len(tokenizer.decode(x.tolist()).encode())) / len(x),
             contents={"classes": tokenizer.size, "values a sample": [context]},
@@ -114,7 +126,7 @@ def _of_tokens(sources: Sequence[FileSource], name: str, tokens: Callable[[], To
     return dataset
 
 
-def _of_columns(sources: Sequence[FileSource], options: FileOptions) -> Dataset:
+def _column_dataset(sources: Sequence[FileSource], options: FileOptions) -> Dataset:
     ranks = sources[0].feed.ranks
 
     def fit() -> tuple[FittedInputs, FittedLabel]:
@@ -126,7 +138,7 @@ def _of_columns(sources: Sequence[FileSource], options: FileOptions) -> Dataset:
     if not label.outputs:
         by_split = [fitting.classes_in(source, label) for source in sources]
         label = fitting.with_classes(label, by_split, len(sources[0]), options)
-    dataset = _described(inputs, label, options.name)
+    dataset = _dataset_without_samples(inputs, label, options.name)
 
     spec = DataSpec.of(dataset)
     gives_integers = (
@@ -140,25 +152,29 @@ def _of_columns(sources: Sequence[FileSource], options: FileOptions) -> Dataset:
         if inputs.first is None:
             encode = TableInputs(spec, warns=ranks.rank == 0 and source is sources[0])
         else:
-            encode = ArrayInputs(
-                spec, inputs.names, inputs.first, np.int64 if gives_integers else options.dtype
-            )
+            dtype = np.int64 if gives_integers else options.dtype
+            encode = ArrayInputs(spec, inputs.names, inputs.first, dtype)
         source.gives_integers = gives_integers
-        targets = _targets(source, label, spec)
-        if marks := spec.encoding.get("missing"):
-            targets = functools.partial(encoders.without_missing_labels, label.name, marks, targets)
+        targets = _target_encoder(source, label, spec)
+        missing_values = spec.encoding.get("missing")
+        if missing_values:
+            targets = functools.partial(
+                encoders.without_missing_labels, label.name, missing_values, targets
+            )
         source.convert = functools.partial(encoders.sample_of, encode, targets)
     return dataset
 
 
-def _targets(source: FileSource, label: FittedLabel, spec: DataSpec) -> Callable[[Columns], Array]:
+def _target_encoder(
+    source: FileSource, label: FittedLabel, spec: DataSpec
+) -> Callable[[Columns], Array]:
     if label.outputs:
         return NumberTargets(label.name, spec)
-    stated = () if label.is_transformed else fitting.stated_classes(source.feed.index, label.name)
-    return ClassTargets(label.name, spec.class_names, stated)
+    declared = () if label.is_transformed else fitting.stated_classes(source.feed.index, label.name)
+    return ClassTargets(label.name, spec.class_names, declared)
 
 
-def _described(inputs: FittedInputs, label: FittedLabel, name: str) -> Dataset:
+def _dataset_without_samples(inputs: FittedInputs, label: FittedLabel, name: str) -> Dataset:
     """Return the data set without its samples."""
     classes = (label.encoding or {}).get("values", [])
     unit: Any = 1.0
@@ -167,7 +183,8 @@ def _described(inputs: FittedInputs, label: FittedLabel, name: str) -> Dataset:
     elif label.outputs and label.encoding:
         unit = float(np.ldexp(label.encoding["deviation"], label.encoding.get("exponent", 0)))
     task = "regression" if label.outputs else counted(len(classes), "class", "classes")
-    return _empty(name, inputs.shape, max(2, len(classes)) if classes else 0)._replace(
+    num_classes = max(2, len(classes)) if classes else 0
+    return _empty_dataset(name, inputs.shape, num_classes)._replace(
         scale=inputs.scale,
         shift=inputs.shift,
         target_unit=unit,

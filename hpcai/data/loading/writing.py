@@ -1,4 +1,4 @@
-"""Rewrites a source as shuffled Parquet shards with small row groups, or its texts as token files."""
+"""Rewrites a source as shuffled Parquet shards with small row groups, or its texts as tokens."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from hpcai.core import progress
 from hpcai.core.text import counted, name_list, one_line
 from hpcai.core.xp import Array
 from hpcai.data import text, transforms
-from hpcai.data.loading import columns as forms
+from hpcai.data.loading import columns as columnar
 from hpcai.data.loading.columns import MEDIA, FileColumn, Rows
 from hpcai.data.loading.feed import Feed
 from hpcai.data.loading.formats.format import BLOCK_BYTES
@@ -30,16 +30,20 @@ STREAM = 2**32 - 1
 """The epoch whose random numbers choose the test samples."""
 
 PART_BYTES = 1 << 18
-"""The bytes of held cells that become Python's objects at a time, which take up to 30 times as
-many.
-"""
+"""The bytes of stored cells that become Python objects at a time; those are up to 30x larger."""
 
 Counts = dict[str, tuple[int, int]]
-"""By split, its files, and its samples or tokens."""
+"""By split, (files, samples or tokens)."""
 
 
 class Tokenizing(NamedTuple):
-    """file: a tokenizer.json; end: the token after each text."""
+    """How texts become tokens.
+
+    Attributes:
+        file: a tokenizer.json.
+        tokens: its tokenizer.
+        end: the token after each text.
+    """
 
     file: Path
     tokens: text.Tokens
@@ -57,46 +61,45 @@ def write(
 ) -> Counts:
     """Write the samples of each split into a new folder, completely or not at all. Collective.
 
-    test: the fraction of the samples that goes to the split "test".
+    Args:
+        test: the fraction of the samples that goes to the split "test".
+
     Raises: UsageError, DataError, OSError, on all ranks.
     """
     ranks = next(iter(feeds.values())).ranks
     partial = ranks.on_root(lambda: _begin(folder))
-    sides_in_order = [*feeds, "test"]
-    own: Counts = {}
+    split_order = [*feeds, "test"]
+    local_counts: Counts = {}
     activity = f"writing {folder}"
     lines = progress.ProgressLines(activity)
 
-    def write_sides(feed: Feed, number: int, rows: Rows, sides: dict[str, Array]) -> dict[str, int]:
+    def write_splits(
+        feed: Feed, number: int, rows: Rows, masks: dict[str, Array]
+    ) -> dict[str, int]:
         counts = {}
-        for side, chosen in sides.items():
+        for name, chosen in masks.items():
             if chosen.any():
-                part = rows if chosen.all() else forms.taken(rows, np.flatnonzero(chosen))
-                counts[side] = _write(
-                    partial / f"{side}-{number:05d}", feed.index.columns, part, tokenizing
-                )
+                part = rows if chosen.all() else columnar.take_rows(rows, np.flatnonzero(chosen))
+                stem = partial / f"{name}-{number:05d}"
+                counts[name] = _write_shard(stem, feed.index.columns, part, tokenizing)
         return counts
 
     try:
         for split, feed in feeds.items():
             for number, rows, ids in _shards(feed, shard_bytes, seed, shuffles):
-                is_test = (
-                    transforms.uniform(transforms.sample_seeds(seed, STREAM, ids), 1)[:, 0] < test
-                )
-                sides = {split: ~is_test} | ({"test": is_test} if test else {})
-                for side, count in ranks.on_all(
-                    functools.partial(write_sides, feed, number, rows, sides), activity
-                ).items():
-                    own = _added(own, {side: (1, count)})
+                seeds = transforms.sample_seeds(seed, STREAM, ids)
+                is_test = transforms.uniform(seeds, 1)[:, 0] < test
+                masks = {split: ~is_test}
+                if test:
+                    masks["test"] = is_test
+                work = functools.partial(write_splits, feed, number, rows, masks)
+                for name, count in ranks.on_all(work, activity).items():
+                    local_counts = _add_counts(local_counts, {name: (1, count)})
                 if ranks.rank == 0:
                     lines.update(f"{counted(number + ranks.size, 'shard')} of {split}")
             feed.release()
-        counts = dict(
-            sorted(
-                ranks.allreduce_object(own, _added).items(),
-                key=lambda item: sides_in_order.index(item[0]),
-            )
-        )
+        totals = ranks.allreduce_object(local_counts, _add_counts)
+        counts = {name: totals[name] for name in sorted(totals, key=split_order.index)}
         if test and len(counts) < 2:
             raise DataError(
                 f"--test {test:g}: expected samples for training and for testing, got only "
@@ -110,7 +113,7 @@ def write(
     return counts
 
 
-def _added(first: Counts, second: Counts) -> Counts:
+def _add_counts(first: Counts, second: Counts) -> Counts:
     total = dict(first)
     for side, (files, count) in second.items():
         files_before, count_before = total.get(side, (0, 0))
@@ -137,10 +140,9 @@ def _finish(partial: Path, folder: Path, tokenizing: Tokenizing | None) -> None:
 def _shards(
     feed: Feed, shard_bytes: int, seed: int, shuffles: bool
 ) -> Iterator[tuple[int, Rows, Array]]:
-    """Yield the number, the rows and the samples' numbers of each shard of this rank; the last may
-    be empty.
+    """Yield (shard number, rows, sample numbers) for each shard of this rank. Collective.
 
-    Collective.
+    The last shard may be empty.
     """
     index = feed.index
     rank = feed.ranks.rank
@@ -149,42 +151,54 @@ def _shards(
     affordable = min(feed.memory / 8, max(spare / 5, 8e6))  # writing holds a shard about four times
     length = max(1, int(min(shard_bytes, affordable) / index.size * index.samples))
 
-    def cut(total: int) -> tuple[int, int]:
+    def share_bounds(total: int) -> tuple[int, int]:
         return min(rank * length, total), min((rank + 1) * length, total)
 
     window = feed.default_window() if shuffles else 0
-    for turn, share in enumerate(
-        feed.shares(seed, 0, window, 0, index.samples, length * size, cut, with_ids=True)
-    ):
+    shares = feed.shares(
+        seed, 0, window, 0, index.samples, length * size, share_bounds, with_ids=True
+    )
+    for turn, share in enumerate(shares):
         yield turn * size + rank, share.rows, share.ids
 
 
-def _write(
+def _write_shard(
     stem: Path, columns: tuple[FileColumn, ...], rows: Rows, tokenizing: Tokenizing | None
 ) -> int:
     """Write a file, and return the number of its samples or tokens."""
-    if tokenizing is not None:
-        dtype = np.uint16 if tokenizing.tokens.size <= 1 << 16 else np.uint32
-        texts = (
-            cell for cells in _in_parts(columns[0], rows[columns[0].name]) for cell in cells if cell
-        )
-        pieces = [
-            np.array([*tokenizing.tokens.prompt(cell), tokenizing.end], dtype) for cell in texts
-        ]
-        np.save(stem.with_suffix(".npy"), tokens := np.concatenate([np.zeros(0, dtype), *pieces]))
-        return len(tokens)
+    if tokenizing is None:
+        return _write_parquet(stem, columns, rows)
+    return _write_tokens(stem, columns[0], rows, tokenizing)
+
+
+def _write_tokens(stem: Path, column: FileColumn, rows: Rows, tokenizing: Tokenizing) -> int:
+    dtype = np.uint16 if tokenizing.tokens.size <= 1 << 16 else np.uint32
+    texts = (cell for cells in _cell_chunks(column, rows[column.name]) for cell in cells if cell)
+    pieces = [np.array([*tokenizing.tokens.prompt(cell), tokenizing.end], dtype) for cell in texts]
+    tokens = np.concatenate([np.zeros(0, dtype), *pieces])
+    np.save(stem.with_suffix(".npy"), tokens)
+    return len(tokens)
+
+
+def _write_parquet(stem: Path, columns: tuple[FileColumn, ...], rows: Rows) -> int:
     features = {column.name: feature for column in columns if (feature := _feature(column))}
-    notes = {"huggingface": json.dumps({"info": {"features": features}})} if features else None
-    arrays = [_arrow(column, rows[column.name]) for column in columns]
+    metadata = {"huggingface": json.dumps({"info": {"features": features}})} if features else None
+    arrays = [_to_arrow(column, rows[column.name]) for column in columns]
     fields = [
-        pa.field(column.name, array.type, metadata=forms.OBJECTS if _is_untyped(column) else None)
+        pa.field(
+            column.name, array.type, metadata=columnar.OBJECTS if _is_untyped(column) else None
+        )
         for column, array in zip(columns, arrays, strict=True)
     ]
-    table = pa.table(arrays, schema=pa.schema(fields, notes))
-    group = max(1, int(BLOCK_BYTES / max(forms.size_of(rows), 1) * len(table)))
+    table = pa.table(arrays, schema=pa.schema(fields, metadata))
+    row_group_size = max(1, int(BLOCK_BYTES / max(columnar.nbytes_of(rows), 1) * len(table)))
     try:
         pq.write_table(
-            table, stem.with_suffix(".parquet"), group, compression="zstd", write_page_checksum=True
+            table,
+            stem.with_suffix(".parquet"),
+            row_group_size,
+            compression="zstd",
+            write_page_checksum=True,
         )
     except pa.ArrowNotImplementedError as error:
         raise DataError(
@@ -195,38 +209,32 @@ def _write(
 
 
 def _feature(column: FileColumn) -> dict[str, Any] | None:
-    """Return the description by which Hugging Face's `datasets` knows images, sounds and classes
-    too.
-    """
+    """Return the Hugging Face `datasets` feature of an image, sound or class column."""
     if column.kind in MEDIA:
         return {"_type": "Image" if column.kind == "image" else "Audio"}
     return {"_type": "ClassLabel", "names": [*column.classes]} if column.classes else None
 
 
 def _is_untyped(column: FileColumn) -> bool:
-    """Return whether a column has no Arrow type that Parquet holds, so that each file chooses one
-    for its cells.
-    """
+    """Return whether a column has no fixed Parquet type, so that each file infers one."""
     if column.kind != "numbers":
         return column.kind == "object"
     dtype = column.dtype
     if dtype.kind in "mM":
-        return (
-            np.datetime_data(dtype) not in (("s", 1), ("ms", 1), ("us", 1), ("ns", 1))
-            and dtype != "datetime64[D]"
-        )
+        has_arrow_unit = np.datetime_data(dtype) in (("s", 1), ("ms", 1), ("us", 1), ("ns", 1))
+        return not has_arrow_unit and dtype != "datetime64[D]"
     if dtype.kind in "SU":
         return bool(column.shape)
     return dtype.kind not in "biuf" or dtype.itemsize > 8 or 0 in column.shape
 
 
-def _arrow(column: FileColumn, values: Any) -> Any:
-    """Return held values as Arrow's, from which the loader reads the same.
+def _to_arrow(column: FileColumn, values: Any) -> Any:
+    """Convert stored values to an Arrow array that the loader reads back unchanged.
 
-    Raises: DataError if there are none.
+    Raises: DataError if no Arrow type can do that.
     """
     if _is_untyped(column):
-        return _objects(column, values)
+        return _objects_to_arrow(column, values)
     if column.kind == "numbers":
         array = pa.array(values.tolist() if column.dtype.kind in "SU" else values.reshape(-1))
         for side in reversed(column.shape):
@@ -243,43 +251,43 @@ def _arrow(column: FileColumn, values: Any) -> Any:
     if column.kind == "list":
         arrow_type = pa.list_(arrow_type)
     if column.dtype.kind in "mM":  # Arrow takes NaT for missing only in flat arrays
-        offsets, content = forms.buffers(values)
+        offsets, content = columnar.buffers(values)
         ends = pa.array(offsets // column.dtype.itemsize, pa.int32())
         return pa.ListArray.from_arrays(
             ends, pa.array(content.view(column.dtype)), mask=values.is_null()
         )
-    return pa.chunked_array([pa.array(cells, arrow_type) for cells in _in_parts(column, values)])
+    return pa.chunked_array([pa.array(cells, arrow_type) for cells in _cell_chunks(column, values)])
 
 
-def _in_parts(column: FileColumn, values: Any) -> Iterator[list[Any]]:
-    """Yield the cells of held values, some at a time."""
+def _cell_chunks(column: FileColumn, values: Any) -> Iterator[list[Any]]:
+    """Yield the cells of stored values as Python objects, some at a time."""
     step = max(1, PART_BYTES * len(values) // max(values.nbytes, 1))
     for start in range(0, len(values), step):
-        cells = forms.cells_of(column, values[start : start + step])
+        cells = columnar.from_stored(column, values[start : start + step])
         yield [*cells] if cells.dtype == object else [cells[i, ...] for i in range(len(cells))]
 
 
-def _objects(column: FileColumn, values: Any) -> pa.ChunkedArray:
-    """Return objects in an Arrow type if one gives them back unchanged, else each as JSON or as an
-    .npy file.
-    """
+def _objects_to_arrow(column: FileColumn, values: Any) -> pa.ChunkedArray:
+    """Return objects in an Arrow type that round-trips them, else each as JSON or as .npy bytes."""
     with contextlib.suppress(pa.ArrowException, OverflowError, ValueError, TypeError):
         arrow_type = column.arrow_type
         if arrow_type is None:
-            schemas = [pa.schema({"": _inferred(cells)}) for cells in _in_parts(column, values)]
+            schemas = [
+                pa.schema({"": _infer_type(cells)}) for cells in _cell_chunks(column, values)
+            ]
             arrow_type = pa.unify_schemas(schemas).types[0]
         # raises for a type that Parquet lacks
         pq.write_table(pa.table({column.name: pa.nulls(0, arrow_type)}), io.BytesIO())
         chunks = [
-            _verified(pa.array(map(_listed, cells), arrow_type), cells)
-            for cells in _in_parts(column, values)
+            _check_round_trip(pa.array(map(_to_list, cells), arrow_type), cells)
+            for cells in _cell_chunks(column, values)
         ]
         return pa.chunked_array(chunks)
-    encoded = pa.struct(zip(forms.ENCODED, (pa.large_string(), pa.large_binary()), strict=True))
+    encoded = pa.struct(zip(columnar.ENCODED, (pa.large_string(), pa.large_binary()), strict=True))
     try:
         chunks = [
-            _verified(pa.array(map(_encoded, cells), encoded), cells)
-            for cells in _in_parts(column, values)
+            _check_round_trip(pa.array(map(_encode_cell, cells), encoded), cells)
+            for cells in _cell_chunks(column, values)
         ]
     except (TypeError, ValueError) as error:
         raise DataError(
@@ -289,7 +297,7 @@ def _objects(column: FileColumn, values: Any) -> pa.ChunkedArray:
     return pa.chunked_array(chunks)
 
 
-def _inferred(cells: list[Any]) -> pa.DataType:
+def _infer_type(cells: list[Any]) -> pa.DataType:
     array = next((cell for cell in cells if isinstance(cell, np.ndarray)), None)
     if array is None:
         return pa.infer_type(cells)
@@ -299,20 +307,21 @@ def _inferred(cells: list[Any]) -> pa.DataType:
     return arrow_type
 
 
-def _listed(cell: Any) -> Any:
+def _to_list(cell: Any) -> Any:
     return cell.tolist() if isinstance(cell, np.ndarray) else cell
 
 
-def _encoded(cell: Any) -> tuple[str | None, bytes | None]:
+def _encode_cell(cell: Any) -> tuple[str | None, bytes | None]:
     if not isinstance(cell, np.ndarray):
         return json.dumps(cell), None
-    np.save(content := io.BytesIO(), cell, allow_pickle=False)
+    content = io.BytesIO()
+    np.save(content, cell, allow_pickle=False)
     return None, content.getvalue()
 
 
-def _verified(array: pa.Array, cells: list[Any]) -> pa.Array:
+def _check_round_trip(array: pa.Array, cells: list[Any]) -> pa.Array:
     """Return the array. Raises: ValueError unless the loader reads these cells from it."""
-    if not _is_same(forms.objects_of(FileColumn("", "object"), array), cells):
+    if not _is_same(columnar.objects_of(FileColumn("", "object"), array), cells):
         raise ValueError("they would be read as other values")
     return array
 
@@ -321,11 +330,8 @@ def _is_same(first: Any, second: Any) -> bool:
     if type(first) is not type(second):
         return False
     if isinstance(first, np.ndarray):
-        return (first.dtype, first.shape, first.tobytes()) == (
-            second.dtype,
-            second.shape,
-            second.tobytes(),
-        )
+        has_same_type = first.dtype == second.dtype and first.shape == second.shape
+        return has_same_type and first.tobytes() == second.tobytes()
     if isinstance(first, dict):
         return first.keys() == second.keys() and all(
             _is_same(value, second[key]) for key, value in first.items()

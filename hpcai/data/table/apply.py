@@ -1,5 +1,4 @@
-"""Applies the encoding of training (columns, scales, categories) to new rows of a table, for
-predictions.
+"""Applies the training encoding (columns, scales, categories) to new rows, for predictions.
 
 A table is read in blocks of some thousand rows, so that any number of rows takes little memory.
 """
@@ -11,7 +10,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from functools import cache, partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -61,6 +60,22 @@ Unseen = dict[str, list[str]]
 """By column, the values that training did not see."""
 
 
+class _BlockSurvey(NamedTuple):
+    """A block's length, and for each of its rows what decides the split.
+
+    Attributes:
+        targets: None unless the split depends on them.
+        keys: the groups or times; None if the split is random.
+        signatures: see `split_record.signatures`.
+    """
+
+    rows: int
+    has_label: Array
+    targets: Array | None
+    keys: Any
+    signatures: Array
+
+
 def _in_batch(row: int, column: str) -> str:
     return f"column {printable(column)!r}, row {row + 1}"
 
@@ -73,7 +88,9 @@ def _in_sample(row: int, column: str) -> str:
 class RowEncoder:
     """Reads columns, which are cells or numpy arrays, as training did.
 
-    notations: of the columns whose notation differs from that in training.
+    Args:
+        encoding: the checkpoint's.
+        notations: of the columns whose notation differs from that in training.
     """
 
     def __init__(self, encoding: Encoding, notations: Mapping[str, Notation] = {}):
@@ -89,8 +106,7 @@ class RowEncoder:
     def features(
         self, by_name: Mapping[str, Cells], rows: int, where: Where
     ) -> tuple[Callable[[Any], Array], Unseen]:
-        """Return a function that gives the model's inputs for an index of rows, and the unseen
-        values.
+        """Return a function from row indices to the model's inputs, and the unseen values.
 
         Raises: DataError.
         """
@@ -104,40 +120,40 @@ class RowEncoder:
         if "hash_bits" in self.encoding:
             return self.hashed(by_name, z).__getitem__, {}
         features, width, unseen = self.one_hot(by_name)
-        return lambda index: with_one_hot(
-            z[index], [column[index] for column in features], width, np.float32
-        ), unseen
+
+        def inputs(index: Any) -> Array:
+            return with_one_hot(z[index], [column[index] for column in features], width, np.float32)
+
+        return inputs, unseen
 
     def values(self, column: Encoding, column_cells: Cells, where: Where) -> Array:
-        """Return the numbers, or the seconds of the dates, of a column; NaN where a cell is
-        missing.
+        """Parse a column as numbers, or its dates as seconds. Missing cells become NaN.
 
         Raises: DataError.
         """
         name = source_name(column)
-        is_date = "date" in column or column["kind"] == "date"
+        is_date = _holds_dates(column)
         notation = self.notations.get(name) or Notation.of(column, self.missing)
-        values, invalid = (cells.dates if is_date else cells.numbers)(column_cells, notation)
+        parse = cells.dates if is_date else cells.numbers
+        values, invalid = parse(column_cells, notation)
         if invalid.any():
             row = int(invalid.argmax())
-            expected = (
-                "a date that shows the order of day and month, such as 2024-12-31"
-                if is_date
-                else f"a number{f' in {notation.unit}' * bool(notation.unit)}"
-            )
+            if is_date:
+                expected = "a date that shows the order of day and month, such as 2024-12-31"
+            elif notation.unit:
+                expected = f"a number in {notation.unit}, as in training"
+            else:
+                expected = "a number, as in training"
             actual = quote_cell(cells.cell_at(column_cells, row))
-            raise DataError(
-                f"{where(row, name)}: expected {expected}{', as in training' * (not is_date)}, "
-                f"got {actual}; correct it"
-            )
+            raise DataError(f"{where(row, name)}: expected {expected}, got {actual}; correct it")
         if notation.unit == "%" and "mean" in column:
             # a spreadsheet saves 46% as 0.46, but a person may write 46
-            is_far = np.abs(values - column["mean"]) > 10 * column["deviation"] + abs(
-                column["mean"]
-            )
-            if len(rows := np.flatnonzero(is_far & ~cells.matches(column_cells, "%"))):
-                row = int(rows[0])
-                number = values[rows[0]]
+            tolerance = 10 * column["deviation"] + abs(column["mean"])
+            is_far = np.abs(values - column["mean"]) > tolerance
+            suspects = np.flatnonzero(is_far & ~cells.matches(column_cells, "%"))
+            if len(suspects):
+                row = int(suspects[0])
+                number = values[row]
                 raise DataError(
                     f"{where(row, name)}: expected a percentage, got {number:g}; write "
                     f"{number:g}% or {number / 100:g}"
@@ -152,15 +168,12 @@ class RowEncoder:
         for i, column in enumerate(self.numeric):
             name = source_name(column)
             source = by_name[name]
+            is_numeric_array = isinstance(source, np.ndarray) and source.dtype.kind in "buif"
             if "date" in column:
                 if name not in seconds:
                     seconds[name] = self.values(column, _as_cells(source), where)
                 x[:, i] = cells.date_part(seconds[name], column["part"])
-            elif (
-                isinstance(source, np.ndarray)
-                and source.dtype.kind in "buif"
-                and "unit" not in column
-            ):
+            elif is_numeric_array and "unit" not in column:
                 x[:, i] = source
                 copied.append(i)
             else:
@@ -170,19 +183,20 @@ class RowEncoder:
             row, position = np.argwhere(infinite)[0]
             cell = where(int(row), self.numeric[copied[position]]["name"])
             raise DataError(f"{cell}: expected a number, as in training, got infinity; correct it")
-        if "impute" not in self.encoding and len(gaps := np.argwhere(np.isnan(x))):
+        if "impute" not in self.encoding and np.isnan(x).any():
+            row, position = np.argwhere(np.isnan(x))[0]
+            cell = where(int(row), source_name(self.numeric[position]))
             raise DataError(
-                f"{where(int(gaps[0, 0]), source_name(self.numeric[gaps[0, 1]]))}: expected a "
-                "number, got a missing value; fill it, leave its row out, or train with --impute "
-                "mean"
+                f"{cell}: expected a number, got a missing value; fill it, leave its row out, or "
+                "train with --impute mean"
             )
         return x
 
-    def one_hot(
-        self, by_name: Mapping[str, Cells]
-    ) -> tuple[list[Array], int, dict[str, list[str]]]:
-        """Return, for each categorical column, the feature of each row or -1; the number of all
-        features; and by column the values that training did not see.
+    def one_hot(self, by_name: Mapping[str, Cells]) -> tuple[list[Array], int, Unseen]:
+        """Look up the categories of the categorical columns.
+
+        Returns: for each such column, each row's feature index or -1; the total number of
+            features; and the values that training did not see.
         """
         features = list[Array]()
         unseen = Unseen()
@@ -217,35 +231,36 @@ class RowEncoder:
         """
         label = self.encoding["label"]
         if label["kind"] != "classes":
-            values = np.stack(
-                [
-                    self.values(column, by_name[column["name"]], where)
-                    for column in label_columns(label)
-                ],
-                1,
-            )
+            parsed = [
+                self.values(column, by_name[column["name"]], where)
+                for column in label_columns(label)
+            ]
+            values = np.stack(parsed, 1)
             return encoded(np.nan_to_num(values), label), ~np.isnan(values).any(1)
         coded = cells.texts(by_name[label["name"]])
         index = self._classes(label, coded)
         is_missing = np.array(
-            [not cells.meaning(value, self.missing) for value in coded.values], bool
+            [not cells.canonical_form(value, self.missing) for value in coded.values], bool
         )
-        if len(unknown := np.flatnonzero((index < 0) & ~is_missing)):
+        unknown = np.flatnonzero((index < 0) & ~is_missing)
+        if len(unknown):
             cell = where(int(np.argmax(coded.codes == unknown[0])), label["name"])
-            classes = [*map(str, label["values"])]
+            classes = list_columns([str(value) for value in label["values"][:5]])
+            if len(label["values"]) > 5:
+                classes += ", ..."
             raise DataError(
                 f"{cell}: {quote_cell(coded.values[unknown[0]])} is none of the model's classes "
-                f"({list_columns(classes[:5])}{', ...' * (len(classes) > 5)}); correct it, or "
-                f"{SKIP_LABELS}"
+                f"({classes}); correct it, or {SKIP_LABELS}"
             )
         return index[coded.codes], (index >= 0)[coded.codes]
 
     def _classes(self, label: Encoding, coded: CodedTexts) -> Array:
-        """Return the class of each different label, or -1."""
+        """Return the class of each distinct label, or -1."""
         known = label["values"]
         if any(isinstance(value, str) for value in known):
             is_absent = np.array(
-                [value not in known and not cells.meaning(value) for value in coded.values], bool
+                [value not in known and not cells.canonical_form(value) for value in coded.values],
+                bool,
             )
             index = cells.match(coded.values, [*map(str, known)])
             unknown = np.flatnonzero(index < 0)
@@ -253,18 +268,13 @@ class RowEncoder:
             return np.where(is_absent, -1, index)
         notation = self.notations.get(label["name"]) or Notation.of(label, self.missing)
         numbers = cells.numbers(cells.from_objects(coded.values), notation).values.tolist()
-        exact = [
-            parse_integer(text) if abs(number) >= MAX_EXACT else None
-            for text, number in zip(coded.values, numbers, strict=True)
-        ]
         index_of = {value: index for index, value in enumerate(known)}
-        return np.array(
-            [
-                index_of.get(integer, index_of.get(number, -1) if integer is None else -1)
-                for integer, number in zip(exact, numbers, strict=True)
-            ],
-            np.int64,
-        )
+        classes = []
+        for text, number in zip(coded.values, numbers, strict=True):
+            # A float cannot tell such large integers apart.
+            integer = parse_integer(text) if abs(number) >= MAX_EXACT else None
+            classes.append(index_of.get(number if integer is None else integer, -1))
+        return np.array(classes, np.int64)
 
 
 def _as_cells(column: Any) -> Cells:
@@ -272,8 +282,7 @@ def _as_cells(column: Any) -> Cells:
 
 
 def source_columns(encoding: Encoding, names: Collection[str]) -> dict[str, str]:
-    """Return, for each column of an encoding, which of a batch's columns holds it: address holds
-    address.city.
+    """Map each column of an encoding to the batch's column for it; address holds address.city.
 
     Raises: DataError that names a missing column.
     """
@@ -308,11 +317,12 @@ def feature_encoder(encoding: Encoding) -> Callable[[Mapping[str, Array]], tuple
     @cache
     def find(names: tuple[str, ...]) -> tuple[dict[str, str], list[str]]:
         sources = source_columns(encoding, names)
-        return sources, [
+        nested = [
             column
             for column, name in sources.items()
             if column.startswith(f"{normalize_name(name)}.")
         ]
+        return sources, nested
 
     def encode(batch: Mapping[str, Array]) -> tuple[Array, Unseen]:
         sources, nested = find(tuple(batch))
@@ -367,12 +377,10 @@ class Table:
         expected = {*self.features, *labels, *split}
 
         def open_one(one: Any) -> OpenTable:
-            table = _open(
-                one, name, encoding, expected, subset, bool(keep), text_encoding
-            ).named_like(expected)
-            has_names = encoding["label"]["kind"] == "classes" and not _holds_numbers(
-                encoding["label"]
-            )
+            table = _open(one, name, encoding, expected, subset, bool(keep), text_encoding)
+            table = table.named_like(expected)
+            label = encoding["label"]
+            has_names = label["kind"] == "classes" and not _holds_numbers(label)
             return table.with_class_names(labels[0]) if has_names else table
 
         if isinstance(source, Mapping):
@@ -381,44 +389,43 @@ class Table:
             self.table = parts.join(name, usable or opened, {*self.features, *split})
         else:
             self.table = open_one(source)
-        names = self.table.names
-        self.position = {column: i for i, column in enumerate(names)}
+        self.position = {column: i for i, column in enumerate(self.table.names)}
         has_labels = all(label in self.position for label in labels)
         self.labels = labels if labelled and has_labels else []
         self.record = SplitRecord(**encoding.get(ROWS, {}))
-        self.splits_by_labels = subset != "all" and "impute" in encoding
-        self.splits_by_labels |= subset == "train" and self.record.strata is not None
+        # The split depends on the labels if training dropped unlabeled rows, or used strata.
+        dropped_unlabeled = subset != "all" and "impute" in encoding
+        was_stratified = subset == "train" and self.record.strata is not None
+        self.splits_by_labels = dropped_unlabeled or was_stratified
         self.split_labels = labels if self.splits_by_labels and has_labels else []
-        written = Counter(
-            self.table.aliases.get(column, column) for column in self.table.header.names
-        )
-        for column in (*self.features, *self.labels, *split):
-            if column not in self.position:
-                raise _no_column(self.table.name, column, names)
-            if written[column] > 1 and column not in encoding.get("repeated", ()):
-                raise DataError(
-                    f"{self.table.name} has two columns {printable(column)!r}; rename the one "
-                    "that training did not have"
-                )
+        self._require_columns([*self.features, *self.labels, *split])
         has_numbers = any(column["kind"] == "number" for column in encoding["columns"])
         if self.table.rows == "data" and subset == "all" and not has_numbers and not self.labels:
             # a missing category is a category, so any row can be predicted
             self.table = self.table._replace(rows="empty")
         self.kept = kept_columns(self.table.name, unique_names(self.table.header.names), keep)
         kept = {column: self.table.aliases.get(column, column) for column in self.kept}
-        head, _ = columns.read_head(
-            self.table,
-            {*self.features, *self.labels, *self.split_labels, *split, *kept.values()},
-            1,
-        )
+        needed = {*self.features, *self.labels, *self.split_labels, *split, *kept.values()}
+        head, _ = columns.read_head(self.table, needed, rows=1)
         self.no_rows = {column: cells.kept(head[alias][:0]) for column, alias in kept.items()}
         self.notations = self._notations(head, decimal)
         self.encoder = RowEncoder(encoding, self.notations)
 
+    def _require_columns(self, needed: Sequence[str]) -> None:
+        """Raise DataError if a column is absent, or is repeated though it was not in training."""
+        table = self.table
+        counts = Counter(table.aliases.get(column, column) for column in table.header.names)
+        for column in needed:
+            if column not in self.position:
+                raise _no_column(table.name, column, table.names)
+            if counts[column] > 1 and column not in self.encoding.get("repeated", ()):
+                raise DataError(
+                    f"{table.name} has two columns {printable(column)!r}; rename the one that "
+                    "training did not have"
+                )
+
     def _notations(self, head: Mapping[str, Cells], decimal: str) -> dict[str, Notation]:
-        """Return how this table spells numbers and dates: a program that saved it again may have
-        changed that.
-        """
+        """Detect this table's notation of numbers and dates, which may differ from training's."""
         described = [
             *self.encoding["columns"],
             *label_columns(self.encoding["label"]),
@@ -429,9 +436,7 @@ class Table:
             name: Notation.of(column, self.encoding.get("missing", ()))
             for name, column in read.items()
         }
-        dates = [
-            name for name, column in read.items() if "date" in column or column["kind"] == "date"
-        ]
+        dates = [name for name, column in read.items() if _holds_dates(column)]
         numeric = {
             name: head[name]
             for name, column in read.items()
@@ -439,20 +444,21 @@ class Table:
         }
         delimiter = self.table.dialect.delimiter if self.table.dialect else ""
         marks = guess.decimal_marks(numeric, delimiter, {name: trained[name] for name in numeric})
-        marks = dict.fromkeys(marks, DecimalMark(decimal)) if decimal else marks
+        if decimal:
+            marks = dict.fromkeys(marks, DecimalMark(decimal))
         notations = {
             name: trained[name]._replace(decimal=mark.mark) for name, mark in marks.items()
         }
-        problems = [guess.doubt_of(name, mark) for name, mark in marks.items()]
+        problems = [guess.decimal_problem(name, mark) for name, mark in marks.items()]
         for name in dates:
-            date = guess.as_date(name, head[name], trained[name], True) or Guess("date")
-            is_open = (
+            date = guess.as_date(name, head[name], trained[name], required=True) or Guess("date")
+            # If all cells parse and there is still a problem, it is the order of day and month.
+            is_ambiguous = (
                 date.problem is not None
                 and not cells.dates(head[name], date.notation).invalid.any()
             )
-            notations[name] = trained[name]._replace(
-                order="" if is_open else date.notation.order or trained[name].order
-            )
+            order = "" if is_ambiguous else (date.notation.order or trained[name].order)
+            notations[name] = trained[name]._replace(order=order)
         if problem := next(filter(None, problems), None):
             raise DataError(
                 f"{self.table.name} column {printable(problem.column)!r}: {problem.text}"
@@ -477,16 +483,14 @@ class Table:
         return where, dict(zip(self.position, block.columns, strict=True))
 
     def _selected_rows(self) -> tuple[list[int], Array]:
-        """Return the length of each block, and the sorted numbers of the labeled rows that training
-        took for the subset.
-        """
+        """Return each block's length, and the sorted rows that training put into the subset."""
         lengths, present, targets, keys, row_signatures = zip(
             *(self._survey(read()) for read in self.table.blocks()), strict=True
         )
         split = self.encoding.get("split")
         by = None
         if split and split["by"] == "group":
-            by = splits.group_keys(split["name"], cells.texts(cells.joined(keys)))
+            by = splits.group_keys(split["name"], cells.texts(cells.concatenate(keys)))
         elif split:
             by = splits.SplitKeys("time", split["name"], np.concatenate(keys))
         all_targets = np.concatenate(targets) if self.split_labels else None
@@ -494,35 +498,29 @@ class Table:
         self._require_same_rows(checksum(np.concatenate(row_signatures)[selected]))
         return [*lengths], selected
 
-    def _survey(self, block: RowBlock) -> tuple[int, Array, Array | None, Any, Array]:
-        """Return a block's length, and of each row: whether it has a label, its target, its group
-        or time, and its signature.
-        """
+    def _survey(self, block: RowBlock) -> _BlockSurvey:
+        """Collect what is needed to repeat the split of training."""
         where, by_name = self._cells(block)
-        targets, present = (
-            self.encoder.targets(by_name, where)
-            if self.split_labels
-            else (None, np.ones(block.rows, bool))
-        )
+        targets = None
+        has_label = np.ones(block.rows, bool)
+        if self.split_labels:
+            targets, has_label = self.encoder.targets(by_name, where)
         keys = None
         if split := self.encoding.get("split"):
             column = by_name[split["name"]]
-            keys = (
-                cells.compacted(column)
-                if split["by"] == "group"
-                else self.encoder.values(split, column, where)
-            )
+            if split["by"] == "group":
+                keys = cells.encode_texts(column)
+            else:
+                keys = self.encoder.values(split, column, where)
         inputs, _ = self.encoder.features(by_name, block.rows, where)
         pieces = [
             signatures(inputs(slice(begin, begin + _SIGNED_ROWS)))
             for begin in range(0, block.rows or 1, _SIGNED_ROWS)
         ]
-        return block.rows, present, targets, keys, np.concatenate(pieces)
+        return _BlockSurvey(block.rows, has_label, targets, keys, np.concatenate(pieces))
 
     def _require_same_rows(self, actual: Sequence[float]) -> None:
-        """Raise DataError if the rows with this checksum are not those of training, or if that
-        cannot be known.
-        """
+        """Raise DataError unless the rows with this checksum can be those of training."""
         expected = self.record.test if self.subset == "test" else self.record.train
         if expected and are_same_rows(expected, actual):
             return
@@ -547,16 +545,22 @@ class Table:
     def _read(
         self, read: Callable[[], RowBlock], numbers: Array | None = None, begin: int = 0
     ) -> Chunk:
-        """Read a block, or its rows with these numbers. begin: the number of the block's first row."""
+        """Read a block, or only some of its rows.
+
+        Args:
+            read: reads the block.
+            numbers: the rows' numbers in the table; None for all.
+            begin: the number of the block's first row.
+        """
         block = read() if numbers is None else read().select(numbers - begin)
         where, by_name = self._cells(block)
         inputs, unseen = self.encoder.features(by_name, block.rows, where)
-        target, present = (
-            self.encoder.targets(by_name, where) if self.labels else (None, np.ones(0, bool))
-        )
-        if not present.all():
-            cell = where(int(present.argmin()), ",".join(self.labels))
-            raise DataError(f"{cell}: a row has no label; leave it out, or {SKIP_LABELS}")
+        target = None
+        if self.labels:
+            target, present = self.encoder.targets(by_name, where)
+            if not present.all():
+                cell = where(int(present.argmin()), ",".join(self.labels))
+                raise DataError(f"{cell}: a row has no label; leave it out, or {SKIP_LABELS}")
 
         def take(index: Array) -> tuple[Array, Array | None]:
             return inputs(index), None if target is None else target[index]
@@ -567,16 +571,17 @@ class Table:
 
 def _holds_numbers(column: Encoding) -> bool:
     """Return whether a column of an encoding, or its label, is read as numbers."""
-    are_classes = column["kind"] == "classes" and not any(
-        isinstance(value, str) for value in column["values"]
-    )
-    return are_classes or column["kind"] == "number"
+    if column["kind"] == "classes":
+        return not any(isinstance(value, str) for value in column["values"])
+    return bool(column["kind"] == "number")
+
+
+def _holds_dates(column: Encoding) -> bool:
+    return "date" in column or column["kind"] == "date"
 
 
 def with_one_hot(numbers: Array, features: Sequence[Array], width: int, dtype: Any) -> Array:
-    """Return rows of `width` features: the numbers, and a 1 at each row's feature of each
-    categorical column.
-    """
+    """Return rows of `width` features: the numbers, then a one-hot part per categorical column."""
     x = np.zeros((len(numbers), width), dtype)
     x[:, : numbers.shape[1]] = numbers
     for feature in features:
@@ -599,10 +604,10 @@ def _open(
     missing.
     """
     reading = TableReading(
-        expected,
-        text_encoding,
-        not encoding.get("no_header"),
-        "empty" if "impute" in encoding else "data",
+        expected=expected,
+        encoding=text_encoding,
+        has_header=not encoding.get("no_header"),
+        rows="empty" if "impute" in encoding else "data",
     )
     if subset != "all":
         reading = reading._replace(
@@ -610,16 +615,15 @@ def _open(
             totals_by_name=CHECKED_TOTAL not in encoding,
         )
     if not isinstance(source, Path):
-        reading = reading._replace(rows="all") if subset == "all" else reading
-        return formats.open_frame(
-            name, source, reading, None if keeps or subset != "all" else expected
-        )
+        if subset == "all":
+            reading = reading._replace(rows="all")
+        needs_all_columns = keeps or subset != "all"
+        return formats.open_frame(name, source, reading, None if needs_all_columns else expected)
+    trained_encoding = encoding.get("text_encoding", "")
     if not reading.has_header:  # a program that saves the table again may add the names
-        named = formats.open_file(
-            source, reading._replace(has_header=True), encoding.get("text_encoding", "")
-        )
+        named = formats.open_file(source, reading._replace(has_header=True), trained_encoding)
         reading = reading._replace(has_header=header_scorer(expected)(named.header.names) > 0)
-    return formats.open_file(source, reading, encoding.get("text_encoding", ""))
+    return formats.open_file(source, reading, trained_encoding)
 
 
 def kept_columns(table: str, names: Sequence[str], keep: Sequence[str]) -> list[str]:
@@ -642,8 +646,7 @@ def kept_columns(table: str, names: Sequence[str], keep: Sequence[str]) -> list[
 def request_rows(
     encoding: Encoding, inputs: Mapping[str, Array], only_unseen: bool = False
 ) -> tuple[Array, dict[str, list[str]]]:
-    """Return the arrays of a request to the server as rows of features before scaling, and the
-    unseen values.
+    """Encode the arrays of a server request as unscaled features; also return the unseen values.
 
     Raises: DataError.
     """
@@ -652,12 +655,9 @@ def request_rows(
     features, width, unseen = encoder.one_hot(by_name)
     if only_unseen:
         return np.empty((0, width)), unseen
-    return with_one_hot(
-        encoder.numbers(by_name, next(iter(inputs.values())).size, _in_batch),
-        features,
-        width,
-        np.float64,
-    ), unseen
+    rows = next(iter(inputs.values())).size
+    numbers = encoder.numbers(by_name, rows, _in_batch)
+    return with_one_hot(numbers, features, width, np.float64), unseen
 
 
 def frame_chunk(name: str, frame: Any, encoding: Encoding, labelled: bool = True) -> Chunk:
@@ -667,6 +667,8 @@ def frame_chunk(name: str, frame: Any, encoding: Encoding, labelled: bool = True
     x = np.concatenate(xs)
     target = None if targets[0] is None else np.concatenate(targets)
     unseen = merged_unseen(chunk.unseen for chunk in chunks)
-    return Chunk(
-        len(x), lambda index: (x[index], None if target is None else target[index]), unseen
-    )
+
+    def take(index: Array) -> tuple[Array, Array | None]:
+        return x[index], None if target is None else target[index]
+
+    return Chunk(len(x), take, unseen)

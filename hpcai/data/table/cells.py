@@ -50,13 +50,22 @@ DAY_S = 86_400
 
 _CURRENCY = r"[A-Z]{0,2}\p{Sc}|USD|EUR|GBP|CHF|JPY|CNY|INR|CAD|AUD|SEK|NOK|DKK|Rs\.?|kr\.?"
 _SPACE = "[ \xa0\u202f\u2009]"
+_APOSTROPHE = "\u2019"
 
 
 def _number_pattern(decimal: str, thousands: str) -> str:
-    grouped = f"[1-9]\\d{{0,2}}(?:(?:[{thousands}'\u2019]|{_SPACE})\\d{{3}})+|[1-9]\\d?(?:[{thousands}]\\d\\d)+[{thousands}]\\d{{3}}"
-    digits = f"(?:(?:{grouped}|\\d+)(?:[{decimal}]\\d*)?|[{decimal}]\\d+)(?:[eE][-+]?\\d+)?"
-    prefix = f"(?P<sign>[-+(\u2212\u2013]?){_SPACE}?(?P<before>{_CURRENCY})?{_SPACE}*(?P<inner>[-(\u2212]?)"
-    return f"^{prefix}(?P<digits>{digits}){_SPACE}*(?P<after>[%\u2030\u00b0\\p{{Sc}}\\pL][^\\d()]{{0,11}})?(?P<close>\\)?)$"
+    separator = f"[{thousands}]"
+    western = rf"[1-9]\d{{0,2}}(?:(?:[{thousands}'{_APOSTROPHE}]|{_SPACE})\d{{3}})+"  # 1,234,567
+    indian = rf"[1-9]\d?(?:{separator}\d\d)+{separator}\d{{3}}"  # 12,34,567
+    mantissa = rf"(?:(?:{western}|{indian}|\d+)(?:[{decimal}]\d*)?|[{decimal}]\d+)"
+    return (
+        f"^(?P<sign>[-+(\u2212\u2013]?){_SPACE}?"
+        f"(?P<before>{_CURRENCY})?{_SPACE}*"
+        "(?P<inner>[-(\u2212]?)"
+        rf"(?P<digits>{mantissa}(?:[eE][-+]?\d+)?){_SPACE}*"
+        "(?P<after>[%\u2030\u00b0\\p{Sc}\\pL][^\\d()]{0,11})?"
+        r"(?P<close>\)?)$"
+    )
 
 
 _NUMBER = {".": _number_pattern(".", ","), ",": _number_pattern(",", ".")}
@@ -67,7 +76,8 @@ Accountants write -5 as (5).
 
 _TIME = (
     r"^(?:(?:Mon|Tue|Wed|Thu|Fri|Sat|Sun)[a-z]*,? )?(?P<date>.*?)"
-    r"(?:(?:T|,? +)(?P<hour>[01]?\d|2[0-4]):(?P<minute>[0-5]\d)(?::(?P<second>[0-6]\d)(?:[.,]\d+)?)?"
+    r"(?:(?:T|,? +)(?P<hour>[01]?\d|2[0-4]):(?P<minute>[0-5]\d)"
+    r"(?::(?P<second>[0-6]\d)(?:[.,]\d+)?)?"
     r" ?(?P<half>[AaPp][Mm])? ?(?:Z|UTC|[A-Z]{1,3}T|[-+]\d\d(?::?\d\d)?)?)?$"
 )
 """Splits the time of day from a date.
@@ -85,20 +95,23 @@ _UNAMBIGUOUS_DATES = [
     (r"^\pL{3}-\d\d$", "%b %y"),
     (r"^\d\d\pL{3}\d{4}$", "%d%b%Y"),
     (r"^\d{8}$", "%Y%m%d"),
+    (r"^\d\d?\.\d\d?\.\d{4}$", "%d %m %Y"),
 ]
 _DATE_FORMS = {
-    order: [
+    "": _UNAMBIGUOUS_DATES,
+    "dmy": [
         *_UNAMBIGUOUS_DATES,
-        (r"^\d\d?\.\d\d?\.\d{4}$", "%d %m %Y"),
-        *[(r"^\d\d\.\d\d\.\d\d$", "%d %m %y")] * (order == "dmy"),
-        *[(r"^\d\d?[-/]\d\d?[-/]\d{4}$", f"{fields} %Y"), (r"^\d\d?/\d\d?/\d\d$", f"{fields} %y")]
-        * bool(order),
-    ]
-    for order, fields in (("", ""), ("dmy", "%d %m"), ("mdy", "%m %d"))
+        (r"^\d\d\.\d\d\.\d\d$", "%d %m %y"),
+        (r"^\d\d?[-/]\d\d?[-/]\d{4}$", "%d %m %Y"),
+        (r"^\d\d?/\d\d?/\d\d$", "%d %m %y"),
+    ],
+    "mdy": [
+        *_UNAMBIGUOUS_DATES,
+        (r"^\d\d?[-/]\d\d?[-/]\d{4}$", "%m %d %Y"),
+        (r"^\d\d?/\d\d?/\d\d$", "%m %d %y"),
+    ],
 }
-"""By the order of day and month: patterns of dates, each with its format for strptime once
-separators have become spaces.
-"""
+"""By the order of day and month: (pattern, strptime format once separators are spaces)."""
 
 
 class Notation(NamedTuple):
@@ -133,23 +146,28 @@ class Notation(NamedTuple):
     def of(cls, column: Mapping[str, Any], missing: Sequence[str]) -> Notation:
         """Return the notation that an encoding records for a column."""
         return cls(
-            column.get("decimal", "."),
-            column.get("unit", ""),
-            column.get("order", ""),
-            tuple(missing),
-            "grouped" in column,
+            decimal=column.get("decimal", "."),
+            unit=column.get("unit", ""),
+            order=column.get("order", ""),
+            missing=tuple(missing),
+            grouped="grouped" in column,
         )
 
 
 class ParsedCells(NamedTuple):
-    """values: (rows,) f64, NaN for missing and invalid cells. invalid: (rows,) bool."""
+    """A column as numbers.
+
+    Attributes:
+        values: (rows,) f64, NaN for missing and invalid cells.
+        invalid: (rows,) bool.
+    """
 
     values: Array
     invalid: Array
 
 
 def is_text(cells: Cells) -> bool:
-    """Return whether the cells are spelled out, and not stored as numbers, truth values or times."""
+    """Return whether the cells are stored as text, and not as numbers, booleans or times."""
     kind = cells.type.value_type if pa.types.is_dictionary(cells.type) else cells.type
     return not (_is_numeric(kind) or is_time(cells))
 
@@ -160,7 +178,7 @@ def is_time(cells: Cells) -> bool:
 
 
 def is_boolean(cells: Cells) -> bool:
-    """Return whether the cells are stored as truth values."""
+    """Return whether the cells are stored as booleans."""
     return bool(pa.types.is_boolean(cells.type))
 
 
@@ -178,7 +196,7 @@ def _is_numeric(kind: Any) -> bool:
     )
 
 
-def spelled(cells: Cells) -> Cells:
+def as_strings(cells: Cells) -> Cells:
     """Return the cells as strings; a null or NaN becomes the empty string."""
     if pa.types.is_dictionary(cells.type):
         cells = cells.dictionary_decode()
@@ -197,40 +215,43 @@ def spelled(cells: Cells) -> Cells:
 
 
 def _trimmed(cells: Cells) -> Cells:
-    return pc.utf8_trim_whitespace(spelled(cells))
+    return pc.utf8_trim_whitespace(as_strings(cells))
 
 
-def _mask(flags: Cells) -> Array:
-    return np.asarray(
-        (flags.fill_null(False) if flags.null_count else flags).to_numpy(zero_copy_only=False)
-    )
+def _to_mask(flags: Cells) -> Array:
+    """Convert Arrow booleans to numpy, with False for null."""
+    if flags.null_count:
+        flags = flags.fill_null(False)
+    return np.asarray(flags.to_numpy(zero_copy_only=False))
 
 
 @functools.lru_cache(16)
-def _marks(declared: tuple[str, ...]) -> Cells:
+def _missing_marks(declared: tuple[str, ...]) -> Cells:
     return pa.array(sorted(MISSING | {mark.lower() for mark in declared}))
 
 
 def _is_missing(texts: Cells, declared: tuple[str, ...]) -> Cells:
-    return pc.is_in(pc.utf8_lower(texts), _marks(declared))
+    return pc.is_in(pc.utf8_lower(texts), _missing_marks(declared))
 
 
 def is_blank(cells: Cells) -> Array:
     """Return, for each cell, whether it is empty or holds only spaces."""
-    return _mask(
-        pc.equal(_trimmed(cells), "") if is_text(cells) else pc.is_null(cells, nan_is_null=True)
-    )
+    if is_text(cells):
+        return _to_mask(pc.equal(_trimmed(cells), ""))
+    return _to_mask(pc.is_null(cells, nan_is_null=True))
 
 
 def equals(cells: Cells, text: str) -> Array:
     """Return, for each cell, whether it is this text."""
-    return _mask(pc.equal(spelled(cells), text)) if is_text(cells) else np.zeros(len(cells), bool)
+    if not is_text(cells):
+        return np.zeros(len(cells), bool)
+    return _to_mask(pc.equal(as_strings(cells), text))
 
 
 def has_comma(texts: Cells) -> bool:
     """Return whether a comma may occur in some strings.
 
-    This looks at their bytes at once, and perhaps at their neighbors'.
+    This scans their whole buffer, which may include other strings.
     """
     content = texts.buffers()[2]
     return content is not None and bool((np.frombuffer(content, np.uint8) == ord(",")).any())
@@ -238,58 +259,62 @@ def has_comma(texts: Cells) -> bool:
 
 def matches(cells: Cells, pattern: str) -> Array:
     """Return, for each cell, whether a regular expression occurs in it."""
-    return _mask(pc.match_substring_regex(spelled(cells), pattern))
+    return _to_mask(pc.match_substring_regex(as_strings(cells), pattern))
 
 
 def numbers(cells: Cells, notation: Notation, needs_unit: bool = False) -> ParsedCells:
-    """Return the cells as finite numbers, correctly rounded. Truth values are 0 and 1.
+    """Parse the cells as finite numbers, correctly rounded. Booleans are 0 and 1.
 
-    needs_unit: whether a number other than 0 is invalid without the column's unit, as 730 is beside
-    511K or 46%. A currency sign may always be absent.
+    Args:
+        needs_unit: whether a nonzero number is invalid without the column's unit, as 730 is beside
+            511K or 46%. A currency sign may always be absent.
 
-    >>> numbers(pa.array(["1.234,5 €", "(3)", "NA", "TRUE", "five"]), Notation(",", "€")).values.tolist()
+    >>> cells = pa.array(["1.234,5 €", "(3)", "NA", "TRUE", "five"])
+    >>> numbers(cells, Notation(",", "€")).values.tolist()
     [1234.5, -3.0, nan, 1.0, nan]
     """
     (values, invalid), units = numbers_and_units(cells, notation)
     if units is not None:
-        invalid = invalid | ~_mask(pc.is_in(units, pa.array(["", notation.unit])))
-    if (
-        needs_unit
-        and notation.unit
-        and not matches(pa.array([notation.unit]), f"^(?:{_CURRENCY})$")[0]
-    ):
-        invalid = invalid | (
-            (True if units is None else equals(units, "")) & (np.nan_to_num(values) != 0)
-        )
-    return ParsedCells(np.where(invalid, np.nan, values) if invalid.any() else values, invalid)
+        invalid = invalid | ~_to_mask(pc.is_in(units, pa.array(["", notation.unit])))
+    if needs_unit and notation.unit and not _is_currency(notation.unit):
+        lacks_unit = True if units is None else equals(units, "")
+        invalid = invalid | (lacks_unit & (np.nan_to_num(values) != 0))
+    if invalid.any():
+        values = np.where(invalid, np.nan, values)
+    return ParsedCells(values, invalid)
+
+
+def _is_currency(unit: str) -> bool:
+    return bool(matches(pa.array([unit]), f"^(?:{_CURRENCY})$")[0])
 
 
 def numbers_and_units(cells: Cells, notation: Notation) -> tuple[ParsedCells, Cells | None]:
-    """Return the cells as numbers of any unit, and each cell's unit; None if all numbers are plain."""
+    """Return the cells as numbers of any unit, and each cell's unit (None if all are plain)."""
     cells = cells.dictionary_decode() if pa.types.is_dictionary(cells.type) else cells
     units = None
     invalid = np.zeros(len(cells), bool)
+    # Arrow's decimals are rounded correctly only by way of their digits.
     if _is_numeric(cells.type) and not pa.types.is_decimal(cells.type):
-        # a decimal is rounded correctly only from its digits
         floats = cells.cast(pa.float64(), safe=False)
     else:
-        notation = notation if is_text(cells) else notation._replace(decimal=".")
-        floats = _plain_numbers(texts := spelled(cells), notation.decimal)
+        # Try ever slower parsers: plain numbers, then with missing values, then with units.
+        if not is_text(cells):
+            notation = notation._replace(decimal=".")
+        texts = as_strings(cells)
+        floats = _plain_numbers(texts, notation.decimal)
         if floats is None:
             texts = pc.utf8_trim_whitespace(texts)
             texts = pc.if_else(_is_missing(texts, notation.missing), "nan", texts)
             floats = _plain_numbers(texts, notation.decimal)
         if floats is None:
             floats, units = _decorated_numbers(texts, notation.decimal)
-            invalid = _mask(floats.is_null())
+            invalid = _to_mask(floats.is_null())
     values, infinite = finite_numbers(floats.to_numpy(zero_copy_only=False), notation.missing)
     return ParsedCells(values, invalid | infinite), units
 
 
 def finite_numbers(values: Array, missing: Collection[str]) -> ParsedCells:
-    """Return f64 values with NaN for those that are declared `missing`, and for infinite ones,
-    which are invalid.
-    """
+    """Replace declared-missing and infinite values by NaN. The infinite ones count as invalid."""
     if declared := [float(mark) for mark in missing if is_number(mark)]:
         values = np.where(np.isin(values, declared), np.nan, values)
     infinite = np.isinf(values)
@@ -311,35 +336,32 @@ def _plain_numbers(texts: Cells, decimal: str) -> Cells | None:
 
 
 def _decorated_numbers(texts: Cells, decimal: str) -> tuple[Cells, Cells]:
-    """Return texts as f64, null where a text is no number, and their units."""
-    # in accounts
-    texts = pc.replace_substring_regex(
-        texts, f"^(?:{_CURRENCY}){_SPACE}*-$|^-{_SPACE}*(?:{_CURRENCY})$", "0"
-    )
-    truth = pc.index_in(pc.utf8_lower(texts), pa.array([*TRUTH]))
-    parts = pc.extract_regex(
-        pc.coalesce(pa.array([*TRUTH.values()]).take(truth), texts), _NUMBER[decimal]
-    )
+    """Parse numbers with signs, separators and units. Return f64 (null if invalid) and units."""
+    # Accountants write zero as a currency sign and a dash.
+    accounting_zero = f"^(?:{_CURRENCY}){_SPACE}*-$|^-{_SPACE}*(?:{_CURRENCY})$"
+    texts = pc.replace_substring_regex(texts, accounting_zero, "0")
+    truth_index = pc.index_in(pc.utf8_lower(texts), pa.array([*TRUTH]))
+    truth_digits = pa.array([*TRUTH.values()]).take(truth_index)
+    parts = pc.extract_regex(pc.coalesce(truth_digits, texts), _NUMBER[decimal])
     sign, before, inner, digits, after, close = parts.flatten()
-    digits = pc.replace_substring(
-        pc.replace_substring_regex(digits, f"[^-+\\deE{decimal}]", ""), ",", "."
-    )
+    digits = pc.replace_substring_regex(digits, f"[^-+\\deE{decimal}]", "")
+    digits = pc.replace_substring(digits, ",", ".")
     signs = pc.binary_join_element_wise(sign, inner, close, "")
     units = pc.binary_join_element_wise(before, after, "")
+
+    # A percentage gets the exponent e-2, which rounds correctly, unlike a division by 100.
     has_exponent = pc.match_substring(digits, "e", ignore_case=True)
     is_percent = pc.equal(units, "%")
-    digits = pc.if_else(
-        pc.and_not(is_percent, has_exponent), pc.binary_join_element_wise(digits, "e-2", ""), digits
-    )
-    is_valid = pc.and_not(
-        pc.match_substring_regex(signs, "^(?:[-+\u2212\u2013]?|\\(\\))$"),
-        pc.and_(is_percent, has_exponent),
-    )
+    hundredths = pc.binary_join_element_wise(digits, "e-2", "")
+    digits = pc.if_else(pc.and_not(is_percent, has_exponent), hundredths, digits)
+
+    has_valid_sign = pc.match_substring_regex(signs, "^(?:[-+\u2212\u2013]?|\\(\\))$")
+    is_valid = pc.and_not(has_valid_sign, pc.and_(is_percent, has_exponent))
     floats = pc.if_else(is_valid, digits, None).cast(pa.float64())
-    floats = pc.if_else(pc.is_in(signs, pa.array(["", "+"])), floats, pc.negate(floats))
-    return pc.if_else(pc.equal(texts, "nan"), np.nan, floats), pc.if_else(
-        is_valid, units, None
-    ).fill_null("")
+    is_positive = pc.is_in(signs, pa.array(["", "+"]))
+    floats = pc.if_else(is_positive, floats, pc.negate(floats))
+    floats = pc.if_else(pc.equal(texts, "nan"), np.nan, floats)
+    return floats, pc.if_else(is_valid, units, None).fill_null("")
 
 
 def dates(cells: Cells, notation: Notation) -> ParsedCells:
@@ -350,9 +372,9 @@ def dates(cells: Cells, notation: Notation) -> ParsedCells:
     [1.0, 2.5, 3.0, nan]
     """
     if is_time(cells):
-        times = (pc.local_timestamp(cells) if getattr(cells.type, "tz", None) else cells).to_numpy(
-            zero_copy_only=False
-        )
+        if getattr(cells.type, "tz", None):
+            cells = pc.local_timestamp(cells)
+        times = cells.to_numpy(zero_copy_only=False)
         seconds = times.astype("datetime64[s]").astype(np.int64)
         return ParsedCells(np.where(np.isnat(times), np.nan, seconds), np.zeros(len(cells), bool))
     coded = _trimmed(cells).dictionary_encode()
@@ -363,20 +385,16 @@ def dates(cells: Cells, notation: Notation) -> ParsedCells:
         np.nan_to_num(numbers(part, Notation()).values) for part in (hour, minute, second)
     )
     hours = np.where(is_blank(half), hours, hours % 12 + 12 * matches(half, "[Pp]"))
-    days = spelled(date).dictionary_encode()
-    values = (
-        _midnights(days.dictionary, notation.order)[days.indices.to_numpy()]
-        + 3600 * hours
-        + 60 * minutes
-        + seconds
-    )
-    if (counted := matches(texts, r"^-?\d{11,13}$|^0$")).any():
-        # milliseconds, as pandas writes JSON
-        values = np.where(counted, np.floor(numbers(texts, Notation()).values / 1000), values)
-    missing = _mask(_is_missing(texts, notation.missing))
-    return ParsedCells(
-        np.where(missing, np.nan, values)[codes], (np.isnan(values) & ~missing)[codes]
-    )
+    days = as_strings(date).dictionary_encode()
+    midnights = _midnights(days.dictionary, notation.order)[days.indices.to_numpy()]
+    values = midnights + 3600 * hours + 60 * minutes + seconds
+    # pandas writes dates to JSON as milliseconds since 1970.
+    is_epoch_ms = matches(texts, r"^-?\d{11,13}$|^0$")
+    if is_epoch_ms.any():
+        values = np.where(is_epoch_ms, np.floor(numbers(texts, Notation()).values / 1000), values)
+    missing = _to_mask(_is_missing(texts, notation.missing))
+    invalid = np.isnan(values) & ~missing
+    return ParsedCells(np.where(missing, np.nan, values)[codes], invalid[codes])
 
 
 def _midnights(texts: Cells, order: str) -> Array:
@@ -387,20 +405,24 @@ def _midnights(texts: Cells, order: str) -> Array:
         if "%b" in form and not may_name_months:
             # a pattern with letters takes milliseconds to compile
             continue
-        if len(rows := np.flatnonzero(matches(texts, pattern))):
-            fields = pc.replace_substring_regex(texts.take(rows), "[-/., ]+", " ")
-            times = pc.strptime(fields, form, "s", error_is_null=True)
-            values[rows] = times.cast(pa.int64()).to_numpy(zero_copy_only=False)
-            if "%d" in form:  # strptime turns 30 February into 2 March
-                index = form.split().index("%d") if " " in form else 0
-                day = (
-                    f"^(?:\\S+ ){{{index}}}(?P<day>\\d\\d?)"
-                    if form != "%Y%m%d"
-                    else r"(?P<day>\d\d)$"
-                )
-                written = pc.extract_regex(fields, day).flatten()[0].cast(pa.int64())
-                values[rows[~_mask(pc.equal(pc.day(times), written))]] = np.nan
+        rows = np.flatnonzero(matches(texts, pattern))
+        if not len(rows):
+            continue
+        fields = pc.replace_substring_regex(texts.take(rows), "[-/., ]+", " ")
+        times = pc.strptime(fields, form, "s", error_is_null=True)
+        values[rows] = times.cast(pa.int64()).to_numpy(zero_copy_only=False)
+        if "%d" in form:  # strptime turns 30 February into 2 March
+            written = pc.extract_regex(fields, _day_pattern(form)).flatten()[0].cast(pa.int64())
+            values[rows[~_to_mask(pc.equal(pc.day(times), written))]] = np.nan
     return values
+
+
+def _day_pattern(form: str) -> str:
+    """Return the regular expression that extracts the day from a date in this strptime format."""
+    if form == "%Y%m%d":
+        return r"(?P<day>\d\d)$"
+    fields_before = form.split().index("%d") if " " in form else 0
+    return rf"^(?:\S+ ){{{fields_before}}}(?P<day>\d\d?)"
 
 
 DATE_PARTS = ("year", "month", "weekday", "hour", "days")
@@ -411,23 +433,24 @@ def date_part(seconds: Array, part: str) -> Array:
     """Return one of DATE_PARTS for each result of `dates`."""
     days = np.floor(seconds / DAY_S)
     if part in ("year", "month"):
-        months = (
-            np.nan_to_num(days).astype("datetime64[D]").astype("datetime64[M]").astype(np.int64)
-        )
-        return np.where(
-            np.isnan(days), np.nan, 1970 + months // 12 if part == "year" else 1 + months % 12
-        )
-    return (
-        days
-        if part == "days"
-        else (days + 3) % 7
-        if part == "weekday"
-        else (seconds - days * DAY_S) / 3600
-    )
+        dates = np.nan_to_num(days).astype("datetime64[D]")
+        months = dates.astype("datetime64[M]").astype(np.int64)
+        values = 1970 + months // 12 if part == "year" else 1 + months % 12
+        return np.where(np.isnan(days), np.nan, values)
+    if part == "days":
+        return days
+    if part == "weekday":
+        return (days + 3) % 7  # 1970-01-01 was a Thursday
+    return (seconds - days * DAY_S) / 3600
 
 
 class CodedTexts(NamedTuple):
-    """codes: (rows,) i32, indices into `values`, the different texts."""
+    """A dictionary-encoded column of texts.
+
+    Attributes:
+        codes: (rows,) i32, indices into `values`.
+        values: the distinct texts.
+    """
 
     codes: Array
     values: list[str]
@@ -438,26 +461,20 @@ class CodedTexts(NamedTuple):
         return np.bincount(self.codes, minlength=len(self.values))
 
     def renamed(self, names: Sequence[str]) -> CodedTexts:
-        """Return the texts with a new name for each value; values that get the same name become
-        one.
-        """
+        """Return the texts with a new name for each value. Values with equal names merge."""
         code_of = {name: code for code, name in enumerate(dict.fromkeys(names))}
         if len(code_of) == len(names):
             return CodedTexts(self.codes, [*names])
-        return CodedTexts(
-            np.array([code_of[name] for name in names], np.int32)[self.codes], [*code_of]
-        )
+        new_codes = np.array([code_of[name] for name in names], np.int32)
+        return CodedTexts(new_codes[self.codes], [*code_of])
 
 
 def texts(cells: Cells) -> CodedTexts:
     """Return the cells as texts without spaces around them."""
-    coded = (
-        cells
-        if pa.types.is_dictionary(cells.type) and not cells.null_count
-        else spelled(cells).dictionary_encode()
-    )
+    is_coded = pa.types.is_dictionary(cells.type) and not cells.null_count
+    coded = cells if is_coded else as_strings(cells).dictionary_encode()
     codes = coded.indices.to_numpy().astype(np.int32, copy=False)
-    values = [value.strip() for value in spelled(coded.dictionary).to_pylist()]
+    values = [value.strip() for value in as_strings(coded.dictionary).to_pylist()]
     # a DataFrame lists categories that no row has
     used = np.bincount(codes, minlength=len(values)) > 0
     if not used.all():
@@ -466,19 +483,19 @@ def texts(cells: Cells) -> CodedTexts:
     return CodedTexts(codes, values).renamed(values)
 
 
-def count_different(cells: Cells) -> int:
-    """Return the number of different spellings."""
-    return (
-        len(cells.unique())
-        if is_text(cells) and not pa.types.is_nested(cells.type)
-        else len(spelled(cells).unique())
-    )
+def count_distinct(cells: Cells) -> int:
+    """Return the number of distinct spellings."""
+    if is_text(cells) and not pa.types.is_nested(cells.type):
+        return len(cells.unique())
+    return len(as_strings(cells).unique())
 
 
 def categories(cells: Cells, missing: Collection[str], kept: Collection[str] = ()) -> CodedTexts:
-    """Return the cells as names in NFC, with one spelling of each truth value.
+    """Return the cells as names in NFC, with one spelling of each boolean.
 
-    missing: the texts that become ""; kept: texts that stay as they are.
+    Args:
+        missing: the texts that become "".
+        kept: texts that stay as they are.
 
     >>> categories(pa.array(["TRUE", " true", "NA", "-1.0"]), {"NA", "-1"}).values
     ['TRUE', '']
@@ -493,23 +510,21 @@ def categories(cells: Cells, missing: Collection[str], kept: Collection[str] = (
     }
 
     def name(value: str) -> str:
-        if value in missing or (
-            missing_numbers and is_number(value) and float(value) in missing_numbers
-        ):
+        if value in missing:
             return ""
-        return (
-            truths.get(value.lower(), value)
-            if value.isascii()
-            else unicodedata.normalize("NFC", value)
-        )
+        if missing_numbers and is_number(value) and float(value) in missing_numbers:
+            return ""
+        if value.isascii():
+            return truths.get(value.lower(), value)
+        return unicodedata.normalize("NFC", value)
 
     return coded.renamed([value if value in kept else name(value) for value in coded.values])
 
 
-def meaning(text: str, missing: Collection[str] = ()) -> str:
-    """Return what remains of a name when a spreadsheet or pandas saves it again.
+def canonical_form(text: str, missing: Collection[str] = ()) -> str:
+    """Return the canonical form of a name, which survives saving by a spreadsheet or pandas.
 
-    >>> [meaning(text) for text in ("007", "7.0", "TRUE", "NA", "2,50", "Bern")]
+    >>> [canonical_form(text) for text in ("007", "7.0", "TRUE", "NA", "2,50", "Bern")]
     ['7', '7', '1', '', '2.5', 'Bern']
     """
     if text in MISSING_TEXT or text == "None" or text in missing:
@@ -524,14 +539,14 @@ def meaning(text: str, missing: Collection[str] = ()) -> str:
 
 
 def spelling_key(text: str) -> str:
-    """Return what is equal for names that differ only in case, or as 1 and 1.0."""
-    return (meaning(text) if "." in text or "," in text else text).casefold()
+    """Return a key that is equal for names that differ only in case, or as 1 and 1.0 do."""
+    return (canonical_form(text) if "." in text or "," in text else text).casefold()
 
 
 def unseen_values(values: Sequence[str], column: Mapping[str, Any]) -> list[str]:
-    """Return which values without a feature the user is to hear of. column: its encoding.
+    """Return the values without a feature that are worth a warning.
 
-    Where rare values have no feature, these are only other spellings of the frequent ones.
+    If the column's encoding drops rare values, these are only respellings of the frequent ones.
     """
     if "rare" not in column:
         return sorted(values)
@@ -549,11 +564,12 @@ def match(values: Sequence[str], known: Sequence[str], missing: Collection[str] 
     """
     index_of = {name: index for index, name in enumerate(known)}
     if others := [value for value in values if value not in index_of]:
-        meanings = [meaning(name) for name in known]
+        meanings = [canonical_form(name) for name in known]
         counts = Counter(meanings)
         by_meaning = {name: index for index, name in enumerate(meanings) if counts[name] == 1}
-        by_meaning |= {"": index_of[""]} if "" in index_of else {}
-        index_of |= {value: by_meaning.get(meaning(value, missing), -1) for value in others}
+        if "" in index_of:
+            by_meaning[""] = index_of[""]
+        index_of |= {value: by_meaning.get(canonical_form(value, missing), -1) for value in others}
     return np.array([index_of[value] for value in values], np.int64)
 
 
@@ -567,52 +583,43 @@ def from_objects(objects: Sequence[Any]) -> Cells:
         for cell in objects
         if cell is not None and not (isinstance(cell, float) and cell != cell)
     }
-    if (len(kinds) <= 1 and not kinds & {datetime.time, datetime.timedelta}) or kinds == {
-        int,
-        float,
-    }:
+    is_uniform = len(kinds) <= 1 and not kinds & {datetime.time, datetime.timedelta}
+    if is_uniform or kinds == {int, float}:
         with suppress(pa.ArrowException, OverflowError, UnicodeError):
             return pa.array(objects, from_pandas=True)
     strings = (
         "" if cell is None or str(cell) in ("nan", "NaT", "<NA>") else str(cell) for cell in objects
     )
-    return pa.array([string.encode("utf-8", "replace") for string in strings], pa.binary()).cast(
-        pa.string()
-    )
+    encoded = [string.encode("utf-8", "replace") for string in strings]
+    return pa.array(encoded, pa.binary()).cast(pa.string())
 
 
 def from_array(array: Array) -> Cells:
     """Return a numpy array as cells."""
-    return (
-        from_objects(array.tolist())
-        if array.dtype == object
-        else pa.array(array.astype(array.dtype.newbyteorder("=")))
-    )
+    if array.dtype == object:
+        return from_objects(array.tolist())
+    return pa.array(array.astype(array.dtype.newbyteorder("=")))
 
 
 def typed(array: Array, dtype: Any) -> Cells:
-    """Return a numpy array of a dtype, or of texts if that is None, in a type that does not depend
-    on missing cells.
-    """
+    """Like `from_array`, but objects get this dtype (None for text), even if all are missing."""
     if array.dtype != object:
         return from_array(array)
     return pa.array(array, pa.string() if dtype is None else pa.from_numpy_dtype(dtype))
 
 
-def joined(parts: Sequence[Cells]) -> Cells:
+def concatenate(parts: Sequence[Cells]) -> Cells:
     """Return the parts of a column as one array; as texts if their types differ."""
     if any(part.type != parts[0].type for part in parts):
-        parts = [spelled(part) for part in parts]
-    return (
-        parts[0]
-        if len(parts) == 1
-        else pa.chunked_array(parts, None if parts else pa.string()).combine_chunks()
-    )
+        parts = [as_strings(part) for part in parts]
+    if len(parts) == 1:
+        return parts[0]
+    return pa.chunked_array(parts, None if parts else pa.string()).combine_chunks()
 
 
-def compacted(cells: Cells) -> Cells:
-    """Return the cells with each different text stored once."""
-    return spelled(cells).dictionary_encode() if is_text(cells) else cells
+def encode_texts(cells: Cells) -> Cells:
+    """Return the cells with texts dictionary-encoded."""
+    return as_strings(cells).dictionary_encode() if is_text(cells) else cells
 
 
 def kept(cells: Cells) -> Cells:
@@ -632,4 +639,4 @@ def quote_cell(cell: str) -> str:
 
 def cell_at(cells: Cells, row: int) -> str:
     """Return one cell as a text."""
-    return str(spelled(cells[row : row + 1])[0].as_py().strip())
+    return str(as_strings(cells[row : row + 1])[0].as_py().strip())

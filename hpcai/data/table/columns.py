@@ -39,13 +39,17 @@ _ROW_BYTES = 48
 
 T = TypeVar("T")
 
-Judge = Callable[[Mapping[str, Cells]], dict[str, Guess]]
+Guesser = Callable[[Mapping[str, Cells]], dict[str, Guess]]
 """Returns the guesses for some columns."""
 
 
-class WholeColumns(NamedTuple):
-    """values: numbers, or the seconds of dates, of the columns whose guess was settled; cells: all
-    other columns; sizes: the number of rows by RowBlock.split.
+class FullColumns(NamedTuple):
+    """The complete columns of a table.
+
+    Attributes:
+        sizes: the number of rows by RowBlock.split.
+        values: the numbers, or the seconds of the dates, of the columns whose guess was settled.
+        cells: all other columns.
     """
 
     sizes: Counter[str]
@@ -62,66 +66,63 @@ class WholeColumns(NamedTuple):
 
 def parse(column: Cells, guess: Guess) -> ParsedCells:
     """Return the cells of a column of numbers or dates."""
-    return (
-        cells.dates(column, guess.notation)
-        if guess.kind == "date"
-        else cells.numbers(column, guess.notation, needs_unit=True)
-    )
+    if guess.kind == "date":
+        return cells.dates(column, guess.notation)
+    return cells.numbers(column, guess.notation, needs_unit=True)
 
 
 def read_head(
     table: OpenTable, names: Collection[str], rows: int
 ) -> tuple[dict[str, Cells], list[RowBlock] | None]:
-    """Return these columns of the first blocks, up to about `rows`; and the blocks if they are all.
+    """Read the first blocks, up to about `rows` rows.
 
+    Returns: the named columns; and the blocks if they are the entire table, else None.
     Raises: DataError.
     """
     blocks = list[RowBlock]()
     remaining = table.blocks()
     for read in remaining:
         blocks.append(read())
-        if (
-            sum(block.rows for block in blocks) >= rows
-            or sum(len(block.columns) * block.rows for block in blocks) > 1 << 22
-        ):
+        rows_read = sum(block.rows for block in blocks)
+        cells_read = sum(len(block.columns) * block.rows for block in blocks)
+        if rows_read >= rows or cells_read > 1 << 22:
             break
     head = {
-        name: cells.joined([block.columns[i] for block in blocks])
+        name: cells.concatenate([block.columns[i] for block in blocks])
         for i, name in enumerate(table.names)
         if name in names
     }
-    return head, blocks if next(remaining, None) is None else None
+    is_complete = next(remaining, None) is None
+    return head, blocks if is_complete else None
 
 
-def read_columns(table: OpenTable, names: Collection[str], judge: Judge) -> WholeColumns:
+def read_columns(table: OpenTable, names: Collection[str], guess_kinds: Guesser) -> FullColumns:
     """Read these columns.
 
     Raises: DataError for rows of another width, or if the table does not fit into memory.
     """
     head, blocks = read_head(table, names, HEAD_ROWS)
-    guesses = judge(head)
+    guesses = guess_kinds(head)
     if blocks is not None:
         notes = tuple(dict.fromkeys(note for block in blocks for note in block.notes))
         sizes = Counter[str]()
         for block in blocks:
             sizes[block.split] += block.rows
-        return WholeColumns(sizes, guesses, {}, head, notes)
-    whole = _stream(
-        table,
-        {
-            name: guess
-            for name, guess in guesses.items()
-            if guess.kind != "ignore" or not guess.is_settled
-        },
-    )
-    if misfits := [
-        name for name in whole.guesses if name not in whole.values and name not in whole.cells
-    ]:
-        whole.cells.update(_stream(table, dict.fromkeys(misfits, Guess("category"))).cells)
-    return whole._replace(guesses=guesses | judge(whole.cells))
+        return FullColumns(sizes, guesses, {}, head, notes)
+    needed = {
+        name: guess
+        for name, guess in guesses.items()
+        if guess.kind != "ignore" or not guess.is_settled
+    }
+    full = _read_all_blocks(table, needed)
+    # Columns whose later cells contradict the guess are read again, as texts.
+    misfits = [name for name in needed if name not in full.values and name not in full.cells]
+    if misfits:
+        full.cells.update(_read_all_blocks(table, dict.fromkeys(misfits, Guess("category"))).cells)
+    return full._replace(guesses=guesses | guess_kinds(full.cells))
 
 
-def _stream(table: OpenTable, guesses: dict[str, Guess]) -> WholeColumns:
+def _read_all_blocks(table: OpenTable, guesses: dict[str, Guess]) -> FullColumns:
     """Read all blocks.
 
     A column of numbers or dates that turns out to have invalid cells is absent from the result.
@@ -151,9 +152,8 @@ def _stream(table: OpenTable, guesses: dict[str, Guess]) -> WholeColumns:
             for name in values
             if name not in misfits
         }
-        return block._replace(
-            columns=[cells.compacted(block.columns[position[name]]) for name in parts]
-        ), parsed
+        texts = [cells.encode_texts(block.columns[position[name]]) for name in parts]
+        return block._replace(columns=texts), parsed
 
     for block, parsed in in_threads(convert, table.blocks()):
         sizes[block.split] += block.rows
@@ -170,31 +170,26 @@ def _stream(table: OpenTable, guesses: dict[str, Guess]) -> WholeColumns:
         for column, part in zip(parts.values(), block.columns, strict=True):
             column.append(part)
         for name, (numbers, invalid) in parsed.items():
-            if rows > len(values[name]):  # memory that is never written costs nothing
-                values[name], earlier = (
-                    np.empty(round(1.5 * rows / block.fraction)),
-                    values[name][: rows - block.rows],
-                )
-                values[name][: len(earlier)] = earlier
+            if rows > len(values[name]):
+                # Grow generously, since memory that is never written costs nothing.
+                filled = values[name][: rows - block.rows]
+                values[name] = np.empty(round(1.5 * rows / block.fraction))
+                values[name][: len(filled)] = filled
             values[name][rows - block.rows : rows] = numbers
             if invalid.any():
                 misfits.add(name)
     fitting = {name: column[:rows] for name, column in values.items() if name not in misfits}
-    return WholeColumns(
-        sizes,
-        guesses,
-        fitting,
-        {name: cells.joined(parts.pop(name)) for name in [*parts]},
-        tuple(notes),
-    )
+    others = {name: cells.concatenate(parts.pop(name)) for name in [*parts]}
+    return FullColumns(sizes, guesses, fitting, others, tuple(notes))
 
 
 def in_threads(work: Callable[[Any], T], blocks: Iterable[Any], ahead: int = 2) -> Iterator[T]:
     """Yield work(block) in order.
 
-    Arrow and numpy release the interpreter's lock, so threads use this rank's cores.
+    Arrow and numpy release the GIL, so the threads use this rank's cores.
 
-    ahead: the number of blocks under way for each thread.
+    Args:
+        ahead: the number of blocks in flight per thread.
     """
     threads = min(MAX_THREADS, len(os.sched_getaffinity(0)))
     if threads == 1:

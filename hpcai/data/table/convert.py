@@ -1,6 +1,4 @@
-"""Converts a table's cells into columns of numbers, categories and labels, and collects the
-problems of all columns.
-"""
+"""Converts a table's cells into numbers, categories and labels, and collects all problems."""
 
 from __future__ import annotations
 
@@ -15,7 +13,7 @@ from hpcai.core.xp import Array
 from hpcai.data.options import DataOptions
 from hpcai.data.table import cells, columns, featurize, guess, indices, labels, splits
 from hpcai.data.table.cells import Cells, CodedTexts, Notation
-from hpcai.data.table.columns import WholeColumns
+from hpcai.data.table.columns import FullColumns
 from hpcai.data.table.featurize import CategoryColumn, NumberColumn
 from hpcai.data.table.formats import OpenTable
 from hpcai.data.table.guess import (
@@ -32,10 +30,12 @@ from hpcai.data.table.roles import ColumnRoles
 from hpcai.data.table.splits import SplitKeys
 
 
-class JudgedTable(NamedTuple):
-    """A table's columns in their kinds.
+class ConvertedTable(NamedTuple):
+    """A table's columns, converted to their kinds.
 
-    guesses: of all columns, in their order. keys: of the split, unless it is random.
+    Attributes:
+        guesses: of all columns, in their order.
+        keys: of the split, unless it is random.
     """
 
     guesses: dict[str, Guess]
@@ -46,7 +46,7 @@ class JudgedTable(NamedTuple):
     weights: Array | None
 
 
-def judge_of(table: OpenTable, roles: ColumnRoles, options: DataOptions) -> columns.Judge:
+def column_guesser(table: OpenTable, roles: ColumnRoles, options: DataOptions) -> columns.Guesser:
     """Return the function that guesses the kinds of columns.
 
     The first rows of all columns count for the decimal marks.
@@ -61,76 +61,67 @@ def judge_of(table: OpenTable, roles: ColumnRoles, options: DataOptions) -> colu
         if name in roles.labels:
             return labels.guess_label(name, column, mark, options, kind)
         if name in (roles.group, roles.weight):
-            return guess.guess_feature(
-                name, column, mark, options, "category" if name == roles.group else "number"
-            )
+            role_kind = "category" if name == roles.group else "number"
+            return guess.guess_feature(name, column, mark, options, role_kind)
         if kind == "declared":
             return guess.guess_declared(column, options)
-        return guess.guess_feature(
-            name, column, mark, options, "" if kind == "ignore" else kind, reason
-        )
+        if kind == "ignore":  # it is read only as the time column
+            kind = ""
+        return guess.guess_feature(name, column, mark, options, kind, reason)
 
-    def judge(some: Mapping[str, Cells]) -> dict[str, Guess]:
-        head.update(some)
-        measured = {
-            name: column
-            for name, column in head.items()
-            if roles.kinds.get(name, ("",))[0] != "category"
-        }
-        marks = (
-            {} if options.decimal or not some else guess.decimal_marks(measured, delimiter, trained)
-        )
+    def guess_kinds(by_name: Mapping[str, Cells]) -> dict[str, Guess]:
+        head.update(by_name)
+        marks = {}
+        if by_name and not options.decimal:
+            maybe_numeric = {
+                name: column for name, column in head.items() if roles.kind_of(name) != "category"
+            }
+            marks = guess.decimal_marks(maybe_numeric, delimiter, trained)
+        default = DecimalMark(options.decimal or ".")
         return {
-            name: guess_column(
-                name, some[name], marks.get(name, DecimalMark(options.decimal or "."))
-            )
-            for name in some
+            name: guess_column(name, column, marks.get(name, default))
+            for name, column in by_name.items()
         }
 
-    return judge
+    return guess_kinds
 
 
 def convert_columns(
-    table: OpenTable, whole: WholeColumns, roles: ColumnRoles, options: DataOptions
-) -> tuple[JudgedTable, list[Problem]]:
-    """Return the columns in their kinds, and all problems.
+    table: OpenTable, full: FullColumns, roles: ColumnRoles, options: DataOptions
+) -> tuple[ConvertedTable, list[Problem]]:
+    """Convert the columns to their kinds, and return them with all problems.
 
-    The columns leave `whole`, so that their memory can be freed.
+    The columns are removed from `full`, so that their memory can be freed.
     """
     guesses = {
-        name: whole.guesses.get(name) or Guess("ignore", roles.kinds[name][1])
+        name: full.guesses.get(name) or Guess("ignore", roles.kinds[name][1])
         for name in table.names
     }
     problems = [entry.problem for entry in guesses.values() if entry.problem]
-    like = (
-        {column["name"]: column for column in (*roles.like["columns"], roles.like["label"])}
-        if roles.like
-        else {}
-    )
-    values = whole.values
+    like = {}
+    if roles.like:
+        like = {column["name"]: column for column in (*roles.like["columns"], roles.like["label"])}
+    values = full.values
     coded = dict[str, CodedTexts]()
     by_label = dict[str, Labels]()
     for name, entry in guesses.items():
-        column = whole.cells.pop(name, None)
+        column = full.cells.pop(name, None)
         kept = like.get(name, {}).get("values", ())
         if entry.problem or (column is None and name not in values):
             values.pop(name, None)
         elif name in roles.labels and column is None:
-            by_label[name] = Labels(values[name], None, ~np.isnan(values.pop(name)))
+            present = ~np.isnan(values[name])
+            by_label[name] = Labels(values.pop(name), None, present)
         elif name in roles.labels:
             by_label[name] = labels.read_labels(column, entry, options, kept)
         elif entry.kind == "category":
-            is_raw = like.get(name, {}).get("kind") == "hashed" and "missing" not in (
-                roles.like or {}
-            )
-            coded[name] = (
-                cells.texts(column)
-                if is_raw
-                else cells.categories(column, guess.missing_texts(options), kept)
-            )
-            problems += (
-                _category_problems(name, coded[name], options) if name != roles.group else []
-            )
+            is_hashed = like.get(name, {}).get("kind") == "hashed"
+            if is_hashed and "missing" not in (roles.like or {}):  # see `featurize.hashed_keys`
+                coded[name] = cells.texts(column)
+            else:
+                coded[name] = cells.categories(column, guess.missing_texts(options), kept)
+            if name != roles.group:
+                problems += _category_problems(name, coded[name], options)
         elif entry.kind != "ignore" and column is not None:
             values[name] = columns.parse(column, entry).values
     named = coded | {
@@ -138,38 +129,46 @@ def convert_columns(
         for name, label in by_label.items()
         if label.names and label.numbers is None
     }
+
+    # These calls take the columns that are not features out of `values` and `coded`.
     keys = _split_keys(roles, guesses, values, coded, problems)
     weights = _weights(roles, guesses, values, problems)
     _leave_out_indices(guesses, values, roles, bool(coded))
     problems = _with_joined_headers(table, problems) + _missing_cells(values, by_label, options)
+    _add_label_warnings(guesses, by_label)
+    _add_spelling_warnings(guesses, named, roles)
+
+    numbers = []
+    for name in table.names:
+        if name in values:
+            numbers += _number_features(name, values.pop(name), guesses, like)
+    categories = [
+        CategoryColumn(name, column, like.get(name), is_guessed=roles.kind_of(name) != "category")
+        for name, column in coded.items()
+    ]
+    # A checkpoint's weights expect its order of features.
+    position = {name: i for i, name in enumerate(like)}
+    numbers.sort(key=lambda column: position.get(column.fields["name"], len(position)))
+    categories.sort(key=lambda column: position.get(column.name, len(position)))
+    in_order = [by_label[name] for name in roles.labels if name in by_label]
+    return ConvertedTable(guesses, numbers, categories, in_order, keys, weights), problems
+
+
+def _add_label_warnings(guesses: dict[str, Guess], by_label: Mapping[str, Labels]) -> None:
     for name, label in by_label.items():
-        if (
-            label.numbers is not None
-            and label.numbers.dtype != object
-            and not guesses[name].warning
-        ):
-            guesses[name] = guesses[name]._replace(
-                warning=indices.number_warning(name, label.numbers, is_guessed=False)
-            )
+        if label.numbers is None or label.numbers.dtype == object or guesses[name].warning:
+            continue
+        warning = indices.number_warning(name, label.numbers, is_guessed=False)
+        guesses[name] = guesses[name]._replace(warning=warning)
+
+
+def _add_spelling_warnings(
+    guesses: dict[str, Guess], named: Mapping[str, CodedTexts], roles: ColumnRoles
+) -> None:
     for name, texts in named.items():
         key = str.casefold if name == roles.group else cells.spelling_key  # 1 and 1.0 are one group
         warnings = (guesses[name].warning, _spelling_warning(texts.values, key))
         guesses[name] = guesses[name]._replace(warning="; ".join(filter(None, warnings)))
-    numbers = [
-        feature
-        for name in table.names
-        if name in values
-        for feature in _number_features(name, values.pop(name), guesses, like)
-    ]
-    categories = [
-        CategoryColumn(name, column, like.get(name), roles.kinds.get(name, ("",))[0] != "category")
-        for name, column in coded.items()
-    ]
-    place = {name: i for i, name in enumerate(like)}  # the earlier model's weights expect its order
-    numbers.sort(key=lambda column: place.get(column.fields["name"], len(place)))
-    categories.sort(key=lambda column: place.get(column.name, len(place)))
-    in_order = [by_label[name] for name in roles.labels if name in by_label]
-    return JudgedTable(guesses, numbers, categories, in_order, keys, weights), problems
 
 
 def _spelling_warning(values: list[str], key: Callable[[str], str]) -> str:
@@ -183,8 +182,9 @@ def _spelling_warning(values: list[str], key: Callable[[str], str]) -> str:
 
 
 def _with_joined_headers(table: OpenTable, problems: list[Problem]) -> list[Problem]:
-    """Return the problems without the advice to declare a column's name missing: that row is a
-    header in another order.
+    """Reword the problems of a row that is a second header, in another order.
+
+    They would otherwise advise declaring the column names missing.
     """
     harmful = {("--missing-values", name) for name in table.names}
     rows = Counter(problem.row for problem in problems if harmful & {*(problem.options or ())})
@@ -198,9 +198,8 @@ def _with_joined_headers(table: OpenTable, problems: list[Problem]) -> list[Prob
 def _category_problems(name: str, coded: CodedTexts, options: DataOptions) -> list[Problem]:
     """Return why a column that the user calls categorical cannot be."""
     leave_out = (("--columns", f"{name}=ignore"),)
-    if len(coded.values) > (
-        limit := featurize.MAX_HASHED_VALUES if options.hash_bits else MAX_CATEGORIES
-    ):
+    limit = featurize.MAX_HASHED_VALUES if options.hash_bits else MAX_CATEGORIES
+    if len(coded.values) > limit:
         text = (
             f"more than {limit:,} different values are too many to be categories; --model fm or "
             "logistic takes them"
@@ -208,14 +207,8 @@ def _category_problems(name: str, coded: CodedTexts, options: DataOptions) -> li
         return [Problem(name, f"{text}, or leave the column out", options=leave_out)]
     if long := next((value for value in coded.values if len(value) > MAX_NAME_CHARS), ""):
         row = int(np.argmax(coded.codes == coded.values.index(long)))
-        return [
-            Problem(
-                name,
-                f"{cells.quote_cell(long)} is too long for a name; leave the column out",
-                row,
-                leave_out,
-            )
-        ]
+        text = f"{cells.quote_cell(long)} is too long for a name; leave the column out"
+        return [Problem(name, text, row, leave_out)]
     return []
 
 
@@ -226,18 +219,13 @@ def _split_keys(
     coded: dict[str, CodedTexts],
     problems: list[Problem],
 ) -> SplitKeys | None:
-    """Return the keys of the split. The column of groups is no feature."""
+    """Return the keys of the split. The column of groups is not a feature."""
     if roles.group:
         groups = coded.pop(roles.group)
         if "" in groups.values:
             row = int(np.argmax(groups.codes == groups.values.index("")))
-            problems.append(
-                Problem(
-                    roles.group,
-                    "expected a group, got a missing value; fill it, or leave its row out",
-                    row,
-                )
-            )
+            text = "expected a group, got a missing value; fill it, or leave its row out"
+            problems.append(Problem(roles.group, text, row))
         guesses[roles.group] = Guess(
             "ignore", f"{counted(len(groups.values), 'group')}, each on one side of the split"
         )
@@ -246,14 +234,11 @@ def _split_keys(
         return None
     if roles.time not in values or np.isnan(values[roles.time]).any():
         row = int(np.isnan(values[roles.time]).argmax()) if roles.time in values else -1
-        problems.append(
-            Problem(
-                roles.time, "expected a date or a number in every row, as --time-column needs", row
-            )
-        )
+        text = "expected a date or a number in every row, as --time-column needs"
+        problems.append(Problem(roles.time, text, row))
         return None
     keys = SplitKeys("time", roles.time, values[roles.time], guesses[roles.time])
-    if roles.kinds.get(roles.time, ("",))[0] == "ignore":
+    if roles.kind_of(roles.time) == "ignore":
         del values[roles.time]
         guesses[roles.time] = Guess("ignore", roles.kinds[roles.time][1])
     return keys
@@ -262,19 +247,16 @@ def _split_keys(
 def _weights(
     roles: ColumnRoles, guesses: dict[str, Guess], values: dict[str, Array], problems: list[Problem]
 ) -> Array | None:
-    """Return the weight of each row. Their column is no feature."""
+    """Return the weight of each row. Their column is not a feature."""
     if roles.weight not in values:
         return None
     weights = values.pop(roles.weight)
-    if len(wrong := np.flatnonzero(~(weights >= 0))):
-        actual = "a missing value" if np.isnan(weights[wrong[0]]) else f"{weights[wrong[0]]:g}"
-        problems.append(
-            Problem(
-                roles.weight,
-                f"expected a weight of at least 0, got {actual}; correct it",
-                int(wrong[0]),
-            )
-        )
+    wrong = np.flatnonzero(~(weights >= 0))
+    if len(wrong):
+        row = int(wrong[0])
+        actual = "a missing value" if np.isnan(weights[row]) else f"{weights[row]:g}"
+        text = f"expected a weight of at least 0, got {actual}; correct it"
+        problems.append(Problem(roles.weight, text, row))
     guesses[roles.weight] = Guess("ignore", "the weights of the rows")
     return weights
 
@@ -282,14 +264,12 @@ def _weights(
 def _leave_out_indices(
     guesses: dict[str, Guess], values: dict[str, Array], roles: ColumnRoles, has_categories: bool
 ) -> None:
-    """Leave out the columns of numbers that only name the rows, unless the table has no other
-    feature.
-    """
+    """Leave out numeric columns that only identify rows, unless there is no other feature."""
     guessed = {
         name for name in values if guesses[name].kind == "number" and name not in roles.kinds
     }
     reasons = {
-        name: reason for name in guessed if (reason := indices.why_index(name, values[name]))
+        name: reason for name in guessed if (reason := indices.index_reason(name, values[name]))
     }
     if len(reasons) < len(values) or has_categories:
         for name, reason in reasons.items():
@@ -297,14 +277,11 @@ def _leave_out_indices(
             del values[name]
     for name in values:
         if guesses[name].kind == "number" and not guesses[name].warning:
-            only = (
-                f"{reasons[name]}; it is kept, since the table has no other feature"
-                if name in reasons
-                else ""
-            )
-            guesses[name] = guesses[name]._replace(
-                warning=only or indices.number_warning(name, values[name], name in guessed)
-            )
+            if name in reasons:
+                warning = f"{reasons[name]}; it is kept, since the table has no other feature"
+            else:
+                warning = indices.number_warning(name, values[name], name in guessed)
+            guesses[name] = guesses[name]._replace(warning=warning)
 
 
 def _missing_cells(
@@ -315,14 +292,14 @@ def _missing_cells(
         return []
     problems = []
     for name, label in by_label.items():
-        if len(rows := np.flatnonzero(~label.present)):
+        rows = np.flatnonzero(~label.present)
+        if len(rows):
             text = (
                 f"expected a label, got a missing value ({counted(len(rows), 'row')}); --impute "
                 "mean leaves such rows out"
             )
-            text += (
-                "; if NA or ? is a class, give --missing-values ''" if label.numbers is None else ""
-            )
+            if label.numbers is None:
+                text += "; if NA or ? is a class, give --missing-values ''"
             problems.append(Problem(name, text, int(rows[0]), (IMPUTE,)))
     gaps = {
         name: int(missing.argmax())
@@ -343,37 +320,42 @@ def _missing_cells(
 def _number_features(
     name: str, values: Array, guesses: dict[str, Guess], like: Mapping[str, Any]
 ) -> list[NumberColumn]:
-    """Return the features of a column of numbers or dates, and add them and the missing cells to
-    the column's reason.
-    """
+    """Return the features of a column of numbers or dates, and describe them in its guess."""
     entry = guesses[name]
+    reasons = [entry.reason]
     missing = np.count_nonzero(np.isnan(values))
-    reasons = [
-        entry.reason,
-        f"{missing / len(values):.1%} missing, taken for the mean" * bool(missing),
-    ]
-    features = [NumberColumn({"name": name, "kind": "number"} | entry.notation.fields, values)]
+    if missing:
+        reasons.append(f"{missing / len(values):.1%} missing, taken for the mean")
     if entry.kind == "date":
-        earlier = [column["part"] for column in like.values() if column.get("date") == name]
-        parts = {part: cells.date_part(values, part) for part in earlier or cells.DATE_PARTS}
-        kept = (
-            earlier
-            or [part for part in parts if np.fmin.reduce(parts[part]) < np.fmax.reduce(parts[part])]
-            or ["days"]
-        )
+        parts = _date_parts(name, values, like)
         fields = {"kind": "number", "date": name} | entry.notation.fields
         features = [
-            NumberColumn({"name": f"{name}:{part}", "part": part} | fields, parts[part])
-            for part in kept
+            NumberColumn({"name": f"{name}:{part}", "part": part} | fields, part_values)
+            for part, part_values in parts.items()
         ]
-        reasons.insert(0, ", ".join(kept))
+        reasons.insert(0, ", ".join(parts))
+    else:
+        features = [NumberColumn({"name": name, "kind": "number"} | entry.notation.fields, values)]
     guesses[name] = entry._replace(reason="; ".join(filter(None, reasons)))
-    # the earlier weights expect them
-    earlier_scales = [like.get(feature.fields["name"], {}) for feature in features]
-    return [
-        feature._replace(
-            fields=feature.fields
-            | {key: scale[key] for key in ("mean", "deviation", "exponent") if key in scale}
-        )
-        for feature, scale in zip(features, earlier_scales, strict=True)
-    ]
+
+    # A checkpoint's weights expect its scales.
+    for feature in features:
+        saved = like.get(feature.fields["name"], {})
+        for key in ("mean", "deviation", "exponent"):
+            if key in saved:
+                feature.fields[key] = saved[key]
+    return features
+
+
+def _date_parts(name: str, seconds: Array, like: Mapping[str, Any]) -> dict[str, Array]:
+    """Return the parts of a date that become features: the checkpoint's, else those that vary."""
+    saved = [column["part"] for column in like.values() if column.get("date") == name]
+    if saved:
+        return {part: cells.date_part(seconds, part) for part in saved}
+    parts = {part: cells.date_part(seconds, part) for part in cells.DATE_PARTS}
+    varying = {
+        part: values
+        for part, values in parts.items()
+        if np.fmin.reduce(values) < np.fmax.reduce(values)
+    }
+    return varying or {"days": parts["days"]}

@@ -1,5 +1,7 @@
-"""A table as text: finds its encoding, delimiter and header, and cuts it into blocks of whole rows,
-which Arrow parses.
+"""Reads CSV and similar text tables.
+
+It detects the encoding, the delimiter and the header, and splits the file into blocks of complete
+rows, which Arrow parses.
 """
 
 from __future__ import annotations
@@ -36,8 +38,8 @@ A wide table has larger blocks, since each column of a block costs some calls.
 """
 
 BLOCK_DIVISOR = 4
-"""A block takes at most 1/BLOCK_DIVISOR of the rest of a plain file, and at least 1/BLOCK_DIVISOR
-of BLOCK_BYTES.
+"""Near the end of an uncompressed file a block is 1/BLOCK_DIVISOR of what remains, but at least
+1/BLOCK_DIVISOR of the full block size.
 """
 
 MAX_ROW_BYTES = 64 << 20
@@ -49,24 +51,32 @@ SPACES = " "
 """As a delimiter: any number of spaces and tabs."""
 
 WINDOWS = "cp1252"
-"""The encoding of a text that is not UTF-8: Excel writes it in western Europe and the Americas, and
-it extends Latin-1.
+"""The fallback for text that is not UTF-8.
+
+Excel writes it in western Europe and the Americas, and it extends Latin-1.
 """
 
+_WINDOWS_NOTE = (
+    "its text is not UTF-8 and is read as Windows-1252; --encoding names another encoding"
+)
 _TOP_BYTES = 1 << 18
+_MAX_FOOTER_ROWS = 20
 _DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "bars", SPACES: "spaces"}
-_BY_MARK = {"UTF-16": "utf-16", "UTF-32": "utf-32"}
-_SEP = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)
+_BOM_ENCODINGS = {"UTF-16": "utf-16", "UTF-32": "utf-32"}
+# Excel's way to declare the delimiter: a first line such as sep=;
+_SEP_LINE = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)
 _ATTRIBUTE = re.compile(
     r"""\s*@attribute\s+('(?:[^'\\]|\\.)*'|"[^"]*"|[^\s{]+)\s*(\{?)""", re.IGNORECASE
 )
 
 
 class Dialect(NamedTuple):
-    """How a text spells its rows.
+    """The syntax of a text table.
 
-    encoding: "" for UTF-8, or WINDOWS where a block is not UTF-8. is_arff: Weka's format, in which
-    either quote encloses a cell.
+    Attributes:
+        delimiter: the character between cells.
+        encoding: a codec's name; "" means UTF-8, with WINDOWS for blocks that are not valid UTF-8.
+        is_arff: whether it is Weka's format, in which either kind of quote encloses a cell.
     """
 
     delimiter: str = ","
@@ -75,9 +85,11 @@ class Dialect(NamedTuple):
 
 
 class TextTable(NamedTuple):
-    """lines: the number of lines above the first row of data.
+    """A text table whose header has been read.
 
-    categorical: the columns that the file declares as such.
+    Attributes:
+        lines: the number of lines above the first row of data.
+        categorical: the columns that the file declares as categorical.
     """
 
     path: Path
@@ -90,62 +102,79 @@ class TextTable(NamedTuple):
 def open_text(
     path: Path, expected: Collection[str], encoding: str, has_header: bool, tidy: bool
 ) -> TextTable:
-    """Read the top of a text.
+    """Detect the encoding, the delimiter and the header from the start of a file.
 
-    expected: names of columns, by which the header and the delimiter are found.
+    Args:
+        path: the file, which may be compressed.
+        expected: column names that help to find the header and the delimiter.
+        encoding: the user's --encoding; "" to detect it.
+        has_header, tidy: see `layout.find_header`.
+
     Raises: DataError.
     """
-    with opened(path) as content:
-        first = cast(Any, content).peek(4096)
-        encoding = _checked(encoding) or _BY_MARK.get(kind_of(first), "")
-        if not encoding and b"\0" in first:
+    lines, encoding, notes = _read_first_lines(path, encoding)
+    if lines and "\0" in lines[0]:
+        raise DataError(f"{path} line 1 has a null character; is it a table?")
+    if _is_arff(lines):
+        return _open_arff(path, encoding)
+    for line in lines:
+        if len(line) > MAX_COLUMNS and max(map(line.count, _DELIMITERS)) >= MAX_COLUMNS:
+            raise DataError(f"{path} has more than {MAX_COLUMNS:,} columns; leave some out")
+
+    declared = ""
+    skipped_lines = 0
+    first_line = next((line for line in lines if line.strip()), "")
+    if match := _SEP_LINE.fullmatch(first_line):
+        declared = match[1]
+        skipped_lines = lines.index(first_line) + 1
+    delimiter, rows = _choose_delimiter(path, lines[skipped_lines:], declared, expected)
+    if delimiter != ",":
+        notes.append(f"its cells are separated by {_DELIMITERS.get(delimiter, repr(delimiter))}")
+
+    header = layout.find_header([row for _, row in rows], expected, has_header, tidy)
+    header = header._replace(notes=(*notes, *header.notes))
+    if header.rows:
+        last_header_line, _ = rows[header.rows - 1]
+        skipped_lines += last_header_line
+    return TextTable(path, Dialect(delimiter, encoding), header, skipped_lines)
+
+
+def _read_first_lines(path: Path, encoding: str) -> tuple[list[str], str, list[str]]:
+    """Return the first lines of a file, its encoding, and notes on that for the user."""
+    with opened(path) as file:
+        magic = cast(Any, file).peek(4096)
+        encoding = _codec_name(encoding) or _BOM_ENCODINGS.get(kind_of(magic), "")
+        if not encoding and b"\0" in magic:
             raise DataError(
                 f"{path} has null bytes, so it is not a table, or is UTF-16 without a byte order "
                 "mark: --encoding utf-16-le reads that"
             )
-        top = _read_top(path, _reader(path, content, encoding))
-    notes = [f"its text is {encoding.upper()}"] if encoding in _BY_MARK.values() else []
+        top = _read_top(path, _utf8_reader(path, file, encoding))
+    notes = []
     utf8 = _as_utf8(path, top, 0)
     if utf8 is not top:
         encoding = WINDOWS
-        notes = [_WINDOWS_NOTE]
-    lines = io.StringIO(utf8.decode().removeprefix("\ufeff"), newline="").readlines()
-    if "\0" in "".join(lines[:1]):
-        raise DataError(f"{path} line 1 has a null character; is it a table?")
-    if (
-        next((line for line in lines if line.strip() and not line.startswith("%")), "")
-        .lower()
-        .lstrip()
-        .startswith("@relation")
-    ):
-        return _open_arff(path, encoding)
-    declared = _SEP.fullmatch(next((line for line in lines if line.strip()), ""))
-    skipped = 1 + lines.index(declared[0]) if declared else 0
-    if any(
-        len(line) > MAX_COLUMNS and max(map(line.count, _DELIMITERS)) >= MAX_COLUMNS
-        for line in lines
-    ):
-        raise DataError(f"{path} has more than {MAX_COLUMNS:,} columns; leave some out")
-    delimiter, rows = _choose_delimiter(
-        path, lines[skipped:], declared[1] if declared else "", expected
-    )
-    header = layout.find_header([row for _, row in rows], expected, has_header, tidy)
-    notes += [f"its cells are separated by {_DELIMITERS.get(delimiter, repr(delimiter))}"] * (
-        delimiter != ","
-    )
-    above = skipped + (rows[header.rows - 1][0] if header.rows else 0)
-    return TextTable(
-        path, Dialect(delimiter, encoding), header._replace(notes=(*notes, *header.notes)), above
-    )
+        notes.append(_WINDOWS_NOTE)
+    elif encoding in _BOM_ENCODINGS.values():
+        notes.append(f"its text is {encoding.upper()}")
+    return _split_lines(utf8.decode().removeprefix("\ufeff")), encoding, notes
 
 
-_WINDOWS_NOTE = (
-    "its text is not UTF-8 and is read as Windows-1252; --encoding names another encoding"
-)
+def _split_lines(text: str) -> list[str]:
+    """Split at CR, LF and CRLF only, unlike `str.splitlines`, and keep the line endings."""
+    return io.StringIO(text, newline="").readlines()
 
 
-def _checked(encoding: str) -> str:
-    """Return Python's name of an encoding. Raises: DataError."""
+def _is_arff(lines: list[str]) -> bool:
+    """Return whether the first line that is not blank or a % comment starts with @relation."""
+    for line in lines:
+        if line.strip() and not line.startswith("%"):
+            return line.lower().lstrip().startswith("@relation")
+    return False
+
+
+def _codec_name(encoding: str) -> str:
+    """Return Python's canonical name of a text encoding; "" for "". Raises: DataError."""
     try:
         b"a".decode(encoding or "utf-8", "ignore")
     except (LookupError, ValueError):
@@ -155,18 +184,17 @@ def _checked(encoding: str) -> str:
     return encoding and codecs.lookup(encoding).name
 
 
-def _reader(path: Path, content: BinaryIO, encoding: str) -> Callable[[int], tuple[bytes, bool]]:
-    """Return a function that reads some bytes, as UTF-8 if an encoding is given, and tells whether
-    the file has ended.
-    """
+def _utf8_reader(path: Path, file: BinaryIO, encoding: str) -> Callable[[int], tuple[bytes, bool]]:
+    """Return read(size) -> (bytes, at_eof), which transcodes to UTF-8 if an encoding is given."""
     decoder = codecs.getincrementaldecoder(encoding)() if encoding else None
 
     def read(size: int) -> tuple[bytes, bool]:
-        raw = content.read(size)
+        raw = file.read(size)
+        at_eof = len(raw) < size
+        if decoder is None:
+            return raw, at_eof
         try:
-            return (decoder.decode(raw, len(raw) < size).encode() if decoder else raw), len(
-                raw
-            ) < size
+            return decoder.decode(raw, at_eof).encode(), at_eof
         except UnicodeError as error:
             raise DataError(
                 f"{path} is not {encoding.upper()} as it should be: {error}; --encoding names "
@@ -177,36 +205,46 @@ def _reader(path: Path, content: BinaryIO, encoding: str) -> Callable[[int], tup
 
 
 def _read_top(path: Path, read: Callable[[int], tuple[bytes, bool]]) -> bytes:
-    """Return the first whole lines: about _TOP_BYTES, and at least a few lines."""
-    top, ended = read(_TOP_BYTES)
-    while not ended and count_lines(top) < 3:
-        if len(top) - max(top.rfind(b"\n"), top.rfind(b"\r")) > MAX_ROW_BYTES:
+    """Return the first complete lines: about _TOP_BYTES, and at least a few lines."""
+    top, at_eof = read(_TOP_BYTES)
+    while not at_eof and count_lines(top) < 3:
+        if len(top) - _last_line_break(top) > MAX_ROW_BYTES:
             raise DataError(
                 f"{path} has a line of more than {MAX_ROW_BYTES:,} bytes; is it a table?"
             )
-        more, ended = read(min(len(top), MAX_ROW_BYTES // 16) + _TOP_BYTES)
-        top += more
-    return top if ended else top[: max(top.rfind(b"\n"), top.rfind(b"\r")) + 1]
+        chunk, at_eof = read(min(len(top), MAX_ROW_BYTES // 16) + _TOP_BYTES)
+        top += chunk
+    if at_eof:
+        return top
+    return top[: _last_line_break(top) + 1]
 
 
-def _as_utf8(path: Path, block: bytes, line: int) -> bytes:
-    """Return a block itself if it is UTF-8, else converted from WINDOWS.
+def _last_line_break(text: bytes, stop: int | None = None) -> int:
+    """Return the offset of the last CR or LF before `stop`; -1 if there is none."""
+    return max(text.rfind(b"\n", 0, stop), text.rfind(b"\r", 0, stop))
 
-    Raises: DataError if it is partly UTF-8.
+
+def _as_utf8(path: Path, block: bytes, lines_before: int) -> bytes:
+    """Return the block itself if it is UTF-8, else a copy that is converted from WINDOWS.
+
+    Raises: DataError if it is damaged UTF-8, or neither encoding.
     """
     try:
-        block.isascii() or block.decode()
+        if not block.isascii():
+            block.decode()
         return block
     except UnicodeDecodeError as error:
         text = block.decode("utf-8", "replace")
         invalid = text.count("\ufffd")
-        if len(text) - len(text.encode("ascii", "ignore")) - invalid < invalid:
+        valid_multibyte = len(text) - len(text.encode("ascii", "ignore")) - invalid
+        if valid_multibyte < invalid:
             with suppress(UnicodeDecodeError):
                 return block.decode(WINDOWS).encode()
-        near = block[max(0, error.start - 20) : error.start + 20]
+        line = lines_before + count_lines(block[: error.start]) + 1
+        excerpt = block[max(0, error.start - 20) : error.start + 20]
         raise DataError(
-            f"{path} line {line + count_lines(block[: error.start]) + 1} is neither UTF-8 nor "
-            f"Windows-1252: {near!r}; give its encoding, as in --encoding latin-1"
+            f"{path} line {line} is neither UTF-8 nor Windows-1252: {excerpt!r}; give its "
+            "encoding, as in --encoding latin-1"
         ) from None
 
 
@@ -214,72 +252,112 @@ NumberedRows = list[tuple[int, list[str]]]
 """Rows, each with the number of its last line."""
 
 
+class _DelimiterScore(NamedTuple):
+    """How well a delimiter splits the first rows. Scores compare field by field; higher is better.
+
+    Attributes:
+        is_plausible: false for spaces unless they give a very regular table, since any text has
+            spaces.
+        header_matches: how well the best row matches the expected column names; 0 for no match.
+        is_regular: whether most rows have the same number of cells, and more than one.
+        regularity: the fraction of such rows, rounded to tenths; 0 unless `is_regular`.
+        is_punctuation: false for spaces, which lose a tie.
+        wins_tie: decides a tie between commas and other punctuation.
+    """
+
+    is_plausible: bool
+    header_matches: int
+    is_regular: bool
+    regularity: float
+    is_punctuation: bool
+    wins_tie: bool
+
+
 def _choose_delimiter(
     path: Path, lines: list[str], declared: str, expected: Collection[str]
 ) -> tuple[str, NumberedRows]:
-    """Return the delimiter and the first rows.
+    """Split the first lines with each candidate delimiter, and pick the one that scores best.
 
-    The delimiter gives the most expected names, and rows of one width.
+    Args:
+        path: the file, for messages.
+        lines: the first lines of the file.
+        declared: the delimiter of a "sep=" line, which is then the only candidate; or "".
+        expected: column names that the header probably has.
+
+    Returns: the delimiter, and the first rows as it splits them.
+    Raises: DataError if a candidate cannot parse the lines and no other finds an expected name.
     """
-    header_score = header_scorer(expected)
-    text = "".join(lines[:TOP_ROWS])
-    scored = []
-    failure = None
-    for delimiter in (
-        [declared] if declared else [mark for mark in _DELIMITERS if mark in text or mark == ","]
-    ):
+    if declared:
+        candidates = [declared]
+    else:
+        text = "".join(lines[:TOP_ROWS])
+        candidates = [mark for mark in _DELIMITERS if mark == "," or mark in text]
+
+    score_header = header_scorer(expected)
+    rows: dict[str, NumberedRows] = {}
+    scores: dict[str, _DelimiterScore] = {}
+    parse_error = None
+    for delimiter in candidates:
         try:
-            rows = [
-                *islice(
-                    (
-                        (n, row)
-                        for n, row in _split(lines, Dialect(delimiter))
-                        if "".join(row).strip()
-                    ),
-                    TOP_ROWS,
-                )
-            ]
+            rows[delimiter] = _first_rows(lines, delimiter)
         except csv.Error as error:
-            failure = failure or error
+            parse_error = parse_error or error
             continue
-        width, share = layout.usual_width([row for _, row in rows])
-        hits = max((header_score(layout.names_in(row, expected)) for _, row in rows), default=0)
-        is_regular = width > 1 and share > 0.5
-        is_plausible = delimiter != SPACES or (is_regular and share > 0.9)
-        # Without names commas lose a tie, since they also occur in numbers.
-        preference = (delimiter != SPACES, (delimiter == ",") == bool(hits) or width < 2)
-        scored.append(
-            (
-                (is_plausible, hits, is_regular, round(share, 1) * is_regular, preference),
-                delimiter,
-                rows,
-            )
-        )
-    if not scored or (failure and not any(score[1] for score, *_ in scored)):
+        cells = [row for _, row in rows[delimiter]]
+        matches = max((score_header(layout.names_in(row, expected)) for row in cells), default=0)
+        scores[delimiter] = _score_delimiter(delimiter, cells, matches)
+
+    found_header = any(score.header_matches for score in scores.values())
+    if parse_error and not found_header:
         raise DataError(
-            f"{path} does not begin with names of columns: {printable(str(failure))}; is a quote "
-            "missing?"
+            f"{path} does not begin with names of columns: {printable(str(parse_error))}; is a "
+            "quote missing?"
         )
-    _, delimiter, rows = max(scored, key=lambda entry: entry[0])
-    return delimiter, rows
+    best = max(scores, key=lambda delimiter: scores[delimiter])
+    return best, rows[best]
+
+
+def _first_rows(lines: list[str], delimiter: str) -> NumberedRows:
+    """Return the first TOP_ROWS rows that are not blank. Raises: csv.Error."""
+    rows = _split_rows(lines, Dialect(delimiter))
+    non_blank = ((number, row) for number, row in rows if not _is_blank_row(row))
+    return list(islice(non_blank, TOP_ROWS))
+
+
+def _is_blank_row(cells: list[str]) -> bool:
+    return not "".join(cells).strip()
+
+
+def _score_delimiter(delimiter: str, rows: list[list[str]], header_matches: int) -> _DelimiterScore:
+    """Score a delimiter by the rows that it gives."""
+    width, fraction = layout.usual_width(rows)
+    is_regular = width > 1 and fraction > 0.5
+    is_punctuation = delimiter != SPACES
+    # Commas also occur in numbers such as 1,5. So they win a tie only if a header confirms them.
+    is_favored = delimiter == "," if header_matches else delimiter != ","
+    return _DelimiterScore(
+        is_plausible=is_punctuation or (is_regular and fraction > 0.9),
+        header_matches=header_matches,
+        is_regular=is_regular,
+        regularity=round(fraction, 1) if is_regular else 0.0,
+        is_punctuation=is_punctuation,
+        wins_tie=is_favored or width < 2,
+    )
 
 
 _WORD = re.compile(r'"((?:[^"\\]|\\.|"")*)"(?=\s|$)|(\S+)')
 _ARFF_CELL = re.compile(r"""\s*(?:'((?:[^'\\]|\\.)*)'|"((?:[^"\\]|\\.)*)"|([^,\t]*))\s*[,\t]""")
 
 
-def _split(lines: list[str], dialect: Dialect) -> Iterator[tuple[int, list[str]]]:
+def _split_rows(lines: list[str], dialect: Dialect) -> Iterator[tuple[int, list[str]]]:
     """Yield each row with the number of its last line, from 1. Raises: csv.Error."""
     if dialect.is_arff or dialect.delimiter == SPACES:
-        pattern, end = (_ARFF_CELL, ",") if dialect.is_arff else (_WORD, "")
+        pattern = _ARFF_CELL if dialect.is_arff else _WORD
+        terminator = "," if dialect.is_arff else ""
         for number, line in enumerate(lines, 1):
-            yield (
-                number,
-                [
-                    "".join(groups).replace("\\'", "'")
-                    for groups in pattern.findall(line.strip() + end)
-                ],
-            )
+            # A pattern has a group for each way to quote a cell, and only one of them matches.
+            matches = pattern.findall(line.strip() + terminator)
+            yield number, ["".join(groups).replace("\\'", "'") for groups in matches]
         return
     reader = csv.reader(
         lines, delimiter=dialect.delimiter, skipinitialspace=dialect.delimiter != "\t"
@@ -290,22 +368,22 @@ def _split(lines: list[str], dialect: Dialect) -> Iterator[tuple[int, list[str]]
 
 def _open_arff(path: Path, encoding: str) -> TextTable:
     """Read the header of an ARFF file, which names the columns and declares the nominal ones."""
-    names = list[str]()
-    nominal = list[str]()
-    count = 0
-    for line, block, _, _ in _cut(path, Dialect(SPACES, encoding), 0, BLOCK_BYTES):
-        for count, text in enumerate(
-            io.StringIO(_as_utf8(path, block, line).decode(), newline=""), line + 1
-        ):
-            if attribute := _ATTRIBUTE.match(text):
-                names += layout.names_in([attribute[1].strip("'\"").replace("\\'", "'")], ())
-                nominal += names[-1:] * bool(attribute[2])
-            elif text.strip().lower() == "@data":
-                return TextTable(
-                    path, Dialect(",", encoding, True), Header(names, 0), count, tuple(nominal)
-                )
+    names: list[str] = []
+    nominal: list[str] = []
+    number = 0
+    for block in _split_blocks(path, Dialect(SPACES, encoding), 0, BLOCK_BYTES):
+        text = _as_utf8(path, block.text, block.lines_before).decode()
+        for number, line in enumerate(io.StringIO(text, newline=""), block.lines_before + 1):
+            if attribute := _ATTRIBUTE.match(line):
+                quoted_name, opening_brace = attribute.groups()
+                names += layout.names_in([quoted_name.strip("'\"").replace("\\'", "'")], ())
+                if opening_brace:
+                    nominal.append(names[-1])
+            elif line.strip().lower() == "@data":
+                dialect = Dialect(",", encoding, is_arff=True)
+                return TextTable(path, dialect, Header(names, 0), number, tuple(nominal))
     raise DataError(
-        f"{path} begins like an ARFF file, but none of its {counted(count, 'line')} is @data"
+        f"{path} begins like an ARFF file, but none of its {counted(number, 'line')} is @data"
     )
 
 
@@ -313,84 +391,132 @@ def read_blocks(table: TextTable) -> Iterator[PendingBlock]:
     """Yield the rows below the header. The blocks depend only on the file. Raises: DataError."""
     width = len(table.header.names)
     size = min(BLOCK_BYTES * max(1, width // 100), MAX_ROW_BYTES)
-    for line, block, fraction, is_last in _cut(table.path, table.dialect, table.lines, size):
-        yield PendingBlock(partial(_parse, table, line, block, fraction, is_last), is_last)
+    for block in _split_blocks(table.path, table.dialect, table.lines, size):
+        yield PendingBlock(partial(_parse_block, table, block), block.is_last)
 
 
-def _cut(
-    path: Path, dialect: Dialect, skipped: int, size: int
-) -> Iterator[tuple[int, bytes, float, bool]]:
-    """Yield (lines above, whole rows, fraction of the file read, whether the file ends) from line
-    `skipped` on.
+class _TextBlock(NamedTuple):
+    """Consecutive complete rows of a file, not yet parsed.
 
-    Blocks get smaller towards the end, so that ranks that share them finish at about the same time:
-    guided self-scheduling (Polychronopoulos and Kuck, 1987).
+    Attributes:
+        text: the rows.
+        lines_before: the number of lines in the file above them.
+        progress: the fraction of the file that has been read; 1 if its size is unknown.
+        is_last: whether the file ends here.
     """
-    with opened(path) as content:
-        read = _reader(path, content, dialect.encoding)
-        total = _size(content)
-        rest = b""
-        line = 0
-        ended = False
-        while not ended:
-            left = total - content.tell() if total else sys.maxsize
-            more, ended = read(
-                max(
-                    len(rest),
-                    4,
-                    left + 1 if left <= size else 0,
-                    min(size, max(size, left) // BLOCK_DIVISOR),
-                )
-            )
-            rest = rest + more if line or rest else more.removeprefix(codecs.BOM_UTF8)
-            end = len(rest) if ended else _end_of_rows(rest, dialect)
-            if len(rest) - end > MAX_ROW_BYTES:
+
+    text: bytes
+    lines_before: int
+    progress: float
+    is_last: bool
+
+
+def _split_blocks(
+    path: Path, dialect: Dialect, skip_lines: int, block_bytes: int
+) -> Iterator[_TextBlock]:
+    """Read a file in chunks, and yield blocks that end at row boundaries.
+
+    The incomplete row at the end of a chunk is kept for the next block. The last block is always
+    yielded, even if it is empty.
+
+    Args:
+        path: the file, which may be compressed.
+        dialect: its encoding and quoting.
+        skip_lines: the number of lines to drop at the start, such as the header.
+        block_bytes: the usual size of a block; see `_next_read_size`.
+
+    Raises: DataError for a null character, or a row that is too long.
+    """
+    with opened(path) as file:
+        read = _utf8_reader(path, file, dialect.encoding)
+        file_bytes = _file_size(file)
+        buffer = b""  # read, but not yet yielded
+        lines_done = 0
+        at_eof = False
+        while not at_eof:
+            remaining = file_bytes - file.tell() if file_bytes else sys.maxsize
+            chunk, at_eof = read(_next_read_size(block_bytes, remaining, len(buffer)))
+            is_file_start = lines_done == 0 and not buffer
+            if is_file_start:
+                chunk = chunk.removeprefix(codecs.BOM_UTF8)
+            buffer += chunk
+
+            end = len(buffer) if at_eof else _last_row_boundary(buffer, dialect)
+            if len(buffer) - end > MAX_ROW_BYTES:
                 raise DataError(
-                    f"{path} has a row of more than {MAX_ROW_BYTES:,} bytes after line {line}; is "
-                    "a quote missing?"
+                    f"{path} has a row of more than {MAX_ROW_BYTES:,} bytes after line "
+                    f"{lines_done}; is a quote missing?"
                 )
-            block = rest[:end]
-            rest = rest[end:]
-            if b"\0" in block:
-                where = line + count_lines(block[: block.index(b"\0")]) + 1
-                raise DataError(f"{path} line {where} has a null character; is it a table?")
-            first = line
-            line = line + count_lines(block)
-            if first < skipped:
-                block = b"".join(block.splitlines(keepends=True)[skipped - first :])
-                first = skipped
-            if block or ended:
-                yield first, block, content.tell() / total if total else 1.0, ended
+            text = buffer[:end]
+            buffer = buffer[end:]
+            _require_no_null(path, text, lines_done)
+
+            lines_before = lines_done
+            lines_done += count_lines(text)
+            if lines_before < skip_lines:
+                lines = text.splitlines(keepends=True)
+                text = b"".join(lines[skip_lines - lines_before :])
+                lines_before = skip_lines
+            if text or at_eof:
+                progress = file.tell() / file_bytes if file_bytes else 1.0
+                yield _TextBlock(text, lines_before, progress, is_last=at_eof)
 
 
-def _whole_rows(text: bytes, delimiter: str) -> int:
-    """Return the length of the whole rows at the start of a text.
+def _next_read_size(block_bytes: int, remaining: int, buffered: int) -> int:
+    """Return how many bytes to read for the next block.
 
-    A quote within a cell, as in 5", opens nothing.
+    Blocks shrink toward the end of the file, so that the ranks that share them finish at about the
+    same time: guided self-scheduling (Polychronopoulos and Kuck, 1987).
+
+    Args:
+        block_bytes: the usual size of a block.
+        remaining: the bytes of the file that are not yet read.
+        buffered: the bytes that are left over from the previous read.
     """
-    inside = b"[^%b\r\n]" % re.escape(delimiter.encode())
-    cell = b'[^"\r\n]++|(?<!%b)"(?:[^"]++|"")*+"|(?<=%b)"' % (inside, inside)
-    match = re.match(b"(?:(?:%b)*+[\r\n]++)*+" % cell, text)
+    if remaining <= block_bytes:
+        # Ask for more than there is, since a short read is what signals the end of the file.
+        size = max(remaining + 1, block_bytes // BLOCK_DIVISOR)
+    else:
+        size = min(block_bytes, remaining // BLOCK_DIVISOR)
+    # Doubling the buffer keeps a very long row from taking quadratic time. 4 bytes hold any BOM.
+    return max(size, buffered, 4)
+
+
+def _require_no_null(path: Path, text: bytes, lines_before: int) -> None:
+    if b"\0" in text:
+        line = lines_before + count_lines(text[: text.index(b"\0")]) + 1
+        raise DataError(f"{path} line {line} has a null character; is it a table?")
+
+
+def _complete_rows_length(text: bytes, delimiter: str) -> int:
+    """Return the length of the complete rows at the start of a text, respecting quotes.
+
+    A quote inside a cell, as in 5", does not start a quoted cell.
+    """
+    cell_byte = b"[^%b\r\n]" % re.escape(delimiter.encode())
+    unquoted = b'[^"\r\n]++'
+    quoted_cell = b'(?<!%b)"(?:[^"]++|"")*+"' % cell_byte
+    literal_quote = b'(?<=%b)"' % cell_byte
+    row = b"(?:%b|%b|%b)*+[\r\n]++" % (unquoted, quoted_cell, literal_quote)
+    match = re.match(b"(?:%b)*+" % row, text)
     return match.end() if match else 0
 
 
-def _end_of_rows(text: bytes, dialect: Dialect) -> int:
+def _last_row_boundary(text: bytes, dialect: Dialect) -> int:
     """Return the end of the last row that is followed by another."""
-    last = len(text.rstrip(b"\r\n")) if text[-1:] in b"\r\n" else len(text)
-    end = max(text.rfind(b"\n", 0, last), text.rfind(b"\r", 0, last)) + 1
-    has_open_quote = (
-        b'"' in text
-        and text.count(b'"', 0, end) % 2
-        and not dialect.is_arff
-        and dialect.delimiter != SPACES
-    )
-    return _whole_rows(text[:end], dialect.delimiter) if has_open_quote else end
+    stop = len(text.rstrip(b"\r\n")) if text[-1:] in b"\r\n" else len(text)
+    end = _last_line_break(text, stop) + 1
+    allows_multiline_cells = not dialect.is_arff and dialect.delimiter != SPACES
+    if allows_multiline_cells and b'"' in text and text.count(b'"', 0, end) % 2:
+        # That line break may be inside a quoted cell.
+        return _complete_rows_length(text[:end], dialect.delimiter)
+    return end
 
 
-def _size(content: BinaryIO) -> int:
-    """Return the size of a plain file in bytes; 0 for a compressed file."""
+def _file_size(file: BinaryIO) -> int:
+    """Return the size of an uncompressed file in bytes; 0 for a compressed file."""
     try:
-        return os.fstat(content.fileno()).st_size
+        return os.fstat(file.fileno()).st_size
     except OSError:
         return 0
 
@@ -407,57 +533,68 @@ def count_lines(text: bytes) -> int:
     return int(np.count_nonzero(ends))
 
 
-def _parse(
-    table: TextTable,
-    line: int,
-    block: bytes,
-    fraction: float,
-    is_last: bool,
-    numeric: tuple[int, ...],
-) -> RowBlock:
-    """Return the cells of a block as strings, or as f64 at the positions `numeric` if Arrow can
-    parse them.
+def _parse_block(table: TextTable, block: _TextBlock, numeric: tuple[int, ...]) -> RowBlock:
+    """Parse a block into columns: with Arrow if it can, else row by row in Python.
+
+    Args:
+        numeric: the positions of the columns to try as float64. The others are strings.
 
     Raises: DataError.
     """
-    dialect = table.dialect
+    delimiter = table.dialect.delimiter
     width = len(table.header.names)
-    text = _as_utf8(table.path, block, line)
-    notes = () if text is block else (_WINDOWS_NOTE,)
-    is_plain = not dialect.is_arff and dialect.delimiter != SPACES and dialect.delimiter.isascii()
-    if is_last and (text := text.rstrip(b"\r\n")):
-        text += b"\n"
-        if (
-            is_plain
-            and text.count(b'"') % 2
-            and (end := _whole_rows(text, dialect.delimiter)) < len(text)
-        ):
-            raise DataError(
-                f"{table.path} line {line + count_lines(text[:end]) + 1}: a cell does not end; is "
-                "a quote missing?"
-            )
-    if is_plain and text and not (b'"' in text and dialect.delimiter.encode() + b' "' in text):
-        for floats in dict.fromkeys((numeric, ())):
-            if columns := _arrow_columns(text, dialect.delimiter, width, floats):
-                return RowBlock(
-                    columns, len(columns[0]), partial(_locate, table, line, text), notes, fraction
-                )
-    rows, skipped = _irregular_rows(table, line, text, is_last)
-    columns = [
-        pa.array(column, pa.string()) for column in zip(*(row for _, row in rows), strict=True)
-    ]
-    lines = [number for number, _ in rows]
-    empty = [pa.array([], pa.string())] * width
+    text = _as_utf8(table.path, block.text, block.lines_before)
+    notes = () if text is block.text else (_WINDOWS_NOTE,)
+    is_plain_csv = not table.dialect.is_arff and delimiter != SPACES and delimiter.isascii()
+    if block.is_last:
+        text = text.rstrip(b"\r\n")
+        if text:
+            text += b"\n"
+            if is_plain_csv:
+                _require_closed_quotes(table, text, block.lines_before)
+
+    # Arrow takes a quote after a space literally.
+    if is_plain_csv and text and not _has_space_before_quote(text, delimiter):
+        columns = _arrow_columns(text, delimiter, width, numeric)
+        if not columns and numeric:
+            columns = _arrow_columns(text, delimiter, width, ())
+        if columns:
+            locate = partial(_locate_row, table, block.lines_before, text)
+            return RowBlock(columns, len(columns[0]), locate, notes, block.progress)
+
+    rows, row_notes = _parse_irregular_rows(table, block.lines_before, text, block.is_last)
+    line_numbers = [number for number, _ in rows]
+    transposed = zip(*(cells for _, cells in rows), strict=True)
+    columns = [pa.array(column, pa.string()) for column in transposed]
+    if not columns:
+        columns = [pa.array([], pa.string())] * width
     return RowBlock(
-        columns or empty, len(rows), lambda row: f"line {lines[row]}", (*notes, *skipped), fraction
+        columns,
+        len(rows),
+        lambda row: f"line {line_numbers[row]}",
+        (*notes, *row_notes),
+        block.progress,
     )
+
+
+def _has_space_before_quote(text: bytes, delimiter: str) -> bool:
+    return b'"' in text and delimiter.encode() + b' "' in text  # the first test is much faster
+
+
+def _require_closed_quotes(table: TextTable, text: bytes, lines_before: int) -> None:
+    """Raise DataError if the last block of a file ends inside a quoted cell."""
+    if text.count(b'"') % 2 == 0:
+        return
+    end = _complete_rows_length(text, table.dialect.delimiter)
+    if end < len(text):
+        line = lines_before + count_lines(text[:end]) + 1
+        raise DataError(f"{table.path} line {line}: a cell does not end; is a quote missing?")
 
 
 @lru_cache(4)
-def _conversion(width: int, numeric: tuple[int, ...]) -> Any:
-    types = dict.fromkeys(map(str, range(width)), pa.string()) | dict.fromkeys(
-        map(str, numeric), pa.float64()
-    )
+def _convert_options(width: int, numeric: tuple[int, ...]) -> Any:
+    types = dict.fromkeys(map(str, range(width)), pa.string())
+    types |= dict.fromkeys(map(str, numeric), pa.float64())
     return pyarrow.csv.ConvertOptions(
         check_utf8=False, column_types=types, null_values=sorted(MISSING_TEXT)
     )
@@ -476,7 +613,7 @@ def _arrow_columns(
             pyarrow.csv.ParseOptions(
                 delimiter=delimiter, newlines_in_values=b'"' in text, ignore_empty_lines=width > 1
             ),
-            _conversion(width, numeric),
+            _convert_options(width, numeric),
         )
     except pa.ArrowInvalid:
         return None
@@ -484,88 +621,98 @@ def _arrow_columns(
         column.chunk(0) if column.num_chunks == 1 else column.combine_chunks()
         for column in parsed.columns
     ]
-    # As numbers, a row of NA would look like an empty row.
-    may_be_empty = numeric and all(columns[i].null_count for i in numeric)
-    return (
-        None
-        if may_be_empty and np.logical_and.reduce([is_blank(column) for column in columns]).any()
-        else columns
-    )
+    # Parsed as numbers, a row of NA cannot be told from an empty row.
+    if numeric and all(columns[i].null_count for i in numeric):
+        is_blank_row = np.logical_and.reduce([is_blank(column) for column in columns])
+        if is_blank_row.any():
+            return None
+    return columns
 
 
-def _locate(table: TextTable, line: int, text: bytes, row: int) -> str:
-    """Name the line on which a row of a regular block ends."""
-    rows = _split(io.StringIO(text.decode(), newline="").readlines(), table.dialect)
+def _locate_row(table: TextTable, lines_before: int, text: bytes, row: int) -> str:
+    """Return "line N" for the line on which a row ends, in a block that Arrow parsed."""
+    rows = _split_rows(_split_lines(text.decode()), table.dialect)
+    keeps_empty_lines = len(table.header.names) == 1
+    line_numbers = (number for number, cells in rows if cells or keeps_empty_lines)
     try:
-        return (
-            "line "
-            f"{line + next(islice((n for n, cells in rows if cells or len(table.header.names) == 1), row, None))}"
-        )
+        number = next(islice(line_numbers, row, None))
     except (csv.Error, StopIteration):
-        # a cell is longer than the csv module allows; Arrow has no such limit
-        return f"line {line + row + 1}"
+        # A cell is longer than the csv module allows; Arrow has no such limit.
+        number = row + 1
+    return f"line {lines_before + number}"
 
 
-def _irregular_rows(
-    table: TextTable, line: int, text: bytes, is_last: bool
+def _parse_irregular_rows(
+    table: TextTable, lines_before: int, text: bytes, is_last: bool
 ) -> tuple[NumberedRows, list[str]]:
-    """Split a block that Arrow rejects.
+    """Parse a block that Arrow rejects.
 
-    Leave out blank lines, comments, notes at the end and separators after the last cell.
+    Skip blank lines, comments, footnotes at the end of the file, and trailing delimiters.
 
     Returns: the rows, and notes for the user.
     Raises: DataError for any other row of the wrong width.
     """
+    dialect = table.dialect
     names = table.header.names
-    rows = NumberedRows()
-    notes = list[str]()
-    footer = NumberedRows()
     width = len(names)
-    named = max((i + 1 for i, name in enumerate(names) if name), default=len(names))
-    lines = io.StringIO(text.decode(), newline="").readlines()
+    # A row may lack the unnamed columns at the end.
+    min_width = max((i + 1 for i, name in enumerate(names) if name), default=width)
+    lines = _split_lines(text.decode())
+    for line in lines:
+        if len(line) > MAX_COLUMNS and line.count(dialect.delimiter) >= MAX_COLUMNS:
+            raise DataError(
+                f"{table.path} has a line of more than {MAX_COLUMNS:,} cells where the header has "
+                "fewer"
+            )
+
+    rows: NumberedRows = []
+    footer: NumberedRows = []  # the first row of a wrong width, and all after it
+    notes: list[str] = []
     number = 0
-    if any(
-        len(text) > MAX_COLUMNS and text.count(table.dialect.delimiter) >= MAX_COLUMNS
-        for text in lines
-    ):
-        raise DataError(
-            f"{table.path} has a line of more than {MAX_COLUMNS:,} cells where the header has fewer"
-        )
     try:
-        for number, row in _split(lines, table.dialect):
-            if table.dialect.is_arff and row[0].startswith("{"):
+        for number, row in _split_rows(lines, dialect):
+            if dialect.is_arff and row[0].startswith("{"):
                 raise DataError(
                     f"{table.path} is sparse ARFF; expected a cell for each attribute: save it as "
                     "dense ARFF"
                 )
-            if len(row) != width and width > 1 and not "".join(row).strip():
+            if len(row) != width and width > 1 and _is_blank_row(row):
                 continue
-            if row and row[0].startswith(COMMENT) and (len(row) != width or table.dialect.is_arff):
-                notes = notes if table.dialect.is_arff else ["lines of comments are left out"]
-            elif (
-                (len(row) >= named or width == 1)
-                and not "".join(row[width:]).strip()
-                and not footer
-            ):
-                rows.append((line + number, row[:width] + [""] * (width - len(row))))
+            if row and row[0].startswith(COMMENT):
+                if dialect.is_arff:
+                    continue
+                if len(row) != width:
+                    notes = ["lines of comments are left out"]
+                    continue
+            has_enough_cells = len(row) >= min_width or width == 1
+            if has_enough_cells and not "".join(row[width:]).strip() and not footer:
+                padding = [""] * (width - len(row))
+                rows.append((lines_before + number, row[:width] + padding))
             else:
-                footer.append((line + number, row))
+                footer.append((lines_before + number, row))
     except csv.Error as error:
         raise DataError(
-            f"{table.path} line {line + number + 1}: {printable(str(error))}; is a quote missing?"
+            f"{table.path} line {lines_before + number + 1}: {printable(str(error))}; is a quote "
+            "missing?"
         ) from None
-    if footer and not (
-        is_last
-        and len(footer) <= 20
-        and layout.is_note(footer[0][1], width)
-        and len(footer[-1][1]) != width
-    ):
-        number, row = footer[0]
-        hint = "; a cell that contains the delimiter needs quotes" if len(row) > width else ""
-        raise DataError(
-            f"{table.path} line {number}: {counted(len(row), 'cell')} where the header has "
-            f"{width}{hint}"
-        )
-    return rows, notes + [
-        f"line {number} is a note and is left out: {quote_cell(row[0])}" for number, row in footer
-    ]
+
+    if footer:
+        _require_footnotes(table, footer, is_last)
+    for number, row in footer:
+        notes.append(f"line {number} is a note and is left out: {quote_cell(row[0])}")
+    return rows, notes
+
+
+def _require_footnotes(table: TextTable, footer: NumberedRows, is_last: bool) -> None:
+    """Raise DataError unless these rows of a wrong width are notes at the end of the file."""
+    width = len(table.header.names)
+    number, first_row = footer[0]
+    _, last_row = footer[-1]
+    is_short_tail = is_last and len(footer) <= _MAX_FOOTER_ROWS
+    if is_short_tail and layout.is_note(first_row, width) and len(last_row) != width:
+        return
+    hint = "; a cell that contains the delimiter needs quotes" if len(first_row) > width else ""
+    raise DataError(
+        f"{table.path} line {number}: {counted(len(first_row), 'cell')} where the header has "
+        f"{width}{hint}"
+    )

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.core.integers import ceil_div
 from hpcai.core.memory import available
 from hpcai.core.text import counted, name_list, quoted
 from hpcai.core.xp import Array
@@ -30,28 +31,35 @@ from hpcai.data.preprocessing import (
     scale_of,
 )
 from hpcai.data.sparse import RowSplit
-from hpcai.data.table.cells import TRUTH, CodedTexts, match, meaning, unseen_values
+from hpcai.data.table.cells import TRUTH, CodedTexts, canonical_form, match, unseen_values
 from hpcai.data.table.columns import in_threads
 from hpcai.errors import DataError
 from hpcai.ops.reference.sparse import packed
 
 OUTLIER_DEVIATIONS = 1e4
-"""A number further from the mean, in deviations, gives a warning; 16-bit floats end at 65504."""
+"""A number more standard deviations from the mean gives a warning; fp16 ends at 65504."""
 
 MAX_HASHED_VALUES = 1 << 24
 """The limit for different values in a hashed column."""
 
 MAX_VERBATIM = 1_000
-"""The encoding of a hashed column lists at most so many numbers that are hashed as they are
-spelled; else all numbers are.
+"""The maximum number of values that a hashed column's encoding lists as hashed verbatim.
+
+Beyond that, all its numbers are hashed verbatim.
 """
 
-GUESSED_CATEGORIES, GUESSED_FEATURES, GUESSED_CELLS = 100, 2_000, 1 << 29
-"""Limits for the one-hot features of columns that were guessed to be categorical: in a column, in
-all columns, and in all rows together.
+GUESSED_CATEGORIES = 100
+"""The limit for the one-hot features of a column that was guessed to be categorical.
 
-Beyond them the columns with the most values keep only their most frequent ones, and at least two.
+Beyond this and the next two limits, the largest columns keep only their most frequent values, but
+at least two.
 """
+
+GUESSED_FEATURES = 2_000
+"""The limit for the features of all such columns together."""
+
+GUESSED_CELLS = 1 << 29
+"""The limit for those features times the number of rows."""
 
 _MAX_ENCODING_BYTES = 4 << 20
 """The limit for a table's encoding in a manifest."""
@@ -64,9 +72,11 @@ _COPIED_ROWS = 16_384
 
 
 class NumberColumn(NamedTuple):
-    """fields: of the column in the encoding; with a scale only if an earlier run gives it.
+    """A numeric feature.
 
-    values: (rows,) f64, NaN where a number is missing.
+    Attributes:
+        fields: its entry in the encoding; with a scale only if a checkpoint gives one.
+        values: (rows,) f64, NaN where a number is missing.
     """
 
     fields: dict[str, Any]
@@ -74,9 +84,11 @@ class NumberColumn(NamedTuple):
 
 
 class CategoryColumn(NamedTuple):
-    """like: the column in an earlier run's encoding, whose categories it takes.
+    """A categorical column.
 
-    is_guessed: whether no option names its kind.
+    Attributes:
+        like: its entry in a checkpoint's encoding, whose categories it takes.
+        is_guessed: whether its kind was guessed, and not set by an option.
     """
 
     name: str
@@ -109,11 +121,11 @@ class TableFeatures(NamedTuple):
 def dense_features(
     numbers: list[NumberColumn], categories: Sequence[CategoryColumn], rows: RowSplit
 ) -> TableFeatures:
-    """Return the standardized numbers, followed by a one-hot feature for each category that occurs
-    in the training rows.
+    """Return the standardized numbers, then a one-hot feature per category of the training rows.
 
     Only the training rows determine the scale. The list `numbers` is emptied, so that each column's
     memory is freed early.
+
     Raises: DataError if the features do not fit into memory, or if a number in a test row is beyond
         any scale.
     """
@@ -127,9 +139,11 @@ def dense_features(
             f"one-hot, the table has {width:,} features in each of {count:,} rows, more than fit "
             "into memory"
         )
-    x, encoding, warnings = _standardized(numbers, rows, width)
+    x, encoding, warnings = _standardize(numbers, rows, width)
     reasons = {}
-    for (name, (codes, values), like, _), column in zip(categories, one_hot, strict=True):
+    for category, column in zip(categories, one_hot, strict=True):
+        name = category.name
+        codes, values = category.texts
         index = match(values, column["values"])
         for part, selected in zip(x, (rows.train, rows.others), strict=True):
             feature = index[codes[selected]]
@@ -137,69 +151,73 @@ def dense_features(
         shown = [value or "(missing)" for value in column["values"]]
         names += [f"{name}={value}" for value in shown]
         columns += [name] * len(shown)
-        amount = (
-            f"the {len(shown):,} most frequent of {len(values):,} values"
-            if "rare" in column
-            else counted(len(shown), "value")
-        )
+
+        amount = counted(len(shown), "value")
+        if "rare" in column:
+            amount = f"the {len(shown):,} most frequent of {len(values):,} values"
         reasons[name] = f"{amount}: {name_list(shown)}"
-        unknown = (
-            [
-                values[code] or "(missing)"
-                for code in np.unique(codes[rows.train])
-                if index[code] < 0
-            ]
-            if like
-            else []
-        )
-        if unknown := unseen_values(unknown, column):
-            warnings += (
-                f"column {name!r}: the checkpoint's model has no feature for {name_list(unknown)}",
-            )
-        unseen = [
-            values[code] or "(missing)" for code in np.unique(codes[rows.others]) if index[code] < 0
-        ]
+        if category.like:
+            unknown = unseen_values(_without_feature(category.texts, rows.train, index), column)
+            if unknown:
+                warnings += (
+                    f"column {name!r}: the checkpoint's model has no feature for "
+                    f"{name_list(unknown)}",
+                )
+        unseen = _without_feature(category.texts, rows.others, index)
         if unseen and "rare" not in column:
             reasons[name] += f"; not in the training rows: {name_list(unseen)}"
     stored = encoding + one_hot if len(encoding) + len(one_hot) <= MAX_ENCODED_COLUMNS else None
-    return TableFeatures(
-        x[0], x[1], names, columns, stored, counted(width, "feature"), reasons, warnings
-    )
+    train, others = x
+    description = counted(width, "feature")
+    return TableFeatures(train, others, names, columns, stored, description, reasons, warnings)
+
+
+def _without_feature(texts: CodedTexts, rows: Array, feature_index: Array) -> list[str]:
+    """Return the values in these rows whose feature index is -1, for a message."""
+    codes = np.unique(texts.codes[rows])
+    return [texts.values[code] or "(missing)" for code in codes if feature_index[code] < 0]
 
 
 def _one_hot_columns(categories: Sequence[CategoryColumn], rows: RowSplit) -> list[dict[str, Any]]:
-    """Return the encoding of each categorical column. "rare" marks a column whose rare values have
-    no feature.
+    """Return the encoding of each categorical column.
+
+    The key "rare" marks a column whose rare values have no feature.
     """
     counts = [
         np.bincount(column.texts.codes[rows.train], minlength=len(column.texts.values))
         for column in categories
     ]
-    sizes = np.array(
-        [
-            np.count_nonzero(count)
-            for column, count in zip(categories, counts, strict=True)
-            if column.is_guessed
-        ]
-    )
+    guessed_sizes = [
+        np.count_nonzero(count)
+        for column, count in zip(categories, counts, strict=True)
+        if column.is_guessed
+    ]
+    # Find the largest limit per column with which all guessed columns fit the budget.
     budget = min(GUESSED_FEATURES, GUESSED_CELLS // (len(rows.train) + len(rows.others)))
-    limit = next(
-        (
-            limit
-            for limit in range(GUESSED_CATEGORIES, 2, -1)
-            if np.minimum(sizes, limit).sum() <= budget
-        ),
-        2,
-    )
+    limit = max(GUESSED_CATEGORIES, 2)
+    sizes = np.array(guessed_sizes)
+    while limit > 2 and np.minimum(sizes, limit).sum() > budget:
+        limit -= 1
+
     encoding = []
-    for (name, (_, values), like, is_guessed), count in zip(categories, counts, strict=True):
-        seen = sort_codes(values, np.flatnonzero(count).tolist())
-        is_cut = is_guessed and len(seen) > limit
-        kept = seen[np.sort(np.argsort(-count[seen], kind="stable")[:limit])] if is_cut else seen
-        column = {"name": name, "kind": "categories", "values": [values[code] for code in kept]} | (
-            {"rare": True} if is_cut else {}
-        )
-        encoding.append(dict(like) if like and like["kind"] == "categories" else column)
+    for category, count in zip(categories, counts, strict=True):
+        if category.like and category.like["kind"] == "categories":
+            encoding.append(dict(category.like))
+            continue
+        values = category.texts.values
+        codes = sort_codes(values, np.flatnonzero(count).tolist())
+        drops_rare = category.is_guessed and len(codes) > limit
+        if drops_rare:
+            most_frequent = np.argsort(-count[codes], kind="stable")[:limit]
+            codes = codes[np.sort(most_frequent)]
+        column: dict[str, Any] = {
+            "name": category.name,
+            "kind": "categories",
+            "values": [values[code] for code in codes],
+        }
+        if drops_rare:
+            column["rare"] = True
+        encoding.append(column)
     return encoding
 
 
@@ -211,14 +229,15 @@ def hashed_features(
     bits: int,
     is_raw: bool,
 ) -> TableFeatures:
-    """Return sparse features of all `count` rows: numbers, standardized by the training rows, and
-    hashed categories.
+    """Return the sparse features of all `count` rows: standardized numbers and hashed categories.
 
-    is_raw: see `hashed_keys`.
+    Args:
+        bits: features are hashed into 2**bits buckets.
+        is_raw: see `hashed_keys`.
     """
     names = [column.fields["name"] for column in numbers]
     z = np.zeros((count, len(numbers)), np.float32)
-    (z[rows.train], z[rows.others]), encoding, warnings = _standardized(numbers, rows, len(names))
+    (z[rows.train], z[rows.others]), encoding, warnings = _standardize(numbers, rows, len(names))
     described = [_hashed_column(column, is_raw) for column in categories]
     keys = {
         column.name: hashed_keys(column.texts, fields, is_raw)
@@ -237,21 +256,22 @@ def hashed_features(
 
 
 def _hashed_column(column: CategoryColumn, is_raw: bool) -> dict[str, Any]:
-    """Return the encoding of a hashed column. "verbatim" lists the codes that their meaning would
-    merge, as 007 beside 7.
+    """Return the encoding of a hashed column.
+
+    Its key "verbatim" lists the values that canonicalizing would merge, as 007 beside 7.
     """
     if column.like and column.like["kind"] == "hashed":
         return dict(column.like)
     fields: dict[str, Any] = {"name": column.name, "kind": "hashed"}
     values = [] if is_raw else column.texts.values
-    meanings = [meaning(value) for value in values]
+    meanings = [canonical_form(value) for value in values]
     counts = Counter(meanings)
-    twins = [
+    colliding = [
         value
-        for value, meant in zip(values, meanings, strict=True)
-        if counts[meant] > 1 and value != meant
+        for value, canonical_value in zip(values, meanings, strict=True)
+        if counts[canonical_value] > 1 and value != canonical_value
     ]
-    verbatim = sorted(map(_spelling, twins))
+    verbatim = sorted(map(_spelling, colliding))
     if len(verbatim) > MAX_VERBATIM:
         fields["verbatim_numbers"] = True
         verbatim = [value for value in verbatim if not _is_code(value)]
@@ -261,9 +281,7 @@ def _hashed_column(column: CategoryColumn, is_raw: bool) -> dict[str, Any]:
 
 
 def _spelling(value: str) -> str:
-    """Return a truth value in lower case, since a column has only one spelling of each; any other
-    text as it is.
-    """
+    """Return a boolean's text in lower case, as a column has one spelling of each; others as is."""
     return value.lower() if value.lower() in TRUTH else value
 
 
@@ -272,12 +290,16 @@ def _is_code(value: str) -> bool:
 
 
 def hashed_keys(texts: CodedTexts, column: Mapping[str, Any], is_raw: bool) -> CodedTexts:
-    """Return the texts that are hashed for a column's values: their meanings, which outlast a
-    spreadsheet, or their spellings.
+    """Return the texts to hash for a column's values.
 
-    column: its encoding. is_raw: hash all spellings, as the first version did.
+    These are their canonical forms, which survive a spreadsheet, except for the verbatim ones.
 
-    >>> hashed_keys(CodedTexts(np.arange(3), ["007", "7.0", "08"]), {"verbatim": ["007"]}, False).values
+    Args:
+        column: the column's encoding.
+        is_raw: hash all values verbatim, as a checkpoint without the field "missing" expects.
+
+    >>> texts = CodedTexts(np.arange(3), ["007", "7.0", "08"])
+    >>> hashed_keys(texts, {"verbatim": ["007"]}, False).values
     ['007', '7', '8']
     """
     if is_raw:
@@ -288,14 +310,13 @@ def hashed_keys(texts: CodedTexts, column: Mapping[str, Any], is_raw: bool) -> C
     def key(value: str) -> str:
         if verbatim and _spelling(value) in verbatim:
             return _spelling(value)
-        return value if keeps_numbers and _is_code(value) else meaning(value)
+        return value if keeps_numbers and _is_code(value) else canonical_form(value)
 
     return CodedTexts(texts.codes, [key(value) for value in texts.values])
 
 
 def hash_feature(name: str, value: str | None, bits: int) -> int:
-    """Return the feature, below 2**bits, of a numeric column (value None) or of one value of a
-    categorical column.
+    """Return the bucket, below 2**bits, of a numeric column (value None) or of a category.
 
     >>> hash_feature("age", None, 20), hash_feature("city", "Bern", 20)
     (518911, 54566)
@@ -313,13 +334,15 @@ def hashed_cells(
     A numeric column is one feature whose value is the standardized number; each value of a
     categorical column is a feature whose value is 1.
 
-    z: (rows, numeric columns) standardised numbers; numeric: their names. categories: from
-    `hashed_keys`.
+    Args:
+        z: (rows, numeric columns), the standardized numbers.
+        numeric: the names of those columns.
+        categories: by column, from `hashed_keys`.
+        bits: features are hashed into 2**bits buckets.
     """
     cells = np.empty((len(z), len(numeric) + len(categories)), np.int64)
-    cells[:, : len(numeric)] = packed(
-        np.broadcast_to([hash_feature(name, None, bits) for name in numeric], z.shape), z
-    )
+    numeric_features = [hash_feature(name, None, bits) for name in numeric]
+    cells[:, : len(numeric)] = packed(np.broadcast_to(numeric_features, z.shape), z)
     for i, (name, (codes, values)) in enumerate(categories.items(), start=len(numeric)):
         features = [hash_feature(name, value, bits) for value in values]
         cells[:, i] = packed(np.array(features, np.int64)[codes], np.ones(len(z)))
@@ -327,9 +350,7 @@ def hashed_cells(
 
 
 def table_encoding(columns: list[dict[str, Any]] | None, label: dict[str, Any]) -> dict[str, Any]:
-    """Return the encoding that predictions need, with None in place of a part that is too long for
-    a manifest.
-    """
+    """Return the encoding that predictions need. A part too long for a manifest becomes None."""
     encoding: dict[str, Any] = {"columns": columns, "label": label}
     for part in ("columns", "label"):
         if len(json.dumps(encoding)) > _MAX_ENCODING_BYTES:
@@ -338,12 +359,14 @@ def table_encoding(columns: list[dict[str, Any]] | None, label: dict[str, Any]) 
 
 
 def leakage_warnings(x: Array, y: Array, names: list[str], columns: list[str]) -> tuple[str, ...]:
-    """Return warnings about features that determine the label: a model would look perfect and be
-    useless.
+    """Return warnings about features that leak the label.
 
-    y: (n,) numbers; names, columns: see TableFeatures.
+    Args:
+        x: (n, features).
+        y: (n,) numbers.
+        names, columns: see TableFeatures.
     """
-    step = -(-len(x) // max(1000, _COMPARED_CELLS // x.shape[1]))
+    step = ceil_div(len(x), max(1000, _COMPARED_CELLS // x.shape[1]))
     x = np.ascontiguousarray(x[::step])
     y = y[::step]
     target = y - y.mean()
@@ -362,11 +385,13 @@ def leakage_warnings(x: Array, y: Array, names: list[str], columns: list[str]) -
     return tuple(warnings[:10])
 
 
-def _standardized(
+def _standardize(
     numbers: list[NumberColumn], rows: RowSplit, width: int
 ) -> tuple[list[Array], list[dict[str, Any]], tuple[str, ...]]:
-    """Return (train, others), each (rows, width) f32 with the standardized numbers first; each
-    column's encoding; and warnings.
+    """Standardize the numeric columns, a few at a time, and empty the list `numbers`.
+
+    Returns: [train, others], each (rows, width) f32 with the numbers in the first columns; each
+        column's encoding; and warnings.
     """
     encoding = list[dict[str, Any]]()
     constant = list[str]()
@@ -374,13 +399,13 @@ def _standardized(
     parts = list[tuple[slice, Array, Array]]()
     count = len(numbers[0].values) if numbers else 0
     groups = column_groups(count, len(numbers))
-    taken = ([numbers.pop(0) for _ in range(group.stop - group.start)] for group in groups)
+    column_batches = ([numbers.pop(0) for _ in range(group.stop - group.start)] for group in groups)
 
-    def fit(some: list[NumberColumn]) -> tuple[list[dict[str, Any]], Scale, Array, Array]:
-        fields = [column.fields for column in some]
-        train = _gather(some, rows.train)
-        others = _gather(some, rows.others)
-        some.clear()
+    def fit(group_columns: list[NumberColumn]) -> tuple[list[dict[str, Any]], Scale, Array, Array]:
+        fields = [column.fields for column in group_columns]
+        train = _gather(group_columns, rows.train)
+        others = _gather(group_columns, rows.others)
+        group_columns.clear()
         is_known = all("mean" in column for column in fields)
         scale = scale_of(fields) if is_known else fit_scale(train)
         z = np.empty(train.shape, np.float32)
@@ -388,9 +413,8 @@ def _standardized(
             z[part] = scale.apply(train[part])
         return fields, scale, z, others
 
-    for group, (fields, scale, train, others) in zip(
-        groups, in_threads(fit, taken, 1), strict=True
-    ):
+    fitted = in_threads(fit, column_batches, ahead=1)
+    for group, (fields, scale, train, others) in zip(groups, fitted, strict=True):
         z = scale.apply(others)
         size = np.abs(z).max(0, initial=0)
         for i in np.flatnonzero(~(size < OUTLIER_DEVIATIONS)):
@@ -415,21 +439,21 @@ def _standardized(
     x = [np.zeros((len(selected), width), np.float32) for selected in (rows.train, rows.others)]
 
     def copy(task: tuple[int, slice]) -> None:
-        side, some = task
+        side, row_slice = task
         for group, train, others in parts:
-            x[side][some, group] = (others if side else train)[some]
+            x[side][row_slice, group] = (others if side else train)[row_slice]
 
     tasks = [
         (side, slice(begin, begin + _COPIED_ROWS))
         for side in (0, 1)
         for begin in range(0, len(x[side]), _COPIED_ROWS)
     ]
-    deque(in_threads(copy, tasks), 0)
-    warnings = (
-        [f"one value in all rows for training, and so left at 0: column {name_list(constant)}"]
-        if constant
-        else []
-    )
+    deque(in_threads(copy, tasks), maxlen=0)  # runs all tasks
+    warnings = []
+    if constant:
+        warnings.append(
+            f"one value in all rows for training, and so left at 0: column {name_list(constant)}"
+        )
     return x, encoding, (*warnings, *outliers[:10])
 
 
@@ -440,12 +464,11 @@ def _gather(columns: Sequence[NumberColumn], rows: Array) -> Array:
 
 
 def sort_codes(values: list[str], codes: Iterable[int]) -> Array:
-    """Return the codes in the order of their values: by number if all values are numbers, else by
-    text.
-    """
+    """Sort codes by their values: numerically if all values are numbers, else as text."""
     unsorted = list(codes)
-    numeric = all(is_number(values[code]) for code in unsorted)
-    return np.array(
-        sorted(unsorted, key=lambda code: (float(values[code]) if numeric else 0, values[code])),
-        np.int64,
-    )
+    is_numeric = all(is_number(values[code]) for code in unsorted)
+
+    def key(code: int) -> tuple[float, str]:
+        return float(values[code]) if is_numeric else 0, values[code]
+
+    return np.array(sorted(unsorted, key=key), np.int64)

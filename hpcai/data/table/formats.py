@@ -86,25 +86,21 @@ class OpenTable(NamedTuple):
 
     @property
     def names(self) -> list[str]:
-        """A name of its own for each column."""
+        """A unique name for each column."""
         return [self.aliases.get(name, name) for name in unique_names(self.header.names)]
 
     def named_like(self, wanted: Iterable[str]) -> OpenTable:
         """Return the table with the wanted names for the columns that have them in another case."""
-        aliases = {
-            column: name
-            for name, column in match_names(wanted, unique_names(self.header.names)).items()
-        }
-        return self._replace(
-            aliases=aliases, categorical=[aliases.get(name, name) for name in self.categorical]
-        )
+        matches = match_names(wanted, unique_names(self.header.names))
+        aliases = {column: name for name, column in matches.items()}
+        categorical = [aliases.get(name, name) for name in self.categorical]
+        return self._replace(aliases=aliases, categorical=categorical)
 
     def with_class_names(self, label: str) -> OpenTable:
         """Return the table with names for the class numbers of a label, if the file has some."""
         column = match_names([label], self.names).get(label)
-        return self._replace(
-            decoded=next((i for i in self.classes if self.names[i] == column), None)
-        )
+        position = next((i for i in self.classes if self.names[i] == column), None)
+        return self._replace(decoded=position)
 
     def blocks(self) -> Iterator[Callable[..., RowBlock]]:
         """Yield a function for each block that reads its rows.
@@ -124,14 +120,12 @@ class OpenTable(NamedTuple):
             block = _with_class_names(self.name, block, self.decoded, self.classes[self.decoded])
         if self.rows == "all":
             return block
-        keeps_gaps = self.rows == "empty"
+        keeps_empty = self.rows == "empty"
         if len(block.columns) > 1:
-            block = layout.without_empty_rows(block, self.header.names, keeps_gaps)
-        return (
-            layout.without_footer(block, is_first, keeps_gaps, self.totals_by_name)
-            if pending.is_last
-            else block
-        )
+            block = layout.without_empty_rows(block, self.header.names, keeps_empty)
+        if pending.is_last:
+            block = layout.without_footer(block, is_first, keeps_empty, self.totals_by_name)
+        return block
 
 
 def _with_class_names(table: str, block: RowBlock, position: int, names: Sequence[str]) -> RowBlock:
@@ -140,7 +134,8 @@ def _with_class_names(table: str, block: RowBlock, position: int, names: Sequenc
     Raises: DataError.
     """
     numbers = block.columns[position].cast(pa.int64(), safe=False).fill_null(-1).to_numpy()
-    if len(wrong := np.flatnonzero((numbers < -1) | (numbers >= len(names)))):
+    wrong = np.flatnonzero((numbers < -1) | (numbers >= len(names)))
+    if len(wrong):
         place = block.locate(int(wrong[0]))
         raise DataError(
             f"{table} {place}: expected one of {len(names):,} class numbers, got "
@@ -151,35 +146,34 @@ def _with_class_names(table: str, block: RowBlock, position: int, names: Sequenc
     return block._replace(columns=columns)
 
 
-def open_file(path: Path, reading: TableReading, earlier_encoding: str = "") -> OpenTable:
+def open_file(path: Path, reading: TableReading, trained_encoding: str = "") -> OpenTable:
     """Open a file of text (CSV, ARFF), Parquet, Feather, JSON, Excel, OpenDocument, Stata or SAS.
 
-    Raises: DataError.
+    Args:
+        earlier_encoding: that of the training data. It applies unless the file is plainly UTF-8 or
+            has a byte order mark.
 
-    earlier_encoding: that of the training data, which applies unless the file is plainly UTF-8 or
-    has a byte order mark.
+    Raises: DataError.
     """
-    if earlier_encoding and not reading.encoding and not _is_workbook(path):
+    if trained_encoding and not reading.encoding and not _is_workbook(path):
         with files.opened(path) as content:
             first = content.read(csv_text.BLOCK_BYTES)
-        is_utf8 = (
-            "\ufffd" not in first.decode(errors="replace")[:-1]
-            and b"\0" not in first
-            and not first.isascii()
-        )
-        is_foreign = (
-            is_utf8
-            or files.kind_of(first)
-            or (
-                first.isascii()
-                and b"\0" not in first
-                and earlier_encoding.lower().startswith("utf")
-            )
-        )
-        reading = reading if is_foreign else reading._replace(encoding=earlier_encoding)
-    return _open_file(path, reading)._replace(
-        rows=reading.rows, totals_by_name=reading.totals_by_name
-    )
+        if not _contradicts_encoding(first, trained_encoding):
+            reading = reading._replace(encoding=trained_encoding)
+    table = _open_file(path, reading)
+    return table._replace(rows=reading.rows, totals_by_name=reading.totals_by_name)
+
+
+def _contradicts_encoding(first: bytes, encoding: str) -> bool:
+    """Return whether a file's first bytes show that it should not be read with this encoding."""
+    if files.kind_of(first):  # a byte order mark, or a binary format
+        return True
+    if b"\0" in first:
+        return False
+    if first.isascii():
+        return encoding.lower().startswith("utf")
+    # Is it valid UTF-8? Its last character may be cut off.
+    return "\ufffd" not in first.decode(errors="replace")[:-1]
 
 
 def _open_file(path: Path, reading: TableReading) -> OpenTable:
@@ -190,10 +184,9 @@ def _open_file(path: Path, reading: TableReading) -> OpenTable:
     kind = files.kind_of(first)
     if first.startswith((b"PAR1\x15", b"ARROW1\0", _STREAM_START)):
         return _open_arrow_file(path, is_parquet=first.startswith(b"PAR1"))
-    if suffix := next(
-        (suffix for suffix in path.suffixes[-2:] if suffix.lower() in _BY_PANDAS), ""
-    ):
-        return _open_with_pandas(path, suffix.lower())
+    for suffix in path.suffixes[-2:]:
+        if suffix.lower() in _BY_PANDAS:
+            return _open_with_pandas(path, suffix.lower())
     if kind not in ("", "UTF-16", "UTF-32"):
         raise DataError(
             f"{path} is not a table but {kind}; expected CSV, Excel, Parquet, Feather, JSON, "
@@ -203,7 +196,7 @@ def _open_file(path: Path, reading: TableReading) -> OpenTable:
     if start.startswith((b'{"', b"[{")):
         return _open_json(path, reading.encoding)
     text = csv_text.open_text(
-        path, reading.expected, reading.encoding, reading.has_header, reading.rows != "all"
+        path, reading.expected, reading.encoding, reading.has_header, tidy=reading.rows != "all"
     )
     return OpenTable(
         str(path), text.header, partial(csv_text.read_blocks, text), text.dialect, text.categorical
@@ -212,17 +205,17 @@ def _open_file(path: Path, reading: TableReading) -> OpenTable:
 
 def _require(package: str, path: Path) -> None:
     if find_spec(package) is None:
+        name = package.replace("_", "-")
         raise DataError(
-            f"{path} needs the package {package.replace('_', '-')}: pip install "
-            f"{package.replace('_', '-')}, or save the table as CSV or Parquet, not as an Excel, "
-            "Stata or SAS file"
+            f"{path} needs the package {name}: pip install {name}, or save the table as CSV or "
+            "Parquet, not as an Excel, Stata or SAS file"
         )
 
 
 def _in_memory(
     name: str, names: Sequence[str], columns: Sequence[Cells], first_row: int = 1
 ) -> OpenTable:
-    """Return a table of whole columns. first_row: the number of its first row in messages."""
+    """Return a table of complete columns. Messages number its rows from `first_row`."""
     rows = len(columns[0]) if columns else 0
 
     def blocks() -> Iterator[PendingBlock]:
@@ -230,19 +223,18 @@ def _in_memory(
             [column[begin : begin + BLOCK_ROWS] for column in columns]
             for begin in range(0, rows or 1, BLOCK_ROWS)
         )
-        return _pending(batches, rows, first_row)
+        return _pending_blocks(batches, rows, first_row)
 
     categorical = [
         normalize_name(name)
         for name, column in zip(names, columns, strict=True)
         if pa.types.is_dictionary(column.type)
     ]
-    return OpenTable(
-        name, Header([normalize_name(name) for name in names], 0), blocks, categorical=categorical
-    )
+    header = Header([normalize_name(name) for name in names], 0)
+    return OpenTable(name, header, blocks, categorical=categorical)
 
 
-def _pending(
+def _pending_blocks(
     batches: Iterable[list[Cells]], rows: int, first_row: int = 1
 ) -> Iterator[PendingBlock]:
     """Yield batches of columns as blocks. rows: of all batches together."""
@@ -252,10 +244,10 @@ def _pending(
         locate = partial(_row_name, first_row + begin)
         begin += count
         block = RowBlock(columns, count, locate, fraction=begin / rows if rows else 1.0)
-        yield PendingBlock(partial(_as_it_is, block), begin == rows)
+        yield PendingBlock(partial(_parsed_block, block), is_last=begin == rows)
 
 
-def _as_it_is(block: RowBlock, numeric: tuple[int, ...]) -> RowBlock:
+def _parsed_block(block: RowBlock, numeric: tuple[int, ...]) -> RowBlock:
     return block
 
 
@@ -266,20 +258,20 @@ def _row_name(first: int, row: int) -> str:
 def open_frame(
     name: str, frame: Any, reading: TableReading, only: Collection[str] | None = None
 ) -> OpenTable:
-    """Open a DataFrame of pandas or polars, or an Arrow table.
+    """Open a DataFrame of pandas or polars, or an Arrow table. The index is not a column.
 
-    Its index is no column. only: the columns to convert.
+    Args:
+        only: the columns to convert; by default all.
     """
-    return _in_memory(name, *_frame_columns(frame, only))._replace(
-        rows=reading.rows, totals_by_name=reading.totals_by_name
-    )
+    names, columns = _frame_columns(frame, only)
+    table = _in_memory(name, names, columns)
+    return table._replace(rows=reading.rows, totals_by_name=reading.totals_by_name)
 
 
 def open_arrays(name: str, arrays: Mapping[str, Array]) -> OpenTable:
-    """Open numpy columns, each (rows,). Every row is one of data."""
-    return _in_memory(
-        name, [*arrays], [cells.from_array(array) for array in arrays.values()]
-    )._replace(rows="all")
+    """Open numpy columns, each (rows,). Every row counts as data."""
+    columns = [cells.from_array(array) for array in arrays.values()]
+    return _in_memory(name, [*arrays], columns)._replace(rows="all")
 
 
 def flat_arrays(batch: Mapping[str, Array]) -> dict[str, Array]:
@@ -290,7 +282,7 @@ def flat_arrays(batch: Mapping[str, Array]) -> dict[str, Array]:
     flat = {}
     for name, array in batch.items():
         if array.dtype == object and any(isinstance(cell, dict) for cell in array):
-            rows = [dict(_flattened({name: cell})) if cell is not None else {} for cell in array]
+            rows = [dict(_flatten({name: cell})) if cell is not None else {} for cell in array]
             for key in dict.fromkeys(key for row in rows for key in row):
                 flat[normalize_name(key)] = np.fromiter(
                     (row.get(key) for row in rows), object, len(rows)
@@ -320,10 +312,11 @@ def _frame_columns(
 def with_labels(name: str, frame: Any, y: Any, labels: Sequence[str] = ()) -> Any:
     """Return a DataFrame and its labels as one Arrow table, whose last columns are the labels.
 
-    Raises: DataError.
+    Args:
+        labels: their names, which replace columns of the frame; by default the names that `y` has,
+            or y, y1, y2 and so on.
 
-    labels: their names, which replace columns of the frame; by default the names that `y` has, or
-    y, y1, y2 and so on.
+    Raises: DataError.
     """
     if not hasattr(frame, "columns") or np.ndim(y) not in (1, 2) or len(frame) != len(y):
         rows = counted(len(frame), "row") if hasattr(frame, "columns") else type(frame).__name__
@@ -332,25 +325,26 @@ def with_labels(name: str, frame: Any, y: Any, labels: Sequence[str] = ()) -> An
             f"{np.shape(y)}"
         )
     if hasattr(y, "columns"):
-        own, targets = _frame_columns(y)
+        y_names, targets = _frame_columns(y)
     elif np.ndim(y) == 2:
-        own = [f"y{i + 1}" for i in range(np.shape(y)[1])]
+        y_names = [f"y{i + 1}" for i in range(np.shape(y)[1])]
         targets = [column_cells(part) for part in np.asarray(y).T]
     else:
-        own = [str(getattr(y, "name", None) or "y")]
+        y_names = [str(getattr(y, "name", None) or "y")]
         targets = [column_cells(y)]
     if labels and len(labels) != len(targets):
         raise DataError(
             f"{name}: expected {len(labels)} labels for each row, got y of shape {np.shape(y)}"
         )
-    if len(matches := match_names(labels, own)) == len(own):
-        targets = [targets[own.index(matches[label])] for label in labels]
+    matches = match_names(labels, y_names)
+    if len(matches) == len(y_names):
+        targets = [targets[y_names.index(matches[label])] for label in labels]
     features = [
         (column, values)
         for column, values in zip(*_frame_columns(frame), strict=True)
         if column not in labels
     ]
-    names = unique_names([*(column for column, _ in features), *(labels or own)])
+    names = unique_names([*(column for column, _ in features), *(labels or y_names)])
     return pa.table([*(values for _, values in features), *targets], names)
 
 
@@ -361,11 +355,8 @@ def table_of(columns: Mapping[Any, Any]) -> Any:
     """
     rows = None
     for name, column in columns.items():
-        if (
-            isinstance(column, (str, bytes, Mapping))
-            or not hasattr(column, "__len__")
-            or getattr(column, "ndim", 1) != 1
-        ):
+        is_sequence = hasattr(column, "__len__") and not isinstance(column, (str, bytes, Mapping))
+        if not is_sequence or getattr(column, "ndim", 1) != 1:
             raise DataError(
                 f"column {name!r}: expected a list or a 1-D array with a value for each row, got "
                 f"{type(column).__name__}"
@@ -382,28 +373,22 @@ def table_of(columns: Mapping[Any, Any]) -> Any:
 def column_cells(column: Any) -> Cells:
     """Return a DataFrame's column, or any sequence, as cells."""
     if hasattr(column, "isna"):
-        # pandas' own types of times and intervals count as to_csv writes them
-        kind = str(column.cat.categories.dtype if hasattr(column, "cat") else column.dtype)
-        if kind.startswith(("period", "interval", "timedelta")) or (
-            hasattr(column, "cat") and kind.startswith("datetime")
-        ):
-            return pa.array(
-                np.asarray((column.astype(kind) if "date" in kind else column).astype(str), object),
-                mask=np.asarray(column.isna()),
-            )
-    if getattr(column, "dtype", object) != np.dtype(object) or isinstance(
-        column, (pa.Array, pa.ChunkedArray)
-    ):
+        # pandas' own types of times and intervals become texts, as to_csv writes them.
+        is_categorical = hasattr(column, "cat")
+        kind = str(column.cat.categories.dtype if is_categorical else column.dtype)
+        has_date_categories = is_categorical and kind.startswith("datetime")
+        if has_date_categories or kind.startswith(("period", "interval", "timedelta")):
+            values = column.astype(kind) if "date" in kind else column
+            return pa.array(np.asarray(values.astype(str), object), mask=np.asarray(column.isna()))
+    arrow_arrays = (pa.Array, pa.ChunkedArray)
+    if getattr(column, "dtype", object) != np.dtype(object) or isinstance(column, arrow_arrays):
         with suppress(pa.ArrowException, TypeError, ValueError):
             converted = column.to_arrow() if hasattr(column, "to_arrow") else column
-            converted = (
-                converted
-                if isinstance(converted, (pa.Array, pa.ChunkedArray))
-                else pa.array(converted, from_pandas=True)
-            )
-            return (
-                converted.combine_chunks() if isinstance(converted, pa.ChunkedArray) else converted
-            )
+            if not isinstance(converted, arrow_arrays):
+                converted = pa.array(converted, from_pandas=True)
+            if isinstance(converted, pa.ChunkedArray):
+                converted = converted.combine_chunks()
+            return converted
     return cells.from_objects(list(column))
 
 
@@ -442,11 +427,10 @@ def _open_arrow_file(path: Path, is_parquet: bool) -> OpenTable:
             yield [column.combine_chunks() for column in empty.columns]
             return
         with _seekable(path) as file:
-            stored = (
-                open_parquet(file).iter_batches(BLOCK_ROWS, use_threads=False)
-                if is_parquet
-                else open_ipc(file)[1]
-            )
+            if is_parquet:
+                stored = open_parquet(file).iter_batches(BLOCK_ROWS, use_threads=False)
+            else:
+                _, stored = open_ipc(file)
             for batch in stored:
                 for part in pa.Table.from_batches([batch]).flatten().to_batches(BLOCK_ROWS):
                     part.validate(full=True)
@@ -456,18 +440,18 @@ def _open_arrow_file(path: Path, is_parquet: bool) -> OpenTable:
     by_position = {
         i: classes[name] for i, name in enumerate(empty.column_names) if classes.get(name)
     }
-    return described._replace(raw_blocks=lambda: _pending(batches(), rows), classes=by_position)
+    return described._replace(
+        raw_blocks=lambda: _pending_blocks(batches(), rows), classes=by_position
+    )
 
 
 def _open_with_pandas(path: Path, suffix: str) -> OpenTable:
     _require("pandas", path)
     import pandas
 
-    options = (
-        {}
-        if suffix == ".dta"
-        else {"format": "xport" if suffix == ".xpt" else "sas7bdat", "encoding": "latin-1"}
-    )
+    options = {}
+    if suffix != ".dta":
+        options = {"format": "xport" if suffix == ".xpt" else "sas7bdat", "encoding": "latin-1"}
     with files.reporting_damage(path):
         frame = getattr(pandas, _BY_PANDAS[suffix])(io.BytesIO(files.read_bytes(path)), **options)
     return open_frame(str(path), frame, TableReading())
@@ -487,7 +471,7 @@ def _open_json(path: Path, encoding: str) -> OpenTable:
         for row, record in enumerate(records):
             if not isinstance(record, dict):
                 raise ValueError(f"row {row + 1} is {type(record).__name__}, not an object")
-            for name, value in _flattened(record):
+            for name, value in _flatten(record):
                 column = columns.setdefault(name, [])
                 if len(column) != row:
                     column[row:] = [None] * (row - len(column))
@@ -529,33 +513,34 @@ def _json_values(content: bytes) -> list[Any]:
 
 
 def _records_of(document: Any) -> list[Any]:
-    """Return the rows of a single JSON value: a list of rows, an object of columns as pandas writes
-    it, or one row.
-    """
+    """Return the rows of a single JSON value: a list of rows, a layout of pandas, or one row."""
     if isinstance(document, list):
         return document
-    if all(isinstance(column, (dict, list)) for column in document.values()):
-        if isinstance(rows := document.get("data"), list) and isinstance(
-            document.get("columns"), list
-        ):
-            return [dict(zip(map(str, document["columns"]), row, strict=True)) for row in rows]
-        if all(isinstance(column, list) for column in document.values()) and len(document) > 1:
-            return [
-                dict(zip(document, row, strict=True))
-                for row in zip(*document.values(), strict=True)
-            ]
-        if lists := [rows for rows in document.values() if isinstance(rows, list)]:
-            return max(lists, key=len)
-        index = dict.fromkeys(key for column in document.values() for key in column)
-        if len(index) * len(document) <= 2 * sum(map(len, document.values())):
-            return [{name: column.get(key) for name, column in document.items()} for key in index]
+    values = document.values()
+    if not all(isinstance(value, (dict, list)) for value in values):
+        return [document]
+    # pandas' orient="split"
+    if isinstance(document.get("data"), list) and isinstance(document.get("columns"), list):
+        names = [str(name) for name in document["columns"]]
+        return [dict(zip(names, row, strict=True)) for row in document["data"]]
+    lists = [value for value in values if isinstance(value, list)]
+    # a list for each column
+    if len(lists) == len(document) > 1:
+        return [dict(zip(document, row, strict=True)) for row in zip(*lists, strict=True)]
+    # a list of rows inside a wrapper
+    if lists:
+        return max(lists, key=len)
+    # pandas' orient="columns", unless the inner objects share too few keys
+    index = dict.fromkeys(key for column in values for key in column)
+    if len(index) * len(document) <= 2 * sum(map(len, values)):
+        return [{name: column.get(key) for name, column in document.items()} for key in index]
     return [document]
 
 
-def _flattened(record: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+def _flatten(record: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
     for key, value in record.items():
         if isinstance(value, dict):
-            yield from _flattened(value, f"{prefix}{key}.")
+            yield from _flatten(value, f"{prefix}{key}.")
         else:
             yield prefix + key, json.dumps(value) if isinstance(value, list) else value
 
@@ -571,20 +556,33 @@ def _is_workbook(path: Path) -> bool:
             return kind == "Excel or Word"
         with files.reporting_damage(path):
             members = zipfile.ZipFile(file).infolist()
-    if not any(
-        member.filename.startswith("xl/workbook.") or member.filename == "content.xml"
-        for member in members
-    ):
+    names = [member.filename for member in members]
+    if not any(name.startswith("xl/workbook.") or name == "content.xml" for name in names):
         return False
     size = sum(member.file_size for member in members)
-    if size > min(
-        available() // 4, max(files.FREE_BYTES, files.MAX_EXPANSION * path.stat().st_size)
-    ):
+    plausible_size = max(files.FREE_BYTES, files.MAX_EXPANSION * path.stat().st_size)
+    if size > min(available() // 4, plausible_size):
         raise DataError(
             f"{path} expands to {size:,} bytes, too many for a workbook; save the table as CSV or "
             "Parquet"
         )
     return True
+
+
+class _SheetTable(NamedTuple):
+    """The table in a sheet.
+
+    Attributes:
+        rows: those below the header.
+        first_row: the number of the first of them in the sheet, from 1.
+        score: (matches with the expected names, whether it has several rows); higher is better.
+    """
+
+    name: str
+    header: Header
+    rows: list[list[Any]]
+    first_row: int
+    score: tuple[int, bool]
 
 
 def _open_workbook(path: Path, reading: TableReading) -> OpenTable:
@@ -595,36 +593,39 @@ def _open_workbook(path: Path, reading: TableReading) -> OpenTable:
     _require("python_calamine", path)
     import python_calamine
 
-    best: tuple[tuple[int, bool], str, Header, list[list[Any]], int] | None = None
     with files.open_regular(path) as file, files.reporting_damage(path):
         book = python_calamine.CalamineWorkbook.from_filelike(file)
-        for name in book.sheet_names:
-            sheet = book.get_sheet_by_name(name)
-            rows = sheet.to_python()
-            spelled = (
-                (i, [str(_sheet_cell(cell, "")) for cell in row])
-                for i, row in enumerate(rows[: layout.TOP_ROWS])
-            )
-            top = [(i, row) for i, row in spelled if "".join(row).strip()]
-            header = layout.find_header(
-                [row for _, row in top], reading.expected, reading.has_header, reading.rows != "all"
-            )
-            above = top[header.rows - 1][0] + 1 if header.rows else 0
-            score = header_scorer(reading.expected)(header.names), len(top) > 1
-            if best is None or score > best[0]:
-                best = score, name, header, rows[above:], (sheet.start or (0, 0))[0] + above + 1
+        sheets = (_read_sheet(book, name, reading) for name in book.sheet_names)
+        best = max(sheets, key=lambda sheet: sheet.score, default=None)
     if best is None:
         raise DataError(f"{path} has no sheet; expected a workbook with a table")
-    _, name, header, rows, first_row = best
+    header = best.header
     columns = [
-        cells.from_objects([_sheet_cell(row[i], None) for row in rows])
+        cells.from_objects([_sheet_cell(row[i], None) for row in best.rows])
         for i in range(len(header.names))
     ]
-    others = [other for other in book.sheet_names if other != name]
-    notes = (f"its sheet {printable(name)!r} is read, not {name_list(others)}",) if others else ()
-    return _in_memory(str(path), header.names, columns, first_row)._replace(
-        header=header._replace(notes=(*notes, *header.notes))
-    )
+    if others := [name for name in book.sheet_names if name != best.name]:
+        note = f"its sheet {printable(best.name)!r} is read, not {name_list(others)}"
+        header = header._replace(notes=(note, *header.notes))
+    return _in_memory(str(path), header.names, columns, best.first_row)._replace(header=header)
+
+
+def _read_sheet(book: Any, name: str, reading: TableReading) -> _SheetTable:
+    sheet = book.get_sheet_by_name(name)
+    rows = sheet.to_python()
+    top_rows = []  # the first rows that are not blank, as texts
+    positions = []
+    for position, row in enumerate(rows[: layout.TOP_ROWS]):
+        texts = [str(_sheet_cell(cell, "")) for cell in row]
+        if "".join(texts).strip():
+            top_rows.append(texts)
+            positions.append(position)
+    tidy = reading.rows != "all"
+    header = layout.find_header(top_rows, reading.expected, reading.has_header, tidy)
+    above = positions[header.rows - 1] + 1 if header.rows else 0
+    start_row, _ = sheet.start or (0, 0)
+    score = (header_scorer(reading.expected)(header.names), len(top_rows) > 1)
+    return _SheetTable(name, header, rows[above:], start_row + above + 1, score)
 
 
 def _sheet_cell(cell: Any, empty: Any) -> Any:

@@ -1,6 +1,6 @@
 """Guesses the kind of each column from all its cells: number, category, date, or left out.
 
-Collects what cannot be guessed.
+What cannot be guessed is collected as problems, which the user resolves with options.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from hpcai.core.xp import Array
 from hpcai.data.options import ADVICE, DataOptions
 from hpcai.data.preprocessing import FEW_CLASSES, MAX_EXACT
 from hpcai.data.table import cells
-from hpcai.data.table.cells import Cells, Notation, quote_cell
+from hpcai.data.table.cells import Cells, Notation, ParsedCells, quote_cell
 from hpcai.data.table.indices import ROW_NAME
 from hpcai.data.table.layout import TOTAL
 from hpcai.errors import DataError
@@ -57,9 +57,11 @@ class Problem(NamedTuple):
 
 
 class Guess(NamedTuple):
-    """reason: for the user.
+    """How to read a column.
 
-    is_settled: whether more rows cannot change the kind, as long as their cells are valid.
+    Attributes:
+        reason: for the user.
+        is_settled: whether more rows cannot change the kind, as long as their cells are valid.
     """
 
     kind: Kind
@@ -74,14 +76,31 @@ IMPUTE = ("--impute", "mean")
 
 
 class DecimalMark(NamedTuple):
-    """doubt: a cell such as 1.234 that the mark decides and no other cell supports.
+    """A column's decimal mark.
 
-    is_open: whether the user must decide.
+    Attributes:
+        mark: "." or ",".
+        ambiguous_cell: a cell such as 1.234, if its value depends on a mark that no cell proves.
+        needs_option: whether the user must confirm the mark with --decimal.
     """
 
     mark: str = "."
-    doubt: str = ""
-    is_open: bool = False
+    ambiguous_cell: str = ""
+    needs_option: bool = False
+
+
+class _MarkEvidence(NamedTuple):
+    """What the cells of one column say about its decimal mark.
+
+    Attributes:
+        proven_mark: the mark with which more cells parse; "" if there is none.
+        ambiguous_cell: a cell that parses with both marks, if none is proven.
+        has_small_integers: whether such a column also has numbers below 1000 without any mark.
+    """
+
+    proven_mark: str = ""
+    ambiguous_cell: str = ""
+    has_small_integers: bool = False
 
 
 def decimal_marks(
@@ -91,10 +110,11 @@ def decimal_marks(
 
     A column's own cells decide, else the other columns, else the delimiter.
 
-    trained: the notations of these columns in training.
+    Args:
+        trained: the notations of these columns in training.
     """
     spelled = {
-        name: cells.spelled(column) for name, column in columns.items() if cells.is_text(column)
+        name: cells.as_strings(column) for name, column in columns.items() if cells.is_text(column)
     }
     marks = dict.fromkeys(columns, DecimalMark())
     expects_commas = delimiter in (";", "\t") or any(
@@ -102,77 +122,79 @@ def decimal_marks(
     )
     if not expects_commas and not any(map(cells.has_comma, spelled.values())):
         return marks
-    evidence = {name: _evidence(column) for name, column in spelled.items()}
-    proven = {mark for mark, _, _ in evidence.values() if mark}
+    evidence = {name: _mark_evidence(column) for name, column in spelled.items()}
+    proven = {found.proven_mark for found in evidence.values() if found.proven_mark}
     has_ungrouped = delimiter == ";" and any(
         cells.matches(column, r"^\s*[1-9]\d{4,}\s*$").any() for column in spelled.values()
     )
-    for name, (mark, cell, has_bare) in evidence.items():
+    for name, (mark, cell, has_small_integers) in evidence.items():
         if mark or len(proven) == 1:
             marks[name] = DecimalMark(mark or next(iter(proven)))
         elif not cell:
             marks[name] = DecimalMark(trained.get(name, Notation()).decimal)
         elif name in trained:
-            marks[name] = DecimalMark(
-                trained[name].decimal,
-                cell,
-                not _is_as_trained(cell, has_bare, delimiter, trained[name]),
-            )
+            is_certain = _is_as_trained(cell, has_small_integers, delimiter, trained[name])
+            marks[name] = DecimalMark(trained[name].decimal, cell, needs_option=not is_certain)
         elif delimiter == ";":
             # 364 beside 68.525 suggests thousands, unless the table also has 65556
-            is_grouped = has_bare and not has_ungrouped
-            marks[name] = DecimalMark("," if ("," in cell) != is_grouped else ".", cell, has_bare)
-        elif delimiter != "," and has_bare == ("." in cell):
+            is_grouped = has_small_integers and not has_ungrouped
+            cell_mark = "," if "," in cell else "."
+            decimal = _other_mark(cell_mark) if is_grouped else cell_mark
+            marks[name] = DecimalMark(decimal, cell, needs_option=has_small_integers)
+        elif delimiter != "," and has_small_integers == ("." in cell):
             marks[name] = DecimalMark(".", cell)
     return marks
 
 
-def _is_as_trained(cell: str, has_bare: bool, delimiter: str, trained: Notation) -> bool:
-    """Return whether a cell such as 1,234 can only be spelled as in training.
+def _other_mark(mark: str) -> str:
+    return "." if mark == "," else ","
+
+
+def _is_as_trained(cell: str, has_small_integers: bool, delimiter: str, trained: Notation) -> bool:
+    """Return whether a cell such as 1,234 can only be in the notation of training.
 
     pandas saves it as 1.234, and a spreadsheet swaps both marks and the delimiter if its language
     differs.
     """
     if trained.decimal == "." and "." in cell and not trained.grouped:
-        return not (delimiter == ";" and has_bare)
-    return (trained.decimal in cell or trained.grouped) and (delimiter == ";") == (
-        trained.decimal == ","
+        return not (delimiter == ";" and has_small_integers)
+    has_trained_mark = trained.decimal in cell or trained.grouped
+    has_matching_delimiter = (delimiter == ";") == (trained.decimal == ",")
+    return has_trained_mark and has_matching_delimiter
+
+
+def _mark_evidence(column: Cells) -> _MarkEvidence:
+    """Parse the cells that have a point or a comma with both marks, and compare the failures."""
+    has_mark = cells.matches(column, "[.,].*[0-9]")
+    if not has_mark.any():
+        return _MarkEvidence()
+    marked = column.take(np.flatnonzero(has_mark))
+    point_fails = cells.numbers_and_units(marked, Notation("."))[0].invalid
+    comma_fails = cells.numbers_and_units(marked, Notation(","))[0].invalid
+    if 2 * np.count_nonzero(point_fails & comma_fails) > len(marked):
+        return _MarkEvidence()  # most of them are not numbers
+    point_lead = np.count_nonzero(comma_fails) - np.count_nonzero(point_fails)
+    if point_lead:
+        return _MarkEvidence(proven_mark="." if point_lead > 0 else ",")
+    ambiguous = np.flatnonzero(~point_fails & ~comma_fails)
+    is_small_integer = cells.matches(column, r"^\D*[1-9]\d?\d?\D*$") & ~has_mark
+    return _MarkEvidence(
+        ambiguous_cell=cells.cell_at(marked, int(ambiguous[0])) if len(ambiguous) else "",
+        has_small_integers=bool(is_small_integer.any()),
     )
 
 
-def _evidence(column: Cells) -> tuple[str, str, bool]:
-    """Return the mark that a column's cells prove, a cell that can be read with both, and whether
-    other numbers have no mark.
-    """
-    marked = cells.matches(column, "[.,].*[0-9]")
-    if not marked.any():
-        return "", "", False
-    rows = np.flatnonzero(marked)
-    column, bare = column.take(rows), cells.matches(column, r"^\D*[1-9]\d?\d?\D*$")
-    point, comma = (cells.numbers_and_units(column, Notation(mark))[0].invalid for mark in ".,")
-    if 2 * np.count_nonzero(point & comma) > len(rows):
-        return "", "", False
-    if (more := np.count_nonzero(comma) - np.count_nonzero(point)) != 0:
-        return "." if more > 0 else ",", "", False
-    both = np.flatnonzero(~point & ~comma)
-    return (
-        "",
-        cells.cell_at(column, int(both[0])) if len(both) else "",
-        bool((bare & ~marked).any()),
-    )
-
-
-def doubt_of(name: str, mark: DecimalMark) -> Problem | None:
+def decimal_problem(name: str, mark: DecimalMark) -> Problem | None:
     """Return the problem of a column whose decimal mark the user must give."""
-    if not mark.is_open:
+    if not mark.needs_option:
         return None
-    point, comma = (
-        cells.numbers_and_units(cells.from_objects([mark.doubt]), Notation(sign))[0].values[0]
-        for sign in ".,"
-    )
+    cell = cells.from_objects([mark.ambiguous_cell])
+    point = cells.numbers_and_units(cell, Notation("."))[0].values[0]
+    comma = cells.numbers_and_units(cell, Notation(","))[0].values[0]
     text = (
-        f"{quote_cell(mark.doubt)} may have decimals or a separator of thousands; check the file, "
-        f"and give --decimal . if it is {point:.12g}, or --decimal , if it is {comma:.12g}"
+        f"{quote_cell(mark.ambiguous_cell)} may have decimals or a separator of thousands; check "
+        f"the file, and give --decimal . if it is {point:.12g}, or --decimal , if it is "
+        f"{comma:.12g}"
     )
     return Problem(name, text, options=(("--decimal", mark.mark),))
 
@@ -180,7 +202,10 @@ def doubt_of(name: str, mark: DecimalMark) -> Problem | None:
 class NumberCells(NamedTuple):
     """A column read as numbers of its most common unit.
 
-    invalid: the cells that are no such numbers. valid: counts the numbers.
+    Attributes:
+        invalid: (rows,) bool, the cells that are not such numbers.
+        valid: the number of cells that are.
+        is_plain: whether all cells are bare numbers, without units or separators.
     """
 
     notation: Notation
@@ -197,18 +222,15 @@ def read_numbers(column: Cells, notation: Notation) -> NumberCells:
         coded = cells.texts(units)
         counts = coded.counts * np.array([bool(unit) for unit in coded.values])
         unit = coded.values[int(counts.argmax())]
-        # else the cells with a unit are the strays
+        # A unit that few numbers have is not the column's, and makes those cells invalid.
         is_common = 2 * counts.max() >= np.count_nonzero(np.nan_to_num(values))
         notation = notation._replace(unit=unit if is_common else "")
         values, invalid = cells.numbers(column, notation, needs_unit=True)
-        notation = notation._replace(
-            grouped=bool(
-                cells.matches(column, f"\\d[{'.,'.replace(notation.decimal, '')}]\\d\\d").any()
-            )
-        )
-    return NumberCells(
-        notation, values, invalid, int(np.count_nonzero(~np.isnan(values))), units is None
-    )
+        thousands = ".,".replace(notation.decimal, "")
+        is_grouped = bool(cells.matches(column, rf"\d[{thousands}]\d\d").any())
+        notation = notation._replace(grouped=is_grouped)
+    valid = int(np.count_nonzero(~np.isnan(values)))
+    return NumberCells(notation, values, invalid, valid, is_plain=units is None)
 
 
 def as_number(
@@ -216,104 +238,113 @@ def as_number(
 ) -> Guess:
     """Return the guess for a column of numbers, with a problem if some cells are invalid."""
     if read.invalid.any():
-        return Guess(
-            "number",
-            reason,
-            read.notation,
-            False,
-            _stray_cells(name, column, read.invalid, "a number"),
-        )
-    warning = ""
+        problem = _invalid_cells_problem(name, column, read.invalid, "a number")
+        return Guess("number", reason, read.notation, is_settled=False, problem=problem)
     if not read.is_plain or read.notation.decimal == ",":
         rows = np.flatnonzero(cells.matches(column, r"[^-+\d\s]") & ~np.isnan(read.values))
-        example = (
-            f"{cells.cell_at(column, int(rows[0]))!r} is {read.values[rows[0]]:.12g}"
-            if len(rows)
-            else ""
-        )
-        reason = "; ".join(filter(None, (reason, example)))
-    if mark.doubt and not mark.is_open:
-        other = "." if mark.mark == "," else ","
-        read_as, else_as = (
-            ("decimals", "separates thousands")
-            if mark.mark in mark.doubt
-            else ("thousands", "begins decimals")
-        )
-        warning = (
-            f"{mark.doubt!r} is read with {read_as}; if that mark {else_as}, give --decimal {other}"
-        )
-    return Guess("number", reason, read.notation, not mark.doubt, doubt_of(name, mark), warning)
-
-
-def _stray_cells(name: str, column: Cells, invalid: Array, expected: str) -> Problem:
-    """Return the problem of invalid cells among numbers or dates.
-
-    A few words among them probably mark missing values.
-    """
-    rows = np.flatnonzero(invalid)
-    strays = cells.texts(column.take(rows)).values
-    text = f"expected {expected}, got {quote_cell(cells.cell_at(column, int(rows[0])))}"
-    text += f" ({len(rows):,} such cells)" if len(rows) > 1 else ""
-    if len(strays) <= 5 and not any(
-        re.search(r"[\d,]", stray) or len(stray) > 40 or not stray.isprintable() for stray in strays
-    ):
-        options = (*(("--missing-values", stray) for stray in strays), IMPUTE)
-        text += "; if it stands for 0, write 0" * any(stray in ("-", "\u2013") for stray in strays)
-        return Problem(name, f"{text}; correct it, or declare it missing", int(rows[0]), options)
-    return Problem(
-        name,
-        f"{text}; correct it, or leave the column out",
-        int(rows[0]),
-        (("--columns", f"{name}=ignore"),),
+        if len(rows):
+            example = f"{cells.cell_at(column, int(rows[0]))!r} is {read.values[rows[0]]:.12g}"
+            reason = f"{reason}; {example}" if reason else example
+    cell = mark.ambiguous_cell
+    warning = ""
+    if cell and not mark.needs_option:
+        if mark.mark in cell:
+            warning = f"{cell!r} is read with decimals; if that mark separates thousands"
+        else:
+            warning = f"{cell!r} is read with thousands; if that mark begins decimals"
+        warning += f", give --decimal {_other_mark(mark.mark)}"
+    return Guess(
+        "number",
+        reason,
+        read.notation,
+        is_settled=not cell,
+        problem=decimal_problem(name, mark),
+        warning=warning,
     )
 
 
-def as_date(
-    name: str, column: Cells, notation: Notation, must: bool, reason: str = ""
-) -> Guess | None:
-    """Return the guess for a column of dates; None if most cells are no dates, unless they `must`
-    be.
+def _invalid_cells_problem(name: str, column: Cells, invalid: Array, expected: str) -> Problem:
+    """Return the problem of invalid cells among numbers or dates.
 
-    The cells decide the order of day and month; else notation.order does.
+    If they are only a few distinct words, they probably mark missing values.
     """
-    if not must and cells.is_text(column) and not cells.matches(column, _DATE_LIKE).any():
-        return None
-    if not must and cells.is_text(column) and _are_seasons(column):
+    rows = np.flatnonzero(invalid)
+    first_row = int(rows[0])
+    strays = cells.texts(column.take(rows)).values
+    text = f"expected {expected}, got {quote_cell(cells.cell_at(column, first_row))}"
+    if len(rows) > 1:
+        text += f" ({len(rows):,} such cells)"
+    if len(strays) > 5 or not all(map(_may_mark_missing, strays)):
+        text += "; correct it, or leave the column out"
+        return Problem(name, text, first_row, options=(("--columns", f"{name}=ignore"),))
+    if "-" in strays or "\u2013" in strays:
+        text += "; if it stands for 0, write 0"
+    text += "; correct it, or declare it missing"
+    declarations = [("--missing-values", stray) for stray in strays]
+    return Problem(name, text, first_row, options=(*declarations, IMPUTE))
+
+
+def _may_mark_missing(text: str) -> bool:
+    return len(text) <= 40 and text.isprintable() and not re.search(r"[\d,]", text)
+
+
+def as_date(
+    name: str, column: Cells, notation: Notation, required: bool, reason: str = ""
+) -> Guess | None:
+    """Return the guess for a column of dates.
+
+    The cells decide the order of day and month; else `notation.order` does.
+
+    Args:
+        required: whether the column must be dates. If not, return None when a tenth or more of its
+            cells are not.
+    """
+    may_be_text = not required and cells.is_text(column)
+    if may_be_text and (not cells.matches(column, _DATE_LIKE).any() or _are_seasons(column)):
         return None
     read = {
         order: cells.dates(column, notation._replace(order=order)) for order in ("", "dmy", "mdy")
     }
-    invalid = {order: np.count_nonzero(parsed.invalid) for order, parsed in read.items()}
-    best = min(read, key=lambda order: (invalid[order], order != notation.order))
-    values, bad = read[best]
-    if not must and 9 * invalid[best] >= np.count_nonzero(~np.isnan(values)):
+    failures = {order: np.count_nonzero(parsed.invalid) for order, parsed in read.items()}
+    best = min(read, key=lambda order: (failures[order], order != notation.order))
+    values, invalid = read[best]
+    if not required and 9 * failures[best] >= np.count_nonzero(~np.isnan(values)):
         return None
     guess = Guess("date", reason, notation._replace(order=best))
-    if invalid[best]:
-        return guess._replace(is_settled=False, problem=_stray_cells(name, column, bad, "a date"))
-    differ = np.flatnonzero(np.nan_to_num(read["dmy"].values - read["mdy"].values))
-    if best and not notation.order and invalid["dmy"] == invalid["mdy"] and len(differ):
-        # The dates of a series lie closer together in the right order, except in series of months.
-        days = {order: cells.date_part(read[order].values, "days") for order in ("dmy", "mdy")}
-        likely = min(days, key=lambda order: float(np.nansum(np.abs(np.diff(days[order])))))
-        cell = cells.cell_at(column, int(differ[0]))
-        text = (
-            f"the date {quote_cell(cell)} may begin with the day or the month; check the file, and "
-            "give its kind as "
-        )
-        text += "date:dmy or date:mdy"
-        problem = Problem(name, text, int(differ[0]), (("--columns", f"{name}=date:{likely}"),))
+    if failures[best]:
+        problem = _invalid_cells_problem(name, column, invalid, "a date")
         return guess._replace(is_settled=False, problem=problem)
-    if (
-        np.fmax.reduce(values, initial=0) > _YEAR_2040_S
-        and not cells.matches(column, r"\d{4}").any()
-    ):
-        guess = guess._replace(
-            warning=(
-                "years of two digits below 69 are read as 20xx; if some are 19xx, write four digits"
-            )
+
+    ambiguous_rows = np.flatnonzero(np.nan_to_num(read["dmy"].values - read["mdy"].values))
+    is_tie = failures["dmy"] == failures["mdy"]
+    if best and not notation.order and is_tie and len(ambiguous_rows):
+        problem = _date_order_problem(name, column, read, int(ambiguous_rows[0]))
+        return guess._replace(is_settled=False, problem=problem)
+    has_late_years = np.fmax.reduce(values, initial=0) > _YEAR_2040_S
+    if has_late_years and not cells.matches(column, r"\d{4}").any():
+        warning = (
+            "years of two digits below 69 are read as 20xx; if some are 19xx, write four digits"
         )
+        guess = guess._replace(warning=warning)
     return guess._replace(reason=reason or {"": "", "dmy": "day first", "mdy": "month first"}[best])
+
+
+def _date_order_problem(
+    name: str, column: Cells, by_order: Mapping[str, ParsedCells], row: int
+) -> Problem:
+    """Return the problem of dates that parse in both orders, and suggest the likelier order."""
+
+    def total_jump(order: str) -> float:
+        days = cells.date_part(by_order[order].values, "days")
+        return float(np.nansum(np.abs(np.diff(days))))
+
+    # The dates of a series lie closer together in the right order, except in series of months.
+    likely = min(("dmy", "mdy"), key=total_jump)
+    text = (
+        f"the date {quote_cell(cells.cell_at(column, row))} may begin with the day or the month; "
+        "check the file, and give its kind as date:dmy or date:mdy"
+    )
+    return Problem(name, text, row, options=(("--columns", f"{name}=date:{likely}"),))
 
 
 def _are_seasons(column: Cells) -> bool:
@@ -328,20 +359,22 @@ def _are_seasons(column: Cells) -> bool:
     )
 
 
-def _are_counted_dates(name: str, values: Array) -> bool:
-    """Return whether numbers are dates: 20240331 in a column called so, or milliseconds since 1970
-    as pandas writes JSON.
+def _are_numeric_dates(name: str, values: Array) -> bool:
+    """Return whether numbers are dates.
+
+    They are either like 20240331, in a column with a date's name, or milliseconds since 1970, as
+    pandas writes JSON.
     """
     low = np.fmin.reduce(values)
     high = np.fmax.reduce(values)
     is_named = high > 1e7 and _DATE_NAME.search(name) is not None
     if is_named and 1800_00_00 < low <= high < 2200_00_00:
         return True
-    return bool(
-        low > -5e12
-        and 1e11 < high < 5e12
-        and not np.nan_to_num(values % (1000 if is_named else 86_400_000)).any()
-    )
+    if not (low > -5e12 and 1e11 < high < 5e12):
+        return False
+    # Without a telling name they must be whole days, and not just whole seconds.
+    resolution_ms = 1000 if is_named else 86_400_000
+    return not np.nan_to_num(values % resolution_ms).any()
 
 
 def guess_feature(
@@ -354,7 +387,9 @@ def guess_feature(
 ) -> Guess:
     """Return how to read a column that is not a label.
 
-    kind: as --columns gives it, if it does; reason: of that kind.
+    Args:
+        kind: the kind that --columns or a checkpoint prescribes; "" to guess it.
+        reason: why it is prescribed.
     """
     notation = Notation(
         mark.mark, order=kind.partition(":")[2], missing=tuple(options.missing or ())
@@ -362,22 +397,23 @@ def guess_feature(
     if kind == "category":
         return Guess("category", reason, notation)
     if kind.startswith("date") or (not kind and cells.is_time(column)):
-        return as_date(name, column, notation, True, reason) or Guess("date")
+        return as_date(name, column, notation, required=True, reason=reason) or Guess("date")
     if not kind and ROW_NAME.fullmatch(name):
         return Guess("ignore", "an index")
     if not kind and _is_plainly_text(column, notation):
         return _guess_text(column, notation, options)
     read = read_numbers(column, notation)
-    strays = np.count_nonzero(read.invalid)
-    if not kind and read.valid and not strays and _are_counted_dates(name, read.values):
-        date = as_date(name, column, notation, True)
+    has_invalid = read.invalid.any()
+    all_numbers = read.valid > 0 and not has_invalid
+    if not kind and all_numbers and _are_numeric_dates(name, read.values):
+        date = as_date(name, column, notation, required=True)
         if date and not date.problem:
             return date
-    if kind or (read.valid and not strays and not _are_long_integers(column, read.values)):
+    if kind or (all_numbers and not _are_long_integers(column, read.values)):
         return as_number(name, column, read, mark, reason)
-    if not read.valid and not strays:
-        return Guess("ignore", "empty", notation, False)
-    if strays and (date := as_date(name, column, notation, False)):
+    if not read.valid and not has_invalid:
+        return Guess("ignore", "empty", notation, is_settled=False)
+    if has_invalid and (date := as_date(name, column, notation, required=False)):
         return date
     if are_strays(column, read):
         return as_number(name, column, read, mark)
@@ -385,7 +421,7 @@ def guess_feature(
 
 
 def _is_plainly_text(column: Cells, notation: Notation) -> bool:
-    """Return whether cells from all over a long column are nearly all neither numbers nor dates.
+    """Return whether a random sample of a long column is nearly all neither numbers nor dates.
 
     That saves parsing the rest.
     """
@@ -393,13 +429,13 @@ def _is_plainly_text(column: Cells, notation: Notation) -> bool:
         return False
     sample = column.take(np.random.default_rng(0).integers(0, len(column), _SAMPLED_CELLS))
     invalid = cells.numbers_and_units(sample, notation)[0].invalid
-    if (
-        cells.count_different(sample.filter(invalid)) <= 5
-        and cells.matches(column, r"^\s*[-+]?[\d.,]+\s*$").any()
-    ):
-        return False  # perhaps a mark in most cells, among numbers
-    if invalid.mean() < 0.8 or not cells.matches(sample, _DATE_LIKE).any():
-        return bool(invalid.mean() >= 0.8)
+    has_few_words = cells.count_distinct(sample.filter(invalid)) <= 5
+    if has_few_words and cells.matches(column, r"^\s*[-+]?[\d.,]+\s*$").any():
+        return False  # perhaps numbers, most of which are marked missing
+    if invalid.mean() < 0.8:
+        return False
+    if not cells.matches(sample, _DATE_LIKE).any():
+        return True
     return all(
         (invalid & cells.dates(sample, notation._replace(order=order)).invalid).mean() > 0.7
         for order in ("dmy", "mdy")
@@ -418,9 +454,10 @@ def missing_texts(options: DataOptions, is_label: bool = False) -> frozenset[str
     """
     if options.missing is not None and not options.missing:
         return frozenset({""})
-    return frozenset(
-        {*cells.MISSING_TEXT, *(options.missing or ()), *(() if is_label else ("None",))}
-    )
+    texts = {*cells.MISSING_TEXT, *(options.missing or ())}
+    if not is_label:
+        texts.add("None")
+    return frozenset(texts)
 
 
 def _are_long_integers(column: Cells, values: Array) -> bool:
@@ -433,102 +470,108 @@ def _are_long_integers(column: Cells, values: Array) -> bool:
 
 
 def are_strays(column: Cells, read: NumberCells) -> bool:
-    """Return whether a column has numbers and texts, and the texts are mistakes or marks, not names
-    like 5more or A/5.
+    """Return whether the texts among a column's numbers are typos or marks of missing values.
+
+    Otherwise they are names such as 5more or A/5, and the column is categorical.
     """
     if not read.valid or not read.invalid.any():
         return False
     strays = cells.texts(column.take(np.flatnonzero(read.invalid))).values
-    share = int(np.count_nonzero(read.invalid)) / len(column)
-    if cells.count_different(column) > FEW_CLASSES:
-        return bool(len(strays) <= 5 or (share < 0.1 and read.valid > share * len(column)))
-    if read.valid <= share * len(column):
+    invalid_fraction = int(np.count_nonzero(read.invalid)) / len(column)
+    is_mostly_numbers = read.valid > invalid_fraction * len(column)
+    if cells.count_distinct(column) > FEW_CLASSES:
+        return bool(len(strays) <= 5 or (invalid_fraction < 0.1 and is_mostly_numbers))
+    if not is_mostly_numbers:
         return False
     known = read.values[~np.isnan(read.values)]
     if 2 * len(np.unique(known)) > len(known):  # a few rows of measurements
         return True
-    return not any(map(str.isalnum, "".join(strays))) or (
-        share < 0.05 and not any(map(str.isdigit, "".join(strays)))
-    )
+    characters = "".join(strays)
+    are_symbols = not any(map(str.isalnum, characters))
+    are_rare_words = invalid_fraction < 0.05 and not any(map(str.isdigit, characters))
+    return are_symbols or are_rare_words
 
 
 def _guess_text(column: Cells, notation: Notation, options: DataOptions) -> Guess:
-    """Return whether texts are categories. A model that hashes them takes any number."""
+    """Guess whether texts are categories or are left out. Hashing takes any number of values."""
     hashes = options.hash_bits > 0
     too_many = f"more than {MAX_CATEGORIES:,} different texts; --model logistic or fm takes them"
-    if not hashes and cells.count_different(column) > 2 * MAX_CATEGORIES:
+    if not hashes and cells.count_distinct(column) > 2 * MAX_CATEGORIES:
         return Guess("ignore", too_many)
     coded = cells.categories(column, missing_texts(options))
     counts = coded.counts * np.array([bool(value) for value in coded.values])
-    different = int(np.count_nonzero(counts))
+    distinct = int(np.count_nonzero(counts))
     present = int(counts.sum())
     if max(map(len, coded.values)) > MAX_NAME_CHARS:
         return Guess("ignore", "long texts")
     if len(coded.values) == 1:
-        return Guess("ignore", "the same text in every row", notation, False)
-    totals = [value for value in coded.values if TOTAL.fullmatch(value)]
-    warning = (
-        f"a row has {quote_cell(totals[0])} here; if it sums other rows, remove it"
-        if totals
-        else ""
-    )
-    if 2 * different > present and different > 5 and not (hashes and different < present):
-        reason = f"nearly every row has another text ({different:,} in {counted(present, 'row')})"
-        return Guess(
-            "ignore", reason, notation, different > MAX_CATEGORIES and not hashes, warning=warning
-        )
-    if different > MAX_CATEGORIES and not hashes:
+        return Guess("ignore", "the same text in every row", notation, is_settled=False)
+    warning = ""
+    if total := next(filter(TOTAL.fullmatch, coded.values), None):
+        warning = f"a row has {quote_cell(total)} here; if it sums other rows, remove it"
+    exceeds_limit = distinct > MAX_CATEGORIES and not hashes
+    is_mostly_unique = 2 * distinct > present and distinct > 5
+    can_hash_repeats = hashes and distinct < present
+    if is_mostly_unique and not can_hash_repeats:
+        reason = f"nearly every row has another text ({distinct:,} in {counted(present, 'row')})"
+        return Guess("ignore", reason, notation, is_settled=exceeds_limit, warning=warning)
+    if exceeds_limit:
         return Guess("ignore", too_many)
-    return Guess("category", "", notation, False, warning=warning)
+    return Guess("category", "", notation, is_settled=False, warning=warning)
 
 
-def refusal(
+def combined_error(
     table: str, problems: list[Problem], places: Mapping[int, str], options: DataOptions
 ) -> DataError:
-    """Return one error for all problems of a table, with the options that read it.
+    """Return one error for all problems of a table, with the options that resolve them.
 
-    places: the line of each problem's row.
+    Args:
+        places: the line of each problem's row.
     """
-
-    def described(problem: Problem) -> str:
-        where = [
-            places.get(problem.row, ""),
-            problem.column and f"column {printable(problem.column[:60])!r}",
-        ]
-        return ": ".join(filter(None, (", ".join(filter(None, where)), problem.text)))
-
     if len(problems) == 1:
-        message = f"{table}{' ' if problems[0].column or problems[0].row >= 0 else ': '}{described(problems[0])}"
+        (problem,) = problems
+        separator = " " if problem.column or problem.row >= 0 else ": "
+        message = f"{table}{separator}{_describe(problem, places)}"
     else:
-        shown = problems[:_SHOWN_PROBLEMS]
-        hidden = [problem.column for problem in problems[_SHOWN_PROBLEMS:]]
-        listed = " ".join(f"({i}) {described(problem)}." for i, problem in enumerate(shown, 1))
-        message = (
-            f"{table} has {len(problems)} problems. {listed}"
-            + f" Also: {name_list(hidden)}." * bool(hidden)
-        )
+        message = f"{table} has {len(problems)} problems."
+        for number, problem in enumerate(problems[:_SHOWN_PROBLEMS], 1):
+            message += f" ({number}) {_describe(problem, places)}."
+        if hidden := [problem.column for problem in problems[_SHOWN_PROBLEMS:]]:
+            message += f" Also: {name_list(hidden)}."
     if any(problem.options is None for problem in problems):
         return DataError(message)
-    values = dict[str, list[str]]()
-    given = {
+    return DataError(f"{message.removesuffix('.')}. {ADVICE}{_suggested_flags(problems, options)}")
+
+
+def _describe(problem: Problem, places: Mapping[int, str]) -> str:
+    """Return a problem's text after its line and column, as far as they are known."""
+    location = []
+    if line := places.get(problem.row):
+        location.append(line)
+    if problem.column:
+        location.append(f"column {printable(problem.column[:60])!r}")
+    return f"{', '.join(location)}: {problem.text}" if location else problem.text
+
+
+def _suggested_flags(problems: list[Problem], options: DataOptions) -> str:
+    """Return the flags that resolve all problems, as a shell takes them."""
+    # A repeated flag replaces the earlier one, so these lists must include the user's values.
+    current = {
         "--missing-values": [*(options.missing or ())],
         "--columns": [f"{name}={kind}" for name, kind in options.columns],
     }
-    for flag, value in dict.fromkeys(
-        pair for problem in problems for pair in problem.options or ()
-    ):
-        if flag in given:  # a second flag replaces the first
-            values.setdefault(flag, given[flag]).append(value)
+    suggestions = dict.fromkeys(pair for problem in problems for pair in problem.options or ())
+    values: dict[str, list[str]] = {}
+    for flag, value in suggestions:
+        if flag in current:
+            values.setdefault(flag, current[flag]).append(value)
         else:
             values[flag] = [value]
-    words = [_option(flag, ",".join(parts)) for flag, parts in values.items()]
-    return DataError(f"{message.removesuffix('.')}. {ADVICE}{' '.join(words)}")
+    return " ".join(_format_flag(flag, ",".join(parts)) for flag, parts in values.items())
 
 
-def _option(flag: str, value: str) -> str:
-    """Return an option as a shell takes it."""
-    return (
-        flag
-        if not value
-        else f"{flag}{'=' if value[0] == '-' else ' '}{shlex.quote(printable(value))}"
-    )
+def _format_flag(flag: str, value: str) -> str:
+    if not value:
+        return flag
+    separator = "=" if value.startswith("-") else " "
+    return f"{flag}{separator}{shlex.quote(printable(value))}"

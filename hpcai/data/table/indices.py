@@ -1,6 +1,4 @@
-"""Recognizes numbers that are no quantities: indices, identifiers, and numbers that stand for a
-missing value.
-"""
+"""Recognizes numbers that are not quantities: indices, identifiers and missing-value sentinels."""
 
 from __future__ import annotations
 
@@ -21,8 +19,10 @@ ROW_NAME = re.compile(
 """The names that pandas, Arrow and R give to an index."""
 
 _IDENTIFIER = re.compile(
-    r"(?i:(^|[ ._-])(id|idx|uid|uuid)\.?$|^id[ ._-]|^(index|level_0|row|obs|record|case|serial)[ ._-]?(num|number|no|code)?$"
-    r"|(user|customer|client|patient|item|product|order|record|row|person|member|student|employee|subject|sample|case)id$)"
+    r"(?i:(^|[ ._-])(id|idx|uid|uuid)\.?$|^id[ ._-]"
+    r"|^(index|level_0|row|obs|record|case|serial)[ ._-]?(num|number|no|code)?$"
+    r"|(user|customer|client|patient|item|product|order|record|row|person|member|student|employee"
+    r"|subject|sample|case)id$)"
     r"|[a-z]I[dD]$|^[PS]ID$|^No\.?$|^Nr\.?$|^#$"
 )
 """Names of columns that identify rows."""
@@ -58,23 +58,19 @@ def is_identifier(name: str) -> bool:
     return bool(_IDENTIFIER.search(name) or ROW_NAME.fullmatch(name))
 
 
-def why_index(name: str, values: Array) -> str:
-    """Return why a column of numbers names the rows instead of describing them; "" if it does not."""
+def index_reason(name: str, values: Array) -> str:
+    """Return why a numeric column only identifies the rows; "" if it does not."""
     is_named = is_identifier(name)
-    values = (
-        values[~np.isnan(values)]
-        if is_named and 10 * np.isnan(values).sum() < len(values)
-        else values
-    )
+    if is_named and 10 * np.isnan(values).sum() < len(values):
+        values = values[~np.isnan(values)]
     first = values[:1000]
     if not (first == np.floor(first)).all():
         return ""
     low = values.min()
     high = values.max()
     are_years = low > 1500 and high < 2200
-    if not is_named and (
-        high - low != len(values) - 1 or len(values) < MIN_INDEX_ROWS or are_years
-    ):
+    may_count_rows = high - low == len(values) - 1 and len(values) >= MIN_INDEX_ROWS
+    if not is_named and (not may_count_rows or are_years):
         return ""
     steps = np.diff(np.sort(values))
     if (steps == 1).all() and (is_named or low in (0, 1) or (np.diff(values) == 1).all()):
@@ -88,9 +84,7 @@ def why_index(name: str, values: Array) -> str:
 
 
 def number_warning(name: str, values: Array, is_guessed: bool) -> str:
-    """Return a warning if a column of numbers seems to hold identifiers, or a number that stands
-    for a missing value.
-    """
+    """Return a warning if a numeric column seems to hold identifiers or a missing-value code."""
     low = np.fmin.reduce(values)
     high = np.fmax.reduce(values)
     for end in {low, high} & {*_SENTINELS}:
@@ -100,28 +94,23 @@ def number_warning(name: str, values: Array, is_guessed: bool) -> str:
                 f"{end:g} lies far from all other numbers; if it means missing, give "
                 f"--missing-values={end:g} --impute mean"
             )
-    if (
-        is_guessed
-        and any(pattern.search(name) for pattern in (_IDENTIFIER, _PERHAPS_IDENTIFIER, _CODE_NAME))
-        and high - low > 2
-        and (values[:1000] == np.floor(values[:1000])).all()
-    ):
+    if not is_guessed:
+        return ""
+    patterns = (_IDENTIFIER, _PERHAPS_IDENTIFIER, _CODE_NAME)
+    has_id_name = any(pattern.search(name) for pattern in patterns)
+    if has_id_name and high - low > 2 and (values[:1000] == np.floor(values[:1000])).all():
+        quoted = shlex.quote(printable(name))
         if 2 * len(np.unique(values)) > len(values):
             return (
                 "its numbers are read as a quantity; if they name the rows, give --ignore-columns "
-                f"{shlex.quote(printable(name))}"
+                f"{quoted}"
             )
-        quoted = shlex.quote(printable(name))
         kind = shlex.quote(printable(f"{name}=category"))
         return (
             f"its numbers are read as a quantity; if they are names, give --columns {kind} or "
             f"--group-column {quoted}"
         )
-    if (
-        is_guessed
-        and name in ("X", "V1", "column1")
-        and (np.diff(values) >= 1).all()
-        and not (values % 1).any()
-    ):
+    has_default_name = name in ("X", "V1", "column1")
+    if has_default_name and (np.diff(values) >= 1).all() and not (values % 1).any():
         return f"its numbers rise from row to row; if it is an index, give --columns {name}=ignore"
     return ""

@@ -37,10 +37,12 @@ CODE = re.compile(r"\s*[+-]?(?:0[0-9]+|[0-9]+E[0-9]+)\s*")
 
 
 class Labels(NamedTuple):
-    """numbers: (rows,) f64, or Python integers if some are beyond f64.
+    """A label column.
 
-    names: the labels as texts, if these may be the classes.
-    present: (rows,) whether a row has a label.
+    Attributes:
+        numbers: (rows,) f64, or Python integers if some are beyond f64; None for names.
+        names: the labels as texts, if these may be the classes.
+        present: (rows,) whether a row has a label.
     """
 
     numbers: Array | None
@@ -52,79 +54,76 @@ class Labels(NamedTuple):
     def strata(self) -> Array:
         """A value for each row that is equal within a class."""
         assert self.numbers is not None or self.names is not None
-        return (
-            self.names.codes
-            if self.numbers is None and self.names is not None
-            else np.asarray(self.numbers)
-        )
+        if self.numbers is None and self.names is not None:
+            return self.names.codes
+        return np.asarray(self.numbers)
 
 
 def guess_label(
     name: str, column: Cells, mark: DecimalMark, options: DataOptions, kind: str = ""
 ) -> Guess:
-    """Return whether a label is a "number", which may still be a class, or a "category".
+    """Guess whether a label is a "number", which may still be a class, or a "category".
 
-    kind: as --columns gives it.
+    Args:
+        kind: the kind that --columns or a checkpoint prescribes; "" to guess it.
     """
     notation = Notation(mark.mark, missing=tuple(options.missing or ()))
     wants_classes = options.task == "classification" or kind == "category"
     read = guess.read_numbers(column, notation)
     strays = np.count_nonzero(read.invalid)
-    if (
-        not strays
-        and read.is_plain
-        and kind != "category"
-        and not (wants_classes and mark.mark == ",")
-    ):
+    all_plain_numbers = not strays and read.is_plain
+    keeps_spelling = kind == "category" or (wants_classes and mark.mark == ",")
+    if all_plain_numbers and not keeps_spelling:
         number = guess.as_number(name, column, read, mark)
-        known = read.values[~np.isnan(read.values)]
-        is_quantity = (
-            options.task == "regression" or (known % 1).any() or len(np.unique(known)) > MAX_CLASSES
-        )
-        is_settled = (
-            not wants_classes and bool(is_quantity) and bool((np.abs(known) < MAX_EXACT).all())
-        )
+        is_settled = not wants_classes and _is_surely_quantity(read.values, options)
         return number._replace(is_settled=number.is_settled and is_settled)
+
     coded = cells.categories(column, guess.missing_texts(options, is_label=True))
-    different = sum(map(bool, coded.values))
-    is_few = different <= FEW_CLASSES and 2 * different <= len(column)
-    are_names = is_few and (
-        bool(read.notation.unit)
-        or all(value.lower() in ("", *cells.TRUTH) for value in coded.values)
-    )
-    if (
-        options.task == "regression"
-        or kind == "number"
-        or (not wants_classes and not strays and not are_names)
-    ):
+    distinct = sum(map(bool, coded.values))
+    is_few = distinct <= FEW_CLASSES and 2 * distinct <= len(column)
+    if options.task == "regression" or kind == "number":
+        is_number_label = True
+    elif wants_classes:
+        is_number_label = False
+    elif strays:
+        is_number_label = (read.valid > strays and not is_few) or guess.are_strays(column, read)
+    else:
+        # A few values with a unit, or booleans, are names of classes.
+        are_booleans = all(value.lower() in ("", *cells.TRUTH) for value in coded.values)
+        is_number_label = not (is_few and (read.notation.unit or are_booleans))
+    if is_number_label:
         return _as_target(guess.as_number(name, column, read, mark))
-    if not wants_classes and (
-        (read.valid > strays > 0 and not is_few) or guess.are_strays(column, read)
-    ):
-        return _as_target(guess.as_number(name, column, read, mark))
-    reason = (
-        "--task regression takes its values as numbers"
-        if read.notation.unit and not strays and not wants_classes
-        else ""
-    )
-    marks = (
-        [value for value in coded.values if value in (".", "-", "--")]
-        if any(map(str.isalpha, "".join(coded.values)))
-        else []
-    )
-    warning = (
-        f"{marks[0]!r} is a class; if it means missing, give --missing-values={marks[0]} --impute "
-        "mean"
-        if marks
-        else ""
-    )
+
+    reason = ""
+    if read.notation.unit and not strays and not wants_classes:
+        reason = "--task regression takes its values as numbers"
     return Guess(
         "category",
         reason,
         notation,
-        False,
-        _class_problem(name, column, coded, wants_classes),
-        warning,
+        is_settled=False,
+        problem=_class_problem(name, column, coded, wants_classes),
+        warning=_placeholder_warning(coded.values),
+    )
+
+
+def _is_surely_quantity(values: Array, options: DataOptions) -> bool:
+    """Return whether numeric labels are a regression target that f64 holds exactly."""
+    known = values[~np.isnan(values)]
+    is_quantity = (
+        options.task == "regression" or (known % 1).any() or len(np.unique(known)) > MAX_CLASSES
+    )
+    return bool(is_quantity and (np.abs(known) < MAX_EXACT).all())
+
+
+def _placeholder_warning(classes: list[str]) -> str:
+    """Return a warning if a dot or a dash is a class among words."""
+    marks = [value for value in classes if value in (".", "-", "--")]
+    if not marks or not any(map(str.isalpha, "".join(classes))):
+        return ""
+    return (
+        f"{marks[0]!r} is a class; if it means missing, give --missing-values={marks[0]} --impute "
+        "mean"
     )
 
 
@@ -142,7 +141,7 @@ def _as_target(number: Guess) -> Guess:
 def _class_problem(
     name: str, column: Cells, coded: CodedTexts, is_requested: bool
 ) -> Problem | None:
-    """Return why texts are no classes; None if they are."""
+    """Return why these texts cannot be classes; None if they can."""
     values = [value for value in coded.values if value]
     limit = MAX_REQUESTED_CLASSES if is_requested else MAX_CLASSES
     if long := next((value for value in values if len(value) > MAX_NAME_CHARS), ""):
@@ -155,23 +154,21 @@ def _class_problem(
         )
     if is_requested and len(values) <= limit:
         return None
-    different = len(values)
+    distinct = len(values)
     present = int(np.count_nonzero(np.array([*map(bool, coded.values)])[coded.codes]))
-    has_digits = different > FEW_CLASSES and all(
+    has_digits = distinct > FEW_CLASSES and all(
         re.match(r"\W{0,3}\d(?!\d*\s*-\s*\d+$)", value) for value in values
     )
-    if (
-        different > limit
-        or (different > 5 and 2 * different > present)
-        or (has_digits and 5 * different > present)
-    ):
+    is_mostly_unique = distinct > 5 and 2 * distinct > present
+    looks_measured = has_digits and 5 * distinct > present
+    if distinct > limit or is_mostly_unique or looks_measured:
         advice = f"--task classification takes up to {MAX_REQUESTED_CLASSES:,} classes"
-        if guess.as_date(name, column, Notation(), False):
+        if guess.as_date(name, column, Notation(), required=False):
             advice = f"write dates as numbers, such as days since a start; {advice}"
-        elif 2 * sum(re.search(r"\d", value) is not None for value in values) > different:
+        elif 2 * sum(re.search(r"\d", value) is not None for value in values) > distinct:
             advice = f"if they are quantities, write them as numbers of one unit; {advice}"
         text = (
-            f"{different:,} different values in {present:,} rows, such as {quote_cell(values[0])}, "
+            f"{distinct:,} different values in {present:,} rows, such as {quote_cell(values[0])}, "
             "are too many to be classes"
         )
         return Problem(name, f"{text}; {advice}")
@@ -187,7 +184,7 @@ def read_labels(
         are_codes = len(spellings) > 2 and all(
             re.fullmatch("|[A-Z]{2}", text) and text != "NO" for text in spellings
         )
-        # North America, beside EU and AS
+        # Among two-letter codes such as EU and AS, NA is North America.
         codes = {"NA"} - {*(options.missing or ())} if are_codes else ()
         names = cells.categories(
             column, guess.missing_texts(options, is_label=True), {*kept, *codes}
@@ -196,12 +193,10 @@ def read_labels(
     values = cells.numbers(column, label.notation).values
     present = ~np.isnan(values)
     is_large = bool((np.abs(values) >= MAX_EXACT).any())
-    if (
-        cells.is_float(column)
-        or not (is_large or cells.is_text(column))
-        or (label.is_settled and not is_large)
-    ):
+    spelling_may_matter = is_large or (cells.is_text(column) and not label.is_settled)
+    if cells.is_float(column) or not spelling_may_matter:
         return Labels(values, None, present, cells.is_boolean(column))
+
     names = cells.texts(column)
     by_code = np.empty(len(names.values))
     by_code[names.codes] = values
@@ -209,9 +204,10 @@ def read_labels(
         ["" if np.isnan(value) else text for text, value in zip(names.values, by_code, strict=True)]
     )
     spellings = [text for text in names.values if is_number(text)]
-    if any(
+    loses_digits = any(
         abs(float(text)) >= MAX_EXACT and not round_trips(text, float(text)) for text in spellings
-    ):
+    )
+    if loses_digits:
         integers = [parse_integer(text or "0") for text in names.values]
         if None not in integers and not any(map(CODE.fullmatch, spellings)):
             return Labels(np.array(integers, object)[names.codes], None, present)
@@ -225,7 +221,10 @@ def read_labels(
 def encode_labels(
     labels: Labels, train: Array, others: Array, options: DataOptions, like: Mapping[str, Any]
 ) -> Targets:
-    """Return the targets of these rows. like: the label in an earlier run, whose scale it keeps.
+    """Return the targets of these rows.
+
+    Args:
+        like: the label in a checkpoint's encoding, whose scale it keeps.
 
     Raises: DataError.
     """
@@ -233,22 +232,15 @@ def encode_labels(
         scale = scale_of([like])
         encoding = {"kind": "number"} | scale.described(0)
         unit = float(np.ldexp(scale.deviation[0], scale.exponent[0]))
-        return Targets(
-            encoded(labels.numbers[train], like),
-            encoded(labels.numbers[others], like),
-            0,
-            unit,
-            encoding,
-            "regression",
-        )
+        train_targets = encoded(labels.numbers[train], like)
+        other_targets = encoded(labels.numbers[others], like)
+        return Targets(train_targets, other_targets, 0, unit, encoding, "regression")
     if labels.numbers is not None:
         task = options.task
-        if (
-            like.get("kind") == "classes"
-            and not task
-            and {*labels.numbers[labels.present].tolist()} <= {*like["values"]}
-        ):
-            task = "classification"  # some of many classes would look like a quantity
+        if like.get("kind") == "classes" and not task:
+            distinct = set(labels.numbers[labels.present].tolist())
+            if distinct <= set(like["values"]):
+                task = "classification"  # some of many classes would look like a quantity
         targets = make_targets(labels.numbers[train], labels.numbers[others], task)
         if targets.classes and labels.is_boolean:
             return targets._replace(encoding=targets.encoding | {"boolean": True})
@@ -266,17 +258,15 @@ def encode_labels(
 
 
 def numbered_like(model: DataSpec, targets: Targets) -> Targets:
-    """Return the targets with the numbers that their classes have in an earlier model."""
-    own = targets.encoding.get("values", [])
-    classes = classes_like(model, own)
-    if classes == own:
+    """Renumber the targets' classes as in a checkpoint's model."""
+    current = targets.encoding.get("values", [])
+    classes = classes_like(model, current)
+    if classes == current:
         return targets
-    numbers = np.array(class_positions(own, classes))
+    numbers = np.array(class_positions(current, classes))
     renumbered = class_targets(
         numbers[targets.train], numbers[targets.test], classes, requested=True
     )
-    return (
-        renumbered._replace(encoding=targets.encoding | renumbered.encoding)
-        if {*classes} <= {0, 1}
-        else renumbered
-    )
+    if {*classes} <= {0, 1}:  # keep the field "boolean"
+        return renumbered._replace(encoding=targets.encoding | renumbered.encoding)
+    return renumbered

@@ -1,6 +1,4 @@
-"""Where a table lies in its file or sheet: the header below titles and comments, and the last row
-above totals and notes.
-"""
+"""Finds a table within its file or sheet: below titles and comments, above totals and notes."""
 
 from __future__ import annotations
 
@@ -39,7 +37,7 @@ NO_TOTAL = "does not sum up the rows above, and is kept"
 CHECKED_TOTAL = "checked_total"
 """The field of an encoding whose run has kept such a row.
 
-Without it a run may be of a version that went by the name.
+A checkpoint without it drops such a row by its name alone.
 """
 
 _STATISTIC = re.compile(
@@ -80,8 +78,9 @@ class RowBlock(NamedTuple):
 class PendingBlock(NamedTuple):
     """A block that has not been parsed yet, so that a rank can skip the blocks of other ranks.
 
-    read(numeric): returns the block. The columns at the positions `numeric` may come as f64 if they
-    hold plain numbers.
+    Attributes:
+        read: read(numeric) returns the block. The columns at the positions `numeric` may come as
+            f64 if they hold plain numbers.
     """
 
     read: Callable[[tuple[int, ...]], RowBlock]
@@ -93,10 +92,12 @@ Blocks = Callable[[], Iterator[PendingBlock]]
 
 
 class Header(NamedTuple):
-    """names: "" for a column without a name.
+    """A table's header.
 
-    rows: the rows of the grid above the first row of data. is_data: whether the names look like a
-    row of data.
+    Attributes:
+        names: "" for a column without a name.
+        rows: the number of rows of the grid above the first row of data.
+        is_data: whether the names look like a row of data.
     """
 
     names: list[str]
@@ -106,84 +107,100 @@ class Header(NamedTuple):
 
 
 def usual_width(grid: Grid) -> tuple[int, float]:
-    """Return the most common number of cells in the rows that are no comments, and the fraction of
-    these rows that have it.
+    """Return the most common number of cells per row, and the fraction of rows that have it.
+
+    Comments do not count, unless there is nothing else.
     """
-    widths = Counter(len(row) for row in grid if not row[0].startswith(COMMENT)) or Counter(
-        map(len, grid)
-    )
+    widths = Counter(len(row) for row in grid if not row[0].startswith(COMMENT))
+    if not widths:
+        widths = Counter(map(len, grid))
     width, count = max(widths.items(), key=lambda pair: (pair[1], pair[0]), default=(0, 0))
     return width, count / max(1, widths.total())
 
 
 def names_in(row: Sequence[str], expected: Collection[str]) -> list[str]:
-    """Return a row's cells as names. numpy writes a header as a comment."""
+    """Return a row's cells as column names, without single quotes or a leading comment mark."""
     names = [normalize_name(cell) for cell in row]
-    if all(len(name) > 2 and name[0] == name[-1] == "'" for name in names) and not any(
-        name in expected for name in names
-    ):
+    are_quoted = all(len(name) > 2 and name[0] == name[-1] == "'" for name in names)
+    if are_quoted and not any(name in expected for name in names):
         names = [name[1:-1] for name in names]
-    if (
-        names[0].startswith("#")
-        and (names[0].startswith("# ") or header_scorer(expected)([names[0][1:]]))
-        and names[0] not in expected
-    ):
-        names[0] = names[0][1:].strip()
+    first = names[0]
+    if first.startswith("#") and first not in expected:  # numpy writes a header as a comment
+        is_comment_mark = first.startswith("# ") or header_scorer(expected)([first[1:]]) > 0
+        if is_comment_mark:
+            names[0] = first[1:].strip()
     return names
 
 
 def find_header(
     grid: Grid, expected: Collection[str], has_header: bool = True, tidy: bool = True
 ) -> Header:
-    """Return the header: the first wide row with one of the expected names, or else the first wide
-    row.
+    """Return the header: the first wide row with an expected name, else the first wide row.
 
-    tidy: whether to leave out rows of units below the header.
+    Args:
+        grid: the first rows.
+        expected: column names that the header probably has.
+        has_header: if false, only find where the data start.
+        tidy: whether to leave out rows of units below the header.
     """
     if not grid:
         return Header([], 0)
     width, _ = usual_width(grid)
     filled = [sum(bool(cell.strip()) for cell in row) for row in grid]
-    usual = sorted(filled)[len(filled) // 2]
-    wide = [i for i, row in enumerate(grid) if len(row) >= width - 1 and 2 * filled[i] > usual]
-    plain = next((i for i in wide if not grid[i][0].startswith(COMMENT)), 0)
+    median_filled = sorted(filled)[len(filled) // 2]
+    # A title is narrower than the table, or mostly blank.
+    wide_rows = [
+        i for i, row in enumerate(grid) if len(row) >= width - 1 and 2 * filled[i] > median_filled
+    ]
+    first_wide = next((i for i in wide_rows if not grid[i][0].startswith(COMMENT)), 0)
     if not has_header:
-        return Header([""] * width, plain, _skipped(grid, plain))
-    candidates = (*(i for i in wide if i <= plain + _MAX_FOOTER_ROWS), 0)
+        return Header([""] * width, first_wide, _skipped_note(grid, first_wide))
+
+    position = _best_named_row(grid, expected, wide_rows, first_wide)
+    is_full = filled[first_wide] >= median_filled
+    if position > first_wide and is_full and _is_data(grid[first_wide], grid[position + 1 :]):
+        position = first_wide  # a row of data is not a title
+    below = grid[position + 1 :]
+    names = _fit_to_width(names_in(grid[position], expected), width, below)
+    notes = _skipped_note(grid, position)
+    units = _rows_of_units(below) if tidy else 0
+    if units:
+        notes += (f"{counted(units, 'row')} below the names, without a number, left out",)
+    return Header(names, position + 1 + units, notes, is_data=_is_data(names, below))
+
+
+def _best_named_row(
+    grid: Grid, expected: Collection[str], wide_rows: list[int], first_wide: int
+) -> int:
+    """Return the row near the top that best matches the expected names, else `first_wide`."""
+    candidates = [i for i in wide_rows if i <= first_wide + _MAX_FOOTER_ROWS] + [0]
     score = header_scorer(expected)
     hits = {i: score({*names_in(grid[i], expected)}) for i in candidates}
     best = max(hits, key=lambda i: (hits[i], not grid[i][0].startswith(COMMENT)))
-    at = (
-        best
-        if hits[best]
-        and not (best > plain and _is_data(grid[best], grid[best + 1 :], grid[plain:best]))
-        else plain
-    )
-    if at > plain and filled[plain] >= usual and _is_data(grid[plain], grid[at + 1 :]):
-        # a row of data is no title
-        at = plain
-    names = names_in(grid[at], expected)
-    below = grid[at + 1 :]
+    if not hits[best]:
+        return first_wide
+    if best > first_wide and _is_data(grid[best], grid[best + 1 :], grid[first_wide:best]):
+        return first_wide
+    return best
+
+
+def _fit_to_width(names: list[str], width: int, below: Grid) -> list[str]:
+    """Drop or add empty names, so that a header is as wide as the rows below it."""
     while len(names) > width and not names[-1]:
         names.pop()
-    if (
-        len(names) < width
-        and below
-        and not any("".join(row[len(names) :]).strip() for row in below)
-    ):
+    has_extra_cells = any("".join(row[len(names) :]).strip() for row in below)
+    if len(names) < width and below and not has_extra_cells:
         names += [""] * (width - len(names))
     elif len(names) == width - 1 and len({row[0] for row in below}) == len(below):
         names.insert(0, "")  # R's write.table has no name above its row names
-    units = _rows_of_units(below) if tidy else 0
-    notes = (
-        (f"{counted(units, 'row')} below the names, without a number, left out",) if units else ()
-    )
-    return Header(names, at + 1 + units, (*_skipped(grid, at), *notes), _is_data(names, below))
+    return names
 
 
-def _skipped(grid: Grid, count: int) -> tuple[str, ...]:
+def _skipped_note(grid: Grid, count: int) -> tuple[str, ...]:
+    if not count:
+        return ()
     first = quote_cell(" ".join(grid[0]).strip())
-    return (f"{counted(count, 'line')} above the table left out, from {first} on",) if count else ()
+    return (f"{counted(count, 'line')} above the table left out, from {first} on",)
 
 
 def _is_numeric(cell: str) -> bool:
@@ -191,8 +208,10 @@ def _is_numeric(cell: str) -> bool:
 
 
 def _is_data(names: Sequence[str], below: Grid, above: Grid = ()) -> bool:
-    """Return whether a row is no header: it has numbers above numbers, unless they rise as indices
-    and years do, or its texts occur in their columns.
+    """Return whether a supposed header looks like a row of data.
+
+    It does if it has numbers above numbers, unless they rise as indices and years do. It also does
+    if its texts recur in their columns.
     """
     rows = [
         row
@@ -222,111 +241,101 @@ def _is_data(names: Sequence[str], below: Grid, above: Grid = ()) -> bool:
 
 
 def _rows_of_units(below: Grid) -> int:
-    """Count the first rows that have no number in any column of numbers, but a text in most of
-    them: units or types.
-    """
+    """Count the rows of units or types at the top: those with texts in the numeric columns."""
     if len(below) < 10 or any(len(row) != len(below[0]) for row in below[:10]):
         return 0
     numeric = [i for i in range(len(below[0])) if all(_is_numeric(row[i]) for row in below[3:10])]
     count = 0
     while count < 3 and len(numeric) >= 2:
         row = [below[count][i] for i in numeric]
-        has_units = 2 * sum(not cells.is_missing(cell) for cell in row) >= len(row) and (
-            len({*row}) > 1 or row[0].isalpha()
-        )
+        is_mostly_filled = 2 * sum(not cells.is_missing(cell) for cell in row) >= len(row)
+        has_units = is_mostly_filled and (len({*row}) > 1 or row[0].isalpha())
         if any(map(_is_numeric, row)) or not (has_units or count):
             break
         count += 1
     return count
 
 
-def without_empty_rows(block: RowBlock, names: Sequence[str], keeps_gaps: bool = False) -> RowBlock:
-    """Return a block without empty rows, unless it `keeps_gaps`, and without rows that repeat the
-    header, as in joined files.
-    """
-    empty = np.arange(0 if keeps_gaps else block.rows)
+def without_empty_rows(
+    block: RowBlock, names: Sequence[str], keeps_empty: bool = False
+) -> RowBlock:
+    """Drop empty rows, unless `keeps_empty`, and repeats of the header, as in joined files."""
+    # Each column narrows down the candidates; usually the first leaves none.
+    empty = np.arange(0 if keeps_empty else block.rows)
     repeats = np.arange(block.rows)
     for column, name in zip(block.columns, names, strict=True):
         if len(empty):
-            empty = empty[
-                cells.is_blank(column if len(empty) == block.rows else column.take(empty))
-            ]
+            candidates = column if len(empty) == block.rows else column.take(empty)
+            empty = empty[cells.is_blank(candidates)]
         if len(repeats) and name:
             candidates = column if len(repeats) == block.rows else column.take(repeats)
             repeats = repeats[cells.equals(candidates, name)]
         if not len(empty) and not len(repeats):
             return block
-    repeats = repeats if sum(map(bool, names)) > 1 else repeats[:0]
-    notes = ("rows that repeat the names of the columns are left out",) if len(repeats) else ()
-    return block.select(np.setdiff1d(np.arange(block.rows), np.r_[empty, repeats]))._replace(
-        notes=(*block.notes, *notes)
-    )
+    if sum(map(bool, names)) <= 1:
+        repeats = repeats[:0]  # a single name may be a value too
+    notes = block.notes
+    if len(repeats):
+        notes += ("rows that repeat the names of the columns are left out",)
+    kept = np.setdiff1d(np.arange(block.rows), np.r_[empty, repeats])
+    return block.select(kept)._replace(notes=notes)
 
 
 def is_note(row: Sequence[str], width: int) -> bool:
-    """Return whether a row below a table is a note: a single text at its start, in a table of
-    several columns.
-    """
+    """Return whether a row below a table is a footnote: a text in its first cell, and no other."""
     filled = [cell for cell in row if cell.strip()]
-    return (
-        width > 1 and len(filled) == 1 and bool(row[0].strip()) and any(map(str.isalpha, filled[0]))
-    )
+    if width <= 1 or len(filled) != 1:
+        return False
+    return bool(row[0].strip()) and any(map(str.isalpha, filled[0]))
 
 
 def without_footer(
-    block: RowBlock, is_whole: bool, keeps_gaps: bool = False, by_name: bool = False
+    block: RowBlock, is_only_block: bool, keeps_empty: bool = False, by_name: bool = False
 ) -> RowBlock:
     """Return the last block of a table without the notes, totals and statistics at its end.
 
-    is_whole: whether it is the only block, so that sums can be compared. keeps_gaps: whether a row
-    may lack any cells.
-    by_name: whether a name such as Total suffices, as it did for the run of an earlier version.
+    Args:
+        is_whole: whether it is the only block, so that sums can be compared.
+        keeps_empty: whether a row of data may lack any cells.
+        by_name: whether a name such as Total suffices to drop a row; see CHECKED_TOTAL.
     """
+    if len(block.columns) <= 1:
+        return block
     end = block.rows
     notes = list[str]()
-    lowest = (
-        max(block.rows - _MAX_FOOTER_ROWS, _MIN_ROWS_ABOVE_TOTAL * is_whole)
-        if len(block.columns) > 1
-        else block.rows
-    )
+    lowest = max(block.rows - _MAX_FOOTER_ROWS, _MIN_ROWS_ABOVE_TOTAL if is_only_block else 0)
     for last in range(block.rows - 1, lowest - 1, -1):
         row = [cells.cell_at(column, last) for column in block.columns[:TOP_ROWS]]
         position, first = next(((i, cell) for i, cell in enumerate(row) if cell), (0, ""))
         is_new = not cells.equals(block.columns[position][:last], first).any()
         is_statistic = is_new and _STATISTIC.fullmatch(first) is not None
         is_named = is_new and TOTAL.fullmatch(first) is not None
-        is_total = is_named and (by_name or _may_be_total(block, last, position, keeps_gaps))
-        if is_total or (is_whole and _summarizes(block, last, is_statistic or is_named)):
+        is_total = is_named and (by_name or _may_be_total(block, last, position, keeps_empty))
+        may_be_note = is_new and end == last + 1 and not keeps_empty and len(row) > 2
+        if is_total or (is_only_block and _summarizes(block, last, is_statistic or is_named)):
             notes += [
                 f"{block.locate(i)} sums up other rows and is left out"
                 for i in range(end - 1, last - 1, -1)
             ]
-        elif (
-            is_new
-            and end == last + 1
-            and not keeps_gaps
-            and len(row) > 2
-            and is_note(row, len(row))
-        ):
+        elif may_be_note and is_note(row, len(row)):
             notes.append(f"{block.locate(last)} is a note and is left out: {quote_cell(first)}")
-        elif is_statistic:  # it goes only if a total or a mean stands above it
+        elif is_statistic:  # it is dropped only if a total or a mean stands above it
             continue
         else:
             if is_named:
                 notes.append(f"{block.locate(last)}, {quote_cell(first)}, {NO_TOTAL}")
             break
         end = last
-    return (
-        block.select(np.arange(end))._replace(notes=(*block.notes, *notes[::-1]))
-        if notes
-        else block
-    )
+    if not notes:
+        return block
+    return block.select(np.arange(end))._replace(notes=(*block.notes, *notes[::-1]))
 
 
-def _may_be_total(block: RowBlock, row: int, name_position: int, keeps_gaps: bool) -> bool:
-    """Return whether a row that is named like a total differs from rows of data: its name stands
-    below numbers, it lacks a cell that all rows above have, or it has a number of the size of a
-    sum.
+def _may_be_total(block: RowBlock, row: int, name_position: int, keeps_empty: bool) -> bool:
+    """Return whether a row that is named like a total differs from rows of data.
+
+    It does if its name stands below numbers, if it lacks a cell that all rows above have, or if it
+    has a number of the size of a sum.
     """
     if row < _MIN_ROWS_ABOVE_TOTAL:  # the rows above are in another block
         return True
@@ -338,7 +347,7 @@ def _may_be_total(block: RowBlock, row: int, name_position: int, keeps_gaps: boo
                 for above in range(row - _MIN_ROWS_ABOVE_TOTAL, row)
             )
         elif not cell:
-            differs = not keeps_gaps and not cells.is_blank(column[:row]).any()
+            differs = not keeps_empty and not cells.is_blank(column[:row]).any()
         else:
             differs = _is_numeric(cell) and _has_size_of_sum(column[: row + 1])
         if differs:
@@ -347,8 +356,9 @@ def _may_be_total(block: RowBlock, row: int, name_position: int, keeps_gaps: boo
 
 
 def _has_size_of_sum(column: Cells) -> bool:
-    """Return whether the last number may be the sum of those above, of further blocks too, or of
-    those that are no subtotals.
+    """Return whether the last number is large enough to be a total of those above.
+
+    Half of their sum suffices, since they may include subtotals.
     """
     for decimal in ".,":
         values = cells.numbers_and_units(column, Notation(decimal))[0].values
@@ -361,9 +371,7 @@ def _has_size_of_sum(column: Cells) -> bool:
 
 
 def _summarizes(block: RowBlock, row: int, may_be_mean: bool) -> bool:
-    """Return whether, in at least two columns and in half of its numbers, a row is the sum or the
-    mean of the rows above.
-    """
+    """Return whether a row is the sum or mean of those above, in 2+ and half of its numbers."""
     hits = numbers = 0
     for column in block.columns[:TOP_ROWS]:
         if not _is_numeric(cells.cell_at(column, row)):
@@ -374,13 +382,11 @@ def _summarizes(block: RowBlock, row: int, may_be_mean: bool) -> bool:
             above = values[:-1][~np.isnan(values[:-1])]
             last = abs(values[-1])
             with np.errstate(over="ignore", invalid="ignore"):
-                is_sum = abs(above.sum() - values[-1]) <= 1e-4 * last and last > 2 * abs(above).max(
-                    initial=0
-                )
-                is_mean = (
-                    may_be_mean
-                    and abs(above.sum() / max(1, len(above)) - values[-1]) <= 2e-3 * last
-                )
+                total = above.sum()
+                exceeds_all = last > 2 * abs(above).max(initial=0)
+                is_sum = exceeds_all and abs(total - values[-1]) <= 1e-4 * last
+                mean = total / max(1, len(above))
+                is_mean = may_be_mean and abs(mean - values[-1]) <= 2e-3 * last
             if is_sum or is_mean:
                 hits += 1
                 break

@@ -1,4 +1,4 @@
-"""The names of a table's columns: their normal form, and the columns that an option's value means."""
+"""The names of a table's columns: their normal form, and matching them with options' values."""
 
 from __future__ import annotations
 
@@ -13,13 +13,11 @@ _SHOWN = 30
 _SHOWN_OF_NAME = 60
 
 _MAX_COMMAS = 20
-"""The most commas in a name that a list of names can hold."""
+"""The maximum number of commas in a name within a comma-separated list."""
 
 
 def normalize_name(name: str) -> str:
-    """Return a column's name for comparisons: without spaces around it, and with accents in one
-    form (NFC).
-    """
+    """Return a column's name for comparisons: stripped, and in Unicode's form NFC."""
     return unicodedata.normalize("NFC", name.strip("\ufeff \t\r\n\v\f\xa0"))
 
 
@@ -33,22 +31,22 @@ def numbered(position: int) -> str:
 
 
 def unique_names(names: Sequence[str]) -> list[str]:
-    """Return a name of its own for each column. Repeated names get a number, as in pandas.
+    """Return a unique name for each column. Repeated names get a number, as in pandas.
 
     >>> unique_names(["a", "", "a", "a.1"])
     ['a', 'column2', 'a.2', 'a.1']
     """
-    taken = set(names)
+    used = set(names)
     last_number = dict[str, int]()
     unique = []
     for position, name in enumerate(names):
         base = candidate = name or numbered(position)
-        if base in last_number or (not name and base in taken):
-            while candidate in taken:
+        if base in last_number or (not name and base in used):
+            while candidate in used:
                 last_number[base] = last_number.get(base, 0) + 1
                 candidate = f"{base}.{last_number[base]}"
         last_number.setdefault(base, 0)
-        taken.add(candidate)
+        used.add(candidate)
         unique.append(candidate)
     return unique
 
@@ -56,10 +54,10 @@ def unique_names(names: Sequence[str]) -> list[str]:
 def match_names(
     wanted: Iterable[Any], names: Collection[Any], key: Callable[[Any], str] = str.casefold
 ) -> dict[Any, Any]:
-    """Return the column for each wanted name that has one: that of this name, else the only one
-    that differs in case.
+    """Map each wanted name to its column: an exact match, else the only one that differs in case.
 
-    key: returns what two spellings of a name have in common.
+    Args:
+        key: normalizes names for the inexact match.
 
     >>> match_names(["price", "x", "X", "id"], ["PRICE", "x", "Id", "ID"])
     {'x': 'x', 'price': 'PRICE'}
@@ -85,13 +83,16 @@ def group_by(key: Callable[[str], str], names: Iterable[str]) -> dict[str, list[
 
 
 def header_scorer(expected: Collection[str]) -> Callable[[Iterable[str]], int]:
-    """Return a function that scores a row as a header: 2 for each expected name, and 1 for each in
-    another case.
+    """Return a function that scores a row as a header.
+
+    An expected name counts 2, or 1 if its case differs.
     """
     folded = {name.casefold() for name in expected}
-    return lambda names: sum(
-        2 if name in expected else 1 for name in names if name.casefold() in folded
-    )
+
+    def score(names: Iterable[str]) -> int:
+        return sum(2 if name in expected else 1 for name in names if name.casefold() in folded)
+
+    return score
 
 
 def find_columns(parts: Iterable[str], names: Collection[str]) -> tuple[list[str], list[str]]:
@@ -114,37 +115,37 @@ def find_columns(parts: Iterable[str], names: Collection[str]) -> tuple[list[str
     columns = []
     unknown = []
     while remaining:
-        joined = [
-            ",".join(remaining[:count])
-            for count in range(1, min(len(remaining), _MAX_COMMAS + 1) + 1)
-        ]
-        count = max((i + 1 for i, name in enumerate(joined) if find(name) is not None), default=0)
-        if count:
-            name = joined[count - 1]
-            columns.append(name if name in names else str(find(name)))
+        # Take the longest run of parts that names a column.
+        for count in range(min(len(remaining), _MAX_COMMAS + 1), 0, -1):
+            name = ",".join(remaining[:count])
+            column = find(name)
+            if column is not None:
+                columns.append(name if name in names else column)
+                del remaining[:count]
+                break
         else:
-            unknown.append(remaining[0])
-        del remaining[: count or 1]
+            unknown.append(remaining.pop(0))
     return columns, unknown
 
 
 def _loose(name: str) -> str:
-    """Return a name as an option can spell it: with spaces for line breaks, also where a message
-    has escaped them, and without spaces at commas or brackets at the ends.
+    """Return a name as an option can spell it.
+
+    Line breaks become spaces, also where a message has escaped them. Spaces at commas and brackets
+    at the ends are dropped.
     """
-    return re.sub(r" ?, ?", ",", re.sub(r"(?:\s|\\[nrt])+", " ", name)).strip("[] ")
+    spaced = re.sub(r"(?:\s|\\[nrt])+", " ", name)
+    return re.sub(r" ?, ?", ",", spaced).strip("[] ")
 
 
 def source_name(column: Mapping[str, Any]) -> str:
-    """Return the table's column from which a column of an encoding is computed: a date gives
-    several.
-    """
+    """Return the table's column that an encoding's column comes from; a date gives several."""
     return str(column.get("date", column["name"]))
 
 
 def list_columns(names: Sequence[str]) -> str:
     """Return the first column names, for a message."""
-    more = f" and {len(names) - _SHOWN:,} more" if len(names) > _SHOWN else ""
-    return (
-        ", ".join(printable(name[:_SHOWN_OF_NAME]) or "(no name)" for name in names[:_SHOWN]) + more
-    )
+    text = ", ".join(printable(name[:_SHOWN_OF_NAME]) or "(no name)" for name in names[:_SHOWN])
+    if len(names) > _SHOWN:
+        text += f" and {len(names) - _SHOWN:,} more"
+    return text

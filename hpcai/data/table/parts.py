@@ -1,4 +1,4 @@
-"""Joins several files or DataFrames into one table. Their columns meet by name."""
+"""Joins several files or DataFrames into one table, matching their columns by name."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SplitFiles = Mapping[str, Sequence[Path]]
 
 
 class TablePart(NamedTuple):
-    """split: see RowBlock."""
+    """One file or DataFrame, and the split that its rows belong to (see RowBlock)."""
 
     split: str
     table: OpenTable
@@ -67,14 +67,16 @@ def join(name: str, parts: Sequence[TablePart], needed: Collection[str]) -> Open
             )
 
     def read(
-        number: int, order: list[int], read_own: Callable[..., RowBlock], numeric: tuple[int, ...]
+        number: int, order: list[int], read_block: Callable[..., RowBlock], numeric: tuple[int, ...]
     ) -> RowBlock:
-        block = read_own(tuple(order[i] for i in numeric if order[i] >= 0))
+        """Read a block of part `number`. `order` gives each column's position there, or -1."""
+        block = read_block(tuple(order[i] for i in numeric if order[i] >= 0))
         source = tables[number].name.removeprefix(f"{name.removeprefix('csv:')}/")
+        columns = [
+            block.columns[i] if i >= 0 else cells.from_objects([""] * block.rows) for i in order
+        ]
         return RowBlock(
-            columns=[
-                block.columns[i] if i >= 0 else cells.from_objects([""] * block.rows) for i in order
-            ],
+            columns=columns,
             rows=block.rows,
             locate=lambda row: f"{source} {block.locate(row)}",
             notes=tuple(f"{source}: {note}" for note in block.notes),
@@ -85,8 +87,8 @@ def join(name: str, parts: Sequence[TablePart], needed: Collection[str]) -> Open
         for number, table in enumerate(tables):
             position = {column: i for i, column in enumerate(table.names)}
             order = [position.get(column, -1) for column in first.names]
-            for read_own in table.blocks():
-                yield PendingBlock(partial(read, number, order, read_own), is_last=False)
+            for read_block in table.blocks():
+                yield PendingBlock(partial(read, number, order, read_block), is_last=False)
 
     return first._replace(
         name=name, header=first.header._replace(notes=tuple(notes)), raw_blocks=blocks, rows="all"
@@ -100,11 +102,12 @@ def _require_fit(table: OpenTable, first: OpenTable, needed: Collection[str]) ->
             f"{table.name} has no column {printable(absent[0])!r}, which {first.name} has; "
             f"its columns are {list_columns(table.names)}"
         )
-    if (
-        len({part.dialect is not None and part.dialect.delimiter == ";" for part in (table, first)})
-        > 1
-    ):
+    if _has_semicolons(table) != _has_semicolons(first):
         raise DataError(
             f"expected one delimiter in {first.name} and {table.name}, got semicolons in only "
             "one, whose decimal mark may differ too; save both alike"
         )
+
+
+def _has_semicolons(table: OpenTable) -> bool:
+    return table.dialect is not None and table.dialect.delimiter == ";"

@@ -1,6 +1,4 @@
-"""Reads a table as a data set: its columns become features, and a model predicts one or more of
-them, the labels.
-"""
+"""Reads a table as a data set: some columns are the labels, and the others become features."""
 
 from __future__ import annotations
 
@@ -28,7 +26,7 @@ from hpcai.data.preprocessing import (
 from hpcai.data.sparse import CsrMatrix, RowSplit, sparse_dataset
 from hpcai.data.spec import DataSpec, class_positions
 from hpcai.data.table import columns, featurize, formats, guess, labels, parts, splits
-from hpcai.data.table.convert import JudgedTable, convert_columns, judge_of
+from hpcai.data.table.convert import ConvertedTable, column_guesser, convert_columns
 from hpcai.data.table.formats import OpenTable, TableReading
 from hpcai.data.table.guess import Guess, Problem
 from hpcai.data.table.layout import CHECKED_TOTAL, NO_TOTAL
@@ -36,7 +34,7 @@ from hpcai.data.table.names import find_columns, list_columns, numbered
 from hpcai.data.table.parts import SplitFiles, TablePart
 from hpcai.data.table.roles import (
     ColumnRoles,
-    earlier_labels,
+    checkpoint_labels,
     expected_names,
     find_roles,
     named_like_model,
@@ -63,10 +61,12 @@ def read_tables(name: str, files: SplitFiles, options: DataOptions) -> Dataset:
 
     Raises: DataError.
     """
-    opened = parts.open_parts(files, partial(formats.open_file, reading=reading_of(options)))
+    opened = parts.open_parts(files, partial(formats.open_file, reading=table_reading(options)))
     table = opened[0].table
     if not table.header.is_data:
         return _read_parts(name, opened, options)
+    # The header looks like data, so this ends in an error. The table is read without a header only
+    # to report its other problems at the same time.
     names = table.header.names
     label = str(options.label)
     if not re.fullmatch(r"column\d+", label):
@@ -78,9 +78,10 @@ def read_tables(name: str, files: SplitFiles, options: DataOptions) -> Dataset:
     )
     problem = Problem("", text, options=(("--no-header", ""), ("--label-column", label)))
     options = options._replace(label=label, has_header=False)
-    opened = parts.open_parts(files, partial(formats.open_file, reading=reading_of(options)))
-    if find_columns(expected_names(options), opened[0].table.names)[1]:
-        raise guess.refusal(table.name, [problem], {}, options)
+    opened = parts.open_parts(files, partial(formats.open_file, reading=table_reading(options)))
+    _, unknown = find_columns(expected_names(options), opened[0].table.names)
+    if unknown:
+        raise guess.combined_error(table.name, [problem], {}, options)
     return _read_parts(name, opened, options, [problem])
 
 
@@ -115,9 +116,9 @@ def read_frames(name: str, data: Sequence[Any], options: DataOptions) -> Dataset
     if not others or is_label_name(others[0], frame):
         label = others[0] if others else options.label
         options = options._replace(label=str(label) if isinstance(label, int) else label)
-        return table_dataset(name, formats.open_frame(name, frame, reading_of(options)), options)
+        return table_dataset(name, formats.open_frame(name, frame, table_reading(options)), options)
     y = others[0]
-    inherited = earlier_labels(options)
+    inherited = checkpoint_labels(options)
     is_unnamed = not hasattr(y, "columns") and getattr(y, "name", None) is None
     if not is_unnamed or np.size(y) != len(frame) * len(inherited):
         inherited = []
@@ -134,20 +135,22 @@ def read_frames(name: str, data: Sequence[Any], options: DataOptions) -> Dataset
     return _read_parts(name, opened, options._replace(label=label))
 
 
-def reading_of(options: DataOptions) -> TableReading:
-    """Return how to find the table.
+def table_reading(options: DataOptions) -> TableReading:
+    """Return how to find the table in a file.
 
-    A run of an earlier version took every row, so a run that continues it does too.
+    A run that continues a checkpoint selects rows as that checkpoint did. An encoding without the
+    field "missing" stands for taking every row.
     """
     like = options.like
     if like is not None and "columns" not in like and DataSpec.parse(like).inputs:
-        # that run read no table
-        like = None
-    is_older = like is not None and "missing" not in like
-    by_name = like is not None and CHECKED_TOTAL not in like
-    rows: Literal["all", "data"] = "all" if is_older else "data"
+        like = None  # that run read no table
+    takes_all_rows = like is not None and "missing" not in like
     return TableReading(
-        expected_names(options), options.encoding or "", options.has_header, rows, by_name
+        expected=expected_names(options),
+        encoding=options.encoding or "",
+        has_header=options.has_header,
+        rows="all" if takes_all_rows else "data",
+        totals_by_name=like is not None and CHECKED_TOTAL not in like,
     )
 
 
@@ -166,42 +169,41 @@ def load(
     return read_table(path, options._replace(hash_bits=hash_bits, impute=impute))
 
 
-load_csv = load
-"""An earlier name of `load`."""
-
-
 def table_dataset(
     name: str, table: OpenTable, options: DataOptions, known: Sequence[Problem] = ()
 ) -> Dataset:
     """Return a table as a data set, whose notes say how each column was read.
 
-    Numbers are standardized with the mean and deviation of the training rows, dates become numbers,
-    and categories become one-hot. A fifth of the rows is for testing (see splits.py), unless the
+    Numbers are standardized with the mean and std of the training rows, dates become numbers, and
+    categories become one-hot. A fifth of the rows is for testing (see splits.py), unless the
     table's parts give the split.
 
-    Raises: one DataError with all that is wrong with the cells, and the options that help. known:
-        problems that were found before.
+    Args:
+        known: problems that the caller has found already.
+
+    Raises: one DataError with all that is wrong with the cells, and the options that help.
     """
     table = named_like_model(table, options)
     roles = find_roles(table, options)
     options = _with_label_kind(options, roles)
-    options = _with_earlier_marks(options, roles)
+    options = _with_saved_missing_values(options, roles)
     read = {*filter(roles.is_read, table.names)}
-    whole = columns.read_columns(table, read, judge_of(table, roles, options))
-    if whole.rows < MIN_ROWS or len(read) <= len(roles.labels):
+    full = columns.read_columns(table, read, column_guesser(table, roles, options))
+    if full.rows < MIN_ROWS or len(read) <= len(roles.labels):
         raise DataError(
-            f"{table.name} has {counted(whole.rows, 'row')} and {counted(len(read), 'column')}; "
+            f"{table.name} has {counted(full.rows, 'row')} and {counted(len(read), 'column')}; "
             f"expected at least {MIN_ROWS} rows (a fifth is for testing) and a feature beside the "
             "label"
         )
-    judged, problems = convert_columns(table, whole, roles, options)
-    if problems := [*known, *problems]:
+    converted, problems = convert_columns(table, full, roles, options)
+    problems = [*known, *problems]
+    if problems:
         places = columns.locate(table, [problem.row for problem in problems])
-        raise guess.refusal(table.name, problems, places, options)
-    if not judged.numbers and not judged.categories:
+        raise guess.combined_error(table.name, problems, places, options)
+    if not converted.numbers and not converted.categories:
         reasons = [
             f"{column} ({entry.reason})"
-            for column, entry in judged.guesses.items()
+            for column, entry in converted.guesses.items()
             if entry.kind == "ignore"
         ]
         raise DataError(
@@ -210,27 +212,29 @@ def table_dataset(
             "keeps a column"
         )
     try:
-        split = _split(judged, roles, options, _given_split(whole.sizes, options))
+        split = _split(converted, roles, options, _given_split(full.sizes, options))
     except DataError as error:
         raise DataError(f"{table.name}: {error}") from None
-    notes = (*table.header.notes, *whole.notes, *roles.notes)
-    dataset = _build_dataset(name, table.name, judged, split, roles, options)
-    dataset = dataset._replace(notes=(dataset.notes[0], *dict.fromkeys(notes), *dataset.notes[1:]))
+    notes = (*table.header.notes, *full.notes, *roles.notes)
+    dataset = _build_dataset(name, table.name, converted, split, roles, options)
+    summary, *column_notes = dataset.notes
+    dataset = dataset._replace(notes=(summary, *dict.fromkeys(notes), *column_notes))
     if any(note.endswith(NO_TOTAL) for note in notes):
         dataset = dataset._replace(encoding=(dataset.encoding or {}) | {CHECKED_TOTAL: True})
-    if repeated := [
-        name for name, count in Counter(table.header.names).items() if name and count > 1
-    ]:
-        return dataset._replace(
-            encoding=(dataset.encoding or {}) | {"repeated": repeated[:MAX_ENCODED_COLUMNS]}
-        )
+    name_counts = Counter(table.header.names)
+    repeated = [column for column, count in name_counts.items() if column and count > 1]
+    if repeated:
+        encoding = (dataset.encoding or {}) | {"repeated": repeated[:MAX_ENCODED_COLUMNS]}
+        dataset = dataset._replace(encoding=encoding)
     return dataset
 
 
 class FittedColumns(NamedTuple):
-    """encoding: a table's, without its label.
+    """The result of `fit_columns`.
 
-    width: the number of features; 0 if no column can be used.
+    Attributes:
+        encoding: a table's, without its label.
+        width: the number of features; 0 if no column can be used.
     """
 
     encoding: dict[str, Any]
@@ -240,18 +244,19 @@ class FittedColumns(NamedTuple):
 
 
 def fit_columns(name: str, frame: Mapping[str, Array], options: DataOptions) -> FittedColumns:
-    """Return the kinds, scales and categories that `table_dataset` finds if all these rows are for
-    training.
+    """Fit the kinds, scales and categories as `table_dataset` does, with all rows for training.
 
-    frame: numpy columns, each (rows,), without the label. A column of objects that cannot be read
-        is left out, unless the options give its kind.
+    Args:
+        frame: numpy columns, each (rows,), without the label. A column of objects that cannot be
+            read is left out, unless the options give its kind.
+
     Raises: DataError.
     """
     arrays = formats.flat_arrays(frame)
     table = named_like_model(formats.open_arrays(name, arrays), options)
     options = options._replace(label=(), group=None, time=None, weight=None, hash_bits=0)
     roles = find_roles(table, options)
-    options = _with_earlier_marks(options, roles)
+    options = _with_saved_missing_values(options, roles)
     objects = {
         column: array
         for column, array in zip(table.names, arrays.values(), strict=True)
@@ -261,30 +266,26 @@ def fit_columns(name: str, frame: Mapping[str, Array], options: DataOptions) -> 
         if any(isinstance(cell, (bytes, list, np.ndarray)) for cell in array):
             roles.kinds.setdefault(column, ("ignore", "neither numbers nor texts"))
     read = {*filter(roles.is_read, table.names)}
-    whole = columns.read_columns(table, read, judge_of(table, roles, options))
-    for column, entry in whole.guesses.items():
+    full = columns.read_columns(table, read, column_guesser(table, roles, options))
+    for column, entry in full.guesses.items():
         if entry.problem and column in objects and column not in roles.kinds:
-            whole.guesses[column] = Guess(
+            full.guesses[column] = Guess(
                 "ignore", "unreadable cells", warning=f"it is left out: {entry.problem.text}"
             )
-            whole.values.pop(column, None)
-    judged, problems = convert_columns(table, whole, roles, options)
+            full.values.pop(column, None)
+    converted, problems = convert_columns(table, full, roles, options)
     if problems:
-        raise guess.refusal(name, problems, {}, options)
-    x = featurize.dense_features(
-        judged.numbers, judged.categories, RowSplit(np.arange(whole.rows), np.arange(0), 0)
-    )
+        raise guess.combined_error(name, problems, {}, options)
+    all_for_training = RowSplit(np.arange(full.rows), np.arange(0), 0)
+    x = featurize.dense_features(converted.numbers, converted.categories, all_for_training)
     encoding = {"columns": x.encoding} | _reading_fields(None, roles, options)
-    notes = _list_columns(judged.guesses, x.reasons, roles)
-    return FittedColumns(
-        encoding, len(x.names), tuple(notes), (*_column_warnings(judged.guesses), *x.warnings)
-    )
+    notes = _list_columns(converted.guesses, x.reasons, roles)
+    warnings = (*_column_warnings(converted.guesses), *x.warnings)
+    return FittedColumns(encoding, len(x.names), tuple(notes), warnings)
 
 
-def _with_earlier_marks(options: DataOptions, roles: ColumnRoles) -> DataOptions:
-    """Return the options with the earlier run's marks of missing values, unless they have their
-    own.
-    """
+def _with_saved_missing_values(options: DataOptions, roles: ColumnRoles) -> DataOptions:
+    """Return the options with the checkpoint's --missing-values, unless they set their own."""
     if options.missing is None and roles.like and roles.like.get("missing"):
         return options._replace(missing=roles.like["missing"])
     return options
@@ -306,7 +307,7 @@ def _with_label_kind(options: DataOptions, roles: ColumnRoles) -> DataOptions:
 
     Raises: DataError for several classes a row.
     """
-    kinds = {roles.kinds.get(label, ("",))[0] for label in roles.labels}
+    kinds = {roles.kind_of(label) for label in roles.labels}
     if any(kind.startswith("date") for kind in kinds):
         raise DataError(
             "a label cannot be a date; write it as a number, such as days since a start"
@@ -334,7 +335,10 @@ class _TableSplit(NamedTuple):
 
 
 def _given_split(sizes: Counter[str], options: DataOptions) -> list[int]:
-    """Return `given` of `splits.split_rows`. sizes: the rows of each split.
+    """Return where the test and the validation rows start if the files give the split, else [].
+
+    Args:
+        sizes: the number of rows in each split.
 
     Raises: DataError for options that split too.
     """
@@ -355,43 +359,38 @@ def _given_split(sizes: Counter[str], options: DataOptions) -> list[int]:
 
 
 def _split(
-    judged: JudgedTable, roles: ColumnRoles, options: DataOptions, given: list[int]
+    converted: ConvertedTable, roles: ColumnRoles, options: DataOptions, given: list[int]
 ) -> _TableSplit:
-    present = np.logical_and.reduce([label.present for label in judged.labels])
+    """Split the labeled rows. A small table gets validation rows by default."""
+    present = np.logical_and.reduce([label.present for label in converted.labels])
     validation = options.validation
-    has_validation = validation is not None or (given and given[1] < len(present))
-    if not has_validation and 10 * MIN_ROWS <= np.count_nonzero(present) <= SMALL_TABLE_ROWS:
-        few_keys = judged.keys is not None and len(np.unique(judged.keys.keys[present])) < 10
+    has_validation_file = bool(given) and given[1] < len(present)
+    is_small = 10 * MIN_ROWS <= np.count_nonzero(present) <= SMALL_TABLE_ROWS
+    if validation is None and not has_validation_file and is_small:
+        few_keys = converted.keys is not None and len(np.unique(converted.keys.keys[present])) < 10
         validation = None if few_keys else options.validation_if_small
-    strata = (
-        _strata(judged.labels[0], roles, options) if validation and judged.keys is None else None
-    )
-    return _TableSplit(
-        splits.split_rows(present, judged.keys, validation, strata, given),
-        validation,
-        strata,
-        given,
-    )
+    strata = None
+    if validation and converted.keys is None:
+        strata = _strata(converted.labels[0], roles, options)
+    rows = splits.split_rows(present, converted.keys, validation, strata, given)
+    return _TableSplit(rows, validation, strata, given)
 
 
 def _strata(label: labels.Labels, roles: ColumnRoles, options: DataOptions) -> Array | None:
-    """Return the strata of the validation rows: as in the earlier run, which may have guessed the
-    kind that it now gives.
-    """
+    """Return the strata for drawing validation rows; those of the checkpoint if it has any."""
     like = roles.like or {}
-    earlier = SplitRecord(**like.get(ROWS, {}))
-    if earlier.strata is None or not like["label"]["kind"]:
+    saved = SplitRecord(**like.get(ROWS, {}))
+    if saved.strata is None or not like["label"]["kind"]:
         return None if options.task == "regression" else label.strata
     if label.names is not None and like["label"]["kind"] == "classes":
-        classes = np.array(class_positions(label.names.values, like["label"]["values"]))[
-            label.names.codes
-        ]
+        class_of_code = np.array(class_positions(label.names.values, like["label"]["values"]))
+        classes = class_of_code[label.names.codes]
         if (classes[label.present] >= 0).all():
-            return earlier.strata_of(classes)
+            return saved.strata_of(classes)
     return label.strata
 
 
-def _record(
+def _split_record(
     split: _TableSplit, x: featurize.TableFeatures, y: Targets, is_hashed: bool
 ) -> SplitRecord:
     """Return the record by which predictions find the rows of the split."""
@@ -413,55 +412,52 @@ def _record(
     )
 
 
-def _targets(
-    table: str, judged: JudgedTable, rows: RowSplit, roles: ColumnRoles, options: DataOptions
+def _encode_targets(
+    table: str, converted: ConvertedTable, rows: RowSplit, roles: ColumnRoles, options: DataOptions
 ) -> Targets:
     """Encode the labels. Raises: DataError."""
     targets = list[Targets]()
     model = DataSpec.parse(options.like or {"label": {"kind": "classes", "values": roles.classes}})
-    earlier = (
-        {label["name"]: label for label in label_columns(roles.like["label"])} if roles.like else {}
-    )
+    saved = {}
+    if roles.like:
+        saved = {label["name"]: label for label in label_columns(roles.like["label"])}
     for name in roles.labels:
         try:
             y = labels.encode_labels(
-                judged.labels.pop(0), rows.train, rows.others, options, earlier.get(name, {})
+                converted.labels.pop(0), rows.train, rows.others, options, saved.get(name, {})
             )
             y = labels.numbered_like(model, y)
         except DataError as error:
             raise DataError(f"{table} column {name!r}: {error}") from None
-        entry = judged.guesses[name]
-        judged.guesses[name] = entry._replace(
-            reason="; ".join(filter(None, (y.description, entry.reason)))
-        )
-        targets.append(
-            y._replace(
-                encoding={"name": name}
-                | y.encoding
-                | (entry.notation.fields if entry.kind == "number" else {})
-            )
-        )
+        entry = converted.guesses[name]
+        reason = "; ".join(filter(None, (y.description, entry.reason)))
+        converted.guesses[name] = entry._replace(reason=reason)
+        encoding = {"name": name} | y.encoding
+        if entry.kind == "number":
+            encoding |= entry.notation.fields
+        targets.append(y._replace(encoding=encoding))
     return targets[0] if len(targets) == 1 else joined_targets(targets)
 
 
 def _build_dataset(
     name: str,
     table: str,
-    judged: JudgedTable,
+    converted: ConvertedTable,
     split: _TableSplit,
     roles: ColumnRoles,
     options: DataOptions,
 ) -> Dataset:
+    """Encode the features and the labels, and assemble the data set with its notes."""
     rows = split.rows
-    total = len(judged.labels[0].present)
+    total = len(converted.labels[0].present)
     if options.hash_bits:
         is_raw = roles.like is not None and "missing" not in roles.like
         x = featurize.hashed_features(
-            judged.numbers, judged.categories, rows, total, options.hash_bits, is_raw
+            converted.numbers, converted.categories, rows, total, options.hash_bits, is_raw
         )
     else:
-        x = featurize.dense_features(judged.numbers, judged.categories, rows)
-    y = _targets(table, judged, rows, roles, options)
+        x = featurize.dense_features(converted.numbers, converted.categories, rows)
+    y = _encode_targets(table, converted, rows, roles, options)
     if options.hash_bits:
         count, width = x.train.shape
         matrix = CsrMatrix(x.train.reshape(-1), np.arange(count + 1) * width, np.zeros(count))
@@ -479,46 +475,59 @@ def _build_dataset(
             target_unit=y.unit,
         )
         dataset = split_off_validation(dataset, rows.held)
-        leaks = featurize.leakage_warnings(
-            x.train, y.train.reshape(len(y.train), -1)[:, 0], x.names, x.columns
-        )
-    sizes = (
-        f"{counted(len(rows.train), 'row')} for training, {len(rows.others) - rows.held:,} for "
-        "testing"
-    )
-    sizes += f", {x.description}" + (f", {rows.held:,} for validation" if rows.held else "")
-    notes = [f"{Path(table).name}: {sizes}"]
-    if unlabelled := total - len(rows.train) - len(rows.others):
-        notes.append(f"rows without a label are left out: {unlabelled:,}")
-    if judged.keys is not None and judged.keys.by == "time":
-        notes.append(f"the test rows are the latest by {printable(judged.keys.column)!r}")
-    warnings = _column_warnings(judged.guesses)
-    if (earlier := (roles.like or {}).get("split")) and earlier["name"].casefold() != (
-        roles.group or roles.time
-    ).casefold():
-        flag = f"--{earlier['by']}-column {quoted(earlier['name'])}"
-        warnings.insert(
-            0,
-            f"the checkpoint's run had {flag}; without it the test rows include rows that it "
-            "learned from",
-        )
+        first_target = y.train.reshape(len(y.train), -1)[:, 0]
+        leaks = featurize.leakage_warnings(x.train, first_target, x.names, x.columns)
+
+    notes = _split_notes(table, converted.keys, rows, total, x.description)
+    notes += _list_columns(converted.guesses, x.reasons, roles)
+    warnings = [*_changed_split_warning(roles), *_column_warnings(converted.guesses)]
     encoding = featurize.table_encoding(x.encoding, y.encoding)
-    record = (
-        {ROWS: _record(split, x, y, bool(options.hash_bits))._asdict()}
-        if encoding["columns"]
-        else {}
-    )
+    encoding |= _reading_fields(converted.keys, roles, options)
+    if encoding["columns"]:
+        encoding[ROWS] = _split_record(split, x, y, bool(options.hash_bits))._asdict()
+    weights = None
+    if converted.weights is not None:
+        weights = _normalize_weights(table, converted.weights[rows.train])
     return dataset._replace(
         warnings=(*warnings, *y.warnings, *x.warnings, *leaks),
-        notes=(*notes, *_list_columns(judged.guesses, x.reasons, roles)),
-        encoding=encoding | _reading_fields(judged.keys, roles, options) | record,
-        sample_weights=None
-        if judged.weights is None
-        else _normalized(table, judged.weights[rows.train]),
+        notes=tuple(notes),
+        encoding=encoding,
+        sample_weights=weights,
     )
 
 
-def _normalized(table: str, weights: Array) -> Array:
+def _split_notes(
+    table: str, keys: SplitKeys | None, rows: RowSplit, total_rows: int, features: str
+) -> list[str]:
+    """Return the lines that tell the user how the rows were split."""
+    summary = (
+        f"{Path(table).name}: {counted(len(rows.train), 'row')} for training, "
+        f"{len(rows.others) - rows.held:,} for testing, {features}"
+    )
+    if rows.held:
+        summary += f", {rows.held:,} for validation"
+    notes = [summary]
+    unlabeled = total_rows - len(rows.train) - len(rows.others)
+    if unlabeled:
+        notes.append(f"rows without a label are left out: {unlabeled:,}")
+    if keys is not None and keys.by == "time":
+        notes.append(f"the test rows are the latest by {printable(keys.column)!r}")
+    return notes
+
+
+def _changed_split_warning(roles: ColumnRoles) -> list[str]:
+    """Return a warning if the checkpoint was split by a column, and this run is not."""
+    saved = (roles.like or {}).get("split")
+    if not saved or saved["name"].casefold() == (roles.group or roles.time).casefold():
+        return []
+    flag = f"--{saved['by']}-column {quoted(saved['name'])}"
+    return [
+        f"the checkpoint's run had {flag}; without it the test rows include rows that it learned "
+        "from"
+    ]
+
+
+def _normalize_weights(table: str, weights: Array) -> Array:
     """Return the weights of the training rows with the mean 1. Raises: DataError."""
     if not weights.any():
         raise DataError(
@@ -531,68 +540,64 @@ def _normalized(table: str, weights: Array) -> Array:
 def _reading_fields(
     keys: SplitKeys | None, roles: ColumnRoles, options: DataOptions
 ) -> dict[str, Any]:
-    """Return the fields of an encoding by which predictions read and split a table as training did."""
+    """Return the encoding's fields by which predictions read and split a table as training did."""
     fields: dict[str, Any] = {
         "hash_bits": options.hash_bits,
         "impute": options.impute,
         "split": keys and keys.fields,
+        "no_header": not options.has_header,
+        "text_encoding": options.encoding,
     }
-    fields |= {"no_header": not options.has_header, "text_encoding": options.encoding}
-    is_older = roles.like is not None and "missing" not in roles.like and not options.missing
-    return {key: value for key, value in fields.items() if value} | (
-        {} if is_older else {"missing": [*(options.missing or ())]}
-    )
+    fields = {key: value for key, value in fields.items() if value}
+    # The absence of "missing" selects other rows (see `table_reading`), so it is passed on.
+    checkpoint_lacks_field = roles.like is not None and "missing" not in roles.like
+    if options.missing or not checkpoint_lacks_field:
+        fields["missing"] = [*(options.missing or ())]
+    return fields
+
+
+class _ColumnLine(NamedTuple):
+    """A line in the list of columns that a run prints."""
+
+    name: str
+    kind: str
+    reason: str
+
+    @property
+    def is_plain_number(self) -> bool:
+        return self.kind == "number" and self.reason in ("", "as in the checkpoint")
 
 
 def _list_columns(
     guesses: Mapping[str, Guess], reasons: Mapping[str, str], roles: ColumnRoles
 ) -> list[str]:
-    """Return a line for each column: its name, its kind, and the reason.
-
-    A wide table's plain numbers share a line.
-    """
-    rows = list[tuple[str, str, list[str]]]()
+    """Return a line for each column: its name, its kind, and the reason."""
+    lines = []
     for name, entry in guesses.items():
-        kind = (
-            "label"
-            if name in roles.labels
-            else "left out"
-            if entry.kind == "ignore"
-            else entry.kind
-        )
-        rows.append(
-            (
-                printable(name if len(name) <= 40 else f"{name[:37]}..."),
-                kind,
-                [reasons.get(name, ""), entry.reason],
-            )
-        )
-    lines = [(name, kind, "; ".join(filter(None, reason))) for name, kind, reason in rows]
-    plain = [
-        name
-        for name, kind, reason in lines
-        if kind == "number" and reason in ("", "as in the checkpoint")
-    ]
-    if len(plain) > 20:
-        others = [
-            line
-            for line in lines
-            if line[1] != "number" or line[2] not in ("", "as in the checkpoint")
-        ]
-        lines = [(counted(len(plain), "column"), "number", name_list(plain)), *others]
-    if hidden := [line for line in lines[_LISTED_COLUMNS:] if line[1] != "label"]:
-        kinds = ", ".join(
-            f"{sum(line[1] == kind for line in hidden):,} {kind}"
-            for kind in dict.fromkeys(line[1] for line in hidden)
-        )
-        labelled = [line for line in lines[_LISTED_COLUMNS:] if line[1] == "label"]
-        lines = [
-            *lines[:_LISTED_COLUMNS],
-            (counted(len(hidden), "more column"), "", kinds),
-            *labelled,
-        ]
-    lines.insert(
-        0, ("column", "read as", "(--columns NAME=number, category, date or ignore changes this)")
-    )
-    width = max(len(name) for name, _, _ in lines)
+        kind: str = entry.kind
+        if name in roles.labels:
+            kind = "label"
+        elif kind == "ignore":
+            kind = "left out"
+        short_name = name if len(name) <= 40 else f"{name[:37]}..."
+        reason = "; ".join(filter(None, (reasons.get(name, ""), entry.reason)))
+        lines.append(_ColumnLine(printable(short_name), kind, reason))
+    hint = "(--columns NAME=number, category, date or ignore changes this)"
+    lines = [_ColumnLine("column", "read as", hint), *_abridge(lines)]
+    width = max(len(line.name) for line in lines)
     return [f"  {name:<{width}}  {kind:<8}  {reason}".rstrip() for name, kind, reason in lines]
+
+
+def _abridge(lines: list[_ColumnLine]) -> list[_ColumnLine]:
+    """Shorten the list of a wide table: plain numbers share a line, and so does the overflow."""
+    plain = [line.name for line in lines if line.is_plain_number]
+    if len(plain) > 20:
+        others = [line for line in lines if not line.is_plain_number]
+        lines = [_ColumnLine(counted(len(plain), "column"), "number", name_list(plain)), *others]
+    overflow = lines[_LISTED_COLUMNS:]
+    hidden = Counter(line.kind for line in overflow if line.kind != "label")
+    if not hidden:
+        return lines
+    kinds = ", ".join(f"{count:,} {kind}" for kind, count in hidden.items())
+    summary = _ColumnLine(counted(hidden.total(), "more column"), "", kinds)
+    return [*lines[:_LISTED_COLUMNS], summary, *(line for line in overflow if line.kind == "label")]

@@ -1,4 +1,4 @@
-"""Finds the columns that options name: labels, groups, times, weights, and columns of a given kind."""
+"""Finds the columns that options name: labels, groups, times, weights, and prescribed kinds."""
 
 from __future__ import annotations
 
@@ -22,10 +22,14 @@ from hpcai.errors import DataError, UsageError
 
 
 class ColumnRoles(NamedTuple):
-    """kinds: of the columns whose kind is not guessed, each with the reason.
+    """What each column of a table is for.
 
-    like: the encoding that the table follows.
-    classes: of the label, if the file lists them.
+    Attributes:
+        labels: the columns to predict.
+        group, time, weight: the column with that role, or "".
+        kinds: (kind, reason) for the columns whose kind is not guessed.
+        like: the checkpoint's encoding, which the table follows.
+        classes: of the label, if the file lists them.
     """
 
     labels: list[str]
@@ -37,12 +41,15 @@ class ColumnRoles(NamedTuple):
     notes: tuple[str, ...] = ()
     classes: Sequence[str] = ()
 
+    def kind_of(self, column: str) -> str:
+        """Return the prescribed kind of a column; "" if it is to be guessed."""
+        kind, _ = self.kinds.get(column, ("", ""))
+        return kind
+
     def is_read(self, column: str) -> bool:
         """Return whether the cells of a column are needed."""
-        return (
-            column in (*self.labels, self.group, self.time, self.weight)
-            or self.kinds.get(column, ("",))[0] != "ignore"
-        )
+        has_role = column in (*self.labels, self.group, self.time, self.weight)
+        return has_role or self.kind_of(column) != "ignore"
 
 
 def expected_names(options: DataOptions) -> set[str]:
@@ -56,37 +63,34 @@ def expected_names(options: DataOptions) -> set[str]:
         options.weight,
         *options.ignore,
         *options.categorical,
+        *(name for name, _ in options.columns),
     )
-    return {
-        normalize_name(name) for name in (*named, *(name for name, _ in options.columns)) if name
-    }
+    return {normalize_name(name) for name in named if name}
 
 
 def _label_parts(options: DataOptions) -> list[str]:
     return options.label.split(",") if isinstance(options.label, str) else [*(options.label or ())]
 
 
-def earlier_labels(options: DataOptions) -> list[str]:
-    """Return the names of the earlier model's labels; none if it has no names for them."""
-    return [
-        column["name"]
-        for column in label_columns(DataSpec.parse(options.like or {}).label)
-        if "name" in column
-    ]
+def checkpoint_labels(options: DataOptions) -> list[str]:
+    """Return the names of the checkpoint's labels, as far as it has any."""
+    label = DataSpec.parse(options.like or {}).label
+    return [column["name"] for column in label_columns(label) if "name" in column]
 
 
 def find_labels(table: OpenTable, options: DataOptions) -> tuple[list[str], tuple[str, ...]]:
-    """Return the labels, and notes: those of the options, else of the earlier model, else by their
-    name.
+    """Return the labels and notes: by the options, else the checkpoint, else by a usual name.
 
     Raises: DataError.
     """
-    earlier = earlier_labels(options)
-    matches = match_names(earlier, table.names)
-    inherited = [matches[name] for name in earlier] if len(matches) == len(earlier) else []
+    saved = checkpoint_labels(options)
+    matches = match_names(saved, table.names)
+    inherited = [matches[name] for name in saved] if len(matches) == len(saved) else []
     if options.label is not None:
         labels = [*dict.fromkeys(_find(table, _label_parts(options)))]
-        return inherited if {*labels} == {*inherited} else labels, ()
+        if {*labels} == {*inherited}:
+            labels = inherited  # the checkpoint's order
+        return labels, ()
     if inherited:
         return inherited, ()
     ignored = _find(table, options.ignore)
@@ -97,7 +101,7 @@ def find_labels(table: OpenTable, options: DataOptions) -> tuple[list[str], tupl
     except UsageError:
         raise DataError(
             f"{table.name} needs --label-column COLUMN, the column to predict; "
-            f"{_columns(table.names)}"
+            f"{_describe_columns(table.names)}"
         ) from None
     return [chosen.name], chosen.notes
 
@@ -110,14 +114,17 @@ def _find(table: OpenTable, parts: Iterable[str]) -> list[str]:
         near = " or ".join(name for name in names if name.casefold() == unknown[0].casefold())
         hint = f" (is {printable(near)} meant?)" if near else did_you_mean(unknown[0], names[:1000])
         raise DataError(
-            f"{table.name} has no column {printable(unknown[0])!r}{hint}; {_columns(names)}"
+            f"{table.name} has no column {printable(unknown[0])!r}{hint}; "
+            f"{_describe_columns(names)}"
         )
     return columns
 
 
 def named_like_model(table: OpenTable, options: DataOptions) -> OpenTable:
-    """Return the table with the names of its columns in the case that the earlier model knows."""
-    return table.named_like([*DataSpec.parse(options.like or {}).inputs, *earlier_labels(options)])
+    """Return the table with its column names in the case that the checkpoint knows."""
+    return table.named_like(
+        [*DataSpec.parse(options.like or {}).inputs, *checkpoint_labels(options)]
+    )
 
 
 def find_roles(table: OpenTable, options: DataOptions) -> ColumnRoles:
@@ -142,63 +149,65 @@ def find_roles(table: OpenTable, options: DataOptions) -> ColumnRoles:
             f"column {both[0]!r} is given to both --categorical-columns and --ignore-columns"
         )
     for label in labels:
-        places = [
-            i + 1
-            for i, name in enumerate(table.header.names)
-            if table.aliases.get(name, name) == label
-        ]
-        if len(places) > 1:
-            raise DataError(
-                f"{table.name}: columns {places[0]} and {places[1]} are both called {label!r}; "
-                "rename one"
-            )
+        _require_unique_label(table, label)
         if label in (group, time, weight):
             raise DataError(
                 f"column {label!r} is the label, and cannot also give groups, times or weights"
             )
-    named = {*ignored}  # a name that stands twice means both columns
+
+    # The kinds that the options prescribe. Ignoring a name that occurs twice drops both columns.
+    named = {*ignored}
     ignored += [
         name for name, written in zip(names, table.header.names, strict=True) if written in named
     ]
-    given = dict.fromkeys(ignored, "ignore") | dict.fromkeys(categorical, "category")
-    given |= {find([name])[0]: kind for name, kind in options.columns}
-    if left_out := [label for label in labels if given.get(label) == "ignore"]:
+    prescribed = dict.fromkeys(ignored, "ignore") | dict.fromkeys(categorical, "category")
+    prescribed |= {find([name])[0]: kind for name, kind in options.columns}
+    if left_out := [label for label in labels if prescribed.get(label) == "ignore"]:
         raise DataError(
             f"--ignore-columns {left_out[0]} leaves out the column that --label-column is to "
             "predict"
         )
+
+    # They override the kinds of the checkpoint or the file.
     like = _followed_encoding(options, names, labels)
-    kinds = _declared_kinds(table, options) if like is None else _kinds_like(like, names, labels)
-    if options.like is not None and like is None and options.like.get("label") is None:
-        # the first version read only numbers
-        kinds = dict.fromkeys(names, ("number", "as in the checkpoint")) | kinds
-    kinds = {
-        name: kind
-        for name, kind in kinds.items()
-        if name not in (group, weight) and (like or name not in labels)
-    }
-    if like and (
-        used := [name for name in map(source_name, like["columns"]) if name in (group, weight)]
-    ):
-        raise DataError(
-            f"column {used[0]!r} is a feature of the checkpoint's model, and cannot give groups "
-            "or weights"
-        )
-    kinds |= {name: (kind, "as given") for name, kind in given.items()}
-    classes = (
-        _listed_classes(table, labels, options)
-        if all(given.get(label) != "number" for label in labels)
-        else ()
-    )
+    if like is None:
+        kinds = _declared_kinds(table, options)
+        if options.like is not None and options.like.get("label") is None:
+            # A checkpoint without an encoding was trained on numbers only.
+            kinds = dict.fromkeys(names, ("number", "as in the checkpoint")) | kinds
+        excluded = {group, weight, *labels}
+    else:
+        kinds = _kinds_like(like, names, labels)
+        excluded = {group, weight}
+        for name in map(source_name, like["columns"]):
+            if name in excluded:
+                raise DataError(
+                    f"column {name!r} is a feature of the checkpoint's model, and cannot give "
+                    "groups or weights"
+                )
+    kinds = {name: kind for name, kind in kinds.items() if name not in excluded}
+    kinds |= {name: (kind, "as given") for name, kind in prescribed.items()}
+
+    classes: Sequence[str] = ()
+    if all(prescribed.get(label) != "number" for label in labels):
+        classes = _listed_classes(table, labels, options)
     if classes:
-        kinds[labels[0]] = "category", ""
+        kinds[labels[0]] = ("category", "")
     return ColumnRoles(labels, group, time, weight, kinds, like, notes, classes)
 
 
+def _require_unique_label(table: OpenTable, label: str) -> None:
+    names = [table.aliases.get(name, name) for name in table.header.names]
+    places = [number for number, name in enumerate(names, 1) if name == label]
+    if len(places) > 1:
+        raise DataError(
+            f"{table.name}: columns {places[0]} and {places[1]} are both called {label!r}; "
+            "rename one"
+        )
+
+
 def _listed_classes(table: OpenTable, labels: Sequence[str], options: DataOptions) -> Sequence[str]:
-    """Return the names that the file gives to the label's classes, unless this run or the earlier
-    one takes their numbers.
-    """
+    """Return the file's names of the classes, unless this run or the checkpoint uses numbers."""
     model = DataSpec.parse(options.like or {})
     took_numbers = options.like is not None and not any(
         isinstance(name, str) for name in model.class_names
@@ -208,7 +217,7 @@ def _listed_classes(table: OpenTable, labels: Sequence[str], options: DataOption
     return table.classes.get(table.names.index(labels[0]), ())
 
 
-def _columns(names: Sequence[str]) -> str:
+def _describe_columns(names: Sequence[str]) -> str:
     return f"its columns are {list_columns(names) or '(none: the file is empty)'}"
 
 
@@ -223,9 +232,9 @@ def _declared_kinds(table: OpenTable, options: DataOptions) -> dict[str, tuple[s
 def _followed_encoding(
     options: DataOptions, names: Sequence[str], labels: list[str]
 ) -> dict[str, Any] | None:
-    """Return the earlier model's encoding if the table has all its features.
+    """Return the checkpoint's encoding if the table has all its features.
 
-    Its label has no kind if this run has another.
+    If this run predicts another label, the encoding's label gets the kind "".
     """
     model = DataSpec.parse(options.like or {})
     target = ",".join(labels)
@@ -241,17 +250,16 @@ def _followed_encoding(
 def _kinds_like(
     like: dict[str, Any], names: Sequence[str], labels: Sequence[str]
 ) -> dict[str, tuple[str, str]]:
-    """Return the kinds that the columns had in an earlier run."""
+    """Return the kinds that the columns have in a checkpoint's encoding."""
     kinds = dict.fromkeys(names, "ignore")
     label = like["label"]
     for column in like["columns"]:
-        kind = (
-            f"date:{column.get('order', '')}"
-            if "date" in column
-            else "number"
-            if column["kind"] == "number"
-            else "category"
-        )
+        if "date" in column:
+            kind = f"date:{column.get('order', '')}"
+        elif column["kind"] == "number":
+            kind = "number"
+        else:
+            kind = "category"
         kinds[source_name(column)] = kind
     has_names = label["kind"] == "classes" and any(
         isinstance(value, str) for value in label["values"]

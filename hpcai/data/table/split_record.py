@@ -1,6 +1,4 @@
-"""Records how training split a table, so that predictions find the same rows again, or notice that
-they cannot.
-"""
+"""Records how training split a table, so that predictions find the same rows or report failure."""
 
 from __future__ import annotations
 
@@ -53,9 +51,11 @@ class SplitRecord(NamedTuple):
     ) -> Array:
         """Return the sorted rows for "train" or "test".
 
-        A table with a given split may hold only that side.
+        If the files gave the split, the table may hold only the requested part.
 
-        present: whether each row has a label.
+        Args:
+            present: whether each row has a label.
+
         Raises: DataError if the table is too small to be split.
         """
         if self.given and len(present) < self.given[1]:
@@ -65,9 +65,9 @@ class SplitRecord(NamedTuple):
         if subset == "test":
             rows = split_rows(present, keys, None, None, self.given)
             return np.sort(rows.others[: len(rows.others) - rows.held])
-        validation = (
-            Validation(self.validation[0], int(self.validation[1])) if self.validation else None
-        )
+        validation = None
+        if self.validation:
+            validation = Validation(self.validation[0], int(self.validation[1]))
         strata = None if targets is None else self.strata_of(targets)
         return np.sort(split_rows(present, keys, validation, strata, self.given).train)
 
@@ -75,18 +75,16 @@ class SplitRecord(NamedTuple):
 def signatures(x: Array) -> Array:
     """Return a number from -1 to 1 for each row of features or of sparse cells.
 
-    Unlike a hash it outlasts rounding.
+    Unlike a hash it changes little under rounding.
     """
     if x.dtype.kind == "f":
         weights = np.sin(np.arange(1.0, x.shape[1] + 1) ** 2) / math.sqrt(x.shape[1])
         return np.sin(np.einsum("ij,j->i", x, weights.astype(x.dtype)) + 1)
-    pieces = map(unpacked, np.array_split(x, 1 + x.size // _CELLS))
-    return np.concatenate(
-        [
-            signatures(values * ((features & 0xFFFF).astype(np.float32) / 0x4000))
-            for features, values in pieces
-        ]
-    )
+    pieces = []
+    for cells in np.array_split(x, 1 + x.size // _CELLS):
+        features, values = unpacked(cells)
+        pieces.append(signatures(values * ((features & 0xFFFF).astype(np.float32) / 0x4000)))
+    return np.concatenate(pieces)
 
 
 def checksum(row_signatures: Array) -> list[float]:
@@ -97,8 +95,10 @@ def checksum(row_signatures: Array) -> list[float]:
 def are_same_rows(expected: Sequence[float], actual: Sequence[float]) -> bool:
     """Return whether two checksums agree.
 
-    Those of different rows differ by about the root of their number.
+    The sums of different rows differ by about the square root of their number.
     """
-    return expected[0] == actual[0] and abs(expected[1] - actual[1]) <= _TOLERANCE * (
-        1 + math.sqrt(expected[0])
-    )
+    expected_rows, expected_sum = expected[:2]
+    actual_rows, actual_sum = actual[:2]
+    if expected_rows != actual_rows:
+        return False
+    return abs(expected_sum - actual_sum) <= _TOLERANCE * (1 + math.sqrt(expected_rows))

@@ -1,5 +1,4 @@
-"""Train a byte-level BPE tokenizer on text files or on a column of texts, and write it as a
-tokenizer.json.
+"""Trains a byte-level BPE tokenizer on text files or a text column, and writes a tokenizer.json.
 
 Each rank counts the words of its part of the text. Rank 0 learns the merges from the sum of the
 counts. Vocabulary and merges equal those of Hugging Face's BpeTrainer with the ByteLevel
@@ -40,10 +39,11 @@ MAX_WORD_BYTES = 1 << 29
 merges.py enters a byte into up to three lists, whose indices have 32 bits.
 """
 
-COUNTING_COST, MERGING_COST = 24, 100
-"""The bytes of memory that a byte of the distinct words may take: on each rank, and on rank 0
-during the merges.
-"""
+COUNTING_COST = 24
+"""The bytes of memory that each rank needs per byte of distinct words."""
+
+MERGING_COST = 100
+"""The same for rank 0 during the merges."""
 
 COUNTING = "counting the words"
 
@@ -100,9 +100,8 @@ def run(arguments: TokenizerOptions, comm: Communicator) -> None:
         merges = _learn(counts, arguments.vocab_size - 256 - len(special), arguments.min_frequency)
         output.parent.mkdir(parents=True, exist_ok=True)
         with replacing(output) as temporary:
-            temporary.write_text(
-                json.dumps(_document(merges, special), ensure_ascii=False), encoding="utf-8"
-            )
+            text = json.dumps(_tokenizer_json(merges, special), ensure_ascii=False)
+            temporary.write_text(text, encoding="utf-8")
         size = len(special) + 256 + len(merges)
         print(
             f"{output}: {size:,} tokens from {counted(total, 'word')} ({distinct:,} distinct) in "
@@ -116,12 +115,10 @@ def run(arguments: TokenizerOptions, comm: Communicator) -> None:
 
 def _check_special_tokens(special: Sequence[str], vocab_size: int) -> None:
     for token, count in Counter(special).items():
-        # No word has both, so that no merge can spell the special token.
-        if not (
-            re.search("[A-Za-z0-9]", token)
-            and re.search(r"[!-&(-/:-@\[-`{-~]", token)
-            and token.isprintable()
-        ):
+        # No word has both letters and punctuation, so no merge can spell such a token.
+        has_letter = re.search("[A-Za-z0-9]", token)
+        has_punctuation = re.search(r"[!-&(-/:-@\[-`{-~]", token)
+        if not (has_letter and has_punctuation and token.isprintable()):
             raise UsageError(
                 "--special-token: expected letters and punctuation, as in '<s>', got "
                 f"{short_repr(token)}"
@@ -145,26 +142,22 @@ def _checked_listing(arguments: TokenizerOptions, output: Path) -> corpus.Corpus
 
 
 def count_words(ranks: CommunicatorRanks, texts: corpus.Corpus) -> tuple[Counter[str], int]:
-    """Return the count of each word on rank 0, or no counts on the other ranks, and the number of
-    files.
+    """Count the words of a corpus. Collective.
 
-    Collective.
-
+    Returns: the counts on rank 0 (empty on the other ranks), and the number of files.
     Raises: DataError on all ranks, also if the distinct words do not fit into memory.
     """
     comm = ranks.comm
-    limit = min(
-        MAX_WORD_BYTES, available() // max(MERGING_COST, COUNTING_COST * comm.split_by_node().size)
-    )
+    cost_per_byte = max(MERGING_COST, COUNTING_COST * comm.split_by_node().size)
+    limit = min(MAX_WORD_BYTES, available() // cost_per_byte)
     counts = Counter[str]()
-    known = 0
+    known = 0  # the words whose bytes are in `nbytes`
     nbytes = 0
 
     def check_size() -> None:
         nonlocal known, nbytes
-        nbytes += sum(
-            len(word.encode()) + 1 for word in islice(reversed(counts), len(counts) - known)
-        )
+        new_words = islice(reversed(counts), len(counts) - known)
+        nbytes += sum(len(word.encode()) + 1 for word in new_words)
         known = len(counts)
         if nbytes > limit:
             raise DataError(
@@ -179,23 +172,22 @@ def count_words(ranks: CommunicatorRanks, texts: corpus.Corpus) -> tuple[Counter
             check_size()
 
     def count_text_files() -> None:
-        for text in words.texts(
-            texts.text_files, comm.chunk(sum(size for _, size in texts.text_files))
-        ):
+        total_bytes = sum(size for _, size in texts.text_files)
+        for text in words.texts(texts.text_files, comm.chunk(total_bytes)):
             count([text])
 
     def add(text: Array, numbers: Array) -> None:
-        counts.update(
-            dict(zip(text.tobytes().decode().split("\0")[:-1], numbers.tolist(), strict=True))
-        )
+        received_words = text.tobytes().decode().split("\0")[:-1]
+        counts.update(dict(zip(received_words, numbers.tolist(), strict=True)))
         check_size()
 
     file_count = len(texts.text_files)
     if texts.sources:
         file_count += corpus.read_sources(texts, ranks, count)
     ranks.on_all(count_text_files, COUNTING)
-    # a binomial tree
-    for distance in (1 << level for level in range((comm.size - 1).bit_length())):
+    # Reduce the counts to rank 0 along a binomial tree.
+    for level in range((comm.size - 1).bit_length()):
+        distance = 1 << level
         received = _as_arrays(Counter())
         if comm.rank % (2 * distance) == distance:
             _send(comm, *_as_arrays(counts), comm.rank - distance)
@@ -208,7 +200,7 @@ def count_words(ranks: CommunicatorRanks, texts: corpus.Corpus) -> tuple[Counter
 
 
 def _send(comm: Communicator, text: Array, numbers: Array, destination: int) -> None:
-    # 2**30 bytes at most each
+    # The counts go in 8 parts, so that no message exceeds 2**30 bytes.
     for array in (np.array([len(text), len(numbers)]), text, *np.array_split(numbers, 8)):
         comm.isend(array, destination).wait()
 
@@ -224,12 +216,11 @@ def _receive(comm: Communicator, source: int) -> tuple[Array, Array]:
 
 def _as_arrays(counts: Counter[str]) -> tuple[Array, Array]:
     """Return the words' bytes, with a null byte after each word, and the words' counts."""
-    return np.frombuffer("\0".join([*counts, ""]).encode(), np.uint8), np.fromiter(
-        counts.values(), np.int64, len(counts)
-    )
+    text = np.frombuffer("\0".join([*counts, ""]).encode(), np.uint8)
+    return text, np.fromiter(counts.values(), np.int64, len(counts))
 
 
-def _learn(counts: Counter[str], most: int, min_frequency: int) -> list[list[int]]:
+def _learn(counts: Counter[str], max_merges: int, min_frequency: int) -> list[list[int]]:
     """Return the merges, and empty `counts`. Raises: DataError if there is no word."""
     if not counts:
         raise DataError("expected text, got only empty files or folders")
@@ -239,14 +230,11 @@ def _learn(counts: Counter[str], most: int, min_frequency: int) -> list[list[int
     counts.clear()
     tokens = np.argsort(_BYTES).astype(np.int32)
     tokens[0] = merges.NONE
-    return [
-        pair
-        for step in merges.learn(tokens[text], numbers, most, min_frequency)
-        for pair in step.tolist()
-    ]
+    chunks = merges.learn(tokens[text], numbers, max_merges, min_frequency)
+    return [pair for chunk in chunks for pair in chunk.tolist()]
 
 
-def _document(merges: Sequence[Sequence[int]], special: Sequence[str]) -> dict[str, Any]:
+def _tokenizer_json(merges: Sequence[Sequence[int]], special: Sequence[str]) -> dict[str, Any]:
     """Return the content of the tokenizer.json.
 
     Special tokens come first, then the bytes, then the merged tokens.

@@ -1,6 +1,4 @@
-"""Tells text files from data sets with a column of texts, such as JSON lines, and reads the latter
-through the loader.
-"""
+"""Tells plain text files from data sets with a text column, which the loader reads."""
 
 from __future__ import annotations
 
@@ -35,9 +33,12 @@ COMPRESSED_SUFFIXES = {".gz", ".bz2", ".zst", ".zstd", ".lz4", ".br"}
 
 
 class Corpus(NamedTuple):
-    """text_files: with their sizes.
+    """The texts on which a tokenizer is trained.
 
-    sources: the places that the loader reads. column: theirs, if the user has named one.
+    Attributes:
+        text_files: plain text files, with their sizes.
+        sources: the places that the loader reads.
+        column: their column of texts, if the user has named one.
     """
 
     text_files: list[tuple[Path, int]]
@@ -52,9 +53,8 @@ def listing(places: Sequence[str], column: str | None, output: Path) -> Corpus:
     """
     corpus = Corpus([], [], column)
     for place in places:
-        is_path = os.path.exists(place) or not (
-            "://" in place or "{" in place or glob.has_magic(place)
-        )
+        is_url_or_pattern = "://" in place or "{" in place or glob.has_magic(place)
+        is_path = os.path.exists(place) or not is_url_or_pattern
         sizes = words.listing([place]) if is_path else []
         if output.exists() and any(output.samefile(path) for path, _ in sizes):
             raise UsageError(
@@ -119,13 +119,12 @@ def _head(path: Path) -> bytes:
 
 
 def read_sources(corpus: Corpus, ranks: LoaderRanks, use: Callable[[list[str]], None]) -> int:
-    """Call `use` with this rank's texts of the sources, some at a time, and return the number of
-    their files.
+    """Call `use` with this rank's texts of the sources, some at a time. Collective.
 
-    Collective.
+    Returns: the number of files in the sources.
     """
     # here, since text files need none of these modules
-    from hpcai.data.loading.columns import cells_of
+    from hpcai.data.loading.columns import from_stored
     from hpcai.data.loading.loader import loader
     from hpcai.data.loading.survey import survey
 
@@ -135,8 +134,9 @@ def read_sources(corpus: Corpus, ranks: LoaderRanks, use: Callable[[list[str]], 
         index = loader(
             corpus.sources, 1, ranks, columns=corpus.column, split="all", shuffle=False, cache=False
         ).feed.index
-    for warning in index.warnings if ranks.rank == 0 else ():
-        log.warn(warning)
+    if ranks.rank == 0:
+        for warning in index.warnings:
+            log.warn(warning)
     columns = [
         column for column in index.columns if column.kind == "text" and column.name != "__key__"
     ]
@@ -147,7 +147,7 @@ def read_sources(corpus: Corpus, ranks: LoaderRanks, use: Callable[[list[str]], 
         )
 
     def use_rows(rows: Any, *_: Any) -> bool:
-        use([cell for cell in cells_of(columns[0], rows[columns[0].name]) if cell])
+        use([cell for cell in from_stored(columns[0], rows[columns[0].name]) if cell])
         return True
 
     list(survey(index, ranks, use_rows, operator.or_, False))

@@ -119,20 +119,22 @@ _END = "<|endoftext|>"
 _GPT2_TOKENS = {"unk_token": _END, "bos_token": _END, "eos_token": _END}
 
 CLASSES = {
-    "GPT2Tokenizer": TokenizerClass(_GPT2_TOKENS, _gpt2_steps, True),
+    "GPT2Tokenizer": TokenizerClass(_GPT2_TOKENS, _gpt2_steps, is_byte_level=True),
     "GPTNeoXTokenizer": TokenizerClass(
-        _GPT2_TOKENS | {"pad_token": "<|padding|>"}, _neox_steps, True
+        _GPT2_TOKENS | {"pad_token": "<|padding|>"}, _neox_steps, is_byte_level=True
     ),
     "Qwen2Tokenizer": TokenizerClass(
-        {"unk_token": _END, "eos_token": _END, "pad_token": _END}, _qwen_steps, True
+        {"unk_token": _END, "eos_token": _END, "pad_token": _END}, _qwen_steps, is_byte_level=True
     ),
     "LlamaTokenizer": TokenizerClass(
-        {"unk_token": "<unk>", "bos_token": "<s>", "eos_token": "</s>"}, _llama_steps, False
+        {"unk_token": "<unk>", "bos_token": "<s>", "eos_token": "</s>"},
+        _llama_steps,
+        is_byte_level=False,
     ),
     "GemmaTokenizer": TokenizerClass(
         {f"{name}_token": f"<{name}>" for name in ("unk", "bos", "eos", "pad", "mask")},
         _gemma_steps,
-        False,
+        is_byte_level=False,
     ),
 }
 
@@ -158,7 +160,7 @@ def of_checkpoint(checkpoint: str, names: Collection[str] = hub.BESIDE_WEIGHTS) 
         name: path for name in hub.BESIDE_WEIGHTS if (path := finding.find_file(checkpoint, name))
     }
     folder = next((path.parent for path in paths.values()), None)
-    return _resolved(folder, paths, names) if folder else {}
+    return _resolve(folder, paths, names) if folder else {}
 
 
 def read(folder: Path, names: Collection[str] = hub.BESIDE_WEIGHTS) -> dict[str, bytes]:
@@ -168,38 +170,34 @@ def read(folder: Path, names: Collection[str] = hub.BESIDE_WEIGHTS) -> dict[str,
 
     Raises: CheckpointError for damaged settings; OSError.
     """
-    return _resolved(
-        folder,
-        {name: folder / name for name in hub.BESIDE_WEIGHTS if (folder / name).is_file()},
-        names,
-    )
+    paths = {name: folder / name for name in hub.BESIDE_WEIGHTS if (folder / name).is_file()}
+    return _resolve(folder, paths, names)
 
 
-def _resolved(folder: Path, paths: Mapping[str, Path], names: Collection[str]) -> dict[str, bytes]:
+def _resolve(folder: Path, paths: Mapping[str, Path], names: Collection[str]) -> dict[str, bytes]:
     files = {name: path.read_bytes() for name, path in paths.items()}
-    if not _is_of_a_run(folder):
+    if not _is_run_folder(folder):
         try:
-            files = _with_class_applied(folder, files, TOKENIZER in names)
+            files = _apply_tokenizer_class(folder, files, TOKENIZER in names)
         except (ValueError, TypeError, KeyError, AttributeError) as error:
             raise CheckpointError(
                 f"the {CONFIG} beside {folder / TOKENIZER} is damaged: {error!r:.200}; repair it, "
                 "or download it again"
             ) from None
     if named := sorted((folder / TEMPLATES).glob("*.jinja")):
-        sources = (
-            {"default": decoded(files[TEMPLATE], folder / TEMPLATE)} if TEMPLATE in files else {}
-        )
+        sources = {}
+        if TEMPLATE in files:
+            sources["default"] = decoded(files[TEMPLATE], folder / TEMPLATE)
         sources |= {path.stem: decoded(path.read_bytes(), path) for path in named}
         files = with_templates(files, sources)
     return {name: content for name, content in files.items() if name in names}
 
 
-def _is_of_a_run(folder: Path) -> bool:
+def _is_run_folder(folder: Path) -> bool:
     if (folder / hub.CONFIG).exists():
         return False
-    return any(
-        (folder / name).exists() for name in ("checkpoints", "events.jsonl", naming.MANIFEST)
-    ) or any(folder.glob("step-*"))
+    markers = ("checkpoints", "events.jsonl", naming.MANIFEST)
+    return any((folder / name).exists() for name in markers) or any(folder.glob("step-*"))
 
 
 def with_templates(files: Mapping[str, bytes], sources: Mapping[str, str]) -> dict[str, bytes]:
@@ -210,10 +208,8 @@ def with_templates(files: Mapping[str, bytes], sources: Mapping[str, str]) -> di
     if sources.keys() == {"default"}:
         return {**files, TEMPLATE: sources["default"].encode()}
     listed = [{"name": name, "template": source} for name, source in sources.items()]
-    return _with_settings(
-        {name: content for name, content in files.items() if name != TEMPLATE},
-        {"chat_template": listed},
-    )
+    others = {name: content for name, content in files.items() if name != TEMPLATE}
+    return _with_settings(others, {"chat_template": listed})
 
 
 def with_special_tokens(files: Mapping[str, bytes], special: Mapping[str, str]) -> dict[str, bytes]:
@@ -228,9 +224,8 @@ def with_special_tokens(files: Mapping[str, bytes], special: Mapping[str, str]) 
         for name in {**present, **special}
         if in_config.get(name) != special.get(name)
     }
-    return _with_settings(
-        {name: content for name, content in files.items() if name != SPECIAL}, changes
-    )
+    others = {name: content for name, content in files.items() if name != SPECIAL}
+    return _with_settings(others, changes)
 
 
 def special_tokens(
@@ -240,8 +235,9 @@ def special_tokens(
 
     Raises: CheckpointError.
     """
-    older, config = (json_object(files.get(name), path_of(name)) for name in (SPECIAL, CONFIG))
-    return _named_tokens(older) | _named_tokens(config)
+    token_map = json_object(files.get(SPECIAL), path_of(SPECIAL))
+    config = json_object(files.get(CONFIG), path_of(CONFIG))
+    return _named_tokens(token_map) | _named_tokens(config)
 
 
 def _named_tokens(config: Json) -> dict[str, str]:
@@ -261,7 +257,7 @@ def _with_settings(files: Mapping[str, bytes], changes: Json) -> dict[str, bytes
     return {**files, CONFIG: (json.dumps(config | changes, indent=2) + "\n").encode()}
 
 
-def _with_class_applied(
+def _apply_tokenizer_class(
     folder: Path, files: dict[str, bytes], with_tokenizer: bool
 ) -> dict[str, bytes]:
     """Return the files with all that the tokenizer's class would add to them or replace in them."""
@@ -276,9 +272,8 @@ def _with_class_applied(
         config |= config.pop("extra_special_tokens")
 
     model = _optional_object(folder / hub.CONFIG)
-    declared = (config.get("tokenizer_class") or model.get("tokenizer_class") or "").removesuffix(
-        "Fast"
-    )
+    declared = config.get("tokenizer_class") or model.get("tokenizer_class") or ""
+    declared = declared.removesuffix("Fast")
     model_type = model.get("model_type", "")
     name = FIXED_CLASSES.get(model_type) or declared or USUAL_CLASSES.get(model_type, "")
     is_byte_level = re.search(rb'"type":\s*"ByteLevel"', files.get(TOKENIZER, b"")) is not None
@@ -292,17 +287,14 @@ def _with_class_applied(
     if kind:
         config = {**kind.special, **config}
     files = with_special_tokens(files, _named_tokens(config))
-    if (
-        with_tokenizer
-        and TOKENIZER in files
-        and (kind or CONFIG in files or config["added_tokens_decoder"] or SPECIAL in files)
-    ):
+    has_settings = kind or CONFIG in files or SPECIAL in files or config["added_tokens_decoder"]
+    if with_tokenizer and TOKENIZER in files and has_settings:
         steps = kind.steps(config) if kind and kind.is_byte_level == is_byte_level else {}
-        files[TOKENIZER] = _rebuilt(files[TOKENIZER], config, steps)
+        files[TOKENIZER] = _rebuild_tokenizer(files[TOKENIZER], config, steps)
     return files
 
 
-def _rebuilt(raw: bytes, config: Json, steps: Json) -> bytes:
+def _rebuild_tokenizer(raw: bytes, config: Json, steps: Json) -> bytes:
     """Return a tokenizer.json with other steps, and with the added tokens of the settings."""
     try:
         fields = json.loads(raw)
@@ -317,40 +309,37 @@ def _rebuilt(raw: bytes, config: Json, steps: Json) -> bytes:
         changes = {
             name: step
             for name, step in steps.items()
-            if _essence(step) != _essence(fields.get(name))
+            if _normalize_step(step) != _normalize_step(fields.get(name))
         }
         if steps and model.get("ignore_merges"):
             changes["model"] = model | {"ignore_merges": False}
     present = fields.get("added_tokens") or []
-    if (added := _added_tokens(present, config, vocabulary)) != present:
+    added = _added_tokens(present, config, vocabulary)
+    if added != present:
         changes["added_tokens"] = added
     return json.dumps(fields | changes).encode() if changes else raw
 
 
-def _essence(step: Any) -> Any:
-    """Return a step of a tokenizer without what cannot change a token, for comparisons."""
+def _normalize_step(step: Any) -> Any:
+    """Return a tokenizer's step without the fields that cannot change a token, for comparisons."""
     if isinstance(step, list):
-        return [_essence(part) for part in step]
+        return [_normalize_step(part) for part in step]
     if not isinstance(step, dict):
         return step
     fields = {"use_regex": True} | step
-    return {name: _essence(value) for name, value in fields.items() if name != "trim_offsets"}
+    return {
+        name: _normalize_step(value) for name, value in fields.items() if name != "trim_offsets"
+    }
 
 
 def _added_tokens(present: list[Json], config: Json, vocabulary: Mapping[str, int]) -> list[Json]:
-    """Return the `added_tokens` of a tokenizer.json with the listed and the special tokens of the
-    settings.
-    """
+    """Return a tokenizer.json's `added_tokens`, extended by those that the settings name."""
     tokens = {token["content"]: token for token in present}
     extra = config.get("extra_special_tokens") or config.get("additional_special_tokens") or []
     special = [config[name] for name in _named_tokens(config)] + extra
     special_texts = [_content(token) for token in special]
-    listed = [
-        token
-        for _, token in sorted(
-            config["added_tokens_decoder"].items(), key=lambda pair: int(pair[0])
-        )
-    ]
+    by_id = sorted(config["added_tokens_decoder"].items(), key=lambda pair: int(pair[0]))
+    listed = [token for _, token in by_id]
     listed_texts = {token["content"] for token in listed}
     for token, text in zip(special, special_texts, strict=True):
         if text and text not in tokens and text not in listed_texts:

@@ -19,7 +19,7 @@ from hpcai.data import files
 from hpcai.errors import DataError
 
 PIECE_BYTES = 1 << 18
-"""A rank reads and splits about so many bytes at a time."""
+"""A rank reads and splits about this many bytes at a time."""
 
 LONGEST_BYTES = 1 << 24
 """The longest text without a line break or a blank."""
@@ -64,14 +64,17 @@ def texts(sizes: Sequence[tuple[Path, int]], part: slice) -> Iterator[str]:
 
     Parts that cover all bytes yield each word once.
 
-    part: bytes of the files, one file after the other. A compressed file belongs to the part that
-    has its middle byte.
+    Args:
+        sizes: the files, with their sizes.
+        part: a range of bytes in the concatenation of the files. A compressed file belongs to the
+            part that has its middle byte.
+
     Raises: DataError for a file that is not text in UTF-8.
     """
     end = 0
     for path, size in sizes:
         begin = end
-        end = end + size
+        end += size
         start = max(part.start, begin) - begin
         stop = min(part.stop, end) - begin
         if start >= stop:
@@ -102,8 +105,8 @@ def _next_cut(path: Path, file: BinaryIO, position: int) -> int:
         return 0
     file.seek(position)
     raw = b""
-    while more := file.read(max(len(raw), 256)):
-        raw += more
+    while chunk := file.read(max(len(raw), 256)):
+        raw += chunk
         if cut := _CUT.search(raw):
             return position + cut.start()
         _require_short(path, raw, position)
@@ -112,16 +115,16 @@ def _next_cut(path: Path, file: BinaryIO, position: int) -> int:
 
 def _pieces(path: Path, content: BinaryIO, start: int, stop: int) -> Iterator[str]:
     pending = b""
-    while more := content.read(min(PIECE_BYTES, stop - start - len(pending))):
-        if cut := _CUT.search(more):
-            piece = pending + more[: cut.start()]
-            pending = more[cut.start() :]
-            yield _decoded(path, piece, start)
+    while chunk := content.read(min(PIECE_BYTES, stop - start - len(pending))):
+        if cut := _CUT.search(chunk):
+            piece = pending + chunk[: cut.start()]
+            pending = chunk[cut.start() :]
+            yield _decode_utf8(path, piece, start)
             start += len(piece)
         else:
-            pending += more
+            pending += chunk
             _require_short(path, pending, start)
-    yield _decoded(path, pending, start)
+    yield _decode_utf8(path, pending, start)
 
 
 def _require_short(path: Path, raw: bytes, start: int) -> None:
@@ -132,7 +135,7 @@ def _require_short(path: Path, raw: bytes, start: int) -> None:
         )
 
 
-def _decoded(path: Path, raw: bytes, start: int) -> str:
+def _decode_utf8(path: Path, raw: bytes, start: int) -> str:
     wrong = raw.find(0)
     if wrong < 0:
         try:
@@ -146,9 +149,7 @@ def _decoded(path: Path, raw: bytes, start: int) -> str:
 
 
 def joined(cells: Sequence[str]) -> Iterator[str]:
-    """Yield texts in pieces of about PIECE_BYTES, with null characters between them, since `split`
-    is slow on short texts.
-    """
+    """Join texts with null characters into pieces of about PIECE_BYTES, for `split`'s speed."""
     start = 0
     length = 0
     for stop, cell in enumerate(cells, 1):
@@ -174,13 +175,16 @@ def split(text: str) -> list[str]:
     points = np.frombuffer(text.encode("utf-32-le"), "<u4")
     kinds = _kinds(points)
     begins = np.zeros(len(points) + 3, bool)  # with room for the end of a contraction
+    # A word begins where the kind of character changes, and at the start of a line.
     begins[0] = True
     begins[1:-3] = (kinds[1:] != kinds[:-1]) | (points[:-1] == ord("\n"))
+    # The last white space of a run begins a word, and a blank joins the word after it.
     last_spaces = np.flatnonzero(
         (kinds[:-1] == _SPACE) & (kinds[1:] < _SPACE) & (points[:-1] != ord("\n"))
     )
     begins[last_spaces] = True
     begins[last_spaces[points[last_spaces] == ord(" ")] + 1] = False
+    # A contraction such as 'll is one word.
     apostrophes = np.flatnonzero(begins[:-3] & (points == ord("'")))
     for ending in ("s", "t", "re", "ve", "m", "ll", "d"):
         matches = apostrophes[apostrophes + len(ending) < len(points)]
@@ -188,12 +192,8 @@ def split(text: str) -> list[str]:
             matches = matches[points[matches + offset] == ord(letter)]
         begins[matches + 1] = False
         begins[matches + 1 + len(ending)] = True
-    return (
-        np.insert(points, np.flatnonzero(begins[1:-3]) + 1, 0)
-        .tobytes()
-        .decode("utf-32-le")
-        .split("\0")
-    )
+    separated = np.insert(points, np.flatnonzero(begins[1:-3]) + 1, 0)
+    return separated.tobytes().decode("utf-32-le").split("\0")
 
 
 def _kinds(points: Array) -> Array:
@@ -201,10 +201,9 @@ def _kinds(points: Array) -> Array:
     if kinds.all():
         return kinds
     for point in set(points[kinds == _UNKNOWN].tolist()):
-        category = unicodedata.category(chr(point))[0]
-        _KINDS[point] = (
-            _SPACE
-            if chr(point) in "\t\n\v\f\r\x85"
-            else {"L": _LETTER, "N": _NUMBER, "Z": _SPACE}.get(category, _OTHER)
-        )
+        if chr(point) in "\t\n\v\f\r\x85":
+            _KINDS[point] = _SPACE
+        else:
+            category = unicodedata.category(chr(point))[0]
+            _KINDS[point] = {"L": _LETTER, "N": _NUMBER, "Z": _SPACE}.get(category, _OTHER)
     return _KINDS.take(points)

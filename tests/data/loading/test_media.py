@@ -10,7 +10,7 @@ import pytest
 
 from hpcai.data import transforms
 from hpcai.data.loading import media
-from hpcai.data.loading.columns import BrokenCell, decoded
+from hpcai.data.loading.columns import BrokenCell, try_decode
 from hpcai.errors import DataError
 from tests.data.loading import files, laws
 
@@ -117,7 +117,7 @@ def test_odd_exif_data_break_no_image(form):
 def check_broken_or_unchanged(decode, content, variants):
     whole = decode(content)
     for variant in variants:
-        result = decoded(decode, variant)
+        result = try_decode(decode, variant)
         assert isinstance(result, BrokenCell) or np.array_equal(result, whole), (
             len(variant),
             len(content),

@@ -45,7 +45,7 @@ def held(monkeypatch):
 
     def measured(self, reader):
         broken = fill(self, reader)
-        sizes.append(columns.size_of(self._rows))
+        sizes.append(columns.nbytes_of(self._rows))
         return broken
 
     monkeypatch.setattr(store.SampleStore, "fill", measured)
@@ -159,7 +159,7 @@ def test_a_large_row_group_is_surveyed_and_peeked_in_parts(tmp_path, monkeypatch
 
     def size(rows, numbers, broken):
         assert rows["id"].tolist() == numbers.tolist()
-        return columns.size_of(rows)
+        return columns.nbytes_of(rows)
 
     assert max(survey.survey(small.index, small.ranks, size, max, 0)) < LIMIT / 2
     blocks = []

@@ -1,4 +1,4 @@
 """The file formats that the loader reads.
 
-A new format is a subclass of Format and a row of `table.FORMATS`.
+A new format is a subclass of FileFormat and a row of `table.FORMATS`.
 """

@@ -12,11 +12,11 @@ from typing import Any
 from hpcai.data.loading import lazy_arrow as pa
 from hpcai.data.loading.columns import (
     FileColumn,
-    has_gaps,
-    of_schema,
-    of_type,
+    as_nullable,
+    from_arrow_type,
+    from_schema,
+    has_nulls,
     require_valid,
-    with_gaps,
 )
 from hpcai.data.loading.formats.format import BLOCK_BYTES, FileFormat, FileShard, ReadOptions
 from hpcai.data.loading.storage import DataFile, RangeFile, Storage
@@ -25,9 +25,7 @@ MIN_PART_BYTES = 4 << 20
 """A large block is decoded in parts of 1/64 of a rank's memory, or of this size if that is more."""
 
 CHUNK_BYTES = 800
-"""About the memory of a parsed footer for each column of each row group, beside names and
-statistics.
-"""
+"""The approximate memory of a parsed footer per column chunk, beside names and statistics."""
 
 LEVEL_BYTES = 8
 """About the memory that decoding takes for each value of a nested column, beside the value."""
@@ -39,50 +37,46 @@ PROBED_ROWS = 16
 """The rows of a first part, where a footer does not tell their size."""
 
 _SHORT = 64
-"""Texts that take fewer bytes a cell in a file may be indices into a dictionary of long ones, so
-their size is checked first.
-"""
+"""Texts with fewer stored bytes per cell may be dictionary indices, and so expand greatly."""
 
 
 def _expanded_size(table: Any) -> int:
     """Return the bytes of the texts that a table's dictionaries stand for."""
-    chunks = (chunk for column in table.columns for chunk in getattr(column, "chunks", [column]))
-    return sum(
-        pa.compute.sum(
-            pa.compute.binary_length(chunk.dictionary).take(chunk.indices), min_count=0
-        ).as_py()
-        for chunk in chunks
-        if isinstance(chunk, pa.DictionaryArray)
-        and of_type("", chunk.type).kind in ("text", "bytes")
-    )
+    size = 0
+    for column in table.columns:
+        for chunk in getattr(column, "chunks", [column]):
+            is_dictionary = isinstance(chunk, pa.DictionaryArray)
+            if is_dictionary and from_arrow_type("", chunk.type).kind in ("text", "bytes"):
+                lengths = pa.compute.binary_length(chunk.dictionary).take(chunk.indices)
+                size += pa.compute.sum(lengths, min_count=0).as_py()
+    return size
 
 
 def _part_bytes(options: ReadOptions) -> int:
     return max(MIN_PART_BYTES, options.block_limit // 32)
 
 
-def _in_parts(batch: Any, max_bytes: int) -> Iterator[Any]:
+def _split_batch(batch: Any, max_bytes: int) -> Iterator[Any]:
     """Yield slices of a batch whose dictionaries stand for at most these bytes, or single rows."""
     if len(batch) > 1 and _expanded_size(batch) > max_bytes:
-        yield from _in_parts(batch.slice(0, len(batch) // 2), max_bytes)
-        yield from _in_parts(batch.slice(len(batch) // 2), max_bytes)
+        yield from _split_batch(batch.slice(0, len(batch) // 2), max_bytes)
+        yield from _split_batch(batch.slice(len(batch) // 2), max_bytes)
     else:
         yield batch
 
 
-def _needing_gaps(columns: Sequence[FileColumn], options: ReadOptions) -> list[FileColumn]:
+def _maybe_nullable(columns: Sequence[FileColumn], options: ReadOptions) -> list[FileColumn]:
     """Return the columns to read whose type depends on whether values are missing."""
     return [
-        column for column in columns if options.wants(column.name) and with_gaps(column) != column
+        column for column in columns if options.wants(column.name) and as_nullable(column) != column
     ]
 
 
-def _marked(columns: tuple[FileColumn, ...], incomplete: set[str]) -> tuple[FileColumn, ...]:
-    return (
-        tuple(with_gaps(column) if column.name in incomplete else column for column in columns)
-        if incomplete
-        else columns
-    )
+def _make_nullable(columns: tuple[FileColumn, ...], incomplete: set[str]) -> tuple[FileColumn, ...]:
+    """Return the columns, with those named in `incomplete` made nullable."""
+    if not incomplete:
+        return columns
+    return tuple(as_nullable(column) if column.name in incomplete else column for column in columns)
 
 
 def open_parquet(source: Any, **options: Any) -> pa.parquet.ParquetFile:
@@ -96,10 +90,10 @@ def open_parquet(source: Any, **options: Any) -> pa.parquet.ParquetFile:
 
 
 def open_ipc(source: Any, fields: Sequence[int] = ()) -> tuple[pa.Schema, Iterator[pa.RecordBatch]]:
-    """Return the schema and the batches of a seekable file in Arrow's file format or its stream
-    format.
+    """Return the schema and the batches of a seekable file in Arrow's file or stream format.
 
-    fields: the numbers of the columns to read; by default all.
+    Args:
+        fields: the numbers of the columns to read; by default all.
     """
     if _is_ipc_file(source):
         reader = pa.ipc.open_file(source, options=_ipc_options(fields))
@@ -129,7 +123,8 @@ class _FooterCache:
                 if file in self._footers:
                     return self._footers[file]
                 while self._bytes > self._max_bytes:
-                    self._bytes -= _footer_bytes(self._footers.popitem(last=False)[1])
+                    _, oldest = self._footers.popitem(last=False)
+                    self._bytes -= _footer_bytes(oldest)
             reader = pa.parquet.ParquetReader()
             with _open(self._storage, file) as source:
                 reader.open(source)
@@ -141,10 +136,8 @@ class _FooterCache:
 
 
 def _footer_bytes(footer: pa.parquet.FileMetaData) -> int:
-    return int(
-        CHUNK_BYTES * (footer.num_columns + 1) * (footer.num_row_groups + 1)
-        + footer.serialized_size
-    )
+    chunks = (footer.num_columns + 1) * (footer.num_row_groups + 1)
+    return int(CHUNK_BYTES * chunks + footer.serialized_size)
 
 
 def _open(storage: Storage, file: DataFile) -> Any:
@@ -169,18 +162,20 @@ class Parquet(FileFormat):
         footer = self._footers.get(shard.files[0])
         groups = [footer.row_group(i) for i in range(footer.num_row_groups)]
         columns = self._columns(footer)
-        doubtful = _leaves(footer, _needing_gaps(columns, self.options))
-        columns = _marked(columns, self._incomplete(shard.files[0], footer, doubtful))
+        maybe_nullable = _leaves(footer, _maybe_nullable(columns, self.options))
+        columns = _make_nullable(
+            columns, self._columns_with_nulls(shard.files[0], footer, maybe_nullable)
+        )
         wanted = [column for column in columns if self.options.wants(column.name)]
         width = sum(column.width for column in wanted)
         leaves = _leaves(footer, [column for column in wanted if column.kind != "numbers"])
         sizes = [group.num_rows * width + _cell_bytes(group, leaves) for group in groups]
         return FileShard(shard.files, columns, [group.num_rows for group in groups], sizes)
 
-    def _incomplete(
+    def _columns_with_nulls(
         self, file: DataFile, footer: pa.parquet.FileMetaData, leaves: dict[int, FileColumn]
     ) -> set[str]:
-        """Return the names of the columns that lack values.
+        """Return the names of the columns that have nulls.
 
         Only chunks without statistics are read.
         """
@@ -188,8 +183,10 @@ class Parquet(FileFormat):
             return set()
         schema = _schema(footer)
         optional = [leaf for leaf in leaves if schema.column(leaf).max_definition_level]
+        if not optional:
+            return set()
         names = set()
-        for block in range(footer.num_row_groups if optional else 0):
+        for block in range(footer.num_row_groups):
             group = footer.row_group(block)
             unknown = []
             for leaf in optional:
@@ -199,29 +196,24 @@ class Parquet(FileFormat):
                 elif statistics.null_count:
                     names.add(leaves[leaf].name)
             if unknown and group.num_rows:
-                names.update(
-                    self._find_gaps(file, footer, block, {leaf: leaves[leaf] for leaf in unknown})
-                )
+                unknown_leaves = {leaf: leaves[leaf] for leaf in unknown}
+                names.update(self._scan_for_nulls(file, footer, block, unknown_leaves))
         return names
 
-    def _find_gaps(
+    def _scan_for_nulls(
         self, file: DataFile, footer: Any, block: int, leaves: dict[int, FileColumn]
     ) -> Iterator[str]:
         with _open(self.storage, file) as source:
             reader = open_parquet(source, metadata=footer, buffer_size=BLOCK_BYTES).reader
             try:
                 for leaf, column in leaves.items():
-                    batches = reader.iter_batches(
-                        max(1, BLOCK_BYTES // max(column.width, 1)),
-                        [block],
-                        [leaf],
-                        use_threads=False,
-                    )
-                    if any(has_gaps(batch[0]) for batch in batches):
+                    batch_rows = max(1, BLOCK_BYTES // max(column.width, 1))
+                    batches = reader.iter_batches(batch_rows, [block], [leaf], use_threads=False)
+                    if any(has_nulls(batch[0]) for batch in batches):
                         yield column.name
             except (pa.ArrowException, OSError) as error:
+                # Only I/O errors propagate. Damage is left to the read, which loses just one block.
                 if getattr(error, "errno", None):
-                    # damage is left to the read, where it costs only this block
                     raise
 
     def _columns(self, footer: pa.parquet.FileMetaData) -> tuple[FileColumn, ...]:
@@ -236,10 +228,9 @@ class Parquet(FileFormat):
             and _schema(last[0]).equals(_schema(footer))
         ):
             return last[1]
-        columns = of_schema(_schema(footer).to_arrow_schema())
-        self._last = (
-            (footer, columns) if _footer_bytes(footer) <= _part_bytes(self.options) else None
-        )
+        columns = from_schema(_schema(footer).to_arrow_schema())
+        is_small = _footer_bytes(footer) <= _part_bytes(self.options)
+        self._last = (footer, columns) if is_small else None
         return columns
 
     def read_parts(
@@ -251,18 +242,19 @@ class Parquet(FileFormat):
         leaves = _leaves(footer, columns)
         max_bytes = _part_bytes(self.options)
         size = group.num_rows * sum(column.width for column in columns) + _cell_bytes(group, leaves)
-        cost = size
-        hidden = 0
-        repeating = []
+        # Estimate the memory of decoding the row group at once.
+        peak_bytes = size
+        hidden_bytes = 0
+        repeating = []  # the columns to keep dictionary-encoded
         for leaf, column in leaves.items():
             if column.kind != "numbers" or column.shape:
                 chunk = group.column(leaf)
-                cost += _decoding_bytes(chunk, column)
+                peak_bytes += _decoding_bytes(chunk, column)
                 if _is_repeating(chunk, column):
                     repeating.append(column.name)
                 else:
-                    hidden += _hidden_bytes(chunk, column)
-        may_grow = hidden > max_bytes
+                    hidden_bytes += _hidden_bytes(chunk, column)
+        may_grow = hidden_bytes > max_bytes
         if size > max_bytes:
             # parts don't help with very many columns, since each keeps a page and a dictionary in
             # memory
@@ -278,34 +270,27 @@ class Parquet(FileFormat):
             reader = open_parquet(
                 source, metadata=footer, read_dictionary=repeating, buffer_size=buffer_size
             ).reader
-            if cost <= max_bytes and not may_grow:
-                batches = iter(
-                    [reader.read_row_group(block, column_indices=[*leaves], use_threads=False)]
-                )
+            if peak_bytes <= max_bytes and not may_grow:
+                table = reader.read_row_group(block, column_indices=[*leaves], use_threads=False)
+                batches = iter([table])
             else:
-                max_rows = max(1, group.num_rows * max_bytes // cost)
-                batches = _batches(
-                    reader,
-                    block,
-                    [*leaves],
-                    PROBED_ROWS if may_grow else max_rows,
-                    max_rows,
-                    max_bytes,
-                )
+                max_rows = max(1, group.num_rows * max_bytes // peak_bytes)
+                first_rows = PROBED_ROWS if may_grow else max_rows
+                batches = _batches(reader, block, [*leaves], first_rows, max_rows, max_bytes)
             for batch in batches:
-                for part in _in_parts(batch, max_bytes) if repeating else [batch]:
+                parts = _split_batch(batch, max_bytes) if repeating else [batch]
+                for part in parts:
                     yield dict(zip(part.schema.names, part.columns, strict=True))
 
 
 def _batches(
     reader: Any, block: int, leaves: list[int], first_rows: int, max_rows: int, max_bytes: int
 ) -> Iterator[Any]:
-    """Yield a row group in batches, each as long as the size of the rows before it allows."""
+    """Yield a row group in batches, adapting their length to the size of the rows seen so far."""
+    min_rows = min(PROBED_ROWS, max_rows)
     for batch in reader.iter_batches(min(first_rows, max_rows), [block], leaves, use_threads=False):
         fitting = len(batch) * max_bytes // max(batch.get_total_buffer_size(), 1)
-        reader.set_batch_size(
-            max(min(PROBED_ROWS, max_rows), min(fitting, max_rows, 64 * len(batch)))
-        )
+        reader.set_batch_size(max(min_rows, min(fitting, max_rows, 64 * len(batch))))
         yield batch
 
 
@@ -324,12 +309,10 @@ def _cell_bytes(group: Any, leaves: dict[int, FileColumn]) -> int:
     for i, column in leaves.items():
         if column.kind not in ("numbers", "nullable"):
             chunk = group.column(i)
-            has_numbers = column.dtype is not None
-            size += (
-                chunk.num_values * column.dtype.itemsize
-                if has_numbers
-                else chunk.total_uncompressed_size
-            )
+            if column.dtype is None:
+                size += chunk.total_uncompressed_size
+            else:
+                size += chunk.num_values * column.dtype.itemsize
     return size
 
 
@@ -351,22 +334,18 @@ def _is_repeating(chunk: Any, column: FileColumn) -> bool:
 
 
 def _hidden_bytes(chunk: Any, column: FileColumn) -> int:
-    """Return the most that a column chunk can grow to if its cells refer to a dictionary or to
-    their neighbors; else 0.
-    """
+    """Return the worst-case size of a dictionary- or delta-encoded byte column chunk; else 0."""
     if column.dtype is not None or not chunk.physical_type.endswith("BYTE_ARRAY"):
         return 0
     if chunk.has_dictionary_page:
-        data_bytes = chunk.total_compressed_size - (
-            chunk.data_page_offset - chunk.dictionary_page_offset
-        )
-        # else the writer has given up on its dictionary
-        refers = data_bytes < _SHORT * chunk.num_values
+        dictionary_bytes = chunk.data_page_offset - chunk.dictionary_page_offset
+        data_bytes = chunk.total_compressed_size - dictionary_bytes
+        # Larger data pages mean that the writer has given up on its dictionary.
+        can_expand = data_bytes < _SHORT * chunk.num_values
     else:
-        refers = not {"DELTA_BYTE_ARRAY", "PLAIN_DICTIONARY", "RLE_DICTIONARY"}.isdisjoint(
-            chunk.encodings
-        )
-    return int(chunk.num_values * chunk.total_uncompressed_size) if refers else 0
+        expanding = {"DELTA_BYTE_ARRAY", "PLAIN_DICTIONARY", "RLE_DICTIONARY"}
+        can_expand = not expanding.isdisjoint(chunk.encodings)
+    return int(chunk.num_values * chunk.total_uncompressed_size) if can_expand else 0
 
 
 def _schema(footer: pa.parquet.FileMetaData) -> pa.parquet.ParquetSchema:
@@ -380,9 +359,7 @@ def _schema(footer: pa.parquet.FileMetaData) -> pa.parquet.ParquetSchema:
 def _leaves(
     footer: pa.parquet.FileMetaData, columns: Sequence[FileColumn]
 ) -> dict[int, FileColumn]:
-    """Return the file's flat columns that belong to these columns: by the number of each, the
-    column that it belongs to.
-    """
+    """Map the number of each Parquet leaf column to the one of `columns` that it belongs to."""
     if not columns:
         return {}
     by_name = {column.name: column for column in columns}
@@ -401,8 +378,7 @@ def _leaves(
 
 
 class ArrowFiles(FileFormat):
-    """Arrow's file format (Feather 2), and its stream format, in which Hugging Face's `datasets`
-    saves.
+    """Arrow's file format (Feather 2), and its stream format, which Hugging Face's `datasets` uses.
 
     The layout of a stream is the offset of each record batch. A stream with dictionaries is one
     block, since a batch needs those before it.
@@ -413,41 +389,35 @@ class ArrowFiles(FileFormat):
     compresses_cells = True
 
     def _source(self, file: DataFile) -> pa.NativeFile:
-        return (
-            pa.PythonFile(RangeFile(self.storage, file, 1 << 16), "r")
-            if file.is_remote
-            else pa.OSFile(file.path)
-        )
+        if file.is_remote:
+            return pa.PythonFile(RangeFile(self.storage, file, 1 << 16), "r")
+        return pa.OSFile(file.path)
 
     def scan(self, shard: FileShard) -> FileShard:
         """See FileFormat."""
         rows = []
         sizes = []
-        pages = _mapped(shard.files[0])
-        with (
-            pa.BufferReader(pa.py_buffer(pages))
-            if pages
-            else self._source(shard.files[0]) as source
-        ):
+        pages = _mmap_file(shard.files[0])
+        source = pa.BufferReader(pa.py_buffer(pages)) if pages else self._source(shard.files[0])
+        with source:
             is_file = _is_ipc_file(source)
             schema, _ = open_ipc(source)
-            columns = of_schema(schema)
-            _, batches = open_ipc(
-                source, [i for i, name in enumerate(schema.names) if self.options.wants(name)]
-            )
+            columns = from_schema(schema)
+            fields = [i for i, name in enumerate(schema.names) if self.options.wants(name)]
+            _, batches = open_ipc(source, fields)
             offsets = [source.tell()]
-            doubtful = _needing_gaps(columns, self.options)
+            maybe_nullable = _maybe_nullable(columns, self.options)
             incomplete: set[str] = set()
             for batch in batches:
                 incomplete.update(
-                    column.name for column in doubtful if has_gaps(batch[column.name])
+                    column.name for column in maybe_nullable if has_nulls(batch[column.name])
                 )
                 rows.append(batch.num_rows)
                 sizes.append(batch.nbytes)
                 offsets.append(source.tell())
                 if pages and len(pages) > MIN_PART_BYTES:
                     pages.madvise(mmap.MADV_DONTNEED)  # else the process would grow with the file
-        columns = _marked(columns, incomplete)
+        columns = _make_nullable(columns, incomplete)
         if not is_file and "dictionary<" in str(schema.types):
             return FileShard(shard.files, columns, [sum(rows)], [sum(sizes)], ())
         return FileShard(shard.files, columns, rows, sizes, None if is_file else offsets)
@@ -462,7 +432,7 @@ class ArrowFiles(FileFormat):
             batch.validate()
             for values in batch.columns:
                 require_valid(values)  # offsets come from the file as they are
-            for part in _in_parts(batch, _part_bytes(self.options)):
+            for part in _split_batch(batch, _part_bytes(self.options)):
                 if len(names) == len(shard.columns):
                     yield {name: part[name] for name in names}
                 else:  # a view would keep the other columns in memory
@@ -471,26 +441,26 @@ class ArrowFiles(FileFormat):
     def _batches(self, shard: FileShard, block: int, names: set[str]) -> Iterator[pa.RecordBatch]:
         """Yield the record batches of a block, with at least these columns."""
         (file,) = shard.files
-        # each column would be a request
+        # A remote file is read with all columns, since each column would be a request.
         is_local_subset = len(names) < len(shard.columns) and not file.is_remote
         with self._source(file) as source:
-            fields = (
-                [i for i, name in enumerate(open_ipc(source)[0].names) if name in names]
-                if is_local_subset
-                else []
-            )
-            if shard.layout is None:
+            fields = []
+            if is_local_subset:
+                schema, _ = open_ipc(source)
+                fields = [i for i, name in enumerate(schema.names) if name in names]
+            if shard.layout is None:  # the file format
                 yield pa.ipc.open_file(source, options=_ipc_options(fields)).get_batch(block)
-            elif not shard.layout:
-                yield from open_ipc(source, fields)[1]
+            elif not shard.layout:  # a stream with dictionaries
+                _, batches = open_ipc(source, fields)
+                yield from batches
             else:
                 schema, _ = open_ipc(source)
-                yield pa.ipc.read_record_batch(
-                    pa.py_buffer(self.storage.read(file, *shard.layout[block : block + 2])), schema
-                )
+                start, stop = shard.layout[block : block + 2]
+                content = pa.py_buffer(self.storage.read(file, start, stop))
+                yield pa.ipc.read_record_batch(content, schema)
 
 
-def _mapped(file: DataFile) -> mmap.mmap | None:
+def _mmap_file(file: DataFile) -> mmap.mmap | None:
     """Return a local file in memory, so that a scan reads only the pages that it touches."""
     if file.is_remote or not file.size:
         return None

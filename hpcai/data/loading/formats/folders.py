@@ -23,7 +23,8 @@ FILES_PER_SHARD = 8
 """A rank unpacks a whole shard to read one of its files (see ShardList)."""
 
 _NO_CLASS = re.compile(
-    r"((jpeg)?images?|imgs?|photos|audios?|sounds|wavs?|clips|data|files|unlabell?ed|train|test|val)",
+    r"((jpeg)?images?|imgs?|photos|audios?|sounds|wavs?|clips|data|files|unlabell?ed"
+    r"|train|test|val)",
     re.IGNORECASE,
 )
 """The names of folders that hold all files of a split, whatever their classes."""
@@ -56,18 +57,16 @@ class ImageFolder(FileFormat):
                     "class, as the others are; move the file, or leave out the column 'label'"
                 )
             names = {*folders, *(_class_of(file) for file in listed if file.split)} - {""}
-            classes = (
-                sorted(sorted(names), key=int)
-                if all(name.isdecimal() for name in names)
-                else sorted(names)
-            )
+            classes = sorted(names)
+            if all(name.isdecimal() for name in names):
+                classes.sort(key=int)
             numbers = {name: number for number, name in enumerate(classes)}
             labels = [numbers[folder] for folder in folders]
             columns.append(
                 FileColumn("label", "numbers", np.dtype(np.int64), classes=tuple(classes))
             )
-        holds_content = self.options.wants(self.kind)
-        sizes = [file.size * holds_content + len(file.name) + 32 for file in files]
+        reads_content = self.options.wants(self.kind)
+        sizes = [(file.size if reads_content else 0) + len(file.name) + 32 for file in files]
         rows = [1] * len(files)
         parts = (
             slice(start, start + FILES_PER_SHARD) for start in range(0, len(files), FILES_PER_SHARD)
@@ -88,7 +87,9 @@ class ImageFolder(FileFormat):
         values: dict[str, Any] = {"file": [file.name.encode(errors="replace").decode()]}
         if "label" in names:
             values["label"] = np.array(shard.layout[block : block + 1], np.int64)
-        return values | ({self.kind: [self.storage.read(file)]} if self.kind in names else {})
+        if self.kind in names:
+            values[self.kind] = [self.storage.read(file)]
+        return values
 
     def describe(self, shard: FileShard, block: int, row: int | None = None) -> str:
         """Return the file's path."""
@@ -109,9 +110,7 @@ def _class_of(file: DataFile) -> str:
 
 
 def _tree(files: list[DataFile]) -> dict[str, dict[str, set[str]]]:
-    """Return for each split its top folders, each with its subfolders. "" stands for the files of
-    no folder.
-    """
+    """Return, by split and top folder, its subfolders. The folder "" stands for loose files."""
     tree: dict[str, dict[str, set[str]]] = collections.defaultdict(dict)
     for split, folder in sorted({(file.split, file.inner.rpartition("/")[0]) for file in files}):
         top, *below = folder.split("/")
@@ -120,9 +119,7 @@ def _tree(files: list[DataFile]) -> dict[str, dict[str, set[str]]]:
 
 
 def at_class_level(files: list[DataFile]) -> list[DataFile]:
-    """Return the files with inner names that lack the folders which only wrap a split, as
-    train/images/ does.
-    """
+    """Strip from the inner names any folders that only wrap a split, as in train/images/."""
     while True:
         tree = _tree(files)
         classes = {top for tops in tree.values() if len(tops) > 1 for top in tops}
@@ -134,12 +131,11 @@ def at_class_level(files: list[DataFile]) -> list[DataFile]:
         }
         if not wrappers:
             return files
-        files = [
-            file._replace(inner=file.inner.partition("/")[2])
-            if _class_of(file) in wrappers
-            else file
-            for file in files
-        ]
+        files = [_unwrap(file) if _class_of(file) in wrappers else file for file in files]
+
+
+def _unwrap(file: DataFile) -> DataFile:
+    return file._replace(inner=file.inner.partition("/")[2])
 
 
 def class_warnings(files: list[DataFile], split: str) -> Iterator[str]:
@@ -154,13 +150,14 @@ def class_warnings(files: list[DataFile], split: str) -> Iterator[str]:
     if "" in tops:
         return
     if len(repeated) > 1:
-        doubt = f"the folders {name_list(repeated)} recur within them"
+        problem = f"the folders {name_list(repeated)} recur within them"
     elif len({top for others in tree.values() for top in others}) == 1:
-        doubt = "that is only one"
+        problem = "that is only one"
     elif split and training and training.isdisjoint(tops):
-        doubt = "the training split has none of them"
+        problem = "the training split has none of them"
     else:
         return
+    classes = name_list([*tops])
     yield printable(
-        f"took the folders {name_list([*tops])} as classes, but {doubt}; expected SPLIT/CLASS/FILE"
+        f"took the folders {classes} as classes, but {problem}; expected SPLIT/CLASS/FILE"
     )

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from hpcai.core.text import in_bytes
 from hpcai.data.loading import lazy_arrow as pa
-from hpcai.data.loading.columns import FileColumn, with_gaps
+from hpcai.data.loading.columns import FileColumn, as_nullable
 from hpcai.data.loading.storage import DataFile, RangeFile, Storage
 from hpcai.errors import DataError
 
@@ -33,10 +33,12 @@ CODECS = {
 
 
 class ReadOptions(NamedTuple):
-    """How files are read; see `loader`. block_limit: the most bytes of a block.
+    """How files are read. See `loader` for the other fields.
 
-    verify: whether to make the checks too that read whole files at the start.
-    as_table: whether times are read as the reader of tables does; see `columns.times_as_in_tables`.
+    Attributes:
+        block_limit: the maximum bytes of a block.
+        verify: whether to also run the checks that read whole files at the start.
+        as_table: whether times are read as for tables; see `columns.times_as_in_tables`.
     """
 
     block_limit: int
@@ -56,11 +58,13 @@ class ReadOptions(NamedTuple):
 
 
 class FileShard(NamedTuple):
-    """A shard.
+    """A shard, and what a scan has found in it.
 
-    rows, sizes: the samples and the bytes in memory of each block; layout: the format's own notes.
-
-    skipped: for each sample that the scan has left out, the reason.
+    Attributes:
+        rows: the number of samples in each block.
+        sizes: the bytes in memory of each block.
+        layout: whatever the format needs to find a block.
+        skipped: for each sample that the scan has left out, the reason.
     """
 
     files: tuple[DataFile, ...]
@@ -112,26 +116,24 @@ class FileFormat:
         raise NotImplementedError
 
     def read(self, shard: FileShard, block: int, columns: Sequence[FileColumn]) -> dict[str, Any]:
-        """Return a block's values by column, as `columns.held` takes them."""
+        """Return a block's values by column, as `columns.to_stored` takes them."""
         raise NotImplementedError
 
     def read_parts(
         self, shard: FileShard, block: int, columns: Sequence[FileColumn]
     ) -> Iterator[dict[str, Any]]:
-        """Yield a block's values in consecutive parts. A format implements either this or `read`."""
+        """Yield a block's values in consecutive parts. A format implements this or `read`."""
         yield self.read(shard, block, columns)
 
     def common(self, first: FileColumn, second: FileColumn) -> FileColumn | None:
-        """Return the column for two columns of which neither holds the other's values; None if the
-        format allows none.
-        """
+        """Return a type for two columns that have no `common_column`; None if not allowed."""
         return None
 
-    def with_gaps(self, column: FileColumn) -> FileColumn | None:
+    def as_nullable(self, column: FileColumn) -> FileColumn | None:
         """Return the column if some shards lack it; None if the format does not allow that."""
-        # pandas writes its index only where that is no range
+        # pandas writes its index only if that is not a range
         is_index = column.name.startswith("__index_level_")
-        return with_gaps(column) if is_index else None
+        return as_nullable(column) if is_index else None
 
     def describe(self, shard: FileShard, block: int, row: int | None = None) -> str:
         """Return the place of a block, or of a row in it, for a message."""
@@ -139,15 +141,15 @@ class FileFormat:
         name = " and ".join(file.path for file in shard.files)
         if row is not None:
             return f"{name}, sample {first + row:,}"
-        return (
-            name
-            if len(shard.rows) == 1
-            else f"{name}, samples {first:,} to {first + shard.rows[block] - 1:,}"
-        )
+        if len(shard.rows) == 1:
+            return name
+        return f"{name}, samples {first:,} to {first + shard.rows[block] - 1:,}"
 
-    def open(self, file: DataFile, least: int = BLOCK_BYTES) -> Any:
-        """Return a file for reading and seeking. least: the fewest bytes of a request to a URL."""
-        return RangeFile(self.storage, file, least) if file.is_remote else open(file.path, "rb")
+    def open(self, file: DataFile, min_request: int = BLOCK_BYTES) -> Any:
+        """Open a file for reading and seeking, with at least `min_request` bytes per request."""
+        if file.is_remote:
+            return RangeFile(self.storage, file, min_request)
+        return open(file.path, "rb")
 
     def require_small(self, shard: FileShard, block: int, size: int) -> None:
         """Raise DataError if a block of `size` bytes is too large to read at once."""

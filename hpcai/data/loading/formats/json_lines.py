@@ -14,7 +14,13 @@ from typing import Any
 
 from hpcai.core.text import in_bytes, one_line
 from hpcai.data.loading import lazy_arrow as pa
-from hpcai.data.loading.columns import FileColumn, common, is_list, of_type, with_gaps
+from hpcai.data.loading.columns import (
+    FileColumn,
+    as_nullable,
+    common_column,
+    from_arrow_type,
+    is_list,
+)
 from hpcai.data.loading.formats.format import (
     BLOCK_BYTES,
     FileFormat,
@@ -48,25 +54,27 @@ class JsonLines(FileFormat):
     def scan(self, shard: FileShard) -> FileShard:
         """See FileFormat."""
         columns: dict[str, FileColumn] = {}
-        filled: dict[str, int] = {}
+        value_counts: dict[str, int] = {}
         rows = []
         sizes = []
         starts = [(0, 1)]
         skipped: list[str] = []
         for content in self._pieces(shard.files[0]):
             offset, line = starts[-1]
-            count, found = _types(content, line, skipped if self.options.skip_broken else None)
+            count, found = _infer_columns(
+                content, line, skipped if self.options.skip_broken else None
+            )
             for column, values in found:
                 known = columns.setdefault(column.name, column)
-                columns[column.name] = common(known, column) or self.common(known, column)
-                filled[column.name] = filled.get(column.name, 0) + values
+                columns[column.name] = common_column(known, column) or self.common(known, column)
+                value_counts[column.name] = value_counts.get(column.name, 0) + values
             rows.append(count)
             sizes.append(len(content) + count * len(found) * _OBJECT_BYTES)
             starts.append((offset + len(content), line + content.count(b"\n")))
             if len(skipped) > MAX_SKIPPED and len(skipped) > sum(rows):
                 raise ValueError(f"{skipped[0]}; most other lines are broken too")
         complete = tuple(
-            column if filled[name] == sum(rows) else with_gaps(column)
+            column if value_counts[name] == sum(rows) else as_nullable(column)
             for name, column in columns.items()
         )
         if codec_of(shard.files[0]):
@@ -76,18 +84,21 @@ class JsonLines(FileFormat):
     def _pieces(self, file: DataFile) -> Iterator[bytes]:
         """Yield the file in pieces of whole lines."""
         with RangeFile(self.storage, file, BLOCK_BYTES) as source:
-            stream = (
-                pa.CompressedInputStream(source, codec) if (codec := codec_of(file)) else source
-            )
+            codec = codec_of(file)
+            stream = pa.CompressedInputStream(source, codec) if codec else source
+            limit = min(self.options.block_limit, 1 << 28)
             rest = b""
             following = stream.read(BLOCK_BYTES)
-            while piece := following:
+            while following:
+                piece = following
                 following = stream.read(BLOCK_BYTES)
                 end = piece.rfind(b"\n") + 1 if following else len(piece)
                 if end:
                     yield rest + piece[:end]
-                rest = piece[end:] if end else rest + piece
-                if len(rest) > (limit := min(self.options.block_limit, 1 << 28)):
+                    rest = piece[end:]
+                else:
+                    rest += piece
+                if len(rest) > limit:
                     raise ValueError(
                         "expected an object on each line, got a line of more than "
                         f"{in_bytes(limit)}"
@@ -97,9 +108,9 @@ class JsonLines(FileFormat):
         """Return a column of objects, since JSON allows any value in each line."""
         return FileColumn(first.name, "object")
 
-    def with_gaps(self, column: FileColumn) -> FileColumn:
+    def as_nullable(self, column: FileColumn) -> FileColumn:
         """See FileFormat."""
-        return with_gaps(column)
+        return as_nullable(column)
 
     def read_parts(
         self, shard: FileShard, block: int, columns: Sequence[FileColumn]
@@ -111,29 +122,33 @@ class JsonLines(FileFormat):
         elif codec_of(file):
             line = 1
             for content in self._pieces(file):
-                yield _values(content, line, columns, bool(shard.skipped))
+                yield _parse_columns(content, line, columns, bool(shard.skipped))
                 line += content.count(b"\n")
         else:
             (start, line), (stop, _) = shard.layout[block : block + 2]
-            yield _values(self.storage.read(file, start, stop), line, columns, bool(shard.skipped))
+            yield _parse_columns(
+                self.storage.read(file, start, stop), line, columns, bool(shard.skipped)
+            )
 
 
-def _values(
+def _parse_columns(
     content: bytes, first_line: int, columns: Sequence[FileColumn], skips: bool
 ) -> dict[str, Any]:
     """Return the values of these lines by column.
 
     skips: whether the scan has left out lines of the file.
     """
-    if not skips and all(
+    has_arrow_types = all(
         column.kind in ("text", "numbers", "nullable", "list") for column in columns
-    ):
+    )
+    if has_arrow_types and not skips:
         schema = pa.schema([(column.name, _arrow_type(column)) for column in columns])
-        with contextlib.suppress(ValueError):  # Python's parser names the line, and takes more
-            table = _parsed(
-                content,
-                pa.json.ParseOptions(explicit_schema=schema, unexpected_field_behavior="ignore"),
+        # On failure fall back on Python's parser, which accepts more and names the line.
+        with contextlib.suppress(ValueError):
+            options = pa.json.ParseOptions(
+                explicit_schema=schema, unexpected_field_behavior="ignore"
             )
+            table = _parse_with_arrow(content, options)
             return {column.name: table[column.name] for column in columns}
     objects = parse_lines(content, first_line, [] if skips else None)
     return {column.name: [row.get(column.name) for row in objects] for column in columns}
@@ -142,14 +157,11 @@ def _values(
 def _arrow_type(column: FileColumn) -> pa.DataType:
     if column.kind == "text":
         return pa.large_string()
-    return (
-        pa.list_(pa.from_numpy_dtype(column.dtype))
-        if column.kind == "list"
-        else pa.from_numpy_dtype(column.dtype)
-    )
+    number_type = pa.from_numpy_dtype(column.dtype)
+    return pa.list_(number_type) if column.kind == "list" else number_type
 
 
-def _parsed(content: bytes, options: Any = None) -> pa.Table:
+def _parse_with_arrow(content: bytes, options: Any = None) -> pa.Table:
     if not _FIRST_OBJECT.match(content):  # Arrow crashes on a first line "null"
         raise ValueError("expected a JSON object")
     reading = pa.json.ReadOptions(use_threads=False, block_size=min(len(content) + 1, 1 << 30))
@@ -158,7 +170,7 @@ def _parsed(content: bytes, options: Any = None) -> pa.Table:
     return table
 
 
-def _types(
+def _infer_columns(
     content: bytes, first_line: int, skipped: list[str] | None
 ) -> tuple[int, list[tuple[FileColumn, int]]]:
     """Return the number of objects in these lines, and each column with its number of values.
@@ -166,7 +178,7 @@ def _types(
     Raises: ValueError.
     """
     with contextlib.suppress(pa.ArrowException, ValueError):
-        table = _parsed(content)
+        table = _parse_with_arrow(content)
         columns = zip(table.schema.names, table.columns, strict=True)
         found = [
             (_column(name, values), len(table) - values.null_count) for name, values in columns
@@ -193,7 +205,7 @@ def _column_of_cells(name: str, cells: list[Any]) -> FileColumn:
     if types == {str} and leaves is cells:
         return FileColumn(name, "text")
     if types == {bool} or types <= {int, float}:
-        # for integers that it would round
+        # Arrow raises for integers that it would round.
         with contextlib.suppress(pa.ArrowException, OverflowError):
             column = _column(name, pa.array(cells))
             return column._replace(has_large_integers=False) if float in types else column
@@ -205,7 +217,7 @@ def _column(name: str, values: Any) -> FileColumn:
 
     Arrow takes some texts for times; they stay texts.
     """
-    column = of_type(name, values.type)
+    column = from_arrow_type(name, values.type)
     while is_list(values.type):
         values = pa.compute.list_flatten(values)
     if pa.types.is_null(values.type):
@@ -229,10 +241,8 @@ def parse_lines(content: bytes, first_line: int, skipped: list[str] | None) -> l
             objects += _objects(line)
         except (ValueError, RecursionError) as error:
             problem = error.msg if isinstance(error, json.JSONDecodeError) else one_line(error)
-            reason = (
-                f"line {number:,}: expected a JSON "
-                f"object{', ' if problem.startswith('got ') else ': '}{problem}"
-            )
+            separator = ", " if problem.startswith("got ") else ": "
+            reason = f"line {number:,}: expected a JSON object{separator}{problem}"
             if skipped is None:
                 raise ValueError(reason) from None
             skipped.append(reason)

@@ -19,7 +19,7 @@ import numpy as np
 import xxhash
 
 from hpcai.data.loading import media
-from hpcai.data.loading.columns import BrokenCell, FileColumn, Kind, decoded
+from hpcai.data.loading.columns import BrokenCell, FileColumn, Kind, try_decode
 from hpcai.data.loading.formats.format import (
     BLOCK_BYTES,
     FileFormat,
@@ -57,6 +57,13 @@ _KINDS |= dict.fromkeys(("json", "pil", "ndarray", "str_int", "str_float"), "obj
 Among them are pickles, since reading a pickle runs its code.
 """
 
+_DECODERS: dict[str, Any] = {
+    "str": bytes.decode,
+    "json": json.loads,
+    "str_int": int,
+    "str_float": float,
+}
+
 
 class Mds(FileFormat):
     """A scan reads nothing beyond the index.
@@ -80,10 +87,8 @@ class Mds(FileFormat):
         folders = dict.fromkeys(file.name.rpartition("/")[0] for file in files)
         for index in sorted(indexes, key=lambda file: len(file.name)):
             for position, entry in enumerate(json.loads(self.storage.read(index))["shards"]):
-                entries |= {
-                    index.name.removesuffix(INDEX) + name: (position, entry)
-                    for name in names_of(entry)
-                }
+                for name in names_of(entry):
+                    entries[index.name.removesuffix(INDEX) + name] = (position, entry)
         if stray := next((file for file in files if file.name not in entries), None):
             raise DataError(
                 f"{stray.path}: expected {INDEX} beside the MDS shards; name the whole folder"
@@ -96,14 +101,14 @@ class Mds(FileFormat):
 
     def scan(self, shard: FileShard) -> FileShard:
         """See FileFormat."""
-        (file,), entry = shard.files, shard.layout
+        (file,) = shard.files
+        entry = shard.layout
         count = entry["samples"]
         size = entry["raw_data"]["bytes"]
-        if file.size != (expected := entry["zip_data"]["bytes"] if codec_of(file) else size):
-            raise ValueError(
-                f"expected {expected:,} bytes, as {INDEX} says, got "
-                f"{f'{file.size:,}' if file.size else 'none'}"
-            )
+        expected = entry["zip_data"]["bytes"] if codec_of(file) else size
+        if file.size != expected:
+            actual = f"{file.size:,}" if file.size else "none"
+            raise ValueError(f"expected {expected:,} bytes, as {INDEX} says, got {actual}")
         if not 0 <= count <= size // 4:
             raise ValueError(f"expected fewer samples in {size:,} bytes, got {count:,}")
         rows = [count] if codec_of(file) else even_blocks(count, size / max(count, 1))
@@ -119,32 +124,33 @@ class Mds(FileFormat):
                 for start in range(0, size, BLOCK_BYTES)
             )
             _require_hash(pieces, layout["hashes"])
-        return FileShard(
-            shard.files, columns, rows, [size * part // max(count, 1) for part in rows], layout
-        )
+        sizes = [size * part // max(count, 1) for part in rows]
+        return FileShard(shard.files, columns, rows, sizes, layout)
 
     def read(self, shard: FileShard, block: int, columns: Sequence[FileColumn]) -> dict[str, Any]:
         """See FileFormat."""
-        (file,), entry, count = shard.files, shard.layout, shard.rows[block]
+        (file,) = shard.files
+        entry = shard.layout
+        count = shard.rows[block]
         first = block * shard.rows[0]
-        whole = None
+        shard_bytes = None
         if len(shard.rows) == 1:
-            whole = self.unpacked(file) if codec_of(file) else self.storage.read(file)
-            _require_hash([whole], entry["hashes"])
+            shard_bytes = self.unpacked(file) if codec_of(file) else self.storage.read(file)
+            _require_hash([shard_bytes], entry["hashes"])
 
-        def part(start: int, stop: int) -> bytes:
-            if whole is None:
+        def read_range(start: int, stop: int) -> bytes:
+            if shard_bytes is None:
                 return self.storage.read(file, start, stop)
-            require_within(start, stop, len(whole))
-            return whole[start:stop]
+            require_within(start, stop, len(shard_bytes))
+            return shard_bytes[start:stop]
 
-        offsets = np.frombuffer(part(4 + 4 * first, 8 + 4 * (first + count)), "<u4").tolist()
-        content = part(offsets[0], offsets[-1])
+        offsets = np.frombuffer(read_range(4 + 4 * first, 8 + 4 * (first + count)), "<u4").tolist()
+        content = read_range(offsets[0], offsets[-1])
         fixed = entry["column_sizes"]
         head = struct.Struct(f"<{sum(not size for size in fixed)}I")
         split = functools.partial(_cells, head, fixed)
         samples = [
-            decoded(split, content[start - offsets[0] : stop - offsets[0]])
+            try_decode(split, content[start - offsets[0] : stop - offsets[0]])
             for start, stop in pairwise(offsets)
         ]
         values = {}
@@ -155,34 +161,26 @@ class Mds(FileFormat):
         return values
 
     def _values(self, encoding: str, cells: list[Any]) -> Any:
+        """Decode the cells of a column with this MDS encoding."""
         column = _column("", encoding)
-        decode: Any = {
-            "str": bytes.decode,
-            "json": json.loads,
-            "str_int": int,
-            "str_float": float,
-        }.get(encoding, bytes)
+        decode = _DECODERS.get(encoding, bytes)
         if column.kind == "numbers":
             if BrokenCell not in map(type, cells):
-                return np.frombuffer(b"".join(cells), column.dtype).reshape(
-                    len(cells), *column.shape
-                )
+                numbers = np.frombuffer(b"".join(cells), column.dtype)
+                return numbers.reshape(len(cells), *column.shape)
             decode = functools.partial(np.ndarray, column.shape, column.dtype)
         elif encoding == "pil":
             media.require("image", encoding)
             decode = self._image
         elif encoding.startswith("ndarray"):
             decode = functools.partial(_array, dtype=encoding.partition(":")[2])
-        return [decoded(decode, cell) for cell in cells]
+        return [try_decode(decode, cell) for cell in cells]
 
     def _image(self, cell: bytes) -> Any:
-        width, height, length = struct.unpack_from("<3I", cell)
-        return media.raw_image(
-            (width, height),
-            cell[12 : 12 + length].decode(),
-            cell[12 + length :],
-            self.options.image_mode,
-        )
+        width, height, mode_length = struct.unpack_from("<3I", cell)
+        mode = cell[12 : 12 + mode_length].decode()
+        pixels = cell[12 + mode_length :]
+        return media.raw_image((width, height), mode, pixels, self.options.image_mode)
 
 
 def names_of(entry: Any) -> list[str]:
@@ -192,17 +190,14 @@ def names_of(entry: Any) -> list[str]:
 
 def _require_hash(pieces: Iterable[bytes], hashes: dict[str, str]) -> None:
     """Raise ValueError unless the pieces have the fastest of these hashes."""
-    # xxh sorts last
-    name = max(
-        hashes.keys() & {*hashlib.algorithms_guaranteed, *xxhash.algorithms_available}, default=None
-    )
-    if name is None:
+    supported = hashes.keys() & {*hashlib.algorithms_guaranteed, *xxhash.algorithms_available}
+    if not supported:
         return
-    state = (
-        getattr(xxhash, name)()
-        if name.startswith("xxh")
-        else hashlib.new(name, usedforsecurity=False)
-    )
+    name = max(supported)  # xxh, the fastest, sorts last
+    if name.startswith("xxh"):
+        state = getattr(xxhash, name)()
+    else:
+        state = hashlib.new(name, usedforsecurity=False)
     for piece in pieces:
         state.update(piece)
     if state.hexdigest() != hashes[name]:
@@ -212,16 +207,16 @@ def _require_hash(pieces: Iterable[bytes], hashes: dict[str, str]) -> None:
 
 
 def _cells(head: struct.Struct, fixed_sizes: list[int | None], sample: bytes) -> list[bytes]:
-    """Return the cells of a sample. head: the sizes of those that have no fixed one."""
-    stated = iter(head.unpack_from(sample))
+    """Split a sample into its cells. `head` unpacks the sizes of those without a fixed size."""
+    variable_sizes = iter(head.unpack_from(sample))
     cells = []
-    at = head.size
+    offset = head.size
     for size in fixed_sizes:
-        size = size or next(stated)
-        cells.append(sample[at : at + size])
-        at += size
-    if at != len(sample):
-        raise ValueError(f"expected a sample of {len(sample):,} bytes, got {at:,}")
+        size = size or next(variable_sizes)
+        cells.append(sample[offset : offset + size])
+        offset += size
+    if offset != len(sample):
+        raise ValueError(f"expected a sample of {len(sample):,} bytes, got {offset:,}")
     return cells
 
 

@@ -16,6 +16,7 @@ import numpy as np
 from numpy.lib import format as npy_format
 from numpy.lib.stride_tricks import sliding_window_view
 
+from hpcai.core.integers import ceil_div
 from hpcai.core.text import counted
 from hpcai.data.loading.columns import FileColumn
 from hpcai.data.loading.formats.format import BLOCK_BYTES, FileFormat, FileShard, even_blocks
@@ -51,8 +52,7 @@ class NpyHeader(NamedTuple):
 
 
 class Npy(FileFormat):
-    """A file is a column with a row for each sample, named as the file is: x-001.npy and y-001.npy
-    are the columns x and y of one shard.
+    """Each file is a column of its name: x-001.npy and y-001.npy are columns x and y of one shard.
 
     The layout is the header of each file.
     """
@@ -66,19 +66,20 @@ class Npy(FileFormat):
         """See FileFormat."""
         groups: dict[tuple[Any, ...], list[DataFile]] = {}
         for file in files:
-            if self.options.wants(_parts(file)[0]):
-                groups.setdefault(
-                    (file.name.rpartition("/")[0], file.split, _parts(file)[1]), []
-                ).append(file)
-        return [FileShard(tuple(group)) for group in groups.values()] or super().shards(
-            files, listed
-        )
+            column, number = _parse_name(file)
+            if self.options.wants(column):
+                folder = file.name.rpartition("/")[0]
+                groups.setdefault((folder, file.split, number), []).append(file)
+        if not groups:
+            return super().shards(files, listed)
+        return [FileShard(tuple(group)) for group in groups.values()]
 
     def scan(self, shard: FileShard) -> FileShard:
         """See FileFormat."""
         headers = [self.header(file) for file in shard.files]
         counts = [header.shape[0] for header in headers]
-        if len(set(counts)) > 1 or len({_parts(file)[0] for file in shard.files}) < len(counts):
+        names = [_parse_name(file)[0] for file in shard.files]
+        if len(set(counts)) > 1 or len(set(names)) < len(names):
             files = ", ".join(
                 f"{file.path} with {counted(count, 'row')}"
                 for file, count in zip(shard.files, counts, strict=True)
@@ -88,8 +89,8 @@ class Npy(FileFormat):
                 "columns"
             )
         columns = tuple(
-            FileColumn(_parts(file)[0], "numbers", header.dtype.newbyteorder("="), header.shape[1:])
-            for file, header in zip(shard.files, headers, strict=True)
+            FileColumn(name, "numbers", header.dtype.newbyteorder("="), header.shape[1:])
+            for name, header in zip(names, headers, strict=True)
         )
         width = sum(column.width for column in columns)
         rows = even_blocks(counts[0], width)
@@ -102,12 +103,10 @@ class Npy(FileFormat):
         """
         with self.open(file, 4096) as source:
             version = npy_format.read_magic(source)
-            read = (
-                npy_format.read_array_header_1_0
-                if version == (1, 0)
-                else npy_format.read_array_header_2_0
-            )
-            shape, is_fortran, dtype = read(source)
+            if version == (1, 0):
+                shape, is_fortran, dtype = npy_format.read_array_header_1_0(source)
+            else:
+                shape, is_fortran, dtype = npy_format.read_array_header_2_0(source)
             offset = source.tell()
         if dtype.hasobject or not shape:
             actual = "Python objects" if dtype.hasobject else "a single number"
@@ -115,7 +114,8 @@ class Npy(FileFormat):
                 f"{file.path}: expected rows of numbers, got {actual}; save an array with a "
                 "numeric dtype"
             )
-        if file.size != (expected := offset + math.prod(shape) * dtype.itemsize):
+        expected = offset + math.prod(shape) * dtype.itemsize
+        if file.size != expected:
             advice = "; save one array in each file" if file.size > expected else ""
             raise ValueError(
                 f"expected {expected:,} bytes for the shape {shape}, got {file.size:,}{advice}"
@@ -132,25 +132,24 @@ class Npy(FileFormat):
         }
 
     def _rows(self, file: DataFile, header: NpyHeader, first: int, count: int) -> Any:
-        """Return `count` rows.
-
-        In Fortran order they have a strip of the file for each value of a row.
-        """
+        """Read `count` rows, starting at row `first`."""
         total, *shape = header.shape
         width = math.prod(shape)
         itemsize = header.dtype.itemsize
 
         def content(start: int, length: int) -> bytes:
-            return self.storage.read(
-                file, header.offset + start * itemsize, header.offset + (start + length) * itemsize
-            )
+            offset = header.offset + start * itemsize
+            return self.storage.read(file, offset, offset + length * itemsize)
 
         if not header.is_fortran:
-            return np.frombuffer(content(first * width, count * width), header.dtype).reshape(
-                count, *shape
-            )
+            values = np.frombuffer(content(first * width, count * width), header.dtype)
+            return values.reshape(count, *shape)
+
+        # In Fortran order the rows have one strip of the file per element of a row. Strips that lie
+        # close together are read in one request.
         stride = total * itemsize
-        step = max(1, BLOCK_BYTES // stride) if (total - count) * itemsize <= _MAX_GAP_BYTES else 1
+        gap_bytes = (total - count) * itemsize
+        step = max(1, BLOCK_BYTES // stride) if gap_bytes <= _MAX_GAP_BYTES else 1
         strips = np.empty((width, count), header.dtype)
         for i in range(0, width, step):
             part = strips[i : i + step]
@@ -159,17 +158,19 @@ class Npy(FileFormat):
         return np.ascontiguousarray(strips.reshape(*reversed(shape), count).T)
 
 
-def _parts(file: DataFile) -> tuple[str, str]:
+def _parse_name(file: DataFile) -> tuple[str, str]:
     """Return the column and the shard's number that a file's name holds.
 
-    >>> [_parts(DataFile("", "", 0, "", name)) for name in ("y_.npy", "images-007.npy", "3.npy", "x1.npy")]
+    >>> names = ("y_.npy", "images-007.npy", "3.npy", "x1.npy")
+    >>> [_parse_name(DataFile("", "", 0, "", name)) for name in names]
     [('y', ''), ('images', '007'), ('x', '3'), ('x1', '')]
     """
     stem = file.inner.rpartition("/")[2].rpartition(".")[0].strip("-_.")
-    number = _NUMBER.search(stem)
-    return stem[: number.start() if number else None].strip("-_.") or "x", number[0].strip(
-        "-_."
-    ) if number else ""
+    match = _NUMBER.search(stem)
+    if not match:
+        return stem or "x", ""
+    column = stem[: match.start()].strip("-_.")
+    return column or "x", match[0].strip("-_.")
 
 
 class TokenFiles(Npy):
@@ -187,30 +188,28 @@ class TokenFiles(Npy):
 
     def scan(self, shard: FileShard) -> FileShard:
         """See FileFormat."""
-        (file,), context = shard.files, self.options.context
+        (file,) = shard.files
+        context = self.options.context
         if context is None:
             raise UsageError(
                 f"{file.path}: expected the number of tokens in a sample, as in context=1024"
             )
-        shape, dtype, offset, _ = (
-            self.header(file) if file.name.lower().endswith(".npy") else self._plain_header(file)
-        )
+        is_npy = file.name.lower().endswith(".npy")
+        shape, dtype, offset, _ = self.header(file) if is_npy else self._plain_header(file)
         if len(shape) != 1 or dtype.kind not in "ui":
             raise DataError(
                 f"{file.path}: expected one row of integers as tokens, got {dtype} of shape {shape}"
             )
         column = FileColumn(TOKENS, "numbers", dtype.newbyteorder("="), (context + 1,))
         rows = even_blocks(max(shape[0] - 1, 0) // context, column.width)
-        return FileShard(
-            shard.files, (column,), rows, [count * column.width for count in rows], (dtype, offset)
-        )
+        sizes = [count * column.width for count in rows]
+        return FileShard(shard.files, (column,), rows, sizes, layout=(dtype, offset))
 
     def _plain_header(self, file: DataFile) -> NpyHeader:
-        magic, _, count = (
-            struct.unpack("<3i", self.storage.read(file, 0, 12))
-            if file.size >= _HEADER_BYTES
-            else (0, 0, 0)
-        )
+        """Describe a .bin file: by its llm.c header, else by the option `token_dtype`."""
+        magic = count = 0
+        if file.size >= _HEADER_BYTES:
+            magic, _, count = struct.unpack("<3i", self.storage.read(file, 0, 12))
         if magic in _MAGIC:
             dtype = np.dtype(_MAGIC[magic])
             offset = _HEADER_BYTES
@@ -222,31 +221,27 @@ class TokenFiles(Npy):
         else:
             dtype = np.dtype(self.options.token_dtype)
             offset = 0
-            count = -(-file.size // dtype.itemsize)
-            first = np.frombuffer(
-                self.storage.read(file, 0, min(file.size, 4096) // 16 * 16), dtype
-            )
+            count = ceil_div(file.size, dtype.itemsize)
+            probe = self.storage.read(file, 0, min(file.size, 4096) // 16 * 16)
+            first = np.frombuffer(probe, dtype)
             if len(first) >= 64 and first[::2].any() and not first[1::2].any():
                 raise DataError(
                     f"{file.path}: expected tokens of {dtype}, but every second one is 0, so they "
                     "seem wider; give another token_dtype, or save them as .npy"
                 )
-        if file.size != offset + count * dtype.itemsize:
+        expected = offset + count * dtype.itemsize
+        if file.size != expected:
             raise ValueError(
-                f"expected {offset + count * dtype.itemsize:,} bytes for {count:,} tokens of "
-                f"{dtype}, got {file.size:,}"
+                f"expected {expected:,} bytes for {count:,} tokens of {dtype}, got {file.size:,}"
             )
         return NpyHeader((count,), dtype, offset)
 
     def read(self, shard: FileShard, block: int, columns: Sequence[FileColumn]) -> dict[str, Any]:
         """See FileFormat."""
-        (dtype, offset), context = shard.layout, shard.columns[0].shape[0] - 1
+        dtype, offset = shard.layout
+        context = shard.columns[0].shape[0] - 1
         start = offset + block * shard.rows[0] * context * dtype.itemsize
-        content = self.storage.read(
-            shard.files[0], start, start + (shard.rows[block] * context + 1) * dtype.itemsize
-        )
-        return {
-            TOKENS: sliding_window_view(np.frombuffer(content, dtype), context + 1)[
-                ::context
-            ].copy()
-        }
+        stop = start + (shard.rows[block] * context + 1) * dtype.itemsize
+        tokens = np.frombuffer(self.storage.read(shard.files[0], start, stop), dtype)
+        windows = sliding_window_view(tokens, context + 1)[::context]
+        return {TOKENS: windows.copy()}

@@ -1,6 +1,4 @@
-"""The table of formats, and the choice among them by the names of files, or else by their first
-bytes.
-"""
+"""The table of formats, and the choice among them by file names, or else by the first bytes."""
 
 from __future__ import annotations
 
@@ -36,19 +34,19 @@ _MAYBE_PARQUET = re.compile(
 )
 _NOTE = re.compile(
     r"_[^.]*|(readme|licen[cs]e|notice|copying|citation|makefile|\w+sums)(\.\w+)?"
-    r"|.*\.(md|rst|pdf|html|ya?ml|toml|ini|cfg|py|pyc|ipynb|sh|log|lock|crc|md5|sha\d+|idx)|thumbs\.db"
-    r"|(\w*[-_.])?(infos?|state|stats|config|meta|metadata|index|tokenizer|vocab|merges|schema|sizes|manifest|dict|map|classes|notes)"
+    r"|.*\.(md|rst|pdf|html|ya?ml|toml|ini|cfg|py|pyc|ipynb|sh|log|lock|crc|md5|sha\d+|idx)"
+    r"|thumbs\.db"
+    r"|(\w*[-_.])?(infos?|state|stats|config|meta|metadata|index|tokenizer|vocab|merges|schema"
+    r"|sizes|manifest|dict|map|classes|notes)"
     r"\.(json|txt|pkl)",
     re.IGNORECASE,
 )
 _SIDECARS = (".txt", ".json", ".csv", ".xml", ".db")
 
 
-def is_note(file: DataFile, form: type[FileFormat]) -> bool:
-    """Return whether a file's name is that of documentation or metadata beside files of this
-    format.
-    """
-    if form.splits_by_folder and file.name.lower().endswith(_SIDECARS):
+def is_note(file: DataFile, format_class: type[FileFormat]) -> bool:
+    """Return whether a file's name is that of documentation or metadata for this format."""
+    if format_class.splits_by_folder and file.name.lower().endswith(_SIDECARS):
         return True
     return bool(_NOTE.fullmatch(file.name.rpartition("/")[2]))
 
@@ -64,71 +62,67 @@ def choose(
         return [file for file, name in zip(listed, names, strict=True) if name.endswith(suffixes)]
 
     formats = (TokenFiles,) if options.context else FORMATS
-    found = {form: files for form in formats if (files := ending_in(form.suffixes))}
-    if (
-        not options.context
-        and found.keys() <= {Parquet}
-        and (files := _by_content(Parquet, listed, storage))
-    ):
-        found[Parquet] = files
-    elif found.keys() == {JsonLines}:
-        found[JsonLines] = _by_content(JsonLines, listed, storage)
+    found = {
+        format_class: files
+        for format_class in formats
+        if (files := ending_in(format_class.suffixes))
+    }
+    if not options.context:
+        if found.keys() == {JsonLines}:
+            found[JsonLines] = _by_content(JsonLines, listed, storage)
+        elif found.keys() <= {Parquet} and (files := _by_content(Parquet, listed, storage)):
+            found[Parquet] = files
     if not found and not options.context:
-        # files of these kinds often lie beside those of another format
-        lines = [
+        # These two come last, since .json and .bin files often lie beside those of other formats.
+        json_files = [
             file
             for file in ending_in((".json",))
             if not is_note(file, JsonLines) or _has_lines(file, storage)
         ]
-        found = {
-            form: files
-            for form, files in ((TokenFiles, ending_in((".bin",))), (JsonLines, lines))
-            if files
-        }
+        if bin_files := ending_in((".bin",)):
+            found[TokenFiles] = bin_files
+        if json_files:
+            found[JsonLines] = json_files
     if len(found) > 1:
         kinds = " and ".join(
-            f"{counted(len(files), 'file')} of {form.name} (as {files[0].name})"
-            for form, files in found.items()
+            f"{counted(len(files), 'file')} of {format_class.name} (as {files[0].name})"
+            for format_class, files in found.items()
         )
         raise DataError(
             f"{source}: expected files of one format, got {kinds}; choose by a pattern, as in "
             "FOLDER/**/*.parquet"
         )
     if not found:
-        expected = (
-            "tokens in .npy or .bin files"
-            if options.context
-            else ", ".join(form.name for form in formats)
-        )
-        advice = (
-            "; for CSV tables give --data csv:PATH, with a file or a folder"
-            if ending_in((".csv", ".tsv"))
-            else ""
-        )
-        raise DataError(
-            f"{source}: expected {expected}, got "
-            f"{name_list([file.name for file in listed]) or 'no files'}{advice}"
-        )
+        expected = ", ".join(format_class.name for format_class in formats)
+        if options.context:
+            expected = "tokens in .npy or .bin files"
+        actual = name_list([file.name for file in listed]) or "no files"
+        message = f"{source}: expected {expected}, got {actual}"
+        if ending_in((".csv", ".tsv")):
+            message += "; for CSV tables give --data csv:PATH, with a file or a folder"
+        raise DataError(message)
     return found.popitem()
 
 
-def _by_content(form: type[FileFormat], listed: list[DataFile], storage: Storage) -> list[DataFile]:
-    """Return the files of Parquet or of JSON lines, with those that have another usual ending, such
-    as none or .json.
-    """
+def _by_content(
+    format_class: type[FileFormat], listed: list[DataFile], storage: Storage
+) -> list[DataFile]:
+    """Return the Parquet or JSON-lines files, including those recognized only by their content."""
     peeked: dict[str, bool] = {}
 
+    def has_content(file: DataFile) -> bool:
+        if format_class is not Parquet:
+            return file.name.lower().endswith(".json") and _has_lines(file, storage)
+        if not _MAYBE_PARQUET.search(file.name):
+            return False
+        return storage.read(file, 0, min(file.size, 4)) == b"PAR1"
+
     def belongs(file: DataFile) -> bool:
-        if file.name.lower().endswith(form.suffixes):
+        if file.name.lower().endswith(format_class.suffixes):
             return True
         series = re.sub(r"[0-9a-f]*\d[0-9a-f]*", "0", file.name)  # one file of a series is opened
-        if series not in peeked and form is Parquet:
-            peeked[series] = (
-                bool(_MAYBE_PARQUET.search(file.name))
-                and storage.read(file, 0, min(file.size, 4)) == b"PAR1"
-            )
-        elif series not in peeked:
-            peeked[series] = file.name.lower().endswith(".json") and _has_lines(file, storage)
+        if series not in peeked:
+            peeked[series] = has_content(file)
         return peeked[series]
 
     return list(filter(belongs, listed))

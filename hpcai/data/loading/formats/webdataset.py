@@ -18,7 +18,7 @@ import numpy as np
 from hpcai.core.text import printable
 from hpcai.data.loading import lazy_arrow as pa
 from hpcai.data.loading import media
-from hpcai.data.loading.columns import BrokenCell, FileColumn, decoded, of_npy
+from hpcai.data.loading.columns import BrokenCell, FileColumn, from_npy, try_decode
 from hpcai.data.loading.formats.format import (
     BLOCK_BYTES,
     FileFormat,
@@ -39,13 +39,17 @@ _NAME = re.compile(r"((?:.*/)?[^./][^./]*)\.([^/]+)")
 _INTEGERS = (".cls", ".cls2", ".class", ".count", ".index", ".inx", ".id")
 """These have integers, or else names."""
 
-_OBJECTS: dict[str, Any] = {".json": json.loads, ".npy": of_npy}
+_OBJECTS: dict[str, Any] = {".json": json.loads, ".npy": from_npy}
 """The decoders of other values. Pickles stay bytes, since reading a pickle runs its code."""
 
 
 class TarSample(NamedTuple):
-    """contents: by extension the bytes or a BrokenCell, of the members that were read; sizes: of
-    all; end: in the archive.
+    """The members of a tar file that form one sample.
+
+    Attributes:
+        contents: by extension, the bytes or a BrokenCell; only of the members that were read.
+        sizes: by extension, the size of every member.
+        end: the offset in the archive at which the sample ends.
     """
 
     key: str
@@ -76,7 +80,7 @@ class WebDataset(FileFormat):
         integers = collections.Counter[str]()
         others = collections.Counter[str]()
         with self._open(file) as source:
-            for sample in _samples(source, lambda name: _suffix(name) in _INTEGERS, is_whole=True):
+            for sample in _samples(source, lambda name: _suffix(name) in _INTEGERS, has_end=True):
                 if end - offsets[-1] >= BLOCK_BYTES and not codec_of(file):
                     rows.append(0)
                     sizes.append(0)
@@ -89,7 +93,7 @@ class WebDataset(FileFormat):
                 keys.add(sample.key)
                 names.update(sample.sizes)
                 for name, content in sample.contents.items():
-                    number = decoded(int, content)
+                    number = try_decode(int, content)
                     counts = integers if isinstance(number, int) and abs(number) < 2**63 else others
                     counts[name] += 1
                 rows[-1] += 1
@@ -102,13 +106,13 @@ class WebDataset(FileFormat):
 
     def _open(self, file: DataFile) -> Any:
         source = self.open(file, 4 * BLOCK_BYTES)
-        return _Unpacking(source, codec) if (codec := codec_of(file)) else source
+        return _DecompressingFile(source, codec) if (codec := codec_of(file)) else source
 
     def common(self, first: FileColumn, second: FileColumn) -> FileColumn:
         """Return a column of texts, since one shard has names where another has integers."""
         return FileColumn(first.name, "text")
 
-    def with_gaps(self, column: FileColumn) -> FileColumn | None:
+    def as_nullable(self, column: FileColumn) -> FileColumn | None:
         """Return the column, unless it has numbers, which cannot be missing."""
         return None if column.kind == "numbers" else column
 
@@ -118,14 +122,14 @@ class WebDataset(FileFormat):
         """See FileFormat."""
         (file,) = shard.files
         names = {column.name for column in columns}
-        source = (
-            self._open(file)
-            if codec_of(file)
-            else io.BytesIO(self.storage.read(file, *shard.layout[block : block + 2]))
-        )
+        if codec_of(file):
+            source = self._open(file)
+        else:
+            start, stop = shard.layout[block : block + 2]
+            source = io.BytesIO(self.storage.read(file, start, stop))
         part: list[TarSample] = []
         with source:
-            for sample in _samples(source, names.__contains__, is_whole=False):
+            for sample in _samples(source, names.__contains__, has_end=False):
                 if part and part[-1].end - part[0].end >= BLOCK_BYTES:
                     yield _values(columns, part)
                     part = []
@@ -133,27 +137,28 @@ class WebDataset(FileFormat):
         yield _values(columns, part)
 
 
-class _Unpacking(io.RawIOBase):
-    """A compressed file's content for tarfile, which seeks forward, and back only into the latest
-    header.
-    """
+class _DecompressingFile(io.RawIOBase):
+    """Decompresses a file for tarfile, which seeks backward only into the latest header."""
 
     def __init__(self, source: Any, codec: str):
         self._stream = pa.CompressedInputStream(source, codec)
-        self._held = bytearray()
+        self._buffer = bytearray()
         self._start = 0
         self._position = 0
 
     def read(self, size: int = -1) -> bytes:
-        while self._start + len(self._held) < self._position + size and (
-            piece := self._stream.read(BLOCK_BYTES)
-        ):
-            passed = min(len(self._held), max(0, self._position - self._start - tarfile.RECORDSIZE))
-            del self._held[:passed]
-            self._start += passed
-            self._held += piece
+        while self._start + len(self._buffer) < self._position + size:
+            piece = self._stream.read(BLOCK_BYTES)
+            if not piece:
+                break
+            consumed = min(
+                len(self._buffer), max(0, self._position - self._start - tarfile.RECORDSIZE)
+            )
+            del self._buffer[:consumed]
+            self._start += consumed
+            self._buffer += piece
         start = self._position - self._start
-        content = bytes(memoryview(self._held)[start : start + size])
+        content = bytes(memoryview(self._buffer)[start : start + size])
         self._position += len(content)
         return content
 
@@ -165,11 +170,13 @@ class _Unpacking(io.RawIOBase):
         self._stream.close()
 
 
-def _samples(source: Any, reads: Callable[[str], bool], is_whole: bool) -> Iterator[TarSample]:
-    """Yield the samples.
+def _samples(source: Any, reads: Callable[[str], bool], has_end: bool) -> Iterator[TarSample]:
+    """Yield the samples of a tar file.
 
-    reads: whether to read an extension's content; is_whole: whether the source has the archive's
-    end.
+    Args:
+        source: the open file.
+        reads: tells whether to read the members with an extension.
+        has_end: whether the source includes the archive's end marker.
     """
     key = ""
     contents: dict[str, Any] = {}
@@ -197,11 +204,12 @@ def _samples(source: Any, reads: Callable[[str], bool], is_whole: bool) -> Itera
                 contents[name] = source.read(member.size)
             sizes[name] = member.size
             end = archive.offset
-        # tarfile takes a damaged header for the end, and so the end of the first of two archives
+        # tarfile silently stops at a damaged header, and after the first of two joined archives.
         source.seek(archive.offset)
-        if (rest := source.read(_MAX_PADDING)).count(0) < len(rest) or (
-            is_whole and len(rest) < 512
-        ):
+        rest = source.read(_MAX_PADDING)
+        has_more_data = rest.count(0) < len(rest)
+        lacks_end_marker = has_end and len(rest) < 512
+        if has_more_data or lacks_end_marker:
             raise ValueError(
                 f"expected a header or the archive's end at byte {archive.offset:,}; the file is "
                 "cut or damaged"
@@ -223,15 +231,16 @@ def _column(name: str, integers: int, others: int) -> FileColumn:
     if suffix in _INTEGERS:
         # a few others among integers are broken samples
         has_names = others > (0 if suffix == ".class" else integers)
-        return (
-            FileColumn(name, "text")
-            if has_names
-            else FileColumn(name, "numbers", np.dtype(np.int64))
-        )
-    if suffix in media.IMAGE_SUFFIXES + media.SOUND_SUFFIXES:
-        return FileColumn(name, "image" if suffix in media.IMAGE_SUFFIXES else "sound")
-    is_text = name == KEY or suffix in (".txt", ".text", ".transcript")
-    return FileColumn(name, "text" if is_text else "object" if suffix in _OBJECTS else "bytes")
+        if has_names:
+            return FileColumn(name, "text")
+        return FileColumn(name, "numbers", np.dtype(np.int64))
+    if suffix in media.IMAGE_SUFFIXES:
+        return FileColumn(name, "image")
+    if suffix in media.SOUND_SUFFIXES:
+        return FileColumn(name, "sound")
+    if name == KEY or suffix in (".txt", ".text", ".transcript"):
+        return FileColumn(name, "text")
+    return FileColumn(name, "object" if suffix in _OBJECTS else "bytes")
 
 
 def _values(columns: Sequence[FileColumn], samples: list[TarSample]) -> dict[str, Any]:
@@ -246,13 +255,11 @@ def _values(columns: Sequence[FileColumn], samples: list[TarSample]) -> dict[str
 def _cell(column: FileColumn, sample: TarSample) -> Any:
     content = sample.contents.get(column.name)
     if content is None:
-        return (
-            BrokenCell(f"expected a file {sample.key}.{column.name}")
-            if column.kind == "numbers"
-            else None
-        )
+        if column.kind == "numbers":
+            return BrokenCell(f"expected a file {sample.key}.{column.name}")
+        return None
     if column.kind == "object":
-        return decoded(_OBJECTS[_suffix(column.name)], content)
+        return try_decode(_OBJECTS[_suffix(column.name)], content)
     if column.kind == "numbers":
-        return decoded(int, content)
-    return decoded(bytes.decode, content) if column.kind == "text" else content
+        return try_decode(int, content)
+    return try_decode(bytes.decode, content) if column.kind == "text" else content
