@@ -172,8 +172,9 @@ class Communicator:
         self._fast_path = _no_fast_path if self._native is None else self._native.try_fast_path
 
     def __repr__(self) -> str:
-        transport = type(self.transport).__name__
-        return f"Communicator(rank={self.rank}, size={self.size}, transport={transport})"
+        # Programs print this text, so it keeps the released word for a transport.
+        wire = type(self.transport).__name__.replace("Transport", "Wire")
+        return f"Communicator(rank={self.rank}, size={self.size}, wire={wire})"
 
     @property
     def runner(self) -> Runner:
