@@ -221,7 +221,7 @@ def to_itself(comm):
 
 def earlier_calls(comm):
     assert repr(comm) in [
-        f"Communicator(rank={comm.rank}, size={comm.size}, transport={name}Transport)"
+        f"Communicator(rank={comm.rank}, size={comm.size}, wire={name}Wire)"
         for name in ("Mpi", "Thread")
     ]
     assert comm.wire is comm.transport
