@@ -1,8 +1,7 @@
-"""Writes GPT-2 in the format of Hugging Face's transformers: config.json, model.safetensors and
-tokenizer.json.
+"""Writes GPT-2 in the format of Hugging Face's transformers.
 
-hpcai's gpt has the same layers; checkpoint/pretrained/gpt2.py has their names. "Ours" is a
-parameter's name in hpcai and "theirs" its name in transformers.
+The files are config.json, model.safetensors and tokenizer.json. hpcai's gpt has the same layers;
+checkpoint/pretrained/gpt2.py has their names.
 """
 
 from __future__ import annotations
@@ -46,11 +45,11 @@ def tensors(weights: Weights) -> dict[str, Array]:
     require(weights)
     model = weights.described.transformer
     converted: dict[str, Array] = {}
-    for ours, theirs in names(model.layers, model.tied).items():
-        array = weights.arrays[ours]
-        shape = hf_shape(ours, array.shape)
-        matrix = array.reshape(shape[::-1]).T if ours.endswith(TRANSPOSED) else array.reshape(shape)
-        converted[theirs] = np.ascontiguousarray(matrix, np.float32)
+    for name, hf_name in names(model.layers, model.tied).items():
+        array = weights.arrays[name]
+        shape = hf_shape(name, array.shape)
+        matrix = array.reshape(shape[::-1]).T if name.endswith(TRANSPOSED) else array.reshape(shape)
+        converted[hf_name] = np.ascontiguousarray(matrix, np.float32)
     return converted
 
 
@@ -85,14 +84,13 @@ def read(folder: Path) -> Weights:
 
 
 def bytes_tokenizer() -> bytes:
-    """Return the tokenizer.json of a model whose tokens are bytes: byte-level BPE without merges."""
-    # the others are written as characters from 256 on
+    """Return the tokenizer.json of a model over bytes: byte-level BPE without merges."""
+    # As in GPT-2, bytes that are not printable are written as the characters from 256 on.
     printable = [*range(33, 127), *range(161, 173), *range(174, 256)]
-    others = [byte for byte in range(256) if byte not in printable]
-    characters = {byte: chr(byte) for byte in printable} | {
-        byte: chr(256 + i) for i, byte in enumerate(others)
-    }
-    level = {
+    unprintable = [byte for byte in range(256) if byte not in printable]
+    characters = {byte: chr(byte) for byte in printable}
+    characters |= {byte: chr(256 + i) for i, byte in enumerate(unprintable)}
+    byte_level = {
         "type": "ByteLevel",
         "add_prefix_space": False,
         "trim_offsets": True,
@@ -102,8 +100,8 @@ def bytes_tokenizer() -> bytes:
     tokenizer = {
         "version": "1.0",
         "added_tokens": [],
-        "pre_tokenizer": level,
-        "decoder": level,
+        "pre_tokenizer": byte_level,
+        "decoder": byte_level,
         "model": model,
     }
     return json.dumps(tokenizer, ensure_ascii=False, indent=1).encode()

@@ -24,7 +24,7 @@ from hpcai.errors import UsageError
 from hpcai.export import gpt2
 from hpcai.export.tensors import write_tensors
 
-SHORT = {"bfloat16": bfloat16, "float16": np.dtype(np.float16)}
+HALF_DTYPES = {"bfloat16": bfloat16, "float16": np.dtype(np.float16)}
 
 
 def write(weights: Weights, folder: Path) -> None:
@@ -43,28 +43,33 @@ def write(weights: Weights, folder: Path) -> None:
     if config is None and described.transformer.family == "gpt":
         gpt2.write(weights, folder, None)
     else:
-        config = config or _llama_config(weights)
-        converted = tensors(weights)
-        dtype = str(config.get("dtype") or config.get("torch_dtype"))
-        with np.errstate(over="ignore"):
-            is_exact = dtype in SHORT and all(
-                np.array_equal(x, x.astype(SHORT[dtype])) for x in converted.values()
-            )
-        if is_exact:
-            converted = {name: x.astype(SHORT[dtype]) for name, x in converted.items()}
-        else:
-            config |= {key: "float32" for key in ("dtype", "torch_dtype") if key in config}
-        write_tensors(converted, folder / hub.WEIGHTS)
-        (folder / hub.CONFIG).write_text(json.dumps(config, indent=2) + "\n")
-        (folder / text.FILE).write_bytes(gpt2.bytes_tokenizer())
-        if described.inputs.config is None:
-            (folder / "tokenizer_config.json").write_text(
-                '{"tokenizer_class": "PreTrainedTokenizerFast"}\n'
-            )
+        _write_with_config(weights, config or _llama_config(weights), folder)
     if described.inputs.classes != text.BYTES.size:
-        # tokens are not bytes, even if the model's own tokenizer is missing
+        # Remove the tokenizer of bytes, even if the model's own tokenizer is missing.
         (folder / text.FILE).unlink()
     copy_files(weights.path, folder)
+
+
+def _write_with_config(weights: Weights, config: dict[str, Any], folder: Path) -> None:
+    """Write the weights, config.json and a tokenizer of bytes."""
+    converted = tensors(weights)
+    dtype = HALF_DTYPES.get(str(config.get("dtype") or config.get("torch_dtype")))
+    if dtype is not None and _fit_exactly(converted, dtype):
+        converted = {name: x.astype(dtype) for name, x in converted.items()}
+    else:
+        config |= {key: "float32" for key in ("dtype", "torch_dtype") if key in config}
+    write_tensors(converted, folder / hub.WEIGHTS)
+    (folder / hub.CONFIG).write_text(json.dumps(config, indent=2) + "\n")
+    (folder / text.FILE).write_bytes(gpt2.bytes_tokenizer())
+    if weights.described.inputs.config is None:
+        tokenizer_config = '{"tokenizer_class": "PreTrainedTokenizerFast"}\n'
+        (folder / "tokenizer_config.json").write_text(tokenizer_config)
+
+
+def _fit_exactly(arrays: dict[str, Array], dtype: np.dtype) -> bool:
+    """Return whether a cast to this dtype changes no value."""
+    with np.errstate(over="ignore"):
+        return all(np.array_equal(x, x.astype(dtype)) for x in arrays.values())
 
 
 def copy_files(checkpoint: str, folder: Path) -> None:
@@ -82,29 +87,30 @@ def tensors(weights: Weights) -> dict[str, Array]:
     Raises: UsageError.
     """
     converted = dict[str, Array]()
-    for piece in _translated(_original_config(weights) or _llama_config(weights)).pieces:
+    config = _original_config(weights) or _llama_config(weights)
+    for piece in _translate(config).pieces:
         if piece.theirs not in converted:
             converted[piece.theirs] = np.empty(piece.shape, np.float32)
         rows = converted[piece.theirs][piece.rows]
-        values = weights.arrays[piece.ours][tuple(slice(*ends) for ends in piece.box)]
-        rows[...] = (
-            values.reshape(rows.shape[::-1]).T if piece.transposed else values.reshape(rows.shape)
-        )
+        box = tuple(slice(start, stop) for start, stop in piece.box)
+        values = weights.arrays[piece.ours][box]
+        if piece.transposed:
+            rows[...] = values.reshape(rows.shape[::-1]).T
+        else:
+            rows[...] = values.reshape(rows.shape)
     return converted
 
 
-def _translated(config: dict[str, Any]) -> Translation:
+def _translate(config: dict[str, Any]) -> Translation:
     return reader.translate(ModelConfig(config, hub.CONFIG))
 
 
 def _original_config(weights: Weights) -> dict[str, Any] | None:
-    """Return the config.json that the model came with; None if there is none, or if the model has
-    changed its form since.
-    """
+    """Return the config.json that the model came with; None if there is none that still fits."""
     described = weights.described
     if described.inputs.config is None:
         return None
-    original = _translated(described.inputs.config)
+    original = _translate(described.inputs.config)
     if original.shapes != {name: array.shape for name, array in weights.arrays.items()}:
         return None
     before = original.transformer

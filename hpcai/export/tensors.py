@@ -32,15 +32,14 @@ def write_tensors(
     tensors: dict[str, Array], path: Path, metadata: dict[str, str] | None = None
 ) -> None:
     """Write a safetensors file that transformers can load too."""
-    # raises OSError if the file cannot be written; the package would raise its own error
+    # This raises OSError if the file cannot be written; the package would raise its own error.
     path.touch()
     mode = path.stat().st_mode
     package = import_optional("safetensors")
     arrays = {key: np.asarray(x, order="C") for key, x in tensors.items()}
+    metadata = {"format": "pt"} | (metadata or {})
     try:
-        import_optional("safetensors.numpy").save_file(
-            arrays, path, {"format": "pt"} | (metadata or {})
-        )
+        import_optional("safetensors.numpy").save_file(arrays, path, metadata)
     except package.SafetensorError as error:
         raise HpcaiError(f"{path} cannot be written: {error}") from None
     path.chmod(mode)  # the package makes the file readable only by its owner
@@ -66,9 +65,8 @@ def read_tensors(folder: Path) -> dict[str, Array]:
             raise CheckpointError(f"{path} is damaged: {error}") from None
         for name, entry in stored:
             if entry["dtype"] in _DTYPES:
-                tensors[name] = np.frombuffer(entry["data"], _DTYPES[entry["dtype"]]).reshape(
-                    entry["shape"]
-                )
+                flat = np.frombuffer(entry["data"], _DTYPES[entry["dtype"]])
+                tensors[name] = flat.reshape(entry["shape"])
     return tensors
 
 

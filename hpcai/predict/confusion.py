@@ -19,38 +19,36 @@ _REGRESSION_LABELS = {"test_mae": "MAE", "test_rmse": "RMSE", "test_r2": "R2"}
 
 
 def format_summary(summary: dict[str, Any]) -> str:
-    """Return the metrics as text, with a table of classes and the confusion matrix; "" without
-    metrics.
-    """
-    lines = [
-        f"  {label:<14} {summary[key]:.4f}"
-        for key, label in _METRIC_LABELS.items()
-        if key in summary
-    ]
-    lines += [
-        f"  {label:<14} {metrics.format_amount(summary[key])}"
-        for key, label in _REGRESSION_LABELS.items()
-        if key in summary
-    ]
-    if classes := metrics.format_class_table(summary, len(summary.get("classes", []))):
-        lines += ["", classes]
-    matrix = summary.get("confusion")
+    """Return the metrics, the table of classes and the confusion matrix as text, or ""."""
+    lines = []
+    for key, label in _METRIC_LABELS.items():
+        if key in summary:
+            lines.append(f"  {label:<14} {summary[key]:.4f}")
+    for key, label in _REGRESSION_LABELS.items():
+        if key in summary:
+            lines.append(f"  {label:<14} {metrics.format_amount(summary[key])}")
     names = [entry["name"] for entry in summary.get("classes", [])]
+    class_table = metrics.format_class_table(summary, len(names))
+    if class_table:
+        lines += ["", class_table]
+    matrix = summary.get("confusion")
     if matrix and len(names) == len(matrix) <= MAX_PRINTED_CLASSES:
         lines += ["", *_format_matrix(matrix, names)]
     return "\n".join(lines)
 
 
 def _format_matrix(matrix: list[list[int]], names: list[str]) -> list[str]:
-    """Return the lines of the confusion matrix: a row for each true class, and a column for each
-    predicted class.
-    """
+    """Return the lines of the confusion matrix: true classes as rows, predicted ones as columns."""
     rows = [["predicted", *map(str, range(len(names)))]]
     for i, (name, counts) in enumerate(zip(names, matrix, strict=True)):
         label = name if name == str(i) else f"{i} {metrics.shorten_name(name)}"
         rows.append([label, *(f"{count:,}" for count in counts)])
-    first, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
-    return ["  ".join(["", row[0].ljust(first), *map(str.rjust, row[1:], widths)]) for row in rows]
+    label_width, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
+    lines = []
+    for label, *cells in rows:
+        aligned = [label.ljust(label_width), *map(str.rjust, cells, widths)]
+        lines.append("  " + "  ".join(aligned))
+    return lines
 
 
 def require_matplotlib() -> None:
@@ -93,14 +91,7 @@ def plot(summary: dict[str, Any], path: Path) -> None:
     if len(names) <= MAX_PRINTED_CLASSES:
         for (i, j), count in np.ndenumerate(matrix):
             if count:
-                axes.text(
-                    j,
-                    i,
-                    f"{count:,}",
-                    ha="center",
-                    va="center",
-                    color="white" if fractions[i, j] > 0.5 else "black",
-                    fontsize=8,
-                )
+                color = "white" if fractions[i, j] > 0.5 else "black"
+                axes.text(j, i, f"{count:,}", ha="center", va="center", color=color, fontsize=8)
     figure.savefig(path)
     pyplot.close(figure)

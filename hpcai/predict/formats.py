@@ -1,5 +1,4 @@
-"""The output formats of predictions, by file extension: CSV, JSON lines, npz, Parquet, Feather,
-Excel.
+"""The output formats of predictions: CSV, JSON lines, npz, Parquet, Feather and Excel.
 
 A part's columns become streams of bytes, and the file is the concatenation of the parts' streams.
 """
@@ -26,8 +25,11 @@ from hpcai.inference.rows import CsvStyle
 class OutputColumn(NamedTuple):
     """A value for each row.
 
-    names: if the values are class numbers, the names of the classes as in the data. is_kept:
-    whether the values are cells of the data, as an Arrow array.
+    Attributes:
+        name: of the column.
+        values: an array.
+        names: if the values are class numbers, the names of the classes as in the data.
+        is_kept: whether the values are cells of the data, as an Arrow array.
     """
 
     name: str
@@ -50,50 +52,62 @@ Stream = Callable[[BinaryIO], object]
 class OutputFormat(NamedTuple):
     """A file format.
 
-    streams(columns): returns a part's bytes. join(file, columns, rows, streams): writes the whole
-    file; its `columns` only give names and dtypes.
+    Attributes:
+        streams: streams(columns) returns a part's bytes.
+        join: join(file, columns, rows, streams) writes the whole file. Its `columns` only give
+            names and dtypes.
     """
 
     streams: Callable[[Sequence[OutputColumn]], list[bytes]]
     join: Callable[[BinaryIO, Sequence[OutputColumn], int, Sequence[Stream]], None]
 
 
-def _lines(
+_NUMBER_SPECS = {"f4": "%.6g", "f8": "%.9g"}
+"""By dtype: probabilities get six digits, predicted numbers nine."""
+
+
+def _format_lines(
     columns: Sequence[OutputColumn],
-    quoted: Callable[[Any], str],
-    line: Callable[[list[str]], str],
+    quote: Callable[[Any], str],
+    line_template: Callable[[list[str]], str],
     decimal: str = ".",
 ) -> str:
-    """Return a line for each row. line(forms): returns the form of a line from those of its cells.
+    """Return a line of text for each row. One % operation formats a whole line, for speed.
 
-    Predicted numbers have nine digits, probabilities six.
+    Args:
+        columns: the rows.
+        quote: returns the text of a class name or of a kept cell.
+        line_template: returns the % template of a line, from the specifiers of its cells.
+        decimal: the decimal mark.
     """
-    cells = []
-    forms = []
+    cells_by_column = []
+    specs = []
     for column in columns:
-        form = "%s"
+        spec = "%s"
         if column.is_kept:
-            cells.append([*map(quoted, column.values.to_pylist())])
+            cells = [*map(quote, column.values.to_pylist())]
         elif column.names is not None:
-            codes = column.values.tolist()
-            # a part has few of many classes
-            names = {i: quoted(column.names[i]) for i in set(codes)}
-            cells.append([names[i] for i in codes])
+            classes = column.values.tolist()
+            # Quote only the classes that occur: a part has few of many.
+            names = {i: quote(column.names[i]) for i in set(classes)}
+            cells = [names[i] for i in classes]
         else:
-            form = {"f4": "%.6g", "f8": "%.9g"}.get(column.values.dtype.str[1:], "%s")
-            numbers = column.values.tolist()
-            cells.append(
-                numbers
-                if decimal == "."
-                else [(form % number).replace(".", decimal) for number in numbers]
-            )
-        forms.append(form if decimal == "." else "%s")
-    return "".join(map(f"{line(forms)}\n".__mod__, zip(*cells, strict=True)))
+            number_spec = _NUMBER_SPECS.get(column.values.dtype.str[1:], "%s")
+            cells = column.values.tolist()
+            if decimal == ".":
+                spec = number_spec
+            else:
+                cells = [(number_spec % number).replace(".", decimal) for number in cells]
+        cells_by_column.append(cells)
+        specs.append(spec)
+    template = line_template(specs) + "\n"
+    return "".join([template % row for row in zip(*cells_by_column, strict=True)])
 
 
 _FORMULA = re.compile(r"\s*[=+\-@].*(\w\(|['\w\]]![$\w]|'#)", re.DOTALL)
-"""Text that a spreadsheet would run, quoted or not: a formula that calls a function or reaches for
-another file or program.
+"""A formula that calls a function or refers to another file or program.
+
+A spreadsheet would run it, quoted or not.
 """
 
 
@@ -106,15 +120,17 @@ def _csv_cell(delimiter: str, value: Any) -> str:
     names, so "+", "-5 to 0" or "@home" must stay unchanged. The other formats never change texts.
     """
     text = "" if value is None or value != value else str(value)
-    # a workbook has no plain dates
-    text = text.removesuffix(" 00:00:00") if isinstance(value, datetime.datetime) else text
+    if isinstance(value, datetime.datetime):  # a workbook has no plain dates
+        text = text.removesuffix(" 00:00:00")
     if text.lstrip()[:1] in ("=", "+", "-", "@") and _FORMULA.match(text):
         text = f"'{text}"
-    return (
-        '"' + text.replace('"', '""') + '"'
-        if delimiter in text or '"' in text or "\n" in text or "\r" in text
-        else text
-    )
+    if delimiter in text or '"' in text or "\n" in text or "\r" in text:
+        return '"' + text.replace('"', '""') + '"'
+    return text
+
+
+def _byte_order_mark(encoding: str) -> bytes:
+    return "".encode(encoding or "utf-8")
 
 
 def _encode(text: str, encoding: str) -> bytes:
@@ -123,7 +139,7 @@ def _encode(text: str, encoding: str) -> bytes:
     Raises: UsageError for a class that the encoding cannot spell.
     """
     try:
-        return text.encode(encoding or "utf-8").removeprefix("".encode(encoding or "utf-8"))
+        return text.encode(encoding or "utf-8").removeprefix(_byte_order_mark(encoding))
     except UnicodeEncodeError as error:
         raise UsageError(
             f"--output takes the encoding of the data, {encoding}, which has no "
@@ -131,15 +147,10 @@ def _encode(text: str, encoding: str) -> bytes:
         ) from None
 
 
-def _csv(style: CsvStyle, columns: Sequence[OutputColumn]) -> list[bytes]:
-    return [
-        _encode(
-            _lines(
-                columns, partial(_csv_cell, style.delimiter), style.delimiter.join, style.decimal
-            ),
-            style.encoding,
-        )
-    ]
+def _csv_streams(style: CsvStyle, columns: Sequence[OutputColumn]) -> list[bytes]:
+    quote = partial(_csv_cell, style.delimiter)
+    text = _format_lines(columns, quote, style.delimiter.join, style.decimal)
+    return [_encode(text, style.encoding)]
 
 
 def _join_csv(
@@ -150,7 +161,7 @@ def _join_csv(
     streams: Sequence[Stream],
 ) -> None:
     header = style.delimiter.join(_csv_cell(style.delimiter, column.name) for column in columns)
-    file.write("".encode(style.encoding or "utf-8") + _encode(f"{header}\n", style.encoding))
+    file.write(_byte_order_mark(style.encoding) + _encode(f"{header}\n", style.encoding))
     streams[0](file)
 
 
@@ -159,15 +170,14 @@ def _json_value(value: Any) -> str:
     return json.dumps(value if is_finite else None, ensure_ascii=False, default=str)
 
 
-def _json(columns: Sequence[OutputColumn]) -> list[bytes]:
+def _json_streams(columns: Sequence[OutputColumn]) -> list[bytes]:
     keys = [_json_value(column.name).replace("%", "%%") for column in columns]
 
-    def line(forms: list[str]) -> str:
-        return (
-            "{" + ", ".join(f"{key}: {form}" for key, form in zip(keys, forms, strict=True)) + "}"
-        )
+    def line_template(specs: list[str]) -> str:
+        members = ", ".join(f"{key}: {spec}" for key, spec in zip(keys, specs, strict=True))
+        return "{" + members + "}"
 
-    return [_lines(columns, _json_value, line).encode()]
+    return [_format_lines(columns, _json_value, line_template).encode()]
 
 
 def _join_json(
@@ -176,7 +186,7 @@ def _join_json(
     streams[0](file)
 
 
-def _join_arrays(
+def _join_npz(
     file: BinaryIO, columns: Sequence[OutputColumn], rows: int, streams: Sequence[Stream]
 ) -> None:
     """Write an npz archive as np.savez does, array by array.
@@ -186,14 +196,13 @@ def _join_arrays(
     with zipfile.ZipFile(file, "w") as archive:
         for column, stream in zip(columns, streams, strict=True):
             header = {"descr": column.array.dtype.str, "fortran_order": False, "shape": (rows,)}
-            with archive.open(
-                zipfile.ZipInfo(f"{column.name}.npy"), "w", force_zip64=True
-            ) as member:
+            info = zipfile.ZipInfo(f"{column.name}.npy")
+            with archive.open(info, "w", force_zip64=True) as member:
                 np.lib.format.write_array_header_1_0(member, header)
                 stream(member)  # type: ignore[arg-type]
 
 
-def _npz(columns: Sequence[OutputColumn]) -> list[bytes]:
+def _npz_streams(columns: Sequence[OutputColumn]) -> list[bytes]:
     if any(column.is_kept for column in columns):
         raise UsageError(
             "--keep-columns needs a table as --output, such as FILE.csv or FILE.parquet, got "
@@ -203,7 +212,7 @@ def _npz(columns: Sequence[OutputColumn]) -> list[bytes]:
 
 
 def _csv_format(style: CsvStyle) -> OutputFormat:
-    return OutputFormat(partial(_csv, style), partial(_join_csv, style))
+    return OutputFormat(partial(_csv_streams, style), partial(_join_csv, style))
 
 
 def _arrow_format(suffix: str, style: CsvStyle) -> OutputFormat:
@@ -215,9 +224,11 @@ def _arrow_format(suffix: str, style: CsvStyle) -> OutputFormat:
 FORMATS: dict[str, Callable[[CsvStyle], OutputFormat]] = {
     ".csv": _csv_format,
     ".tsv": lambda style: _csv_format(style._replace(delimiter="\t")),
-    ".jsonl": lambda style: OutputFormat(_json, _join_json),
-    **{suffix: partial(_arrow_format, suffix) for suffix in (".parquet", ".feather", ".xlsx")},
-    ".npz": lambda style: OutputFormat(_npz, _join_arrays),
+    ".jsonl": lambda style: OutputFormat(_json_streams, _join_json),
+    ".parquet": partial(_arrow_format, ".parquet"),
+    ".feather": partial(_arrow_format, ".feather"),
+    ".xlsx": partial(_arrow_format, ".xlsx"),
+    ".npz": lambda style: OutputFormat(_npz_streams, _join_npz),
 }
 """By file extension: the function that returns the format."""
 

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
 from hpcai.checkpoint.shards import checksum
-from hpcai.comm.algorithms.schedule import ceil_div
+from hpcai.core.integers import ceil_div
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.inference.predictor import Tally
 from hpcai.inference.rows import CsvStyle
@@ -27,15 +27,19 @@ from hpcai.predict.formats import OutputColumn, format_of, stream_from_files
 from hpcai.predict.tally import PredictedPart, pool_counts, tally_from_json, tally_to_json
 
 TEAM_REPLICAS = 16
-"""The most replicas that compete for a part. Each attempt is a request to the shared file system.
-"""
+"""At most this many replicas compete for a part: each attempt loads the shared file system."""
 
 
 class StoredPart(NamedTuple):
     """A part in the folder.
 
-    rows: their number. unseen, notes: see PredictedPart. pieces: (path, first byte, length) of each
-    stream.
+    Attributes:
+        path: of its file.
+        rows: their number.
+        tally: the sums for its metrics.
+        unseen: see PredictedPart.
+        pieces: (path, first byte, length) of each stream.
+        notes: see PredictedPart.
     """
 
     path: Path
@@ -64,9 +68,7 @@ def _open_synced(path: Path) -> Iterator[BinaryIO]:
 
 
 def _file_identity(path: Path) -> tuple[int, int] | None:
-    """Return inode and modification time, which change when the file is replaced; None if the file
-    does not exist.
-    """
+    """Return inode and mtime, which change when the file is replaced; None without a file."""
     try:
         stat = path.stat()
     except FileNotFoundError:
@@ -75,7 +77,17 @@ def _file_identity(path: Path) -> tuple[int, int] | None:
 
 
 class FolderStore:
-    """The PartStore of one output file."""
+    """The PartStore of one output file.
+
+    Args:
+        output: the file.
+        identity: everything that determines the file's contents, as JSON.
+        style: of a CSV file.
+        replica: the number of this rank's replica.
+        replicas: their count.
+    Raises: UsageError for an unknown extension, and if `output` is a folder, device or pipe, which
+        the file would replace.
+    """
 
     def __init__(
         self,
@@ -85,24 +97,14 @@ class FolderStore:
         replica: int = 0,
         replicas: int = 1,
     ):
-        """identity: everything that determines the file's contents, as JSON.
-
-        replica: this rank's, of `replicas`.
-
-        Raises: UsageError for an unknown extension, and if `output` is a folder, device or pipe,
-            which the file would replace.
-        """
         if output.exists() and not output.is_file():
-            raise UsageError(
-                f"--output {output} is {'a folder' if output.is_dir() else 'no regular file'}; "
-                "give another name"
-            )
-        # write through a symbolic link
-        self.output, self.format = output.resolve(), format_of(output, style)
+            kind = "a folder" if output.is_dir() else "no regular file"
+            raise UsageError(f"--output {output} is {kind}; give another name")
+        self.output = output.resolve()  # write through a symbolic link
+        self.format = format_of(output, style)
         self.old_identity = _file_identity(self.output)
-        self.folder = self.output.with_name(
-            f".{output.name}.{checksum(json.dumps(identity).encode())[:16]}"
-        )
+        identity_hash = checksum(json.dumps(identity).encode())[:16]
+        self.folder = self.output.with_name(f".{output.name}.{identity_hash}")
         self.claims = self.folder
         self._teams = ceil_div(replicas, TEAM_REPLICAS)
         self._team = replica % self._teams
@@ -116,17 +118,15 @@ class FolderStore:
         self.folder.mkdir(parents=True, exist_ok=True)
         (self.folder / "failed").unlink(missing_ok=True)
         self.claims = Path(tempfile.mkdtemp(prefix="taken-", dir=self.folder))
-        return {
-            int(path.name) for path in self.folder.iterdir() if path.name.isdigit()
-        }, self.claims
+        finished = {int(path.name) for path in self.folder.iterdir() if path.name.isdigit()}
+        return finished, self.claims
 
     def may_claim(self, number: int) -> bool:
-        """Return whether a part is one of this replica's team."""
+        """Return whether a part belongs to this replica's team."""
         return number % self._teams == self._team
 
     def claim(self, number: int) -> bool:
-        """Claim a part unless another replica has claimed it; so a faster replica predicts more
-        parts.
+        """Claim a part unless another replica has; a faster replica thus predicts more parts.
 
         Raises: OSError.
         """
@@ -147,13 +147,9 @@ class FolderStore:
 
     @property
     def finished_elsewhere(self) -> bool:
-        """Whether another command has written the same file meanwhile: the file is new, and the
-        folder is gone.
-        """
-        return (
-            _file_identity(self.output) not in (None, self.old_identity)
-            and not self.folder.exists()
-        )
+        """Whether another command has meanwhile written the same file and removed the folder."""
+        is_new_file = _file_identity(self.output) not in (None, self.old_identity)
+        return is_new_file and not self.folder.exists()
 
     def clean_up(self) -> None:
         """Clean up after a failure, on one rank.
@@ -173,8 +169,8 @@ class FolderStore:
             "tally": tally_to_json(part.tally),
             "unseen": part.unseen,
             "lengths": [*map(len, streams)],
+            "notes": part.notes,
         }
-        header |= {"notes": part.notes}
         unfinished = self.folder / f"{part.number}.{os.uname().nodename}.{os.getpid()}"
         with _open_synced(unfinished) as file:
             file.writelines([json.dumps(header).encode() + b"\n", *streams])
@@ -196,12 +192,12 @@ class FolderStore:
                 f"{self.folder} and start again"
             )
         return StoredPart(
-            path,
-            header["rows"],
-            tally_from_json(header["tally"]),
-            header["unseen"],
-            pieces,
-            header.get("notes", ()),
+            path=path,
+            rows=header["rows"],
+            tally=tally_from_json(header["tally"]),
+            unseen=header["unseen"],
+            pieces=pieces,
+            notes=header.get("notes", ()),
         )
 
     def join(self, count: int, columns: Sequence[OutputColumn]) -> list[StoredPart]:
@@ -212,17 +208,19 @@ class FolderStore:
         parts = list[StoredPart]()
         for number in range(count):
             part = self.read(number)
-            parts.append(
-                part._replace(tally=pool_counts(part.tally, parts[0].tally)) if parts else part
-            )
+            if parts:
+                part = part._replace(tally=pool_counts(part.tally, parts[0].tally))
+            parts.append(part)
+        num_streams = len(parts[0].pieces) if parts else len(columns)
         streams = [
-            stream_from_files([part.pieces[i] for part in parts])
-            for i in range(len(parts[0].pieces) if parts else len(columns))
+            stream_from_files([part.pieces[i] for part in parts]) for i in range(num_streams)
         ]
+
         joined = self.folder / "whole"
         with _open_synced(joined) as file:
             self.format.join(file, columns, sum(part.rows for part in parts), streams)
         os.replace(joined, self.output)
+
         done = self.folder.with_name(f"{self.folder.name}.done")
         shutil.rmtree(done, ignore_errors=True)
         self.folder.rename(done)  # atomic, so that no other run finds a half-deleted folder

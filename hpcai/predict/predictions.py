@@ -31,12 +31,15 @@ from hpcai.predict.work import PredictionJob
 class Predictions(NamedTuple):
     """A model's predictions for some data, the same on all ranks.
 
-    columns: arrays by name with a value for each row; empty if they were written to a file.
-    `prediction` is a label or regression target as in the data, and several targets give
-    `prediction_NAME`; top=K adds `class_1`, `probability_1` and so on; rows="test" of a table adds
-    `row`, the row's number in the table, from 1. summary: metrics of the predictions, if there were
-    labels, under the names of a run's summary.json. unseen: by column, the categories that the
-    training data did not have. rows: their number.
+    Attributes:
+        columns: arrays by name, with a value for each row; empty if they were written to a file.
+            `prediction` is a label or regression target as in the data, and several targets give
+            `prediction_NAME`. top=K adds `class_1`, `probability_1` and so on. rows="test" of a
+            table adds `row`, the row's number in the table, from 1.
+        summary: metrics of the predictions, if there were labels, under the names of a run's
+            summary.json.
+        unseen: by column, the categories that the training data did not have.
+        rows: their number.
     """
 
     columns: dict[str, Array]
@@ -75,17 +78,17 @@ def predictions(
         rows: "all", or "test" for the rows that training on this data held out for testing.
         labels: whether to read labels, if the data have them, and compute metrics.
         mesh: such as "tp=2" or "pp=2", to divide the model between ranks.
-        data_dir: the folder of data files. model: the model, if not one of hpcai's own, as
-            `hpcai.fit` took it: an object, or a function that may take the data set, here without
-            its samples.
+        data_dir: the folder of data files.
+        model: the model, if it is not built into hpcai, as `hpcai.fit` took it: an object, or a
+            function that may take the data set, here without its samples.
         keep_columns: columns of a table that come before the predictions, as a list or as A,B,...;
             * is a wildcard. A CSV file then has the delimiter, the decimal mark and the encoding of
             the data.
-        decimal, encoding: the decimal mark and the character encoding of a table, if they cannot be
-            guessed.
+        decimal: the decimal mark of a table, if it cannot be guessed.
+        encoding: the character encoding of a table, likewise.
     Returns: Predictions.
     Raises: CheckpointError, DataError, UsageError, NonFiniteError, OSError, on all ranks alike.
-    Cost: a rank holds the model, or its part of it, and some thousand rows at a time.
+    Cost: a rank holds the model, or its part of it, and a few thousand rows at a time.
     """
     comm = job.default(comm)
     if not isinstance(data, str):
@@ -97,35 +100,47 @@ def predictions(
             "own",
         )
     user_model = None if model is None else partial(_user_model, model)
-    restored = with_sparse_kernels(
-        restore(checkpoint, meshes.mesh(comm, meshes.sizes(mesh, comm.size)), user_model)
-    )
+    rank_mesh = meshes.mesh(comm, meshes.sizes(mesh, comm.size))
+    restored = with_sparse_kernels(restore(checkpoint, rank_mesh, user_model))
     if decimal not in (None, ".", ","):
         raise UsageError(f"decimal: expected '.' or ',', got {decimal!r}")
-    keep = (
-        [*filter(None, keep_columns.split(","))]
-        if isinstance(keep_columns, str)
-        else [*map(str, keep_columns)]
-    )
+    if isinstance(keep_columns, str):
+        keep = [name for name in keep_columns.split(",") if name]
+    else:
+        keep = [str(name) for name in keep_columns]
     selection = RowSelection(rows, labels, data_dir, keep, decimal or "", encoding or "")
     work = PredictionJob(restored, open_on_all(comm, data, restored, selection), top)
     if output is None:
         return _predict_in_memory(work)
-    identity = [restored.digest, work.data.identity, top, restored.mesh.sizes[1:]]
-    replicas = restored.mesh.dp
-    path = Path(os.path.expanduser(output))
-    store = comm.on_all(
-        lambda: FolderStore(path, identity, work.data.style, replicas.rank, replicas.size)
-    )
-    store.format.streams(work.empty_columns)  # refuses columns that the format cannot hold
-    if isinstance(data, str) and store.output in [
-        path.resolve() for path in data_files(data, data_dir)
-    ]:
-        raise UsageError(f"--output {output} is the file of the data; give another name")
+
+    store = _open_store(work, output)
+    if isinstance(data, str):
+        data_paths = [path.resolve() for path in data_files(data, data_dir)]
+        if store.output in data_paths:
+            raise UsageError(f"--output {output} is the file of the data; give another name")
     if work.data.would_read and work.data.would_read(store.output):
         raise UsageError(
             f"--output {output} would be among the files of the data; write it to another folder"
         )
+    return _predict_into_file(work, store, output)
+
+
+def _open_store(work: PredictionJob, output: str | Path) -> FolderStore:
+    """Return the store for the parts of an output file. Collective. Raises: UsageError."""
+    mesh = work.restored.mesh
+    # The split of the model changes the rounding; the number of replicas does not.
+    identity = [work.restored.digest, work.data.identity, work.top, mesh.sizes[1:]]
+    path = Path(os.path.expanduser(output))
+    store = work.comm.on_all(
+        lambda: FolderStore(path, identity, work.data.style, mesh.dp.rank, mesh.dp.size)
+    )
+    store.format.streams(work.empty_columns)  # refuses columns that the format cannot hold
+    return store
+
+
+def _predict_into_file(work: PredictionJob, store: FolderStore, output: str | Path) -> Predictions:
+    """Predict the parts that the store lacks, and join all parts into the file. Collective."""
+    comm = work.comm
     done, store.claims = comm.on_root(store.begin)
     try:
         with blas.one_thread():  # so that the file has the same bytes on any number of ranks
@@ -143,13 +158,19 @@ def _user_model(model: Any, encoding: dict[str, Any]) -> Model:
     """Return the user's model for data of this encoding. Raises: UsageError."""
     inputs = ModelInputs.parse(encoding)
     empty = np.zeros((0, int(np.prod(inputs.shape))))
-    form: dict[str, Any] = {
-        "scale": inputs.scale,
-        "shift": inputs.shift,
-        "context": inputs.context,
-        "encoding": encoding,
-    }
-    data = Dataset("", empty, empty, empty, empty, inputs.shape, inputs.classes, **form)
+    data = Dataset(
+        "",
+        empty,
+        empty,
+        empty,
+        empty,
+        inputs.shape,
+        inputs.classes,
+        scale=inputs.scale,
+        shift=inputs.shift,
+        context=inputs.context,
+        encoding=encoding,
+    )
     if inputs.targets > 1:
         data = data._replace(target_unit=(1.0,) * inputs.targets)
     built = called_with("model", model, data, "data set")
@@ -164,24 +185,21 @@ def _predict_in_memory(work: PredictionJob) -> Predictions:
     """Return the predictions of all ranks in memory. Collective."""
     store = MemoryStore(work.restored.mesh.dp.rank, work.restored.mesh.dp.size)
     work.run(store, set())
-    parts = sorted(
-        (part for rank_parts in work.comm.allgather_object(store.parts) for part in rank_parts),
-        key=lambda part: part.number,
-    )
-    columns = {
-        column.name: np.concatenate([column.array, *(part.columns[i].array for part in parts)])
-        for i, column in enumerate(work.empty_columns)
-    }
+    parts = [part for rank_parts in work.comm.allgather_object(store.parts) for part in rank_parts]
+    parts.sort(key=lambda part: part.number)
+    columns = {}
+    for i, empty in enumerate(work.empty_columns):  # which gives the dtype if there are no parts
+        arrays = [part.columns[i].array for part in parts]
+        columns[empty.name] = np.concatenate([empty.array, *arrays])
     return _merge_parts(parts, work)._replace(columns=columns)
 
 
 def _merge_parts(parts: Sequence[Any], work: PredictionJob) -> Predictions:
     """Return the metrics, unseen categories and number of rows of all parts, without columns."""
-    for note in (
-        dict.fromkeys(note for part in parts for note in part.notes) if work.comm.rank == 0 else ()
-    ):
-        log.notice(note)
+    if work.comm.rank == 0:
+        distinct_notes = dict.fromkeys(note for part in parts for note in part.notes)
+        for note in distinct_notes:
+            log.notice(note)
     summary = summarize([part.tally for part in parts], work.restored, work.data.bytes_per_token)
-    return Predictions(
-        {}, summary, merged_unseen(part.unseen for part in parts), sum(part.rows for part in parts)
-    )
+    unseen = merged_unseen(part.unseen for part in parts)
+    return Predictions({}, summary, unseen, rows=sum(part.rows for part in parts))

@@ -18,8 +18,10 @@ import pyarrow.parquet
 
 from hpcai.errors import UsageError
 
-SHEET_ROWS, SHEET_COLUMNS, CELL_CHARS = (1 << 20) - 1, 1 << 14, (1 << 15) - 1
-"""The limits of Excel: rows below the header, columns, and characters in a cell."""
+# The limits of Excel.
+MAX_SHEET_ROWS = (1 << 20) - 1  # below the header
+MAX_SHEET_COLUMNS = 1 << 14
+MAX_CELL_CHARS = (1 << 15) - 1
 
 
 def _batch(columns: Sequence[Any]) -> Any:
@@ -57,9 +59,8 @@ def join(
         if suffix == ".xlsx":
             _write_workbook(file, schema.names, rows, batches)
             return
-        with (pyarrow.parquet.ParquetWriter if suffix == ".parquet" else pa.ipc.new_file)(
-            file, schema
-        ) as writer:
+        open_writer = pyarrow.parquet.ParquetWriter if suffix == ".parquet" else pa.ipc.new_file
+        with open_writer(file, schema) as writer:
             for batch in batches:
                 writer.write_batch(batch)
 
@@ -68,10 +69,11 @@ def _write_workbook(file: BinaryIO, names: list[str], rows: int, batches: Iterat
     """Write one sheet. Texts are written as texts, never as formulas or links."""
     import xlsxwriter
 
-    if rows > SHEET_ROWS or len(names) > SHEET_COLUMNS:
+    if rows > MAX_SHEET_ROWS or len(names) > MAX_SHEET_COLUMNS:
         raise UsageError(
-            f"--output: expected at most {SHEET_ROWS:,} rows and {SHEET_COLUMNS:,} columns for "
-            f"Excel, got {rows:,} and {len(names):,}; write FILE.csv or FILE.parquet"
+            f"--output: expected at most {MAX_SHEET_ROWS:,} rows and {MAX_SHEET_COLUMNS:,} "
+            f"columns for Excel, got {rows:,} and {len(names):,}; write FILE.csv or "
+            "FILE.parquet"
         )
     settings = {
         "constant_memory": True,
@@ -79,30 +81,35 @@ def _write_workbook(file: BinaryIO, names: list[str], rows: int, batches: Iterat
         "tmpdir": os.path.dirname(file.name),
     }
     with xlsxwriter.Workbook(file, settings) as book:
-        # so that equal predictions give equal bytes
+        # A fixed date, so that equal predictions give equal bytes.
         book.set_properties({"created": datetime.datetime(1980, 1, 1)})
         sheet = book.add_worksheet("predictions")
-        row = 0
-        day, instant = (
-            book.add_format({"num_format": form}) for form in ("yyyy-mm-dd", "yyyy-mm-dd hh:mm:ss")
-        )
+        date_format = book.add_format({"num_format": "yyyy-mm-dd"})
+        time_format = book.add_format({"num_format": "yyyy-mm-dd hh:mm:ss"})
         for column, name in enumerate(names):
-            sheet.set_column(column, column, min(max(len(name) + 2, 12), 40))
-            sheet.write_string(0, column, name[:CELL_CHARS])
+            width = min(max(len(name) + 2, 12), 40)
+            sheet.set_column(column, column, width)
+            sheet.write_string(0, column, name[:MAX_CELL_CHARS])
+        row = 0
         for batch in batches:
             for cells in zip(*(column.to_pylist() for column in batch.columns), strict=True):
                 row += 1
-                for column, cell in enumerate(cells):
-                    if isinstance(cell, bool):
-                        sheet.write_boolean(row, column, cell)
-                    elif (isinstance(cell, int) and abs(cell) < 10**15) or (
-                        isinstance(cell, float) and math.isfinite(cell)
-                    ):
-                        sheet.write_number(row, column, cell)
-                    elif isinstance(cell, datetime.date) and cell.year >= 1900:
-                        has_time = (
-                            isinstance(cell, datetime.datetime) and cell.time() != datetime.time()
-                        )
-                        sheet.write_datetime(row, column, cell, instant if has_time else day)
-                    elif cell is not None and cell == cell and cell != "":
-                        sheet.write_string(row, column, str(cell)[:CELL_CHARS])
+                _write_row(sheet, row, cells, date_format, time_format)
+
+
+def _write_row(
+    sheet: Any, row: int, cells: Sequence[Any], date_format: Any, time_format: Any
+) -> None:
+    """Write each cell in its own type if Excel can hold it, else as text; skip missing ones."""
+    for column, cell in enumerate(cells):
+        if isinstance(cell, bool):
+            sheet.write_boolean(row, column, cell)
+        elif isinstance(cell, int) and abs(cell) < 10**15:  # noqa: SIM114 (Excel keeps 15 digits)
+            sheet.write_number(row, column, cell)
+        elif isinstance(cell, float) and math.isfinite(cell):
+            sheet.write_number(row, column, cell)
+        elif isinstance(cell, datetime.date) and cell.year >= 1900:
+            has_time = isinstance(cell, datetime.datetime) and cell.time() != datetime.time()
+            sheet.write_datetime(row, column, cell, time_format if has_time else date_format)
+        elif cell is not None and cell == cell and cell != "":  # NaN differs from itself
+            sheet.write_string(row, column, str(cell)[:MAX_CELL_CHARS])

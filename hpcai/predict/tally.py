@@ -23,27 +23,26 @@ def tally_to_json(tally: Tally) -> dict[str, Any]:
     """Return a tally as JSON fields, from which `tally_from_json` restores it exactly."""
     fields = tally._asdict()
     moments = fields.pop("moments")
-    return fields | {
-        "counts": None if tally.counts is None else tally.counts.tolist(),
-        "quantities": None
-        if moments is None
-        else [moments.n, *(array.tolist() for array in moments[1:])],
-    }
+    if tally.counts is not None:
+        fields["counts"] = tally.counts.tolist()
+    fields["quantities"] = None
+    if moments is not None:
+        n, *arrays = moments
+        fields["quantities"] = [n, *(array.tolist() for array in arrays)]
+    return fields
 
 
 def tally_from_json(fields: dict[str, Any]) -> Tally:
     """Return the tally that `tally_to_json` wrote."""
-    counts = fields["counts"]
-    moments = fields["quantities"]
+    counts = None
+    if fields["counts"] is not None:
+        counts = np.array(fields["counts"], np.int64)
+    moments = None
+    if fields["quantities"] is not None:
+        n, *lists = fields["quantities"]
+        moments = RegressionMoments(n, *map(np.array, lists))
     return Tally(
-        fields["targets"],
-        fields["loss"],
-        fields["correct"],
-        fields["weight"],
-        None if counts is None else np.array(counts, np.int64),
-        None
-        if moments is None
-        else RegressionMoments(moments[0], *(np.array(values) for values in moments[1:])),
+        fields["targets"], fields["loss"], fields["correct"], fields["weight"], counts, moments
     )
 
 
@@ -62,9 +61,7 @@ def pool_counts(tally: Tally, first: Tally) -> Tally:
 def summarize(
     tallies: Sequence[Tally], restored: Restored, bytes_per_token: float
 ) -> dict[str, Any]:
-    """Return the metrics of all samples, under the names of a run's summary.json; empty without
-    labels.
-    """
+    """Return the metrics of all samples, named as in a run's summary.json; {} without labels."""
     targets = sum(tally.targets for tally in tallies)
     if not targets:
         return {}
@@ -80,7 +77,10 @@ def summarize(
             for label in labels
         ]
         errors, outputs = regression_metrics([tally.moments for tally in tallies], units)
-        return summary | errors | ({"outputs": outputs} if len(labels) > 1 else {})
+        summary |= errors
+        if len(labels) > 1:
+            summary["outputs"] = outputs
+        return summary
     if restored.model.loss.counts:
         summary["test_accuracy"] = sum(tally.correct for tally in tallies) / targets
     if encoding["context"]:
@@ -92,7 +92,12 @@ def summarize(
 class PredictedPart(NamedTuple):
     """The predictions for a part of the data.
 
-    unseen: by column, the categories that the training data did not have. notes: see Chunk.
+    Attributes:
+        number: of the part.
+        columns: of the output.
+        tally: the sums for its metrics.
+        unseen: by column, the categories that the training data did not have.
+        notes: see Chunk.
     """
 
     number: int
@@ -154,8 +159,6 @@ class MemoryStore:
 
     def write(self, part: PredictedPart) -> None:
         """Store a part."""
-        self.parts.append(
-            part._replace(tally=pool_counts(part.tally, self.parts[0].tally))
-            if self.parts
-            else part
-        )
+        if self.parts:
+            part = part._replace(tally=pool_counts(part.tally, self.parts[0].tally))
+        self.parts.append(part)

@@ -46,7 +46,8 @@ class PredictionJob:
     def empty_columns(self) -> list[OutputColumn]:
         """The output columns, without rows."""
         numbers = np.zeros(0, np.int64) if self.data.numbered else None
-        return _beside(self.data.kept, _row_number_column(numbers) + self._columns(self._no_scores))
+        columns = _row_number_column(numbers) + self._columns(self._no_scores)
+        return _with_kept_columns(self.data.kept, columns)
 
     def run(self, store: PartStore, done: set[int]) -> int:
         """Predict the parts that are not done, and return the number of all parts. Collective."""
@@ -61,13 +62,14 @@ class PredictionJob:
                 count = number + 1
                 if number in done or not store.may_claim(number):
                     continue
+                # The replica's first rank claims the part, and all its ranks agree on the outcome.
                 failed = store.failed or failure is not None
-                states = self.replica.allgather_object(
-                    (failed, self.replica.rank == 0 and not failed and store.claim(number))
-                )
-                if any(failed for failed, _ in states):
+                claimed = self.replica.rank == 0 and not failed and store.claim(number)
+                states = self.replica.allgather_object((failed, claimed))
+                if any(rank_failed for rank_failed, _ in states):
                     break
-                if not states[0][1]:
+                _, claimed = states[0]
+                if not claimed:
                     continue
                 part = read()  # all ranks of a replica read alike, and fail alike
                 failure = self._predict_and_store(store, number, part)
@@ -84,7 +86,8 @@ class PredictionJob:
     ) -> HpcaiError | OSError | None:
         """Predict a part and store it.
 
-        Return an error instead of raising it, since the replica's other ranks do not have it.
+        Returns: the error, if any. It is not raised here, since only this rank of the replica has
+            it, and the others would wait in the next collective.
         """
         try:
             with np.errstate(over="ignore", invalid="ignore"):  # NonFiniteError reports this once
@@ -98,23 +101,22 @@ class PredictionJob:
         return None
 
     def _predict(self, part: Chunk) -> tuple[list[OutputColumn] | None, Tally]:
-        """Return the columns and the tally of a part on the one rank of the replica that stores
-        them; None on other ranks.
-        """
+        """Return a part's columns and tally. Only one rank of the replica gets columns."""
         mesh = self.restored.mesh
-        pieces = [self._columns(self._no_scores)]
+        batch_columns = [self._columns(self._no_scores)]
         finite = True
 
         def keep_columns(y: Array) -> None:
             nonlocal finite
             finite = finite and bool(np.isfinite(y).all())
-            if finite and not mesh.tp.rank:
-                # the scores themselves, rows times classes, may not fit into memory
-                pieces.append(self._columns(y))
+            if finite and mesh.tp.rank == 0:
+                # The scores themselves, rows times classes, may not fit into memory.
+                batch_columns.append(self._columns(y))
 
         metrics = MetricAccumulator(self.restored.model, self.classes, self.context)
         tally = self.restored.predictor.evaluate(self._batches(part), metrics, keep_columns)
-        if mesh.pp.rank < mesh.pp.size - 1 or mesh.tp.rank:
+        is_writer = mesh.pp.rank == mesh.pp.size - 1 and mesh.tp.rank == 0
+        if not is_writer:
             return None, Tally()
         if not finite:
             raise NonFiniteError(
@@ -122,53 +124,56 @@ class PredictionJob:
                 "numbers or the model's parameters are too large; scale the data, or take an "
                 "earlier checkpoint"
             )
-        columns = [
-            same_column[0]._replace(values=np.concatenate([piece.values for piece in same_column]))
-            for same_column in zip(*pieces, strict=True)
-        ]
-        return _beside(part.kept, _row_number_column(part.numbers) + columns), tally
+        columns = _row_number_column(part.numbers)
+        for pieces in zip(*batch_columns, strict=True):
+            values = np.concatenate([piece.values for piece in pieces])
+            columns.append(pieces[0]._replace(values=values))
+        return _with_kept_columns(part.kept, columns), tally
 
     def _batches(self, part: Chunk) -> Iterator[tuple[Array, Array | None]]:
         """Yield a part's rows in batches, which are smaller if there are many classes."""
-        size = max(1, min(BATCH_SIZE, MAX_ELEMENTS // (self.classes or 1)) // (self.context or 1))
+        max_targets = min(BATCH_SIZE, MAX_ELEMENTS // (self.classes or 1))
+        size = max(1, max_targets // (self.context or 1))
         for begin in range(0, part.rows, size):
             x, target = part.take(np.arange(begin, min(begin + size, part.rows)))
-            yield x.astype(self.restored.dtype, copy=False) if x.dtype.kind == "f" else x, target
+            if x.dtype.kind == "f":
+                x = x.astype(self.restored.dtype, copy=False)
+            yield x, target
 
     def _columns(self, y: Array) -> list[OutputColumn]:
         """Return the output columns of rows with these scores."""
-        if not self.classes:
-            values = decoded(y.astype(np.float64), 0, self.label)
-            if self.label.get("kind") == "numbers":
-                return [
-                    OutputColumn(f"prediction_{name}", values[:, i])
-                    for i, name in enumerate(self.label["values"])
-                ]
-            return [OutputColumn("prediction", values if values.ndim == 1 else values[:, 0])]
-        columns: list[OutputColumn] = []
+        return self._class_columns(y) if self.classes else self._regression_columns(y)
+
+    def _regression_columns(self, y: Array) -> list[OutputColumn]:
+        values = decoded(y.astype(np.float64), 0, self.label)
+        if self.label.get("kind") == "numbers":
+            return [
+                OutputColumn(f"prediction_{name}", values[:, i])
+                for i, name in enumerate(self.label["values"])
+            ]
+        return [OutputColumn("prediction", values if values.ndim == 1 else values[:, 0])]
+
+    def _class_columns(self, logits: Array) -> list[OutputColumn]:
         names = class_values(self.label) if "values" in self.label else None
 
-        def column(name: str, codes: Array) -> OutputColumn:
-            return OutputColumn(
-                name, codes if names is None else np.minimum(codes, len(names) - 1), names
-            )
+        def class_column(name: str, classes: Array) -> OutputColumn:
+            if names is not None:
+                classes = np.minimum(classes, len(names) - 1)
+            return OutputColumn(name, classes, names)
 
-        columns.append(column("prediction", y.argmax(1)))
+        columns = [class_column("prediction", logits.argmax(1))]
         if self.top:
-            p = np.exp(y - y.max(1, keepdims=True, initial=-np.inf))
-            p /= p.sum(1, keepdims=True)
-            order = top_classes(p, self.top)
-            for i in range(order.shape[1]):
-                columns += [
-                    column(f"class_{i + 1}", order[:, i]),
-                    OutputColumn(f"probability_{i + 1}", p[np.arange(len(p)), order[:, i]]),
-                ]
+            probs = np.exp(logits - logits.max(1, keepdims=True, initial=-np.inf))
+            probs /= probs.sum(1, keepdims=True)
+            rows = np.arange(len(probs))
+            for place, classes in enumerate(top_classes(probs, self.top).T, 1):
+                columns.append(class_column(f"class_{place}", classes))
+                columns.append(OutputColumn(f"probability_{place}", probs[rows, classes]))
         return columns
 
 
 def top_classes(p: Array, top: int) -> Array:
-    """Return the `top` likeliest classes of each row, (rows, top), or fewer columns if there are
-    fewer classes.
+    """Return the `top` likeliest classes of each row, (rows, min(top, classes)).
 
     Ties keep their order.
 
@@ -177,15 +182,17 @@ def top_classes(p: Array, top: int) -> Array:
     """
     if p.shape[1] < 8 * top:
         return np.argsort(-p, axis=1, kind="stable")[:, :top]
-    # sorting thousands of classes takes ten times as long
-    best, remaining, rows = list[Array](), p.copy(), np.arange(len(p))
+    # Sorting thousands of classes takes ten times as long as repeated argmax.
+    best = list[Array]()
+    remaining = p.copy()
+    rows = np.arange(len(p))
     for _ in range(top):
         best.append(remaining.argmax(1))
         remaining[rows, best[-1]] = -1
     return np.stack(best, 1)
 
 
-def _beside(kept: Mapping[str, Any], columns: list[OutputColumn]) -> list[OutputColumn]:
+def _with_kept_columns(kept: Mapping[str, Any], columns: list[OutputColumn]) -> list[OutputColumn]:
     """Return the kept columns of the data, followed by the output columns.
 
     A name that is taken gets a number.
@@ -194,7 +201,8 @@ def _beside(kept: Mapping[str, Any], columns: list[OutputColumn]) -> list[Output
         return columns
     names = unique_names([*kept, *(column.name for column in columns)])[len(kept) :]
     renamed = [column._replace(name=name) for column, name in zip(columns, names, strict=True)]
-    return [*(OutputColumn(name, cells, is_kept=True) for name, cells in kept.items()), *renamed]
+    kept_columns = [OutputColumn(name, cells, is_kept=True) for name, cells in kept.items()]
+    return kept_columns + renamed
 
 
 def _row_number_column(numbers: Array | None) -> list[OutputColumn]:

@@ -1,5 +1,6 @@
-"""Samples of who clicked which item: from a seeded generator that knows each click's probability,
-or from MovieLens ratings.
+"""Samples of who clicked which item.
+
+They come from MovieLens ratings, or from a seeded generator that knows each click's probability.
 """
 
 from __future__ import annotations
@@ -27,10 +28,10 @@ FACTORS = 8
 
 TEST_SAMPLES = 1 << 18
 
-LIKED = 4
-"""A rating of at least so many stars counts as a click."""
+MIN_CLICK_STARS = 4
+"""A rating of at least this many stars counts as a click."""
 
-RATINGS = ("ratings.csv", "ratings.dat", "u.data")
+RATINGS_FILES = ("ratings.csv", "ratings.dat", "u.data")
 """The names of the ratings in the folders of MovieLens."""
 
 RECORD = np.dtype([("user", "i8"), ("item", "i8"), ("rating", "f4")])
@@ -40,8 +41,12 @@ READING_COST = 10
 
 
 class Clicks(NamedTuple):
-    """Samples: ids in the tables "user" and "item", whether the user clicked, and the true logit if
-    it is known.
+    """Samples of a user who sees an item.
+
+    Attributes:
+        ids: the rows in the tables "user" and "item".
+        clicked: whether the user clicked.
+        logit: the true logit, if it is known.
     """
 
     ids: dict[str, Array]
@@ -52,11 +57,15 @@ class Clicks(NamedTuple):
 class ClickSource(NamedTuple):
     """A data set.
 
-    `train` and `test` return the samples with the given numbers, which run on through the epochs.
-
-    description: tells data sets apart. train_samples: None if no sample comes twice. names: for
-    each table, the data's own id of each row, if that is not the row's number. known: returns the
-    items that a user has rated.
+    Attributes:
+        description: tells data sets apart.
+        rows: the size of each table.
+        train: returns the training samples with the given numbers, which run on through the epochs.
+        test: returns the test samples with the given numbers.
+        train_samples: their count; None if no sample comes twice.
+        test_samples: their count.
+        names: for each table, the data's own id of each row, if that is not the row's number.
+        known: returns the items that a user has rated.
     """
 
     description: str
@@ -77,32 +86,34 @@ def generated(users: int, items: int, seed: int) -> ClickSource:
     memory, and a rank makes only its own samples.
     """
     keys = generator(seed, 0).integers(2**64, size=(4, 3), dtype=np.uint64)
+    user_key, item_key, train_key, test_key = keys
 
     def samples(key: Array, numbers: Array) -> Clicks:
         draws = _uniform(key, numbers, np.uint32)
         user = (draws[:, 0] * users).astype(np.int64)
         item = (draws[:, 1] ** 2 * items).astype(np.int64)
-        u, v = (
-            _uniform(keys[table], ids, np.uint16) * 2 - 1 for table, ids in enumerate((user, item))
-        )
-        logit = 1.5 * (u[:, :FACTORS] * v[:, :FACTORS]).sum(1) + u[:, FACTORS] + v[:, FACTORS] - 1
-        return Clicks({"user": user, "item": item}, draws[:, 2] * (1 + np.exp(-logit)) < 1, logit)
+        # A row has the factors and then the bias, all between -1 and 1.
+        user_row = _uniform(user_key, user, np.uint16) * 2 - 1
+        item_row = _uniform(item_key, item, np.uint16) * 2 - 1
+        affinity = (user_row[:, :FACTORS] * item_row[:, :FACTORS]).sum(1)
+        logit = 1.5 * affinity + user_row[:, FACTORS] + item_row[:, FACTORS] - 1
+        clicked = draws[:, 2] * (1 + np.exp(-logit)) < 1  # draw < sigmoid(logit)
+        return Clicks({"user": user, "item": item}, clicked, logit)
 
-    description = f"generated clicks of {counted(users, 'user')} on {counted(items, 'item')}"
-    rows = {"user": users, "item": items}
     return ClickSource(
-        description,
-        rows,
-        functools.partial(samples, keys[2]),
-        functools.partial(samples, keys[3]),
-        None,
-        TEST_SAMPLES,
+        description=f"generated clicks of {counted(users, 'user')} on {counted(items, 'item')}",
+        rows={"user": users, "item": items},
+        train=functools.partial(samples, train_key),
+        test=functools.partial(samples, test_key),
+        train_samples=None,
+        test_samples=TEST_SAMPLES,
     )
 
 
 def _uniform(keys: Array, numbers: Array, dtype: type) -> Array:
-    """Return for each number a row of floats between 0 and 1: the bits of SplitMix64 for each key,
-    cut into pieces of this dtype.
+    """Return for each number a row of floats between 0 and 1.
+
+    They are the bits of SplitMix64 for each key, cut into pieces of this dtype.
 
     Source: Steele et al., doi:10.1145/2714064.2660195.
     """
@@ -116,16 +127,17 @@ def _uniform(keys: Array, numbers: Array, dtype: type) -> Array:
 def read_ratings(path: Path) -> Array:
     """Return the (user, item, rating) records of a MovieLens file or folder. Raises: DataError."""
     if path.is_dir():
-        folder = path
-        path = files.first_existing([path / name for name in RATINGS]) or path
-        if path == folder:
+        found = files.first_existing([path / name for name in RATINGS_FILES])
+        if not found:
             raise DataError(
-                f"expected one of {', '.join(RATINGS)} in {folder}, got none of them; give the "
+                f"expected one of {', '.join(RATINGS_FILES)} in {path}, got none of them; give the "
                 "file of ratings"
             )
+        path = found
     raw = files.read_bytes(path, available() // READING_COST)
     raw = raw.removeprefix(codecs.BOM_UTF8).replace(b"::", b",").replace(b"\t", b",")
-    header_lines = int(raw[:2].lstrip(b'"')[:1].isalpha())
+    first_character = raw[:2].lstrip(b'"')[:1]
+    header_lines = 1 if first_character.isalpha() else 0
     try:
         with warnings.catch_warnings(action="ignore"):  # about an empty file
             ratings = np.loadtxt(
@@ -141,7 +153,10 @@ def read_ratings(path: Path) -> Array:
             f"{path}: expected lines of user, item and rating as in MovieLens, got others "
             f"({one_line(error)})"
         ) from None
-    if (wrong := ratings["rating"][~((ratings["rating"] >= 0) & (ratings["rating"] <= 5))]).size:
+    stars = ratings["rating"]
+    is_valid = (stars >= 0) & (stars <= 5)
+    wrong = stars[~is_valid]
+    if wrong.size:
         raise DataError(
             f"{path}: expected ratings from 0 to 5 in the third column, got {wrong[0]:g}"
         )
@@ -151,8 +166,12 @@ def read_ratings(path: Path) -> Array:
 class IndexedRatings(NamedTuple):
     """Ratings as clicks, in arrays that ranks can share.
 
-    names: by table, the name of each row. train, test: the numbers of the clicks for each. crc: of
-    the records.
+    Attributes:
+        clicks: all ratings.
+        names: by table, the name of each row.
+        train: the numbers of the clicks for training.
+        test: those for testing.
+        crc: of the records.
     """
 
     clicks: Clicks
@@ -169,18 +188,20 @@ def indexed(ratings: Array, seed: int) -> IndexedRatings:
     """
     names = {}
     ids = {}
-    clicked = ratings["rating"] >= LIKED
+    clicked = ratings["rating"] >= MIN_CLICK_STARS
     for table in ("user", "item"):
         names[table], ids[table] = np.unique(ratings[table], return_inverse=True)
-    test, train = np.split(generator(seed, 0).permutation(len(ratings)), [len(ratings) // 10])
-    if not 0 < (liked := np.count_nonzero(clicked[test])) < len(test):
+    shuffled = generator(seed, 0).permutation(len(ratings))
+    test, train = np.split(shuffled, [len(ratings) // 10])
+    liked = np.count_nonzero(clicked[test])
+    if not 0 < liked < len(test):
         raise DataError(
-            f"expected ratings both below and from {LIKED} stars in the tenth for testing, got "
-            f"{liked:,} of {len(test):,} from {LIKED} stars; give more ratings"
+            f"expected ratings both below and from {MIN_CLICK_STARS} stars in the tenth for "
+            f"testing, got {liked:,} of {len(test):,} from {MIN_CLICK_STARS} stars; give more "
+            "ratings"
         )
-    return IndexedRatings(
-        Clicks(ids, clicked), names, train, test, zlib.crc32(ratings.view(np.uint8).data)
-    )
+    crc = zlib.crc32(ratings.view(np.uint8).data)
+    return IndexedRatings(Clicks(ids, clicked), names, train, test, crc)
 
 
 def rated(ratings: IndexedRatings, seed: int) -> ClickSource:
@@ -189,7 +210,7 @@ def rated(ratings: IndexedRatings, seed: int) -> ClickSource:
     ids = clicks.ids
     clicked = clicks.clicked
 
-    def at(rows: Array) -> Clicks:
+    def select(rows: Array) -> Clicks:
         return Clicks({table: column[rows] for table, column in ids.items()}, clicked[rows])
 
     @functools.lru_cache(1)
@@ -199,8 +220,9 @@ def rated(ratings: IndexedRatings, seed: int) -> ClickSource:
     def samples(numbers: Array) -> Clicks:
         epochs, rows = np.divmod(numbers, len(train))
         for epoch in np.unique(epochs).tolist():
-            rows[epochs == epoch] = train[order(epoch)[rows[epochs == epoch]]]
-        return at(rows)
+            in_epoch = epochs == epoch
+            rows[in_epoch] = train[order(epoch)[rows[in_epoch]]]
+        return select(rows)
 
     rows = {table: len(names[table]) for table in names}
     description = (
@@ -208,12 +230,12 @@ def rated(ratings: IndexedRatings, seed: int) -> ClickSource:
         f"{counted(rows['item'], 'item')} (CRC {crc:08x})"
     )
     return ClickSource(
-        description,
-        rows,
-        samples,
-        lambda numbers: at(test[numbers]),
-        len(train),
-        len(test),
-        names,
-        lambda user: ids["item"][ids["user"] == user],
+        description=description,
+        rows=rows,
+        train=samples,
+        test=lambda numbers: select(test[numbers]),
+        train_samples=len(train),
+        test_samples=len(test),
+        names=names,
+        known=lambda user: ids["item"][ids["user"] == user],
     )

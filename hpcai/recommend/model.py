@@ -16,7 +16,7 @@ from hpcai.recommend.clicks import Clicks, ClickSource
 def logits(user: Array, item: Array) -> Array:
     """Return the logits of pairs of rows.
 
-    A logit's bits do not depend on the other pairs, as those of BLAS would.
+    Unlike with BLAS, a logit's bits do not depend on the other pairs.
     """
     return (user[:, :-1] * item[:, :-1]).sum(1) + user[:, -1] + item[:, -1]
 
@@ -29,7 +29,13 @@ def probabilities(logit: Array) -> Array:
 def train_step(tables: Embeddings, clicks: Clicks, batch: int, lr: float, l2: float) -> float:
     """Make a step on the batch's mean of cross-entropy + l2 / 2 |factors|^2. Collective.
 
-    clicks: this rank's samples. Returns: their part of the batch's mean cross-entropy.
+    Args:
+        tables: the users' and the items' rows.
+        clicks: this rank's samples.
+        batch: the number of samples on all ranks.
+        lr: the learning rate.
+        l2: the weight of the penalty on factors.
+    Returns: this rank's part of the batch's mean cross-entropy.
     """
     rows = tables.lookup(clicks.ids)
     gradients = {}
@@ -38,8 +44,8 @@ def train_step(tables: Embeddings, clicks: Clicks, batch: int, lr: float, l2: fl
         error = (probabilities(logit) - clicks.clicked) / batch
         for table, other in (("user", "item"), ("item", "user")):
             gradients[table] = error[:, None] * rows[other] + l2 / batch * rows[table]
-            gradients[table][:, -1] = error
-        # np.logaddexp has no vector instructions
+            gradients[table][:, -1] = error  # the bias
+        # This is np.logaddexp(0, logit), which has no vector instructions.
         softplus = np.maximum(logit, 0) + np.log(1 + np.exp(-np.abs(logit)))
         loss = float((softplus - logit * clicks.clicked).sum()) / batch
     tables.update(clicks.ids, gradients, lr)
@@ -47,36 +53,33 @@ def train_step(tables: Embeddings, clicks: Clicks, batch: int, lr: float, l2: fl
 
 
 def evaluate(tables: Embeddings, source: ClickSource, comm: Communicator) -> dict[str, float]:
-    """Return loss and AUC on the test samples, and those of the true logits if the source knows
-    them.
+    """Return test loss and AUC, also of the true logits if the source knows them. Collective."""
+    local = comm.chunk(source.test_samples)
+    clicks = source.test(np.arange(local.start, local.stop))
 
-    Collective.
-    """
-    own = comm.chunk(source.test_samples)
-    clicks = source.test(np.arange(own.start, own.stop))
-
-    def gathered(values: Array) -> Array:
-        whole = np.zeros(source.test_samples)
-        whole[own] = values
-        return comm.allgather(whole)
+    def all_gather(values: Array) -> Array:
+        full = np.zeros(source.test_samples)
+        full[local] = values
+        return comm.allgather(full)
 
     rows = tables.lookup(clicks.ids)
-    clicked = gathered(clicks.clicked) > 0
-    scores = dict[str, float]()
-    for name, logit in {"test": logits(rows["user"], rows["item"]), "best": clicks.logit}.items():
-        if logit is not None:
-            logit = gathered(logit)
-            scores |= {
-                f"{name}_loss": float(np.logaddexp(0, np.where(clicked, -logit, logit)).mean()),
-                f"{name}_auc": auc(logit, clicked),
-            }
-    return scores
+    clicked = all_gather(clicks.clicked) > 0
+    local_logits = {"test": logits(rows["user"], rows["item"])}
+    if clicks.logit is not None:
+        local_logits["best"] = clicks.logit
+    metrics = dict[str, float]()
+    for name, local_logit in local_logits.items():
+        logit = all_gather(local_logit)
+        cross_entropy = np.logaddexp(0, np.where(clicked, -logit, logit))
+        metrics[f"{name}_loss"] = float(cross_entropy.mean())
+        metrics[f"{name}_auc"] = auc(logit, clicked)
+    return metrics
 
 
 def auc(scores: Array, clicked: Array) -> float:
-    """Return the area under the ROC curve: the fraction of (click, no click) pairs that the click
-    wins.
+    """Return the area under the ROC curve.
 
+    This is the fraction of (click, no click) pairs in which the click has the higher score.
     A tie counts half.
 
     >>> auc(np.array([1, 2, 2, 3]), np.array([False, False, True, True]))
@@ -84,29 +87,27 @@ def auc(scores: Array, clicked: Array) -> float:
     """
     positive = np.sort(scores[clicked])
     negative = np.sort(scores[~clicked])
-    twice_won = (
-        negative.searchsorted(positive, "left").sum()
-        + negative.searchsorted(positive, "right").sum()
-    )
-    return float(twice_won / (2 * len(positive) * len(negative)))
+    wins = negative.searchsorted(positive, "left").sum()
+    wins_and_ties = negative.searchsorted(positive, "right").sum()
+    return float((wins + wins_and_ties) / (2 * len(positive) * len(negative)))
 
 
 def best_items(
     tables: Embeddings, user: int, known: Array, count: int, comm: Communicator
 ) -> list[tuple[int, float]]:
-    """Return the items that a user most likely clicks, except the known ones, with their
-    probabilities.
+    """Return (item, probability) of a user's likeliest clicks, except `known` items. Collective.
 
-    Collective.
-
-    Each rank scores the items that it owns, so only the user's row and each rank's best items
-    travel.
+    Each rank scores the items that it owns, so only the user's row and each rank's best items are
+    sent.
     """
-    own, rows = tables.shard("item")
+    local, rows = tables.shard("item")
     logit = logits(tables.lookup({"user": [user]})["user"], rows)
-    items = np.arange(own.start, own.stop)
+    items = np.arange(local.start, local.stop)
     order = np.argsort(-logit, kind="stable")
-    best = order[~np.isin(items[order], known)][:count]
+    is_new = ~np.isin(items[order], known)
+    best = order[is_new][:count]
+
+    # Pairs of (-logit, item) sort with the best first, and ties by item.
     candidates = list(zip((-logit[best]).tolist(), items[best].tolist(), strict=True))
     overall = comm.allreduce_object(
         candidates, lambda first, second: sorted(first + second)[:count]

@@ -1,5 +1,6 @@
-"""Model cards, which describe a version and its training: as JSON that follows card.schema.json,
-and as Markdown for people.
+"""Model cards, which describe a version and its training.
+
+A card is JSON that follows card.schema.json, and can be shown as Markdown.
 """
 
 from __future__ import annotations
@@ -19,56 +20,48 @@ from hpcai.registry.state import Version
 FILE = "card.json"
 
 _MARKDOWN = re.compile(r"[\\`*|~]|(?<![^\W_])_|_(?![^\W_])|\](?=\()")
-"""Characters to escape in a Markdown cell: underscores not between letters, a bracket before a URL,
-and the rest anywhere.
+"""Characters to escape in a Markdown cell.
+
+These are underscores that are not between letters, a bracket before a URL, and the others anywhere.
 """
 
 
 def card(name: str, step: int, meta: dict[str, Any], metrics: dict[str, Any]) -> bytes:
-    """Return the bytes of card.json for a checkpoint's step and metadata, and evaluation metrics."""
+    """Return the bytes of card.json for a checkpoint's step, metadata and evaluation metrics."""
     record = RunMetadata.parse(meta)
     identity = dict(meta["identity"])
-    shapes = [
-        parameter[1] for parameter in (*identity.pop("parameters"), *(meta.get("levels") or []))
-    ]
-    return json.dumps(
-        {
-            "format": history.FORMAT,
-            "name": name,
-            "model": {
-                "parameters": sum(math.prod(shape) for shape in shapes),
-                "identity": identity,
-            },
-            "step": step,
-            "figures": metrics,
-            "data": record.data,
-            "ranks": record.ranks,
-            "mesh": record.mesh._asdict(),
-            "options": record.options,
-            "versions": record.provenance.get("versions"),
-            "code": record.provenance.get("code"),
-            "machine": record.provenance.get("machine"),
-            "by": record.provenance.get("by"),
-            "parents": list(record.parents),
-        },
-        indent=1,
-    ).encode()
+    float_arrays = identity.pop("parameters")
+    quantized_arrays = meta.get("levels") or []
+    parameters = sum(math.prod(shape) for _, shape, *_ in (*float_arrays, *quantized_arrays))
+    fields = {
+        "format": history.FORMAT,
+        "name": name,
+        "model": {"parameters": parameters, "identity": identity},
+        "step": step,
+        "figures": metrics,
+        "data": record.data,
+        "ranks": record.ranks,
+        "mesh": record.mesh._asdict(),
+        "options": record.options,
+        "versions": record.provenance.get("versions"),
+        "code": record.provenance.get("code"),
+        "machine": record.provenance.get("machine"),
+        "by": record.provenance.get("by"),
+        "parents": list(record.parents),
+    }
+    return json.dumps(fields, indent=1).encode()
 
 
 def schema() -> dict[str, Any]:
     """Return the published JSON Schema of cards."""
-    card_schema: dict[str, Any] = json.loads(
-        Path(__file__).with_name("card.schema.json").read_bytes()
-    )
+    path = Path(__file__).with_name("card.schema.json")
+    card_schema: dict[str, Any] = json.loads(path.read_bytes())
     return card_schema
 
 
 def markdown(version: Version, card: dict[str, Any]) -> str:
     """Return the card as a Markdown page."""
     options = card["options"] or {}
-    code = card["code"] or {}
-    changed = " with changes" if code.get("changes") else ""
-    versions = card["versions"] or {}
     sections = {
         "": {
             "stage": "removed" if version.removed else version.stage,
@@ -84,20 +77,7 @@ def markdown(version: Version, card: dict[str, Any]) -> str:
         "Figures": {
             name.replace("_", " "): f"{value:.6g}" for name, value in card["figures"].items()
         },
-        "Training": {
-            "steps": f"{card['step']:,}",
-            "ranks": (
-                f"{card['ranks']} "
-                f"({', '.join(f'{axis}={count}' for axis, count in card['mesh'].items())})"
-            ),
-            "login": card["by"] or "unknown",
-            "machine": (card["machine"] or {}).get("host", "unknown"),
-            "code": f"{code['commit']}{changed}" if code else "unknown",
-            "versions": ", ".join(
-                f"{name} {number}" for name, number in versions.items() if name != "kernels"
-            )
-            or "unknown",
-        },
+        "Training": _training_rows(card),
         "Data": {name: _json_text(value) for name, value in (card["data"] or {}).items()},
         "Made from": {
             parent["relation"]: f"{parent['path']} ({parent['digest']})"
@@ -105,21 +85,32 @@ def markdown(version: Version, card: dict[str, Any]) -> str:
         },
         "Options": {name: _json_text(value) for name, value in options.items() if _is_set(value)},
     }
-    return "\n".join(
-        [f"# {version}", *(_table(title, rows) for title, rows in sections.items() if rows)]
-    )
+    tables = [_table(title, rows) for title, rows in sections.items() if rows]
+    return "\n".join([f"# {version}", *tables])
+
+
+def _training_rows(card: dict[str, Any]) -> dict[str, str]:
+    mesh = ", ".join(f"{axis}={size}" for axis, size in card["mesh"].items())
+    code = "unknown"
+    if card["code"]:
+        suffix = " with changes" if card["code"].get("changes") else ""
+        code = f"{card['code']['commit']}{suffix}"
+    versions = card["versions"] or {}
+    packages = [f"{name} {number}" for name, number in versions.items() if name != "kernels"]
+    return {
+        "steps": f"{card['step']:,}",
+        "ranks": f"{card['ranks']} ({mesh})",
+        "login": card["by"] or "unknown",
+        "machine": (card["machine"] or {}).get("host", "unknown"),
+        "code": code,
+        "versions": ", ".join(packages) or "unknown",
+    }
 
 
 def _table(title: str, rows: dict[str, str]) -> str:
-    head = f"\n## {title}\n" if title else ""
-    return "\n".join(
-        [
-            head,
-            "| | |",
-            "|---|---|",
-            *(f"| {_cell(name)} | {_cell(value)} |" for name, value in rows.items()),
-        ]
-    )
+    heading = f"\n## {title}\n" if title else ""
+    lines = [f"| {_cell(name)} | {_cell(value)} |" for name, value in rows.items()]
+    return "\n".join([heading, "| | |", "|---|---|", *lines])
 
 
 def _cell(text: str) -> str:

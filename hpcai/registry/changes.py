@@ -34,9 +34,7 @@ from hpcai.registry.state import GATES, STAGES, RegisteredModel, State, Version
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,79}")
 
 IN_USE_S = 86400.0
-"""`collect` assumes that a folder is still being written for this many seconds after its last
-change.
-"""
+"""`collect` assumes that a folder is still being written this many seconds after a change."""
 
 HOW_TO_PASS = {
     "evaluation": (
@@ -55,6 +53,7 @@ def register(
     """Copy a checkpoint into the registry, as the next version of a name.
 
     Args:
+        registry: the registry.
         name: letters, digits, dots, dashes and underscores.
         checkpoint: a run's folder, a folder of checkpoints, or one checkpoint; or a URL of these.
         key: a file with the private key that signs the version; "": it is not signed.
@@ -75,8 +74,9 @@ def register(
     if key:
         keys.require_private(key)
     registry.begin()
-    while (version := _try_register(registry, name, checkpoint, key, number)) is None:
-        pass
+    version = None
+    while version is None:
+        version = _try_register(registry, name, checkpoint, key, number)
     return version
 
 
@@ -96,7 +96,8 @@ def _try_register(
             "name": name,
             "version": _next_number(state, name, number),
             "folder": folder,
-        } | fields
+            **fields,
+        }
 
     try:
         path.mkdir()
@@ -104,6 +105,8 @@ def _try_register(
         fields.update(copying.copy(name, checkpoint, path, _files_by_digest(registry), key))
         registry.commit(decide)
     except (HpcaiError, OSError):
+        # An error does not count if the entry was written anyway. If the folder was given up, the
+        # caller starts again.
         if _version_in(registry, folder) is None:
             shutil.rmtree(path, ignore_errors=True)
             if folder not in registry.state.given_up:
@@ -134,11 +137,8 @@ def _next_number(state: State, name: str, requested: int | None) -> int:
     """
     number = len(state.models[name].versions) + 1 if name in state.models else 1
     if requested not in (None, number):
-        problem = (
-            "exists already"
-            if requested is not None and 0 < requested < number
-            else "would leave a gap"
-        )
+        exists = requested is not None and 0 < requested < number
+        problem = "exists already" if exists else "would leave a gap"
         raise UsageError(f"{name}/{requested} {problem}: the next version is {name}/{number}")
     return number
 
@@ -149,7 +149,9 @@ def promote(registry: Registry, wanted: str, stage: str) -> Version:
     In staging and production the version that held the stage is archived.
 
     Args:
+        registry: the registry.
         wanted: NAME/NUMBER, NAME@STAGE, or NAME for the newest version.
+        stage: candidate, staging, production or archived.
     Returns: the version.
     Raises: UsageError if there is no such version, or it has not passed the gates that the stage
         requires.
@@ -161,9 +163,8 @@ def promote(registry: Registry, wanted: str, stage: str) -> Version:
         version = require_present(state.find(wanted))
         if version.stage == stage:
             raise UsageError(f"{version} is in {stage} already")
-        if missing := [
-            gate for gate in state.required.get(stage, ()) if gate not in version.passed
-        ]:
+        missing = [gate for gate in state.required.get(stage, ()) if gate not in version.passed]
+        if missing:
             raise UsageError(
                 f"{version} cannot go to {stage}, as it has not passed {' and '.join(missing)}; "
                 f"{HOW_TO_PASS[missing[0]]}"
@@ -179,8 +180,7 @@ def promote(registry: Registry, wanted: str, stage: str) -> Version:
 
 
 def rollback(registry: Registry, name: str) -> Version:
-    """Put the previous production version of a model back into production, and archive the present
-    version.
+    """Put a model's previous production version back into production, and archive the current one.
 
     Returns: the version that is in production now.
     Raises: UsageError if there is no previous version.
@@ -188,7 +188,8 @@ def rollback(registry: Registry, name: str) -> Version:
     registry.authorize("rollback", name)
 
     def decide(state: State) -> dict[str, Any]:
-        if (version := state.model(name).fallback) is None:
+        version = state.model(name).fallback
+        if version is None:
             raise UsageError(f"{name} has no version that was in production before the present one")
         return {"action": "rollback", "name": name, "version": version.number}
 
@@ -199,8 +200,10 @@ def attest(registry: Registry, wanted: str, gate: str, report: str) -> Version:
     """Record that a version has passed a gate.
 
     Args:
-        wanted: as for `promote`. gate: evaluation or export. report: a file as evidence; the
-            history keeps its SHA-256.
+        registry: the registry.
+        wanted: as for `promote`.
+        gate: evaluation or export.
+        report: a file as evidence; the history keeps its SHA-256.
     Returns: the version.
     Raises: UsageError, OSError.
     """
@@ -225,7 +228,8 @@ def attest(registry: Registry, wanted: str, gate: str, report: str) -> Version:
             "name": version.name,
             "version": version.number,
             "gate": gate,
-        } | evidence
+            **evidence,
+        }
 
     return _commit(registry, decide)
 
@@ -268,6 +272,7 @@ def collect(registry: Registry, keep: int | None = None, in_use_s: float = IN_US
     """Delete the leftovers of killed writers and, with `keep`, old versions.
 
     Args:
+        registry: the registry.
         keep: delete each model's archived versions except the newest `keep` and the target of a
             rollback. None: delete no version.
         in_use_s: a folder counts as still being written for this many seconds after its last
@@ -278,20 +283,17 @@ def collect(registry: Registry, keep: int | None = None, in_use_s: float = IN_US
     """
     folder = registry.writable()
     deleted = list[Version]()
-    # first: the record of the decision would take the number of a lost entry
+    # Before `authorize`, whose record would take the number of a lost entry.
     _require_all_listed(registry)
     registry.authorize("gc")
 
     def decide(state: State) -> dict[str, Any]:
-        deleted[:] = (
-            []
-            if keep is None
-            else [version for model in state.models.values() for version in _expired(model, keep)]
-        )
-        folders = [
-            *_abandoned(folder / VERSIONS, _known_folders(state), in_use_s),
-            *(version.folder for version in deleted),
-        ]
+        deleted.clear()  # `commit` may call this again
+        if keep is not None:
+            for model in state.models.values():
+                deleted.extend(_expired(model, keep))
+        folders = _abandoned(folder / VERSIONS, _known_folders(state), in_use_s)
+        folders += [version.folder for version in deleted]
         if not folders:
             raise _NothingToCollect
         return {
@@ -302,9 +304,9 @@ def collect(registry: Registry, keep: int | None = None, in_use_s: float = IN_US
 
     with contextlib.suppress(_NothingToCollect):
         registry.commit(decide)
-    for name in registry.state.given_up.intersection(
-        path.name for path in (folder / VERSIONS).glob("*")
-    ):
+
+    given_up = registry.state.given_up
+    for name in given_up.intersection(path.name for path in (folder / VERSIONS).glob("*")):
         shutil.rmtree(folder / VERSIONS / name, ignore_errors=True)
     for name in _abandoned(folder / history.WRITING, set(), IN_USE_S):
         (folder / history.WRITING / name).unlink(missing_ok=True)
@@ -326,13 +328,14 @@ def _require_all_listed(registry: Registry) -> None:
         path for path in versions.glob("*") if os.path.exists(path / copying.MODEL / pieces.FILE)
     ]
     finished = {path.name for path in complete if not (path / PENDING).exists()}
-    # read last, so that it has the entries of these writers
+    # The history is read last, so that it has the entries of these writers.
     unlisted = finished - _known_folders(registry.state)
-    if lost := [
+    lost = [
         name
         for name in unlisted
         if history.UNIQUE_NAME.fullmatch(name) and (versions / name).exists()
-    ]:
+    ]
+    if lost:
         raise CheckpointError(
             f"the history of {registry.name} has lost entries: expected one for the version in "
             f"{versions / min(lost)}, got none; put the log back from a backup, or delete that "
@@ -341,20 +344,16 @@ def _require_all_listed(registry: Registry) -> None:
 
 
 def _expired(model: RegisteredModel, keep: int) -> list[Version]:
+    """Return the archived versions except the newest `keep` and the target of a rollback."""
     archived = [
         version for version in model.versions if version.stage == "archived" and not version.removed
     ]
-    return [
-        version
-        for version in archived[: max(0, len(archived) - keep)]
-        if version is not model.fallback
-    ]
+    older = archived[: max(0, len(archived) - keep)]
+    return [version for version in older if version is not model.fallback]
 
 
 def _abandoned(folder: Path, known: Iterable[str], in_use_s: float) -> list[str]:
-    """Return the names in a folder that writers created, that are not in `known`, and that are
-    unchanged for `in_use_s`.
-    """
+    """Return the unknown names that writers created in a folder and left alone for `in_use_s`."""
     now = time.time()
     names = {path.name for path in folder.glob("*") if history.UNIQUE_NAME.fullmatch(path.name)}
     return [
@@ -365,19 +364,19 @@ def _abandoned(folder: Path, known: Iterable[str], in_use_s: float) -> list[str]
 
 
 def _last_modified(path: Path) -> float:
-    within = (
-        f"{folder}/{name}"
-        for folder, folders, files in os.walk(path)
-        for name in (*folders, *files)
-    )
+    """Return the latest modification time of a path and of everything below it."""
+    entries = [str(path)]
+    for folder, subfolders, files in os.walk(path):
+        entries += [f"{folder}/{name}" for name in (*subfolders, *files)]
     latest = 0.0
-    for entry in (str(path), *within):
+    for entry in entries:
         with contextlib.suppress(FileNotFoundError):  # it was just removed
             latest = max(latest, os.stat(entry).st_mtime)
     return latest
 
 
 def _commit(registry: Registry, decide: Any) -> Version:
+    """Append an entry about a version, and return that version."""
     fields = registry.commit(decide).fields
     return registry.state.models[fields["name"]].versions[fields["version"] - 1]
 

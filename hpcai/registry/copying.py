@@ -1,6 +1,4 @@
-"""Copies a checkpoint into a registry, and adds its card, the digests of its pieces and its
-signature.
-"""
+"""Copies a checkpoint into a registry, and adds its card, its piece digests and its signature."""
 
 from __future__ import annotations
 
@@ -24,8 +22,23 @@ from hpcai.registry import cards, history, pieces
 from hpcai.registry.pieces import PIECE_BYTES, Pieces
 from hpcai.registry.signing import bundle
 
-MODEL, SIGNATURE = "model", "model.sig"
-"""The entries of a version's folder: a folder of files, and the bundle with their signature."""
+MODEL = "model"
+"""The subfolder of a version with its files."""
+
+SIGNATURE = "model.sig"
+"""The bundle with their signature."""
+
+METRIC_NAMES = (
+    "loss",
+    "test_loss",
+    "test_accuracy",
+    "test_mae",
+    "test_rmse",
+    "test_r2",
+    "validation_loss",
+    "validation_accuracy",
+)
+"""The metrics that a version records."""
 
 
 class CopiedFile(NamedTuple):
@@ -41,8 +54,12 @@ def copy(
 ) -> dict[str, Any]:
     """Write a version's folder `into` durably, and return the fields of its history entry.
 
-    known: the registry's files by SHA-256. key: a file with the private key that signs; "" for no
-    signature.
+    Args:
+        name: of the model.
+        checkpoint: what to copy.
+        into: the new folder.
+        known: the registry's files by SHA-256.
+        key: a file with the private key that signs; "" for no signature.
     Raises: CheckpointError if there is no checkpoint, or it is damaged; OSError.
     """
     source = finding.newest(checkpoint)
@@ -58,49 +75,60 @@ def copy(
         )
     model = into / MODEL
     model.mkdir(parents=True)
-    origins = dict.fromkeys(
-        (MANIFEST, *(shard.file for shard in source.shards)), (source.store, source.name)
-    )
-    for path in filter(None, (finding.find_file(source.path, file) for file in BESIDE_WEIGHTS)):
-        folder = path.parent.resolve()
-        origins[path.name] = LocalStore(folder.parent), folder.name
-    files = {
-        file: _copy_file(*origin, file, model / file, known) for file, origin in origins.items()
-    }
+    files = {}
+    for file, (store, folder) in _origins(source).items():
+        files[file] = _copy_file(store, folder, file, model / file, known)
+    checkpoint_files = {file: [entry.size, entry.digest] for file, entry in files.items()}
     copied = format.open_checkpoint(LocalStore(into), MODEL)
     copied.check()
 
+    # pieces.json comes last, since it lists all other files.
     metrics = _latest_metrics(source)
     card = cards.card(name, copied.step, copied.meta, metrics)
-    for file, raw in ((cards.FILE, card), (pieces.FILE, b"")):
-        raw = (
-            raw
-            or Pieces(
-                PIECE_BYTES, {path: (entry.size, entry.pieces) for path, entry in files.items()}
-            ).written()
-        )
-        history.write(model / file, raw)
-        files[file] = CopiedFile(len(raw), pieces.digest(raw), [pieces.digest(raw)])
-    signed = ""
+    files[cards.FILE] = _write_file(model / cards.FILE, card)
+    listing = {file: (entry.size, entry.pieces) for file, entry in files.items()}
+    files[pieces.FILE] = _write_file(model / pieces.FILE, Pieces(PIECE_BYTES, listing).to_bytes())
+
+    fingerprint = ""
     if key:
-        raw, signed = bundle.sign({file: entry.digest for file, entry in files.items()}, name, key)
-        history.write(into / SIGNATURE, raw)
-    for folder in (model, into, into.parent):
-        history.sync(folder)
+        digests = {file: entry.digest for file, entry in files.items()}
+        signature, fingerprint = bundle.sign(digests, name, key)
+        history.write(into / SIGNATURE, signature)
+    for path in (model, into, into.parent):
+        history.sync(path)
+
+    gates = []
+    if "test_loss" in metrics:
+        gates.append("evaluation")
+    if fingerprint:
+        gates.append("signature")
     return {
         "digest": files[pieces.FILE].digest,
-        "files": {
-            file: [entry.size, entry.digest] for file, entry in files.items() if file in origins
-        },
+        "files": checkpoint_files,
         "step": copied.step,
         "figures": metrics,
-        "signed": signed,
-        "passed": [
-            gate
-            for gate, passed in (("evaluation", "test_loss" in metrics), ("signature", signed))
-            if passed
-        ],
+        "signed": fingerprint,
+        "passed": gates,
     }
+
+
+def _origins(source: CheckpointReader) -> dict[str, tuple[Readable, str]]:
+    """Return the store and the folder of each file of a checkpoint, and of those beside it."""
+    own_files = (MANIFEST, *(shard.file for shard in source.shards))
+    origins: dict[str, tuple[Readable, str]] = dict.fromkeys(own_files, (source.store, source.name))
+    for file in BESIDE_WEIGHTS:
+        path = finding.find_file(source.path, file)
+        if path is not None:
+            folder = path.parent.resolve()
+            origins[path.name] = (LocalStore(folder.parent), folder.name)
+    return origins
+
+
+def _write_file(path: Path, content: bytes) -> CopiedFile:
+    """Write a small file, which is a single piece."""
+    history.write(path, content)
+    digest = pieces.digest(content)
+    return CopiedFile(len(content), digest, [digest])
 
 
 def _copy_file(
@@ -121,7 +149,8 @@ def _copy_file(
             size += len(raw)
         out.flush()
         os.fsync(out.fileno())
-    if (duplicate := known.get(file_hash.hexdigest())) is not None:
+    duplicate = known.get(file_hash.hexdigest())
+    if duplicate is not None:
         link = target.parent.with_name(target.name)
         with contextlib.suppress(OSError):  # it was removed meanwhile, or has too many links
             os.link(duplicate, link)
@@ -130,25 +159,14 @@ def _copy_file(
 
 
 def _latest_metrics(source: CheckpointReader) -> dict[str, float]:
-    """Return the latest metrics: from the run's summary if it describes this checkpoint's step,
-    else from the last epoch.
-    """
+    """Return the metrics of the run's summary if it is of this step, else of the last epoch."""
     metrics: dict[str, Any] = {}
     if source.kind == "training" and source.record.history:
         metrics = source.record.history[-1]
-    if (path := finding.find_file(source.path, "summary.json")) is not None:
+    path = finding.find_file(source.path, "summary.json")
+    if path is not None:
         with contextlib.suppress(OSError, ValueError):
             summary = json.loads(path.read_bytes())
             if isinstance(summary, dict) and summary.get("steps") == source.step:
                 metrics = summary
-    names = (
-        "loss",
-        "test_loss",
-        "test_accuracy",
-        "test_mae",
-        "test_rmse",
-        "test_r2",
-        "validation_loss",
-        "validation_accuracy",
-    )
-    return {name: metrics[name] for name in names if type(metrics.get(name)) in (int, float)}
+    return {name: metrics[name] for name in METRIC_NAMES if type(metrics.get(name)) in (int, float)}

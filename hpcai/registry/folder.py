@@ -1,7 +1,7 @@
 """A registry: a folder with a history, and a folder of files for each version.
 
 log/000000000001.json       the history (see history.py)
-versions/FOLDER/model/      a version's files: the checkpoint's, card.json, and pieces.json, which lists them
+versions/FOLDER/model/      a version's files: the checkpoint's, card.json and pieces.json
 versions/FOLDER/model.sig   its signature
 versions/FOLDER/pending     exists until the history lists the version
 writing/                    incomplete entries
@@ -37,8 +37,7 @@ LISTING_S = 5.0
 
 
 class Registry:
-    """A folder of models, which any number of processes on any machines may read and change at
-    once.
+    """A folder of models, which any processes on any machines may read and change at once.
 
     Args:
         folder: its path; or a URL that fsspec knows, which is read-only.
@@ -56,19 +55,18 @@ class Registry:
         self.name = str(folder)
         self.store = storage.open_store(folder)
         self.folder = storage.local(folder)
-        self.place = self.store  # the released name
         self._state = State()
         self.last = history.START
         self._listing_due = -math.inf
 
     @property
     def state(self) -> State:
-        """The state after all present entries of the history.
+        """The state after all current entries of the history.
 
         Cost: lists the log, and reads the new entries.
         Raises: CheckpointError if the history is damaged or has a gap; OSError.
         """
-        # first, so that another writer's new entries are no gap
+        # Listed first, so that another writer's new entries do not look like a gap.
         listed = history.highest_number(self._log_names())
         self._read_new_entries()
         if self.last.number < listed:
@@ -110,7 +108,7 @@ class Registry:
 
     def _read_new_entries(self) -> State:
         while (entry := history.read_next(self.store, self.last)) is not None:
-            self._add(entry)
+            self._apply(entry)
         return self._state
 
     def read(self) -> State:
@@ -137,21 +135,18 @@ class Registry:
         store, name = self.files(version)
         listed, _ = pieces.read(store, name, version.digest)
         try:
-            card: dict[str, Any] = json.loads(
-                pieces.CheckedFiles(store, listed).read(name, cards.FILE)
-            )
+            raw = pieces.CheckedFiles(store, listed).read(name, cards.FILE)
         except OSError as error:
             reason = error.strerror or error
             raise CheckpointError(
                 f"{store.path(name)} is incomplete: {cards.FILE} cannot be read ({reason})"
             ) from None
+        card: dict[str, Any] = json.loads(raw)
         history.require_known(f"{store.path(name)}/{cards.FILE}", card)
         return card
 
     def files(self, version: Version) -> tuple[Readable, str]:
-        """Return the store that holds a version's files, and the name of their folder in that
-        store.
-        """
+        """Return the store that holds a version's files, and the name of their folder in it."""
         return storage.open_store(f"{self.name}/{VERSIONS}/{version.folder}"), MODEL
 
     def path(self, version: Version) -> str:
@@ -170,11 +165,13 @@ class Registry:
             raise CheckpointError(f"{version} is not signed") from None
 
     def authorize(self, action: str, subject: str = "") -> None:
-        """If there is a policy, decide whether this user may do an action, and record the decision
-        in the history.
+        """Decide whether this user may do an action, and record the decision in the history.
+
+        Without a policy this does nothing.
 
         Args:
-            action: such as "read" or "promote". subject: the model or version, for the record.
+            action: such as "read" or "promote".
+            subject: the model or version, for the record.
         Raises: AccessDenied; OSError if the decision cannot be recorded. A URL is read-only and
             records nothing.
         """
@@ -191,9 +188,9 @@ class Registry:
 
         if self.state.policy is None:
             return
-        if not (decide(self._state) if self.folder is None else self.commit(decide).fields)[
-            "allowed"
-        ]:
+        is_read_only = self.folder is None
+        decision = decide(self._state) if is_read_only else self.commit(decide).fields
+        if not decision["allowed"]:
             assert self._state.policy is not None
             raise self._denial(self._state.policy, action)
 
@@ -218,23 +215,24 @@ class Registry:
         return keys.Credential(self.identity)
 
     def _denial(self, rules: policy.Policy, action: str) -> AccessDenied:
-        if user := self._user(rules):
+        user = self._user(rules)
+        if user:
             return AccessDenied(rules.denial(user, action))
-        got = (
-            f"{self.identity}, which belongs to none"
-            if self.identity
-            else "none; give --identity FILE or $HPCAI_IDENTITY"
-        )
+        if self.identity:
+            got = f"{self.identity}, which belongs to none"
+        else:
+            got = "none; give --identity FILE or $HPCAI_IDENTITY"
         return AccessDenied(
             f"the policy of {self.name} expected the key or token of one of its users, got {got}"
         )
 
-    def _signed(self, fields: dict[str, Any]) -> dict[str, Any]:
+    def _sign(self, fields: dict[str, Any]) -> dict[str, Any]:
         """Return the next entry with this user's name and signature, if a policy applies.
 
         Raises: AccessDenied.
         """
-        if (rules := policy.governing(self._state.policy, fields)) is None:
+        rules = policy.governing(self._state.policy, fields)
+        if rules is None:
             return fields
         user = self._user(rules)
         action = policy.action_of(fields)
@@ -243,12 +241,9 @@ class Registry:
             raise self._denial(rules, action)
         if not user:
             return fields
-        named = fields | {"user": user}
-        return named | {
-            "signature": self._credential.sign(
-                policy.signed_bytes(history.linked(self.last, named))
-            )
-        }
+        fields = fields | {"user": user}
+        message = policy.signed_bytes(history.linked(self.last, fields))
+        return fields | {"signature": self._credential.sign(message)}
 
     def commit(self, decide: Callable[[State], dict[str, Any]]) -> history.HistoryEntry:
         """Append the entry that `decide` returns for the state.
@@ -264,10 +259,9 @@ class Registry:
                 "time": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
                 "by": _user_at_host(),
             }
-            if (
-                entry := history.append(folder, self.last, self._signed(stamp | fields))
-            ) is not None:
-                self._add(entry, own=True)
+            entry = history.append(folder, self.last, self._sign(stamp | fields))
+            if entry is not None:
+                self._apply(entry, trusted=True)
                 return entry
 
     def writable(self) -> Path:
@@ -281,9 +275,10 @@ class Registry:
         for name in (history.WRITING, VERSIONS, history.LOG):
             (self.writable() / name).mkdir(parents=True, exist_ok=True)
 
-    def _add(self, entry: history.HistoryEntry, own: bool = False) -> None:
+    def _apply(self, entry: history.HistoryEntry, trusted: bool = False) -> None:
+        """Apply an entry to the state. Unless it is `trusted`, check its signature first."""
         try:
-            rules = None if own else policy.governing(self._state.policy, entry.fields)
+            rules = None if trusted else policy.governing(self._state.policy, entry.fields)
             if rules is not None and not policy.permits(rules, entry.fields):
                 raise CheckpointError(
                     f"the history of {self.name} is forged or damaged: no user who may write its "

@@ -1,5 +1,4 @@
-"""The history of a registry: an append-only log of numbered entries, each with the hash of the
-previous entry.
+"""The history of a registry: an append-only log of numbered entries in a hash chain.
 
 Entry N is the file log/N.json. A writer reads all earlier entries, decides what to do, writes the
 whole entry to a private file, and gives that file the name N by link(). The file system lets only
@@ -37,8 +36,11 @@ from hpcai.checkpoint import schema
 from hpcai.checkpoint.storage import Readable
 from hpcai.errors import CheckpointError
 
-LOG, WRITING = "log", "writing"
-"""The folders of a registry for entries and for incomplete files."""
+LOG = "log"
+"""The folder of a registry for entries."""
+
+WRITING = "writing"
+"""The folder for incomplete files."""
 
 FORMAT = 1
 """The format version of entries and of the files that they describe.
@@ -46,7 +48,7 @@ FORMAT = 1
 An entry without a version has this format.
 """
 
-LARGEST_BYTES = 1 << 24
+MAX_ENTRY_BYTES = 1 << 24
 """The limit of an entry's size."""
 
 ENTRY_NAME = re.compile(r"[0-9]{12}\.json")
@@ -75,15 +77,15 @@ def read_next(store: Readable, last: HistoryEntry) -> HistoryEntry | None:
     """
     number = last.number + 1
     try:
-        raw = store.read(LOG, file_name(number), 0, LARGEST_BYTES + 1)
+        raw = store.read(LOG, file_name(number), 0, MAX_ENTRY_BYTES + 1)
     except FileNotFoundError:
         return None
     try:
         fields = json.loads(raw)
-        link = fields["number"], fields["previous"]
+        continues_chain = (fields["number"], fields["previous"]) == (number, last.hash)
     except (ValueError, LookupError, TypeError, RecursionError):
-        link, fields = (0, ""), {}
-    if link != (number, last.hash):
+        continues_chain = False
+    if not continues_chain:
         raise CheckpointError(
             f"the history of {store.path(LOG)} is damaged: {file_name(number)} does not continue "
             "the entry before it; put the folder back from a backup"
@@ -98,7 +100,7 @@ def highest_number(names: Iterable[str]) -> int:
     >>> highest_number(["000000000007.json", "000000000002.json", "notes.txt"])
     7
     """
-    # unlike filter(), this lets a server's other threads run
+    # Unlike filter(), a generator lets a server's other threads run.
     entries = (name for name in names if ENTRY_NAME.fullmatch(name))
     highest = max(entries, default=file_name(0))
     return int(highest.removesuffix(".json"))
@@ -112,8 +114,7 @@ def linked(last: HistoryEntry, fields: Mapping[str, Any]) -> dict[str, Any]:
 def append(folder: Path, last: HistoryEntry, fields: dict[str, Any]) -> HistoryEntry | None:
     """Write the entry that follows `last`, durably.
 
-    Return None, and change nothing, if another writer was faster.
-
+    Returns: the entry; None, without any change, if another writer was faster.
     Raises: CheckpointError if `last` is gone, since the new entry would follow a gap; OSError.
     """
     if last.number and not (folder / LOG / file_name(last.number)).exists():
@@ -131,6 +132,7 @@ def append(folder: Path, last: HistoryEntry, fields: dict[str, Any]) -> HistoryE
         write(temporary, raw)
         os.link(temporary, target)
     except FileExistsError:
+        # With two links, this link() has succeeded, and NFS has only lost the reply.
         if temporary.stat().st_nlink != 2:
             return None
     finally:
@@ -153,7 +155,8 @@ def _restore_writing(folder: Path) -> None:
 
 def require_known(path: str, fields: Mapping[str, Any]) -> None:
     """Raise CheckpointError for an entry or a card that a newer version has written."""
-    if (version := fields.get("format", FORMAT)) != FORMAT:
+    version = fields.get("format", FORMAT)
+    if version != FORMAT:
         raise CheckpointError(
             f"{path} was written by a newer version of hpcai, with format "
             f"{schema.describe_json(version)}; update hpcai"

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.storage import Readable
 from hpcai.comm.communicator import Communicator
+from hpcai.core.integers import ceil_div
 from hpcai.errors import CheckpointError
 
 FILE = "pieces.json"
@@ -27,19 +28,22 @@ PIECE_BYTES = 1 << 24
 CHUNK_BYTES = 1 << 20
 """Bytes of a local file that are read and hashed at a time: less than a core's cache."""
 
-LARGEST_BYTES = 1 << 28
+MAX_FILE_BYTES = 1 << 28
 """The limit of the size of pieces.json."""
 
 
 class Pieces(NamedTuple):
-    """The length of pieces, and for each file by name its size and the SHA-256 of each of its
-    pieces.
+    """The content of pieces.json.
+
+    Attributes:
+        length: of a piece, in bytes.
+        files: for each file by name, its size and the SHA-256 of each of its pieces.
     """
 
     length: int
     files: dict[str, tuple[int, list[str]]]
 
-    def written(self) -> bytes:
+    def to_bytes(self) -> bytes:
         """Return the bytes of pieces.json."""
         return json.dumps({"piece_bytes": self.length, "files": self.files}).encode() + b"\n"
 
@@ -54,13 +58,12 @@ def digest(raw: Any) -> str:
 
 
 def read(store: Readable, name: str, expected_digest: str) -> tuple[Pieces, int]:
-    """Return a version's pieces and the size of pieces.json, whose SHA-256 must be
-    `expected_digest`.
+    """Return a version's pieces and the size of pieces.json, after checking that file's SHA-256.
 
     Raises: CheckpointError.
     """
     try:
-        raw = store.read(name, FILE, 0, LARGEST_BYTES)
+        raw = store.read(name, FILE, 0, MAX_FILE_BYTES)
     except OSError as error:
         raise CheckpointError(
             f"{store.path(name)} is incomplete: {FILE} cannot be read ({error.strerror or error})"
@@ -73,8 +76,7 @@ def read(store: Readable, name: str, expected_digest: str) -> tuple[Pieces, int]
 
 
 def require_files(store: Readable, name: str, expected: Mapping[str, int]) -> None:
-    """Raise CheckpointError unless a version consists of exactly the regular files and sizes in
-    `expected`.
+    """Raise CheckpointError unless a version has exactly the expected regular files and sizes.
 
     Reads no content.
     """
@@ -85,23 +87,21 @@ def require_files(store: Readable, name: str, expected: Mapping[str, int]) -> No
             f"{store.path(name)} cannot be read ({error.strerror or error})"
         ) from None
     for file in sorted({*actual, *expected}):
-        if actual.get(file) != expected.get(file):
-            problem = (
-                "is missing"
-                if file not in actual
-                else "was added"
-                if file not in expected
-                else "has another size"
-            )
-            problem = "is no regular file" if actual.get(file) == -1 else problem
-            raise CheckpointError(
-                f"{store.path(name)} is not what was registered: {file} {problem}"
-            )
+        if actual.get(file) == expected.get(file):
+            continue
+        if file not in actual:
+            problem = "is missing"
+        elif actual[file] == -1:
+            problem = "is no regular file"
+        elif file not in expected:
+            problem = "was added"
+        else:
+            problem = "has another size"
+        raise CheckpointError(f"{store.path(name)} is not what was registered: {file} {problem}")
 
 
 class CheckedFiles:
-    """A readable store of one version's files that compares every piece with its digest before
-    returning any of its bytes.
+    """A readable store of one version's files, which checks each piece before returning any of it.
 
     Raises: OSError from a read, if the bytes differ.
     """
@@ -109,7 +109,7 @@ class CheckedFiles:
     def __init__(self, store: Readable, pieces: Pieces):
         self.store = store
         self.pieces = pieces
-        self._last: tuple[Any, bytes] = (None, b"")
+        self._cached: tuple[Any, bytes] = (None, b"")  # the last piece, after its key
 
     def path(self, name: str) -> str:
         """Return the version's path or URL, for messages."""
@@ -121,18 +121,16 @@ class CheckedFiles:
 
     def read(self, name: str, file: str, start: int = 0, stop: int | None = None) -> bytes:
         """Return a file's bytes from start to stop (None: to its end)."""
-        size = self.pieces.files[file][0]
+        size, _ = self.pieces.files[file]
         length = self.pieces.length
         stop = size if stop is None else min(stop, size)
         if start >= stop:
             return b""
-        parts = [self.piece(name, file, i) for i in range(start // length, -(-stop // length))]
-        first = start // length * length
-        return (
-            b"".join(parts)[start - first : stop - first]
-            if len(parts) > 1
-            else parts[0][start - first : stop - first]
-        )
+        first = start // length
+        parts = [self.piece(name, file, i) for i in range(first, ceil_div(stop, length))]
+        joined = b"".join(parts) if len(parts) > 1 else parts[0]
+        offset = first * length
+        return joined[start - offset : stop - offset]
 
     def compare(self, name: str, file: str, number: int) -> None:
         """Compare a piece with its digest, without keeping it. Raises: OSError if it differs."""
@@ -141,29 +139,31 @@ class CheckedFiles:
         piece_hash = hashlib.sha256()
         for offset in range(start, stop, chunk):
             piece_hash.update(self.store.read(name, file, offset, min(offset + chunk, stop)))
-        self._require(file, number, piece_hash.hexdigest())
+        self._require_digest(file, number, piece_hash.hexdigest())
 
     def piece(self, name: str, file: str, number: int) -> bytes:
         """Return a checked piece.
 
         The last piece is cached, since the next read often needs adjacent bytes.
         """
-        if self._last[0] != (name, file, number):
+        key = (name, file, number)
+        cached_key, raw = self._cached
+        if cached_key != key:
             raw = self.store.read(name, file, *self._span(file, number))
-            self._require(file, number, digest(raw))
-            self._last = (name, file, number), raw
-        return self._last[1]
+            self._require_digest(file, number, digest(raw))
+            self._cached = (key, raw)
+        return raw
 
     def _span(self, file: str, number: int) -> tuple[int, int]:
+        size, _ = self.pieces.files[file]
         start = number * self.pieces.length
-        return start, min(start + self.pieces.length, self.pieces.files[file][0])
+        return start, min(start + self.pieces.length, size)
 
-    def _require(self, file: str, number: int, actual: str) -> None:
-        if actual != self.pieces.files[file][1][number]:
-            raise OSError(
-                f"{file} differs from what was registered, after byte "
-                f"{self._span(file, number)[0]:,}"
-            )
+    def _require_digest(self, file: str, number: int, actual: str) -> None:
+        _, digests = self.pieces.files[file]
+        if actual != digests[number]:
+            start, _ = self._span(file, number)
+            raise OSError(f"{file} differs from what was registered, after byte {start:,}")
 
 
 def check(files: CheckedFiles, name: str, comm: Communicator) -> None:

@@ -4,7 +4,7 @@ An action is denied unless one of the user's roles has it.
 
 A registry keeps its policy in its history. From then on each entry carries a user's signature, and
 every reader checks the signature and the role. So an entry that somebody writes into the folder by
-hand is not believed.
+hand is rejected.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ _ACTION_OF_ENTRY = {"pass": "attest", "collect": "gc", "requests": "serve"}
 
 MAX_BYTES = 1 << 20
 USER = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,79}")
-FORM = '{"users": {"ada": {"roles": ["admin"], "keys": ["ada.pub"]}}}'
+EXAMPLE = '{"users": {"ada": {"roles": ["admin"], "keys": ["ada.pub"]}}}'
 
 
 class Policy:
@@ -63,9 +63,9 @@ class Policy:
 
     def allows(self, user: str, action: str) -> bool:
         """Return whether one of the user's roles has the action."""
-        return user in self.users and any(
-            action in ROLES.get(role, ()) for role in self.users[user]["roles"]
-        )
+        if user not in self.users:
+            return False
+        return any(action in ROLES.get(role, ()) for role in self.users[user]["roles"])
 
     def denial(self, user: str, action: str) -> str:
         """Return the message for a known user whose roles lack the action."""
@@ -79,7 +79,9 @@ def governing(present: Policy | None, entry: Mapping[str, Any]) -> Policy | None
 
     The first policy decides on itself, so that its author is one of its admins.
     """
-    return Policy(entry["users"]) if present is None and entry["action"] == "policy" else present
+    if present is None and entry["action"] == "policy":
+        return Policy(entry["users"])
+    return present
 
 
 def action_of(entry: Mapping[str, Any]) -> str:
@@ -92,10 +94,8 @@ def signed_bytes(entry: Mapping[str, Any]) -> bytes:
 
     They include its number and the hash of the previous entry.
     """
-    return (
-        b"hpcai history entry\n"
-        + json.dumps({key: entry[key] for key in sorted(entry) if key != "signature"}).encode()
-    )
+    fields = {key: entry[key] for key in sorted(entry) if key != "signature"}
+    return b"hpcai history entry\n" + json.dumps(fields).encode()
 
 
 def permits(policy: Policy, entry: Mapping[str, Any]) -> bool:
@@ -105,6 +105,7 @@ def permits(policy: Policy, entry: Mapping[str, Any]) -> bool:
     """
     user = entry.get("user", "")
     if entry["action"] == "access":
+        # Anybody may record a decision, but only the one that the policy makes.
         if entry["allowed"] is not policy.allows(user, entry["asked"]):
             return False
         if not user:
@@ -117,35 +118,35 @@ def permits(policy: Policy, entry: Mapping[str, Any]) -> bool:
 
 
 def read(path: str) -> Policy:
-    """Return the policy in a JSON file. Names of key files count from the file's folder.
+    """Return the policy in a JSON file. Paths of key files are relative to the file's folder.
 
     Raises: UsageError.
     """
     try:
-        if Path(path).stat().st_size > MAX_BYTES or not Path(path).is_file():
-            raise UsageError(f"expected a regular file of {MAX_BYTES:,} bytes at most")
-        document = json.loads(Path(path).read_bytes(), object_pairs_hook=_without_repeats)
-        if (
-            not isinstance(document, dict)
-            or list(document) != ["users"]
-            or not isinstance(document["users"], dict)
-        ):
-            raise UsageError(f"expected {FORM}")
-        users = {
-            name: _user(name, fields, Path(path).parent)
-            for name, fields in document["users"].items()
-        }
-        policy = Policy(users)
-        for name, user in users.items():
-            if others := [
-                policy.user_of(key) for key in user["keys"] if policy.user_of(key) != name
-            ]:
-                raise UsageError(
-                    f"{name} and {others[0]} have the same key; give each user a key or token of "
-                    "their own"
-                )
+        return _parse_file(Path(path))
     except (UsageError, OSError, ValueError, RecursionError) as error:
         raise UsageError(f"the policy {path} cannot be used: {one_line(error)}") from None
+
+
+def _parse_file(path: Path) -> Policy:
+    if path.stat().st_size > MAX_BYTES or not path.is_file():
+        raise UsageError(f"expected a regular file of {MAX_BYTES:,} bytes at most")
+    document = json.loads(path.read_bytes(), object_pairs_hook=_without_repeats)
+    has_only_users = isinstance(document, dict) and list(document) == ["users"]
+    if not has_only_users or not isinstance(document["users"], dict):
+        raise UsageError(f"expected {EXAMPLE}")
+    users = {
+        name: _parse_user(name, fields, path.parent) for name, fields in document["users"].items()
+    }
+    policy = Policy(users)
+    for name, user in users.items():
+        for key in user["keys"]:
+            owner = policy.user_of(key)
+            if owner != name:
+                raise UsageError(
+                    f"{name} and {owner} have the same key; give each user a key or token of "
+                    "their own"
+                )
     return policy
 
 
@@ -158,17 +159,16 @@ def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return fields
 
 
-def _user(name: str, fields: Any, folder: Path) -> dict[str, list[str]]:
+def _parse_user(name: str, fields: Any, folder: Path) -> dict[str, list[str]]:
     if not USER.fullmatch(name):
         raise UsageError(
             f"a user's name has letters, digits and _.@-, 80 at most; got {short_repr(name)}"
         )
-    if (
-        not isinstance(fields, dict)
-        or sorted(fields) != ["keys", "roles"]
-        or not all(map(_is_texts, fields.values()))
-    ):
-        raise UsageError(f'expected "roles" and "keys" of {name} as lists of texts, as in {FORM}')
+    has_both = isinstance(fields, dict) and sorted(fields) == ["keys", "roles"]
+    if not has_both or not all(map(_is_string_list, fields.values())):
+        raise UsageError(
+            f'expected "roles" and "keys" of {name} as lists of texts, as in {EXAMPLE}'
+        )
     for role in fields["roles"]:
         if role not in ROLES:
             raise UsageError(
@@ -186,5 +186,5 @@ def _user(name: str, fields: Any, folder: Path) -> dict[str, list[str]]:
     }
 
 
-def _is_texts(value: Any) -> bool:
+def _is_string_list(value: Any) -> bool:
     return isinstance(value, list) and all(isinstance(element, str) for element in value)

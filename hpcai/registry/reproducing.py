@@ -1,6 +1,4 @@
-"""Trains a version again from its card, and compares the new parameters with the registered
-parameters.
-"""
+"""Trains a version again from its card, and compares the parameters with the registered ones."""
 
 from __future__ import annotations
 
@@ -35,8 +33,7 @@ FIXED_OPTIONS = {
     "plot": False,
     "sample_bytes": 0,
 }
-"""Options that the new run always has, whatever the card says. They do not affect the parameters.
-"""
+"""Options of the new run, whatever the card says. They do not affect the parameters."""
 
 KEEP_ALL = 2**31
 
@@ -44,8 +41,11 @@ KEEP_ALL = 2**31
 class Reproduced(NamedTuple):
     """The result of `reproduce`.
 
-    wanted, found: the SHA-256 of the registered and of the new parameters. differences:
-    descriptions of what else differs between the runs.
+    Attributes:
+        version: the version that was trained again.
+        wanted: the SHA-256 of the registered parameters.
+        found: the SHA-256 of the new parameters.
+        differences: descriptions of what else differs between the runs.
     """
 
     version: Version
@@ -57,12 +57,13 @@ class Reproduced(NamedTuple):
     def trained_by(self) -> str:
         """The version of hpcai that trained, if it is another one.
 
-        It is no field, since programs unpack four.
+        This is not a field, since programs unpack four fields.
         """
         prefix = f"hpcai {__version__} (was "
-        return next(
-            (text[len(prefix) : -1] for text in self.differences if text.startswith(prefix)), ""
-        )
+        for difference in self.differences:
+            if difference.startswith(prefix):
+                return difference.removeprefix(prefix).removesuffix(")")
+        return ""
 
 
 def reproduce(
@@ -77,7 +78,9 @@ def reproduce(
     Collective.
 
     Args:
+        registry: the registry.
         wanted: NAME/NUMBER, NAME@STAGE, or NAME for the newest version.
+        comm: the ranks that train.
         run_dir: the folder of the new run; "": runs/NAME-NUMBER-again.
         others: options that override the card's, as NAME=VALUE.
     Raises: UsageError if the card lacks the options, or needs another number of ranks; and any
@@ -92,9 +95,8 @@ def reproduce(
     loop.fit(options, comm)
 
     def compare() -> Reproduced:
-        again = finding.newest(
-            str(Path(values["run_dir"]) / "checkpoints" / naming.name_of(version.step))
-        )
+        path = Path(values["run_dir"]) / "checkpoints" / naming.name_of(version.step)
+        again = finding.newest(str(path))
         differences = _differences(card, again.record, _parse_overrides(others))
         return Reproduced(version, _digest(source), _digest(again), differences)
 
@@ -102,18 +104,20 @@ def reproduce(
 
 
 def _parse_overrides(assignments: Sequence[str]) -> dict[str, str]:
-    if invalid := next((word for word in assignments if "=" not in word), None):
+    invalid = next((word for word in assignments if "=" not in word), None)
+    if invalid:
         raise UsageError(f"options are given as NAME=VALUE, as in seed=1; got {invalid[:99]!r}")
-    return {
-        name.strip("-").replace("-", "_"): value
-        for name, _, value in (word.partition("=") for word in assignments)
-    }
+    overrides = {}
+    for assignment in assignments:
+        name, _, value = assignment.partition("=")
+        overrides[name.strip("-").replace("-", "_")] = value
+    return overrides
 
 
 def _options(
     card: Mapping[str, Any], version: Version, ranks: int, overrides: Mapping[str, str]
 ) -> dict[str, Any]:
-    """Return the options of a run that reaches the version's step with the original learning rates."""
+    """Return the options of a run that reaches the version's step with the same learning rates."""
     recorded = card["options"]
     if recorded is None:
         raise UsageError(
@@ -136,10 +140,11 @@ def _options(
         raise UsageError("the folder of the new run is given as --run-dir")
     if options["lr_schedule"] == "cosine":  # its rates depend on the length of the run
         return options | {"checkpoint_steps": version.step, "keep_checkpoints": KEEP_ALL}
-    if conflict := next((name for name in ("steps", "epochs") if name in overrides), None):
-        raise UsageError(
-            f"{conflict} cannot differ: the new run ends at step {version.step:,}, as {version} did"
-        )
+    for name in ("steps", "epochs"):
+        if name in overrides:
+            raise UsageError(
+                f"{name} cannot differ: the new run ends at step {version.step:,}, as {version} did"
+            )
     return options | {"steps": version.step, "epochs": None}
 
 
@@ -155,46 +160,44 @@ def _differences(
     card: Mapping[str, Any], record: RunMetadata, overrides: Mapping[str, str]
 ) -> list[str]:
     """Describe how two runs differ, apart from their parameters."""
-    differences = [
-        f"--{name.replace('_', '-')} {value} (was {json.dumps(card['options'].get(name))})"
-        for name, value in overrides.items()
-    ]
-    if card["data"] and record.data and (change := changed(card["data"], record.data)):
-        differences.append(f"the data: {change}")
+    differences = []
+    for name, value in overrides.items():
+        recorded = json.dumps(card["options"].get(name))
+        differences.append(f"--{name.replace('_', '-')} {value} (was {recorded})")
+    if card["data"] and record.data:
+        change = changed(card["data"], record.data)
+        if change:
+            differences.append(f"the data: {change}")
     for parent in card["parents"]:
-        now = next(
-            (
-                other["digest"]
-                for other in record.parents
-                if other["relation"] == parent["relation"]
-            ),
-            parent["digest"],
-        )
-        if now != parent["digest"]:
+        same_role = [other for other in record.parents if other["relation"] == parent["relation"]]
+        if same_role and same_role[0]["digest"] != parent["digest"]:
             differences.append(f"the checkpoint {parent['path']}, from which it began")
+    return differences + _environment_differences(card, record)
+
+
+def _environment_differences(card: Mapping[str, Any], record: RunMetadata) -> list[str]:
+    """Describe how the packages, the hardware and the code differ from those on the card."""
+    differences = []
     current = provenance.surroundings()
-    before = {
-        **(card["versions"] or {}),
-        "vector instructions": (card["machine"] or {}).get("lanes"),
-    }
+    old_machine = card["machine"] or {}
+    before = {**(card["versions"] or {}), "vector instructions": old_machine.get("lanes")}
     now = {**current["versions"], "vector instructions": current["machine"]["lanes"]}
-    differences += [
-        f"{name} {now.get(name, 'none')} (was {before[name]})"
-        for name in before
-        if before[name] != now.get(name)
-    ]
-    gpu_before, gpu_now = (
-        (run["machine"] or {}).get("gpu", "none") for run in (card, record.provenance)
-    )
+    for name in before:
+        if before[name] != now.get(name):
+            differences.append(f"{name} {now.get(name, 'none')} (was {before[name]})")
+
+    gpu_before = old_machine.get("gpu", "none")
+    gpu_now = (record.provenance["machine"] or {}).get("gpu", "none")
     if gpu_before != gpu_now:
         differences.append(f"the GPU: {gpu_now} (was {gpu_before})")
+
     if card["code"] and current["code"] != card["code"]:
-        code = current["code"] or {"commit": "no commit", "changes": ""}
-        differences.append(
-            f"the code: {code['commit']} (was {card['code']['commit']})"
-            if code["commit"] != card["code"]["commit"]
-            else "the code: other changes that are not committed"
-        )
+        commit_before = card["code"]["commit"]
+        commit_now = current["code"]["commit"] if current["code"] else "no commit"
+        if commit_now != commit_before:
+            differences.append(f"the code: {commit_now} (was {commit_before})")
+        else:
+            differences.append("the code: other changes that are not committed")
     return differences
 
 
@@ -208,8 +211,10 @@ def require_same(reproduced: Reproduced) -> str:
             f"{reproduced.version} is reproduced: its parameters are the same, SHA-256 "
             f"{reproduced.found}"
         )
-    same = "options, data, code and versions are the same"
-    why = f"what differs: {', '.join(reproduced.differences)}" if reproduced.differences else same
+    if reproduced.differences:
+        why = f"what differs: {', '.join(reproduced.differences)}"
+    else:
+        why = "options, data, code and versions are the same"
     if reproduced.trained_by:
         why += (
             ". It was trained by another version of hpcai, which may round sums differently: "

@@ -1,5 +1,4 @@
-"""The state of a registry, computed from its history: models, their versions, and the versions'
-stages.
+"""The state of a registry, computed from its history: models, versions and their stages.
 
 Each action has a function here that applies its entry to the state, and a function in changes.py
 that builds the entry. The latter rejects impossible changes, so every entry of the history can be
@@ -24,8 +23,9 @@ Promoting a version archives the previous holder.
 """
 
 GATES = ("evaluation", "signature", "export")
-"""The checks that a version can pass: it was evaluated on test data, a key signed it, or an export
-gives the same answers.
+"""The checks that a version can pass.
+
+It was evaluated on test data, a key signed it, or an export gives the same answers.
 """
 
 REQUIRED = {"staging": ("evaluation",), "production": ("evaluation", "signature")}
@@ -36,12 +36,22 @@ REQUIRED = {"staging": ("evaluation",), "production": ("evaluation", "signature"
 class Version:
     """A version of a model.
 
-    folder: the name of the folder with its files. digest: the SHA-256 of its pieces.json. files:
-    size and SHA-256 of each file by name. figures: its evaluation metrics. passed: the gates that
-    it has passed. signed: the fingerprint of the signing key.
-    by: who registered it: under a policy the user who signed the entry, else LOGIN@HOST as the
-    writer stated it.
-    entry: the number of the entry that registered it.
+    Attributes:
+        name: of the model.
+        number: of the version, from 1.
+        folder: the name of the folder with its files.
+        digest: the SHA-256 of its pieces.json.
+        files: the size and the SHA-256 of each file by name.
+        step: of its checkpoint.
+        figures: its evaluation metrics.
+        signed: the fingerprint of the signing key.
+        passed: the gates that it has passed.
+        by: who registered it: under a policy the user who signed the entry, else LOGIN@HOST as the
+            writer stated it.
+        time: when it was registered.
+        entry: the number of the history entry that registered it.
+        stage: one of STAGES.
+        removed: whether `collect` has deleted its files.
     """
 
     name: str
@@ -65,8 +75,11 @@ class Version:
 
 @dataclass
 class RegisteredModel:
-    """A model's versions, oldest first, and in `before` the numbers of its former production
-    versions.
+    """A model in the registry.
+
+    Attributes:
+        versions: oldest first.
+        before: the numbers of its former production versions.
     """
 
     versions: list[Version] = field(default_factory=list)
@@ -74,33 +87,30 @@ class RegisteredModel:
 
     def at(self, stage: str) -> Version | None:
         """Return the newest version in a stage; None if there is none."""
-        return next(
-            (
-                version
-                for version in reversed(self.versions)
-                if version.stage == stage and not version.removed
-            ),
-            None,
-        )
+        for version in reversed(self.versions):
+            if version.stage == stage and not version.removed:
+                return version
+        return None
 
     @property
     def fallback(self) -> Version | None:
         """The version to which a rollback returns; None if there is none."""
-        before = (self.versions[number - 1] for number in reversed(self.before))
-        return next(
-            (
-                version
-                for version in before
-                if not version.removed and version.stage != "production"
-            ),
-            None,
-        )
+        for number in reversed(self.before):
+            version = self.versions[number - 1]
+            if not version.removed and version.stage != "production":
+                return version
+        return None
 
 
 @dataclass
 class State:
-    """Models by name, the gates that each stage requires, the folders that `collect` has given up,
-    and the policy, if any.
+    """The state of a registry after some entries of its history.
+
+    Attributes:
+        models: by name.
+        required: the gates that each stage requires.
+        given_up: the folders that `collect` has released for deletion.
+        policy: None if there is none.
     """
 
     models: dict[str, RegisteredModel] = field(default_factory=dict)
@@ -122,59 +132,56 @@ class State:
 
         Raises: UsageError.
         """
-        name, slash, number = wanted.partition("/")
-        name, at, stage = (name, "", "") if slash else name.partition("@")
+        if "/" in wanted:
+            name, _, number = wanted.partition("/")
+            return self._find_number(name, number)
+        if "@" in wanted:
+            name, _, stage = wanted.partition("@")
+            return self._find_stage(name, stage)
+        versions = self.model(wanted).versions
+        return next((version for version in versions[::-1] if not version.removed), versions[-1])
+
+    def _find_number(self, name: str, number: str) -> Version:
         model = self.model(name)
-        if at and stage not in STAGES:
-            raise UsageError(
-                f"{wanted}: there is no stage {stage!r}{did_you_mean(stage, STAGES)}; stages are "
-                f"{', '.join(STAGES)}"
-            )
-        if at and (staged := model.at(stage)) is None:
-            raise UsageError(
-                f"{name} has no version in {stage}; versions are {_version_list(model)}"
-            )
-        if at:
-            assert staged is not None
-            return staged
-        if not slash:
-            return next(
-                (version for version in reversed(model.versions) if not version.removed),
-                model.versions[-1],
-            )
-        if (
-            not number.isdecimal()
-            or len(number) > 15
-            or not 1 <= int(number) <= len(model.versions)
-        ):
+        is_integer = number.isdecimal() and len(number) <= 15
+        if not is_integer or not 1 <= int(number) <= len(model.versions):
             raise UsageError(
                 f"{name} has no version {number[:99]!r}; versions are {_version_list(model)}"
             )
         return model.versions[int(number) - 1]
 
+    def _find_stage(self, name: str, stage: str) -> Version:
+        model = self.model(name)
+        if stage not in STAGES:
+            raise UsageError(
+                f"{name}@{stage}: there is no stage {stage!r}{did_you_mean(stage, STAGES)}; stages "
+                f"are {', '.join(STAGES)}"
+            )
+        version = model.at(stage)
+        if version is None:
+            raise UsageError(
+                f"{name} has no version in {stage}; versions are {_version_list(model)}"
+            )
+        return version
+
     def model(self, name: str) -> RegisteredModel:
         """Return the model of that name. Raises: UsageError."""
         if name not in self.models:
-            hint = (
-                f"there are {', '.join(sorted(self.models)[:9])}"
-                if self.models
-                else "the registry is empty"
-            )
+            names = ", ".join(sorted(self.models)[:9])
+            hint = f"there are {names}" if self.models else "the registry is empty"
             raise UsageError(f"there is no model {name!r}{did_you_mean(name, self.models)}; {hint}")
         return self.models[name]
 
 
 def _version_list(model: RegisteredModel) -> str:
-    latest = [
-        f"{version.number} ({'removed' if version.removed else version.stage})"
-        for version in model.versions[-5:]
-    ]
-    more = (
-        f"{counted(len(model.versions) - 5, 'earlier version')}, "
-        if len(model.versions) > 5
-        else ""
-    )
-    return more + ", ".join(latest)
+    """Return a model's last five versions with their stages, for a message."""
+    items = []
+    if len(model.versions) > 5:
+        items.append(counted(len(model.versions) - 5, "earlier version"))
+    for version in model.versions[-5:]:
+        status = "removed" if version.removed else version.stage
+        items.append(f"{version.number} ({status})")
+    return ", ".join(items)
 
 
 def apply(state: State, number: int, fields: dict[str, Any]) -> None:
@@ -204,24 +211,28 @@ def _promote(state: State, number: int, fields: dict[str, Any]) -> None:
     model = state.models[fields["name"]]
     version = model.versions[fields["version"] - 1]
     stage = fields["stage"]
-    for leaving in (version, model.at(stage) if stage in EXCLUSIVE_STAGES else None):
-        if leaving is not None:
-            if leaving.stage == "production":
-                model.before.append(leaving.number)
-            leaving.stage = "archived"
+    holder = model.at(stage) if stage in EXCLUSIVE_STAGES else None
+    for leaving in (version, holder):
+        if leaving is None:
+            continue
+        if leaving.stage == "production":
+            model.before.append(leaving.number)
+        leaving.stage = "archived"
     version.stage = stage
 
 
 def _rollback(state: State, number: int, fields: dict[str, Any]) -> None:
     model = state.models[fields["name"]]
-    if (current := model.at("production")) is not None:
+    current = model.at("production")
+    if current is not None:
         current.stage = "archived"
+    # Forget the former production versions down to, and including, the one that returns.
     while model.before.pop() != fields["version"]:
         pass
     model.versions[fields["version"] - 1].stage = "production"
 
 
-def _pass(state: State, number: int, fields: dict[str, Any]) -> None:
+def _pass_gate(state: State, number: int, fields: dict[str, Any]) -> None:
     version = state.models[fields["name"]].versions[fields["version"] - 1]
     version.passed = [*version.passed, fields["gate"]]
 
@@ -236,11 +247,11 @@ def _collect(state: State, number: int, fields: dict[str, Any]) -> None:
         state.models[name].versions[version - 1].removed = True
 
 
-def _serve(state: State, number: int, fields: dict[str, Any]) -> None:
-    """A server that loads a version changes nothing, nor does the record of a decision."""
+def _no_change(state: State, number: int, fields: dict[str, Any]) -> None:
+    """Apply an entry that is only a record, as of an access or of a server that loads a version."""
 
 
-def _policy(state: State, number: int, fields: dict[str, Any]) -> None:
+def _set_policy(state: State, number: int, fields: dict[str, Any]) -> None:
     state.policy = Policy(fields["users"])
 
 
@@ -248,11 +259,11 @@ _ACTIONS: dict[str, Callable[[State, int, dict[str, Any]], None]] = {
     "register": _register,
     "promote": _promote,
     "rollback": _rollback,
-    "pass": _pass,
+    "pass": _pass_gate,
     "require": _require,
     "collect": _collect,
-    "serve": _serve,
-    "access": _serve,
-    "requests": _serve,
-    "policy": _policy,
+    "serve": _no_change,
+    "access": _no_change,
+    "requests": _no_change,
+    "policy": _set_policy,
 }

@@ -1,6 +1,4 @@
-"""Verifies a version before and while it is loaded, and a registry's whole history against a hash
-noted earlier.
-"""
+"""Verifies a version before and while it is loaded, and a registry's history against a hash."""
 
 from __future__ import annotations
 
@@ -31,7 +29,7 @@ _Arguments = ParamSpec("_Arguments")
 _Result = TypeVar("_Result")
 
 
-def _warning_of_empty_key(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result]:
+def _warn_of_empty_key(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result]:
     """Warn if a caller passes key="", as from a variable that is not set.
 
     It is the released default, so it cannot be refused.
@@ -39,7 +37,7 @@ def _warning_of_empty_key(function: Callable[_Arguments, _Result]) -> Callable[_
     signature = inspect.signature(function)
 
     @functools.wraps(function)
-    def called(*args: _Arguments.args, **kwargs: _Arguments.kwargs) -> _Result:
+    def wrapper(*args: _Arguments.args, **kwargs: _Arguments.kwargs) -> _Result:
         if signature.bind(*args, **kwargs).arguments.get("key") == "":
             warnings.warn(
                 "key: expected a file, got '', so no signature is checked; pass None if you mean "
@@ -48,10 +46,10 @@ def _warning_of_empty_key(function: Callable[_Arguments, _Result]) -> Callable[_
             )
         return function(*args, **kwargs)
 
-    return called
+    return wrapper
 
 
-@_warning_of_empty_key
+@_warn_of_empty_key
 def verified(
     registry: Registry, wanted: str, key: str | None = "", comm: Communicator | None = None
 ) -> tuple[Version, CheckpointReader]:
@@ -60,6 +58,7 @@ def verified(
     Later reads of the checkpoint are checked again.
 
     Args:
+        registry: the registry.
         wanted: NAME/NUMBER, NAME@STAGE, or NAME for the newest version.
         key: a file with the public key that must have signed the version. Without it, or with None,
             the files are only compared with the registry's history, which anyone with write access
@@ -80,7 +79,7 @@ def verified(
 def _trusted_pieces(registry: Registry, reference: str, key: str | None) -> tuple[Version, Pieces]:
     """Return a version and its pieces, authenticated by the signature or the history.
 
-    Check its files' names and sizes.
+    This also checks the names and sizes of its files.
     """
     registry.authorize("read", reference)
     version = registry.find(reference)
@@ -104,14 +103,13 @@ def _trusted_pieces(registry: Registry, reference: str, key: str | None) -> tupl
         raise CheckpointError(
             f"{version} is not taken: its signature is of other files than {pieces.FILE}"
         )
-    pieces.require_files(
-        store, name, {file: entry[0] for file, entry in listed.files.items()} | {pieces.FILE: size}
-    )
+    sizes = {file: file_size for file, (file_size, _) in listed.files.items()}
+    pieces.require_files(store, name, sizes | {pieces.FILE: size})
     return version, listed
 
 
 def head(registry: Registry) -> str:
-    """Return NUMBER:HASH of the last entry. Keep it where the registry's writers cannot change it."""
+    """Return NUMBER:HASH of the last entry. Keep it out of reach of the registry's writers."""
     registry.read()
     return f"{registry.last.number}:{registry.last.hash}"
 
@@ -119,8 +117,8 @@ def head(registry: Registry) -> str:
 def verify(registry: Registry, known: str | None = None) -> str:
     """Check that each entry continues the hash chain and applies to the state, and return the head.
 
-    known: an earlier head, which must be part of the history; None: none. Without it a history that
-    was rewritten as a whole goes undetected.
+    known: an earlier head, which must be part of the history. Without it, a history that was
+    rewritten as a whole goes undetected.
     Raises: CheckpointError if anything is damaged, missing or changed; UsageError.
     """
     match = HEAD.fullmatch(known or "")
@@ -128,7 +126,8 @@ def verify(registry: Registry, known: str | None = None) -> str:
         raise UsageError(f"a head is NUMBER:HASH, as audit verify prints it; got {known[:99]!r}")
     current = head(registry)
     names = registry.store.files(history.LOG)
-    if stray := [name for name in names if not history.highest_number([name])]:
+    stray = [name for name in names if not history.highest_number([name])]
+    if stray:
         raise CheckpointError(
             f"the history of {registry.name} is damaged: expected only entries, got {min(stray)}; "
             "remove it"

@@ -63,7 +63,7 @@ def _run(comm: Communicator, argv: Sequence[str]) -> None:
         data=options.data,
         data_dir=options.data_dir,
         comm=comm,
-        told=print_stage,
+        on_stage=print_stage,
         **method_options,
     )
     if comm.rank == 0:

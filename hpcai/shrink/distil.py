@@ -6,7 +6,7 @@ import contextlib
 import io
 import shutil
 import signal
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any
 
 from hpcai.checkpoint import finding, weights
@@ -23,16 +23,15 @@ RUN_OPTIONS = ("batch", "seed", "dtype", "validation")
 """Options that are copied from the model's original run, so that training sees the same rows."""
 
 DATA_OPTIONS = (*TABLE_OPTIONS, "task")
-"""Options that define how the data are read. The checkpoint has their values from the original run.
-"""
+"""Options that define how the data is read. The checkpoint has the original run's values."""
 
 
-def distilled(model: Shrunken, teacher: str, setting: ShrinkContext) -> Shrunken:
+def distill(model: Shrunken, teacher: str, ctx: ShrinkContext) -> Shrunken:
     """Return the model after --finetune epochs with this teacher. Weights that are 0 stay 0.
 
     Raises: UsageError, DataError, CheckpointError. Source: Hinton et al., arXiv:1503.02531.
     """
-    if not setting.data:
+    if not ctx.data:
         raise UsageError("--teacher trains the model; give --data, as in training")
     described = model.described
     if not described.is_builtin:
@@ -40,67 +39,68 @@ def distilled(model: Shrunken, teacher: str, setting: ShrinkContext) -> Shrunken
             f"{model.path} has a model of your own; train it with hpcai.train --weights and "
             "--teacher"
         )
-    origin = model.parents[0]["path"] if model.parents else model.path
-    original = setting.comm.on_all(lambda: finding.newest(origin))
-    # of an older version
-    legacy = {
-        "label_column": model.identity.get("label"),
-        "ignore_columns": model.identity.get("ignore"),
-    }
-    recorded: dict[str, Any] = original.record.options or legacy
-    tokenizer = finding.find_file(original.path, text.FILE)
-    options = {name: recorded[name] for name in DATA_OPTIONS if recorded.get(name)}
-    options |= {name: model.identity.get(name) for name in (*RUN_OPTIONS, *described.spec.settings)}
-    options |= {"tokenizer": str(tokenizer)} if tokenizer else {}
+    options = _original_options(model, ctx)
+    epochs = ctx.options["finetune"]
+    # Arrays keep their zeros if --prune-arrays names them, or if they are pruned by default.
+    shapes = {name: array.shape for name, array in model.arrays.items()}
+    prune_arrays = (*ctx.options["prune_arrays"], *pruning.prunable(shapes))
+
     silence = (
         contextlib.redirect_stdout(io.StringIO())
-        if setting.comm.rank == 0
+        if ctx.comm.rank == 0
         else contextlib.nullcontext()
     )
     with silence, _without_requeue():
         trained = fit(
             described.name,
-            setting.data,
-            setting.comm,
+            ctx.data,
+            ctx.comm,
             **options,
-            data_dir=setting.folder,
+            data_dir=ctx.folder,
             weights=model.path,
             prune="keep",
-            prune_arrays=_pruned(model, setting.options["prune_arrays"]),
+            prune_arrays=prune_arrays,
             teacher=teacher,
-            temperature=setting.options["temperature"],
-            teacher_weight=setting.options["teacher_weight"],
-            epochs=setting.options["finetune"],
+            temperature=ctx.options["temperature"],
+            teacher_weight=ctx.options["teacher_weight"],
+            epochs=epochs,
             lr_schedule="cosine",
             checkpoint_steps=0,
-            run_dir=str(setting.scratch),
+            run_dir=str(ctx.scratch),
         )
-    learned = setting.comm.on_all(lambda: weights.read(trained.checkpoint, older.completed))
-    setting.comm.on_root(lambda: shutil.rmtree(setting.scratch))
-    note = (
-        f"{counted(setting.options['finetune'], 'epoch')}, training loss "
-        f"{trained.history[-1]['loss']:.4f}"
-    )
+    student = ctx.comm.on_all(lambda: weights.read(trained.checkpoint, older.completed))
+    ctx.comm.on_root(lambda: shutil.rmtree(ctx.scratch))
+    note = f"{counted(epochs, 'epoch')}, training loss {trained.history[-1]['loss']:.4f}"
     return model._replace(
-        arrays=learned.arrays, notes=(note,), parents=(*model.parents, learned.parents[-1])
+        arrays=student.arrays, notes=(note,), parents=(*model.parents, student.parents[-1])
     )
 
 
-def _pruned(model: Shrunken, patterns: Sequence[str]) -> tuple[str, ...]:
-    """Return the arrays whose zeros are kept: the arrays of --prune-arrays, and the arrays that are
-    pruned by default.
-    """
-    return (
-        *patterns,
-        *pruning.prunable({name: array.shape for name, array in model.arrays.items()}),
-    )
+def _original_options(model: Shrunken, ctx: ShrinkContext) -> dict[str, Any]:
+    """Return the options with which training builds this model and reads its data. Collective."""
+    origin = model.parents[0]["path"] if model.parents else model.path
+    original = ctx.comm.on_all(lambda: finding.newest(origin))
+    recorded: dict[str, Any] = original.record.options or _options_of_old_checkpoint(model)
+    tokenizer = finding.find_file(original.path, text.FILE)
+    options = {name: recorded[name] for name in DATA_OPTIONS if recorded.get(name)}
+    for name in (*RUN_OPTIONS, *model.described.spec.settings):
+        options[name] = model.identity.get(name)
+    if tokenizer:
+        options["tokenizer"] = str(tokenizer)
+    return options
+
+
+def _options_of_old_checkpoint(model: Shrunken) -> dict[str, Any]:
+    """Return the data options of a checkpoint that records no options, from its identity."""
+    return {
+        "label_column": model.identity.get("label"),
+        "ignore_columns": model.identity.get("ignore"),
+    }
 
 
 @contextlib.contextmanager
 def _without_requeue() -> Iterator[None]:
-    """If a signal stops the run in this context, report that nothing was kept, and do not ask for a
-    requeue.
-    """
+    """If a signal stops the run, report that nothing was kept, and do not ask for a requeue."""
     try:
         yield
     except Preempted as stop:

@@ -1,5 +1,4 @@
-"""Scores the importance of a model's units, from their weights or on training samples, and hooks
-that observe layers' inputs.
+"""Scores the importance of a model's units, from their weights or on training samples.
 
 Sums over samples are added batch by batch, in the same order on any number of ranks, so the same
 units are removed everywhere.
@@ -7,7 +6,7 @@ units are removed everywhere.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 import numpy as np
@@ -19,45 +18,51 @@ from hpcai.inference.model import Restored
 from hpcai.nn import models
 from hpcai.nn.layers import Layer, Multiply, multiplied
 from hpcai.ops import blas
-from hpcai.shrink.shrunken import ShrinkContext, Shrunken, restored, sample_counts, samples
+from hpcai.shrink.shrunken import ShrinkContext, Shrunken, restore_model, sample_counts, samples
 from hpcai.shrink.units import UnitGroup
 
 
-def importance(model: Shrunken, groups: Sequence[UnitGroup], setting: ShrinkContext) -> list[Array]:
+def importance(model: Shrunken, groups: Sequence[UnitGroup], ctx: ShrinkContext) -> list[Array]:
     """Return the importance of each unit by --importance, as one array per group. Collective."""
-    kind = setting.options["importance"]
+    kind = ctx.options["importance"]
     if kind == "magnitude":
         return [_magnitude(model, group) for group in groups]
-    return _on_samples(model, groups, setting, _taylor if kind == "taylor" else _activation)
+    return _on_samples(model, groups, ctx, _taylor if kind == "taylor" else _activation)
 
 
 def _magnitude(model: Shrunken, group: UnitGroup) -> Array:
     """Return the sum of squares of each unit's weights. Source: Li et al., arXiv:1608.08710."""
-    arrays = [
-        (axis, model.arrays[axis.name].astype(np.float64))
-        for axis in (*group.incoming, group.outgoing)
-    ]
-    return np.sum(
-        [(axis.view(array, group.size) ** 2).sum((0, 2)) for axis, array in arrays], axis=0
-    )
+    squares = []
+    for axis in (*group.incoming, group.outgoing):
+        by_unit = axis.view(model.arrays[axis.name].astype(np.float64), group.size)
+        squares.append((by_unit**2).sum((0, 2)))
+    return np.sum(squares, axis=0)
 
 
 Measure = Callable[[Restored, Array, Array, Sequence[UnitGroup]], list[Array]]
+"""measure(network, x, target, groups) returns the scores of each group's units on one batch."""
 
 
 def _on_samples(
-    model: Shrunken, groups: Sequence[UnitGroup], setting: ShrinkContext, measure: Measure
+    model: Shrunken, groups: Sequence[UnitGroup], ctx: ShrinkContext, measure: Measure
 ) -> list[Array]:
     """Return the sums of `measure` over batches of samples. Collective. Raises: NonFiniteError."""
-    network = restored(model, setting)
+    network = restore_model(model, ctx)
+    local_batches = []
     with blas.one_thread():
-        local = [
-            measure(network, x, target, groups)
-            for x, target in _labelled(samples(network, setting, *sample_counts(network)))
-        ]
-    all_parts = setting.comm.allgather_object(local)
-    longest = max(map(len, all_parts))
-    in_order = [batches[i] for i in range(longest) for batches in all_parts if i < len(batches)]
+        for x, target in samples(network, ctx, *sample_counts(network)):
+            if target is None:
+                raise UsageError(
+                    "--importance is measured on samples with labels, which the data lack; take "
+                    "--importance magnitude"
+                )
+            local_batches.append(measure(network, x, target, groups))
+
+    # Ranks took the batches in turn, so interleaving restores their order.
+    by_rank = ctx.comm.allgather_object(local_batches)
+    in_order = []
+    for turn in range(max(map(len, by_rank))):
+        in_order += [batches[turn] for batches in by_rank if turn < len(batches)]
     sums = [np.sum([batch[k] for batch in in_order], axis=0) for k in range(len(groups))]
     if not all(np.isfinite(total).all() for total in sums):
         raise NonFiniteError(
@@ -67,20 +72,8 @@ def _on_samples(
     return sums
 
 
-def _labelled(parts: Iterable[tuple[Array, Array | None]]) -> Iterator[tuple[Array, Array]]:
-    """Yield the parts. Raises: UsageError if they have no labels."""
-    for x, target in parts:
-        if target is None:
-            raise UsageError(
-                "--importance is measured on samples with labels, which the data lack; take "
-                "--importance magnitude"
-            )
-        yield x, target
-
-
 def _taylor(network: Restored, x: Array, target: Array, groups: Sequence[UnitGroup]) -> list[Array]:
-    """Return for each unit the square of the loss's first-order change if the unit's weights were
-    0.
+    """Return for each unit the squared first-order change of the loss if its weights were 0.
 
     Source: Molchanov et al., arXiv:1906.10771.
     """
@@ -91,43 +84,46 @@ def _taylor(network: Restored, x: Array, target: Array, groups: Sequence[UnitGro
     dy = np.empty_like(y)
     model.loss.evaluate(dy, y, target, 1.0)
     models.backward(model, network.params, models.per_layer(model, grads), caches, dy)
+
     weights = {
-        f"{layer.name}.{key}": w
+        f"{layer.name}.{key}": weight
         for layer, params in zip(model.layers, network.params, strict=True)
-        for key, w in params.items()
+        for key, weight in params.items()
     }
-    slopes = arena.views(grads, model.layout)
-    products = [
-        [axis.view(weights[axis.name] * slopes[axis.name], group.size) for axis in group.incoming]
-        for group in groups
-    ]
-    return [
-        np.sum([part.sum((0, 2), dtype=np.float64) for part in unit_products], axis=0) ** 2
-        for unit_products in products
-    ]
+    gradients = arena.views(grads, model.layout)
+    scores = []
+    for group in groups:
+        changes = []
+        for axis in group.incoming:
+            by_unit = axis.view(weights[axis.name] * gradients[axis.name], group.size)
+            changes.append(by_unit.sum((0, 2), dtype=np.float64))
+        scores.append(np.sum(changes, axis=0) ** 2)
+    return scores
 
 
 def _activation(
     network: Restored, x: Array, target: Array, groups: Sequence[UnitGroup]
 ) -> list[Array]:
-    """Return the variance over samples of each unit's contribution to the next layer; a bias can
-    replace the constant part.
+    """Return the variance over samples of each unit's contribution to the next layer.
+
+    The constant part does not count, since a bias can replace it.
 
     Source: An et al., arXiv:2312.11983.
     """
     model = network.model
     caches = models.caches(network.model)
     scores = [np.zeros(group.size) for group in groups]
-    readers = {group.reader: i for i, group in enumerate(groups)}
+    group_of_reader = {group.reader: k for k, group in enumerate(groups)}
     for i, layer in enumerate(model.layers):
-        if layer.name in readers:
-            k = readers[layer.name]
+        if layer.name in group_of_reader:
+            k = group_of_reader[layer.name]
             weight = network.params[i]["weight"].astype(np.float64)
-            inputs = x.reshape(-1, x.shape[-1]).var(0, dtype=np.float64)
-            rows = np.tile(inputs, len(weight) // len(inputs)) * (weight**2).sum(1)
-            scores[k] = rows.reshape(
-                -1, groups[k].size, groups[k].outgoing.after // weight.shape[1]
-            ).sum((0, 2))
+            variances = x.reshape(-1, x.shape[-1]).var(0, dtype=np.float64)
+            # A convolution has a row for each channel at each position of its kernel.
+            row_variances = np.tile(variances, len(weight) // len(variances))
+            row_scores = row_variances * (weight**2).sum(1)
+            rows_per_unit = groups[k].outgoing.after // weight.shape[1]
+            scores[k] = row_scores.reshape(-1, groups[k].size, rows_per_unit).sum((0, 2))
         x = models.forward(model, network.params, caches, x, slice(i, i + 1))
     return scores
 
@@ -138,21 +134,20 @@ InputHook = Callable[[str, Array], None]
 
 def with_input_hook(model: Restored, layers: Collection[str], hook: InputHook) -> Restored:
     """Return the model with a hook on the inputs of the named layers."""
-    pairs = zip(model.model.layers, model.params, strict=True)
-    params: list[Any] = [
-        {**layer_params, layer.matrix: _hooked_multiply(layer, layer_params[layer.matrix], hook)}
-        if layer.name in layers
-        else layer_params
-        for layer, layer_params in pairs
-    ]
+    params: list[Any] = []
+    for layer, layer_params in zip(model.model.layers, model.params, strict=True):
+        if layer.name in layers:
+            multiply = _hooked_multiply(layer, layer_params[layer.matrix], hook)
+            params.append({**layer_params, layer.matrix: multiply})
+        else:
+            params.append(layer_params)
     return model._replace(params=params)
 
 
 def _hooked_multiply(layer: Layer, weight: Array, hook: InputHook) -> Multiply:
     def multiply(x: Array, bias: Array | None) -> Array:
         hook(layer.name, x)
-        return multiplied(
-            x, weight, weight.shape[0 if layer.transposed else 1], layer.transposed, bias
-        )
+        outputs = weight.shape[0 if layer.transposed else 1]
+        return multiplied(x, weight, outputs, layer.transposed, bias)
 
     return multiply

@@ -11,18 +11,21 @@ from typing import Any, NamedTuple
 from hpcai.core.arguments import Reader, integer, number
 from hpcai.core.text import short_repr
 from hpcai.errors import UsageError
-from hpcai.shrink.distil import distilled
-from hpcai.shrink.prune import pruned
-from hpcai.shrink.quantise import quantized
+from hpcai.shrink.distil import distill
+from hpcai.shrink.prune import prune
+from hpcai.shrink.quantise import quantize
 from hpcai.shrink.shrunken import Shrink
-from hpcai.shrink.structured import structured
+from hpcai.shrink.structured import prune_structured
 from hpcai.train.options.readers import choice, fraction_or_pattern, names
 
 
 class Option(NamedTuple):
     """An option of a method.
 
-    read: parses its value or raises ValueError; the docstring of `read` describes valid values.
+    Attributes:
+        default: its value if it is not given.
+        read: parses its value or raises ValueError. Its docstring describes valid values.
+        about: its text in --help.
     """
 
     default: Any
@@ -33,8 +36,12 @@ class Option(NamedTuple):
 class Method(NamedTuple):
     """A row of METHODS.
 
-    read: parses the method's value. form: that value's metavar in --help. options: the method's
-    options.
+    Attributes:
+        about: its text in --help.
+        shrink: applies the method.
+        read: parses the method's value.
+        form: that value's metavar in --help.
+        options: the method's options.
     """
 
     about: str
@@ -55,7 +62,7 @@ METHODS = {
     "prune": Method(
         "set this fraction of the weights to 0, smallest first; 2:4 keeps 2 of every 4 inputs of "
         "an output",
-        pruned,
+        prune,
         fraction_or_pattern,
         "FRACTION|N:M",
         {
@@ -74,7 +81,7 @@ METHODS = {
     "structured": Method(
         "remove this fraction of the hidden units, channels and attention heads of each layer: a "
         "smaller dense model",
-        structured,
+        prune_structured,
         number(above=0, below=1),
         "FRACTION",
         {
@@ -102,7 +109,7 @@ METHODS = {
     "teacher": Method(
         "fine-tune on the probabilities of this checkpoint's model, such as the original model "
         "(distillation)",
-        distilled,
+        distill,
         str,
         "CHECKPOINT",
         {
@@ -117,7 +124,7 @@ METHODS = {
     ),
     "quantize": Method(
         "round weights and activations to 8 bits, or weights to 4",
-        quantized,
+        quantize,
         choice("int8", "int4"),
         "int8|int4",
         {
@@ -146,6 +153,5 @@ def read(name: str, reader: Reader, value: Any) -> Any:
     try:
         return reader(value if isinstance(value, (list, tuple)) else str(value))
     except ValueError:
-        raise UsageError(
-            f"--{name.replace('_', '-')}: expected {reader.__doc__}, got {short_repr(value)}"
-        ) from None
+        flag = f"--{name.replace('_', '-')}"
+        raise UsageError(f"{flag}: expected {reader.__doc__}, got {short_repr(value)}") from None

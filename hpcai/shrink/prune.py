@@ -1,6 +1,4 @@
-"""Magnitude pruning of a trained model, and a measurement of what the zeros gain in speed on this
-machine.
-"""
+"""Magnitude pruning of a trained model, and a measurement of its speedup on this machine."""
 
 from __future__ import annotations
 
@@ -15,62 +13,53 @@ from hpcai.core.xp import Array
 from hpcai.inference.model import MAX_DENSITY, sparse_multiply, uses_sparse_kernel
 from hpcai.nn import pruning
 from hpcai.ops import blas
-from hpcai.shrink.shrunken import ShrinkContext, Shrunken, restored
+from hpcai.shrink.shrunken import ShrinkContext, Shrunken, restore_model
 
 DENSITIES = (1 / 2, 1 / 4, 1 / 8, 1 / 16)
 """The densities at which the sparse kernel is timed against the dense kernel."""
 
-TRIES, CALLS = 10, 20
-"""A time is the best of TRIES measurements of CALLS calls each."""
+# A time is the best of TRIES measurements of CALLS calls each.
+TRIES = 10
+CALLS = 20
 
 
-def pruned(model: Shrunken, amount: float | str, setting: ShrinkContext) -> Shrunken:
+def prune(model: Shrunken, amount: float | str, ctx: ShrinkContext) -> Shrunken:
     """Return the model with a fraction of its weights set to 0, or with a pattern such as 2:4.
 
     Collective.
 
     Source: Han et al., arXiv:1506.02626; Mishra et al., arXiv:2104.08378.
     """
-    names = pruning.prunable(
-        {name: array.shape for name, array in model.arrays.items()}, setting.options["prune_arrays"]
-    )
+    shapes = {name: array.shape for name, array in model.arrays.items()}
+    names = pruning.prunable(shapes, ctx.options["prune_arrays"])
     arrays = model.arrays | {name: model.arrays[name].copy() for name in names}
-    fraction, group = pruning.fraction_and_group(amount)
-    if group:
-        keep = round((1 - fraction) * group)
-        for name, inputs_last in pruning.inputs_last_by_name(
-            restored(model, setting).model, names
-        ).items():
-            arrays[name][pruning.n_m_mask(np.abs(arrays[name]), keep, group, inputs_last)] = 0
+    matrices = [arrays[name] for name in names]
+
+    fraction, group_size = pruning.fraction_and_group(amount)
+    if group_size:  # an N:M pattern
+        keep = round((1 - fraction) * group_size)
+        layouts = pruning.inputs_last_by_name(restore_model(model, ctx).model, names)
+        for name, inputs_last in layouts.items():
+            mask = pruning.n_m_mask(np.abs(arrays[name]), keep, group_size, inputs_last)
+            arrays[name][mask] = 0
     else:
-        _prune_smallest(
-            [arrays[name] for name in names], fraction, setting.options["prune_ranking"] == "global"
-        )
-    zeros, weights = (
-        sum(count(arrays[name]) for name in names)
-        for count in (lambda x: int((x == 0).sum()), np.size)
-    )
-    speed = setting.comm.on_root(lambda: describe_speed([arrays[name] for name in names]))
-    return model._replace(
-        arrays=arrays, notes=(f"{zeros:,} of {counted(weights, 'weight')} are 0", speed)
-    )
+        _prune_smallest(matrices, fraction, globally=ctx.options["prune_ranking"] == "global")
+
+    zeros = sum(int((matrix == 0).sum()) for matrix in matrices)
+    weights = sum(matrix.size for matrix in matrices)
+    sparsity = f"{zeros:,} of {counted(weights, 'weight')} are 0"
+    speed = ctx.comm.on_root(lambda: describe_speed(matrices))
+    return model._replace(arrays=arrays, notes=(sparsity, speed))
 
 
-def _prune_smallest(arrays: list[Array], fraction: float, together: bool) -> None:
-    """Set that fraction of the weights to 0.
-
-    together: rank all weights together, not each array separately.
-    """
-    groups = [arrays] if together else [[array] for array in arrays]
-    bounds = pruning.bounds(
-        [[array.reshape(-1) for array in group] for group in groups],
-        fraction,
-        arrays[0].dtype,
-        np.abs,
-    )
-    for group, bound in zip(groups, bounds, strict=True):
+def _prune_smallest(arrays: list[Array], fraction: float, globally: bool) -> None:
+    """Set that fraction of the weights to 0, ranking all arrays together or each by itself."""
+    groups = [arrays] if globally else [[array] for array in arrays]
+    flat_groups = [[array.reshape(-1) for array in group] for group in groups]
+    thresholds = pruning.bounds(flat_groups, fraction, arrays[0].dtype, np.abs)
+    for group, threshold in zip(groups, thresholds, strict=True):
         for array in group:
-            array[np.abs(array) <= bound] = 0
+            array[np.abs(array) <= threshold] = 0
 
 
 def describe_speed(weights: Sequence[Array]) -> str:
@@ -89,9 +78,7 @@ def describe_speed(weights: Sequence[Array]) -> str:
         return "zeros only, no speed"
     largest = max(sparse or matrices, key=np.size)
     with blas.one_thread():
-        break_even = next(
-            (density for density in DENSITIES if _speedup(_random_mask(largest, density)) > 1), 0.0
-        )
+        break_even = _break_even_density(largest)
         gain = _speedup(largest) if sparse else 0.0
     measured = (
         f"one row of {largest.shape[0]} x {largest.shape[1]} is faster here from "
@@ -108,11 +95,13 @@ def describe_speed(weights: Sequence[Array]) -> str:
     )
 
 
-def _random_mask(weight: Array, density: float) -> Array:
-    """Return a matrix of that shape with this density of ones at random positions."""
-    return np.where(
-        np.random.default_rng(0).random(weight.shape) < density, np.float32(1), np.float32(0)
-    )
+def _break_even_density(weight: Array) -> float:
+    """Return the highest of DENSITIES at which the sparse kernel is faster for this shape, or 0."""
+    for density in DENSITIES:
+        is_kept = np.random.default_rng(0).random(weight.shape) < density
+        if _speedup(is_kept.astype(np.float32)) > 1:
+            return density
+    return 0.0
 
 
 def _speedup(weight: Array) -> float:
@@ -122,15 +111,16 @@ def _speedup(weight: Array) -> float:
     x = np.ones((1, len(weight)), np.float32)
     out = np.empty((1, weight.shape[1]), np.float32)
     sparse = sparse_multiply(weight)
-    best = [np.inf, np.inf]
+    dense_s = np.inf
+    sparse_s = np.inf
     for _ in range(TRIES):
-        for i, run in enumerate((lambda: ops.matmul_into(out, x, weight), lambda: sparse(x, None))):
-            best[i] = min(best[i], _seconds(run))
-    return best[0] / best[1]
+        dense_s = min(dense_s, _seconds(lambda: ops.matmul_into(out, x, weight)))
+        sparse_s = min(sparse_s, _seconds(lambda: sparse(x, None)))
+    return dense_s / sparse_s
 
 
 def _seconds(run: Callable[[], object]) -> float:
-    began = perf_counter()
+    start = perf_counter()
     for _ in range(CALLS):
         run()
-    return perf_counter() - began
+    return perf_counter() - start

@@ -16,72 +16,80 @@ from hpcai.nn import models, quantised
 from hpcai.nn.layers import Layer
 from hpcai.nn.quantised import scale_and_zero
 from hpcai.shrink.importance import with_input_hook
-from hpcai.shrink.shrunken import ShrinkContext, Shrunken, restored, samples
+from hpcai.shrink.shrunken import ShrinkContext, Shrunken, restore_model, samples
 
-SAMPLES, BYTES = 512, 16384
-"""The number of calibration samples; for text, the number of bytes."""
+CALIBRATION_SAMPLES = 512
 
-CUT = 1e-4
+CALIBRATION_TOKENS = 16384
+"""For text, the number of calibration tokens instead."""
+
+PERCENTILE_TAIL = 1e-4
 """The fraction of values that "percentile" clips at each end."""
 
 CLIP_FRACTIONS = np.arange(100, 19, -1) / 100
 """The fractions of the full range among which "mse" chooses."""
 
 
-def quantized(model: Shrunken, form: str, setting: ShrinkContext) -> Shrunken:
+def quantize(model: Shrunken, form: str, ctx: ShrinkContext) -> Shrunken:
     """Return the model quantized to int8, or with int4 weights (see nn.quantised). Collective.
 
     A model that was trained with --quantize keeps the scales of its training, unless the options
     override them.
     """
-    network = restored(model, setting)
+    network = restore_model(model, ctx)
     trained = model.described.trained_quantized
-    _, group = quantised.form_and_group(trained if trained.startswith(form) else form)
-    group = (setting.options["group"] or group) if form == "int4" else 0
+    _, default_group = quantised.form_and_group(trained if trained.startswith(form) else form)
+    group = (ctx.options["group"] or default_group) if form == "int4" else 0
     as_trained = quantised.form_and_group(trained) == (form, group)
     forms = quantised.forms(network.model, form, group)
     matrices = quantised.matrices(network.model)
-    arrays = dict(model.arrays)
+
+    input_params: dict[str, Array] = {}
     if form == "int8":
-        inputs, description = _inputs(network, matrices, model, setting)
+        input_params, description = _input_params(network, matrices, model, ctx)
     else:
-        inputs = {}
-        description = f"a scale for {group} inputs{', as trained' * as_trained}"
+        description = f"a scale for {group} inputs"
+        if as_trained:
+            description += ", as trained"
+
+    arrays = dict(model.arrays)
     for name, spec in forms.items():
         rows = model.arrays[name].reshape(models.parameters(network.model)[name].shape)
-        levels, arrays[f"{name}.scale"] = quantised.rounded(rows, *spec, narrows=not as_trained)
+        levels, scale = quantised.rounded(rows, *spec, narrows=not as_trained)
         arrays[name] = levels.reshape(model.arrays[name].shape)
-    arrays |= {f"{name}.inputs": rounding for name, rounding in inputs.items()}
-    identity = (
-        model.identity | {"quantized": form, "dtype": "f32"} | ({"group": group} if group else {})
-    )
+        arrays[f"{name}.scale"] = scale
+    arrays |= {f"{name}.inputs": params for name, params in input_params.items()}
+
+    identity = model.identity | {"quantized": form, "dtype": "f32"}
+    if group:
+        identity["group"] = group
     note = f"{form} in {counted(len(matrices), 'matrix', 'matrices')}, {description}"
     return model._replace(arrays=arrays, identity=identity, notes=(note,))
 
 
-def _inputs(
-    network: Restored, matrices: dict[str, Layer], model: Shrunken, setting: ShrinkContext
+def _input_params(
+    network: Restored, matrices: dict[str, Layer], model: Shrunken, ctx: ShrinkContext
 ) -> tuple[dict[str, Array], str]:
-    """Return [scale, zero] for the input of each matrix by name, and a note on their origin.
+    """Return [scale, zero point] for the input of each matrix by name, and a note on their origin.
 
     Collective.
     Raises: UsageError.
     """
-    method = setting.options["calibration"]
+    method = ctx.options["calibration"]
     if model.ranges and not method:
-        roundings = {
-            name: scale_and_zero(-below, above) for name, (below, above) in model.ranges.items()
+        params = {
+            name: np.array(scale_and_zero(-below, above), np.float32)
+            for name, (below, above) in model.ranges.items()
         }
-        return {
-            name: np.array(rounding, np.float32) for name, rounding in roundings.items()
-        }, "inputs as trained"
-    return _calibrated(network, matrices, method or "mse", setting), f"inputs by {method or 'mse'}"
+        return params, "inputs as trained"
+    method = method or "mse"
+    return _calibrate(network, matrices, method, ctx), f"inputs by {method}"
 
 
-def _calibrated(
-    model: Restored, matrices: dict[str, Layer], method: str, setting: ShrinkContext
+def _calibrate(
+    model: Restored, matrices: dict[str, Layer], method: str, ctx: ShrinkContext
 ) -> dict[str, Array]:
-    """Return [scale, zero] for the input of each matrix by name, from training samples. Collective.
+    """Return [scale, zero point] for each matrix's input, from training samples. Collective.
 
     Raises: UsageError.
     """
@@ -95,17 +103,19 @@ def _calibrated(
 
     hooked = with_input_hook(model, names, count)
     context = model.encoding["context"]
-    for x, target in samples(model, setting, max(1, BYTES // context) if context else SAMPLES):
+    limit = max(1, CALIBRATION_TOKENS // context) if context else CALIBRATION_SAMPLES
+    for x, target in samples(model, ctx, limit):
         hooked.predictor.forward([(x, target)])
     return {
-        name: _rounding(name, setting.comm.allreduce(counts), method)
+        name: _params_from_histogram(name, ctx.comm.allreduce(counts), method)
         for name, counts in histograms.items()
     }
 
 
-def _rounding(name: str, counts: Array, method: str) -> Array:
-    """Return [scale, zero] for a histogram of values by their top 16 bits."""
-    values = (np.arange(1 << 16, dtype=np.uint32) << 16).view(np.float32)[counts > 0]
+def _params_from_histogram(name: str, counts: Array, method: str) -> Array:
+    """Return [scale, zero point] for a histogram of values by their top 16 bits."""
+    bin_values = (np.arange(1 << 16, dtype=np.uint32) << 16).view(np.float32)
+    values = bin_values[counts > 0]
     counts = counts[counts > 0]
     if not len(values) or not np.isfinite(values).all():
         raise NonFiniteError(
@@ -114,18 +124,20 @@ def _rounding(name: str, counts: Array, method: str) -> Array:
     order = np.argsort(values)
     values = values[order].astype(np.float64)
     counts = counts[order]
-    low, high = values[0], values[-1] * (1 + 2**-7)  # the first bits are rounded towards 0
+    low = values[0]
+    high = values[-1] * (1 + 2**-7)  # a bin's value is rounded towards 0
     if method == "percentile":
-        upto = counts.cumsum() / counts.sum()
-        low = values[np.searchsorted(upto, CUT)]
-        high = values[np.searchsorted(upto, 1 - CUT)]
+        cdf = counts.cumsum() / counts.sum()
+        low = values[np.searchsorted(cdf, PERCENTILE_TAIL)]
+        high = values[np.searchsorted(cdf, 1 - PERCENTILE_TAIL)]
     if method == "mse":
-        errors = [
-            counts
-            @ (values - _round_trip(values, *scale_and_zero(low * fraction, high * fraction))) ** 2
-            for fraction in CLIP_FRACTIONS
-        ]
-        low, high = (bound * CLIP_FRACTIONS[np.argmin(errors)] for bound in (low, high))
+        errors = []
+        for fraction in CLIP_FRACTIONS:
+            scale, zero = scale_and_zero(low * fraction, high * fraction)
+            errors.append(counts @ (values - _round_trip(values, scale, zero)) ** 2)
+        best_fraction = CLIP_FRACTIONS[np.argmin(errors)]
+        low *= best_fraction
+        high *= best_fraction
     return np.array(scale_and_zero(low, high), np.float32)
 
 

@@ -1,5 +1,4 @@
-"""After units are removed, refit the next layer by least squares on the remaining units, without
-training.
+"""Refits the layer after removed units by least squares, without training.
 
 A unit's output can be predicted from the outputs of the other units. So the next layer can largely
 make up for the removed units: its new weights bring its outputs on training samples as close as
@@ -18,7 +17,7 @@ from hpcai.errors import NonFiniteError
 from hpcai.inference.model import Restored
 from hpcai.ops import blas
 from hpcai.shrink.importance import with_input_hook
-from hpcai.shrink.shrunken import ShrinkContext, Shrunken, restored, sample_counts, samples
+from hpcai.shrink.shrunken import ShrinkContext, Shrunken, restore_model, sample_counts, samples
 from hpcai.shrink.units import UnitGroup
 
 MAX_ROWS = 4096
@@ -59,60 +58,63 @@ class InputMoments:
         return mean, self.products / self.count - np.outer(mean, mean)
 
 
-def refitted(
-    model: Shrunken, groups: Sequence[UnitGroup], kept: Sequence[Array], setting: ShrinkContext
+def refit_layers(
+    model: Shrunken, groups: Sequence[UnitGroup], kept: Sequence[Array], ctx: ShrinkContext
 ) -> Shrunken:
-    """Return the model with its layers of up to MAX_INPUTS inputs refitted to read only the `kept`
-    units.
+    """Return the model with its layers refitted to read only the `kept` units. Collective.
 
-    Collective.
+    Layers with more than MAX_INPUTS inputs stay. The ranks divide the layers and all use the same
+    samples, so the result does not depend on the number of ranks.
 
-    kept: the indices of the remaining units of each group. The ranks divide the layers and all use
-    the same samples, so the result does not depend on the number of ranks.
+    kept: the indices of the remaining units of each group.
     Raises: UsageError, DataError, NonFiniteError.
     Source: He et al., arXiv:1707.06168.
     """
-    comm = setting.comm
-    network = restored(model, setting)
+    comm = ctx.comm
+    network = restore_model(model, ctx)
     arrays = dict(model.arrays)
-    fitting = [
-        i for i, group in enumerate(groups) if len(arrays[group.outgoing.name]) <= MAX_INPUTS
+    refittable = [
+        (group, kept_units)
+        for group, kept_units in zip(groups, kept, strict=True)
+        if len(arrays[group.outgoing.name]) <= MAX_INPUTS
     ]
-    local = fitting[comm.rank :: comm.size]
+    local = refittable[comm.rank :: comm.size]
 
-    def work() -> None:
-        moments = _moments(
-            network, [groups[i].reader for i in local], setting._replace(comm=threads.alone())
-        )
-        for i in local:
-            weight = groups[i].outgoing.name
-            bias = f"{groups[i].reader}.bias"
-            remaining = _rows(groups[i], kept[i], arrays[weight])
-            statistics = moments[groups[i].reader].mean_and_covariance()
-            arrays[weight], arrays[bias] = refit(
-                arrays[weight], arrays[bias], remaining, *statistics
+    def refit_local_layers() -> None:
+        layers = [group.reader for group, _ in local]
+        moments = _input_moments(network, layers, ctx._replace(comm=threads.alone()))
+        for group, kept_units in local:
+            weight_name = group.outgoing.name
+            bias_name = f"{group.reader}.bias"
+            remaining = _kept_rows(group, kept_units, arrays[weight_name])
+            mean, covariance = moments[group.reader].mean_and_covariance()
+            arrays[weight_name], arrays[bias_name] = refit(
+                arrays[weight_name], arrays[bias_name], remaining, mean, covariance
             )
 
     with blas.one_thread():
-        comm.on_all(work)
-    for number, i in enumerate(fitting):
-        for name in (groups[i].outgoing.name, f"{groups[i].reader}.bias"):
-            arrays[name] = comm.broadcast(np.array(arrays[name]), number % comm.size)
+        comm.on_all(refit_local_layers)
+    for i, (group, _) in enumerate(refittable):
+        owner = i % comm.size
+        for name in (group.outgoing.name, f"{group.reader}.bias"):
+            arrays[name] = comm.broadcast(np.array(arrays[name]), owner)
     return model._replace(arrays=arrays)
 
 
-def _moments(
-    model: Restored, layers: Sequence[str], setting: ShrinkContext
+def _input_moments(
+    model: Restored, layers: Sequence[str], ctx: ShrinkContext
 ) -> dict[str, InputMoments]:
     """Return the moments of the inputs of these layers by name. Raises: UsageError, DataError."""
+    if not layers:
+        return {}
     moments = {name: InputMoments() for name in layers}
     hooked = with_input_hook(model, moments, lambda name, x: moments[name].add(x))
-    for x, target in samples(model, setting, *sample_counts(model)) if layers else ():
+    for x, target in samples(model, ctx, *sample_counts(model)):
         hooked.predictor.forward([(x, target)])
     return moments
 
 
-def _rows(group: UnitGroup, kept: Array, weight: Array) -> Array:
+def _kept_rows(group: UnitGroup, kept: Array, weight: Array) -> Array:
     """Return the indices of the rows that read the kept units, in the next layer's matrix."""
     mask = np.zeros(weight.shape, bool)
     group.outgoing.view(mask, group.size)[:, kept] = True
@@ -122,25 +124,38 @@ def _rows(group: UnitGroup, kept: Array, weight: Array) -> Array:
 def refit(
     weight: Array, bias: Array, remaining: Array, mean: Array, covariance: Array
 ) -> tuple[Array, Array]:
-    """Return a layer's weight, (n, outputs), and bias, (outputs,), refitted to use only the
-    `remaining` inputs.
+    """Return a layer's weight and bias, refitted to use only the `remaining` inputs.
 
-    mean, covariance: of the layer's inputs. The fit minimises the mean squared change of the
-    outputs, plus RIDGE times the squared change of the weights. Weights that are 0 stay 0.
+    The fit minimizes the mean squared change of the outputs, plus RIDGE times the squared change of
+    the weights. Weights that are 0 stay 0.
+
+    Args:
+        weight: (inputs, outputs).
+        bias: (outputs,).
+        remaining: indices of inputs.
+        mean: of the layer's inputs.
+        covariance: of the layer's inputs.
     Raises: NonFiniteError.
     """
     if not np.isfinite(covariance).all():
         raise NonFiniteError(
             "the model computes NaN or infinity on samples of --data, so units are not removed"
         )
-    before = weight.astype(np.float64)
-    after = np.zeros(weight.shape)
+    old = weight.astype(np.float64)
+    new = np.zeros(weight.shape)
     removed = np.setdiff1d(np.arange(len(weight)), remaining)
-    target = covariance[:, removed] @ before[removed]
-    inner = covariance + np.eye(len(mean)) * (RIDGE * covariance.trace() / len(mean) or 1)
-    patterns, pattern_of = np.unique(before[remaining] != 0, axis=1, return_inverse=True)
+
+    # The normal equations: gram @ change = the inputs' covariance with the lost part of the output.
+    lost = covariance[:, removed] @ old[removed]
+    ridge = RIDGE * covariance.trace() / len(mean) or 1
+    gram = covariance + np.eye(len(mean)) * ridge
+
+    # Outputs whose weights have the same pattern of zeros share one system.
+    patterns, pattern_of_output = np.unique(old[remaining] != 0, axis=1, return_inverse=True)
     for i, pattern in enumerate(patterns.T):
         rows = remaining[pattern]
-        block = np.ix_(rows, pattern_of == i)
-        after[block] = before[block] + np.linalg.solve(inner[np.ix_(rows, rows)], target[block])
-    return after.astype(weight.dtype), (bias + mean @ (before - after)).astype(bias.dtype)
+        block = np.ix_(rows, pattern_of_output == i)
+        new[block] = old[block] + np.linalg.solve(gram[np.ix_(rows, rows)], lost[block])
+
+    new_bias = bias + mean @ (old - new)  # keeps the mean of the outputs
+    return new.astype(weight.dtype), new_bias.astype(bias.dtype)

@@ -1,6 +1,4 @@
-"""The model that shrinking methods pass on to each other, and the context and samples that they may
-use.
-"""
+"""What shrinking methods share: the model that they pass on, their context, and samples."""
 
 from __future__ import annotations
 
@@ -18,19 +16,23 @@ from hpcai.inference.model import Restored, restore
 from hpcai.inference.rows import RowSelection, open_on_all
 from hpcai.parallel import mesh as meshes
 
-SAMPLES, TOKENS = 1024, 1 << 16
-"""The number of samples on which units are ranked and layers are refitted; for text, the
-approximate number of tokens.
-"""
+SAMPLES = 1024
+"""The number of samples on which units are ranked and layers are refitted."""
+
+TOKENS = 1 << 16
+"""For text, the approximate number of tokens instead."""
 
 
 class Shrunken(NamedTuple):
     """A model between two methods.
 
-    arrays, identity, inputs, encoding: see checkpoint.weights.Weights. path: a checkpoint with the
-    same model. notes: lines about the last method. parents: other models than the original from
-    which it has learned. ranges: how far the input of each matrix reaches below and above 0, by the
-    matrix's name, from training with --quantize int8; else empty.
+    Attributes:
+        arrays: see checkpoint.weights.Weights, as for identity, inputs and encoding.
+        path: a checkpoint with the same model.
+        notes: lines about the last method.
+        parents: other models than the original from which it has learned.
+        ranges: how far the input of each matrix reaches below and above 0, by the matrix's name.
+            They come from training with --quantize int8, and are empty otherwise.
     """
 
     arrays: dict[str, Array]
@@ -51,9 +53,12 @@ class Shrunken(NamedTuple):
 class ShrinkContext(NamedTuple):
     """The context of a method.
 
-    comm: all ranks. data: as training's --data; empty if there are no data. folder: of data files.
-    options: the values of all methods' options by name. scratch: a folder for temporary files,
-    which may not exist yet.
+    Attributes:
+        comm: all ranks.
+        data: as training's --data; empty if there is no data.
+        folder: of data files.
+        options: the values of all methods' options by name.
+        scratch: a folder for temporary files, which may not exist yet.
     """
 
     comm: Communicator
@@ -73,51 +78,52 @@ def require_finite(arrays: Mapping[str, Array], path: str) -> None:
             )
 
 
-def restored(model: Shrunken, setting: ShrinkContext) -> Restored:
-    """Return the model, ready to compute, whole on each rank."""
-    return restore(model.path, meshes.mesh(setting.comm, meshes.sizes("", setting.comm.size)))
+def restore_model(model: Shrunken, ctx: ShrinkContext) -> Restored:
+    """Return the model ready to compute, with all of it on each rank."""
+    return restore(model.path, meshes.mesh(ctx.comm, meshes.sizes("", ctx.comm.size)))
 
 
 def sample_counts(model: Restored) -> tuple[int, int]:
     """Return the number of samples on which units are measured, and their batch size."""
     context = model.inputs.context
-    return (max(1, TOKENS // context), max(1, 2048 // context)) if context else (SAMPLES, 64)
+    if not context:
+        return SAMPLES, 64
+    return max(1, TOKENS // context), max(1, 2048 // context)
 
 
 def samples(
-    model: Restored, setting: ShrinkContext, limit: int, batch_size: int = 64
+    model: Restored, ctx: ShrinkContext, limit: int, batch_size: int = 64
 ) -> Iterator[tuple[Array, Array | None]]:
-    """Yield this rank's batches of the first `limit` training samples, as pairs (x, target) that
-    the model takes.
+    """Yield this rank's batches (x, target) of the first `limit` training samples.
 
     The batches do not depend on the number of ranks.
     Raises: UsageError without data; DataError, also if there are no training rows.
     """
-    if not setting.data:
+    if not ctx.data:
         raise UsageError("this method measures the model on samples; give --data, as in training")
-    source = open_on_all(
-        setting.comm, setting.data, model, RowSelection("train", True, setting.folder)
-    )
-    number = 0
+    selection = RowSelection("train", labelled=True, folder=ctx.folder)
+    source = open_on_all(ctx.comm, ctx.data, model, selection)
+    batch_number = 0
     remaining = limit
     for read in source.parts():
         part = read()
-        for begin in range(0, min(part.rows, remaining), batch_size):
-            if number % setting.comm.size == setting.comm.rank:
-                x, target = part.take(
-                    np.arange(begin, min(begin + batch_size, part.rows, remaining))
-                )
-                yield (x.astype(model.dtype, copy=False) if x.dtype.kind == "f" else x), target
-            number += 1
+        rows = min(part.rows, remaining)
+        for begin in range(0, rows, batch_size):
+            if batch_number % ctx.comm.size == ctx.comm.rank:
+                x, target = part.take(np.arange(begin, min(begin + batch_size, rows)))
+                if x.dtype.kind == "f":
+                    x = x.astype(model.dtype, copy=False)
+                yield x, target
+            batch_number += 1
         remaining -= part.rows
         if remaining <= 0:
             return
     if remaining == limit:
         raise DataError(
-            f"{setting.data} has no training rows, from which this method learns; give the data "
+            f"{ctx.data} has no training rows, from which this method learns; give the data "
             "of the training"
         )
 
 
 Shrink = Callable[[Shrunken, Any, ShrinkContext], Shrunken]
-"""shrink(model, value, setting) returns the smaller model, the same on all ranks. Collective."""
+"""shrink(model, value, ctx) returns the smaller model, the same on all ranks. Collective."""

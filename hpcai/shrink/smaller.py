@@ -1,6 +1,4 @@
-"""Applies shrinking methods to a checkpoint in order, and records the model's size and quality
-after each method.
-"""
+"""Applies shrinking methods to a checkpoint in order, and records size and quality after each."""
 
 from __future__ import annotations
 
@@ -32,10 +30,13 @@ from hpcai.shrink.shrunken import ShrinkContext, Shrunken, require_finite
 class Stage(NamedTuple):
     """The model after a method; the first stage is the checkpoint itself.
 
-    name: of the method, with its value; empty for the checkpoint. parameters, stored: their number
-    and their bytes in the file.
-    figures: on the test rows of the data, under the names of a run's summary.json; empty without
-    data. said: the method's notes.
+    Attributes:
+        name: of the method, with its value; empty for the checkpoint.
+        parameters: their number.
+        stored: their bytes in the file.
+        figures: the metrics on the test rows, under the names of a run's summary.json; empty
+            without data.
+        said: the method's notes.
     """
 
     name: str
@@ -48,7 +49,9 @@ class Stage(NamedTuple):
 class Smaller(NamedTuple):
     """The result of `smaller`.
 
-    path: the run's folder with the smaller checkpoint. stages: the model after each method.
+    Attributes:
+        path: the run's folder with the smaller checkpoint.
+        stages: the model after each method.
     """
 
     path: str
@@ -63,7 +66,7 @@ def smaller(
     data: str = "",
     data_dir: str | None = None,
     comm: Any = None,
-    told: Callable[[Stage], object] = lambda stage: None,
+    on_stage: Callable[[Stage], object] = lambda stage: None,
     **options: Any,
 ) -> Smaller:
     """Make the model of a checkpoint smaller. Collective; all ranks give the same arguments.
@@ -76,9 +79,10 @@ def smaller(
             shrink.methods.METHODS).
         data: a name as for `hpcai.fit`, such as "mnist" or "csv:PATH". Methods learn from its
             training rows; the model before and after each method is evaluated on its test rows.
-        data_dir: the folder of data files. comm: the ranks that share the rows, as for `fit`.
-        told: a callback, called with each stage on all ranks. options: of the methods (see
-            shrink.methods.OPTIONS).
+        data_dir: the folder of data files.
+        comm: the ranks that share the rows, as for `fit`.
+        on_stage: a callback, called with each stage on all ranks.
+        options: of the methods (see shrink.methods.OPTIONS).
     Returns: the same Smaller on all ranks.
     Raises: CheckpointError, DataError, UsageError, NonFiniteError, OSError; the same error on all
         ranks.
@@ -86,22 +90,23 @@ def smaller(
     """
     comm = job.default(comm)
     output = os.path.expanduser(output)
-    steps, values = comm.on_root(lambda: _checked(methods, options, Path(output)))
-    unfinished = Path(
-        comm.on_root(lambda: str(Path(output).with_name(f".{Path(output).name}-{os.getpid()}")))
-    )
-    setting = ShrinkContext(comm, data, data_dir, values, unfinished / "work")
+    output_path = Path(output)
+    steps, values = comm.on_root(lambda: _validate(methods, options, output_path))
+    unfinished = comm.on_root(lambda: output_path.with_name(f".{output_path.name}-{os.getpid()}"))
+    ctx = ShrinkContext(comm, data, data_dir, values, unfinished / "work")
     model, source = _load(checkpoint, comm)
-    stages = [_evaluate("", model, setting, told)]
+    stages = [_evaluate("", model, ctx, on_stage)]
     with _temporary(unfinished) if comm.rank == 0 else contextlib.nullcontext():
-        comm.on_root(lambda: _begin(unfinished, source["path"]))
+        comm.on_root(lambda: _create_folder(unfinished, source["path"]))
         for name, value in steps:
-            # the methods raise their own errors for non-finite values
-            with np.errstate(all="ignore"):
-                model = METHODS[name].shrink(model._replace(notes=()), value, setting)
-            model = model._replace(parents=(*model.parents, source | {"relation": name}), ranges={})
-            model = model._replace(path=comm.on_root(functools.partial(_write, model, unfinished)))
-            stages.append(_evaluate(f"{name.replace('_', '-')} {value}", model, setting, told))
+            with np.errstate(all="ignore"):  # the methods raise their own errors for NaN
+                model = METHODS[name].shrink(model._replace(notes=()), value, ctx)
+            parent = source | {"relation": name}
+            model = model._replace(parents=(*model.parents, parent), ranges={})
+            path = comm.on_root(functools.partial(_write, model, unfinished))
+            model = model._replace(path=path)
+            title = f"{name.replace('_', '-')} {value}"
+            stages.append(_evaluate(title, model, ctx, on_stage))
         comm.on_root(lambda: unfinished.rename(output))
     return Smaller(str(output), stages)
 
@@ -110,30 +115,28 @@ def smaller(
 def _temporary(folder: Path) -> Iterator[None]:
     """Remove a folder after this context, and also if SIGTERM ends the process within it."""
 
-    def end(number: int, frame: object) -> None:
+    def remove_and_exit(number: int, frame: object) -> None:
         shutil.rmtree(folder, ignore_errors=True)
         signal.signal(number, signal.SIG_DFL)
         os.kill(os.getpid(), number)
 
     # A program's own handler stays.
-    ends = signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+    has_default_handler = signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
     try:
-        with handling({signal.SIGTERM: end} if ends else {}):
+        with handling({signal.SIGTERM: remove_and_exit} if has_default_handler else {}):
             yield
     finally:
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def _checked(
+def _validate(
     methods: Any, options: dict[str, Any], output: Path
 ) -> tuple[list[tuple[str, Any]], dict[str, Any]]:
     """Return the methods and the values of all options. Raises: UsageError."""
     steps = [*(methods.items() if isinstance(methods, Mapping) else methods)]
     if not steps:
-        raise UsageError(
-            "expected a method that shrinks the model, got none; give "
-            f"{' or '.join(f'--{name}' for name in METHODS)}"
-        )
+        choices = " or ".join(f"--{name}" for name in METHODS)
+        raise UsageError(f"expected a method that shrinks the model, got none; give {choices}")
     for name, _ in steps:
         if name not in METHODS:
             raise UsageError(
@@ -146,10 +149,8 @@ def _checked(
     for option in options:
         if option not in known:
             flags = [f"--{name}" for name, method in METHODS.items() if option in method.options]
-            raise UsageError(
-                f"--{option.replace('_', '-')} is for {' and '.join(flags) or 'no method'}; leave "
-                "it out"
-            )
+            owners = " and ".join(flags) or "no method"
+            raise UsageError(f"--{option.replace('_', '-')} is for {owners}; leave it out")
     if output.exists():
         raise UsageError(f"--output {output} exists; give a new name, or delete it")
     values = {
@@ -176,31 +177,27 @@ def _load(checkpoint: str, comm: Communicator) -> tuple[Shrunken, dict[str, Any]
 
 
 def _evaluate(
-    name: str, model: Shrunken, setting: ShrinkContext, callback: Callable[[Stage], object]
+    name: str, model: Shrunken, ctx: ShrinkContext, callback: Callable[[Stage], object]
 ) -> Stage:
-    """Return the model's stage, with metrics on the test rows if there are data, and pass it to the
-    callback.
-    """
-    figures = dict[str, Any]()
-    if setting.data:
-        figures = predictions(
-            model.path, setting.data, setting.comm, rows="test", data_dir=setting.folder
+    """Return the model's stage, with test metrics if there is data, and pass it to the callback."""
+    metrics = dict[str, Any]()
+    if ctx.data:
+        metrics = predictions(
+            model.path, ctx.data, ctx.comm, rows="test", data_dir=ctx.folder
         ).summary
     size = sum(array.size for array in model.arrays.values())
-    stored = setting.comm.on_root(lambda: weights.stored_bytes(model.path))
-    stage = Stage(name, size, stored, figures, model.notes)
+    stored = ctx.comm.on_root(lambda: weights.stored_bytes(model.path))
+    stage = Stage(name, size, stored, metrics, model.notes)
     callback(stage)
     return stage
 
 
 def _write(model: Shrunken, folder: Path) -> str:
-    return weights.write(
-        Weights(model.arrays, model.identity, model.inputs, "", model.encoding, model.parents),
-        folder,
-    )
+    stored = Weights(model.arrays, model.identity, model.inputs, "", model.encoding, model.parents)
+    return weights.write(stored, folder)
 
 
-def _begin(unfinished: Path, source: str) -> None:
-    """Create the run's folder with the tokenizer's files, which the evaluation of each stage needs."""
+def _create_folder(unfinished: Path, source: str) -> None:
+    """Create the run's folder, with the tokenizer's files that each evaluation needs."""
     unfinished.mkdir(parents=True, exist_ok=True)
     pretrained.copy_files(source, unfinished)

@@ -1,26 +1,24 @@
-"""Structured pruning: removes the least important units or blocks, which leaves a smaller and
-faster dense model.
-"""
+"""Structured pruning: removes the least important units or blocks, and leaves a dense model."""
 
 from __future__ import annotations
 
-from math import ceil
 from typing import Any
 
 import numpy as np
 
 from hpcai.checkpoint.described import StoredModel
+from hpcai.core.integers import ceil_div
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.errors import UsageError
 from hpcai.nn import models, table
 from hpcai.shrink.importance import importance
-from hpcai.shrink.refit import refitted
+from hpcai.shrink.refit import refit_layers
 from hpcai.shrink.shrunken import ShrinkContext, Shrunken
 from hpcai.shrink.units import UnitGroup, blocks, matching, units
 
 
-def structured(model: Shrunken, fraction: float, setting: ShrinkContext) -> Shrunken:
+def prune_structured(model: Shrunken, fraction: float, ctx: ShrinkContext) -> Shrunken:
     """Return the model without that fraction of each layer's units, or of a gpt's blocks.
 
     Without data, the result computes as if the removed units or blocks had the output 0. With data,
@@ -28,36 +26,30 @@ def structured(model: Shrunken, fraction: float, setting: ShrinkContext) -> Shru
     Raises: UsageError.
     """
     groups = units(model)
-    if setting.options["remove"] == "blocks":
-        return _without_blocks(model, fraction, groups, importance(model, groups, setting))
-    groups = matching(groups, setting.options["structured_layers"])
-    multiple = setting.options["multiple_of"]
+    if ctx.options["remove"] == "blocks":
+        return _without_blocks(model, fraction, groups, importance(model, groups, ctx))
+    groups = matching(groups, ctx.options["structured_layers"])
+    multiple = ctx.options["multiple_of"]
     _require_multiples(groups, multiple)
-    scores = importance(model, groups, setting)
-    kept = [
-        np.sort(np.argsort(-score, kind="stable")[: _remaining(len(score), fraction, multiple)])
-        for score in scores
-    ]
-    return without_units(
-        refitted(model, groups, kept, setting) if setting.data else model, groups, kept
-    )
+    kept = []
+    for scores in importance(model, groups, ctx):
+        most_important_first = np.argsort(-scores, kind="stable")
+        kept.append(np.sort(most_important_first[: _remaining(len(scores), fraction, multiple)]))
+    if ctx.data:
+        model = refit_layers(model, groups, kept, ctx)
+    return without_units(model, groups, kept)
 
 
 def without_units(model: Shrunken, groups: list[UnitGroup], kept: list[Array]) -> Shrunken:
     """Return the model with only the `kept` units: an array of indices for each group."""
     arrays = dict(model.arrays)
+    sizes = {}
     for group, indices in zip(groups, kept, strict=True):
+        sizes[group.kind] = len(indices)
         for axis in (*group.incoming, group.outgoing):
-            arrays[axis.name] = np.ascontiguousarray(
-                axis.view(arrays[axis.name], group.size)[:, indices]
-            )
-    return _rebuild(
-        model,
-        arrays,
-        _resized(
-            model, {group.kind: len(indices) for group, indices in zip(groups, kept, strict=True)}
-        ),
-    )
+            by_unit = axis.view(arrays[axis.name], group.size)
+            arrays[axis.name] = np.ascontiguousarray(by_unit[:, indices])
+    return _rebuild(model, arrays, _resize_identity(model, sizes))
 
 
 def _remaining(count: int, fraction: float, multiple: int = 1) -> int:
@@ -66,7 +58,9 @@ def _remaining(count: int, fraction: float, multiple: int = 1) -> int:
     >>> _remaining(6, 0.5), _remaining(6, 0.5, 2), _remaining(6, 0.1, 4)
     (3, 4, 4)
     """
-    return min(count // multiple, max(1, ceil(round((1 - fraction) * count) / multiple))) * multiple
+    target = round((1 - fraction) * count)
+    multiples = max(1, ceil_div(target, multiple))
+    return min(multiples, count // multiple) * multiple
 
 
 def _require_multiples(groups: list[UnitGroup], multiple: int) -> None:
@@ -90,24 +84,26 @@ def _without_blocks(
             f"{model.described.name}"
         )
     names = blocks(model.arrays)
-    total = dict.fromkeys(names, 0.0)
+    block_scores = dict.fromkeys(names, 0.0)
     for group, score in zip(groups, scores, strict=True):
-        total[group.name.partition("/")[0]] += float(score.sum())
-    best = sorted(names, key=lambda name: -total[name])[: _remaining(len(names), fraction)]
-    renamed = {name: f"block{i}" for i, name in enumerate(sorted(best, key=names.index), 1)}
-    split_names = {name: name.partition("/") for name in model.arrays}
-    arrays = {
-        f"{renamed.get(block, block)}{slash}{rest}": model.arrays[name]
-        for name, (block, slash, rest) in split_names.items()
-        if block in renamed or block not in names
-    }
-    shrunk = _rebuild(model, arrays, model.identity | {"layers": len(best)})
-    return shrunk._replace(
-        notes=(*shrunk.notes, f"gone: {', '.join(name for name in names if name not in renamed)}")
-    )
+        block_scores[group.name.partition("/")[0]] += float(score.sum())
+    most_important_first = sorted(names, key=lambda name: -block_scores[name])
+    best = most_important_first[: _remaining(len(names), fraction)]
+    kept = [name for name in names if name in best]
+    removed = [name for name in names if name not in best]
+
+    # The remaining blocks are numbered anew.
+    new_names = {name: f"block{i}" for i, name in enumerate(kept, 1)}
+    arrays = {}
+    for name, array in model.arrays.items():
+        block, slash, rest = name.partition("/")
+        if block not in removed:
+            arrays[new_names.get(block, block) + slash + rest] = array
+    shrunk = _rebuild(model, arrays, model.identity | {"layers": len(kept)})
+    return shrunk._replace(notes=(*shrunk.notes, f"gone: {', '.join(removed)}"))
 
 
-def _resized(model: Shrunken, sizes: dict[tuple[str, int | None], int]) -> dict[str, Any]:
+def _resize_identity(model: Shrunken, sizes: dict[tuple[str, int | None], int]) -> dict[str, Any]:
     """Return the options that build the model with these numbers of units."""
     identity = {
         name: [*value] if isinstance(value, list) else value
@@ -130,16 +126,14 @@ def _rebuild(model: Shrunken, arrays: dict[str, Array], identity: dict[str, Any]
     """
     parameters = models.parameters(StoredModel.parse(identity, model.inputs).build())
     shapes = {name: parameter.whole or parameter.shape for name, parameter in parameters.items()}
-    if wrong := next(
-        (name for name, shape in shapes.items() if arrays[name].size != np.prod(shape)), None
-    ):
-        raise UsageError(
-            f"all blocks of a gpt have equally many units, but {wrong} would differ; name layers "
-            "as in */hidden"
-        )
-    before, after = (
-        sum(array.size for array in named.values()) for named in (model.arrays, arrays)
-    )
+    for name, shape in shapes.items():
+        if arrays[name].size != np.prod(shape):
+            raise UsageError(
+                f"all blocks of a gpt have equally many units, but {name} would differ; name "
+                "layers as in */hidden"
+            )
+    before = sum(array.size for array in model.arrays.values())
+    after = sum(array.size for array in arrays.values())
     if before == after:
         raise UsageError(
             "--structured would remove nothing; take a larger fraction, or a smaller --multiple-of"
@@ -167,20 +161,16 @@ def _options(identity: dict[str, Any]) -> dict[str, Any]:
     sizes = sizes_of(identity)
     if name == "mlp":  # the default model
         return sizes
-    return (
-        {"model": name}
-        | {
-            option: identity[option]
-            for option in ("width", "context")
-            if option in table.MODELS[name].options
-        }
-        | sizes
-    )
+    options = {"model": name}
+    for option in ("width", "context"):
+        if option in table.MODELS[name].options:
+            options[option] = identity[option]
+    return options | sizes
 
 
-def _command_line(sizes: dict[str, Any]) -> str:
-    texts = {
-        name: ",".join(map(str, value)) if isinstance(value, list) else value
-        for name, value in sizes.items()
-    }
-    return " ".join(f"--{name.replace('_', '-')} {text}" for name, text in texts.items())
+def _command_line(options: dict[str, Any]) -> str:
+    words = []
+    for name, value in options.items():
+        text = ",".join(map(str, value)) if isinstance(value, list) else value
+        words.append(f"--{name.replace('_', '-')} {text}")
+    return " ".join(words)

@@ -1,6 +1,4 @@
-"""Finds a model's removable units (hidden units, channels, attention heads), and the arrays that
-hold their weights.
-"""
+"""Finds a model's removable units (hidden units, channels, attention heads) and their weights."""
 
 from __future__ import annotations
 
@@ -19,8 +17,12 @@ from hpcai.shrink.shrunken import Shrunken
 class UnitAxis(NamedTuple):
     """The axis along which an array holds the units' weights.
 
-    name: of the array, which is viewed as (before, units, after). `before` may shrink when other
-    units are removed.
+    The array is viewed as (before, units, after). `before` is not stored, since it may shrink when
+    other units are removed.
+
+    Attributes:
+        name: of the array.
+        after: the number of consecutive elements that belong to one unit.
     """
 
     name: str
@@ -32,12 +34,14 @@ class UnitAxis(NamedTuple):
 
 
 class UnitGroup(NamedTuple):
-    """A group of units: the units of one kind in one layer.
+    """The units of one kind in one layer.
 
-    name: of the layer. kind: the option that sets their number, with the index if its value is a
-    list. size: their number.
-    incoming: the arrays that compute the units. outgoing: the next layer's matrix, whose rows read
-    them.
+    Attributes:
+        name: of the layer.
+        kind: the option that sets their number, with the index if its value is a list.
+        size: their number.
+        incoming: the arrays that compute the units.
+        outgoing: the next layer's matrix, whose rows read them.
     """
 
     name: str
@@ -65,33 +69,30 @@ def units(model: Shrunken) -> list[UnitGroup]:
             f"{', '.join(supported)}"
         )
     shapes = {key: array.shape for key, array in model.arrays.items()}
-    groups = (
-        _of_blocks(shapes)
-        if described.is_language
-        else _of_layers(shapes, _size_options(described.spec))
-    )
+    if described.is_language:
+        groups = _block_groups(shapes)
+    else:
+        groups = _layer_groups(shapes, _size_options(described.spec))
     if not groups:
         raise UsageError(f"{model.path} has no hidden layer, so it has no units to remove")
     return groups
 
 
 def _size_options(spec: ModelSpec) -> Iterator[tuple[str, int | None]]:
-    """Yield for each hidden layer the option that sets its size, with the index if the option's
-    value is a list.
-    """
+    """Yield the `UnitGroup.kind` of each hidden layer."""
     for option in MODELS[spec.name].sizes:
         sizes = spec.settings[option]
-        yield from (
-            [(option, i) for i in range(len(sizes))]
-            if isinstance(sizes, tuple)
-            else [(option, None)]
-        )
+        if isinstance(sizes, tuple):
+            for i in range(len(sizes)):
+                yield option, i
+        else:
+            yield option, None
 
 
-def _of_layers(
+def _layer_groups(
     shapes: Mapping[str, tuple[int, ...]], kinds: Iterable[tuple[str, int | None]]
 ) -> list[UnitGroup]:
-    """Return the columns of each matrix but the last.
+    """Return the groups of a sequential model: the columns of each matrix but the last.
 
     The next matrix's rows read them, after a convolution once per pixel.
     """
@@ -104,41 +105,30 @@ def _of_layers(
     return groups
 
 
-def _of_blocks(shapes: Mapping[str, tuple[int, ...]]) -> list[UnitGroup]:
+def _block_groups(shapes: Mapping[str, tuple[int, ...]]) -> list[UnitGroup]:
+    """Return the groups of a gpt: the heads and the hidden units of each block."""
     groups = []
     for block in blocks(shapes):
-        _, heads, head_width, width = shapes[f"{block}/attention/qkv.weight"]
-        hidden = shapes[f"{block}/hidden/up.weight"][0]
-        qkv = (
-            UnitAxis(f"{block}/attention/qkv.weight", head_width * width),
-            UnitAxis(f"{block}/attention/qkv.bias", head_width),
-        )
-        up = (UnitAxis(f"{block}/hidden/up.weight", width), UnitAxis(f"{block}/hidden/up.bias", 1))
-        groups += [
-            UnitGroup(
-                f"{block}/attention",
-                ("heads", None),
-                heads,
-                qkv,
-                UnitAxis(f"{block}/attention/out.weight", head_width * width),
-            ),
-            UnitGroup(
-                f"{block}/hidden",
-                ("hidden_width", None),
-                hidden,
-                up,
-                UnitAxis(f"{block}/hidden/down.weight", width),
-            ),
-        ]
+        attention = f"{block}/attention"
+        _, heads, head_width, width = shapes[f"{attention}/qkv.weight"]
+        qkv_weight = UnitAxis(f"{attention}/qkv.weight", head_width * width)
+        qkv_bias = UnitAxis(f"{attention}/qkv.bias", head_width)
+        out = UnitAxis(f"{attention}/out.weight", head_width * width)
+        groups.append(UnitGroup(attention, ("heads", None), heads, (qkv_weight, qkv_bias), out))
+
+        mlp = f"{block}/hidden"
+        hidden = shapes[f"{mlp}/up.weight"][0]
+        up_weight = UnitAxis(f"{mlp}/up.weight", width)
+        up_bias = UnitAxis(f"{mlp}/up.bias", 1)
+        down = UnitAxis(f"{mlp}/down.weight", width)
+        groups.append(UnitGroup(mlp, ("hidden_width", None), hidden, (up_weight, up_bias), down))
     return groups
 
 
 def blocks(names: Mapping[str, object]) -> list[str]:
     """Return the names of a gpt's blocks in order."""
-    return sorted(
-        {name.split("/")[0] for name in names if re.match(r"block\d+/", name)},
-        key=lambda block: int(block[5:]),
-    )
+    block_names = {name.split("/")[0] for name in names if re.match(r"block\d+/", name)}
+    return sorted(block_names, key=lambda block: int(block.removeprefix("block")))
 
 
 def matching(groups: Sequence[UnitGroup], patterns: Sequence[str]) -> list[UnitGroup]:
@@ -146,6 +136,8 @@ def matching(groups: Sequence[UnitGroup], patterns: Sequence[str]) -> list[UnitG
 
     Raises: UsageError if a pattern matches none.
     """
+    if not patterns:
+        return list(groups)
     names = [group.name for group in groups]
     for pattern in patterns:
         if not any(fnmatchcase(name, pattern) for name in names):
@@ -153,7 +145,5 @@ def matching(groups: Sequence[UnitGroup], patterns: Sequence[str]) -> list[UnitG
                 f"no layer with units is called {pattern}; there are {', '.join(names)}"[:900]
             )
     return [
-        group
-        for group in groups
-        if not patterns or any(fnmatchcase(group.name, pattern) for pattern in patterns)
+        group for group in groups if any(fnmatchcase(group.name, pattern) for pattern in patterns)
     ]

@@ -174,7 +174,7 @@ def test_a_token_is_private_and_never_replaced_or_shown(command, tmp_path):
     assert stat.S_IMODE(os.stat("ada.token").st_mode) == 0o600
     assert "ada.token exists already" in command("token", "ada", code=2)
     assert Path("ada.token").read_text().strip() == token
-    Path("policy.json").write_text(policy.FORM)
+    Path("policy.json").write_text(policy.EXAMPLE)
     command("--identity", "ada.token", "policy", "policy.json")
     message = command("--identity", token, "list", code=2)
     assert "expected a file as the identity, got a token" in message
@@ -184,9 +184,9 @@ def test_a_token_is_private_and_never_replaced_or_shown(command, tmp_path):
 def test_a_policy_has_a_largest_size_and_keys_of_known_curves(command, tmp_path):
     command("token", "ada")
     words = ("--identity", "ada.token", "policy", "policy.json")
-    Path("policy.json").write_text(policy.FORM.ljust((1 << 20) + 1))
+    Path("policy.json").write_text(policy.EXAMPLE.ljust((1 << 20) + 1))
     assert "1,048,576 bytes at most" in command(*words, code=2)
-    Path("policy.json").write_text(policy.FORM.ljust(1 << 20))
+    Path("policy.json").write_text(policy.EXAMPLE.ljust(1 << 20))
     command(*words)
     pair(tmp_path, "SECP256K1", "ada")
     assert "P-256" in command(*words, code=2)

@@ -8,6 +8,7 @@ width).
 from __future__ import annotations
 
 from functools import partial
+from typing import Any
 
 import numpy as np
 
@@ -37,12 +38,44 @@ def content(weights: Weights, cached: bool = False) -> bytes:
     Raises: UsageError for a model that cannot be exported; CheckpointError if the file's outputs
         would differ from hpcai's.
     """
+    _require_exportable(weights, cached)
+    restored = restore(weights.path)
+    encoding = restored.encoding
+    # None marks a description that was too large to store. Token files have no label anyway.
+    lacks_columns = encoding.get("columns", ()) is None
+    lacks_label = encoding.get("label", ()) is None and "files" not in encoding
+    if lacks_columns or lacks_label:
+        raise UsageError(
+            f"{weights.path} does not describe the columns of its data, which were too many; take "
+            "--to safetensors"
+        )
+
+    graph = Graph([column["name"] for column in encoding.get("columns", ())])
+    metadata: dict[str, Any] = {"digest": restored.digest}
+    if weights.described.name == "gpt":
+        gpt.build(graph, weights, cached)
+    else:
+        if restored.inputs.features:
+            y = parameters.sparse_scores(graph, weights)
+        else:
+            y = layer_scores(graph, weights, samples.read(graph, encoding))
+        samples.write(graph, encoding, y)
+        metadata["labels"] = class_names(restored)
+    if "columns" not in encoding:
+        names = DataSpec.parse(encoding).inputs
+        if names:
+            metadata["columns"] = names
+
+    serialized = graph.content(metadata)
+    parity.require(serialized, restored, partial(gpt.empty_cache, weights) if cached else None)
+    return serialized
+
+
+def _require_exportable(weights: Weights, cached: bool) -> None:
     model = weights.described.name
     if not weights.described.is_builtin:
-        raise UsageError(
-            f"{weights.path} has model {model}; --to onnx is for "
-            f"{', '.join(name for name in table.MODELS if name != 'llama')}"
-        )
+        supported = ", ".join(name for name in table.MODELS if name != "llama")
+        raise UsageError(f"{weights.path} has model {model}; --to onnx is for {supported}")
     if model == "llama":
         raise UsageError(
             f"{weights.path} has model llama, which --to onnx does not write; take --to hf"
@@ -51,34 +84,6 @@ def content(weights: Weights, cached: bool = False) -> bytes:
         raise UsageError(
             f"{weights.path} has model {model}, which keeps no keys and values; take --to onnx"
         )
-    restored = restore(weights.path)
-    # as of tokens in files
-    lacks_label = restored.encoding.get("label", ()) is None and "files" not in restored.encoding
-    if restored.encoding.get("columns", ()) is None or lacks_label:
-        raise UsageError(
-            f"{weights.path} does not describe the columns of its data, which were too many; take "
-            "--to safetensors"
-        )
-    graph = Graph([column["name"] for column in restored.encoding.get("columns", ())])
-    if model == "gpt":
-        gpt.build(graph, weights, cached)
-    else:
-        encoding = restored.encoding
-        sparse = bool(restored.inputs.features)
-        y = (
-            parameters.sparse_scores(graph, weights)
-            if sparse
-            else layer_scores(graph, weights, samples.read(graph, encoding))
-        )
-        samples.write(graph, encoding, y)
-    metadata = {"digest": restored.digest} | (
-        {} if model == "gpt" else {"labels": class_names(restored)}
-    )
-    if "columns" not in restored.encoding and (names := DataSpec.parse(restored.encoding).inputs):
-        metadata["columns"] = names
-    serialized = graph.content(metadata)
-    parity.require(serialized, restored, partial(gpt.empty_cache, weights) if cached else None)
-    return serialized
 
 
 def layer_scores(graph: Graph, weights: Weights, x: str) -> str:
@@ -88,11 +93,11 @@ def layer_scores(graph: Graph, weights: Weights, x: str) -> str:
     """
     parameters = Parameters(graph, weights)
     is_image = False
-    skipped = []
+    skipped = []  # the stack of skip connections
     for i, layer in enumerate(weights.described.build().layers):
         shape = layer.settings.get("shape", ())
         if layer.kind == "linear":
-            x = parameters.product(x, layer.name, layer.transposed)
+            x = parameters.linear(x, layer.name, layer.transposed)
         elif layer.kind == "conv2d":
             x = parameters.convolution(x, layer.name, **layer.settings)
         elif layer.kind == "group_norm":
@@ -114,14 +119,13 @@ def layer_scores(graph: Graph, weights: Weights, x: str) -> str:
         elif layer.kind in ACTIVATIONS:
             x = graph.add(ACTIVATIONS[layer.kind], x)
         elif layer.kind == "reshape" and len(shape) == 1:
-            x = graph.add(
-                "Flatten", graph.add("Transpose", x, perm=[0, 2, 3, 1]) if is_image else x
-            )
+            if is_image:
+                x = graph.add("Transpose", x, perm=[0, 2, 3, 1])
+            x = graph.add("Flatten", x)
             is_image = False
         elif layer.kind in ("reshape", "channels_last") and len(shape) == 3 and i == 0:
-            x = _images(
-                graph, x, weights.described.inputs.shape, shape, layer.kind == "channels_last"
-            )
+            channels_first = layer.kind == "channels_last"  # the layer that moves them last
+            x = _images(graph, x, weights.described.inputs.shape, shape, channels_first)
             is_image = True
         else:
             raise UsageError(
@@ -138,9 +142,7 @@ def _images(
     shape: tuple[int, ...],
     channels_first: bool,
 ) -> str:
-    """Return samples, which the model reads as images of `shape`, as (batch, channels, height,
-    width).
-    """
+    """Return samples that are images of `shape` as (batch, channels, height, width)."""
     if shape == (*sample_shape, 1) and not channels_first:
         return graph.add("Unsqueeze", x, graph.constant(np.array([1])))
     if shape != sample_shape:

@@ -1,7 +1,8 @@
-"""A gpt as an ONNX graph, with the usual names of language models: input_ids, logits,
-past_key_values.N.key, present.N.key.
+"""A gpt as an ONNX graph.
 
-Activations are (rows, width), as in nn/sequence.py. All sizes come from the arrays.
+Inputs and outputs have the usual names of language models: input_ids, logits, past_key_values.N.key
+and present.N.key. Activations are (rows, width), as in nn/sequence.py. All sizes come from the
+arrays.
 """
 
 from __future__ import annotations
@@ -24,10 +25,13 @@ CACHED = ("key", "value")
 
 
 class Window(NamedTuple):
-    """The tokens of one call.
+    """The tensors that describe the tokens of one call.
 
-    shape: (2,), batch and length. positions: (length,). mask: (length, past + length), 0 where a
-    position attends to another position, else -inf.
+    Attributes:
+        tokens: (batch, length).
+        shape: (2,), batch and length.
+        positions: (length,).
+        mask: (length, past + length), 0 where a position attends to another position, else -inf.
     """
 
     tokens: str
@@ -37,8 +41,7 @@ class Window(NamedTuple):
 
 
 def build(graph: Graph, weights: Weights, cached: bool) -> None:
-    """Add a gpt with the input `input_ids`, (batch, length), and the output `logits`, (batch,
-    length, tokens).
+    """Add a gpt from `input_ids`, (batch, length), to `logits`, (batch, length, vocabulary).
 
     cached: the graph also takes the keys and values of earlier tokens, (batch, heads, past, head
     width), and returns the keys and values of all tokens so far.
@@ -46,10 +49,11 @@ def build(graph: Graph, weights: Weights, cached: bool) -> None:
     nodes = _Gpt(graph, weights)
     tokens = graph.input("input_ids", np.int64, "batch", "length")
     empty_past = empty_cache(weights, 1) if cached else {}
-    past = [
-        graph.input(name, np.float32, "batch", x.shape[1], "past", x.shape[3])
-        for name, x in empty_past.items()
-    ]
+    past = []
+    for name, empty in empty_past.items():
+        _, heads, _, head_width = empty.shape
+        past.append(graph.input(name, np.float32, "batch", heads, "past", head_width))
+
     window = _window(graph, tokens, past[0] if cached else None)
     x = nodes.embedding(window)
     present = list[str]()
@@ -57,53 +61,35 @@ def build(graph: Graph, weights: Weights, cached: bool) -> None:
         name = f"block{i + 1}"
         y, keys_values = nodes.attention(f"{name}/attention", x, window, past[2 * i : 2 * i + 2])
         x = graph.add("Add", x, y)
-        x = graph.add("Add", x, nodes.hidden(f"{name}/hidden", x))
+        x = graph.add("Add", x, nodes.mlp(f"{name}/hidden", x))
         present += keys_values
     head = "embedding.token" if nodes.model.tied else "head.token"
-    scores = nodes.parameters.scores(nodes.norm("head/norm", x), head)
+    logits = nodes.parameters.logits(nodes.norm("head/norm", x), head)
     shape = graph.add("Concat", window.shape, graph.constant(np.array([-1])), axis=0)
-    graph.output(
-        "logits",
-        graph.add("Reshape", scores, shape),
-        np.float32,
-        "batch",
-        "length",
-        nodes.model.tokens,
-    )
+    logits = graph.add("Reshape", logits, shape)
+
+    graph.output("logits", logits, np.float32, "batch", "length", nodes.model.tokens)
     for (name, empty), tensor in zip(empty_past.items(), present, strict=False):
         _, heads, _, head_width = empty.shape
-        graph.output(
-            name.replace("past_key_values", "present"),
-            tensor,
-            np.float32,
-            "batch",
-            heads,
-            "total",
-            head_width,
-        )
+        output_name = name.replace("past_key_values", "present")
+        graph.output(output_name, tensor, np.float32, "batch", heads, "total", head_width)
 
 
 def empty_cache(weights: Weights, rows: int) -> dict[str, Array]:
-    """Return the empty key/value cache with which sequences begin: (rows, heads, 0, head width)
-    each.
-    """
+    """Return the KV cache with which sequences begin: arrays of (rows, heads, 0, head width)."""
     model = weights.described.transformer
     names = [f"past_key_values.{i}.{kind}" for i in range(model.layers) for kind in CACHED]
     return {name: np.zeros((rows, model.heads, 0, model.head_width), np.float32) for name in names}
 
 
 def _window(graph: Graph, tokens: str, keys: str | None) -> Window:
-    """Return the window of tokens that follow the cached `keys`; None if there are no earlier
-    tokens.
-    """
+    """Return the window of tokens that follow the cached `keys`, or begin a text if it is None."""
     zero = graph.constant(np.int64(0))
     one = graph.constant(np.int64(1))
     shape = graph.add("Shape", tokens)
-    begin = (
-        zero
-        if keys is None
-        else graph.add("Gather", graph.add("Shape", keys), graph.constant(np.int64(2)))
-    )
+    begin = zero
+    if keys is not None:
+        begin = graph.add("Gather", graph.add("Shape", keys), graph.constant(np.int64(2)))
     end = graph.add("Add", begin, graph.add("Gather", shape, one))
     positions = graph.add("Range", begin, end, one)
     column = graph.add("Unsqueeze", positions, graph.constant(np.array([1])))
@@ -127,11 +113,8 @@ class _Gpt:
         """Return the first activations."""
         add = self.graph.add
         tokens = add("Gather", self.parameters.matrix("embedding.token"), window.tokens)
-        x = add(
-            "Add",
-            tokens,
-            add("Gather", self.parameters.matrix("embedding.position"), window.positions),
-        )
+        positions = add("Gather", self.parameters.matrix("embedding.position"), window.positions)
+        x = add("Add", tokens, positions)
         return add("Reshape", x, self.graph.constant(np.array([-1, self.model.width])))
 
     def norm(self, name: str, x: str) -> str:
@@ -139,52 +122,45 @@ class _Gpt:
         add = self.graph.add
         weight = self.parameters.vector(f"{name}.weight")
         if self.model.norm == "layer":
-            return add(
-                "LayerNormalization",
-                x,
-                weight,
-                self.parameters.vector(f"{name}.bias"),
-                epsilon=EPSILON,
-            )
-        square = add("ReduceMean", add("Mul", x, x), self.graph.constant(np.array([1])))
-        root = add("Sqrt", add("Add", square, self.graph.constant(np.float32(EPSILON))))
-        return add("Mul", add("Div", x, root), weight)
+            bias = self.parameters.vector(f"{name}.bias")
+            return add("LayerNormalization", x, weight, bias, epsilon=EPSILON)
+        mean_square = add("ReduceMean", add("Mul", x, x), self.graph.constant(np.array([1])))
+        rms = add("Sqrt", add("Add", mean_square, self.graph.constant(np.float32(EPSILON))))
+        return add("Mul", add("Div", x, rms), weight)
 
-    def hidden(self, name: str, x: str) -> str:
-        """Return the branch of a hidden layer."""
-        x = self.parameters.product(self.norm(f"{name}/norm", x), f"{name}/up", transposed=True)
-        return self.parameters.product(
-            self.graph.add("Gelu", x, approximate=self.gelu), f"{name}/down"
-        )
+    def mlp(self, name: str, x: str) -> str:
+        """Return an MLP branch."""
+        x = self.norm(f"{name}/norm", x)
+        x = self.parameters.linear(x, f"{name}/up", transposed=True)
+        x = self.graph.add("Gelu", x, approximate=self.gelu)
+        return self.parameters.linear(x, f"{name}/down")
 
     def attention(
         self, name: str, x: str, window: Window, past: list[str]
     ) -> tuple[str, list[str]]:
-        """Return an attention branch, and the keys and values of all tokens so far, (batch, heads,
-        total, head width).
+        """Return an attention branch, and the keys and values of all tokens so far.
+
+        These are (batch, heads, total, head width). past: the earlier keys and values, or [].
         """
         graph = self.graph
         add = self.graph.add
         heads = self.model.heads
         head_width = self.model.head_width
-        x = self.parameters.product(self.norm(f"{name}/norm", x), f"{name}/qkv", transposed=True)
-        x = add(
-            "Reshape",
-            x,
-            add("Concat", window.shape, graph.constant(np.array([3, heads, head_width])), axis=0),
-        )
-        x = add("Transpose", x, perm=[2, 0, 3, 1, 4])  # (3, batch, heads, length, width of a head)
-        query, *keys_values = (add("Gather", x, graph.constant(np.int64(i))) for i in range(3))
+        x = self.norm(f"{name}/norm", x)
+        qkv = self.parameters.linear(x, f"{name}/qkv", transposed=True)
+        head_dims = graph.constant(np.array([3, heads, head_width]))
+        qkv = add("Reshape", qkv, add("Concat", window.shape, head_dims, axis=0))
+        qkv = add("Transpose", qkv, perm=[2, 0, 3, 1, 4])  # (3, batch, heads, length, head width)
+        query, keys, values = (add("Gather", qkv, graph.constant(np.int64(i))) for i in range(3))
         if past:
-            keys_values = [
-                add("Concat", before, now, axis=2)
-                for before, now in zip(past, keys_values, strict=True)
-            ]
-        keys, values = keys_values
+            past_keys, past_values = past
+            keys = add("Concat", past_keys, keys, axis=2)
+            values = add("Concat", past_values, values, axis=2)
+
         query = add("Mul", query, graph.constant(np.float32(1 / sqrt(head_width))))
-        scores = add(
-            "Add", add("MatMul", query, add("Transpose", keys, perm=[0, 1, 3, 2])), window.mask
-        )
-        x = add("Transpose", add("MatMul", add("Softmax", scores), values), perm=[0, 2, 1, 3])
+        scores = add("MatMul", query, add("Transpose", keys, perm=[0, 1, 3, 2]))
+        probabilities = add("Softmax", add("Add", scores, window.mask))
+        x = add("MatMul", probabilities, values)
+        x = add("Transpose", x, perm=[0, 2, 1, 3])
         x = add("Reshape", x, graph.constant(np.array([-1, heads * head_width])))
-        return self.parameters.product(x, f"{name}/out"), keys_values
+        return self.parameters.linear(x, f"{name}/out"), [keys, values]

@@ -15,10 +15,11 @@ from hpcai.core.version import __version__
 from hpcai.core.xp import Array
 from hpcai.errors import UsageError
 
-IR, OPSET = 10, 21
-"""Versions of the format that the runtimes of 2024 and later read."""
+# Versions of the format that the runtimes of 2024 and later read.
+IR = 10
+OPSET = 21
 
-LARGEST = 2**31 - 1
+MAX_FILE_BYTES = 2**31 - 1
 """The largest file, in bytes: protobuf's limit."""
 
 Dims = tuple[int | str, ...]
@@ -45,7 +46,7 @@ class Graph:
 
     def add(self, kind: str, *inputs: str, **attributes: Any) -> str:
         """Add a node of the ONNX operator `kind`, and return its one output."""
-        output = self._free(f"{kind}_{len(self._nodes)}")
+        output = self._unreserved_name(f"{kind}_{len(self._nodes)}")
         self._nodes.append(helper.make_node(kind, inputs, [output], **attributes))
         return output
 
@@ -54,13 +55,13 @@ class Graph:
 
         Repeating a name returns the same initializer, so the array is stored once.
         """
-        name = self._free(name or f"constant_{len(self._constants)}")
+        name = self._unreserved_name(name or f"constant_{len(self._constants)}")
         self._constants.setdefault(name, np.asarray(value))
         return name
 
     def input(self, name: str, dtype: Any, *dims: int | str) -> str:
         """Declare an input. dtype: a numpy dtype; object means strings."""
-        self._inputs.append(helper.make_tensor_value_info(name, _type(dtype), dims))
+        self._inputs.append(helper.make_tensor_value_info(name, _tensor_type(dtype), dims))
         return name
 
     def output(self, name: str, tensor: str, dtype: Any, *dims: int | str) -> None:
@@ -68,11 +69,11 @@ class Graph:
 
         Its name gets a trailing `_` if a column has the same name.
         """
-        name = self._free(name)
+        name = self._unreserved_name(name)
         self._nodes.append(helper.make_node("Identity", [tensor], [name]))
-        self._outputs.append(helper.make_tensor_value_info(name, _type(dtype), dims))
+        self._outputs.append(helper.make_tensor_value_info(name, _tensor_type(dtype), dims))
 
-    def _free(self, name: str) -> str:
+    def _unreserved_name(self, name: str) -> str:
         while name in self._columns:
             name += "_"
         return name
@@ -84,7 +85,8 @@ class Graph:
 
         Raises: UsageError if the model is too large for one file.
         """
-        if (size := sum(array.nbytes for array in self._constants.values())) > LARGEST:
+        size = sum(array.nbytes for array in self._constants.values())
+        if size > MAX_FILE_BYTES:
             raise UsageError(
                 f"the model has {size / 2**30:.1f} GiB, and a file of ONNX holds 2; take --to "
                 "safetensors"
@@ -107,12 +109,10 @@ class Graph:
         return bytes(model.SerializeToString())
 
 
-def _type(dtype: Any) -> int:
-    return int(
-        onnx.TensorProto.STRING
-        if dtype is object
-        else helper.np_dtype_to_tensor_dtype(np.dtype(dtype))
-    )
+def _tensor_type(dtype: Any) -> int:
+    if dtype is object:
+        return int(onnx.TensorProto.STRING)
+    return int(helper.np_dtype_to_tensor_dtype(np.dtype(dtype)))
 
 
 def reference(content: bytes) -> Any:

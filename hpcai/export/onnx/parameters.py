@@ -23,47 +23,35 @@ class Parameters:
         self.graph = graph
         self.group = weights.described.group
         arrays = weights.arrays
+        # A matrix with a scale is quantized, and keeps its integer dtype.
         self.arrays = {
             name: x if f"{name}.scale" in arrays else x.astype(np.float32)
             for name, x in arrays.items()
         }
 
-    def product(self, x: str, layer: str, transposed: bool = False) -> str:
+    def linear(self, x: str, layer: str, transposed: bool = False) -> str:
         """Return x W + b for rows x. transposed: the parameter is W^T."""
-        weight = f"{layer}.weight"
+        name = f"{layer}.weight"
         bias = self._bias(layer)
-        return self.graph.add(
-            "Gemm", self.rounded_input(x, weight), self.matrix(weight), bias, transB=int(transposed)
-        )
+        x = self.quantize_input(x, name)
+        return self.graph.add("Gemm", x, self.matrix(name), bias, transB=int(transposed))
 
-    def scores(self, x: str, name: str) -> str:
+    def logits(self, x: str, name: str) -> str:
         """Return x W^T, without a bias."""
-        return self.graph.add(
-            "Gemm", self.rounded_input(x, name), self.matrix(name, "scores"), transB=1
-        )
+        x = self.quantize_input(x, name)
+        return self.graph.add("Gemm", x, self.matrix(name, "scores"), transB=1)
 
     def convolution(self, x: str, layer: str, kernel: int, pad: int, stride: int = 1) -> str:
-        """Return the convolution of images, (batch, channels, height, width).
-
-        kernel, pad, stride: as in nn.conv2d.
-        """
+        """Return nn.conv2d of images, (batch, channels, height, width)."""
         add = self.graph.add
         name = f"{layer}.weight"
-        outputs = self.arrays[name].shape[1]
-        cut = add(
-            "Reshape",
-            self.matrix(name),
-            self.graph.constant(np.array([kernel, kernel, -1, outputs])),
-        )
-        filters = add("Transpose", cut, perm=[3, 2, 0, 1])
-        return add(
-            "Conv",
-            self.rounded_input(x, name),
-            filters,
-            self._bias(layer),
-            pads=[pad] * 4,
-            strides=[stride] * 2,
-        )
+        out_channels = self.arrays[name].shape[1]
+        matrix = self.matrix(name)
+        filter_shape = self.graph.constant(np.array([kernel, kernel, -1, out_channels]))
+        filters = add("Reshape", matrix, filter_shape)
+        filters = add("Transpose", filters, perm=[3, 2, 0, 1])
+        x = self.quantize_input(x, name)
+        return add("Conv", x, filters, self._bias(layer), pads=[pad] * 4, strides=[stride] * 2)
 
     def group_norm(self, x: str, layer: str, groups: int) -> str:
         """Return nn.group_norm of images, by the operators that PyTorch exports for it too."""
@@ -72,16 +60,11 @@ class Parameters:
         grouped = add("Reshape", x, constant(np.array([0, groups, -1])))
         ones = constant(np.ones(groups, np.float32))
         zeros = constant(np.zeros(groups, np.float32))
-        normal = add(
-            "Reshape",
-            add("InstanceNormalization", grouped, ones, zeros, epsilon=EPSILON),
-            add("Shape", x),
-        )
-        weight, bias = (
-            constant(self.arrays[name].reshape(-1, 1, 1), name)
-            for name in (f"{layer}.weight", f"{layer}.bias")
-        )
-        return add("Add", add("Mul", normal, weight), bias)
+        normalized = add("InstanceNormalization", grouped, ones, zeros, epsilon=EPSILON)
+        normalized = add("Reshape", normalized, add("Shape", x))
+        weight = constant(self.arrays[f"{layer}.weight"].reshape(-1, 1, 1), f"{layer}.weight")
+        bias = constant(self.arrays[f"{layer}.bias"].reshape(-1, 1, 1), f"{layer}.bias")
+        return add("Add", add("Mul", normalized, weight), bias)
 
     def vector(self, name: str) -> str:
         """Return a parameter of one dim."""
@@ -90,25 +73,23 @@ class Parameters:
     def matrix(self, name: str, use: str = "") -> str:
         """Return a 2-D parameter in f32.
 
-        use: levels are stored once per use, since onnxruntime fails if an embedding and the scores
-        share them.
+        use: a quantized matrix is stored once per use, since onnxruntime fails if an embedding and
+        the logits share one.
         """
         array = self.arrays[name].reshape(-1, self.arrays[name].shape[-1])
         scale = self.arrays.get(f"{name}.scale")
         if scale is None:
             return self.graph.constant(array, name)
         levels = self.graph.constant(array, f"{name}.{use}" if use else name)
-        if 1 in scale.shape:  # one for each column, or each row
-            return self._real(levels, scale.reshape(-1), array.dtype, axis=int(scale.shape[0] == 1))
-        return self._real(
-            levels,
-            scale,
-            array.dtype,
-            axis=int(scale.shape[0] == len(array)),
-            block_size=self.group,
+        if 1 in scale.shape:  # a scale for each column, or for each row
+            axis = 1 if scale.shape[0] == 1 else 0
+            return self._dequantize(levels, scale.reshape(-1), array.dtype, axis=axis)
+        grouped_axis = 1 if scale.shape[0] == len(array) else 0
+        return self._dequantize(
+            levels, scale, array.dtype, axis=grouped_axis, block_size=self.group
         )
 
-    def _real(self, levels: str, scale: Array, dtype: np.dtype, **attributes: int) -> str:
+    def _dequantize(self, levels: str, scale: Array, dtype: np.dtype, **attributes: int) -> str:
         """Return levels times their scale.
 
         onnxruntime requires the zero points that ONNX makes optional.
@@ -118,17 +99,15 @@ class Parameters:
             "DequantizeLinear", levels, self.graph.constant(scale), zeros, **attributes
         )
 
-    def rounded_input(self, x: str, name: str) -> str:
+    def quantize_input(self, x: str, name: str) -> str:
         """Return x as the matrix `name` sees it: rounded, if the matrix quantizes its input."""
         if f"{name}.inputs" not in self.arrays:
             return x
-        scale, zero = self.arrays[f"{name}.inputs"]
-        scale_and_zero = self.graph.constant(np.float32(scale)), self.graph.constant(np.uint8(zero))
-        return self.graph.add(
-            "DequantizeLinear",
-            self.graph.add("QuantizeLinear", x, *scale_and_zero),
-            *scale_and_zero,
-        )
+        input_scale, input_zero_point = self.arrays[f"{name}.inputs"]
+        scale = self.graph.constant(np.float32(input_scale))
+        zero_point = self.graph.constant(np.uint8(input_zero_point))
+        levels = self.graph.add("QuantizeLinear", x, scale, zero_point)
+        return self.graph.add("DequantizeLinear", levels, scale, zero_point)
 
     def _bias(self, layer: str) -> str:
         """Return a bias.
@@ -139,11 +118,12 @@ class Parameters:
         name = f"{layer}.weight"
         bias = self.arrays[f"{layer}.bias"].reshape(-1)
         if f"{name}.inputs" in self.arrays:
-            scale = self.arrays[f"{name}.inputs"][0] * self.arrays[f"{name}.scale"].reshape(-1)
+            input_scale, _ = self.arrays[f"{name}.inputs"]
+            scale = input_scale * self.arrays[f"{name}.scale"].reshape(-1)
             levels = np.rint(bias.astype(np.float64) / scale)
             if np.abs(levels).max(initial=0) < 2**30:
                 integers = self.graph.constant(levels.astype(np.int32), f"{layer}.bias")
-                return self._real(integers, scale, np.dtype(np.int32), axis=0)
+                return self._dequantize(integers, scale, np.dtype(np.int32), axis=0)
         return self.vector(f"{layer}.bias")
 
 
@@ -160,19 +140,16 @@ def sparse_scores(graph: Graph, weights: Weights) -> str:
     }
     features = graph.input("features", np.int64, "batch", "cells")
     values = graph.input("values", np.float32, "batch", "cells")
-    cells = graph.constant(np.array([1]))
+    axis_1 = graph.constant(np.array([1]))
     linear = add("Mul", add("Gather", graph.constant(arrays["weight"]), features), values)
-    z = add("Add", add("ReduceSum", linear, cells), graph.constant(arrays["bias"]))
+    z = add("Add", add("ReduceSum", linear, axis_1), graph.constant(arrays["bias"]))
     if "factors" in arrays:
+        # A factorization machine: the sum over pairs is (square of sum - sum of squares) / 2.
         vectors = add("Gather", graph.constant(arrays["factors"]), features)
-        parts = add("Mul", vectors, add("Unsqueeze", values, graph.constant(np.array([2]))))
-        total = add("ReduceSum", parts, cells, keepdims=0)
-        pairs = add(
-            "Sub",
-            add("Mul", total, total),
-            add("ReduceSum", add("Mul", parts, parts), cells, keepdims=0),
-        )
-        z = add(
-            "Add", z, add("Mul", add("ReduceSum", pairs, cells), graph.constant(np.float32(0.5)))
-        )
+        terms = add("Mul", vectors, add("Unsqueeze", values, graph.constant(np.array([2]))))
+        total = add("ReduceSum", terms, axis_1, keepdims=0)
+        square_of_sum = add("Mul", total, total)
+        sum_of_squares = add("ReduceSum", add("Mul", terms, terms), axis_1, keepdims=0)
+        twice_pairs = add("ReduceSum", add("Sub", square_of_sum, sum_of_squares), axis_1)
+        z = add("Add", z, add("Mul", twice_pairs, graph.constant(np.float32(0.5))))
     return add("Pad", z, graph.constant(np.array([0, 1, 0, 0])))

@@ -31,9 +31,10 @@ rounds inputs to 16 bits. With int8, an input between two levels may round to ei
 is 4 of 256 steps over the range of scores.
 """
 
-EXACT = ("session.x64quantprecision", "session.qdq_matmulnbits_accuracy_level")
-"""Options that keep onnxruntime from saturating int8 products to 16 bits on AVX2, and keep the
-inputs of int4 products f32.
+EXACT_OPTIONS = ("session.x64quantprecision", "session.qdq_matmulnbits_accuracy_level")
+"""Options that keep onnxruntime exact.
+
+Without them it saturates int8 products to 16 bits on AVX2, and rounds the inputs of int4 products.
 """
 
 Arrays = Mapping[str, Array]
@@ -44,8 +45,7 @@ RunFile = Callable[[Arrays], Arrays]
 def require(
     content: bytes, restored: Restored, empty_cache: Callable[[int], Arrays] | None = None
 ) -> None:
-    """Compare the outputs for random samples, using onnxruntime if it is installed, else ONNX's
-    reference evaluator.
+    """Compare the file's outputs with hpcai's, for random samples.
 
     empty_cache(rows): for a gpt with a key/value cache.
     Raises: CheckpointError if the outputs differ.
@@ -58,11 +58,10 @@ def require(
     for rows in BATCH_SIZES:
         if described.inputs.context:
             tokens = rng.integers(0, described.inputs.classes, (rows, described.inputs.context))
-            actual = (
-                _in_two_parts(run, tokens, empty_cache(rows))
-                if empty_cache
-                else run({"input_ids": tokens})["logits"]
-            )
+            if empty_cache:
+                actual = _in_two_parts(run, tokens, empty_cache(rows))
+            else:
+                actual = run({"input_ids": tokens})["logits"]
             expected = scores(restored, tokens).reshape(actual.shape)
         else:
             feeds = example(encoding, rows, rng)
@@ -78,17 +77,23 @@ def require(
 
 
 def runner(content: bytes, threads: int = 0) -> RunFile:
-    """Return a function that runs an ONNX file on this many threads; 0: the runtime's default."""
+    """Return a function that runs an ONNX file on this many threads; 0: the runtime's default.
+
+    It uses onnxruntime if that is installed, else ONNX's reference evaluator.
+    """
     if find_spec("onnxruntime") is None:
         evaluator = graph.reference(content)
-        return lambda feeds: dict(
-            zip(evaluator.output_names, evaluator.run(None, dict(feeds)), strict=True)
-        )
+
+        def run_reference(feeds: Arrays) -> Arrays:
+            outputs = evaluator.run(None, dict(feeds))
+            return dict(zip(evaluator.output_names, outputs, strict=True))
+
+        return run_reference
     import onnxruntime
 
     options = onnxruntime.SessionOptions()
     options.intra_op_num_threads = threads
-    for name in EXACT:
+    for name in EXACT_OPTIONS:
         options.add_session_config_entry(name, "1")
     session = onnxruntime.InferenceSession(content, options, providers=["CPUExecutionProvider"])
     names = [output.name for output in session.get_outputs()]
@@ -105,14 +110,12 @@ def example(encoding: Encoding, rows: int, rng: np.random.Generator) -> dict[str
     if not encoding.get("columns"):
         shape = (rows, *encoding["shape"])
         if "scales" in encoding:
-            mean, deviation, _ = scale_of(encoding["scales"])
-            return {"input": (mean + deviation * rng.standard_normal(shape)).astype(np.float32)}
-        bytes_ = encoding["scale"] != 1
-        return {
-            "input": rng.integers(0, 256, shape, np.uint8)
-            if bytes_
-            else rng.standard_normal(shape, np.float32)
-        }
+            mean, std, _ = scale_of(encoding["scales"])
+            return {"input": (mean + std * rng.standard_normal(shape)).astype(np.float32)}
+        takes_bytes = encoding["scale"] != 1
+        if takes_bytes:
+            return {"input": rng.integers(0, 256, shape, np.uint8)}
+        return {"input": rng.standard_normal(shape, np.float32)}
     feeds = dict[str, Array]()
     for column in encoding["columns"]:
         if column["kind"] == "number":
@@ -130,13 +133,15 @@ def samples(encoding: Encoding, feeds: Arrays) -> Array:
     if encoding["features"]:
         return packed(feeds["features"], feeds["values"])
     if not encoding.get("columns"):
-        return input_reader(encoding)[0](feeds)
-    parts = [
-        feeds[column["name"]][:, None]
-        if column["kind"] == "number"
-        else feeds[column["name"]][:, None] == np.array(column["values"], object)
-        for column in encoding["columns"]
-    ]
+        read, _ = input_reader(encoding)
+        return read(feeds)
+    parts = []
+    for column in encoding["columns"]:
+        cells = feeds[column["name"]][:, None]
+        if column["kind"] == "number":
+            parts.append(cells)
+        else:
+            parts.append(cells == np.array(column["values"], object))
     return np.concatenate(parts, 1, dtype=np.float64)
 
 
@@ -147,9 +152,7 @@ def answer(encoding: Encoding, outputs: Arrays) -> Array:
 
 
 def _in_two_parts(run: RunFile, tokens: Array, empty_cache: Arrays) -> Array:
-    """Return the logits from two calls: the first half of the tokens, then the second half with the
-    cache.
-    """
+    """Return the logits from two calls, of which the second uses the KV cache of the first."""
     cut = tokens.shape[1] // 2
     first = run({"input_ids": tokens[:, :cut], **empty_cache})
     past = {
@@ -157,6 +160,5 @@ def _in_two_parts(run: RunFile, tokens: Array, empty_cache: Arrays) -> Array:
         for name, array in first.items()
         if name != "logits"
     }
-    return np.concatenate(
-        [first["logits"], run({"input_ids": tokens[:, cut:], **past})["logits"]], 1
-    )
+    second = run({"input_ids": tokens[:, cut:], **past})
+    return np.concatenate([first["logits"], second["logits"]], 1)

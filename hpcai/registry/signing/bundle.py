@@ -24,11 +24,12 @@ PAYLOAD = "application/vnd.in-toto+json"
 STATEMENT = "https://in-toto.io/Statement/v1"
 PREDICATE = "https://model_signing/signature/v1.0"
 
+_METHODS = ("publicKey", "x509CertificateChain", "certificate")
+"""The standard's methods of signing, by their keys in a bundle's verification material."""
+
 
 class SignedFiles(NamedTuple):
-    """The content of a bundle: the SHA-256 of each file by name, and the files that the signature
-    ignores.
-    """
+    """A bundle's content: the SHA-256 of each file by name, and the files that it ignores."""
 
     files: dict[str, str]
     ignored: tuple[str, ...]
@@ -37,9 +38,13 @@ class SignedFiles(NamedTuple):
 def sign(files: Mapping[str, str], name: str, key: str) -> tuple[bytes, str]:
     """Return the bundle of a model and the fingerprint of the public key.
 
-    files: the SHA-256 of each file by name. key: a file with a private key. Raises: UsageError.
+    Args:
+        files: the SHA-256 of each file by name.
+        name: of the model.
+        key: a file with a private key.
+    Raises: UsageError.
     """
-    payload = json.dumps(_statement(files, name)).encode()
+    payload = json.dumps(_make_statement(files, name)).encode()
     signature, fingerprint = keys.sign(key, _signed_bytes(payload))
     envelope = {
         "payload": _base64(payload),
@@ -47,9 +52,8 @@ def sign(files: Mapping[str, str], name: str, key: str) -> tuple[bytes, str]:
         "signatures": [{"sig": _base64(signature), "keyid": ""}],
     }
     material = {"publicKey": {"hint": fingerprint}, "tlogEntries": []}
-    return json.dumps(
-        {"mediaType": MEDIA, "verificationMaterial": material, "dsseEnvelope": envelope}
-    ).encode(), fingerprint
+    bundle = {"mediaType": MEDIA, "verificationMaterial": material, "dsseEnvelope": envelope}
+    return json.dumps(bundle).encode(), fingerprint
 
 
 def verify(raw: bytes, key: str) -> SignedFiles:
@@ -69,25 +73,20 @@ def verify(raw: bytes, key: str) -> SignedFiles:
 
 
 def require_form(raw: bytes) -> None:
-    """Raise CheckpointError unless the bytes are a model's bundle, signed by one of the standard's
-    three methods.
-    """
+    """Raise CheckpointError unless the bytes are a model's bundle by one of the three methods."""
     try:
         fields = json.loads(raw)
         material = fields["verificationMaterial"]
-        method = next(
-            name
-            for name in ("publicKey", "x509CertificateChain", "certificate")
-            if name in material
-        )
-        logged = method != "certificate" or bool(material["tlogEntries"])
+        method = next(name for name in _METHODS if name in material)
+        lacks_log_entry = method == "certificate" and not material["tlogEntries"]
     except (ValueError, LookupError, TypeError, StopIteration, RecursionError):
         raise CheckpointError("the signature is not a bundle of OpenSSF Model Signing") from None
-    if not logged:
+    if lacks_log_entry:
         raise CheckpointError(
             "the signature has a certificate of Sigstore, but no entry of its log"
         )
-    statement(_unpack_envelope(fields)[0])
+    payload, _ = _unpack_envelope(fields)
+    statement(payload)
 
 
 def statement(payload: bytes) -> SignedFiles:
@@ -95,43 +94,44 @@ def statement(payload: bytes) -> SignedFiles:
     try:
         fields = json.loads(payload)
         predicate = fields["predicate"]
-        serialization, resources = predicate["serialization"], predicate["resources"]
+        serialization = predicate["serialization"]
+        resources = predicate["resources"]
         files = {
             str(resource["name"]): bytes.fromhex(resource["digest"]).hex() for resource in resources
         }
         subjects = [subject["digest"]["sha256"] for subject in fields["subject"]]
-        kinds = fields["_type"], fields["predicateType"]
+        statement_type = fields["_type"]
+        predicate_type = fields["predicateType"]
         ignored = tuple(map(str, serialization.get("ignore_paths", ())))
-        supported = serialization["method"] == "files" and {
-            serialization["hash_type"],
-            *(resource["algorithm"] for resource in resources),
-        } == {"sha256"}
+        is_supported = False
+        if serialization["method"] == "files":
+            algorithms = {resource["algorithm"] for resource in resources}
+            is_supported = algorithms | {serialization["hash_type"]} == {"sha256"}
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
         raise CheckpointError("the signature has no statement about a model's files") from None
-    if kinds != (STATEMENT, PREDICATE):
+    if statement_type != STATEMENT or predicate_type != PREDICATE:
         raise CheckpointError(
-            f"the signature is about something else than a model: {str(kinds[1])[:80]!r}"
+            f"the signature is about something else than a model: {str(predicate_type)[:80]!r}"
         )
-    if not supported:
+    if not is_supported:
         raise CheckpointError(
             "the signature is of another form: expected the SHA-256 of whole files"
         )
-    if len(files) != len(resources) or subjects != [
-        _root(resource["digest"] for resource in resources)
-    ]:
+    has_repeated_names = len(files) != len(resources)
+    model_digest = _model_digest(resource["digest"] for resource in resources)
+    if has_repeated_names or subjects != [model_digest]:
         raise CheckpointError("the signature contradicts itself: its files do not make its digest")
     return SignedFiles(files, ignored)
 
 
-def _statement(files: Mapping[str, str], name: str) -> dict[str, Any]:
+def _make_statement(files: Mapping[str, str], name: str) -> dict[str, Any]:
     resources = [
         {"name": file, "algorithm": "sha256", "digest": files[file]} for file in sorted(files)
     ]
+    model_digest = _model_digest(resource["digest"] for resource in resources)
     return {
         "_type": STATEMENT,
-        "subject": [
-            {"name": name, "digest": {"sha256": _root(files[file] for file in sorted(files))}}
-        ],
+        "subject": [{"name": name, "digest": {"sha256": model_digest}}],
         "predicateType": PREDICATE,
         "predicate": {
             "serialization": {"method": "files", "hash_type": "sha256", "allow_symlinks": False},
@@ -140,15 +140,13 @@ def _statement(files: Mapping[str, str], name: str) -> dict[str, Any]:
     }
 
 
-def _root(digests: Any) -> str:
+def _model_digest(digests: Any) -> str:
     """Return the digest of a model: the SHA-256 of its files' digests, one after another."""
     return hashlib.sha256(b"".join(map(bytes.fromhex, digests))).hexdigest()
 
 
 def _unpack_bundle(raw: bytes) -> tuple[bytes, bytes, str | None]:
-    """Return payload, signature and the key's fingerprint, if there is one, of a bundle that was
-    signed with a key.
-    """
+    """Return the payload, the signature and the key's fingerprint, if any, of a key-mode bundle."""
     require_form(raw)
     fields = json.loads(raw)
     public = fields["verificationMaterial"].get("publicKey")
@@ -164,16 +162,14 @@ def _unpack_envelope(fields: dict[str, Any]) -> tuple[bytes, bytes]:
     try:
         envelope = fields["dsseEnvelope"]
         (signature,) = envelope["signatures"]
-        decoded = (
-            base64.b64decode(envelope["payload"], validate=True),
-            base64.b64decode(signature["sig"], validate=True),
-        )
+        payload = base64.b64decode(envelope["payload"], validate=True)
+        signature_bytes = base64.b64decode(signature["sig"], validate=True)
         kind = envelope["payloadType"]
     except (ValueError, LookupError, TypeError):
         raise CheckpointError("the signature has no envelope with one signature") from None
     if kind != PAYLOAD:
         raise CheckpointError(f"expected a signature of {PAYLOAD}, got one of {str(kind)[:80]!r}")
-    return decoded
+    return payload, signature_bytes
 
 
 def _signed_bytes(payload: bytes) -> bytes:

@@ -1,8 +1,9 @@
-"""Signatures with elliptic-curve keys in PEM files: NIST's P-256, P-384 and P-521, each with the
-hash function of its length.
+"""Signatures with elliptic-curve keys in PEM files.
 
-A token is a short text from which a P-256 key derives, so a policy holds only public keys. There a
-public key is a text too: the lines of its PEM file, joined.
+The curves are NIST's P-256, P-384 and P-521, each with the hash function of its length.
+
+A token is a short string from which a P-256 key is derived, so a policy holds only public keys.
+There a public key is a string too: the lines of its PEM file, joined.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class Credential:
     """
 
     def __init__(self, path: str):
-        self._key = _read(path, "private", tokens=True)
+        self._key = _read_key(path, "private", tokens=True)
         self.public = _as_text(self._key.public_key())
 
     def sign(self, message: bytes) -> str:
@@ -47,28 +48,31 @@ class Credential:
 
 
 def make_token(name: str) -> tuple[str, str]:
-    """Write a new token to NAME.token, which only its owner can read, and its public key to
-    NAME.pub.
+    """Write a new token to NAME.token and its public key to NAME.pub, and return both paths.
 
-    Return both paths.
+    Only its owner can read the token's file.
 
     Raises: UsageError if either file exists; OSError.
     """
     token = f"hpcai_{secrets.token_hex(32)}"
-    paths = (f"{name}.token", f"{name}.pub")
+    token_path = f"{name}.token"
+    public_path = f"{name}.pub"
     public = _pem(_key_of_token(token).public_key())
-    if taken := [path for path in paths if os.path.lexists(path)]:
-        raise UsageError(f"{taken[0]} exists already; choose another name, or remove the file")
-    for path, content, mode in zip(
-        paths, (f"{token}\n".encode(), public), (0o600, 0o666), strict=True
-    ):
-        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
-            file.write(content)
-    return paths
+    for path in (token_path, public_path):
+        if os.path.lexists(path):
+            raise UsageError(f"{path} exists already; choose another name, or remove the file")
+    _write_new(token_path, f"{token}\n".encode(), mode=0o600)
+    _write_new(public_path, public, mode=0o666)
+    return token_path, public_path
+
+
+def _write_new(path: str, content: bytes, mode: int) -> None:
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+        file.write(content)
 
 
 def public_text_of_token(token: str) -> str:
-    """Return the public key of a token, as text; empty for another text."""
+    """Return the public key of a token, as text; empty if the string is no token."""
     return _as_text(_key_of_token(token).public_key()) if TOKEN.fullmatch(token) else ""
 
 
@@ -77,9 +81,9 @@ def public_text(key: str, folder: Path) -> str:
 
     Raises: UsageError, ValueError.
     """
-    return _as_text(
-        _of_text(key) if _PUBLIC_TEXT.fullmatch(key) else _read(str(folder / key), "public")
-    )
+    if _PUBLIC_TEXT.fullmatch(key):
+        return _as_text(_from_text(key))
+    return _as_text(_read_key(str(folder / key), "public"))
 
 
 def has_signed(public: str, message: bytes, signature: str) -> bool:
@@ -87,7 +91,7 @@ def has_signed(public: str, message: bytes, signature: str) -> bool:
 
     Raises: ValueError for a text that is no key or no signature.
     """
-    key = _of_text(public)
+    key = _from_text(public)
     from cryptography.exceptions import InvalidSignature
 
     try:
@@ -98,19 +102,18 @@ def has_signed(public: str, message: bytes, signature: str) -> bool:
 
 
 def sign(path: str, message: bytes) -> tuple[bytes, str]:
-    """Return the signature of a message by the private key in that file, and the fingerprint of its
-    public key.
+    """Sign a message with the private key in a file; return the signature and key fingerprint.
 
     Raises: UsageError if the file holds no such key.
     """
-    key = _read(path, "private")
+    key = _read_key(path, "private")
     signature: bytes = key.sign(message, _algorithm(key))
     return signature, _fingerprint(key.public_key())
 
 
 def require_private(path: str) -> None:
     """Raise UsageError if the file holds no private key that can sign."""
-    _read(path, "private")
+    _read_key(path, "private")
 
 
 def fingerprint(path: str) -> str:
@@ -118,16 +121,17 @@ def fingerprint(path: str) -> str:
 
     Raises: UsageError.
     """
-    return _fingerprint(_read(path, "public"))
+    return _fingerprint(_read_key(path, "public"))
 
 
 def verify(path: str, message: bytes, signature: bytes) -> None:
-    """Raise CheckpointError unless the public key in `path` verifies the signature; UsageError if
-    the file holds no key.
+    """Check a signature with the public key in a file.
+
+    Raises: CheckpointError if it does not match; UsageError if the file holds no key.
     """
     from cryptography.exceptions import InvalidSignature
 
-    key = _read(path, "public")
+    key = _read_key(path, "public")
     try:
         key.verify(signature, message, _algorithm(key))
     except InvalidSignature:
@@ -147,17 +151,22 @@ def _library() -> tuple[Any, Any]:
 
 
 def _key_of_token(token: str) -> Any:
-    ec = _library()[1]
-    return ec.derive_private_key(
-        1 + (int.from_bytes(hashlib.sha256(token.encode()).digest()) >> 1), ec.SECP256R1()
-    )
+    _, ec = _library()
+    digest = int.from_bytes(hashlib.sha256(token.encode()).digest())
+    secret = 1 + (digest >> 1)  # above 0, and below the order of the curve
+    return ec.derive_private_key(secret, ec.SECP256R1())
+
+
+def _has_supported_curve(key: Any) -> bool:
+    _, ec = _library()
+    return isinstance(getattr(key, "curve", None), (ec.SECP256R1, ec.SECP384R1, ec.SECP521R1))
 
 
 @functools.lru_cache(1024)
-def _of_text(public: str) -> Any:
-    serialization, ec = _library()
+def _from_text(public: str) -> Any:
+    serialization, _ = _library()
     key = serialization.load_der_public_key(base64.b64decode(public))
-    if not isinstance(getattr(key, "curve", None), (ec.SECP256R1, ec.SECP384R1, ec.SECP521R1)):
+    if not _has_supported_curve(key):
         raise ValueError("expected an elliptic-curve key of P-256, P-384 or P-521")
     return key
 
@@ -166,8 +175,9 @@ def _as_text(key: Any) -> str:
     return "".join(_pem(key).decode().splitlines()[1:-1])
 
 
-def _read(path: str, kind: str, tokens: bool = False) -> Any:
-    serialization, ec = _library()
+def _read_key(path: str, kind: str, tokens: bool = False) -> Any:
+    """Return the "private" or "public" key in a file, which with `tokens` may hold a token."""
+    serialization, _ = _library()
     if Path(path).exists() and not Path(path).is_file():
         raise UsageError(
             f"the {kind} key {path} is no regular file; it is read more than once, so it cannot "
@@ -177,21 +187,22 @@ def _read(path: str, kind: str, tokens: bool = False) -> Any:
         raw = Path(path).read_bytes()
     except OSError as error:
         raise UsageError(f"the {kind} key {path} cannot be read: {error.strerror}") from None
-    if tokens and TOKEN.fullmatch(token := raw.decode("latin-1").strip()):
-        return _key_of_token(token)
+    if tokens:
+        token = raw.decode("latin-1").strip()
+        if TOKEN.fullmatch(token):
+            return _key_of_token(token)
     try:
-        key = (
-            serialization.load_pem_private_key(raw, None)
-            if kind == "private"
-            else serialization.load_pem_public_key(raw)
-        )
+        if kind == "private":
+            key = serialization.load_pem_private_key(raw, None)
+        else:
+            key = serialization.load_pem_public_key(raw)
     except (ValueError, TypeError, UnicodeError) as error:  # TypeError: the key has a password
         reason = "a private key" if kind == "public" and b"PRIVATE KEY" in raw else one_line(error)
         raise UsageError(
             f"{path} is not a {kind} key in PEM without a password ({reason}); make a pair: "
             f"{KEYGEN}"
         ) from None
-    if not isinstance(getattr(key, "curve", None), (ec.SECP256R1, ec.SECP384R1, ec.SECP521R1)):
+    if not _has_supported_curve(key):
         raise UsageError(
             f"{path} is not an elliptic-curve key of P-256, P-384 or P-521; make a pair: {KEYGEN}"
         )
@@ -203,9 +214,8 @@ def _algorithm(key: Any) -> Any:
     from cryptography.hazmat.primitives import hashes
     from cryptography.hazmat.primitives.asymmetric import ec
 
-    return ec.ECDSA(
-        {256: hashes.SHA256(), 384: hashes.SHA384(), 521: hashes.SHA512()}[key.curve.key_size]
-    )
+    hash_by_size = {256: hashes.SHA256(), 384: hashes.SHA384(), 521: hashes.SHA512()}
+    return ec.ECDSA(hash_by_size[key.curve.key_size])
 
 
 def _fingerprint(key: Any) -> str:
@@ -213,7 +223,7 @@ def _fingerprint(key: Any) -> str:
 
 
 def _pem(key: Any) -> bytes:
-    serialization = _library()[0]
+    serialization, _ = _library()
     return key.public_bytes(
         serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo
     )
