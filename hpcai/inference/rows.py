@@ -320,11 +320,12 @@ def _split_into_parts(
 
 
 def _require_no_table_options(selection: RowSelection) -> None:
-    for flag, value in (
-        ("--keep-columns", selection.keep),
-        ("--decimal", selection.decimal),
-        ("--encoding", selection.encoding),
-    ):
+    table_options = {
+        "--keep-columns": selection.keep,
+        "--decimal": selection.decimal,
+        "--encoding": selection.encoding,
+    }
+    for flag, value in table_options.items():
         if value:
             raise UsageError(
                 f"{flag} is for a model of a table, and a table or DataFrame to predict; leave it "

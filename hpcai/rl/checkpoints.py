@@ -96,10 +96,11 @@ class LearnerState:
         """
         identity = saved.meta["identity"]
         counters = saved.meta["reinforcement"]
-        for name, got, expected in (
+        must_match = [
             ("algorithm", identity["model"], self.algorithm),
             ("seed", identity["seed"], self.seed),
-        ):
+        ]
+        for name, got, expected in must_match:
             if got != expected:
                 raise CheckpointError(
                     f"expected a checkpoint with the {name} {expected}, got {got} in {path}; give "

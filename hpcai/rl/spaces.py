@@ -195,9 +195,8 @@ def distribution(space: Any) -> Categorical | Gaussian:
     if isinstance(space, Discrete):
         return Categorical(space)
     boxes = list(space.values()) if isinstance(space, Dict) else [space]
-    if boxes and all(
-        isinstance(box, Box) and np.issubdtype(box.low.dtype, np.floating) for box in boxes
-    ):
+    is_float = [isinstance(box, Box) and np.issubdtype(box.low.dtype, np.floating) for box in boxes]
+    if boxes and all(is_float):
         return Gaussian(space)
     raise UsageError(
         "expected actions of Discrete, a Box of floats, or a Dict of such Boxes, got "

@@ -1,9 +1,8 @@
-"""Decides by a policy which client may make which request, and counts every decision in the audit
-log.
+"""Decides by a policy which client may make which request, and audits every decision.
 
-An entry of the log costs an fsync, so the decisions of AUDIT_S seconds share one entry. While the
-policy cannot be read or the log cannot be written, the server denies all requests. So it does while
-its registry would not let it start.
+An entry of the audit log costs an fsync, so the decisions of AUDIT_S seconds share one entry. The
+server denies all requests while the policy cannot be read, the log cannot be written, or its
+registry would not let it start.
 """
 
 from __future__ import annotations
@@ -23,20 +22,24 @@ from hpcai.registry.signing import keys
 from hpcai.serve.errors import HttpError, unavailable
 from hpcai.serve.settings import Settings
 
-POLICY_S, AUDIT_S = 1.0, 5.0
-"""The intervals at which the policy is read again, and at which decisions are written."""
+POLICY_S = 1.0
+"""The interval at which the policy is read again."""
+
+AUDIT_S = 5.0
+"""The interval at which decisions are written."""
 
 
 class ClientAccess:
-    """The access of clients.
+    """Authorizes requests. A background thread reloads the policy and writes the audit log.
 
-    read_policy(): returns the present policy, or None to admit everybody; raises an error while the
-    server must not answer.
-    audit: takes the decisions; None if there is no policy.
+    Args:
+        read_policy: returns the current policy, or None to admit everybody. It raises an error
+            while the server must not answer.
+        audit: takes the decisions; None if there is no policy.
+    Raises: HpcaiError or OSError if the policy cannot be read or the log cannot be written.
     """
 
     def __init__(self, read_policy: Callable[[], Policy | None], audit: Registry | None):
-        """Raises: HpcaiError or OSError if the policy cannot be read or the log cannot be written."""
         self._read_policy = read_policy
         self._audit = audit
         self._policy = read_policy()
@@ -48,7 +51,7 @@ class ClientAccess:
         if audit is not None:
             audit.begin()
             audit.commit(lambda state: {"action": "requests", "decisions": []})
-        self._thread = threading.Thread(target=self._keep_up, daemon=True, name="hpcai access")
+        self._thread = threading.Thread(target=self._refresh_loop, daemon=True, name="hpcai access")
         self._thread.start()
 
     @property
@@ -62,21 +65,21 @@ class ClientAccess:
 
     def check(self, token: bytes, method: str, path: str) -> None:
         """Raise HttpError unless the token's user may make this request."""
-        action = (
-            "metrics"
-            if path == "/metrics"
-            else "read"
-            if method in ("GET", "OPTIONS")
-            else "predict"
-        )
-        present = self._policy
+        if path == "/metrics":
+            action = "metrics"
+        elif method in ("GET", "OPTIONS"):
+            action = "read"
+        else:
+            action = "predict"
+        # The background thread may replace both.
+        current_policy = self._policy
         problem = self._problem
-        if present is None:
+        if current_policy is None:
             if problem:
                 raise unavailable(problem)
             return
-        user = present.user_of(self._key_of(token.decode("latin-1")[:100]))
-        allowed = not problem and present.allows(user, action)
+        user = current_policy.user_of(self._key_of(token.decode("latin-1")[:100]))
+        allowed = not problem and current_policy.allows(user, action)
         with self._lock:
             self._counts[user, action, allowed] += 1
         if not user:
@@ -87,22 +90,22 @@ class ClientAccess:
         if problem:
             raise unavailable(problem)
         if not allowed:
-            raise HttpError(403, present.denial(user, action))
+            raise HttpError(403, current_policy.denial(user, action))
 
     def close(self) -> None:
         """Write the last decisions. Raises: HpcaiError, OSError."""
         self._closed.set()
         self._thread.join()
-        self._write()
+        self._write_audit()
 
-    def _keep_up(self) -> None:
+    def _refresh_loop(self) -> None:
         waited_s = 0.0
         while not self._closed.wait(POLICY_S):
             waited_s += POLICY_S
             try:
                 self._policy = self._read_policy()
                 if waited_s >= AUDIT_S:
-                    self._write()
+                    self._write_audit()
                     waited_s = 0.0
                 self._problem = ""
             except AccessDenied as error:
@@ -112,7 +115,7 @@ class ClientAccess:
                     f"the server cannot read its policy or write its audit log: {one_line(error)}"
                 )
 
-    def _write(self) -> None:
+    def _write_audit(self) -> None:
         with self._lock:
             counts = self._counts.copy()
         if counts and self._audit is not None:
@@ -126,8 +129,7 @@ class ClientAccess:
 
 
 def of_settings(settings: Settings) -> ClientAccess | None:
-    """Return the clients' access by --policy, else by the registry's policy; None without both
-    --policy and --registry.
+    """Return the clients' access by --policy, else by the registry's policy; None without both.
 
     Raises: AccessDenied if the registry's policy does not let this server serve; UsageError,
         CheckpointError, OSError.
@@ -157,16 +159,14 @@ def _clients_policy(registry: Registry | None, path: str) -> Policy | None:
     """
     if registry is None:
         return policy.read(path)
-    present = registry.poll().policy
+    current_policy = registry.poll().policy
     registry.require_role("serve")
-    return policy.read(path) if path else present
+    return policy.read(path) if path else current_policy
 
 
 def _require_no_policy(registry: Registry) -> None:
-    """Raise AccessDenied once the registry has a policy, since this server admits clients without
-    one.
-    """
-    # a server without a policy outlasts an outage of the file system
+    """Raise AccessDenied once the registry has a policy, which this server would not enforce."""
+    # A server without a policy outlasts an outage of the file system.
     with contextlib.suppress(OSError):
         registry.poll()
     if registry.last_policy is not None:

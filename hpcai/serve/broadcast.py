@@ -15,17 +15,21 @@ import numpy as np
 
 from hpcai.comm.communicator import Communicator
 
-POLL_INTERVAL_S, POLL_LIMIT_S = 0.007, 5.0
-"""The interval at which an idle rank on another node polls, and how long it polls before it blocks
-as in any collective.
-"""
+POLL_INTERVAL_S = 0.007
+"""The interval at which an idle rank on another node polls."""
+
+POLL_LIMIT_S = 5.0
+"""How long it polls before it blocks as in any collective."""
 
 
 class Commands(NamedTuple):
     """The commands for one round.
 
-    submit: (id, replica, request) for each new request. cancel: ids. load: the path of a newer
-    checkpoint. end: leave the loop.
+    Attributes:
+        submit: (id, replica, request) for each new request.
+        cancel: the ids of requests to drop.
+        load: the path of a newer checkpoint.
+        end: whether to leave the loop.
     """
 
     submit: tuple[tuple[int, int, Any], ...] = ()
@@ -44,27 +48,27 @@ def broadcast_commands(
 
     Collective.
     """
-    raw = b"" if comm.rank or commands == NO_COMMANDS else pickle.dumps(commands)
-    numbers = np.array([len(raw), signals], np.int64)
-    comm.allreduce(numbers, op="max")
-    if not numbers[0]:
-        return NO_COMMANDS, int(numbers[1])
-    body = np.frombuffer(bytearray(raw or int(numbers[0])), np.uint8)
-    comm.broadcast(body)
-    return pickle.loads(body.tobytes()), int(numbers[1])
+    raw = b""
+    if comm.rank == 0 and commands != NO_COMMANDS:
+        raw = pickle.dumps(commands)
+    header = np.array([len(raw), signals], np.int64)
+    comm.allreduce(header, op="max")
+    length, max_signals = header.tolist()
+    if not length:
+        return NO_COMMANDS, max_signals
+    buffer = bytearray(raw) if comm.rank == 0 else bytearray(length)
+    comm.broadcast(np.frombuffer(buffer, np.uint8))
+    return pickle.loads(buffer), max_signals
 
 
 def wake_ranks(comm: Communicator) -> None:
-    """Wake idle ranks that do not share memory: rank 0 sends a message, for which the other ranks
-    poll.
-
-    Collective.
-    """
+    """Wake idle ranks that do not share memory, by a message for which they poll. Collective."""
     if comm.shares_memory or comm.size == 1:
         return
     if comm.rank == 0:
-        for message in [comm.isend(np.zeros(1, np.uint8), rank) for rank in range(1, comm.size)]:
-            message.wait()
+        sends = [comm.isend(np.zeros(1, np.uint8), rank) for rank in range(1, comm.size)]
+        for send in sends:
+            send.wait()
         return
     wake_up = comm.irecv(np.empty(1, np.uint8), 0)
     deadline = time.monotonic() + POLL_LIMIT_S

@@ -129,41 +129,53 @@ def tokenize(model: LanguageModel, body: ChatRequest) -> TokenizedRequest:
     if body.top_logprobs and not body.logprobs:
         raise HttpError(400, "top_logprobs: needs logprobs: true", "top_logprobs")
     schema = _schema(body)
-    prompt = _prompt(model, body)
-    limit = "max_completion_tokens" if body.max_completion_tokens else "max_tokens"
-    max_tokens = getattr(body, limit)
-    fitting = model.context + 1 - len(prompt)
-    if fitting < (max_tokens or 1):
-        problem, field = (f" and {limit} {max_tokens}", limit) if fitting > 0 else ("", "messages")
-        advice = f"at most {fitting} new tokens fit" if fitting > 0 else "shorten the conversation"
-        raise context_exceeded(
-            f"messages of {len(prompt)} tokens{problem} exceed this model's context of "
-            f"{model.context}; {advice}",
-            field,
-        )
+    prompt = _render_prompt(model, body)
+    limit_field = "max_completion_tokens" if body.max_completion_tokens else "max_tokens"
+    max_tokens = getattr(body, limit_field)
+    _require_room(model, len(prompt), max_tokens, limit_field)
+
+    # From here on, a chat is a completion of the rendered prompt.
     assert model.template is not None
-    fields: dict[str, Any] = {
-        name: getattr(body, name) for name in GenerationFields.model_fields
-    } | {
+    stop_token_ids = [*(body.stop_token_ids or ())]
+    if not body.ignore_eos:
+        stop_token_ids += model.template.end_tokens(model.tokens)
+    fields: dict[str, Any] = {name: getattr(body, name) for name in GenerationFields.model_fields}
+    fields |= {
         "prompt": [*prompt],
         "max_tokens": max_tokens,
         "logprobs": body.top_logprobs,
         "skip_special_tokens": body.skip_special_tokens is not False,
-        "stop_token_ids": [
-            *(body.stop_token_ids or ()),
-            *(() if body.ignore_eos else model.template.end_tokens(model.tokens)),
-        ],
+        "stop_token_ids": stop_token_ids,
     }
     tokenized = texts.tokenize(model, CompletionRequest.model_construct(**fields))
+    requests = tokenized.requests
     if schema:
-        tokenized = tokenized._replace(
-            requests=[request._replace(json_schema=schema) for request in tokenized.requests]
+        requests = [request._replace(json_schema=schema) for request in requests]
+    # An answer is a text of its own, with no leading space, so it continues no prompt.
+    return tokenized._replace(requests=requests, prompts=[()] * len(requests))
+
+
+def _require_room(
+    model: LanguageModel, prompt_length: int, max_tokens: int | None, limit_field: str
+) -> None:
+    """Raise HttpError unless the prompt and `max_tokens`, or one token, fit into the context."""
+    room = model.context + 1 - prompt_length
+    if room < 1:
+        raise context_exceeded(
+            f"messages of {prompt_length} tokens exceed this model's context of {model.context}; "
+            "shorten the conversation",
+            "messages",
         )
-    # an answer is a text of its own, with no blank before it
-    return tokenized._replace(prompts=[()] * len(tokenized.prompts))
+    if max_tokens and room < max_tokens:
+        raise context_exceeded(
+            f"messages of {prompt_length} tokens and {limit_field} {max_tokens} exceed this "
+            f"model's context of {model.context}; at most {room} new tokens fit",
+            limit_field,
+        )
 
 
-def _prompt(model: LanguageModel, body: ChatRequest) -> tuple[int, ...]:
+def _render_prompt(model: LanguageModel, body: ChatRequest) -> tuple[int, ...]:
+    """Return the tokens of the conversation, rendered by the model's chat template."""
     if model.template is None:
         raise HttpError(
             400,
@@ -171,20 +183,27 @@ def _prompt(model: LanguageModel, body: ChatRequest) -> tuple[int, ...]:
             "model",
         )
     for index, message in enumerate(body.messages):
-        if name := next((name for name, value in (message.model_extra or {}).items() if value), ""):
+        extra = message.model_extra or {}
+        unsupported = next((name for name, value in extra.items() if value), "")
+        if unsupported:
             raise HttpError(
                 400,
-                f"messages[{index}].{name[:80]}: is not supported here; leave it out",
+                f"messages[{index}].{unsupported[:80]}: is not supported here; leave it out",
                 "messages",
             )
     variables = body.chat_template_kwargs or {}
-    if name := next((name for name in RESERVED_VARIABLES if name in variables), ""):
-        raise HttpError(400, f"chat_template_kwargs: {name} cannot be set", "chat_template_kwargs")
-    messages = [
-        message.model_dump(include=set(ChatMessage.model_fields))
-        | ({"role": "system"} if message.role == "developer" else {})
-        for message in body.messages
-    ]
+    for name in RESERVED_VARIABLES:
+        if name in variables:
+            raise HttpError(
+                400, f"chat_template_kwargs: {name} cannot be set", "chat_template_kwargs"
+            )
+
+    messages = []
+    for message in body.messages:
+        fields = message.model_dump(include=set(ChatMessage.model_fields))
+        if message.role == "developer":
+            fields["role"] = "system"
+        messages.append(fields)
     template = model.template._replace(origin="the chat template")  # without its path
     tokens = model.tokens._replace(encode=partial(texts.encode_prompt, model, "messages"))
     try:
@@ -239,7 +258,7 @@ class ChatReply:
             "model": model,
         }
         self._stream = body.stream
-        self._begun = set[int]()
+        self._started_choices = set[int]()
         self.with_logprobs = bool(body.logprobs)
 
     def format(self, chunks: Sequence[CompletionChunk]) -> dict[str, Any]:
@@ -252,9 +271,9 @@ class ChatReply:
         A text begins with an event that has only the role: OpenAI's client counts the logprobs of a
         first event twice.
         """
-        if chunk.choice in self._begun:
+        if chunk.choice in self._started_choices:
             return [self.format([chunk])]
-        self._begun.add(chunk.choice)
+        self._started_choices.add(chunk.choice)
         opening = {
             "index": chunk.choice,
             "delta": {"role": "assistant", "content": ""},
@@ -264,22 +283,23 @@ class ChatReply:
         return [self._head | {"choices": [opening]}, self.format([chunk])]
 
     def _choice(self, chunk: CompletionChunk) -> dict[str, Any]:
-        text = {"content": chunk.text}
-        return {
-            "index": chunk.choice,
-            **({"delta": text} if self._stream else {"message": {"role": "assistant"} | text}),
-            "logprobs": {"content": _logprobs(chunk)} if self.with_logprobs else None,
-            "finish_reason": chunk.ended or None,
-        }
+        choice: dict[str, Any] = {"index": chunk.choice}
+        if self._stream:
+            choice["delta"] = {"content": chunk.text}
+        else:
+            choice["message"] = {"role": "assistant", "content": chunk.text}
+        choice["logprobs"] = {"content": _logprobs(chunk)} if self.with_logprobs else None
+        choice["finish_reason"] = chunk.ended or None
+        return choice
 
 
 def _logprobs(chunk: CompletionChunk) -> list[dict[str, Any]]:
     def entry(token: str, logprob: float) -> dict[str, Any]:
         return {"token": token, "logprob": logprob, "bytes": [*token.encode()]}
 
-    return [
-        entry(token, logprob) | {"top_logprobs": [entry(*pair) for pair in likeliest]}
-        for token, logprob, likeliest in zip(
-            chunk.tokens, chunk.logprobs, chunk.likeliest or [()] * len(chunk.tokens), strict=True
-        )
-    ]
+    alternatives = chunk.likeliest or [()] * len(chunk.tokens)
+    entries = []
+    for token, logprob, likeliest in zip(chunk.tokens, chunk.logprobs, alternatives, strict=True):
+        top_logprobs = [entry(*pair) for pair in likeliest]
+        entries.append(entry(token, logprob) | {"top_logprobs": top_logprobs})
+    return entries

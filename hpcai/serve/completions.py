@@ -13,8 +13,11 @@ from hpcai.inference.sampling import MAX_TOP_LOGPROBS
 from hpcai.serve import parsing
 from hpcai.serve.errors import HttpError
 
-MAX_CHOICES, MAX_STOPS = 128, 4
-"""The most texts in a request, and the most stop sequences."""
+MAX_CHOICES = 128
+"""The maximum number of texts in a request."""
+
+MAX_STOPS = 4
+"""The maximum number of stop sequences."""
 
 UNSUPPORTED_FIELDS: dict[str, tuple[Any, ...]] = {
     "allowed_token_ids": ([],),
@@ -40,10 +43,9 @@ UNSUPPORTED_FIELDS: dict[str, tuple[Any, ...]] = {
     "typical_p": (1,),
     "use_beam_search": (False,),
 }
-"""Fields of OpenAI, vLLM and other servers that are not implemented, each with the values that turn
-it off.
+"""Fields of OpenAI, vLLM and other servers that are not implemented.
 
-null turns off any field.
+Each has the values that turn it off, which are accepted. null turns off any field.
 """
 
 Seed = Annotated[int, Field(ge=-(2**63), lt=2**63)]
@@ -53,6 +55,7 @@ Seed = Annotated[int, Field(ge=-(2**63), lt=2**63)]
 Prompt = Annotated[list[int], Field(fail_fast=True)]
 Texts = Annotated[list[str], Field(fail_fast=True, max_length=MAX_CHOICES)]
 Prompts = Annotated[list[Prompt], Field(fail_fast=True, max_length=MAX_CHOICES)]
+StopTokens = Annotated[list[int], Field(fail_fast=True, max_length=MAX_CHOICES)]
 
 
 class StreamOptions(BaseModel):
@@ -86,24 +89,21 @@ class GenerationFields(BaseModel):
     user: str | None = None
     request_id: str | None = None
     ignore_eos: bool | None = False
-    stop_token_ids: Annotated[list[int], Field(fail_fast=True, max_length=MAX_CHOICES)] | None = (
-        None
-    )
+    stop_token_ids: StopTokens | None = None
     skip_special_tokens: bool | None = None
 
     @field_validator("stream_options")
     @classmethod
-    def _known(cls, value: Any) -> Any:
-        if (
-            value is not None
-            and (wrong := _unsupported(value.model_extra, UNSUPPORTED_FIELDS)) is not None
-        ):
-            raise ValueError(f"has no field {wrong[:80]!r}")
+    def _check_stream_options(cls, value: Any) -> Any:
+        if value is not None:
+            wrong = _unsupported(value.model_extra, UNSUPPORTED_FIELDS)
+            if wrong is not None:
+                raise ValueError(f"has no field {wrong[:80]!r}")
         return value
 
     @field_validator("stop")
     @classmethod
-    def _few_stops(cls, value: Any) -> Any:
+    def _check_stop(cls, value: Any) -> Any:
         stops = [value] if isinstance(value, str) else value or []
         if len(stops) > MAX_STOPS or "" in stops:
             raise ValueError(f"expected up to {MAX_STOPS} texts that are not empty")
@@ -137,9 +137,8 @@ def parse_as(kind: type[Fields], raw: bytes) -> Fields:
     try:
         body = parsing.parse_body(kind, raw)
     except ValidationError as error:
-        raise _invalid(
-            error.errors(include_url=False, include_input=False, include_context=False)[0]
-        ) from None
+        errors = error.errors(include_url=False, include_input=False, include_context=False)
+        raise _to_http_error(errors[0]) from None
     name = _unsupported(body.model_extra, kind.unsupported)
     if name is None:
         return body
@@ -152,25 +151,21 @@ def parse_as(kind: type[Fields], raw: bytes) -> Fields:
     )
 
 
-def _invalid(error: Mapping[str, Any]) -> HttpError:
-    """Return the refusal for one of pydantic's errors."""
+def _to_http_error(error: Mapping[str, Any]) -> HttpError:
+    """Return the HttpError for one of pydantic's errors."""
     problem = error["msg"].removeprefix("Value error, ")
     if not error["loc"]:
         return HttpError(400, f"the body is invalid: {problem}")
-    field = place = str(error["loc"][0])
+    field = str(error["loc"][0])
     is_missing = error["type"] == "missing"
     if field == "prompt" and not is_missing:
         problem = PROMPT_ERROR
+    location = field
     if field in ("messages", "response_format"):  # they have fields of their own
-        place += "".join(
-            f"[{key}]" if isinstance(key, int) else f".{key}" for key in error["loc"][1:]
-        )
-    return HttpError(
-        400,
-        f"{place}: {problem}",
-        field,
-        code="missing_required_parameter" if is_missing else "invalid_value",
-    )
+        for key in error["loc"][1:]:
+            location += f"[{key}]" if isinstance(key, int) else f".{key}"
+    code = "missing_required_parameter" if is_missing else "invalid_value"
+    return HttpError(400, f"{location}: {problem}", field, code=code)
 
 
 def _unsupported(
@@ -191,20 +186,15 @@ class SeededPrompt(NamedTuple):
 
 
 def choices(body: CompletionRequest) -> list[SeededPrompt]:
-    """Return the texts that the request asks for, in the order of their answers: `n` for each
-    prompt, each with its own seed.
-    """
-    several = isinstance(body.prompt, list) and not (
-        body.prompt and isinstance(body.prompt[0], int)
-    )
-    prompts: Any = body.prompt if several else [body.prompt]
+    """Return the requested texts in order: `n` for each prompt, each with its own seed."""
+    is_single = isinstance(body.prompt, str) or (body.prompt and isinstance(body.prompt[0], int))
+    prompts: Any = [body.prompt] if is_single else body.prompt
     seed = secrets.randbits(62) if body.seed is None else body.seed
     count = body.n or 1
-    if not 1 <= len(prompts) * count <= MAX_CHOICES:
+    total = len(prompts) * count
+    if not 1 <= total <= MAX_CHOICES:
         raise HttpError(
-            400,
-            f"prompt: expected 1 to {MAX_CHOICES} texts in all, got {len(prompts) * count}",
-            "prompt",
+            400, f"prompt: expected 1 to {MAX_CHOICES} texts in all, got {total}", "prompt"
         )
     return [SeededPrompt(prompt, (seed + i) % 2**63) for prompt in prompts for i in range(count)]
 
@@ -215,11 +205,17 @@ def stops(body: CompletionRequest) -> list[str]:
 
 
 class CompletionChunk(NamedTuple):
-    """A piece of the text with the index `choice`.
+    """A piece of one generated text.
 
-    tokens, logprobs, offsets: its tokens as strings, their log probabilities, and their offsets in
-    the whole text. ended: the finish reason; empty if more follows. likeliest: for each token, the
-    likeliest tokens at its place with their log probabilities; empty unless requested.
+    Attributes:
+        choice: the index of the text.
+        text: the new characters.
+        tokens: its tokens as strings.
+        logprobs: their log probabilities.
+        offsets: their offsets in the whole text.
+        ended: the finish reason; empty if more follows.
+        likeliest: for each token, the likeliest tokens at its position with their log
+            probabilities; empty unless requested.
     """
 
     choice: int
@@ -270,13 +266,13 @@ class CompletionReply:
 
 
 def _logprobs(chunk: CompletionChunk) -> dict[str, Any]:
-    lists = {
+    top_logprobs = [_by_text(pairs) for pairs in chunk.likeliest]
+    return {
         "tokens": [*chunk.tokens],
         "token_logprobs": [*chunk.logprobs],
         "text_offset": [*chunk.offsets],
+        "top_logprobs": top_logprobs or None,
     }
-    likeliest = [_by_text(pairs) for pairs in chunk.likeliest]
-    return lists | {"top_logprobs": likeliest or None}
 
 
 def _by_text(likeliest: Sequence[tuple[str, float]]) -> dict[str, float]:
@@ -301,11 +297,12 @@ def usage(prompt_tokens: int, completion_tokens: int) -> dict[str, int]:
 
 def join_chunks(chunks: Sequence[CompletionChunk]) -> CompletionChunk:
     """Join the chunks of one choice."""
-    names = ("tokens", "logprobs", "offsets", "likeliest")
-    tokens, logprobs, offsets, likeliest = (
-        [entry for chunk in chunks for entry in getattr(chunk, name)] for name in names
-    )
-    text = "".join(chunk.text for chunk in chunks)
     return CompletionChunk(
-        chunks[0].choice, text, tokens, logprobs, offsets, chunks[-1].ended, likeliest or ()
+        choice=chunks[0].choice,
+        text="".join(chunk.text for chunk in chunks),
+        tokens=[token for chunk in chunks for token in chunk.tokens],
+        logprobs=[logprob for chunk in chunks for logprob in chunk.logprobs],
+        offsets=[offset for chunk in chunks for offset in chunk.offsets],
+        ended=chunks[-1].ended,
+        likeliest=[pairs for chunk in chunks for pairs in chunk.likeliest] or (),
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 MAX_CONTAINERS = 250_000
-"""The most lists and objects in a request's JSON.
+"""The maximum number of lists and objects in a request's JSON.
 
 An empty one is two characters, but takes a hundred times that in memory.
 """
@@ -14,8 +14,12 @@ An empty one is two characters, but takes a hundred times that in memory.
 class HttpError(Exception):
     """A request that is refused.
 
-    status: the HTTP status. param: the name of the invalid field. retry_s: for Retry-After. code:
-    OpenAI's name for the error.
+    Args:
+        status: the HTTP status.
+        message: for the client.
+        param: the name of the invalid field.
+        retry_s: for Retry-After.
+        code: OpenAI's name for the error.
     """
 
     def __init__(
@@ -53,13 +57,11 @@ def check_json_size(raw: bytes) -> None:
     """
     if raw.count(b"[") + raw.count(b"{") <= MAX_CONTAINERS:
         return
-    characters = np.frombuffer(raw.replace(rb"\\", b"").replace(rb"\"", b""), np.uint8)
-    # after an odd number of quotes
-    in_string = np.cumsum(characters == ord('"'), dtype=np.uint8) % 2 == 1
-    if (
-        np.count_nonzero(((characters == ord("[")) | (characters == ord("{"))) & ~in_string)
-        > MAX_CONTAINERS
-    ):
+    unescaped = raw.replace(rb"\\", b"").replace(rb"\"", b"")
+    characters = np.frombuffer(unescaped, np.uint8)
+    in_string = np.cumsum(characters == ord('"'), dtype=np.uint8) % 2 == 1  # after an odd quote
+    is_opening = (characters == ord("[")) | (characters == ord("{"))
+    if np.count_nonzero(is_opening & ~in_string) > MAX_CONTAINERS:
         raise HttpError(
             400,
             f"the body has more than {MAX_CONTAINERS:,} lists and objects; long data is sent as "

@@ -18,18 +18,17 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from hpcai.errors import UsageError
 
-BACKLOG, ACCEPT_BATCH = 2048, 8
-"""The connections that may wait to be accepted, and how many are accepted before open connections
-are served again.
-"""
+BACKLOG = 2048
+"""The number of connections that may wait to be accepted."""
+
+ACCEPT_BATCH = 8
+"""How many are accepted before open connections are served again."""
 
 HEADER_TIMEOUT_S = 10.0
 """How long the header of a request may take to arrive."""
 
 SPARE_FILES = 4 * ACCEPT_BATCH
-"""File descriptors that connections may not use up: they are for checkpoints, and for connections
-that were just accepted.
-"""
+"""File descriptors that are reserved for checkpoints, and for connections just accepted."""
 
 QUIET_S = 60.0
 """How long the log suppresses a repeated message."""
@@ -47,9 +46,8 @@ FLUSH_S = 0.5
 def bind(host: str, port: int) -> socket.socket:
     """Bind the port; nobody can connect before `Listener.start`. Raises: UsageError."""
     try:
-        family, _, _, _, address = socket.getaddrinfo(
-            host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
-        )[0]
+        addresses = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        family, _, _, _, address = addresses[0]
         with contextlib.ExitStack() as on_error:
             # With this protocol asyncio turns Nagle's algorithm off.
             sock = on_error.enter_context(
@@ -60,12 +58,9 @@ def bind(host: str, port: int) -> socket.socket:
             on_error.pop_all()
         return sock
     except OSError as error:
-        taken = error.errno == errno.EADDRINUSE
-        advice = (
-            "another program listens there; choose another --port, or 0 for any"
-            if taken
-            else f"{error.strerror}"
-        )
+        advice = error.strerror
+        if error.errno == errno.EADDRINUSE:
+            advice = "another program listens there; choose another --port, or 0 for any"
         raise UsageError(f"cannot listen on {host} port {port}: {advice}") from None
 
 
@@ -88,25 +83,28 @@ class Connection(H11Protocol):
         """Start the header's timer, and close other connections if file descriptors are short."""
         super().connection_made(transport)
         self.since = time.monotonic()
-        self._watch()
+        self._update_timer()
         if transport.get_extra_info("socket").fileno() >= _descriptor_limit():
-            waiting = [
-                other
-                for other in self.connections
-                if isinstance(other, Connection) and (other.awaits_header or other.cycle.more_body)
-            ]
-            others = sorted(
-                (other for other in waiting if other is not self), key=lambda victim: victim.since
-            )
-            # two for each new connection, so that their number falls
-            for other in others[:2] or [self]:
-                self.connections.discard(other)
-                other.transport.abort()
+            self._close_oldest_waiting()
+
+    def _close_oldest_waiting(self) -> None:
+        """Close the connections that have waited longest for a request; this one if none waits."""
+        waiting = []
+        for other in self.connections:
+            if not isinstance(other, Connection) or other is self:
+                continue
+            if other.awaits_header or other.cycle.more_body:
+                waiting.append(other)
+        waiting.sort(key=lambda connection: connection.since)
+        # Two for each new connection, so that their number falls.
+        for victim in waiting[:2] or [self]:
+            self.connections.discard(victim)
+            victim.transport.abort()
 
     def data_received(self, data: bytes) -> None:
         """Process the data, and update the header's timer."""
         super().data_received(data)
-        self._watch()
+        self._update_timer()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Cancel the header's timer."""
@@ -114,7 +112,7 @@ class Connection(H11Protocol):
             self._header_timer.cancel()
         super().connection_lost(exc)
 
-    def _watch(self) -> None:
+    def _update_timer(self) -> None:
         if self.awaits_header and not self._header_timer:
             self._header_timer = self.loop.call_later(HEADER_TIMEOUT_S, self.transport.abort)
         elif not self.awaits_header and self._header_timer:
@@ -124,8 +122,9 @@ class Connection(H11Protocol):
 
 
 class RepeatFilter(logging.Filter):
-    """Keeps clients from filling the log: passes each message once in QUIET_S, and no message about
-    disconnected clients.
+    """Keeps clients from filling the log.
+
+    It passes each message once in QUIET_S, and no message about disconnected clients.
     """
 
     def __init__(self) -> None:
@@ -136,10 +135,9 @@ class RepeatFilter(logging.Filter):
         """Return whether to log a record. An OSError is logged without its traceback."""
         message = str(record.msg).partition("\n")[0]
         now = time.monotonic()
-        if (
-            message.startswith("socket.send() raised")
-            or now - self._last.get(message, -QUIET_S) < QUIET_S
-        ):
+        is_disconnect = message.startswith("socket.send() raised")
+        is_repeat = now - self._last.get(message, -QUIET_S) < QUIET_S
+        if is_disconnect or is_repeat:
             return False
         self._last[message] = now
         if record.exc_info and isinstance(record.exc_info[1], OSError):
@@ -150,47 +148,65 @@ class RepeatFilter(logging.Filter):
 
 
 def _descriptor_limit() -> float:
-    """Return the file descriptor above which only SPARE_FILES are left. (A new file gets the lowest
-    free descriptor.)
+    """Return the file descriptor above which only SPARE_FILES are left.
+
+    A new file gets the lowest free descriptor, so its number tells how many are open.
     """
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return float("inf") if limit == resource.RLIM_INFINITY else limit - SPARE_FILES
 
 
+def _url(sock: socket.socket, is_tls: bool) -> str:
+    """Return the URL at which clients reach a bound socket."""
+    host, port, *_ = sock.getsockname()
+    if host in ("0.0.0.0", "::"):
+        host = socket.gethostname()
+    if ":" in host:  # IPv6
+        host = f"[{host}]"
+    scheme = "https" if is_tls else "http"
+    return f"{scheme}://{host}:{port}"
+
+
 class Listener:
     """The HTTP server.
 
-    tls: uvicorn's options that begin with ssl_. on_failure: called if it crashes.
+    Args:
+        app: the ASGI application.
+        host: the address to listen on.
+        port: 0 for any.
+        tls: uvicorn's options that begin with ssl_.
+        on_failure: called with a message if the server crashes.
     Raises: UsageError.
     """
 
     def __init__(
         self, app: Any, host: str, port: int, tls: dict[str, Any], on_failure: Callable[[str], None]
     ):
-        options: dict[str, Any] = tls | {
-            "ssl_keyfile_password": tls.get("ssl_keyfile_password") or NO_PASSWORD
-        }
+        password = tls.get("ssl_keyfile_password")
+        options: dict[str, Any] = tls | {"ssl_keyfile_password": password or NO_PASSWORD}
         config = uvicorn.Config(
-            app, http=Connection, log_config=None, access_log=False, lifespan="off", ws="none", server_header=False,
-            backlog=ACCEPT_BATCH, timeout_graceful_shutdown=1, **options,
-        )  # fmt: skip
+            app,
+            http=Connection,
+            log_config=None,
+            access_log=False,
+            lifespan="off",
+            ws="none",
+            server_header=False,
+            backlog=ACCEPT_BATCH,
+            timeout_graceful_shutdown=1,
+            **options,
+        )
         try:
             config.load()
         except OSError as error:  # includes ssl.SSLError
-            advice = (
-                ""
-                if tls.get("ssl_keyfile_password")
-                else "; a key with a password needs --ssl-keyfile-password"
-            )
+            advice = "" if password else "; a key with a password needs --ssl-keyfile-password"
             raise UsageError(
                 f"--ssl-certfile and --ssl-keyfile cannot be used: {error}{advice}"
             ) from None
         self.on_failure = on_failure
         self.server = uvicorn.Server(config)
         self.socket = bind(host, port)
-        address = self.socket.getsockname()
-        name = socket.gethostname() if address[0] in ("0.0.0.0", "::") else address[0]
-        self.url = f"http{'s' if config.is_ssl else ''}://{f'[{name}]' if ':' in name else name}:{address[1]}"
+        self.url = _url(self.socket, config.is_ssl)
         self.thread = threading.Thread(target=self._run, daemon=True, name="hpcai http")
 
     def start(self) -> None:
@@ -200,7 +216,7 @@ class Listener:
         self.thread.start()
         while not self.server.started and self.thread.is_alive():
             time.sleep(0.005)
-        # asyncio uses its backlog also as the number to accept at a time
+        # asyncio uses its backlog also as the number to accept at a time, so it is raised here.
         self.socket.listen(BACKLOG)
 
     def _run(self) -> None:

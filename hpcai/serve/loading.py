@@ -1,6 +1,4 @@
-"""Loads a checkpoint, or a version of a registry, for the server: its engine, and the model as
-clients see it.
-"""
+"""Loads a checkpoint or a registry's version for the server: its engine, and its description."""
 
 from __future__ import annotations
 
@@ -57,56 +55,73 @@ def load(
 ) -> ServedModel:
     """Load a checkpoint for serving. Collective over the mesh, which has one replica.
 
-    name: of the model, for clients; by default that on the hub, or of the run's folder. source: the
-    checkpoint, if it is open already. version: for clients; by default the checkpoint's step.
-    speed: the Engine's `quantize` and `speculate`.
+    Args:
+        path: of the checkpoint.
+        mesh: the ranks that share the model.
+        name: of the model, for clients; by default that on the hub, or of the run's folder.
+        source: the checkpoint, if it is open already.
+        version: for clients; by default the checkpoint's step.
+        speed: the Engine's `quantize` and `speculate`.
     Raises: CheckpointError; UsageError for a model that cannot be served, or not on this mesh.
     """
-    restored = with_sparse_kernels(
-        restore(source or path, mesh, quantize=speed.get("quantize", ""))
-    )
-    name, *aliases = [name] if name else _names_of(path)
+    restored = restore(source or path, mesh, quantize=speed.get("quantize", ""))
+    restored = with_sparse_kernels(restored)
+    names = [name] if name else _names_of(path)
     version = version or _version_of(path)
     if restored.inputs.features:
         raise UsageError(
             f"{path} has a model of sparse rows, which is not served; use python -m hpcai.predict"
         )
     if restored.inputs.context:
-        engine = Engine(restored, **speed)
-        _warm_up(
-            engine, GenerationRequest((0,), min(2, engine.context), temperature=1.0, top_p=0.5)
-        )
-        tokenizer = (
-            tokens.load_bundled_tokenizer(source, engine.vocabulary)
-            if source
-            else tokens.load_tokenizer(path, engine.vocabulary)
-        )
-        template = mesh.world.on_root(
-            lambda: tokens.load_bundled_template(source) if source else chat.find(path)
-        )
-        end_tokens = (template and template.end_tokens(tokenizer)) or restored.inputs.eos_token_ids
-        engine.grammars = JsonGrammars(tokenizer.source, engine.vocabulary, end_tokens)
-        if template is not None:  # only chats ask for JSON
-            engine.grammars.warm_up()
-        about = LanguageModel(
-            name, version, tokenizer, engine.context, _engine_request, template, aliases
-        )
-        return ServedModel(engine, about, (engine.context, engine.vocabulary))
-    if option := next((option for option, value in speed.items() if value), ""):
-        raise UsageError(
-            f"--{option}: expected a language model, got the model {restored.described.name} in "
-            f"{path}; leave it out"
-        )
-    rows = RowEngine(partial(_compute_outputs, restored))
-    _warm_up(rows, np.zeros((1, *restored.inputs.shape)))
+        return _load_language_model(restored, path, source, names, version, speed)
+    for option, value in speed.items():
+        if value:
+            raise UsageError(
+                f"--{option}: expected a language model, got the model {restored.described.name} "
+                f"in {path}; leave it out"
+            )
+    return _load_row_model(restored, names[0], version)
+
+
+def _load_language_model(
+    restored: Restored,
+    path: str,
+    source: CheckpointReader | None,
+    names: Sequence[str],
+    version: str,
+    speed: Mapping[str, Any],
+) -> ServedModel:
+    engine = Engine(restored, **speed)
+    _warm_up(engine, GenerationRequest((0,), min(2, engine.context), temperature=1.0, top_p=0.5))
+
+    world = restored.mesh.world
+    if source:
+        tokenizer = tokens.load_bundled_tokenizer(source, engine.vocabulary)
+        template = world.on_root(lambda: tokens.load_bundled_template(source))
+    else:
+        tokenizer = tokens.load_tokenizer(path, engine.vocabulary)
+        template = world.on_root(lambda: chat.find(path))
+
+    end_tokens = (template and template.end_tokens(tokenizer)) or restored.inputs.eos_token_ids
+    engine.grammars = JsonGrammars(tokenizer.source, engine.vocabulary, end_tokens)
+    if template is not None:  # only chats ask for JSON
+        engine.grammars.warm_up()
+
+    name, *aliases = names
+    about = LanguageModel(
+        name, version, tokenizer, engine.context, _engine_request, template, aliases
+    )
+    return ServedModel(engine, about, signature=(engine.context, engine.vocabulary))
+
+
+def _load_row_model(restored: Restored, name: str, version: str) -> ServedModel:
+    engine = RowEngine(partial(_compute_outputs, restored))
+    _warm_up(engine, np.zeros((1, *restored.inputs.shape)))
     read, inputs = columns.input_reader(restored.encoding)
     classes = scores.class_names(restored) or ()
     unseen = partial(columns.unseen_categories, restored.encoding)
-    return ServedModel(
-        rows,
-        RowModel(name, version, read, inputs, _output_metadata(restored), classes, unseen),
-        inputs,
-    )
+    about = RowModel(name, version, read, inputs, _output_metadata(restored), classes, unseen)
+    return ServedModel(engine, about, signature=inputs)
 
 
 def _warm_up(engine: Any, request: Any) -> None:
@@ -117,13 +132,14 @@ def _warm_up(engine: Any, request: Any) -> None:
 
 
 def _version_of(path: str) -> str:
-    name = naming.split(path)[1]
+    _, name = naming.split(path)
     return str(naming.step_of(name)) if naming.NAMED.fullmatch(name) else "1"
 
 
 def _names_of(path: str) -> list[str]:
-    """Return the default name of a model, and then its aliases: on the hub OWNER/MODEL, also with
-    its revision, and MODEL.
+    """Return the default name of a model, and then its aliases.
+
+    A model on the hub is OWNER/MODEL, with the aliases OWNER/MODEL@REVISION and MODEL.
     """
     if hub.is_name(path):
         return [path.partition("@")[0], path, _folder_name(path)]
@@ -143,20 +159,16 @@ def _folder_name(path: str) -> str:
 def _engine_request(
     prompt: Sequence[int], max_tokens: int, body: CompletionRequest, seed: int
 ) -> GenerationRequest:
-    temperature, top_p = (
-        1.0 if setting is None else setting for setting in (body.temperature, body.top_p)
-    )
-    stop = tuple((token,) for token in body.stop_token_ids or ())
     return GenerationRequest(
-        tuple(prompt),
-        max_tokens,
-        temperature,
-        max(body.top_k or 0, 0),
-        top_p,
-        seed,
-        stop,
-        bool(body.ignore_eos),
-        body.logprobs or 0,
+        prompt=tuple(prompt),
+        max_tokens=max_tokens,
+        temperature=1.0 if body.temperature is None else body.temperature,
+        top_k=max(body.top_k or 0, 0),  # vLLM's -1 means all tokens too
+        top_p=1.0 if body.top_p is None else body.top_p,
+        seed=seed,
+        stop=tuple((token,) for token in body.stop_token_ids or ()),
+        ignore_eos=bool(body.ignore_eos),
+        top_logprobs=body.logprobs or 0,
     )
 
 
@@ -164,7 +176,8 @@ def _output_metadata(restored: Restored) -> list[dict[str, Any]]:
     classes = restored.inputs.classes
     targets = restored.inputs.targets
     if not classes:
-        return [tensor_metadata("quantity", "FP64", -1, *[targets] * (targets > 1))]
+        shape = (-1, targets) if targets > 1 else (-1,)
+        return [tensor_metadata("quantity", "FP64", *shape)]
     return [
         tensor_metadata("label", "BYTES", -1),
         tensor_metadata("probabilities", "FP32", -1, classes),
@@ -172,49 +185,46 @@ def _output_metadata(restored: Restored) -> list[dict[str, Any]]:
 
 
 def _compute_outputs(restored: Restored, x: Array) -> Mapping[str, Array]:
-    """Return the label of each row and the probabilities of all labels, or the regression target in
-    the data's unit.
-    """
+    """Return each row's label and probabilities, or its regression target in the data's unit."""
     y = scores.scores(restored, x)
     predicted = scores.predictions(restored, y)
     if not restored.encoding["classes"]:
         return {"quantity": predicted.astype(np.float64)}
     if predicted.dtype == bool:  # a label is spelled as in the model's list of classes
         predicted = np.array(scores.class_names(restored))[y.argmax(1)]
-    p = np.exp(y - y.max(1, keepdims=True))
+    exponentials = np.exp(y - y.max(1, keepdims=True))
+    probabilities = exponentials / exponentials.sum(1, keepdims=True)
     return {
         "label": predicted.astype(str).astype(object),
-        "probabilities": (p / p.sum(1, keepdims=True)).astype(np.float32),
+        "probabilities": probabilities.astype(np.float32),
     }
 
 
 def registry_source(
     settings: Settings, rank: int = 0
 ) -> tuple[Callable[[], str], Callable[[str, Mesh], ServedModel]]:
-    """Return two functions for server.serve: one finds the version to serve, as NAME/NUMBER; the
-    other verifies and loads it.
+    """Return the functions `newest` and `load` for server.serve, to serve from a registry.
+
+    The first finds the version to serve, as NAME/NUMBER. The second verifies and loads it.
 
     rank: among all ranks of the server; only rank 0 writes the audit log.
     """
     audit = Registry(settings.audit, settings.identity) if settings.audit and rank == 0 else None
-    # each is used by one thread
-    followed, loaded = (Registry(settings.registry, settings.identity) for _ in range(2))
+    # Two objects, since the functions run on different threads.
+    watched_registry = Registry(settings.registry, settings.identity)
+    loading_registry = Registry(settings.registry, settings.identity)
 
     def find_version() -> str:
-        state = followed.poll() if followed.last.number else followed.read()
+        is_first_call = not watched_registry.last.number
+        state = watched_registry.read() if is_first_call else watched_registry.poll()
         return str(state.find(settings.model))
 
     def load_version(reference: str, mesh: Mesh) -> ServedModel:
         try:
-            version, opened = verified(loaded, reference, settings.public_key or None, mesh.world)
-            served = load(
-                reference,
-                mesh,
-                settings.name or version.name,
-                opened,
-                str(version.number),
-                **settings.speed,
-            )
+            key = settings.public_key or None
+            version, source = verified(loading_registry, reference, key, mesh.world)
+            name = settings.name or version.name
+            served = load(reference, mesh, name, source, str(version.number), **settings.speed)
         except HpcaiError as error:
             _audit(audit, reference, one_line(error))
             raise
@@ -225,8 +235,7 @@ def registry_source(
 
 
 def _audit(audit: Registry | None, version: str, refused: str) -> None:
-    """Record in a folder's history that the server serves a version, or why it has refused the
-    version.
+    """Record in the audit log that the server serves a version, or why it has refused it.
 
     Raises: OSError. The version is then not served, since no history would account for its answers.
     """

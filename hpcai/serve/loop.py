@@ -1,5 +1,7 @@
-"""The serving loop of all ranks: receive rank 0's commands, apply them, compute one step, and
-return the outputs to rank 0.
+"""The serving loop of all ranks.
+
+Each round receives rank 0's commands, applies them, computes one step, and returns the outputs to
+rank 0.
 """
 
 from __future__ import annotations
@@ -52,8 +54,10 @@ class ServingEngine(Protocol):
 class ServedModel(NamedTuple):
     """A loaded checkpoint.
 
-    about: the LanguageModel or RowModel for the routes. signature: the form of its requests; a
-    newer checkpoint must have the same.
+    Attributes:
+        engine: computes its outputs.
+        about: the LanguageModel or RowModel for the routes.
+        signature: the form of its requests; a newer checkpoint must have the same.
     """
 
     engine: ServingEngine
@@ -99,39 +103,48 @@ def run(
     signal_count: Callable[[], int],
     grace_s: float,
 ) -> None:
-    """Serve until a rank gets a signal, and then until all requests have ended, `grace_s` is over
-    or a second signal comes.
+    """Serve until a rank gets a signal. Collective.
 
-    Collective.
+    After the signal, open requests may finish until `grace_s` is over or a second signal comes.
 
-    mesh: of all ranks; each replica answers its own requests. load(path): returns a newer version.
-    signal_count(): returns the number of signals that this rank has received.
+    Args:
+        mesh: of all ranks; each replica answers its own requests.
+        first: the model to begin with.
+        load: returns the newer version at a path.
+        mailbox: rank 0's connection with the clients.
+        signal_count: returns the number of signals that this rank has received.
+        grace_s: in seconds.
     """
     comm = mesh.world
-    versions = [first]
+    versions = [first]  # the newest first; older ones stay until their requests have ended
     open_ids = set[int]()
     deadline = float("inf")
     while True:
-        commands = _next_commands(mailbox, not open_ids, time.monotonic() > deadline)
-        if not open_ids:
+        idle = not open_ids
+        commands = _next_commands(mailbox, idle, expired=time.monotonic() > deadline)
+        if idle:
             broadcast.wake_ranks(comm)
         commands, signals = broadcast.broadcast_commands(comm, commands, signal_count())
         if commands.end:
             return
         if signals:
             mailbox.close()
-            deadline = min(deadline, time.monotonic() + (grace_s if signals == 1 else 0.0))
+            remaining_s = grace_s if signals == 1 else 0.0
+            deadline = min(deadline, time.monotonic() + remaining_s)
         mailbox.beat(LOADING_S if commands.load else 0.0)
+
         if commands.load:
             versions = _load_newer(comm, versions, load, commands.load, mailbox)
         rejections = _apply_commands(commands, versions, mesh.dp.rank)
-        open_ids = (open_ids | {id for id, _, _ in commands.submit}) - set(commands.cancel)
+        open_ids.update(id for id, _, _ in commands.submit)
+        open_ids.difference_update(commands.cancel)
+
         if open_ids:
             outputs = _step(mesh, versions, rejections)
             open_ids -= {output.id for output in outputs if output.ended}
             mailbox.deliver(outputs)
-        mailbox.pages = versions[0].engine.used, versions[0].engine.free
-        versions = [versions[0], *(version for version in versions[1:] if version.engine.busy)]
+        mailbox.pages = (versions[0].engine.used, versions[0].engine.free)
+        versions[1:] = [version for version in versions[1:] if version.engine.busy]
 
 
 def _next_commands(mailbox: Mailbox | NullMailbox, idle: bool, expired: bool) -> Commands:
@@ -140,11 +153,10 @@ def _next_commands(mailbox: Mailbox | NullMailbox, idle: bool, expired: bool) ->
     Once the mailbox is closed, that is `end` if no request is left or time has expired.
     """
     commands = mailbox.take(HEARTBEAT_S if idle and not mailbox.closing else 0.0)
-    return (
-        Commands(end=True)
-        if expired or (mailbox.closing and idle and not commands.submit)
-        else commands
-    )
+    is_drained = mailbox.closing and idle and not commands.submit
+    if expired or is_drained:
+        return Commands(end=True)
+    return commands
 
 
 def _apply_commands(
@@ -171,18 +183,13 @@ def _step(
     mesh: Mesh, versions: Sequence[ServedModel], rejections: Sequence[Rejection]
 ) -> list[EngineOutput]:
     """Compute a step on each replica, and return the outputs of all replicas."""
-    outputs: list[EngineOutput] = [
-        *rejections,
-        *(
-            output
-            for version in versions
-            if version.engine.busy
-            for output in version.engine.step()
-        ),
-    ]
-    return (
-        outputs if mesh.dp.size == 1 else list(itertools.chain(*mesh.dp.allgather_object(outputs)))
-    )
+    outputs: list[EngineOutput] = [*rejections]
+    for version in versions:
+        if version.engine.busy:
+            outputs += version.engine.step()
+    if mesh.dp.size == 1:
+        return outputs
+    return list(itertools.chain(*mesh.dp.allgather_object(outputs)))
 
 
 def _load_newer(
@@ -192,10 +199,9 @@ def _load_newer(
     path: str,
     mailbox: Mailbox | NullMailbox,
 ) -> list[ServedModel]:
-    """Load a checkpoint and return the versions with it in front; unchanged if any rank could not
-    load it.
+    """Load a checkpoint, and return the versions with it in front. Collective.
 
-    Collective.
+    If any rank cannot load it, the versions stay as they are.
     """
     problem = ""
     try:
@@ -207,11 +213,11 @@ def _load_newer(
     problem = votes.first(comm, problem) or ""
     mailbox.rejected_path = path if problem else ""
     mailbox.beat()
-    if not problem:
-        versions = [loaded, *versions]
-        mailbox.model = loaded.about
-    if comm.rank == 0 and problem:
-        log.notice(f"{path} is not taken: {problem}", "hpcai.serve")
-    elif comm.rank == 0:
+    if problem:
+        if comm.rank == 0:
+            log.notice(f"{path} is not taken: {problem}", "hpcai.serve")
+        return versions
+    mailbox.model = loaded.about
+    if comm.rank == 0:
         print(f"hpcai.serve: answers from {path} now", file=sys.stderr, flush=True)
-    return versions
+    return [loaded, *versions]

@@ -1,5 +1,4 @@
-"""The mailbox between two threads of rank 0: the HTTP thread, and the thread that computes with the
-other ranks.
+"""The mailbox between rank 0's HTTP thread and its thread that computes with the other ranks.
 
 The HTTP event loop never waits for the computing thread, so it answers even while a rank is frozen.
 """
@@ -59,11 +58,18 @@ class Ticket:
 class Mailbox:
     """Passes requests to the computing thread and outputs back.
 
-    max_requests: how many requests may be open at once. stall_s: if the ranks have not synchronized
-    for this long, the server is not ready. limit_s: how long a response may take. replicas: of the
-    model; they share the requests. model: the LanguageModel or RowModel that is served. pages: of
-    the KV cache, used and free. rejected_path: the last checkpoint if the ranks could not load it;
-    else empty. access_problem(): returns why all clients are denied now, or nothing.
+    Args:
+        max_requests: how many requests may be open at once.
+        stall_s: if the ranks have not synchronized for this long, the server is not ready.
+        limit_s: how long a response may take.
+        replicas: of the model; they share the requests.
+
+    Attributes:
+        model: the LanguageModel or RowModel that is served.
+        pages: of the KV cache, used and free.
+        rejected_path: the last checkpoint if the ranks could not load it; else empty.
+        access_problem: returns why all clients are denied now, or "".
+        open: the ticket of each open request, by id.
     """
 
     def __init__(self, max_requests: int, stall_s: float, limit_s: float, replicas: int = 1):
@@ -77,13 +83,13 @@ class Mailbox:
         self.failure = ""
         self.rejected_path = ""
         self.open: dict[int, Ticket] = {}
-        self._load = [0] * replicas
-        self._submit = list[tuple[int, int, Any]]()
-        self._cancel = list[int]()
+        self._open_by_replica = [0] * replicas
+        self._to_submit = list[tuple[int, int, Any]]()
+        self._to_cancel = list[int]()
         self._ids = itertools.count(1)
         self._changed = threading.Condition()
-        self._offered = ""
-        self._abandoned = ""
+        self._offered_path = ""
+        self._abandon_reason = ""
         self._deadline = time.monotonic() + stall_s
         self._loop: asyncio.AbstractEventLoop | None = None
 
@@ -98,8 +104,9 @@ class Mailbox:
                 "the server denies all requests; a request with a valid key or token gets the "
                 "reason"
             )
-        late_s = time.monotonic() - self._deadline
-        return f"the ranks did not all answer within {self.stall_s:g} s" if late_s > 0 else ""
+        if time.monotonic() > self._deadline:
+            return f"the ranks did not all answer within {self.stall_s:g} s"
+        return ""
 
     def submit(self, requests: Sequence[Any]) -> Ticket:
         """Open all requests or none.
@@ -107,34 +114,36 @@ class Mailbox:
         Raises: HttpError if the server is not ready or has too many open requests.
         """
         with self._changed:
-            if reason := self.why_not_ready():
+            reason = self.why_not_ready()
+            if reason:
                 raise unavailable(reason)
             if len(requests) > self.max_requests:
                 raise HttpError(
                     400,
-                    f"one request asks for {len(requests)} texts, and {self.max_requests} is the "
-                    "most; ask for fewer at once",
+                    f"one request asks for {len(requests)} texts, and the limit is "
+                    f"{self.max_requests}; ask for fewer at once",
                 )
             if len(self.open) + len(requests) > self.max_requests:
                 raise HttpError(
                     429,
-                    f"{len(self.open)} requests are open, and {self.max_requests} is the most; "
+                    f"{len(self.open)} requests are open, and the limit is {self.max_requests}; "
                     "try again",
                     retry_s=1,
                 )
             self._loop = asyncio.get_running_loop()
-            replicas = [self._least_loaded() for _ in requests]
+            replicas = [self._assign_replica() for _ in requests]
             ticket = Ticket([next(self._ids) for _ in requests], replicas)
             self.open |= dict.fromkeys(ticket.ids, ticket)
-            self._submit += zip(ticket.ids, replicas, requests, strict=True)
+            self._to_submit += zip(ticket.ids, replicas, requests, strict=True)
             self._changed.notify()
         timeout = HttpError(504, f"the answer was not complete after {self.limit_s:g} s")
         ticket.timer = self._loop.call_later(self.limit_s, self.cancel, ticket, timeout)
         return ticket
 
-    def _least_loaded(self) -> int:
-        replica = self._load.index(min(self._load))
-        self._load[replica] += 1
+    def _assign_replica(self) -> int:
+        """Return the replica with the fewest open requests, and count one more for it."""
+        replica = self._open_by_replica.index(min(self._open_by_replica))
+        self._open_by_replica[replica] += 1
         return replica
 
     def cancel(self, ticket: Ticket, error: Exception | None = None) -> None:
@@ -152,16 +161,19 @@ class Mailbox:
 
     def _cancel_all(self, ids: Iterable[int]) -> None:
         """Have the ranks free the memory of these requests before their next step."""
-        if open_ids := [id for id in ids if id in self.open]:
-            for id in open_ids:
-                self._close(id)
-            with self._changed:
-                self._cancel += open_ids
-                self._changed.notify()
+        open_ids = [id for id in ids if id in self.open]
+        if not open_ids:
+            return
+        for id in open_ids:
+            self._close(id)
+        with self._changed:
+            self._to_cancel += open_ids
+            self._changed.notify()
 
     def _close(self, id: int) -> None:
         ticket = self.open.pop(id)
-        self._load[ticket.pending.pop(id)] -= 1
+        replica = ticket.pending.pop(id)
+        self._open_by_replica[replica] -= 1
         if not ticket.pending and ticket.timer is not None:
             ticket.timer.cancel()
 
@@ -184,14 +196,17 @@ class Mailbox:
         Raises: HpcaiError after `abandon`.
         """
         with self._changed:
-            if wait_s and not (self._submit or self._cancel or self._offered or self._abandoned):
+            has_news = (
+                self._to_submit or self._to_cancel or self._offered_path or self._abandon_reason
+            )
+            if wait_s and not has_news:
                 self._changed.wait(wait_s)
-            if self._abandoned:
-                raise HpcaiError(self._abandoned)
-            commands = Commands(tuple(self._submit), tuple(self._cancel), self._offered)
-            self._submit = []
-            self._cancel = []
-            self._offered = ""
+            if self._abandon_reason:
+                raise HpcaiError(self._abandon_reason)
+            commands = Commands(tuple(self._to_submit), tuple(self._to_cancel), self._offered_path)
+            self._to_submit = []
+            self._to_cancel = []
+            self._offered_path = ""
         return commands
 
     def close(self) -> None:
@@ -202,12 +217,11 @@ class Mailbox:
     def offer(self, path: str) -> None:
         """Have the ranks load a newer checkpoint before their next step."""
         with self._changed:
-            self._offered = path
+            self._offered_path = path
             self._changed.notify()
 
     def beat(self, more_s: float = 0.0) -> None:
-        """Record that all ranks have synchronized, and expect them again within `stall_s` plus
-        `more_s`.
+        """Record that all ranks have synchronized; expect them again within stall_s + more_s.
 
         A rank that froze right after it synchronized is missed one heartbeat later.
         """
@@ -215,19 +229,19 @@ class Mailbox:
 
     def deliver(self, outputs: Sequence[EngineOutput]) -> None:
         """Pass outputs to the tasks that wait for them."""
-        self._call(self._enqueue, outputs)
+        self._call_in_event_loop(self._enqueue, outputs)
 
     def fail(self, reason: str) -> None:
         """Fail all open and future requests with this reason."""
         self.failure = reason
-        self._call(self._fail_all, reason)
+        self._call_in_event_loop(self._fail_all, reason)
 
     def abandon(self, reason: str) -> None:
         """Make the computing thread end the job, since the HTTP thread has ended."""
         with self._changed:
-            self._abandoned = reason
+            self._abandon_reason = reason
             self._changed.notify()
 
-    def _call(self, function: Any, argument: Any) -> None:
+    def _call_in_event_loop(self, function: Any, argument: Any) -> None:
         if self._loop is not None and not self._loop.is_closed():  # else no request is open
             self._loop.call_soon_threadsafe(function, argument)

@@ -1,6 +1,4 @@
-"""Checks every request before it reaches its route (key, size, encoding, time to arrive), and
-counts it.
-"""
+"""Checks the key, size, encoding and arrival time of every request, and counts it."""
 
 from __future__ import annotations
 
@@ -20,10 +18,11 @@ from hpcai.serve.errors import HttpError
 PUBLIC_PATHS = ("/", "/v2/health/live", "/v2/health/ready")
 """Paths that need no key."""
 
-BODY_TIMEOUT_S, DRAIN_S = 30.0, 10.0
-"""How long a body may take to arrive; how long the rest of a refused body is read, so that its
-client receives the error.
-"""
+BODY_TIMEOUT_S = 30.0
+"""How long a body may take to arrive."""
+
+DRAIN_S = 10.0
+"""How long the rest of a refused body is read, so that its client receives the error."""
 
 ENCODINGS = ("gzip", "deflate")
 """The supported values of Content-Encoding, besides identity."""
@@ -38,11 +37,10 @@ Authorize = Callable[[bytes, str, str], None]
 def read_keys(path: str) -> list[bytes]:
     """Return the keys in a file, one a line. Raises: UsageError."""
     try:
-        keys = [
-            line.strip().encode() for line in Path(path).read_text().splitlines() if line.strip()
-        ]
+        lines = Path(path).read_text().splitlines()
     except (OSError, UnicodeDecodeError) as error:
         raise UsageError(f"--key-file {path} cannot be read: {error}") from None
+    keys = [line.strip().encode() for line in lines if line.strip()]
     if not keys:
         raise UsageError(f"--key-file {path} has no key; expected one key a line")
     return keys
@@ -52,22 +50,29 @@ def error_response(path: str, error: HttpError) -> tuple[int, dict[str, str], by
     """Return status, headers and body of an error, in the format of the path's protocol."""
     body: dict[str, Any] = {"error": str(error)}
     if path.startswith("/v1/"):
-        kind = ERROR_TYPES.get(
-            error.status, "server_error" if error.status >= 500 else "invalid_request_error"
-        )
+        default_type = "server_error" if error.status >= 500 else "invalid_request_error"
+        kind = ERROR_TYPES.get(error.status, default_type)
         code = error.code or ERROR_CODES.get(error.status)
         body = {"error": {"message": str(error), "type": kind, "param": error.param, "code": code}}
-    headers = {"retry-after": str(error.retry_s)} if error.retry_s else {}
-    headers |= {"www-authenticate": "Bearer"} if error.status == 401 else {}
-    headers |= {"accept-encoding": ", ".join(ENCODINGS)} if error.status == 415 else {}
-    return error.status, {"content-type": "application/json", **headers}, json.dumps(body).encode()
+    headers = {"content-type": "application/json"}
+    if error.retry_s:
+        headers["retry-after"] = str(error.retry_s)
+    if error.status == 401:
+        headers["www-authenticate"] = "Bearer"
+    if error.status == 415:
+        headers["accept-encoding"] = ", ".join(ENCODINGS)
+    return error.status, headers, json.dumps(body).encode()
 
 
 class RequestGate:
-    """ASGI middleware.
+    """ASGI middleware that checks a request and reads its body before the route sees it.
 
-    keys: the accepted API keys; empty if none is needed. count(route, status, seconds): called for
-    every request. authorize: a policy's check, if there is a policy.
+    Args:
+        app: the ASGI application with the routes.
+        keys: the accepted API keys; empty if none is needed.
+        max_bytes: the limit of a body, also after decompression.
+        count: called as count(route, status, seconds) for every request.
+        authorize: a policy's check, if there is a policy.
     """
 
     def __init__(
@@ -86,8 +91,8 @@ class RequestGate:
 
     async def __call__(self, scope: dict[str, Any], receive: Any, send: Any) -> None:
         """Answer a request."""
-        # 499 is the usual status for a client that has disconnected
-        began, status = time.perf_counter(), 499
+        start = time.perf_counter()
+        status = 499  # the usual status for a client that has disconnected
         if scope["method"] == "HEAD":  # uvicorn then sends only the header
             scope = scope | {"method": "GET"}
 
@@ -117,18 +122,19 @@ class RequestGate:
 
             await self.app(scope, receive_body, send_and_record)
         finally:
-            self.count(scope.get("route"), status, time.perf_counter() - began)
+            self.count(scope.get("route"), status, time.perf_counter() - start)
 
     def _check(self, headers: dict[bytes, bytes], method: str, path: str) -> None:
         scheme, _, token = headers.get(b"authorization", b"").strip().partition(b" ")
         token = token.strip() if scheme.lower() == b"bearer" else b""
-        # all keys, so that timing reveals nothing
+        # All keys are compared, so that timing reveals nothing.
         matches = [hmac.compare_digest(token, key) for key in self.keys]
         if self.keys and path not in PUBLIC_PATHS and not any(matches):
             raise HttpError(401, "this server needs a key: Authorization: Bearer KEY")
         if self.authorize is not None and path not in PUBLIC_PATHS:
             self.authorize(token, method, path)
-        if (encoding := _encoding(headers)) not in ("", *ENCODINGS):
+        encoding = _encoding(headers)
+        if encoding not in ("", *ENCODINGS):
             raise HttpError(
                 415,
                 f"the body has Content-Encoding {encoding[:40]!r}; expected "
@@ -140,7 +146,7 @@ class RequestGate:
 
 
 def _too_long(max_bytes: int) -> HttpError:
-    return HttpError(413, f"the body is longer than {max_bytes:,} bytes, which is the most")
+    return HttpError(413, f"the body is longer than {max_bytes:,} bytes, which is the limit")
 
 
 def _encoding(headers: dict[bytes, bytes]) -> str:
@@ -151,7 +157,7 @@ def _encoding(headers: dict[bytes, bytes]) -> str:
 
 def _decompress(raw: bytes, max_bytes: int) -> bytes:
     """Return the decompressed body. Raises: HttpError if it is too long or damaged."""
-    # gzip or deflate, whichever its first bytes say
+    # The flag 32 detects gzip or deflate from the first bytes.
     stream = zlib.decompressobj(zlib.MAX_WBITS | 32)
     try:
         body = stream.decompress(raw, max_bytes + 1)
@@ -159,16 +165,15 @@ def _decompress(raw: bytes, max_bytes: int) -> bytes:
         raise HttpError(400, f"the body cannot be decompressed: {error}") from None
     if len(body) > max_bytes:
         raise _too_long(max_bytes)
-    if not stream.eof or stream.unused_data:
-        raise HttpError(
-            400,
-            f"the compressed body {'goes on behind its end' if stream.eof else 'is not complete'}",
-        )
+    if not stream.eof:
+        raise HttpError(400, "the compressed body is not complete")
+    if stream.unused_data:
+        raise HttpError(400, "the compressed body goes on behind its end")
     return body
 
 
 async def _read_body(receive: Any, max_bytes: int) -> bytes:
-    """Return a request's body. Raises: Refused if it is too long or takes too long."""
+    """Return a request's body. Raises: HttpError if it is too long or takes too long."""
     parts = bytearray()
     more = True
     try:
@@ -185,9 +190,7 @@ async def _read_body(receive: Any, max_bytes: int) -> bytes:
 
 
 async def _send_error(path: str, error: HttpError, receive: Any, send: Any) -> None:
-    """Send an error, then discard the rest of the body for a while, since a client that is still
-    sending does not read.
-    """
+    """Send an error, then drain the body for a while, since a sending client does not read."""
     status, headers, body = error_response(path, error)
     headers |= {"content-length": str(len(body)), "connection": "close"}
     pairs = [(name.encode(), value.encode()) for name, value in headers.items()]

@@ -1,5 +1,6 @@
-"""Parses JSON bodies so that other threads keep running: pydantic's own parser holds the GIL until
-it is done.
+"""Parses JSON bodies so that other threads keep running.
+
+pydantic's own parser holds the GIL until it is done.
 """
 
 from __future__ import annotations

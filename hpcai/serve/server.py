@@ -53,8 +53,12 @@ def serve(
 ) -> None:
     """Answer requests until a signal ends the server. Collective.
 
-    newest(): returns the path of the checkpoint to serve; called every `poll_s` seconds. load(path,
-    mesh): loads the checkpoint on the ranks of one replica; collective over them.
+    Args:
+        comm: all ranks of the server.
+        settings: the command's options.
+        newest: returns the path of the checkpoint to serve.
+        load: load(path, mesh) loads a checkpoint on the ranks of one replica; collective over them.
+        poll_s: the interval at which `newest` is called.
     Raises: HpcaiError.
     """
     with contextlib.ExitStack() as at_end:
@@ -71,6 +75,7 @@ def _serve(
 ) -> None:
     mesh = meshes.mesh(comm, meshes.sizes(settings.mesh, comm.size))
     replica = meshes.replica_mesh(mesh)
+    # Only rank 0 fills this list; a return value would be sent to the other ranks.
     opened = list[tuple[Mailbox, listener.Listener]]()
     comm.on_root(lambda: opened.append(_open_http(settings, mesh.dp.size, at_end)))
     path = comm.on_root(newest)
@@ -80,7 +85,7 @@ def _serve(
         return load(path, replica)
 
     with _count_signals() as signal_count:
-        if not opened:
+        if comm.rank != 0:
             with _restart_on_lost_rank():
                 loop.run(mesh, first, load_newer, NullMailbox(), signal_count, settings.grace_s)
             return
@@ -90,12 +95,13 @@ def _serve(
         mailbox.beat()  # all ranks have just loaded the checkpoint together
         http.start()
         _log(f"{first.about.name} ({path}) on {http.url}, {counted(comm.size, 'rank')}")
-        threading.Thread(
+        watcher = threading.Thread(
             target=_watch_checkpoints,
             args=(mailbox, newest, path, poll_s),
             daemon=True,
             name="hpcai newer",
-        ).start()
+        )
+        watcher.start()
         try:
             with _restart_on_lost_rank():
                 loop.run(mesh, first, load_newer, mailbox, signal_count, settings.grace_s)
@@ -122,7 +128,8 @@ def _open_http(
     mailbox = Mailbox(settings.max_requests, settings.stall_s, settings.answer_s, replicas)
     keys = middleware.read_keys(settings.key_file) if settings.key_file else []
     tls = {name: value or None for name, value in vars(settings).items() if name.startswith("ssl_")}
-    if (clients := access.of_settings(settings)) is not None:
+    clients = access.of_settings(settings)
+    if clients is not None:
         at_end.callback(clients.close)
         mailbox.access_problem = clients.problem
     is_open = not keys and not (clients and clients.has_policy)
@@ -150,22 +157,28 @@ def _watch_checkpoints(
     A rejected checkpoint is offered again, after twice the delay each time: other nodes may not see
     its files yet, or a file server may be down.
     """
-    due = pause_s = 0.0
+    retry_at = 0.0
+    delay_s = 0.0
     while True:
         time.sleep(poll_s)
-        # for example while a run removes old checkpoints
+        # `newest` can fail, for example while a run removes old checkpoints.
         with contextlib.suppress(HpcaiError, OSError):
-            latest, now = newest(), time.monotonic()
-            if latest == path and (mailbox.rejected_path != path or now < due):
+            latest = newest()
+            now = time.monotonic()
+            if latest != path:
+                delay_s = RETRY_S
+            elif mailbox.rejected_path == path and now >= retry_at:
+                delay_s *= 2
+            else:
                 continue
-            pause_s = 2 * pause_s if latest == path else RETRY_S
-            path, due = latest, now + pause_s
+            path = latest
+            retry_at = now + delay_s
             mailbox.offer(path)
 
 
 @contextlib.contextmanager
 def _restart_on_lost_rank() -> Iterator[None]:
-    """End the job with the exit code that requests a restart if a rank is lost within this context."""
+    """If a rank is lost in this context, end the job with the exit code that requests a restart."""
     try:
         yield
     except (RankFailed, StallError) as error:
@@ -183,12 +196,13 @@ def _count_signals() -> Iterator[Callable[[], int]]:
     count = 0
     last = float("-inf")
 
-    def note(number: int, frame: Any) -> None:
+    def on_signal(number: int, frame: Any) -> None:
         nonlocal count, last
-        count += time.monotonic() - last > SIGNAL_DEBOUNCE_S
+        if time.monotonic() - last > SIGNAL_DEBOUNCE_S:
+            count += 1
         last = time.monotonic()
 
-    with handling(dict.fromkeys((signal.SIGTERM, signal.SIGUSR1, signal.SIGINT), note)):
+    with handling(dict.fromkeys((signal.SIGTERM, signal.SIGUSR1, signal.SIGINT), on_signal)):
         yield lambda: count
 
 

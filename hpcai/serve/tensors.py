@@ -1,5 +1,6 @@
-"""Requests and answers of the Open Inference Protocol v2: arrays as JSON, or as bytes behind it
-(the binary tensor extension).
+"""Requests and responses of the Open Inference Protocol v2.
+
+Arrays are JSON, or bytes that follow the JSON (the binary tensor extension).
 
 Source: github.com/kserve/open-inference-protocol, and protocol/extension_binary_data.md of
     triton-inference-server/server.
@@ -28,17 +29,28 @@ JSON_LENGTH_HEADER = "Inference-Header-Content-Length"
 
 DATATYPES = {
     "BOOL": np.bool_,
-    **{
-        f"{sign}INT{bits}": np.dtype(f"{sign}int{bits}".lower()).type
-        for sign in ("", "U")
-        for bits in (8, 16, 32, 64)
-    },
-    **{f"FP{bits}": np.dtype(f"float{bits}").type for bits in (16, 32, 64)},
+    "INT8": np.int8,
+    "INT16": np.int16,
+    "INT32": np.int32,
+    "INT64": np.int64,
+    "UINT8": np.uint8,
+    "UINT16": np.uint16,
+    "UINT32": np.uint32,
+    "UINT64": np.uint64,
+    "FP16": np.float16,
+    "FP32": np.float32,
+    "FP64": np.float64,
 }
-"""All datatypes but BYTES, whose elements are texts."""
+"""All datatypes but BYTES, whose elements are strings."""
 
-MAX_DIMS, MAX_TENSORS = 32, 10_000
-"""The most dimensions of an array, and the most arrays in a request."""
+MAX_DIMS = 32
+"""The maximum number of dimensions of an array."""
+
+MAX_TENSORS = 10_000
+"""The maximum number of arrays in a request."""
+
+_JSON_TYPES: dict[str, set[type]] = {"O": {str}, "b": {bool}, "f": {int, float, type(None)}}
+"""The Python types that the elements may have, by the kind of dtype; for other kinds, int."""
 
 JSON_CHUNK = 1 << 14
 """The number of elements that are converted from or to JSON at a time.
@@ -48,17 +60,15 @@ Other threads can run in between.
 
 
 def _require_scalars(parameters: dict[str, Any]) -> dict[str, Any]:
-    """Raise ValueError for the first parameter that is not a scalar. (pydantic would list every
-    one, once for each type.)
+    """Raise ValueError for the first parameter that is not a scalar.
+
+    pydantic would list every such parameter, once for each type.
     """
-    if wrong := next(
-        (
-            name
-            for name, parameter in parameters.items()
-            if not isinstance(parameter, str | int | float)
-        ),
-        None,
-    ):
+    non_scalars = (
+        name for name, value in parameters.items() if not isinstance(value, str | int | float)
+    )
+    wrong = next(non_scalars, None)
+    if wrong:
         raise ValueError(f"{wrong[:80]!r}: expected a text, a number, true or false")
     return parameters
 
@@ -99,8 +109,12 @@ class InferenceBody(BaseModel):
 class InferenceRequest(NamedTuple):
     """A parsed request.
 
-    id: the client's name for it. inputs: arrays by name. outputs: for each requested array, whether
-    to send it as bytes; if empty, all arrays are sent, as bytes if `binary`.
+    Attributes:
+        id: the client's name for it.
+        inputs: arrays by name.
+        parameters: of the request as a whole.
+        outputs: for each requested array, whether to send it as bytes. If empty, all are sent.
+        binary: whether arrays are sent as bytes by default.
     """
 
     id: str | None
@@ -111,41 +125,35 @@ class InferenceRequest(NamedTuple):
 
 
 def parse_request(raw: bytes, json_bytes: str | None) -> InferenceRequest:
-    """Return the request in a body; json_bytes: the value of that header. Raises: Refused."""
-    if json_bytes is not None and not (
-        re.fullmatch("[0-9]{1,18}", json_bytes) and int(json_bytes) <= len(raw)
-    ):
-        raise HttpError(
-            400,
-            f"{JSON_LENGTH_HEADER}: expected the length of the body's JSON part, got "
-            f"{json_bytes[:40]!r}",
-        )
-    cut = len(raw) if json_bytes is None else int(json_bytes)
+    """Return the request in a body. json_bytes: the value of JSON_LENGTH_HEADER, if it was sent.
+
+    Raises: HttpError.
+    """
+    json_length = _json_length(raw, json_bytes)
     try:
-        body = parsing.parse_body(InferenceBody, raw[:cut])
+        body = parsing.parse_body(InferenceBody, raw[:json_length])
     except ValidationError as error:
         first = error.errors(include_url=False, include_input=False, include_context=False)[0]
         where = ".".join(map(str, first["loc"])) or "the body"
         raise HttpError(400, f"{where}: {first['msg'].removeprefix('Value error, ')}") from None
+
     inputs = dict[str, Array]()
-    offset = cut
+    offset = json_length
     for tensor in body.inputs:
         if tensor.name in inputs:
             raise HttpError(400, f"{tensor.name[:80]}: there are two inputs of this name")
         size = tensor.parameters.get("binary_data_size")
         if size is None:
             inputs[tensor.name] = _from_json(tensor)
-        elif type(size) is not int or not 0 <= size <= len(raw) - offset:
+            continue
+        remaining = len(raw) - offset
+        if type(size) is not int or not 0 <= size <= remaining:
             raise HttpError(
-                400,
-                f"{tensor.name}: binary_data_size is {size}, but {len(raw) - offset} bytes are "
-                "left",
+                400, f"{tensor.name}: binary_data_size is {size}, but {remaining} bytes are left"
             )
-        else:
-            inputs[tensor.name], offset = (
-                _from_bytes(tensor, raw[offset : offset + size]),
-                offset + size,
-            )
+        inputs[tensor.name] = _from_bytes(tensor, raw[offset : offset + size])
+        offset += size
+
     parameters = dict(body.parameters)
     binary = bool(parameters.pop("binary_data_output", False))
     outputs = {
@@ -154,11 +162,24 @@ def parse_request(raw: bytes, json_bytes: str | None) -> InferenceRequest:
     return InferenceRequest(body.id, inputs, parameters, outputs, binary)
 
 
+def _json_length(raw: bytes, header: str | None) -> int:
+    """Return the length of a body's JSON part. Raises: HttpError for an invalid header."""
+    if header is None:
+        return len(raw)
+    if not re.fullmatch("[0-9]{1,18}", header) or int(header) > len(raw):
+        raise HttpError(
+            400,
+            f"{JSON_LENGTH_HEADER}: expected the length of the body's JSON part, got "
+            f"{header[:40]!r}",
+        )
+    return int(header)
+
+
 def _from_json(tensor: InputTensor) -> Array:
     if tensor.data is None:
         raise HttpError(400, f"{tensor.name}: has neither data nor binary_data_size")
     try:
-        return _array(_flatten(tensor.data), tensor).reshape(tensor.shape)
+        return _to_array(_flatten(tensor.data), tensor).reshape(tensor.shape)
     except (ValueError, OverflowError):
         raise HttpError(
             400, f"{tensor.name}: data is not an array of {tensor.datatype} of shape {tensor.shape}"
@@ -168,11 +189,11 @@ def _from_json(tensor: InputTensor) -> Array:
 def _flatten(data: list[Any]) -> list[Any]:
     """Return the elements of nested lists, row by row.
 
-    Raises: ValueError if the lists are no array.
+    Raises: ValueError if the lists are ragged or too deep.
     """
     for _ in range(MAX_DIMS):
         lengths = {len(element) if isinstance(element, list) else None for element in data}
-        if lengths <= {None}:
+        if lengths <= {None}:  # no lists are left
             return data
         if len(lengths) > 1:
             break
@@ -180,17 +201,17 @@ def _flatten(data: list[Any]) -> list[Any]:
     raise ValueError
 
 
-def _array(data: list[Any], tensor: InputTensor) -> Array:
+def _to_array(data: list[Any], tensor: InputTensor) -> Array:
     """Return elements in the tensor's datatype; null is NaN, a missing number.
 
-    Raises: ValueError, OverflowError if that changes more than digits.
+    Raises: ValueError, OverflowError if the conversion would do more than round.
     """
     dtype = np.dtype(object if tensor.datatype == "BYTES" else _dtype(tensor))
-    kinds: dict[str, set[type]] = {"O": {str}, "b": {bool}, "f": {int, float, type(None)}}
+    allowed_types = _JSON_TYPES.get(dtype.kind, {int})
     array = np.empty(len(data), dtype)
     for start in range(0, len(data), JSON_CHUNK):
         chunk = data[start : start + JSON_CHUNK]
-        if not {*map(type, chunk)} <= kinds.get(dtype.kind, {int}):
+        if not allowed_types.issuperset(map(type, chunk)):
             raise ValueError
         with np.errstate(over="ignore"):
             array[start : start + JSON_CHUNK] = np.array(chunk, dtype)
@@ -207,27 +228,24 @@ def _from_bytes(tensor: InputTensor, raw: bytes) -> Array:
             array = np.frombuffer(raw, np.dtype(_dtype(tensor)).newbyteorder("<"))
         return array.reshape(tensor.shape)
     except (ValueError, struct.error):
-        size = (
-            ""
-            if tensor.datatype == "BYTES"
-            else f"{math.prod(tensor.shape) * np.dtype(_dtype(tensor)).itemsize} bytes for "
-        )
-        raise HttpError(
-            400,
-            f"{tensor.name}: expected {size}{tensor.datatype} of shape {tensor.shape}, got "
-            f"{len(raw)} bytes",
-        ) from None
+        expected = f"{tensor.datatype} of shape {tensor.shape}"
+        if tensor.datatype != "BYTES":
+            size = math.prod(tensor.shape) * np.dtype(_dtype(tensor)).itemsize
+            expected = f"{size} bytes for {expected}"
+        raise HttpError(400, f"{tensor.name}: expected {expected}, got {len(raw)} bytes") from None
 
 
 def _decode_strings(raw: bytes) -> Sequence[str]:
+    """Return the strings of a BYTES tensor, which each follow their length as a u32."""
     strings = []
     offset = 0
     while offset < len(raw):
         (length,) = struct.unpack_from("<I", raw, offset)
-        if offset + 4 + length > len(raw):
+        start = offset + 4
+        offset = start + length
+        if offset > len(raw):
             raise ValueError
-        strings.append(raw[offset + 4 : offset + 4 + length].decode("utf-8", "replace"))
-        offset += 4 + length
+        strings.append(raw[start:offset].decode("utf-8", "replace"))
     return strings
 
 
@@ -249,27 +267,24 @@ def datatype(x: Array) -> str:
 def check_outputs(
     request: InferenceRequest, metadata: Sequence[Mapping[str, Any]], rows: int, max_bytes: int
 ) -> None:
-    """Raise HttpError for an unknown output, or if the response's arrays would be larger than
-    `max_bytes`.
+    """Raise HttpError for an unknown output, or if the response's arrays would exceed `max_bytes`.
 
     metadata: of the model's outputs, which have a row for each of the request's rows.
     """
     names = [output["name"] for output in metadata]
-    if unknown := next((name for name in request.outputs if name not in names), None):
+    unknown = next((name for name in request.outputs if name not in names), None)
+    if unknown:
         raise HttpError(400, f"there is no output {unknown[:80]!r}, but {', '.join(names)}")
-    requested = [output for output in metadata if output["name"] in (request.outputs or names)]
-    size = rows * sum(
-        math.prod(output["shape"][1:])
-        * np.dtype(DATATYPES.get(output["datatype"], object)).itemsize
-        for output in requested
-    )
+    size = 0
+    for output in metadata:
+        if not request.outputs or output["name"] in request.outputs:
+            itemsize = np.dtype(DATATYPES.get(output["datatype"], object)).itemsize
+            size += rows * math.prod(output["shape"][1:]) * itemsize
     if size > max_bytes:
-        problem = (
-            f"{counted(rows, 'row')} make an answer of {size:,} bytes, and {max_bytes:,} is the "
-            "most"
-        )
         raise HttpError(
-            413, f"{problem}; ask for fewer rows at once, or name the outputs that you need"
+            413,
+            f"{counted(rows, 'row')} make an answer of {size:,} bytes, and the limit is "
+            f"{max_bytes:,}; ask for fewer rows at once, or name the outputs that you need",
         )
 
 
@@ -301,21 +316,20 @@ def response_chunks(
     """
     requested = request.outputs or dict.fromkeys(outputs, request.binary)
     if any(x.dtype.kind == "f" and not np.isfinite(x).all() for x in outputs.values()):
-        # a label would be arbitrary
+        # A label would be arbitrary.
         raise HttpError(
             400,
             "the model has no answer to these rows: its scores are not finite. Are their numbers "
             "far too large?",
         )
     body: dict[str, Any] = {"model_name": model, "model_version": version}
-    body |= {"id": request.id} if request.id is not None else {}
-    body |= {"parameters": parameters} if parameters else {}
+    if request.id is not None:
+        body["id"] = request.id
+    if parameters:
+        body["parameters"] = parameters
     binary_parts = {name: _to_bytes(outputs[name]) for name, binary in requested.items() if binary}
-    head = _json_chunks(
-        body,
-        {name: outputs[name] for name in requested},
-        {name: len(raw) for name, raw in binary_parts.items()},
-    )
+    binary_sizes = {name: len(raw) for name, raw in binary_parts.items()}
+    head = _json_chunks(body, {name: outputs[name] for name in requested}, binary_sizes)
     if not binary_parts:
         return head, None
     json_part = b"".join(head)
@@ -323,23 +337,27 @@ def response_chunks(
 
 
 def _json_chunks(
-    body: Mapping[str, Any], outputs: Mapping[str, Array], binary: Mapping[str, int]
+    body: Mapping[str, Any], outputs: Mapping[str, Array], binary_sizes: Mapping[str, int]
 ) -> Iterator[bytes]:
-    """Yield the JSON part of a response in chunks: a list of all elements would take many times an
-    array's memory.
+    """Yield the JSON part of a response in chunks.
 
-    binary: the sizes of the arrays that follow as bytes.
+    A list of all elements would take many times an array's memory.
+
+    binary_sizes: of the arrays that follow as bytes.
     """
-    prefix = json.dumps(body)[:-1] + ', "outputs": ['
+    prefix = json.dumps(body).removesuffix("}") + ', "outputs": ['
     for name, x in outputs.items():
         entry: dict[str, Any] = {"name": name, "datatype": datatype(x), "shape": [*x.shape]}
-        if name in binary:
-            yield f"{prefix}{json.dumps(entry | {'parameters': {'binary_data_size': binary[name]}})}".encode()
+        if name in binary_sizes:
+            entry["parameters"] = {"binary_data_size": binary_sizes[name]}
+            yield (prefix + json.dumps(entry)).encode()
         else:
+            yield (prefix + json.dumps(entry).removesuffix("}") + ', "data": [').encode()
             flat = x.reshape(-1)
-            yield f'{prefix}{json.dumps(entry)[:-1]}, "data": ['.encode()
             for offset in range(0, len(flat), JSON_CHUNK):
-                yield f"{', ' if offset else ''}{json.dumps(flat[offset : offset + JSON_CHUNK].tolist())[1:-1]}".encode()
+                separator = ", " if offset else ""
+                json_list = json.dumps(flat[offset : offset + JSON_CHUNK].tolist())
+                yield (separator + json_list[1:-1]).encode()
             yield b"]}"
         prefix = ", "
     yield b"]}"
@@ -348,6 +366,5 @@ def _json_chunks(
 def _to_bytes(x: Array) -> bytes:
     if x.dtype != object:
         return np.ascontiguousarray(x).astype(x.dtype.newbyteorder("<")).tobytes()
-    return b"".join(
-        struct.pack("<I", len(text)) + text for text in (element.encode() for element in x.flat)
-    )
+    encoded = (element.encode() for element in x.flat)
+    return b"".join(struct.pack("<I", len(text)) + text for text in encoded)

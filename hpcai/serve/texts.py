@@ -1,6 +1,4 @@
-"""Converts a client's request for texts into the engine's requests for tokens, and the engine's
-tokens into text.
-"""
+"""Tokenizes a client's request for the engine, and detokenizes the engine's outputs."""
 
 from __future__ import annotations
 
@@ -22,18 +20,23 @@ CHARACTERS_PER_TOKEN = 6
 """More than ordinary text has on average, so a prompt that fits is usually tokenized only once."""
 
 CUT_TOKENS = 1024
-"""A bound on how many more tokens a text's beginning has than the whole text.
+"""A bound on how many more tokens a prefix of a text can have than the whole text.
 
-Only the words at the cut are split otherwise.
+Only the words at the cut are tokenized differently.
 """
 
 
 class LanguageModel(NamedTuple):
     """A language model as the HTTP routes see it.
 
-    context: the most tokens of a prompt and its output. make_request(prompt, max_tokens, body,
-    seed): returns a request for the engine. template: None for a model that cannot chat. aliases:
-    other names to which it answers.
+    Attributes:
+        name: of the model.
+        version: of the model.
+        tokens: its tokenizer.
+        context: the maximum number of tokens of a prompt and its output.
+        make_request: make_request(prompt, max_tokens, body, seed) returns a request for the engine.
+        template: None for a model that cannot chat.
+        aliases: other names to which it answers.
     """
 
     name: str
@@ -46,9 +49,7 @@ class LanguageModel(NamedTuple):
 
 
 class Generation(NamedTuple):
-    """A submitted request: its ticket, a detokenizer for each text, and the number of tokens in its
-    prompts.
-    """
+    """A submitted request: its ticket, a detokenizer for each text, and its prompts' length."""
 
     ticket: Ticket
     detokenizers: list[_Detokenizer]
@@ -58,10 +59,12 @@ class Generation(NamedTuple):
 class TokenizedRequest(NamedTuple):
     """A request that is ready for the engine.
 
-    requests: one for each text. prompts: for each text the tokens that it continues; none in a
-    chat. stops: the stop sequences.
-    prompt_tokens: the number of tokens in the requests' prompts. hidden: the tokens that the texts
-    leave out.
+    Attributes:
+        requests: one for each text.
+        prompts: for each text the tokens that it continues; none in a chat.
+        stops: the stop sequences.
+        prompt_tokens: the number of tokens in the requests' prompts.
+        hidden: the tokens that the texts leave out.
     """
 
     requests: list[Any]
@@ -77,43 +80,39 @@ def tokenize(model: LanguageModel, body: CompletionRequest) -> TokenizedRequest:
     Raises: HttpError.
     """
     choices = completions.choices(body)
-    per_prompt = body.n or 1
-    prompts = [_prompt_tokens(model, choice.prompt, body) for choice in choices[::per_prompt]]
-    max_tokens = [body.max_tokens or _room(model, prompt) for prompt in prompts]
-    requests = [
-        model.make_request(prompts[i // per_prompt], max_tokens[i // per_prompt], body, choice.seed)
-        for i, choice in enumerate(choices)
-    ]
-    hidden = model.tokens.special if body.skip_special_tokens else frozenset[int]()
+    n = body.n or 1
+    distinct_prompts = [_prompt_tokens(model, choice.prompt, body) for choice in choices[::n]]
+    prompts = [prompt for prompt in distinct_prompts for _ in range(n)]
+    requests = []
+    for prompt, choice in zip(prompts, choices, strict=True):
+        max_tokens = body.max_tokens or _room(model, prompt)
+        requests.append(model.make_request(prompt, max_tokens, body, choice.seed))
     return TokenizedRequest(
         requests,
-        [prompt for prompt in prompts for _ in range(per_prompt)],
-        completions.stops(body),
-        sum(map(len, prompts)),
-        hidden,
+        prompts,
+        stops=completions.stops(body),
+        prompt_tokens=sum(map(len, distinct_prompts)),
+        hidden=model.tokens.special if body.skip_special_tokens else frozenset(),
     )
 
 
 def submit(mailbox: Mailbox, model: LanguageModel, tokenized: TokenizedRequest) -> Generation:
     """Submit a request to the engine. Raises: HttpError."""
     ticket = mailbox.submit(tokenized.requests)
-    return Generation(
-        ticket,
-        [
-            _Detokenizer(model.tokens, prompt, tokenized.stops, tokenized.hidden)
-            for prompt in tokenized.prompts
-        ],
-        tokenized.prompt_tokens,
-    )
+    detokenizers = [
+        _Detokenizer(model.tokens, prompt, tokenized.stops, tokenized.hidden)
+        for prompt in tokenized.prompts
+    ]
+    return Generation(ticket, detokenizers, tokenized.prompt_tokens)
 
 
 def encode_prompt(model: LanguageModel, field: str, text: str) -> tuple[int, ...]:
     """Return the tokens of a text.
 
-    A long text is tried in growing beginnings, so a refusal costs in proportion to the context.
+    A long text is tried in growing prefixes, so a refusal costs time in proportion to the context.
 
     field: of the request, for the error.
-    Raises: HttpError if a beginning is already too long; UsageError.
+    Raises: HttpError if a prefix is already too long; UsageError.
     """
     limit = model.context + CUT_TOKENS
     length = CHARACTERS_PER_TOKEN * limit
@@ -148,10 +147,12 @@ def _prompt_tokens(
             f"context of {model.context}"
         )
         raise context_exceeded(problem, "max_tokens" if room > 0 else "prompt")
-    if wrong := next((token for token in prompt if not 0 <= token < model.tokens.size), None):
-        raise HttpError(
-            400, f"prompt: token {wrong} is not between 0 and {model.tokens.size - 1}", "prompt"
-        )
+    vocabulary = model.tokens.size
+    for token in prompt:
+        if not 0 <= token < vocabulary:
+            raise HttpError(
+                400, f"prompt: token {token} is not between 0 and {vocabulary - 1}", "prompt"
+            )
     return tuple(prompt)
 
 
@@ -188,8 +189,8 @@ class _Detokenizer:
         self._hidden = hidden
         self._decoder = tokens.decoder(prompt)
         self._checker = StopChecker(stops)
-        self.count = 0
-        self._length = 0
+        self.count = 0  # of tokens
+        self._length = 0  # in characters
         self._previous = tuple(prompt[-PROMPT_TAIL:])
 
     def add(self, index: int, output: Any) -> CompletionChunk:
@@ -198,33 +199,34 @@ class _Detokenizer:
         start = self._length
         ended = output.ended
         if ended == "stop" or output.token in self._hidden:
-            # a token that ends the text is no part of it
+            # A token that ends the text is no part of it.
             decoded = self._tokens.decode([output.token])
             text = ""
         else:
             decoded = self._decoder.add(output.token)
             text = self._checker.add(decoded)
             self._length = start + len(decoded)
-        if ended:
+        if ended:  # flush an incomplete character
             text += self._checker.add(self._decoder.end())
         if self._checker.stopped:
             ended = "stop"
         elif ended:
             text += self._checker.end()
+
         likeliest = [(self._text_of(token), logprob) for token, logprob in output.likeliest]
         if likeliest and output.token not in self._hidden:
             self._previous = (*self._previous, output.token)[-PROMPT_TAIL:]
         return CompletionChunk(
-            index,
-            text,
-            [decoded],
-            [output.logprob],
-            [start],
-            ended,
-            [likeliest] if likeliest else (),
+            choice=index,
+            text=text,
+            tokens=[decoded],
+            logprobs=[output.logprob],
+            offsets=[start],
+            ended=ended,
+            likeliest=[likeliest] if likeliest else (),
         )
 
     def _text_of(self, token: int) -> str:
-        """Return the text that a token would have at this place, with its leading blank."""
+        """Return the text that a token would have at this position, with its leading space."""
         decoder = self._tokens.decoder(self._previous)
         return decoder.add(token) + decoder.end()

@@ -40,18 +40,16 @@ from hpcai.serve.texts import Generation, LanguageModel, TokenizedRequest
 BINARY_EXTENSION = "binary_tensor_data"
 
 MAX_WARNING_LENGTH = 1000
-"""The most characters of a warning in a response."""
+"""The maximum number of characters of a warning in a response."""
 
 IGNORED_PARAMETERS = ("priority", "timeout")
 """Parameters of Triton's clients for queues that this server does not have."""
 
 LARGE_BODY_BYTES = 1 << 16
-"""Bodies of this size or more are read on a thread of their own, so that other requests are
-answered meanwhile.
-"""
+"""Bodies of this size or more are parsed on a separate thread, so that other requests go on."""
 
 LARGE_ANSWER_LOGPROBS = 1 << 10
-"""An answer with more log probabilities is formatted on that thread too."""
+"""A response with more log probabilities is formatted on that thread too."""
 
 OPENAI_ROUTES = "/v1/models, /v1/completions and /v1/chat/completions"
 TEXT_INPUTS = [tensor_metadata("text_input", "BYTES", -1)]
@@ -71,7 +69,8 @@ class ServerMetrics:
     """The metrics of one server."""
 
     def __init__(self, mailbox: Mailbox):
-        exposition = self._exposition = Exposition(SERVING)
+        exposition = Exposition(SERVING)
+        self._exposition = exposition
         self.first_token = exposition.of("hpcai_first_token_seconds")
         self.prompt_tokens = exposition.of("hpcai_prompt_tokens_total")
         self.generated_tokens = exposition.of("hpcai_generated_tokens_total")
@@ -99,19 +98,22 @@ class ServerMetrics:
 
 
 class Routes:
-    """The route handlers.
+    """The route handlers. Their names and docstrings appear in /openapi.json.
 
-    mailbox: takes their requests, and has the served model. max_response_bytes: the limit for a
-    response's arrays.
+    Args:
+        mailbox: takes their requests, and has the served model.
+        max_response_bytes: the limit for a response's arrays.
     """
 
     def __init__(self, mailbox: Mailbox, max_response_bytes: int):
         self.mailbox = mailbox
         self.max_response_bytes = max_response_bytes
         self.metrics = ServerMetrics(mailbox)
-        self.began = int(time.time())
-        self._large = ThreadPoolExecutor(1, "hpcai large")  # one at a time, to bound memory
-        self._small = ThreadPoolExecutor(4, "hpcai small")
+        self.created = int(time.time())
+        self._large_executor = ThreadPoolExecutor(
+            1, "hpcai large"
+        )  # one at a time, to bound memory
+        self._small_executor = ThreadPoolExecutor(4, "hpcai small")
 
     # Health, the page, metrics.
 
@@ -121,7 +123,8 @@ class Routes:
 
     async def ready(self) -> Response:
         """Say whether all ranks compute."""
-        if reason := self.mailbox.why_not_ready():
+        reason = self.mailbox.why_not_ready()
+        if reason:
             raise unavailable(reason)
         return JSONResponse({"ready": True})
 
@@ -147,9 +150,10 @@ class Routes:
 
     def _model_card(self) -> dict[str, Any]:
         model = self.mailbox.model
-        card = {"id": model.name, "object": "model", "created": self.began, "owned_by": "hpcai"}
-        chats = isinstance(model, LanguageModel) and model.template is not None
-        return card | ({"max_model_len": model.context, "chat": True} if chats else {})
+        card = {"id": model.name, "object": "model", "created": self.created, "owned_by": "hpcai"}
+        if isinstance(model, LanguageModel) and model.template is not None:
+            card |= {"max_model_len": model.context, "chat": True}
+        return card
 
     def _find_model(self, name: str, version: str | None = None) -> Any:
         """Return the model. Raises: HttpError if it has another name or version."""
@@ -173,7 +177,9 @@ class Routes:
         """Call a function, on another thread if its work is large."""
         if not is_large:
             return function(*arguments)
-        return await asyncio.get_running_loop().run_in_executor(self._large, function, *arguments)
+        return await asyncio.get_running_loop().run_in_executor(
+            self._large_executor, function, *arguments
+        )
 
     async def _tokenize(
         self, body_bytes: int, function: Callable[..., Any], *arguments: Any
@@ -182,7 +188,7 @@ class Routes:
 
         Small bodies do not wait for large ones.
         """
-        executor = self._small if body_bytes < LARGE_BODY_BYTES else self._large
+        executor = self._small_executor if body_bytes < LARGE_BODY_BYTES else self._large_executor
         return await asyncio.get_running_loop().run_in_executor(executor, function, *arguments)
 
     def _language_model(self, name: str) -> LanguageModel:
@@ -211,20 +217,15 @@ class Routes:
         """Generate texts that continue prompts."""
         raw = await request.body()
         model, body, tokenized = await self._tokenize(len(raw), self._read_completion, raw)
-        return await self._respond(
-            request,
-            body,
-            texts.submit(self.mailbox, model, tokenized),
-            CompletionReply(body.model, body),
-        )
+        generation = texts.submit(self.mailbox, model, tokenized)
+        return await self._respond(request, body, generation, CompletionReply(body.model, body))
 
     async def chat(self, request: Request) -> Response:
         """Generate the next message of a conversation."""
         raw = await request.body()
         model, body, tokenized = await self._tokenize(len(raw), self._read_chat, raw)
-        return await self._respond(
-            request, body, texts.submit(self.mailbox, model, tokenized), ChatReply(body.model, body)
-        )
+        generation = texts.submit(self.mailbox, model, tokenized)
+        return await self._respond(request, body, generation, ChatReply(body.model, body))
 
     async def _respond(
         self,
@@ -236,14 +237,14 @@ class Routes:
         self.metrics.prompt_tokens.inc(generation.prompt_tokens)
         if body.stream:
             events = self._events(request, body, generation, reply)
-            # an error before the first event still gets its HTTP status
+            # An error before the first event still gets its HTTP status.
             first = await anext(events)
             return StreamingResponse(_prepend(first, events), media_type="text/event-stream")
         choices = await self._collect(request, generation)
         logprobs = sum(1 + sum(map(len, chunk.likeliest)) for chunks in choices for chunk in chunks)
-        content = await self._offload(
-            logprobs > LARGE_ANSWER_LOGPROBS, _whole_answer, reply, choices, self._usage(generation)
-        )
+        is_large = logprobs > LARGE_ANSWER_LOGPROBS
+        usage = self._usage(generation)
+        content = await self._offload(is_large, _encode_response, reply, choices, usage)
         return Response(content, media_type="application/json")
 
     async def _collect(
@@ -257,11 +258,13 @@ class Routes:
         return by_choice
 
     async def _chunks(self, generation: Generation) -> AsyncIterator[CompletionChunk]:
-        began = time.perf_counter()
+        """Yield the chunks of a generation, and record its metrics."""
+        start = time.perf_counter()
+        is_first = True
         async for chunk in texts.stream_chunks(self.mailbox, generation):
-            if began:
-                self.metrics.first_token.observe(time.perf_counter() - began)
-                began = 0.0
+            if is_first:
+                self.metrics.first_token.observe(time.perf_counter() - start)
+                is_first = False
             self.metrics.generated_tokens.inc()
             yield chunk
 
@@ -272,33 +275,31 @@ class Routes:
         generation: Generation,
         reply: CompletionReply | ChatReply,
     ) -> AsyncIterator[str]:
-        """Yield server-sent events: chunks of texts as they come, the usage if requested, and then
-        the end or an error.
+        """Yield server-sent events: the chunks, the usage if requested, then the end or an error.
 
         Raises: HttpError, before the first chunk.
         """
-        begun = False
+        has_started = False
         with_usage = body.stream_options is not None and body.stream_options.include_usage
         try:
             with self._cancel_on_disconnect(request, generation.ticket):
                 async for chunk in self._chunks(generation):
+                    # Some tokens have no text yet.
                     if chunk.text or chunk.ended or reply.with_logprobs:
-                        # some tokens have no text yet
-                        begun = True
+                        has_started = True
                         yield "".join(map(_event, reply.events(chunk)))
             if with_usage:
                 yield _event(reply.format([]) | {"usage": self._usage(generation)})
             yield "data: [DONE]\n\n"
         except HttpError as error:
-            if not begun:
+            if not has_started:
                 raise
-            yield f"data: {middleware.error_response('/v1/', error)[2].decode()}\n\n"
+            _, _, error_body = middleware.error_response("/v1/", error)
+            yield f"data: {error_body.decode()}\n\n"
 
     def _usage(self, generation: Generation) -> dict[str, int]:
-        return completions.usage(
-            generation.prompt_tokens,
-            sum(detokenizer.count for detokenizer in generation.detokenizers),
-        )
+        completion_tokens = sum(detokenizer.count for detokenizer in generation.detokenizers)
+        return completions.usage(generation.prompt_tokens, completion_tokens)
 
     @contextlib.contextmanager
     def _cancel_on_disconnect(self, request: Request, ticket: Ticket) -> Iterator[None]:
@@ -309,11 +310,11 @@ class Routes:
                 pass
             self.mailbox.cancel(ticket, HttpError(499, "the client has left"))
 
-        watching = asyncio.create_task(watch())
+        watcher = asyncio.create_task(watch())
         try:
             yield
         finally:
-            watching.cancel()
+            watcher.cancel()
             self.mailbox.cancel(ticket)
 
     # The Open Inference Protocol.
@@ -325,20 +326,13 @@ class Routes:
     async def about(self, name: str, version: str | None = None) -> Any:
         """Describe the model, with the arrays that it takes and gives."""
         model = self._find_model(name, version)
-        inputs, outputs = (
-            (TEXT_INPUTS, TEXT_OUTPUTS)
-            if isinstance(model, LanguageModel)
-            else (model.inputs, model.outputs)
-        )
-        metadata = {
-            "name": name,
-            "versions": [model.version],
-            "platform": "hpcai",
-            "inputs": inputs,
-            "outputs": outputs,
-        }
-        classes = () if isinstance(model, LanguageModel) else model.classes
-        return metadata | ({"properties": {"classes": json.dumps([*classes])}} if classes else {})
+        metadata: dict[str, Any] = {"name": name, "versions": [model.version], "platform": "hpcai"}
+        if isinstance(model, LanguageModel):
+            return metadata | {"inputs": TEXT_INPUTS, "outputs": TEXT_OUTPUTS}
+        metadata |= {"inputs": model.inputs, "outputs": model.outputs}
+        if model.classes:
+            metadata["properties"] = {"classes": json.dumps([*model.classes])}
+        return metadata
 
     async def model_ready(self, name: str, version: str | None = None) -> Response:
         """Say whether the model answers."""
@@ -349,39 +343,40 @@ class Routes:
         """Compute outputs from inputs."""
         raw = await request.body()
         is_large = len(raw) >= LARGE_BODY_BYTES
-        parsed = await self._offload(
-            is_large, tensors.parse_request, raw, request.headers.get(tensors.JSON_LENGTH_HEADER)
-        )
+        json_header = request.headers.get(tensors.JSON_LENGTH_HEADER)
+        parsed = await self._offload(is_large, tensors.parse_request, raw, json_header)
         model = self._find_model(name, version)
+
         if isinstance(model, LanguageModel):
             tokenized = await self._tokenize(len(raw), _read_prompts, model, parsed)
-            remarks = dict[str, str]()
+            parameters = dict[str, str]()
             tensors.check_outputs(parsed, TEXT_OUTPUTS, 0, self.max_response_bytes)
             outputs = await self._infer_texts(request, model, tokenized)
         else:
-            rows, remarks = await self._offload(is_large, _read_rows, model, parsed)
+            rows, parameters = await self._offload(is_large, _read_rows, model, parsed)
             tensors.check_outputs(parsed, model.outputs, len(rows), self.max_response_bytes)
             outputs = await self._infer_rows(request, rows, parsed.outputs)
+
         is_long = sum(x.size for x in outputs.values()) > tensors.JSON_CHUNK
-        chunks, length = await self._offload(
-            is_long, tensors.response_chunks, name, model.version, parsed, outputs, remarks
+        chunks, json_length = await self._offload(
+            is_long, tensors.response_chunks, name, model.version, parsed, outputs, parameters
         )
-        kind = "application/json" if length is None else "application/octet-stream"
-        headers = {} if length is None else {tensors.JSON_LENGTH_HEADER: str(length)}
-        if is_long:
-            # it produces the chunks on other threads
-            return StreamingResponse(chunks, media_type=kind, headers=headers)
-        return Response(b"".join(chunks), media_type=kind, headers=headers)
+        if json_length is None:
+            media_type = "application/json"
+            headers = {}
+        else:
+            media_type = "application/octet-stream"
+            headers = {tensors.JSON_LENGTH_HEADER: str(json_length)}
+        if is_long:  # a StreamingResponse produces the chunks on other threads
+            return StreamingResponse(chunks, media_type=media_type, headers=headers)
+        return Response(b"".join(chunks), media_type=media_type, headers=headers)
 
     async def _infer_texts(
         self, request: Request, model: LanguageModel, tokenized: TokenizedRequest
     ) -> dict[str, Any]:
         choices = await self._collect(request, texts.submit(self.mailbox, model, tokenized))
-        return {
-            "text_output": np.array(
-                ["".join(chunk.text for chunk in chunks) for chunks in choices], object
-            )
-        }
+        generated = ["".join(chunk.text for chunk in chunks) for chunks in choices]
+        return {"text_output": np.array(generated, object)}
 
     async def _infer_rows(
         self, request: Request, rows: Array, outputs: Collection[str]
@@ -394,20 +389,22 @@ class Routes:
         return output.outputs
 
 
-def _whole_answer(
+def _encode_response(
     reply: CompletionReply | ChatReply, choices: list[list[CompletionChunk]], usage: dict[str, int]
 ) -> bytes:
-    """Return the JSON of an answer that is not streamed.
+    """Return the JSON of a response that is not streamed.
 
     It is encoded one text at a time, since encoding holds the GIL.
     """
     encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
     head = reply.format([]) | {"usage": usage}
     del head["choices"]
-    encoded = [
-        encode(reply.format([completions.join_chunks(chunks)])["choices"][0]) for chunks in choices
-    ]
-    return f'{encode(head)[:-1]},"choices":[{",".join(encoded)}]}}'.encode()
+    encoded_choices = []
+    for chunks in choices:
+        [choice] = reply.format([completions.join_chunks(chunks)])["choices"]
+        encoded_choices.append(encode(choice))
+    opening = encode(head).removesuffix("}")
+    return (opening + ',"choices":[' + ",".join(encoded_choices) + "]}").encode()
 
 
 def _read_prompts(model: LanguageModel, request: tensors.InferenceRequest) -> TokenizedRequest:
@@ -417,22 +414,21 @@ def _read_prompts(model: LanguageModel, request: tensors.InferenceRequest) -> To
     fields = {
         name: value for name, value in request.parameters.items() if name not in IGNORED_PARAMETERS
     }
-    body = completions.parse_request(
-        json.dumps({**fields, "model": model.name, "prompt": [*prompts.flat]}).encode()
-    )
+    fields |= {"model": model.name, "prompt": [*prompts.flat]}
+    body = completions.parse_request(json.dumps(fields).encode())
     return texts.tokenize(model, body)
 
 
 def _read_rows(model: RowModel, request: tensors.InferenceRequest) -> tuple[Array, dict[str, str]]:
-    """Return the rows, and the response's parameters: a warning if there are categories that the
-    training data did not have.
-    """
+    """Return the rows, and the response's parameters, which warn of unseen categories."""
     try:
         rows = model.read(request.inputs)
     except DataError as error:
         raise HttpError(400, str(error)) from None
     warnings = unseen_warnings(model.unseen(request.inputs))
-    return rows, {"warning": "; ".join(warnings)[:MAX_WARNING_LENGTH]} if warnings else {}
+    if not warnings:
+        return rows, {}
+    return rows, {"warning": "; ".join(warnings)[:MAX_WARNING_LENGTH]}
 
 
 async def _prepend(first: str, rest: AsyncIterator[str]) -> AsyncIterator[str]:
@@ -459,17 +455,14 @@ async def _handle_no_route(request: Request, error: Exception) -> Response:
     status = getattr(error, "status_code", 404)
     path = request.url.path
     methods = (getattr(error, "headers", None) or {}).get("Allow", "")
-    allow = (
-        {"Allow": f"{methods}{', HEAD' if methods == 'GET' else ''}, OPTIONS"} if methods else {}
-    )
+    if methods == "GET":
+        methods += ", HEAD"
+    allow = {"Allow": f"{methods}, OPTIONS"} if methods else {}
     if request.method == "OPTIONS" and allow:
         return Response(status_code=204, headers=allow)
-    hint = (
-        f"; of OpenAI's API there are {OPENAI_ROUTES}"
-        if path.startswith("/v1/") and status == 404
-        else ""
-    )
-    message = f"{request.method} {path[:200]}: {getattr(error, 'detail', error)}{hint}"
+    message = f"{request.method} {path[:200]}: {getattr(error, 'detail', error)}"
+    if path.startswith("/v1/") and status == 404:
+        message += f"; of OpenAI's API there are {OPENAI_ROUTES}"
     response = await _handle_http_error(request, HttpError(status, message))
     response.headers.update(allow)
     return response
@@ -477,9 +470,8 @@ async def _handle_no_route(request: Request, error: Exception) -> Response:
 
 async def _handle_crash(request: Request, error: Exception) -> Response:
     """Handle an unexpected exception. The log has the traceback."""
-    return await _handle_http_error(
-        request, HttpError(500, f"the server failed: {type(error).__name__}: {one_line(error)}")
-    )
+    message = f"the server failed: {type(error).__name__}: {one_line(error)}"
+    return await _handle_http_error(request, HttpError(500, message))
 
 
 def app(
@@ -506,10 +498,8 @@ def app(
     api.get("/v2/", include_in_schema=False)(routes.server)
     api.get("/v2/health/live")(routes.live)
     api.get("/v2/health/ready")(routes.ready)
-    for path in (
-        "/v2/models/{name:hpcai_model}",
-        "/v2/models/{name:hpcai_model}/versions/{version}",
-    ):
+    model_path = "/v2/models/{name:hpcai_model}"
+    for path in (model_path, model_path + "/versions/{version}"):
         api.get(path)(routes.about)
         api.get(f"{path}/ready")(routes.model_ready)
         api.post(f"{path}/infer")(routes.infer)

@@ -99,7 +99,7 @@ def _break_even_density(weight: Array) -> float:
     """Return the highest of DENSITIES at which the sparse kernel is faster for this shape, or 0."""
     for density in DENSITIES:
         is_kept = np.random.default_rng(0).random(weight.shape) < density
-        if _speedup(is_kept.astype(np.float32)) > 1:
+        if _speedup(np.asarray(is_kept, np.float32)) > 1:
             return density
     return 0.0
 

@@ -33,7 +33,7 @@ LOST = "a rank is lost"
 
 class Request(NamedTuple):
     prompt: tuple[int, ...]
-    most: int
+    max_tokens: int
     seed: int
     version: str = ""
 
@@ -51,8 +51,8 @@ def letter(prompt, seed, i):
     return 97 + zlib.crc32(bytes(prompt) + f"{seed} {i}".encode()) % 26
 
 
-def expected(prompt, seed, most):
-    return bytes(letter(prompt.encode(), seed, i) for i in range(most)).decode()
+def expected(prompt, seed, max_tokens):
+    return bytes(letter(prompt.encode(), seed, i) for i in range(max_tokens)).decode()
 
 
 class Engine:
@@ -92,7 +92,7 @@ class Engine:
         self.mesh.world.allreduce(self.met)
         outputs = []
         for id, (request, generated) in list(self.requests.items())[:SLOTS]:
-            ended = "length" if generated + 1 == request.most else ""
+            ended = "length" if generated + 1 == request.max_tokens else ""
             outputs.append(
                 TokenOutput(id, letter(request.prompt, request.seed, generated), ended, -1.5)
             )
@@ -125,8 +125,8 @@ def load(path, mesh):
         )
         return ServedModel(RowEngine(lambda x: {"double": 2 * x.astype(np.float32)}), about, inputs)
 
-    def ask(prompt, most, body, seed):
-        return Request(prompt, most, seed)
+    def ask(prompt, max_tokens, body, seed):
+        return Request(prompt, max_tokens, seed)
 
     return ServedModel(
         Engine(mesh),

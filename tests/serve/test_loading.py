@@ -79,7 +79,7 @@ def test_a_request_for_a_table_names_its_columns(tmp_path):
     assert not about.unseen({"size": np.ones(3), "colour": colours[:3]})
     assert about.classes == ["ash", "elm", "oak"]
     for wrong, words in (
-        ({"size": [1.0]}, "no column 'color'"),
+        ({"size": [1.0]}, "no column 'colour'"),
         ({"size": [1.0], "colour": colours[:1], "x": [1]}, "no column 'x'"),
         ({"size": [1.0], "colour": colours}, "as many as"),
         ({"size": colours, "colour": colours}, "expected a number"),

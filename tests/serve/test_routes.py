@@ -323,7 +323,7 @@ def test_only_requested_outputs_count_for_the_limit_of_an_answer(classifier):
         assert client.post(INFER, inputs=[tensor(X[:10])])[0] == 413
         status, answer = client.post(INFER, inputs=[tensor(X[:11])], outputs=only)
     assert status == 413
-    assert "11 rows make an answer of 132 bytes, and 120 is the most" in answer["error"]
+    assert "11 rows make an answer of 132 bytes, and the limit is 120" in answer["error"]
 
 
 def test_a_newer_checkpoint_answers_unless_it_has_another_model(tmp_path, classifier, capsys):
@@ -346,7 +346,7 @@ def test_a_newer_checkpoint_answers_unless_it_has_another_model(tmp_path, classi
 def test_one_request_asks_for_no_more_texts_than_may_be_open(texts):
     fields = {"model": "run", "prompt": "a", "max_tokens": 1}
     assert len(texts.post("/v1/completions", n=4, **fields)[1]["choices"]) == 4
-    assert "asks for 5 texts, and 4 is the most" in texts.refusal("/v1/completions", n=5, **fields)
+    assert "asks for 5 texts, and the limit is 4" in texts.refusal("/v1/completions", n=5, **fields)
 
 
 def test_chats_that_cannot_be_answered_as_asked_are_refused(texts):
