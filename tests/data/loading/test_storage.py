@@ -167,7 +167,7 @@ def test_an_object_that_is_written_again_is_noticed(s3):
     loader = files.alone("s3://again", cache=False)
     assert (
         loader.feed.index.format.storage.if_modified(
-            loader.feed.index.shards[0].files[0], surely=True
+            loader.feed.index.shards[0].files[0], force=True
         )
         is None
     )
