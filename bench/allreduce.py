@@ -42,7 +42,7 @@ from bench.harness.processes import start_gloo
 from bench.harness.timing import interleaved
 from hpcai.bench.kinds import KINDS
 from hpcai.bench.patterns import KnownValues
-from hpcai.bench.sizes import upward
+from hpcai.bench.sizes import geometric_sizes
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import strict_json
@@ -141,7 +141,7 @@ def run(arguments: argparse.Namespace) -> None:
         print(f"# {arguments.dtype} {arguments.op}, {comm.size} ranks, in place. {machine(comm)}")
         print("# " + " ".join(f"{title:>{form.split('.')[0]}}" for title, form in COLUMNS.values()))
     results = []
-    for size in upward(arguments.begin, arguments.end, arguments.factor):
+    for size in geometric_sizes(arguments.begin, arguments.end, arguments.factor):
         results += measure(comm, arguments, names, size, torch)
     if comm.rank == 0:
         summary(results)

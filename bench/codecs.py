@@ -26,7 +26,7 @@ from bench.harness.machine import processor
 from bench.harness.output import print_header, print_row
 from bench.harness.timing import seconds_per_call
 from hpcai.compress import cast, quantize, random_k, sign, top_k
-from hpcai.compress.codec import Codec, add_decoded, encode_keeping, payload_bytes
+from hpcai.compress.codec import Codec, add_decoded, encode_with_feedback, payload_bytes
 from hpcai.reduce import combine
 
 CODECS = {
@@ -83,7 +83,7 @@ def row(codec: Codec, x: Any, rounds: int) -> list[str]:
 
     def keep() -> None:
         for cut in cuts:
-            encode_keeping(codec, x[cut], residual[cut], codec.init(x))
+            encode_with_feedback(codec, x[cut], residual[cut], codec.init(x))
 
     def add() -> None:
         for payload, cut in zip(payloads, cuts, strict=True):

@@ -247,7 +247,7 @@ def _power_sgd(comm: Communicator) -> Callable[[Any, int], Call]:
 def _orthonormal(xp: Any, turns: int) -> Row:
     lengths = [1024] * 24
     thin = [normal(xp, 4 * sum(lengths)).reshape(-1, 4) for _ in range(BUFFERS)]
-    spent = seconds(xp, [lambda p=p: ops.orthonormalise_into(p, lengths) for p in thin], turns)
+    spent = seconds(xp, [lambda p=p: ops.orthonormalize_into(p, lengths) for p in thin], turns)
     return Row(
         "orthonormal columns of 24 matrices of 1024 x 4",
         f"{1e6 * spent:.0f} us",

@@ -24,7 +24,7 @@ from hpcai import ops
 from hpcai.core import xp
 from hpcai.core.xp import Array
 from hpcai.inference.model import sparse_multiply
-from hpcai.nn import quantised
+from hpcai.nn import quantized
 from hpcai.ops import blas, native
 
 SIZES = {
@@ -126,13 +126,13 @@ def products(
     """Return for each kind of product its function and the matrix that it stands for."""
     dense = rng.normal(size=(k, n)).astype(np.float32)
     pruned = dense * (rng.random((k, n)) >= ZEROS)
-    levels8, scale = quantised.rounded(dense, np.dtype(np.int8), 0)
-    levels4, groups = quantised.rounded(dense, xp.int4, 0, GROUP)
-    real8 = quantised.dequantise(levels8, scale)
-    real4 = quantised.dequantise(levels4, groups, GROUP)
+    levels8, scale = quantized.quantize(dense, np.dtype(np.int8), 0)
+    levels4, groups = quantized.quantize(dense, xp.int4, 0, GROUP)
+    real8 = quantized.dequantize(levels8, scale)
+    real4 = quantized.dequantize(levels4, groups, GROUP)
     scales = scale.reshape(-1)
-    ours8 = quantised.int8_matmul(levels8, scales, INPUTS)
-    ours4 = quantised.int4_matmul(levels4, groups, GROUP)
+    ours8 = quantized.int8_matmul(levels8, scales, INPUTS)
+    ours4 = quantized.int4_matmul(levels4, groups, GROUP)
     sparse90 = sparse_multiply(pruned)
     return {
         "f32": (lambda x: ops.matmul_into(np.empty((len(x), n), np.float32), x, dense), dense),

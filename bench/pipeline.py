@@ -26,7 +26,7 @@ from bench.harness.output import headless_pyplot, print_header, print_row
 from bench.harness.timing import max_over_ranks
 from hpcai.comm.communicator import Communicator
 from hpcai.nn import losses, models
-from hpcai.nn.layers import Layer, Parameter, product
+from hpcai.nn.layers import Layer, Parameter, matmul
 from hpcai.nn.models import Model
 from hpcai.parallel import schedules
 from hpcai.parallel.pipeline import MicroBatch, Pipeline, Stages
@@ -107,7 +107,7 @@ def waiting(name: str, seconds: float) -> Layer:
     The first stage computes no gradient of its input, so each stage begins with such a layer that
     takes no time.
     """
-    inner = product(name, Parameter((1, 1), 1.0), Parameter((1,), 1.0))
+    inner = matmul(name, Parameter((1, 1), 1.0), Parameter((1,), 1.0))
 
     def passing(params: Any, cache: Any, x: Any) -> Any:
         rest(seconds)

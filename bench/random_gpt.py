@@ -33,7 +33,7 @@ def restored(
     stages, _ = divide(
         full_model, mesh, np.zeros((1, shape.context), np.int64), np.dtype(np.float32), cut=cut
     )
-    flat = models.initialise(stages.model, seed)
+    flat = models.initialize(stages.model, seed)
     for name, lengths, box, start in models.pieces(stages.model, full_model):
         if name.endswith("bias") or "norm" in name:
             rng = np.random.default_rng([seed, zlib.crc32(name.encode())])

@@ -146,7 +146,7 @@ def theirs(dataset: Dataset, rule: str, attack: str, steps: int) -> float:
     torch.set_num_threads(1)
     features = dataset.x_train.shape[1]
     model = network(dataset)
-    initial = models.initialise(model, 0, np.dtype(np.float32))
+    initial = models.initialize(model, 0, np.dtype(np.float32))
     params = [
         torch.tensor(initial[slot.start : slot.stop].reshape(slot.shape), requires_grad=True)
         for slot in model.layout.slots

@@ -212,7 +212,7 @@ def measured_costs(options: Options, comm: Communicator) -> Costs:
         if comm.rank == 0
         else []
     )
-    flat = models.initialise(model, 0)
+    flat = models.initialize(model, 0)
     optimizer = build_optimizer(from_options.optimizer(options), model)
     grads = flat.copy()
     state = optimizer.init(flat)

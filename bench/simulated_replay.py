@@ -27,11 +27,11 @@ from hpcai.comm.algorithms.schedule import (
     Receive,
     Schedule,
     Send,
-    ceil_div,
 )
 from hpcai.comm.cost_model import Constants
 from hpcai.comm.layout import NodeLayout
 from hpcai.core import strict_json
+from hpcai.core.integers import ceil_div
 
 PYTHONS = (sys.executable, "/usr/bin/python3")
 """Debian's python3-simgrid is installed for the second."""

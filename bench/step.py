@@ -226,7 +226,7 @@ def torch_sides(
     model = build_model(from_options.model(options), dataset)
     initial = {
         key: torch.from_numpy(value.copy())
-        for key, value in views(models.initialise(model, 0), model.layout).items()
+        for key, value in views(models.initialize(model, 0), model.layout).items()
     }
     if options.model in CHANNELS:
         net = torch_images(torch, model, initial)
@@ -272,7 +272,7 @@ def jax_side(
         return {}
     model = build_model(from_options.model(options), dataset)
     initial = {
-        key: value.copy() for key, value in views(models.initialise(model, 0), model.layout).items()
+        key: value.copy() for key, value in views(models.initialize(model, 0), model.layout).items()
     }
     name = f"JAX {jax.__version__}"
     if comm.size > 1:

@@ -25,7 +25,7 @@ def operations(model: models.Model, x: Any) -> int:
     A convolution counts as a direct one, padding included, and causal attention as half of its
     squares. Nothing is computed twice, and the first layer computes no gradient of its input.
     """
-    params = models.per_layer(model, models.initialise(model, 0))
+    params = models.per_layer(model, models.initialize(model, 0))
     total = 0
     is_first = True
     samples = len(x)

@@ -77,7 +77,7 @@ def start_run(flags: str, comm: Communicator) -> tuple[Any, Any, Any]:
 
 def steps(options: Any, dataset: Any, replica: Any, numbers: range) -> None:
     """Make these steps."""
-    from hpcai.strategies.decentralised.replicas import DivergedReplicas
+    from hpcai.strategies.decentralized.replicas import DivergedReplicas
     from hpcai.strategies.strategy import find_state
     from hpcai.train.planning import from_options
     from hpcai.train.step import train_step
@@ -99,7 +99,7 @@ def make_steps(replica: Any, compute: Callable[[int], Any], numbers: range) -> N
 
     compute(step): makes a step on this rank's part of the batch.
     """
-    from hpcai.strategies.decentralised.push_sum import PushSum
+    from hpcai.strategies.decentralized.push_sum import PushSum
     from hpcai.strategies.parameter_server.asynchronous import AsyncServerState
     from hpcai.strategies.strategy import find_state
 

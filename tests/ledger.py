@@ -10,7 +10,7 @@ import hashlib
 import itertools
 import os
 
-from hpcai.strategies.decentralised import local_sgd, replicas
+from hpcai.strategies.decentralized import local_sgd, replicas
 from hpcai.train.training import Training
 
 LEDGER = "ledger-"

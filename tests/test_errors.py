@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from hpcai.core.text import LONGEST_LINE, one_line
+from hpcai.core.text import MAX_LINE_LENGTH, one_line
 from hpcai.errors import DataError
 
 
@@ -32,7 +32,7 @@ def test_memory_that_ran_out_is_told_with_what_helps():
 
 def test_a_long_one_keeps_its_ends():
     line = one_line(DataError(f"begin {'x' * 10**6} end"))
-    assert len(line) <= LONGEST_LINE
+    assert len(line) <= MAX_LINE_LENGTH
     assert line.startswith("begin")
     assert line.endswith("end")
 
@@ -49,14 +49,14 @@ def test_a_count_that_may_be_one_is_written_by_the_function_that_knows_the_singu
     Names in capitals are constants, and what is known to be more is listed.
     """
     known = {
-        "sweep.py: {count:,} runs",  # more than MOST
+        "sweep.py: {count} runs",  # more than MAX_RUNS
         "stages.py: {count} pipeline stages",
         "compatibility.py: {workers} ranks",  # a key of --mesh
-        "featurize.py: {count:,} rows",
-        "formats.py: {row + 1:,} rows",  # enough to have too many keys
-        "guess.py: {len(rows):,} such cells",
-        "labels.py: {present:,} rows",
-        "splits.py: {len(present):,} rows",
+        "featurize.py: {count} rows",
+        "formats.py: {row + 1} rows",  # enough to have too many keys
+        "guess.py: {len(rows)} such cells",
+        "labels.py: {present} rows",
+        "splits.py: {len(present)} rows",
         "backends.py: {size} runs",  # a verb
         "backends.py: {name} and runs",
         "program.py: {world.size} ranks",
@@ -64,13 +64,12 @@ def test_a_count_that_may_be_one_is_written_by_the_function_that_knows_the_singu
         "job.py: {launched.size} ranks",
         "finding.py: {len(failures)} checkpoints",
         "files.py: {len(members)} files",
-        "featurize.py: {width:,} features",
+        "featurize.py: {width} features",
         "cost_model.py: {shape.ranks} ranks",  # a key of files
         "cost_model.py: {shape.nodes} nodes",
         "combine.py: {nodes} nodes",  # two at least
         "by_node.py: {longest} elements",  # the end of a range
         "external.py: {functions.reduction} over samples",  # no count
-        # no message
         "page.py: {len(runs)} runs",  # two at least
         "timeline.py: {event.get('of')} ranks",  # one of them failed, and others went on
         "calls.py: {kind} joins rows",  # no count
@@ -78,7 +77,6 @@ def test_a_count_that_may_be_one_is_written_by_the_function_that_knows_the_singu
         "remarks.py: {options.zero} shards",  # a verb
         "memory_check.py: {nodes} such nodes",
         "links.py: {use.senders} ranks",
-        'layers.py: {"groups": groups} if groups',
         "training.py: {side} samples",
         "training.py: {side} files",
         "records.py: {form.name} shards",  # no count

@@ -25,7 +25,7 @@ def seconds(folder, steps, kills, between_s, rng):
     for old in (folder / "run", folder / LEDGERS):
         shutil.rmtree(old, ignore_errors=True)
     process = torture.begun(RUN, folder, folder / "run", steps)
-    while not torture.under_way(folder / "run" / "metrics.jsonl", False) and process.poll() is None:
+    while not torture.in_flight(folder / "run" / "metrics.jsonl", False) and process.poll() is None:
         time.sleep(0.01)
     for number in range(kills):
         time.sleep(between_s)

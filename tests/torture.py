@@ -172,7 +172,7 @@ def attempt(drawn, folder, rng, spread, steps, first=False):
     try:
         while (
             not drawn.starting
-            and not under_way(run / "metrics.jsonl", drawn.early)
+            and not in_flight(run / "metrics.jsonl", drawn.early)
             and process.poll() is None
         ):
             time.sleep(0.005)
@@ -204,7 +204,7 @@ def attempt(drawn, folder, rng, spread, steps, first=False):
     return judged(drawn, process.returncode, struck, run, stderr, spread)
 
 
-def under_way(metrics, early):
+def in_flight(metrics, early):
     """Return whether a run has begun, or has made steps."""
     try:
         return metrics.stat().st_size > 0 or early

@@ -12,7 +12,7 @@ from hpcai.bench.kinds import CollectiveKind
 from hpcai.bench.patterns import POISON, KnownValues
 from hpcai.bench.results import CollectiveDuel, SideTime, side_time
 from hpcai.bench.setting import BenchSetting
-from hpcai.bench.site_mpi import SiteMpi, finishing
+from hpcai.bench.site_mpi import SiteMpi, with_synchronize
 from hpcai.bench.sweep import Contest, LeftOut, Measured, probes_for
 from hpcai.bench.timing import Budget, Work
 from hpcai.comm.communicator import Communicator
@@ -54,7 +54,7 @@ def measure(
         n = nbytes // dtype.itemsize
         return contest(setting.comm, setting.mpi, kind, n, dtype, options.symmetric)
 
-    wanted = valid(sizes.upward(options.begin, options.end, options.factor))
+    wanted = valid(sizes.geometric_sizes(options.begin, options.end, options.factor))
     sweep = setting.sweep(make, wanted, budget, ARRAYS)
     for measured in sweep.each(valid(probes_for(wanted))):
         mpi, is_in_place = best_of_mpi(measured)
@@ -105,13 +105,13 @@ class Entry:
 
     def __init__(self, x: Array, call: Work, result: Array):
         self.x = x
-        self.call = finishing(call, x)
+        self.call = with_synchronize(call, x)
         self.result = result
 
     def count_wrong(self, known: KnownValues) -> int:
         """Make one call on known values, and return this rank's wrong elements. Collective."""
         self.result[...] = POISON
-        finishing(partial(known.fill, self.x), self.x)()
+        with_synchronize(partial(known.fill, self.x), self.x)()
         self.call()
         return known.count_wrong(self.result)
 
@@ -150,4 +150,4 @@ def rewriting(x: Array, fresh: Array) -> Work:
     def rewrite() -> None:
         x[...] = fresh
 
-    return finishing(rewrite, x)
+    return with_synchronize(rewrite, x)

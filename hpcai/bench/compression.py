@@ -12,7 +12,7 @@ from hpcai.bench.kinds import KINDS
 from hpcai.bench.patterns import KnownValues
 from hpcai.bench.results import CodecDuel, side_time
 from hpcai.bench.setting import BenchSetting
-from hpcai.bench.site_mpi import SiteMpi, finishing
+from hpcai.bench.site_mpi import SiteMpi, with_synchronize
 from hpcai.bench.sweep import Contest, LeftOut
 from hpcai.bench.timing import Budget
 from hpcai.comm.communicator import Communicator
@@ -47,7 +47,7 @@ def measure(setting: BenchSetting, budget: Budget) -> tuple[list[CodecDuel], Lef
     names = setting.options.compress
     errors: dict[str, float] = {}
     longest = max(1, setting.options.end // F32.itemsize)
-    lengths = sizes.leading_to(longest, FIRST_BYTES // F32.itemsize, 4)
+    lengths = sizes.sizes_ending_at(longest, FIRST_BYTES // F32.itemsize, 4)
     sweep = setting.sweep(
         lambda nbytes: _contest(setting, nbytes // F32.itemsize, errors),
         [n * F32.itemsize for n in lengths],
@@ -124,7 +124,7 @@ def _contest(setting: BenchSetting, n: int, errors: dict[str, float]) -> Contest
     means = {name: RepeatedMean(comm, reducer, x) for name, reducer in reducers.items()}
     rivals = collectives.mpi_entries(mpi, KINDS["allreduce"], gradient.copy())
 
-    sides = {name: finishing(mean, x) for name, mean in means.items()}
+    sides = {name: with_synchronize(mean, x) for name, mean in means.items()}
     sides |= {name: entry.call for name, entry in rivals.items()}
     prepare = dict.fromkeys(means, collectives.rewriting(x, gradient))
     prepare |= {name: collectives.rewriting(entry.x, gradient) for name, entry in rivals.items()}

@@ -77,7 +77,7 @@ def _show(forecast: StepForecast, json_file: Path | None) -> None:
     print(forecast_report.as_text(forecast), flush=True)
     if json_file is not None:
         json_file.parent.mkdir(parents=True, exist_ok=True)
-        with files.replacing(json_file) as temporary:
+        with files.atomic_write(json_file) as temporary:
             temporary.write_text(json.dumps(forecast_report.as_json(forecast), indent=1) + "\n")
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import cast
 
 from hpcai.bench.forecast_rank import CallLog, RecordingRank
-from hpcai.comm.algorithms.schedule import ceil_div
 from hpcai.comm.algorithms.table import WorldShape
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.cost_model import Constants
-from hpcai.core.text import counted, in_bytes
+from hpcai.core.integers import ceil_div
+from hpcai.core.text import counted, format_bytes
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
 from hpcai.train.builders import parts
@@ -52,9 +52,9 @@ class JobMemory:
             rank_bytes = sum(need.by_use.values())
             raise UsageError(
                 "expected free memory to rehearse a rank, got less than its "
-                f"{in_bytes(rank_bytes)}; a node of {counted(self._shape.per_node, 'rank')} would "
-                f"need at least {in_bytes(self._shape.per_node * rank_bytes)}. Run the forecast "
-                "on a larger node, or take a smaller model or batch"
+                f"{format_bytes(rank_bytes)}; a node of {counted(self._shape.per_node, 'rank')} "
+                f"would need at least {format_bytes(self._shape.per_node * rank_bytes)}. Run the "
+                "forecast on a larger node, or take a smaller model or batch"
             )
 
     def by_use(self, replica: Replica, activation_bytes: int, scratch_bytes: int) -> dict[str, int]:

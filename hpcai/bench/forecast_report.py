@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from hpcai.bench.forecast_machine import ASSUMED, TargetMachine
 from hpcai.bench.forecast_step import RankSpeed
 from hpcai.comm.links import FAST_BYTES_PER_S, SLOW_BYTES_PER_S
-from hpcai.core.text import counted, in_bytes
+from hpcai.core.text import counted, format_bytes
 
 JSON_VERSION = 1
 WIDTH = 110
@@ -93,7 +93,7 @@ def as_text(forecast: StepForecast) -> str:
         f"{counted(forecast.speed.cores, 'core')} a rank"
     )
     last = forecast.rows[-1]
-    uses = ", ".join(f"{use} {in_bytes(nbytes)}" for use, nbytes in last.memory_by_use.items())
+    uses = ", ".join(f"{use} {format_bytes(nbytes)}" for use, nbytes in last.memory_by_use.items())
     overlap = "beside backward" if last.overlap else "without overlap"
     exchange = (
         f"{counted(last.calls, 'collective')} a step ({', '.join(last.algorithms) or 'one rank'}), "
@@ -218,6 +218,6 @@ def _cells(row: ForecastRow) -> list[str]:
         *(f"{1e3 * seconds:,.2f} ms" for seconds in (row.step_s, row.computing_s, row.coding_s)),
         f"{row.communication_share:.0%}",
         f"{row.batch / row.step_s:,.0f}",
-        in_bytes(row.link_bytes),
-        in_bytes(row.memory_bytes),
+        format_bytes(row.link_bytes),
+        format_bytes(row.memory_bytes),
     ]

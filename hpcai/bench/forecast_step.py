@@ -12,13 +12,13 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 
 from hpcai.bench.forecast_rank import CallLog, RecordedCall, RecordingRank
-from hpcai.comm.algorithms.schedule import ceil_div
 from hpcai.comm.algorithms.table import ALGORITHMS, WorldShape
 from hpcai.comm.background import Deferred
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.cost_model import Constants
 from hpcai.comm.layout import NodeLayout
-from hpcai.core.choices import OFF, Requirements, allowed, because, other_than, unmet
+from hpcai.core.choices import OFF, Requirements, allowed, because, other_than, unmet_requirements
+from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
@@ -123,7 +123,7 @@ def require_modeled(options: Options, ranks: int) -> None:
     """Raise UsageError for options that the trainer refuses or that the forecast cannot model."""
     checks.require_ranks(options, ranks)
     settings = vars(options) | mesh.sizes(options.mesh, ranks)._asdict()
-    for name in unmet(MODELED, settings):
+    for name in unmet_requirements(MODELED, settings):
         expected = allowed(MODELED[name])
         raise UsageError(
             "expected options that a forecast models, got "

@@ -34,7 +34,7 @@ def measure(setting: BenchSetting, budget: Budget) -> tuple[NodeLink | None, Lef
         budget.share(LATENCY_SHARE),
         ARRAYS,
     )
-    series = sizes.leading_to(LAST_BYTES // rails, max(1, FIRST_BYTES // rails), 4)
+    series = sizes.sizes_ending_at(LAST_BYTES // rails, max(1, FIRST_BYTES // rails), 4)
     shifts = setting.sweep(partial(_shift, setting), series, budget, ARRAYS)
     ping = pings.largest()
     shift = shifts.largest()

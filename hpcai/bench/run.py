@@ -23,8 +23,8 @@ from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.protocols import is_encrypted
 from hpcai.core import strict_json
-from hpcai.core.files import replacing
-from hpcai.core.output import unfailing
+from hpcai.core.files import atomic_write
+from hpcai.core.output import ignoring_write_errors
 from hpcai.core.text import counted
 from hpcai.doctor import fabric, gpus
 from hpcai.errors import HpcaiError, UsageError
@@ -97,7 +97,7 @@ class BenchRun:
     def show(self, lines: str) -> None:
         """Print on rank 0."""
         if self.setting.comm.rank == 0:
-            with unfailing("stdout"):
+            with ignoring_write_errors("stdout"):
                 print(lines, flush=True)
 
     def _stages(self) -> list[BenchStage]:
@@ -196,7 +196,7 @@ def _write(path: Path, write: Callable[[Path], object]) -> None:
     target = path.resolve()
     try:
         target.parent.mkdir(parents=True, exist_ok=True)
-        with replacing(target) as temporary:
+        with atomic_write(target) as temporary:
             write(temporary)
     except OSError as error:
         raise HpcaiError(f"{path} could not be written: {error.strerror}") from None

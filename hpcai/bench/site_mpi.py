@@ -109,7 +109,7 @@ class SiteMpi:
         return self._host[role][0][: like.nbytes].view(like.dtype)
 
 
-def finishing(call: Work, x: Array) -> Work:
+def with_synchronize(call: Work, x: Array) -> Work:
     """Return a call that also waits for the GPU of `x`; for a numpy array, `call` itself."""
     if namespace(x) is np:
         return call

@@ -33,10 +33,10 @@ def label(nbytes: float) -> str:
     return f"{digits} {UNITS[power]}"
 
 
-def upward(first: int, limit: int, factor: int) -> list[int]:
+def geometric_sizes(first: int, limit: int, factor: int) -> list[int]:
     """Return `first` and its multiples by powers of `factor`, up to `limit`.
 
-    >>> upward(4, 100, 4)
+    >>> geometric_sizes(4, 100, 4)
     [4, 16, 64]
     """
     series = []
@@ -46,10 +46,10 @@ def upward(first: int, limit: int, factor: int) -> list[int]:
     return series
 
 
-def leading_to(last: int, limit: int, factor: int) -> list[int]:
+def sizes_ending_at(last: int, limit: int, factor: int) -> list[int]:
     """Return an ascending series that ends with `last`, and has nothing else below `limit`.
 
-    >>> leading_to(100, 5, 4), leading_to(3, 5, 4)
+    >>> sizes_ending_at(100, 5, 4), sizes_ending_at(3, 5, 4)
     ([6, 25, 100], [3])
     """
     series = [last]

@@ -12,7 +12,7 @@ from hpcai.bench import sizes
 from hpcai.bench.kinds import KINDS
 from hpcai.bench.results import StepDuel, side_time
 from hpcai.bench.setting import BenchSetting
-from hpcai.bench.site_mpi import SiteMpi, finishing
+from hpcai.bench.site_mpi import SiteMpi, with_synchronize
 from hpcai.bench.sweep import Contest, LeftOut
 from hpcai.bench.timing import Budget
 from hpcai.core.xp import Array, to_host, to_library
@@ -54,7 +54,8 @@ def measure(setting: BenchSetting, budget: Budget) -> tuple[StepDuel | None, Lef
     """
     options = setting.options
     widths = {
-        gradient_bytes(width): width for width in sizes.leading_to(options.width, FIRST_WIDTH, 2)
+        gradient_bytes(width): width
+        for width in sizes.sizes_ending_at(options.width, FIRST_WIDTH, 2)
     }
     activation_bytes = ACTIVATIONS * 4 * options.batch * max(INPUTS, options.width)
     setting = setting._replace(rank_bytes=setting.rank_bytes - activation_bytes)
@@ -133,7 +134,7 @@ class HandWrittenStep:
         self._scale = 1 / (mpi.world.size * len(x))
         self._sums = mpi.xp.zeros(params.size + 1, params.dtype)
         self._allreduce, _ = mpi.prepare(KINDS["allreduce"], self._sums)
-        self._wait = finishing(lambda: None, params)
+        self._wait = with_synchronize(lambda: None, params)
         self._weights = models.per_layer(model, params)
         self._gradients = models.per_layer(model, self._sums[:-1])
         self._caches = models.caches(model)
@@ -174,7 +175,10 @@ def _contest(setting: BenchSetting, width: int) -> Contest:
     rival()
     local_wrong = count_different(initial, to_host(replica.params), to_host(rival.params))
     wrong = int(mpi.total(local_wrong))
-    sides = {"hpcai": finishing(trainer, replica.params), "mpi": finishing(rival, replica.params)}
+    sides = {
+        "hpcai": with_synchronize(trainer, replica.params),
+        "mpi": with_synchronize(rival, replica.params),
+    }
     return Contest(sides, {}, lambda: {"hpcai": wrong})
 
 

@@ -202,5 +202,5 @@ def probes_for(wanted: Sequence[int]) -> list[int]:
     """
     probes = []
     for reached, nbytes in itertools.pairwise([0, *wanted]):
-        probes += sizes.leading_to(nbytes, max(reached, SAFE_BYTES) + 1, MAX_RATIO)[:-1]
+        probes += sizes.sizes_ending_at(nbytes, max(reached, SAFE_BYTES) + 1, MAX_RATIO)[:-1]
     return probes

@@ -37,7 +37,7 @@ A tied model has only the first.
 """
 
 
-def places_of(base: CheckpointReader, given: str) -> list[str]:
+def source_paths(base: CheckpointReader, given: str) -> list[str]:
     """Return where readers look for a base model: its absolute path, then the name as `given`.
 
     A name on the hub gets its commit, since the owner may change the model later.

@@ -117,7 +117,7 @@ def _read_assigned_runs(
     Returns: a flat array of that layout, and the slices of it that were filled.
     """
     flat = np.zeros(source.layouts[layout].size, dtype)
-    wanted = boxes.merged(slices)
+    wanted = boxes.merge_slices(slices)
     sums_copies = has_copies(source, array)
     filled = []
     for shard, runs in assigned_runs(source, array, layout, readers):
@@ -126,7 +126,7 @@ def _read_assigned_runs(
             where = slice(run.start, run.stop)
             filled.append(where)
             flat[where] = (flat[where] + values) if sums_copies else values
-    return flat, boxes.merged(filled)
+    return flat, boxes.merge_slices(filled)
 
 
 def assigned_runs(

@@ -153,10 +153,10 @@ def within(runs: Sequence[slice], start: int, stop: int) -> list[slice]:
     return [overlap(run, slice(start, stop)) for run in runs[first_index:stop_index]]
 
 
-def merged(runs: Iterable[slice]) -> list[slice]:
+def merge_slices(runs: Iterable[slice]) -> list[slice]:
     """Return the elements of `runs` as sorted runs that do not touch.
 
-    >>> merged([slice(4, 6), slice(0, 3), slice(2, 4), slice(8, 9)])
+    >>> merge_slices([slice(4, 6), slice(0, 3), slice(2, 4), slice(8, 9)])
     [slice(0, 6, None), slice(8, 9, None)]
     """
     joined: list[slice] = []
@@ -170,5 +170,5 @@ def merged(runs: Iterable[slice]) -> list[slice]:
 
 def is_covered(slices: Iterable[slice], runs: Iterable[slice]) -> bool:
     """Return whether every element of the slices is in one of the runs."""
-    joined = merged(runs)
-    return all(within(joined, part.start, part.stop) == [part] for part in merged(slices))
+    joined = merge_slices(runs)
+    return all(within(joined, part.start, part.stop) == [part] for part in merge_slices(slices))

@@ -75,7 +75,8 @@ class StoredModel:
     Attributes:
         name: the value of --model, or the name of the user's own model.
         dtype: the value of --dtype.
-        inputs: the defaults if the manifest has none; data/older.py then finds out the rest.
+        inputs: the defaults if the manifest has none; data/old_checkpoints.py then finds out the
+            rest.
         quantized: "int8" or "int4" if the weights are quantized, else "".
         group: how many levels of int4 share a scale; 0 in other models.
         trained_quantized: the value of --quantize in training, else "".
@@ -190,7 +191,7 @@ class RunMetadata(NamedTuple):
             `path`.
         cut: start and stop of the layers of each pipeline stage; empty without a pipeline.
         buckets: how the gradient was split; None if the checkpoint does not record it.
-        base_places: where the base model of a LoRA run was; see adapters.places_of.
+        base_places: where the base model of a LoRA run was; see adapters.source_paths.
         provenance: all options, the versions of packages, the commit, the machine and the user.
         data: the fingerprint of the data set.
         history: a record of each epoch.

@@ -15,7 +15,7 @@ from typing import TypeVar
 from hpcai.checkpoint import format, storage
 from hpcai.checkpoint.format import BrokenCheckpoint, CheckpointReader, NewerCheckpoint
 from hpcai.checkpoint.local import LocalStore
-from hpcai.checkpoint.naming import MANIFEST, NAMED
+from hpcai.checkpoint.naming import CHECKPOINT_NAME, MANIFEST
 from hpcai.checkpoint.pretrained import hub
 from hpcai.checkpoint.pretrained.reader import PretrainedReader
 from hpcai.checkpoint.schema import describe_json
@@ -144,7 +144,9 @@ def _why_absent_locally(store: LocalStore, folder: Path) -> str:
         return f"does not exist{_describe_siblings(store) or _describe_parent(folder)}"
     if not folder.is_dir():
         return f"is not a folder{_describe_siblings(store)}"
-    if (folder / MANIFEST).exists() or (NAMED.fullmatch(folder.name) and any(folder.iterdir())):
+    if (folder / MANIFEST).exists() or (
+        CHECKPOINT_NAME.fullmatch(folder.name) and any(folder.iterdir())
+    ):
         return ""
     return f"holds no checkpoint: it has {_list_entries(folder)}"
 

@@ -174,7 +174,7 @@ class CheckpointReader:
             offset: `into` is only the part of the flat array from this element on.
         Raises: BrokenCheckpoint if bytes are missing or differ from their checksum.
         """
-        wanted = boxes.merged(slices)
+        wanted = boxes.merge_slices(slices)
         filled = []
         for shard, span in self.spans(array, layout):
             if not boxes.within(wanted, span.start, span.stop):
@@ -350,7 +350,7 @@ def open_checkpoint(place: Readable, name: str) -> CheckpointReader:
             raise BrokenCheckpoint(f"{path} is not a complete checkpoint ({MANIFEST} is missing)")
         if sizes[MANIFEST] < 0:
             raise BrokenCheckpoint(f"checkpoint {path} is corrupt: {MANIFEST} is no regular file")
-        raw = place.read(name, MANIFEST, 0, manifests.LARGEST_BYTES + 1)
+        raw = place.read(name, MANIFEST, 0, manifests.MAX_BYTES + 1)
     except OSError as error:
         raise BrokenCheckpoint(f"checkpoint {path} cannot be read: {error}") from None
     try:
@@ -481,6 +481,6 @@ def whole_layout(where: arena.Layout) -> FlatLayout:
     return FlatLayout(where.size, tuple(parts))
 
 
-def all_in(folder: Path) -> list[Path]:
+def list_checkpoints(folder: Path) -> list[Path]:
     """Return the paths of the checkpoints in a local `folder`, oldest first."""
     return [folder / name for name in LocalStore(folder).names()]

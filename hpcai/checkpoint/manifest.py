@@ -27,7 +27,7 @@ FORMAT = 6
 OLDEST_FORMAT = 2
 """The oldest format that it reads. rank_shards.py describes the formats before FORMAT."""
 
-LARGEST_BYTES = 1 << 24
+MAX_BYTES = 1 << 24
 MAX_VALUES = 1_000_000
 """The limit of a manifest's JSON values.
 
@@ -116,13 +116,13 @@ def write(fields: dict[str, Any]) -> bytes:
     except ValueError as error:
         raise CheckpointError(f"{MANIFEST} cannot be written: {error}") from None
     raw = f'{text}{_TRAILER}{checksum(text.encode())}"}}\n'.encode()
-    if len(raw) > LARGEST_BYTES or _count_values(raw) > MAX_VALUES:
+    if len(raw) > MAX_BYTES or _count_values(raw) > MAX_VALUES:
         size = (
             f"{len(raw):,} bytes and {_count_values(raw):,} values for "
             f"{counted(len(fields['shards']), 'shard')}"
         )
         raise CheckpointError(
-            f"{MANIFEST} would have {size}; expected at most {LARGEST_BYTES:,} and {MAX_VALUES:,}"
+            f"{MANIFEST} would have {size}; expected at most {MAX_BYTES:,} and {MAX_VALUES:,}"
         )
     return raw
 
@@ -168,8 +168,8 @@ def _parse(raw: bytes) -> dict[str, Any]:
     if beginning and int(beginning[1]) > FORMAT and not is_damaged:
         version = int(beginning[1])
         raise NewerFormat(f"has format {version}; this version reads formats up to {FORMAT}")
-    if len(raw) > LARGEST_BYTES:
-        raise SchemaError(f"has more than {LARGEST_BYTES:,} bytes")
+    if len(raw) > MAX_BYTES:
+        raise SchemaError(f"has more than {MAX_BYTES:,} bytes")
     if not raw.isascii():
         raise SchemaError("has bytes that are not ASCII")
     if trailer is None:

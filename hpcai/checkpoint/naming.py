@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 MANIFEST = "manifest.json"
 
-NAMED = re.compile(r"step-([0-9]{9}|[1-9][0-9]{9,15})")
+CHECKPOINT_NAME = re.compile(r"step-([0-9]{9}|[1-9][0-9]{9,15})")
 """The name of a checkpoint's folder, as `name_of` makes it.
 
 It has 16 digits at most, so that every JSON parser reads the same step.
@@ -50,7 +50,7 @@ def in_order(names: Iterable[str]) -> list[str]:
     >>> in_order(["step-000000020", "step-000000003", "step-1000", ".writing-step-000000030"])
     ['step-000000003', 'step-000000020']
     """
-    return sorted((name for name in names if NAMED.fullmatch(name)), key=step_of)
+    return sorted((name for name in names if CHECKPOINT_NAME.fullmatch(name)), key=step_of)
 
 
 def step_of(name: str) -> int:

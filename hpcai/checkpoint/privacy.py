@@ -70,7 +70,7 @@ def _is_valid_start(start: Any) -> bool:
     )
 
 
-def merged(*lists: Sequence[Start]) -> list[Start]:
+def merge_starts(*lists: Sequence[Start]) -> list[Start]:
     """Return every start of these lists once, in the version with the most steps."""
     by_id: dict[str, Start] = {}
     for starts in lists:
@@ -93,7 +93,7 @@ def spent(checkpoint: CheckpointReader) -> list[Start]:
     ]
     if "privacy" in progress or isinstance(checkpoint, PretrainedReader):
         lists.append(read(finding.find_file(checkpoint.path, FILE)))
-    return merged(*lists)
+    return merge_starts(*lists)
 
 
 def parent(relation: str, checkpoint: CheckpointReader) -> dict[str, Any]:

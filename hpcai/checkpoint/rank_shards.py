@@ -154,7 +154,7 @@ def _check_per_rank_arrays(runs: Runs, ranks: int) -> None:
     for (layout, array), array_runs in runs.items():
         if array.startswith(("memory.", "replica.")):
             name = "memories" if array.startswith("memory.") else array.rpartition(".")[0]
-            covered = boxes.merged(slice(run.start, run.stop) for _, run in array_runs)
+            covered = boxes.merge_slices(slice(run.start, run.stop) for _, run in array_runs)
             spans.setdefault((layout, name), []).append(covered)
     for (layout, name), rank_spans in spans.items():
         if len(rank_spans) != ranks:
@@ -176,7 +176,7 @@ def _check_per_node_arrays(runs: Runs, ranks: int) -> None:
     for (layout, array), array_runs in runs.items():
         kind, _, node = array.partition(".")
         if kind == "residual":
-            covered = boxes.merged(slice(run.start, run.stop) for _, run in array_runs)
+            covered = boxes.merge_slices(slice(run.start, run.stop) for _, run in array_runs)
             spans.setdefault(layout, {})[int(node)] = covered
     for layout, by_node in spans.items():
         last = max(by_node)

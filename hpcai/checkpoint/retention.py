@@ -118,7 +118,7 @@ class Retention:
         failure is a warning; the next checkpoint tries again.
         """
         try:
-            raw = self.store.read(best, naming.MANIFEST, 0, manifests.LARGEST_BYTES + 1)
+            raw = self.store.read(best, naming.MANIFEST, 0, manifests.MAX_BYTES + 1)
             fields = manifests.read(raw)
             fields.pop("checksum", None)
             fields["meta"]["privacy"] = latest["privacy"]

@@ -29,13 +29,14 @@ class Weights(NamedTuple):
 
     Attributes:
         arrays: by name, in the shapes of the whole model. A quantized model also has levels of int8
-            or int4 (nn/quantised.py).
+            or int4 (nn/quantized.py).
         identity: the options that define the model.
         inputs: see data.Dataset.
         path: the checkpoint's path.
         encoding: how a table's columns and label were encoded; None if unknown.
         parents: the checkpoints that this one was made from, each {"relation", "digest", "path"}.
-        ranges: the ranges of the matrices' inputs, if training measured them (nn/quantising.py).
+        ranges: the ranges of the matrices' inputs, if training measured them
+            (nn/fake_quantization.py).
         untrained: a PyTorch module's buffers, frozen parameters and extra state.
     """
 
@@ -53,7 +54,7 @@ class Weights(NamedTuple):
         """`identity` and `inputs` as a typed description of the model."""
         return StoredModel.parse(self.identity, self.inputs)
 
-    def require_unquantised(self, action: str) -> None:
+    def require_unquantized(self, action: str) -> None:
         """Raise CheckpointError for a quantized model, "which cannot be {action}"."""
         _require_unquantized(self.path, self.described, self.parents, action)
 
@@ -73,8 +74,8 @@ def read(
 
     Args:
         path: as for `finding.newest`.
-        completed: data.older.completed, which adds what old manifests lack. Without it these are
-            rejected.
+        completed: data.old_checkpoints.completed, which adds what old manifests lack. Without it
+            these are rejected.
     Raises: CheckpointError.
     """
     reader = finding.newest(path).fetch()
@@ -118,7 +119,7 @@ def levels_of(meta: dict[str, Any], levels: Array) -> dict[str, Array]:
     return arrays
 
 
-def require_unquantised(path: str, meta: Mapping[str, Any], action: str) -> None:
+def require_unquantized(path: str, meta: Mapping[str, Any], action: str) -> None:
     """Raise CheckpointError if `meta` describes a quantized model, "which cannot be {action}"."""
     model = StoredModel.parse(meta["identity"], None)
     _require_unquantized(path, model, RunMetadata.parse(meta).parents, action)

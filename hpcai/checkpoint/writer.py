@@ -24,7 +24,7 @@ from hpcai.checkpoint.shards import ArrayRun
 from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.core.integers import ceil_div
-from hpcai.core.text import counted, in_bytes, one_line
+from hpcai.core.text import counted, format_bytes, one_line
 from hpcai.core.xp import Array, copy_into
 from hpcai.errors import CheckpointError
 
@@ -164,8 +164,8 @@ class CheckpointWriter:
                 keep_advice = "lower --keep-checkpoints, " if count > 2 else ""
                 raise CheckpointError(
                     f"expected room for {counted(count, 'checkpoint')} of "
-                    f"{in_bytes(checkpoint_bytes)} in {store.path('').rstrip('/')}, got "
-                    f"{in_bytes(free)} free; make room, {keep_advice}or give another "
+                    f"{format_bytes(checkpoint_bytes)} in {store.path('').rstrip('/')}, got "
+                    f"{format_bytes(free)} free; make room, {keep_advice}or give another "
                     "--checkpoint-dir"
                 )
 
@@ -179,8 +179,8 @@ class CheckpointWriter:
         limit, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
         if self.image is not None and 0 <= limit < self.image.plan.nbytes:
             raise CheckpointError(
-                f"expected a limit of file size of at least {in_bytes(self.image.plan.nbytes)} "
-                f"for a checkpoint's shard, got {in_bytes(limit)}; run `ulimit -f unlimited` "
+                f"expected a limit of file size of at least {format_bytes(self.image.plan.nbytes)} "
+                f"for a checkpoint's shard, got {format_bytes(limit)}; run `ulimit -f unlimited` "
                 "before the launcher"
             )
 
@@ -261,6 +261,6 @@ def _private_memory(nbytes: int) -> Array:
         return local.buffer(nbytes)
     except (OSError, MemoryError):
         raise CheckpointError(
-            f"a checkpoint needs {in_bytes(nbytes)} for a copy of this rank's state, which is not "
-            "free"
+            f"a checkpoint needs {format_bytes(nbytes)} for a copy of this rank's state, which is "
+            "not free"
         ) from None

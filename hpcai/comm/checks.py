@@ -346,7 +346,7 @@ def memory_problem(kind: str, x: Array) -> Exception | None:
 def _not_an_array_error(kind: str, x: Any) -> TypeError:
     """Return the error for a value that cannot be viewed as a numpy or cupy array."""
     name = f"{type(x).__module__}.{type(x).__qualname__}"
-    obstacle = foreign.obstacle(x) if foreign.is_foreign(x) else ""
+    obstacle = foreign.why_not_writable(x) if foreign.is_foreign(x) else ""
     if foreign.is_on_gpu(x):
         return TypeError(
             f"{kind} expected a GPU array that cupy can write to, got {name}: {obstacle}"

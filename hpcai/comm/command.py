@@ -15,7 +15,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import identity, mismatch
 from hpcai.comm.launch.launcher import launch
 from hpcai.core.arguments import ENCRYPT
-from hpcai.core.output import unfailing
+from hpcai.core.output import ignoring_write_errors
 from hpcai.core.text import one_line
 from hpcai.errors import HpcaiError, Preempted, RankFailed, RankMismatch, StallError
 
@@ -31,8 +31,8 @@ def run_main(
     program: str,
     arguments: Arguments | None,
     work: Callable[[Communicator, Arguments], object],
-    tell: Callable[[Arguments], object],
-    asks_only: Callable[[Arguments], bool] = asks_help,
+    print_info: Callable[[Arguments], object],
+    is_info_request: Callable[[Arguments], bool] = asks_help,
     comm: Any = None,
 ) -> int:
     """Run `work` on all ranks, and return the exit code, which is the same on all ranks.
@@ -41,16 +41,16 @@ def run_main(
         program: the command's name in messages.
         arguments: the command line; None means sys.argv[1:].
         work: the command itself.
-        tell: prints information such as the help. It runs on rank 0, without MPI.
-        asks_only: whether the arguments ask for `tell` instead of `work`.
+        print_info: prints information such as the help. It runs on rank 0, without MPI.
+        is_info_request: whether the arguments ask for `print_info` instead of `work`.
         comm: the ranks, as for `job.default`.
     """
     argv = sys.argv[1:] if arguments is None else arguments
-    with unfailing("stderr"):
+    with ignoring_write_errors("stderr"):
         try:
-            if asks_only(argv):
+            if is_info_request(argv):
                 if launch().rank == 0:
-                    tell(argv)
+                    print_info(argv)
                 return 0
             # on each rank, since the parsed options already travel between the ranks
             identity.ask(ENCRYPT in argv)

@@ -347,9 +347,9 @@ class Communicator:
         return self._memory is not None
 
     @property
-    def reaches(self) -> bool:
+    def has_cross_memory_attach(self) -> bool:
         """True if the ranks can also access each other's private memory (cross-memory attach)."""
-        return self._memory is not None and self._memory.reaches
+        return self._memory is not None and self._memory.has_cross_memory_attach
 
     @property
     def staged_bytes(self) -> staging.Limits:

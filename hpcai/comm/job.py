@@ -30,7 +30,7 @@ from hpcai.comm.transport.mpi import programs as mpi_programs
 from hpcai.comm.transport.mpi.transport import MpiTransport, first_transport
 from hpcai.comm.watchdog import timeouts
 from hpcai.core import environment, log
-from hpcai.core.output import flush, unfailing
+from hpcai.core.output import flush, ignoring_write_errors
 from hpcai.core.text import one_line
 from hpcai.errors import (
     HpcaiError,
@@ -90,7 +90,7 @@ class _Job:
 _job = _Job()
 
 
-after_first_given: list[Callable[[], object]] = []
+first_guest_listeners: list[Callable[[], object]] = []
 """Functions that `init(comm)` calls while the program has passed only one communicator."""
 
 
@@ -158,7 +158,7 @@ def _record_guest(comm: Communicator) -> None:
     if comm is not _job.first_guest:
         _job.has_several_guests = True
     if not _job.has_several_guests:
-        for listener in after_first_given:
+        for listener in first_guest_listeners:
             listener()
 
 
@@ -679,7 +679,7 @@ def _write_stderr(text: str) -> None:
     """
     flush()
     out = sys.__stderr__ if isinstance(sys.stderr, io.StringIO) else sys.stderr
-    with contextlib.redirect_stderr(out), unfailing("stderr"):
+    with contextlib.redirect_stderr(out), ignoring_write_errors("stderr"):
         sys.stderr.write(text)
 
 

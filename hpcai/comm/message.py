@@ -145,7 +145,7 @@ class GpuSendRequest:
         self._header = comm.transport.send(packet, to, HEADERS + lane)
         # As on the host, the wait for a short array does not need the receiver.
         self._is_buffered = nbytes <= INLINE_BYTES and self._body.way == gpu.OFFERED and not defers
-        if not defers or comm.transport.under_way is None:
+        if not defers or comm.transport.in_flight is None:
             # the waits of threads start no transfers
             self._body.flush()
 
@@ -501,10 +501,10 @@ class Inbox:
         Raises: StallError at the timeout; RankFailed.
         """
         for _ in range(requests.POLLS):
-            if arrived := self.came():
+            if arrived := self.poll():
                 return arrived
         with timeouts.TimedWait(self.transport) as wait:
-            while not (arrived := self.came()):
+            while not (arrived := self.poll()):
                 waited = wait.seconds()
                 if waited < YIELD_S:
                     os.sched_yield()
@@ -516,7 +516,7 @@ class Inbox:
                     )
             return arrived
 
-    def came(self) -> list[int]:
+    def poll(self) -> list[int]:
         """Return the ranks whose messages have arrived, if any. They are no longer expected."""
         arrived = [source for source, pending in self.expected.items() if pending.done()]
         for source in arrived:

@@ -22,7 +22,7 @@ from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 from hpcai.comm import background, pickles, votes
 from hpcai.comm.watchdog import stacks, timeouts
 from hpcai.core import log, progress
-from hpcai.core.text import counted, duration, in_bytes
+from hpcai.core.text import counted, duration, format_bytes
 from hpcai.errors import StallError
 
 T = TypeVar("T")
@@ -268,7 +268,7 @@ class SlowWork(Generic[T]):
     def _describe(self, status: _WorkStatus) -> str:
         parts = [f"{counted(status.working, 'rank')} at work"]
         if status.bytes_read:
-            parts.append(f"{in_bytes(status.bytes_read)} read")
+            parts.append(f"{format_bytes(status.bytes_read)} read")
         if status.awaited:
             rank, awaited = status.awaited
             parts.append(f"rank {rank} waits for {awaited}")

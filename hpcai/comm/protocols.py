@@ -52,7 +52,7 @@ class Transport(Protocol):
     """Seconds that this rank has waited in `agree` for other ranks to arrive."""
 
     @property
-    def under_way(self) -> array[int] | None:
+    def in_flight(self) -> array[int] | None:
         """The count of messages in flight, which advance only in waits and in `progress`.
 
         None if messages advance by themselves.

@@ -56,7 +56,7 @@ def write(name: str, entries: Mapping[str, Mapping[str, Any]]) -> Path:
     """Add or replace entries of a file; the others stay. Returns its path. Raises: OSError."""
     path = cache_file(name)
     path.parent.mkdir(parents=True, exist_ok=True)
-    with files.replacing(path) as temporary:
+    with files.atomic_write(path) as temporary:
         temporary.write_text(json.dumps({**_entries(name), **entries}, indent=1, sort_keys=True))
     return path
 

@@ -8,7 +8,7 @@ Two functions are enough for your own codec; the other fields have defaults:
 ...     return payload[0]
 >>> rounding = Codec("one decimal", encode, decode)
 >>> memory = np.zeros(2, np.float32)
->>> payload, _ = encode_keeping(rounding, np.float32([0.26, 1.0]), memory, None)
+>>> payload, _ = encode_with_feedback(rounding, np.float32([0.26, 1.0]), memory, None)
 >>> payload[0].tolist(), memory.round(2).tolist()
 ([0.30000001192092896, 1.0], [-0.03999999910593033, 0.0])
 """
@@ -68,7 +68,9 @@ class Codec(NamedTuple):
     cut: int = 0
 
 
-def encode_keeping(codec: Codec, x: Array, memory: Array, state: State) -> tuple[Payload, State]:
+def encode_with_feedback(
+    codec: Codec, x: Array, memory: Array, state: State
+) -> tuple[Payload, State]:
     """Encode x + memory with error feedback, and leave the new residual in `memory`.
 
     Returns: the payload and the new state.

@@ -82,12 +82,12 @@ def because(values: Any, reason: str) -> Allowed:
     return allowed(values)._replace(reason=reason)
 
 
-def unmet(requires: Requirements, settings: Mapping[str, Any]) -> list[str]:
+def unmet_requirements(requires: Requirements, settings: Mapping[str, Any]) -> list[str]:
     """Return the names of the settings that violate the requirements.
 
     Names that `settings` lacks are skipped.
 
-    >>> unmet({"device": "cpu", "zero": 0, "tp": 1}, {"device": "cpu", "zero": 2})
+    >>> unmet_requirements({"device": "cpu", "zero": 0, "tp": 1}, {"device": "cpu", "zero": 2})
     ['zero']
     """
     return [
@@ -97,7 +97,7 @@ def unmet(requires: Requirements, settings: Mapping[str, Any]) -> list[str]:
     ]
 
 
-def taking(table: Mapping[str, Choice], option: str) -> tuple[str, ...]:
+def choices_with_option(table: Mapping[str, Choice], option: str) -> tuple[str, ...]:
     """Return the names of the rows that an option configures."""
     return tuple(name for name, choice in table.items() if option in choice.options)
 
@@ -110,7 +110,7 @@ def defaults(table: Mapping[str, Choice], option: str) -> str:
     'a, b 0.1; c 1'
     """
     by_default: dict[Any, list[str]] = {}
-    for name in taking(table, option):
+    for name in choices_with_option(table, option):
         by_default.setdefault(table[name].options[option], []).append(name)
     return "; ".join(f"{', '.join(names)} {default:g}" for default, names in by_default.items())
 

@@ -17,7 +17,7 @@ def cache_folder() -> Path:
 
 
 @contextlib.contextmanager
-def replacing(path: Path) -> Iterator[Path]:
+def atomic_write(path: Path) -> Iterator[Path]:
     """Yield an empty temporary file next to `path`, and rename it to `path` after the body.
 
     An error removes the file.

@@ -131,7 +131,7 @@ def _acquire(descriptor: int, wait_s: float) -> bool:
             return True
 
 
-def turn_to_compile(name: str) -> contextlib.AbstractContextManager[bool]:
+def compile_lock(name: str) -> contextlib.AbstractContextManager[bool]:
     """Return a context in which no other process of this user and node compiles this code."""
     folder = scratch_folder()
     if folder is None:

@@ -70,10 +70,10 @@ class _Unfailing:
 
 
 @contextlib.contextmanager
-def unfailing(*names: str) -> Iterator[None]:
+def ignoring_write_errors(*names: str) -> Iterator[None]:
     """Keep `print` from failing within this context. `names` are "stdout", "stderr" or both.
 
-    >>> with unfailing("stdout"):
+    >>> with ignoring_write_errors("stdout"):
     ...     print("hello")
     hello
     """
@@ -94,7 +94,7 @@ def unfailing(*names: str) -> Iterator[None]:
 def write_stderr(text: str) -> None:
     """Write as much of the text as stderr accepts.
 
-    Unlike `unfailing` it leaves sys.stderr alone, so any thread may call it.
+    Unlike `ignoring_write_errors` it leaves sys.stderr alone, so any thread may call it.
     """
     stderr: Any = sys.stderr
     if stderr is None:
@@ -106,6 +106,6 @@ def write_stderr(text: str) -> None:
 
 def flush() -> None:
     """Flush stdout and stderr, before a process exits without cleanup."""
-    with unfailing("stdout", "stderr"):
+    with ignoring_write_errors("stdout", "stderr"):
         sys.stdout.flush()
         sys.stderr.flush()

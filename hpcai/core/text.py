@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-LONGEST_LINE = 1500
+MAX_LINE_LENGTH = 1500
 """`one_line` shortens an error message that has more characters."""
 
-LONGEST_VALUE = 80
+MAX_VALUE_LENGTH = 80
 """`short_repr` shortens a value that has more characters."""
 
-LONGEST_WORD = 60
+MAX_WORD_LENGTH = 60
 """`did_you_mean` compares only this many characters of a word."""
 
 LISTED_NAMES = 5
@@ -19,7 +19,7 @@ LISTED_NAMES = 5
 
 
 def one_line(error: BaseException) -> str:
-    """Return an error's message as one printable line, shortened beyond LONGEST_LINE."""
+    """Return an error's message as one printable line, shortened beyond MAX_LINE_LENGTH."""
     text = str(error)
     if isinstance(error, MemoryError):
         detail = f" ({text})" if text else ""
@@ -28,10 +28,10 @@ def one_line(error: BaseException) -> str:
         )
     text = "".join(char if char.isprintable() else " " for char in text)
     line = " ".join(text.split())
-    if len(line) <= LONGEST_LINE:
+    if len(line) <= MAX_LINE_LENGTH:
         return line
-    head = line[: LONGEST_LINE // 2]
-    tail = line[-LONGEST_LINE // 3 :]
+    head = line[: MAX_LINE_LENGTH // 2]
+    tail = line[-MAX_LINE_LENGTH // 3 :]
     return f"{head} ... {tail}"
 
 
@@ -45,15 +45,15 @@ def printable(text: str) -> str:
 
 
 def short_repr(value: Any) -> str:
-    """Format a user's value for a message: a string in quotes, shortened beyond LONGEST_VALUE.
+    """Format a user's value for a message: a string in quotes, shortened beyond MAX_VALUE_LENGTH.
 
     >>> print(short_repr("adam"), short_repr(0.5))
     'adam' 0.5
     """
     text = repr(value) if isinstance(value, str) else str(value)
-    if len(text) <= LONGEST_VALUE:
+    if len(text) <= MAX_VALUE_LENGTH:
         return text
-    return f"{text[: LONGEST_VALUE - 20]}... ({len(text):,} characters)"
+    return f"{text[: MAX_VALUE_LENGTH - 20]}... ({len(text):,} characters)"
 
 
 def name_list(names: Sequence[str]) -> str:
@@ -91,10 +91,10 @@ def counted(count: int, noun: str, plural: str = "") -> str:
     return f"{count:,} {noun}"
 
 
-def in_bytes(count: float) -> str:
+def format_bytes(count: float) -> str:
     """Return a number of bytes with a decimal unit.
 
-    >>> in_bytes(12), in_bytes(204e6), in_bytes(2.34e9)
+    >>> format_bytes(12), format_bytes(204e6), format_bytes(2.34e9)
     ('12 B', '204 MB', '2.34 GB')
     """
     for power, unit in enumerate(("B", "kB", "MB", "GB", "TB")):
@@ -126,5 +126,5 @@ def did_you_mean(word: str, words: Iterable[str]) -> str:
     """
     import difflib  # here, since only errors need it and every rank imports this module
 
-    matches = difflib.get_close_matches(word[:LONGEST_WORD].lower(), list(words), 1)
+    matches = difflib.get_close_matches(word[:MAX_WORD_LENGTH].lower(), list(words), 1)
     return f" (is {matches[0]} meant?)" if matches else ""

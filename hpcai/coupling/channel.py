@@ -20,7 +20,7 @@ from hpcai.comm.transport.mpi import library, ulfm
 from hpcai.comm.watchdog import timeouts
 from hpcai.core import log
 from hpcai.core.arguments import integer, number, require
-from hpcai.core.output import flush, unfailing
+from hpcai.core.output import flush, ignoring_write_errors
 from hpcai.core.text import counted, name_list, short_repr
 from hpcai.core.xp import Array
 from hpcai.coupling import layout, protocol
@@ -570,5 +570,5 @@ def _checked_command(command: Any) -> list[str]:
 
 
 def _warn(message: str) -> None:
-    with unfailing("stderr"):
+    with ignoring_write_errors("stderr"):
         log.warn(message)

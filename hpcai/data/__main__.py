@@ -23,7 +23,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.core import log
 from hpcai.core.arguments import Parser, integer, local_path, number
 from hpcai.core.options import option, positional
-from hpcai.core.text import counted, in_bytes, name_list, printable
+from hpcai.core.text import counted, format_bytes, name_list, printable
 from hpcai.data import text
 from hpcai.data.tokenizer import bpe
 from hpcai.errors import DataError, UsageError
@@ -139,7 +139,7 @@ def _open(
             notes.append(f"skipped {listing.describe(skipped, listing.NOTES)}")
         return _splits_to_read(options, source)
 
-    places = listing.places_of(options.source)
+    places = listing.source_paths(options.source)
     indexes = build_splits(places, reading, Storage(), ranks, choose_splits)
     first_index = next(iter(indexes.values()))
     first_index.left_out += notes
@@ -178,9 +178,9 @@ def _description(feed: Feed) -> Iterator[str]:
             "shuffled together"
         )
     yield f"{printable(index.name)}: {counted(index.samples, 'sample')}"
-    yield f"files    {index.format.name}, {counted(len(sizes), 'file')}, {in_bytes(sum(sizes))}"
+    yield f"files    {index.format.name}, {counted(len(sizes), 'file')}, {format_bytes(sum(sizes))}"
     yield f"blocks   {len(index.rows):,}, the largest of {counted(int(index.rows.max()), 'sample')}"
-    yield f"memory   about {in_bytes(index.size)}; with {in_bytes(feed.memory)} a rank {held}"
+    yield f"memory   about {format_bytes(index.size)}; with {format_bytes(feed.memory)} a rank {held}"
     for column in index.columns[:LISTED]:
         yield f"column   {printable(column.name)}: {column}"
     if len(index.columns) > LISTED:
@@ -216,13 +216,13 @@ def _verify(options: SourceOptions, comm: Communicator) -> None:
 
 
 def _shard(options: ShardOptions, comm: Communicator) -> None:
-    from hpcai.data.loading.survey import intact
+    from hpcai.data.loading.survey import drop_broken
     from hpcai.data.loading.writing import write
 
     feeds = {}
     skipped: list[str] = []
     for split, feed in _open("shard", options, comm, options.skip_broken).items():
-        feeds["train" if split == "all" else split] = intact(feed, skipped)
+        feeds["train" if split == "all" else split] = drop_broken(feed, skipped)
         tokenizing = comm.on_all(functools.partial(_tokenizing, options, feed.index))
     if options.test and [*feeds] != ["train"]:
         raise UsageError(
@@ -262,7 +262,7 @@ def _tokenizing(options: ShardOptions, index: SourceIndex) -> Tokenizing | None:
         raise UsageError(
             f"--tokenizer: expected one column of text, got {names}; name it with --columns"
         )
-    tokens = text.of_file(Path(options.tokenizer))
+    tokens = text.read_tokenizer(Path(options.tokenizer))
     if options.end_token is None and len(tokens.special) != 1:
         raise UsageError(
             f"expected one special token to end each text, but {options.tokenizer} has "

@@ -377,7 +377,7 @@ def _scale_warning(rows: Array, max_byte: int, pixels: bool) -> tuple[str, ...]:
     )
 
 
-def standardized(dataset: Dataset) -> Dataset:
+def standardize_if_needed(dataset: Dataset) -> Dataset:
     """Standardize a data set of flat rows if some feature is far from 1 in size."""
     encoding = dataset.encoding or {}
     width = dataset.x_train.shape[-1]

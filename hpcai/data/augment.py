@@ -91,7 +91,7 @@ def check(words: Sequence[str], dataset: Dataset, image_channels: str | None) ->
             )
 
 
-def augmented(
+def augment_batch(
     words: Sequence[str], x: Array, seeds: Array, fill: float, channels_first: bool
 ) -> Array:
     """Return a batch of images after these augmentations, in the library of x.

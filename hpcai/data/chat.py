@@ -87,7 +87,9 @@ class ChatTemplate(NamedTuple):
         return names
 
     def stored_in(self, files: Mapping[str, bytes]) -> dict[str, bytes]:
-        """Return a tokenizer's files, changed so that `of_files` finds this template in them."""
+        """Return a tokenizer's files, changed so that `template_from_files` finds this template in
+        them.
+        """
         present = tokenizer_folder.special_tokens(files)
         unread = {
             name: text
@@ -248,21 +250,25 @@ def is_learned(message: Mapping[str, Any]) -> bool:
 def find(checkpoint: str) -> ChatTemplate | None:
     """Return the chat template in a checkpoint's folder or above it; None if there is none.
 
-    Raises: as `of_files`; OSError.
+    Raises: as `template_from_files`; OSError.
     """
     files = tokenizer_folder.of_checkpoint(checkpoint, FILES)
-    return of_files(files, lambda name: str(finding.find_file(checkpoint, name) or checkpoint))
+    return template_from_files(
+        files, lambda name: str(finding.find_file(checkpoint, name) or checkpoint)
+    )
 
 
 def in_folder(folder: Path) -> ChatTemplate | None:
     """Return the chat template in this very folder; None if there is none.
 
-    Raises: as `of_files`; OSError.
+    Raises: as `template_from_files`; OSError.
     """
-    return of_files(tokenizer_folder.read(folder, FILES), lambda name: str(folder / name))
+    return template_from_files(
+        tokenizer_folder.read(folder, FILES), lambda name: str(folder / name)
+    )
 
 
-def of_files(
+def template_from_files(
     files: Mapping[str, bytes], path_of: Callable[[str], str] = str
 ) -> ChatTemplate | None:
     """Return the chat template in the contents of a model's `FILES`; None if there is none.

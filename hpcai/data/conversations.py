@@ -95,7 +95,7 @@ def load(
         )
 
     def pack(index: Array) -> tuple[Array, Array]:
-        return packed([conversations[i] for i in index], context)
+        return pack_conversations([conversations[i] for i in index], context)
 
     train, test = hold_out(len(conversations), min(TEST_FRACTION, MAX_TESTED / len(conversations)))
     x_validation = y_validation = None
@@ -182,7 +182,7 @@ def _tokenize(
     return conversations, truncated, dropped
 
 
-def packed(conversations: Sequence[Conversation], context: int) -> tuple[Array, Array]:
+def pack_conversations(conversations: Sequence[Conversation], context: int) -> tuple[Array, Array]:
     """Return tokens and targets, both (windows, context) i32.
 
     The rest of a window has the token 0 and IGNORED targets.

@@ -88,7 +88,7 @@ def _describe_objects(dataset: Dataset) -> Contents:
     return fields
 
 
-def as_checkpoint_read(dataset: Dataset, meta: dict[str, Any]) -> Dataset:
+def with_old_class_numbers(dataset: Dataset, meta: dict[str, Any]) -> Dataset:
     """Adapt a data set to an old checkpoint that has classes such as 01 as numbers.
 
     Any other checkpoint leaves the data set unchanged.
@@ -118,7 +118,7 @@ def as_checkpoint_read(dataset: Dataset, meta: dict[str, Any]) -> Dataset:
     return dataset._replace(classes=max(2, len(old_values)), encoding=encoding, **targets)
 
 
-def changed(then: Contents, now: Contents) -> str:
+def describe_change(then: Contents, now: Contents) -> str:
     """Return in words how a fingerprint differs from an earlier one; empty if they are equal."""
     names = [name for name in now | then if then.get(name) != now.get(name)]
     if FILE_CHECKSUMS in names and FILE_CHECKSUMS not in then:

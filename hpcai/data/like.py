@@ -14,7 +14,7 @@ from hpcai.core.xp import Array
 from hpcai.data import arrays
 from hpcai.data.dataset import Dataset
 from hpcai.data.options import DataOptions
-from hpcai.data.preprocessing import Task, decoded, scale_of
+from hpcai.data.preprocessing import Task, decode_labels, scale_of
 from hpcai.data.sparse import SparseRows
 from hpcai.data.spec import (
     UNSCALED,
@@ -226,7 +226,7 @@ def _as_classes(dataset: Dataset, model: DataSpec) -> Dataset:
     classes = model.class_names or [*range(model.classes)]
 
     def numbers(y: Array) -> Array:
-        values, inverse = np.unique(decoded(y, 0, label).round(6), return_inverse=True)
+        values, inverse = np.unique(decode_labels(y, 0, label).round(6), return_inverse=True)
         return np.array(class_positions(values.tolist(), classes), np.int64)[inverse]
 
     if any((numbers(y) < 0).any() for y in _targets(dataset).values()):
@@ -251,7 +251,7 @@ def _target_like(dataset: Dataset, model: DataSpec) -> Dataset:
         if data.classes:
             values = np.array(data.class_names, np.float64)[y]
         else:
-            values = decoded(y, 0, data.label)
+            values = decode_labels(y, 0, data.label)
         return scale_of([scale]).apply(values[:, None])
 
     kept = {key: value for key, value in data.label.items() if key not in ("values", "boolean")}

@@ -29,7 +29,7 @@ import xxhash
 
 from hpcai.comm.transport.shared_memory import mapping
 from hpcai.core import log
-from hpcai.core.text import in_bytes
+from hpcai.core.text import format_bytes
 from hpcai.core.version import __version__
 from hpcai.core.xp import Array
 
@@ -169,7 +169,7 @@ def _offer(listener: socket.socket, compute: Callable[[], Array]) -> Array:
         _lacks_memory.set()
         warning = (
             f"the ranks of {socket.gethostname()} cannot share an epoch's order "
-            f"({error.strerror}), so each holds its own {in_bytes(array.nbytes)}"
+            f"({error.strerror}), so each holds its own {format_bytes(array.nbytes)}"
         )
     try:
         server = threading.Thread(

@@ -308,7 +308,7 @@ def label_columns(label: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     return list(label["columns"]) if label.get("kind") == "numbers" else [label]
 
 
-def outputs_of(encoding: Mapping[str, Any]) -> int:
+def num_outputs(encoding: Mapping[str, Any]) -> int:
     """Return the number of values that a model predicts for a row.
 
     encoding: has the fields of Dataset.inputs.
@@ -316,7 +316,7 @@ def outputs_of(encoding: Mapping[str, Any]) -> int:
     return int(encoding["classes"] or encoding.get("targets", 1))
 
 
-def decoded(scores: Array, classes: int, label: dict[str, Any] | None) -> Array:
+def decode_labels(scores: Array, classes: int, label: dict[str, Any] | None) -> Array:
     """Convert a model's outputs to labels, as they are written in the data.
 
     Args:
@@ -332,7 +332,8 @@ def decoded(scores: Array, classes: int, label: dict[str, Any] | None) -> Array:
         return np.ldexp(scores[:, 0] * label["deviation"] + label["mean"], label.get("exponent", 0))
     if label.get("kind") == "numbers":
         return np.stack(
-            [decoded(scores[:, i:], 0, column) for i, column in enumerate(label["columns"])], 1
+            [decode_labels(scores[:, i:], 0, column) for i, column in enumerate(label["columns"])],
+            1,
         )
     if not classes:
         return scores
@@ -354,7 +355,7 @@ def class_values(label: Mapping[str, Any]) -> list[Any]:
 
 
 def encoded(values: Array, label: Mapping[str, Any]) -> Array:
-    """Encode labels (n,) as training did: the inverse of `decoded`.
+    """Encode labels (n,) as training did: the inverse of `decode_labels`.
 
     Raises: DataError for a label that is none of the classes.
     """

@@ -252,7 +252,7 @@ def is_chat(spec: str) -> bool:
     return find(spec) is SOURCES["chat:PATH"]
 
 
-def is_loaded(spec: str) -> bool:
+def uses_loader(spec: str) -> bool:
     """Return whether a spec names files that the ranks read together through loaders."""
     source = find(spec)
     return source is not None and source.loaded

@@ -109,31 +109,33 @@ BYTES = Tokens(_encode_utf8, Utf8Detokenizer, 256)
 """A token is a byte of the text in UTF-8."""
 
 
-def of_file(
+def read_tokenizer(
     path: Path, with_settings: bool = False, vocabulary: int = 0, as_released: bool = False
 ) -> Tokens:
     """Return the tokenizer in a tokenizer.json, with the settings beside it.
 
     Args:
-        with_settings, vocabulary: see `of_content`.
+        with_settings, vocabulary: see `parse_tokenizer`.
         as_released: of the settings take only the added tokens, as old checkpoints expect.
 
-    Raises: as `of_content`; OSError.
+    Raises: as `parse_tokenizer`; OSError.
     """
     if path.name != FILE or not path.is_file():
-        return of_content(path.read_bytes(), str(path), with_settings, vocabulary)
+        return parse_tokenizer(path.read_bytes(), str(path), with_settings, vocabulary)
     if as_released:
         beside = path.with_name(CONFIG_FILE)
         config = folder.json_object(beside.read_bytes() if beside.is_file() else None, beside)
         added = json.dumps({"added_tokens_decoder": config.get("added_tokens_decoder", {})})
-        return of_content(path.read_bytes(), str(path), with_settings, vocabulary, added.encode())
+        return parse_tokenizer(
+            path.read_bytes(), str(path), with_settings, vocabulary, added.encode()
+        )
     contents = folder.read(path.parent, (FILE, CONFIG_FILE))
-    return of_content(
+    return parse_tokenizer(
         contents[FILE], str(path), with_settings, vocabulary, contents.get(CONFIG_FILE, b"")
     )
 
 
-def of_content(
+def parse_tokenizer(
     raw: bytes, path: str, with_settings: bool = False, vocabulary: int = 0, config: bytes = b""
 ) -> Tokens:
     """Return the tokenizer for the content of a tokenizer.json.
@@ -262,8 +264,8 @@ def load(path: Path, context: int, known: Tokens = BYTES) -> Dataset:
     """
     text = content(path)
     cut = first_test_byte(text, known)
-    train = encoded(path, text[:cut], known)
-    test = encoded(path, text[cut:], known)
+    train = tokenize_text(path, text[:cut], known)
+    test = tokenize_text(path, text[cut:], known)
     if len(test) < context + 1 or len(train) < 2 * context:
         length = counted(len(train) + len(test), "byte" if known is BYTES else "token")
         raise DataError(
@@ -309,7 +311,7 @@ def first_test_byte(text: Array, tokens: Tokens) -> int:
     return start
 
 
-def encoded(path: Path, text: Array, tokens: Tokens) -> Array:
+def tokenize_text(path: Path, text: Array, tokens: Tokens) -> Array:
     """Return the tokens of UTF-8 text (n,) u8, as u8, u16 or u32.
 
     Raises: DataError for other text, unless tokens are bytes.

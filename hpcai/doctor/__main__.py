@@ -226,7 +226,7 @@ def shared_memory(comm: Communicator) -> tuple[str, bool]:
 def _shared_memory_here(node: Communicator) -> tuple[str, bool]:
     if node.size == 1:
         return "one rank on the node: nothing to share", True
-    if node.reaches:
+    if node.has_cross_memory_attach:
         return (
             "ranks address each other's symmetric arrays, and reach private ones by cross-memory "
             f"attach (copied through segments up to: {tuning.format_limits(node.staged_bytes)})",

@@ -18,7 +18,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import host, launcher, topology
 from hpcai.comm.watchdog.watch import ASKERS
 from hpcai.core.node_disk import file_system
-from hpcai.core.text import counted, in_bytes
+from hpcai.core.text import counted, format_bytes
 from hpcai.doctor import fabric
 from hpcai.doctor.verdicts import Finding, Verdict, by_hosts
 
@@ -149,7 +149,7 @@ def shared_memory_size(free_bytes: int, memory_bytes: int, ranks: int) -> Verdic
         return "has room for MPI's segments", True
     wanted = f"{max(1, memory_bytes // 2 >> 30)}g"
     text = (
-        f"only {in_bytes(free_bytes)} are free for {counted(ranks, 'rank')}, so MPI may crash "
+        f"only {format_bytes(free_bytes)} are free for {counted(ranks, 'rank')}, so MPI may crash "
         "with a bus error: delete your old files there, start the container with "
         f"`--shm-size={wanted}`, or ask the site for `mount -o remount,size={wanted} /dev/shm`"
     )

@@ -43,7 +43,7 @@ def tune(comm: Communicator, largest: int) -> int:
 
     Returns: the number of failures: 1 if the cache cannot be written, else 0.
     """
-    if comm.size > 1 and comm.reaches:
+    if comm.size > 1 and comm.has_cross_memory_attach:
         return tune_node(comm, largest)
     if comm.size == 1 or comm.shares_memory:
         if comm.rank == 0:

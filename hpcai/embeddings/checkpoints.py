@@ -127,7 +127,7 @@ class TableCheckpoints:
         if not isinstance(run_dir, (str, os.PathLike)) or not str(run_dir):
             raise UsageError(f"run_dir: expected a folder or a URL, got {short_repr(run_dir)}")
         _, folder = naming.split(str(run_dir))
-        if naming.NAMED.fullmatch(folder) or folder == "checkpoints":
+        if naming.CHECKPOINT_NAME.fullmatch(folder) or folder == "checkpoints":
             raise UsageError(
                 f"run_dir: expected the folder above checkpoints/step-N, got {run_dir}"
             )

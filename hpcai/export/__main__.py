@@ -30,11 +30,11 @@ from hpcai.core.arguments import Parser, local_path
 from hpcai.core.options import REQUIRED, option, positional
 from hpcai.core.text import counted, one_line
 from hpcai.core.xp import Array
-from hpcai.data import older, text
+from hpcai.data import old_checkpoints, text
 from hpcai.data.spec import DataSpec
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.export import gpt2, peft, pretrained, tensors
-from hpcai.nn import quantised, untrained
+from hpcai.nn import quantized, untrained
 
 FORMATS = (
     "checkpoint",
@@ -113,9 +113,9 @@ def _write(checkpoint: str, form: str, path: Path) -> None:
     if form == "peft":
         peft.write(checkpoint, path)
         return
-    model = weights.read(checkpoint, older.completed)
+    model = weights.read(checkpoint, old_checkpoints.complete_manifest)
     if form == "checkpoint":
-        model.require_unquantised("exported as a checkpoint")
+        model.require_unquantized("exported as a checkpoint")
         parent = privacy.parent("export", finding.newest(model.path))
         path.mkdir(parents=True)
         weights.write(model._replace(parents=(*model.parents, parent)), path)
@@ -128,7 +128,7 @@ def _write(checkpoint: str, form: str, path: Path) -> None:
 
         path.write_bytes(onnx_file.content(model, cached=form == "onnx-cached"))
         return
-    arrays = quantised.dequantise_all(model.arrays, model.described.group)
+    arrays = quantized.dequantize_all(model.arrays, model.described.group)
     parameters = untrained.ParametersWithState(arrays, model.untrained)
     model = model._replace(arrays=untrained.for_file(parameters))
     if form == "safetensors":
@@ -162,7 +162,7 @@ def _import(source: str, run: Path) -> None:
     """Create a run's folder from a model of transformers, with its tokenizer if it needs one."""
     model = gpt2.read(Path(source))
     folder = hub.folder_of(source) or Path(source)
-    if ignored := config.not_applied(folder):
+    if ignored := config.ignored_generation_settings(folder):
         message = f"generation_config.json has {', '.join(ignored)}, which hpcai does not apply"
         log.warn(message, "hpcai.export")
     vocab_size = model.described.inputs.classes

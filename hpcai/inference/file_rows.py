@@ -61,7 +61,7 @@ def find_rows(place: str, restored: Restored, subset: str, ranks: LoaderRanks) -
         token_dtype = encoders.token_dtype(restored.inputs.classes)
         options = options._replace(context=context, token_dtype=token_dtype)
     choose = (lambda found: [ALL]) if subset == "all" else listing.each_split
-    indexes = build_splits(listing.places_of(place), options, Storage(), ranks, choose)
+    indexes = build_splits(listing.source_paths(place), options, Storage(), ranks, choose)
     first = next(iter(indexes.values()))
     ranks.on_all(lambda: media.require_for(first.columns))
     warnings = first.warnings
@@ -163,7 +163,7 @@ class FileParts:
         if label and labeled and spec.classes:
             classes = spec.class_names or [*range(spec.classes)]
             has_names = any(isinstance(name, str) for name in classes)
-            stated = fitting.stated_classes(self.rows.samples, label) if has_names else ()
+            stated = fitting.declared_classes(self.rows.samples, label) if has_names else ()
             self._targets = encoders.ClassTargets(label, classes, stated)
         elif label and labeled:
             self._targets = encoders.NumberTargets(label, spec)

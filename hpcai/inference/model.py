@@ -23,11 +23,11 @@ from hpcai.comm import threads
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import log
 from hpcai.core.xp import DTYPES, Array
-from hpcai.data import older
+from hpcai.data import old_checkpoints
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.inference import memory_check, splitting
 from hpcai.inference.predictor import Predictor
-from hpcai.nn import losses, models, quantised, rounding
+from hpcai.nn import losses, models, quantized, rounding
 from hpcai.nn.layers import Layer, Multiply, Params, buffer
 from hpcai.nn.models import Model
 from hpcai.ops.packed import STRIP, pack_pruned
@@ -171,7 +171,7 @@ def restore(
     training_dtype = np.dtype(DTYPES[described.dtype])
     is_half_precision = training_dtype.itemsize == 2
     if is_half_precision:
-        full_model = rounding.rounding(full_model, training_dtype)
+        full_model = rounding.with_rounding(full_model, training_dtype)
     example_dtype = np.int64 if described.inputs.context else dtype
     example = np.zeros((1, *described.inputs.shape), example_dtype)
     stages, _ = divide(full_model, mesh, example, dtype, timed=not described.is_language)
@@ -197,7 +197,9 @@ def _open_on_all(path: str | CheckpointReader, mesh: Mesh) -> CheckpointReader:
     else:
         source = mesh.world.on_root(lambda: _open(str(path)))
     if "inputs" not in source.meta:
-        source.meta = mesh.world.on_root(lambda: older.completed(source.meta, source.path))
+        source.meta = mesh.world.on_root(
+            lambda: old_checkpoints.complete_manifest(source.meta, source.path)
+        )
     return source
 
 
@@ -218,7 +220,7 @@ def _download(source: PretrainedReader, mesh: Mesh, for_engine: bool) -> Pretrai
     _build_model(source.path, source.described.with_context(mesh.tp.size), mesh)
     source = mesh.world.on_root(source.fetch, slow=True)
     if for_engine and launch().rank == 0:
-        ignored = config.not_applied(source.folder)
+        ignored = config.ignored_generation_settings(source.folder)
         if ignored:
             log.warn(f"generation_config.json has {', '.join(ignored)}, which hpcai does not apply")
     return source
@@ -267,7 +269,7 @@ def _restore_quantized(
     example = np.zeros((1, *encoding["shape"]), np.int64 if encoding["context"] else np.float32)
     stages, _ = divide(full_model, mesh, example, np.dtype(np.float32))
     params = mesh.world.on_all(
-        lambda: quantised.per_layer(
+        lambda: quantized.per_layer(
             stages.model, full_model, weights.arrays_of(source), described.group
         )
     )
@@ -364,6 +366,6 @@ def sparse_multiply(weight: Array) -> Multiply:
     def multiply(x: Array, bias: Array | None) -> Array:
         # Unchecked, since the checks would read the whole packed matrix in each call.
         rows = np.ascontiguousarray(x).reshape(len(x), k)
-        return ops.pruned_product_into.unchecked(buffer((len(x), n), x), rows, *packed, bias)
+        return ops.pruned_matmul_into.unchecked(buffer((len(x), n), x), rows, *packed, bias)
 
     return multiply

@@ -93,7 +93,7 @@ def open_on_all(
     """As `open_data`, but collective: the ranks scan files together and raise the same errors."""
     if isinstance(data, str):
         spec = comm.on_root(lambda: _full_name(data, restored, selection))
-        if sources.is_loaded(spec):
+        if sources.uses_loader(spec):
             return _open_files(spec, restored, selection, comm)
     return comm.on_all(lambda: open_data(data, restored, selection))
 
@@ -216,7 +216,7 @@ def open_data(data: Any, restored: Restored, selection: RowSelection) -> PartedD
     if not isinstance(data, str):
         return _open_in_memory(data, restored, selection)
     spec = _full_name(data, restored, selection)
-    if sources.is_loaded(spec):
+    if sources.uses_loader(spec):
         return _open_files(spec, restored, selection)
     folder = Path(selection.folder) if selection.folder else None
     paths = data_files(data, selection.folder)
@@ -278,7 +278,7 @@ def data_files(data: str, folder: str | None) -> list[Path]:
     Raises: UsageError, DataError.
     """
     spec = sources.with_kind(data, "csv") or data
-    if sources.is_loaded(spec):
+    if sources.uses_loader(spec):
         return [Path(sources.place_of(spec, folder))]
     if sources.form_of(spec) == "table":
         files, _ = sources.table_files(spec, Path(folder) if folder else None)
@@ -488,7 +488,7 @@ def _open_text(path: Path, restored: Restored, selection: RowSelection) -> Parte
         content = content[:test_start]
     elif selection.subset == "test":
         content = content[test_start:]
-    tokens = text.encoded(path, content, tokenizer)
+    tokens = text.tokenize_text(path, content, tokenizer)
     largest = int(tokens.max(initial=0))
     if largest >= restored.inputs.classes:
         raise DataError(

@@ -6,7 +6,7 @@ import numpy as np
 
 from hpcai.core.xp import Array
 from hpcai.data.arrays import apply_scales
-from hpcai.data.preprocessing import decoded, outputs_of, scale_of
+from hpcai.data.preprocessing import decode_labels, num_outputs, scale_of
 from hpcai.errors import UsageError
 from hpcai.inference.model import Restored
 
@@ -23,7 +23,7 @@ def scores(restored: Restored, x: Array) -> Array:
     rows = _preprocess(restored, np.asarray(x))
     batches = list(restored.predictor.scores(rows))
     comm = restored.mesh.pp
-    outputs = outputs_of(restored.encoding)
+    outputs = num_outputs(restored.encoding)
     if batches:
         y = np.concatenate(batches)
     else:  # only the last stage has the scores
@@ -43,7 +43,7 @@ def class_names(restored: Restored) -> list[str] | None:
 
 def predictions(restored: Restored, y: Array) -> Array:
     """Return each row's label as in the data set, or its regression target in the data's unit."""
-    return decoded(y, restored.encoding["classes"], restored.encoding.get("label"))
+    return decode_labels(y, restored.encoding["classes"], restored.encoding.get("label"))
 
 
 def _preprocess(restored: Restored, x: Array) -> Array:

@@ -6,7 +6,7 @@ from hpcai.checkpoint import finding
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained import hub
 from hpcai.data import chat
-from hpcai.data.text import BYTES, CONFIG_FILE, FILE, Tokens, of_content, of_file
+from hpcai.data.text import BYTES, CONFIG_FILE, FILE, Tokens, parse_tokenizer, read_tokenizer
 from hpcai.errors import CheckpointError
 
 
@@ -21,7 +21,7 @@ def load_tokenizer(checkpoint: str, vocabulary: int) -> Tokens:
     path = finding.find_file(checkpoint, FILE)
     if path is None:
         return _byte_tokenizer(checkpoint, vocabulary)
-    return of_file(path, vocabulary=vocabulary)
+    return read_tokenizer(path, vocabulary=vocabulary)
 
 
 def load_bundled_tokenizer(source: CheckpointReader, vocabulary: int) -> Tokens:
@@ -33,7 +33,7 @@ def load_bundled_tokenizer(source: CheckpointReader, vocabulary: int) -> Tokens:
     if FILE not in files:
         return _byte_tokenizer(source.path, vocabulary)
     config = source.store.read(source.name, CONFIG_FILE) if CONFIG_FILE in files else b""
-    return of_content(
+    return parse_tokenizer(
         source.store.read(source.name, FILE),
         f"{source.path}/{FILE}",
         vocabulary=vocabulary,
@@ -44,11 +44,11 @@ def load_bundled_tokenizer(source: CheckpointReader, vocabulary: int) -> Tokens:
 def load_bundled_template(source: CheckpointReader) -> chat.ChatTemplate | None:
     """Return the chat template in the checkpoint's own folder, if it has one.
 
-    Raises: as `chat.of_files`; OSError.
+    Raises: as `chat.template_from_files`; OSError.
     """
     names = set(chat.FILES).intersection(source.store.files(source.name))
     contents = {name: source.store.read(source.name, name) for name in names}
-    return chat.of_files(contents, lambda name: f"{source.path}/{name}")
+    return chat.template_from_files(contents, lambda name: f"{source.path}/{name}")
 
 
 def _byte_tokenizer(checkpoint: str, vocabulary: int) -> Tokens:

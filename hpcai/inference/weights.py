@@ -45,7 +45,7 @@ class PackedLinear(NamedTuple):
         """Return the call for out = x weight + bias."""
         if callable(self.weight):
             return lambda: np.copyto(out, self.weight(x, self.bias))
-        return generation.bind_product(out, x, self.weight, self.bits, self.bias)
+        return generation.bind_matmul(out, x, self.weight, self.bits, self.bias)
 
 
 def bits_of(quantize: str) -> int:

@@ -113,9 +113,9 @@ def _attention_branch(shape: Transformer, name: str, dropout, split: Split) -> t
         name,
         sequence.norm(f"{name}/norm", width, shape.norm, split),
         *split.gather(f"{name}/gather"),
-        layers.product(f"{name}/qkv", weight, bias, transposed=True),
+        layers.matmul(f"{name}/qkv", weight, bias, transposed=True),
         sequence.attention(f"{name}/heads", local_heads, shape.context),
-        layers.product(f"{name}/out", *out, adds_bias=split.place == 0),
+        layers.matmul(f"{name}/out", *out, adds_bias=split.place == 0),
         *split.scatter(f"{name}/scatter"),
         dropout(f"{name}/dropout"),
         in_place=True,
@@ -135,7 +135,7 @@ def _mlp_branch(shape: Transformer, name: str, dropout, split: Split) -> tuple[L
         layers.matmul_gelu(
             f"{name}/up", weight, bias, transposed=True, by_tanh=shape.gelu == "tanh"
         ),
-        layers.product(
+        layers.matmul(
             f"{name}/down",
             *output_projection(shape.layers, shape.width, shard, hidden),
             adds_bias=split.place == 0,

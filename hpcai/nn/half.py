@@ -20,9 +20,9 @@ from hpcai.nn.layers import (
     Params,
     buffer,
     has_16_bit_support,
-    narrowed,
     takes_16_bits,
-    widened,
+    to_16_bits,
+    to_f32,
 )
 from hpcai.nn.losses import Loss
 from hpcai.nn.models import Model
@@ -56,7 +56,7 @@ def _with_input_cast(layer: Layer, dtype: np.dtype) -> Layer:
     """Return the model's first layer, which casts the f32 samples to `dtype`."""
 
     def forward(params: Params, cache: Cache, x: Array) -> Array:
-        return layer.forward(params, cache, narrowed(x, dtype))
+        return layer.forward(params, cache, to_16_bits(x, dtype))
 
     return layer._replace(forward=forward)
 
@@ -66,13 +66,13 @@ def _in_f32(layer: Layer, dtype: np.dtype) -> Layer:
 
     def between_casts(compute: Pass) -> Pass:
         def compute_in_f32(params: Params, cache: Cache, x: Array) -> Array:
-            return narrowed(compute(_params_in_f32(params), cache, widened(x)), dtype)
+            return to_16_bits(compute(_params_in_f32(params), cache, to_f32(x)), dtype)
 
         return compute_in_f32
 
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
         assert layer.gradients is not None
-        layer.gradients(_params_in_f32(params), grads, cache, widened(dy))
+        layer.gradients(_params_in_f32(params), grads, cache, to_f32(dy))
 
     return layer._replace(
         forward=between_casts(layer.forward),
@@ -82,7 +82,7 @@ def _in_f32(layer: Layer, dtype: np.dtype) -> Layer:
 
 
 def _params_in_f32(params: Params) -> Params:
-    return {key: widened(value) for key, value in params.items()}
+    return {key: to_f32(value) for key, value in params.items()}
 
 
 def _loss_in_16_bits(loss: Loss) -> Loss:
@@ -100,7 +100,7 @@ def _with_16_bit_support(
         if y.dtype not in HALVES:
             return evaluate(dy, y, *args)
         dy_f32 = buffer(dy.shape, dy, F32)
-        sums = evaluate(dy_f32, widened(y), *args)
+        sums = evaluate(dy_f32, to_f32(y), *args)
         ops.cast_into(dy, dy_f32)
         return sums
 

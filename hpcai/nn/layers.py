@@ -183,10 +183,10 @@ def linear(name: str, inputs: int | None = None, outputs: int | None = None) -> 
         require_sizes(name, outputs=outputs)
         return lazy(name, lambda shape: (linear(name, shape[-1], outputs),))
     bound = 1 / sqrt(inputs)
-    return product(name, Parameter((inputs, outputs), bound), Parameter((outputs,), bound))
+    return matmul(name, Parameter((inputs, outputs), bound), Parameter((outputs,), bound))
 
 
-def product(
+def matmul(
     name: str,
     weight: Parameter,
     bias: Parameter | None,
@@ -208,7 +208,7 @@ def product(
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         cache["x"] = x
         b = params["bias"] if bias and adds_bias else None
-        return multiplied(x, params["weight"], outputs, transposed, b)
+        return apply_linear(x, params["weight"], outputs, transposed, b)
 
     @dims(2)
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
@@ -236,7 +236,7 @@ def product(
     return supports_16_bits(layer)
 
 
-def multiplied(
+def apply_linear(
     x: Array, weight: Any, outputs: int, transposed: bool = False, bias: Array | None = None
 ) -> Array:
     """Return x W + b, (len(x), outputs).
@@ -264,7 +264,7 @@ def _weight_gradient_into(out: Array, x: Array, dy: Array, transposed: bool) -> 
 def matmul_gelu(
     name: str, weight: Parameter, bias: Parameter, transposed: bool = False, by_tanh: bool = False
 ) -> Layer:
-    """y = gelu(x W + b), as `product` then `gelu`.
+    """y = gelu(x W + b), as `matmul` then `gelu`.
 
     One pass over y computes bias, GELU and GELU's derivative, which the cache keeps for backward.
     by_tanh: approximate GELU by tanh.
@@ -273,7 +273,7 @@ def matmul_gelu(
 
     @dims(2)
     def forward(params: Params, cache: Cache, x: Array) -> Array:
-        y = multiplied(x, params["weight"], outputs, transposed)
+        y = apply_linear(x, params["weight"], outputs, transposed)
         cache["x"] = x
         cache["slope"] = buffer(y.shape, y)
         return ops.bias_gelu_into(y, cache["slope"], params["bias"], by_tanh)
@@ -449,7 +449,7 @@ def conv2d(
             by_group = x.reshape(*x.shape[:3], groups, x.shape[3] // groups)
             group_x = contiguous(by_group[:, :, :, g])
             patches = ops.im2col_into(cols, group_x, kernel, pad, stride)
-            products = multiplied(patches, params["weight"], outputs, bias=params["bias"])
+            products = apply_linear(patches, params["weight"], outputs, bias=params["bias"])
             if groups == 1:
                 return products
             y[:, g] = products.reshape(y.shape)[:, g]
@@ -546,12 +546,12 @@ def buffer(shape: tuple[int, ...], like: Array, dtype: Any = None) -> Array:
     return memory.empty(shape, dtype) if xp is np else xp.ndarray(shape, dtype)
 
 
-def widened(x: Array) -> Array:
+def to_f32(x: Array) -> Array:
     """Return an f32 copy of an f16 or bf16 array; any other array as it is."""
     return _cast(x, np.float32) if x.dtype in HALVES else x
 
 
-def narrowed(x: Array, dtype: np.dtype) -> Array:
+def to_16_bits(x: Array, dtype: np.dtype) -> Array:
     """Return an f32 array rounded to `dtype`, f16 or bf16; any other array as it is."""
     return _cast(x, dtype) if x.dtype == np.float32 else x
 

@@ -80,12 +80,12 @@ def llama(shape: LlamaShape | Transformer, seed: int = 0, split: Split = WHOLE) 
         outputs = prod(full_shape[:-1]) * (part[-1].stop - part[-1].start)
         weight = Parameter((outputs, width), 0.02, "normal", (*full_shape, width), part)
         bias = Parameter((outputs,), 0.0, "constant", full_shape, part)
-        return layers.product(name, weight, bias if has_bias(name) else None, transposed=True)
+        return layers.matmul(name, weight, bias if has_bias(name) else None, transposed=True)
 
     def row_parallel(name: str, inputs: int, rows: slice) -> Layer:
         """Return a linear layer that computes the partial sum over `rows` of the inputs."""
         weight, bias = gpt.output_projection(shape.layers, width, rows, inputs)
-        return layers.product(
+        return layers.matmul(
             name, weight, bias if has_bias(name) else None, adds_bias=split.place == 0
         )
 

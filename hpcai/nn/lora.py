@@ -18,7 +18,7 @@ from hpcai.core.text import name_list
 from hpcai.core.xp import Array
 from hpcai.errors import UsageError
 from hpcai.nn import models, token_rows
-from hpcai.nn.layers import Cache, Layer, Parameter, Params, buffer, multiplied
+from hpcai.nn.layers import Cache, Layer, Parameter, Params, apply_linear, buffer
 from hpcai.nn.models import Model
 from hpcai.nn.split import WHOLE, Split
 
@@ -169,7 +169,7 @@ def _with_adapter(layer: Layer, frozen: Params, adapters: Adapters, split: Split
         cache.pop("lora dh", None)
 
         def multiply(x: Array, bias: Array | None) -> Array:
-            y = multiplied(x, frozen["weight"], b.shape[1], layer.transposed, bias)
+            y = apply_linear(x, frozen["weight"], b.shape[1], layer.transposed, bias)
             cache["lora x"] = x
             cache["lora h"] = _matmul(x, a, adapters.scale)
             return ops.fold_into(y, _matmul(cache["lora h"], b), "sum")

@@ -109,7 +109,7 @@ def softmax_cross_entropy(weights: Sequence[float] | Array | None = None) -> Los
 def with_sample_weights(loss: Loss) -> Loss:
     """Return softmax_cross_entropy or mean_squared_error with a weight for each training sample.
 
-    The targets then come from `beside_weights`.
+    The targets then come from `append_sample_weights`.
 
     The weights have the mean 1 over the training samples, so a batch's sum is still divided by its
     number of samples.
@@ -140,7 +140,7 @@ def with_sample_weights(loss: Loss) -> Loss:
     return loss._replace(taught=evaluate)
 
 
-def beside_weights(target: Array, weights: Array) -> Array:
+def append_sample_weights(target: Array, weights: Array) -> Array:
     """Return the targets of a batch with each sample's weight in a last column, (b, k + 1) f64."""
     xp = namespace(target)
     columns = target[:, None] if target.ndim == 1 else target

@@ -25,7 +25,7 @@ ALL = slice(None)
 PRECISIONS = (np.dtype(np.float32), np.dtype(np.float64))
 """The dtypes in which layers compute."""
 
-MAX_COLOUR_CHANNELS = 4
+MAX_COLOR_CHANNELS = 4
 """An image is probably channels-first if only its first dim, not its last, is at most this long."""
 
 
@@ -129,7 +129,7 @@ def parts(model: Model, spans: Sequence[slice]) -> Model:
     return sequential(model.name, *kept, loss=model.loss)._replace(numbers=tuple(numbers))
 
 
-def borrowed(model: Model, whole: Model) -> str | None:
+def tied_copy_name(model: Model, whole: Model) -> str | None:
     """Return the name of the tied parameter that `model`, a part of `whole`, copies, if any."""
     tied = {layer.name for layer in whole.layers if layer.shares_parameters_with}
     for layer in model.layers:
@@ -226,7 +226,7 @@ def as_images(
     else:
         shape = (0, 0, 0)  # not an image: refused below as too small
     channels_first = image_channels == "first" and len(inputs) == 3
-    if image_channels is None and shape[0] <= MAX_COLOUR_CHANNELS < shape[2]:
+    if image_channels is None and shape[0] <= MAX_COLOR_CHANNELS < shape[2]:
         raise UsageError(
             f"model {model}: rows of shape {inputs} look like (channels, height, width); use "
             f"--image-channels first, or --image-channels last if images are {shape[0]} pixels "
@@ -252,7 +252,7 @@ def _activation(kind: str, i: int) -> Layer:
     return layers.gelu(f"gelu{i}") if kind == "gelu" else layers.relu(f"relu{i}")
 
 
-def initialise(model: Model, seed: int, dtype: Any = np.float32) -> Array:
+def initialize(model: Model, seed: int, dtype: Any = np.float32) -> Array:
     """Return the initial parameters, (layout.size,), which are equal on all ranks.
 
     They depend only on the seed and each parameter's number. A parameter is drawn in full, so that
@@ -468,12 +468,12 @@ def first_non_finite(
             return "the input data"
         for layer, p, cache in zip(model.layers, params, caches, strict=True):
             broken = [
-                key for key, value in p.items() if not np.isfinite(layers.widened(value)).all()
+                key for key, value in p.items() if not np.isfinite(layers.to_f32(value)).all()
             ]
             if broken:
                 return f"layer {layer.name} (its {' and '.join(broken)})"
             x = layer.forward(p, cache, x)
-            if not np.isfinite(layers.widened(x)).all():
+            if not np.isfinite(layers.to_f32(x)).all():
                 return f"layer {layer.name} (its output)"
         return None
 

@@ -149,7 +149,7 @@ def _linear_gelu(run: LayerPass) -> dict[str, PerSample]:
 
 
 GRADIENTS: dict[str, Callable[[LayerPass], dict[str, PerSample]]] = {
-    "hpcai.nn.layers.product": _linear,
+    "hpcai.nn.layers.matmul": _linear,
     "hpcai.nn.layers.matmul_gelu": _linear_gelu,
     "hpcai.nn.layers.conv2d": _convolution,
     "hpcai.nn.images.group_norm": _group_norm,
@@ -201,7 +201,7 @@ def require(model: Model, x: Array, target: Array, dtype: Any = np.float32) -> N
     """
     clipping = external(model)
     if clipping is not None:
-        (params,) = models.per_layer(model, models.initialise(model, 0, dtype))
+        (params,) = models.per_layer(model, models.initialize(model, 0, dtype))
         clipping.require(params, x, target)
         return
     for layer in model.layers:

@@ -16,7 +16,7 @@ STORAGE = {"f16": np.dtype(DTYPES["f16"]), "bf16": np.dtype(DTYPES["bf16"])}
 """The 16-bit types of --dtype by name; arithmetic with them is in f32."""
 
 
-def rounding(model: Model, dtype: np.dtype) -> Model:
+def with_rounding(model: Model, dtype: np.dtype) -> Model:
     """Return the model whose layers round their outputs and input gradients to a 16-bit dtype."""
     return model._replace(
         layers=tuple(_layer_with_rounding(layer, dtype) for layer in model.layers)

@@ -23,11 +23,11 @@ from hpcai.nn.layers import (
     Layer,
     Parameter,
     Params,
+    apply_linear,
     buffer,
     contiguous,
     dims,
     lazy,
-    multiplied,
     supports_16_bits,
 )
 from hpcai.nn.split import WHOLE, Split
@@ -135,7 +135,7 @@ def unembedding(
     @dims(2)
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         cache["x"] = x
-        return multiplied(x, params["token"], token.shape[0], transposed=True)
+        return apply_linear(x, params["token"], token.shape[0], transposed=True)
 
     @dims(2)
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:

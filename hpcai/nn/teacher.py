@@ -11,7 +11,7 @@ from hpcai.core.xp import Array, namespace
 from hpcai.nn.losses import Loss
 
 
-def taught(
+def distillation_loss(
     loss: Loss, teacher_logits: Callable[[Array], Array], temperature: float, weight: float
 ) -> Loss:
     """Return the loss of a student.

@@ -96,7 +96,7 @@ def fits(name: str, first: Array, second: Array) -> bool:
     return name.endswith(SERIALIZED) or first.shape == second.shape
 
 
-def own_settings(access: StateAccess, stored: Mapping[str, Array]) -> list[str]:
+def reconfigured_names(access: StateAccess, stored: Mapping[str, Array]) -> list[str]:
     """Return the names of the values that a model keeps instead of loading the stored ones.
 
     The program has configured them differently: a mask for a longer context has another shape, and

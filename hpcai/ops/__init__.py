@@ -45,7 +45,7 @@ _OTHER_NAMES = {
     "block_count": "blocks",
     "packed_bytes": "blocks",
     "BLOCK": "blocks",
-    "packed_levels": "packed",
+    "packed_int8": "packed",
     "packed_int4": "packed",
     "sum_of_squares": "fused",
     "cross_entropy_totals": "rows",

@@ -123,7 +123,7 @@ def borrow(x: Any, writable: bool = True) -> Borrowed | None:
         return None
 
 
-def obstacle(x: Any) -> str:
+def why_not_writable(x: Any) -> str:
     """Return why a foreign array has no writable view; empty if it has one."""
     try:
         Borrowed(x)

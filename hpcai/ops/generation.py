@@ -57,7 +57,7 @@ def pack_lowbit_into(packed: Array, weight: Array, bits: int) -> Array:
 
 
 @takes(out="f32 m n", x="f32 m k", packed=_PACKED, bias="f32 n", writes="out", where=_BITS)
-def lowbit_product_into(
+def lowbit_matmul_into(
     out: Array, x: Array, packed: Array, bits: int, bias: Array | None = None
 ) -> Array:
     """out = x weight + bias, the weight as `pack_lowbit_into` packs it. Returns out.
@@ -65,8 +65,8 @@ def lowbit_product_into(
     For bf16 weights x is rounded to bf16; else to int8, with a scale for each 32 inputs of a row.
     Cost: for up to about 4 rows, the time to read the packed weight.
     """
-    require_host("lowbit_product_into", x)
-    bind_product(out, x, packed, bits, bias)()
+    require_host("lowbit_matmul_into", x)
+    bind_matmul(out, x, packed, bits, bias)()
     return out
 
 
@@ -155,12 +155,12 @@ def bind_grouped_attention(*arguments: Any) -> Call:
     )
 
 
-def bind_product(out: Array, x: Array, weight: Array, bits: int, bias: Array | None) -> Call:
-    """Return the call of lowbit_product_into; for 32 bits, of packed_product_into."""
+def bind_matmul(out: Array, x: Array, weight: Array, bits: int, bias: Array | None) -> Call:
+    """Return the call of lowbit_matmul_into; for 32 bits, of packed_matmul_into."""
     if not native.is_native():
         if bits == 32:
-            return partial(packed.packed_product_into, out, x, weight, bias)
-        return partial(reference.lowbit_product_into, out, x, weight, bits, bias)
+            return partial(packed.packed_matmul_into, out, x, weight, bias)
+        return partial(reference.lowbit_matmul_into, out, x, weight, bits, bias)
     arguments = *map(address_or_null, (out, x, weight, bias)), *out.shape, x.shape[1]
     if bits == 32:
         return partial(native.kernels().packed_product, *arguments)

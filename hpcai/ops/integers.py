@@ -20,13 +20,13 @@ from hpcai.ops.signature import takes
 
 
 @takes(tops="f32 block_count(n)", x="f32 n", memory="f32 n", writes="tops memory")
-def block_tops_into(tops: Array, x: Array, memory: Array) -> Array:
+def block_absmax_into(tops: Array, x: Array, memory: Array) -> Array:
     """memory += x; tops = each block's absmax of memory, NaN if not finite. Returns tops."""
     kernels: Any = native.kernels()
     if kernels is not None:
         kernels.block_tops(native.address(tops), native.address(x), native.address(memory), x.size)
         return tops
-    return codecs.block_tops_into(tops, x, memory)
+    return codecs.block_absmax_into(tops, x, memory)
 
 
 @takes(

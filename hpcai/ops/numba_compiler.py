@@ -44,7 +44,7 @@ class _NodeCache(caching.FunctionCache):
         """Return the cached code for these types; None if this process must compile it."""
         code = self._load(*arguments)
         if code is None:
-            self.turn.enter_context(node_disk.turn_to_compile(self._lock_name))
+            self.turn.enter_context(node_disk.compile_lock(self._lock_name))
             code = self._load(*arguments)
         return code
 

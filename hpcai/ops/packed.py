@@ -23,13 +23,13 @@ pack_pruned = reference.pack_pruned
 GROUPS = range(8, 4097, 8)
 """The allowed numbers of inputs that share a scale in int4 weights."""
 
-MOST = 1 << 16
+MAX_INT8_TERMS = 1 << 16
 """The largest number of int8 products whose sum is exact in 32 bits."""
 
 _INT4_GROUPS = {"group in GROUPS": "groups of 8 to 4096 inputs, a multiple of 8"}
 _INT4_PACKED = "u8 ceil_div(n,16) ceil_div(k,group) 64+8*group"
 _INT8_LIMITS = {
-    "k <= MOST": "at most 65536 products in a sum",
+    "k <= MAX_INT8_TERMS": "at most 65536 products in a sum",
     "0 <= zero <= 255 and 0 < scale < float('inf')": "a scale above 0, and a zero from 0 to 255",
 }
 
@@ -44,7 +44,7 @@ def padded(n: int) -> int:
 
 @takes(packed="f32 k*padded(n)", weight="f32 k n", writes="packed", strided="weight")
 def pack_into(packed: Array, weight: Array) -> Array:
-    """packed = weight in the order in which `packed_product_into` reads it. Returns packed.
+    """packed = weight in the order in which `packed_matmul_into` reads it. Returns packed.
 
     That order differs between processors.
     """
@@ -59,14 +59,14 @@ def pack_into(packed: Array, weight: Array) -> Array:
 
 
 @takes(out="f32 m n", x="f32 m k", packed="f32 k*padded(n)", bias="f32 n", writes="out")
-def packed_product_into(out: Array, x: Array, packed: Array, bias: Array | None = None) -> Array:
+def packed_matmul_into(out: Array, x: Array, packed: Array, bias: Array | None = None) -> Array:
     """out = x weight + bias, the bias added to each row. Returns out.
 
     Cost: for few rows, the time to read the weight.
     """
-    require_host("packed_product_into", x)
+    require_host("packed_matmul_into", x)
     if not native.is_native():
-        return reference.packed_product_into(out, x, packed, bias)
+        return reference.packed_matmul_into(out, x, packed, bias)
     addresses = (
         native.address(out),
         native.address(x),
@@ -127,7 +127,7 @@ def packed_int4(k: int, n: int, group: int) -> tuple[int, int, int]:
     where=_INT4_GROUPS,
 )
 def pack_int4_into(packed: Array, levels: Array, scales: Array, group: int) -> Array:
-    """packed = the matrix levels * scales, as `int4_product_into` reads it. Returns packed.
+    """packed = the matrix levels * scales, as `int4_matmul_into` reads it. Returns packed.
 
     levels: from -8 to 7. scales: one for each `group` inputs of a column.
     """
@@ -138,7 +138,7 @@ def pack_int4_into(packed: Array, levels: Array, scales: Array, group: int) -> A
 @takes(
     out="f32 m n", x="f32 m k", packed=_INT4_PACKED, bias="f32 n", writes="out", where=_INT4_GROUPS
 )
-def int4_product_into(
+def int4_matmul_into(
     out: Array, x: Array, packed: Array, group: int, bias: Array | None = None
 ) -> Array:
     """out = x weight + bias, the weight as `pack_int4_into` packs it. Returns out.
@@ -148,9 +148,9 @@ def int4_product_into(
     Cost: for few rows, the time to read the weight: an eighth of its f32 bytes, and a scale for
         each group.
     """
-    require_host("int4_product_into", x)
+    require_host("int4_matmul_into", x)
     if not native.is_native():
-        return reference.int4_product_into(out, x, packed, group, bias)
+        return reference.int4_matmul_into(out, x, packed, group, bias)
     addresses = *map(native.address, (out, x, packed)), native.address_or_null(bias)
     native.kernels().int4_product(*addresses, *out.shape, x.shape[1], group)
     return out
@@ -160,7 +160,7 @@ def int4_product_into(
 # has it.
 
 
-def packed_levels(k: int, n: int) -> int:
+def packed_int8(k: int, n: int) -> int:
     """Return the bytes of a packed (k, n) matrix.
 
     Columns are padded to panels of 16 and rows to steps of 4. Each column also stores its sum.
@@ -168,15 +168,15 @@ def packed_levels(k: int, n: int) -> int:
     return round_up(n, 16) * (round_up(k, 4) + 4)
 
 
-@takes(packed="u8 packed_levels(k,n)", weight="i8 k n", writes="packed", strided="weight")
-def pack_levels_into(packed: Array, weight: Array) -> Array:
-    """packed = weight in the order in which `level_product_into` reads it. Returns packed.
+@takes(packed="u8 packed_int8(k,n)", weight="i8 k n", writes="packed", strided="weight")
+def pack_int8_into(packed: Array, weight: Array) -> Array:
+    """packed = weight in the order in which `int8_matmul_into` reads it. Returns packed.
 
     That order differs between processors.
     """
-    require_host("pack_levels_into", packed)
+    require_host("pack_int8_into", packed)
     if not native.is_native():
-        return reference.pack_levels_into(packed, weight)
+        return reference.pack_int8_into(packed, weight)
     k, n = weight.shape
     native.kernels().pack_levels(
         native.address(packed), native.address(weight), *weight.strides, n, k
@@ -187,13 +187,13 @@ def pack_levels_into(packed: Array, weight: Array) -> Array:
 @takes(
     out="f32 m n",
     x="f32 m k",
-    packed="u8 packed_levels(k,n)",
+    packed="u8 packed_int8(k,n)",
     scales="f32 n",
     bias="f32 n",
     writes="out",
     where=_INT8_LIMITS,
 )
-def level_product_into(
+def int8_matmul_into(
     out: Array,
     x: Array,
     packed: Array,
@@ -209,9 +209,9 @@ def level_product_into(
     packed: the weight's levels, -128 to 127; each column has its element of `scales`.
     Cost: for few rows, the time to read the weight, a quarter of its f32 bytes.
     """
-    require_host("level_product_into", x)
+    require_host("int8_matmul_into", x)
     if not native.is_native():
-        return reference.level_product_into(out, x, packed, scales, scale, zero, bias)
+        return reference.int8_matmul_into(out, x, packed, scales, scale, zero, bias)
     addresses = *map(native.address, (out, x, packed, scales)), native.address_or_null(bias)
     native.kernels().level_product(*addresses, *out.shape, x.shape[1], scale, zero)
     return out
@@ -235,7 +235,7 @@ def level_product_into(
         )
     },
 )
-def pruned_product_into(
+def pruned_matmul_into(
     out: Array,
     x: Array,
     ends: Array,
@@ -248,9 +248,9 @@ def pruned_product_into(
 
     Cost: linear in the nonzero weights.
     """
-    require_host("pruned_product_into", x)
+    require_host("pruned_matmul_into", x)
     if not native.is_native():
-        return reference.pruned_product_into(out, x, ends, starts, places, values, bias)
+        return reference.pruned_matmul_into(out, x, ends, starts, places, values, bias)
     addresses = (
         *map(native.address, (out, x, ends, starts, places, values)),
         native.address_or_null(bias),

@@ -50,7 +50,7 @@ def matmul_into(out: Array, a: Array, b: Array, bias: Array | None = None) -> Ar
 
 
 @takes(p="f32 n columns", writes="p", where={"columns": "at least one column"})
-def orthonormalise_into(p: Array, lengths: Sequence[int]) -> Array:
+def orthonormalize_into(p: Array, lengths: Sequence[int]) -> Array:
     """Orthonormalize the columns of each matrix, by Cholesky QR in f64, twice. Returns p.
 
     Columns beyond a matrix's rank become zero, and those of a non-finite matrix become NaN.
@@ -60,7 +60,7 @@ def orthonormalise_into(p: Array, lengths: Sequence[int]) -> Array:
         lengths: their numbers of rows, whose sum is n.
     Raises: ValueError if the lengths do not fit.
     """
-    return layers.orthonormalise_into(p, lengths)
+    return layers.orthonormalize_into(p, lengths)
 
 
 @takes(y="T b k", bias="T k", writes="y")

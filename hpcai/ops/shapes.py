@@ -91,7 +91,8 @@ def shape_checker(
                 continue
             if not eval(text, scope, bound):
                 values = [
-                    f"{name}={described(bound[name])}" for name in sorted(names & bound.keys())
+                    f"{name}={describe_argument(bound[name])}"
+                    for name in sorted(names & bound.keys())
                 ]
                 error_type = TypeError if names & LETTERS.keys() else ValueError
                 raise error_type(f"{title}: expected {where[text]}, got {', '.join(values)}")
@@ -197,7 +198,7 @@ def _bind_shape(
     raise ValueError(f"{title}: expected {rule.name} of shape ({', '.join(expected)}), got {shape}")
 
 
-def described(x: Any) -> str:
+def describe_argument(x: Any) -> str:
     """Describe an argument in a few words."""
     if isinstance(x, np.ndarray):
         return f"{type(x).__name__} of {x.dtype}{list(x.shape)}"

@@ -41,7 +41,7 @@ import numpy as np
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import shapes
 from hpcai.ops.gpu import cached_checks, device, memory
-from hpcai.ops.shapes import Rule, described
+from hpcai.ops.shapes import Rule, describe_argument
 
 try:
     from hpcai._native import CheckedOperation as _CheckedOperation
@@ -382,8 +382,8 @@ def _raise_layout_error(title: str, name: str, written: bool, x: Array) -> NoRet
     if written:
         expected += ", in writable memory"
     raise ValueError(
-        f"{title}: expected {name} to be {expected}, got {described(x)}, which is {problem}; "
-        "pass a copy"
+        f"{title}: expected {name} to be {expected}, got {describe_argument(x)}, which is "
+        f"{problem}; pass a copy"
     )
 
 
@@ -395,7 +395,7 @@ def _check_scalar(title: str, scalar: _Scalar, value: Any) -> None:
     is_number = isinstance(value, (int, float, np.number)) and not isinstance(value, bool)
     error_type = ValueError if is_number else TypeError
     raise error_type(
-        f"{title}: expected {scalar.name} as {scalar.description}, got {described(value)}"
+        f"{title}: expected {scalar.name} as {scalar.description}, got {describe_argument(value)}"
     )
 
 

@@ -270,7 +270,7 @@ def muon(
                 array[slot.start : slot.stop].reshape(slot.shape) for array in (params, grads, mean)
             )
             orthogonal.momentum_into(m, g, mu, scale)
-            direction = orthogonal.orthogonalised(orthogonal.heading(m, g, mu, scale))
+            direction = orthogonal.orthogonalize(orthogonal.nesterov_direction(m, g, mu, scale))
             orthogonal.step_into(p, direction, slot.shape, lr, weight_decay)
 
     def update(
@@ -359,7 +359,7 @@ def _make_sgd(layout: Layout, **values: float) -> Optimizer:
 def _make_muon(layout: Layout, **values: float) -> Optimizer:
     """Return the optimizer of all arrays except the hidden matrices.
 
-    strategies/wrappers/orthogonalised.py updates those.
+    strategies/wrappers/orthogonalized.py updates those.
     """
     return adamw(weight_decay=values["weight_decay"])._replace(name="muon")
 

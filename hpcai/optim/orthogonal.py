@@ -2,9 +2,9 @@
 
     momentum    m = mu m + (1 - mu) g
     heading     h = mu m + (1 - mu) g                                     Nesterov's momentum
-    step        p = (1 - lr weight_decay) p - lr RMS sqrt(max(rows, columns)) orthogonalised(h)
+    step        p = (1 - lr weight_decay) p - lr RMS sqrt(max(rows, columns)) orthogonalize(h)
 
-Only `orthogonalised` needs the whole matrix; the other stages are elementwise.
+Only `orthogonalize` needs the whole matrix; the other stages are elementwise.
 Sources: Jordan et al., "Muon: An optimizer for hidden layers in neural networks", 2024; the size of
     steps from Liu et al., arXiv:2502.16982.
 """
@@ -33,12 +33,12 @@ def momentum_into(m: Array, g: Array, mu: float, scale: float) -> None:
     m += (1 - mu) * (scale * g - m)
 
 
-def heading(m: Array, g: Array, mu: float, scale: float) -> Array:
+def nesterov_direction(m: Array, g: Array, mu: float, scale: float) -> Array:
     """Return Nesterov's momentum. m: the momentum, already updated with this gradient."""
     return mu * m + ((1 - mu) * scale) * g
 
 
-def orthogonalised(x: Array) -> Array:
+def orthogonalize(x: Array) -> Array:
     """Return a matrix with the singular vectors of x and singular values near 1, of the shape of x.
 
     Cost: 10 k^2 n + 5 k^3 multiplications for k rows and n >= k columns, or the other way round.

@@ -19,7 +19,7 @@ from hpcai.comm import message
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array, namespace
 from hpcai.nn import memory, models
-from hpcai.nn.layers import Cache, Params, buffer, widened
+from hpcai.nn.layers import Cache, Params, buffer, to_f32
 from hpcai.nn.models import Model
 from hpcai.nn.sequence import BatchPosition
 from hpcai.parallel.schedules import Action, Plan, TimedAction
@@ -222,7 +222,7 @@ class _Pass:
         y = self._forward_stage(slot, span, x, moment, micro)
         is_last_stage = stage == self.count - 1
         if is_last_stage and self.step is None:
-            self.seen(widened(y), micro.target)
+            self.seen(to_f32(y), micro.target)
         if not is_last_stage:
             self._send(y, stage + 1, ACTIVATIONS)
         elif micro.target is not None:

@@ -207,7 +207,7 @@ def tied_parameter(model: Model, whole: Model, mesh: Mesh) -> TiedParameter | No
     comm = mesh.pp.split(0 if is_first_or_last else None)
     if comm is None:
         return None
-    name = models.borrowed(model, whole)
+    name = models.tied_copy_name(model, whole)
     if name is None:
         name = next(name for name in models.parameters(model) if name.startswith(f"{owner}."))
     slot = next(slot for slot in model.layout.slots if slot.name == name)

@@ -10,7 +10,7 @@ import numpy as np
 
 from hpcai.core.xp import Array
 from hpcai.data.dataset import Chunk
-from hpcai.data.preprocessing import class_values, decoded, outputs_of
+from hpcai.data.preprocessing import class_values, decode_labels, num_outputs
 from hpcai.data.table.names import unique_names
 from hpcai.errors import HpcaiError, NonFiniteError
 from hpcai.inference.metrics import MetricAccumulator
@@ -40,7 +40,7 @@ class PredictionJob:
 
     @property
     def _no_scores(self) -> Array:
-        return np.zeros((0, outputs_of(self.restored.encoding)), self.restored.dtype)
+        return np.zeros((0, num_outputs(self.restored.encoding)), self.restored.dtype)
 
     @property
     def empty_columns(self) -> list[OutputColumn]:
@@ -145,7 +145,7 @@ class PredictionJob:
         return self._class_columns(y) if self.classes else self._regression_columns(y)
 
     def _regression_columns(self, y: Array) -> list[OutputColumn]:
-        values = decoded(y.astype(np.float64), 0, self.label)
+        values = decode_labels(y.astype(np.float64), 0, self.label)
         if self.label.get("kind") == "numbers":
             return [
                 OutputColumn(f"prediction_{name}", values[:, i])

@@ -18,7 +18,7 @@ from hpcai.core.text import did_you_mean
 from hpcai.errors import UsageError
 from hpcai.ops.blocks import BLOCK
 from hpcai.reduce.block_rows import mark_fields
-from hpcai.reduce.combine import MAX_GATHERING, by_gather, by_scatter, by_sum, exact
+from hpcai.reduce.combine import MAX_GATHER_RANKS, by_gather, by_scatter, by_sum, exact
 from hpcai.reduce.integer_sum import integer_sum
 from hpcai.reduce.power_sgd import ArraySpec, power_sgd
 from hpcai.reduce.reducer import Reducer
@@ -38,7 +38,7 @@ def _cheapest(codec: Codec, ranks: int) -> Reducer:
 
     `by_scatter` gathers on two nodes.
     """
-    return by_gather(codec) if ranks <= MAX_GATHERING else by_scatter(codec)
+    return by_gather(codec) if ranks <= MAX_GATHER_RANKS else by_scatter(codec)
 
 
 def reducer_of(codec: Codec, ranks: int) -> Reducer:

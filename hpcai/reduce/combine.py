@@ -17,7 +17,7 @@ from hpcai.comm.algorithms import schedule
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.levels import has_two_levels, layout_of, levels_of
 from hpcai.comm.protocols import Collectives
-from hpcai.compress.codec import Codec, Payload, add_decoded, encode_keeping, payload_bytes
+from hpcai.compress.codec import Codec, Payload, add_decoded, encode_with_feedback, payload_bytes
 from hpcai.compress.row_coder import row_coder_for
 from hpcai.core import log
 from hpcai.core.integers import round_up
@@ -54,7 +54,7 @@ SHORT_CHUNK = 1 << 16
 Coding them at once trades calls from Python for copies.
 """
 
-MAX_GATHERING = 2
+MAX_GATHER_RANKS = 2
 """Up to this many ranks or nodes, gathering payloads sends no more bytes than scattering them."""
 
 NEGLIGIBLE_BYTES = 4096
@@ -94,7 +94,7 @@ def by_sum(codec: Codec) -> Reducer:
 
     @takes(x="f32 n", residual="f32 n", writes="x residual")
     def keep(x: Array, residual: Array, comm: Collectives, state: State) -> Reduced:
-        payload, state = encode_keeping(codec, x, residual, state)
+        payload, state = encode_with_feedback(codec, x, residual, state)
         comm.allreduce(payload[0], "mean")
         x[:] = 0
         return Reduced(add_decoded(codec, x, payload, 1.0), residual, state)
@@ -235,7 +235,7 @@ def by_scatter(codec: Codec) -> Reducer:
         def along_rail(node_sum: Array, chunk: slice, scale: float) -> _Exchanged:
             chunk_residual = residual[chunk]
             rail = levels.rail
-            if levels.nodes <= MAX_GATHERING:
+            if levels.nodes <= MAX_GATHER_RANKS:
                 first, surplus_bytes = _gather(
                     codec, node_sum, chunk_residual, rail, state.first, feedback=True, scale=scale
                 )
@@ -315,7 +315,7 @@ def _gather_in_parts(
     codec: Codec, x: Array, residual: Array, comm: Collectives, state: State, feedback: bool
 ) -> _Exchanged:
     """Do `_gather` without a row coder, in parts that stay in the cache."""
-    encode = encode_keeping if feedback else _encode_without_feedback
+    encode = encode_with_feedback if feedback else _encode_without_feedback
     parts = gather_parts(x.size, _cut_for(codec, x, state))
     layouts: list[PayloadLayout] = []
 
@@ -354,7 +354,7 @@ def _scatter(
         for pieces in rounds:
             payloads = []
             for piece in pieces:
-                payload, first = encode_keeping(codec, x[piece], residual[piece], first)
+                payload, first = encode_with_feedback(codec, x[piece], residual[piece], first)
                 payloads.append(payload)
             layouts.append([_payload_layout(payload) for payload in payloads])
             row_bytes = max(map(payload_bytes, payloads))
@@ -373,7 +373,7 @@ def _scatter(
             mean[:] = 0
         layout = layouts[step][comm.rank]
         _decode_mean(codec, mean, [_unpack(row, layout) for row in received])
-        payload, second = encode_keeping(codec, mean, owner_residual[owned_piece], second)
+        payload, second = encode_with_feedback(codec, mean, owner_residual[owned_piece], second)
         rows = _row_buffer(namespace(x), comm.size, received.shape[1], turn=2 + step % 2)
         _pack_into(rows[comm.rank], payload)
         return rows
@@ -395,7 +395,7 @@ def _scatter_at_once(
     state: ScatterState,
 ) -> _Exchanged:
     """Do `_scatter` with the same few calls of the codec for any number of ranks."""
-    (encoded,), first = encode_keeping(codec, x, residual, state.first)
+    (encoded,), first = encode_with_feedback(codec, x, residual, state.first)
     second = state.second
     owned = owned_chunk(x.size, comm.size, comm.rank)
     sent = _row_buffer(np, comm.size, table.row_bytes, turn=0)
@@ -415,7 +415,7 @@ def _scatter_at_once(
         with np.errstate(all="ignore"):
             # This adds row after row, as `_decode_mean` does.
             mean[:] = np.add.reduce(terms, axis=0, initial=-0.0)[: mean.size]
-        (encoded_mean,), second = encode_keeping(codec, mean, state.owed[owned], second)
+        (encoded_mean,), second = encode_with_feedback(codec, mean, state.owed[owned], second)
         owned_blocks = slice(owned.start // blocks.BLOCK, blocks.block_count(owned.stop))
         table.pack(rows, encoded_mean, owned_blocks)
         return rows
@@ -569,7 +569,7 @@ def owner_chunk(layout: NodeLayout, n: int, rank: int) -> slice:
     """
     if not has_two_levels(layout):
         return owned_chunk(n, layout.size, rank)
-    if len(layout.nodes) <= MAX_GATHERING:
+    if len(layout.nodes) <= MAX_GATHER_RANKS:
         return by_node.EMPTY
     node, local_rank = layout.locate(rank)
     rail_chunk = by_node.local_chunk(by_node.rail_chunks(layout, n), local_rank)

@@ -46,13 +46,13 @@ def integer_sum() -> Reducer:
     def keep(x: Array, residual: Array, comm: Collectives, state: State) -> Reduced:
         xp = namespace(x)
         limit, lane_dtype = lanes_for(comm.size)
-        scales = integers.block_tops_into(xp.empty(block_count(x.size), np.float32), x, residual)
+        scales = integers.block_absmax_into(xp.empty(block_count(x.size), np.float32), x, residual)
         comm.allreduce(scales, "max")
         if xp is np:
             scales /= np.float32(limit)
             scales[scales < SMALLEST_SCALE] = 0
         else:
-            payload_launches.divide_tops(scales, limit)
+            payload_launches.absmax_to_scales(scales, limit)
         words = xp.zeros(ceil_div(x.size * lane_dtype.itemsize, 4), np.int32)
         lanes = words.view(lane_dtype)[: x.size]
         integers.encode_lanes_into(lanes, scales, residual, limit)

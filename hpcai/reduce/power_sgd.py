@@ -100,7 +100,7 @@ def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 
         ps = xp.empty(kernels.p_size, np.float32)
         kernels.left_factors(ps, residual, x, previous_qs)
         comm.allreduce(ps, "mean")
-        ops.orthonormalise_into.trusted(ps.reshape(-1, r), row_counts)
+        ops.orthonormalize_into.trusted(ps.reshape(-1, r), row_counts)
 
         qs = xp.empty(kernels.q_size + kernels.tail_size, np.float32)
         kernels.right_factors(qs, residual, x, ps)
@@ -127,7 +127,7 @@ def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 
                 M[rows] += X[rows]
                 np.matmul(M[rows], Q, out=P[rows])
         comm.allreduce(flat, "mean")
-        ops.orthonormalise_into.trusted(flat.reshape(-1, r), row_counts)
+        ops.orthonormalize_into.trusted(flat.reshape(-1, r), row_counts)
 
         # Q = mean(M^T P). The unfactored elements travel at the tail of the same all-reduce.
         tail_size = sum(gap.stop - gap.start for gap in gaps)

@@ -240,10 +240,10 @@ def by_name(name: str) -> Reducer:
     return reducer
 
 
-def least_ranks(name: str) -> int:
+def min_ranks(name: str) -> int:
     """Return the fewest ranks with which the correct ones are a majority, for a valid --robust.
 
-    >>> least_ranks("median"), least_ranks("trimmed:2")
+    >>> min_ranks("median"), min_ranks("trimmed:2")
     (3, 5)
     """
     base, _, argument = name.partition(":")

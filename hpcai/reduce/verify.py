@@ -76,7 +76,7 @@ def require_equal(comm: Communicator, arrays: Mapping[str, Array]) -> None:
     Traceback (most recent call last):
     hpcai.errors.SilentCorruption: silent corruption on rank 1 ...: the copies of w differ
     """
-    if fault := outvoted(comm, _digests(arrays, "require_equal")):
+    if fault := majority_fault(comm, _digests(arrays, "require_equal")):
         raise as_error(comm, fault)
 
 
@@ -127,7 +127,7 @@ def _digests(arrays: Mapping[str, Any], caller: str) -> dict[str, Hashable]:
     return {name: digest(array) for name, array in plain.items()}
 
 
-def outvoted(comm: Communicator, values: Mapping[str, Hashable]) -> Fault | None:
+def majority_fault(comm: Communicator, values: Mapping[str, Hashable]) -> Fault | None:
     """Return the ranks whose values differ from the majority's; None if all agree. Collective."""
     rank0_values = comm.broadcast_object(dict(values))
     if all_true(comm, rank0_values == dict(values)):
@@ -239,7 +239,7 @@ def _hash_part(part: int, value: Hashable) -> int:
     return int.from_bytes(hashlib.blake2b(text, digest_size=16).digest(), "little")
 
 
-def merged(comm: Communicator, fault: Fault | None) -> Fault | None:
+def merge_faults(comm: Communicator, fault: Fault | None) -> Fault | None:
     """Merge the faults that groups of ranks have found into one, on all ranks. Collective."""
     faults = list(filter(None, distinct(comm, fault)))
     if not faults:
@@ -317,7 +317,7 @@ class Verified:
         def phase() -> Iterator[None]:
             with contextlib.suppress(SilentCorruption):  # only one node or rail knows of it so far
                 yield
-            if fault := merged(self.comm, node.fault or rail.fault):
+            if fault := merge_faults(self.comm, node.fault or rail.fault):
                 self._fail(fault)
 
         return levels._replace(node=node, rail=rail, phase=phase)

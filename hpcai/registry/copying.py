@@ -14,7 +14,7 @@ from hpcai.checkpoint import finding, format
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.local import LocalStore
 from hpcai.checkpoint.naming import MANIFEST
-from hpcai.checkpoint.pretrained.hub import BESIDE_WEIGHTS
+from hpcai.checkpoint.pretrained.hub import COMPANION_FILES
 from hpcai.checkpoint.pretrained.reader import PretrainedReader
 from hpcai.checkpoint.storage import Readable
 from hpcai.errors import CheckpointError
@@ -116,7 +116,7 @@ def _origins(source: CheckpointReader) -> dict[str, tuple[Readable, str]]:
     """Return the store and the folder of each file of a checkpoint, and of those beside it."""
     own_files = (MANIFEST, *(shard.file for shard in source.shards))
     origins: dict[str, tuple[Readable, str]] = dict.fromkeys(own_files, (source.store, source.name))
-    for file in BESIDE_WEIGHTS:
+    for file in COMPANION_FILES:
         path = finding.find_file(source.path, file)
         if path is not None:
             folder = path.parent.resolve()

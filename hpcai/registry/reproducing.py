@@ -16,7 +16,7 @@ from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm.communicator import Communicator
 from hpcai.core.text import counted
 from hpcai.core.version import __version__
-from hpcai.data.fingerprint import changed
+from hpcai.data.fingerprint import describe_change
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.registry.folder import Registry
 from hpcai.registry.state import Version
@@ -165,7 +165,7 @@ def _differences(
         recorded = json.dumps(card["options"].get(name))
         differences.append(f"--{name.replace('_', '-')} {value} (was {recorded})")
     if card["data"] and record.data:
-        change = changed(card["data"], record.data)
+        change = describe_change(card["data"], record.data)
         if change:
             differences.append(f"the data: {change}")
     for parent in card["parents"]:

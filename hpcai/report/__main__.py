@@ -78,7 +78,7 @@ def _write(path: Path, content: str) -> None:
             raise UsageError(
                 f"{path} cannot be written: it is no regular file; give another --output"
             )
-        with files.replacing(path.resolve()) as temporary:  # keeps a symbolic link
+        with files.atomic_write(path.resolve()) as temporary:  # keeps a symbolic link
             # file names need not be valid text
             temporary.write_text(content, encoding="utf-8", errors="replace")
     except OSError as error:

@@ -16,7 +16,7 @@ from hpcai.comm import job
 from hpcai.comm.communicator import Communicator
 from hpcai.core import log
 from hpcai.core.arguments import Reader, integer, one_of, require
-from hpcai.core.output import unfailing
+from hpcai.core.output import ignoring_write_errors
 from hpcai.core.text import counted, did_you_mean, name_list, short_repr
 from hpcai.errors import HpcaiError, Preempted, RankFailed, RanksLost, StallError, UsageError
 from hpcai.ops import blas
@@ -222,7 +222,7 @@ def _finish(agent: Agent, envs: Environments, quiet: bool) -> None:
     """Wait for the environments' steps that are under way, and print the result."""
     envs.drain()
     if envs.comm.rank == 0 and agent.history and not quiet:
-        with unfailing("stdout"):
+        with ignoring_write_errors("stdout"):
             print(_summary_line(agent), flush=True)
 
 

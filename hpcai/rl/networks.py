@@ -101,7 +101,7 @@ def _mlp(
         gain = last_gain if is_last else 1.0
         weight = Parameter((fan_in, fan_out), gain / sqrt(fan_in), "normal")
         bias = Parameter((fan_out,), gain / sqrt(fan_in))
-        mlp.append(layers.product(f"linear{number}", weight, bias))
+        mlp.append(layers.matmul(f"linear{number}", weight, bias))
         if not is_last:
             mlp.append(layers.relu(f"relu{number}"))
     return mlp
@@ -125,7 +125,7 @@ def _from_model(model: models.Model, seed: int) -> Network:
     kinds = [
         layer.name if layer.kind in ("", "fork", "join") else layer.kind for layer in model.layers
     ]
-    return Network(model.layout, models.initialise(model, seed), kinds, bind)
+    return Network(model.layout, models.initialize(model, seed), kinds, bind)
 
 
 def _mlp_forward(params: Sequence[Params], x: Array) -> Array:

@@ -11,7 +11,7 @@ from time import perf_counter
 
 from hpcai.comm.launch.launcher import launch
 from hpcai.core.integers import ceil_div
-from hpcai.core.output import unfailing
+from hpcai.core.output import ignoring_write_errors
 from hpcai.core.text import duration
 
 REDRAW_S = 0.1
@@ -111,7 +111,7 @@ class ProgressLine:
             if permanent:
                 text += "\n"
             self.is_visible = not permanent
-        with unfailing("stderr"):
+        with ignoring_write_errors("stderr"):
             sys.stderr.write(text)
             sys.stderr.flush()
 

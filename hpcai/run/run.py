@@ -21,7 +21,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.tuning_cache import machine
 from hpcai.comm.watchdog import timeouts
 from hpcai.core.arguments import integer, require
-from hpcai.core.output import unfailing
+from hpcai.core.output import ignoring_write_errors
 from hpcai.core.text import name_list, short_repr
 from hpcai.core.xp import Array
 from hpcai.errors import HpcaiError, RankFailed, StallError, UsageError
@@ -315,7 +315,7 @@ class Run:
         """
         if self.comm.rank == 0:
             self.events.erase_line()
-            with unfailing("stdout"):
+            with ignoring_write_errors("stdout"):
                 print(*values, flush=True)
 
     def request_checkpoint(self) -> None:
@@ -422,7 +422,7 @@ class Run:
 
         Collective.
         """
-        if self.saver is not None and self.saver.under_way:
+        if self.saver is not None and self.saver.in_flight:
             self.saver.process_votes(self._summed_votes)
         self._report_checkpoint()
 

@@ -125,7 +125,7 @@ class Saver:
         return self.retention.store
 
     @property
-    def under_way(self) -> bool:
+    def in_flight(self) -> bool:
         """Whether a checkpoint is not durable yet, as far as this rank knows."""
         return not (self._copying is None and self._writing is None and self._committing is None)
 

@@ -49,7 +49,7 @@ def folder_of(run_dir: Any, checkpoint_dir: Any, resume: Any) -> RunFolder | Non
         raise UsageError(f"run_dir: expected a folder or a URL, got {short_repr(run_dir)}")
     _require_path_or_none("checkpoint_dir", checkpoint_dir)
     _, folder_name = naming.split(str(run_dir))
-    if naming.NAMED.fullmatch(folder_name):
+    if naming.CHECKPOINT_NAME.fullmatch(folder_name):
         raise UsageError(
             f"run_dir: expected the folder above checkpoints/step-N, got {run_dir}; `resume` "
             "takes a checkpoint"

@@ -133,7 +133,7 @@ def _warm_up(engine: Any, request: Any) -> None:
 
 def _version_of(path: str) -> str:
     _, name = naming.split(path)
-    return str(naming.step_of(name)) if naming.NAMED.fullmatch(name) else "1"
+    return str(naming.step_of(name)) if naming.CHECKPOINT_NAME.fullmatch(name) else "1"
 
 
 def _names_of(path: str) -> list[str]:
@@ -151,7 +151,7 @@ def _folder_name(path: str) -> str:
     parts = [
         part
         for part in Path(path).absolute().parts
-        if part != "checkpoints" and not naming.NAMED.fullmatch(part)
+        if part != "checkpoints" and not naming.CHECKPOINT_NAME.fullmatch(part)
     ]
     return re.sub(r"[^A-Za-z0-9._-]", "-", parts[-1]).strip("-.") or "model"
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from hpcai.checkpoint import finding, weights
 from hpcai.core.text import counted
-from hpcai.data import older, text
+from hpcai.data import old_checkpoints, text
 from hpcai.data.sources import TABLE_OPTIONS
 from hpcai.errors import Preempted, UsageError
 from hpcai.nn import pruning
@@ -68,7 +68,9 @@ def distill(model: Shrunken, teacher: str, ctx: ShrinkContext) -> Shrunken:
             checkpoint_steps=0,
             run_dir=str(ctx.scratch),
         )
-    student = ctx.comm.on_all(lambda: weights.read(trained.checkpoint, older.completed))
+    student = ctx.comm.on_all(
+        lambda: weights.read(trained.checkpoint, old_checkpoints.complete_manifest)
+    )
     ctx.comm.on_root(lambda: shutil.rmtree(ctx.scratch))
     note = f"{counted(epochs, 'epoch')}, training loss {trained.history[-1]['loss']:.4f}"
     return model._replace(

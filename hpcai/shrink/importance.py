@@ -16,7 +16,7 @@ from hpcai.core.xp import Array
 from hpcai.errors import NonFiniteError, UsageError
 from hpcai.inference.model import Restored
 from hpcai.nn import models
-from hpcai.nn.layers import Layer, Multiply, multiplied
+from hpcai.nn.layers import Layer, Multiply, apply_linear
 from hpcai.ops import blas
 from hpcai.shrink.shrunken import ShrinkContext, Shrunken, restore_model, sample_counts, samples
 from hpcai.shrink.units import UnitGroup
@@ -148,6 +148,6 @@ def _hooked_multiply(layer: Layer, weight: Array, hook: InputHook) -> Multiply:
     def multiply(x: Array, bias: Array | None) -> Array:
         hook(layer.name, x)
         outputs = weight.shape[0 if layer.transposed else 1]
-        return multiplied(x, weight, outputs, layer.transposed, bias)
+        return apply_linear(x, weight, outputs, layer.transposed, bias)
 
     return multiply

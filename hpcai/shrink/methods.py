@@ -13,7 +13,7 @@ from hpcai.core.text import short_repr
 from hpcai.errors import UsageError
 from hpcai.shrink.distil import distill
 from hpcai.shrink.prune import prune
-from hpcai.shrink.quantise import quantize
+from hpcai.shrink.quantization import quantize
 from hpcai.shrink.shrunken import Shrink
 from hpcai.shrink.structured import prune_structured
 from hpcai.train.options.readers import choice, fraction_or_pattern, names

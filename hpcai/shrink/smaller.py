@@ -19,7 +19,7 @@ from hpcai.comm import job
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.handlers import handling
 from hpcai.core.text import did_you_mean
-from hpcai.data import older
+from hpcai.data import old_checkpoints
 from hpcai.errors import UsageError
 from hpcai.export import pretrained
 from hpcai.predict.predictions import predictions
@@ -162,8 +162,8 @@ def _validate(
 
 def _load(checkpoint: str, comm: Communicator) -> tuple[Shrunken, dict[str, Any]]:
     """Return the model of a checkpoint, and the checkpoint's record as a parent."""
-    stored = comm.on_all(lambda: weights.read(checkpoint, older.completed))
-    comm.on_all(lambda: stored.require_unquantised("made smaller"))
+    stored = comm.on_all(lambda: weights.read(checkpoint, old_checkpoints.complete_manifest))
+    comm.on_all(lambda: stored.require_unquantized("made smaller"))
     comm.on_all(lambda: require_finite(stored.arrays, stored.path))
     model = Shrunken(
         stored.arrays,

@@ -42,7 +42,7 @@ def find_or_pack(installation: Installation, listed: list[StagedFile]) -> Path:
             os.utime(path)
             return path
         _remove_old(folder)
-        with files.replacing(path) as temporary:
+        with files.atomic_write(path) as temporary:
             _pack(listed, temporary)
             if contents.fingerprint(contents.entries(installation)) != key:
                 raise DataError(f"{installation.prefix} changed while it was packed")

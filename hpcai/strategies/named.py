@@ -21,7 +21,7 @@ from hpcai.optim import optimizers
 from hpcai.optim.optimizers import ELEMENTWISE, OPTIMIZERS, Optimizer
 from hpcai.reduce.bucket import BucketReducer
 from hpcai.reduce.named import codec_by_name
-from hpcai.strategies.decentralised.topology import TOPOLOGIES, spectral_gap
+from hpcai.strategies.decentralized.topology import TOPOLOGIES, spectral_gap
 from hpcai.strategies.strategy import Strategy
 from hpcai.strategies.wrappers.redundant import redundant
 
@@ -65,7 +65,7 @@ class StrategyInputs(NamedTuple):
 
         background: whether a thread exchanges data while a replica computes.
         """
-        from hpcai.strategies.decentralised.replicas import diverging
+        from hpcai.strategies.decentralized.replicas import diverging
 
         return diverging(self.inner, self.warmup, background, self.elastic)
 
@@ -80,7 +80,7 @@ def _with_outer_steps(
     alpha: float,
 ) -> Strategy:
     """Return local SGD with this outer optimizer. `argument` is H, the steps of a round."""
-    from hpcai.strategies.decentralised.local_sgd import ExchangePlan, fragment_layout, outer
+    from hpcai.strategies.decentralized.local_sgd import ExchangePlan, fragment_layout, outer
 
     layout, slices = fragment_layout(inputs.layout, fragments)
     plan = ExchangePlan(int(argument), slices, delay, alpha if delay else 0.0)
@@ -110,7 +110,7 @@ def _diloco(
 def _gossip(
     inputs: StrategyInputs, argument: str, global_every: int, gossip_rate: float | None
 ) -> Strategy:
-    from hpcai.strategies.decentralised import gossip
+    from hpcai.strategies.decentralized import gossip
 
     compress = inputs.compression.compress
     seed = inputs.compression.seed
@@ -122,7 +122,7 @@ def _gossip(
 
 
 def _push_sum(inputs: StrategyInputs, argument: str) -> Strategy:
-    from hpcai.strategies.decentralised.push_sum import push_sum
+    from hpcai.strategies.decentralized.push_sum import push_sum
 
     return push_sum(inputs.replicas(background=True))
 

@@ -343,7 +343,7 @@ def _writing_script(path: Path, text: str) -> Iterator[Path]:
     new_folders = [folder for folder in path.parents if not folder.exists()]
     earlier = path.read_bytes() if path.is_file() else None
     path.parent.mkdir(parents=True, exist_ok=True)
-    with files.replacing(path) as temporary:
+    with files.atomic_write(path) as temporary:
         temporary.write_text(text, encoding="utf-8")
     try:
         yield path

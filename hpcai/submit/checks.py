@@ -178,7 +178,7 @@ def data(options: Options) -> Dataset | None:
     Raises: UsageError if it cannot be read.
     """
     data_dir = Path(options.data_dir) if options.data_dir else None
-    if sources.is_loaded(options.data):
+    if sources.uses_loader(options.data):
         place = sources.place_of(options.data, options.data_dir)
         if not re.search(r"://|[*?[{]", place) and not Path(place).exists():
             raise UsageError(f"--data {options.data}: expected a folder, but there is no {place}")

@@ -93,7 +93,7 @@ def load(module: torch.nn.Module, parameters: Mapping[str, Array]) -> None:
             p.copy_(torch.from_numpy(arrays[name].copy()))
     if state:
         access = module_state.access({NAME: module})
-        kept = untrained.own_settings(access, state)
+        kept = untrained.reconfigured_names(access, state)
         if kept:
             warnings.warn(
                 f"the module keeps its own {name_list(kept)}; it was trained with other values",

@@ -75,7 +75,7 @@ def register() -> None:
         launched = job.position()
         _set_rank_variables(launched.rank, launched.size, launched.local_rank, launched.local_size)
         _exported.append((launched.local_rank, launched.local_size))
-        job.after_first_given.append(_correct_variables_of_part)
+        job.first_guest_listeners.append(_correct_variables_of_part)
         _correct_variables_of_part()
 
 

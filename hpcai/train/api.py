@@ -24,12 +24,12 @@ from hpcai.core import arena, files
 from hpcai.core.xp import Array, to_library
 from hpcai.data.arrays import apply_scales, as_frame, as_samples, is_frame, require_scale
 from hpcai.data.dataset import Dataset, unseen_warnings
-from hpcai.data.preprocessing import decoded
+from hpcai.data.preprocessing import decode_labels
 from hpcai.data.rank_rows import require_no_shards
 from hpcai.errors import CheckpointError, HpcaiError, RankFailed, StallError, UsageError
 from hpcai.inference.predictor import Predictor
 from hpcai.monitor import Sink, event, functions
-from hpcai.nn import quantised, untrained
+from hpcai.nn import quantized, untrained
 from hpcai.nn.external import is_external
 from hpcai.nn.models import Model
 from hpcai.train import loop
@@ -89,7 +89,7 @@ def load(path: str | Path) -> Saved:
         parameters = arena.views(checkpoint.arrays["params"], layout)
     if "levels" in checkpoint.arrays:
         levels = weights.levels_of(checkpoint.meta, checkpoint.arrays["levels"])
-        parameters = quantised.dequantise_all(parameters | levels, described.group)
+        parameters = quantized.dequantize_all(parameters | levels, described.group)
     if bundle.UNTRAINED in checkpoint.arrays:
         parameters = untrained.ParametersWithState(
             parameters, bundle.unpack(checkpoint.arrays[bundle.UNTRAINED])
@@ -192,7 +192,7 @@ class Trained:
                 f"save: expected a file that ends in .npz or .safetensors, got {path!r}"
             )
         target = Path(path)
-        with files.replacing(target) as temporary:
+        with files.atomic_write(target) as temporary:
             _write_parameters(temporary, untrained.for_file(self.parameters))
 
     def scores(self, x: Any) -> Array:
@@ -237,7 +237,9 @@ class Trained:
         """
         rows = self._rows(x)
         label = (self.data.encoding or {}).get("label")
-        return np.concatenate([decoded(y, self.data.classes, label) for y in self._scores(rows)])
+        return np.concatenate(
+            [decode_labels(y, self.data.classes, label) for y in self._scores(rows)]
+        )
 
     def _rows(self, samples: Any) -> Array:
         """Return the samples as the first layer takes them: checked, scaled and reshaped.

@@ -172,7 +172,9 @@ def _compare_norms(replica: Replica, norm: float) -> tuple[bool, bool]:
 
 def _norm_fault(replica: Replica, totals: Totals) -> Fault:
     """Return the ranks whose norm differs from the majority's. Collective."""
-    fault = verify.outvoted(replica.mesh.world, {"the summed gradient": repr(totals.grad_norm)})
+    fault = verify.majority_fault(
+        replica.mesh.world, {"the summed gradient": repr(totals.grad_norm)}
+    )
     assert fault is not None
     return fault
 
@@ -210,7 +212,7 @@ def _checked_step(training: Training, share: Batch) -> Totals | Fault:
     replay_fault = verify.cross_check(
         mesh.dp, local_digest, replayed_digest, digest_at, "a gradient", members, mesh.world
     )
-    fault = verify.merged(mesh.world, replay_fault)
+    fault = verify.merge_faults(mesh.world, replay_fault)
     if fault is not None:
         if state_fault := _state_fault(replica, early=False):
             # wrong parameters are the likelier cause
@@ -224,7 +226,7 @@ def _checked_step(training: Training, share: Batch) -> Totals | Fault:
                 "--guard out"
             )
         return fault
-    if fault := verify.merged(mesh.world, transfer_fault):
+    if fault := verify.merge_faults(mesh.world, transfer_fault):
         return fault
     if isinstance(outcome, NonFiniteError):
         if fault := _state_fault(replica, early=False):
@@ -369,7 +371,7 @@ def _state_fault(replica: Replica, early: bool = True) -> Fault | None:
             digests[entry.name] = json.dumps(entry.counter)
         else:
             digests[entry.name] = verify.digest(entry.array)
-    return verify.merged(replica.mesh.world, verify.outvoted(replica.mesh.dp, digests))
+    return verify.merge_faults(replica.mesh.world, verify.majority_fault(replica.mesh.dp, digests))
 
 
 def _untrained_fault(replica: Replica) -> Fault | None:

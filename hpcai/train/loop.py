@@ -12,7 +12,7 @@ from hpcai.comm import job
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.rank_failure import Membership
 from hpcai.comm.watchdog import timeouts
-from hpcai.core.output import unfailing
+from hpcai.core.output import ignoring_write_errors
 from hpcai.data import sharding
 from hpcai.data.dataset import Dataset
 from hpcai.data.text import Tokens
@@ -69,7 +69,7 @@ def run_to_end(
     Raises: UsageError, DataError, FolderTaken, CheckpointError, NonFiniteError, SilentCorruption,
         RanksLost, Preempted, OSError.
     """
-    with signals.recording(options.signals), unfailing("stdout", "stderr"):
+    with signals.recording(options.signals), ignoring_write_errors("stdout", "stderr"):
         options = files.complete_on_root(options, comm)
         membership = _prepare_ranks(options, comm)
         draft, dataset = resolve.draft(options, comm, membership.target_size)

@@ -17,7 +17,7 @@ from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, namespace, to_library
 from hpcai.data.dataset import Dataset
 from hpcai.data.fingerprint import Contents
-from hpcai.nn import half, models, quantising, rounding, tf32, untrained
+from hpcai.nn import fake_quantization, half, models, rounding, tf32, untrained
 from hpcai.nn.layers import Params
 from hpcai.nn.models import Model
 from hpcai.ops import blas
@@ -238,8 +238,8 @@ def new_replica(
     )
     whole, teacher_record = teacher.with_teacher(whole, plan.teacher, comm, dtype, xp)
     if storage != dtype and xp is np:
-        whole = rounding.rounding(whole, storage)
-    whole, ranges = quantising.quantising(whole, plan.compute.quantize)
+        whole = rounding.with_rounding(whole, storage)
+    whole, ranges = fake_quantization.with_fake_quantization(whole, plan.compute.quantize)
     model, stages, cut = parts.build_stages(
         plan.parallelism, plan.batching.size, dataset, whole, mesh, dtype, cut, xp
     )
@@ -267,7 +267,7 @@ def new_replica(
         overlap = votes.all_true(mesh.world, mesh.world.transport.serves_threads())
 
     # The initial parameters and buffers.
-    initial = models.initialise(model, plan.model.seed, dtype)
+    initial = models.initialize(model, plan.model.seed, dtype)
     if plan.model.is_own:
         user_objects.synchronize_model(model, initial, mesh.dp)
     rules = UntrainedRules(

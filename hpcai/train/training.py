@@ -20,7 +20,7 @@ from hpcai.data.dataset import Dataset
 from hpcai.data.source import BatchDivision
 from hpcai.data.text import Tokens
 from hpcai.monitor.steps import KEPT_STEPS
-from hpcai.nn.losses import beside_weights
+from hpcai.nn.losses import append_sample_weights
 from hpcai.optim.schedules import Schedule
 from hpcai.run import signals
 from hpcai.run.run import Run
@@ -376,11 +376,11 @@ def read_batch(
     if batching.augmentations:
         epoch = step // sharding.steps_per_epoch(len(source), batching.size)
         seeds = transforms.sample_seeds(batching.seed, epoch, to_host(index))
-        x = augment.augmented(
+        x = augment.augment_batch(
             batching.augmentations, x, seeds, dataset.shift, batching.channels_first
         )
     if dataset.sample_weights is not None:
-        target = beside_weights(target, dataset.sample_weights[index])
+        target = append_sample_weights(target, dataset.sample_weights[index])
     return x, target, total
 
 

@@ -9,7 +9,7 @@ from hpcai.bench.sweep import MAX_INNER, MAX_RATIO, MIN_ROUNDS, Contest, LeftOut
 from hpcai.bench.timing import Budget
 from hpcai.comm import threads
 
-SIZES = sizes.upward(4, 1 << 30, 4)
+SIZES = sizes.geometric_sizes(4, 1 << 30, 4)
 
 
 class FakeClock:

@@ -92,7 +92,7 @@ def flipped(path, at):
 
 def test_a_byte_that_changed_anywhere_is_noticed_and_the_older_one_taken(tmp_path, capsys):
     train(2, options(tmp_path, *SMALL, "--steps", "6"))
-    older, newer = format.all_in(tmp_path / "run" / "checkpoints")
+    older, newer = format.list_checkpoints(tmp_path / "run" / "checkpoints")
     files = sorted(newer.iterdir())
     assert [file.name for file in files] == [
         "manifest.json",
@@ -124,7 +124,7 @@ def test_a_byte_that_changed_anywhere_is_noticed_and_the_older_one_taken(tmp_pat
 
 def test_all_broken_is_an_error_and_so_is_a_named_one(tmp_path):
     train(2, options(tmp_path, *SMALL, "--steps", "6"))
-    older, newer = format.all_in(tmp_path / "run" / "checkpoints")
+    older, newer = format.list_checkpoints(tmp_path / "run" / "checkpoints")
     (newer / "shard-00001-of-00002.safetensors").unlink()
     with pytest.raises(
         CheckpointError,
@@ -140,7 +140,7 @@ def test_all_broken_is_an_error_and_so_is_a_named_one(tmp_path):
 
 def test_a_newer_versions_checkpoint_is_named_and_neither_skipped_nor_moved(tmp_path):
     train(1, options(tmp_path, *SMALL, "--steps", "6"))
-    older, newer = format.all_in(tmp_path / "run" / "checkpoints")
+    older, newer = format.list_checkpoints(tmp_path / "run" / "checkpoints")
     (newer / "manifest.json").write_text('{"format": 99, "unlike": "today\'s"}')
     for use in (
         lambda: train(2, options(tmp_path, *SMALL, "--resume", "auto")),
@@ -152,7 +152,7 @@ def test_a_newer_versions_checkpoint_is_named_and_neither_skipped_nor_moved(tmp_
             match=r"step-000000006 was written by a newer version of hpcai: .*; update hpcai",
         ):
             use()
-    assert format.all_in(tmp_path / "run" / "checkpoints") == [older, newer]
+    assert format.list_checkpoints(tmp_path / "run" / "checkpoints") == [older, newer]
     train(2, options(tmp_path, *SMALL, "--resume", str(older), "--steps", "6"))
     assert (tmp_path / "run" / "checkpoints" / "previous-1" / newer.name).is_dir()
 
@@ -165,7 +165,7 @@ def test_a_run_that_left_out_a_broken_checkpoint_ends_where_it_would_have(tmp_pa
     assert "is cut short; it is skipped" in capsys.readouterr().err
     for name, array in final(tmp_path, "one").items():
         assert final(tmp_path, "two")[name].tobytes() == array.tobytes(), name
-    assert len(format.all_in(tmp_path / "two" / "checkpoints")) == 2
+    assert len(format.list_checkpoints(tmp_path / "two" / "checkpoints")) == 2
 
 
 def test_shards_are_safetensors_that_divide_replicated_arrays(tmp_path):
@@ -225,7 +225,7 @@ def test_only_the_intersection_of_two_layouts_is_copied(seed):
     begin, end = sorted(rng.integers(0, mine.size + 1, 2))
     shared = boxes.intersections(theirs.parts, mine.parts, [slice(int(begin), int(end))])
     needed = np.zeros(theirs.size, bool)
-    for run in boxes.merged(one.run for one in shared):
+    for run in boxes.merge_slices(one.run for one in shared):
         needed[run] = True
     into = np.full(mine.size, np.nan)
     for one in shared:
@@ -423,7 +423,7 @@ def test_at_most_one_is_under_way_and_steps_do_not_wait_for_it(tmp_path, monkeyp
     flags = ["--hidden", "16", "--checkpoint-steps", "1", "--keep-checkpoints", "9"]
     train(2, options(tmp_path, *flags, "--steps", "6"))
     assert Slow.most == 2  # the two ranks'
-    assert len(format.all_in(tmp_path / "run" / "checkpoints")) == 6
+    assert len(format.list_checkpoints(tmp_path / "run" / "checkpoints")) == 6
     Slow.go.clear()
 
     def program(comm):
@@ -436,7 +436,7 @@ def test_at_most_one_is_under_way_and_steps_do_not_wait_for_it(tmp_path, monkeyp
                 threading.Timer(0.1, Slow.go.set).start()
             saver.save(planned.replica_state(chosen, mine, Progress(step)), step)
             mine.params[:] = 7
-            assert saver.under_way
+            assert saver.in_flight
             assert Slow.go.is_set() == bool(step)  # the second save waited for the first
         saver.close()
 
@@ -470,7 +470,7 @@ def test_a_write_that_fails_is_one_warning_and_the_next_interval_tries_again(
     assert "the last good checkpoint is" in warnings_printed[0]
     assert "step-000000003" in warnings_printed[1]
     assert [path.name for path in (tmp_path / "run" / "checkpoints").glob(".*")] == [".lock"]
-    assert [path.name for path in format.all_in(tmp_path / "run" / "checkpoints")] == [
+    assert [path.name for path in format.list_checkpoints(tmp_path / "run" / "checkpoints")] == [
         "step-000000003",
         "step-000000012",
     ]

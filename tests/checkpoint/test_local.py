@@ -406,7 +406,7 @@ def test_no_more_of_a_manifest_is_read_than_it_may_have(tmp_path, monkeypatch, w
     )
     with pytest.raises(CheckpointError, match=r"manifest.json is damaged or of another version"):
         format.open_checkpoint(store, naming.name_of(1))
-    assert requested == [(naming.name_of(1), "manifest.json", 0, manifest.LARGEST_BYTES + 1)]
+    assert requested == [(naming.name_of(1), "manifest.json", 0, manifest.MAX_BYTES + 1)]
 
 
 def test_a_folder_that_cannot_be_read_is_one_line(tmp_path):

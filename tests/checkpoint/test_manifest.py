@@ -571,7 +571,7 @@ def test_bytes_that_are_no_manifest_are_refused(text):
         ): "meta has more than 32 levels of nested lists",
         sealed(text + ', "deep": ' + "[" * 100_000 + "]" * 100_000): "deep",
         sealed(text + ', "more": [' + "[]," * 1_000_000 + "0]"): "more than 1,000,000 values",
-        sealed(text + " " * manifest.LARGEST_BYTES): "more than 16,777,216 bytes",
+        sealed(text + " " * manifest.MAX_BYTES): "more than 16,777,216 bytes",
     }.items():
         why = said(other)
         assert words in why or (

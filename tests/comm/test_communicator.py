@@ -271,7 +271,11 @@ def test_wait_statistics_come_from_shared_memory_and_else_from_the_transport(mon
     comm = threads.run(1, lambda comm: comm)[0]
     comm.transport.waiting_since = 3.0
     comm.transport.waited_s = 7.0
-    assert (comm.shares_memory, comm.reaches, comm.notices_ends) == (False, False, True)
+    assert (comm.shares_memory, comm.has_cross_memory_attach, comm.notices_ends) == (
+        False,
+        False,
+        True,
+    )
     assert (comm.waiting_since, comm.waited_s, comm.missing(), comm.addresses(np.ones(3))) == (
         3.0,
         7.0,
@@ -280,9 +284,16 @@ def test_wait_statistics_come_from_shared_memory_and_else_from_the_transport(mon
     )
     native = SimpleNamespace(waiting_since=5.0, waited_s=0.5, missing=lambda: [1], timeout_s=1.0)
     comm._memory = SimpleNamespace(
-        reaches=True, notices_ends=False, native=native, addresses=lambda x: [x.size]
+        has_cross_memory_attach=True,
+        notices_ends=False,
+        native=native,
+        addresses=lambda x: [x.size],
     )
-    assert (comm.shares_memory, comm.reaches, comm.notices_ends) == (True, True, False)
+    assert (comm.shares_memory, comm.has_cross_memory_attach, comm.notices_ends) == (
+        True,
+        True,
+        False,
+    )
     assert (comm.waiting_since, comm.waited_s, comm.missing(), comm.addresses(np.ones(3))) == (
         5.0,
         7.5,
@@ -290,9 +301,13 @@ def test_wait_statistics_come_from_shared_memory_and_else_from_the_transport(mon
         [3],
     )
     native.waiting_since = 0.0
-    comm._memory.reaches = False
+    comm._memory.has_cross_memory_attach = False
     comm._memory.notices_ends = True
-    assert (comm.waiting_since, comm.reaches, comm.notices_ends) == (3.0, False, True)
+    assert (comm.waiting_since, comm.has_cross_memory_attach, comm.notices_ends) == (
+        3.0,
+        False,
+        True,
+    )
 
 
 def test_a_chunk_is_this_ranks_unless_another_is_named():

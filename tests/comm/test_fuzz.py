@@ -297,6 +297,6 @@ def way(group, drawn, nbytes):
         return "with the call"
     return (
         "by segments"
-        if nbytes <= drawn.staged_bytes or not group.reaches
+        if nbytes <= drawn.staged_bytes or not group.has_cross_memory_attach
         else "by cross-memory attach"
     )

@@ -68,7 +68,7 @@ def test_the_watchdog_raises_an_error_before_the_limit_and_polls_only_pending_wo
         finished, failing = (
             streams.WatchedWork(SimpleNamespace(timeout_s=1e9), xp.cuda.Event()) for _ in range(2)
         )
-        with finished.giving("allreduce"), failing.giving("allreduce"):
+        with finished.watching("allreduce"), failing.watching("allreduce"):
             pass
         finished.event.synchronize()
     assert not finished.is_late()

@@ -72,12 +72,12 @@ def test_wrong_messages_are_refused_at_once_and_the_next_goes_on(method):
 def test_another_thread_may_wait_for_a_message_but_not_during_a_call():
     def program(comm):
         x = np.full(3, float(comm.rank))
-        under_way = comm.isend(x, 1) if comm.rank == 0 else comm.irecv(x, 0)
+        in_flight = comm.isend(x, 1) if comm.rank == 0 else comm.irecv(x, 0)
         refused = []
 
         def other():
             try:
-                under_way.wait()
+                in_flight.wait()
             except UsageError as error:
                 refused.append(str(error))
 
@@ -89,7 +89,7 @@ def test_another_thread_may_wait_for_a_message_but_not_during_a_call():
             thread.join()
             if call:
                 comm.guard.leave()
-        assert under_way.done()
+        assert in_flight.done()
         return refused, x[0]
 
     for refused, value in threads.run(2, program):

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import cupy
 import numpy as np
 
-from hpcai.compress.codec import add_decoded, encode_keeping, payload_bytes
+from hpcai.compress.codec import add_decoded, encode_with_feedback, payload_bytes
 from tests.compress import two_bits
 
 # its .pth file is not read from a folder in PYTHONPATH
@@ -103,7 +103,7 @@ def check_laws():
 
     memory = rng.normal(size=x.size).astype(np.float32)
     residual = cupy.asarray(memory)
-    payload, _ = encode_keeping(codec, cupy.asarray(x), residual, None)
+    payload, _ = encode_with_feedback(codec, cupy.asarray(x), residual, None)
     delivered = add_decoded(codec, cupy.asarray(np.ones_like(x)), payload, 0.25).get()
     np.testing.assert_allclose(4 * (delivered - 1) + residual.get(), x + memory, atol=1e-5)
 

@@ -7,7 +7,7 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.compress import cast, dynamiq, quantize, random_k, sign, top_k
-from hpcai.compress.codec import Codec, add_decoded, encode_keeping, payload_bytes
+from hpcai.compress.codec import Codec, add_decoded, encode_with_feedback, payload_bytes
 from hpcai.ops import native
 from tests import device
 from tests.laws import SIZES
@@ -85,7 +85,7 @@ def test_the_residual_keeps_the_encoding_error(name):
         x = data(n)
         memory = data(n, 1) / 4
         total = x + memory
-        payload, _ = encode_keeping(codec, x, memory, codec.init(x))
+        payload, _ = encode_with_feedback(codec, x, memory, codec.init(x))
         np.testing.assert_allclose(
             codec.decode(payload, n).astype(np.float64) + memory, total, rtol=1e-5, atol=1e-6
         )
@@ -188,7 +188,7 @@ def test_a_codec_of_ones_own_needs_two_functions():
     )
     x = data(101)
     memory = np.zeros(101, np.float32)
-    payload, _ = encode_keeping(own, x, memory, own.init(x))
+    payload, _ = encode_with_feedback(own, x, memory, own.init(x))
     np.testing.assert_allclose(own.decode(payload, 101) + memory, x, atol=1e-6)
 
 
@@ -212,7 +212,7 @@ def test_a_custom_codec_adds_the_residual_once_and_keeps_the_exact_error():
         ([0.0, 0.0, 8.5], [0, 0, 9], [0.25, -0.25, 0.25]),
     ):
         passed = np.float32(x)
-        payload, state = encode_keeping(WHOLE, passed, memory, state)
+        payload, state = encode_with_feedback(WHOLE, passed, memory, state)
         assert payload[0].tolist() == sent
         assert memory.tolist() == left
         assert passed.tolist() == x
@@ -287,7 +287,7 @@ def test_top_k_keeps_the_nearest_whole_number_and_one_at_least(n, ratio, kept):
     x = np.arange(1.0, n + 1, dtype=np.float32)
     memory = np.zeros(n, np.float32)
     codec = top_k.top_k(ratio)
-    for payload in (codec.encode(x, None)[0], encode_keeping(codec, x, memory, None)[0]):
+    for payload in (codec.encode(x, None)[0], encode_with_feedback(codec, x, memory, None)[0]):
         assert {part.size for part in payload} == {kept}
         assert payload[0].tolist() == list(range(n - kept, n))
         assert np.count_nonzero(codec.decode(payload, n)) == kept

@@ -8,7 +8,7 @@ from hpcai.core import files
 def test_a_file_takes_its_place_at_the_end(tmp_path):
     path = tmp_path / "page.html"
     path.write_text("before")
-    with files.replacing(path) as one, files.replacing(path) as other:
+    with files.atomic_write(path) as one, files.atomic_write(path) as other:
         one.write_text("one")
         other.write_text("other")
         assert path.read_text() == "before"
@@ -20,10 +20,10 @@ def test_a_file_takes_its_place_at_the_end(tmp_path):
 def test_an_error_keeps_the_old_file(tmp_path):
     path = tmp_path / "page.html"
     path.write_text("before")
-    with pytest.raises(KeyboardInterrupt), files.replacing(path) as beside:
+    with pytest.raises(KeyboardInterrupt), files.atomic_write(path) as beside:
         beside.write_text("half")
         raise KeyboardInterrupt
     assert path.read_text() == "before"
     assert list(tmp_path.iterdir()) == [path]
-    with pytest.raises(FileNotFoundError), files.replacing(tmp_path / "nowhere" / "page.html"):
+    with pytest.raises(FileNotFoundError), files.atomic_write(tmp_path / "nowhere" / "page.html"):
         raise AssertionError("the body runs without a file")

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from hpcai.core.output import unfailing
+from hpcai.core.output import ignoring_write_errors
 from tests.command import environment
 
 PROGRAM = """
@@ -67,7 +67,7 @@ def test_ranks_as_threads_leave_the_output_as_it_was():
     def one(rank):
         if rank:
             begun.wait(10)
-        with unfailing("stdout"):
+        with ignoring_write_errors("stdout"):
             if rank:
                 ended.wait(10)
             else:

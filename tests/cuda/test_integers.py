@@ -20,8 +20,8 @@ def test_lanes(xp, kind):
         x = values(kind, n)
         memory = values("normal", n, 1)
         tops = np.empty(block_count(n), np.float32)
-        assert_same(xp, integers.block_tops_into, [tops, x, memory], [0, 2], exact=True)
-        scales = integers.block_tops_into(tops, x, memory) / np.float32(60)
+        assert_same(xp, integers.block_absmax_into, [tops, x, memory], [0, 2], exact=True)
+        scales = integers.block_absmax_into(tops, x, memory) / np.float32(60)
         for lane in (np.uint8, np.uint16):
             lanes = np.random.default_rng(n).integers(0, 200, n).astype(lane)
             assert_same(

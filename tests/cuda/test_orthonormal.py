@@ -18,8 +18,8 @@ def test_columns_of_all_matrices_become_orthonormal(xp, columns):
     lengths = 9, 300, 0, 1001
     p = np.random.default_rng(columns).normal(size=(sum(lengths), columns)).astype(np.float32)
     p[200, -1] = np.nan
-    assert_same(xp, ops.orthonormalise_into, [p, lengths], [0], loose=1e-6)
-    actual = devices.off(ops.orthonormalise_into(on_device(xp, p, 0), lengths))
+    assert_same(xp, ops.orthonormalize_into, [p, lengths], [0], loose=1e-6)
+    actual = devices.off(ops.orthonormalize_into(on_device(xp, p, 0), lengths))
     np.testing.assert_allclose(actual[309:].T @ actual[309:], np.eye(columns), atol=1e-5)
     assert np.isnan(actual[9:309]).all()
     assert np.isfinite(actual[:9]).all()
@@ -30,4 +30,4 @@ def test_lengths_that_do_not_fit_are_refused(xp):
         with pytest.raises(
             ValueError, match=r"lengths with the sum 3, the rows of p, got \[2, 2\]"
         ):
-            ops.orthonormalise_into(p, [2, 2])
+            ops.orthonormalize_into(p, [2, 2])

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from hpcai.compress import dynamiq, top_k
-from hpcai.compress.codec import add_decoded, encode_keeping
+from hpcai.compress.codec import add_decoded, encode_with_feedback
 from hpcai.compress.row_coder import row_coder_for
 from hpcai.ops.gpu import payload_launches
 from hpcai.reduce import by_node
@@ -53,7 +53,7 @@ def assert_coded_as_on_the_cpu(xp, codec, x, count):
     decoded = np.empty_like(x)
     with by_node.scaled(x, residual, scale):
         for chunk in chunks:
-            payload, _ = encode_keeping(codec, x[chunk], residual[chunk], codec.init(x))
+            payload, _ = encode_with_feedback(codec, x[chunk], residual[chunk], codec.init(x))
             decoded[chunk] = codec.decode(payload, x[chunk].size)
     np.testing.assert_array_equal(out.get(), decoded)
     np.testing.assert_array_equal(kept.get(), residual)

@@ -191,7 +191,7 @@ def test_texts_and_tokens_equal_those_of_transformers():
         pytest.skip(f"the hub does not give the tokenizer: {error}")
     theirs = transformers.AutoTokenizer.from_pretrained(folder)
     template = chat.find(folder)
-    tokens = text.of_file(chat.finding.find_file(folder, text.FILE))
+    tokens = text.read_tokenizer(chat.finding.find_file(folder, text.FILE))
     odd = [
         {
             "role": "user",

@@ -168,7 +168,7 @@ def test_long_conversations_are_cut_or_left_out_with_a_warning(tmp_path):
 
 def test_packing_leaves_little_room():
     lengths = np.random.default_rng(0).integers(10, 200, 1000)
-    x, y = conversations.packed(
+    x, y = conversations.pack_conversations(
         [Conversation(np.ones(n), np.r_[np.ones(n - 1), END]) for n in lengths], 512
     )
     assert x.sum() == lengths.sum() > 0.97 * x.size

@@ -48,7 +48,7 @@ def loaded(build):
         return text.BYTES, lambda tokens: bytes(tokens).decode("utf-8", "replace")
     tokenizer = build()
     tokenizer.add_special_tokens(["<s>"])
-    return text.of_content(tokenizer.to_str().encode(), "t"), lambda tokens: tokenizer.decode(
+    return text.parse_tokenizer(tokenizer.to_str().encode(), "t"), lambda tokens: tokenizer.decode(
         tokens, skip_special_tokens=False
     )
 

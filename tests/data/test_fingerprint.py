@@ -1,7 +1,7 @@
 import numpy as np
 import pytest
 
-from hpcai.data.fingerprint import as_checkpoint_read, changed, contents
+from hpcai.data.fingerprint import contents, describe_change, with_old_class_numbers
 from hpcai.data.like import read_like
 from hpcai.data.sources import digits
 from hpcai.data.spec import DataSpec
@@ -45,12 +45,12 @@ def one_more(place):
     ],
 )
 def test_changes_are_named(dataset, words):
-    assert changed(contents(DIGITS), contents(dataset)) == words
+    assert describe_change(contents(DIGITS), contents(dataset)) == words
 
 
 def test_lost_class_names_are_a_change():
     named = DIGITS._replace(encoding={"label": {"values": ["a", "b"]}})
-    assert changed(contents(named), contents(DIGITS)) == "other names of classes"
+    assert describe_change(contents(named), contents(DIGITS)) == "other names of classes"
 
 
 def test_the_context_is_not_part_of_a_texts_fingerprint():
@@ -59,16 +59,16 @@ def test_the_context_is_not_part_of_a_texts_fingerprint():
     data = DIGITS._replace(
         x_train=text, y_train=none, x_test=text, y_test=none, shape=(8,), classes=256, context=8
     )
-    assert changed(contents(data), contents(data._replace(shape=(4,), context=4))) == ""
+    assert describe_change(contents(data), contents(data._replace(shape=(4,), context=4))) == ""
     assert (
-        changed(contents(data), contents(data._replace(x_test=text[1:])))
+        describe_change(contents(data), contents(data._replace(x_test=text[1:])))
         == "200 test bytes (now 199)"
     )
 
 
 def test_a_forged_fingerprint_counts_as_changed():
-    assert changed({}, contents(DIGITS)).startswith("no training samples (now 1,438)")
-    assert changed(
+    assert describe_change({}, contents(DIGITS)).startswith("no training samples (now 1,438)")
+    assert describe_change(
         {**contents(DIGITS), "values a sample": "?", "classes": None}, contents(DIGITS)
     ) == ("no classes (now 10), no values a sample (now 8 x 8)")
 
@@ -76,12 +76,12 @@ def test_a_forged_fingerprint_counts_as_changed():
 def test_other_sample_weights_are_a_change():
     weights = np.linspace(0.5, 1.5, len(DIGITS.x_train))
     weighted = contents(DIGITS._replace(sample_weights=weights))
-    assert changed(weighted, contents(DIGITS._replace(sample_weights=weights.copy()))) == ""
+    assert describe_change(weighted, contents(DIGITS._replace(sample_weights=weights.copy()))) == ""
     assert (
-        changed(weighted, contents(DIGITS._replace(sample_weights=2 - weights)))
+        describe_change(weighted, contents(DIGITS._replace(sample_weights=2 - weights)))
         == "other sample weights"
     )
-    assert changed(weighted, contents(DIGITS)) == "other sample weights"
+    assert describe_change(weighted, contents(DIGITS)) == "other sample weights"
 
 
 def test_classes_that_a_checkpoint_read_as_numbers_keep_its_order():
@@ -89,10 +89,10 @@ def test_classes_that_a_checkpoint_read_as_numbers_keep_its_order():
     data = DIGITS._replace(
         y_train=y, y_test=y[::-1], classes=4, encoding={"label": {"values": ["01", "1", "10", "2"]}}
     )
-    read = as_checkpoint_read(data, {"encoding": {"label": {"values": [1, 2, 10]}}})
+    read = with_old_class_numbers(data, {"encoding": {"label": {"values": [1, 2, 10]}}})
     assert (read.y_train.tolist(), read.y_test.tolist()) == ([0, 0, 2, 1], [1, 2, 0, 0])
     assert (read.classes, read.encoding["label"]["values"]) == (3, [1, 2, 10])
-    assert as_checkpoint_read(data, {"encoding": {"label": {"values": [1, 2, 11]}}}) is data
+    assert with_old_class_numbers(data, {"encoding": {"label": {"values": [1, 2, 11]}}}) is data
 
 
 def test_bytes_keep_the_scale_of_a_checkpoint():

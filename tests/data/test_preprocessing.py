@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from hpcai.data import preprocessing
-from hpcai.data.preprocessing import MAX_CLASSES, decoded, encoded, make_targets
+from hpcai.data.preprocessing import MAX_CLASSES, decode_labels, encoded, make_targets
 from hpcai.errors import DataError
 
 BIG = 2**53
@@ -153,7 +153,7 @@ def test_classes_keep_their_numbers_where_their_order_is_not_the_sorted_one():
         label = {"kind": "classes", "values": values}
         labels = [values[i] for i in numbers]
         assert encoded(np.array(labels), label).tolist() == numbers
-        assert decoded(np.eye(3)[numbers], 3, label).tolist() == labels
+        assert decode_labels(np.eye(3)[numbers], 3, label).tolist() == labels
 
 
 N = 1000
@@ -225,4 +225,4 @@ def test_labels_of_another_kind_or_number_than_in_training_are_refused():
 
 
 def test_regression_without_an_encoding_gives_the_scores():
-    assert decoded(np.array([[0.5, -2.0]]), 0, None).tolist() == [[0.5, -2.0]]
+    assert decode_labels(np.array([[0.5, -2.0]]), 0, None).tolist() == [[0.5, -2.0]]

@@ -100,7 +100,7 @@ def test_a_text_becomes_tokens_in_pieces_however_long_its_lines_are(tmp_path, mo
         ("", []),
     ]:
         pieces.clear()
-        tokens = text.encoded(tmp_path, np.frombuffer(content.encode(), np.uint8), known)
+        tokens = text.tokenize_text(tmp_path, np.frombuffer(content.encode(), np.uint8), known)
         assert "".join(map(chr, tokens)) == "".join(pieces) == content
         assert [*map(len, pieces)] == lengths
 
@@ -129,4 +129,4 @@ def test_a_tokenizer_needs_its_package(tmp_path, monkeypatch):
     with pytest.raises(
         UsageError, match="tokenizer.json needs the package tokenizers: pip install"
     ):
-        text.of_file(tmp_path / "tokenizer.json")
+        text.read_tokenizer(tmp_path / "tokenizer.json")

@@ -101,7 +101,7 @@ def as_transformers(folder):
 
 
 def as_hpcai(folder):
-    tokens = text.of_file(folder / text.FILE)
+    tokens = text.read_tokenizer(folder / text.FILE)
     template = chat.find(str(folder))
     chats = [template.render(QUESTION, tools=tools) for tools in (None, [{"name": "add"}])]
     return [list(tokens.encode(sample)) for sample in TEXTS], chats
@@ -181,17 +181,21 @@ def test_a_folder_and_its_copies_equal_transformers(tmp_path, name):
 def test_the_files_of_a_run_count_as_they_are(tmp_path):
     run = write(tmp_path / "run", pieces(), "llama", LLAMA | {"legacy": False})
     (run / "config.json").unlink()
-    resolved = text.of_file(run / text.FILE).encode("</s>b")
+    resolved = text.read_tokenizer(run / text.FILE).encode("</s>b")
     literal = tuple(pieces().encode("</s>b").ids)
-    assert text.of_file(run / text.FILE, as_released=True).encode("</s>b") == literal != resolved
+    assert (
+        text.read_tokenizer(run / text.FILE, as_released=True).encode("</s>b")
+        == literal
+        != resolved
+    )
     (run / "checkpoints").mkdir()
-    assert text.of_file(run / text.FILE).encode("</s>b") == literal
+    assert text.read_tokenizer(run / text.FILE).encode("</s>b") == literal
 
 
 def test_a_vocabulary_with_scores_gets_its_special_tokens(tmp_path):
     raw = tokenizers.Tokenizer(tokenizers.models.Unigram([("a", -1.0), ("</s>", -9.0)], 0))
     folder = write(tmp_path / "model", raw, "llama", {"eos_token": "</s>"})
-    assert text.of_file(folder / text.FILE).special == {1}
+    assert text.read_tokenizer(folder / text.FILE).special == {1}
 
 
 @pytest.mark.parametrize(
@@ -204,14 +208,14 @@ def test_a_vocabulary_with_scores_gets_its_special_tokens(tmp_path):
 def test_damaged_files_are_named(tmp_path, config, files, words):
     folder = write(tmp_path / "model", pieces(), "llama", config, files)
     with pytest.raises(CheckpointError, match=words):
-        text.of_file(folder / text.FILE)
+        text.read_tokenizer(folder / text.FILE)
 
 
 def test_other_threads_run_while_a_long_text_is_tokenized(tmp_path):
     """With so long an interval, this thread gets the GIL back only if the other one releases it or
     ends.
     """
-    tokens = text.of_file(write(tmp_path / "model", byte_level(), "gpt2", {}) / text.FILE)
+    tokens = text.read_tokenizer(write(tmp_path / "model", byte_level(), "gpt2", {}) / text.FILE)
     long_text = "a 12 " * 60_000
     results = []
     thread = threading.Thread(target=lambda: results.append(tokens.encode(long_text)))

@@ -108,9 +108,9 @@ def test_the_settings_of_a_tokenizer_change_no_text(tmp_path, monkeypatch):
     )
     tokenizer.enable_truncation(4)
     tokenizer.enable_padding(length=9)
-    known = text.of_content(tokenizer.to_str().encode(), text.FILE)
+    known = text.parse_tokenizer(tokenizer.to_str().encode(), text.FILE)
     with pytest.raises(CheckpointError, match="post_processor names tokens that it has not"):
-        text.of_content(
+        text.parse_tokenizer(
             tokenizer.to_str()
             .replace('"id":"<s>"', '"id":"<t>"')
             .replace('"id": "<s>"', '"id": "<t>"')
@@ -141,7 +141,7 @@ def test_a_word_keeps_its_space_after_a_prompt_and_any_bytes_have_a_text():
         decoders.Strip(" ", 1, 0),
     ]
     tokenizer.decoder = decoders.Sequence(parts)
-    known = text.of_content(tokenizer.to_str().encode(), text.FILE)
+    known = text.parse_tokenizer(tokenizer.to_str().encode(), text.FILE)
     assert known.decode([256, 257]) == "to be"
     assert known.decoder([256]).add(257) == " be"
     assert known.decode([256, *"ü".encode(), 257]) == "toü be"
@@ -150,7 +150,7 @@ def test_a_word_keeps_its_space_after_a_prompt_and_any_bytes_have_a_text():
 
 def test_a_text_without_tokens_is_refused():
     tokenizers = pytest.importorskip("tokenizers")
-    known = text.of_content(
+    known = text.parse_tokenizer(
         tokenizers.Tokenizer(tokenizers.models.WordLevel({"to": 0})).to_str().encode(), text.FILE
     )
     with pytest.raises(UsageError, match=r"tokenizer\.json has no tokens for this text"):

@@ -7,7 +7,7 @@ import pytest
 
 from hpcai.data import from_arrays, from_samples, sources
 from hpcai.data.dataset import take
-from hpcai.data.fingerprint import changed, contents
+from hpcai.data.fingerprint import contents, describe_change
 from hpcai.data.validation import Validation, split, validation_split
 from hpcai.errors import DataError
 
@@ -186,7 +186,7 @@ def test_objects_may_include_validation_samples():
     data = from_samples(Numbers(50), Numbers(7), classes=2, validation=Numbers(9))
     assert (data.train_samples, data.test_samples, data.validating.test_samples) == (50, 7, 9)
     others = from_samples(Numbers(50), Numbers(7), classes=2, validation=Numbers(8))
-    assert changed(contents(data), contents(others))
+    assert describe_change(contents(data), contents(others))
 
 
 def test_a_checkpoint_knows_the_rows_that_are_held_out():
@@ -195,4 +195,4 @@ def test_a_checkpoint_knows_the_rows_that_are_held_out():
     y = np.arange(100) % 2
     data = from_arrays(x, y, validation=TENTH)
     touched = data._replace(x_validation=data.x_validation + 1)
-    assert changed(contents(data), contents(touched)) == "other validation inputs"
+    assert describe_change(contents(data), contents(touched)) == "other validation inputs"

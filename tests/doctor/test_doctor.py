@@ -273,7 +273,7 @@ def test_options_of_training_are_refused_in_one_line(capsys, monkeypatch):
 def test_without_native_kernels_it_says_what_is_slower(monkeypatch):
     monkeypatch.setattr(ops, "is_native", lambda: False)
     assert doctor.kernels() == (f"not built: numpy folds instead, slower ({ops.remedy()})", False)
-    node = argparse.Namespace(size=2, reaches=False, shares_memory=False)
+    node = argparse.Namespace(size=2, has_cross_memory_attach=False, shares_memory=False)
     assert doctor._shared_memory_here(node) == ("needs the native kernels: messages instead", False)
 
 

@@ -84,7 +84,12 @@ def test_an_answer_has_no_blank_before_its_first_word(run, tmp_path):
     assert continued.startswith(" w")
     serving = pytest.importorskip("hpcai.serve.chat", exc_type=ImportError)
     model = serving.LanguageModel(
-        "m", "1", text.of_file(copy / "tokenizer.json"), 9, lambda *_: None, chat.find(str(copy))
+        "m",
+        "1",
+        text.read_tokenizer(copy / "tokenizer.json"),
+        9,
+        lambda *_: None,
+        chat.find(str(copy)),
     )
     tokenized = serving.tokenize(model, serving.ChatRequest(model="m", messages=question))
     (detokenizer,) = serving.texts.submit(

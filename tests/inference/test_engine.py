@@ -71,7 +71,8 @@ def known():
 
 
 @pytest.mark.parametrize(
-    "slots, max_num_batched_tokens, at_once", [(64, 256, None), (7, 7, None), (16, 20, 1), (3, 1000, 2)]
+    "slots, max_num_batched_tokens, at_once",
+    [(64, 256, None), (7, 7, None), (16, 20, 1), (3, 1000, 2)],
 )
 def test_an_output_has_the_same_bits_in_any_batch_order_and_chunking(
     known, slots, max_num_batched_tokens, at_once
@@ -79,7 +80,10 @@ def test_an_output_has_the_same_bits_in_any_batch_order_and_chunking(
     batch, expected = known
     order = np.random.default_rng(slots).permutation(len(batch)).tolist()
     engine = Engine(
-        random_gpt.restored(), slots=slots, max_num_batched_tokens=max_num_batched_tokens, cache_tokens=slots * CONTEXT // 2
+        random_gpt.restored(),
+        slots=slots,
+        max_num_batched_tokens=max_num_batched_tokens,
+        cache_tokens=slots * CONTEXT // 2,
     )
     assert answers(engine, batch, order, at_once) == expected
 
@@ -116,7 +120,13 @@ def test_batching_changes_no_bit_on_a_mesh_either(known, mesh):
     def program(mesh, *settings):
         slots, max_num_batched_tokens, order = settings
         return answers(
-            Engine(random_gpt.restored(mesh, shape), slots=slots, max_num_batched_tokens=max_num_batched_tokens), batch, order
+            Engine(
+                random_gpt.restored(mesh, shape),
+                slots=slots,
+                max_num_batched_tokens=max_num_batched_tokens,
+            ),
+            batch,
+            order,
         )
 
     by_mesh = [

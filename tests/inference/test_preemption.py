@@ -96,7 +96,11 @@ def test_a_preempted_request_has_the_outputs_of_an_undisturbed_one(
 
     def program(mesh, cache_tokens, cancelled=None):
         engine = Engine(
-            MODELS[model](mesh), slots=15, cache_tokens=cache_tokens, max_num_batched_tokens=15, **options
+            MODELS[model](mesh),
+            slots=15,
+            cache_tokens=cache_tokens,
+            max_num_batched_tokens=15,
+            **options,
         )
         return outputs_of(engine, requests, cancelled)
 
@@ -137,7 +141,9 @@ def check_pages(scheduler, pages):
         scheduler.free_pages + [page for sequence in running for page in sequence.pages]
     ) == [*range(pages)]
     for sequence in running:
-        assert scheduler.block_tables[sequence.slot, : len(sequence.pages)].tolist() == sequence.pages
+        assert (
+            scheduler.block_tables[sequence.slot, : len(sequence.pages)].tolist() == sequence.pages
+        )
         assert sequence.capacity - 2 * PAGE < len(sequence.tokens) <= sequence.capacity
     ids = [sequence.id for sequence in (*running, *scheduler.waiting)]
     assert ids == sorted(ids)

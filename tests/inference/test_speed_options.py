@@ -50,7 +50,7 @@ def random_llama(mesh=None, **architecture):
     shape = SHAPE._replace(architecture=json.dumps(architecture))
     whole = llama.llama(shape, split=tensor.split(mesh.tp))
     stages, _ = divide(whole, mesh, np.zeros((1, CONTEXT), np.int64), np.dtype(np.float32))
-    flat = models.initialise(stages.model, 0) * np.float32(3)
+    flat = models.initialize(stages.model, 0) * np.float32(3)
     for _, lengths, box, start in models.pieces(stages.model, whole):
         piece = (
             np.random.default_rng(lengths)
@@ -122,7 +122,9 @@ def test_other_requests_and_guesses_change_no_bit(quantize, mesh):
         return [
             answers(Engine(restored, slots=1, quantize=quantize), batch),
             answers(
-                Engine(restored, slots=9, max_num_batched_tokens=13, quantize=quantize), batch, range(14, -1, -1)
+                Engine(restored, slots=9, max_num_batched_tokens=13, quantize=quantize),
+                batch,
+                range(14, -1, -1),
             ),
             answers(Engine(restored, slots=2, quantize=quantize, speculate=5), batch),
         ]

@@ -29,7 +29,7 @@ def tokens(*shape):
 LAYERS = {
     "linear": (layers.linear("l", WIDTH, 3), f(ROWS, WIDTH)),
     "product": (
-        layers.product("p", Parameter((3, WIDTH), 1.0), Parameter((3,), 1.0), transposed=True),
+        layers.matmul("p", Parameter((3, WIDTH), 1.0), Parameter((3,), 1.0), transposed=True),
         f(ROWS, WIDTH),
     ),
     "matmul_gelu": (

@@ -8,8 +8,8 @@ import pytest
 import hpcai
 from hpcai import nn
 from hpcai.nn import teacher
+from hpcai.nn.fake_quantization import Ranges
 from hpcai.nn.gpt import Shape, gpt
-from hpcai.nn.quantising import Ranges
 
 RNG = np.random.default_rng(0)
 Y = RNG.normal(size=(5, 4)) * 2
@@ -71,7 +71,7 @@ def test_a_teacher_has_its_weight_and_temperature(heat, weight):
     def reference(y):
         return (1 - weight) * entropy(y) + weight * heat**2 * divergence(TEACHER, y, heat)
 
-    loss = teacher.taught(nn.softmax_cross_entropy(), lambda x: TEACHER[x], heat, weight)
+    loss = teacher.distillation_loss(nn.softmax_cross_entropy(), lambda x: TEACHER[x], heat, weight)
     dy = np.empty_like(Y)
     actual, _ = loss.in_training(dy, Y.copy(), np.arange(5), LABELS, 0.5)
     assert actual == pytest.approx(reference(Y))

@@ -16,7 +16,7 @@ def half_square(params, x, target):
 
 def evaluated(model, x, target, training=True, scale=1.0):
     """(loss, correct, gradients) of a pass over a batch."""
-    flat = models.initialise(model, 0, np.float64)
+    flat = models.initialize(model, 0, np.float64)
     params = models.per_layer(model, flat)
     caches = models.caches(model)
     y = models.forward(

@@ -29,7 +29,7 @@ def passes(model, forward=(models.ALL,), backward=(models.ALL,)):
     """Return outputs, the input's gradient and the parameters' gradients, from passes over these
     spans.
     """
-    flat = models.initialise(model, 0)
+    flat = models.initialize(model, 0)
     grads = np.zeros_like(flat)
     params = models.per_layer(model, flat)
     caches = models.caches(model)
@@ -92,7 +92,7 @@ def test_a_wrapped_layer_is_still_called(name, function):
 
 def test_weights_may_be_functions():
     model = network()
-    params = models.per_layer(model, models.initialise(model, 0))
+    params = models.per_layer(model, models.initialize(model, 0))
     functions = [
         p | {"weight": lambda x, bias, w=p["weight"]: x @ w + bias} if p else p for p in params
     ]

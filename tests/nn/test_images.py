@@ -68,7 +68,7 @@ def evaluate(model, flat, x, labels, moment=None, defer=False):
 def test_gradients_equal_finite_differences(build, defer):
     model = build()
     moment = BatchPosition(3, 5)
-    flat = models.initialise(model, 0, np.float64)
+    flat = models.initialize(model, 0, np.float64)
     x = np.random.default_rng(1).normal(size=(3, 8, 8))
     labels = np.arange(3)
     _, grads = evaluate(model, flat, x, labels, moment, defer)
@@ -164,7 +164,7 @@ def test_inferred_sizes_are_those_written_out():
         nn.linear("l", 120, 3),
     )
     np.testing.assert_array_equal(
-        models.initialise(lazy, 1), models.initialise(nn.sequential("own", *written, loss=LOSS), 1)
+        models.initialize(lazy, 1), models.initialize(nn.sequential("own", *written, loss=LOSS), 1)
     )
 
 
@@ -178,7 +178,7 @@ def test_the_default_groups(channels, groups):
 def dropped(model, x, moment):
     return models.forward(
         model,
-        models.per_layer(model, models.initialise(model, 0)),
+        models.per_layer(model, models.initialize(model, 0)),
         models.caches(model),
         x,
         moment=moment,

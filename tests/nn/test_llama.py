@@ -137,7 +137,9 @@ def test_the_cache_gives_the_scores_of_training_and_the_same_bits_in_any_batch(t
     prompts = [tuple(range(97, 97 + n)) for n in (1, 17, 22)]
 
     def answers(slots, max_num_batched_tokens):
-        engine = Engine(restored, slots=slots, cache_tokens=200, max_num_batched_tokens=max_num_batched_tokens)
+        engine = Engine(
+            restored, slots=slots, cache_tokens=200, max_num_batched_tokens=max_num_batched_tokens
+        )
         outputs = []
         for i, prompt in enumerate(prompts):
             engine.submit(i, GenerationRequest(prompt, 41 - len(prompt)))

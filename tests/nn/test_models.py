@@ -30,7 +30,7 @@ def evaluate(model, flat, x, labels):
 @pytest.mark.parametrize("name", MODELS)
 def test_the_whole_gradient_equals_finite_differences(name):
     model = MODELS[name]
-    flat = models.initialise(model, 0, np.float64)
+    flat = models.initialize(model, 0, np.float64)
     x = np.random.default_rng(1).normal(size=(6, *((5, 4) if name == "cnn" else (4, 4))))
     labels = np.arange(6) % 3
     _, grads = evaluate(model, flat, x, labels)
@@ -47,7 +47,7 @@ def test_the_whole_gradient_equals_finite_differences(name):
 
 def test_initial_values_follow_the_seed_and_the_bound():
     model = MODELS["mlp"]
-    a, b, c = (models.initialise(model, seed) for seed in (0, 0, 1))
+    a, b, c = (models.initialize(model, seed) for seed in (0, 0, 1))
     assert (a == b).all()
     assert (a != c).any()
     for name, view in arena.views(a, model.layout).items():
@@ -57,7 +57,7 @@ def test_initial_values_follow_the_seed_and_the_bound():
 
 def test_the_first_layer_that_breaks_is_named():
     model = MODELS["mlp"]
-    flat = models.initialise(model, 0)
+    flat = models.initialize(model, 0)
     params = models.per_layer(model, flat)
     caches = [{} for _ in model.layers]
     x = np.ones((2, 4, 4), np.float32)
@@ -73,7 +73,7 @@ def test_channels_first_are_the_same_images():
     last = models.cnn((6, 5, 3), 3, LOSS, (2,), 4)
     first = models.cnn((3, 6, 5), 3, LOSS, (2,), 4, image_channels="first")
     assert last.layout == first.layout
-    flat = models.initialise(last, 0, np.float64)
+    flat = models.initialize(last, 0, np.float64)
     x = np.random.default_rng(1).normal(size=(4, 6, 5, 3))
     labels = np.arange(4) % 3
     loss, grads = evaluate(last, flat, x, labels)

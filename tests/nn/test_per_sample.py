@@ -75,7 +75,7 @@ def problem(name, dtype, samples=SAMPLES):
     make, shape = MODELS[name]
     model = make()
     rng = np.random.default_rng(0)
-    flat = models.initialise(model, 0, dtype) + rng.normal(0, 0.05, model.layout.size).astype(dtype)
+    flat = models.initialize(model, 0, dtype) + rng.normal(0, 0.05, model.layout.size).astype(dtype)
     if isinstance(shape, int):
         return model, flat, *rng.integers(0, 11, (2, samples, shape))
     target = rng.normal(size=(samples, 2)) if name == "regression" else rng.integers(0, 3, samples)
@@ -178,7 +178,7 @@ def test_no_gradient_of_a_matrix_is_kept_for_each_sample():
     rng = np.random.default_rng(0)
     arguments = (
         model,
-        models.initialise(model, 0),
+        models.initialize(model, 0),
         rng.random((512, 256), np.float32),
         np.zeros(512, np.int64),
         1.0,
@@ -232,7 +232,7 @@ def test_layers_that_may_mix_samples_are_refused(message):
             loss=nn.Loss("softmax_cross_entropy", lambda dy, y, target, scale: (0.0, 0)),
         ),
         nn.external({"w": np.zeros(3)}, lambda p, x, target: (0.0, p)),
-        rounding.rounding(nn.sequential("own", LINEAR, loss=CLASSES), np.dtype(np.float16)),
+        rounding.with_rounding(nn.sequential("own", LINEAR, loss=CLASSES), np.dtype(np.float16)),
         sparse.logistic(6, 2, CLASSES),
     ],
     ids=["class weights", "own loss", "own gradients", "rounded", "sparse"],

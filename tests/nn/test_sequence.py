@@ -7,7 +7,7 @@ import pytest
 
 from hpcai.errors import UsageError
 from hpcai.nn import gpt, losses, memory, models, sequence
-from hpcai.nn.layers import Parameter, product
+from hpcai.nn.layers import Parameter, matmul
 from tests import device
 
 TINY = gpt.Shape(layers=2, width=8, heads=2, context=6, tokens=11)
@@ -32,7 +32,7 @@ def evaluate(model, flat, moment=None, x=X, target=TARGET):
 @pytest.mark.parametrize("moment", [None, sequence.BatchPosition(3, 5)])
 def test_the_whole_gradient_equals_finite_differences(kind, moment):
     model = gpt.gpt(TINY._replace(norm=kind, dropout=0.3))
-    flat = models.initialise(model, 0, np.float64) * 5
+    flat = models.initialize(model, 0, np.float64) * 5
     loss, grads = evaluate(model, flat, moment)
     assert (loss != evaluate(model, flat, None)[0]) == (moment is not None)
     for slot in model.layout.slots:
@@ -51,7 +51,7 @@ def test_the_whole_gradient_equals_finite_differences(kind, moment):
 def test_on_a_device_loss_and_gradient_are_the_same(kind, dtype):
     model = gpt.gpt(TINY._replace(norm=kind, dropout=0.3))
     moment = sequence.BatchPosition(3, 5)
-    flat = models.initialise(model, 0, dtype) * 5
+    flat = models.initialize(model, 0, dtype) * 5
     loss, grads = evaluate(model, flat, moment)
     on_device = device.off(
         evaluate(model, *device.on(device.library("cupy"), [flat, moment, X, TARGET]))
@@ -69,9 +69,9 @@ def test_on_a_device_loss_and_gradient_are_the_same(kind, dtype):
 
 
 def test_residual_adds_its_input_and_its_gradient():
-    inner = product("inner", Parameter((3, 3), 0.1), Parameter((3,), 0.1))
+    inner = matmul("inner", Parameter((3, 3), 0.1), Parameter((3,), 0.1))
     model = models.sequential("r", *sequence.residual("r", inner), loss=losses.mean_squared_error())
-    flat = models.initialise(model, 0, np.float64)
+    flat = models.initialize(model, 0, np.float64)
     params = models.per_layer(model, flat)
     caches = models.caches(model)
     x, dy = np.random.default_rng(0).normal(size=(2, 4, 3))
@@ -90,7 +90,7 @@ def test_residual_adds_its_input_and_its_gradient():
 
 def test_gradients_put_off_are_the_same():
     model = gpt.gpt(TINY)
-    flat = models.initialise(model, 0, np.float64)
+    flat = models.initialize(model, 0, np.float64)
     _, expected = evaluate(model, flat)
     grads = np.full_like(flat, np.nan)
     params = models.per_layer(model, flat)
@@ -113,9 +113,9 @@ def test_a_tied_model_has_one_matrix_and_parts_of_it_agree():
     assert "head.token" not in names
     assert [slot.name for slot in untied.layout.slots] == [*names, "head.token"]
     last = models.parts(tied, [slice(len(tied.layers) - 3, len(tied.layers))])
-    assert models.borrowed(last, tied) == "head.token"
+    assert models.tied_copy_name(last, tied) == "head.token"
     both = [
-        models.per_layer(model, models.initialise(model, 3))[i]["token"]
+        models.per_layer(model, models.initialize(model, 3))[i]["token"]
         for model, i in ((tied, 0), (last, 2))
     ]
     np.testing.assert_array_equal(*both)
@@ -123,7 +123,7 @@ def test_a_tied_model_has_one_matrix_and_parts_of_it_agree():
 
 def test_a_later_byte_changes_no_earlier_score():
     model = gpt.gpt(TINY)
-    params = models.per_layer(model, models.initialise(model, 0, np.float64) * 5)
+    params = models.per_layer(model, models.initialize(model, 0, np.float64) * 5)
     other = X.copy()
     other[:, 4] = (other[:, 4] + 1) % 11
     a, b = (

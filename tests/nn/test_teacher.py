@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from hpcai.nn import losses
-from hpcai.nn.teacher import taught
+from hpcai.nn.teacher import distillation_loss
 
 torch = pytest.importorskip("torch")
 
@@ -23,9 +23,9 @@ def test_loss_and_gradient_are_those_of_torch(temperature, weight, loss, context
     samples = rng.standard_normal((6, 1))
     dy = np.empty_like(y)
     inputs = []
-    actual, _ = taught(loss, lambda x: inputs.append(x) or t, temperature, weight).in_training(
-        dy, y, samples, target, 0.25
-    )
+    actual, _ = distillation_loss(
+        loss, lambda x: inputs.append(x) or t, temperature, weight
+    ).in_training(dy, y, samples, target, 0.25)
     student = torch.from_numpy(y).requires_grad_()
     hard = torch.nn.functional.cross_entropy(
         student, torch.from_numpy(target.reshape(-1)), reduction="sum"
@@ -46,7 +46,7 @@ def test_evaluation_knows_no_teacher():
     alone = np.empty_like(y)
     both = np.empty_like(y)
     target = np.arange(4) % 3
-    assert taught(loss, None, 2.0, 0.5).evaluate(both, y, target, 1.0) == loss.evaluate(
+    assert distillation_loss(loss, None, 2.0, 0.5).evaluate(both, y, target, 1.0) == loss.evaluate(
         alone, y, target, 1.0
     )
     assert np.array_equal(alone, both)

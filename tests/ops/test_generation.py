@@ -40,7 +40,7 @@ def pack(implementation, weight, bits):
 
 def product(implementation, x, weight, bits, bias=None):
     out = np.full((len(x) + 1, weight.shape[1]), 7, F32)
-    implementation.lowbit_product_into(out[:-1], x, pack(implementation, weight, bits), bits, bias)
+    implementation.lowbit_matmul_into(out[:-1], x, pack(implementation, weight, bits), bits, bias)
     assert (out[-1] == 7).all()
     return out[:-1]
 

@@ -46,7 +46,7 @@ def product(implementation, x, levels, scales, group, bias=None):
     packed = np.full(operations.packed_int4(*levels.shape, group), 99, np.uint8)
     implementation.pack_int4_into(packed, levels, scales, group)
     out = np.full((len(x) + 1, levels.shape[1]), 7, np.float32)
-    implementation.int4_product_into(out[:-1], x, packed, group, bias)
+    implementation.int4_matmul_into(out[:-1], x, packed, group, bias)
     assert (out[-1] == 7).all()
     return out[:-1]
 
@@ -110,6 +110,6 @@ def test_other_groups_are_refused():
     out = np.zeros((1, 1), np.float32)
     for group in (0, 12, 8192):
         with pytest.raises(ValueError, match="groups of 8 to 4096 inputs"):
-            operations.int4_product_into(out, x, np.zeros((1, 1, 64), np.uint8), group)
+            operations.int4_matmul_into(out, x, np.zeros((1, 1, 64), np.uint8), group)
     with pytest.raises(ValueError, match="packed of shape"):
-        operations.int4_product_into(out, x, np.zeros((1, 1, 64), np.uint8), 32)
+        operations.int4_matmul_into(out, x, np.zeros((1, 1, 64), np.uint8), 32)

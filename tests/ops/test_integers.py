@@ -18,7 +18,7 @@ pytestmark = [
 
 def lanes_of(x, memory, lane, limit):
     memory = memory.copy()
-    tops = integers.block_tops_into(np.empty(-(-x.size // 256), np.float32), x, memory)
+    tops = integers.block_absmax_into(np.empty(-(-x.size // 256), np.float32), x, memory)
     scales = tops / np.float32(limit)
     scales[scales < 2.0**-126] = 0
     lanes = integers.encode_lanes_into(np.empty(x.size, lane), scales, memory, limit)

@@ -119,6 +119,6 @@ def test_a_frozen_compiler_is_not_waited_for_and_a_failed_one_gives_up_its_turn(
     monkeypatch.setattr(node_disk, "COMPILE_WAIT_S", 0.1)
     with pytest.raises(Exception, match="nopython"):
         jit.compiled(plus)(1, "text")
-    with node_disk.turn_to_compile(f"{__name__}.plus") as has_turn:
+    with node_disk.compile_lock(f"{__name__}.plus") as has_turn:
         assert has_turn
         assert compilations() == 1

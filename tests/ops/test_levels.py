@@ -31,11 +31,9 @@ are kept together.
 
 def product(implementation, x, weight, *rest):
     k, n = weight.shape
-    packed = implementation.pack_levels_into(
-        np.full(levels.packed_levels(k, n), 99, np.uint8), weight
-    )
+    packed = implementation.pack_int8_into(np.full(levels.packed_int8(k, n), 99, np.uint8), weight)
     out = np.full((len(x) + 1, n), 7, np.float32)
-    implementation.level_product_into(out[:-1], x, packed, *rest)
+    implementation.int8_matmul_into(out[:-1], x, packed, *rest)
     assert (out[-1] == 7).all()
     return out[:-1]
 
@@ -65,7 +63,7 @@ def test_the_largest_sums_are_exact(implementation, zero, weight):
     """Sums of 16 bits, which instructions before VNNI have, would be cut off at 32767; here one is
     near 2**31.
     """
-    k = levels.MOST
+    k = levels.MAX_INT8_TERMS
     for x, level in ((1e9, 255), (-1e9, 0), (np.inf, 255), (np.nan, 0)):
         actual = product(
             implementation,
@@ -106,17 +104,17 @@ def test_quantize_linear_of_onnx_gives_the_same_levels(implementation):
 
 
 def test_sums_that_could_overflow_are_refused():
-    x = np.zeros((1, levels.MOST + 1), np.float32)
+    x = np.zeros((1, levels.MAX_INT8_TERMS + 1), np.float32)
     out = np.zeros((1, 1), np.float32)
-    packed = np.zeros(levels.packed_levels(x.shape[1], 1), np.uint8)
+    packed = np.zeros(levels.packed_int8(x.shape[1], 1), np.uint8)
     with pytest.raises(ValueError, match="at most 65536 products"):
-        levels.level_product_into(out, x, packed, np.ones(1, np.float32), 1.0, 0)
+        levels.int8_matmul_into(out, x, packed, np.ones(1, np.float32), 1.0, 0)
     for scale, zero in ((0.0, 0), (np.nan, 0), (1.0, 256), (1.0, -1)):
         with pytest.raises(ValueError, match="a scale above 0, and a zero from 0 to 255"):
-            levels.level_product_into(
+            levels.int8_matmul_into(
                 out,
                 x[:, :1],
-                packed[: levels.packed_levels(1, 1)],
+                packed[: levels.packed_int8(1, 1)],
                 np.ones(1, np.float32),
                 scale,
                 zero,
@@ -129,7 +127,7 @@ def test_the_text_for_vnni_gives_the_same_bits(emulated, size):
     rng = np.random.default_rng(k)
     weight = rng.integers(-127, 128, (k, n), np.int8)
     x, scales, bias = (rng.normal(size=shape).astype(np.float32) for shape in ((m, k), n, n))
-    packed = np.full(levels.packed_levels(k, n), 99, np.uint8)
+    packed = np.full(levels.packed_int8(k, n), 99, np.uint8)
     out = np.empty((m, n), np.float32)
     emulated("pack", packed, weight, n, 1, n, k)
     emulated("product", out, x, packed, scales, bias, m, n, k, 0.0123, 101.0)

@@ -40,12 +40,12 @@ def test_packed_product(implementation, size, transposed):
     weight = normal(n, k, seed=2).T if transposed else normal(k, n, seed=2)
     right = packed(implementation, weight)
     out = np.full((m + 1, n), 7, np.float32)
-    implementation.packed_product_into(out[:m], x, right, bias)
+    implementation.packed_matmul_into(out[:m], x, right, bias)
     np.testing.assert_allclose(
         out[:m], x.astype(np.float64) @ weight + bias, rtol=0, atol=2e-6 * (k + 1)
     )
     assert (out[m] == 7).all()
-    implementation.packed_product_into(out[:m], x, right)
+    implementation.packed_matmul_into(out[:m], x, right)
     np.testing.assert_allclose(out[:m], x.astype(np.float64) @ weight, rtol=0, atol=2e-6 * (k + 1))
 
 
@@ -53,9 +53,9 @@ def test_packed_product(implementation, size, transposed):
 def test_a_row_of_a_product_has_the_same_bits_among_any_others(implementation):
     x = normal(700, 500)
     right = packed(implementation, normal(500, 60, seed=1))
-    whole = implementation.packed_product_into(np.empty((700, 60), np.float32), x, right)
+    whole = implementation.packed_matmul_into(np.empty((700, 60), np.float32), x, right)
     for rows in (slice(0, 1), slice(3, 9), slice(5, 21), slice(100, 600)):
-        part = implementation.packed_product_into(np.empty_like(whole[rows]), x[rows], right)
+        part = implementation.packed_matmul_into(np.empty_like(whole[rows]), x[rows], right)
         np.testing.assert_array_equal(part, whole[rows])
 
 

@@ -33,7 +33,7 @@ def test_a_product_is_that_of_the_whole_matrix(implementation, size, density):
     out = np.full((m + 1, n), 7, np.float32)
     packed = operations.pack_pruned(weight)
     for added in (bias, None):
-        implementation.pruned_product_into(out[:m], x, *packed, added)
+        implementation.pruned_matmul_into(out[:m], x, *packed, added)
         expected = x.astype(np.float64) @ weight + (0 if added is None else bias)
         np.testing.assert_allclose(out[:m], expected, rtol=0, atol=2e-6 * (k + n))
         assert (out[m] == 7).all()
@@ -43,10 +43,10 @@ def test_a_row_has_the_same_bits_among_any_others():
     weight = sparse(300, 50, 0.1)
     x = np.random.default_rng(0).normal(size=(7, 300)).astype(np.float32)
     packed = operations.pack_pruned(weight)
-    whole = operations.pruned_product_into(np.empty((7, 50), np.float32), x, *packed)
+    whole = operations.pruned_matmul_into(np.empty((7, 50), np.float32), x, *packed)
     for i in range(7):
         np.testing.assert_array_equal(
-            operations.pruned_product_into(np.empty((1, 50), np.float32), x[i : i + 1], *packed),
+            operations.pruned_matmul_into(np.empty((1, 50), np.float32), x[i : i + 1], *packed),
             whole[i : i + 1],
         )
 
@@ -76,6 +76,6 @@ def test_steps_that_would_read_elsewhere_are_refused(name, at, value, limit):
     packed = operations.pack_pruned(sparse(100, 9, 0.5))
     packed[at][-1] = value
     with pytest.raises(ValueError, match=f"every {name} from 0 to below {limit}"):
-        operations.pruned_product_into(
+        operations.pruned_matmul_into(
             np.empty((1, 9), np.float32), np.zeros((1, 100), np.float32), *packed
         )

@@ -33,7 +33,7 @@ def dropped(seed, step=3):
 
 
 def initial(seed):
-    return models.initialise(models.softmax((8,), 4, losses.softmax_cross_entropy()), seed)
+    return models.initialize(models.softmax((8,), 4, losses.softmax_cross_entropy()), seed)
 
 
 def rounded(seed):

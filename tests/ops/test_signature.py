@@ -297,12 +297,12 @@ CASES = {
         (),
         {("weight", w) for w in ("1. dim short", "1. dim long", "not contiguous")},
     ),
-    "packed_product_into": (
+    "packed_matmul_into": (
         {"out": f(3, 5), "x": f(3, 4), "packed": f(64), "bias": f(5)},
         (),
         set(),
     ),
-    "pack_levels_into": (
+    "pack_int8_into": (
         {"packed": u8(128), "weight": u8(4, 5).astype(np.int8)},
         (),
         {
@@ -310,7 +310,7 @@ CASES = {
             for w in ("first dim short", "1. dim short", "1. dim long", "not contiguous")
         },
     ),
-    "level_product_into": (
+    "int8_matmul_into": (
         {"out": f(3, 5), "x": f(3, 4), "packed": u8(128), "scales": f(5), "bias": f(5)},
         {"scale": 0.1, "zero": 3},
         {("x", "1. dim short")},
@@ -320,7 +320,7 @@ CASES = {
         (8,),
         {("levels", "first dim short"), ("levels", "not contiguous"), ("scales", "not contiguous")},
     ),
-    "int4_product_into": (
+    "int4_matmul_into": (
         {"out": f(3, 5), "x": f(3, 16), "packed": u8(1, 2, 128), "bias": f(5)},
         {"group": 8},
         {("x", "1. dim short")},
@@ -339,7 +339,7 @@ CASES = {
             )
         },
     ),
-    "lowbit_product_into": (
+    "lowbit_matmul_into": (
         {"out": f(3, 5), "x": f(3, 4), "packed": u8(1, 1, 1152, below=60), "bias": f(5)},
         {"bits": 4},
         {("x", "1. dim short"), ("x", "1. dim long")},
@@ -360,7 +360,7 @@ CASES = {
         {("tables", w) for w in ("first dim long", "1. dim short", "1. dim long")}
         | {("angles", "2. dim short")},
     ),
-    "pruned_product_into": (
+    "pruned_matmul_into": (
         {
             "out": f(3, 5),
             "x": f(3, 9),
@@ -499,12 +499,12 @@ CASES = {
         (2, 3),
         SPARSE,
     ),
-    "orthonormalise_into": (
+    "orthonormalize_into": (
         {"p": f(7, 2)},
         ((3, 4),),
         {("p", "1. dim short"), ("p", "1. dim long")},
     ),
-    "block_tops_into": ({"tops": f(2), "x": f(257), "memory": f(257)}, (), set()),
+    "block_absmax_into": ({"tops": f(2), "x": f(257), "memory": f(257)}, (), set()),
     "encode_lanes_into": ({"lanes": u8(257), "scales": f(2), "memory": f(257)}, (63,), set()),
     "decode_lanes_into": ({"out": f(257), "lanes": u8(257), "scales": f(2)}, (63, 2), set()),
     "add_fixed_into": ({"sums": i(*range(9)), "x": f(9)}, (-20,), set()),
@@ -528,7 +528,7 @@ NO_ARRAYS = {
     "remedy",
     "block_count",
     "packed_bytes",
-    "packed_levels",
+    "packed_int8",
     "packed_int4",
     "BLOCK",
     "fold_ranks_into",

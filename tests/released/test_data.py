@@ -7,7 +7,7 @@ import pytest
 
 import hpcai
 from hpcai.comm import threads
-from hpcai.data import older
+from hpcai.data import old_checkpoints
 from hpcai.errors import CheckpointError
 from hpcai.export.__main__ import main as export
 from hpcai.generate import main as generate
@@ -179,4 +179,6 @@ def test_old_models_of_images_need_no_images_to_predict():
         "features": 0,
         "class_weights": None,
     }
-    assert older.completed({"identity": identity}, "run")["inputs"] == wanted | {"own_model": False}
+    assert old_checkpoints.complete_manifest({"identity": identity}, "run")["inputs"] == wanted | {
+        "own_model": False
+    }

@@ -77,7 +77,8 @@ def print_dangling_lines():
             name, _, argument = old.partition("(")
             if argument:
                 function = reduce(getattr, name.split("."), module)
-                exists = new in inspect.signature(function).parameters
+                parameters = inspect.signature(function).parameters
+                exists = new in parameters or name.endswith("._replace")  # which takes any field
             else:
                 owner = getattr(module, name.partition(".")[0])
                 exists = hasattr(owner, new) or f"self.{new}" in inspect.getsource(owner)

@@ -165,7 +165,7 @@ def test_a_label_that_is_no_class_is_refused_in_any_form():
 @pytest.mark.parametrize("samples", [np.float32, np.float64])
 def test_samples_and_gradients_have_any_precision(samples, parameters):
     model = models.mlp((4,), 3, losses.softmax_cross_entropy(), (8,))
-    flat = models.initialise(model, 0, parameters)
+    flat = models.initialize(model, 0, parameters)
     params = models.per_layer(model, flat)
     caches = models.caches(model)
     grads = np.zeros_like(flat)

@@ -115,7 +115,9 @@ def test_the_gradient_is_that_of_the_loss(name):
         micro_batches=3,
         overlap=False,
     )
-    samples = policy_gradient.PpoSamples._make(array.astype(np.float32) for array in (x, actions, old, advantages, returns))
+    samples = policy_gradient.PpoSamples._make(
+        array.astype(np.float32) for array in (x, actions, old, advantages, returns)
+    )
     grads = policy_gradient._Gradients(agent, environments, settings).compute(samples, np.arange(n))
     for slot in (slot for slot in agent.layout.slots if slot.name in arrays):
         for i in range(slot.stop - slot.start):

@@ -366,7 +366,7 @@ class _StubTransport(MpiTransport):
 class _StubNode:
     """Stands for a node's shared memory. Its barrier is real, and waits for nobody."""
 
-    reaches = True
+    has_cross_memory_attach = True
     notices_ends = True
 
     def __init__(self, size: int):

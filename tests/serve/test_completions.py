@@ -28,7 +28,13 @@ def engine_request(**fields):
 
 def test_fields_are_left_out_as_openai_documents():
     request = engine_request()
-    assert (request.prompt, request.max_tokens, request.temperature, request.top_k, request.top_p) == (
+    assert (
+        request.prompt,
+        request.max_tokens,
+        request.temperature,
+        request.top_k,
+        request.top_p,
+    ) == (
         tuple(b"abc"),
         16,
         1.0,
@@ -50,7 +56,11 @@ def test_fields_are_left_out_as_openai_documents():
         ({"top_k": 5}, "top_k", 5),
         ({"seed": 0}, "seed", 0),
         ({"max_tokens": 1}, "max_tokens", 1),
-        ({"max_tokens": None}, "max_tokens", 28),  # all of the context, and one that is not read again
+        (
+            {"max_tokens": None},
+            "max_tokens",
+            28,
+        ),  # all of the context, and one that is not read again
         ({"ignore_eos": True}, "ignore_eos", True),
         ({"stop_token_ids": [0, 9]}, "stop", ((0,), (9,))),
     ],

@@ -85,7 +85,8 @@ def test_top_p_limits_the_candidates(ready, top_p):
 @pytest.mark.parametrize("temperature", [0.3, 1.0, 3.0])
 def test_tokens_are_drawn_by_their_probabilities_at_the_temperature(ready, temperature):
     drawn = [
-        written(ready, max_tokens=1, temperature=temperature, top_k=8, seed=seed) for seed in range(200)
+        written(ready, max_tokens=1, temperature=temperature, top_k=8, seed=seed)
+        for seed in range(200)
     ]
     p = likelihoods(ready, "abx", temperature)[1]
     best = np.argsort(-p)[:8]

@@ -353,15 +353,15 @@ def test_overload_is_refused_at_once_and_slow_requests_time_out(tmp_path):
 def test_after_a_signal_open_requests_finish_and_new_ones_are_refused(tmp_path):
     with serving(tmp_path, 2, "--grace-s", 300) as server:
         responses = []
-        under_way = threading.Thread(
+        in_flight = threading.Thread(
             target=lambda: responses.append(server.complete(max_tokens=2000))
         )
-        under_way.start()
+        in_flight.start()
         wait_for(lambda: server.metric("hpcai_open_requests") == 1)
         ask_to_end(server)
         wait_for(lambda: not server.is_ready())
         assert server.complete()[0] == 503
-        under_way.join()
+        in_flight.join()
         assert responses[0][1]["choices"][0]["text"] == expected("hello", 1, 2000)
         assert ended(server)[0] == 0
 
@@ -378,11 +378,11 @@ def broken_off(server, strike):
         except (ConnectionError, http.client.HTTPException):
             responses.append("closed")
 
-    under_way = threading.Thread(target=ask)
-    under_way.start()
+    in_flight = threading.Thread(target=ask)
+    in_flight.start()
     wait_for(lambda: server.metric("hpcai_open_requests") == 1)
     strike()
-    under_way.join(60)
+    in_flight.join(60)
     return responses
 
 

@@ -7,7 +7,7 @@ import pytest
 
 import hpcai
 from hpcai.core import arena
-from tests.strategies.decentralised.test_replicas import own
+from tests.strategies.decentralized.test_replicas import own
 from tests.train.test_effects import BEGIN, SAMPLES, Nearest, X
 from tests.train.test_loop import final, options, train
 

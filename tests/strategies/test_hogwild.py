@@ -15,7 +15,7 @@ from hpcai.errors import NonFiniteError, UsageError
 from hpcai.ops.reference import sparse
 from hpcai.strategies import hogwild
 from hpcai.train.state import arrays
-from tests.strategies.decentralised.test_replicas import assert_refused
+from tests.strategies.decentralized.test_replicas import assert_refused
 from tests.train.planned import load, new_replica
 from tests.train.test_loop import final, options, train
 

@@ -90,14 +90,14 @@ def test_ranks_make_calls_in_any_order(seed):
     names = [f"{kind} {i}" for kind in begin for i in range(6)]
     expected = {name: truth[name.split()[0]](of_all(20, 3, seed=i)) for i, name in enumerate(names)}
     inputs = {name: of_rank(rank, 20, 3, seed=i) for i, name in enumerate(names)}
-    under_way = {}
+    in_flight = {}
     for name in own.sample(names, len(names)):
-        under_way[name] = begin[name.split()[0]](inputs[name], name)
+        in_flight[name] = begin[name.split()[0]](inputs[name], name)
         if own.random() < 0.2 and name.startswith("sum"):
-            hvd.poll(under_way[name])
+            hvd.poll(in_flight[name])
     for name in own.sample(names, len(names)):
-        assert torch.equal(hvd.synchronize(under_way[name]), expected[name]), name
-        assert hvd.poll(under_way[name])
+        assert torch.equal(hvd.synchronize(in_flight[name]), expected[name]), name
+        assert hvd.poll(in_flight[name])
 
 
 def test_a_rank_that_needs_one_result_before_it_asks_for_the_next():
@@ -109,10 +109,10 @@ def test_a_rank_that_needs_one_result_before_it_asks_for_the_next():
             hvd.allreduce(torch.ones(2), name=name, op=hvd.Sum)[0].item() for name in names
         ] == [hvd.size()] * 2
     else:
-        under_way = [hvd.allreduce_async(torch.ones(2), name=name, op=hvd.Sum) for name in names]
-        while not hvd.poll(under_way[0]) or not hvd.poll(under_way[1]):
+        in_flight = [hvd.allreduce_async(torch.ones(2), name=name, op=hvd.Sum) for name in names]
+        while not hvd.poll(in_flight[0]) or not hvd.poll(in_flight[1]):
             pass
-        assert [hvd.synchronize(handle)[0].item() for handle in under_way] == [hvd.size()] * 2
+        assert [hvd.synchronize(handle)[0].item() for handle in in_flight] == [hvd.size()] * 2
 
 
 def test_objects_and_parts():

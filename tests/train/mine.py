@@ -50,7 +50,7 @@ class Program:
 
     def __init__(self):
         built = nn.softmax((5,), 3, nn.softmax_cross_entropy())
-        (_, first) = nn.models.per_layer(built, nn.models.initialise(built, 0, np.float64))
+        (_, first) = nn.models.per_layer(built, nn.models.initialize(built, 0, np.float64))
         self.parameters = {"a.weight": first["weight"], "bias": first["bias"]}
 
     def predict(self, params, x):

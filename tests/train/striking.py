@@ -21,7 +21,7 @@ from hpcai.data.loading.file_source import FileSource
 from hpcai.data.loading.store import SampleStore
 from hpcai.errors import RankFailed
 from hpcai.strategies import sync_points
-from hpcai.strategies.decentralised import local_sgd
+from hpcai.strategies.decentralized import local_sgd
 from hpcai.strategies.parameter_server.replicas import ServerMirror
 from hpcai.strategies.parameter_server.server import Server
 from hpcai.strategies.parameter_server.worker import ParameterWorker

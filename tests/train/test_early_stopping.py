@@ -87,7 +87,9 @@ def test_the_best_checkpoint_stays_and_the_run_ends_early(tmp_path, ranks, capsy
     assert summary["best"]["step"] == at * PER_EPOCH
     assert summary["best"]["value"] == pytest.approx(losses[at - 1])
     assert "2 epochs without a better validation loss" in summary["stopped_early"]
-    kept = [int(path.name[5:]) for path in format.all_in(tmp_path / "run" / "checkpoints")]
+    kept = [
+        int(path.name[5:]) for path in format.list_checkpoints(tmp_path / "run" / "checkpoints")
+    ]
     assert kept == [at * PER_EPOCH, epochs * PER_EPOCH]
     assert summary["best"]["checkpoint"].endswith(naming.name_of(at * PER_EPOCH))
     assert hpcai.load(summary["best"]["checkpoint"]).step == at * PER_EPOCH
@@ -230,13 +232,15 @@ def test_a_run_without_checkpoints_between_keeps_its_best(tmp_path):
         "1",
     ]
     summary = train(2, options(tmp_path, *flags))
-    kept = [int(path.name[5:]) for path in format.all_in(tmp_path / "run" / "checkpoints")]
+    kept = [
+        int(path.name[5:]) for path in format.list_checkpoints(tmp_path / "run" / "checkpoints")
+    ]
     assert summary["best"]["step"] in kept
     assert kept[-1] == summary["steps"]
 
 
 def kept(folder):
-    return [int(path.name[5:]) for path in format.all_in(folder / "checkpoints")]
+    return [int(path.name[5:]) for path in format.list_checkpoints(folder / "checkpoints")]
 
 
 def test_where_the_best_cannot_be_written_the_former_best_stays(tmp_path, monkeypatch, capsys):

@@ -24,7 +24,7 @@ def layers(data):
 def initial():
     """Where `layers` begins with seed 0, by names like those of torch."""
     built = layers(type("", (), {"shape": (5,)}))
-    return nn.models.arena.views(models.initialise(built, 0, np.float64), built.layout)
+    return nn.models.arena.views(models.initialize(built, 0, np.float64), built.layout)
 
 
 class Torch:

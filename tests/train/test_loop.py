@@ -430,7 +430,7 @@ def test_only_the_newest_checkpoints_are_kept(tmp_path):
     train(
         1, options(tmp_path, "--steps", "50", "--checkpoint-steps", "10", "--keep-checkpoints", "3")
     )
-    assert [p.name for p in format.all_in(tmp_path / "run" / "checkpoints")] == [
+    assert [p.name for p in format.list_checkpoints(tmp_path / "run" / "checkpoints")] == [
         "step-000000040",
         "step-000000046",
         "step-000000050",

@@ -80,7 +80,9 @@ def test_a_run_of_an_earlier_version_goes_on_with_the_special_tokens_in_its_text
     )
     tokenizer.save(str(path))
     with monkeypatch.context() as earlier:
-        earlier.setattr(data, "of_file", lambda path, *_: tokens.of_file(path, with_settings=True))
+        earlier.setattr(
+            data, "read_tokenizer", lambda path, *_: tokens.read_tokenizer(path, with_settings=True)
+        )
         first = hpcai.fit(data=text, tokenizer=folder, run_dir=run, **SMALL)
     more = hpcai.fit(data=text, run_dir=run, resume="auto", **SMALL | {"steps": 20})
     assert more.summary["steps"] == 20

@@ -85,7 +85,7 @@ def check(folder, announced):
     """Raise AssertionError unless every checkpoint is whole and none that was announced is missing;
     returns the newest's step.
     """
-    paths = format.all_in(Path(folder))
+    paths = format.list_checkpoints(Path(folder))
     steps = []
     for path in paths:
         step, checkpoint = format.read(path)

@@ -163,7 +163,7 @@ def read_generation_config(folder: Path) -> dict[str, Any] | None:
     return read_object(path) if path.is_file() else None
 
 
-def not_applied(folder: Path) -> list[str]:
+def ignored_generation_settings(folder: Path) -> list[str]:
     """Return the settings of generation_config.json that transformers applies and hpcai does not.
 
     Raises: CheckpointError.

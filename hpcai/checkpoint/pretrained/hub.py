@@ -19,7 +19,7 @@ WEIGHTS = "model.safetensors"
 INDEX = "model.safetensors.index.json"
 ADAPTER = "adapter_config.json"
 
-BESIDE_WEIGHTS = (
+COMPANION_FILES = (
     "tokenizer.json",
     "tokenizer_config.json",
     "special_tokens_map.json",
@@ -48,7 +48,11 @@ def is_name(path: str) -> bool:
     That is OWNER/MODEL or OWNER/MODEL@REVISION, where OWNER is not a local folder.
     """
     match = NAME.fullmatch(path)
-    if not match or os.path.lexists(match["owner"]) or naming.NAMED.fullmatch(match["model"]):
+    if (
+        not match
+        or os.path.lexists(match["owner"])
+        or naming.CHECKPOINT_NAME.fullmatch(match["model"])
+    ):
         return False
     return match["owner"] not in OWN_FOLDERS and match["model"] not in OWN_FOLDERS
 
@@ -85,7 +89,7 @@ def _download_small_files(name: str) -> Path:
             "or an adapter"
         )
     folder = config.parent
-    for file in (INDEX, *BESIDE_WEIGHTS, ADAPTER, *EXTRA_TOKENIZER_FILES):
+    for file in (INDEX, *COMPANION_FILES, ADAPTER, *EXTRA_TOKENIZER_FILES):
         try:
             download(name, file, folder.name)
         except CheckpointError:

@@ -116,7 +116,7 @@ class CopyStream:
 
         Any thread may call it.
         """
-        with self._device, self._watched.giving(self._activity, self.stream):
+        with self._device, self._watched.watching(self._activity, self.stream):
             for event in after:
                 self._xp.cuda.runtime.streamWaitEvent(self.stream.ptr, event.ptr)
             memory.copy(self._xp, to, source, nbytes, self.stream)
@@ -223,8 +223,8 @@ class _Step:
 
     def _count(self, change: int) -> None:
         """Count this step as a message in flight, so that waits in shared memory advance it."""
-        if self._transport.under_way is not None:
-            self._transport.under_way[0] += change
+        if self._transport.in_flight is not None:
+            self._transport.in_flight[0] += change
 
 
 class GpuTransfer:

@@ -94,7 +94,7 @@ def synchronize(work: Pollable, transport: Transport, activity: str, limit_s: fl
 
 
 def _move_messages(transport: Transport) -> None:
-    if transport.under_way is not None and transport.under_way[0]:
+    if transport.in_flight is not None and transport.in_flight[0]:
         transport.progress()
 
 
@@ -225,7 +225,7 @@ class WatchedWork:
         _start_watcher()
 
     @contextlib.contextmanager
-    def giving(self, activity: str, stream: Any = None) -> Iterator[None]:
+    def watching(self, activity: str, stream: Any = None) -> Iterator[None]:
         """Watch the work that the body queues on this stream, by default the current stream.
 
         activity: names the work in the error.
@@ -242,7 +242,7 @@ class WatchedWork:
 
     def watch(self, activity: str) -> None:
         """Watch the work that has been queued on the current stream."""
-        with self.giving(activity):
+        with self.watching(activity):
             pass
 
     def forgive(self, seconds: float) -> None:

@@ -94,7 +94,7 @@ def key_file() -> Path:
     return Path(os.path.expanduser(environment.value_of("JOB_KEY_FILE") or default)).absolute()
 
 
-def passed_on(command: Sequence[str]) -> list[str]:
+def with_encryption_env(command: Sequence[str]) -> list[str]:
     """Return a command that starts a new rank with this rank's setting.
 
     It holds the key's path, never the key.

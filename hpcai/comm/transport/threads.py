@@ -174,7 +174,7 @@ class ThreadTransport:
         self.waited_s = 0.0
         self.expected: dict[Any, list[Any]] = {}
         self.turns: dict[tuple[Any, ...], int] = {}
-        self.under_way = None
+        self.in_flight = None
 
     def send(self, x: Array, to: int, lane: int = 0) -> _Sent:
         """Copy `x` into the mailbox of rank `to`."""

@@ -19,7 +19,7 @@ from hpcai.data import arrays
 from hpcai.data.dataset import unseen_warnings
 from hpcai.data.loading.batches import SAMPLE_RATE
 from hpcai.data.loading.formats.npy import TOKENS
-from hpcai.data.preprocessing import encoded, is_number, outputs_of
+from hpcai.data.preprocessing import encoded, is_number, num_outputs
 from hpcai.data.spec import DataSpec, class_positions, match_columns
 from hpcai.errors import DataError, UsageError
 
@@ -218,7 +218,7 @@ class NumberTargets:
     def __init__(self, name: str, spec: DataSpec):
         self.name = name
         self.label = spec.label
-        self.outputs = outputs_of(spec.encoding)
+        self.outputs = num_outputs(spec.encoding)
 
     def __call__(self, batch: Columns) -> Array:
         """Return the targets, (n, outputs) f64.

@@ -17,7 +17,7 @@ import numpy as np
 
 from hpcai.core import log
 from hpcai.core.integers import ceil_div
-from hpcai.core.text import counted, in_bytes
+from hpcai.core.text import counted, format_bytes
 from hpcai.core.xp import Array
 from hpcai.data.loading import columns as columnar
 from hpcai.data.loading import order, reading
@@ -408,7 +408,7 @@ class Feed:
                 per_pass = ceil_div(per_pass, 2)
             else:
                 raise DataError(
-                    f"{self.index.name}: expected samples of at most {in_bytes(self._budget)} "
+                    f"{self.index.name}: expected samples of at most {format_bytes(self._budget)} "
                     "each, got a larger one; allow more memory, or read fewer columns"
                 )
 
@@ -417,7 +417,7 @@ class Feed:
             self._has_warned = True
             log.warn(
                 f"{self.index.name}: a window of {counted(window.stop - window.start, 'sample')} "
-                f"does not fit into {in_bytes(self.memory)} a rank, so it is read in several "
+                f"does not fit into {format_bytes(self.memory)} a rank, so it is read in several "
                 "passes; the order stays the same, and more memory would be faster"
             )
 
@@ -446,7 +446,7 @@ def _concatenate(parts: Sequence[Share]) -> Share:
     )
 
 
-def feeds_within(
+def make_feeds(
     indexes: Sequence[SourceIndex], ranks: LoaderRanks, memory: int, cache: bool = True
 ) -> list[Feed]:
     """Return a feed for each index, all within one memory limit. Not collective.

@@ -258,7 +258,7 @@ def _require_numbers(rows: TrainingRows, name: str, cells: Array) -> None:
         raise DataError(
             f"column {name!r}: expected numbers to predict, got {found}; store them as numbers"
         )
-    classes = stated_classes(rows.source.feed.index, name)
+    classes = declared_classes(rows.source.feed.index, name)
     are_numbers = all(map(is_number, classes))
     if are_numbers and any(float(text) != position for position, text in enumerate(classes)):
         raise UsageError(
@@ -323,7 +323,7 @@ def _stored_column(index: SourceIndex, name: str) -> FileColumn | None:
     return index.columns[position] if position >= 0 else None
 
 
-def stated_classes(index: SourceIndex, label: str) -> tuple[str, ...]:
+def declared_classes(index: SourceIndex, label: str) -> tuple[str, ...]:
     """Return the class names that the files declare for an integer label, if any."""
     column = _stored_column(index, label)
     return column.classes if column else ()

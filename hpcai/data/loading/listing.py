@@ -39,7 +39,7 @@ _TABLE_LOG = re.compile(r"/(_delta_log/|\.hoodie(/|$)|metadata/[^/]*\.metadata\.
 _RANGE = re.compile(r"\{(\d+)\.\.(\d+)\}")
 
 
-def places_of(source: Any) -> tuple[str, ...]:
+def source_paths(source: Any) -> tuple[str, ...]:
     """Return a source as paths, patterns or URLs. Raises: UsageError."""
     members = source if isinstance(source, (list, tuple)) else [source]
     are_paths = all(isinstance(item, (str, os.PathLike)) and os.fspath(item) for item in members)

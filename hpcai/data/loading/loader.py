@@ -14,7 +14,7 @@ from typing import Any
 from hpcai.comm import job, sameness
 from hpcai.comm.communicator import Communicator
 from hpcai.core.arguments import integer, number, one_of, require
-from hpcai.core.text import counted, in_bytes, short_repr
+from hpcai.core.text import counted, format_bytes, short_repr
 from hpcai.core.xp import Array
 from hpcai.data import sharding, transforms
 from hpcai.data.loading import index as indexing
@@ -120,7 +120,7 @@ def loader(
         if context is not None:
             require(context=(context, integer(1, MAX_CONTEXT)))
         return {
-            "source": sorted(listing.places_of(source)),
+            "source": sorted(listing.source_paths(source)),
             "seed": seed,
             "columns": _column_names(columns),
             "ignore": _column_names(ignore or None),
@@ -149,7 +149,7 @@ def loader(
         skip_broken=bool(skip_broken),
         ignore=_column_names(ignore or None) or (),
     )
-    index = indexing.build(listing.places_of(source), options, Storage(timeout), ranks)
+    index = indexing.build(listing.source_paths(source), options, Storage(timeout), ranks)
     feed_memory = _unclaimed_memory(limit, ranks) if memory is None else limit
     feed = Feed(index, ranks, feed_memory, cache)
     window = feed.default_window() if shuffle is True else min(int(shuffle), index.samples)
@@ -333,8 +333,8 @@ class Loader:
         index = self.feed.index
         mode = "cached" if self.cached else "streamed"
         return (
-            f"<Loader of {index.name}: {counted(self.samples, 'sample')}, {in_bytes(index.size)}, "
-            f"{mode}, epoch {self.epoch}, position {self.position:,}>"
+            f"<Loader of {index.name}: {counted(self.samples, 'sample')}, "
+            f"{format_bytes(index.size)}, {mode}, epoch {self.epoch}, position {self.position:,}>"
         )
 
     def __iter__(self) -> Iterator[dict[str, Array]]:

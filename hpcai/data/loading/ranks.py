@@ -24,7 +24,7 @@ from hpcai.comm.transport.shared_memory import mapping
 from hpcai.comm.watchdog import timeouts
 from hpcai.core import log, memory
 from hpcai.core.integers import round_up
-from hpcai.core.text import counted, in_bytes
+from hpcai.core.text import counted, format_bytes
 from hpcai.core.xp import Array
 from hpcai.errors import DataError
 
@@ -328,7 +328,7 @@ class NodeBuffer:
                 offset = part.ctypes.data - self._bytes.ctypes.data
                 os.posix_fallocate(self._handle, offset, part.nbytes)
             except OSError as error:
-                needed = in_bytes(len(self._bytes) / 1.25)
+                needed = format_bytes(len(self._bytes) / 1.25)
                 raise DataError(
                     f"expected room for {needed} of samples in {mapping.FOLDER}: {error.strerror}"
                 ) from None
@@ -352,7 +352,7 @@ def _broadcast_bytes_to_nodes(ranks: LoaderRanks, source: Array | None, nbytes: 
     is_writer = shared.group[0] == ranks.rank
     if shared.private_mask:
         ranks.on_all(lambda: _require_room_for_copies(ranks, shared, nbytes))
-        shared.warn_if_private(f"a copy of {in_bytes(nbytes)} each")
+        shared.warn_if_private(f"a copy of {format_bytes(nbytes)} each")
 
     def allocate() -> Array:
         target = shared.array(nbytes)
@@ -375,9 +375,10 @@ def _require_room_for_copies(ranks: LoaderRanks, shared: NodeBuffer, nbytes: int
     free = memory.available()
     if copies * nbytes > free:
         raise DataError(
-            f"expected room for {in_bytes(nbytes)} in {mapping.FOLDER} of {os.uname().nodename}, "
-            f"or for {counted(copies, 'copy', 'copies')} in its memory, got {in_bytes(free)} of "
-            f"free memory; enlarge {mapping.FOLDER}, or start fewer ranks on a node"
+            f"expected room for {format_bytes(nbytes)} in {mapping.FOLDER} of "
+            f"{os.uname().nodename}, or for {counted(copies, 'copy', 'copies')} in its memory, "
+            f"got {format_bytes(free)} of free memory; enlarge {mapping.FOLDER}, or start fewer "
+            "ranks on a node"
         )
 
 

@@ -108,7 +108,7 @@ def intact_index(index: SourceIndex, ranks: LoaderRanks, warnings: list[str]) ->
     return strict
 
 
-def intact(feed: Feed, warnings: list[str]) -> Feed:
+def drop_broken(feed: Feed, warnings: list[str]) -> Feed:
     """Return a feed of `intact_index`. Collective."""
     index = intact_index(feed.index, feed.ranks, warnings)
     return feed if index is feed.index else feed.replace(index, feed.ranks)

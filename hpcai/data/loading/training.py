@@ -170,7 +170,9 @@ def _target_encoder(
 ) -> Callable[[Columns], Array]:
     if label.outputs:
         return NumberTargets(label.name, spec)
-    declared = () if label.is_transformed else fitting.stated_classes(source.feed.index, label.name)
+    declared = (
+        () if label.is_transformed else fitting.declared_classes(source.feed.index, label.name)
+    )
     return ClassTargets(label.name, spec.class_names, declared)
 
 

@@ -407,7 +407,9 @@ class Table:
         kept = {column: self.table.aliases.get(column, column) for column in self.kept}
         needed = {*self.features, *self.labels, *self.split_labels, *split, *kept.values()}
         head, _ = columns.read_head(self.table, needed, rows=1)
-        self.no_rows = {column: cells.kept(head[alias][:0]) for column, alias in kept.items()}
+        self.no_rows = {
+            column: cells.decode_dictionary(head[alias][:0]) for column, alias in kept.items()
+        }
         self.notations = self._notations(head, decimal)
         self.encoder = RowEncoder(encoding, self.notations)
 
@@ -565,7 +567,10 @@ class Table:
         def take(index: Array) -> tuple[Array, Array | None]:
             return inputs(index), None if target is None else target[index]
 
-        kept = {name: cells.kept(by_name[self.table.aliases.get(name, name)]) for name in self.kept}
+        kept = {
+            name: cells.decode_dictionary(by_name[self.table.aliases.get(name, name)])
+            for name in self.kept
+        }
         return Chunk(block.rows, take, unseen, numbers, kept, block.notes)
 
 

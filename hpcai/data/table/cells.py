@@ -622,7 +622,7 @@ def encode_texts(cells: Cells) -> Cells:
     return as_strings(cells).dictionary_encode() if is_text(cells) else cells
 
 
-def kept(cells: Cells) -> Cells:
+def decode_dictionary(cells: Cells) -> Cells:
     """Return cells for an output file, in a type that does not depend on their values."""
     return cells.dictionary_decode() if pa.types.is_dictionary(cells.type) else cells
 

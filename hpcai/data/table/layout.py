@@ -260,7 +260,7 @@ def without_empty_rows(
     block: RowBlock, names: Sequence[str], keeps_empty: bool = False
 ) -> RowBlock:
     """Drop empty rows, unless `keeps_empty`, and repeats of the header, as in joined files."""
-    # Each column narrows down the candidates; usually the first leaves none.
+    # Each column search_clip down the candidates; usually the first leaves none.
     empty = np.arange(0 if keeps_empty else block.rows)
     repeats = np.arange(block.rows)
     for column, name in zip(block.columns, names, strict=True):

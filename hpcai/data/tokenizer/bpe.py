@@ -21,7 +21,7 @@ import numpy as np
 
 from hpcai.comm.communicator import Communicator
 from hpcai.core.arguments import integer, local_path, require_file
-from hpcai.core.files import replacing
+from hpcai.core.files import atomic_write
 from hpcai.core.memory import available
 from hpcai.core.options import option, positional
 from hpcai.core.text import counted, short_repr
@@ -99,7 +99,7 @@ def run(arguments: TokenizerOptions, comm: Communicator) -> None:
     def learn_and_write() -> None:
         merges = _learn(counts, arguments.vocab_size - 256 - len(special), arguments.min_frequency)
         output.parent.mkdir(parents=True, exist_ok=True)
-        with replacing(output) as temporary:
+        with atomic_write(output) as temporary:
             text = json.dumps(_tokenizer_json(merges, special), ensure_ascii=False)
             temporary.write_text(text, encoding="utf-8")
         size = len(special) + 256 + len(merges)

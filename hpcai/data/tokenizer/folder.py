@@ -154,23 +154,25 @@ FIXED_CLASSES = {"qwen2": "Qwen2Tokenizer", "mistral": PLAIN_CLASS, "phi3": PLAI
 """By the type of a model, its class whatever the files name."""
 
 
-def of_checkpoint(checkpoint: str, names: Collection[str] = hub.BESIDE_WEIGHTS) -> dict[str, bytes]:
+def of_checkpoint(
+    checkpoint: str, names: Collection[str] = hub.COMPANION_FILES
+) -> dict[str, bytes]:
     """Return the files in a checkpoint's folder or above it, as `read` does."""
     paths = {
-        name: path for name in hub.BESIDE_WEIGHTS if (path := finding.find_file(checkpoint, name))
+        name: path for name in hub.COMPANION_FILES if (path := finding.find_file(checkpoint, name))
     }
     folder = next((path.parent for path in paths.values()), None)
     return _resolve(folder, paths, names) if folder else {}
 
 
-def read(folder: Path, names: Collection[str] = hub.BESIDE_WEIGHTS) -> dict[str, bytes]:
+def read(folder: Path, names: Collection[str] = hub.COMPANION_FILES) -> dict[str, bytes]:
     """Return by name the contents of those files that a folder has.
 
     A file that needs no change keeps its bytes.
 
     Raises: CheckpointError for damaged settings; OSError.
     """
-    paths = {name: folder / name for name in hub.BESIDE_WEIGHTS if (folder / name).is_file()}
+    paths = {name: folder / name for name in hub.COMPANION_FILES if (folder / name).is_file()}
     return _resolve(folder, paths, names)
 
 

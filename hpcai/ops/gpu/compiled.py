@@ -71,7 +71,7 @@ def _module(xp: Any, file: str, capability: str) -> Any:
         return xp.cuda.compiler.compile_using_nvrtc(source, flags, filename=file)[0]
 
     if not cubin.exists():
-        with node_disk.turn_to_compile(f"nvrtc-{stem}"):
+        with node_disk.compile_lock(f"nvrtc-{stem}"):
             cubin = _find_or_compile(cubin, compile_source)
     return xp.RawModule(path=str(cubin))
 
@@ -105,5 +105,5 @@ def _folder_of_process() -> tempfile.TemporaryDirectory[str]:
 def _write(path: Path, binary: bytes) -> None:
     """Write a file atomically, since other ranks may write it at the same time."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    with files.replacing(path) as temporary:
+    with files.atomic_write(path) as temporary:
         temporary.write_bytes(binary)

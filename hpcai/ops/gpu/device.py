@@ -15,7 +15,7 @@ from hpcai.core.xp import Array, namespace
 from hpcai.errors import UsageError
 from hpcai.ops.gpu.memory import address as address
 from hpcai.ops.gpu.memory import enable_peer_access as enable_peer_access
-from hpcai.ops.shapes import Rule, described
+from hpcai.ops.shapes import Rule, describe_argument
 
 BF16_NUMPY = "2.1.2"
 """The oldest numpy with which cupy supports bfloat16."""
@@ -27,7 +27,9 @@ def check_array(title: str, rule: Rule, x: Any) -> tuple[np.dtype, tuple[int, ..
     Raises: TypeError if it is no array.
     """
     if namespace(x) is np:
-        raise TypeError(f"{title}: expected {rule.name} as a numpy array, got {described(x)}")
+        raise TypeError(
+            f"{title}: expected {rule.name} as a numpy array, got {describe_argument(x)}"
+        )
     contiguous = x.flags.c_contiguous or rule.strided
     aligned = x.data.ptr % x.itemsize == 0
     if not (contiguous and aligned):

@@ -224,7 +224,7 @@ def add_blocks_into(acc: Array, scales: Array, packed: Array, form: str, weight:
 
 
 @kernel
-def block_tops_into(tops: Array, x: Array, memory: Array) -> Array:
+def block_absmax_into(tops: Array, x: Array, memory: Array) -> Array:
     launch(x, "integers.cu", "block_tops", WARP * tops.size, tops, x, memory, x.size)
     return tops
 
@@ -336,11 +336,11 @@ MAX_COLUMNS = 8
 
 
 @kernel
-def orthonormalise_into(p: Array, lengths: Sequence[int]) -> Array:
+def orthonormalize_into(p: Array, lengths: Sequence[int]) -> Array:
     """Launch the operation's kernel. The reference takes matrices that are too wide for it."""
     columns = p.shape[1]
     if columns > MAX_COLUMNS:
-        return layers.orthonormalise_into(p, lengths)
+        return layers.orthonormalize_into(p, lengths)
     begin = _table(p, *layers.starts(lengths, len(p)))
     capacity = 4 if columns <= 4 else MAX_COLUMNS
     name = f"orthonormalise_{capacity}"

@@ -135,7 +135,7 @@ def average_sparse_rows(out: Array, rows: Array, k: int) -> None:
 # integers.cu
 
 
-def divide_tops(tops: Array, limit: int) -> None:
+def absmax_to_scales(tops: Array, limit: int) -> None:
     """Turn each block's absmax into the scale on which it has the level `limit`."""
     launch(tops, "integers.cu", "scales_of_tops", tops.size, tops, tops.size, np.float32(limit))
 

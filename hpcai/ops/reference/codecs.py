@@ -306,7 +306,7 @@ def _from_fp8(code):
 # Integer sums.
 
 
-def block_tops_into(tops, x, memory):
+def block_absmax_into(tops, x, memory):
     """memory += x; tops = each block's absmax of memory, NaN if not finite."""
     xp = namespace(x)
     with np.errstate(all="ignore"):

@@ -107,7 +107,7 @@ def unpacked(packed, bits):
     return levels.reshape(-1, GROUP, columns).astype(F32) - zero_point, scales[:, None]
 
 
-def lowbit_product_into(out, x, packed, bits, bias=None):
+def lowbit_matmul_into(out, x, packed, bits, bias=None):
     """out = x weight + bias. x is rounded to bf16, or to int8 with a scale for each group."""
     groups = _padded(x, 1, BLOCK).reshape(len(x), -1, GROUP).transpose(1, 0, 2)
     total = np.zeros((len(x), len(packed) * COLUMNS), F32)

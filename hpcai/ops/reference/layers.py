@@ -196,7 +196,7 @@ def max_pool_backward_into(dx, dy, winner, size):
     return dx
 
 
-def orthonormalise_into(p, lengths):
+def orthonormalize_into(p, lengths):
     """Make the columns of each matrix in p orthonormal; the matrices are stacked vertically."""
     for start, stop in pairwise(starts(lengths, len(p))):
         wide = p[start:stop].astype(np.float64)
@@ -219,7 +219,7 @@ def starts(lengths, n):
     first_rows = [0, *accumulate(lengths)]
     if first_rows[-1] != n or min(lengths, default=0) < 0:
         raise ValueError(
-            f"orthonormalise_into: expected lengths with the sum {n}, the rows of p, got "
+            f"orthonormalize_into: expected lengths with the sum {n}, the rows of p, got "
             f"{list(lengths)}"
         )
     return first_rows

@@ -37,7 +37,7 @@ def pack_into(packed, weight):
     return packed
 
 
-def packed_product_into(out, x, packed, bias=None):
+def packed_matmul_into(out, x, packed, bias=None):
     """out = x weight + bias."""
     weight = packed[: x.shape[1] * out.shape[1]].reshape(x.shape[1], out.shape[1])
     out[...] = 0 if bias is None else bias
@@ -100,7 +100,7 @@ def _unpacked(packed, group):
     return levels.astype(np.float64) - 8, scales.transpose(1, 0, 2).reshape(groups, -1)
 
 
-def int4_product_into(out, x, packed, group, bias=None):
+def int4_matmul_into(out, x, packed, group, bias=None):
     """out = x weight + bias.
 
     The inputs of a group are rounded to int16, so that its sums are exact.
@@ -124,7 +124,7 @@ def int4_product_into(out, x, packed, group, bias=None):
 # int8 weights and activations.
 
 
-def round_to_levels(x, scale, zero):
+def quantize_uint8(x, scale, zero):
     """Quantize x to levels from 0 to 255, as ONNX's QuantizeLinear does.
 
     A level is x / scale, rounded to even, plus `zero`. NaN becomes 0.
@@ -134,16 +134,16 @@ def round_to_levels(x, scale, zero):
     return np.fmin(np.fmax(levels, 0), 255).astype(np.uint8)
 
 
-def pack_levels_into(packed, weight):
+def pack_int8_into(packed, weight):
     """packed = weight, row after row."""
     packed[: weight.size] = weight.reshape(-1).view(np.uint8)
     return packed
 
 
-def level_product_into(out, x, packed, scales, scale, zero, bias=None):
+def int8_matmul_into(out, x, packed, scales, scale, zero, bias=None):
     """out = (levels of x - zero) weight, an exact sum of integers, times both scales, + bias."""
     weight = packed[: x.shape[1] * out.shape[1]].view(np.int8).reshape(x.shape[1], out.shape[1])
-    sums = (round_to_levels(x, scale, zero).astype(np.float64) - zero) @ weight
+    sums = (quantize_uint8(x, scale, zero).astype(np.float64) - zero) @ weight
     out[...] = sums.astype(np.float32) * (np.float32(scale) * scales)
     if bias is not None:
         out += bias
@@ -198,7 +198,7 @@ def pack_pruned(weight):
     )
 
 
-def pruned_product_into(out, x, ends, starts, places, values, bias=None):
+def pruned_matmul_into(out, x, ends, starts, places, values, bias=None):
     """out = x weight + bias."""
     out[...] = 0 if bias is None else bias
     for strip, (first, last) in enumerate(zip([0, *ends[:-1]], ends, strict=True)):

@@ -18,7 +18,7 @@ import numpy as np
 from hpcai.checkpoint.assembly import MIN_PORTION_BYTES
 from hpcai.checkpoint.format import BrokenCheckpoint, CheckpointReader
 from hpcai.core.integers import ceil_div
-from hpcai.core.text import in_bytes, one_line
+from hpcai.core.text import format_bytes, one_line
 from hpcai.core.xp import Array
 from hpcai.errors import CheckpointError
 from hpcai.run.tracked import encoding
@@ -55,7 +55,8 @@ class DistributedBytes:
             self._held = np.empty(length, np.int8)
         except MemoryError:
             raise CheckpointError(
-                f"expected {in_bytes(length)} of memory on each rank for {reader.path}; take more"
+                f"expected {format_bytes(length)} of memory on each rank for {reader.path}; take "
+                "more"
             ) from None
         if length:
             held = slice(self._start, self._start + length)

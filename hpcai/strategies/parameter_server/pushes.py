@@ -18,7 +18,7 @@ from hpcai.comm.algorithms import schedule
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.message import MESSAGE_BYTES
 from hpcai.comm.protocols import Pending
-from hpcai.compress.codec import Codec, Payload, encode_keeping
+from hpcai.compress.codec import Codec, Payload, encode_with_feedback
 from hpcai.core.arena import ALIGN
 from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array
@@ -199,7 +199,9 @@ class Pushes:
         if self.residual is None:
             payload, self.states[index] = codec.encode(x, state)
         else:
-            payload, self.states[index] = encode_keeping(codec, x, self.residual[where], state)
+            payload, self.states[index] = encode_with_feedback(
+                codec, x, self.residual[where], state
+            )
         return payload
 
     def _empty_payload(self, x: Array) -> Payload:

@@ -14,7 +14,7 @@ import numpy as np
 
 from hpcai.comm.communicator import Communicator
 from hpcai.errors import NonFiniteError
-from hpcai.nn.quantising import Ranges
+from hpcai.nn.fake_quantization import Ranges
 from hpcai.strategies.strategy import (
     PersistentArray,
     Strategy,

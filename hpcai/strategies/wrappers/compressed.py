@@ -15,7 +15,7 @@ from hpcai.comm.protocols import Collectives
 from hpcai.core import arena
 from hpcai.core.xp import Array
 from hpcai.reduce.bucket import BucketPart, BucketReducer
-from hpcai.reduce.combine import MAX_GATHERING, owner_chunk
+from hpcai.reduce.combine import MAX_GATHER_RANKS, owner_chunk
 from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import (
     PersistentArray,
@@ -135,7 +135,7 @@ def _residuals(part: BucketPart, start: int, nodes: NodeLayout, rank: int) -> li
         residual = PersistentArray(
             "residual", "per_node", part.residual[chunk], start=start + chunk.start, early=True
         )
-    nodes_gather = chunk is not None and len(nodes.nodes) <= MAX_GATHERING
+    nodes_gather = chunk is not None and len(nodes.nodes) <= MAX_GATHER_RANKS
     if part.owner_residual is None or nodes_gather:
         return [residual]
     owned = owner_chunk(nodes, part.residual.size, rank)

@@ -118,7 +118,7 @@ def load(
         return previous
     flat = to_library(flat, xp)
     return BaseModel(
-        models.per_layer(model, flat), identity, adapters.places_of(source, path), elements
+        models.per_layer(model, flat), identity, adapters.source_paths(source, path), elements
     )
 
 

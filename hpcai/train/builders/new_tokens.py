@@ -67,7 +67,7 @@ def _added_tokens(base: CheckpointReader, tokenizer: str | None, vocabulary: int
     path = Path(tokenizer) if tokenizer else finding.find_file(base.path, text.FILE)
     if path is None:
         return {}
-    tokens = text.of_file(path / text.FILE if path.is_dir() else path, vocabulary=vocabulary)
+    tokens = text.read_tokenizer(path / text.FILE if path.is_dir() else path, vocabulary=vocabulary)
     added_tokens = json.loads(tokens.source).get("added_tokens", ())
     return {token["id"]: token["content"] for token in added_tokens}
 

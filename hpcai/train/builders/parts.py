@@ -33,7 +33,7 @@ from hpcai.reduce.bucket import BucketReducer
 from hpcai.reduce.compression import BucketCompression, bucket_reducers
 from hpcai.strategies import named as strategies
 from hpcai.strategies.strategy import Setup, Strategy
-from hpcai.strategies.wrappers.orthogonalised import orthogonalised
+from hpcai.strategies.wrappers.orthogonalized import with_orthogonalized_updates
 from hpcai.train.builders import class_weights, own_codec, user_objects
 from hpcai.train.groups import (
     CompressionSettings,
@@ -154,7 +154,7 @@ def require_matrices(model: Model) -> None:
 
 def with_muon(settings: OptimizerSettings, model: Model, whole: Model, inner: Strategy) -> Strategy:
     """Return `inner` with Muon for the hidden matrices of `model`, this rank's part of `whole`."""
-    return orthogonalised(
+    return with_orthogonalized_updates(
         inner,
         matrices.hidden(model, whole),
         settings.values["momentum"],

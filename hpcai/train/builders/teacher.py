@@ -11,7 +11,7 @@ from hpcai.checkpoint.described import StoredModel
 from hpcai.comm.communicator import Communicator
 from hpcai.core import arena, log
 from hpcai.core.xp import Array, to_library
-from hpcai.data import older
+from hpcai.data import old_checkpoints
 from hpcai.data.dataset import Dataset
 from hpcai.data.spec import DataSpec
 from hpcai.errors import CheckpointError, UsageError
@@ -43,8 +43,8 @@ def require(
             "without --class-weights"
         )
     checkpoint = finding.newest(place)
-    meta = older.completed(checkpoint.meta, checkpoint.path)
-    weights.require_unquantised(subject, meta, "a teacher")
+    meta = old_checkpoints.complete_manifest(checkpoint.meta, checkpoint.path)
+    weights.require_unquantized(subject, meta, "a teacher")
     if meta["inputs"]["own_model"]:
         raise CheckpointError(
             f"{subject} has a model of your own; a teacher is one that --model names: "
@@ -75,7 +75,7 @@ def with_teacher(
     read_on_root: list[Array] = []  # filled in place, since on_root would pickle a result
 
     def read() -> tuple[StoredModel, dict[str, str]]:
-        checkpoint = weights.read(path, older.completed)
+        checkpoint = weights.read(path, old_checkpoints.complete_manifest)
         read_on_root.append(_flatten(checkpoint.described.build(), checkpoint.arrays, dtype))
         return checkpoint.described, privacy.parent("distil", finding.newest(checkpoint.path))
 
@@ -88,7 +88,7 @@ def with_teacher(
     def logits(x: Array) -> Array:
         return models.forward(model, params, models.caches(model), x)
 
-    loss = teacher.taught(student.loss, logits, settings.temperature, settings.weight)
+    loss = teacher.distillation_loss(student.loss, logits, settings.temperature, settings.weight)
     return student._replace(loss=loss._replace(teacher=flat)), parent
 
 

@@ -13,7 +13,7 @@ from hpcai.checkpoint.format import CheckpointReader
 from hpcai.core import log
 from hpcai.core.text import short_repr
 from hpcai.data.fingerprint import Contents
-from hpcai.data.fingerprint import changed as changed_data
+from hpcai.data.fingerprint import describe_change as changed_data
 from hpcai.data.spec import DataSpec
 from hpcai.errors import CheckpointError
 from hpcai.nn.table import MODELS
@@ -84,7 +84,7 @@ def of(record: OptionsRecord, replica: Replica) -> dict[str, Any]:
 
 def check(checkpoint: CheckpointReader, record: OptionsRecord, replica: Replica) -> None:
     """Raise CheckpointError if the checkpoint is of a run with another identity."""
-    weights.require_unquantised(checkpoint.path, checkpoint.meta, "trained further")
+    weights.require_unquantized(checkpoint.path, checkpoint.meta, "trained further")
     weights.require_run(checkpoint)
     _check_privacy(checkpoint, bool(record.value("private")))
 

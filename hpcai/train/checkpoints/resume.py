@@ -10,7 +10,7 @@ from typing import NamedTuple
 from hpcai.checkpoint import format, naming
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.local import LocalStore
-from hpcai.checkpoint.pretrained.hub import BESIDE_WEIGHTS
+from hpcai.checkpoint.pretrained.hub import COMPANION_FILES
 from hpcai.checkpoint.storage import Store
 from hpcai.comm.communicator import Communicator
 from hpcai.errors import CheckpointError
@@ -27,7 +27,7 @@ from hpcai.train.private import ledger
 from hpcai.train.replica import Replica
 from hpcai.train.state import arrays, restoring
 
-WRITTEN = (*RUN_FILES, "loss.png", *BESIDE_WEIGHTS, ledger.FILE)
+WRITTEN = (*RUN_FILES, "loss.png", *COMPANION_FILES, ledger.FILE)
 """The names of the files and folders that a run writes into its folder."""
 
 
@@ -171,5 +171,5 @@ def _restore(loaded: _Loaded, replica: Replica, comm: Communicator) -> Progress:
 
 def newest(folder: Path) -> Path | None:
     """Return the newest checkpoint of a run's folder; None if there is none."""
-    checkpoints = format.all_in(folder / "checkpoints")
+    checkpoints = format.list_checkpoints(folder / "checkpoints")
     return checkpoints[-1] if checkpoints else None

@@ -32,7 +32,7 @@ def open_for(path: str, whole: Model, fetch: bool = True) -> CheckpointReader:
     """
     checkpoint = finding.newest(path).fetch() if fetch else finding.newest(path)
     checkpoint.require_kind("training", "model")
-    weights.require_unquantised(checkpoint.path, checkpoint.meta, "trained further")
+    weights.require_unquantized(checkpoint.path, checkpoint.meta, "trained further")
     stored = adapters.merged_model(checkpoint).shapes
     expected = {
         name: tuple(parameter.whole or parameter.shape)

@@ -24,7 +24,7 @@ from hpcai.comm.watchdog import timeouts
 from hpcai.data.dataset import Dataset
 from hpcai.data.loading.ranks import CommunicatorRanks
 from hpcai.errors import RanksLost
-from hpcai.nn.losses import beside_weights
+from hpcai.nn.losses import append_sample_weights
 from hpcai.train.elastic import newcomers
 from hpcai.train.plan import TrainingPlan
 from hpcai.train.replica import Replica, new_replica
@@ -59,7 +59,7 @@ def warm_up(plan: TrainingPlan, dataset: Dataset) -> None:
         replica = new_replica(plan, dataset, threads.alone())
         x, target = dataset.source().gather(np.zeros(1, np.int64), replica.params.dtype)
         if dataset.sample_weights is not None:
-            target = beside_weights(target, dataset.sample_weights[:1])
+            target = append_sample_weights(target, dataset.sample_weights[:1])
         train_step(replica, x, target, batch=1, step=0, lr=0.0)
 
 

@@ -25,19 +25,20 @@ from hpcai.core.choices import (
     Requirements,
     allowed,
     because,
+    choices_with_option,
     other_than,
-    taking,
-    unmet,
+    unmet_requirements,
 )
 from hpcai.core.integers import ceil_div, round_up
+from hpcai.core.options import flag
 from hpcai.core.text import counted
 from hpcai.data.sources import (
     TABLE_OPTIONS,
     form_of,
     is_chat,
-    is_loaded,
     names_with_form,
     names_with_option,
+    uses_loader,
     with_kind,
 )
 from hpcai.errors import UsageError
@@ -49,7 +50,7 @@ from hpcai.reduce.named import by_name
 from hpcai.reduce.reproducible import MAX_CONTRIBUTIONS
 from hpcai.strategies import named as strategies
 from hpcai.train.options import privacy
-from hpcai.train.options.options import FINE_TUNING, SMALL_TABLE, Options, flag
+from hpcai.train.options.options import FINE_TUNING, SMALL_TABLE, Options
 from hpcai.train.options.own_name import is_own, is_own_codec
 from hpcai.train.options.readers import known_signals
 
@@ -79,10 +80,10 @@ _ELASTIC = allowed(("shrink", "grow"))
 _ROUNDS = strategy_of("local", "diloco")
 _BUILTIN = Allowed(lambda name: not is_own(name))
 _NO_TABLE = Allowed(
-    lambda name: not is_own(name) and form_of(name) != "table" and not is_loaded(name)
+    lambda name: not is_own(name) and form_of(name) != "table" and not uses_loader(name)
 )
 """Data without validation samples of their own; a small table or a folder may have some."""
-_READS_TEXT = allowed(taking(MODELS, "context"))._replace(
+_READS_TEXT = allowed(choices_with_option(MODELS, "context"))._replace(
     test=lambda name: name not in MODELS or "context" in MODELS[name].options
 )
 _NO_RECOVERY = {
@@ -153,9 +154,12 @@ RULES: list[tuple[Requirements, Requirements]] = [
     # model and optimizer
     ({"model": LANGUAGE}, {"data": _or_own(data_of(names_with_form("text")))}),
     ({"model": SPARSE}, {"data": _or_own(data_of(names_with_form("sparse", "table")))}),
-    ({"image_channels": ON, "augment": OFF}, {"model": taking(MODELS, "image_channels")}),
+    (
+        {"image_channels": ON, "augment": OFF},
+        {"model": choices_with_option(MODELS, "image_channels")},
+    ),
     ({"sample_bytes": ON}, {"model": LANGUAGE}),
-    ({"momentum": other_than(None)}, {"optimizer": taking(OPTIMIZERS, "momentum")}),
+    ({"momentum": other_than(None)}, {"optimizer": choices_with_option(OPTIMIZERS, "momentum")}),
     # fine-tuning
     ({"data": data_of(["chat:PATH"])}, _FOR_CONVERSATIONS),
     ({"lora_rank": ON}, _FOR_LORA),
@@ -388,7 +392,7 @@ def cpu_only_options(options: Options) -> str:
 
 def _conditions_hold(conditions: Requirements, settings: Mapping[str, Any]) -> bool:
     """Return whether a rule applies. One about the mesh does not while the mesh is unknown."""
-    return conditions.keys() <= settings.keys() and not unmet(conditions, settings)
+    return conditions.keys() <= settings.keys() and not unmet_requirements(conditions, settings)
 
 
 def _describe_conditions(conditions: Requirements, settings: Mapping[str, Any]) -> str:
@@ -397,7 +401,7 @@ def _describe_conditions(conditions: Requirements, settings: Mapping[str, Any]) 
 
 def needs_cpu(requires: Requirements) -> bool:
     """Return whether these requirements rule out a GPU."""
-    return bool(unmet(requires, {"device": "cuda"}))
+    return bool(unmet_requirements(requires, {"device": "cuda"}))
 
 
 def _settings(options: Options) -> dict[str, Any]:
@@ -422,7 +426,7 @@ def fine_tunes(options: Options) -> bool:
 
 def require_for_loaders(options: Options) -> None:
     """Raise UsageError for options that do not work with data that the ranks read together."""
-    for name in unmet(_FOR_LOADERS, vars(options)):
+    for name in unmet_requirements(_FOR_LOADERS, vars(options)):
         expected = allowed(_FOR_LOADERS[name])
         raise UsageError(_refusal("data from loaders", name, getattr(options, name), expected))
 
@@ -457,7 +461,7 @@ def check_start(options: Options, dp: int) -> None:
             f"got {dp}"
         )
     if options.robust is not None:
-        min_ranks = robust.least_ranks(options.robust)
+        min_ranks = robust.min_ranks(options.robust)
         if dp < min_ranks:
             raise UsageError(
                 f"--robust {options.robust} needs {min_ranks} or more data-parallel ranks for a "
@@ -488,7 +492,7 @@ def _enforce(rules: list[tuple[Requirements, Requirements]], settings: Mapping[s
     """Raise UsageError for the first rule whose conditions hold and whose requirements do not."""
     for conditions, requires in rules:
         if _conditions_hold(conditions, settings):
-            for name in unmet(requires, settings):
+            for name in unmet_requirements(requires, settings):
                 subject = _describe_conditions(conditions, settings)
                 raise UsageError(_refusal(subject, name, settings[name], allowed(requires[name])))
 

@@ -12,8 +12,7 @@ from typing import Any, Literal
 
 from hpcai.comm.algorithms.table import ALGORITHMS
 from hpcai.core import environment
-from hpcai.core.choices import defaults, taking
-from hpcai.core.options import flag as flag
+from hpcai.core.choices import choices_with_option, defaults
 from hpcai.core.options import option
 from hpcai.data.augment import AUGMENTATIONS
 from hpcai.data.options import SMALL_TABLE_ROWS
@@ -51,7 +50,7 @@ from hpcai.train.options.readers import (
 
 def _models(name: str) -> str:
     """List the models that have an option, for its help text."""
-    return ", ".join(taking(MODELS, name))
+    return ", ".join(choices_with_option(MODELS, name))
 
 
 GROUPS = {

@@ -12,7 +12,14 @@ from fnmatch import fnmatch
 from typing import Any
 
 from hpcai.core import strict_json
-from hpcai.core.choices import Allowed, Requirements, allowed, taking, unmet
+from hpcai.core.choices import (
+    Allowed,
+    Requirements,
+    allowed,
+    choices_with_option,
+    unmet_requirements,
+)
+from hpcai.core.options import flag
 from hpcai.core.text import counted
 from hpcai.data.sources import form_of, names_with_option
 from hpcai.nn.table import LANGUAGE, MODELS, SPARSE
@@ -25,7 +32,7 @@ from hpcai.train.options.compatibility import (
     strategy_of,
     value_text,
 )
-from hpcai.train.options.options import RENAMED, Options, flag
+from hpcai.train.options.options import RENAMED, Options
 
 
 def _strategy_taking(option: str) -> Requirements:
@@ -46,7 +53,7 @@ _PRUNING = {"prune": Allowed(lambda prune: prune not in (None, "keep"), "FRACTIO
 
 EFFECTIVE_WITH: dict[str, Requirements] = {
     **{
-        name: {"model": taking(MODELS, name)}
+        name: {"model": choices_with_option(MODELS, name)}
         for row in MODELS.values()
         for name in row.options
         if name != "image_channels"
@@ -177,7 +184,7 @@ def without_effect(options: Options, axes: Sizes) -> list[str]:
         if getattr(options, field.name) == field.default:
             continue
         conditions = EFFECTIVE_WITH.get(field.name, {})
-        missing = unmet(conditions, settings)
+        missing = unmet_requirements(conditions, settings)
         if missing:
             actual = format_option(missing[0], settings[missing[0]])
             expected = " and ".join(

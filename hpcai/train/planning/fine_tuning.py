@@ -61,7 +61,7 @@ def choose_context(
         if resumed_context:
             return _limit_context(options, resumed_context)
     path = sources.place_of(options.data, options.data_dir)
-    if sources.is_loaded(options.data) or not os.path.isfile(path):
+    if sources.uses_loader(options.data) or not os.path.isfile(path):
         return {}
     if os.path.getsize(path) > SMALL_FILE_BYTES:
         return {}

@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 
 from hpcai.core import choices
+from hpcai.core.options import flag
 from hpcai.core.text import counted
 from hpcai.data import sharding, sources
 from hpcai.data.dataset import Dataset
@@ -26,7 +27,7 @@ from hpcai.strategies.wrappers.pruned import PruningPlan
 from hpcai.train import groups
 from hpcai.train.checkpoints.origins import Origins
 from hpcai.train.options import compatibility, defaults
-from hpcai.train.options.options import SMALL_TABLE, Options, flag
+from hpcai.train.options.options import SMALL_TABLE, Options
 from hpcai.train.options.own_name import is_own, own_object
 from hpcai.train.options.record import OptionsRecord
 from hpcai.train.plan import TrainingPlan

@@ -11,10 +11,11 @@ from typing import Any
 from hpcai.checkpoint import finding
 from hpcai.checkpoint.described import RunMetadata
 from hpcai.checkpoint.pretrained import hub
+from hpcai.core.options import flag
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn import table
 from hpcai.nn.transformer import Architecture, merged_architecture
-from hpcai.train.options.options import FINE_TUNING, Options, flag
+from hpcai.train.options.options import FINE_TUNING, Options
 
 FREE = ("context", "gelu", "norm", "tied", "architecture")
 """The options that may differ from those of --weights, as long as parameters keep their shapes."""

@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 
 from hpcai.checkpoint import finding, privacy
+from hpcai.checkpoint.privacy import merge_starts
 from hpcai.core.text import counted
 from hpcai.core.xp import DTYPES
 from hpcai.data.dataset import Dataset
@@ -90,7 +91,7 @@ def _fresh_starts(origins: Origins, folder: Path) -> list[ledger.Start]:
     """
     of_weights = privacy.spent(finding.newest(origins.weights)) if origins.weights else []
     in_folder = [] if origins.folder.resume == "never" else ledger.read(folder / ledger.FILE)
-    return ledger.merged(of_weights, in_folder)
+    return merge_starts(of_weights, in_folder)
 
 
 def _resumed_starts(progress: Progress, folder: Path) -> list[ledger.Start]:
@@ -98,7 +99,7 @@ def _resumed_starts(progress: Progress, folder: Path) -> list[ledger.Start]:
     path = progress.parents[-1]["path"]
     saved = ledger.starts_of(progress.privacy, path)
     beside_checkpoint = ledger.read(finding.find_file(path, ledger.FILE))
-    listed = ledger.merged(beside_checkpoint, ledger.read(folder / ledger.FILE))
+    listed = merge_starts(beside_checkpoint, ledger.read(folder / ledger.FILE))
     is_up_to_date = any(
         entry["id"] == saved[-1]["id"] and entry["steps"] >= saved[-1]["steps"] for entry in listed
     )
@@ -107,7 +108,7 @@ def _resumed_starts(progress: Progress, folder: Path) -> list[ledger.Start]:
             f"checkpoint {path} lacks its run's latest {ledger.FILE}, which counts the steps "
             f"after the checkpoint; copy that file into {folder}"
         )
-    return ledger.merged(saved, listed)
+    return merge_starts(saved, listed)
 
 
 def announce(training: Training, has_weights: bool) -> None:

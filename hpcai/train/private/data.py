@@ -167,7 +167,7 @@ def _dataset_from_arrays(
         name=name,
     )
     if data_options.like is None and not settings.for_own_model:
-        public = arrays.standardized(public)
+        public = arrays.standardize_if_needed(public)
     assert public.encoding is not None
     try:
         targets = encoded(y.reshape(-1), public.encoding["label"])

@@ -22,7 +22,6 @@ from typing import Any
 
 from hpcai.checkpoint.privacy import FILE as FILE
 from hpcai.checkpoint.privacy import Start as Start
-from hpcai.checkpoint.privacy import merged as merged
 from hpcai.checkpoint.privacy import read as read
 from hpcai.checkpoint.privacy import starts_of as starts_of
 from hpcai.core import files
@@ -48,7 +47,7 @@ def write(path: Path, ledger: Ledger, steps: int) -> None:
     Raises: OSError.
     """
     *earlier, current = ledger["starts"]
-    with files.replacing(path) as temporary, temporary.open("w") as file:
+    with files.atomic_write(path) as temporary, temporary.open("w") as file:
         json.dump(ledger | {"starts": [*earlier, current | {"steps": steps}]}, file, indent=1)
         file.flush()
         os.fsync(file.fileno())

@@ -13,8 +13,8 @@ from hpcai.core.text import counted
 from hpcai.data.dataset import Dataset
 from hpcai.reduce.advice import Prediction, best, measure_seconds
 from hpcai.run import signals
-from hpcai.strategies.decentralised.gossip import mix_into, peers
-from hpcai.strategies.decentralised.topology import TOPOLOGIES
+from hpcai.strategies.decentralized.gossip import mix_into, peers
+from hpcai.strategies.decentralized.topology import TOPOLOGIES
 from hpcai.train.groups import StrategySettings
 from hpcai.train.plan import TrainingPlan
 from hpcai.train.replica import new_replica

@@ -17,14 +17,14 @@ from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.watchdog import liveness
 from hpcai.core import progress
-from hpcai.data import arrays, chat, conversations, older, sources
+from hpcai.data import arrays, chat, conversations, old_checkpoints, sources
 from hpcai.data.dataset import Dataset
-from hpcai.data.fingerprint import Contents, as_checkpoint_read, changed, contents
+from hpcai.data.fingerprint import Contents, contents, describe_change, with_old_class_numbers
 from hpcai.data.like import load_like
 from hpcai.data.loading.ranks import SHARED_BYTES, CommunicatorRanks, broadcast_to_nodes
 from hpcai.data.options import DataOptions
 from hpcai.data.sparse import SparseRows
-from hpcai.data.text import BYTES, FILE, Tokens, of_file
+from hpcai.data.text import BYTES, FILE, Tokens, read_tokenizer
 from hpcai.data.tokenizer import folder as tokenizer_folder
 from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.inference.tokens import load_tokenizer
@@ -83,7 +83,7 @@ def load_local(settings: DataSettings, origins: Origins) -> Dataset:
 
     def read(reading: _Reading) -> Dataset:
         data_options = settings.reading._replace(
-            like=older.encoding_of(previous_meta),
+            like=old_checkpoints.encoding_of(previous_meta),
             tokens=load_tokens(settings, origins, reading.with_settings, reading.as_released),
             template=template and template._replace(now=reading.time),
             as_released=reading.as_released,
@@ -103,7 +103,7 @@ def load_local(settings: DataSettings, origins: Origins) -> Dataset:
     if reading.time:
         dataset = dataset._replace(contents=contents(dataset) | {TEMPLATE_TIME: reading.time})
     if resumed and dataset.samples is None:
-        return as_checkpoint_read(dataset, resumed)
+        return with_old_class_numbers(dataset, resumed)
     return dataset
 
 
@@ -134,7 +134,7 @@ def _match_fingerprint(
             dataset = read(reading)
             if dataset.samples is not None:  # such data have no fingerprint
                 return reading, dataset
-            if not changed(expected, dataset.contents or contents(dataset)):
+            if not describe_change(expected, dataset.contents or contents(dataset)):
                 return reading, dataset
     return readings[0], read(readings[0])
 
@@ -159,7 +159,7 @@ def _load(settings: DataSettings, reading: DataOptions) -> Dataset:
     if settings.for_own_model:
         return dataset
     dataset = arrays.with_flat_labels(dataset)
-    return arrays.standardized(dataset) if reading.like is None else dataset
+    return arrays.standardize_if_needed(dataset) if reading.like is None else dataset
 
 
 def load_tokens(
@@ -174,7 +174,7 @@ def load_tokens(
     path = tokenizer(settings, origins)
     if path is None:
         data = settings.source
-        is_text_file = sources.form_of(data) == "text" and not sources.is_loaded(data)
+        is_text_file = sources.form_of(data) == "text" and not sources.uses_loader(data)
         if is_text_file and origins.weights and hub.folder_of(origins.weights):
             vocab_size = finding.newest(origins.weights).described.inputs.classes
             return load_tokenizer(origins.weights, vocab_size)
@@ -191,8 +191,8 @@ def load_tokens(
             vocab_size = checkpoint.meta.get("inputs", {}).get("classes", 0)
     if settings.tokenizer and vocab_size and (stored is None or not _is_copy(stored, path)):
         # The user's own added tokens are never dropped.
-        vocab_size = max(vocab_size, of_file(path, False, 0, as_released).size)
-    tokens = of_file(path, with_settings, vocab_size, as_released)
+        vocab_size = max(vocab_size, read_tokenizer(path, False, 0, as_released).size)
+    tokens = read_tokenizer(path, with_settings, vocab_size, as_released)
     # Some models know more tokens than their tokenizer has.
     return tokens._replace(size=max(tokens.size, vocab_size))
 
@@ -222,7 +222,7 @@ def tokenizer(settings: DataSettings, origins: Origins) -> Path | None:
         raise UsageError(f"--tokenizer {named} is no file, nor a folder with a {FILE}")
     if stored:
         return stored
-    if sources.is_loaded(settings.source):
+    if sources.uses_loader(settings.source):
         beside_data = Path(sources.place_of(settings.source, settings.folder)) / FILE
         if beside_data.is_file():
             return beside_data

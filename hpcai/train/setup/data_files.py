@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from hpcai.checkpoint import finding
 from hpcai.comm.communicator import Communicator
-from hpcai.data import older, sources
+from hpcai.data import old_checkpoints, sources
 from hpcai.data.dataset import Dataset
 from hpcai.data.loading.ranks import CommunicatorRanks
 from hpcai.data.text import BYTES, FILE, Tokens, require_one_vocabulary
@@ -73,7 +73,7 @@ def with_loader_options(data: Any, options: dict[str, Any]) -> dict[str, Any]:
 def is_read_together(settings: DataSettings) -> bool:
     """Return whether the data are read through loaders. Raises: UsageError, as `loaders_in`."""
     loaders = loaders_in(settings.own and settings.own.value)
-    return bool(loaders) or sources.is_loaded(settings.source)
+    return bool(loaders) or sources.uses_loader(settings.source)
 
 
 def dataset(
@@ -107,7 +107,7 @@ def dataset(
     options = fitting.FileOptions(
         name=own_name.short_name(settings.source),
         dtype=settings.loader.dtype,
-        reading=settings.reading._replace(like=older.encoding_of(resumed or parent)),
+        reading=settings.reading._replace(like=old_checkpoints.encoding_of(resumed or parent)),
         for_own_model=settings.for_own_model,
         numbers_only=bool(loaders),
     )
@@ -175,7 +175,7 @@ def _open(
         reading = reading._replace(
             context=settings.reading.context, token_dtype=encoders.token_dtype(vocabulary)
         )
-    places = listing.places_of(sources.place_of(settings.source, settings.folder))
+    places = listing.source_paths(sources.place_of(settings.source, settings.folder))
     indexes = index.build_splits(places, reading, Storage(), ranks, held_out.training_splits)
     columns = [column for split in indexes.values() for column in split.columns]
     ranks.on_all(lambda: media.require_for(columns))
@@ -183,7 +183,7 @@ def _open(
     divide = functools.partial(held_out.divide, indexes, settings.reading.validation)
     holds_out = settings.reading.validation is not None or not held_out.has_test_files(indexes)
     divided = ranks.share(divide) if holds_out else divide()
-    train, *others = feed.feeds_within(divided, ranks, limit)
+    train, *others = feed.make_feeds(divided, ranks, limit)
     return [
         file_source.FileSource(train, window=train.default_window()),
         *map(file_source.FileSource, others),
@@ -210,7 +210,7 @@ def _sources_of_loaders(
         )
     parts = [
         FileSource(
-            survey.intact(loader.feed, warnings),
+            survey.drop_broken(loader.feed, warnings),
             loader.decoder.steps,
             loader.workers,
             loader.window,
@@ -227,7 +227,7 @@ def _sources_of_loaders(
         lambda: held_out.divide(indexes, settings.reading.validation)
     )
     train.feed.release()
-    train_feed, validation_feed = feed.feeds_within(
+    train_feed, validation_feed = feed.make_feeds(
         [train_index, validation_index], ranks, train.feed.memory, train.feed.caches
     )
     window = min(train.window, train_index.samples)

@@ -17,7 +17,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import memory
-from hpcai.core.choices import unmet
+from hpcai.core.choices import unmet_requirements
 from hpcai.core.text import counted
 from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
@@ -311,7 +311,7 @@ def _advice(plan: TrainingPlan, ranks: int, need: MemoryNeed) -> str:
         remedies.append("--lora-rank 8")
     zero = plan.parallelism.zero
     row = OPTIMIZERS.get(plan.optimizer.name)
-    forbids_zero = row is not None and unmet(row.requires, {"zero": 3})
+    forbids_zero = row is not None and unmet_requirements(row.requires, {"zero": 3})
     if plan.parallelism.axes.dp > 1 and zero < 3 and not forbids_zero and plan.strategy.is_sync:
         remedies.append("--zero 3" if zero == 2 else f"--zero {zero + 1} to 3")
     if need.states:

@@ -178,7 +178,7 @@ class _StateReader:
         node_destinations = _destinations(
             _with_placement(entries, "per_node"), holders / nodes / learners
         )
-        rank_slices = boxes.merged(
+        rank_slices = boxes.merge_slices(
             slice(start, start + array.size) for start, array, _ in rank_destinations
         )
         fillings: list[Filling] = [partial(_zero, _destinations(entries))]
@@ -275,7 +275,7 @@ def _complement(slices: Sequence[slice], size: int) -> list[slice]:
     """Return the slices of range(size) that lie between these sorted slices."""
     starts = [0, *(part.stop for part in slices)]
     stops = [*(part.start for part in slices), size]
-    return boxes.merged(map(slice, starts, stops))
+    return boxes.merge_slices(map(slice, starts, stops))
 
 
 def _put(flat: Array, destinations: Sequence[Destination]) -> None:

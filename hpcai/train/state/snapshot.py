@@ -67,7 +67,7 @@ class Snapshot:
                 self._transport, self._xp.cuda.Event(block=True, disable_timing=True)
             )
         self._stream.wait_event(self._xp.cuda.get_current_stream().record())
-        with self._watched.giving(COPIES_LABEL, self._stream):
+        with self._watched.watching(COPIES_LABEL, self._stream):
             yield self._copy
         self._may_change = False
 

@@ -25,7 +25,15 @@ from hpcai.comm.communicator import Communicator
 from hpcai.core import log
 from hpcai.core.text import name_list
 from hpcai.core.xp import Array
-from hpcai.nn.untrained import LOSS, NO_STATE, SERIALIZED, StateAccess, copied, fits, own_settings
+from hpcai.nn.untrained import (
+    LOSS,
+    NO_STATE,
+    SERIALIZED,
+    StateAccess,
+    copied,
+    fits,
+    reconfigured_names,
+)
 from hpcai.reduce.verify import digest
 
 
@@ -212,7 +220,7 @@ class UntrainedState:
             present = {name: array for name, array in present.items() if not name.startswith(LOSS)}
         loaded = {name: array for name, array in stored.items() if name in names}
         if not resumes:
-            for name in own_settings(self.access, loaded):
+            for name in reconfigured_names(self.access, loaded):
                 del loaded[name]
         missing = [name for name in present if name not in loaded]
         if missing:

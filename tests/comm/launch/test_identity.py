@@ -88,9 +88,9 @@ def test_the_flag_changes_no_option_and_no_file_can_seem_to_set_it(tmp_path):
 
 
 def test_new_ranks_get_the_path_of_the_key():
-    assert identity.passed_on(["python"]) == ["python"]
+    assert identity.with_encryption_env(["python"]) == ["python"]
     identity.ask()
-    assert identity.passed_on(["python"]) == [
+    assert identity.with_encryption_env(["python"]) == [
         "env",
         "HPCAI_ENCRYPT=1",
         f"HPCAI_JOB_KEY_FILE={identity.key_file()}",

@@ -211,7 +211,7 @@ def test_footers_are_kept_by_their_size(tmp_path):
 def test_splits_share_one_limit(tmp_path, memory, cached):
     write_groups(tmp_path / "a.parquet", np.arange(10_000).reshape(20, -1))
     alone = files.alone(tmp_path, memory=memory)
-    feeds = feed.feeds_within([alone.feed.index] * 3, LoaderRanks(), memory)
+    feeds = feed.make_feeds([alone.feed.index] * 3, LoaderRanks(), memory)
     assert [part.caches for part in feeds] == [number < cached for number in range(3)]
     assert feeds[0].default_window() == alone.window
 

@@ -335,8 +335,8 @@ def test_a_file_that_is_rewritten_with_the_same_size_does_not_resume(tmp_path):
 
 def test_only_a_checkpoint_without_checksums_of_files_passes_without_them():
     now = {"classes": 2, fingerprint.FILE_CHECKSUMS: "a"}
-    assert not fingerprint.changed({"classes": 2}, now)
-    assert fingerprint.changed(now, {"classes": 2}) == "other contents of files"
+    assert not fingerprint.describe_change({"classes": 2}, now)
+    assert fingerprint.describe_change(now, {"classes": 2}) == "other contents of files"
 
 
 def test_predictions_of_images_keep_the_names_of_their_files_on_any_ranks(tmp_path, monkeypatch):

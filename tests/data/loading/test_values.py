@@ -235,7 +235,7 @@ def check_only_sample_7_is_lost(source):
     for ranks, cache in ((1, False), (3, True)):
         with pytest.warns(UserWarning, match="skipped 1 of 20 samples.*sample 7"):
             assert laws.samples(source, 4, ranks, skip_broken=True, cache=cache)["id"] == expected
-    feed = survey.intact(files.alone(source, skip_broken=True).feed, [])
+    feed = survey.drop_broken(files.alone(source, skip_broken=True).feed, [])
     assert feed.peek(np.arange(feed.index.samples))["id"].tolist() == expected
 
 

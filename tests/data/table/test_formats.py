@@ -11,7 +11,7 @@ import pytest
 
 from hpcai.data.dataset import hold_out
 from hpcai.data.options import DataOptions
-from hpcai.data.preprocessing import decoded
+from hpcai.data.preprocessing import decode_labels
 from hpcai.data.table import formats, reader
 from hpcai.errors import DataError
 from tests.data.frame import Frame
@@ -223,7 +223,7 @@ def test_each_column_of_y_beside_a_frame_is_a_target_in_its_own_unit(y, names):
     data = reader.read_frames("data", (FRAME, y), DataOptions())
     assert data.encoding["label"]["values"] == names
     np.testing.assert_allclose(
-        decoded(data.y_test, 0, data.encoding["label"]), TARGETS[hold_out(ROWS)[1]], atol=1e-3
+        decode_labels(data.y_test, 0, data.encoding["label"]), TARGETS[hold_out(ROWS)[1]], atol=1e-3
     )
 
 

@@ -11,7 +11,7 @@ import pytest
 from hpcai.data import sources
 from hpcai.data.dataset import hold_out
 from hpcai.data.options import ADVICE
-from hpcai.data.preprocessing import decoded
+from hpcai.data.preprocessing import decode_labels
 from hpcai.data.table import columns, csv_text, featurize
 from hpcai.errors import DataError
 from hpcai.train.options import parser
@@ -121,7 +121,7 @@ def test_a_quantity_written_as_text_is_a_number_as_feature_and_as_label(load, na
     data = load(table(delimiter, a=[*map(write, AMOUNTS)], y=[*map(write, AMOUNTS[::-1])]))
     assert data.classes == 0
     np.testing.assert_allclose(feature(data, "a"), factor * AMOUNTS, atol=abs(factor))
-    labels = decoded(np.concatenate([data.y_train, data.y_test]), 0, data.encoding["label"])
+    labels = decode_labels(np.concatenate([data.y_train, data.y_test]), 0, data.encoding["label"])
     np.testing.assert_allclose(labels, factor * AMOUNTS[::-1][ORDER], atol=1e-6)
 
 

@@ -39,7 +39,7 @@ LOOSE = {
 same bits.
 """
 
-COPIES = {"select_above", "orthonormalise_into"}
+COPIES = {"select_above", "orthonormalize_into"}
 """An operation whose results have a length that depends on values, and one that copies the lengths
 of matrices once.
 """

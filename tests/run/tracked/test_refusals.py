@@ -112,7 +112,9 @@ def test_state_that_goes_wrong_in_a_step_is_not_committed(tmp_path, new, words):
                 x.append(new(comm) if step else 0)
 
     assert words in refusal(2, program)
-    assert all(path.name.endswith("1") for path in format.all_in(tmp_path / "checkpoints"))
+    assert all(
+        path.name.endswith("1") for path in format.list_checkpoints(tmp_path / "checkpoints")
+    )
 
 
 def saved(comm):
@@ -222,7 +224,7 @@ def test_readers_of_models_refuse_tracked_state_by_name(tmp_path):
     y = np.arange(40) % 2
     readers = [
         lambda: hpcai.load(tmp_path / "run"),
-        lambda: format.read(format.all_in(tmp_path / "run/checkpoints")[0]),
+        lambda: format.read(format.list_checkpoints(tmp_path / "run/checkpoints")[0]),
         lambda: hpcai.predictions(tmp_path / "run", x),
         lambda: hpcai.fit(
             "mlp", (x, y), comm=threads.alone(), epochs=1, weights=str(tmp_path / "run")

@@ -305,7 +305,7 @@ def test_a_damaged_checkpoint_is_skipped_as_a_whole_although_its_first_name_is_i
         state["b"] += 0.123
 
     train(tmp_path, 2, make, step, 2, checkpoint_steps=1)
-    (shard,) = format.all_in(tmp_path / "checkpoints")[-1].glob("shard-*")
+    (shard,) = format.list_checkpoints(tmp_path / "checkpoints")[-1].glob("shard-*")
     shard.write_bytes(shard.read_bytes().replace(np.float64(0.246).tobytes(), bytes(8), 1))
     for state in train(tmp_path, 4, make, no_step, 1):
         assert (state["a"][0], state["b"][0]) == (1, 0.123)

@@ -19,7 +19,7 @@ from hpcai.strategies.parameter_server.server import Server
 from hpcai.train import training
 from hpcai.train.builders import parts as build
 from hpcai.train.loop import fit
-from tests.strategies.decentralised.test_local_sgd import EXACT, assert_alike
+from tests.strategies.decentralized.test_local_sgd import EXACT, assert_alike
 from tests.strategies.parameter_server.test_synchronous import way
 from tests.train.planned import load, new_replica
 from tests.train.test_loop import final, options, train

@@ -7,7 +7,7 @@ import pytest
 
 from hpcai.strategies.parameter_server import sparse_rows
 from hpcai.strategies.parameter_server.sparse_rows import RowWorker
-from tests.strategies.decentralised.test_local_sgd import assert_alike
+from tests.strategies.decentralized.test_local_sgd import assert_alike
 from tests.strategies.parameter_server.test_synchronous import way
 from tests.strategies.test_hogwild import clicks
 from tests.train.test_loop import options, train

@@ -12,8 +12,8 @@ from hpcai.errors import NonFiniteError, UsageError
 from hpcai.parallel.zero import WholeGradients
 from hpcai.strategies.parameter_server.pushes import divide_buckets
 from hpcai.train.planning import checks
-from tests.strategies.decentralised.test_local_sgd import EXACT, assert_alike
-from tests.strategies.decentralised.test_replicas import assert_refused, opened
+from tests.strategies.decentralized.test_local_sgd import EXACT, assert_alike
+from tests.strategies.decentralized.test_replicas import assert_refused, opened
 from tests.train import planned
 from tests.train.planned import load, new_replica
 from tests.train.test_loop import final, options, train

@@ -37,7 +37,7 @@ def by_hand(x, y, weights, steps, batch, clip=np.inf, lr=0.05):
     batch's weight.
     """
     built = nn.softmax((5,), 3, nn.softmax_cross_entropy())
-    flat = nn.models.initialise(built, 0, np.float64)
+    flat = nn.models.initialize(built, 0, np.float64)
     (_, params) = nn.models.per_layer(built, flat)
     for step in range(steps):
         index = hpcai.data.sharding.global_batch(len(x), batch, 0, step)

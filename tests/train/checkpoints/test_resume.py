@@ -248,7 +248,7 @@ def test_the_records_of_200_000_epochs_leave_room_for_thousands_of_nodes(further
     progress = Progress(10**12, [{"step": 10**9 + epoch, **metrics} for epoch in range(200_000)])
     fields = progress.fields()
     raw = manifest.write({"progress": fields, "shards": []})
-    assert manifest.LARGEST_BYTES - len(raw) > 5000 * 400
+    assert manifest.MAX_BYTES - len(raw) > 5000 * 400
     assert manifest.MAX_VALUES - manifest._count_values(raw) > 5000 * (12 + 4 * 11)
     assert Progress.from_fields(fields).epochs == 200_000
     assert fields["history"][-1] == progress.history[-1]

@@ -32,7 +32,7 @@ fsspec = pytest.importorskip("fsspec")
 
 
 def checkpoint_names(tmp_path, run="run"):
-    return [path.name for path in format.all_in(tmp_path / run / "checkpoints")]
+    return [path.name for path in format.list_checkpoints(tmp_path / run / "checkpoints")]
 
 
 def steps(*numbers):
@@ -92,14 +92,14 @@ def test_a_checkpoint_is_committed_in_the_step_in_which_all_have_voted(tmp_path,
             counted[list(spoken)] += 1
         saver.process_votes(counted)
         assert saver._writing is None
-        assert saver.under_way
+        assert saver.in_flight
         saver.process_votes(signals.no_votes())
-        assert saver.under_way
+        assert saver.in_flight
         counted[signals.COMMITTED] = 1
         if comm.rank == 0:
             wait_for(lambda: replica.votes[signals.COMMITTED])
         saver.process_votes(counted)
-        assert not saver.under_way
+        assert not saver.in_flight
         saver.close()
 
     threads.run(2, program)
@@ -234,7 +234,7 @@ def test_the_votes_of_a_step_say_when_a_checkpoint_is_durable(tmp_path, monkeypa
         saver = saving.Saver(comm, storage.open_store(tmp_path / "there"), 2, replica.votes)
         saver.save(planned.replica_state(chosen, replica, Progress(5)), 5)
         counted = signals.no_votes()
-        while saver.under_way and not counted[signals.FAILED]:
+        while saver.in_flight and not counted[signals.FAILED]:
             counted = comm.allreduce(replica.votes.copy())
             saver.process_votes(counted)
         calls = comm.calls

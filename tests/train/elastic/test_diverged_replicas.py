@@ -17,7 +17,7 @@ from hpcai.errors import UsageError
 from hpcai.train.checkpoints import resume
 from tests import ledger
 from tests.command import environment
-from tests.strategies.decentralised.test_local_sgd import of_softmax
+from tests.strategies.decentralized.test_local_sgd import of_softmax
 from tests.train.elastic.runs import parameters, struck, ulfm
 from tests.train.planned import load, new_replica
 from tests.train.test_loop import options, train

@@ -19,7 +19,7 @@ from hpcai.comm.watchdog import timeouts
 from hpcai.errors import RankFailed
 from hpcai.optim.optimizers import Optimizer
 from hpcai.strategies import sync_points
-from hpcai.strategies.decentralised import local_sgd
+from hpcai.strategies.decentralized import local_sgd
 from hpcai.strategies.parameter_server.asynchronous import AsyncServerState
 from hpcai.strategies.parameter_server.server import Server
 from hpcai.train.builders import parts

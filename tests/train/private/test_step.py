@@ -96,7 +96,7 @@ def test_the_clipped_sum_is_numpy_s_on_any_mesh(name, samples):
     batch = np.arange(samples) * 3
     rows = one_by_one(
         model,
-        models.initialise(model, 0, np.float64),
+        models.initialize(model, 0, np.float64),
         *take(dataset, batch, np.empty((samples, 64))),
     )
     limit = 0.99 * np.median(np.linalg.norm(rows, axis=1))

@@ -152,7 +152,7 @@ def wrapped(net, x, **keywords):
 
 
 def clipped_sum(model, x, target, limit):
-    flat = models.initialise(model, 0)
+    flat = models.initialize(model, 0)
     total = np.full_like(flat, np.nan)
     per_sample.external(model).sum_into(
         *(models.per_layer(model, array)[0] for array in (total, flat)), x, target, limit, 1.0, 0

@@ -47,7 +47,7 @@ class Tagged:
         self._length = length
         self._source = source
         self._min_length = min_length
-        transport.under_way[0] += 1
+        transport.in_flight[0] += 1
         self._ended = False
 
     @property
@@ -76,12 +76,12 @@ class Tagged:
         canceled = [piece.cancel() for piece in self._pieces]
         if all(canceled):
             self._ended = True
-            self._transport.under_way[0] -= 1
+            self._transport.in_flight[0] -= 1
         return all(canceled)
 
     def _end(self) -> None:
         self._ended = True
-        self._transport.under_way[0] -= 1
+        self._transport.in_flight[0] -= 1
         nbytes = sum(piece.transferred_bytes() for piece in self._pieces)
         if nbytes < self._min_length:
             rank = self._transport.ranks[self._transport.rank]

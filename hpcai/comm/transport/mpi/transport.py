@@ -103,7 +103,7 @@ class MpiTransport:
         self.reserves = list[Any]()
         self.first = dict[int, Any]()
         self.expected = self.family.expected
-        self.under_way = self.family.under_way
+        self.in_flight = self.family.in_flight
         self.timeout_s = timeouts.timeout_s()
         self.waiting_since = 0.0
         self.waited_s = 0.0
@@ -175,7 +175,7 @@ class MpiTransport:
             # entered only now, since that takes longer than the message
             with self.failing(activity):
                 raise
-        self.under_way[0] += 1
+        self.in_flight[0] += 1
         return pending
 
     @contextlib.contextmanager
@@ -197,7 +197,7 @@ class MpiTransport:
 
     def keep(self, request: Any, key: tuple[Any, ...]) -> None:
         """Keep a completed persistent request for reuse; beyond IDLE_REQUESTS free the oldest."""
-        self.under_way[0] -= 1
+        self.in_flight[0] -= 1
         self.idle[key] = request
         if len(self.idle) > IDLE_REQUESTS:
             self.idle.pop(next(iter(self.idle))).Free()
@@ -451,7 +451,7 @@ class MpiTransport:
 
         Raises: LaunchError if they cannot start.
         """
-        command = identity.passed_on(command)
+        command = identity.with_encryption_env(command)
         try:
             intercomm = self.comm.Spawn(
                 command[0], list(command[1:]), maxprocs=count, info=self._spawn_info(), root=0
@@ -542,7 +542,7 @@ class Family:
     Attributes:
         dropped: the communicators that the program has dropped.
         releases: the methods to call at `revoke`.
-        expected, under_way: as for `Transport`.
+        expected, in_flight: as for `Transport`.
         given_up: whether `revoke` has been called.
         numbers: the highest transport number in use (see survivors.py).
         has_host: whether the program calls MPI itself.
@@ -553,7 +553,7 @@ class Family:
         self.transports: weakref.WeakSet[MpiTransport] = weakref.WeakSet()
         self.releases: list[weakref.WeakMethod] = []
         self.expected: dict[Any, list[Any]] = {}
-        self.under_way = array("q", [0])
+        self.in_flight = array("q", [0])
         self.given_up = False
         self.numbers = 0
         self.has_host = False
@@ -565,4 +565,4 @@ class Family:
         """
         if not self.has_host:
             self.has_host = True
-            self.under_way[0] += 1
+            self.in_flight[0] += 1

@@ -25,7 +25,7 @@ from hpcai.comm.launch.host import boot_id
 from hpcai.comm.protocols import Transport
 from hpcai.core import log
 from hpcai.core import memory as free_memory
-from hpcai.core.text import counted, in_bytes
+from hpcai.core.text import counted, format_bytes
 from hpcai.core.xp import Array
 
 FOLDER = "/dev/shm"
@@ -67,7 +67,7 @@ def shared(transport: Transport, bytes_per_rank: int) -> Array | None:
                 return memory
     assert obstacle is not None
     if transport.rank == 0:
-        warn(f"{counted(transport.size, 'rank')} cannot share {in_bytes(nbytes)}", obstacle)
+        warn(f"{counted(transport.size, 'rank')} cannot share {format_bytes(nbytes)}", obstacle)
     return None
 
 
@@ -88,7 +88,7 @@ def _lack_of_memory(transport: Transport, nbytes: int) -> Obstacle | None:
     if available is None or nbytes <= available:
         return None
     return Obstacle(
-        f"only {in_bytes(available)} of memory is free",
+        f"only {format_bytes(available)} of memory is free",
         "ask for more memory, or start fewer ranks on a node",
     )
 
@@ -119,7 +119,7 @@ def _reserve_and_map(
 def _obstacle_of(error: OSError, handle: int) -> Obstacle:
     file_system = os.fstatvfs(handle)
     if error.errno == errno.ENOSPC and file_system.f_blocks:
-        reason = f"{FOLDER} has {in_bytes(file_system.f_blocks * file_system.f_frsize)} in all"
+        reason = f"{FOLDER} has {format_bytes(file_system.f_blocks * file_system.f_frsize)} in all"
         return Obstacle(
             reason, f"enlarge it, as by docker run --shm-size or mount -o remount,size=50% {FOLDER}"
         )

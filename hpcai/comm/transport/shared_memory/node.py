@@ -89,9 +89,9 @@ class Node:
         (limits, self.staged_by), (plan, self.planned_by) = transport.broadcast_object(tuned)
         self._probe_abilities()
 
-        counter = 0 if transport.under_way is None else transport.under_way.buffer_info()[0]
+        counter = 0 if transport.in_flight is None else transport.in_flight.buffer_info()[0]
         self.native.serve_python(
-            threading.main_thread().ident, transport.under_way, counter, _progress_of(transport)
+            threading.main_thread().ident, transport.in_flight, counter, _progress_of(transport)
         )
         self.stage(limits)
         self.follow(plan)
@@ -116,12 +116,17 @@ class Node:
         )
         abilities = votes.distinct(transport, local_abilities)
         can_attach, can_watch, has_membarrier = zip(*abilities, strict=True)
-        self.reaches = all(can_attach)
+        self.has_cross_memory_attach = all(can_attach)
         self.notices_ends = all(can_watch)
-        if may_attach and same_pid_space and not self.reaches and grant_attach_rights(transport):
-            self.reaches = votes.all_true(transport, self.native.probe_attach())
+        if (
+            may_attach
+            and same_pid_space
+            and not self.has_cross_memory_attach
+            and grant_attach_rights(transport)
+        ):
+            self.has_cross_memory_attach = votes.all_true(transport, self.native.probe_attach())
         self.native.use_membarrier(all(has_membarrier))
-        self.native.attaches = self.reaches
+        self.native.attaches = self.has_cross_memory_attach
 
     def follow(self, plan: barriers.BarrierPlan) -> None:
         """Use this plan, which is equal on all ranks, from the next call on. Collective."""
@@ -258,13 +263,13 @@ def _progress_of(transport: Transport) -> Callable[[], None]:
     program needs many rounds.
     """
     method = weakref.WeakMethod(transport.progress)
-    under_way = transport.under_way
+    in_flight = transport.in_flight
 
     def progress() -> None:
         transport_progress = method()
         if transport_progress is None:
             return
-        is_idle = under_way is not None and not under_way[0]
+        is_idle = in_flight is not None and not in_flight[0]
         for _ in range(IDLE_ROUNDS if is_idle else 1):
             transport_progress()
 

@@ -128,7 +128,7 @@ class TlsRequest:
             x.ravel("K").view(np.uint8).data, name, (self._route.context, tag)
         )
         self._raise_failure()
-        transport.under_way[0] += 1
+        transport.in_flight[0] += 1
         if receives:
             self._network.receive(self._transfer)
         else:
@@ -201,7 +201,7 @@ class TlsRequest:
             self._watch_peer()
             return False
         self._ended = True
-        self.transport.under_way[0] -= 1
+        self.transport.in_flight[0] -= 1
         if self._transfer.nbytes > self._nbytes:
             raise RankMismatch(
                 f"rank {self._rank} receives {counted(self._nbytes, 'byte')}, but a longer "

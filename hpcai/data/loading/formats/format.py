@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
-from hpcai.core.text import in_bytes
+from hpcai.core.text import format_bytes
 from hpcai.data.loading import lazy_arrow as pa
 from hpcai.data.loading.columns import FileColumn, as_nullable
 from hpcai.data.loading.storage import DataFile, RangeFile, Storage
@@ -156,8 +156,9 @@ class FileFormat:
         if size > self.options.block_limit:
             raise DataError(
                 f"{self.describe(shard, block)}: expected at most "
-                f"{in_bytes(self.options.block_limit)}, half of a rank's memory, in a part that "
-                f"is read at once, got {in_bytes(size)}; allow more memory, or read fewer columns"
+                f"{format_bytes(self.options.block_limit)}, half of a rank's memory, in a part "
+                f"that is read at once, got {format_bytes(size)}; allow more memory, or read "
+                "fewer columns"
             )
 
     def unpacked(self, file: DataFile) -> bytes:
@@ -177,8 +178,8 @@ class FileFormat:
                     size += len(piece)
         if max(size, file.size) > limit:
             raise DataError(
-                f"{file.path}: expected at most {in_bytes(limit)} in a compressed file, which is "
-                "read at once, got more; unpack the file, or allow more memory"
+                f"{file.path}: expected at most {format_bytes(limit)} in a compressed file, which "
+                "is read at once, got more; unpack the file, or allow more memory"
             )
         return b"".join(pieces)
 

@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from hpcai.core.text import in_bytes, one_line
+from hpcai.core.text import format_bytes, one_line
 from hpcai.data.loading import lazy_arrow as pa
 from hpcai.data.loading.columns import (
     FileColumn,
@@ -101,7 +101,7 @@ class JsonLines(FileFormat):
                 if len(rest) > limit:
                     raise ValueError(
                         "expected an object on each line, got a line of more than "
-                        f"{in_bytes(limit)}"
+                        f"{format_bytes(limit)}"
                     )
 
     def common(self, first: FileColumn, second: FileColumn) -> FileColumn:

@@ -28,7 +28,7 @@ def test_messages_are_received_by_tag_and_from_any_rank(comm):
         ]:
             message.wait()
     comm.barrier()
-    assert comm.transport.under_way[0] == comm.transport.family.has_host
+    assert comm.transport.in_flight[0] == comm.transport.family.has_host
 
 
 def test_a_shorter_message_and_a_strange_tag_are_errors(comm):

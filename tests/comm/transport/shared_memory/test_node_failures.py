@@ -88,7 +88,7 @@ def test_random_histories_of_failures_change_no_memory(tmp_path):
 def test_access_that_is_denied_to_one_rank_is_an_error_on_all(kind, monkeypatch):
     monkeypatch.setenv("HPCAI_STAGED_BYTES", "0")
     monkeypatch.setattr("hpcai.comm.transport.shared_memory.node.ENDING_S", 0)
-    if not threads.run(2, lambda comm: comm.reaches)[0]:
+    if not threads.run(2, lambda comm: comm.has_cross_memory_attach)[0]:
         pytest.skip("there is no cross-memory attach")
 
     def program(comm):
@@ -226,7 +226,7 @@ def test_a_symmetric_array_is_cut_off_from_ranks_that_stand_still_within_the_cal
 def test_one_rank_can_forbid_cross_memory_attach_for_all(comm, monkeypatch):
     monkeypatch.setenv("HPCAI_REACH", "0" if comm.rank == 1 else "1")
     monkeypatch.setattr(node, "grant_attach_rights", None)
-    assert not comm.split(0).reaches
+    assert not comm.split(0).has_cross_memory_attach
 
 
 EXITING = """

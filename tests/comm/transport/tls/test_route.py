@@ -19,7 +19,7 @@ def transport(rank, pair):
         rank=rank,
         ranks=[4, 7],
         members=[0, 1],
-        under_way=[0],
+        in_flight=[0],
         advice="",
         family=SimpleNamespace(has_host=False),
         MPI=SimpleNamespace(ANY_SOURCE=-1),
@@ -41,7 +41,7 @@ def test_a_receive_from_any_rank_tells_the_source_and_the_length(ranks):
     until(lambda: sending.done() & receiving.done(), first.route.network, second.route.network)
     assert (receiving.source, receiving.nbytes) == (1, 12)
     assert x.tolist() == [1, 2, 3, 0, 0]
-    assert first.under_way == second.under_way == [0]
+    assert first.in_flight == second.in_flight == [0]
 
 
 def test_a_message_that_is_too_long_is_a_mismatch_of_the_receiver(ranks):
@@ -57,7 +57,7 @@ def test_arrays_with_gaps_and_read_only_targets_are_refused(ranks):
         TlsRequest(ranks[0], np.zeros(4)[::2], 1, 0, "a send", False)
     with pytest.raises(ValueError, match="a receive expected a contiguous, writeable array"):
         TlsRequest(ranks[0], np.frombuffer(bytes(8)), 1, 0, "a receive", True)
-    assert ranks[0].under_way == [0]
+    assert ranks[0].in_flight == [0]
 
 
 def test_closing_a_route_ends_its_requests_now_and_later(ranks):

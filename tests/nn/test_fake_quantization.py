@@ -8,8 +8,8 @@ import pytest
 from hpcai.core import arena
 from hpcai.core.xp import int4
 from hpcai.errors import UsageError
-from hpcai.nn import gpt, models, quantised, quantising
-from hpcai.nn.quantised import Form
+from hpcai.nn import fake_quantization, gpt, models, quantized
+from hpcai.nn.quantized import Form
 from hpcai.nn.sequence import BatchPosition
 from hpcai.parallel import tensor
 from tests import device
@@ -26,9 +26,11 @@ INT8 = np.dtype(np.int8)
 def test_weights_are_those_that_the_levels_stand_for(library, form, shape):
     weight = np.random.default_rng(0).normal(size=shape).astype(np.float32)
     weight[:, 0] = 0
-    expected = quantised.dequantise(*quantised.rounded(weight, *form, narrows=False), form.group)
+    expected = quantized.dequantize(
+        *quantized.quantize(weight, *form, search_clip=False), form.group
+    )
     for dtype in (np.float32, np.float64):
-        actual = quantising.rounded_weight(
+        actual = fake_quantization.fake_quantize_weight(
             device.on(device.library(library), weight.astype(dtype)), form
         )
         assert actual.dtype == dtype
@@ -52,10 +54,10 @@ def test_outputs_and_gradients_are_those_of_pytorch(name):
     """
     torch = pytest.importorskip("torch")
     whole = models.mlp((128,), 5, models.default_loss(5), (64,))
-    model, ranges = quantising.quantising(whole, name)
+    model, ranges = fake_quantization.with_fake_quantization(whole, name)
     rng = np.random.default_rng(1)
     flat, x, dy = (
-        models.initialise(whole, 0),
+        models.initialize(whole, 0),
         *(rng.normal(size=(40, n)).astype(np.float32) for n in (128, 5)),
     )
     if ranges is not None:
@@ -99,11 +101,11 @@ def test_outputs_and_gradients_are_those_of_pytorch(name):
 
 def test_inputs_are_rounded_only_once_their_range_is_known():
     whole = models.mlp((4,), 3, models.default_loss(3), (8,))
-    model, ranges = quantising.quantising(whole, "int8")
-    flat = models.initialise(whole, 0)
+    model, ranges = fake_quantization.with_fake_quantization(whole, "int8")
+    flat = models.initialize(whole, 0)
     x = np.random.default_rng(0).normal(size=(5, 4)).astype(np.float32)
     learned(model, flat, x, np.ones((5, 3), np.float32))
-    assert quantising.rounded_inputs(x, *ranges.known[0]) == (x, None)
+    assert fake_quantization.fake_quantize_inputs(x, *ranges.known[0]) == (x, None)
     first = ranges.seen.copy()
     ranges.follow(first)
     assert (ranges.known == first).all()
@@ -116,15 +118,15 @@ def test_scales_that_ranks_would_share_are_refused():
 
     def program(mesh):
         model = gpt.gpt(shape, split=tensor.split(mesh.tp))
-        quantising.quantising(model, "int4:32")
+        fake_quantization.with_fake_quantization(model, "int4:32")
         with pytest.raises(
             UsageError,
             match=r"block1/attention/out\.weight .* 64 inputs into parts of 32; take dp and pp$",
         ):
-            quantising.quantising(model, "int4")
+            fake_quantization.with_fake_quantization(model, "int4")
         with pytest.raises(
             UsageError, match="all inputs of block1/attention/out.weight .* or --quantize int4"
         ):
-            quantising.quantising(model, "int8")
+            fake_quantization.with_fake_quantization(model, "int8")
 
     on_mesh("tp=2", program)

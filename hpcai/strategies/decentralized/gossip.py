@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 from hpcai.comm.communicator import Communicator
 from hpcai.compress.codec import Codec, add_decoded
 from hpcai.core.xp import Array, namespace
-from hpcai.strategies.decentralised.replicas import DivergedReplicas
-from hpcai.strategies.decentralised.topology import TOPOLOGIES, Round, Topology
+from hpcai.strategies.decentralized.replicas import DivergedReplicas
+from hpcai.strategies.decentralized.topology import TOPOLOGIES, Round, Topology
 from hpcai.strategies.strategy import (
     PersistentArray,
     Setup,

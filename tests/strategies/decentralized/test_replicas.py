@@ -12,7 +12,7 @@ import hpcai
 from hpcai.checkpoint import format, storage
 from hpcai.errors import NonFiniteError, UsageError
 from hpcai.parallel.zero import WholeGradients
-from hpcai.strategies.decentralised.topology import TOPOLOGIES
+from hpcai.strategies.decentralized.topology import TOPOLOGIES
 from hpcai.train.checkpoints import resume
 from hpcai.train.options import compatibility, parser
 from tests.train.test_loop import final, options, train

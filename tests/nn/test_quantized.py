@@ -6,7 +6,7 @@ import pytest
 from hpcai import nn
 from hpcai.core.xp import int4
 from hpcai.errors import CheckpointError, UsageError
-from hpcai.nn import models, quantised
+from hpcai.nn import models, quantized
 
 INT8 = np.dtype(np.int8)
 
@@ -16,15 +16,15 @@ INT8 = np.dtype(np.int8)
 @pytest.mark.parametrize("shape", [(1, 1), (64, 7), (100, 33), (33, 100)])
 def test_a_weight_is_off_by_half_a_step_at_most_unless_it_is_clipped(dtype, group, axis, shape):
     weight = np.random.default_rng(0).normal(size=shape).astype(np.float32)
-    levels, scale = quantised.rounded(weight, dtype, axis, group)
+    levels, scale = quantized.quantize(weight, dtype, axis, group)
     k = shape[axis]
     assert levels.dtype == dtype
     assert levels.shape == shape
     assert scale.shape[axis] == (-(-k // group) if group else 1)
     assert scale.shape[1 - axis] == shape[1 - axis]
     whole = np.repeat(scale, group or k, axis).take(range(k), axis)
-    inside = np.abs(levels.astype(int)) < quantised.LARGEST[dtype]
-    actual = quantised.dequantise(levels, scale, group)
+    inside = np.abs(levels.astype(int)) < quantized.MAX_LEVEL[dtype]
+    actual = quantized.dequantize(levels, scale, group)
     assert (np.abs(actual - weight) <= whole * 0.5001)[inside].all()
     assert ((actual - weight) ** 2).sum() <= (whole**2 / 4).sum()
 
@@ -32,8 +32,8 @@ def test_a_weight_is_off_by_half_a_step_at_most_unless_it_is_clipped(dtype, grou
 def test_outputs_that_are_all_zero_stay_so():
     weight = np.zeros((5, 3), np.float32)
     weight[:, 1] = 1
-    levels, scale = quantised.rounded(weight, INT8, 0)
-    assert (quantised.dequantise(levels, scale) == weight).all()
+    levels, scale = quantized.quantize(weight, INT8, 0)
+    assert (quantized.dequantize(levels, scale) == weight).all()
     assert np.isfinite(scale).all()
 
 
@@ -44,7 +44,7 @@ def arrays_of(model, flat):
             name = f"{layer.name}.{key}"
             arrays[name] = x
             if key == layer.matrix:
-                arrays[name], arrays[f"{name}.scale"] = quantised.rounded(
+                arrays[name], arrays[f"{name}.scale"] = quantized.quantize(
                     x, INT8, int(layer.transposed)
                 )
                 arrays[f"{name}.inputs"] = np.array([0.05, 128], np.float32)
@@ -53,11 +53,11 @@ def arrays_of(model, flat):
 
 def test_a_quantised_model_is_close_to_the_original():
     model = models.mlp((20,), 5, models.default_loss(5), (33,))
-    flat = models.initialise(model, 0)
+    flat = models.initialize(model, 0)
     x = np.random.default_rng(1).normal(size=(9, 20)).astype(np.float32)
     expected = models.forward(model, models.per_layer(model, flat), models.caches(model), x)
     actual = models.forward(
-        model, quantised.per_layer(model, model, arrays_of(model, flat)), models.caches(model), x
+        model, quantized.per_layer(model, model, arrays_of(model, flat)), models.caches(model), x
     )
     assert 0 < np.abs(actual - expected).max() < 0.05
 
@@ -65,21 +65,21 @@ def test_a_quantised_model_is_close_to_the_original():
 @pytest.mark.parametrize("name", ["linear1.weight", "linear1.weight.scale", "linear2.bias"])
 def test_a_parameter_that_is_missing_or_of_another_shape_is_named(name):
     model = models.mlp((20,), 5, models.default_loss(5), (33,))
-    arrays = arrays_of(model, models.initialise(model, 0))
+    arrays = arrays_of(model, models.initialize(model, 0))
     for other in ({}, {name: np.ones((2, 2), arrays[name].dtype)}):
         with pytest.raises(CheckpointError, match=name.removesuffix(".scale")):
-            quantised.per_layer(
+            quantized.per_layer(
                 model, model, {key: x for key, x in arrays.items() if key != name} | other
             )
 
 
 def test_a_model_without_matrices_is_not_quantised():
     with pytest.raises(UsageError, match="the model bare has no matrix to quantize"):
-        quantised.matrices(nn.sequential("bare", nn.relu(), loss=nn.mean_squared_error()))
+        quantized.matrices(nn.sequential("bare", nn.relu(), loss=nn.mean_squared_error()))
 
 
 def test_a_matrix_whose_sums_could_overflow_int32_is_refused():
-    assert quantised.MOST * 127 * 127 < 2**31
-    assert len(quantised.matrices(nn.softmax((quantised.MOST,), 1, nn.mean_squared_error()))) == 1
+    assert quantized.MOST * 127 * 127 < 2**31
+    assert len(quantized.matrices(nn.softmax((quantized.MOST,), 1, nn.mean_squared_error()))) == 1
     with pytest.raises(UsageError, match="inputs, whose sum could overflow int32"):
-        quantised.matrices(nn.softmax((quantised.MOST + 1,), 1, nn.mean_squared_error()))
+        quantized.matrices(nn.softmax((quantized.MOST + 1,), 1, nn.mean_squared_error()))

@@ -22,9 +22,9 @@ from hpcai.errors import CheckpointError, UsageError
 from hpcai.nn import memory, models
 from hpcai.nn.layers import Layer, Multiply, Parameter, Params, buffer
 from hpcai.nn.models import Model
-from hpcai.ops.packed import GROUPS, MOST
+from hpcai.ops.packed import GROUPS, MAX_INT8_TERMS
 
-LARGEST = {np.dtype(np.int8): 127, int4: 7}
+MAX_LEVEL = {np.dtype(np.int8): 127, int4: 7}
 """The largest level of a weight. Levels are symmetric around 0."""
 
 CLIP_FRACTIONS = (np.arange(20, 10, -1) / 20).astype(np.float32)
@@ -69,10 +69,10 @@ def matrices(model: Model) -> dict[str, Layer]:
         )
     for name, layer in by_name.items():
         k = layer.parameters[layer.matrix].shape[1 if layer.transposed else 0]
-        if k > MOST:
+        if k > MAX_INT8_TERMS:
             raise UsageError(
-                f"{name} has {k:,} inputs, whose sum could overflow int32; expected {MOST:,} at "
-                "most"
+                f"{name} has {k:,} inputs, whose sum could overflow int32; expected "
+                f"{MAX_INT8_TERMS:,} at most"
             )
     return by_name
 
@@ -108,28 +108,28 @@ def forms(model: Model, form: str, group: int) -> dict[str, Form]:
     }
 
 
-def rounded(
-    weight: Array, dtype: np.dtype, axis: int, group: int = 0, narrows: bool = True
+def quantize(
+    weight: Array, dtype: np.dtype, axis: int, group: int = 0, search_clip: bool = True
 ) -> tuple[Array, Array]:
     """Return the levels and scales of a 2-D weight.
 
     Args:
         axis: the dim of a matrix's inputs.
         group: how many inputs share a scale; 0 for all.
-        narrows: search for the clipping threshold with the least error (see CLIP_FRACTIONS).
+        search_clip: search for the clipping threshold with the least error (see CLIP_FRACTIONS).
     """
     x = np.asarray(weight, np.float32)
     if axis != 0:
         x = x.T
     inputs, outputs = x.shape
     group = group or max(1, inputs)
-    max_level = np.float32(LARGEST[dtype])
+    max_level = np.float32(MAX_LEVEL[dtype])
     padding = np.zeros((-inputs % group, outputs), np.float32)
     x = np.concatenate([x, padding]).reshape(-1, group, outputs)
     absmax = np.abs(x).max(1, keepdims=True)
     best_scale = np.ones_like(absmax)
     best_error = np.full_like(absmax, np.inf)
-    fractions = CLIP_FRACTIONS if narrows else CLIP_FRACTIONS[:1]
+    fractions = CLIP_FRACTIONS if search_clip else CLIP_FRACTIONS[:1]
     for fraction in fractions:
         scale = scale_of(absmax * fraction, max_level)
         error = ((x - _levels(x, scale, max_level) * scale) ** 2).sum(1, keepdims=True)
@@ -164,7 +164,7 @@ def _levels(x: Array, scale: Array, max_level: np.floating) -> Array:
     return np.clip(np.rint(x / scale), -max_level, max_level)
 
 
-def dequantise(levels: Array, scale: Array, group: int = 0) -> Array:
+def dequantize(levels: Array, scale: Array, group: int = 0) -> Array:
     """Return the dequantized weight in f32, in the levels' shape."""
     rows = levels.reshape(-1, levels.shape[-1])
     for axis, (size, count) in enumerate(zip(rows.shape, scale.shape, strict=True)):
@@ -174,12 +174,12 @@ def dequantise(levels: Array, scale: Array, group: int = 0) -> Array:
     return (rows.astype(np.float32) * scale).reshape(levels.shape)
 
 
-def dequantise_all(arrays: Mapping[str, Array], group: int = 0) -> dict[str, Array]:
+def dequantize_all(arrays: Mapping[str, Array], group: int = 0) -> dict[str, Array]:
     """Return all parameters by name, dequantized to f32, without their scales."""
     quantized = {name for name in arrays if f"{name}.scale" in arrays}
     scale_names = {f"{name}.{key}" for name in quantized for key in ("scale", "inputs")}
     return {
-        name: dequantise(x, arrays[f"{name}.scale"], group) if name in quantized else x
+        name: dequantize(x, arrays[f"{name}.scale"], group) if name in quantized else x
         for name, x in arrays.items()
         if name not in scale_names
     }
@@ -230,7 +230,7 @@ def _load_parameter(
             k, n = levels.shape
             if scales.shape == (ceil_div(k, group), n):
                 return int4_matmul(levels, scales, group)
-    return dequantise(x, scale, group)
+    return dequantize(x, scale, group)
 
 
 def _fits(parameter: Parameter, x: Array, scale: Array | None, group: int) -> bool:
@@ -260,14 +260,14 @@ def _local_shard(
     first = rows[0] // group
     last = rows[-1] // group
     if rows[0] % group and first != last:
-        return dequantise(x, scale, group)[parameter.part].reshape(parameter.shape), None
+        return dequantize(x, scale, group)[parameter.part].reshape(parameter.shape), None
     return shard, scale[first : last + 1]
 
 
 def _scales_fit(levels: Array, scale: Array, group: int) -> bool:
     """Return whether the scales are finite and their shape fits the levels."""
     rows = levels.reshape(-1, levels.shape[-1])
-    if levels.dtype not in LARGEST or scale.ndim != 2 or not np.isfinite(scale).all():
+    if levels.dtype not in MAX_LEVEL or scale.ndim != 2 or not np.isfinite(scale).all():
         return False
     return all(
         count in (1, size, ceil_div(size, group or size))
@@ -281,12 +281,12 @@ def int8_matmul(levels: Array, scales: Array, inputs: Array) -> Multiply:
     inputs: the scale and the zero point of the rows.
     """
     k, n = levels.shape
-    packed = ops.pack_levels_into(np.empty(ops.packed_levels(k, n), np.uint8), levels)
+    packed = ops.pack_int8_into(np.empty(ops.packed_int8(k, n), np.uint8), levels)
     scale = float(inputs[0])
     zero_point = int(inputs[1])
 
     def multiply(x: Array, bias: Array | None) -> Array:
-        return ops.level_product_into(
+        return ops.int8_matmul_into(
             buffer((len(x), n), x), np.ascontiguousarray(x), packed, scales, scale, zero_point, bias
         )
 
@@ -300,7 +300,7 @@ def int4_matmul(levels: Array, scales: Array, group: int) -> Multiply:
     ops.pack_int4_into(packed, levels.astype(np.int8), scales, group)
 
     def multiply(x: Array, bias: Array | None) -> Array:
-        return ops.int4_product_into(
+        return ops.int4_matmul_into(
             buffer((len(x), n), x), np.ascontiguousarray(x), packed, group, bias
         )
 

@@ -26,8 +26,8 @@ from time import perf_counter
 import numpy as np
 
 from hpcai.errors import HpcaiError, RankFailed, StallError
-from hpcai.strategies.decentralised.messages import GossipChannel
-from hpcai.strategies.decentralised.replicas import DivergedReplicas
+from hpcai.strategies.decentralized.messages import GossipChannel
+from hpcai.strategies.decentralized.replicas import DivergedReplicas
 from hpcai.strategies.parameter_server.ledger import BatchPart
 from hpcai.strategies.strategy import (
     Role,

@@ -10,7 +10,7 @@ from hpcai.optim import optimizers, orthogonal
 from hpcai.parallel import matrices
 from hpcai.parallel.matrices import Elements, HiddenMatrix
 from hpcai.strategies.strategy import UpdateSlices
-from hpcai.strategies.wrappers.orthogonalised import split_segments
+from hpcai.strategies.wrappers.orthogonalized import split_segments
 from hpcai.train.options import parser
 from tests.train import planned
 from tests.train.test_loop import final, options, train
@@ -49,8 +49,8 @@ def test_any_mesh_gives_the_parameters_of_one_process_and_works_on_each_matrix_o
     tmp_path, text, monkeypatch
 ):
     calls = []
-    plain = orthogonal.orthogonalised
-    monkeypatch.setattr(orthogonal, "orthogonalised", lambda x: calls.append(x.shape) or plain(x))
+    plain = orthogonal.orthogonalize
+    monkeypatch.setattr(orthogonal, "orthogonalize", lambda x: calls.append(x.shape) or plain(x))
     train(1, options(tmp_path, *text, run="one"))
     alone = sorted(calls)
     assert len(alone) == 6 * 6

@@ -15,14 +15,14 @@ from hpcai.errors import NonFiniteError, UsageError
 from hpcai.optim.optimizers import Optimizer
 from hpcai.parallel.zero import WholeGradients
 from hpcai.strategies import sync_points
-from hpcai.strategies.decentralised import push_sum
-from hpcai.strategies.decentralised.messages import GossipChannel
+from hpcai.strategies.decentralized import push_sum
+from hpcai.strategies.decentralized.messages import GossipChannel
 from hpcai.train import training
 from hpcai.train.builders import parts as build
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
 from hpcai.train.planning import checks
-from tests.strategies.decentralised.test_replicas import assert_refused, own
+from tests.strategies.decentralized.test_replicas import assert_refused, own
 from tests.train.planned import load, new_replica
 from tests.train.test_loop import final, options, train
 

@@ -8,8 +8,8 @@ import pytest
 from hpcai.comm import threads
 from hpcai.core.arena import layout
 from hpcai.data import sharding
-from hpcai.strategies.decentralised.local_sgd import fragment_layout
-from hpcai.strategies.decentralised.replicas import DivergedReplicas
+from hpcai.strategies.decentralized.local_sgd import fragment_layout
+from hpcai.strategies.decentralized.replicas import DivergedReplicas
 from hpcai.strategies.strategy import get_state
 from hpcai.train.planning import from_options
 from hpcai.train.step import train_step

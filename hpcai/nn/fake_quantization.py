@@ -19,10 +19,10 @@ import numpy as np
 
 from hpcai.core.xp import Array, namespace
 from hpcai.errors import UsageError
-from hpcai.nn import quantised
+from hpcai.nn import quantized
 from hpcai.nn.layers import Cache, Layer, Params, buffer
 from hpcai.nn.models import Model
-from hpcai.nn.quantised import Form
+from hpcai.nn.quantized import Form
 
 RANGE_MOMENTUM = np.float32(0.1)
 """The weight of the latest step in the running ranges."""
@@ -58,7 +58,7 @@ class Ranges:
         self.known[...] = np.where(is_initialized, moving_average, seen)
 
 
-def quantising(model: Model, name: str | None) -> tuple[Model, Ranges | None]:
+def with_fake_quantization(model: Model, name: str | None) -> tuple[Model, Ranges | None]:
     """Return the model with fake quantization, and its input ranges (None: int4 rounds no inputs).
 
     name: the value of --quantize: "int8", "int4" or "int4:32"; None leaves the model unchanged.
@@ -69,9 +69,9 @@ def quantising(model: Model, name: str | None) -> tuple[Model, Ranges | None]:
     """
     if name is None:
         return model, None
-    form, group = quantised.form_and_group(name)
-    forms = quantised.forms(model, form, group)
-    names = tuple(quantised.matrices(model))
+    form, group = quantized.form_and_group(name)
+    forms = quantized.forms(model, form, group)
+    names = tuple(quantized.matrices(model))
     ranges = None
     if form == "int8":
         zeros = np.zeros((len(names), 2), np.float32)
@@ -96,14 +96,14 @@ def _fake_quantize_layer(layer: Layer, forms: dict[str, Form], ranges: Ranges | 
 
     def fake_quantize(params: Params) -> Params:
         return params | {
-            key: rounded_weight(params[key], form) for key, form in layer_forms.items()
+            key: fake_quantize_weight(params[key], form) for key, form in layer_forms.items()
         }
 
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         if ranges is not None and i >= 0:
             if cache.get("moment") is not None:
                 ranges.watch(i, x)
-            x, cache["inside"] = rounded_inputs(x, *ranges.known[i])
+            x, cache["inside"] = fake_quantize_inputs(x, *ranges.known[i])
         return layer.forward(fake_quantize(params), cache, x)
 
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
@@ -129,10 +129,10 @@ def _require_unsplit_groups(layer: Layer, name: str, form: Form) -> None:
         )
 
 
-def rounded_weight(weight: Array, form: Form) -> Array:
-    """Return a fake-quantized 2-D weight: the values of `quantised.rounded` without clipping."""
+def fake_quantize_weight(weight: Array, form: Form) -> Array:
+    """Return a fake-quantized 2-D weight: the values of `quantized.quantize` without clipping."""
     xp = namespace(weight)
-    max_level = np.float32(quantised.LARGEST[form.dtype])
+    max_level = np.float32(quantized.MAX_LEVEL[form.dtype])
     result = buffer(weight.shape, weight, np.float32)
     x = weight.astype(np.float32, copy=False)
     y = result
@@ -149,20 +149,20 @@ def rounded_weight(weight: Array, form: Form) -> Array:
         groups = x[span].reshape(-1, group_size, x.shape[1])
         out = y[span].reshape(-1, group_size, x.shape[1])  # a view of `result`
         absmax = xp.maximum(groups.max(1, keepdims=True), -groups.min(1, keepdims=True))
-        scale = quantised.scale_of(absmax, max_level)
+        scale = quantized.scale_of(absmax, max_level)
         xp.rint(xp.divide(groups, scale, out=out), out=out)
         xp.multiply(out, scale, out=out)
     return result.astype(weight.dtype, copy=False)
 
 
-def rounded_inputs(x: Array, below: Any, above: Any) -> tuple[Array, Array | None]:
+def fake_quantize_inputs(x: Array, below: Any, above: Any) -> tuple[Array, Array | None]:
     """Return inputs rounded to uint8 levels, and a mask of the unclipped inputs.
 
     If both bounds are 0, no range is known yet.
     """
     if not below and not above:
         return x, None
-    scale, zero_point = quantised.scale_and_zero(-float(below), float(above))
+    scale, zero_point = quantized.scale_and_zero(-float(below), float(above))
     xp = namespace(x)
     step = x.dtype.type(scale)
     levels = xp.divide(x, step, out=buffer(x.shape, x))

@@ -26,7 +26,7 @@ from hpcai.core.xp import Array, namespace
 from hpcai.optim.optimizers import Optimizer
 from hpcai.optim.optimizers import State as OptimizerState
 from hpcai.reduce.bucket import BucketReducer
-from hpcai.strategies.decentralised.replicas import DivergedReplicas
+from hpcai.strategies.decentralized.replicas import DivergedReplicas
 from hpcai.strategies.strategy import (
     PersistentArray,
     Setup,
@@ -194,7 +194,7 @@ def _persistent(state: Outer, plan: ExchangePlan) -> list[PersistentArray]:
     return [
         *arrays,
         PersistentArray("outer.sent", "replicated", state.sent),
-        PersistentArray("outer.under_way", "counter", counter=counter, put=put),
+        PersistentArray("outer.in_flight", "counter", counter=counter, put=put),
     ]
 
 

@@ -26,7 +26,7 @@ ADDED = {
 """Model options that old manifests lack, each with the value that applies to those."""
 
 
-def completed(meta: Mapping[str, Any], path: str) -> dict[str, Any]:
+def complete_manifest(meta: Mapping[str, Any], path: str) -> dict[str, Any]:
     """Return a manifest's `meta` with everything that a model needs to compute.
 
     An old manifest has only the name of its data, and not the form of its samples (`inputs`,

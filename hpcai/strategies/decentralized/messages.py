@@ -71,7 +71,7 @@ class GossipChannel:
     def progress(self) -> None:
         """Handle messages until `paused` is set, at least once. The parameters do not change."""
         while True:
-            self._handle(self._inbox.came())
+            self._handle(self._inbox.poll())
             self.comm.transport.progress()
             if self.paused.wait(POLL_S):
                 return

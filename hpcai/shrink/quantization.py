@@ -12,9 +12,9 @@ from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.errors import NonFiniteError
 from hpcai.inference.model import Restored
-from hpcai.nn import models, quantised
+from hpcai.nn import models, quantized
 from hpcai.nn.layers import Layer
-from hpcai.nn.quantised import scale_and_zero
+from hpcai.nn.quantized import scale_and_zero
 from hpcai.shrink.importance import with_input_hook
 from hpcai.shrink.shrunken import ShrinkContext, Shrunken, restore_model, samples
 
@@ -31,18 +31,18 @@ CLIP_FRACTIONS = np.arange(100, 19, -1) / 100
 
 
 def quantize(model: Shrunken, form: str, ctx: ShrinkContext) -> Shrunken:
-    """Return the model quantized to int8, or with int4 weights (see nn.quantised). Collective.
+    """Return the model quantized to int8, or with int4 weights (see nn.quantized). Collective.
 
     A model that was trained with --quantize keeps the scales of its training, unless the options
     override them.
     """
     network = restore_model(model, ctx)
     trained = model.described.trained_quantized
-    _, default_group = quantised.form_and_group(trained if trained.startswith(form) else form)
+    _, default_group = quantized.form_and_group(trained if trained.startswith(form) else form)
     group = (ctx.options["group"] or default_group) if form == "int4" else 0
-    as_trained = quantised.form_and_group(trained) == (form, group)
-    forms = quantised.forms(network.model, form, group)
-    matrices = quantised.matrices(network.model)
+    as_trained = quantized.form_and_group(trained) == (form, group)
+    forms = quantized.forms(network.model, form, group)
+    matrices = quantized.matrices(network.model)
 
     input_params: dict[str, Array] = {}
     if form == "int8":
@@ -55,7 +55,7 @@ def quantize(model: Shrunken, form: str, ctx: ShrinkContext) -> Shrunken:
     arrays = dict(model.arrays)
     for name, spec in forms.items():
         rows = model.arrays[name].reshape(models.parameters(network.model)[name].shape)
-        levels, scale = quantised.rounded(rows, *spec, narrows=not as_trained)
+        levels, scale = quantized.quantize(rows, *spec, search_clip=not as_trained)
         arrays[name] = levels.reshape(model.arrays[name].shape)
         arrays[f"{name}.scale"] = scale
     arrays |= {f"{name}.inputs": params for name, params in input_params.items()}

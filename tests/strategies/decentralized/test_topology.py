@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from hpcai.strategies.decentralised.gossip import peers
-from hpcai.strategies.decentralised.topology import TOPOLOGIES, matrix, spectral_gap
+from hpcai.strategies.decentralized.gossip import peers
+from hpcai.strategies.decentralized.topology import TOPOLOGIES, matrix, spectral_gap
 
 EVERY = range(2, 65)
 

@@ -46,7 +46,7 @@ MAX_MESSAGE_ELEMENTS = 1 << 27
 
 @dataclass
 class Orthogonalised(Wrapped):
-    """The state of `orthogonalised`.
+    """The state of `with_orthogonalized_updates`.
 
     base: the innermost state.
     comm: the ranks of this pipeline stage.
@@ -62,7 +62,7 @@ class Orthogonalised(Wrapped):
     messages: list[Message]
 
 
-def orthogonalised(
+def with_orthogonalized_updates(
     inner: Strategy, matrices: Sequence[HiddenMatrix], mu: float, weight_decay: float
 ) -> Strategy:
     """Return `inner` with steps of Muon for these matrices; `inner` updates all other arrays.
@@ -101,7 +101,7 @@ def orthogonalised(
 
         momenta = _gather_momentum(state, matrices, mu, factor)
         directions = {
-            i: orthogonal.orthogonalised(momentum.reshape(matrices[i].shape)).reshape(-1)
+            i: orthogonal.orthogonalize(momentum.reshape(matrices[i].shape)).reshape(-1)
             for i, momentum in momenta.items()
         }
 
@@ -141,7 +141,7 @@ def _gather_momentum(
             segment = state.segments[elements.matrix][elements]
             mean = buffers.optimizer["mean"][segment.state]
             grads = widen(buffers.grads[segment.grads])
-            nesterov = orthogonal.heading(mean, grads, mu, scale)
+            nesterov = orthogonal.nesterov_direction(mean, grads, mu, scale)
             if owner == source:
                 momenta[elements.matrix][elements.start : elements.stop] = nesterov
             else:
