@@ -24,6 +24,7 @@ from hpcai.core.text import counted
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import signature
 from hpcai.ops.gpu import device
+from hpcai.ops.shapes import describe_argument
 
 Payload = tuple[Array, ...]
 """The arrays that are sent: contiguous, with shapes and dtypes that depend only on n."""
@@ -112,13 +113,13 @@ def check_payload(
         if not signature.is_array(part) or part.dtype != dtype:
             raise TypeError(
                 f"a payload of {name} needs an array of {np.dtype(dtype)}{list(shape)}, got "
-                f"{signature.described(part)}"
+                f"{describe_argument(part)}"
             )
         is_aligned = namespace(part) is not np or part.flags.aligned
         if part.shape != shape or not part.flags.c_contiguous or not is_aligned:
             raise ValueError(
                 f"a payload of {name} needs a contiguous array of shape {shape}, got "
-                f"{signature.described(part)}"
+                f"{describe_argument(part)}"
             )
         if into is not None and device.overlap(part, into):
             raise ValueError(

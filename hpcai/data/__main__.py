@@ -180,7 +180,8 @@ def _description(feed: Feed) -> Iterator[str]:
     yield f"{printable(index.name)}: {counted(index.samples, 'sample')}"
     yield f"files    {index.format.name}, {counted(len(sizes), 'file')}, {format_bytes(sum(sizes))}"
     yield f"blocks   {len(index.rows):,}, the largest of {counted(int(index.rows.max()), 'sample')}"
-    yield f"memory   about {format_bytes(index.size)}; with {format_bytes(feed.memory)} a rank {held}"
+    limit = format_bytes(feed.memory)
+    yield f"memory   about {format_bytes(index.size)}; with {limit} a rank {held}"
     for column in index.columns[:LISTED]:
         yield f"column   {printable(column.name)}: {column}"
     if len(index.columns) > LISTED:

@@ -20,8 +20,8 @@ from hpcai import ops
 from hpcai.core.xp import Array, accumulation_dtype, namespace
 from hpcai.errors import UsageError
 from hpcai.nn import memory
-from hpcai.ops.shapes import HALVES
-from hpcai.ops.signature import ARRAY_TYPES, described
+from hpcai.ops.shapes import HALVES, describe_argument
+from hpcai.ops.signature import ARRAY_TYPES
 
 Cache = dict[str, Any]
 Params = dict[str, Array]
@@ -147,12 +147,14 @@ def lazy(name: str, build: Callable[[tuple[int, ...]], Sequence[Layer]]) -> Laye
 def require_sizes(name: str, minimum: int = 1, **sizes: Any) -> None:
     """Raise UsageError unless `name` is a string and all sizes are integers in [minimum, 2**31)."""
     if not isinstance(name, str):
-        raise UsageError(f"expected a layer's name as its first argument, got {described(name)}")
+        raise UsageError(
+            f"expected a layer's name as its first argument, got {describe_argument(name)}"
+        )
     for key, size in sizes.items():
         if not isinstance(size, (int, np.integer)) or not minimum <= size < 2**31:
             message = (
                 f"layer {name!r}: expected {key} to be an integer from {minimum} to below 2**31, "
-                f"got {described(size)}"
+                f"got {describe_argument(size)}"
             )
             if key == "outputs" and size is None:
                 message += "; to infer the inputs, give only outputs=N"
@@ -531,7 +533,9 @@ def dims(count: int) -> Callable[[Compute], Compute]:
             is_array = type(x) in ARRAY_TYPES or namespace(x) is not np
             if not is_array or (x.ndim != count if count else x.ndim == 0):
                 expected = count or "one or more"
-                raise TypeError(f"a layer expected an array of {expected} dims, got {described(x)}")
+                raise TypeError(
+                    f"a layer expected an array of {expected} dims, got {describe_argument(x)}"
+                )
             return compute(*args)
 
         return checked  # type: ignore[return-value]

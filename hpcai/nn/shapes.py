@@ -15,7 +15,7 @@ import numpy as np
 from hpcai.core.xp import Array, to_host
 from hpcai.errors import UsageError
 from hpcai.nn.layers import Cache, Layer
-from hpcai.ops.signature import described
+from hpcai.ops.shapes import describe_argument
 
 
 def inferred(parts: Sequence[Layer], inputs: tuple[int, ...] | None) -> list[Layer]:
@@ -27,7 +27,7 @@ def inferred(parts: Sequence[Layer], inputs: tuple[int, ...] | None) -> list[Lay
         name = next(layer.name for layer in parts if layer.build)
         raise UsageError(
             f"expected the shape of a sample, from which layer {name!r} gets its sizes, got "
-            f"{described(inputs)}; write nn.sequential(..., inputs=data.shape)"
+            f"{describe_argument(inputs)}; write nn.sequential(..., inputs=data.shape)"
         )
     x = np.zeros((1, *inputs), np.int64 if parts[0].kind == "embedding" else np.float32)
     stack = [*reversed(parts)]

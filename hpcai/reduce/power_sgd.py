@@ -26,7 +26,8 @@ from hpcai.core.xp import Array, copy_into, namespace
 from hpcai.ops import random, signature
 from hpcai.ops.gpu.device import address
 from hpcai.ops.gpu.low_rank_launches import LowRank
-from hpcai.ops.signature import described, takes
+from hpcai.ops.shapes import describe_argument
+from hpcai.ops.signature import takes
 from hpcai.reduce.reducer import Reduced, Reducer, State, in_default_float_mode
 
 ArraySpec = tuple[int, tuple[int, ...]]
@@ -168,7 +169,7 @@ def _make_adjacent(
     """Return the factors adjacent in GPU memory. They are copied only if they are not yet."""
     expected = [(shape, np.float32) for shape in shapes]
     if [(factor.shape, factor.dtype) for factor in factors] != expected:
-        got = [described(factor) for factor in factors]
+        got = [describe_argument(factor) for factor in factors]
         raise ValueError(
             f"powersgd: expected a state of f32 factors of the shapes {shapes}, got {got}; use "
             "the reducer's init"

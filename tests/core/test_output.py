@@ -13,9 +13,9 @@ from tests.command import environment
 PROGRAM = """
 import sys
 from hpcai.core import output
-from hpcai.core.output import flush, unfailing
-output.PATIENCE_S = 0.1
-with unfailing("stdout", "stderr"):
+from hpcai.core.output import flush, ignoring_write_errors
+output.WRITE_TIMEOUT_S = 0.1
+with ignoring_write_errors("stdout", "stderr"):
     for _ in range(10):
         print("out" * 5000, flush=True)
         print("err" * 5000, file=sys.stderr, flush=True)

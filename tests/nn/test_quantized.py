@@ -79,7 +79,10 @@ def test_a_model_without_matrices_is_not_quantised():
 
 
 def test_a_matrix_whose_sums_could_overflow_int32_is_refused():
-    assert quantized.MOST * 127 * 127 < 2**31
-    assert len(quantized.matrices(nn.softmax((quantized.MOST,), 1, nn.mean_squared_error()))) == 1
+    assert quantized.MAX_INT8_TERMS * 127 * 127 < 2**31
+    assert (
+        len(quantized.matrices(nn.softmax((quantized.MAX_INT8_TERMS,), 1, nn.mean_squared_error())))
+        == 1
+    )
     with pytest.raises(UsageError, match="inputs, whose sum could overflow int32"):
-        quantized.matrices(nn.softmax((quantized.MOST + 1,), 1, nn.mean_squared_error()))
+        quantized.matrices(nn.softmax((quantized.MAX_INT8_TERMS + 1,), 1, nn.mean_squared_error()))

@@ -13,7 +13,8 @@ from hpcai.compress.codec import Codec
 from hpcai.core.text import one_line
 from hpcai.core.xp import namespace, to_library
 from hpcai.errors import UsageError
-from hpcai.ops.signature import described, is_array
+from hpcai.ops.shapes import describe_argument
+from hpcai.ops.signature import is_array
 from hpcai.train.builders import user_objects
 
 PROBE_SIZE = 1000
@@ -93,4 +94,4 @@ def _describe(value: Any) -> str:
         return f"({', '.join(map(_describe, value))})"
     if is_array(value):
         return f"{namespace(value).__name__} {value.dtype}{list(value.shape)}"
-    return described(value)
+    return describe_argument(value)
