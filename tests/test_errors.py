@@ -77,9 +77,9 @@ def test_a_count_that_may_be_one_is_written_by_the_function_that_knows_the_singu
         "remarks.py: {options.zero} shards",  # a verb
         "memory_check.py: {nodes} such nodes",
         "links.py: {use.senders} ranks",
-        "training.py: {side} samples",
-        "training.py: {side} files",
-        "records.py: {form.name} shards",  # no count
+        "training.py: {split} samples",
+        "training.py: {split} files",
+        "records.py: {format_class.name} shards",  # no count
     }
     occurrences = set()
     for path in sorted((Path(__file__).parent.parent / "hpcai").rglob("*.py")):

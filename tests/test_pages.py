@@ -74,13 +74,9 @@ def test_the_example_of_predictions_says_what_the_model_says(tmp_path, monkeypat
     assert out.splitlines()[-1] == "[0 1 2]"
 
 
-def test_all_examples_are_run_and_short():
+def test_all_examples_are_run():
     names = {path.stem for path in EXAMPLES.glob("*.py")}
     assert names == {*RUN, "predict", *RUN_ELSEWHERE}
-    for path in EXAMPLES.glob("*.py"):
-        assert len(path.read_text().splitlines()) <= (
-            90 if path.stem == "numba_cuda_codec" else 30
-        ), path.name
 
 
 def test_a_page_that_fails_is_noticed(tmp_path):

@@ -28,7 +28,7 @@ def tokens(*shape):
 
 LAYERS = {
     "linear": (layers.linear("l", WIDTH, 3), f(ROWS, WIDTH)),
-    "product": (
+    "matmul": (
         layers.matmul("p", Parameter((3, WIDTH), 1.0), Parameter((3,), 1.0), transposed=True),
         f(ROWS, WIDTH),
     ),
@@ -179,7 +179,7 @@ def strided(name, *arrays):
     """What need not be contiguous: operands of products."""
     names = {
         "linear": ("x", "weight", "dy"),
-        "product": ("x", "weight", "dy"),
+        "matmul": ("x", "weight", "dy"),
         "matmul_gelu": ("x", "weight"),
         "unembedding": ("x", "token", "dy"),
         "conv2d": ("weight", "dy"),

@@ -180,9 +180,9 @@ class StubJob:
     # The values of collectives.
 
     def _make_communicator(
-        self, make: Callable[..., None], comm: Communicator, *arguments: Any
+        self, make: Callable[..., None], comm: Communicator, *arguments: Any, **keywords: Any
     ) -> None:
-        make(comm, *arguments)
+        make(comm, *arguments, **keywords)
         fast_path = comm._fast_path
 
         def with_values(kind: str, x: Array, op: str, root: int) -> int:

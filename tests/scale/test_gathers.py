@@ -12,8 +12,8 @@ PACKAGE = Path(hpcai.__file__).parent
 SEARCHED = ("train", "reduce", "parallel", "strategies", "monitor")
 
 ALLOWED = {
-    ("reduce/verify.py", "outvoted"): "only after ranks have differed",
-    ("reduce/verify.py", "cross_check"): "only after ranks have differed",
+    ("reduce/verify.py", "majority_fault"): "only after ranks have differed",
+    ("reduce/verify.py", "_gather_by_part"): "only after ranks have differed",
     ("reduce/verify.py", "_require_intact"): "only after a payload was damaged",
     ("train/guard.py", "_share_of"): "--guard has a limit of ranks",
     ("train/state/untrained.py", "_medians"): "--robust has a limit of ranks",
