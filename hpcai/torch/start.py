@@ -387,8 +387,7 @@ def keep_freed_memory() -> None:
 
     Each step frees its gradients. By default malloc returns free memory at the top of the heap to
     the system, and the next step faults it in again page by page. Without DistributedDataParallel,
-    whose buckets stay, that took a quarter of a small model's step on a virtual machine
-    (bench/results/torch.md).
+    whose buckets stay, that took a quarter of a small model's step on a virtual machine.
     """
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is not None and not any(name in os.environ for name in MALLOC_VARIABLES):
