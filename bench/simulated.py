@@ -84,7 +84,7 @@ Milliseconds of a step of GPT-2 small (124 million parameters), with the trainer
 calls as the forecast records them. Their times are SimGrid's, and in parentheses the counter's.
 **Assumed:** a node computes for {computing:.0f} ms, two thirds of that in backward, and has a spare
 core that reduces buckets meanwhile. One core codes this gradient in about 200 ms
-([compression.md](compression.md)); 10 ms stand for many cores or a GPU."""
+(`bench.compressed_step`); 10 ms stand for many cores or a GPU."""
 
 
 def algorithms_for(nbytes: int) -> list[str]:

@@ -50,14 +50,15 @@ SHARDING_ADVICE = (
 class Saved(NamedTuple):
     """The contents of a checkpoint.
 
-    step: the number of steps done.
-    parameters: arrays by name, in the model's shapes. For a LoRA run they are the merged ones. For
-        a PyTorch module with buffers, frozen parameters or extra state, `parameters.untrained` has
-        those by name.
-    optimizer: the optimizer's state, in the same shapes; for a LoRA run, that of the adapters.
-    history: a record for each epoch.
-    encoding: how the data's columns and labels became features and targets.
-    options: those options of the run that may change when it is resumed.
+    Attributes:
+        step: the number of steps done.
+        parameters: arrays by name, in the model's shapes. For a LoRA run they are the merged ones.
+            For a PyTorch module with buffers, frozen parameters or extra state,
+            `parameters.untrained` has those by name.
+        optimizer: the optimizer's state, in the same shapes; for a LoRA run, that of the adapters.
+        history: a record for each epoch.
+        encoding: how the data's columns and labels became features and targets.
+        options: those options of the run that may change when it is resumed.
     """
 
     step: int
@@ -116,13 +117,14 @@ def load(path: str | Path) -> Saved:
 class Trained:
     """A run that has ended, the same on all ranks. No method communicates.
 
-    summary: the contents of summary.json.
-    checkpoint: the path of the last checkpoint.
-    digest: the digest of that checkpoint's manifest.
-    model: the whole model.
-    data: the data set, without its samples.
-    comm: the surviving ranks. With `elastic` ranks may have failed, and the communicator given to
-        `fit` can then no longer be used.
+    Attributes:
+        summary: the contents of summary.json.
+        checkpoint: the path of the last checkpoint.
+        digest: the digest of that checkpoint's manifest.
+        model: the whole model.
+        data: the data set, without its samples.
+        comm: the surviving ranks. With `elastic` ranks may have failed, and the communicator given
+            to `fit` can then no longer be used.
     """
 
     summary: dict[str, Any] = dataclasses.field(repr=False)

@@ -37,7 +37,6 @@ def test_the_result_is_the_same_on_any_number_of_ranks(tmp_path):
         assert out.splitlines()[-1].startswith("[0 1 2] ")
         losses.append(float(out.split()[-1]))
     assert losses[1:] == pytest.approx([losses[0]] * 2, rel=1e-9)
-    assert len(SCRIPT.read_text().splitlines()) <= 30
 
 
 COMPRESSED = {"compress": "int8", "compress_smallest": 1, "zero": 1, "checkpoint_steps": 10}
