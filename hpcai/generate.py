@@ -64,6 +64,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _generate(arguments: Sequence[str] | None) -> None:
+    """Continue the prompt, or with --chat answer each question in turn. Collective."""
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="replace")  # for a terminal that lacks some characters
     comm = job.init()
@@ -75,7 +76,7 @@ def _generate(arguments: Sequence[str] | None) -> None:
     def answer(prompt: Any) -> str:
         pieces = generator.stream(
             prompt,
-            most=options.max_tokens,
+            max_tokens=options.max_tokens,
             temperature=options.temperature,
             top_k=options.top_k,
             top_p=options.top_p,

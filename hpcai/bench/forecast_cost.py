@@ -75,6 +75,7 @@ def count(recorded: RecordedCall, chosen_by: Constants) -> CallCount:
 
 @lru_cache(maxsize=1024)
 def _count(call: Call, shape: WorldShape, algorithm: str) -> CallCount:
+    """Count rank 0's schedule of a call, or its work in shared memory."""
     if algorithm == "node":
         node_bytes = counter.bytes_on_node(call.kind, call.array.nbytes)
         work = counter.Work(

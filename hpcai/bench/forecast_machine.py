@@ -96,6 +96,7 @@ def find(comm: Communicator, ranks_per_node: int, given: GivenLink) -> TargetMac
 
 
 def _tuned() -> TargetMachine:
+    """Return the machine of the nearest entry in the tuning file, else the default machine."""
     entry = cost_model.load_nearest()
     if entry is None:
         return TargetMachine(Constants(), Constants())

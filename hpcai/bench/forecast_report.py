@@ -139,6 +139,7 @@ def assumptions(forecast: StepForecast) -> list[str]:
 
 
 def _network_assumptions(forecast: StepForecast) -> list[str]:
+    """Return the report's lines on what the forecast assumes of the network."""
     if all(row.nodes == 1 for row in forecast.rows):
         return []
     machine = forecast.machine
@@ -160,6 +161,7 @@ def _network_assumptions(forecast: StepForecast) -> list[str]:
 
 
 def _node_assumptions(forecast: StepForecast) -> list[str]:
+    """Return the report's line on the assumed speed of shared memory, if a node uses it."""
     if forecast.ranks_per_node == 1:
         return []
     machine = forecast.machine
@@ -195,6 +197,7 @@ def _bullets(texts: list[str]) -> list[str]:
 
 
 def _table(rows: list[ForecastRow]) -> list[str]:
+    """Return the aligned lines of the forecast's table, header first."""
     header = [
         "nodes",
         "batch",

@@ -67,6 +67,7 @@ def _panels(results: BenchResults) -> list[Callable[[Any], None]]:
 
 
 def _draw_collective(title: str, rows: Sequence[CollectiveDuel], axes: Any) -> None:
+    """Plot the bus bandwidth of hpcai and of MPI over the sizes."""
     nbytes = [row.nbytes for row in rows]
     axes.plot(
         nbytes,
@@ -89,6 +90,7 @@ def _draw_collective(title: str, rows: Sequence[CollectiveDuel], axes: Any) -> N
 
 
 def _draw_speedups(results: BenchResults, axes: Any) -> None:
+    """Plot hpcai's speedup over the sizes, a line for each collective."""
     for kind, marker, color in zip(KINDS.values(), KIND_MARKERS, KIND_COLORS, strict=True):
         if rows := results.rows_of(kind):
             speedups = [row.speedup for row in rows]
@@ -128,6 +130,7 @@ def _draw_step(duel: StepDuel, axes: Any) -> None:
 
 
 def _draw_bars(axes: Any, mpi: SideTime, hpcai_sides: dict[str, SideTime]) -> None:
+    """Draw a horizontal bar for MPI's time, and one for each of hpcai's."""
     sides = {"MPI": mpi, **hpcai_sides}
     colors = [COLORS["MPI"]] + [COLORS["hpcai"]] * len(hpcai_sides)
     bars = axes.barh(

@@ -101,6 +101,7 @@ class BenchRun:
                 print(lines, flush=True)
 
     def _stages(self) -> list[BenchStage]:
+        """Return the requested measurements that this job's ranks and nodes allow."""
         comm = self.setting.comm
         options = self.setting.options
         stages = []

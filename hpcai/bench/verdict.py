@@ -143,6 +143,7 @@ def _who_wins(speedup: float) -> str:
 
 
 def _describe_collectives(results: BenchResults) -> Iterator[str]:
+    """Yield the verdict's sentences on collectives: the tally, and where hpcai loses."""
     rows = results.collectives
     if not rows:
         return
@@ -170,6 +171,7 @@ def _lost_spans(rows: Sequence[CollectiveDuel]) -> list[str]:
 
 
 def _describe_compression(rows: Sequence[CodecDuel]) -> Iterator[str]:
+    """Yield the verdict's sentence on whether any codec beats the uncompressed all-reduce."""
     if not rows:
         return
     size = sizes.label(rows[0].nbytes)
@@ -215,6 +217,7 @@ def _describe_omissions(results: BenchResults) -> Iterator[str]:
 
 
 def _describe_wrong_values(results: BenchResults) -> Iterator[str]:
+    """Yield the verdict's sentences on where either library gave wrong values."""
     for side, name in (("hpcai", "hpcai"), ("mpi", results.machine.mpi.library)):
         places = []
         for kind in KINDS.values():

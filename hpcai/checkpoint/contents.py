@@ -106,6 +106,7 @@ def spans_of(runs: Iterable[StoredRun]) -> tuple[ArraySpan, ...]:
 
 
 def _span(array: str, layout: int, dtype: str, runs: list[StoredRun]) -> ArraySpan:
+    """Summarize the stored runs of one array as a span for the manifest."""
     numbers = [name_and_copy(name)[1] for name in {run.array for run in runs}]
     return ArraySpan(
         array,

@@ -280,6 +280,7 @@ class CheckpointReader:
         return self._runs[shard.file]
 
     def _read_header(self, shard: Shard) -> Sequence[StoredRun]:
+        """Return the runs in a shard's header, checked against its checksum and the manifest."""
         raw = self._read_bytes(shard.file, 0, shard.header_bytes)
         if checksum(raw) != shard.header_checksum:
             raise self._broken(f"{shard.file} differs from its checksum")

@@ -188,6 +188,7 @@ def _compile_reference(
 
 
 def _type_check(names: str | list[str]) -> Check:
+    """Return the check for JSON Schema's "type": one name, or a list of names."""
     allowed = [names] if isinstance(names, str) else names
     predicates = [_TYPES[name] for name in allowed]
     expected = " or ".join(_TYPE_WORDS.get(name, name) for name in allowed)

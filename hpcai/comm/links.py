@@ -251,6 +251,7 @@ class Links:
         return Way(LinkKind.CONNECTIONS, CONNECTIONS_PACING)
 
     def _choose_link(self) -> None:
+        """Time the links between nodes, and decide on the lossless codec. Collective."""
         local_facts = Facts(
             network=host.network_id(),
             may_connect=isinstance(self._executor, NativeExecutor) and tcp_ring.may_connect(),

@@ -168,6 +168,7 @@ class SlowWork(Generic[T]):
             self._heartbeat = heartbeat
 
     def _execute(self) -> None:
+        """Run the work on this thread, and record its result or its error."""
         ident = threading.get_ident()
         try:
             _workers.add(ident)
@@ -205,6 +206,7 @@ class SlowWork(Generic[T]):
                 raise  # job.py's excepthook ends the job
 
     def _meet_until_done(self) -> None:
+        """Exchange statuses with the other ranks until no rank works any more. Collective."""
         while not self._is_interrupted():
             local = self._status()
             if not votes.any_true(self._ranks, local.working or local.failure):
@@ -223,6 +225,7 @@ class SlowWork(Generic[T]):
             self._done.wait(self._interval_s)
 
     def _status(self) -> _WorkStatus:
+        """Return this rank's status for the next exchange: done, failed, working or stalled."""
         rank = self._ranks.rank
         bytes_read = progress.bytes_read - self._bytes_before
         if self._done.is_set():

@@ -61,6 +61,7 @@ def difference(comm: Comparers, values: Mapping[str, Any]) -> str:
 def _first_difference(
     on_root: dict[str, ValueDigest], local: dict[str, ValueDigest], rank: int
 ) -> str:
+    """Describe the first value that differs from rank 0's; empty if none does."""
     for name in on_root | local:
         expected = on_root.get(name, ABSENT)
         got = local.get(name, ABSENT)

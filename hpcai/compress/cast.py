@@ -28,6 +28,7 @@ def fp16() -> Codec:
 
 
 def _cast(short_name: str) -> Codec:
+    """Return the codec that casts f32 to a 16-bit dtype."""
     dtype = DTYPES[short_name]
     name = "fp16" if short_name == "f16" else short_name
 

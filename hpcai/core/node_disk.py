@@ -117,6 +117,7 @@ def locked(path: Path, wait_s: float) -> Iterator[bool]:
 
 
 def _acquire(descriptor: int, wait_s: float) -> bool:
+    """Try to lock the file for up to `wait_s` seconds, and return whether that worked."""
     deadline = time.monotonic() + wait_s
     while True:
         try:

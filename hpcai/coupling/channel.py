@@ -535,6 +535,7 @@ class Channel:
         self._uninvited = []
 
     def _at_exit(self) -> None:
+        """Close the channel at exit. After a failure, dismiss the solvers or abort the job."""
         if os.getpid() != self._pid or self.MPI.Is_finalized():
             return
         try:

@@ -167,6 +167,7 @@ def _inspect(options: SourceOptions, comm: Communicator) -> None:
 
 
 def _description(feed: Feed) -> Iterator[str]:
+    """Yield the lines that `hpcai data inspect` prints for one split."""
     index = feed.index
     sizes = [file.size for shard in index.shards for file in shard.files]
     held = f"cached on {counted(feed.ranks.size, 'rank')}, and shuffled as a whole"
@@ -192,6 +193,7 @@ def _description(feed: Feed) -> Iterator[str]:
 
 
 def _verify(options: SourceOptions, comm: Communicator) -> None:
+    """Decode every sample, and print the broken ones. Raises: DataError if there are any."""
     from hpcai.data.loading.index import count_broken
     from hpcai.data.loading.survey import find_broken
 
@@ -217,6 +219,7 @@ def _verify(options: SourceOptions, comm: Communicator) -> None:
 
 
 def _shard(options: ShardOptions, comm: Communicator) -> None:
+    """Rewrite the source as shards or token files, and print what was written."""
     from hpcai.data.loading.survey import drop_broken
     from hpcai.data.loading.writing import write
 
@@ -249,6 +252,7 @@ def _shard(options: ShardOptions, comm: Communicator) -> None:
 
 
 def _tokenizing(options: ShardOptions, index: SourceIndex) -> Tokenizing | None:
+    """Return how `shard` turns texts into tokens; None without --tokenizer."""
     from hpcai.data.loading.writing import Tokenizing
 
     if options.tokenizer is None:

@@ -442,6 +442,7 @@ def apply_scales(x: Array, encoding: Mapping[str, Any]) -> Array:
 
 
 def _encode_labels(name: str, train: Array, test: Array, task: Task | None) -> Targets:
+    """Return the labels as classes or regression targets, after checking that both splits agree."""
     try:
         if train.dtype.kind in "US" or test.dtype.kind in "US":
             targets = _text_targets(train, test, task)

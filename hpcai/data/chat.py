@@ -379,6 +379,7 @@ class _Sandbox:
         return str(answer["text"])
 
     def _exchange(self, request: bytes) -> bytes:
+        """Send a request to the sandbox process, started if needed, and return its answer."""
         if self._process is None or self._process.poll() is not None:
             self.close()
             self._process = subprocess.Popen(

@@ -283,6 +283,8 @@ def _spellings(line: Line) -> Iterator[Line]:
 
 
 def _respell_calls(message: Fields, spell: Callable[[Any], Any], empty: str | None) -> Fields:
+    """Return the message with `spell` applied to the arguments of each tool call."""
+
     def respell(call: Any) -> Any:
         if not isinstance(call, dict):
             return call

@@ -92,6 +92,7 @@ def _answer(
 
 
 def _main() -> None:
+    """Render each request on stdin under limits of memory and processor time."""
     hard = resource.getrlimit(resource.RLIMIT_AS)[1]
     limit = MEMORY_BYTES if hard == resource.RLIM_INFINITY else min(hard, MEMORY_BYTES)
     resource.setrlimit(resource.RLIMIT_AS, (limit, limit))

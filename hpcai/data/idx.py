@@ -91,6 +91,7 @@ def files(name: str, folder: Path | None) -> list[Path]:
 
 
 def _find(name: str, file: str, folder: Path | None) -> Path:
+    """Return the path of a data set's file, compressed or not. Raises: DataError."""
     roots = [folder, DEBIAN] if folder else [DEBIAN]
     directories = [directory for root in roots for directory in (root / name, root)]
     candidates = [

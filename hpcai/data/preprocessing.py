@@ -404,6 +404,7 @@ def are_classes(values: Array, labels: int) -> bool:
 
 
 def _regression_targets(train: Array, test: Array) -> Targets:
+    """Standardize numeric labels by the mean and std of the training rows."""
     train_floats = _exact_floats(train)[:, None]
     test_floats = _exact_floats(test)[:, None]
     scale = fit_scale(train_floats)

@@ -344,6 +344,7 @@ def _compare_forms(model: DataSpec, data: DataSpec) -> _Mismatch | None:
 
 
 def _compare_inputs(model: DataSpec, data: DataSpec) -> _Mismatch | None:
+    """Compare a model's inputs with the data's: by name if both have names, else by scaling."""
     if model.inputs and data.inputs:
         return _compare_columns(model, data)
     if not model.shape or (prod(model.shape) != prod(data.shape) and not model.features):
@@ -381,6 +382,7 @@ def _describe_scaling(spec: DataSpec) -> str:
 
 
 def _compare_columns(model: DataSpec, data: DataSpec) -> _Mismatch | None:
+    """Compare the input columns by name, and then how each is encoded."""
     positions = column_positions(model.inputs, data.inputs)
     summary = (
         f"was trained on the columns {name_list(model.inputs)}, but this run has "
@@ -436,6 +438,7 @@ def _describe(parts: Sequence[Mapping[str, Any]]) -> str:
 
 
 def _compare_classes(model: DataSpec, data: DataSpec) -> _Mismatch | None:
+    """Compare the model's classes with the data's, by name and by position."""
     if not (model.classes and data.classes and (model.class_names or data.class_names)):
         return None
     expected = model.class_names or [*range(model.classes)]
@@ -465,6 +468,7 @@ def has_other_target(model: DataSpec, data: DataSpec) -> bool:
 
 
 def _compare_targets(model: DataSpec, data: DataSpec) -> _Mismatch | None:
+    """Compare the regression targets of model and data, by name and by scale."""
     if model.classes or data.classes or not model.shape:
         return None
     expected = label_columns(model.label)

@@ -110,6 +110,7 @@ def split(dataset: Dataset, validation: Validation | None) -> Dataset:
 
 
 def _split_text(dataset: Dataset, validation: Validation) -> Dataset:
+    """Hold out the end of the training text for validation."""
     n = len(dataset.x_train)
     context = dataset.context
     cut = n - round(n * validation.fraction)

@@ -224,6 +224,7 @@ def shared_memory(comm: Communicator) -> tuple[str, bool]:
 
 
 def _shared_memory_here(node: Communicator) -> tuple[str, bool]:
+    """Describe how this node's ranks share memory, and return whether that is ok."""
     if node.size == 1:
         return "one rank on the node: nothing to share", True
     if node.has_cross_memory_attach:

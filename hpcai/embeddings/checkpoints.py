@@ -124,6 +124,7 @@ class TableCheckpoints:
         return store
 
     def _checked_store(self, run_dir: str | Path, dense: Mapping[str, Array]) -> Store:
+        """Check the arguments, and open the store of the run's checkpoints."""
         if not isinstance(run_dir, (str, os.PathLike)) or not str(run_dir):
             raise UsageError(f"run_dir: expected a folder or a URL, got {short_repr(run_dir)}")
         _, folder = naming.split(str(run_dir))
@@ -138,6 +139,7 @@ class TableCheckpoints:
         return storage.open_store(f"{str(run_dir).rstrip('/')}/checkpoints")
 
     def _check_dense(self, name: Any, array: Any) -> None:
+        """Raise UsageError for a taken name, or an array of another dtype or read-only."""
         if not isinstance(name, str) or not 0 < len(name) <= 200 or name in self.shards:
             raise UsageError(f"dense: expected a name that no table has, got {short_repr(name)}")
         if not isinstance(array, np.ndarray):

@@ -304,6 +304,7 @@ class Embeddings:
         self.steps = int(state["steps"])
 
     def _require_memory(self) -> None:
+        """Raise UsageError if a node cannot hold its rows and their optimizer state. Collective."""
         copies = 1 + len(self._optimizer.init(np.zeros(1, self._dtype)))
         local_elements = sum(
             int(np.diff(self._bounds[name])[self._comm.rank]) * width
@@ -361,6 +362,7 @@ class Embeddings:
         return checked
 
     def _routed_gradient(self, name: str, ids: Array, value: Any) -> _Routed:
+        """Check a table's gradient, and arrange its rows by id for sending to their owners."""
         shape = (*ids.shape, self._shapes[name][1])
         if value is None:
             value = []

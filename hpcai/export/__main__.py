@@ -78,6 +78,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _export(arguments: Sequence[str] | None) -> str:
+    """Convert the model under a temporary name, rename it, and return the output's path."""
     args = Parser("hpcai.export", __doc__, ExportOptions).parse(arguments)
     output = Path(args.output)
     if bool(args.to) == bool(args.origin):
@@ -110,6 +111,7 @@ def _names(model: Weights) -> dict[str, str]:
 
 
 def _write(checkpoint: str, form: str, path: Path) -> None:
+    """Write a checkpoint's model to `path` in the format `form`."""
     if form == "peft":
         peft.write(checkpoint, path)
         return

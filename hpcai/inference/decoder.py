@@ -371,6 +371,7 @@ class ModelRunner:
         )
 
     def _bind_attention(self, y: Array, x: Array, branch: ResidualBranch) -> Call:
+        """Return the paged attention call of one block, bound to its buffers."""
         buffers = self._buffers
         heads = branch.heads
         rows = len(x)

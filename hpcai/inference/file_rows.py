@@ -217,6 +217,7 @@ class FileParts:
             begin = int(starts[block])
 
     def _read(self, begin: int, end: int) -> Chunk:
+        """Return the samples from `begin` to `end` as a chunk that encodes them on demand."""
         unseen = Unseen()  # filled as the samples are taken
 
         def take(index: Array) -> tuple[Array, Array | None]:

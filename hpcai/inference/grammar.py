@@ -77,6 +77,7 @@ class JsonGrammars:
         return matcher
 
     def _compile(self, schema: str) -> Any:
+        """Return a matcher that constrains tokens to the JSON schema. Raises: UsageError."""
         if not self._source or not self._end_tokens:
             raise UsageError(
                 "answers in JSON need a model with a tokenizer.json and an end-of-text token"

@@ -464,6 +464,7 @@ def _encode_targets(name: str, y: Array, encoding: dict[str, Any]) -> Array:
 def _open_matrix(
     name: str, matrix: CsrMatrix, restored: Restored, selection: RowSelection
 ) -> tuple[int, Take]:
+    """Return the number of selected sparse rows, and a function that takes rows with targets."""
     matrix.require_features(name, restored.inputs.features)
     target = _encode_targets(name, matrix.labels, restored.encoding) if selection.labelled else None
     if selection.subset == "all":
@@ -480,6 +481,7 @@ def _open_matrix(
 
 
 def _open_text(path: Path, restored: Restored, selection: RowSelection) -> PartedData:
+    """Tokenize the selected split of a text, and return its windows in parts."""
     tokenizer = load_tokenizer(restored.path, restored.inputs.classes)
     context = restored.inputs.context
     content = text.content(path)

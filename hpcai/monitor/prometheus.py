@@ -164,6 +164,7 @@ class Prometheus:
         self._metric("updated_timestamp_seconds").set(time.time())
 
     def _write(self) -> None:
+        """Write the metrics to the text file. A failure only gives one warning."""
         if self.textfile is None:
             return
         try:

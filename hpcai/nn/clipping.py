@@ -194,6 +194,7 @@ def _weighted(x: Array, weights: Array) -> Array:
 
 
 def _weighted_matmul_into(out: Array, left: Array, right: Array, weights: Array) -> Array:
+    """Write the sum of the samples' outer products, each weighted, into `out`."""
     m, n = out.shape
     if left.ndim == 2:
         ops.embed_gradients_into(

@@ -81,6 +81,7 @@ def with_fake_quantization(model: Model, name: str | None) -> tuple[Model, Range
 
 
 def _fake_quantize_layer(layer: Layer, forms: dict[str, Form], ranges: Ranges | None) -> Layer:
+    """Return the layer with its weights, and with `ranges` its inputs, fake-quantized."""
     owner = layer.shares_parameters_with or layer.name
     layer_forms = {
         key: forms[f"{owner}.{key}"] for key in layer.parameters if f"{owner}.{key}" in forms

@@ -90,6 +90,7 @@ def gpt(shape: Shape | Transformer, seed: int = 0, split: Split = WHOLE) -> Mode
 
 
 def _attention_branch(shape: Transformer, name: str, dropout, split: Split) -> tuple[Layer, ...]:
+    """Return the layers of a block's residual attention branch, for this rank's heads."""
     heads = split.share(shape.heads)
     width = shape.width
     d = shape.head_width
@@ -123,6 +124,7 @@ def _attention_branch(shape: Transformer, name: str, dropout, split: Split) -> t
 
 
 def _mlp_branch(shape: Transformer, name: str, dropout, split: Split) -> tuple[Layer, ...]:
+    """Return the layers of a block's residual MLP branch, for this rank's hidden units."""
     hidden = shape.hidden_width
     shard = split.share(hidden)
     columns = shard.stop - shard.start

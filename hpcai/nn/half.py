@@ -93,6 +93,7 @@ def _loss_in_16_bits(loss: Loss) -> Loss:
 def _with_16_bit_support(
     evaluate: Callable[..., tuple[float, int]],
 ) -> Callable[..., tuple[float, int]]:
+    """Wrap a loss that lacks 16-bit support, so that it computes in f32."""
     if takes_16_bits(evaluate):
         return evaluate
 

@@ -89,6 +89,7 @@ def _group_norm(run: LayerPass) -> dict[str, PerSample]:
 
 
 def _embedding(run: LayerPass) -> dict[str, PerSample]:
+    """Return the per-sample gradients of token and position embeddings."""
     dy = run.by_sample(run.dy)
     vocabulary = run.layer.parameters["token"].part[0]
     tokens = run.cache["x"].reshape(run.samples, -1)
@@ -110,6 +111,8 @@ def _embedding(run: LayerPass) -> dict[str, PerSample]:
 
 
 def _norm(run: LayerPass) -> dict[str, PerSample]:
+    """Return the per-sample gradients of a normalization's weight and bias."""
+
     def summed(rows: Array) -> Array:
         """Return each sample's sum.
 

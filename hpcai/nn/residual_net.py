@@ -38,6 +38,7 @@ def residual_block(name: str, outputs: int, stride: int = 1, dropout: float = 0.
 def _block(
     name: str, inputs: int, outputs: int, stride: int, after: Sequence[Layer]
 ) -> tuple[Layer, ...]:
+    """Return a pre-activation residual block, with a 1x1 shortcut if the shape changes."""
     shortcut = []
     if inputs != outputs or stride != 1:
         shortcut.append(layers.conv2d(f"{name}/shortcut", inputs, outputs, kernel=1, stride=stride))

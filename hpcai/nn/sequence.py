@@ -300,6 +300,7 @@ def seeded(layers: Sequence[Layer], seed: int) -> tuple[Layer, ...]:
 def _dropout(
     name: str, rate: float, seed: int, number: int, size: int, place: int, ndim: int
 ) -> Layer:
+    """Return a dropout layer whose mask depends on seed, step and the element's global position."""
     random.check_seed(seed)
 
     @dims(ndim)

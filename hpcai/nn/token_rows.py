@@ -38,6 +38,7 @@ def with_trained_rows(layer: Layer, frozen: Params, tokens: Sequence[int], split
 
 
 def _embedding(layer: Layer, frozen: Params, tokens: Array, vocabulary: int, split: Split) -> Layer:
+    """Return a frozen embedding that adds a trained row for each of these tokens."""
     row_of = np.full(vocabulary, -1)
     row_of[tokens] = np.arange(len(tokens))
     row_of = to_library(row_of, namespace(frozen.get("token")))
@@ -58,6 +59,7 @@ def _embedding(layer: Layer, frozen: Params, tokens: Array, vocabulary: int, spl
 
 
 def _head(layer: Layer, frozen: Params, tokens: Array, vocabulary: int, split: Split) -> Layer:
+    """Return a frozen output layer that adds the trained rows' logits for these tokens."""
     share = split.share(vocabulary)
     local = np.flatnonzero((share.start <= tokens) & (tokens < share.stop))
     columns = tokens[local] - share.start

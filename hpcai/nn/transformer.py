@@ -282,6 +282,7 @@ class Transformer:
         return min(self.kv_heads, self.hidden_width, self.tokens)
 
     def _check_gpt(self, tp: int) -> None:
+        """Raise UsageError if a gpt of this shape cannot be split over `tp` ranks."""
         if self.tokens < tp:
             raise UsageError(
                 f"expected at most tp={self.tokens}, the size of the vocabulary, got tp={tp}"
@@ -298,6 +299,7 @@ class Transformer:
                 )
 
     def _check_llama(self, tp: int) -> None:
+        """Raise UsageError if a llama of this shape cannot be split over `tp` ranks."""
         rotary(self.architecture.rope, self.head_width)
         if self.architecture.window_rope:
             rotary(self.architecture.window_rope, self.head_width)

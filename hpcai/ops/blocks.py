@@ -118,6 +118,7 @@ def add_blocks_into(
 
 
 def _decode(out: Array, scales: Array, packed: Array, form: str, weight: float, add: bool) -> Array:
+    """Decode blocks into `out` by the native kernel, or by the reference without one."""
     kernels: Any = native.kernels()
     if kernels is None:
         return codecs.decode_blocks_into(out, scales, packed, form, weight, add)

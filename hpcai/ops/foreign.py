@@ -57,6 +57,7 @@ class Borrowed:
             raise TypeError(one_line(error)) from None
 
     def _gpu_view(self, writable: bool) -> Array:
+        """Return a cupy view of the foreign GPU array, by DLPack or the CUDA array interface."""
         x = self.original
         cupy = import_cupy()
         interface = _interface_of(x)

@@ -372,6 +372,7 @@ def _require_disjoint(
 
 
 def _raise_layout_error(title: str, name: str, written: bool, x: Array) -> NoReturn:
+    """Raise the ValueError for an array that is not contiguous, aligned or writable."""
     if not x.flags.c_contiguous:
         problem = "not contiguous"
     elif not x.flags.aligned:

@@ -297,6 +297,7 @@ class _Pass:
     def _forward_stage(
         self, slot: _Slot, span: slice, x: Array, moment: BatchPosition | None, micro: MicroBatch
     ) -> Array:
+        """Run a stage's forward pass. With recomputation, keep only each group's input."""
         if self.stages.recompute is None or self.grads is None:
             return models.forward(
                 self.model, self.params, slot.caches, x, span, moment, micro.target, micro.spans
@@ -320,6 +321,7 @@ class _Pass:
         need_input_grad: bool,
         defer_weights: bool,
     ) -> Array:
+        """Run a stage's backward pass. With recomputation, first repeat each forward pass."""
         grads: Any = self.grads
         if self.stages.recompute is None:
             deferred = slot.deferred if defer_weights else None

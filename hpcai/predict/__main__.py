@@ -78,6 +78,7 @@ def main(arguments: Sequence[str] | None = None, comm: Any = None) -> int:
 
 
 def _run(comm: Communicator, arguments: Sequence[str]) -> None:
+    """Parse the options, predict, and report on rank 0. Collective."""
     options = comm.on_root(lambda: _check_options(_parser().parse(arguments)))
     began = perf_counter()
     predicted = predictions(

@@ -154,6 +154,7 @@ class PredictionJob:
         return [OutputColumn("prediction", values if values.ndim == 1 else values[:, 0])]
 
     def _class_columns(self, logits: Array) -> list[OutputColumn]:
+        """Return the predicted class, and with --top the likeliest classes and probabilities."""
         names = class_values(self.label) if "values" in self.label else None
 
         def class_column(name: str, classes: Array) -> OutputColumn:

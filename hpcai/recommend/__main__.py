@@ -130,6 +130,7 @@ def _with_defaults(options: RecommendOptions, source: ClickSource) -> RecommendO
 
 
 def _recommend(comm: Communicator, arguments: Sequence[str]) -> None:
+    """Train the tables, and print the best items of the requested users. Collective."""
     with signals.recording(SIGNALS):  # reading the ratings may take minutes
         options = comm.on_root(lambda: _parser().parse(arguments))
         source = _source(comm, options)
@@ -156,6 +157,7 @@ def _recommend(comm: Communicator, arguments: Sequence[str]) -> None:
 
 
 def _new_run(comm: Communicator, options: RecommendOptions) -> Run:
+    """Return the run that owns the folder, signals and checkpoints of these options."""
     if not options.run_dir:
         raise UsageError("--run-dir: expected a folder or a URL, got nothing")
     run = Run(
@@ -172,6 +174,7 @@ def _new_run(comm: Communicator, options: RecommendOptions) -> Run:
 
 
 def _source(comm: Communicator, options: RecommendOptions) -> ClickSource:
+    """Return the clicks: generated ones, or those from the ratings of --data."""
     if options.data is None:
         return clicks.generated(options.users or USERS, options.items or ITEMS, options.seed)
     if options.users or options.items:

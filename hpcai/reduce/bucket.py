@@ -112,6 +112,7 @@ class BucketReducer:
         self.steps += 1
 
     def _reduce_parts(self, x: Array, comm: Collectives) -> None:
+        """Average each part of a bucket in place; uncompressed if small, or in the warm-up."""
         for part in self.parts:
             values = x[part.where]
             if values.size < self.smallest or self.steps < self.warmup:

@@ -108,6 +108,7 @@ class ExactMean:
             self._add_buffer(specs, dtype, xp)
 
     def _add_buffer(self, specs: Sequence[GradientSpec], dtype: np.dtype, xp: Any) -> None:
+        """Allocate one symmetric buffer for the small arrays of this dtype, and the votes."""
         packed = {}
         for index, spec in enumerate(specs):
             size = prod(spec.shape)

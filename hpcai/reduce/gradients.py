@@ -206,6 +206,7 @@ class GradientReducer:
         return gradients
 
     def _new_mean(self, gradients: _AgreedGradients) -> ExactMean | CompressedMean:
+        """Return the exact or the compressed mean for gradients of this structure."""
         if self.compress == "none" and self._restored is None:
             return ExactMean(self.comm, gradients.specs, gradients.xp)
         settings = self._settings

@@ -87,6 +87,7 @@ def _require_limit(maker: Callable[..., Reducer], limit: float | None) -> None:
 
 
 def _clipped_mean_into(x: Array, comm: Collectives, limit: float | None) -> Array:
+    """Average `x` in place after clipping each rank's norm to `limit`, by default the median."""
     norms = np.zeros(comm.size)
     norms[comm.rank] = math.sqrt(ops.sum_of_squares(x))
     comm.allgather(norms)

@@ -112,6 +112,7 @@ def replay(comm: Communicator, compute: Callable[[int], Mapping[str, Any]]) -> M
 
 
 def _digests(arrays: Mapping[str, Any], caller: str) -> dict[str, Hashable]:
+    """Return each array's digest by its name. Raises: TypeError."""
     if not isinstance(arrays, Mapping):
         raise TypeError(
             f"{caller} expected arrays by name, such as a dict, got {type(arrays).__name__}"

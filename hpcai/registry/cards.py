@@ -90,6 +90,7 @@ def markdown(version: Version, card: dict[str, Any]) -> str:
 
 
 def _training_rows(card: dict[str, Any]) -> dict[str, str]:
+    """Return the rows of a card's table on how the model was trained."""
     mesh = ", ".join(f"{axis}={size}" for axis, size in card["mesh"].items())
     code = "unknown"
     if card["code"]:

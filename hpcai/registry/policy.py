@@ -129,6 +129,7 @@ def read(path: str) -> Policy:
 
 
 def _parse_file(path: Path) -> Policy:
+    """Read and check a policy's file. Raises: UsageError."""
     if path.stat().st_size > MAX_BYTES or not path.is_file():
         raise UsageError(f"expected a regular file of {MAX_BYTES:,} bytes at most")
     document = json.loads(path.read_bytes(), object_pairs_hook=_without_repeats)
@@ -160,6 +161,7 @@ def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _parse_user(name: str, fields: Any, folder: Path) -> dict[str, list[str]]:
+    """Return a user's checked roles and public keys. Raises: UsageError."""
     if not USER.fullmatch(name):
         raise UsageError(
             f"a user's name has letters, digits and _.@-, 80 at most; got {short_repr(name)}"

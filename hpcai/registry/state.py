@@ -151,6 +151,7 @@ class State:
         return model.versions[int(number) - 1]
 
     def _find_stage(self, name: str, stage: str) -> Version:
+        """Return a model's version in a stage. Raises: UsageError if there is none."""
         model = self.model(name)
         if stage not in STAGES:
             raise UsageError(
@@ -193,6 +194,7 @@ def apply(state: State, number: int, fields: dict[str, Any]) -> None:
 
 
 def _register(state: State, number: int, fields: dict[str, Any]) -> None:
+    """Apply a history entry that registers a version. Raises: ValueError if it does not fit."""
     model = state.models.setdefault(fields["name"], RegisteredModel())
     if fields["version"] != len(model.versions) + 1 or fields["folder"] in state.given_up:
         raise ValueError

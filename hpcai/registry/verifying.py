@@ -138,6 +138,7 @@ def verify(registry: Registry, known: str | None = None) -> str:
 
 
 def _require_head(registry: Registry, number: int, hash: str) -> None:
+    """Raise CheckpointError unless the history still has this entry with this hash."""
     if number > registry.last.number:
         length = counted(registry.last.number, "entry", "entries")
         raise CheckpointError(

@@ -43,6 +43,7 @@ def page(runs: Sequence[RunRecord]) -> str:
 
 
 def _single_run(run: RunRecord) -> str:
+    """Return the body of one run's page."""
     failures = run.of("failure")
     reason = ""
     if failures and run.state == "failed":
@@ -147,6 +148,7 @@ def _of_events(name: str, events: Sequence[dict], key: str) -> Series:
 
 
 def _budget(run: RunRecord) -> str:
+    """Return a stacked bar of where the run's time went, with its legend."""
     spent = figures.budget(run)
     total = sum(spent) or 1.0
     if figures.times_communication(run):
@@ -171,6 +173,7 @@ def _budget(run: RunRecord) -> str:
 
 
 def _machine(run: RunRecord) -> dict[str, str]:
+    """Return the known facts on the run's machine, software and energy."""
     last_start = (run.of("begin") or [{}])[-1]
     versions = ", ".join(
         f"{name} {version}" for name, version in run.summary.get("versions", {}).items()

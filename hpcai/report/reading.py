@@ -218,6 +218,7 @@ class _Column(NamedTuple):
 
 
 def _columns(records: Sequence[dict[str, Any]], wanted: Sequence[str] | None) -> dict[str, _Column]:
+    """Turn records into a column for each wanted field; None stands for all fields."""
     rows_by_name = defaultdict[str, list[int]](list)
     for row, record in enumerate(records):
         for name in wanted or record:

@@ -24,6 +24,7 @@ def text(runs: Sequence[RunRecord]) -> str:
 
 
 def _single_run(run: RunRecord) -> str:
+    """Return one run's results, curves and events as aligned lines."""
     results = figures.result(run)
     spent = figures.budget(run)
     total = sum(spent) or 1.0

@@ -108,6 +108,7 @@ def _mlp(
 
 
 def _from_model(model: models.Model, seed: int) -> Network:
+    """Wrap a model of `hpcai.nn` as an agent's network."""
     is_plain_mlp = all(
         layer.kind in ("linear", "relu") and not layer.transposed for layer in model.layers
     )

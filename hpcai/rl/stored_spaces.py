@@ -77,6 +77,7 @@ def conform(space: Any, stored: Description, where: str, has_default_bounds: boo
 def _conform_parts(
     space: Any, parts: dict[str, Description], where: str, has_default_bounds: bool
 ) -> Any:
+    """Conform each part of a Dict or Tuple space to its stored description."""
     space_keys = space.keys() if isinstance(space, Dict) else range(len(space))
     keys = {str(key): key for key in space_keys}
     if keys.keys() != parts.keys():

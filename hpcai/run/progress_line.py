@@ -84,6 +84,7 @@ class ProgressLine:
             self.is_visible = False
 
     def _parts(self, step: int, values: Mapping[str, float], rate: float, now: float) -> list[str]:
+        """Return the fields of the progress line: epoch, step, values, time left and rate."""
         assert self._first is not None
         first_step, first_time = self._first
         parts = []

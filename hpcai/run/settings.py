@@ -69,6 +69,7 @@ def validate(settings: RunSettings) -> RunSettings:
 
 
 def _check_monitoring(monitoring: Monitoring) -> None:
+    """Raise UsageError for an invalid setting of monitoring."""
     require(
         tensorboard=(monitoring.tensorboard, one_of(False, True)),
         quiet=(monitoring.quiet, one_of(False, True)),

@@ -145,6 +145,7 @@ class Sinks:
                 closing.callback(self._open.pop().close)
 
     def _built_in(self) -> list[Sink]:
+        """Return the sinks that the settings ask for: journal, Prometheus and TensorBoard."""
         folder = self._folder
         monitoring = self._monitoring
         sinks: list[Sink] = [] if folder is None else [Journal(folder / "events.jsonl")]

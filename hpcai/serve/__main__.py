@@ -26,6 +26,7 @@ def main(arguments: Sequence[str] | None = None, comm: Any = None) -> int:
 
 
 def _serve(comm: Communicator, arguments: Sequence[str]) -> None:
+    """Parse the options, check the needed packages, and serve. Collective."""
     options = comm.on_root(lambda: settings.read(arguments))
     needed = ("fastapi", "uvicorn", "prometheus_client")
     missing = [name for name in needed if find_spec(name) is None]

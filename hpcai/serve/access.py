@@ -99,6 +99,7 @@ class ClientAccess:
         self._write_audit()
 
     def _refresh_loop(self) -> None:
+        """Reread the policy and write the audit log at intervals, until the server closes."""
         waited_s = 0.0
         while not self._closed.wait(POLICY_S):
             waited_s += POLICY_S

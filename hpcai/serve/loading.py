@@ -91,6 +91,7 @@ def _load_language_model(
     version: str,
     speed: Mapping[str, Any],
 ) -> ServedModel:
+    """Return a language model's warmed-up engine, with its tokenizer and chat template."""
     engine = Engine(restored, **speed)
     _warm_up(engine, GenerationRequest((0,), min(2, engine.context), temperature=1.0, top_p=0.5))
 

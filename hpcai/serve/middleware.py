@@ -125,6 +125,7 @@ class RequestGate:
             self.count(scope.get("route"), status, time.perf_counter() - start)
 
     def _check(self, headers: dict[bytes, bytes], method: str, path: str) -> None:
+        """Check a request's key, role, encoding and length before its body is read."""
         scheme, _, token = headers.get(b"authorization", b"").strip().partition(b" ")
         token = token.strip() if scheme.lower() == b"bearer" else b""
         # All keys are compared, so that timing reveals nothing.

@@ -73,6 +73,10 @@ def _serve(
     poll_s: float,
     at_end: contextlib.ExitStack,
 ) -> None:
+    """Load the model and run the loop on all ranks.
+
+    Rank 0 also runs HTTP and watches for newer ones.
+    """
     mesh = meshes.mesh(comm, meshes.sizes(settings.mesh, comm.size))
     replica = meshes.replica_mesh(mesh)
     # Only rank 0 fills this list; a return value would be sent to the other ranks.

@@ -221,6 +221,7 @@ def _to_array(data: list[Any], tensor: InputTensor) -> Array:
 
 
 def _from_bytes(tensor: InputTensor, raw: bytes) -> Array:
+    """Return a tensor's array from its binary data. Raises: HttpError."""
     try:
         if tensor.datatype == "BYTES":
             array = np.array([*_decode_strings(raw)], object)

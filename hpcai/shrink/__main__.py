@@ -50,6 +50,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _run(comm: Communicator, argv: Sequence[str]) -> None:
+    """Parse the options, apply the methods, and print each stage on rank 0. Collective."""
     options, methods, method_options = comm.on_root(lambda: _parse(argv))
 
     def print_stage(stage: Stage) -> None:

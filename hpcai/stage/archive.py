@@ -71,6 +71,7 @@ def _pack(listed: list[StagedFile], path: Path) -> None:
 
 
 def _add(archive: tarfile.TarFile, entry: StagedFile) -> None:
+    """Add a file, a generated text, a link or a folder to the archive."""
     member = tarfile.TarInfo(entry.name)
     member.mode = 0o700
     member.mtime = int(time.time())

@@ -73,6 +73,7 @@ def stage(disk: Path, launcher: NodeLauncher | None = None) -> str:
 
 
 def _stage(disk: Path, installation: contents.Installation, launcher: NodeLauncher) -> str:
+    """Ask the nodes for the copy. If one lacks it, pack and send the archive, and ask again."""
     listed = contents.entries(installation)
     request = NodeRequest(str(disk), contents.fingerprint(listed), contents.disk_bytes(listed))
     folder = node.copies_folder(disk)
@@ -105,6 +106,7 @@ def _ask_nodes(launcher: NodeLauncher, request: NodeRequest) -> list[NodeAnswer]
 
 
 def _run(command: Sequence[str]) -> subprocess.CompletedProcess[str]:
+    """Run a command without Slurm's GPU variables, and capture its output."""
     environment = {
         name: value
         for name, value in os.environ.items()

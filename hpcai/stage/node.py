@@ -70,6 +70,7 @@ def serve(request: NodeRequest) -> NodeAnswer:
 
 
 def _check_or_unpack(request: NodeRequest) -> bool:
+    """Return whether this node has the copy, after unpacking it if the request has an archive."""
     folder = _prepare_folder(Path(request.disk))
     copy = folder / request.key
     with node_disk.locked(folder / "lock", WAIT_S) as is_locked:

@@ -134,6 +134,7 @@ def _hogwild(inputs: StrategyInputs, argument: str) -> Strategy:
 
 
 def _servers(inputs: StrategyInputs, argument: str, servers: int, pulls: str) -> Strategy:
+    """Build the parameter server strategy: synchronous, asynchronous or with bounded staleness."""
     from hpcai.strategies.parameter_server.asynchronous import asynchronous_servers
     from hpcai.strategies.parameter_server.pushes import PushCompression
     from hpcai.strategies.parameter_server.synchronous import synchronous_servers

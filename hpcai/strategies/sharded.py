@@ -110,6 +110,7 @@ def _init(
     duplicated: Sequence[slice],
     owned_at: Callable[[Setup, int], list[Piece]],
 ) -> Sharded:
+    """Allocate this rank's parameters, gradients and optimizer state for a ZeRO stage."""
     model = setup.model
     dp = setup.mesh.dp
     is_mixed = setup.storage != setup.dtype

@@ -138,6 +138,7 @@ def _is_program(words: Sequence[str]) -> bool:
 
 
 def _training(args: SubmitOptions, training: list[str]) -> _Submission:
+    """Check a training run, or each run of a sweep, and return its submission."""
     if args.log_dir:
         raise UsageError(
             "--log-dir: expected a program after --, got options of hpcai.train; give --run-dir "

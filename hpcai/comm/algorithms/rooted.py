@@ -146,6 +146,7 @@ def _gather_on_root(builder: Builder, place: Place, table: NodeTable) -> None:
 
 
 def _gather_on_other_node(builder: Builder, place: Place, table: NodeTable, root: int) -> None:
+    """Add the steps of a node without the root: its leader collects and sends to the parent."""
     part = Span(SOURCE, 0, table.part_bytes)
     route = table.route(place.node, root)
     assert route.parent is not None
@@ -197,6 +198,7 @@ def scatter(builder: Builder, layout: NodeLayout, rank: int, part_bytes: int, ro
 
 
 def _scatter_on_other_node(builder: Builder, place: Place, table: NodeTable, root: int) -> None:
+    """Add the steps of a node without the root: its leader receives and passes the parts on."""
     part = Span(ARRAY, 0, table.part_bytes)
     route = table.route(place.node, root)
     assert route.parent is not None

@@ -72,6 +72,7 @@ def allgatherv(builder: Builder, layout: NodeLayout, rank: int, lengths: Array) 
 def _allgather_by_leaders(
     builder: Builder, place: Place, lengths: Array, bounds: list[int]
 ) -> None:
+    """Add an all-gather of uneven parts in which only each node's first rank uses the network."""
     layout = place.layout
     source = Span(SOURCE, 0, int(lengths[place.rank]))
     on_node = lengths[rank_lists.as_array(layout.nodes[place.node])]

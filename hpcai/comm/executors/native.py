@@ -286,6 +286,7 @@ def _place(span: Span) -> int:
 
 
 def _rule(step: Pack) -> PackRule:
+    """Return a packing step as the rule that the native executor reads."""
     pieces, slots, unpacks = step
     return PackRule(
         whole=_place(pieces.array),
@@ -307,6 +308,7 @@ def _rule(step: Pack) -> PackRule:
 
 
 def _row(step: Send | Receive | Await | Fold | Copy | OnNode | Compare | Check) -> Row:
+    """Return a step of a schedule as a row of the native executor's table."""
     match step:
         case Send(slot, peer, span):
             return Row(SEND, _place(span), nbytes=span.nbytes, slot=slot, peer=peer)

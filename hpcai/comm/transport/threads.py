@@ -280,6 +280,7 @@ class ThreadTransport:
         return values
 
     def _meet(self) -> None:
+        """Wait for all threads of the group. Raises: RankFailed, StallError."""
         met = self.group.met
         began = time.monotonic()
         met[self.rank] += 1

@@ -247,6 +247,7 @@ def _is_any_thread_in_method() -> bool:
 
 
 def _present_state(family: list[Any]) -> dict[str, Any]:
+    """Return this rank's calls in progress and its threads' stacks, for a stall report."""
     names = {thread.ident: thread.name for thread in threading.enumerate()}
     calls = []
     stacks = []

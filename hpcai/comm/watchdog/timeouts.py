@@ -336,6 +336,7 @@ class _Warnings:
         return pause_s
 
     def _warn(self, comm: Any) -> None:
+        """Warn of the ranks that this one waits for, unless a lower rank does so."""
         late = _missing_in_memory(comm)
         if _lower_rank_arrived(self.watcher, comm, late):
             return

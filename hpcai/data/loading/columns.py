@@ -370,6 +370,7 @@ def to_stored(column: FileColumn, values: Any) -> Any:
 
 
 def _store_cells(column: FileColumn, cells: list[Any]) -> Any:
+    """Convert a column's Python values to the form in which the loader stores them."""
     if BrokenCell in map(type, cells):
         raise ValueError(next(cell.reason for cell in cells if isinstance(cell, BrokenCell)))
     if column.kind in ("object", "null"):
@@ -400,6 +401,7 @@ def objects_of(column: FileColumn, values: pa.Array) -> list[Any]:
 
 
 def _store_lists(column: FileColumn, values: pa.Array) -> pa.Array:
+    """Store each list as its bytes. A list of integers with nulls is stored as JSON."""
     elements = _unwrap(values.flatten())
     lengths = values.value_lengths().fill_null(0).to_numpy()
     ends = np.concatenate([[0], np.cumsum(lengths, dtype=np.int64)])

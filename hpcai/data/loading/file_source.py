@@ -133,6 +133,7 @@ class FileSource(SampleSource):
     def _fetch_together(
         self, step: int, division: BatchDivision, share_bounds: ShareBounds
     ) -> Decoded:
+        """Return the step's decoded batch, reading ahead while steps are consecutive."""
         epoch, start = self._position(step, division.batch)
         if self._batches is None or not start or self._next != (step, division):
             self._close()

@@ -374,6 +374,7 @@ def _distinct_in_files(column: FileColumn, rows: Rows, ids: Array) -> set[Any]:
 
 
 def _distinct_after_transforms(source: FileSource, name: str, rows: Rows, ids: Array) -> set[Any]:
+    """Return the distinct values of a column after decoding and transforming the rows."""
     values: set[Any] = set()
     step = DECODED_AT_ONCE if source.plain.media else len(ids)
     for start in range(0, len(ids), step):

@@ -180,6 +180,7 @@ class SourceIndex:
             done += 1
 
     def _require_unchanged(self, block: int, symptom: str) -> None:
+        """Check that the files behind a block have not changed since they were indexed."""
         if isinstance(self.format, ImageFolder) and not self.format.options.wants(self.format.kind):
             return  # only the names are used
         number = int(self.shard_numbers[block])

@@ -379,6 +379,7 @@ class Loader:
         return rest
 
     def _next(self) -> dict[str, Array]:
+        """Return this rank's share of the next batch, and advance the position."""
         self._batches = self._batches or self._from_position(self._share_bounds)
         try:
             decoded = next(self._batches)
@@ -399,6 +400,7 @@ class Loader:
         return sharding.shard_start(total, rank, size), sharding.shard_start(total, rank + 1, size)
 
     def _from_position(self, share_bounds: ShareBounds) -> Generator[Decoded]:
+        """Return the decoded batches from the present position to the end of the epoch."""
         stop = self.position + self._remaining()
         shares = self.feed.shares(
             self.seed,

@@ -241,6 +241,7 @@ class _PackedValue(NamedTuple):
 
 
 def _pack(value: Any) -> _PackedValue:
+    """Pickle a value, with its out-of-band buffers aligned in one byte array."""
     buffers: list[pickle.PickleBuffer] = []
     head = pickle.dumps(value, 5, buffer_callback=buffers.append)
     spans = []
@@ -348,6 +349,7 @@ def broadcast_to_nodes(
 
 
 def _broadcast_bytes_to_nodes(ranks: LoaderRanks, source: Array | None, nbytes: int) -> Array:
+    """Give all ranks rank 0's bytes, in one shared copy a node if possible. Collective."""
     shared = NodeBuffer(ranks, nbytes // len(ranks.node_ranks))
     is_writer = shared.group[0] == ranks.rank
     if shared.private_mask:

@@ -282,6 +282,7 @@ class ReadAhead:
         self._pool = ThreadPoolExecutor(max(1, threads), "hpcai-read")
 
     def _divide(self, blocks: Array) -> ReadPlan:
+        """Assign the reading of these blocks to the ranks that have the least to read so far."""
         # There is at most one task per block, so ranks with higher loads cannot get any.
         ranks = np.argsort(self._loads, kind="stable")[: len(blocks)]
         arguments = (

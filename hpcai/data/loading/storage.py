@@ -247,6 +247,8 @@ class Storage:
         return b"".join(pieces)
 
     def _read_range(self, file: DataFile, start: int, stop: int) -> bytes:
+        """Read a range of a file's bytes, retrying after transient errors."""
+
         def request() -> bytes:
             if file.is_remote:
                 with self._borrow(file.path) as (system, key):
@@ -394,6 +396,7 @@ def _found_file(path: str, status: os.stat_result, real: str) -> FoundFile:
 
 
 def _find_local(place: str) -> list[FoundFile]:
+    """Return the local files at a path, below a folder or matching a pattern, sorted."""
     resolve = functools.cache(os.path.realpath)
     found: set[FoundFile] = set()
     paths = [place] if os.path.exists(place) else glob.glob(place, recursive=True)

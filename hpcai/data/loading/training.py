@@ -109,6 +109,8 @@ def _empty_dataset(name: str, shape: tuple[int, ...], classes: int) -> Dataset:
 def _token_dataset(
     sources: Sequence[FileSource], name: str, tokens: Callable[[], Tokens]
 ) -> Dataset:
+    """Return the description of a data set of tokens, and set its sources' converters."""
+
     def describe() -> Dataset:
         tokenizer = tokens()
         first = TrainingRows(sources[0]).first
@@ -127,6 +129,7 @@ def _token_dataset(
 
 
 def _column_dataset(sources: Sequence[FileSource], options: FileOptions) -> Dataset:
+    """Fit the encoding of inputs and label on the training rows, and give it to all sources."""
     ranks = sources[0].feed.ranks
 
     def fit() -> tuple[FittedInputs, FittedLabel]:

@@ -181,6 +181,7 @@ def _write_tokens(stem: Path, column: FileColumn, rows: Rows, tokenizing: Tokeni
 
 
 def _write_parquet(stem: Path, columns: tuple[FileColumn, ...], rows: Rows) -> int:
+    """Write rows as one Parquet file, and return their number."""
     features = {column.name: feature for column in columns if (feature := _feature(column))}
     metadata = {"huggingface": json.dumps({"info": {"features": features}})} if features else None
     arrays = [_to_arrow(column, rows[column.name]) for column in columns]
@@ -327,6 +328,7 @@ def _check_round_trip(array: pa.Array, cells: list[Any]) -> pa.Array:
 
 
 def _is_same(first: Any, second: Any) -> bool:
+    """Return whether two nested values are equal in type and content. NaN equals NaN."""
     if type(first) is not type(second):
         return False
     if isinstance(first, np.ndarray):

@@ -54,6 +54,7 @@ _APOSTROPHE = "\u2019"
 
 
 def _number_pattern(decimal: str, thousands: str) -> str:
+    """Return the regex of a formatted number: sign, currency, grouped digits and unit."""
     separator = f"[{thousands}]"
     western = rf"[1-9]\d{{0,2}}(?:(?:[{thousands}'{_APOSTROPHE}]|{_SPACE})\d{{3}})+"  # 1,234,567
     indian = rf"[1-9]\d?(?:{separator}\d\d)+{separator}\d{{3}}"  # 12,34,567

@@ -177,6 +177,7 @@ def _contradicts_encoding(first: bytes, encoding: str) -> bool:
 
 
 def _open_file(path: Path, reading: TableReading) -> OpenTable:
+    """Open a table, whose format is told by its first bytes or its suffix."""
     if _is_workbook(path):
         return _open_workbook(path, reading)
     with files.opened(path) as content:
@@ -295,6 +296,7 @@ def flat_arrays(batch: Mapping[str, Array]) -> dict[str, Array]:
 def _frame_columns(
     frame: Any, only: Collection[str] | None = None
 ) -> tuple[list[str], list[Cells]]:
+    """Return the names and cells of a frame's columns, or of those named in `only`."""
     keys = list(frame.column_names if isinstance(frame, pa.Table) else frame.columns)
     by_position = getattr(frame, "iloc", None)  # only pandas allows a name twice
     folded = {name.casefold() for name in only or ()}
@@ -611,6 +613,7 @@ def _open_workbook(path: Path, reading: TableReading) -> OpenTable:
 
 
 def _read_sheet(book: Any, name: str, reading: TableReading) -> _SheetTable:
+    """Read a workbook's sheet, find its header, and score how well that fits the expected names."""
     sheet = book.get_sheet_by_name(name)
     rows = sheet.to_python()
     top_rows = []  # the first rows that are not blank, as texts

@@ -114,6 +114,7 @@ def run(arguments: TokenizerOptions, comm: Communicator) -> None:
 
 
 def _check_special_tokens(special: Sequence[str], vocab_size: int) -> None:
+    """Raise UsageError for invalid or repeated special tokens, or a vocabulary without room."""
     for token, count in Counter(special).items():
         # No word has both letters and punctuation, so no merge can spell such a token.
         has_letter = re.search("[A-Za-z0-9]", token)

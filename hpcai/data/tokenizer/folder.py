@@ -68,6 +68,7 @@ def _qwen_steps(config: Json) -> Json:
 
 
 def _llama_steps(config: Json) -> Json:
+    """Return the normalizer, pre-tokenizer and decoder of Llama's tokenizer class."""
     decoders: list[Json] = [
         {"type": "Replace", "pattern": {"String": _BLANK}, "content": " "},
         {"type": "ByteFallback"},
@@ -177,6 +178,7 @@ def read(folder: Path, names: Collection[str] = hub.COMPANION_FILES) -> dict[str
 
 
 def _resolve(folder: Path, paths: Mapping[str, Path], names: Collection[str]) -> dict[str, bytes]:
+    """Read a folder's tokenizer files, with its tokenizer class and named templates applied."""
     files = {name: path.read_bytes() for name, path in paths.items()}
     if not _is_run_folder(folder):
         try:

@@ -72,6 +72,7 @@ def content(weights: Weights, cached: bool = False) -> bytes:
 
 
 def _require_exportable(weights: Weights, cached: bool) -> None:
+    """Raise UsageError for a model that cannot be written as ONNX in this form."""
     model = weights.described.name
     if not weights.described.is_builtin:
         supported = ", ".join(name for name in table.MODELS if name != "llama")

@@ -124,6 +124,7 @@ def cached(check: Callable[[Arguments], Any], positions: Positions) -> Callable[
 
 
 def _accepted(run: Callable[..., Any], args: Arguments, positions: Positions) -> _Accepted:
+    """Record an accepted call, with the address distances at which its arrays would overlap."""
     present = [at for at in positions.arrays if args[at] is not None]
     conflicts = []
     for first, second, may_be_same in positions.disjoint:

@@ -63,6 +63,7 @@ def _exponents_at(level: int, center: int) -> Array:
 
 
 def _encode_block(block: Array) -> bytes:
+    """Return the bytes of one block: zero, coded, or raw if coding would be longer."""
     present = block != 0
     if not present.any():
         return bytes([ZERO])
@@ -124,6 +125,7 @@ class _PayloadReader:
 
 
 def _decode_block(block: Array, reader: _PayloadReader) -> None:
+    """Fill `block` from the reader. The inverse of `_encode_block`."""
     flags = int(reader.take(1)[0])
     if flags == RAW:
         block[:] = reader.take(block.nbytes).view(block.dtype)
@@ -148,6 +150,7 @@ def _decode_block(block: Array, reader: _PayloadReader) -> None:
 
 
 def _decode_exponents(count: int, center: int, reader: _PayloadReader) -> Array:
+    """Read `count` exponents. The inverse of `_encode_exponents`."""
     bits = np.unpackbits(reader.rest[: 2 * LEVELS * BLOCK // 8], bitorder="little")
     exponents = np.zeros(count, np.uint32)
     outliers = list[int]()

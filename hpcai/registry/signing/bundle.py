@@ -125,6 +125,7 @@ def statement(payload: bytes) -> SignedFiles:
 
 
 def _make_statement(files: Mapping[str, str], name: str) -> dict[str, Any]:
+    """Return the statement that is signed: each file's SHA-256, and a digest of them all."""
     resources = [
         {"name": file, "algorithm": "sha256", "digest": files[file]} for file in sorted(files)
     ]

@@ -105,6 +105,7 @@ def _checked_dtype(name: str) -> np.dtype:
 
 
 def _encode_plain(value: Any) -> Any:
+    """Return a plain value as JSON data, with a tag for each type that JSON lacks."""
     if isinstance(value, np.generic):
         array = np.asarray(value)
         return {"numpy": [arrays.dtype_name(array.dtype), array.tobytes().hex()]}

@@ -213,6 +213,8 @@ def _join_prng_key(source: Any, content: str | NewSeed, members: Members) -> Any
 
 
 def _generator_kind(generator: GeneratorType) -> StateKind:
+    """Return how the state of one library's random generator is saved and restored."""
+
     def join(source: Any, content: str | NewSeed, members: Members) -> Any:
         if isinstance(content, NewSeed):
             generator.seed(source, content.seed)

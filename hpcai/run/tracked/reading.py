@@ -225,6 +225,7 @@ class SavedState:
         return self._decode_record(first_row, self._parts.broadcast(start, stop), shared), local
 
     def _decode_record(self, row: list[int], content: Array, shared: Array) -> SavedTree:
+        """Decode one rank's record, whose arrays lie in `content` or in the shared area."""
         common = []
 
         def content_at(address: ArrayAddress) -> Array:

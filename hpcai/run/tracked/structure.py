@@ -41,6 +41,7 @@ def structure_of(tree: StateNode, name: str, axis: int | None = None) -> Structu
 def _entries(
     node: StateNode, path: str, axis: int | None, is_exported: bool
 ) -> Iterator[tuple[str, str]]:
+    """Yield the path and a description of each entry that makes up the state's structure."""
     if node.kind == ARRAY:
         yield path, f"an array of {describe_array(node.content, axis)}"
         return
@@ -173,6 +174,7 @@ class RestoreCheck:
         return current._replace(members=members)
 
     def _require_loadable(self, current: StateNode, saved: StateNode, path: str) -> None:
+        """Check that a loader or an object with parameters can take its saved state."""
         if saved.kind == LOADER:
             current.source.position_in(
                 {key: member.content for key, member in saved.members.items()}

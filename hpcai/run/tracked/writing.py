@@ -131,6 +131,7 @@ class StateLayout:
         return _consecutive_addresses(SHARED, leaves)
 
     def _add_sharded(self, leaves: Mapping[str, Array], axis: int) -> dict[str, ArrayAddress]:
+        """Place this rank's rows of sharded arrays, and return the whole arrays' addresses."""
         starts, totals = self._ranks.offsets([x.shape[axis] for x in leaves.values()])
         addresses = {}
         for (path, x), start, total in zip(leaves.items(), starts, totals, strict=True):

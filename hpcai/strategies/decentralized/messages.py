@@ -128,6 +128,7 @@ class GossipChannel:
             part.wait()
 
     def _handle(self, peers: list[int]) -> None:
+        """Act on each peer's header: an acknowledgment, its end, or parameters to receive."""
         for peer in peers:
             header = float(self._headers[peer][0])
             if header == ACK:

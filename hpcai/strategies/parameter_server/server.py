@@ -143,6 +143,7 @@ class Server:
             self.served.pushes.wait(worker, i)
 
     def _update(self, request: ServerRequest) -> None:
+        """Apply a worker's pushed gradient to the pieces that do not have it yet."""
         base = self.served.base
         for piece in self.ledger.missing(request.task, base.owned):
             state = {name: array[piece.shard] for name, array in base.buffers.optimizer.items()}

@@ -162,6 +162,7 @@ class MpiRequest:
             self._wait_long(wait)
 
     def _wait_long(self, wait: timeouts.TimedWait) -> None:
+        """Poll until the request completes: yield the core at first, then sleep between polls."""
         nap = OVERLAP_NAP_S / 16
         while not self._poll():
             waited = wait.seconds()

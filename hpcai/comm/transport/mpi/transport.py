@@ -327,6 +327,7 @@ class MpiTransport:
         return child
 
     def _split_after_exchange(self, color: int | None, key: int) -> MpiTransport | None:
+        """Split the communicator once the ranks know their groups, and check the result."""
         members, largest = splitting.find_split(self, color, key)
         group = self.comm.Get_group().Incl(list(members))
         with self.failing("a split"):

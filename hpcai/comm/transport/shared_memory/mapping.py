@@ -117,6 +117,7 @@ def _reserve_and_map(
 
 
 def _obstacle_of(error: OSError, handle: int) -> Obstacle:
+    """Explain why a file in shared memory could not be allocated, with advice."""
     file_system = os.fstatvfs(handle)
     if error.errno == errno.ENOSPC and file_system.f_blocks:
         reason = f"{FOLDER} has {format_bytes(file_system.f_blocks * file_system.f_frsize)} in all"

@@ -265,6 +265,7 @@ class Outgoing(TlsConnection):
         return True
 
     def _read_answers(self, tls: ssl.SSLSocket) -> None:
+        """Read the peer's acknowledgments, and finish the transfers that they confirm."""
         with contextlib.suppress(*BLOCKED):
             while piece := tls.read(RECORD_BYTES):
                 self.ack_buffer += piece
@@ -405,6 +406,7 @@ class Incoming(TlsConnection):
                     self.message = None
 
     def _after_header(self, count: int) -> None:
+        """Count newly read bytes of a header. Once it is complete, announce its message."""
         self.filled += count
         if self.filled < HEADER.size:
             return

@@ -237,6 +237,7 @@ class TlsNetwork:
         )
 
     def _advance(self) -> None:
+        """Serve the connections that are ready. If none is, expire idle ones."""
         ready = [
             (self._watched.get(descriptor), events)
             for descriptor, events in self._poller.poll(0, 64)
@@ -257,6 +258,7 @@ class TlsNetwork:
                 outgoing.expire(now)
 
     def _accept(self) -> None:
+        """Accept a connection. The oldest of those without a known peer makes room, if needed."""
         self._strangers = [
             stranger for stranger in self._strangers if not stranger.peer and stranger.events
         ]

@@ -192,6 +192,7 @@ class TlsRequest:
         return is_receiving or is_sending
 
     def _advance(self, wait_s: float) -> bool:
+        """Poll the network for up to `wait_s`, and return whether the transfer is complete."""
         if self._ended:
             return True
         if not self._transfer.complete:

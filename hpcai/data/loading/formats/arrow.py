@@ -203,6 +203,7 @@ class Parquet(FileFormat):
     def _scan_for_nulls(
         self, file: DataFile, footer: Any, block: int, leaves: dict[int, FileColumn]
     ) -> Iterator[str]:
+        """Read these columns of a row group, and yield the names of those that have nulls."""
         with _open(self.storage, file) as source:
             reader = open_parquet(source, metadata=footer, buffer_size=BLOCK_BYTES).reader
             try:
