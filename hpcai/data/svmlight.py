@@ -54,8 +54,9 @@ def matrix(path: Path) -> CsrMatrix:
     """
     empty = (np.zeros(0), np.zeros(0, np.int64), np.zeros(0, np.int64))
     blocks = [empty, *(_parse(path, first, block) for first, block in _blocks(path))]
-    labels, lengths, cells = map(np.concatenate, zip(*blocks, strict=True))
-    return CsrMatrix(cells, np.concatenate([[0], np.cumsum(lengths)]), labels)
+    labels, row_lengths, cells = zip(*blocks, strict=True)
+    row_starts = np.concatenate([[0], np.cumsum(np.concatenate(row_lengths))])
+    return CsrMatrix(np.concatenate(cells), row_starts, np.concatenate(labels))
 
 
 def dataset(

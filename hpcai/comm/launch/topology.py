@@ -29,10 +29,12 @@ def location(cores: Iterable[int] | None = None) -> Location:
         for folder in _SYSTEM.glob(f"cpu/cpu{min(bound)}/cache/index*")
     ]
     _, last_level = max(caches, key=lambda cache: cache[0], default=("", set[int]()))
-    numa = [number for number, node_cores in numa_nodes().items() if bound <= node_cores]
-    return Location(
-        cache=min(last_level) if bound <= last_level else None, numa=numa[0] if numa else None
-    )
+    # A cache is named by the lowest of the cores that share it.
+    cache_id = min(last_level) if bound <= last_level else None
+    for numa_node, node_cores in numa_nodes().items():
+        if bound <= node_cores:
+            return Location(cache=cache_id, numa=numa_node)
+    return Location(cache=cache_id, numa=None)
 
 
 def numa_nodes() -> dict[int, set[int]]:

@@ -131,10 +131,16 @@ def location(path: str) -> str:
     """
     if "://" not in path:
         return path
-    caches, inner_url, archive = _split_chain(path) if "::" in path else ("", path, "")
-    if archive:
-        return f"{location(archive[2:])}/{inner_url.partition('://')[2].strip('/')}".rstrip("/")
-    return caches + (inner_url.partition("?")[0] if is_http(inner_url) else inner_url)
+    caches = ""
+    inner_url = path
+    if "::" in path:  # one of fsspec's chained URLs
+        caches, inner_url, archive = _split_chain(path)
+        if archive:
+            member = inner_url.partition("://")[2].strip("/")
+            return f"{location(archive[2:])}/{member}".rstrip("/")
+    if is_http(inner_url):
+        inner_url = inner_url.partition("?")[0]
+    return caches + inner_url
 
 
 def require_within(start: int, stop: int, size: int) -> None:

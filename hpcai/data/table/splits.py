@@ -78,8 +78,10 @@ def split_rows(
     else:
         train, test = split_for_testing(rows, keys)
         held = np.arange(0)
-    if not present.all():
-        train, test, held = (side[present[side]] for side in (train, test, held))
+    if not present.all():  # keep only the rows that have a label
+        train = train[present[train]]
+        test = test[present[test]]
+        held = held[present[held]]
     if not len(train) or not len(test):
         raise DataError(
             f"{np.count_nonzero(present):,} of {len(present):,} rows have a label, too few to "

@@ -209,7 +209,8 @@ class TokenFiles(Npy):
         """Describe a .bin file: by its llm.c header, else by the option `token_dtype`."""
         magic = count = 0
         if file.size >= _HEADER_BYTES:
-            magic, _, count = struct.unpack("<3i", self.storage.read(file, 0, 12))
+            first_three_int32 = self.storage.read(file, 0, 12)
+            magic, _version, count = struct.unpack("<3i", first_three_int32)
         if magic in _MAGIC:
             dtype = np.dtype(_MAGIC[magic])
             offset = _HEADER_BYTES
