@@ -383,3 +383,10 @@ def test_an_axis_ends_at_its_ceiling_unless_values_exceed_it(values, top):
     series = chart.Series("test", np.array([1.0, 2.0]), np.array(values))
     svg = chart.chart("Test accuracy", [series], ceiling=1.0)
     assert re.findall(r'class="y">(.*?)<', svg)[-1] == top
+
+
+def test_the_accuracy_axis_of_a_perfect_run_ends_at_1():
+    epoch = {"kind": "epoch", "at": 1.0, "step": 5, "epoch": 1, "test_accuracy": 1.0}
+    run = reading.RunRecord("perfect", {}, [epoch], {})
+    (svg,) = [figure for figure in page._curves([run]) if "Test accuracy" in figure]
+    assert re.findall(r'class="y">(.*?)<', svg)[-1] == "1"
