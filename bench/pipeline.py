@@ -31,7 +31,7 @@ from hpcai.nn.models import Model
 from hpcai.parallel import schedules
 from hpcai.parallel.pipeline import MicroBatch, Pipeline, Stages
 from hpcai.parallel.schedules import Action, TimedAction
-from hpcai.parallel.zero import WholeGradients
+from hpcai.parallel.zero import FullGradients
 
 ROWS = 1024
 WIDTH = 128
@@ -96,9 +96,9 @@ def side(arguments: argparse.Namespace, comm: Communicator, name: str) -> Callab
     return run
 
 
-def weights(model: Model) -> tuple[Any, WholeGradients]:
+def weights(model: Model) -> tuple[Any, FullGradients]:
     flat = np.zeros(model.layout.size, np.float32)
-    return models.per_layer(model, flat), WholeGradients(model, flat.copy())
+    return models.per_layer(model, flat), FullGradients(model, flat.copy())
 
 
 def waiting(name: str, seconds: float) -> Layer:

@@ -88,7 +88,7 @@ def _count(call: Call, shape: WorldShape, algorithm: str) -> CallCount:
         )
         return CallCount(work, link_bytes=0, scratch_bytes=0)
     layout = shape.layout()
-    schedule = table.build(layout, 0, call, algorithm, cost_model.WHOLE_CHUNKS)
+    schedule = table.build(layout, 0, call, algorithm, cost_model.UNSEGMENTED)
     work = counter.work_of(schedule)
     senders = shape.per_node if call.kind == "alltoall" else table.rails(layout, call, algorithm)
     link_bytes = work.opening_bytes + senders * (work.sent_bytes - work.opening_bytes)

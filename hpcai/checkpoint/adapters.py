@@ -112,7 +112,7 @@ def factors(source: CheckpointReader) -> dict[str, Array]:
     """Return the whole factors of a checkpoint's adapters, by name. Raises: CheckpointError."""
     layout = arena.layout(source.described.shapes)
     flat = np.zeros(layout.size, source.dtypes["params"])
-    format.fill(flat, "params", format.whole_layout(layout), [slice(0, flat.size)], source)
+    format.fill(flat, "params", format.full_layout(layout), [slice(0, flat.size)], source)
     return arena.views(flat, layout)
 
 
@@ -123,7 +123,7 @@ def merged_array(source: CheckpointReader, name: str) -> Array:
     """
     layout = arena.layout({name: merged_model(source).shapes[name]})
     flat = np.zeros(layout.size, source.dtypes["params"])
-    fill_merged(flat, format.whole_layout(layout), [slice(0, flat.size)], source)
+    fill_merged(flat, format.full_layout(layout), [slice(0, flat.size)], source)
     return arena.views(flat, layout)[name]
 
 

@@ -57,4 +57,4 @@ def untrained_of(checkpoint: CheckpointReader) -> dict[str, Array]:
 
     Raises: CheckpointError.
     """
-    return unpack(checkpoint.whole(UNTRAINED, 0)) if UNTRAINED in checkpoint.dtypes else {}
+    return unpack(checkpoint.read_full(UNTRAINED, 0)) if UNTRAINED in checkpoint.dtypes else {}

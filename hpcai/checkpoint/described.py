@@ -12,7 +12,7 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 from hpcai.nn.models import Model
-from hpcai.nn.split import WHOLE, Split
+from hpcai.nn.split import UNSPLIT, Split
 from hpcai.nn.table import LANGUAGE, MODELS, ModelSpec
 from hpcai.nn.transformer import BYTE_TOKENS, Transformer
 
@@ -152,7 +152,7 @@ class StoredModel:
         """The description of a language model. Raises: UsageError."""
         return self.spec.transformer(self.inputs.classes)
 
-    def build(self, split: Split = WHOLE) -> Model:
+    def build(self, split: Split = UNSPLIT) -> Model:
         """Return a built-in model, without adapters. Raises: UsageError."""
         return self.spec.build(
             self.inputs.model_shape, self.inputs.classes, split, self.inputs.targets

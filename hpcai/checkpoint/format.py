@@ -239,7 +239,7 @@ class CheckpointReader:
                 found[i] = pieces
         return found
 
-    def whole(self, array: str, layout: int) -> Array:
+    def read_full(self, array: str, layout: int) -> Array:
         """Return an array that is not laid out like the parameters: its runs, joined.
 
         Raises: BrokenCheckpoint.
@@ -444,14 +444,14 @@ def content(reader: CheckpointReader) -> Checkpoint:
 
 def _joined_arrays(reader: CheckpointReader) -> dict[str, Array]:
     """Return a checkpoint's arrays in the layout of one process."""
-    layout = whole_layout(arena.layout(reader.described.shapes))
+    layout = full_layout(arena.layout(reader.described.shapes))
     arrays: dict[str, Array] = {}
     everything = [slice(0, layout.size)]
     residuals = [name for name in ("memory", "residual") if name in reader.dtypes]
     for name, dtype in reader.dtypes.items():
         if name.startswith(consistency.WITHOUT_LAYOUT):
             if len(reader.layouts) == 1:
-                arrays[name] = reader.whole(name, 0)
+                arrays[name] = reader.read_full(name, 0)
         elif name not in residuals and not name.startswith("replica."):
             arrays[name] = np.zeros(layout.size, dtype)
             fill(arrays[name], name, layout, everything, reader, partial=name == "owed")
@@ -473,7 +473,7 @@ def _residual_rows(reader: CheckpointReader, names: Sequence[str], layout: FlatL
     return rows
 
 
-def whole_layout(where: arena.Layout) -> FlatLayout:
+def full_layout(where: arena.Layout) -> FlatLayout:
     """Return the layout of a model that one rank holds whole."""
     parts = []
     for slot in where.slots:

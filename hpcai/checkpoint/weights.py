@@ -100,8 +100,8 @@ def arrays_of(reader: CheckpointReader) -> dict[str, Array]:
     """Return the whole arrays of an opened checkpoint by name. Raises: CheckpointError."""
     layout = arena.layout(adapters.merged_model(reader).shapes)
     flat = np.zeros(layout.size, reader.dtypes["params"])
-    adapters.fill_merged(flat, format.whole_layout(layout), [slice(0, flat.size)], reader)
-    levels = reader.whole("levels", 0) if "levels" in reader.dtypes else np.empty(0, np.int8)
+    adapters.fill_merged(flat, format.full_layout(layout), [slice(0, flat.size)], reader)
+    levels = reader.read_full("levels", 0) if "levels" in reader.dtypes else np.empty(0, np.int8)
     return arena.views(flat, layout) | levels_of(reader.meta, levels)
 
 
@@ -206,5 +206,5 @@ def write(weights: Weights, folder: Path) -> str:
     store = LocalStore(folder / "checkpoints")
     store.probe()
     writer = CheckpointWriter(threads.alone(), Retention(store, keep=None, warns=False))
-    manifest = Manifest("model", 0, meta, [format.whole_layout(layout)])
+    manifest = Manifest("model", 0, meta, [format.full_layout(layout)])
     return writer.save(manifest, runs, sparse=True)

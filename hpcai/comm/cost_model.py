@@ -45,7 +45,7 @@ IN_PLACE_LAPS = 0.25
 It is less than 1 because that lap would move a part of the array in place, without copies.
 """
 
-WHOLE_CHUNKS = Pacing(segment_bytes=1 << 62, depth=1)
+UNSEGMENTED = Pacing(segment_bytes=1 << 62, depth=1)
 """For counting: segments follow each other without a pause, so they add no rounds."""
 
 
@@ -89,7 +89,7 @@ def terms(algorithm: str, nbytes: int, shape: WorldShape) -> list[float]:
         return [0, 0, 0, 0, 0, 1, nbytes]
     layout = shape.layout()
     call = _f32_allreduce(nbytes)
-    work = counter.work_of(table.build(layout, 0, call, algorithm, WHOLE_CHUNKS))
+    work = counter.work_of(table.build(layout, 0, call, algorithm, UNSEGMENTED))
     rails = table.rails(layout, call, algorithm)  # they share the node's link
     return terms_of(work, rails * work.sent_bytes)
 

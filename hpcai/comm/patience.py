@@ -173,8 +173,8 @@ class SlowWork(Generic[T]):
         try:
             _workers.add(ident)
             self._value = self._work()
-        except (Exception, progress.WorkCancelled) as error:
-            if not self._is_canceled:  # a library may have wrapped WorkCancelled
+        except (Exception, progress.WorkCanceled) as error:
+            if not self._is_canceled:  # a library may have wrapped WorkCanceled
                 self._error = error
         except BaseException as error:
             self._error = error
@@ -182,7 +182,7 @@ class SlowWork(Generic[T]):
             with _scheduler.lock:
                 _scheduler.running.discard(self)
                 _workers.discard(ident)
-                progress.cancelled.discard(ident)
+                progress.canceled.discard(ident)
                 self._done.set()
 
     def _is_interrupted(self) -> bool:
@@ -193,7 +193,7 @@ class SlowWork(Generic[T]):
         with _scheduler.lock:
             if not self._done.is_set():
                 self._is_canceled = True
-                progress.cancelled.add(self._worker.ident or 0)
+                progress.canceled.add(self._worker.ident or 0)
 
     def _beat(self) -> None:
         try:

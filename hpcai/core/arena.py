@@ -60,7 +60,7 @@ def buckets(
     where: Layout,
     itemsize: int,
     bucket_bytes: int,
-    whole: Callable[[str], Hashable] = lambda name: name,
+    group_of: Callable[[str], Hashable] = lambda name: name,
 ) -> list[slice]:
     """Split the flat buffer into buckets, the last first, since backward fills it from its end.
 
@@ -71,7 +71,7 @@ def buckets(
         where: the buffer's layout.
         itemsize: the bytes of an element.
         bucket_bytes: the minimum size of every bucket but the last.
-        whole: maps the name of an array to its group; neighbors of the same group stay in one
+        group_of: maps the name of an array to its group; neighbors of the same group stay in one
             bucket.
 
     >>> buckets(layout({"a": (32,), "b": (16,), "c": (16,)}), itemsize=4, bucket_bytes=128)
@@ -79,7 +79,7 @@ def buckets(
     """
     slices = []
     stop = where.size
-    groups = [whole(slot.name) for slot in where.slots]
+    groups = [group_of(slot.name) for slot in where.slots]
     for i, slot in reversed(list(enumerate(where.slots))):
         is_full = (stop - slot.start) * itemsize >= bucket_bytes
         previous_group = groups[i - 1] if i > 0 else None

@@ -54,7 +54,7 @@ class Allowed(NamedTuple):
 OFF = Allowed(lambda value: not value)
 """Allows an option only if it is not given, or is 0, false or empty."""
 
-WHOLE_MODEL = {"tp": 1, "pp": 1}
+NO_MODEL_PARALLELISM = {"tp": 1, "pp": 1}
 """The requirement that every rank holds the whole model: no tensor or pipeline parallelism."""
 
 

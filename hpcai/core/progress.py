@@ -24,11 +24,11 @@ bytes_read = 0
 awaited: list[str] = []
 """What the threads of this process are `waiting_for`."""
 
-cancelled: set[int] = set()
+canceled: set[int] = set()
 """The threads whose work is no longer needed, since another rank has failed."""
 
 
-class WorkCancelled(BaseException):
+class WorkCanceled(BaseException):
     """Ends canceled work. It is not an Exception, which a reader would take for a broken file."""
 
 
@@ -39,8 +39,8 @@ def advance(nbytes: int = 0) -> None:
     """
     global bytes_read
     bytes_read += nbytes
-    if cancelled and threading.get_ident() in cancelled:
-        raise WorkCancelled
+    if canceled and threading.get_ident() in canceled:
+        raise WorkCanceled
 
 
 @contextlib.contextmanager

@@ -44,7 +44,9 @@ def global_batch(n: int, batch: int, seed: int, step: int, xp: Any = np) -> Arra
     return permutation[position * batch : (position + 1) * batch]
 
 
-def shard(index: Array, rank: int, size: int, grain: int = 1, shares: Sequence[int] = ()) -> Array:
+def shard(
+    index: Array, rank: int, size: int, unit_samples: int = 1, shares: Sequence[int] = ()
+) -> Array:
     """Return this rank's contiguous part of a global batch, which may be empty.
 
     Gradients are sums over samples divided by the global count, so no sample is dropped or counted
@@ -53,24 +55,26 @@ def shard(index: Array, rank: int, size: int, grain: int = 1, shares: Sequence[i
     Args:
         index: the samples of the global batch.
         rank, size: this rank, and the number of ranks.
-        grain: parts consist of units of this many samples; the last unit may be shorter.
+        unit_samples: parts consist of units of this many samples; the last unit may be shorter.
         shares: the relative lengths of the parts; by default they differ by one unit at most.
     """
-    start = shard_start(len(index), rank, size, grain, shares)
-    stop = shard_start(len(index), rank + 1, size, grain, shares)
+    start = shard_start(len(index), rank, size, unit_samples, shares)
+    stop = shard_start(len(index), rank + 1, size, unit_samples, shares)
     return index[start:stop]
 
 
-def shard_start(n: int, rank: int, size: int, grain: int = 1, shares: Sequence[int] = ()) -> int:
+def shard_start(
+    n: int, rank: int, size: int, unit_samples: int = 1, shares: Sequence[int] = ()
+) -> int:
     """Return where a rank's part starts in a global batch of n samples; see `shard`.
 
     >>> [shard_start(12, rank, 3, shares=(3, 2, 1)) for rank in range(3)]
     [0, 6, 10]
     """
-    units = (n + grain - 1) // grain  # inlined ceil_div: this runs in every step
+    units = (n + unit_samples - 1) // unit_samples  # inlined ceil_div: this runs in every step
     if shares:
-        return grain * (units * sum(shares[:rank]) // sum(shares))
-    return grain * (units * rank // size)
+        return unit_samples * (units * sum(shares[:rank]) // sum(shares))
+    return unit_samples * (units * rank // size)
 
 
 def phase(context: int, seed: int, epoch: int) -> int:

@@ -50,19 +50,19 @@ class BatchDivision(NamedTuple):
         batch: the size of a global batch.
         seed: determines the order.
         parts: the number of parts.
-        grain, shares: see sharding.shard.
+        unit_samples, shares: see sharding.shard.
     """
 
     batch: int
     seed: int
     parts: int
-    grain: int = 1
+    unit_samples: int = 1
     shares: tuple[int, ...] = ()
 
     def bounds(self, part: int, total: int) -> tuple[int, int]:
         """Return where a part starts and stops in a global batch of `total` samples."""
-        start = sharding.shard_start(total, part, self.parts, self.grain, self.shares)
-        stop = sharding.shard_start(total, part + 1, self.parts, self.grain, self.shares)
+        start = sharding.shard_start(total, part, self.parts, self.unit_samples, self.shares)
+        stop = sharding.shard_start(total, part + 1, self.parts, self.unit_samples, self.shares)
         return min(start, total), min(stop, total)
 
 
@@ -117,7 +117,7 @@ class SampleSource:
         batch = sharding.global_batch(
             len(self), division.batch, division.seed, step, namespace(buffer)
         )
-        index = sharding.shard(batch, part, division.parts, division.grain, division.shares)
+        index = sharding.shard(batch, part, division.parts, division.unit_samples, division.shares)
         x, target = self.read(index, buffer, self._phase(step, division))
         return x, target, index, len(batch)
 

@@ -88,7 +88,7 @@ class TableCheckpoints:
         runs = list(self._table_runs(layout))
         if self.comm.rank == 0:
             runs += self._other_runs(layout, dense)
-        return Capture(Manifest("embeddings", step, meta, [format.whole_layout(layout)]), runs)
+        return Capture(Manifest("embeddings", step, meta, [format.full_layout(layout)]), runs)
 
     def read(
         self, reader: CheckpointReader, dense: Mapping[str, Array]

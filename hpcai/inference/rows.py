@@ -72,7 +72,7 @@ class RowSelection(NamedTuple):
 
     Attributes:
         subset: "all", "test" or "train".
-        labelled: whether to read labels, if there are any.
+        labeled: whether to read labels, if there are any.
         folder: of data files.
         keep: the columns of a table that go into the output.
         decimal: as the option of training.
@@ -80,7 +80,7 @@ class RowSelection(NamedTuple):
     """
 
     subset: Subset = "all"
-    labelled: bool = True
+    labeled: bool = True
     folder: str | None = None
     keep: Sequence[str] = ()
     decimal: str = ""
@@ -141,13 +141,13 @@ def _open_files(
     size = _part_size(restored)
     files = ranks.on_all(
         lambda: file_rows.FileParts(
-            rows, restored, selection.labelled, selection.keep, size, by_position
+            rows, restored, selection.labeled, selection.keep, size, by_position
         )
     )
     identity = [
         spec,
         selection.subset,
-        selection.labelled,
+        selection.labeled,
         held_out.identity_of(rows.samples),
         [*files.kept],
         size,
@@ -229,7 +229,7 @@ def open_data(data: Any, restored: Restored, selection: RowSelection) -> PartedD
         )
     _require_form(kind, source.form, restored)
     file_identities = [_file_identity(path) for path in paths]
-    identity = [spec, selection.subset, selection.labelled, file_identities]
+    identity = [spec, selection.subset, selection.labeled, file_identities]
     if source.form == "table":
         files, warnings = sources.table_files(spec, folder)
         if restored.mesh.world.rank == 0:
@@ -345,7 +345,7 @@ def _open_table(source: Any, restored: Restored, selection: RowSelection) -> Par
     table = apply.Table(
         source,
         encoding,
-        selection.labelled,
+        selection.labeled,
         subset=selection.subset,
         keep=selection.keep,
         decimal=selection.decimal,
@@ -376,7 +376,7 @@ def _open_frame(frame: Any, y: Any, restored: Restored, selection: RowSelection)
 
     y: labels that are not among its columns, or the name of their column.
     """
-    if y is None or not selection.labelled or arrays.is_label_name(y, frame):
+    if y is None or not selection.labeled or arrays.is_label_name(y, frame):
         return _open_table(frame, restored, selection)
     from hpcai.data.table import formats
 
@@ -436,7 +436,7 @@ def _open_arrays(
         )
     arrays.require_scale(f"{name}: x", x, encoding["scale"], encoding)
     target = None
-    if "y" in named and selection.labelled:
+    if "y" in named and selection.labeled:
         arrays.check_pair(name, named, min_rows=0)
         target = _encode_targets(name, named["y"].reshape(-1), encoding)
     rows = arrays.flat_rows(name, "x", x)
@@ -466,7 +466,7 @@ def _open_matrix(
 ) -> tuple[int, Take]:
     """Return the number of selected sparse rows, and a function that takes rows with targets."""
     matrix.require_features(name, restored.inputs.features)
-    target = _encode_targets(name, matrix.labels, restored.encoding) if selection.labelled else None
+    target = _encode_targets(name, matrix.labels, restored.encoding) if selection.labeled else None
     if selection.subset == "all":
         selected = np.arange(len(matrix.labels))
     else:

@@ -118,7 +118,7 @@ def _fake_quantize_layer(layer: Layer, forms: dict[str, Form], ranges: Ranges | 
 def _require_unsplit_groups(layer: Layer, name: str, form: Form) -> None:
     """Raise UsageError if tensor-parallel ranks split inputs that share a scale."""
     parameter = layer.parameters[layer.matrix]
-    full_shape = parameter.whole or parameter.shape
+    full_shape = parameter.full_shape or parameter.shape
     inputs = prod(full_shape[-1:] if layer.transposed else full_shape[:-1])
     local_inputs = parameter.shape[form.axis]
     if local_inputs != inputs and (not form.group or local_inputs % form.group):

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from hpcai.nn import layers, losses, sequence
 from hpcai.nn.layers import Layer, Parameter
 from hpcai.nn.models import Model, sequential
-from hpcai.nn.split import WHOLE, Split
+from hpcai.nn.split import UNSPLIT, Split
 from hpcai.nn.transformer import Architecture, Transformer
 
 
@@ -47,7 +47,7 @@ def describe(shape: Shape | Transformer) -> Transformer:
     )
 
 
-def gpt(shape: Shape | Transformer, seed: int = 0, split: Split = WHOLE) -> Model:
+def gpt(shape: Shape | Transformer, seed: int = 0, split: Split = UNSPLIT) -> Model:
     """Return a GPT: embeddings, `layers` blocks, a final norm, and a logit for each token.
 
     A block is attention, then an MLP with GELU. Both are pre-norm residual branches.
@@ -99,14 +99,14 @@ def _attention_branch(shape: Transformer, name: str, dropout, split: Split) -> t
         (3 * local_heads * d, width),
         0.02,
         "normal",
-        whole=(3, shape.heads, d, width),
+        full_shape=(3, shape.heads, d, width),
         part=(slice(None), heads),
     )
     bias = Parameter(
         (3 * local_heads * d,),
         0.0,
         "constant",
-        whole=(3, shape.heads, d),
+        full_shape=(3, shape.heads, d),
         part=(slice(None), heads, slice(None)),
     )
     out = output_projection(shape.layers, width, split.share(shape.heads * d), shape.heads * d)

@@ -47,14 +47,14 @@ class Parameter(NamedTuple):
         scale: see `initial`.
         initial: "uniform" within +-scale, "normal" with std `scale`, "constant" with the value
             `scale`, or "given" in `values`.
-        whole: the shape of the full array, if ranks split it.
+        full_shape: the shape of the full array, if ranks split it.
         part: this rank's slices of the full array, which are then reshaped to `shape`.
     """
 
     shape: tuple[int, ...]
     scale: float
     initial: str = "uniform"
-    whole: tuple[int, ...] | None = None
+    full_shape: tuple[int, ...] | None = None
     part: tuple[slice, ...] = ()
     values: Array | None = None
 

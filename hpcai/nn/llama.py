@@ -14,7 +14,7 @@ from hpcai.nn import gpt, grouped, layers, losses, sequence
 from hpcai.nn.layers import Layer, Parameter
 from hpcai.nn.models import Model, sequential
 from hpcai.nn.rotary import rotary
-from hpcai.nn.split import WHOLE, Split
+from hpcai.nn.split import UNSPLIT, Split
 from hpcai.nn.transformer import Transformer
 
 
@@ -49,7 +49,7 @@ def describe(shape: LlamaShape | Transformer) -> Transformer:
     return Transformer.from_settings("llama", shape._asdict(), shape.tokens)
 
 
-def llama(shape: LlamaShape | Transformer, seed: int = 0, split: Split = WHOLE) -> Model:
+def llama(shape: LlamaShape | Transformer, seed: int = 0, split: Split = UNSPLIT) -> Model:
     """Return a Llama-type model: embeddings, `layers` blocks, a final norm, and the logits.
 
     A block is attention, then a gated MLP. Both are residual branches that begin with an RMSNorm.

@@ -20,7 +20,7 @@ from hpcai.errors import UsageError
 from hpcai.nn import models, token_rows
 from hpcai.nn.layers import Cache, Layer, Parameter, Params, apply_linear, buffer
 from hpcai.nn.models import Model
-from hpcai.nn.split import WHOLE, Split
+from hpcai.nn.split import UNSPLIT, Split
 
 LEFT = "lora_left"
 RIGHT = "lora_right"
@@ -79,7 +79,7 @@ def check(model: Model, adapters: Adapters) -> None:
                 f"{linear[0].name[:-1]}*, got {pattern}"
             )
     weights = [layer.parameters["weight"] for layer in linear if adapters.adapts(layer)]
-    shapes = [weight.whole or weight.shape for weight in weights]
+    shapes = [weight.full_shape or weight.shape for weight in weights]
     max_rank = max(min(prod(shape[:-1]), shape[-1]) for shape in shapes)
     if adapters.rank > max_rank:
         raise UsageError(
@@ -89,7 +89,7 @@ def check(model: Model, adapters: Adapters) -> None:
 
 
 def adapted(
-    model: Model, adapters: Adapters, frozen: Sequence[Params] | None = None, split: Split = WHOLE
+    model: Model, adapters: Adapters, frozen: Sequence[Params] | None = None, split: Split = UNSPLIT
 ) -> Model:
     """Return the model whose only parameters are those of its adapters.
 
@@ -104,10 +104,10 @@ def adapted(
     return models.sequential(model.name, *layers, loss=model.loss)
 
 
-def numbered_like(part: Model, whole: Model) -> Model:
+def numbered_like(part: Model, full_model: Model) -> Model:
     """Return a part of an adapted model, with its parameters numbered as in the whole model."""
-    numbers = dict(zip(models.parameters(whole), whole.numbers, strict=True))
-    for layer in whole.layers:
+    numbers = dict(zip(models.parameters(full_model), full_model.numbers, strict=True))
+    for layer in full_model.layers:
         owner = layer.shares_parameters_with
         if owner:
             # the last stage of a pipeline has its own copy of tied rows
@@ -141,9 +141,9 @@ def _freeze(layer: Layer, frozen: Params) -> Layer:
 def _factors(layer: Layer, rank: int) -> dict[str, Parameter]:
     """Describe a layer's factors. As in PEFT, A begins uniform in +-1/sqrt(inputs), and B as 0."""
     weight = layer.parameters["weight"]
-    *rows, columns = weight.whole or weight.shape
+    *rows, columns = weight.full_shape or weight.shape
     assert len(weight.part) <= len(rows), "ranks split matrices between rows"
-    full_shape = weight.whole and (*rows, rank)
+    full_shape = weight.full_shape and (*rows, rank)
     left = Parameter((weight.shape[0], rank), 0.0, "constant", full_shape, weight.part)
     right = Parameter((rank, columns), 0.0, "constant")
     if layer.transposed:
@@ -157,7 +157,7 @@ def _with_adapter(layer: Layer, frozen: Params, adapters: Adapters, split: Split
     A is (inputs, rank) and B is (rank, outputs). If the layer applies an activation, its backward
     must leave the gradient of the pre-activation in the cache, as "dz".
     """
-    is_split = layer.parameters["weight"].whole is not None
+    is_split = layer.parameters["weight"].full_shape is not None
 
     def a_and_b(factors: Params) -> tuple[Array, Array]:
         if layer.transposed:

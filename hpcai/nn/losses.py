@@ -12,7 +12,7 @@ from hpcai import ops
 from hpcai.core.xp import Array, accumulation_dtype, namespace, to_host, to_library
 from hpcai.errors import UsageError
 from hpcai.nn.layers import mark_16_bits
-from hpcai.nn.split import WHOLE, Split
+from hpcai.nn.split import UNSPLIT, Split
 from hpcai.ops.signature import call_converting, converting, require_indices, takes
 
 
@@ -166,7 +166,7 @@ def mean_squared_error() -> Loss:
     )
 
 
-def token_cross_entropy(split: Split = WHOLE, tokens: int = 256) -> Loss:
+def token_cross_entropy(split: Split = UNSPLIT, tokens: int = 256) -> Loss:
     """Vocabulary-parallel softmax cross-entropy: each rank has the logits of some tokens.
 
     y is (rows, tokens / split.parts), and target is (b, context). Ranks combine the rows' maxima

@@ -129,9 +129,9 @@ def parts(model: Model, spans: Sequence[slice]) -> Model:
     return sequential(model.name, *kept, loss=model.loss)._replace(numbers=tuple(numbers))
 
 
-def tied_copy_name(model: Model, whole: Model) -> str | None:
-    """Return the name of the tied parameter that `model`, a part of `whole`, copies, if any."""
-    tied = {layer.name for layer in whole.layers if layer.shares_parameters_with}
+def tied_copy_name(model: Model, full_model: Model) -> str | None:
+    """Return the name of the tied parameter that `model`, a part of `full_model`, copies."""
+    tied = {layer.name for layer in full_model.layers if layer.shares_parameters_with}
     for layer in model.layers:
         if layer.name in tied and not layer.shares_parameters_with:
             for key in layer.parameters:
@@ -267,7 +267,7 @@ def initialize(model: Model, seed: int, dtype: Any = np.float32) -> Array:
 
 
 def _initial_values(parameter: Parameter, rng: np.random.Generator) -> Array:
-    full_shape = parameter.whole or parameter.shape
+    full_shape = parameter.full_shape or parameter.shape
     if parameter.initial == "given":
         assert parameter.values is not None
         return parameter.values
@@ -286,18 +286,18 @@ def parameters(model: Model) -> dict[str, Parameter]:
 
 
 def pieces(
-    model: Model, whole: Model
+    model: Model, full_model: Model
 ) -> list[tuple[str, tuple[int, ...], list[tuple[int, int]], int]]:
-    """Locate each array of `model`, a part of `whole`, in the whole model.
+    """Locate each array of `model`, a part of `full_model`, in the whole model.
 
     Returns: for each array the whole array's name and shape, the piece's (start, stop) in each dim,
         and its offset in the flat buffer.
     """
-    by_number = dict(zip(whole.numbers, parameters(whole), strict=True))
+    by_number = dict(zip(full_model.numbers, parameters(full_model), strict=True))
     boxes = []
     specs = parameters(model).values()
     for parameter, number, slot in zip(specs, model.numbers, model.layout.slots, strict=True):
-        shape = parameter.whole or parameter.shape
+        shape = parameter.full_shape or parameter.shape
         uncut_dims = len(shape) - len(parameter.part)
         cuts = parameter.part + (ALL,) * uncut_dims
         box = [cut.indices(n)[:2] for cut, n in zip(cuts, shape, strict=True)]

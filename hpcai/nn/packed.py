@@ -31,7 +31,7 @@ from hpcai.nn.layers import (
 )
 from hpcai.nn.losses import Loss
 from hpcai.nn.models import Model
-from hpcai.nn.split import WHOLE, Split
+from hpcai.nn.split import UNSPLIT, Split
 
 ATTENTIONS: dict[str, Callable[..., Layer]] = {
     "attention": sequence.attention,
@@ -40,7 +40,7 @@ ATTENTIONS: dict[str, Callable[..., Layer]] = {
 """The attention layers by kind: (name, heads, length) -> the layer for sequences of that length."""
 
 
-def packed(model: Model, split: Split = WHOLE) -> Model:
+def packed(model: Model, split: Split = UNSPLIT) -> Model:
     """Return a language model for packed windows, with the same parameters."""
 
     def convert(layer: Layer) -> Layer:

@@ -100,7 +100,7 @@ def forms(model: Model, form: str, group: int) -> dict[str, Form]:
     rows = {
         name: Form(np.dtype(np.int8), 1)
         for name, parameter in models.parameters(model).items()
-        if len(parameter.whole or parameter.shape) == 2
+        if len(parameter.full_shape or parameter.shape) == 2
     }
     dtype = int4 if form == "int4" else np.dtype(np.int8)
     return rows | {
@@ -186,7 +186,7 @@ def dequantize_all(arrays: Mapping[str, Array], group: int = 0) -> dict[str, Arr
 
 
 def per_layer(
-    model: Model, whole: Model, arrays: Mapping[str, Array], group: int = 0
+    model: Model, full_model: Model, arrays: Mapping[str, Array], group: int = 0
 ) -> list[Params]:
     """Return each layer's parameters by their names in the layer, ready for forward.
 
@@ -197,7 +197,7 @@ def per_layer(
         arrays: of the whole model.
     Raises: CheckpointError if the arrays do not fit the model.
     """
-    stored_names = [name for name, *_ in models.pieces(model, whole)]
+    stored_names = [name for name, *_ in models.pieces(model, full_model)]
     names = dict(zip(models.parameters(model), stored_names, strict=True))
     params: list[Params] = []
     for layer in model.layers:
@@ -235,7 +235,7 @@ def _load_parameter(
 
 def _fits(parameter: Parameter, x: Array, scale: Array | None, group: int) -> bool:
     """Return whether a stored array, with its scales if it is quantized, can be this parameter."""
-    if x.shape != (parameter.whole or parameter.shape):
+    if x.shape != (parameter.full_shape or parameter.shape):
         return False
     if scale is None:
         return x.dtype.kind == "f"

@@ -30,7 +30,7 @@ from hpcai.nn.layers import (
     lazy,
     supports_16_bits,
 )
-from hpcai.nn.split import WHOLE, Split
+from hpcai.nn.split import UNSPLIT, Split
 from hpcai.ops import random
 from hpcai.ops.signature import converting, takes
 
@@ -56,7 +56,7 @@ def embedding(
     width: int,
     context: int,
     std: float = 0.02,
-    split: Split = WHOLE,
+    split: Split = UNSPLIT,
     positions: int | None = None,
 ) -> Layer:
     """y[i] = token[x[i]] + position[i modulo context].
@@ -77,7 +77,7 @@ def embedding(
             (vocabulary.stop - vocabulary.start, width),
             std,
             "normal",
-            whole=(tokens, width),
+            full_shape=(tokens, width),
             part=(vocabulary,),
         ),
     }
@@ -116,7 +116,7 @@ def unembedding(
     width: int,
     tied_to: str | None = None,
     std: float = 0.02,
-    split: Split = WHOLE,
+    split: Split = UNSPLIT,
 ) -> Layer:
     """y = x token^T: a logit for each token. x: (rows, width); y: (rows, tokens / split.parts).
 
@@ -128,7 +128,7 @@ def unembedding(
         (vocabulary.stop - vocabulary.start, width),
         std,
         "normal",
-        whole=(tokens, width),
+        full_shape=(tokens, width),
         part=(vocabulary,),
     )
 
@@ -162,7 +162,7 @@ def norm(
     name: str,
     width: int,
     kind: str = "layer",
-    split: Split = WHOLE,
+    split: Split = UNSPLIT,
     epsilon: float = 1e-5,
     offset: float = 0.0,
 ) -> Layer:
@@ -253,7 +253,7 @@ def dropout(
     number: int | None = None,
     context: int | None = None,
     width: int | None = None,
-    split: Split = WHOLE,
+    split: Split = UNSPLIT,
 ) -> Layer:
     """In training, zero each element with probability `rate` and divide the others by 1 - rate.
 

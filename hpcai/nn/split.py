@@ -1,6 +1,6 @@
 """A layer's view of tensor parallelism: its part, and the operations that combine the parts.
 
-hpcai/nn does not use communicators: parallel/tensor.py makes a Split from one. WHOLE is the Split
+hpcai/nn does not use communicators: parallel/tensor.py makes a Split from one. UNSPLIT is the Split
 of a layer on a single rank.
 """
 
@@ -35,7 +35,7 @@ class Split(NamedTuple):
         return slice(self.place * n // self.parts, (self.place + 1) * n // self.parts)
 
 
-WHOLE = Split(
+UNSPLIT = Split(
     place=0,
     parts=1,
     gather=lambda name: (),

@@ -18,7 +18,7 @@ from hpcai.core.choices import Allowed, Choice, because
 from hpcai.nn import gpt, llama, models, residual_net, sparse
 from hpcai.nn.losses import Loss
 from hpcai.nn.models import Model
-from hpcai.nn.split import WHOLE, Split
+from hpcai.nn.split import UNSPLIT, Split
 from hpcai.nn.transformer import BYTE_TOKENS, Family, Transformer
 
 Inputs = tuple[int, ...]
@@ -182,7 +182,9 @@ class ModelSpec(NamedTuple):
         assert self.is_language, self.name
         return Transformer.from_settings(cast(Family, self.name), self.settings, tokens)
 
-    def build(self, inputs: Inputs, classes: int, split: Split = WHOLE, targets: int = 1) -> Model:
+    def build(
+        self, inputs: Inputs, classes: int, split: Split = UNSPLIT, targets: int = 1
+    ) -> Model:
         """Return the model for samples of shape `inputs`.
 
         classes: their number; 0 for a regression of `targets` numbers.
@@ -197,7 +199,7 @@ class ModelSpec(NamedTuple):
 
 
 def build(
-    options: Any, inputs: Inputs, classes: int, split: Split = WHOLE, targets: int = 1
+    options: Any, inputs: Inputs, classes: int, split: Split = UNSPLIT, targets: int = 1
 ) -> Model:
     """Return the model that `options.model` names; see ModelSpec. Raises: UsageError."""
     return ModelSpec.from_options(options).build(inputs, classes, split, targets)

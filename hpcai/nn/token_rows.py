@@ -30,7 +30,7 @@ def with_trained_rows(layer: Layer, frozen: Params, tokens: Sequence[int], split
     A tied head stays tied.
     """
     matrix = layer.parameters["token"]
-    vocabulary, width = matrix.whole or matrix.shape
+    vocabulary, width = matrix.full_shape or matrix.shape
     convert = _embedding if layer.kind == "embedding" else _head
     converted = convert(layer, frozen, np.array(tokens), vocabulary, split)
     rows = Parameter((len(tokens), width), 0.0, "constant")

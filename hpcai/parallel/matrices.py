@@ -44,20 +44,20 @@ class Message(NamedTuple):
     to: int
 
 
-def hidden(model: Model, whole: Model) -> list[HiddenMatrix]:
-    """Return the matrices of `model`, a part of `whole`, without the input and output layers.
+def hidden(model: Model, full_model: Model) -> list[HiddenMatrix]:
+    """Return the matrices of `model`, a part of `full_model`, without the input and output layers.
 
     An array of more than two dims is one matrix for each entry of its first dim, as attention has
     for queries, keys and values. Its middle dims are the rows.
     """
-    trained = [layer.name for layer in whole.layers if layer.parameters]
+    trained = [layer.name for layer in full_model.layers if layer.parameters]
     first_and_last = trained[:1] + trained[-1:]
     matrices = list[HiddenMatrix]()
     for slot, parameter in zip(model.layout.slots, models.parameters(model).values(), strict=True):
         layer_name = slot.name.rpartition(".")[0]
         if len(slot.shape) != 2 or layer_name in first_and_last:
             continue
-        shape = parameter.whole or parameter.shape
+        shape = parameter.full_shape or parameter.shape
         part = parameter.part
         assert len(part) < len(shape), "ranks split matrices between rows"
         count = shape[0] if len(shape) > 2 else 1

@@ -194,12 +194,12 @@ class TiedParameter(NamedTuple):
     where: slice
 
 
-def tied_parameter(model: Model, whole: Model, mesh: Mesh) -> TiedParameter | None:
+def tied_parameter(model: Model, full_model: Model, mesh: Mesh) -> TiedParameter | None:
     """Return the parameter that the first and the last stage share; None on other ranks.
 
     Collective.
     """
-    owners = (layer.shares_parameters_with for layer in whole.layers)
+    owners = (layer.shares_parameters_with for layer in full_model.layers)
     owner = next(filter(None, owners), None)
     if owner is None or mesh.pp.size == 1:
         return None
@@ -207,7 +207,7 @@ def tied_parameter(model: Model, whole: Model, mesh: Mesh) -> TiedParameter | No
     comm = mesh.pp.split(0 if is_first_or_last else None)
     if comm is None:
         return None
-    name = models.tied_copy_name(model, whole)
+    name = models.tied_copy_name(model, full_model)
     if name is None:
         name = next(name for name in models.parameters(model) if name.startswith(f"{owner}."))
     slot = next(slot for slot in model.layout.slots if slot.name == name)
@@ -219,7 +219,7 @@ Cut = list[list[int]] | None
 
 
 def divide(
-    whole: Model,
+    full_model: Model,
     mesh: Mesh,
     x: Array,
     dtype: np.dtype,
@@ -239,9 +239,11 @@ def divide(
     """
     ranks = mesh.pp.size
     if ranks == 1:
-        all_layers = slice(0, len(whole.layers))
-        return Stages(whole, spans=(all_layers,), entering=((),), leaving=((),)), None
-    groups = measure(whole, x, dtype) if timed else by_weights(whole, x.shape[1], mesh.tp.size)
+        all_layers = slice(0, len(full_model.layers))
+        return Stages(full_model, spans=(all_layers,), entering=((),), leaving=((),)), None
+    groups = (
+        measure(full_model, x, dtype) if timed else by_weights(full_model, x.shape[1], mesh.tp.size)
+    )
     seconds = mesh.world.broadcast_object([group.seconds for group in groups])
     if cut and cut[-1][1] == len(groups):
         spans = [slice(*span) for span in cut]
@@ -251,7 +253,7 @@ def divide(
     layers = [slice(stage[0].span.start, stage[-1].span.stop) for stage in local_stages]
     ends = [0, *itertools.accumulate(span.stop - span.start for span in layers)]
     stages = Stages(
-        model=models.parts(whole, layers),
+        model=models.parts(full_model, layers),
         spans=tuple(slice(a, b) for a, b in itertools.pairwise(ends)),
         entering=tuple(stage[0].entering for stage in local_stages),
         leaving=tuple(stage[-1].leaving for stage in local_stages),

@@ -14,13 +14,13 @@ import numpy as np
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array, namespace
 from hpcai.nn.layers import Cache, Layer, Params, buffer, supports_16_bits
-from hpcai.nn.split import WHOLE, Split
+from hpcai.nn.split import UNSPLIT, Split
 
 
 def split(comm: Communicator) -> Split:
-    """Return a Split between the ranks of `comm`; WHOLE if there is only one rank."""
+    """Return a Split between the ranks of `comm`; UNSPLIT if there is only one rank."""
     if comm.size == 1:
-        return WHOLE
+        return UNSPLIT
     rows = _Rows(comm)
 
     def gather(name: str) -> tuple[Layer, ...]:

@@ -82,7 +82,7 @@ def memory_in_theory(
     return float(itemsize) * (params + grads + states * state) + unit_buffers * unit_bytes
 
 
-class WholeGradients:
+class FullGradients:
     """Gradients of all layers in one flat array.
 
     A gradient that is written again before the next `begin` is added.
@@ -273,7 +273,7 @@ def units(model: Model, itemsize: int, unit_bytes: int) -> list[slice]:
         if not layer.shares_parameters_with
         for key in layer.parameters
     }
-    return arena.buckets(model.layout, itemsize, unit_bytes, whole=owners.__getitem__)
+    return arena.buckets(model.layout, itemsize, unit_bytes, group_of=owners.__getitem__)
 
 
 def _unit_views(
@@ -336,14 +336,14 @@ class Backup:
         self.grads = xp.zeros(size, dtype)
         self.state: State = optimizer.init(self.grads)
 
-    def exchange(self, grads: Array, owned: Sequence[Piece], whole: bool) -> None:
+    def exchange(self, grads: Array, owned: Sequence[Piece], has_full_gradients: bool) -> None:
         """Send this rank's shard of the gradients to the right neighbor; receive the left one's.
 
         Collective.
 
-        whole: whether `grads` is the flat array; otherwise `grads` is the shard.
+        has_full_gradients: whether `grads` is the flat array; otherwise `grads` is the shard.
         """
-        self._shift_right(scatter(grads, owned) if whole else grads, self.grads)
+        self._shift_right(scatter(grads, owned) if has_full_gradients else grads, self.grads)
 
     def renew(self, state: State) -> None:
         """Receive the left neighbor's optimizer state again, after it was loaded. Collective."""

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from hpcai.compress import cast, dynamiq, quantize, random_k, sign, top_k
 from hpcai.compress.codec import Codec
-from hpcai.core.choices import OFF, WHOLE_MODEL, Choice, because
+from hpcai.core.choices import NO_MODEL_PARALLELISM, OFF, Choice, because
 from hpcai.core.text import did_you_mean
 from hpcai.errors import UsageError
 from hpcai.ops.blocks import BLOCK
@@ -168,7 +168,7 @@ CODECS = {
             "micro_batches": because(1, "use --fixed-micro-batch instead"),
             "trace_file": OFF,
             "zero": 0,
-            **WHOLE_MODEL,
+            **NO_MODEL_PARALLELISM,
         },
     ),
 }

@@ -85,7 +85,7 @@ class LearnerState:
     def capture(self, step: int) -> Capture:
         """Return the full checkpoint after `step` iterations."""
         arrays, meta = self.snapshot()
-        layout = format.whole_layout(_layout(meta["identity"]["parameters"]))
+        layout = format.full_layout(_layout(meta["identity"]["parameters"]))
         runs = [ArrayRun(name, 0, array) for name, array in arrays.items()]
         return Capture(Manifest("agent", step, meta, [layout]), runs)
 

@@ -101,7 +101,7 @@ def samples(
     """
     if not ctx.data:
         raise UsageError("this method measures the model on samples; give --data, as in training")
-    selection = RowSelection("train", labelled=True, folder=ctx.folder)
+    selection = RowSelection("train", labeled=True, folder=ctx.folder)
     source = open_on_all(ctx.comm, ctx.data, model, selection)
     batch_number = 0
     remaining = limit

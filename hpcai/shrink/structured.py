@@ -125,7 +125,9 @@ def _rebuild(model: Shrunken, arrays: dict[str, Array], identity: dict[str, Any]
     Raises: UsageError if the arrays do not fit the options, or if nothing was removed.
     """
     parameters = models.parameters(StoredModel.parse(identity, model.inputs).build())
-    shapes = {name: parameter.whole or parameter.shape for name, parameter in parameters.items()}
+    shapes = {
+        name: parameter.full_shape or parameter.shape for name, parameter in parameters.items()
+    }
     for name, shape in shapes.items():
         if arrays[name].size != np.prod(shape):
             raise UsageError(

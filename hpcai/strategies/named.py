@@ -12,7 +12,15 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from hpcai.core.arena import Layout
-from hpcai.core.choices import OFF, WHOLE_MODEL, Allowed, Choice, allowed, because, other_than
+from hpcai.core.choices import (
+    NO_MODEL_PARALLELISM,
+    OFF,
+    Allowed,
+    Choice,
+    allowed,
+    because,
+    other_than,
+)
 from hpcai.core.text import counted, did_you_mean
 from hpcai.core.xp import DTYPES
 from hpcai.errors import UsageError
@@ -147,7 +155,7 @@ def _servers(inputs: StrategyInputs, argument: str, servers: int, pulls: str) ->
     )
     mode, _, bound = argument.partition(":")
     if mode in ("", "sync"):
-        return redundant(strategy, whole=True) if inputs.mirrored else strategy
+        return redundant(strategy, has_full_gradients=True) if inputs.mirrored else strategy
     max_staleness = int(bound) if bound else math.inf
     return asynchronous_servers(strategy, max_staleness, inputs.mirrored, inputs.elastic)
 
@@ -196,7 +204,7 @@ _ON_HOST = {
     "device": because("cpu", "ranks share the parameters in host memory"),
     "zero": 0,
     "find_lr": OFF,
-    **WHOLE_MODEL,
+    **NO_MODEL_PARALLELISM,
 }
 
 STRATEGIES = {
@@ -222,7 +230,7 @@ STRATEGIES = {
         "peer by push-sum",
         _push_sum,
         {"strategy_warmup_steps": 0},
-        requires={**_DIVERGING, **_NOT_ELASTIC, **WHOLE_MODEL, "compress": "none"},
+        requires={**_DIVERGING, **_NOT_ELASTIC, **NO_MODEL_PARALLELISM, "compress": "none"},
         source="arXiv:1811.10792",
     ),
     "gossip:TOPOLOGY": Choice(

@@ -23,7 +23,7 @@ from hpcai.optim import clip
 from hpcai.optim.optimizers import Optimizer
 from hpcai.optim.scale import Scale
 from hpcai.parallel import zero
-from hpcai.parallel.zero import GatheredParameters, Piece, ShardedGradients, WholeGradients
+from hpcai.parallel.zero import FullGradients, GatheredParameters, Piece, ShardedGradients
 from hpcai.strategies.strategy import (
     Buffers,
     PersistentArray,
@@ -136,14 +136,14 @@ def _init(
         stored = weights.shard
 
     # The gradients, which stages 2 and 3 shard.
-    gradients: WholeGradients | ShardedGradients
+    gradients: FullGradients | ShardedGradients
     prefixed = None
     if stage < 2:
         prefixed = _flat_empty(dp, setup.prefix + model.layout.size, setup.storage, xp)
         prefixed[:] = 0
         grads = prefixed[setup.prefix :]
         accumulated = xp.zeros(model.layout.size, setup.dtype) if is_mixed else grads
-        gradients = WholeGradients(model, accumulated)
+        gradients = FullGradients(model, accumulated)
     else:
         gradients = ShardedGradients(model, setup.units, dp, setup.dtype, setup.storage, xp)
         grads = gradients.flat

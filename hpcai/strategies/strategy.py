@@ -2,7 +2,7 @@
 
 A step computes gradients. The strategy decides how they are reduced, which parameters this rank
 updates, and what ranks exchange afterwards. Wrappers return the same type, so strategies compose:
-`redundant(compressed(sharded(1), reducers), whole=True)`.
+`redundant(compressed(sharded(1), reducers), has_full_gradients=True)`.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from hpcai.optim.optimizers import Optimizer
 from hpcai.optim.optimizers import State as OptimizerState
 from hpcai.optim.scale import DeviceScale
 from hpcai.parallel.mesh import Mesh
-from hpcai.parallel.zero import Piece, ShardedGradients, WholeGradients
+from hpcai.parallel.zero import FullGradients, Piece, ShardedGradients
 
 State = Any
 T = TypeVar("T")
@@ -133,7 +133,7 @@ class Buffers:
     grads: Array
     optimizer: OptimizerState
     weights: Sequence[Params]
-    gradients: WholeGradients | ShardedGradients
+    gradients: FullGradients | ShardedGradients
     segments: list[UpdateSlices]
     prefixed: Array | None = None
 

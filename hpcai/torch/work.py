@@ -162,10 +162,10 @@ class MessageWork(CompletedWork):
         if self.is_completed() or not self._polling.acquire(timeout=CANCEL_S):
             return False
         try:
-            is_cancelled = not self._ended and self._request.cancel()
-            if is_cancelled:
+            is_canceled = not self._ended and self._request.cancel()
+            if is_canceled:
                 self._end(RuntimeError("the process group was destroyed before the message came"))
-            return is_cancelled
+            return is_canceled
         except (HpcaiError, RuntimeError) as error:
             self._end(error)
             return False

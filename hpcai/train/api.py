@@ -258,7 +258,7 @@ class Trained:
         if encoding.get("columns") and is_frame(samples):
             from hpcai.data.table.apply import frame_chunk  # here, since it imports Arrow
 
-            chunk = frame_chunk("x", samples, encoding, labelled=False)
+            chunk = frame_chunk("x", samples, encoding, labeled=False)
             for line in unseen_warnings(chunk.unseen):
                 warnings.warn(line, stacklevel=3)
             rows = chunk.take(np.arange(chunk.rows))[0]

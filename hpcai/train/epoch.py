@@ -275,7 +275,7 @@ def evaluate(replica: Replica, dataset: Dataset) -> Evaluation:
     Collective.
     """
     mesh = replica.mesh
-    metrics = MetricAccumulator(replica.whole, dataset.classes, dataset.context)
+    metrics = MetricAccumulator(replica.full_model, dataset.classes, dataset.context)
     tally = _predictor(replica).evaluate(_test_batches(replica, dataset), metrics)
     sums = np.array([tally.loss, tally.correct, *metrics.weight])
     if mesh.tp.rank:  # tensor-parallel ranks have the same sums, which must count once
@@ -292,7 +292,7 @@ def evaluate(replica: Replica, dataset: Dataset) -> Evaluation:
     if not dataset.classes and metrics.predicts:
         moments = _allreduce_moments(mesh.world, tally.moments)
         errors, outputs = regression_metrics([moments], dataset.target_unit)
-    has_accuracy = dataset.classes and replica.whole.loss.counts
+    has_accuracy = dataset.classes and replica.full_model.loss.counts
     return Evaluation(
         loss=loss_sum / weight if weight else 0.0,
         accuracy=correct / targets if has_accuracy else None,

@@ -54,7 +54,7 @@ def can_queue(
     host_decides = (
         failures.is_elastic,  # survivors finish a step from its totals
         replica.balance is not None,  # it times each rank's own work
-        replica.grain > 0,  # it repeats a step whose gradients do not fit the integers
+        replica.fixed_micro_batch > 0,  # it repeats a step whose gradients do not fit the integers
         find_state(replica.state, Calibrated) is not None,  # the ranges are host arrays
         optimizer.is_own,  # its scale is a number
         replica.untrained.exists,

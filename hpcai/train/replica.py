@@ -28,7 +28,7 @@ from hpcai.parallel.mesh import Mesh
 from hpcai.parallel.pipeline import Pipeline
 from hpcai.parallel.schedules import Plan
 from hpcai.parallel.stages import Cut, TiedParameter
-from hpcai.parallel.zero import ShardedGradients, WholeGradients
+from hpcai.parallel.zero import FullGradients, ShardedGradients
 from hpcai.reduce.robust import by_name as robust_rule
 from hpcai.run.signals import no_votes
 from hpcai.strategies.sharded import sharded
@@ -85,12 +85,12 @@ class GuardState:
 class Replica:
     """This rank's layers, its place in the mesh, and the strategy that synchronizes replicas.
 
-    whole: the full model, before it is cut into pipeline stages.
+    full_model: the full model, before it is cut into pipeline stages.
     model: this rank's layers.
     plan: this rank's pipeline schedule.
     starts: where each layer's gradients start in the flat layout.
     executor: the executor of the buckets' reductions; a background thread if they overlap backward.
-    grain: the samples of a fixed micro-batch; 0 without.
+    fixed_micro_batch: the samples of a fixed micro-batch; 0 without.
     snapshot: copies the state for a checkpoint.
     untrained: the arrays that the model computes with besides its parameters.
     encoding, inputs: how the data were encoded, for predictions.
@@ -100,7 +100,7 @@ class Replica:
     update_s: the seconds of the last update.
     balance: the ranks' shares of a batch; None if they are equal.
     teacher: the checkpoint from which the model is distilled, if any.
-    base: the frozen model of a LoRA run; `whole` and `model` then have only the adapters'
+    base: the frozen model of a LoRA run; `full_model` and `model` then have only the adapters'
         parameters.
     undo: the state that a step changes before it is decided (see elastic/recover.py).
     local_loss: the sum of this rank's losses in the last step.
@@ -109,7 +109,7 @@ class Replica:
     """
 
     mesh: Mesh
-    whole: Model
+    full_model: Model
     model: Model
     pipeline: Pipeline
     evaluation: Pipeline
@@ -119,7 +119,7 @@ class Replica:
     starts: list[int]
     buckets: list[slice]
     executor: Background | Deferred
-    grain: int
+    fixed_micro_batch: int
     micro_batches: int
     chunks: int
     pipeline_schedule: str
@@ -163,7 +163,7 @@ class Replica:
         return self.buffers.weights
 
     @property
-    def gradients(self) -> WholeGradients | ShardedGradients:
+    def gradients(self) -> FullGradients | ShardedGradients:
         """The arrays into which layers write gradients."""
         return self.buffers.gradients
 
@@ -232,22 +232,24 @@ def new_replica(
 
     # The model, and this rank's part of it.
     split = tensor.split(mesh.tp)
-    whole = parts.build_model(plan.model, dataset, split)
+    full_model = parts.build_model(plan.model, dataset, split)
     user_objects.require_supported(
-        whole, plan.parallelism.recompute, plan.compute.dtype, plan.compute.device
+        full_model, plan.parallelism.recompute, plan.compute.dtype, plan.compute.device
     )
-    whole, teacher_record = teacher.with_teacher(whole, plan.teacher, comm, dtype, xp)
+    full_model, teacher_record = teacher.with_teacher(full_model, plan.teacher, comm, dtype, xp)
     if storage != dtype and xp is np:
-        whole = rounding.with_rounding(whole, storage)
-    whole, ranges = fake_quantization.with_fake_quantization(whole, plan.compute.quantize)
+        full_model = rounding.with_rounding(full_model, storage)
+    full_model, ranges = fake_quantization.with_fake_quantization(full_model, plan.compute.quantize)
     model, stages, cut = parts.build_stages(
-        plan.parallelism, plan.batching.size, dataset, whole, mesh, dtype, cut, xp
+        plan.parallelism, plan.batching.size, dataset, full_model, mesh, dtype, cut, xp
     )
     if plan.lora is not None:
         base = base_model.load(
-            plan.lora, plan.origins, dataset, model, whole, mesh, dtype, base, xp
+            plan.lora, plan.origins, dataset, model, full_model, mesh, dtype, base, xp
         )
-        model, whole = base_model.adapted(plan.lora.adapters, model, whole, base, split, mesh)
+        model, full_model = base_model.adapted(
+            plan.lora.adapters, model, full_model, base, split, mesh
+        )
         stages = stages._replace(model=model)
     optimizer = parts.build_optimizer(plan.optimizer, model, device.library_of(plan.compute.device))
 
@@ -277,10 +279,10 @@ def new_replica(
         is_private=plan.privacy is not None,
     )
     untrained_state = UntrainedState(
-        untrained.access_of(model), _constants(model, whole, base), rules, mesh.dp
+        untrained.access_of(model), _constants(model, full_model, base), rules, mesh.dp
     )
-    grain = plan.compression.fixed_micro_batch
-    is_divided = mesh.dp.size * plan.parallelism.micro_batches > 1 or grain > 0
+    fixed_micro_batch = plan.compression.fixed_micro_batch
+    is_divided = mesh.dp.size * plan.parallelism.micro_batches > 1 or fixed_micro_batch > 0
     if plan.model.is_own and is_divided and not rules.is_private:
         _check_user_model(
             model,
@@ -314,25 +316,25 @@ def new_replica(
     )
     if is_plain_sum and not rules.is_robust and not rules.is_private and _can_have_prefix(setup):
         setup = setup._replace(prefix=step_sums.PREFIX_SIZE)
-    tied_parameter = parallel_stages.tied_parameter(model, whole, mesh)
-    strategy = _strategy(plan, setup, whole, tied_parameter)
+    tied_parameter = parallel_stages.tied_parameter(model, full_model, mesh)
+    strategy = _strategy(plan, setup, full_model, tied_parameter)
     if plan.pruning is not None:
         strategy = pruned(
-            strategy, plan.pruning, whole, _duplicated_slices(model, mesh, tied_parameter)
+            strategy, plan.pruning, full_model, _duplicated_slices(model, mesh, tied_parameter)
         )
     if ranges is not None:
         strategy = calibrated(strategy, ranges)
-    if grain:
+    if fixed_micro_batch:
         blas.limit_threads(1)  # so that every rank multiplies matrices alike
     state = strategy.init(setup)
 
     balance = None
     if plan.parallelism.balances:
-        balance = _balance(plan.batching.size, dataset, mesh, grain or 1)
+        balance = _balance(plan.batching.size, dataset, mesh, fixed_micro_batch or 1)
     sums_in_bucket = not plan.failures.is_elastic and not rules.is_guarded
     return Replica(
         mesh=mesh,
-        whole=whole,
+        full_model=full_model,
         model=model,
         pipeline=Pipeline(stages, mesh.pp, activation_dtype, xp),
         evaluation=Pipeline(stages._replace(recompute=None), mesh.pp, activation_dtype, xp),
@@ -342,7 +344,7 @@ def new_replica(
         starts=models.starts(model),
         buckets=buckets if plan.parallelism.zero < 2 else [],
         executor=Background() if overlap else Deferred(),
-        grain=grain,
+        fixed_micro_batch=fixed_micro_batch,
         micro_batches=plan.parallelism.micro_batches,
         chunks=plan.parallelism.chunks,
         pipeline_schedule=plan.parallelism.pipeline_schedule,
@@ -372,9 +374,12 @@ def _for_tensor_cores(compute: Compute, model: Model) -> Model:
     return tf32.with_tf32(model) if compute.tf32 else model
 
 
-def _constants(model: Model, whole: Model, base: BaseModel | None) -> dict[str, Array]:
+def _constants(model: Model, full_model: Model, base: BaseModel | None) -> dict[str, Array]:
     """Return the read-only arrays that a rank computes with, by their names in messages."""
-    constants = {"the teacher": whole.loss.teacher, "the class weights": whole.loss.weights}
+    constants = {
+        "the teacher": full_model.loss.teacher,
+        "the class weights": full_model.loss.weights,
+    }
     if base is not None:
         for layer, params in zip(model.layers, base.params, strict=True):
             constants |= {f"the frozen {layer.name}.{key}": array for key, array in params.items()}
@@ -422,14 +427,14 @@ def _prefix(setup: Setup, buffers: Buffers, in_bucket: bool) -> step_sums.Prefix
     return step_sums.Prefix(buffers.prefixed[: setup.prefix], in_bucket=True)
 
 
-def _balance(batch: int, dataset: Dataset, mesh: Mesh, grain: int) -> Balance:
+def _balance(batch: int, dataset: Dataset, mesh: Mesh, fixed_micro_batch: int) -> Balance:
     """Return the Balance that divides a batch by the ranks' speeds."""
     samples = min(batch, dataset.train_samples)
     dp = mesh.dp
     return Balance(
         dp.rank,
         dp.size,
-        units=ceil_div(samples, grain),
+        units=ceil_div(samples, fixed_micro_batch),
         targets=samples * dataset.targets_a_sample,
         replica_ranks=mesh.world.size // dp.size,
     )
@@ -443,11 +448,11 @@ def _units(model: Model, storage: np.dtype, bucket_bytes: int | None) -> list[sl
 
 
 def _strategy(
-    plan: TrainingPlan, setup: Setup, whole: Model, tied_parameter: TiedParameter | None
+    plan: TrainingPlan, setup: Setup, full_model: Model, tied_parameter: TiedParameter | None
 ) -> Strategy:
     """Compose the strategy from its wrappers.
 
-    whole: the model of which `setup.model` is this rank's part.
+    full_model: the model of which `setup.model` is this rank's part.
     """
     model = setup.model
     mesh = setup.mesh
@@ -463,13 +468,13 @@ def _strategy(
     if plan.robust is not None:
         strategy = robust(strategy, robust_rule(plan.robust.rule), plan.robust.momentum)
     if plan.optimizer.name == "muon":
-        strategy = parts.with_muon(plan.optimizer, model, whole, strategy)
+        strategy = parts.with_muon(plan.optimizer, model, full_model, strategy)
     if is_sync and plan.compression.codec == "reproducible":
         strategy = reproducible(strategy)
     if setup.storage != setup.dtype:
         strategy = mixed(strategy)
     if is_sync and plan.failures.mirrors_shards and stage and mesh.dp.size > 1:
-        strategy = redundant(strategy, whole=stage < 2)
+        strategy = redundant(strategy, has_full_gradients=stage < 2)
     if tied_parameter is not None:
         strategy = tied(strategy, tied_parameter, shards=stage > 0)
     if is_sync:
@@ -489,6 +494,6 @@ def _duplicated_slices(
         slices += [
             slice(slot.start, slot.stop)
             for slot in model.layout.slots
-            if parameters[slot.name].whole is None
+            if parameters[slot.name].full_shape is None
         ]
     return slices

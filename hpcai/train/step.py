@@ -21,7 +21,7 @@ from hpcai.parallel.zero import GatheredParameters
 from hpcai.run import signals
 from hpcai.strategies.strategy import Batch, StepReport, Totals, find_state
 from hpcai.strategies.wrappers.robust import Robust, bounded_weight, finite_sum
-from hpcai.train import grains, step_sums
+from hpcai.train import fixed_micro_batches, step_sums
 from hpcai.train.replica import Replica
 
 Decide = Callable[[Replica, Array, Array, int, int], Totals]
@@ -83,7 +83,9 @@ def decide_step(replica: Replica, x: Array, target: Array, batch: int, step: int
     # Gradients are sums over samples, scaled by the global count, so that every sample has the same
     # weight on any rank. If targets have weights, the total weight of the targets is summed with
     # the loss, and the update divides gradients by it.
-    exact_sums = grains.sum_into(replica, x, target, batch, scale, step) if replica.grain else None
+    exact_sums = None
+    if replica.fixed_micro_batch:
+        exact_sums = fixed_micro_batches.sum_into(replica, x, target, batch, scale, step)
     # If an exact sum met a non-finite gradient, the ordinary sum finds out where it came from.
     sums, comm_s = exact_sums or _sum_into(replica, x, target, batch, scale, step)
     loss_sum, *extra_sums = sums
@@ -95,7 +97,7 @@ def decide_step(replica: Replica, x: Array, target: Array, batch: int, step: int
     unknown_norm = math.nan  # finalize computes it
     totals = Totals(loss_sum, targets, unknown_norm, comm_s, np.array(extra_sums), factor)
     totals = replica.strategy.finalize(replica.state, totals)
-    if replica.grain and exact_sums is None and math.isfinite(totals.grad_norm):
+    if replica.fixed_micro_batch and exact_sums is None and math.isfinite(totals.grad_norm):
         raise NonFiniteError(
             "the gradient of a few samples (see --fixed-micro-batch) was not finite in step "
             f"{step + 1}"

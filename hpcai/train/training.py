@@ -225,15 +225,15 @@ class Training:
     def allocate(self) -> None:
         """Allocate the buffer for this rank's samples of a batch."""
         batch = min(self.batching.size, self.dataset.train_samples)
-        grain = self.replica.grain or 1
+        unit_samples = self.replica.fixed_micro_batch or 1  # ranks divide a batch in such units
         shares = self.replica.shares
-        grains = ceil_div(batch, grain)
+        units = ceil_div(batch, unit_samples)
         rank, parts = self.replica.role.portion
         if shares:
-            max_grains = ceil_div(grains * shares[rank], sum(shares))
+            max_units = ceil_div(units * shares[rank], sum(shares))
         else:
-            max_grains = ceil_div(grains, parts)
-        max_samples = min(batch, max_grains * grain)
+            max_units = ceil_div(units, parts)
+        max_samples = min(batch, max_units * unit_samples)
         self.sample_buffer = sample_buffer(self.device_dataset, max_samples, self.replica)
 
     def complete_step(self, report: StepReport) -> None:
@@ -369,7 +369,7 @@ def read_batch(
     if part is None:
         part = local_part
     division = BatchDivision(
-        batching.size, batching.seed, parts, replica.grain or 1, tuple(replica.shares)
+        batching.size, batching.seed, parts, replica.fixed_micro_batch or 1, tuple(replica.shares)
     )
     source = dataset.source()
     x, target, index, total = source.share(step, division, part, rows)

@@ -1,4 +1,4 @@
-// Ends this process after a time, unless it is cancelled. It does not need the GIL. It counts short
+// Ends this process after a time, unless it is canceled. It does not need the GIL. It counts short
 // sleeps, so that time in which the process was suspended does not count.
 #pragma once
 
@@ -23,7 +23,7 @@ public:
               std::unique_lock lock(mutex_);
               for (double left = seconds; left > 0; left -= kNap) {
                   const std::chrono::duration<double> nap(std::min(left, kNap));
-                  if (changed_.wait_for(lock, nap, [this] { return cancelled_; })) return;
+                  if (changed_.wait_for(lock, nap, [this] { return canceled_; })) return;
               }
               // a failure cannot be reported
               if (::write(STDERR_FILENO, message.data(), message.size()) < 0) {
@@ -42,7 +42,7 @@ public:
     void call_off() {
         {
             std::lock_guard lock(mutex_);
-            cancelled_ = true;
+            canceled_ = true;
         }
         changed_.notify_all();
         if (thread_.joinable()) thread_.join();
@@ -52,7 +52,7 @@ private:
     static constexpr double kNap = 0.5;
     std::mutex mutex_;
     std::condition_variable changed_;
-    bool cancelled_ = false;
+    bool canceled_ = false;
     std::thread thread_;
 };
 

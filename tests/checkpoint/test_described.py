@@ -81,7 +81,7 @@ def test_a_run_describes_itself(tmp_path):
 def test_an_own_model_is_not_taken_for_the_builtin_one_of_its_name(tmp_path):
     model = gpt.gpt(gpt.Shape(layers=1, width=8, heads=2, context=4))
     arrays = {
-        name: np.zeros(x.whole or x.shape, np.float32)
+        name: np.zeros(x.full_shape or x.shape, np.float32)
         for name, x in models.parameters(model).items()
     }
     identity = {"model": "gpt", "dtype": "f32", "hidden": [], "channels": [], "activation": "relu"}

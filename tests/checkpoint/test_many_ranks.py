@@ -137,7 +137,7 @@ def test_the_manifest_and_the_values_that_ranks_send_grow_with_the_nodes(model, 
     )
 
     raw = manifest.encode(
-        Manifest("training", 1, meta_of(layout, ranks), [format.whole_layout(layout)], shards)
+        Manifest("training", 1, meta_of(layout, ranks), [format.full_layout(layout)], shards)
     )
     assert len(raw) < 80_000 + 400 * nodes
     reader = format.CheckpointReader(None, NAME, manifest.decode(raw, NAME))
@@ -152,7 +152,7 @@ def test_every_run_is_dealt_to_one_rank_and_a_header_is_read_by_few(readers, per
     layout, buckets = gpt2("small")
     shards = shards_of(1024, per_node, buckets, 1 << 16)
     reader = format.CheckpointReader(
-        None, NAME, Manifest("training", 1, {}, [format.whole_layout(layout)], shards)
+        None, NAME, Manifest("training", 1, {}, [format.full_layout(layout)], shards)
     )
     runs = [StoredRun("params", i, i + 1, "float32", i, NO_CHECKSUM) for i in range(101)]
     monkeypatch.setattr(reader, "runs", lambda shard, array, layout: runs)

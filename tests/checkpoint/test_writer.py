@@ -40,7 +40,7 @@ from tests.train.test_loop import final, options, train
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
 SIZE = 4000
-LAYOUT = format.whole_layout(arena.layout({"w": (SIZE,)}))
+LAYOUT = format.full_layout(arena.layout({"w": (SIZE,)}))
 BITS = np.random.default_rng(0).integers(0, 1 << 32, LAYOUT.size, np.uint32)
 BITS[:3] = 1 << 31, 0x7FA00001, 0  # -0.0, a signaling NaN, 0.0
 META = {
@@ -232,7 +232,7 @@ def test_replicas_that_differ_resume_on_other_ranks_from_their_mean(tmp_path):
     train(4, options(tmp_path, *flags))
     reader = finding.newest(str(tmp_path / "run"))
     own = np.array(
-        [reader.whole(f"replica.optimizer.mean.{rank}", 0) for rank in range(4)], np.float64
+        [reader.read_full(f"replica.optimizer.mean.{rank}", 0) for rank in range(4)], np.float64
     )
     assert np.ptp(own, axis=0).max() > 1e-3
 
@@ -240,7 +240,7 @@ def test_replicas_that_differ_resume_on_other_ranks_from_their_mean(tmp_path):
     again = finding.newest(str(tmp_path / "again"))
     for rank in range(3):
         np.testing.assert_allclose(
-            again.whole(f"replica.optimizer.mean.{rank}", 0), own.mean(0), rtol=1e-6, atol=1e-12
+            again.read_full(f"replica.optimizer.mean.{rank}", 0), own.mean(0), rtol=1e-6, atol=1e-12
         )
 
 

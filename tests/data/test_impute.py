@@ -90,7 +90,7 @@ def test_rows_to_be_predicted_are_filled_as_in_training(tmp_path, numbers):
         ):
             next(Table(tmp_path / "gaps.csv", data.encoding).parts())()
         assert (
-            next(Table(tmp_path / "gaps.csv", data.encoding, labelled=False).parts())().rows == ROWS
+            next(Table(tmp_path / "gaps.csv", data.encoding, labeled=False).parts())().rows == ROWS
         )
 
 

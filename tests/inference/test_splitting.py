@@ -17,7 +17,7 @@ from hpcai.errors import UsageError
 from hpcai.inference import splitting
 from hpcai.inference.model import restore
 from hpcai.nn import table
-from hpcai.nn.split import WHOLE
+from hpcai.nn.split import UNSPLIT
 from hpcai.parallel import mesh as meshes
 from hpcai.parallel import stages
 
@@ -61,7 +61,7 @@ def test_every_default_mesh_can_be_built(model):
         }
         _, tp, pp = sizes(identity, ranks, vocabulary)
         assert pp <= len(
-            stages.groups(described(identity, vocabulary).build(WHOLE._replace(parts=tp)))
+            stages.groups(described(identity, vocabulary).build(UNSPLIT._replace(parts=tp)))
         )
 
 

@@ -8,7 +8,7 @@ import pytest
 from hpcai import nn, ops
 from hpcai.errors import UsageError
 from hpcai.nn import clipping, fusion, models, per_sample
-from hpcai.nn.split import WHOLE
+from hpcai.nn.split import UNSPLIT
 
 X = np.random.default_rng(0).standard_normal((5, 21, 18, 2), np.float32)
 
@@ -124,7 +124,9 @@ def test_per_sample_gradients_of_a_grouped_convolution(side):
         layer.gradients(
             {}, {"weight": each[i], "bias": np.empty(8)}, {"x": x[i : i + 1]}, dy[i : i + 1]
         )
-    terms = per_sample.gradients([per_sample.LayerPass(layer, {"x": x}, dy, 3, WHOLE)])["c.weight"]
+    terms = per_sample.gradients([per_sample.LayerPass(layer, {"x": x}, dy, 3, UNSPLIT)])[
+        "c.weight"
+    ]
     np.testing.assert_allclose(clipping.squared_norms(terms), (each**2).sum((1, 2)))
     weights = np.array([0.5, 0.0, 2.0])
     total = np.empty((72, 8))

@@ -14,8 +14,8 @@ from hpcai.errors import UsageError
 from hpcai.nn import clipping, gpt, llama, models, per_sample, rounding, sparse
 from hpcai.nn.clipping import OuterProducts
 from hpcai.nn.sequence import BatchPosition
-from hpcai.nn.split import WHOLE
-from hpcai.parallel.zero import WholeGradients
+from hpcai.nn.split import UNSPLIT
+from hpcai.parallel.zero import FullGradients
 
 SAMPLES = 7
 CLASSES = nn.softmax_cross_entropy()
@@ -96,7 +96,7 @@ def one_by_one(model, flat, x, target):
     """The oracle: the plain gradient of each sample alone, (samples, layout.size)."""
     rows = np.zeros((len(x), flat.size), flat.dtype)
     for i, row in enumerate(rows):
-        sink = WholeGradients(model, row)
+        sink = FullGradients(model, row)
         backward(model, flat, x[i : i + 1], target[i : i + 1], i, sink, sink.filled)
     return rows.astype(np.float64)
 
@@ -110,7 +110,10 @@ def from_factors(model, flat, x, target, limit):
     total = np.zeros_like(flat)
     caches = backward(model, flat, x, target, 0, None, deferred=deferred)
     gradients = per_sample.gradients(
-        [per_sample.LayerPass(model.layers[i], caches[i], dy, len(x), WHOLE) for i, dy in deferred]
+        [
+            per_sample.LayerPass(model.layers[i], caches[i], dy, len(x), UNSPLIT)
+            for i, dy in deferred
+        ]
     )
     weights = clipping.factors(
         sum(map(clipping.squared_norms, gradients.values()), np.zeros(len(x))), limit

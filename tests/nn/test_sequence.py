@@ -200,7 +200,7 @@ def test_dropout_of_a_part_of_a_batch_is_that_part_of_the_whole():
     """
     x = np.random.default_rng(0).normal(size=(30, 4))
 
-    def dropped(rows, first, split=sequence.WHOLE, step=3):
+    def dropped(rows, first, split=sequence.UNSPLIT, step=3):
         cache = {"moment": sequence.BatchPosition(step, first)}
         return sequence.dropout("drop", 0.5, 1, 2, 6, 4, split).forward({}, cache, rows)
 
@@ -208,7 +208,7 @@ def test_dropout_of_a_part_of_a_batch_is_that_part_of_the_whole():
     assert 30 < np.count_nonzero(whole) < 90
     np.testing.assert_array_equal(dropped(x[12:], 12), whole[12:])
     np.testing.assert_array_equal(
-        dropped(x[15:], 10, sequence.WHOLE._replace(place=1, parts=2)), whole[15:]
+        dropped(x[15:], 10, sequence.UNSPLIT._replace(place=1, parts=2)), whole[15:]
     )
     assert (dropped(x, 11) != whole).any()
     assert (dropped(x, 10, step=4) != whole).any()

@@ -53,7 +53,7 @@ def random_settings(family, seed):
 
 def shapes_of(model):
     return {
-        name: parameter.whole or parameter.shape
+        name: parameter.full_shape or parameter.shape
         for name, parameter in models.parameters(model).items()
     }
 

@@ -273,7 +273,7 @@ def test_a_copy_behind_a_url_is_read_only(registry):
     far = Registry("memory://models")
     assert str(far.find("ash")) == "ash/2"
     assert far.card(far.find("ash"))["name"] == "ash"
-    assert verified(far, "ash")[1].whole("params", 0).size
+    assert verified(far, "ash")[1].read_full("params", 0).size
     for call in (
         lambda: changes.promote(far, "ash", "staging"),
         lambda: changes.register(far, "elm", registry.path(far.find("ash"))),

@@ -32,7 +32,7 @@ def signed(tmp_path, monkeypatch):
 def test_ranks_divide_the_check_and_all_read_checked_bytes(signed, ranks):
     registry, folder, public = signed
     outcomes = run_threads(
-        ranks, lambda comm: verified(registry, "ash", public, comm)[1].whole("params", 0)
+        ranks, lambda comm: verified(registry, "ash", public, comm)[1].read_full("params", 0)
     )
     assert all((outcome == outcomes[0]).all() for outcome in outcomes)
     shard = next(folder.glob("*.safetensors"))
@@ -99,9 +99,9 @@ def test_later_reads_are_checked_again(signed):
     raw = shard.read_bytes()
     shard.write_bytes(bytes(len(raw)))
     with pytest.raises(BrokenCheckpoint, match="differs from what was registered"):
-        source.whole("params", 0)
+        source.read_full("params", 0)
     shard.write_bytes(raw)
-    source.whole("params", 0)
+    source.read_full("params", 0)
 
 
 def test_a_key_that_did_not_sign_takes_nothing(signed, tmp_path):

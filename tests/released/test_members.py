@@ -92,3 +92,11 @@ def test_every_line_leads_to_a_name_that_exists():
     """In a process of its own, since hpcai.torch registers a backend."""
     done = python(f"from {__name__} import print_dangling_lines; print_dangling_lines()")
     assert (done.returncode, done.stdout) == (0, ""), done.stderr
+
+
+def test_an_old_field_of_a_named_tuple_is_also_taken_by_replace():
+    for path in released._RENAMED:
+        entries = released.renamed_members(path)
+        for old, new in entries.items():
+            if ".__new__(" in old:
+                assert entries.get(old.replace("__new__", "_replace")) == new, f"{path}: {old}"

@@ -16,7 +16,7 @@ from hpcai.comm.watchdog import timeouts
 from hpcai.data import sources
 from hpcai.errors import CheckpointError, DataError, NonFiniteError, UsageError
 from hpcai.parallel.mesh import Sizes, mesh
-from hpcai.parallel.zero import WholeGradients
+from hpcai.parallel.zero import FullGradients
 from hpcai.run import signals
 from hpcai.run.saving import Saver
 from hpcai.train.builders.parts import overlaps
@@ -297,7 +297,7 @@ def test_a_gradient_that_is_not_finite_is_named_through_any_codec(tmp_path, comp
         if layer == 3:
             gradients.views[3]["weight"][0, 0] = np.nan
 
-    monkeypatch.setattr(WholeGradients, "filled", spoilt)
+    monkeypatch.setattr(FullGradients, "filled", spoilt)
     with pytest.raises(NonFiniteError, match="gradient of linear2"):
         flags = [
             "--compress",
@@ -339,7 +339,7 @@ def test_an_error_within_backward_is_what_is_seen_and_the_step_can_be_made_again
             begun.add(threading.current_thread())
             raise error
 
-    monkeypatch.setattr(WholeGradients, "filled", broken)
+    monkeypatch.setattr(FullGradients, "filled", broken)
 
     def program(comm):
         dataset = broadcast_dataset(comm, lambda: sources.load("digits", None, None, ()))

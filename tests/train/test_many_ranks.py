@@ -14,7 +14,7 @@ from hpcai.monitor.energy import Reading
 from hpcai.parallel.schedules import Action, TimedAction
 from hpcai.reduce import verify
 from hpcai.run.step_log import read_summary
-from hpcai.train import api, epoch, grains
+from hpcai.train import api, epoch, fixed_micro_batches
 from hpcai.train.options import parser
 from hpcai.train.reporting import rank_stats, trace
 from hpcai.train.setup import memory_check
@@ -35,14 +35,19 @@ from tests.train import planned
 def test_an_exact_sum_is_that_of_fsum_however_it_is_divided(values):
     for ranks in (1, 2, 4):
         assert (
-            threads.run(ranks, lambda comm: grains.exact_sum(comm, values[comm.rank :: comm.size]))
+            threads.run(
+                ranks,
+                lambda comm: fixed_micro_batches.exact_sum(comm, values[comm.rank :: comm.size]),
+            )
             == [math.fsum(values)] * ranks
         )
 
 
 def test_a_nan_on_one_rank_makes_the_exact_sum_nan():
     assert np.isnan(
-        threads.run(2, lambda comm: grains.exact_sum(comm, [math.nan if comm.rank else 1.0]))
+        threads.run(
+            2, lambda comm: fixed_micro_batches.exact_sum(comm, [math.nan if comm.rank else 1.0])
+        )
     ).all()
 
 

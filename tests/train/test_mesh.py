@@ -434,7 +434,7 @@ def test_arrays_that_tensor_parallel_ranks_all_have_stay_the_same_bits(tmp_path,
         return {
             name: views[name].tobytes()
             for name, p in models.parameters(replica.model).items()
-            if p.whole is None
+            if p.full_shape is None
         }
 
     first, *others = threads.run(4, program)

@@ -141,8 +141,8 @@ def test_a_micro_batch_knows_the_number_of_its_first_sample(first, n, count, beg
 def test_every_forward_gets_the_number_of_its_first_sample_and_the_step(
     tmp_path, ranks, flags, monkeypatch
 ):
-    """Each sample's first feature is its number in the global batch; 30 in grains of 4 or 8 leave a
-    short one.
+    """Each sample's first feature is its number in the global batch; 30 in fixed micro-batches of
+    4 or 8 leave a short one.
     """
     chosen = options(tmp_path, "--batch", str(BATCH), "--model", "softmax", *flags.split())
     seen = []
@@ -158,7 +158,9 @@ def test_every_forward_gets_the_number_of_its_first_sample_and_the_step(
     def program(comm):
         dataset = broadcast_dataset(comm, lambda: sources.load("digits", None, None, ()))
         replica = new_replica(chosen, dataset, comm)
-        index = sharding.shard(np.arange(BATCH), comm.rank, comm.size, replica.grain or 1)
+        index = sharding.shard(
+            np.arange(BATCH), comm.rank, comm.size, replica.fixed_micro_batch or 1
+        )
         x = np.zeros((len(index), dataset.x_train.shape[-1]), replica.params.dtype)
         x[:, 0] = index
         train_step(replica, x, np.zeros(len(index), np.int64), BATCH, 5, 1e-6)

@@ -120,7 +120,7 @@ class PretrainedReader(CheckpointReader):
             "config": self._config.fields,
             "eos_token_ids": eos_tokens(self.folder, self._config.fields, model),
         }
-        layout = format.whole_layout(arena.layout(shapes))
+        layout = format.full_layout(arena.layout(shapes))
         manifest = Manifest("model", 0, {"identity": identity, "inputs": inputs}, [layout])
         super().__init__(LocalStore(self.folder.parent), self.folder.name, manifest)
         self.model = model

@@ -96,7 +96,7 @@ class Row(NamedTuple):
 class PackRule(NamedTuple):
     """A `Pack` for the kernels. Its `Row` has the index of this rule as its `slot`."""
 
-    whole: int
+    array: int
     elements: int
     itemsize: int
     parts: int
@@ -289,7 +289,7 @@ def _rule(step: Pack) -> PackRule:
     """Return a packing step as the rule that the native executor reads."""
     pieces, slots, unpacks = step
     return PackRule(
-        whole=_place(pieces.array),
+        array=_place(pieces.array),
         elements=pieces.array.nbytes // pieces.itemsize,
         itemsize=pieces.itemsize,
         parts=pieces.parts,

@@ -351,7 +351,7 @@ class Table:
         self,
         source: Any,
         encoding: Encoding,
-        labelled: bool = True,
+        labeled: bool = True,
         *,
         name: str = "data",
         subset: str = "all",
@@ -362,7 +362,7 @@ class Table:
         """Open a file, a DataFrame, or the files of each split (parts.SplitFiles).
 
         Args:
-            labelled: whether to read the label, if the table has that column.
+            labeled: whether to read the label, if the table has that column.
             name: of a DataFrame or of several files, in messages.
             subset: "all" rows, or those that training took for "test" or "train".
             keep: columns, or patterns of their names, whose cells the chunks carry.
@@ -391,7 +391,7 @@ class Table:
             self.table = open_one(source)
         self.position = {column: i for i, column in enumerate(self.table.names)}
         has_labels = all(label in self.position for label in labels)
-        self.labels = labels if labelled and has_labels else []
+        self.labels = labels if labeled and has_labels else []
         self.record = SplitRecord(**encoding.get(ROWS, {}))
         # The split depends on the labels if training dropped unlabeled rows, or used strata.
         dropped_unlabeled = subset != "all" and "impute" in encoding
@@ -665,9 +665,9 @@ def request_rows(
     return with_one_hot(numbers, features, width, np.float64), unseen
 
 
-def frame_chunk(name: str, frame: Any, encoding: Encoding, labelled: bool = True) -> Chunk:
+def frame_chunk(name: str, frame: Any, encoding: Encoding, labeled: bool = True) -> Chunk:
     """Return all rows of a DataFrame. Raises: DataError that names the cell that does not fit."""
-    chunks = [read() for read in Table(frame, encoding, labelled, name=name).parts()]
+    chunks = [read() for read in Table(frame, encoding, labeled, name=name).parts()]
     xs, targets = zip(*(chunk.take(np.arange(chunk.rows)) for chunk in chunks), strict=True)
     x = np.concatenate(xs)
     target = None if targets[0] is None else np.concatenate(targets)

@@ -146,7 +146,7 @@ def _residuals(part: BucketPart, start: int, nodes: NodeLayout, rank: int) -> li
 
 
 LARGEST_EXPONENT = 256
-"""The largest valid exponent in a checkpoint: above any f32's, plus train/grains.py's margin."""
+"""The largest valid exponent in a checkpoint: above any f32's, plus the micro-batches' margin."""
 
 
 @dataclass
@@ -162,8 +162,8 @@ class ReproducibleState(Wrapped):
 def reproducible(inner: Strategy) -> Strategy:
     """Return `inner` with the persistent exponent of --compress reproducible.
 
-    train/grains.py computes and sums these gradients before `finalize`, so `filled` is never
-    called.
+    train/fixed_micro_batches.py computes and sums these gradients before `finalize`, so `filled`
+    is never called.
     """
 
     def persistent(state: ReproducibleState) -> list[PersistentArray]:

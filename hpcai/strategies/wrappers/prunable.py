@@ -57,7 +57,7 @@ class Prunable(NamedTuple):
 
 def prunable(
     base: Sharded,
-    whole: Model,
+    full_model: Model,
     arrays: Sequence[str],
     by_layer: bool,
     by_inputs: bool,
@@ -75,13 +75,13 @@ def prunable(
     model = base.setup.model
     only_dp = base.setup.mesh.only_dp
     shapes = {
-        name: parameter.whole or parameter.shape
-        for name, parameter in models.parameters(whole).items()
+        name: parameter.full_shape or parameter.shape
+        for name, parameter in models.parameters(full_model).items()
     }
     names = pruning.prunable(shapes, arrays)
     matrices = {}
     if by_inputs:
-        for name, inputs_last in pruning.inputs_last_by_name(whole, names).items():
+        for name, inputs_last in pruning.inputs_last_by_name(full_model, names).items():
             matrices[name] = (shapes[name], inputs_last)
 
     # Without shards of the parameters or of their movement, a rank knows every weight's importance.
@@ -90,7 +90,7 @@ def prunable(
     is_local = only_dp and is_complete
 
     parts = []
-    pieces = models.pieces(model, whole)
+    pieces = models.pieces(model, full_model)
     for slot, (name, _, box, _) in zip(model.layout.slots, pieces, strict=True):
         if name not in names:
             continue

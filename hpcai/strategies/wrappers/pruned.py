@@ -92,14 +92,14 @@ class Pruned(Wrapped):
 
 
 def pruned(
-    inner: Strategy, plan: PruningPlan, whole: Model, duplicated: Sequence[slice] = ()
+    inner: Strategy, plan: PruningPlan, full_model: Model, duplicated: Sequence[slice] = ()
 ) -> Strategy:
     """Return `inner` with weights that become and stay 0, the same on any mesh.
 
     In steps that rank weights, `update` is collective, unless every rank has all weights.
 
     Args:
-        whole: the model of which `setup.model` is this rank's part.
+        full_model: the model of which `setup.model` is this rank's part.
         duplicated: see `sharded`.
     Raises: UsageError if the plan's arrays do not exist.
     """
@@ -138,17 +138,17 @@ def pruned(
         ]
 
     strategy = wrap_strategy(
-        inner, lambda inner_state, setup: _init(inner_state, plan, whole, duplicated)
+        inner, lambda inner_state, setup: _init(inner_state, plan, full_model, duplicated)
     )
     return strategy._replace(finalize=finalize, update=update, persistent=persistent)
 
 
 def _init(
-    inner_state: State, plan: PruningPlan, whole: Model, duplicated: Sequence[slice]
+    inner_state: State, plan: PruningPlan, full_model: Model, duplicated: Sequence[slice]
 ) -> Pruned:
     base = get_state(inner_state, Sharded)
     weights = prunable(
-        base, whole, plan.arrays, plan.ranking == "layer", plan.among > 0, duplicated
+        base, full_model, plan.arrays, plan.ranking == "layer", plan.among > 0, duplicated
     )
     return Pruned(inner_state, weights, plan.held)
 

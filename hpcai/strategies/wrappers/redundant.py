@@ -31,10 +31,10 @@ class Redundant(Wrapped):
     base: Sharded
 
 
-def redundant(inner: Strategy, whole: bool) -> Strategy:
+def redundant(inner: Strategy, has_full_gradients: bool) -> Strategy:
     """Return `inner` with a copy of the left neighbor's shard.
 
-    whole: whether summed gradients are a flat array, not a shard.
+    has_full_gradients: whether summed gradients are a flat array, not a shard.
     """
 
     def init(inner_state: State, setup: Setup) -> Redundant:
@@ -45,7 +45,7 @@ def redundant(inner: Strategy, whole: bool) -> Strategy:
         return Redundant(inner_state, backup, base)
 
     def finalize(state: Redundant, totals: Totals) -> Totals:
-        state.backup.exchange(state.buffers.grads, state.base.owned, whole)
+        state.backup.exchange(state.buffers.grads, state.base.owned, has_full_gradients)
         return inner.finalize(state.inner, totals)
 
     def update(state: Redundant, totals: Totals, step: int, lr: float) -> None:

@@ -48,14 +48,14 @@ class BaseModel(NamedTuple):
     elements: int
 
 
-def require(settings: LoraSettings, origins: Origins, whole: Model) -> None:
+def require(settings: LoraSettings, origins: Origins, full_model: Model) -> None:
     """Raise UsageError or CheckpointError if the adapters or the base model do not fit.
 
     Reads no parameters.
     """
     assert origins.weights is not None
-    lora.check(whole, settings.adapters)
-    path = source_model.open_for(origins.weights, whole, fetch=False).path
+    lora.check(full_model, settings.adapters)
+    path = source_model.open_for(origins.weights, full_model, fetch=False).path
     if "://" in path:
         return
     for folder in filter(None, (origins.folder.run_dir, origins.folder.checkpoint_dir)):
@@ -72,13 +72,13 @@ def load(
     origins: Origins,
     dataset: Dataset,
     model: Model,
-    whole: Model,
+    full_model: Model,
     mesh: Mesh,
     dtype: np.dtype,
     previous: BaseModel | None,
     xp: Any = np,
 ) -> BaseModel:
-    """Read the frozen parameters of `model`, this rank's part of `whole`.
+    """Read the frozen parameters of `model`, this rank's part of `full_model`.
 
     No parameter crosses the network. Collective.
 
@@ -95,9 +95,9 @@ def load(
     # Ranks that join a running run read the very model that rank 0 has.
     from_root = mesh.world.broadcast_object(previous and (previous.places[0], previous.identity))
     place, running = from_root or (path, None)
-    source = mesh.world.on_root(lambda: source_model.open_for(place, whole))
+    source = mesh.world.on_root(lambda: source_model.open_for(place, full_model))
     identity = mesh.world.on_root(lambda: _identity(settings, origins, dataset, source, running))
-    parts = tuple(boxes.part(*piece) for piece in models.pieces(model, whole))
+    parts = tuple(boxes.part(*piece) for piece in models.pieces(model, full_model))
     layout = FlatLayout(model.layout.size, parts)
     node = _node_ranks(mesh.dp) if settings.shares_base else None
 
@@ -112,7 +112,8 @@ def load(
     if node is not None and node.size > 1:
         flat = broadcast_to_nodes(node, flat, (layout.size,), dtype)
     elements = sum(
-        prod(parameter.whole or parameter.shape) for parameter in models.parameters(whole).values()
+        prod(parameter.full_shape or parameter.shape)
+        for parameter in models.parameters(full_model).values()
     )
     if previous is not None:
         return previous
@@ -174,18 +175,18 @@ def _node_ranks(dp: Communicator) -> Communicator | None:
 
 
 def adapted(
-    settings: Adapters, model: Model, whole: Model, base: BaseModel, split: Split, mesh: Mesh
+    settings: Adapters, model: Model, full_model: Model, base: BaseModel, split: Split, mesh: Mesh
 ) -> tuple[Model, Model]:
-    """Return `model` and `whole` with adapters as their only parameters. Collective.
+    """Return `model` and `full_model` with adapters as their only parameters. Collective.
 
     Raises: UsageError, on all ranks, if a pipeline leaves a rank without any adapter.
     """
     settings = settings._replace(tokens=tuple(base.identity.get("lora_tokens", ())))
-    whole = lora.adapted(whole, settings)
-    model = lora.numbered_like(lora.adapted(model, settings, base.params, split), whole)
+    full_model = lora.adapted(full_model, settings)
+    model = lora.numbered_like(lora.adapted(model, settings, base.params, split), full_model)
     if not votes.all_true(mesh.world, model.layout.size):
         raise UsageError(
             f"--mesh pp={mesh.pp.size} leaves a rank without any layer of --lora-targets; take "
             "fewer stages or more targets"
         )
-    return model, whole
+    return model, full_model

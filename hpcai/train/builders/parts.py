@@ -17,7 +17,7 @@ from hpcai.data.dataset import Dataset
 from hpcai.errors import UsageError
 from hpcai.nn import models, packed
 from hpcai.nn.models import Model
-from hpcai.nn.split import WHOLE, Split
+from hpcai.nn.split import UNSPLIT, Split
 from hpcai.optim import schedules
 from hpcai.optim.movement import with_movement
 from hpcai.optim.optimizers import OPTIMIZERS, Optimizer
@@ -60,7 +60,7 @@ def build_stages(
     parallelism: Parallelism,
     batch: int,
     dataset: Dataset,
-    whole: Model,
+    full_model: Model,
     mesh: Mesh,
     dtype: np.dtype,
     cut: Cut = None,
@@ -78,13 +78,13 @@ def build_stages(
     chunks = parallelism.chunks
     if ranks > 1:
         # These calls only raise, before any layer is timed, if the stages are impossible.
-        cuts.balanced_cut([1.0] * len(cuts.groups(whole)), ranks * chunks)
+        cuts.balanced_cut([1.0] * len(cuts.groups(full_model)), ranks * chunks)
         plans.plan(parallelism.pipeline_schedule, ranks, parallelism.micro_batches, chunks)
     batch = min(batch, dataset.train_samples)
     # A micro-batch of zeros on which layers are timed; without a pipeline nothing is timed.
     samples = max(1, batch // (mesh.dp.size * parallelism.micro_batches)) if ranks > 1 else 0
     x = xp.zeros((samples, *dataset.shape), np.int64 if dataset.context else dtype)
-    stages, cut = divide(whole, mesh, x, dtype, chunks, cut)
+    stages, cut = divide(full_model, mesh, x, dtype, chunks, cut)
     recompute = tuple(cuts.groups(stages.model)) if parallelism.recompute else None
     return stages.model, stages._replace(recompute=recompute), cut
 
@@ -112,7 +112,7 @@ def overlaps(overlap: str, strategy: StrategySettings, zero: int, mesh: Mesh) ->
     return overlap == "always" or len(comm.layout.nodes) > 1
 
 
-def build_model(settings: ModelSettings, dataset: Dataset, split: Split = WHOLE) -> Model:
+def build_model(settings: ModelSettings, dataset: Dataset, split: Split = UNSPLIT) -> Model:
     """Return the model for the shape, classes and class weights of this data.
 
     Args:
@@ -152,11 +152,13 @@ def require_matrices(model: Model) -> None:
         )
 
 
-def with_muon(settings: OptimizerSettings, model: Model, whole: Model, inner: Strategy) -> Strategy:
-    """Return `inner` with Muon for the hidden matrices of `model`, this rank's part of `whole`."""
+def with_muon(
+    settings: OptimizerSettings, model: Model, full_model: Model, inner: Strategy
+) -> Strategy:
+    """Return `inner` with Muon for the hidden matrices of `model`, a part of `full_model`."""
     return with_orthogonalized_updates(
         inner,
-        matrices.hidden(model, whole),
+        matrices.hidden(model, full_model),
         settings.values["momentum"],
         settings.values["weight_decay"],
     )
@@ -180,7 +182,7 @@ def build_reducers(
     replicated = {
         name
         for name, parameter in models.parameters(model).items()
-        if tensor_parallel and parameter.whole is None
+        if tensor_parallel and parameter.full_shape is None
     }
     # One object for each name, so that neighboring arrays with the same codec form one part.
     own_codec_of = cache(own_codec.build)

@@ -65,7 +65,7 @@ def of(record: OptionsRecord, replica: Replica) -> dict[str, Any]:
         name: list(value) if isinstance(value, tuple) else value for name, value in values.items()
     }
     if own_name.is_own(record.value("model")):  # its function may have moved to another module
-        values["model"] = replica.whole.name
+        values["model"] = replica.full_model.name
     # These two are left out unless they are used, to match checkpoints that do not know them.
     if record.value("architecture") is None:
         values.pop("architecture", None)
@@ -77,7 +77,7 @@ def of(record: OptionsRecord, replica: Replica) -> dict[str, Any]:
         "optimizer": replica.optimizer_name,
         "teacher": replica.teacher and replica.teacher["digest"],
         "parameters": [
-            [slot.name, list(slot.shape)] for slot in arrays.whole_layout(replica.whole).slots
+            [slot.name, list(slot.shape)] for slot in arrays.full_layout(replica.full_model).slots
         ],
     }
 

@@ -21,7 +21,7 @@ def initialize(path: str | None, replica: Replica, comm: Communicator) -> list[d
         replica.strategy.restored(replica.state)
         return []
     if replica.base is None:
-        checkpoint = comm.on_root(lambda: source_model.open_for(path, replica.whole))
+        checkpoint = comm.on_root(lambda: source_model.open_for(path, replica.full_model))
         loaded = comm.on_all(lambda: restoring.read(replica, checkpoint, only_parameters=True))
         restoring.restore(replica, loaded, reducer_counters=[], named={})
     else:  # the replica has these parameters as frozen ones

@@ -24,7 +24,7 @@ def download(path: str | None, comm: Communicator) -> None:
         comm.on_root(lambda: finding.newest(path).fetch(), slow=True)
 
 
-def open_for(path: str, whole: Model, fetch: bool = True) -> CheckpointReader:
+def open_for(path: str, full_model: Model, fetch: bool = True) -> CheckpointReader:
     """Open a checkpoint for this model. With `fetch`, download the weights of a model on the hub.
 
     Raises: CheckpointError if it does not exist, or its parameters are not those of the whole
@@ -35,8 +35,8 @@ def open_for(path: str, whole: Model, fetch: bool = True) -> CheckpointReader:
     weights.require_unquantized(checkpoint.path, checkpoint.meta, "trained further")
     stored = adapters.merged_model(checkpoint).shapes
     expected = {
-        name: tuple(parameter.whole or parameter.shape)
-        for name, parameter in models.parameters(whole).items()
+        name: tuple(parameter.full_shape or parameter.shape)
+        for name, parameter in models.parameters(full_model).items()
     }
     for name in expected | stored:
         if expected.get(name) != stored.get(name):

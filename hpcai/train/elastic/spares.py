@@ -50,7 +50,7 @@ def warm_up(plan: TrainingPlan, dataset: Dataset) -> None:
 
     A user's own model is skipped, since a step may change its state.
     """
-    if not memory_check.whole_model_fits(plan, dataset) or plan.model.is_own:
+    if not memory_check.full_model_fits(plan, dataset) or plan.model.is_own:
         return
     plan = plan.for_ranks(1)._replace(
         batching=plan.batching._replace(size=1), compute=plan.compute._replace(device="cpu")

@@ -19,8 +19,8 @@ from typing import Any
 
 from hpcai.checkpoint.pretrained import hub
 from hpcai.core.choices import (
+    NO_MODEL_PARALLELISM,
     OFF,
-    WHOLE_MODEL,
     Allowed,
     Requirements,
     allowed,
@@ -228,7 +228,7 @@ RULES: list[tuple[Requirements, Requirements]] = [
             "overlap": other_than("always"),
         },
     ),
-    ({"overlap": "always"}, WHOLE_MODEL),
+    ({"overlap": "always"}, NO_MODEL_PARALLELISM),
     ({"allreduce_algorithm": "nccl"}, {"device": "cuda"}),
     # compression
     ({"compress": other_than("none")}, {"dtype": "f32"}),
@@ -236,7 +236,7 @@ RULES: list[tuple[Requirements, Requirements]] = [
         {"compress": "auto"},
         {
             "device": because("cpu", "auto times codecs on the CPU; name a codec instead"),
-            **WHOLE_MODEL,
+            **NO_MODEL_PARALLELISM,
         },
     ),
     (
@@ -251,7 +251,7 @@ RULES: list[tuple[Requirements, Requirements]] = [
     ({"spare_ranks": ON}, {"elastic": _ELASTIC}),
     (
         {"elastic": _ELASTIC},
-        {"zero": because((0, 1, 2), "every rank must hold all parameters"), **WHOLE_MODEL},
+        {"zero": because((0, 1, 2), "every rank must hold all parameters"), **NO_MODEL_PARALLELISM},
     ),
     ({"elastic": _ELASTIC, "zero": ON}, {"dtype": _FULL_PRECISION}),
     (
@@ -284,7 +284,7 @@ RULES: list[tuple[Requirements, Requirements]] = [
         {"guard": ON},
         {"compress": because(other_than("reproducible"), "the guard compares bits without it")},
     ),
-    ({"guard": ON, "guard_action": "drop"}, {"balance": "equal", **WHOLE_MODEL}),
+    ({"guard": ON, "guard_action": "drop"}, {"balance": "equal", **NO_MODEL_PARALLELISM}),
     (
         {"guard": ON, "guard_action": "drop", "elastic": "never"},
         {"robust": because(OFF, "a rank without samples would vote")},
@@ -294,7 +294,7 @@ RULES: list[tuple[Requirements, Requirements]] = [
         {
             "strategy": "sync",
             "compress": because("none", "a rule needs each rank's gradient"),
-            **WHOLE_MODEL,
+            **NO_MODEL_PARALLELISM,
         },
     ),
     (
@@ -308,7 +308,7 @@ RULES: list[tuple[Requirements, Requirements]] = [
     ({"robust": ON}, {"device": because("cpu", "the rules have no GPU kernels")}),
     # strategies
     # Tensor- and pipeline-parallel ranks communicate during steps, which is when --delay sends.
-    ({"strategy": _ROUNDS, "delay": ON}, WHOLE_MODEL),
+    ({"strategy": _ROUNDS, "delay": ON}, NO_MODEL_PARALLELISM),
     # A failed exchange is repeated, which --delay prevents. Synchronous warm-up steps have no such
     # recovery.
     ({"strategy": _ROUNDS, "elastic": _ELASTIC}, {"delay": 0, "strategy_warmup_steps": 0}),

@@ -175,7 +175,7 @@ def clip_factors(
     squares = np.zeros(samples)
     parameters = models.parameters(replica.model) if mesh.tp.rank else {}
     for name, terms in gradients.items():
-        if not mesh.tp.rank or parameters[name].whole is not None:
+        if not mesh.tp.rank or parameters[name].full_shape is not None:
             # the first rank counts the arrays that all have
             squares += clipping.squared_norms(terms)
     for axis in (mesh.tp, mesh.pp):
@@ -193,7 +193,7 @@ def _finish_layer(replica: Replica, i: int, grads: dict[str, Array], std: float)
     if std:
         for key, out in grads.items():
             chunk = out.reshape(-1)[mesh.dp.chunk(out.size)]
-            if mesh.tp.size > 1 and replica.model.layers[i].parameters[key].whole is None:
+            if mesh.tp.size > 1 and replica.model.layers[i].parameters[key].full_shape is None:
                 # The tensor-parallel copies of this parameter must get the same noise.
                 chunk += mesh.tp.broadcast(randomness.add_noise_into(np.zeros_like(chunk), std))
             else:

@@ -236,7 +236,7 @@ def _print_plan(
 ) -> None:
     """Print the remarks on options, the layers, the memory and the steps. Call it on rank 0."""
     per_epoch = sharding.steps_per_epoch(dataset.train_samples, plan.batching.size)
-    arrays = [slot.name for slot in replica.whole.layout.slots]
+    arrays = [slot.name for slot in replica.full_model.layout.slots]
     remarks = plan.record.remarks(
         replica.mesh.sizes, dataset.train_samples, per_epoch, total, dataset.validates, arrays
     )
@@ -335,9 +335,9 @@ def _facts(
     plan: TrainingPlan, dataset: Dataset, replica: Replica, by_use: dict[str, int]
 ) -> Iterator[tuple[str, str]]:
     """Yield the names and texts of the facts about model, data and ranks."""
-    parameters = models.parameters(replica.whole).values()
-    count = sum(int(np.prod(parameter.whole or parameter.shape)) for parameter in parameters)
-    model = f"{replica.whole.name}, {count:,} parameters"
+    parameters = models.parameters(replica.full_model).values()
+    count = sum(int(np.prod(parameter.full_shape or parameter.shape)) for parameter in parameters)
+    model = f"{replica.full_model.name}, {count:,} parameters"
     if replica.base is not None:
         model += f" in adapters and {replica.base.elements:,} frozen ones"
     yield "model", f"{model}, {plan.compute.dtype}"

@@ -42,7 +42,7 @@ from hpcai.train.reporting import curve, outputs, trace
 from hpcai.train.reporting import summary as summaries
 from hpcai.train.reporting.rank_stats import RankStats
 from hpcai.train.reporting.stragglers import WaitTimer
-from hpcai.train.state.arrays import whole_layout
+from hpcai.train.state.arrays import full_layout
 
 RECENT_STEPS = 10
 """A run from --weights watches the mean loss of this many steps."""
@@ -107,7 +107,7 @@ class Reporter:
         """
         self.run.open_events(changes)
         axes = self.replica.mesh.sizes
-        arrays = [slot.name for slot in self.replica.whole.layout.slots]
+        arrays = [slot.name for slot in self.replica.full_model.layout.slots]
         remarks = self.record.remarks(
             axes,
             self.dataset.train_samples,
@@ -315,7 +315,7 @@ class Reporter:
         """Write loss.png, and return its path."""
         path = self.folder / "loss.png"
         title = f"{self.dataset.name}, {self.replica.model.name}, {counted(self.comm.size, 'rank')}"
-        unit = curve.loss_unit(self.replica.whole.loss.name, self.dataset)
+        unit = curve.loss_unit(self.replica.full_model.loss.name, self.dataset)
         target = self.dataset.target_name
         curve.plot(self.metrics_path, self.progress.history, path, title, unit, target)
         return path
@@ -347,7 +347,7 @@ class Reporter:
             "memory": memory_bytes(self.replica.buffers),
             "steps": self.progress.step,
             "parameters": sum(
-                slot.stop - slot.start for slot in whole_layout(self.replica.whole).slots
+                slot.stop - slot.start for slot in full_layout(self.replica.full_model).slots
             ),
             "epoch_losses": [record["loss"] for record in self.progress.history],
             "epoch_test_accuracies": [record["test_accuracy"] for record in self.progress.history],

@@ -156,7 +156,7 @@ def _merge_uses(a: dict[str, _PoolUse], b: dict[str, _PoolUse]) -> dict[str, _Po
     return merged
 
 
-def whole_model_fits(plan: TrainingPlan, dataset: Dataset) -> bool:
+def full_model_fits(plan: TrainingPlan, dataset: Dataset) -> bool:
     """Return whether each rank of this node could hold the whole model in the free memory."""
     elements, largest, states = _count_parameters(plan, dataset)
     frozen = parts.build_model(plan.model, dataset).layout.size if plan.lora else 0

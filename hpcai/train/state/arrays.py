@@ -28,16 +28,18 @@ Fewer ranks write if chunks would be smaller than this.
 """
 
 
-def whole_layout(model: Model) -> Layout:
+def full_layout(model: Model) -> Layout:
     """Return the layout of the whole model on a single rank, however `model` is divided."""
     parameters = models.parameters(model)
-    shapes = {name: parameter.whole or parameter.shape for name, parameter in parameters.items()}
+    shapes = {
+        name: parameter.full_shape or parameter.shape for name, parameter in parameters.items()
+    }
     return arena.layout(shapes)
 
 
 def flat_layout(replica: Replica) -> FlatLayout:
     """Return the layout of this rank's flat arrays."""
-    pieces = models.pieces(replica.model, replica.whole)
+    pieces = models.pieces(replica.model, replica.full_model)
     return FlatLayout(replica.model.layout.size, tuple(boxes.part(*piece) for piece in pieces))
 
 

@@ -147,7 +147,7 @@ class _StateReader:
         stored = {}
         if self.dp.rank == 0 and self.same_layout == self.index:
             names = [entry.name for entry in entries if self.source.spans(entry.name, self.index)]
-            stored = {name: self.source.whole(name, self.index) for name in names}
+            stored = {name: self.source.read_full(name, self.index) for name in names}
 
         def put() -> None:
             by_name = self.dp.broadcast_object(stored)

@@ -13,7 +13,7 @@ namespace {
 constexpr std::size_t kPage = 4096;
 // bytes that are fetched for a fold or swap: they stay in the cache
 constexpr std::size_t kPiece = 64 << 10;
-// bytes of one system call, which cannot be cancelled once it has begun
+// bytes of one system call, which cannot be canceled once it has begun
 constexpr std::size_t kMaxCopyBytes = 16 << 20;
 
 }  // namespace

@@ -20,7 +20,7 @@ public:
     // Whether this rank may read and write all ranks' memory. All ranks must have been constructed.
     bool probe();
     // Do this rank's part of the work, in the arrays of the announcements with this index. False if
-    // a copy was denied or cancelled.
+    // a copy was denied or canceled.
     bool run(const Work& work, int announcement);
     bool run(const Fetch& fetch, int announcement);
     // After this rank has left: empty the copies that other ranks have prepared, so that a rank

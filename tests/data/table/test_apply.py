@@ -57,8 +57,8 @@ def test_every_row_is_in_one_part(tmp_path, monkeypatch, form):
 def test_an_absent_or_skipped_label_is_none(tmp_path):
     (tmp_path / "with.csv").write_text("kind,a,b\nx,1,2\n")
     (tmp_path / "without.csv").write_text("a,kind\n1,w\n")
-    for name, labelled in (("with.csv", False), ("without.csv", True)):
-        (read,) = Table(tmp_path / name, ENCODING, labelled).parts()
+    for name, labeled in (("with.csv", False), ("without.csv", True)):
+        (read,) = Table(tmp_path / name, ENCODING, labeled).parts()
         assert read().take(np.arange(1))[1] is None
     assert read().unseen == {"kind": ["w"]}
     assert unseen_warnings(read().unseen) == [

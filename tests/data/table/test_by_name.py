@@ -75,11 +75,11 @@ def side(dataset, name):
     return samples.take(np.arange(len(samples)))
 
 
-def inputs(source, encoding, labelled=True, **options):
+def inputs(source, encoding, labeled=True, **options):
     chunks = [
         read()
         for read in apply.Table(
-            source, json.loads(json.dumps(encoding)), labelled, **options
+            source, json.loads(json.dumps(encoding)), labeled, **options
         ).parts()
     ]
     return np.concatenate([chunk.take(np.arange(chunk.rows))[0] for chunk in chunks])
@@ -91,8 +91,8 @@ def assert_same(actual, expected):
         np.testing.assert_equal(side(actual, name), side(expected, name))
 
 
-def assert_finds(source, dataset, subset, labelled=True):
-    assert sorted(inputs(source, dataset.encoding, labelled, subset=subset).tolist()) == sorted(
+def assert_finds(source, dataset, subset, labeled=True):
+    assert sorted(inputs(source, dataset.encoding, labeled, subset=subset).tolist()) == sorted(
         side(dataset, subset)[0].tolist()
     )
 
@@ -167,8 +167,8 @@ def test_predictions_and_resumed_runs_find_the_rows_of_training(frame, monkeypat
     frame[gappy] = frame[gappy].where(np.arange(ROWS) % 10 != 3)
     options = options | {"label": label, "impute": "mean", "validation": VALIDATION}
     dataset = read(frame, **options)
-    assert_finds(frame, dataset, "test", labelled=False)
-    assert_finds(frame, dataset, "train", labelled=False)
+    assert_finds(frame, dataset, "test", labeled=False)
+    assert_finds(frame, dataset, "train", labeled=False)
     assert_same(read(frame, like=dataset.encoding, **options), dataset)
     with pytest.raises(DataError, match="which it lacks"):
         inputs(frame.drop(columns=gappy), dataset.encoding, subset="test")

@@ -13,7 +13,7 @@ from hpcai.comm import threads
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.errors import NonFiniteError, UsageError
 from hpcai.optim.optimizers import Optimizer
-from hpcai.parallel.zero import WholeGradients
+from hpcai.parallel.zero import FullGradients
 from hpcai.strategies import sync_points
 from hpcai.strategies.decentralized import push_sum
 from hpcai.strategies.decentralized.messages import GossipChannel
@@ -187,7 +187,7 @@ def test_losses_of_all_steps_are_those_of_the_global_batch(tmp_path):
 
 def test_all_ranks_raise_one_replicas_error_and_can_start_again(tmp_path, monkeypatch):
     """No message of the first run may be left for the second."""
-    inner = WholeGradients.filled
+    inner = FullGradients.filled
     counts = Counter()
 
     def filled(gradients, layer):
@@ -200,7 +200,7 @@ def test_all_ranks_raise_one_replicas_error_and_can_start_again(tmp_path, monkey
         with monkeypatch.context() as faulty:
             comm.barrier()
             if comm.rank == 0:
-                faulty.setattr(WholeGradients, "filled", filled)
+                faulty.setattr(FullGradients, "filled", filled)
             comm.barrier()
             with pytest.raises(
                 NonFiniteError, match="the gradient of linear1.weight became nan in step"

@@ -11,7 +11,7 @@ import pytest
 import hpcai
 from hpcai.checkpoint import format, storage
 from hpcai.errors import NonFiniteError, UsageError
-from hpcai.parallel.zero import WholeGradients
+from hpcai.parallel.zero import FullGradients
 from hpcai.strategies.decentralized.topology import TOPOLOGIES
 from hpcai.train.checkpoints import resume
 from hpcai.train.options import compatibility, parser
@@ -41,7 +41,7 @@ def own(folder, name):
     """Return the replicas' own arrays of this name."""
     checkpoint = opened(folder)
     return [
-        checkpoint.whole(f"replica.{name}.{rank}", 0)
+        checkpoint.read_full(f"replica.{name}.{rank}", 0)
         for rank in range(checkpoint.copies(f"replica.{name}", 0))
     ]
 
@@ -65,7 +65,7 @@ def test_a_resumed_run_equals_the_undisturbed_run_bitwise(tmp_path, strategy, mo
     expected = opened(tmp_path / "whole")
     assert resumed.dtypes == expected.dtypes
     for name in expected.dtypes:
-        assert resumed.whole(name, 0).tobytes() == expected.whole(name, 0).tobytes(), name
+        assert resumed.read_full(name, 0).tobytes() == expected.read_full(name, 0).tobytes(), name
     assert went_on["epoch_losses"] == whole["epoch_losses"]
     assert went_on["test_accuracy"] == whole["test_accuracy"]
     steps = [
@@ -149,7 +149,7 @@ def test_a_replica_that_is_not_finite_ends_all_with_its_message(tmp_path, monkey
             if len(steps) == 6:
                 gradients.views[1]["weight"][0, 0] = np.nan
 
-    monkeypatch.setattr(WholeGradients, "filled", spoilt)
+    monkeypatch.setattr(FullGradients, "filled", spoilt)
     with pytest.raises(NonFiniteError, match="the gradient of linear1.weight became nan in step 6"):
         train(
             3, options(tmp_path, "--hidden", "16", "--steps", "20", "--strategy", *strategy.split())

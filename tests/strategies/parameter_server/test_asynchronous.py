@@ -14,7 +14,7 @@ import pytest
 from hpcai.comm import threads
 from hpcai.errors import NonFiniteError
 from hpcai.optim.optimizers import Optimizer
-from hpcai.parallel.zero import WholeGradients
+from hpcai.parallel.zero import FullGradients
 from hpcai.strategies.parameter_server.server import Server
 from hpcai.train import training
 from hpcai.train.builders import parts as build
@@ -209,7 +209,7 @@ def test_losses_of_all_steps_are_those_of_the_global_batch(tmp_path):
 
 
 def not_finite(monkeypatch):
-    inner = WholeGradients.filled
+    inner = FullGradients.filled
     counts = Counter()
 
     def filled(gradients, layer):
@@ -218,7 +218,7 @@ def not_finite(monkeypatch):
         if counts[id(gradients)] >= 9 and layer == 1 and len(counts) == 3:
             gradients.views[1]["weight"][0, 0] = np.nan
 
-    monkeypatch.setattr(WholeGradients, "filled", filled)
+    monkeypatch.setattr(FullGradients, "filled", filled)
 
 
 def unreadable(monkeypatch):

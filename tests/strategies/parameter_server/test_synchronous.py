@@ -9,7 +9,7 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.errors import NonFiniteError, UsageError
-from hpcai.parallel.zero import WholeGradients
+from hpcai.parallel.zero import FullGradients
 from hpcai.strategies.parameter_server.pushes import divide_buckets
 from hpcai.train.planning import checks
 from tests.strategies.decentralized.test_local_sgd import EXACT, assert_alike
@@ -87,7 +87,7 @@ def test_a_resumed_run_equals_the_undisturbed_run_bitwise(tmp_path, compress):
     assert resumed.dtypes == expected.dtypes
     assert (expected.copies("memory", 0) > 1) == (compress in CODECS[:3])
     for name in expected.dtypes:
-        assert resumed.whole(name, 0).tobytes() == expected.whole(name, 0).tobytes(), name
+        assert resumed.read_full(name, 0).tobytes() == expected.read_full(name, 0).tobytes(), name
 
 
 def test_a_run_resumes_with_other_servers_or_without(tmp_path):
@@ -130,7 +130,7 @@ def test_residuals_outlive_a_change_of_servers(tmp_path):
     flags = f"--hidden 16 {coded} --optimizer sgd --lr 1e-9 --strategy ps".split()
     train(4, options(tmp_path, *flags, "--steps", "5"))
     before = np.mean(
-        [opened(tmp_path / "run").whole(f"memory.{rank}", 0) for rank in range(3)], axis=0
+        [opened(tmp_path / "run").read_full(f"memory.{rank}", 0) for rank in range(3)], axis=0
     )
     assert before.any()
     chosen = options(tmp_path, *flags, "--servers", "2", "--steps", "5", "--resume", "auto")
@@ -156,7 +156,7 @@ def test_a_gradient_that_is_not_finite_is_named_on_all_ranks(tmp_path, monkeypat
         if layer == 1 and steps[id(gradients)] == 6:
             gradients.views[1]["weight"][0, 0] = np.nan
 
-    monkeypatch.setattr(WholeGradients, "filled", spoilt)
+    monkeypatch.setattr(FullGradients, "filled", spoilt)
     with pytest.raises(NonFiniteError, match="the gradient of linear1.weight became nan in step 6"):
         train(3, options(tmp_path, "--hidden", "16", "--steps", "20", "--strategy", "ps"))
 

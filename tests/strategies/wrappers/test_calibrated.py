@@ -32,9 +32,9 @@ def steps(chosen, batches):
     def program(comm):
         dataset = broadcast_dataset(comm, lambda: sources.load("digits", None, None, ()))
         replica = new_replica(chosen, dataset, comm)
-        grain = 8
+        unit = 8
         for step, x in enumerate(batches):
-            cuts = [grain * (len(x) // grain * rank // comm.size) for rank in range(comm.size + 1)]
+            cuts = [unit * (len(x) // unit * rank // comm.size) for rank in range(comm.size + 1)]
             share = slice(*cuts[comm.rank : comm.rank + 2])
             train_step(replica, x[share], np.arange(len(x))[share] % 10, len(x), step, 0.01)
         return known(replica)

@@ -27,7 +27,7 @@ def trained(tmp_path, ranks=2, model="softmax", data=mine.points, run="run", **o
     return threads.run(ranks, lambda comm: hpcai.fit(model, data, comm, **chosen))[0]
 
 
-def labelled(labels):
+def labeled(labels):
     x, y = mine.points()
     return x, np.array(labels)[y]
 
@@ -144,7 +144,7 @@ def test_the_test_loss_is_weighed_too(tmp_path):
 
 
 def test_names_lists_and_mappings_give_the_same_weights(tmp_path):
-    data = labelled(["red", "green", "a=b,c"])  # in order: a=b,c, green, red
+    data = labeled(["red", "green", "a=b,c"])  # in order: a=b,c, green, red
     ways = [
         [3, 2, 1],
         {"red": 1, "green": 2, "a=b,c": 3},
@@ -159,7 +159,7 @@ def test_names_lists_and_mappings_give_the_same_weights(tmp_path):
 
 
 def test_labels_that_are_numbers_are_names_too(tmp_path):
-    data = labelled([30, 10, 20])
+    data = labeled([30, 10, 20])
     ways = ["20=5", {20: 5}, [1, 5, 1]]
     runs = [
         trained(tmp_path, data=data, class_weights=way, run=str(i)).history
@@ -250,7 +250,7 @@ def test_user_models_need_the_builtin_loss(tmp_path):
 )
 def test_weights_that_fit_no_class_are_refused(tmp_path, options, message):
     with pytest.raises(UsageError, match=message):
-        trained(tmp_path, data=labelled(["red", "green", "blue"]), **options)
+        trained(tmp_path, data=labeled(["red", "green", "blue"]), **options)
 
 
 def test_data_without_classes_are_refused(tmp_path):

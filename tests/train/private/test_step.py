@@ -12,7 +12,7 @@ from hpcai.nn import models
 from hpcai.train.options import parser
 from hpcai.train.private import step
 from hpcai.train.private.step import Mechanism
-from hpcai.train.state.arrays import whole_layout
+from hpcai.train.state.arrays import full_layout
 from tests.nn.test_per_sample import ALL_SETTINGS, clipped, one_by_one
 from tests.train import planned
 from tests.train.planned import new_replica
@@ -69,7 +69,11 @@ def noisy_mean(ranks, options, dataset, batch, mechanism):
         flat = np.full(replica.model.layout.size, np.nan)
         for segment in replica.buffers.segments:
             flat[segment.flat] = replica.buffers.grads[segment.grads]
-        return flat, models.pieces(replica.model, replica.whole), whole_layout(replica.whole)
+        return (
+            flat,
+            models.pieces(replica.model, replica.full_model),
+            full_layout(replica.full_model),
+        )
 
     results = threads.run(ranks, pieces)
     slots = {slot.name: slot for slot in results[0][2].slots}

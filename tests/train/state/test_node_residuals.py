@@ -97,7 +97,7 @@ def test_a_checkpoint_has_one_residual_for_each_node_and_the_summary_counts_a_no
     n = checkpoint.layouts[0].size
     assert {name for name in checkpoint.dtypes if "optimizer" not in name} == {"params", "residual"}
     assert checkpoint.copies("residual", 0) == 2
-    assert [checkpoint.whole(f"residual.{node}", 0).size for node in (0, 1)] == [n, n]
+    assert [checkpoint.read_full(f"residual.{node}", 0).size for node in (0, 1)] == [n, n]
     report = summary["compression"]
     assert (report["sender"], report["plain_bytes"]) == ("node", 4 * n)
     assert (

@@ -7,7 +7,7 @@ import pytest
 
 from hpcai.errors import NonFiniteError
 from hpcai.nn import models
-from hpcai.parallel.zero import WholeGradients
+from hpcai.parallel.zero import FullGradients
 from tests.train.test_loop import final, options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
@@ -16,7 +16,7 @@ FLAGS = ["--compress", "reproducible", "--steps", "100", "--batch", "50"]
 SETUPS = {
     "mlp": ["--hidden", "16,8"],
     "cnn": ["--model", "cnn", "--channels", "4,4", "--steps", "12"],
-    "large grain": [
+    "large micro-batches": [
         "--hidden",
         "16",
         "--fixed-micro-batch",
@@ -26,7 +26,7 @@ SETUPS = {
         "--clip-norm",
         "0.5",
     ],
-    "grain of one": ["--model", "softmax", "--fixed-micro-batch", "1", "--steps", "20"],
+    "micro-batches of one": ["--model", "softmax", "--fixed-micro-batch", "1", "--steps", "20"],
 }
 
 
@@ -37,8 +37,8 @@ def arrays(tmp_path, run):
 @pytest.mark.slow
 @pytest.mark.parametrize("setup", SETUPS)
 def test_any_number_of_ranks_gives_the_same_bits(tmp_path, setup):
-    """Batch 50 in grains of 8 leaves a short grain; 7 ranks or more get uneven shares, and some
-    none.
+    """Batch 50 in fixed micro-batches of 8 leaves a short one; 7 ranks or more get uneven shares,
+    and some none.
     """
     flags = [*FLAGS, *SETUPS[setup]]
     single = train(1, options(tmp_path, *flags, run="one"))
@@ -53,9 +53,7 @@ def test_any_number_of_ranks_gives_the_same_bits(tmp_path, setup):
 
 
 def test_dropout_drops_the_same_elements_on_any_number_of_ranks_and_without_grains(tmp_path):
-    """Masks follow the number of a sample in the global batch, whichever grain, micro-batch or rank
-    it is in.
-    """
+    """Masks follow a sample's number in the global batch, whichever micro-batch or rank has it."""
     (tmp_path / "text.txt").write_bytes(
         bytes(np.random.default_rng(0).integers(97, 123, 2000, np.uint8))
     )
@@ -160,6 +158,6 @@ def test_a_gradient_that_is_not_finite_is_named(tmp_path, monkeypatch):
         if layer == 3:
             gradients.views[3]["weight"][0, 0] = np.nan
 
-    monkeypatch.setattr(WholeGradients, "filled", spoilt)
+    monkeypatch.setattr(FullGradients, "filled", spoilt)
     with pytest.raises(NonFiniteError, match="gradient of linear2"):
         train(3, options(tmp_path, *FLAGS, "--hidden", "16"))

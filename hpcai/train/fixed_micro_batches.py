@@ -1,10 +1,10 @@
 """Gradients that are bit-identical for any number of ranks (--compress reproducible).
 
-A *grain* is a fixed micro-batch: a few neighboring samples of the global batch, the same for any
-number of ranks. Forward and backward run on one grain at a time, so that no floating-point sum
-depends on the division among ranks. The gradients of grains are summed in fixed point (see
-reduce/reproducible.py). Its unit follows from the largest magnitude in the previous step. If that
-unit does not fit, all ranks compute the step again.
+A fixed micro-batch is a few neighboring samples of the global batch, the same for any number of
+ranks. Forward and backward run on one at a time, so that no floating-point sum depends on the
+division among ranks. Their gradients are summed in fixed point (see reduce/reproducible.py). Its
+unit follows from the largest magnitude in the previous step. If that unit does not fit, all ranks
+compute the step again.
 """
 
 from __future__ import annotations
@@ -43,10 +43,10 @@ UNITS_IN_ONE = 1 << 1074
 def sum_into(
     replica: Replica, x: Array, target: Array, batch: int, scale: float, step: int
 ) -> tuple[list[float], float] | None:
-    """Set the replica's gradients to their sums over all grains of all ranks. Collective.
+    """Set the replica's gradients to their sums over all micro-batches of all ranks. Collective.
 
     Args:
-        x, target: this rank's whole grains of a global batch of `batch` samples.
+        x, target: this rank's micro-batches of a global batch of `batch` samples.
 
     Returns: a list [loss, votes..., and the weight of the targets if targets have weights], and the
         seconds of communication; None if a gradient is not finite.
@@ -54,7 +54,8 @@ def sum_into(
     comm = replica.mesh.dp
     state = find_state(replica.state, ReproducibleState)
     assert state is not None
-    first = sharding.shard_start(batch, comm.rank, comm.size, replica.grain, replica.shares)
+    size = replica.fixed_micro_batch
+    first = sharding.shard_start(batch, comm.rank, comm.size, size, replica.shares)
     position = BatchPosition(step, first)
     while True:
         exponent = 0 if state.exponent is None else state.exponent
@@ -71,8 +72,9 @@ def sum_into(
             break
     comm.allreduce(sums, algorithm=replica.algorithm)
     integers.from_fixed_into(replica.buffers.grads, sums, unit)
-    grains = [target[start : start + replica.grain] for start in range(0, len(x), replica.grain)]
-    weights = [weight for grain in grains for weight in weights_of(replica.model.loss, grain)]
+    weights: list[float] = []
+    for start in range(0, len(x), size):
+        weights += weights_of(replica.model.loss, target[start : start + size])
     # These sums are exact in any order: votes, and numbers that only one rank contributes.
     extra_sums = comm.allreduce(np.array(replica.extra_sums(step))).tolist()
     if replica.model.loss.is_weighted:
@@ -108,23 +110,23 @@ def _accumulate(
     unit: int,
     limit: float,
 ) -> tuple[Array, list[float], float]:
-    """Run forward and backward over this rank's grains, and add their gradients in fixed point.
+    """Run forward and backward over this rank's micro-batches; add the gradients in fixed point.
 
     Gradients that reach the limit are not added; the step is then computed again, and only the
     magnitude counts.
 
-    Returns: the sums in units of 2**unit, each grain's loss, and the largest magnitude.
+    Returns: the sums in units of 2**unit, each micro-batch's loss, and the largest magnitude.
     """
     grads = replica.buffers.grads
     xp = namespace(replica.buffers.grads)
     sums = xp.zeros(grads.size, np.int64)
-    grain_losses = _grain_losses(replica, x, target, scale, position)
+    micro_batch_losses = _micro_batch_losses(replica, x, target, scale, position)
     if xp is not np:
-        losses, largest = _add_on_device(sums, grads, grain_losses, unit)
+        losses, largest = _add_on_device(sums, grads, micro_batch_losses, unit)
         return sums, losses, largest
     losses = []
     largest = 0.0
-    for loss in grain_losses:
+    for loss in micro_batch_losses:
         magnitude = reproducible.largest_magnitude(grads)
         losses.append(float(loss))
         largest = magnitude if math.isnan(magnitude) else max(largest, magnitude)
@@ -136,9 +138,9 @@ def _accumulate(
 
 
 def _add_on_device(
-    sums: Array, grads: Array, grain_losses: Iterator[Any], unit: int
+    sums: Array, grads: Array, micro_batch_losses: Iterator[Any], unit: int
 ) -> tuple[list[float], float]:
-    """Add every grain's gradients to `sums`; return the losses and the largest magnitude.
+    """Add each micro-batch's gradients to `sums`; return the losses and the largest magnitude.
 
     The host synchronizes only once, at the end. Gradients that reach the limit spoil the sums,
     which the caller then drops.
@@ -146,7 +148,7 @@ def _add_on_device(
     xp = namespace(sums)
     losses = []
     largest = xp.zeros(1, np.float64)
-    for loss in grain_losses:
+    for loss in micro_batch_losses:
         losses.append(loss)
         payload_launches.raise_to_largest_magnitude(largest, grads)
         integers.add_fixed_into(sums, grads, unit)
@@ -157,24 +159,24 @@ def _add_on_device(
     return host_losses, magnitude
 
 
-def _grain_losses(
+def _micro_batch_losses(
     replica: Replica, x: Array, target: Array, scale: float, position: BatchPosition
 ) -> Iterator[Any]:
-    """Run forward and backward on one grain at a time, and yield its loss.
+    """Run forward and backward on one micro-batch at a time, and yield its loss.
 
-    The replica then has the grain's gradients.
+    The replica then has the micro-batch's gradients.
     """
     caches = models.caches(replica.model)
-    for start in range(0, len(x), replica.grain):
-        samples = slice(start, start + replica.grain)
+    for start in range(0, len(x), replica.fixed_micro_batch):
+        samples = slice(start, start + replica.fixed_micro_batch)
         with np.errstate(all="ignore"):
-            grain_position = position._replace(first=position.first + start)
+            micro_batch_position = position._replace(first=position.first + start)
             y = models.forward(
                 replica.model,
                 replica.weights,
                 caches,
                 x[samples],
-                moment=grain_position,
+                moment=micro_batch_position,
                 target=target[samples],
             )
             dy = np.empty_like(y)
