@@ -39,7 +39,7 @@ def format_summary(summary: dict[str, Any]) -> str:
 
 def _format_matrix(matrix: list[list[int]], names: list[str]) -> list[str]:
     """Return the lines of the confusion matrix: true classes as rows, predicted ones as columns."""
-    rows = [["predicted", *map(str, range(len(names)))]]
+    rows = [["true \\ predicted", *map(str, range(len(names)))]]
     for i, (name, counts) in enumerate(zip(names, matrix, strict=True)):
         label = name if name == str(i) else f"{i} {metrics.shorten_name(name)}"
         rows.append([label, *(f"{count:,}" for count in counts)])

@@ -29,18 +29,19 @@ class OutputColumn(NamedTuple):
         name: of the column.
         values: an array.
         names: if the values are class numbers, the names of the classes as in the data.
-        is_kept: whether the values are cells of the data, as an Arrow array.
+        is_passthrough: whether the column is copied from the input (--keep-columns). Its values
+            are then an Arrow array.
     """
 
     name: str
     values: Any
     names: Sequence[Any] | None = None
-    is_kept: bool = False
+    is_passthrough: bool = False
 
     @property
     def array(self) -> Array:
         """The values as in the data; their dtype does not depend on the rows."""
-        if self.is_kept:
+        if self.is_passthrough:
             return np.asarray(self.values)
         return self.values if self.names is None else np.asarray(self.names)[self.values]
 
@@ -75,8 +76,8 @@ def _format_lines(
     """Return a line of text for each row. One % operation formats a whole line, for speed.
 
     Args:
-        columns: the rows.
-        quote: returns the text of a class name or of a kept cell.
+        columns: of equal length; each gives one cell of a line.
+        quote: returns the text of a class name or of a cell copied from the input.
         line_template: returns the % template of a line, from the specifiers of its cells.
         decimal: the decimal mark.
     """
@@ -84,15 +85,16 @@ def _format_lines(
     specs = []
     for column in columns:
         spec = "%s"
-        if column.is_kept:
+        if column.is_passthrough:
             cells = [*map(quote, column.values.to_pylist())]
         elif column.names is not None:
             classes = column.values.tolist()
             # Quote only the classes that occur: a part has few of many.
-            names = {i: quote(column.names[i]) for i in set(classes)}
-            cells = [names[i] for i in classes]
+            quoted = {i: quote(column.names[i]) for i in set(classes)}
+            cells = [quoted[i] for i in classes]
         else:
-            number_spec = _NUMBER_SPECS.get(column.values.dtype.str[1:], "%s")
+            type_code = column.values.dtype.str[1:]  # "f4" of "<f4"
+            number_spec = _NUMBER_SPECS.get(type_code, "%s")
             cells = column.values.tolist()
             if decimal == ".":
                 spec = number_spec
@@ -112,14 +114,15 @@ A spreadsheet would run it, quoted or not.
 
 
 def _csv_cell(delimiter: str, value: Any) -> str:
-    """Return a name or a kept cell as a CSV cell.
+    """Return a name, or a cell copied from the input, as a CSV cell.
 
     An apostrophe keeps a spreadsheet from running it, as OWASP advises against CSV injection.
 
     Only a text that matches _FORMULA gets the apostrophe: programs compare the cells with their own
     names, so "+", "-5 to 0" or "@home" must stay unchanged. The other formats never change texts.
     """
-    text = "" if value is None or value != value else str(value)
+    is_missing = value is None or value != value  # only NaN differs from itself
+    text = "" if is_missing else str(value)
     if isinstance(value, datetime.datetime):  # a workbook has no plain dates
         text = text.removesuffix(" 00:00:00")
     if text.lstrip()[:1] in ("=", "+", "-", "@") and _FORMULA.match(text):
@@ -130,6 +133,7 @@ def _csv_cell(delimiter: str, value: Any) -> str:
 
 
 def _byte_order_mark(encoding: str) -> bytes:
+    """Return the encoding's byte order mark, which is all that an empty text encodes to."""
     return "".encode(encoding or "utf-8")
 
 
@@ -203,7 +207,7 @@ def _join_npz(
 
 
 def _npz_streams(columns: Sequence[OutputColumn]) -> list[bytes]:
-    if any(column.is_kept for column in columns):
+    if any(column.is_passthrough for column in columns):
         raise UsageError(
             "--keep-columns needs a table as --output, such as FILE.csv or FILE.parquet, got "
             "FILE.npz"

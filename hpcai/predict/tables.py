@@ -26,7 +26,9 @@ MAX_CELL_CHARS = (1 << 15) - 1
 
 def _batch(columns: Sequence[Any]) -> Any:
     """Return a part's OutputColumns as a batch."""
-    arrays = [column.values if column.is_kept else pa.array(column.array) for column in columns]
+    arrays = [
+        column.values if column.is_passthrough else pa.array(column.array) for column in columns
+    ]
     return pa.record_batch(arrays, [column.name for column in columns])
 
 

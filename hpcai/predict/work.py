@@ -39,14 +39,14 @@ class PredictionJob:
         self.label = restored.encoding.get("label") or {}
 
     @property
-    def _no_scores(self) -> Array:
+    def _empty_outputs(self) -> Array:
         return np.zeros((0, num_outputs(self.restored.encoding)), self.restored.dtype)
 
     @property
     def empty_columns(self) -> list[OutputColumn]:
         """The output columns, without rows."""
         numbers = np.zeros(0, np.int64) if self.data.numbered else None
-        columns = _row_number_column(numbers) + self._columns(self._no_scores)
+        columns = _row_number_column(numbers) + self._columns(self._empty_outputs)
         return _with_kept_columns(self.data.kept, columns)
 
     def run(self, store: PartStore, done: set[int]) -> int:
@@ -54,7 +54,7 @@ class PredictionJob:
         return self.comm.on_all(lambda: self._predict_parts(store, done))
 
     def _predict_parts(self, store: PartStore, done: set[int]) -> int:
-        """Predict the parts that this replica claims."""
+        """Predict the parts that this replica claims, and return the number of all parts."""
         count = 0
         failure = None
         try:
@@ -103,7 +103,7 @@ class PredictionJob:
     def _predict(self, part: Chunk) -> tuple[list[OutputColumn] | None, Tally]:
         """Return a part's columns and tally. Only one rank of the replica gets columns."""
         mesh = self.restored.mesh
-        batch_columns = [self._columns(self._no_scores)]
+        batch_columns = [self._columns(self._empty_outputs)]
         finite = True
 
         def keep_columns(y: Array) -> None:
@@ -159,6 +159,7 @@ class PredictionJob:
 
         def class_column(name: str, classes: Array) -> OutputColumn:
             if names is not None:
+                # A model of a single class still has two outputs.
                 classes = np.minimum(classes, len(names) - 1)
             return OutputColumn(name, classes, names)
 
@@ -173,7 +174,11 @@ class PredictionJob:
         return columns
 
 
-def top_classes(p: Array, top: int) -> Array:
+_MIN_CLASSES_PER_TOP_FOR_ARGMAX = 8
+"""With fewer classes for each of the `top` places, one sort is used instead of repeated argmax."""
+
+
+def top_classes(probs: Array, top: int) -> Array:
     """Return the `top` likeliest classes of each row, (rows, min(top, classes)).
 
     Ties keep their order.
@@ -181,15 +186,15 @@ def top_classes(p: Array, top: int) -> Array:
     >>> top_classes(np.array([[0.2, 0.3, 0.2, 0.3]]), 3)
     array([[1, 3, 0]])
     """
-    if p.shape[1] < 8 * top:
-        return np.argsort(-p, axis=1, kind="stable")[:, :top]
+    if probs.shape[1] < _MIN_CLASSES_PER_TOP_FOR_ARGMAX * top:
+        return np.argsort(-probs, axis=1, kind="stable")[:, :top]
     # Sorting thousands of classes takes ten times as long as repeated argmax.
     best = list[Array]()
-    remaining = p.copy()
-    rows = np.arange(len(p))
+    remaining = probs.copy()
+    rows = np.arange(len(probs))
     for _ in range(top):
         best.append(remaining.argmax(1))
-        remaining[rows, best[-1]] = -1
+        remaining[rows, best[-1]] = -1  # below every probability, so not chosen again
     return np.stack(best, 1)
 
 
@@ -202,7 +207,7 @@ def _with_kept_columns(kept: Mapping[str, Any], columns: list[OutputColumn]) -> 
         return columns
     names = unique_names([*kept, *(column.name for column in columns)])[len(kept) :]
     renamed = [column._replace(name=name) for column, name in zip(columns, names, strict=True)]
-    kept_columns = [OutputColumn(name, cells, is_kept=True) for name, cells in kept.items()]
+    kept_columns = [OutputColumn(name, cells, is_passthrough=True) for name, cells in kept.items()]
     return kept_columns + renamed
 
 

@@ -225,7 +225,7 @@ def test_metrics_of_classes_are_those_of_the_rows_asked_for(ready, tmp_path, cap
     for line in (
         ["loss", f"{loss:.4f}"],
         ["accuracy", f"{accuracy:.4f}"],
-        ["predicted", "0", "1", "2"],
+        ["true", "\\", "predicted", "0", "1", "2"],
     ):
         assert line in shown
     for i, name in enumerate(NAMES):  # rows of the matrix are the true classes
