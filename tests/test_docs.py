@@ -241,7 +241,7 @@ OTHERS = {
     "hpcai doctor": "tune",
     "hpcai submit": (
         "nodes ranks-per-node time account follow sweep launcher max-restarts signal-seconds "
-        "cpus-per-rank max-parallel scheduler sbatch qsub select queue"
+        "cpus-per-rank max-parallel scheduler sbatch qsub select queue partition"
     ),
     "hpcai bench": (
         "seconds json forecast batch-per-rank link-gbit latency-us link-file compute-ms"

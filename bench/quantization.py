@@ -1,12 +1,12 @@
 """The accuracy cost of 8 and 4 bits: post-training against quantization-aware training.
 
-    python -m bench.quantising --text input.txt
+    python -m bench.quantization --text input.txt
 
 Each model is trained, and then trained further in two ways for as many steps on the same batches:
 as before, to be rounded at the end, or with --quantize. All are judged as the small checkpoints
 that hpcai.shrink makes of them.
 
-    python -m bench.quantising --text input.txt --times     # how long a step takes, on one thread
+    python -m bench.quantization --text input.txt --times     # how long a step takes, on one thread
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ def step_times(comm: Communicator, model: str, data: str) -> dict[str, float]:
 
 def main() -> None:
     """Train, and print a table for each model."""
-    command_line = new_parser("quantising", __doc__)
+    command_line = new_parser("quantization", __doc__)
     command_line.add_argument(
         "--seeds",
         type=lambda text: [int(word) for word in text.split(",")],
