@@ -26,10 +26,10 @@ def with_movement(inner: Optimizer) -> Optimizer:
     def update(
         params: Array, grads: Array, state: State, step: int, lr: float, scale: Scale
     ) -> None:
-        moved = namespace(params).multiply(params, grads)
-        moved *= as_operand(scale, moved.dtype)
+        gradient_times_parameter = namespace(params).multiply(params, grads)
+        gradient_times_parameter *= as_operand(scale, gradient_times_parameter.dtype)
         with unless_skipped(scale, state[MOVEMENT]):
-            state[MOVEMENT] -= moved
+            state[MOVEMENT] -= gradient_times_parameter
         inner_state = {name: array for name, array in state.items() if name != MOVEMENT}
         inner.update(params, grads, inner_state, step, lr, scale)
 

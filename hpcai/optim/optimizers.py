@@ -127,6 +127,7 @@ def adam(
     def update(
         params: Array, grads: Array, state: State, step: int, lr: float, scale: Scale
     ) -> None:
+        """Make one Adam step in place; the corrections undo the moments' bias toward zero."""
         m, v = _checked_state(name, state, ("mean", "square"), step, lr, scale)
         count = _update_count(state, step)
         correction1 = 1 - beta1**count
@@ -198,6 +199,12 @@ def lamb(
         lr: float,
         scale: float,
     ) -> None:
+        """Update each array in place along Adam's direction, scaled by the array's trust ratio.
+
+        direction: scratch space for that direction.
+        size: the layout's size, only for the check of the arguments.
+        count: the number of updates, including this one.
+        """
         correction1 = 1 - beta1**count
         correction2 = 1 - beta2**count
         for slot in layout.slots:
@@ -262,6 +269,11 @@ def muon(
         lr: float,
         scale: float,
     ) -> None:
+        """Update the matrices in place by orthogonalized momentum, and the rest by AdamW.
+
+        mean: the matrices' momentum, and elsewhere AdamW's first moment.
+        size: the layout's size, only for the check of the arguments.
+        """
         for part in rest:
             state = {"mean": mean[part], "square": square[part]}
             fallback.update(params[part], grads[part], state, step, lr, scale)
@@ -284,7 +296,7 @@ def muon(
 
 
 def _caller(operation: Any, scale: Scale) -> Callable[..., Any]:
-    """Return the function that calls an operation.
+    """Return the operation as a function that checks its arguments, unless `scale` is on a GPU.
 
     A DeviceScale comes from the training loop, whose arrays need no check.
     """
@@ -313,13 +325,16 @@ def _moments(params: Array, *names: str) -> State:
 
 
 def _update_count(state: State, step: int) -> int:
-    """Return the number of updates of this state, including the update at `step`."""
-    first = getattr(state, "first_step", 0)
-    if first is None:
+    """Return the number of updates of this state, including the update at `step`.
+
+    The first call on a new state records in it whether the caller counts steps from 0 or from 1.
+    """
+    first_step = getattr(state, "first_step", 0)
+    if first_step is None:
         counts_from_1 = step == 1 and not any(array.any() for array in state.values())
-        first = 1 if counts_from_1 else 0
-        state.first_step = first  # type: ignore[attr-defined]
-    return step + 1 - first if step else 1
+        first_step = 1 if counts_from_1 else 0
+        state.first_step = first_step  # type: ignore[attr-defined]
+    return step + 1 - first_step if step else 1
 
 
 def _check_adam_values(

@@ -4,7 +4,7 @@
     heading     h = mu m + (1 - mu) g                                     Nesterov's momentum
     step        p = (1 - lr weight_decay) p - lr RMS sqrt(max(rows, columns)) orthogonalize(h)
 
-Only `orthogonalize` needs the whole matrix; the other stages are elementwise.
+Only `orthogonalize` needs the full matrix; the other stages are elementwise.
 Sources: Jordan et al., "Muon: An optimizer for hidden layers in neural networks", 2024; the size of
     steps from Liu et al., arXiv:2502.16982.
 """

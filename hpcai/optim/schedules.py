@@ -49,12 +49,14 @@ def step(lr: float, every: int, factor: float = 0.1, warmup: int = 0) -> Schedul
 
 
 def _with_warmup(schedule: Schedule, warmup: int) -> Schedule:
+    """Return the schedule with a linear rise over `warmup` steps to its rate at step `warmup`."""
+
     def rate(step: int) -> float:
-        if type(step) is not int or step < 0:
+        if type(step) is not int or step < 0:  # the full check only for unusual steps
             require_counts(rate, 0, step=step)
         if step >= warmup:
             return schedule(step)
         return schedule(warmup) * (step + 1) / (warmup + 1)
 
-    rate.__name__ = "a schedule"
+    rate.__name__ = "a schedule"  # how errors of require_counts name it
     return rate

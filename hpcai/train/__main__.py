@@ -20,6 +20,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _train(comm: Communicator, arguments: Sequence[str]) -> None:
+    """Parse the arguments on rank 0, then train or make a trial run. Collective."""
     options = comm.on_root(lambda: parser.parse(arguments))
     try:
         if options.dry_run or options.find_lr:

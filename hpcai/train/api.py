@@ -121,7 +121,7 @@ class Trained:
         summary: the contents of summary.json.
         checkpoint: the path of the last checkpoint.
         digest: the digest of that checkpoint's manifest.
-        model: the whole model.
+        model: the full model.
         data: the data set, without its samples.
         comm: the surviving ranks. With `elastic` ranks may have failed, and the communicator given
             to `fit` can then no longer be used.
@@ -261,7 +261,7 @@ class Trained:
             chunk = frame_chunk("x", samples, encoding, labeled=False)
             for line in unseen_warnings(chunk.unseen):
                 warnings.warn(line, stacklevel=3)
-            rows = chunk.take(np.arange(chunk.rows))[0]
+            rows, _ = chunk.take(np.arange(chunk.rows))
             return rows if rows.dtype == np.int64 else rows.astype(dtype)
         x = as_samples("predict", samples, encoding)
         if self.data.context:
@@ -296,6 +296,7 @@ def _require_samples(x: Array, sample_shape: tuple[int, ...]) -> None:
 
 
 def _write_parameters(path: Path, parameters: dict[str, Array]) -> None:
+    """Write the arrays as .npz or as safetensors, by the path's suffix. Raises: UsageError."""
     if path.suffix == ".npz":
         # The checker fears a parameter named allow_pickle; there is none.
         np.savez(path, **parameters)  # type: ignore[arg-type]
@@ -433,8 +434,8 @@ def _resolve_options(
         )
     )
     forms = {
-        kind: "an object" if isinstance(name, own_name.UserObject) or not name else "a name"
-        for kind, name in wrapped.items()
+        kind: "an object" if isinstance(option, own_name.UserObject) or not option else "a name"
+        for kind, option in wrapped.items()
     }
     comm.require_same("give model, data and optimizer in the same way on all ranks", **forms)
     if isinstance(wrapped.get("data"), own_name.UserObject):
@@ -447,7 +448,7 @@ def _resolve_options(
             "module:function"
         )
     local_objects: dict[str, Any] = {
-        kind: name for kind, name in wrapped.items() if isinstance(name, own_name.UserObject)
+        kind: option for kind, option in wrapped.items() if isinstance(option, own_name.UserObject)
     }
     return dataclasses.replace(resolved, **local_objects)
 

@@ -30,6 +30,12 @@ One outlier is noise, and is ignored. Two in a row mean that a rank's speed has 
 means start again.
 """
 
+BISECTIONS = 40
+"""The iterations of the search for the step's time in `optimal_shares`."""
+
+MAX_SHARE = 1 << 40
+"""A stored share of this size or more is taken as damage, and ignored."""
+
 
 class Balance:
     """The shares, equal on all ranks, and this rank's timings.
@@ -48,15 +54,19 @@ class Balance:
         self.targets = targets
         self.replica_ranks = replica_ranks
         self.shares = equal_shares(units, ranks)
+        # (seconds per unit, seconds of the update) of each step since the last exchange
         self._measured: list[tuple[float, float]] = []
         self._means: list[float] = []
         self._updates = 0
         self._last_was_outlier = False
 
     def record(self, samples_s: float, update_s: float, targets: int) -> None:
-        """Record this rank's timings of a step whose global batch had `targets` targets."""
-        share = max(1, self.shares[self.rank]) * targets / self.targets
-        self._measured.append((samples_s / share, update_s))
+        """Record this rank's timings of a step whose global batch had `targets` targets.
+
+        samples_s, update_s: the seconds that its samples and its update took.
+        """
+        local_units = max(1, self.shares[self.rank]) * targets / self.targets
+        self._measured.append((samples_s / local_units, update_s))
 
     def timings(self, step: int) -> list[float]:
         """Return the numbers that this rank adds to the sums of a step; in most steps none.
@@ -78,7 +88,8 @@ class Balance:
     def rebalance(self, timings: Sequence[float]) -> bool:
         """Change the shares if that makes steps shorter; return whether they have changed.
 
-        timings: the sums over all ranks.
+        timings: the sums over all ranks of `timings()`: each rank's seconds per unit, then each
+            rank's seconds of the update.
         """
         ranks = len(self.shares)
         if len(timings) != 2 * ranks or not all(timings[:ranks]) or self.units < ranks:
@@ -123,8 +134,9 @@ class Balance:
         """
 
         def put(counter: Any) -> None:
+            """Take over stored shares, if they are valid for this number of ranks."""
             valid = isinstance(counter, list) and all(
-                type(share) is int and 0 < share < 1 << 40 for share in counter
+                type(share) is int and 0 < share < MAX_SHARE for share in counter
             )
             if valid and len(counter) == len(self.shares):
                 # the batch size may have changed
@@ -172,22 +184,22 @@ def optimal_shares(
     (5, 2, 5)
     """
 
-    def units_done_by(end: float) -> list[int]:
+    def units_done_by(end_s: float) -> list[int]:
         return [
-            max(1, int((end - fixed) / seconds))
-            for seconds, fixed in zip(unit_s, update_s, strict=True)
+            max(1, int((end_s - rank_update_s) / rank_unit_s))
+            for rank_unit_s, rank_update_s in zip(unit_s, update_s, strict=True)
         ]
 
     # Bisect for the latest time by which the ranks finish no more than `units` together.
-    low = 0.0
-    high = max(update_s) + 2 * units * max(unit_s)
-    for _ in range(40):
-        middle = (low + high) / 2
-        if sum(units_done_by(middle)) <= units:
-            low = middle
+    low_s = 0.0
+    high_s = max(update_s) + 2 * units * max(unit_s)
+    for _ in range(BISECTIONS):
+        middle_s = (low_s + high_s) / 2
+        if sum(units_done_by(middle_s)) <= units:
+            low_s = middle_s
         else:
-            high = middle
-    shares = units_done_by(low)
+            high_s = middle_s
+    shares = units_done_by(low_s)
 
     # Ties leave units over. They go to the ranks that would finish one more unit soonest.
     soonest = sorted(

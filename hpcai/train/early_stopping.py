@@ -93,6 +93,7 @@ def update_best(
     if improved:
         progress.best = {"metric": name, "step": progress.step, "value": value}
     if complete:
+        # `waited` counts the epochs since the best one.
         progress.waited = 0 if improved else progress.waited + 1
 
 
@@ -162,7 +163,8 @@ def is_overfitting(losses: Sequence[float]) -> bool:
     """
     if not losses or math.isnan(losses[-1]) or not min(losses) > 0:
         return False
-    risen_epochs = min(ceil_div(len(losses), 10), MAX_RISEN_EPOCHS)
+    last_tenth = ceil_div(len(losses), 10)
+    risen_epochs = min(last_tenth, MAX_RISEN_EPOCHS)
     rise = min(losses[-risen_epochs:]) / min(losses) - 1
     return rise > CLEARLY_BETTER + 2 * _noise(losses)
 

@@ -96,12 +96,16 @@ def before_first_step(training: Training) -> None:
 
 
 def _evaluate_and_checkpoint(training: Training) -> None:
+    """Evaluate if an epoch or the run ends with this step, and write a checkpoint if one is due.
+
+    Collective.
+    """
     progress = training.progress
     stopping = training.early_stopping
-    every = training.checkpointing.every_steps
+    checkpoint_steps = training.checkpointing.every_steps
     epoch_ends = progress.step % training.per_epoch == 0
     partial_record = None
-    if epoch_ends and progress.samples:
+    if epoch_ends and progress.samples:  # no samples: the epoch is closed already
         _require_equal_replicas(training)
         epoch_record = _epoch_record(training)
         early_stopping.update_best(progress, epoch_record, stopping)
@@ -111,9 +115,12 @@ def _evaluate_and_checkpoint(training: Training) -> None:
     if run_ends and progress.samples:
         # The run ends within an epoch, which stays open in the checkpoint for a later resume.
         partial_record = _epoch_record(training)
-    is_due = every > 0 and (epoch_ends or progress.step % every == 0)
+    checkpoint_is_due = checkpoint_steps > 0 and (
+        epoch_ends or progress.step % checkpoint_steps == 0
+    )
     training.run.conclude_step(
-        checkpoint=is_due or early_stopping.just_improved(progress, stopping), last=run_ends
+        checkpoint=checkpoint_is_due or early_stopping.just_improved(progress, stopping),
+        last=run_ends,
     )
     if partial_record is not None:
         # Only after the checkpoint, which must not count the partial epoch.
@@ -150,13 +157,13 @@ def _require_equal_replicas(training: Training) -> None:
         return
     position = mesh.tp.rank, mesh.pp.rank
     checksum = shards.checksum(to_host(training.replica.params).view("u1").data)
-    first_ranks: dict[tuple[int, int], int] = {}
+    first_ranks: dict[tuple[int, int], int] = {}  # for each position, the first rank seen there
     for (rank_position, _), rank in votes.distinct(mesh.world, (position, checksum)).items():
-        first = first_ranks.setdefault(rank_position, rank)
-        if rank != first:
+        first_rank = first_ranks.setdefault(rank_position, rank)
+        if rank != first_rank:
             raise RankMismatch(
                 f"after step {training.progress.step:,} the parameters of rank {rank} differ from "
-                f"those of rank {first}; your own gradients and optimizers must be the same "
+                f"those of rank {first_rank}; your own gradients and optimizers must be the same "
                 "functions on all ranks, and change only their own output arrays"
             )
 
@@ -193,19 +200,20 @@ def finish(training: Training) -> RunResult:
     with training.replica.agreed():
         text = _sample_text(training)
         metrics = _detailed_metrics(training) | _early_stopping_summary(training)
-    last = training.saver.store.path(naming.name_of(training.progress.step))
+    last_checkpoint = training.saver.store.path(naming.name_of(training.progress.step))
 
     def write_results() -> tuple[dict[str, Any], str]:
+        """Write the results on rank 0; return the summary and the last checkpoint's digest."""
         summary = training.reporter.finish(timelines, text, metrics)
         if "waiting" in summary and training.comm.size > MAX_RETURNED_RANKS:
             summary = summary | {"waiting": summary["waiting"] | {"waited_s": []}}
-        return summary, format.digest(last)
+        return summary, format.digest(last_checkpoint)
 
     summary, digest = training.comm.on_root(write_results)
     return RunResult(
         summary=summary,
         history=training.progress.history,
-        checkpoint=last,
+        checkpoint=last_checkpoint,
         digest=digest,
         dataset=training.dataset,
         model=training.model,
@@ -335,10 +343,10 @@ def _test_batches(replica: Replica, dataset: Dataset) -> Iterator[tuple[Array, A
     )
     source = dataset.source(train=False)
     buffer = source.new_buffer(batch_size, replica.params.dtype)
-    index = namespace(buffer).arange(start, stop)
-    max_samples = int(mesh.dp.allreduce(np.array([len(index)]), "max")[0])
+    sample_indices = namespace(buffer).arange(start, stop)
+    max_samples = int(mesh.dp.allreduce(np.array([len(sample_indices)]), "max")[0])
     for begin in range(0, max_samples, batch_size):
-        x, target = source.read(index[begin : begin + batch_size], buffer)
+        x, target = source.read(sample_indices[begin : begin + batch_size], buffer)
         x = to_library(x, xp)
         target = to_library(target, xp)
         if mesh.pp.size > 1:  # a pipeline holds several batches at once, and the buffer is reused

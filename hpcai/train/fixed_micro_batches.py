@@ -54,9 +54,12 @@ def sum_into(
     comm = replica.mesh.dp
     state = find_state(replica.state, ReproducibleState)
     assert state is not None
-    size = replica.fixed_micro_batch
-    first = sharding.shard_start(batch, comm.rank, comm.size, size, replica.shares)
-    position = BatchPosition(step, first)
+    micro_batch_size = replica.fixed_micro_batch
+    first_sample = sharding.shard_start(
+        batch, comm.rank, comm.size, micro_batch_size, replica.shares
+    )
+    position = BatchPosition(step, first_sample)
+    # Repeat until the fixed-point range, taken from the last attempt or step, fits the gradients.
     while True:
         exponent = 0 if state.exponent is None else state.exponent
         unit = reproducible.unit_for(exponent)
@@ -73,8 +76,8 @@ def sum_into(
     comm.allreduce(sums, algorithm=replica.algorithm)
     integers.from_fixed_into(replica.buffers.grads, sums, unit)
     weights: list[float] = []
-    for start in range(0, len(x), size):
-        weights += weights_of(replica.model.loss, target[start : start + size])
+    for start in range(0, len(x), micro_batch_size):
+        weights += weights_of(replica.model.loss, target[start : start + micro_batch_size])
     # These sums are exact in any order: votes, and numbers that only one rank contributes.
     extra_sums = comm.allreduce(np.array(replica.extra_sums(step))).tolist()
     if replica.model.loss.is_weighted:
@@ -87,6 +90,7 @@ def exact_sum(comm: Communicator, values: Sequence[float]) -> float:
 
     The result does not depend on how the values are divided among ranks.
     """
+    # Finite values are summed exactly, as Python integers in units of 1 / UNITS_IN_ONE.
     local_finite = 0
     local_non_finite = 0.0
     for value in values:
@@ -152,6 +156,7 @@ def _add_on_device(
         losses.append(loss)
         payload_launches.raise_to_largest_magnitude(largest, grads)
         integers.add_fixed_into(sums, grads, unit)
+    # Pack all results into one array, for a single copy to the host.
     numbers = xp.empty(len(losses) + 1, np.float64)
     for i, number in enumerate([*losses, largest[0]]):
         numbers[i] = number

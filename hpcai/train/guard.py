@@ -44,6 +44,9 @@ SPIKE = 10.0
 DECAY = 0.99
 """The largest recent norm decays by this factor in each step."""
 
+SPIKE_TOLERANCE = 2
+"""A spike recurs if it is at most this many times the norm of the repeated step."""
+
 REPETITIONS = 16
 """How often all ranks recompute a user's model, to rule out randomness before a rank is blamed."""
 
@@ -63,10 +66,13 @@ def require_equal_arithmetic(comm: Communicator) -> None:
 def decide(
     training: Training, replica: Replica, x: Array, target: Array, batch: int, step: int
 ) -> Totals:
-    """Run a step up to its last sum over ranks, with the checks that are due. Collective.
+    """Compute and sum a step's gradients, with the checks that are due; return its totals.
+
+    It stands in for `step.decide_step`, and does not update the parameters. Collective.
 
     Raises: SilentCorruption, NonFiniteError, UsageError (gradients are random), on all ranks.
     """
+    # Save the state that the step changes early, such as residuals, so that it can be repeated.
     if replica.guard.undoes and not training.failures.is_elastic:  # otherwise the loop saves it
         entries = replica.persistent()
         replica.undo.save(step, entries)
@@ -106,7 +112,7 @@ def decide(
 
     # A spike that does not recur was a transient fault. A NaN fails the comparison too.
     norm = outcome.grad_norm
-    if spike_norm is not None and math.isfinite(norm) and not spike_norm <= 2 * norm:
+    if spike_norm is not None and math.isfinite(norm) and not spike_norm <= SPIKE_TOLERANCE * norm:
         error = SilentCorruption(
             f"silent corruption on an unknown rank: the gradient's norm was {spike_norm:.3g}, but "
             f"{norm:.3g} when the step was repeated"
@@ -143,20 +149,20 @@ def _settings(training: Training) -> GuardSettings:
     return training.guard
 
 
-def _is_scheduled(training: Training, number: int) -> bool:
+def _is_scheduled(training: Training, step_number: int) -> bool:
     """Return whether a step, counted from 1, is checked.
 
     Steps are checked at regular intervals, and before a checkpoint may be written.
     """
-    saves = (
+    may_checkpoint = (
         training.checkpointing.every_steps
         or training.early_stopping.keep_best
         or training.early_stopping.patience
     )
     return (
-        number % _settings(training).every == 0
-        or number == training.total_steps
-        or bool(saves and training.is_due(number))
+        step_number % _settings(training).every == 0
+        or step_number == training.total_steps
+        or bool(may_checkpoint and training.is_due(step_number))
     )
 
 
@@ -186,7 +192,7 @@ def _accept(replica: Replica, totals: Totals) -> Totals:
 
 
 def _checked_step(training: Training, share: Batch) -> Totals | Fault:
-    """Run a checked step up to the update.
+    """Run a checked step up to the update, on this rank's `share` of the batch.
 
     Return its totals, or the same fault on all ranks. Collective.
     """
@@ -201,11 +207,11 @@ def _checked_step(training: Training, share: Batch) -> Totals | Fault:
         """Replay the samples of the replica `shift` places back in the ring; return the digest."""
         ring = members if mesh.dp.rank in members else [mesh.dp.rank]
         position = ring.index(mesh.dp.rank)
-        part = ring[(position - shift) % len(ring)]
+        owner = ring[(position - shift) % len(ring)]
         replayer = ring[(position + shift) % len(ring)]
         with untrained.preserved(access):
             access.write(buffers_before)
-            return _replay(training, _share_of(training, share, part, replayer), part)
+            return _replay(training, _share_of(training, share, owner, replayer), owner)
 
     replayed_digest = digest_at(1)
     outcome, local_digest, transfer_fault = _verified_step(training, share)
@@ -217,7 +223,8 @@ def _checked_step(training: Training, share: Batch) -> Totals | Fault:
         if state_fault := _state_fault(replica, early=False):
             # wrong parameters are the likelier cause
             return state_fault
-        if _is_random(training, fault, len(members), partial(digest_at, 0)):
+        recompute_own_digest = partial(digest_at, 0)
+        if _is_random(training, fault, len(members), recompute_own_digest):
             raise UsageError(
                 "--guard expected the same gradients for the same samples, got others in step "
                 f"{share.step + 1:,}; the model or the data draw random numbers from generators "
@@ -258,9 +265,9 @@ def _is_random(
     blames_all = len(fault.ranks) * mesh.dp.size >= members * mesh.world.size
     if blames_all and (fault.certain or members > 2):
         return True  # hardware does not fail on all ranks at once
-    draws = replay_random.draws_unseeded(local_digest)
+    draws_unseeded = replay_random.draws_unseeded(local_digest)
     varies = len({local_digest() for _ in range(REPETITIONS)}) > 1
-    if votes.any_true(mesh.world, draws):
+    if votes.any_true(mesh.world, draws_unseeded):
         return True
     varying_replicas = mesh.world.allreduce_object(
         {mesh.dp.rank} if varies else set(), operator.or_
@@ -323,12 +330,14 @@ def _verified_step(
     verified = verify.Verified(training.replica.mesh.dp)
 
     def filled(state: State, i: int) -> None:
+        """Record the digest of full bucket i, then let the strategy reduce it."""
         digests.append(verify.digest(replica.gradients.flat[replica.buckets[i]]))
         if verified.fault is None:
             # Do not raise yet: the ranks of other groups continue, and would wait for this group.
             with contextlib.suppress(SilentCorruption):
                 replica.strategy.filled(state, i)
 
+    # The same replica, except that the `filled` above sees each bucket first.
     watched = dataclasses.replace(replica, strategy=replica.strategy._replace(filled=filled))
     outcome: Totals | NonFiniteError
     base = get_state(replica.state, Sharded)
@@ -399,6 +408,8 @@ def _untrained_fault(replica: Replica) -> Fault | None:
 def _handle_fault(training: Training, fault: Fault, when: str) -> None:
     """Drop the faulty ranks, if --guard-action allows it and two ranks remain. Collective.
 
+    Args:
+        when: for messages, as in "in step 7".
     Raises: SilentCorruption otherwise; with --elastic RankFailed, since a dropped rank ends its
         process.
     """
@@ -406,10 +417,12 @@ def _handle_fault(training: Training, fault: Fault, when: str) -> None:
     world = training.replica.mesh.world
     error = verify.as_error(world, fault)
     guard = replica.guard
-    ranks = {rank for rank in range(world.size) if world.transport.ranks[rank] in fault.ranks}
-    remaining = sorted(set(range(world.size)) - ranks - guard.dropped)
+    faulty_ranks = {
+        rank for rank in range(world.size) if world.transport.ranks[rank] in fault.ranks
+    }
+    remaining = sorted(set(range(world.size)) - faulty_ranks - guard.dropped)
     wants_stop = _settings(training).action == "stop"
-    was_dropped = bool(ranks & guard.dropped)
+    was_dropped = bool(faulty_ranks & guard.dropped)
     if wants_stop or not fault.certain or was_dropped or len(remaining) < 2:
         error.args = (f"{error} {when}",)
         raise error
@@ -417,12 +430,12 @@ def _handle_fault(training: Training, fault: Fault, when: str) -> None:
         _report(training, error, when, "left")
         training.run.events.flush()
         world.barrier()
-        if world.rank in ranks:
+        if world.rank in faulty_ranks:
             deadlines.quit()
         world.barrier()
         raise RankFailed("a rank has left after silent corruption")
     _report(training, error, when, "dropped")
-    guard.dropped |= ranks
+    guard.dropped |= faulty_ranks
     transfer.broadcast_state(replica, remaining[0])
     replica.strategy.restored(replica.state)
     training.allocate()
@@ -436,6 +449,7 @@ _ACTIONS = {
 
 
 def _report(training: Training, error: SilentCorruption, when: str, action: str) -> None:
+    """Report corruption after which the run goes on. `action` is a key of _ACTIONS."""
     record = {
         "ranks": list(error.ranks),
         "hosts": list(error.hosts),

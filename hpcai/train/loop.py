@@ -158,6 +158,7 @@ def _set_timeout(failures: Failures, comm: Communicator) -> None:
 
 
 def _new_run(plan: TrainingPlan, comm: Communicator, sinks: Sequence[Sink]) -> Run:
+    """Return the Run for the plan's folder, checkpoints and monitoring, not yet entered."""
     folder = plan.origins.folder
     monitoring = plan.outputs.monitoring
     return Run(
@@ -178,6 +179,7 @@ def _new_run(plan: TrainingPlan, comm: Communicator, sinks: Sequence[Sink]) -> R
 
 
 def _new_replica(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> Replica:
+    """Return this rank's replica, with the resumed checkpoint's cut and buckets. Collective."""
     cut = resume.cut(plan.origins, plan.parallelism, comm)
     replica = new_replica(
         plan, dataset, comm, cut, bucket_bytes=resume.bucket_bytes(plan.origins, comm)
@@ -214,6 +216,8 @@ def _read_tokenizer(
     """Read the tokenizer before a fresh run moves aside the files of --weights in its own folder.
 
     Collective.
+
+    samples_text: whether the run generates text at its end, for which all ranks load the tokenizer.
     """
     contents: dict[str, bytes] = {}  # filled in place, since on_root would broadcast a result
 
@@ -235,10 +239,19 @@ def _new_training(
     progress: Progress,
     membership: Membership,
 ) -> Training:
-    total = plan.total_steps
-    per_epoch = sharding.steps_per_epoch(dataset.train_samples, plan.batching.size)
+    """Return this rank's Training, with its reporter and its schedule of the learning rate."""
+    total_steps = plan.total_steps
+    steps_per_epoch = sharding.steps_per_epoch(dataset.train_samples, plan.batching.size)
     reporter = Reporter(
-        run, plan.reports, plan.outputs, plan.record, dataset, replica, progress, total, per_epoch
+        run,
+        plan.reports,
+        plan.outputs,
+        plan.record,
+        dataset,
+        replica,
+        progress,
+        total_steps,
+        steps_per_epoch,
     )
     return Training(
         run,
@@ -248,8 +261,8 @@ def _new_training(
         replica,
         progress,
         reporter,
-        parts.build_schedule(plan.lr, total),
-        total,
+        parts.build_schedule(plan.lr, total_steps),
+        total_steps,
     )
 
 
@@ -342,6 +355,7 @@ def _train(training: Training) -> None:
         after_step(training)
         for _ in training.run.remaining_steps(training.total_steps):
             _step(training)
+            # The errors of abandoned attempts were kept only to keep their arrays alive.
             training.membership.given_up.clear()
             after_step(training)
     except MemoryError as error:

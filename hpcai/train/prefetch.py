@@ -72,10 +72,10 @@ class DeviceBatches:
         if self._is_packed and namespace(target) is np:
             spans = ops.spans_into(np.empty((target.size, 2), np.int32), target)
             spans = spans.reshape(*target.shape, 2)
-            counted = ops.count_targets_into(np.empty(1), target)
+            target_count = ops.count_targets_into(np.empty(1), target)
             self._next = self._next._replace(
                 spans=self._on_device("spans", slot, spans),
-                counted=self._on_device("counted", slot, counted),
+                counted=self._on_device("counted", slot, target_count),
             )
 
     def get(self, step: int) -> Batch:
@@ -94,6 +94,10 @@ class DeviceBatches:
         return batch
 
     def _on_device(self, name: str, slot: int, x: Array) -> Array:
+        """Return x on the device; for a host array, start to upload it.
+
+        name, slot: choose the buffers: which array of a batch x is, and the step's slot, 0 or 1.
+        """
         if namespace(x) is not np:
             return x
         if not x.size:

@@ -41,6 +41,9 @@ from hpcai.train.reporting.reporter import Reporter
 LOSS, WEIGHT, SQUARES = range(3)
 """Positions in the sums of a step."""
 
+DECISION_SCALE = 2
+"""The position of the update's scale in a step's decision, after the loss and the norm."""
+
 SHORTEST_STEP_S = 1e-6
 """About the resolution of CUDA's events."""
 
@@ -63,7 +66,11 @@ def can_queue(
 
 
 class _Events(NamedTuple):
-    """The CUDA events of a step, in their order."""
+    """The CUDA events of a step, in their order.
+
+    They follow its start, backward, the reduction of the gradients, the sum of their squares, the
+    all-reduce of the scalars, the update, and the exchange after the update.
+    """
 
     began: Any
     computed: Any
@@ -110,11 +117,12 @@ class QueuedSteps:
         self._pending: _Pending | None = None
         self._is_builtin = not own_model
         self._checked_signatures: set[tuple[Any, ...]] = set()
+        # Two sets, used in turn, since a step is queued before the previous one is settled.
         self._events = [_Events(*(xp.cuda.Event() for _ in _Events._fields)) for _ in range(2)]
 
         self._sums = replica.role.group.symmetric_empty(3, np.float64, xp)
         self._sums.fill(0)
-        self._decision = xp.empty(3, np.float64)
+        self._decision = xp.empty(3, np.float64)  # loss, gradient norm, scale of the update
         self._pinned = xp.cuda.alloc_pinned_memory(self._decision.nbytes)
         for events in self._events:  # an error may end the run before a step's copy to the host
             streams.keep_after(self, events.ended, self._pinned)
@@ -127,7 +135,7 @@ class QueuedSteps:
         self._norm_narrows = can_fuse and replica.mesh.world.size == 1
         update_rounds = can_fuse and replica.optimizer_name in ELEMENTWISE
         self._scale = DeviceScale(
-            self._decision[2], replica.buffers.stored if update_rounds else None
+            self._decision[DECISION_SCALE], replica.buffers.stored if update_rounds else None
         )
 
     def queue(self, batch: Batch, lr: float, meanwhile: Callable[[], None]) -> Array:
@@ -286,13 +294,13 @@ class QueuedSteps:
                 self._sums[SQUARES], buffers.grads, buffers.gradients.flat
             )
             return
-        counted = base.counted if base.shards or self._replica.mesh.dp.rank == 0 else []
+        local_spans = base.counted if base.shards or self._replica.mesh.dp.rank == 0 else []
         update_launches.sum_squares_into(
-            self._sums[SQUARES], [buffers.grads[span] for span in counted]
+            self._sums[SQUARES], [buffers.grads[span] for span in local_spans]
         )
 
     def _decide(self, targets: int) -> None:
-        """Queue the decision, and its copy to the host."""
+        """Queue the decision (loss, gradient norm, update's scale), and its copy to the host."""
         update_launches.decide_into(
             self._decision,
             self._sums,
@@ -331,13 +339,15 @@ class QueuedSteps:
         if not math.isfinite(report.loss_sum):
             raise steps.non_finite_loss(replica, batch.x, batch.step, report.loss_sum)
         if not norm_is_finite and not skips_overflow(replica.state):
-            # The next step may have overwritten the gradient, which names the parameter.
+            # Compute the gradient again, only so that the error can name the parameter: the next
+            # step may have overwritten it.
             steps.decide_step(replica, batch.x, batch.target, batch.samples, batch.step)
             raise sharded.non_finite_gradient(self._base, batch.step)
         if self._mixed is not None:
             self._mixed.adapt_scale(norm_is_finite, batch.step)
 
     def _report(self, step: _Pending, report: StepReport) -> None:
+        """Add a settled step's loss to the progress, and pass the step to the reporter, if any."""
         self._progress.add_loss(report.loss_sum, report.targets)
         if self._reporter is None:
             return

@@ -44,6 +44,7 @@ def draws_unseeded(compute: Callable[[], object]) -> bool:
     asked_system = False
 
     def watch(frame: Any, event: str, function: Any) -> None:
+        """A profile hook that notes calls of Random.seed without a seed `a`, and of os.urandom."""
         nonlocal asked_system
         is_unseeded = (
             event == "call"

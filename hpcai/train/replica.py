@@ -148,13 +148,13 @@ class Replica:
 
     @property
     def buffers(self) -> Buffers:
-        """Parameters, gradients and optimizer state, whole or in shards."""
+        """Parameters, gradients and optimizer state, in full or in shards."""
         buffers: Buffers = self.state.buffers
         return buffers
 
     @property
     def params(self) -> Array:
-        """The parameters that the optimizer updates: flat, whole or a shard."""
+        """The parameters that the optimizer updates: flat, all of them or a shard."""
         return self.buffers.params
 
     @property
@@ -392,6 +392,8 @@ def _check_user_model(
     """Raise UsageError if the result of a user's model would depend on how ranks divide a batch.
 
     Collective.
+
+    tolerant: whether a minority of ranks may compute other losses.
     """
     user_objects.require_sum(model, initial, dataset, mesh.dp)
     if mesh.only_dp and mesh.dp.size > 1 and on_device == "cpu":

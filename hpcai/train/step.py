@@ -24,8 +24,8 @@ from hpcai.strategies.wrappers.robust import Robust, bounded_weight, finite_sum
 from hpcai.train import fixed_micro_batches, step_sums
 from hpcai.train.replica import Replica
 
-Decide = Callable[[Replica, Array, Array, int, int], Totals]
-"""A function like `decide_step`."""
+StepUpToUpdate = Callable[[Replica, Array, Array, int, int], Totals]
+"""A function like `decide_step`: (replica, x, target, batch, step) -> the step's totals."""
 
 
 def train_step(
@@ -35,7 +35,7 @@ def train_step(
     batch: int,
     step: int,
     lr: float,
-    decide: Decide | None = None,
+    run_up_to_update: StepUpToUpdate | None = None,
 ) -> StepReport:
     """Run forward and backward, sum the gradients over ranks, and update the parameters.
 
@@ -44,10 +44,12 @@ def train_step(
         batch: the number of samples in the global batch.
         step: the step's number, from 0.
         lr: the learning rate.
-        decide: called in place of `decide_step`.
+        run_up_to_update: computes the gradients, sums them over ranks, and returns the step's
+            totals; by default `decide_step`. --guard passes a function that also checks them.
+    Returns: the step's loss, gradient norm, times and summed votes.
     Raises: NonFiniteError, on all ranks alike, if the loss or a gradient is NaN or infinite.
     """
-    report = compute_and_update(replica, x, target, batch, step, lr, decide)
+    report = compute_and_update(replica, x, target, batch, step, lr, run_up_to_update)
     return publish_parameters(replica, report)
 
 
@@ -58,11 +60,12 @@ def compute_and_update(
     batch: int,
     step: int,
     lr: float,
-    decide: Decide | None = None,
+    run_up_to_update: StepUpToUpdate | None = None,
 ) -> StepReport:
-    """Run `train_step` up to and including the update. Collective."""
+    """Run `train_step`, with the same arguments, up to and including the update. Collective."""
     started = perf_counter()
-    totals = (decide or decide_step)(replica, x, target, batch, step)
+    totals = (run_up_to_update or decide_step)(replica, x, target, batch, step)
+    # If a rank fails from here on, the survivors finish the step from these totals.
     replica.decided = (step, totals)
     replica.updated = False
     update(replica, totals, step, lr)
@@ -77,7 +80,13 @@ def compute_and_update(
 
 
 def decide_step(replica: Replica, x: Array, target: Array, batch: int, step: int) -> Totals:
-    """Run the step up to its last sum over ranks, which decides it. Collective."""
+    """Compute the gradients and sum them over ranks, and return the step's totals. Collective.
+
+    The parameters do not change yet. After its last sum over ranks a step is *decided*: every rank
+    can make the update without the others.
+
+    Raises: NonFiniteError, on all ranks alike.
+    """
     targets, scale = targets_and_scale(replica, target, batch, step)
 
     # Gradients are sums over samples, scaled by the global count, so that every sample has the same
@@ -166,7 +175,7 @@ def _sum_into(
     buckets = replica.buckets
     unreduced = list(range(len(buckets)))
     extra_sums = replica.extra_sums(step)
-    waited_before = mesh.dp.waited_s
+    waited_before_s = mesh.dp.waited_s
     try:
         loss = forward_and_backward(replica, Batch(step, x, target, batch), scale, unreduced)
         replica.local_loss = float(loss)
@@ -179,7 +188,7 @@ def _sum_into(
     if weights and _is_robust(replica):
         weights = [bounded_weight(weights[0], mesh.dp)]
     if not buckets:  # ZeRO 2 and 3 communicate during forward and backward
-        comm_started -= mesh.dp.waited_s - waited_before
+        comm_started -= mesh.dp.waited_s - waited_before_s
     sums = _reduce_rest(replica, unreduced, extra_sums, weights)
     return sums, perf_counter() - comm_started
 
@@ -195,16 +204,17 @@ def forward_and_backward(replica: Replica, batch: Batch, scale: float, unreduced
     """
 
     def reduce_filled(layer: int) -> None:
+        """Start to reduce the buckets, except the last, that backward has filled by this layer."""
         while len(unreduced) > 1 and replica.buckets[unreduced[0]].start >= replica.starts[layer]:
             replica.executor.start(reduce_bucket, replica, unreduced.pop(0))
 
     # Buckets are cut from the end of the gradient, as backward fills it, and are reduced as soon as
     # they are full. The last one has no computation to overlap with, so the caller reduces it.
     on_layer_done = reduce_filled if replica.mesh.only_dp else lambda layer: None
-    first = sharding.shard_start(batch.samples, *replica.role.portion, shares=replica.shares)
+    first_sample = sharding.shard_start(batch.samples, *replica.role.portion, shares=replica.shares)
     with np.errstate(all="ignore"):  # a later check reports overflow
         micro_batches = cut_micro_batches(
-            batch.x, batch.target, first, replica.micro_batches, batch.spans
+            batch.x, batch.target, first_sample, replica.micro_batches, batch.spans
         )
         loss, _ = replica.pipeline.run(
             replica.plan,

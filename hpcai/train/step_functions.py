@@ -9,7 +9,7 @@ from time import perf_counter
 from hpcai.errors import DataError
 from hpcai.train import guard
 from hpcai.train.private import budget
-from hpcai.train.step import Decide, train_step
+from hpcai.train.step import StepUpToUpdate, train_step
 from hpcai.train.training import RunTrainer, Training, load_batch
 
 
@@ -24,21 +24,26 @@ def choose(training: Training) -> Callable[[Training], None]:
     return plain_step
 
 
-def plain_step(training: Training, decide: Decide | None = None) -> None:
-    """Make one step on the next batch, or let the strategy make its steps up to a sync point."""
+def plain_step(training: Training, run_up_to_update: StepUpToUpdate | None = None) -> None:
+    """Make one step on the next batch, or let the strategy make its steps up to a sync point.
+
+    run_up_to_update: replaces the step's computation and summation of gradients; see `train_step`.
+    """
     replica = training.replica
     step = training.progress.step
     if replica.strategy.run(replica.state, RunTrainer(training, replica)):
         return
-    before = perf_counter()
+    load_started = perf_counter()
     x, target, samples = load_batch(
         training.device_dataset, training.batching, replica, step, training.sample_buffer
     )
-    training.load_s = perf_counter() - before
+    training.load_s = perf_counter() - load_started
     if training.failures.is_elastic:
         replica.undo.save(step, replica.persistent())
     with training.reporter.waiting.timing_step():
-        report = train_step(replica, x, target, samples, step, training.schedule(step), decide)
+        report = train_step(
+            replica, x, target, samples, step, training.schedule(step), run_up_to_update
+        )
     training.complete_step(report)
 
 

@@ -49,6 +49,9 @@ from hpcai.train.reporting.reporter import Reporter
 SYNC_INTERVAL_S = 5.0
 """The target time between two sync points, which bounds the delay of metrics, signals, errors."""
 
+MIN_STEP_S = 1e-6
+"""A lower bound on a measured step, so that nothing is divided by zero."""
+
 
 class RankState(NamedTuple):
     """What a rank replaces when the set of ranks changes."""
@@ -112,6 +115,7 @@ class Training:
     """The batches of the queued steps."""
 
     def __post_init__(self) -> None:
+        """Copy the plan's groups, place the data, and set up the buffer and a GPU's step queue."""
         plan = self.plan
         self.origins = plan.origins
         self.model = plan.model
@@ -247,7 +251,8 @@ class Training:
             samples_s = report.step_s - report.comm_s - update_s
             if samples_s > 0:  # the time is unknown if a rank failed in the step
                 balance.record(samples_s + self.load_s, update_s, report.targets)
-            if balance.rebalance(report.votes[signals.COUNT :].tolist()):
+            timings = report.votes[signals.COUNT :]  # the ranks' timings follow the votes
+            if balance.rebalance(timings.tolist()):
                 self.allocate()
         self.reporter.step(self.progress.step, self.schedule(self.progress.step - 1), report)
 
@@ -331,7 +336,7 @@ class RunTrainer:
 
     def complete(self, reports: Sequence[StepReport], step_s: float) -> None:
         """Count and report these steps, and set the distance to the next sync point."""
-        steps_per_interval = int(SYNC_INTERVAL_S / max(step_s, 1e-6))
+        steps_per_interval = int(SYNC_INTERVAL_S / max(step_s, MIN_STEP_S))
         self._training.steps_until_sync = max(1, min(steps_per_interval, KEPT_STEPS // 2))
         for report in reports:
             self._training.complete_step(report)
@@ -352,8 +357,8 @@ def load_batch(
         part: another data-parallel rank, whose samples to return instead. Only for data in memory.
     """
     xp = namespace(replica.params)
-    x, target, total = read_batch(dataset, batching, replica, step, rows, part)
-    return to_library(x, xp), to_library(target, xp), total
+    x, target, global_batch = read_batch(dataset, batching, replica, step, rows, part)
+    return to_library(x, xp), to_library(target, xp), global_batch
 
 
 def read_batch(
@@ -364,7 +369,10 @@ def read_batch(
     rows: Array,
     part: int | None = None,
 ) -> tuple[Array, Array, int]:
-    """Return what `load_batch` does, but in the library of the data."""
+    """Return (samples, targets, global batch size) as `load_batch` does, without moving them.
+
+    The arrays stay in the data's library, numpy or cupy.
+    """
     local_part, parts = replica.role.portion
     if part is None:
         part = local_part
@@ -372,16 +380,16 @@ def read_batch(
         batching.size, batching.seed, parts, replica.fixed_micro_batch or 1, tuple(replica.shares)
     )
     source = dataset.source()
-    x, target, index, total = source.share(step, division, part, rows)
+    x, target, sample_indices, global_batch = source.share(step, division, part, rows)
     if batching.augmentations:
         epoch = step // sharding.steps_per_epoch(len(source), batching.size)
-        seeds = transforms.sample_seeds(batching.seed, epoch, to_host(index))
+        seeds = transforms.sample_seeds(batching.seed, epoch, to_host(sample_indices))
         x = augment.augment_batch(
             batching.augmentations, x, seeds, dataset.shift, batching.channels_first
         )
     if dataset.sample_weights is not None:
-        target = append_sample_weights(target, dataset.sample_weights[index])
-    return x, target, total
+        target = append_sample_weights(target, dataset.sample_weights[sample_indices])
+    return x, target, global_batch
 
 
 def sample_buffer(dataset: Dataset, samples: int, replica: Replica) -> Array:

@@ -106,6 +106,6 @@ def test_a_run_without_the_tokenizer_is_another_run(words, tmp_path):
 
 def test_an_invalid_tokenizer_is_refused(words, tmp_path):
     with pytest.raises(
-        UsageError, match=r"--tokenizer nowhere is no file, nor a folder with a tokenizer\.json"
+        UsageError, match=r"--tokenizer nowhere is not a file, nor a folder with a tokenizer\.json"
     ):
         hpcai.fit(data=words[0], tokenizer="nowhere", run_dir=str(tmp_path / "run"), **SMALL)

@@ -39,7 +39,7 @@ class BaseModel(NamedTuple):
     params: the parameters of each of this rank's layers.
     identity: the entries for the run's identity.
     places: where the base model can be found (see checkpoint/adapters.py).
-    elements: the number of parameters of the whole model.
+    elements: the number of parameters of the full model.
     """
 
     params: Sequence[Params]
@@ -94,14 +94,17 @@ def load(
         return previous
     # Ranks that join a running run read the very model that rank 0 has.
     from_root = mesh.world.broadcast_object(previous and (previous.places[0], previous.identity))
-    place, running = from_root or (path, None)
+    place, running_identity = from_root or (path, None)
     source = mesh.world.on_root(lambda: source_model.open_for(place, full_model))
-    identity = mesh.world.on_root(lambda: _identity(settings, origins, dataset, source, running))
+    identity = mesh.world.on_root(
+        lambda: _identity(settings, origins, dataset, source, running_identity)
+    )
     parts = tuple(boxes.part(*piece) for piece in models.pieces(model, full_model))
     layout = FlatLayout(model.layout.size, parts)
     node = _node_ranks(mesh.dp) if settings.shares_base else None
 
     def read() -> Array | None:
+        """Return the flat frozen parameters; None if this rank has them, or gets its node's."""
         if previous is not None or (node is not None and node.rank):
             return None
         flat = np.zeros(layout.size, dtype)
@@ -115,6 +118,7 @@ def load(
         prod(parameter.full_shape or parameter.shape)
         for parameter in models.parameters(full_model).values()
     )
+    # A rank that has its base model has come this far only for the collectives.
     if previous is not None:
         return previous
     flat = to_library(flat, xp)

@@ -129,14 +129,14 @@ def _counts(dataset: Dataset, comm: Communicator) -> Array:
     start = sharding.shard_start(dataset.train_samples, comm.rank, comm.size)
     stop = sharding.shard_start(dataset.train_samples, comm.rank + 1, comm.size)
     counts = np.zeros(dataset.classes, np.int64)
-    count = partial(_count_into, counts, dataset, np.arange(start, stop))
+    count_local_labels = partial(_count_into, counts, dataset, np.arange(start, stop))
     if dataset.source().in_files:
         # Only for files: users' objects may call collectives, which on_all does not allow.
-        CommunicatorRanks(comm).on_all(count, "counting the classes")
+        CommunicatorRanks(comm).on_all(count_local_labels, "counting the classes")
         return comm.allreduce(counts)
     failure = None
     try:
-        count()
+        count_local_labels()
     except Exception as error:
         failure = error
     first_failure = votes.first(
@@ -150,6 +150,7 @@ def _counts(dataset: Dataset, comm: Communicator) -> Array:
 
 
 def _count_into(counts: Array, dataset: Dataset, index: Array) -> None:
+    """Read the training samples with these indices in batches, and add their labels to `counts`."""
     source = dataset.source()
     batch = COUNT_BATCH
     if not dataset.features:

@@ -74,16 +74,16 @@ def _fall_back_to_cpu(comm: Communicator, reason: str) -> Any:
 def gpu_after_failure(compute: Compute, comm: Communicator, joins: bool) -> int | None:
     """Return the number of this rank's GPU on a changed set of ranks; None on CPUs. Collective.
 
-    A survivor keeps the GPU that holds its state. A rank that joins keeps its own if that is free,
-    and else takes the first free one. Survivors come first in `comm`.
+    A survivor keeps the GPU that holds its state. A rank that `joins` keeps its own if that is
+    free, and else takes the first free one. Survivors come first in `comm`.
     """
     if compute.device == "cpu":
         return None
     node = comm.split_by_node()
     assigned = list[int]()
-    for current, is_new in node.allgather_object((_current_gpu(), joins)):
+    for current_gpu, is_new in node.allgather_object((_current_gpu(), joins)):
         first_free = next(number for number in itertools.count() if number not in assigned)
-        assigned.append(first_free if is_new and current in assigned else current)
+        assigned.append(first_free if is_new and current_gpu in assigned else current_gpu)
     return assigned[node.rank]
 
 

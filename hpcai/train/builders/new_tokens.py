@@ -3,9 +3,9 @@
 An example is the token that ends a turn of a conversation.
 
 Pretraining leaves the rows of unused tokens nearly equal, and a row that was added later is near 0
-or the mean of all rows. Adapters in the blocks cannot make such a token likelier than its twins, so
-the run trains its rows too (nn/token_rows.py). The rows of other tokens stay frozen, so that the
-adapters of a chat model are plain LoRA, which more programs can load.
+or the mean of all rows. Adapters in the blocks cannot make such a token likelier than those with
+nearly the same row, so the run trains its rows too (nn/token_rows.py). The rows of other tokens
+stay frozen, so that the adapters of a chat model are plain LoRA, which more programs can load.
 """
 
 from __future__ import annotations
@@ -90,8 +90,9 @@ def are_untrained(matrix: Array, tokens: Array) -> Array:
     """Return for each token whether its row is unusually near another row, the mean row, or 0."""
     probes = np.linspace(0, len(matrix) - 1, PROBES).astype(np.int64)
     distances = _distances_to_nearest(matrix, np.concatenate([probes, tokens]))
-    usual = np.quantile(distances[:PROBES], 0.75)  # many rows may be untrained
-    return distances[PROBES:] <= NEAR * usual
+    # The upper quartile, not the median, since many rows may be untrained.
+    usual_distance = np.quantile(distances[:PROBES], 0.75)
+    return distances[PROBES:] <= NEAR * usual_distance
 
 
 def _distances_to_nearest(matrix: Array, tokens: Array) -> Array:
@@ -102,7 +103,7 @@ def _distances_to_nearest(matrix: Array, tokens: Array) -> Array:
     for start in range(0, len(tokens), PROBES):
         chunk = tokens[start : start + PROBES]
         to_rows = squared_norms[chunk, None] + squared_norms - 2 * (matrix[chunk] @ matrix.T)
-        to_rows[np.arange(len(chunk)), chunk] = np.inf
+        to_rows[np.arange(len(chunk)), chunk] = np.inf  # a row is not its own neighbor
         to_mean = np.square(matrix[chunk] - mean).sum(1)
         nearest.append(np.min([to_rows.min(1), to_mean, squared_norms[chunk]], axis=0))
     return np.sqrt(np.concatenate(nearest).clip(0))

@@ -96,6 +96,9 @@ def overlaps(overlap: str, strategy: StrategySettings, zero: int, mesh: Mesh) ->
     thread would only take the core from backward. If other axes or shards communicate during
     backward, a thread would interfere.
 
+    Args:
+        overlap: the value of --overlap.
+        zero: the ZeRO stage.
     Raises: UsageError if MPI does not allow the thread.
     """
     comm = mesh.world
@@ -125,6 +128,7 @@ def build_model(settings: ModelSettings, dataset: Dataset, split: Split = UNSPLI
 
 
 def _build_model(settings: ModelSettings, dataset: Dataset, split: Split) -> Model:
+    """Return the built-in model or the user's own, before class weights and packing."""
     if settings.builtin is not None:
         shape = ModelInputs.parse(dataset.inputs).model_shape
         return settings.builtin.build(shape, dataset.classes, split, dataset.outputs)
@@ -144,7 +148,7 @@ def build_optimizer(settings: OptimizerSettings, model: Model, xp: Any = np) -> 
 
 
 def require_matrices(model: Model) -> None:
-    """Raise UsageError if a whole model has nothing for --optimizer muon to orthogonalize."""
+    """Raise UsageError if a full model has nothing for --optimizer muon to orthogonalize."""
     if not matrices.hidden(model, model):
         raise UsageError(
             "--optimizer muon is for matrices between the first and the last layer, and model "
@@ -173,9 +177,9 @@ def build_reducers(
 ) -> list[BucketReducer]:
     """Return a reducer for each bucket; an empty list if gradients are summed uncompressed.
 
-    Arrays that every tensor-parallel rank holds whole are sent uncompressed. A codec would mix such
-    an array with neighboring arrays that differ between those ranks, and the copies would drift
-    apart.
+    Arrays that are replicated on all tensor-parallel ranks are sent uncompressed. A codec would mix
+    such an array with neighboring arrays that differ between those ranks, and the copies would
+    drift apart.
     """
     if compression.codec in ("none", "reproducible"):
         return []

@@ -75,6 +75,7 @@ def with_teacher(
     read_on_root: list[Array] = []  # filled in place, since on_root would pickle a result
 
     def read() -> tuple[StoredModel, dict[str, str]]:
+        """Read the teacher's parameters; return its description and its checkpoint's record."""
         checkpoint = weights.read(path, old_checkpoints.complete_manifest)
         read_on_root.append(_flatten(checkpoint.described.build(), checkpoint.arrays, dtype))
         return checkpoint.described, privacy.parent("distil", finding.newest(checkpoint.path))

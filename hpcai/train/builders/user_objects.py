@@ -43,7 +43,7 @@ _ALIAS = "hpcai_own_"
 
 def require_main_guard() -> None:
     """Raise UsageError if a script calls `fit` while it is only imported for its objects."""
-    frame: Any = sys._getframe(2)
+    frame: Any = sys._getframe(2)  # the caller of `fit`, which calls this function
     if frame.f_globals.get("__name__", "").startswith(_ALIAS):
         script = frame.f_globals["__file__"]
         raise UsageError(
@@ -113,7 +113,7 @@ def check_forward(
     target = to_library(target, xp)
     where = "" if xp is np else " on a GPU"
     for layer, cache in zip(model.layers, caches(model), strict=True):
-        cache["moment"] = None
+        cache["moment"] = None  # no position in a training batch: the layer runs as in evaluation
         zeros = {
             key: xp.zeros(parameter.shape, np.float32)
             for key, parameter in layer.parameters.items()
@@ -150,15 +150,16 @@ def _require_additive_loss(
     def loss_and_gradient(part: slice) -> list[Array]:
         y = outputs[part.start * rows : part.stop * rows]
         dy = xp.empty_like(y)
-        loss = model.loss.evaluate(dy, y, target[part], 1.0)[0]
+        loss, *_ = model.loss.evaluate(dy, y, target[part], 1.0)
         return [np.asarray(float(loss)), to_host(dy).sum(0)]
 
-    sums = difference(loss_and_gradient, samples)
-    if sums is not None:
+    mismatch = difference(loss_and_gradient, samples)
+    if mismatch is not None:
+        batch_loss, summed_losses = mismatch
         raise UsageError(
             f"--model {name}: expected a loss that returns the sum over samples, got "
-            f"{sums[0]:.6g} for {counted(samples, 'sample')} and {sums[1]:.6g} as the sum of "
-            "theirs; return the sum, which hpcai divides by the number of samples in the batch"
+            f"{batch_loss:.6g} for {counted(samples, 'sample')} and {summed_losses:.6g} as the sum "
+            "of theirs; return the sum, which hpcai divides by the number of samples in the batch"
         )
 
 
@@ -316,7 +317,10 @@ def _evenly_spaced(length: int, max_count: int) -> Array:
 
 
 def _describe_slot(slot: tuple[str, tuple[int, ...]] | None) -> str:
-    return "nothing" if slot is None else f"{slot[0]} of shape {slot[1]}"
+    if slot is None:
+        return "nothing"
+    name, shape = slot
+    return f"{name} of shape {shape}"
 
 
 def optimizer(own: OwnObject, model: Model, xp: Any = np) -> Optimizer:
@@ -475,6 +479,10 @@ def _import_object(flag: str, name: str) -> Any:
 
 
 def _import_module(flag: str, name: str) -> ModuleType:
+    """Import and return a user's module by its dotted name.
+
+    Raises: UsageError, which begins with `flag`, if the module does not exist.
+    """
     try:
         return importlib.import_module(name)
     except ModuleNotFoundError as error:
@@ -487,6 +495,10 @@ def _import_module(flag: str, name: str) -> ModuleType:
 
 
 def _import_file(flag: str, path: Path) -> ModuleType:
+    """Import and return a user's Python file, once, under a module name made from its path.
+
+    Raises: UsageError, which begins with `flag`, if the file does not exist.
+    """
     if not path.is_file():
         raise UsageError(f"{flag}: there is no file {path}")
     alias = f"{_ALIAS}{re.sub(r'[^0-9A-Za-z]', '_', str(path.absolute()))}"

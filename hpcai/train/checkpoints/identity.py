@@ -172,12 +172,12 @@ def _as_option(name: str, value: Any) -> str:
 
 def _check_data(checkpoint: CheckpointReader, replica: Replica) -> None:
     """Raise CheckpointError if the contents of the data have changed; their location may change."""
-    before = checkpoint.meta.get("data")
-    now = data_of(replica)
-    if not isinstance(before, dict) or now is None:
+    stored_data = checkpoint.meta.get("data")
+    current_data = data_of(replica)
+    if not isinstance(stored_data, dict) or current_data is None:
         log.warn(f"{checkpoint.path} does not describe its data, so data are not compared")
         return
-    difference = changed_data(before, now)
+    difference = changed_data(stored_data, current_data)
     if difference:
         raise CheckpointError(
             f"checkpoint {checkpoint.path} was made with other data: {difference}; "

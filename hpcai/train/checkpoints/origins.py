@@ -82,6 +82,7 @@ class Origins:
         reader = vars(self).get("resumed")  # the cached value, if it has been opened
         if reader is not None:
             store, name = self.folder.resumed()
+            # `name` is set if --resume names one particular checkpoint.
             if name or store.names()[-1:] == [naming.name_of(reader.step)]:
                 return
-        vars(self).pop("resumed", None)
+        vars(self).pop("resumed", None)  # the cached property opens it again at the next access

@@ -114,10 +114,10 @@ def start_afresh(origins: Origins, replica: Replica, is_private: bool = False) -
     if replica.teacher:
         parents.append(replica.teacher)
     # A private run keeps its ledger, since steps before the first checkpoint count too.
-    kept = ledger.FILE if is_private and folder.resume != "never" else ""
+    kept_file = ledger.FILE if is_private and folder.resume != "never" else ""
 
     def set_aside() -> None:
-        if folder.set_aside(name for name in WRITTEN if name != kept):
+        if folder.set_aside(name for name in WRITTEN if name != kept_file):
             folder.announce_aside()
 
     comm.on_root(set_aside)
@@ -155,13 +155,17 @@ Search = Callable[[Callable[[CheckpointReader], _Loaded]], _Loaded | None]
 
 
 def _restore(loaded: _Loaded, replica: Replica, comm: Communicator) -> Progress:
+    """Put a loaded checkpoint's arrays and counters into the replica; return its progress.
+
+    Collective.
+    """
     meta = loaded.source.meta
     initial_weights.keep_eos_tokens(replica, loaded.source)
     layout_index = arrays.layout_index(replica)
     counters = meta["counters"]
-    named = {"loss_scale": meta["loss_scale"]} | (meta.get("strategy") or {})
+    named_counters = {"loss_scale": meta["loss_scale"]} | (meta.get("strategy") or {})
     layout_counters = counters[layout_index] if layout_index < len(counters) else counters[0]
-    restoring.restore(replica, loaded.read, layout_counters, named)
+    restoring.restore(replica, loaded.read, layout_counters, named_counters)
     progress = Progress.from_fields(meta["progress"])
     parents = [parent for parent in loaded.source.record.parents if parent["relation"] != "resume"]
     resumed = comm.on_root(lambda: initial_weights.parent("resume", loaded.source))

@@ -27,8 +27,7 @@ def download(path: str | None, comm: Communicator) -> None:
 def open_for(path: str, full_model: Model, fetch: bool = True) -> CheckpointReader:
     """Open a checkpoint for this model. With `fetch`, download the weights of a model on the hub.
 
-    Raises: CheckpointError if it does not exist, or its parameters are not those of the whole
-        model.
+    Raises: CheckpointError if it does not exist, or its parameters are not those of `full_model`.
     """
     checkpoint = finding.newest(path).fetch() if fetch else finding.newest(path)
     checkpoint.require_kind("training", "model")

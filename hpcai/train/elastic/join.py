@@ -42,7 +42,8 @@ def main() -> int:
         outcome = run_and_agree(transport, join_ranks, given_up)
         if outcome is None:
             return deadlines.quit()  # the other ranks continue without this one
-    comm, (invitation, dataset, replica) = outcome[0]
+    (joined,) = outcome  # run_and_agree wraps the result in a tuple
+    comm, (invitation, dataset, replica) = joined
     membership = Membership(
         transport, invitation.target_ranks, invitation.plan.failures.spare_ranks, given_up=given_up
     )

@@ -54,11 +54,12 @@ def use_spares(training: Training) -> bool:
         assert transport is not None
         return _welcome(training, Communicator(transport))
 
-    state = run_and_agree(membership.world, welcome_spares, membership.given_up)
-    if state is None:
+    outcome = run_and_agree(membership.world, welcome_spares, membership.given_up)
+    if outcome is None:
         return False
     membership.spares -= membership.spares_needed
-    training.switch_to(*state)
+    (state,) = outcome
+    training.switch_to(state)
     return True
 
 
@@ -74,7 +75,7 @@ def spawn_ranks(training: Training) -> bool:
     grown = None
     failure = "a new one failed"
     time.sleep(QUIET_S)
-    if not transport.all_agree(True):
+    if not transport.all_agree(True):  # false only if a rank has failed
         return False
     try:
         missing = training.membership.target_size - training.comm.size
@@ -86,16 +87,17 @@ def spawn_ranks(training: Training) -> bool:
     if grown is not None and not all_have_grown:
         grown.revoke()
     elif grown is not None:
-        state = run_and_agree(
+        outcome = run_and_agree(
             grown,
             lambda: _welcome(training, Communicator(grown), with_data=True),
             training.membership.given_up,
         )
-        if state is not None:
+        if outcome is not None:
             training.membership.world = grown
-            training.switch_to(*state)
+            (state,) = outcome
+            training.switch_to(state)
             return True
-    if not transport.all_agree(True):
+    if not transport.all_agree(True):  # false only if a rank has failed
         return False
     training.reporter.say(f"the failed ranks were not replaced ({failure})")
     return True
@@ -104,7 +106,7 @@ def spawn_ranks(training: Training) -> bool:
 def _welcome(training: Training, comm: Communicator, with_data: bool = False) -> RankState:
     """Send plan and state, and maybe the data, to the replacements: the last ranks of `comm`.
 
-    Collective; the replacements call `join`.
+    Return this rank's state among the ranks of `comm`. Collective; the replacements call `join`.
     """
     comm.transport.connect_all()
     invitation = Invitation(
@@ -153,7 +155,7 @@ def _receive_dataset(comm: Communicator, plan: TrainingPlan) -> Dataset:
     def load() -> Dataset:
         return load_local(plan.data, plan.origins)
 
-    in_files = comm.broadcast_object(False)
+    in_files = comm.broadcast_object(False)  # receives rank 0's value
     return CommunicatorRanks(comm).share(load) if in_files else broadcast_dataset(comm, load)
 
 
@@ -162,6 +164,8 @@ def require_data(option: str, dataset: Dataset) -> None:
     source = dataset.source()
     if source.in_files:
         try:
+            # Pickle it only to see whether that fails. Protocol 5 passes arrays to the callback,
+            # which drops them.
             _PortablePickler(io.BytesIO(), 5, buffer_callback=lambda array: None).dump(dataset)
         except (pickle.PicklingError, AttributeError, TypeError) as error:
             raise UsageError(

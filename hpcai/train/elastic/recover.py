@@ -135,6 +135,11 @@ def _shrink(training: Training) -> list[int]:
     outcome = None
 
     def among_survivors() -> tuple[RankState, list[SurvivorReport], list[StepReport]]:
+        """Rebuild this rank's state among the survivors. Collective.
+
+        Return that state, each survivor's report, and the reports of the steps that the strategy
+        has handed over.
+        """
         transport = membership.training()
         assert transport is not None
         comm = Communicator(transport)
@@ -144,8 +149,8 @@ def _shrink(training: Training) -> list[int]:
             reports = comm.allgather_object(local_report)
             state = _rebuild(training, comm, reports)
             new = state.replica
-            steps = old.strategy.hand_over(old.state, new.state, RunTrainer(training, new))
-            return state, reports, steps
+            step_reports = old.strategy.hand_over(old.state, new.state, RunTrainer(training, new))
+            return state, reports, step_reports
         except (RanksLost, NonFiniteError):
             job.adopt(comm)
             # spare ranks receive no message, and end when no training rank is left
@@ -156,10 +161,10 @@ def _shrink(training: Training) -> list[int]:
         membership.shrink()
         # None: another rank failed meanwhile
         outcome = run_and_agree(membership.world, among_survivors, membership.given_up)
-    state, reports, steps = outcome[0]
+    ((state, reports, step_reports),) = outcome  # run_and_agree wraps the result in a tuple
     failed = sorted(set(range(training.comm.size)) - {report.rank for report in reports})
     training.switch_to(state)
-    for report in steps:
+    for report in step_reports:
         training.complete_step(report)
     return failed
 
@@ -223,8 +228,8 @@ def _align_step(training: Training, reports: list[SurvivorReport]) -> None:
         # A failure finds such ranks at the same point: see Strategy.together.
         return
     decisions = [report.decided for report in reports if report.decided is not None]
-    latest = max(decisions, key=lambda decision: decision[0], default=None)
-    if latest is None or latest[0] != step_number:
+    latest = max(decisions, key=_step_of, default=None)
+    if latest is None or _step_of(latest) != step_number:
         replica.undo.restore(step_number, replica.persistent())
         return
 
@@ -232,7 +237,7 @@ def _align_step(training: Training, reports: list[SurvivorReport]) -> None:
     if not math.isfinite(totals.grad_norm) and not skips_overflow(replica.state):
         # The update would raise too, but by a collective with the failed ranks.
         raise NonFiniteError(f"the gradient became infinite in step {step_number + 1}")
-    if replica.decided is None or replica.decided[0] != step_number:
+    if replica.decided is None or _step_of(replica.decided) != step_number:
         replica.decided = latest
         replica.updated = False
     if not replica.updated:
@@ -246,6 +251,12 @@ def _align_step(training: Training, reports: list[SurvivorReport]) -> None:
         votes=totals.votes,
     )
     training.complete_step(report)
+
+
+def _step_of(decided: tuple[int, object]) -> int:
+    """Return the step's number from a `Decided` pair of a step and its totals."""
+    step_number, _ = decided
+    return step_number
 
 
 def prepare(failures: Failures, comm: Communicator) -> Membership:

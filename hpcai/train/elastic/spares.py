@@ -103,12 +103,13 @@ def _join_recovery(membership: Membership, dataset: Dataset) -> Takeover | None:
             continue
         if not membership.spares_needed:
             return None
-        takeover = run_and_agree(
+        outcome = run_and_agree(
             membership.world, lambda: _take_over(membership, dataset), membership.given_up
         )
-        if takeover is not None:
+        if outcome is not None:
             membership.spares -= membership.spares_needed
-            return takeover[0]
+            (takeover,) = outcome  # run_and_agree wraps the result in a tuple
+            return takeover
 
 
 def _attend_shrink(membership: Membership) -> bool:
@@ -118,7 +119,7 @@ def _attend_shrink(membership: Membership) -> bool:
     """
 
     def attend() -> None:
-        membership.training(spare=True)
+        membership.training(spare=True)  # a collective that counts the spare ranks
         if membership.spares == membership.world.size:
             _end(membership)
 

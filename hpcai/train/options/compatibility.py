@@ -213,13 +213,13 @@ RULES: list[tuple[Requirements, Requirements]] = [
         {"pipeline_schedule": "zb-h1"},
         {"recompute": because(OFF, "the delayed weight gradients need their activations")},
     ),
-    # Two stages hold the tied embedding and sum its whole gradient.
+    # Two stages hold the tied embedding and sum its full gradient.
     ({"tied": ON, "pp": SEVERAL}, {"zero": (0, 1), "compress": "none"}),
     (
         {"balance": "auto"},
         {"strategy": because("sync", "ranks exchange their speeds with each step's gradients")},
     ),
-    # ZeRO-2 and ZeRO-3 reduce gradients during backward, and keep no whole gradient that a codec
+    # ZeRO-2 and ZeRO-3 reduce gradients during backward, and keep no full gradient that a codec
     # could encode.
     (
         {"zero": (2, 3)},
@@ -363,7 +363,7 @@ def _check_reducers(options: Options) -> None:
             f"{user_codecs[0]}; name a codec instead"
         )
     if options.robust is not None:
-        robust.by_name(options.robust)
+        robust.by_name(options.robust)  # raises for an unknown name
     if "reproducible" in layer_codecs:
         raise UsageError(
             "--compress reproducible applies to all arrays; leave --compress-layers out"
@@ -371,6 +371,7 @@ def _check_reducers(options: Options) -> None:
 
 
 def _check_signals(options: Options) -> None:
+    """Raise UsageError if --signals names an unknown signal, or one that it cannot take over."""
     for name in options.signals:
         if name not in known_signals():
             raise UsageError(f"--signals knows {', '.join(known_signals())}; got {name}")
@@ -558,7 +559,8 @@ def _check_numbers(options: Options) -> None:
             f"--prune-end {options.prune_end} is before --prune-begin {options.prune_begin}"
         )
     if _ROUNDS.test(strategy):
-        round_steps = int(strategy.partition(":")[2])
+        _, _, argument = strategy.partition(":")  # as in local:8
+        round_steps = int(argument)
         for name, min_steps in (("fragments", options.fragments), ("delay", options.delay + 1)):
             if round_steps < min_steps:
                 subject = format_option(name, getattr(options, name))

@@ -71,27 +71,27 @@ def filled(options: Options, given: Collection[str]) -> Options:
 
 def _auto_options(options: Options, model: str, given: Collection[str]) -> tuple[str, ...]:
     """Return the options that get other defaults for fine-tuning, or for a small table."""
-    fixed = set(given)
+    excluded = set(given)  # the options that keep their values
     if compatibility.fine_tunes(options):
         if "steps" in given:
-            fixed.add("epochs")
+            excluded.add("epochs")
         if options.optimizer not in ("adam", "adamw"):
-            fixed.add("lr")
+            excluded.add("lr")
         if options.strategy != "sync" or options.private or options.compress == "reproducible":
-            fixed |= {"clip_norm", "micro_batches"}
-        return tuple(name for name in FINE_TUNING if name not in fixed)
+            excluded |= {"clip_norm", "micro_batches"}
+        return tuple(name for name in FINE_TUNING if name not in excluded)
     if model not in ("mlp", "softmax"):
         return ()
     may_be_table = sources.form_of(options.data) == "table" or own_name.is_own(options.data)
     if not may_be_table:
         return ()
     if model != "mlp":
-        fixed.add("hidden")
-    if fixed & {"epochs", "steps", "patience"}:  # the user decides when the run ends
-        fixed |= {"validation", "patience", "epochs", "weight_decay"}
+        excluded.add("hidden")
+    if excluded & {"epochs", "steps", "patience"}:  # the user decides when the run ends
+        excluded |= {"validation", "patience", "epochs", "weight_decay"}
     if options.optimizer != "adam" or options.loss_reduction != "mean":
-        fixed.add("weight_decay")
-    return tuple(name for name in SMALL_TABLE if name not in fixed)
+        excluded.add("weight_decay")
+    return tuple(name for name in SMALL_TABLE if name not in excluded)
 
 
 def default_lr(optimizer: str) -> float:

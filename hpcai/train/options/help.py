@@ -160,8 +160,10 @@ class Flags(Parser[Options]):
 
 
 def _add_option(group: Any, field: dataclasses.Field[Any], reader: Reader) -> None:
+    """Add the flag of a field of Options to an argparse group, with its help text."""
     name = value_name(field, reader)
     text = declaration_of(field).help + help_suffix(reader, field.default, name)
+    # A boolean flag without a value means true.
     switch = {"nargs": argparse.OPTIONAL, "const": "true"} if reader is readers.boolean else {}
     group.add_argument(
         flag(field.name),
@@ -183,6 +185,7 @@ def value_name(field: dataclasses.Field[Any], reader: Reader) -> str:
 
 
 def _choices(reader: Reader) -> list[str]:
+    """Return the words that a reader of choices accepts, from its description; else nothing."""
     accepted = reader.__doc__ or ""
     return accepted.removeprefix("one of ").split(", ") if accepted.startswith("one of ") else []
 

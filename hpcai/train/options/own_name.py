@@ -22,7 +22,7 @@ NAME = re.compile(r"(?P<module>[A-Za-z_][\w.]*|[^:]*\.py):(?P<function>[A-Za-z_]
 
 
 class UserObject(str):
-    """The name of a user's own object, which carries the object as `value`.
+    """The name of a user's own object, which holds the object as `value`.
 
     Pickle and JSON keep only the name.
     """

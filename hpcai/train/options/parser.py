@@ -112,7 +112,10 @@ def collect(
 
 
 def _by_new_names(values: Mapping[str, Any], as_written: Callable[[str], str]) -> dict[str, Any]:
-    """Return the values with old names of options replaced, and report each on stderr."""
+    """Return the values with old names of options replaced, and report each on stderr.
+
+    as_written: turns an option's name into the form in which the user wrote it, for messages.
+    """
     renamed = dict(values)
     for old in [name for name in values if name in RENAMED]:
         new = RENAMED[old]

@@ -27,8 +27,10 @@ MAX_F32 = 3e38
 MAX_TEXT_LENGTH = 4096
 MAX_NAMES = 1000
 
-_ON = ("true", "yes", "on", "1")
-_OFF = ("false", "no", "off", "0")
+_YAML_ON = ("true", "yes", "on")
+_YAML_OFF = ("false", "no", "off")
+_ON = (*_YAML_ON, "1")
+_OFF = (*_YAML_OFF, "0")
 
 
 class UnknownChoice(ValueError):
@@ -40,7 +42,7 @@ def choice(*words: str) -> Reader:
 
     YAML's no means "never" and yes means "always", if these are among the words.
     """
-    yaml_synonyms = dict.fromkeys(_OFF[:3], "never") | dict.fromkeys(_ON[:3], "always")
+    yaml_synonyms = dict.fromkeys(_YAML_OFF, "never") | dict.fromkeys(_YAML_ON, "always")
 
     def read(value: Any) -> str:
         word = yaml_synonyms.get(str(value).lower(), value)
@@ -108,7 +110,7 @@ def address(value: Any) -> str:
 
 def resume_source(value: Any) -> str:
     """never, auto, or the path or URL of a checkpoint"""
-    return "never" if str(value).lower() in _OFF[:3] else path(value)
+    return "never" if str(value).lower() in _YAML_OFF else path(value)
 
 
 def fraction_or_pattern(value: Any) -> float | str:
@@ -160,8 +162,10 @@ def column_names(value: Any) -> tuple[str, ...]:
     return names(value if is_bracketed else value.split(","))  # Depth [m] keeps its bracket
 
 
-def column_kinds(value: Any) -> tuple[tuple[str, str], ...]:  # noqa: D103 (set below)
+def column_kinds(value: Any) -> tuple[tuple[str, str], ...]:
+    """Return the (column, kind) pairs of --columns. The text for users replaces this one below."""
     if isinstance(value, str):  # a name may contain commas and =
+        # The split gives name, kind, name, kind, ..., and the text after the last kind.
         *parts, rest = re.split(f"=\\s*({'|'.join(KINDS)})\\s*(?:,|$)", value)
         value = list(zip(parts[::2], parts[1::2], strict=True))
         if rest.strip():
@@ -224,16 +228,16 @@ def class_weights(value: Any) -> str | tuple[float, ...] | tuple[tuple[str, floa
         part.rsplit("=", 1) if isinstance(part, str) and "=" in part else _plain(part)
         for part in parts
     ]
-    named = [isinstance(pair, (list, tuple)) and len(pair) == 2 for pair in pairs]
+    has_name = [isinstance(pair, (list, tuple)) and len(pair) == 2 for pair in pairs]
     weights = [
         _weight(pair[-1] if with_name else pair)
-        for pair, with_name in zip(pairs, named, strict=True)
+        for pair, with_name in zip(pairs, has_name, strict=True)
     ]
-    if not any(weights) or any(named) != all(named):
+    if not any(weights) or any(has_name) != all(has_name):
         raise ValueError
-    if not any(named):
+    if not any(has_name):
         return tuple(weights)
-    labels = [text(str(pair[0]).strip()) for pair in pairs]
+    labels = [text(str(label).strip()) for label, _ in pairs]
     if len(set(labels)) < len(labels):
         raise ValueError
     return tuple(zip(labels, weights, strict=True))
@@ -250,7 +254,8 @@ _PRIVACY = {
 }
 
 
-def privacy(value: Any) -> tuple[tuple[str, float], ...]:  # noqa: D103 (set below)
+def privacy(value: Any) -> tuple[tuple[str, float], ...]:
+    """Return the (name, number) pairs of --private. The text for users replaces this one below."""
     pairs: list[Any]
     if isinstance(value, dict):
         pairs = list(value.items())

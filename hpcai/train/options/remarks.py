@@ -140,6 +140,9 @@ Other options change the last bits, or nothing.
 AFFECT_COSINE = ("epochs", "steps")
 """Options that change the learning rates of --lr-schedule cosine."""
 
+MAX_LINE_LENGTH = 900
+"""A remark that lists the model's arrays is cut to this many characters."""
+
 
 def at_start(
     options: Options,
@@ -179,7 +182,7 @@ def without_effect(options: Options, axes: Sizes) -> list[str]:
     settings = vars(options) | axes._asdict()
     lines = []
     if options.compress != "none":
-        settings["zero"] = 0  # compressed gradients are all-reduced whole, also with --zero 1
+        settings["zero"] = 0  # compressed gradients are all-reduced in full, also with --zero 1
     for field in dataclasses.fields(options):
         if getattr(options, field.name) == field.default:
             continue
@@ -208,7 +211,7 @@ def _unused_patterns(options: Options, arrays: Sequence[str]) -> list[str]:
         subject = f"--compress-layers {pattern}"
         if not matches:
             line = f"{subject} matches no array of the model; it has {', '.join(arrays)}"
-            lines.append(line[:900])
+            lines.append(line[:MAX_LINE_LENGTH])
         elif not matches & unmatched:
             lines.append(f"{subject} does nothing, since patterns before it match all its arrays")
         unmatched -= matches
@@ -249,8 +252,8 @@ def _surprises(
             "divides the frozen parameters"
         )
 
-    length = counted(total, "step")
-    too_long = f"is as long as the run of {length} or longer"
+    run_length = counted(total, "step")
+    too_long = f"is as long as the run of {run_length} or longer"
     if options.lr_warmup_steps >= total:
         yield (
             f"--lr-warmup-steps {options.lr_warmup_steps} {too_long}: the learning rate rises "
@@ -259,7 +262,7 @@ def _surprises(
     if options.lr_schedule == "step" and options.lr_decay_steps >= total:
         yield (
             f"--lr-schedule step with --lr-decay-steps {options.lr_decay_steps} never lowers the "
-            f"learning rate in {length}"
+            f"learning rate in {run_length}"
         )
     if options.compress != "none" and options.compress_warmup_steps >= total:
         yield (

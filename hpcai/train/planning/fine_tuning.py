@@ -53,6 +53,10 @@ def choose_context(
     """Choose a shorter default context for a small file, and the architecture with it.
 
     No conversation is cut. On one rank.
+
+    Args:
+        load: returns the data set for some options.
+    Returns: the options to override, by name; empty to keep them.
     """
     if "context" not in (options.auto_options or ()) or ":" not in options.data:
         return {}

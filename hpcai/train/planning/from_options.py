@@ -103,6 +103,7 @@ def data(options: Options) -> groups.DataSettings:
 
 
 def _reading(options: Options) -> DataOptions:
+    """Return the options for reading the data: columns, windows and the validation split."""
     validation = None
     if options.validation is not None:
         validation = Validation(options.validation, options.seed)

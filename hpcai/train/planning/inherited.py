@@ -37,9 +37,9 @@ def shape_of_weights(
     try:
         model = finding.newest(weights).described
     except (CheckpointError, OSError):
-        continued = _without_weights(options, given)
-        if continued:
-            return continued
+        resumed_options = _without_weights(options, given)
+        if resumed_options:
+            return resumed_options
         if hub.is_name(weights) or hub.folder_of(weights):
             raise
         # the start of the run reports the error, unless the run resumes without --weights

@@ -173,7 +173,8 @@ def _load(
     if data_files.is_read_together(settings):
         compatibility.require_for_loaders(options)
         dataset = data.load(settings, origins, comm)
-        # All ranks have the data set, so return only its name, which on_root broadcasts.
+        # The call is made for its checks and notes. All ranks have the data set, so return only
+        # its name, which on_root broadcasts.
         CommunicatorRanks(comm).on_root(lambda: prepare(options, origins, ranks, dataset).name)
         return dataset, {"auto_options": ()}
     dataset = data.broadcast_dataset(

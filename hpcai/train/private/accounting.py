@@ -24,6 +24,11 @@ LARGE_EPSILON = 500.0
 ORDERS = (2, 3, 4, 8, 16, 32)
 """The orders of the Renyi divergences in the RDP bound."""
 
+COARSE_GRID = 1e-3
+FINE_GRID = 1e-4
+SMALL_LOSS = 5e-3
+"""Privacy losses need FINE_GRID if a step's sample rate over its noise multiplier is below this."""
+
 
 def require_library() -> None:
     """Raise UsageError if dp-accounting is not installed."""
@@ -36,7 +41,7 @@ def interval(steps: StepCounts) -> float:
 
     Steps with small losses need a finer grid.
     """
-    return 1e-3 if min(rate / noise for rate, noise in steps) >= 5e-3 else 1e-4
+    return COARSE_GRID if min(rate / noise for rate, noise in steps) >= SMALL_LOSS else FINE_GRID
 
 
 def epsilon(steps: StepCounts, delta: float) -> float:
@@ -93,6 +98,10 @@ def calibrate_noise(
 ) -> float:
     """Return about the smallest noise multiplier that keeps `count` more steps within the budget.
 
+    Args:
+        budget: the largest epsilon.
+        before: the steps that were made already.
+        rate: the sample rate of the new steps.
     Raises: UsageError if no multiplier suffices.
     Cost: about 8 calls of `epsilon`.
     """
@@ -102,7 +111,7 @@ def calibrate_noise(
     def excess(log_noise: float) -> float:
         """Return log(epsilon / budget), which falls as the noise grows."""
         spent = epsilon(add_steps(before, rate, math.exp(log_noise), count), delta)
-        return math.log((spent + 1e-9) / budget)
+        return math.log((spent + 1e-9) / budget)  # the small term avoids log(0)
 
     # Bracket the root, starting from a multiplier of 1.
     min_log_noise = math.log(MIN_NOISE_MULTIPLIER)
@@ -123,7 +132,7 @@ def calibrate_noise(
         high = low
         low = max(min_log_noise, low - 0.5)
 
-    # Round the root to four decimals, on the safe side.
+    # Round the root to four decimals, a little above it; then add 0.1% until the budget holds.
     noise = round(math.exp(brentq(excess, low, high, xtol=1e-4)) * 1.0002, 4)
     while epsilon(add_steps(before, rate, noise, count), delta) > budget:
         noise = round(noise * 1.001, 4)
@@ -133,7 +142,11 @@ def calibrate_noise(
 def max_steps_within(
     budget: float, delta: float, before: StepCounts, rate: float, noise: float, max_steps: int
 ) -> int:
-    """Return how many further steps, up to `max_steps`, keep epsilon within the budget."""
+    """Return how many further steps, up to `max_steps`, keep epsilon within the budget.
+
+    before: the steps that were made already.
+    """
+    # Bisect between a count that is allowed and one that is too many.
     allowed = 0
     count = max_steps
     too_many = max_steps + 1

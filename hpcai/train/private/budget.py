@@ -37,7 +37,7 @@ def require(settings: Mapping[str, float], dataset: Dataset, model: Model, dtype
     delta = settings["delta"]
     samples = dataset.train_samples
     if delta * samples >= 1:
-        suggestion = 10.0 ** -(len(str(samples)) + 1)
+        suggestion = 10.0 ** -(len(str(samples)) + 1)  # a power of ten below 0.1 / samples
         raise UsageError(
             f"--private: expected a delta below 1 / {counted(samples, 'training sample')}, got "
             f"{delta:g}, with which a run could publish whole samples; take delta={suggestion:g}"
@@ -84,7 +84,7 @@ def start(
 
 
 def _fresh_starts(origins: Origins, folder: Path) -> list[ledger.Start]:
-    """Return the starts that a run without a checkpoint must count.
+    """Return the ledger's entries (one for each start of a job) that a fresh run must count.
 
     These made --weights, and may have seen the same samples. With --resume they also include this
     run's starts that ended before its first checkpoint.
@@ -120,17 +120,18 @@ def announce(training: Training, has_weights: bool) -> None:
     step = training.progress.step
     dataset = training.dataset
     assert run_ledger is not None
-    last = ledger.last_step(run_ledger, step, training.total_steps)
-    current = run_ledger["starts"][-1]
+    last_step = ledger.last_step(run_ledger, step, training.total_steps)
+    current_start = run_ledger["starts"][-1]
     steps = accounting.add_steps(
         ledger.counts(run_ledger["starts"]),
-        current["sample_rate"],
-        current["noise_multiplier"],
-        max(0, last - step),
+        current_start["sample_rate"],
+        current_start["noise_multiplier"],
+        max(0, last_step - step),
     )
     epsilon = accounting.rounded_up(accounting.epsilon(steps, run_ledger["delta"]))
     if dataset.context:
-        unit = f"windows of {counted(dataset.context, dataset.unit[:-1])}"
+        singular = dataset.unit[:-1]  # drops the plural's s
+        unit = f"windows of {counted(dataset.context, singular)}"
         unprotected = "the last tenth of the text, which is for testing"
     else:
         unit = "training samples"
@@ -138,14 +139,14 @@ def announce(training: Training, has_weights: bool) -> None:
     if has_weights:
         unprotected += ", and the data from which --weights learned"
     training.reporter.say(
-        f"hpcai: private: noise multiplier {current['noise_multiplier']:g} gives each of "
+        f"hpcai: private: noise multiplier {current_start['noise_multiplier']:g} gives each of "
         f"{dataset.train_samples:,} {unit} epsilon {epsilon:g} at delta {run_ledger['delta']:g}. "
         f"Not protected: {unprotected}"
     )
-    if last < training.total_steps:
+    if last_step < training.total_steps:
         training.reporter.advise(
             "private: steps that were lost count too, so the budget ends the run after step "
-            f"{last:,}"
+            f"{last_step:,}"
         )
 
 
@@ -177,13 +178,15 @@ def make_step(training: Training) -> None:
     replica = training.replica
     step = training.progress.step
     assert run_ledger is not None
-    current = run_ledger["starts"][-1]
-    if current["steps"] >= training.reserved_steps:
+    current_start = run_ledger["starts"][-1]
+    if current_start["steps"] >= training.reserved_steps:
         _write_ledger(training, ledger.reservation(run_ledger, training.total_steps))
     assert training.privacy is not None
     clip = training.privacy.get("clip", DEFAULT_CLIP)
     batch = min(training.batching.size, training.dataset.train_samples)
-    mechanism = Mechanism(current["sample_rate"], current["noise_multiplier"], clip, batch)
+    mechanism = Mechanism(
+        current_start["sample_rate"], current_start["noise_multiplier"], clip, batch
+    )
     if training.failures.is_elastic:
         replica.undo.save(step, replica.persistent())
     with training.reporter.waiting.timing_step():

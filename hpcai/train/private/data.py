@@ -62,12 +62,12 @@ def _with_separate_windows(dataset: Dataset, content: Array, tokens: text.Tokens
     Raises: DataError if the text has no span.
     """
     stride = max(1, round(dataset.context * dataset.bytes_a_token))
-    length = len(content) - len(content) // 10
-    starts = range(0, length - 2 * stride + 1, stride)
+    train_bytes = len(content) - len(content) // 10  # the last tenth is for testing
+    starts = range(0, train_bytes - 2 * stride + 1, stride)
     if not starts:
         raise DataError(
-            f"--private: expected {2 * stride:,} bytes of training text at least, got {length:,}; "
-            "take a longer text or a smaller --context"
+            f"--private: expected {2 * stride:,} bytes of training text at least, got "
+            f"{train_bytes:,}; take a longer text or a smaller --context"
         )
     windows = np.empty((len(starts), dataset.context + 1), dataset.x_test.dtype)
     for window, start in zip(windows, starts, strict=True):

@@ -82,28 +82,33 @@ def opened(
     """
     budget = settings.get("epsilon")
     delta = settings["delta"]
-    left = max(0, total - step)
-    before = counts(earlier)
+    steps_left = max(0, total - step)
+    earlier_steps = counts(earlier)
     noise = settings.get("noise_multiplier")
     limit = None
     plan = None
     if budget is not None:
         plan = [budget, delta, total]
-        spent = accounting.epsilon(before, delta)
-        last = earlier[-1] if earlier else None
-        if last is not None and ((last["plan"], last["sample_rate"]) == (plan, rate) or not left):
-            noise = last["noise_multiplier"]
-            plan = last["plan"]
-        elif spent < NEARLY_ALL * budget:
-            noise = accounting.calibrate_noise(budget, delta, before, rate, left)
+        spent_epsilon = accounting.epsilon(earlier_steps, delta)
+        last_start = earlier[-1] if earlier else None
+        if last_start is not None and (
+            (last_start["plan"], last_start["sample_rate"]) == (plan, rate) or not steps_left
+        ):
+            noise = last_start["noise_multiplier"]
+            plan = last_start["plan"]
+        elif spent_epsilon < NEARLY_ALL * budget:
+            noise = accounting.calibrate_noise(budget, delta, earlier_steps, rate, steps_left)
         limit = 0
         if noise is not None:
-            limit = accounting.max_steps_within(budget, delta, before, rate, noise, left)
-        if left and not limit:
+            limit = accounting.max_steps_within(
+                budget, delta, earlier_steps, rate, noise, steps_left
+            )
+        if steps_left and not limit:
             raise UsageError(
-                f"--private: {counted(sum(before.values()), 'earlier step')} have spent epsilon "
-                f"{spent:.4g} of {budget:g}, which leaves nothing for the {counted(left, 'step')} "
-                f"after step {step:,}; give a larger epsilon to continue"
+                f"--private: {counted(sum(earlier_steps.values()), 'earlier step')} have spent "
+                f"epsilon {spent_epsilon:.4g} of {budget:g}, which leaves nothing for the "
+                f"{counted(steps_left, 'step')} after step {step:,}; give a larger epsilon to "
+                "continue"
             )
     start = {
         "id": uuid.uuid4().hex,

@@ -59,14 +59,14 @@ def poisson_sample(n: int, rate: float) -> Array:
     if rate >= 1:
         return np.arange(n)
     parts = []
-    last = -1
-    while last < n:
+    last_index = -1
+    while last_index < n:
         count = int(1.2 * n * rate) + 16  # nearly always enough for one pass
         gaps = np.log(_uniform(count, np.dtype(np.float64))) / math.log1p(-rate)
-        parts.append(last + np.cumsum(gaps.astype(np.int64) + 1))
-        last = int(parts[-1][-1])
-    index = np.concatenate(parts)
-    return index[index < n]
+        parts.append(last_index + np.cumsum(gaps.astype(np.int64) + 1))
+        last_index = int(parts[-1][-1])
+    indices = np.concatenate(parts)
+    return indices[indices < n]
 
 
 def add_noise_into(x: Array, std: float) -> Array:

@@ -74,10 +74,10 @@ def noisy_mean_into(
     Returns: the seconds of the sum over ranks.
     """
     mesh = replica.mesh
-    index = sharding.shard(batch, mesh.dp.rank, mesh.dp.size)
-    buffer_rows = 0 if dataset.context else len(index)
+    sample_indices = sharding.shard(batch, mesh.dp.rank, mesh.dp.size)
+    buffer_rows = 0 if dataset.context else len(sample_indices)
     buffer = memory.empty((buffer_rows, dataset.x_train.shape[-1]), replica.params.dtype)
-    x, target = take(dataset, index, buffer)
+    x, target = take(dataset, sample_indices, buffer)
     micro_batches = cut_micro_batches(x, target, 0, replica.micro_batches)
     # A pipeline takes all micro-batches at once; otherwise one at a time saves memory.
     groups = (
@@ -86,8 +86,8 @@ def noisy_mean_into(
     std = mechanism.noise_multiplier * mechanism.clip / mechanism.batch
     replica.gradients.begin()
     with np.errstate(all="ignore"):  # a sample whose gradient is not finite is left out, silently
-        for number, group in enumerate(groups):
-            group_std = std if number == 0 else 0.0  # noise is added once
+        for group_index, group in enumerate(groups):
+            group_std = std if group_index == 0 else 0.0  # noise is added once
             _add_clipped(replica, group, mechanism, dataset.targets_a_sample, group_std)
     comm_started = perf_counter()
     replica.gradients.finish()
@@ -112,7 +112,7 @@ def _add_clipped(
     model = replica.model
     sink = replica.gradients
     external = per_sample.external(model)
-    if external is not None:
+    if external is not None:  # a user's model, which clips its per-sample gradients itself
         (micro_batch,) = micro_batches
         params = replica.weights[0]
         grads = sink[0]
@@ -127,15 +127,20 @@ def _add_clipped(
         )
         _finish_layer(replica, 0, grads, std)
         return
-    for number, gradients in enumerate(_per_sample_gradients(replica, micro_batches, targets)):
-        factors = clip_factors(replica, gradients, len(micro_batches[number].x), mechanism.clip)
+    for micro_batch_index, gradients in enumerate(
+        _per_sample_gradients(replica, micro_batches, targets)
+    ):
+        factors = clip_factors(
+            replica, gradients, len(micro_batches[micro_batch_index].x), mechanism.clip
+        )
         weights = factors / mechanism.batch
         for i, layer in reversed(list(enumerate(model.layers))):
             if layer.parameters and layer.shares_parameters_with is None:
                 grads = sink[i]
                 for key, out in grads.items():
                     clipping.sum_into(out, gradients.pop(f"{layer.name}.{key}", []), weights)
-                _finish_layer(replica, i, grads, std if number == 0 else 0.0)
+                layer_std = std if micro_batch_index == 0 else 0.0  # noise is added once
+                _finish_layer(replica, i, grads, layer_std)
 
 
 def _per_sample_gradients(
@@ -188,6 +193,8 @@ def _finish_layer(replica: Replica, i: int, grads: dict[str, Array], std: float)
     """Add noise to this rank's chunk of layer i's gradients, and mark the layer as filled.
 
     So each element of the sum over ranks has noise once.
+
+    std: the standard deviation of the noise; 0 to add none.
     """
     mesh = replica.mesh
     if std:

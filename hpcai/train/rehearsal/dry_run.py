@@ -50,6 +50,22 @@ The first step does not count, since it loads the kernels.
 MAX_LISTED_LAYERS = 60
 """The maximum number of layers that are listed."""
 
+TIMING_LR = 1e-9
+"""The learning rate of the timed steps: so small that they cannot diverge."""
+
+COMPRESSION_STATE = ("memory", "residual", "owed", "reducer.")
+"""How the names of compression's persistent arrays begin (see strategies/wrappers/compressed.py).
+
+The first three are the error-feedback residuals of a rank, of a node, and of a chunk's owner. The
+last is a reducer's own state.
+"""
+
+OUTER_STATE = "outer."
+"""How the names of the persistent arrays of local SGD's outer step and of --robust begin."""
+
+GOSSIP_STATE = "replica.public"
+"""The name of the persistent array with the public copy of the parameters in compressed gossip."""
+
 
 def run(options: Options, comm: Communicator) -> None:
     """Run --dry-run or --find-lr, on all ranks. Collective.
@@ -64,6 +80,10 @@ def run(options: Options, comm: Communicator) -> None:
 
 
 def _rehearse(options: Options, comm: Communicator) -> None:
+    """Plan the run and build its replica; then search for a learning rate, or describe the run.
+
+    Collective.
+    """
     plan, dataset = resolve.draft(options, comm, comm.size)
     origins = plan.origins
     finds_lr = plan.outputs.is_range_test
@@ -180,18 +200,20 @@ def _describe(
     if progress is None:
         comm.on_root(plan.origins.folder.require_free)
         replica.strategy.restored(replica.state)
-    done = 0 if progress is None else progress.step
-    total = plan.total_steps
-    by_use = comm.allreduce_object(persistent_bytes(replica), _max_by_use)
-    by_use[memory_check.ACTIVATIONS] = activation_bytes
-    comm.on_root(lambda: _print_plan(plan, dataset, replica, layers, by_use, done, total))
-    times = [
+    steps_done = 0 if progress is None else progress.step
+    total_steps = plan.total_steps
+    bytes_by_use = comm.allreduce_object(persistent_bytes(replica), _max_by_use)
+    bytes_by_use[memory_check.ACTIVATIONS] = activation_bytes
+    comm.on_root(
+        lambda: _print_plan(plan, dataset, replica, layers, bytes_by_use, steps_done, total_steps)
+    )
+    step_times_s = [
         _step_seconds(replica, *inputs)
         for inputs in islice(_steps(plan.batching, dataset, replica), TIMED_STEPS)
     ]
     with replica.agreed():  # waits for exchanges that are still under way
-        step_s = float(comm.allreduce(np.array([statistics.median(times[1:])]), "max")[0])
-        comm.on_root(lambda: _print_time(step_s, max(0, total - done)))
+        step_s = float(comm.allreduce(np.array([statistics.median(step_times_s[1:])]), "max")[0])
+        comm.on_root(lambda: _print_time(step_s, max(0, total_steps - steps_done)))
 
 
 def _max_by_use(a: dict[str, int], b: dict[str, int]) -> dict[str, int]:
@@ -200,28 +222,29 @@ def _max_by_use(a: dict[str, int], b: dict[str, int]) -> dict[str, int]:
 
 def persistent_bytes(replica: Replica) -> dict[str, int]:
     """Return the bytes that this rank keeps from step to step, by their use."""
-    compression = 0
-    strategy = 0
-    mirrors = 0
+    compression_bytes = 0
+    strategy_bytes = 0
+    mirror_bytes = 0  # backup copies of other ranks' shards
     for entry in replica.persistent():
-        if entry.array is None:
+        if entry.array is None:  # a counter
             continue
-        if entry.name.startswith(("memory", "residual", "owed", "reducer.")):
-            compression += entry.array.nbytes
-        if entry.name.startswith("outer.") or entry.name == "replica.public":
-            strategy += entry.array.nbytes
+        # An entry's name tells which part of training owns it.
+        if entry.name.startswith(COMPRESSION_STATE):
+            compression_bytes += entry.array.nbytes
+        if entry.name.startswith(OUTER_STATE) or entry.name == GOSSIP_STATE:
+            strategy_bytes += entry.array.nbytes
         if entry.placement == "mirror":
-            mirrors += entry.array.nbytes
-    frozen = {}  # by address, so that tied parameters count once
-    if replica.base:
+            mirror_bytes += entry.array.nbytes
+    frozen_bytes = {}  # by address, so that tied parameters count once
+    if replica.base:  # the frozen model of a LoRA run
         for layer in replica.base.params:
             for array in layer.values():
-                frozen[device.address(array)] = array.nbytes
+                frozen_bytes[device.address(array)] = array.nbytes
     return memory_bytes(replica.buffers) | {
-        "frozen parameters": sum(frozen.values()),
-        "compression": compression,
-        "strategy": strategy,
-        "copies of shards": mirrors,
+        "frozen parameters": sum(frozen_bytes.values()),
+        "compression": compression_bytes,
+        "strategy": strategy_bytes,
+        "copies of shards": mirror_bytes,
     }
 
 
@@ -230,27 +253,27 @@ def _print_plan(
     dataset: Dataset,
     replica: Replica,
     layers: list[LayerSummary],
-    by_use: dict[str, int],
-    done: int,
-    total: int,
+    bytes_by_use: dict[str, int],
+    steps_done: int,
+    total_steps: int,
 ) -> None:
     """Print the remarks on options, the layers, the memory and the steps. Call it on rank 0."""
     per_epoch = sharding.steps_per_epoch(dataset.train_samples, plan.batching.size)
     arrays = [slot.name for slot in replica.full_model.layout.slots]
     remarks = plan.record.remarks(
-        replica.mesh.sizes, dataset.train_samples, per_epoch, total, dataset.validates, arrays
+        replica.mesh.sizes, dataset.train_samples, per_epoch, total_steps, dataset.validates, arrays
     )
     for remark in remarks:
         log.notice(remark)
     print("\n".join(_table(layers)))
-    for name, text in _facts(plan, dataset, replica, by_use):
+    for name, text in _facts(plan, dataset, replica, bytes_by_use):
         _print_fact(name, text)
     folder = plan.origins.folder
     resumed = ""
-    if done:
+    if steps_done:
         source = folder.run_dir if folder.resume == "auto" else folder.resume
-        resumed = f", {done:,} of them done, by {source}"
-    _print_fact("steps", f"{total:,} ({per_epoch:,} an epoch{resumed})")
+        resumed = f", {steps_done:,} of them done, by {source}"
+    _print_fact("steps", f"{total_steps:,} ({per_epoch:,} an epoch{resumed})")
 
 
 def _print_prediction(model: str, dtype: str, need: memory_check.MemoryNeed) -> None:
@@ -260,6 +283,7 @@ def _print_prediction(model: str, dtype: str, need: memory_check.MemoryNeed) -> 
 
 
 def _print_time(step_s: float, steps_left: int) -> None:
+    """Print the measured time of a step, and the time that the remaining steps would take."""
     remaining = (
         f"{duration(steps_left * step_s)} for {counted(steps_left, 'step')}, without evaluation "
         "and checkpoints"
@@ -279,9 +303,10 @@ def _memory_text(by_use: dict[str, int]) -> str:
     return f"{sum(by_use.values()) / 2**20:,.1f} MiB: {uses}"
 
 
-def _step_seconds(replica: Replica, x: Array, target: Array, count: int, step: int) -> float:
+def _step_seconds(replica: Replica, x: Array, target: Array, batch: int, step: int) -> float:
+    """Make a training step, and return its seconds. Collective."""
     started = perf_counter()
-    train_step(replica, x, target, count, step, 1e-9)
+    train_step(replica, x, target, batch, step, TIMING_LR)
     return perf_counter() - started
 
 
@@ -297,13 +322,13 @@ class LayerSummary(NamedTuple):
 def layer_summaries(model: Model, dataset: Dataset) -> list[LayerSummary]:
     """Return the model's layers, from a forward pass on one sample of zeros.
 
-    Only one layer's parameters are in memory at a time, since the whole model may not fit into a
+    Only one layer's parameters are in memory at a time, since the full model may not fit into a
     rank's memory.
     """
     summaries = []
     x = np.zeros((1, *dataset.shape), np.int64 if dataset.context else np.float32)
     for layer, cache in zip(model.layers, models.caches(model), strict=True):
-        cache["moment"] = None
+        cache["moment"] = None  # no position in a training batch: the layer runs as in evaluation
         x = forward_with_zeros(layer, cache, x)
         count = sum(int(np.prod(parameter.shape)) for parameter in layer.parameters.values())
         if layer.shares_parameters_with:  # they are counted there

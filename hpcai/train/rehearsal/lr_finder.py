@@ -108,6 +108,10 @@ def report(
 
 
 def _report(tried: list[RateTrial], optimizer: str, batch: int, outputs: Outputs) -> None:
+    """Print the trials and the suggested rate, and write their files. Call it on rank 0.
+
+    Raises: UsageError if not even the first step had a finite loss.
+    """
     rate = suggested(tried)
     folder = outputs.folder
     if not tried:

@@ -21,7 +21,7 @@ from hpcai.train.replica import new_replica
 from hpcai.train.setup import auto_compress, memory_check
 
 ROUNDS = {"local:8": 8, "diloco:32": 32}
-"""Strategy -> the steps after which its replicas are averaged."""
+"""For each strategy with local steps: the steps of a round, after which replicas are averaged."""
 
 MIN_SPEEDUP = 1.3
 """Local steps are advised only from this speedup, since they may cost accuracy.
@@ -33,22 +33,26 @@ See bench/results/strategies.md.
 UNEVEN = 1.1
 """--balance auto is listed if the slowest rank takes this many times as long as a balanced step."""
 
+MIN_SYNC_SPEEDUP = 1.05
+"""--compress or --balance is advised in place of plain "sync" only above this speedup."""
+
 
 class StepTimes(NamedTuple):
     """Seconds measured on this machine.
 
-    computing: each rank's compute time in a step.
-    reduced: how much longer each codec makes a step; the first is no compression.
-    agreed: averaging the parameters of all replicas.
-    mixed: a round of gossip.
-    votes: the all-reduce of losses and votes that ends a synchronous step.
+    compute_s: each rank's compute time in a step.
+    codec_costs: how much longer the exchange of gradients makes a step, with each codec; the first
+        is without compression.
+    averaging_s: an all-reduce that averages the parameters of all replicas.
+    gossip_s: a round of gossip.
+    scalar_allreduce_s: the all-reduce of the loss and the votes that ends a synchronous step.
     """
 
-    computing: Sequence[float]
-    reduced: Sequence[Prediction]
-    agreed: float
-    mixed: float
-    votes: float = 0.0
+    compute_s: Sequence[float]
+    codec_costs: Sequence[Prediction]
+    averaging_s: float
+    gossip_s: float
+    scalar_allreduce_s: float = 0.0
 
 
 def table(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
@@ -62,62 +66,74 @@ def table(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
     auto_compress.require_plain(plan.compute.dtype, plan.parallelism)
     memory_check.require(auto_compress.uncompressed(plan), dataset, comm)
     replica = new_replica(auto_compress.uncompressed(plan), dataset, comm)
-    by_rank = np.zeros(comm.size)
-    by_rank[comm.rank] = auto_compress.local_compute_s(replica, plan.batching.size, dataset, comm)
-    computing = comm.allgather(by_rank).tolist()
-    reduced = auto_compress.predicted(plan, replica, dataset, comm, auto_compress.CANDIDATES)
+    compute_s_by_rank = np.zeros(comm.size)
+    compute_s_by_rank[comm.rank] = auto_compress.local_compute_s(
+        replica, plan.batching.size, dataset, comm
+    )
+    compute_s = comm.allgather(compute_s_by_rank).tolist()
+    codec_costs = auto_compress.predicted(plan, replica, dataset, comm, auto_compress.CANDIDATES)
     params = replica.params.copy()  # not zeros, which the lossless codec would send in no time
-    neighbors = peers(TOPOLOGIES["exp"].round(comm.size, 0, plan.batching.seed), comm.rank)
-    agreed = measure_seconds(
+    first_round = TOPOLOGIES["exp"].round(comm.size, 0, plan.batching.seed)
+    neighbors = peers(first_round, comm.rank)
+    averaging_s = measure_seconds(
         comm, partial(comm.allreduce, params, "mean", algorithm=plan.reduction.algorithm)
     )
-    mixed = measure_seconds(comm, partial(mix_into, params, comm, neighbors))
-    votes = measure_seconds(comm, partial(comm.allreduce, np.zeros(2 + signals.COUNT)))
+    gossip_s = measure_seconds(comm, partial(mix_into, params, comm, neighbors))
+    scalars = np.zeros(2 + signals.COUNT)  # the loss, the targets' weight, and the votes
+    scalar_allreduce_s = measure_seconds(comm, partial(comm.allreduce, scalars))
     lines = [
         f"{replica.model.name} on {dataset.name}, batch {plan.batching.size} on "
         f"{counted(comm.size, 'rank')}: {params.nbytes:,} bytes of parameters; a rank computes "
-        f"for {1e3 * min(computing):.2f} to {1e3 * max(computing):.2f} ms",
-        *_rows(StepTimes(computing, reduced, agreed, mixed, votes)),
+        f"for {1e3 * min(compute_s):.2f} to {1e3 * max(compute_s):.2f} ms",
+        *_rows(StepTimes(compute_s, codec_costs, averaging_s, gossip_s, scalar_allreduce_s)),
     ]
     return "\n".join(lines)
 
 
 def _rows(measured: StepTimes) -> list[str]:
     """Return the table's lines, and the advice."""
-    steps = predicted(measured)
-    sync = steps["sync"]
+    step_s = predicted(measured)
+    sync_s = step_s["sync"]
     lines = ["", "| | step | speed |", "|---|---|---|"]
     lines += [
-        f"| --strategy {name} | {1e3 * step:.2f} ms | {sync / step:.2f}x |"
-        for name, step in steps.items()
+        f"| --strategy {name} | {1e3 * seconds:.2f} ms | {sync_s / seconds:.2f}x |"
+        for name, seconds in step_s.items()
     ]
-    return [*lines, "", f"advice: {_advice(steps)}"]
+    return [*lines, "", f"advice: {_advice(step_s)}"]
 
 
 def predicted(measured: StepTimes) -> dict[str, float]:
     """Return the seconds of a step for each value of --strategy, some with further options."""
-    slowest_s = max(measured.computing)
-    balanced_s = len(measured.computing) / sum(1 / seconds for seconds in measured.computing)
-    uncompressed = measured.reduced[0]
-    fastest = best(measured.reduced)
-    steps = {"sync": slowest_s + uncompressed.seconds + measured.votes}
-    if fastest.name != uncompressed.name:
-        steps[f"sync --compress {fastest.name}"] = slowest_s + fastest.seconds + measured.votes
+    slowest_s = max(measured.compute_s)
+    # With shares in proportion to the ranks' speeds, each rank takes the harmonic mean.
+    balanced_s = len(measured.compute_s) / sum(1 / seconds for seconds in measured.compute_s)
+    uncompressed = measured.codec_costs[0]
+    fastest_codec = best(measured.codec_costs)
+    scalars_s = measured.scalar_allreduce_s
+    step_s = {"sync": slowest_s + uncompressed.seconds + scalars_s}
+    if fastest_codec.name != uncompressed.name:
+        compressed_s = slowest_s + fastest_codec.seconds + scalars_s
+        step_s[f"sync --compress {fastest_codec.name}"] = compressed_s
     if slowest_s > UNEVEN * balanced_s:
-        steps["sync --balance auto"] = balanced_s + uncompressed.seconds + measured.votes
-    for name, local_steps in ROUNDS.items():
-        steps[name] = slowest_s + measured.agreed / local_steps
-    steps["gossip:exp"] = slowest_s + measured.mixed
-    return steps
+        step_s["sync --balance auto"] = balanced_s + uncompressed.seconds + scalars_s
+    # Strategies with local steps average their parameters only once in a round.
+    for strategy, steps_per_round in ROUNDS.items():
+        step_s[strategy] = slowest_s + measured.averaging_s / steps_per_round
+    step_s["gossip:exp"] = slowest_s + measured.gossip_s
+    return step_s
 
 
-def _advice(steps: dict[str, float]) -> str:
-    """Return the advice: a synchronous strategy, unless local steps are much faster."""
-    synchronous = {name: step for name, step in steps.items() if name.startswith("sync")}
-    fastest = min(synchronous, key=synchronous.__getitem__)
-    best_sync = fastest if steps["sync"] > 1.05 * steps[fastest] else "sync"
-    best_local = min(ROUNDS, key=steps.__getitem__)
-    speedup = steps[best_sync] / steps[best_local]
+def _advice(step_s: dict[str, float]) -> str:
+    """Return the advice: a synchronous strategy, unless local steps are much faster.
+
+    step_s: the predicted seconds of a step, by strategy.
+    """
+    sync_strategies = [name for name in step_s if name.startswith("sync")]
+    local_strategies = ROUNDS.keys()
+    fastest_sync = min(sync_strategies, key=step_s.__getitem__)
+    best_sync = fastest_sync if step_s["sync"] > MIN_SYNC_SPEEDUP * step_s[fastest_sync] else "sync"
+    best_local = min(local_strategies, key=step_s.__getitem__)
+    speedup = step_s[best_sync] / step_s[best_local]
     if speedup < MIN_SPEEDUP:
         return (
             f"--strategy {best_sync}; local steps would be {speedup:.2f}x as fast, which is not "

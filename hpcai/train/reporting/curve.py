@@ -106,11 +106,16 @@ def set_title(axes: Any, title: str) -> None:
 
 
 def _draw_losses(axes: Any, steps: list[tuple[int, float]], history: list[dict[str, Any]]) -> None:
-    """Draw the losses: an epoch's mean at its middle, and the test loss at its end."""
-    ends = [record["step"] for record in history]
-    middles = [(start + end) / 2 for start, end in zip([0, *ends], ends, strict=False)]
-    means = [_number(record.get("loss")) for record in history]
-    tests = [_number(record.get("test_loss")) for record in history]
+    """Draw the losses: an epoch's mean at its middle, and the test loss at its end.
+
+    steps: (step number, training loss) pairs.
+    """
+    epoch_ends = [record["step"] for record in history]
+    epoch_middles = [
+        (start + end) / 2 for start, end in zip([0, *epoch_ends], epoch_ends, strict=False)
+    ]
+    mean_losses = [_number(record.get("loss")) for record in history]
+    test_losses = [_number(record.get("test_loss")) for record in history]
     axes.plot(
         [step for step, _ in steps],
         [loss for _, loss in steps],
@@ -118,9 +123,16 @@ def _draw_losses(axes: Any, steps: list[tuple[int, float]], history: list[dict[s
         linewidth=0.8,
         label="step",
     )
-    axes.plot(middles, means, color="tab:blue", marker="o", markersize=4, label="mean of epoch")
-    axes.plot(ends, tests, color="tab:orange", marker="s", markersize=4, label="test")
-    finite = [loss for loss in means + tests if isfinite(loss)]
+    axes.plot(
+        epoch_middles,
+        mean_losses,
+        color="tab:blue",
+        marker="o",
+        markersize=4,
+        label="mean of epoch",
+    )
+    axes.plot(epoch_ends, test_losses, color="tab:orange", marker="s", markersize=4, label="test")
+    finite = [loss for loss in mean_losses + test_losses if isfinite(loss)]
     spans_decade = finite and min(finite) > 0 and max(finite) / min(finite) >= DECADE
     axes.set_yscale("log" if spans_decade else "linear")
     axes.legend()
@@ -190,15 +202,15 @@ def range_test(
     axes.plot(rates, smoothed, color="tab:blue", label="smoothed")
     if rate is not None:
         axes.axvline(rate, color="tab:orange", linestyle="--", label=f"suggestion: {rate:.2g}")
-    low = min(smoothed)
-    high = smoothed[0]
+    lowest_loss = min(smoothed)
+    first_loss = smoothed[0]
     # a loss that only grows begins with its lowest value
-    height = abs(high - low) or abs(high) or 1.0
+    height = abs(first_loss - lowest_loss) or abs(first_loss) or 1.0
     axes.set(
         xscale="log",
         xlabel="learning rate",
         ylabel="loss",
-        ylim=(low - 0.1 * height, high + height),
+        ylim=(lowest_loss - 0.1 * height, first_loss + height),
     )
     axes.legend()
     set_title(axes, title)

@@ -41,7 +41,8 @@ def _gpu() -> str:
     cupy = device.import_cupy()
     runtime = cupy.cuda.runtime
     name = runtime.getDeviceProperties(runtime.getDevice())["name"].decode()
-    return f"{name} with cupy {cupy.__version__} for CUDA {runtime.runtimeGetVersion() // 1000}"
+    cuda_major = runtime.runtimeGetVersion() // 1000  # the version is 1000 * major + 10 * minor
+    return f"{name} with cupy {cupy.__version__} for CUDA {cuda_major}"
 
 
 @functools.cache
@@ -94,6 +95,7 @@ def _code() -> dict[str, str] | None:
 
 
 def _git(*arguments: str) -> bytes | None:
+    """Return the output of a git command; None if git is missing, fails or times out."""
     try:
         return subprocess.run(
             ["git", *arguments], capture_output=True, timeout=GIT_S, check=True

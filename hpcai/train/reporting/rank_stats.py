@@ -103,9 +103,9 @@ class RankStats:
         workers = comm.size - waiting.servers
         started = perf_counter()
         local = self._local_totals(replica, comm.rank, workers, waiting)
-        spent_s = perf_counter() - started
+        collecting_s = perf_counter() - started
         totals = comm.allreduce_object(local, RankTotals.merge)
-        self.due = perf_counter() + max(INTERVAL_S, spent_s / MAX_OVERHEAD)
+        self.due = perf_counter() + max(INTERVAL_S, collecting_s / MAX_OVERHEAD)
         self.energy = energy.sum_over_machines(list(totals.readings.items()))
         # Only rank 0 asks, since this is a request to the shared file system.
         free_bytes = self._free_bytes() if comm.rank == 0 else None

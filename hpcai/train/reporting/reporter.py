@@ -50,6 +50,12 @@ RECENT_STEPS = 10
 NOISE = 1.2
 """It warns if that mean exceeds the loss at which the run began by this factor."""
 
+THROUGHPUT_STEPS = 50
+"""The progress line shows the throughput of this many last steps."""
+
+PRINTED_EPOCH_INTERVAL = 20
+"""A run that does not print each epoch prints the first, and those that are multiples of this."""
+
 
 class Reporter:
     """The reports of training, through the run's events.
@@ -80,11 +86,12 @@ class Reporter:
         self.per_epoch = per_epoch
         self.folder = files.folder
         self.metrics_path = outputs.metrics_path(files)
-        self.first = progress.step
+        self.first_step = progress.step
         self.started = perf_counter()
         self.epoch_started = self.started
         self.reports: list[StepReport] = []
-        self.last: deque[StepReport] = deque(maxlen=KEPT_STEPS)
+        # The last reports of a rank that prints nothing, in case it becomes rank 0.
+        self.standby_reports: deque[StepReport] = deque(maxlen=KEPT_STEPS)
         self.corruptions: list[dict[str, Any]] = []
         self.checked_steps = 0
         self.waiting = WaitTimer(run.comm, replica.role.servers)
@@ -144,8 +151,8 @@ class Reporter:
         self.waiting = WaitTimer(self.comm, replica.role.servers)
         self.rank_stats.restart()
         if self.comm.rank == 0:
-            self.reports += self.last
-            self.last.clear()
+            self.reports += self.standby_reports
+            self.standby_reports.clear()
 
     def corrupted(self, record: dict[str, Any], consequence: str) -> None:
         """Report silent corruption after which the run goes on."""
@@ -169,12 +176,12 @@ class Reporter:
         events = self.run.events
         record = self._record(number, lr, report)
         events.step(record)
-        if events.line is None:
-            self.last.append(report)
+        if events.line is None:  # this rank shows no progress line
+            self.standby_reports.append(report)
             return
         self.reports.append(report)
         shown = {} if record["loss"] is None else {"loss": record["loss"]}
-        events.line.show(number, shown, lambda: self._samples_per_s(last=50))
+        events.line.show(number, shown, lambda: self._samples_per_s(last=THROUGHPUT_STEPS))
         initial_loss = self.progress.initial_loss
         if initial_loss is not None and len(self.reports) >= RECENT_STEPS:
             self._check_recent_losses(initial_loss)
@@ -198,7 +205,10 @@ class Reporter:
         self.epoch_started = perf_counter()
 
     def _warn_of_rise(self, name: str, loss: float) -> None:
-        """Warn, once, that training has made the model of --weights worse."""
+        """Warn, once, that training has made the model of --weights worse.
+
+        name: what `loss` is, in the words of the message.
+        """
         if self.has_warned:
             return
         self.has_warned = True
@@ -234,7 +244,7 @@ class Reporter:
         if self.comm.rank != 0:
             return
         number = self.progress.epochs
-        if number == 1 or number % 20 == 0 or self.settings.prints_each_epoch:
+        if number == 1 or number % PRINTED_EPOCH_INTERVAL == 0 or self.settings.prints_each_epoch:
             self.say(self._epoch_line(number, record))
         self.epoch_started = perf_counter()
         self._emit("epoch", record | {"epoch": number})
@@ -275,7 +285,7 @@ class Reporter:
         """
         self.run.events.close_metrics()
         path = self.folder / "summary.json"
-        made_steps = bool(self.reports) or self.progress.step != self.first
+        made_steps = bool(self.reports) or self.progress.step != self.first_step
         existing = {} if made_steps else read_summary(path)
         if existing.get("steps", -1) >= self.progress.step:
             if "stopped_early" in extras:
@@ -333,7 +343,8 @@ class Reporter:
             yield
 
     def _summary(self, timelines: trace.Timelines) -> dict[str, Any]:
-        last = self.progress.history[-1]
+        """Return the contents of summary.json, except for the `extras` of `finish`."""
+        last_epoch = self.progress.history[-1]
         summary = {
             "ranks": self.comm.size,
             "seed": self.settings.seed,
@@ -351,8 +362,8 @@ class Reporter:
             ),
             "epoch_losses": [record["loss"] for record in self.progress.history],
             "epoch_test_accuracies": [record["test_accuracy"] for record in self.progress.history],
-            "test_loss": last["test_loss"],
-            "test_accuracy": last["test_accuracy"],
+            "test_loss": last_epoch["test_loss"],
+            "test_accuracy": last_epoch["test_accuracy"],
             "constant_score": None if self.progress.privacy else constant_score(self.dataset),
             "unit": self.dataset.unit,
             "samples_per_s": self._samples_per_s(),
@@ -379,7 +390,7 @@ class Reporter:
         if self.waiting.summary is not None:
             summary["waiting"] = self.waiting.summary
         if self.dataset.context:
-            summary["bits_per_byte"] = last["test_loss"] / log(2) / self.dataset.bytes_a_token
+            summary["bits_per_byte"] = last_epoch["test_loss"] / log(2) / self.dataset.bytes_a_token
         if self.replica.mesh.pp.size > 1 and timelines[0]:
             summary["bubble"], summary["bubble_in_theory"] = trace.bubbles(self.replica, timelines)
         if self.settings.is_guarded:
@@ -392,8 +403,8 @@ class Reporter:
         if find_state(self.replica.state, CompressionState) is not None:
             summary["compression"] = summaries.compression(self.replica)
         for key in ("weight_norm", "test_mae", "test_rmse", "test_r2"):
-            if key in last:
-                summary[key] = last[key]
+            if key in last_epoch:
+                summary[key] = last_epoch[key]
         return summary
 
     def _samples_per_s(self, last: int | None = None) -> float:

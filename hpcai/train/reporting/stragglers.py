@@ -32,10 +32,10 @@ class WaitTimer:
     @contextlib.contextmanager
     def timing_step(self) -> Iterator[None]:
         """Measure the step that runs within this context."""
-        waited = self._waited_s()
+        waited_before_s = self._waited_s()
         started = perf_counter()
         yield
-        self.add_step(self._waited_s() - waited, perf_counter() - started)
+        self.add_step(self._waited_s() - waited_before_s, perf_counter() - started)
 
     def add_step(self, waited_s: float, spent_s: float) -> None:
         """Count a step that took `spent_s` seconds, of which this rank waited `waited_s`."""
@@ -57,9 +57,9 @@ class WaitTimer:
         """
         by_rank = self.comm.gather_object((self.waited_s, self.spent_s))
         times = (by_rank or [])[: self.comm.size - self.servers]
-        if len(times) > 1 and all(spent for _, spent in times):
+        if len(times) > 1 and all(spent_s for _, spent_s in times):
             self.summary = find_straggler(
-                [waited for waited, _ in times], max(spent for _, spent in times)
+                [waited_s for waited_s, _ in times], max(spent_s for _, spent_s in times)
             )
 
 

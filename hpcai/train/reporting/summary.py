@@ -131,7 +131,7 @@ def _privacy_row(privacy: dict[str, Any]) -> Row:
 
 
 def _format_bytes(nbytes: int) -> str:
-    if nbytes >= 2**20 / 10:
+    if nbytes >= 2**20 / 10:  # 0.1 MiB
         return f"{nbytes / 2**20:,.1f} MiB"
     return f"{nbytes / 2**10:.1f} KiB"
 
@@ -238,23 +238,25 @@ def compression(replica: Replica) -> dict[str, Any]:
     by_node = has_two_levels(dp.layout)
     state = find_state(replica.state, CompressionState)
     assert state is not None
-    for where, reducer in zip(state.buckets, state.reducers, strict=True):
-        uncompressed = Sent("allreduce", 4 * (where.stop - where.start))
+    for span, reducer in zip(state.buckets, state.reducers, strict=True):
+        uncompressed = Sent("allreduce", 4 * (span.stop - span.start))  # 4 bytes for each f32
         if by_node:
-            sent = reducer.bytes_between_nodes(dp.layout, namespace(replica.params))
-            plain = node_bytes(uncompressed, dp.layout)
+            bucket_sent_bytes = reducer.bytes_between_nodes(dp.layout, namespace(replica.params))
+            uncompressed_bytes = node_bytes(uncompressed, dp.layout)
         else:
-            sent = sum(sent_bytes(call, dp.size) for call in reducer.cost.calls)
-            plain = sent_bytes(uncompressed, dp.size)
-        residual = reducer.residual_norm(dp)
-        norm = reducer.encoded_norm(replica.buffers.grads[where], dp)
+            bucket_sent_bytes = sum(sent_bytes(call, dp.size) for call in reducer.cost.calls)
+            uncompressed_bytes = sent_bytes(uncompressed, dp.size)
+        residual_norm = reducer.residual_norm(dp)
+        gradient_norm = reducer.encoded_norm(replica.buffers.grads[span], dp)
         buckets.append(
             {
-                "elements": where.stop - where.start,
-                "sent_bytes": sent,
-                "plain_bytes": plain,
+                "elements": span.stop - span.start,
+                "sent_bytes": bucket_sent_bytes,
+                "plain_bytes": uncompressed_bytes,
                 "coding_ms": 1e3 * reducer.cost.coding_s / max(1, reducer.cost.count),
-                "error": None if residual is None or not norm else residual / norm,
+                "error": None
+                if residual_norm is None or not gradient_norm
+                else residual_norm / gradient_norm,
             }
         )
     names = dict.fromkeys(reducer.name for reducer in state.reducers)
@@ -275,11 +277,11 @@ def _describe_compression(report: dict[str, Any], sender: str, unit: str) -> str
 
     unit: "a step" or "an exchange".
     """
-    sent = report["sent_bytes"]
-    uncompressed = report["plain_bytes"]
-    text = f"a {sender} sends {sent:,.0f} bytes {unit} instead of {uncompressed:,.0f}"
-    if sent:
-        text += f" ({uncompressed / sent:.1f}x)"
+    compressed_bytes = report["sent_bytes"]
+    plain_bytes = report["plain_bytes"]
+    text = f"a {sender} sends {compressed_bytes:,.0f} bytes {unit} instead of {plain_bytes:,.0f}"
+    if compressed_bytes:
+        text += f" ({plain_bytes / compressed_bytes:.1f}x)"
     text += f", coding {report['coding_ms']:.2f} ms"
     if report.get("error") is not None:
         text += f", residual {report['error']:.0%} of the mean"

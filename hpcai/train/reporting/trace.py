@@ -23,6 +23,9 @@ NAMES = {"F": "forward", "B": "backward", "I": "backward, input", "W": "backward
 MAX_PLOTTED_RANKS = 64
 """The plot shows at most this many ranks, the first ones; the trace file has all."""
 
+MIN_LABELED_FRACTION = 0.015
+"""A bar gets a label only if it takes more than this fraction of the step."""
+
 Timelines = dict[int, list[TimedAction]]
 """The work of some ranks in a step, by their ranks in the world, ascending."""
 
@@ -66,7 +69,7 @@ def write(path: Path, timelines: Timelines, replica: Replica) -> None:
                 {
                     "name": f"{timed.action.kind}{timed.action.micro}",
                     "cat": NAMES[timed.action.kind],
-                    "ph": "X",
+                    "ph": "X",  # a complete event; its start and duration are in microseconds
                     "ts": round(1e6 * timed.start, 1),
                     "dur": round(1e6 * (timed.end - timed.start), 1),
                     "pid": dp * replica.mesh.tp.size + tp,
@@ -142,8 +145,8 @@ def draw(axes: Any, timelines: list[list[TimedAction]], end: float) -> None:
                 edgecolor="white",
                 linewidth=0.5,
             )
-            if timed.end - timed.start > 0.015 * end:
-                middle_ms = 500 * (timed.start + timed.end)
+            if timed.end - timed.start > MIN_LABELED_FRACTION * end:
+                middle_ms = 1e3 * (timed.start + timed.end) / 2
                 axes.text(
                     middle_ms,
                     rank,
@@ -164,12 +167,16 @@ def bubbles(replica: Replica, timelines: Timelines) -> tuple[float, float]:
         if dp == 0 and tp == 0:
             pipeline.append(actions)
     all_actions = [timed for actions in pipeline for timed in actions]
-    mean = {}
-    for kind in "FBIW":
+    mean_s = {}
+    for kind in "FBIW":  # forward, backward, and backward's parts for the input and the weights
         times = [timed.end - timed.start for timed in all_actions if timed.action.kind == kind]
-        mean[kind] = fmean(times) if times else 0.0
-    # A whole backward pass counts half for the input's gradient, and half for the weights'.
-    seconds = {"F": mean["F"], "I": mean["I"] + mean["B"] / 2, "W": mean["W"] + mean["B"] / 2}
+        mean_s[kind] = fmean(times) if times else 0.0
+    # A full backward pass counts half for the input's gradient, and half for the weights'.
+    seconds = {
+        "F": mean_s["F"],
+        "I": mean_s["I"] + mean_s["B"] / 2,
+        "W": mean_s["W"] + mean_s["B"] / 2,
+    }
     theory = schedules.bubble_in_theory(
         replica.pipeline_schedule,
         replica.mesh.pp.size,

@@ -36,6 +36,11 @@ CANDIDATES = ("none", "bf16", "int8", "int4", "powersgd:4")
 BACKWARD_FRACTION = 2 / 3
 """Backward's fraction of a step's compute time: it has two matmuls for each one of forward."""
 
+F32_BYTES = 4
+
+WARMUP_STEPS = 2
+"""The first timed steps, which do not count."""
+
 TABLE_CODECS = (
     "none",
     "bf16",
@@ -99,8 +104,12 @@ def predicted(
 
     With overlap, the time that backward hides is subtracted, and measuring that time changes the
     replica's parameters.
+
+    Args:
+        baseline: a replica without compression.
+        names: the codecs.
     """
-    largest_bytes = max(4 * (bucket.stop - bucket.start) for bucket in baseline.buckets)
+    largest_bytes = max(F32_BYTES * (bucket.stop - bucket.start) for bucket in baseline.buckets)
     link = advice.measure_link(comm, largest_bytes, plan.reduction.algorithm)
     compression = plan.compression._replace(warmup_steps=0)
     sizes = [bucket.stop - bucket.start for bucket in baseline.buckets]
@@ -134,9 +143,12 @@ def local_compute_s(
 
     Changes the replica's parameters and optimizer state. Collective.
     """
-    index = sharding.shard(np.arange(min(batch, dataset.train_samples)), comm.rank, comm.size)
-    x, target = dataset.source().gather(index, replica.params.dtype)
-    times = []
+    sample_indices = sharding.shard(
+        np.arange(min(batch, dataset.train_samples)), comm.rank, comm.size
+    )
+    x, target = dataset.source().gather(sample_indices, replica.params.dtype)
+    times_s = []
+    tiny_lr = 1e-6  # only the update's time matters
     base = find_state(replica.state, Sharded)
     assert base is not None
     for step in range(steps):
@@ -151,10 +163,10 @@ def local_compute_s(
             step,
         )
         base.optimizer.update(
-            replica.params, replica.buffers.grads, replica.buffers.optimizer, step, 1e-6, 1.0
+            replica.params, replica.buffers.grads, replica.buffers.optimizer, step, tiny_lr, 1.0
         )
-        times.append(perf_counter() - started)
-    return statistics.median(times[2:])  # the first steps warm up
+        times_s.append(perf_counter() - started)
+    return statistics.median(times_s[WARMUP_STEPS:])
 
 
 def table(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
@@ -167,26 +179,26 @@ def table(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
     require_plain(plan.compute.dtype, plan.parallelism)
     memory_check.require(plan, dataset, comm)
     baseline = new_replica(uncompressed(plan), dataset, comm)
-    computing = computing_s(baseline, plan.batching.size, dataset, comm)
+    compute_s = computing_s(baseline, plan.batching.size, dataset, comm)
     predictions = predicted(plan, baseline, dataset, comm, TABLE_CODECS)
     sender = "node" if has_two_levels(comm.layout) else "rank"
     lines = [
         f"{baseline.model.name} on {dataset.name}, batch {plan.batching.size} on "
         f"{counted(comm.size, 'rank')}: {baseline.buffers.grads.nbytes:,} bytes of gradient in "
         f"{counted(len(baseline.buckets), 'bucket')}; forward, backward and optimizer take "
-        f"{1e3 * computing:.2f} ms",
+        f"{1e3 * compute_s:.2f} ms",
         "",
         f"| --compress | sent by a {sender} | coding | transport | of that hidden by backward | "
         "step | speed |",
         "|---|---|---|---|---|---|---|",
     ]
     for prediction in predictions:
-        step = computing + prediction.seconds
-        baseline_step = computing + predictions[0].seconds
+        step_s = compute_s + prediction.seconds
+        baseline_step_s = compute_s + predictions[0].seconds
         lines.append(
             f"| {prediction.name} | {prediction.sent:,.0f} B | {1e3 * prediction.coding_s:.2f} ms "
             f"| {1e3 * prediction.wire_s:.2f} ms | {1e3 * prediction.hidden_s:.2f} ms | "
-            f"{1e3 * step:.2f} ms | {baseline_step / step:.2f}x |"
+            f"{1e3 * step_s:.2f} ms | {baseline_step_s / step_s:.2f}x |"
         )
     best = advice.best([candidate for candidate in predictions if candidate.name in CANDIDATES])
     if best.name == "none":

@@ -77,11 +77,12 @@ def load_local(settings: DataSettings, origins: Origins) -> Dataset:
     resumed = origins.readable_resumed_meta()
     previous_meta = resumed or parent
     template = chat_template(settings, origins)
-    time = ""
+    template_time = ""
     if template and template.reads_clock:
-        time = resumed.get(TEMPLATE_TIME) or datetime.now().isoformat(timespec="seconds")
+        template_time = resumed.get(TEMPLATE_TIME) or datetime.now().isoformat(timespec="seconds")
 
     def read(reading: _Reading) -> Dataset:
+        """Return the data set, with its text tokenized in this way."""
         data_options = settings.reading._replace(
             like=old_checkpoints.encoding_of(previous_meta),
             tokens=load_tokens(settings, origins, reading.with_settings, reading.as_released),
@@ -94,9 +95,9 @@ def load_local(settings: DataSettings, origins: Origins) -> Dataset:
         with waiting:
             return load_like(lambda options: _load(settings, options), data_options)
 
-    reading = _Reading(time)
+    reading = _Reading(template_time)
     if resumed.get("data") and (template or tokenizer(settings, origins)):
-        candidates = [reading, *_legacy_readings(settings, origins, resumed, time)]
+        candidates = [reading, *_legacy_readings(settings, origins, resumed, template_time)]
         reading, dataset = _match_fingerprint(resumed["data"], read, candidates)
     else:
         dataset = read(reading)
@@ -219,7 +220,7 @@ def tokenizer(settings: DataSettings, origins: Origins) -> Path | None:
         for path in (named, named / FILE):
             if path.is_file():
                 return stored if stored and _is_copy(stored, path) else path
-        raise UsageError(f"--tokenizer {named} is no file, nor a folder with a {FILE}")
+        raise UsageError(f"--tokenizer {named} is not a file, nor a folder with a {FILE}")
     if stored:
         return stored
     if sources.uses_loader(settings.source):
@@ -305,7 +306,11 @@ def broadcast_dataset(
     loaded: list[Dataset] = []  # stays empty except on rank 0; on_root would broadcast a result
 
     def describe() -> tuple[Dataset, bool, bool]:
-        """Load the data set; return it with (shape, dtype) for each array, and its kind."""
+        """Load the data set, and return what the other ranks need to receive it.
+
+        That is the data set with (shape, dtype) in place of each array, whether it has objects that
+        produce samples, and whether those are sparse rows.
+        """
         dataset = load()
         if not dataset.contents:
             dataset = dataset._replace(contents=contents(dataset))
@@ -347,6 +352,7 @@ def _samples(comm: Communicator, load: Callable[[], Dataset]) -> tuple[Any, ...]
     local_error: Exception | None = None
 
     def make() -> tuple[tuple[Any, ...] | None, list[int]]:
+        """Return this rank's objects and their lengths; keep an error in `local_error`."""
         nonlocal local_error
         try:
             samples = load().samples
@@ -375,6 +381,7 @@ def _samples(comm: Communicator, load: Callable[[], Dataset]) -> tuple[Any, ...]
 
 
 def _arrays(dataset: Dataset) -> dict[str, Any]:
+    """Return the data set's array fields by name, without those that are None."""
     names = (
         "x_train",
         "y_train",

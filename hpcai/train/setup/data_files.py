@@ -36,6 +36,7 @@ def loaders_in(data: Any) -> tuple[Loader, ...]:
     module = sys.modules.get("hpcai.data.loading.loader")
     if not module:  # then there is no loader, and other runs should not pay for the import
         return ()
+    # A longer sequence is not a tuple of splits, and is not searched.
     parts = tuple(data) if isinstance(data, (tuple, list)) and len(data) < 5 else (data,)
     count = sum(isinstance(part, module.Loader) for part in parts)
     if not count:
@@ -56,11 +57,12 @@ def with_loader_options(data: Any, options: dict[str, Any]) -> dict[str, Any]:
     loaders = loaders_in(data)
     if not loaders:
         return options
-    if loaders[0].drop_last:
+    train_loader = loaders[0]
+    if train_loader.drop_last:
         raise UsageError(
             "expected a training loader without drop_last, since fit trains on every sample"
         )
-    loader_options = {"batch": loaders[0].batch, "seed": loaders[0].seed}
+    loader_options = {"batch": train_loader.batch, "seed": train_loader.seed}
     for name, value in loader_options.items():
         if options.get(name, value) != value:
             raise UsageError(
@@ -102,8 +104,9 @@ def dataset(
     else:
         parts = _open(settings, comm, vocabulary, warnings)
     resumed_window = (resumed.get("data") or {}).get(training.WINDOW)
-    if resumed_window and parts[0].window:
-        parts[0].window = resumed_window
+    train_source = parts[0]
+    if resumed_window and train_source.window:
+        train_source.window = resumed_window
     options = fitting.FileOptions(
         name=own_name.short_name(settings.source),
         dtype=settings.loader.dtype,
@@ -166,10 +169,10 @@ def _open(
     from hpcai.data.loading.storage import Storage
 
     ranks = CommunicatorRanks(comm)
-    limit = loader.memory_limit(settings.loader.memory, ranks)
+    memory_bytes = loader.memory_limit(settings.loader.memory, ranks)
     ignored = tuple(settings.reading.ignore)
     reading = ReadOptions(
-        limit // 2, skip_broken=settings.loader.skip_broken, ignore=ignored, as_table=True
+        memory_bytes // 2, skip_broken=settings.loader.skip_broken, ignore=ignored, as_table=True
     )
     if vocabulary:
         reading = reading._replace(
@@ -183,7 +186,7 @@ def _open(
     divide = functools.partial(held_out.divide, indexes, settings.reading.validation)
     holds_out = settings.reading.validation is not None or not held_out.has_test_files(indexes)
     divided = ranks.share(divide) if holds_out else divide()
-    train, *others = feed.make_feeds(divided, ranks, limit)
+    train, *others = feed.make_feeds(divided, ranks, memory_bytes)
     return [
         file_source.FileSource(train, window=train.default_window()),
         *map(file_source.FileSource, others),
@@ -220,7 +223,7 @@ def _sources_of_loaders(
     if settings.reading.validation is None:
         return parts
     # Hold out the validation samples from the training loader's.
-    train = parts[0]
+    train, test, *_ = parts
     ranks = train.feed.ranks
     indexes = dict(zip(splits.NAMED, (part.feed.index for part in parts), strict=False))
     train_index, _, validation_index = ranks.share(
@@ -233,6 +236,6 @@ def _sources_of_loaders(
     window = min(train.window, train_index.samples)
     return [
         FileSource(train_feed, train.steps, loaders[0].workers, window),
-        parts[1],
+        test,
         FileSource(validation_feed, train.steps),
     ]

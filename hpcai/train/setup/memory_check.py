@@ -36,6 +36,10 @@ ACTIVATIONS = "activations, about"
 
 SAMPLES = "cached samples"
 
+F32_BYTES = 4
+F64_BYTES = 8
+INT64_BYTES = 8
+
 
 class MemoryPool(NamedTuple):
     """Memory that some ranks share.
@@ -67,7 +71,7 @@ class _PoolUse(NamedTuple):
 class MemoryNeed(NamedTuple):
     """A lower bound on the memory that a rank holds between steps, or at the start.
 
-    elements: the parameters of the whole model.
+    elements: the parameters of the full model.
     states: the number of arrays of optimizer state.
     by_use: bytes by their use.
     """
@@ -92,11 +96,11 @@ def predict(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> MemoryN
     on_host = placement.library(plan.compute, comm) is np
     by_use = _bytes_by_use(plan, elements, largest if on_host else 0, axes, states)
     if plan.lora is not None:
-        frozen = comm.on_root(lambda: parts.build_model(plan.model, dataset).layout.size)
+        frozen_elements = comm.on_root(lambda: parts.build_model(plan.model, dataset).layout.size)
         by_use["frozen parameters"] = _frozen_bytes(
-            plan.compute, frozen, axes, on_host and plan.lora.shares_base
+            plan.compute, frozen_elements, axes, on_host and plan.lora.shares_base
         )
-        elements += frozen
+        elements += frozen_elements
     return MemoryNeed(elements, states, by_use)
 
 
@@ -157,11 +161,11 @@ def _merge_uses(a: dict[str, _PoolUse], b: dict[str, _PoolUse]) -> dict[str, _Po
 
 
 def full_model_fits(plan: TrainingPlan, dataset: Dataset) -> bool:
-    """Return whether each rank of this node could hold the whole model in the free memory."""
+    """Return whether each rank of this node could hold the full model in the free memory."""
     elements, largest, states = _count_parameters(plan, dataset)
-    frozen = parts.build_model(plan.model, dataset).layout.size if plan.lora else 0
+    frozen_elements = parts.build_model(plan.model, dataset).layout.size if plan.lora else 0
     rank_bytes = needed(plan, elements, largest, meshes.Sizes(), states)
-    rank_bytes += _frozen_bytes(plan.compute, frozen, meshes.Sizes(), shared=False)
+    rank_bytes += _frozen_bytes(plan.compute, frozen_elements, meshes.Sizes(), shared=False)
     node_bytes = launch().local_size * rank_bytes
     return all(node_bytes <= pool.free for pool in pools())
 
@@ -170,7 +174,7 @@ def needed(plan: TrainingPlan, elements: int, largest: int, axes: meshes.Sizes, 
     """Return the bytes that a rank needs at least.
 
     Args:
-        elements, largest: the sizes of the whole model and of its largest array.
+        elements, largest: the sizes of the full model and of its largest array.
         states: the number of arrays of optimizer state.
     """
     return sum(_bytes_by_use(plan, elements, largest, axes, states).values())
@@ -179,48 +183,54 @@ def needed(plan: TrainingPlan, elements: int, largest: int, axes: meshes.Sizes, 
 def _bytes_by_use(
     plan: TrainingPlan, elements: int, largest: int, axes: meshes.Sizes, states: int
 ) -> dict[str, int]:
-    """Return the terms of `needed`, by their use."""
-    local = elements / (axes.tp * axes.pp)
-    shard = local / axes.dp
+    """Return a lower bound of a rank's bytes, by their use.
+
+    elements, largest: the elements of the full model and of its largest array.
+    states: the number of arrays of optimizer state.
+    """
+    local_elements = elements / (axes.tp * axes.pp)
+    shard_elements = local_elements / axes.dp
     zero = plan.parallelism.zero
     codec = plan.compression.codec
-    stored_size = plan.compute.storage_dtype.itemsize
-    computed_size = plan.compute.compute_dtype.itemsize
+    storage_itemsize = plan.compute.storage_dtype.itemsize
+    compute_itemsize = plan.compute.compute_dtype.itemsize
     strategy_arrays = strategies.extra_arrays(
         plan.strategy.name, plan.strategy.values, codec, plan.compute.dtype
     )
 
     # Mixed precision adds f32 master parameters, and f32 copies of unsharded 16-bit arrays.
-    optimizer_size = states * computed_size
+    optimizer_itemsize = states * compute_itemsize
     f32_copies = 0
     if plan.compute.is_half:
-        optimizer_size += 4
+        optimizer_itemsize += F32_BYTES
         if zero < 3 and plan.compute.device == "cpu":
             f32_copies += 1  # of the parameters
         if zero < 2:
             f32_copies += 1  # of the gradients
 
     if codec == "reproducible":
-        compression_size = 8  # the fixed-point sums
+        compression_itemsize = INT64_BYTES  # the fixed-point sums
     elif codec not in ("none", "auto") and plan.compression.error_feedback:
-        compression_size = 4  # the residuals
+        compression_itemsize = F32_BYTES  # the residuals
     else:
-        compression_size = 0
+        compression_itemsize = 0
 
     has_mirrors = plan.failures.mirrors_shards and zero and axes.dp > 1
-    initial_bytes = min(largest, local) * 8  # drawn in f64, an array at a time
+    initial_bytes = min(largest, local_elements) * F64_BYTES  # drawn in f64, an array at a time
     if zero == 3:
-        initial_bytes += local * computed_size
+        initial_bytes += local_elements * compute_itemsize
 
     by_use = {
-        "parameters": (shard if zero >= 3 else local) * stored_size,
-        "gradients": shard * computed_size if zero >= 2 else local * stored_size,
-        "optimizer": (shard if zero >= 1 else local) * optimizer_size,
-        "buffers": local * 4 * f32_copies,
-        "compression": local * compression_size,
-        "strategy": local * computed_size * strategy_arrays,
-        "robust rule": local * computed_size * _robust_arrays(plan.robust),
-        "copies of shards": shard * (states + 1) * computed_size if has_mirrors else 0,
+        "parameters": (shard_elements if zero >= 3 else local_elements) * storage_itemsize,
+        "gradients": shard_elements * compute_itemsize
+        if zero >= 2
+        else local_elements * storage_itemsize,
+        "optimizer": (shard_elements if zero >= 1 else local_elements) * optimizer_itemsize,
+        "buffers": local_elements * F32_BYTES * f32_copies,
+        "compression": local_elements * compression_itemsize,
+        "strategy": local_elements * compute_itemsize * strategy_arrays,
+        "robust rule": local_elements * compute_itemsize * _robust_arrays(plan.robust),
+        "copies of shards": shard_elements * (states + 1) * compute_itemsize if has_mirrors else 0,
         "initial values": initial_bytes,
     }
     return {use: int(size) for use, size in by_use.items()}
@@ -289,12 +299,13 @@ def _group_key(group: Path) -> str:
 
 
 def _count_parameters(plan: TrainingPlan, dataset: Dataset) -> tuple[int, int, int]:
-    """Return the trained parameters, the largest array's size, and the optimizer's state arrays."""
+    """Return three counts: trained parameters, the largest array's elements, optimizer arrays."""
     model = parts.build_model(plan.model, dataset)
     if plan.lora is not None:
         model = lora.adapted(model, plan.lora.adapters)
     largest = max((slot.stop - slot.start for slot in model.layout.slots), default=0)
     xp = placement.library_of(plan.compute.device)
+    # The state of a single parameter shows how many arrays the optimizer keeps.
     state = parts.build_optimizer(plan.optimizer, model, xp).init(xp.zeros(1, np.float32))
     return model.layout.size, largest, len(state)
 

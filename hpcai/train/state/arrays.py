@@ -1,7 +1,7 @@
 """A rank's persistent state as runs of flat arrays, which any mesh can read from a checkpoint.
 
-A whole array is flat, in the layout of the model on a single rank. Every rank's arrays are pieces
-of the whole array: some layers (pipeline), a part of each array (tensor), a shard of a part (ZeRO).
+A full array is flat, in the layout of the model on a single rank. Every rank's arrays are pieces
+of the full array: some layers (pipeline), a part of each array (tensor), a shard of a part (ZeRO).
 Each entry of the state, a `PersistentArray`, has a placement that says which ranks hold it, so that
 writing is one loop. restoring.py reads the state again.
 """
@@ -29,7 +29,7 @@ Fewer ranks write if chunks would be smaller than this.
 
 
 def full_layout(model: Model) -> Layout:
-    """Return the layout of the whole model on a single rank, however `model` is divided."""
+    """Return the layout of the full model on a single rank, however `model` is divided."""
     parameters = models.parameters(model)
     shapes = {
         name: parameter.full_shape or parameter.shape for name, parameter in parameters.items()
@@ -113,7 +113,8 @@ def put_counters(
 ) -> None:
     """Set the counters from saved ones.
 
-    Reducer i gets counter i, or the last counter if there are fewer.
+    reducer_counters: reducer i gets counter i, or the last counter if there are fewer.
+    named: the other counters, by name.
     """
     reducers = [entry for entry in entries if entry.placement == "counter" and not _is_named(entry)]
     if reducer_counters:

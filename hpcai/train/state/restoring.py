@@ -67,6 +67,8 @@ def restore(
     """Fill this rank's state from what `read` returned, and from counters.
 
     Collective among data-parallel ranks.
+
+    reducer_counters, named: the saved counters of the reducers in order, and the others by name.
     """
     while loaded.fillings:
         fill = loaded.fillings.pop(0)
@@ -93,10 +95,10 @@ class _StateReader:
         )
 
     def read(self, entries: Sequence[PersistentArray]) -> list[Filling]:
-        """Read what these entries need."""
+        """Read what these entries need, and return the functions that will fill them."""
         residuals = [entry for entry in entries if entry.name in consistency.PARTIAL]
         entries_by_name: dict[str, list[PersistentArray]] = {}
-        own_copies = []
+        own_copies = []  # (stored name, entry) of the arrays that this rank reads alone
         for entry in entries:
             name = "params" if self.merges else stored_name(self.source, entry)
             is_residual = entry.name in consistency.PARTIAL
@@ -128,19 +130,19 @@ class _StateReader:
         return fillings
 
     def _read_common(self, name: str, entries: Sequence[PersistentArray]) -> list[Filling]:
-        """Read a share of an array that is the same for all ranks.
+        """Read a share of an array that all ranks get alike; return the functions that fill it.
 
-        If each writer had its own, that is the mean of theirs.
+        If each writer had its own, all ranks get the mean of theirs.
         """
         share = self._merged_share() if self.merges else self._share(name, _readers(self.dp))
-        copies = self._copies(name)
-        if not copies:
+        stored_copies = self._copies(name)
+        if not stored_copies:
             return [partial(assembly.assemble, self.dp, share, _destinations(entries))]
-        means = _destinations(entries, 1 / copies)
+        means = _destinations(entries, 1 / stored_copies)
         return [partial(_zero, means), self._sum_filling([Summand(share, self.everything)], means)]
 
     def _read_globals(self, entries: Sequence[PersistentArray]) -> Filling:
-        """Read, on the first rank, the arrays that are in no layout.
+        """Read, on the first rank, the arrays that are in no layout; return their filling.
 
         They fit only the layout that wrote them.
         """
@@ -173,10 +175,12 @@ class _StateReader:
         """
         dp = self.dp
         nodes = len(dp.layout.nodes)
-        learners = consistency.learners(self.source.meta)
-        rank_destinations = _destinations(_with_placement(entries, "per_rank"), 1 / learners)
+        # The checkpoint's names: "memory" is a rank's residual, "residual" is a node's, and "owed"
+        # is that of a chunk's owner.
+        stored_holders = consistency.learners(self.source.meta)
+        rank_destinations = _destinations(_with_placement(entries, "per_rank"), 1 / stored_holders)
         node_destinations = _destinations(
-            _with_placement(entries, "per_node"), holders / nodes / learners
+            _with_placement(entries, "per_node"), holders / nodes / stored_holders
         )
         rank_slices = boxes.merge_slices(
             slice(start, start + array.size) for start, array, _ in rank_destinations
@@ -194,7 +198,7 @@ class _StateReader:
         if node is not None and self._copies("residual") == nodes:
             share = self._share(f"residual.{dp.layout.node_of(dp.rank)}", _readers(node))
             fillings.append(partial(assembly.assemble, node, share, node_destinations))
-            fillings.append(partial(_scale, node_destinations, holders / learners))
+            fillings.append(partial(_scale, node_destinations, holders / stored_holders))
             pool.append(Summand(share, rank_slices))
         elif self._copies("residual"):
             pool.append(Summand(self._share("residual", _readers(dp)), self.everything))

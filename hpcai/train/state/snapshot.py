@@ -73,7 +73,7 @@ class Snapshot:
 
     def _copy(self, into: Array, x: Array) -> None:
         cuda = self._xp.cuda.runtime
-        destination = into.__array_interface__["data"][0]
+        destination, _ = into.__array_interface__["data"]  # (address, is read-only)
         source = x.data.ptr  # type: ignore[attr-defined]
         self._arrays.append(x)  # keeps the GPU from reusing its memory
         cuda.memcpyAsync(destination, source, x.nbytes, cuda.memcpyDefault, self._stream.ptr)
@@ -105,7 +105,7 @@ def _wait(event: Any, arrays: list[Array], pinning: pinned.Pinned | None) -> Non
 
     `pinning` keeps the buffer pinned until then, even if a recovery replaces the replica.
     """
-    arrays[0].device.use()  # type: ignore[attr-defined]
+    arrays[0].device.use()  # type: ignore[attr-defined]  # this may be another thread
     event.synchronize()
     arrays.clear()
 
@@ -125,10 +125,12 @@ class Undo:
     def save(self, step: int, entries: list[PersistentArray]) -> None:
         """Copy the state with which step `step` begins."""
         early = [entry for entry in entries if entry.early]
-        last = self._before if len(self._before) == len(early) else [(None, None)] * len(early)
+        previous_copies = (
+            self._before if len(self._before) == len(early) else [(None, None)] * len(early)
+        )
         self._before = [
             (_copy_reusing(entry.array, into), entry.counter)
-            for entry, (into, _) in zip(early, last, strict=True)
+            for entry, (into, _) in zip(early, previous_copies, strict=True)
         ]
         if self.untrained is not None:
             self._untrained_before = self.untrained.before_step()

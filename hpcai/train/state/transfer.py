@@ -68,7 +68,10 @@ def _bucket_bytes(old: Replica | None, comm: Communicator) -> int | None:
 
 
 def carry_over(old: Replica | None, fresh: Replica, alive: set[int]) -> None:
-    """Fill a fresh replica from this rank's former one, if any, and other ranks. Collective."""
+    """Fill a fresh replica from this rank's former one, if any, and other ranks. Collective.
+
+    alive: the surviving ranks, by their numbers in the former replica's mesh.
+    """
     dp = fresh.mesh.dp
     size = fresh.model.layout.size
     old_entries = [] if old is None else old.persistent()
@@ -131,12 +134,12 @@ def _start_newcomers_at_mean(fresh: Replica, is_new: bool) -> None:
     """
     dp = fresh.mesh.dp
     weight = 0.0 if is_new else 1.0
-    survivors = dp.allreduce(np.array([weight]))[0]
+    survivor_count = dp.allreduce(np.array([weight]))[0]
     for entry in filter(_is_replica_state, fresh.persistent()):
         assert entry.array is not None
         total = dp.allreduce(entry.array * weight)
         if is_new:
-            entry.array[...] = total / survivors
+            entry.array[...] = total / survivor_count
 
 
 def _rescaled_residual(old: Replica | None, ranks: int) -> Array | None:

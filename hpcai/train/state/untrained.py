@@ -77,20 +77,20 @@ class UntrainedState:
         self._constant_digests = _digests(constants) if rules.is_guarded else {}
         # For --guard: the (version, digest) of each changing value after the last pass, and the
         # values whose bits have changed since without a write.
-        self._resting = dict[str, tuple[Hashable, str]]()
+        self._after_last_pass = dict[str, tuple[Hashable, str]]()
         self._flipped = set[str]()
         self.exists = access is not NO_STATE
         self.broadcast()
 
     def broadcast(self, source: int = 0) -> None:
-        """Give all ranks the whole state of rank `source`, which counts from now on. Collective."""
+        """Give all ranks the full state of rank `source`, which counts from now on. Collective."""
         self.source = source
         if not self.exists:
             return
         self.access.write(self._from_source(self.access.names()))
         self.changing = set(self._dp.broadcast_object(self.changing, source))
         self._digests = self._current_digests()
-        self._resting.clear()
+        self._after_last_pass.clear()
         self._flipped.clear()
 
     def after_step(self) -> None:
@@ -110,7 +110,11 @@ class UntrainedState:
             self._share_changing()
 
     def _find_changing(self) -> None:
-        self._check_resting()
+        """Add to `changing` the values that the model has written on any rank. Collective.
+
+        Values that differ without a recorded write count too, unless that may be corruption.
+        """
+        self._detect_bit_flips()
         found = set(self._dp.allreduce_object(self._written, operator.or_))
         ranks_by_name = self._dp.allreduce_object(Counter(self._altered()), operator.add)
         found.update(
@@ -143,8 +147,8 @@ class UntrainedState:
         if not self._rules.is_guarded:
             yield
             return
-        self._check_resting()
-        self._resting.clear()
+        self._detect_bit_flips()
+        self._after_last_pass.clear()
         before = self.access.versions()
         try:
             yield
@@ -158,9 +162,13 @@ class UntrainedState:
     def damaged(self) -> list[str]:
         """Return the names of this rank's values that changed but should not have. Collective."""
         self._find_changing()
-        now = _digests(self.constants)
+        constant_digests = _digests(self.constants)
         return [
-            *(name for name in now if now[name] != self._constant_digests[name]),
+            *(
+                name
+                for name in constant_digests
+                if constant_digests[name] != self._constant_digests[name]
+            ),
             *self._altered(),
             *self._flipped,
         ]
@@ -171,15 +179,15 @@ class UntrainedState:
         arrays = self.access.read(self.changing & versions.keys())
         return {name: (versions[name], digest(array)) for name, array in arrays.items()}
 
-    def _check_resting(self) -> None:
+    def _detect_bit_flips(self) -> None:
         """Note the changing arrays whose bits have changed between two passes, without a write."""
-        if not self._resting:
+        if not self._after_last_pass:
             return
-        for name, (version, bits) in self._versions_and_digests().items():
-            if name not in self._resting:
+        for name, (version, current_digest) in self._versions_and_digests().items():
+            if name not in self._after_last_pass:
                 continue
-            resting_version, resting_bits = self._resting[name]
-            if version == resting_version and bits != resting_bits:
+            last_version, last_digest = self._after_last_pass[name]
+            if version == last_version and current_digest != last_digest:
                 self._flipped.add(name)
 
     def before_step(self) -> dict[str, Array]:
@@ -244,10 +252,16 @@ class UntrainedState:
     def _altered(self) -> list[str]:
         """Return the names of the values outside `changing` that have changed nevertheless."""
         return [
-            name for name, now in self._current_digests().items() if now != self._digests.get(name)
+            name
+            for name, current_digest in self._current_digests().items()
+            if current_digest != self._digests.get(name)
         ]
 
     def _share_changing(self) -> None:
+        """Give all ranks the same `changing` values: the source rank's, or with --robust medians.
+
+        Collective.
+        """
         if not self.changing or self._dp.size == 1 or self._rules.is_private:
             return
         local = self.access.read(self.changing)
@@ -260,7 +274,7 @@ class UntrainedState:
         }
         self.access.write(matching)
         if self._rules.is_guarded:
-            self._resting = self._versions_and_digests()
+            self._after_last_pass = self._versions_and_digests()
 
     def _from_source(self, names: Collection[str]) -> dict[str, Array]:
         """Return the source's values of these names. Collective."""

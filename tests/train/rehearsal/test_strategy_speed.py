@@ -12,13 +12,13 @@ from hpcai.train.rehearsal.strategy_speed import StepTimes
 from tests.train import planned
 
 
-def of(computing, sum_s=0.0, compressed_s=1.0, agreed=0.0, mixed=0.0, votes=0.0):
+def of(computing, sum_s=0.0, compressed_s=1.0, averaging_s=0.0, gossip_s=0.0, votes=0.0):
     reduced = [Prediction("none", 0.0, sum_s, 0.0), Prediction("int8", 0.0, compressed_s, 0.0)]
-    return strategy_speed.predicted(StepTimes(computing, reduced, agreed, mixed, votes))
+    return strategy_speed.predicted(StepTimes(computing, reduced, averaging_s, gossip_s, votes))
 
 
 def test_the_slowest_rank_sets_the_time_and_a_round_amortises_its_exchange():
-    steps = of([2.0, 2.0, 2.0], sum_s=8.0, compressed_s=3.0, agreed=16.0, mixed=4.0)
+    steps = of([2.0, 2.0, 2.0], sum_s=8.0, compressed_s=3.0, averaging_s=16.0, gossip_s=4.0)
     assert steps == {
         "sync": 10,
         "sync --compress int8": 5,
@@ -29,7 +29,7 @@ def test_the_slowest_rank_sets_the_time_and_a_round_amortises_its_exchange():
 
 
 def test_synchronous_steps_include_the_all_reduce_of_losses():
-    steps = of([2.0, 2.0], sum_s=8.0, compressed_s=3.0, agreed=16.0, mixed=4.0, votes=1.0)
+    steps = of([2.0, 2.0], sum_s=8.0, compressed_s=3.0, averaging_s=16.0, gossip_s=4.0, votes=1.0)
     assert steps == {
         "sync": 11,
         "sync --compress int8": 6,
@@ -46,13 +46,13 @@ def test_balanced_batches_take_the_time_of_the_mean_speed():
 @pytest.mark.parametrize(
     "steps, words",
     [
-        (of([1.0, 1.0], sum_s=0.1, agreed=0.1), "--strategy sync; local steps would be 1.10x"),
+        (of([1.0, 1.0], sum_s=0.1, averaging_s=0.1), "--strategy sync; local steps would be 1.10x"),
         (
-            of([1.0, 1.0], sum_s=9.0, compressed_s=0.2, agreed=9.0),
+            of([1.0, 1.0], sum_s=9.0, compressed_s=0.2, averaging_s=9.0),
             "--strategy sync --compress int8; local steps",
         ),
         (
-            of([1.0, 1.0], sum_s=9.0, compressed_s=4.0, agreed=8.0),
+            of([1.0, 1.0], sum_s=9.0, compressed_s=4.0, averaging_s=8.0),
             "--strategy diloco:32: 4.0x as fast as sync --compress int8",
         ),
         (of([1.0, 4.0]), "--strategy sync --balance auto; "),
