@@ -24,7 +24,7 @@ from hpcai.errors import RanksLost, UsageError
 EARLY_WARNING_S = 5.0
 """Seconds before the warning, if this rank is probably waiting for another program."""
 
-TURNS = 5
+STAGGERED_RANKS = 5
 """This many ranks after the first each get their own second in which to print."""
 
 SIZES_ADVICE = "set HPCAI_PROGRAM_SIZES to the number of ranks of each program, such as 1,10"
@@ -51,8 +51,10 @@ def of_job(MPI: Any) -> contextlib.AbstractContextManager[None]:
     else:
         advice = "If they run another program, call hpcai.init(program=NAME) or hpcai.init(comm)"
     rank = world.rank
-    turn = next((rank - ranks[0] for _, ranks in found if rank in ranks), rank)
-    return _deadline(MPI, turn, world.size, "hpcai.init()", "the job", advice, early=has_several)
+    print_order = next((rank - ranks[0] for _, ranks in found if rank in ranks), rank)
+    return _deadline(
+        MPI, print_order, world.size, "hpcai.init()", "the job", advice, early=has_several
+    )
 
 
 def of_program(MPI: Any, program: Program, name: str) -> contextlib.AbstractContextManager[None]:
@@ -64,9 +66,9 @@ def of_program(MPI: Any, program: Program, name: str) -> contextlib.AbstractCont
     else:
         scope = "this program"
         advice = "Each of them must call it"
-    turn = program.ranks.index(MPI.COMM_WORLD.rank)
+    print_order = program.ranks.index(MPI.COMM_WORLD.rank)
     call = f"hpcai.init(program={name!r})"
-    return _deadline(MPI, turn, len(program.ranks), call, scope, advice, early=by_name)
+    return _deadline(MPI, print_order, len(program.ranks), call, scope, advice, early=by_name)
 
 
 def of_communicator(MPI: Any, comm: Any) -> contextlib.AbstractContextManager[None]:
@@ -85,25 +87,30 @@ def of_programs(MPI: Any) -> contextlib.AbstractContextManager[None]:
     return _deadline(MPI, world.rank, world.size, call, "the job", advice, early=True)
 
 
-def delay_s(turn: int) -> int:
+def delay_s(print_order: int) -> int:
     """Return how much longer than the first rank this one waits before it reports missing ranks.
+
+    print_order: this rank's index among the awaited ranks.
 
     The report ends the job. The first ranks may be the missing ones, with their whole node. Then
     only one rank of each other node prints.
     """
-    if turn > TURNS and launch().local_rank:
-        return 2 * TURNS
-    return min(turn, TURNS)
+    if print_order > STAGGERED_RANKS and launch().local_rank:
+        return 2 * STAGGERED_RANKS
+    return min(print_order, STAGGERED_RANKS)
 
 
 @contextlib.contextmanager
 def _deadline(
-    MPI: Any, turn: int, size: int, call: str, scope: str, advice: str, early: bool = False
+    MPI: Any, print_order: int, size: int, call: str, scope: str, advice: str, early: bool = False
 ) -> Iterator[None]:
     """Warn if the body takes long, and end the process at the timeout.
 
-    Ranks with a later `turn` wait longer, so that normally one rank prints. The first rank may be
-    the absent one, so the second rank warns too.
+    Args:
+        print_order: this rank's index among the `size` awaited ranks. Later ranks wait longer, so
+            that normally one rank prints. The first may be the absent one, so the second warns too.
+        call, scope, advice: parts of the messages.
+        early: whether to warn after only EARLY_WARNING_S.
     """
     if size == 1:
         yield
@@ -124,11 +131,11 @@ def _deadline(
     timer = threading.Timer(warning_s, log.notice, [warning])
     timer.daemon = True
     timer.name = "hpcai warn"
-    if turn < 2:
+    if print_order < 2:
         timer.start()
     exit_code = RanksLost.exit_code if ulfm.enabled() else 1
     try:
-        with deadlines.deadline(limit_s + delay_s(turn), exit_code, error):
+        with deadlines.deadline(limit_s + delay_s(print_order), exit_code, error):
             yield
     finally:
         timer.cancel()

@@ -86,6 +86,7 @@ class Background:
             self._thread = threading.Thread(
                 target=_run_calls, args=thread_args, daemon=True, name="hpcai background"
             )
+            # When this object is collected, None in the queue ends the thread.
             weakref.finalize(self, self._calls.put, None).atexit = False
             _workers[self._thread] = self
             self._thread.start()
@@ -271,6 +272,7 @@ class Request:
     def __init__(self, carrier: Background | Deferred, call: Callable[..., Any], *arguments: Any):
         """Start `call(*arguments)` on the executor `carrier`."""
         self._executor = carrier
+        # When the call has ended, one of these two lists has one item.
         self._result = list[Any]()
         self._error = list[BaseException]()
         carrier.start(self._run_call, call, arguments)

@@ -61,6 +61,8 @@ FOLDS = {op: FOLD_NUMBERS[name] for op, name in FOLD_NAMES.items()}
 """The fold of each operation. Logical operations fold zeros and ones."""
 
 BYTES = len(FOLD_CODES)
+"""The kernels' code for a dtype that is only copied, never folded."""
+
 FIELDS = ("valid", "kind", "count", "dtype", "operation", "choice", "shape", "algorithm")
 """The meaning of each number of a key, in order."""
 
@@ -68,7 +70,11 @@ FAST_PATH_DTYPES = "?bBhHiIlLqQefdFD"
 """The dtypes besides bf16 that may take the fast path (kernels/cpu/node/python.cpp)."""
 
 SHAPE_FACTOR = 1000003
+"""The multiplier of the polynomial hash of a shape."""
+
 SHAPE_BITS = 61
+"""The width of that hash. The next bit of a key's shape says that the array is in Fortran order."""
+
 OFFSET_BITS = 40
 """A symmetric array has fewer than 2**40 bytes."""
 
@@ -79,6 +85,7 @@ THREAD = 128
 """Added to the number of the algorithm in a key, times the calling thread's number (guard.py)."""
 
 DIGEST_FACTOR = 0x9E3779B97F4A7C15
+"""2**64 over the golden ratio, the usual multiplier of a multiplicative hash."""
 
 Key = tuple[int, ...]
 """A call encoded as the numbers that FIELDS names."""
@@ -110,12 +117,17 @@ def key(
     problem: Exception | None,
     thread: int = 0,
 ) -> tuple[int, ...]:
-    """Encode a call as numbers.
+    """Encode a call as the numbers that FIELDS names.
 
     The keys of two ranks differ if their calls differ. See kernels/cpu/node/python.cpp.
 
     The algorithms "auto" and "node" have the same number: both are shared memory if the ranks have
     it.
+
+    Args:
+        choice: the root; 0 for a call without one.
+        problem: the error in this rank's arguments, if any. The key then equals no other rank's.
+        thread: the calling thread's number (guard.py).
     """
     if problem is not None:
         return (0, rank, 0, 0, 0, 0, 0, 0)
@@ -135,21 +147,23 @@ def key(
 @functools.lru_cache(maxsize=1024)
 def digest(key: Key) -> int:
     """Return a key as one number of 64 bits, never 0. See kernels/cpu/network/python.cpp."""
-    mixed = 0
+    hash_value = 0
     for number in key:
-        mixed = (mixed ^ int(number)) * DIGEST_FACTOR % (1 << 64)
-        mixed ^= mixed >> 32
-    return max(1, mixed)
+        hash_value = (hash_value ^ int(number)) * DIGEST_FACTOR % (1 << 64)
+        hash_value ^= hash_value >> 32
+    return max(1, hash_value)
 
 
 def without_device(key: tuple[int, ...]) -> tuple[int, ...]:
     """Return the key that the same call would have with a host array."""
+    # The last number is that of the algorithm.
     return (*key[:-1], key[-1] & ~ON_DEVICE)
 
 
 @functools.lru_cache(maxsize=256)
 def dtype_code(dtype: np.dtype) -> int:
     """Return a number for the dtype that is equal on all ranks; byte order and fields count."""
+    # The offset of 256 keeps checksums apart from the kernels' codes.
     return FOLD_CODES[dtype] if dtype in FOLD_CODES else 256 + zlib.crc32(repr(dtype).encode())
 
 
@@ -189,7 +203,12 @@ def shape_code(shape: tuple[int, ...]) -> int:
 def describe(
     kind: str, x: Array | None, op: str, choice: int, calls: int, algorithm: str = "auto"
 ) -> str:
-    """Describe a call in words. calls: the number of calls so far, including this call."""
+    """Describe a call in words.
+
+    Args:
+        choice: the root; 0 is not shown.
+        calls: the number of calls so far, including this call.
+    """
     if kind == "leave":
         return "left (its program ended)"
     parts = ["the first use of comm.mpi" if kind == "mpi" else kind]
@@ -409,10 +428,10 @@ def integer_mean_into(x: Array, size: int, sum_up: Callable[[Array], None]) -> N
 def root_problem(kind: str, root: Any, size: int) -> Exception | None:
     """Return the error for an invalid root, else None."""
     if not is_integer(root) or not 0 <= root < size:
-        no_rank = ValueError(
+        not_a_rank = ValueError(
             f"{kind}: root {root!r} is not one of {counted(size, 'rank')}, 0 to {size - 1}"
         )
-        return habits.second_array_problem(kind, "a root", root) or no_rank
+        return habits.second_array_problem(kind, "a root", root) or not_a_rank
     return None
 
 

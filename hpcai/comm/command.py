@@ -108,7 +108,12 @@ def _raise_unless_on_all_ranks(
 
 
 def _end(hosted: Communicator | None, code: int, text: str = "", failed: bool = False) -> int:
-    """Print the text on rank 0 of the surviving ranks, and end with this exit code."""
+    """Print the text on rank 0 of the surviving ranks, prepare the exit, and return `code`.
+
+    Args:
+        hosted: as for `run_command`.
+        failed: as for `job.end`.
+    """
     if text and (hosted or job.init()).rank == 0:
         print(text, file=sys.stderr, flush=True)
     if hosted is not None:

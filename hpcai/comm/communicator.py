@@ -163,11 +163,11 @@ class Communicator:
         self._divisors = {"mean": transport.size}
         self._node: Communicator | None = None
         self._levels: Levels | None = None
-        self._choice: cost_model.Selection | None = None
+        self._selection: cost_model.Selection | None = None
         self._device: device.Device | None = None
         self.plans = plans.Plans(self.size)
         self._mpi: Any = None
-        self._mixed = False  # whether some ranks pass GPU arrays and others host arrays
+        self._mixes_gpu_and_host = False  # some ranks pass GPU arrays, and others host arrays
         self._preferred = os.environ.get("HPCAI_ALGORITHM") or "auto"
         self._fast_path = _no_fast_path if self._native is None else self._native.try_fast_path
 
@@ -439,6 +439,7 @@ class Communicator:
         return sum(part.waited_s for part in self._waiting_parts())
 
     def _waiting_parts(self) -> list[Any]:
+        """Return the objects that time this rank's waits: transport, shared memory and runner."""
         node_native = self._memory and self._memory.native
         return [part for part in (self.transport, node_native, self._runner) if part is not None]
 
@@ -623,6 +624,7 @@ class Communicator:
             self._reduce_scatter_in_memory(out, x, op)
 
     def _reduce_scatter_in_memory(self, out: Array, x: Array, op: str) -> None:
+        """Reduce-scatter in shared memory, reading `x` and writing this rank's chunk to `out`."""
         self.guard.enter("reduce_scatter")
         try:
             self._run("reduce_scatter", x, x, op, 0, "auto", out.ctypes.data)
@@ -931,7 +933,7 @@ class Communicator:
         try:
             raw = pickles.pickled(value, "allgather_object")
         except UsageError as problem:
-            self._agree("allgather_object", problem=problem)
+            self._agree("allgather_object", problem=problem)  # raises on all ranks
         return objects.allgather(self.transport, self._collective_of("allgather_object"), raw)
 
     @exclusive
@@ -988,7 +990,7 @@ class Communicator:
             problem = TypeError(
                 f"allreduce_object expected a function of two values, such as max, got {combine!r}"
             )
-            self._agree("allreduce_object", problem=problem)
+            self._agree("allreduce_object", problem=problem)  # raises on all ranks
         collective = self._collective_of("allreduce_object")
         return self._unless_failed(objects.allreduce(self.transport, collective, value, combine))
 
@@ -998,7 +1000,7 @@ class Communicator:
         This checks the root and counts the call.
         """
         if problem := checks.root_problem(call, root, self.size):
-            self._agree(call, problem=problem)
+            self._agree(call, problem=problem)  # raises on all ranks
         self._calls += 1
         return partial(self._run_part, call, int(root))
 
@@ -1012,7 +1014,13 @@ class Communicator:
         root: int = 0,
         opens: bool = False,
     ) -> None:
-        """Run one array collective of the call `call` on Python values (objects.Collective)."""
+        """Run one array collective of a call on Python values (objects.Collective).
+
+        Args:
+            call, call_root: the name and root of the call on Python values.
+            kind, x, op, root: of the array collective.
+            opens: whether it is the call's first collective, which compares `call` across ranks.
+        """
         if self.size == 1:
             return
         if opens:
@@ -1026,7 +1034,7 @@ class Communicator:
     def _unless_failed(self, result: Any) -> Any:
         """Return the result of a call on Python values, or raise the error that replaced it."""
         if type(result) is pickles.Failure:
-            self.guard.agreed(result.error)
+            self.guard.mark_collective_error(result.error)
             raise result.error
         return result
 
@@ -1043,6 +1051,7 @@ class Communicator:
             pickled.
         """
         if slow:
+            # Wait for the work with a heartbeat; `.result` then returns its value, or raises.
             local_work = work if self.rank == 0 else lambda: cast(T, None)
             work = patience.run(self, local_work).result
         result: Any = None
@@ -1075,7 +1084,9 @@ class Communicator:
         [0, 1]
         """
         if slow:
+            # Wait for the work with a heartbeat; `.result` then returns its value, or raises.
             work = patience.run(self, work).result
+        # Every rank takes part in one vote, by which the others learn of an error.
         try:
             result = work()
         except (HpcaiError, OSError) as error:
@@ -1378,10 +1389,10 @@ class Communicator:
 
         The first call is collective.
         """
-        if self._choice is None:
+        if self._selection is None:
             known = None if self._runner is None else self._runner.selection
-            self._choice = known or cost_model.agree(self.transport, self.layout)
-        return self._choice
+            self._selection = known or cost_model.agree(self.transport, self.layout)
+        return self._selection
 
     def _agree(
         self,
@@ -1395,6 +1406,10 @@ class Communicator:
         """Compare this call with the other ranks' calls.
 
         All ranks raise if the calls differ or if any rank has a `problem`.
+
+        Args:
+            choice: the root; 0 for a call without one.
+            problem: the error in this rank's arguments, if any.
         """
         self._calls += 1
         if self.size > 1:
@@ -1406,9 +1421,10 @@ class Communicator:
             if status != node.DONE:
                 self._handle_failure(status, kind, x, op, choice, algorithm, problem)
                 if problem is None and namespace(x) is np:
+                    # Other ranks passed GPU arrays. They compare again, with host copies.
                     self._agree(kind, x, op, choice, problem, algorithm)
         if problem is not None:
-            self.guard.agreed(problem)
+            self.guard.mark_collective_error(problem)
             raise problem
 
     def _handle_failure(
@@ -1431,10 +1447,10 @@ class Communicator:
             self._calls -= 1
             raise nested_error(kind, "a collective")
         if status != node.MISMATCH:
-            failed = self._memory or self.runner.executor
-            assert isinstance(failed, node.Node | NativeExecutor)
+            failed_executor = self._memory or self.runner.executor
+            assert isinstance(failed_executor, node.Node | NativeExecutor)
             try:
-                failed.raise_failure(status, kind)
+                failed_executor.raise_failure(status, kind)
             except BaseException as error:
                 # the fast path has not entered the guard, so record the failure here
                 self.guard.failed(error)
@@ -1447,8 +1463,8 @@ class Communicator:
             description += f" on thread {threading.current_thread().name!r}"
         key = checks.key(0, kind, x, op, choice, algorithm, problem, self.guard.thread)
         calls = mismatch.collect(self.transport, description, key)
-        self._mixed = calls.differ_only_in_devices
-        if self._mixed or problem is not None:
+        self._mixes_gpu_and_host = calls.differ_only_in_devices
+        if self._mixes_gpu_and_host or problem is not None:
             return
         if ulfm.enabled() and len(calls.sides) == 1:
             raise RankFailed(

@@ -75,7 +75,7 @@ def _without_library(constants: Constants) -> Constants:
 
 
 def _f32_allreduce(nbytes: int) -> Call:
-    return Call("allreduce", ceil_div(nbytes, 4), 4)
+    return Call("allreduce", length=ceil_div(nbytes, 4), itemsize=4)
 
 
 @lru_cache(maxsize=256)
@@ -86,7 +86,7 @@ def terms(algorithm: str, nbytes: int, shape: WorldShape) -> list[float]:
     [3, 1008, 500, 0, 0, 0, 0]
     """
     if algorithm == "mpi":
-        return [0, 0, 0, 0, 0, 1, nbytes]
+        return [0, 0, 0, 0, 0, 1, nbytes]  # only library_call_s and library_byte_s count
     layout = shape.layout()
     call = _f32_allreduce(nbytes)
     work = counter.work_of(table.build(layout, 0, call, algorithm, UNSEGMENTED))
@@ -96,6 +96,7 @@ def terms(algorithm: str, nbytes: int, shape: WorldShape) -> list[float]:
 
 def terms_of(work: counter.Work, link_bytes: float) -> list[float]:
     """Return the factors of `Constants` for a rank's work, while its node sends `link_bytes`."""
+    # In the order of the fields of `Constants`; the library's two do not count.
     return [work.rounds, link_bytes, work.folded_bytes, work.node_calls, work.node_bytes, 0, 0]
 
 
@@ -188,6 +189,7 @@ def fit(measured: Sequence[tuple[str, int, float]], shape: WorldShape) -> Consta
     Each measurement is (algorithm, bytes, seconds).
     """
     seconds = np.array([time_s for _, _, time_s in measured])
+    # Each row is divided by its time, so that the target is 1 and the errors are relative.
     rows = np.array([terms(name, nbytes, shape) for name, nbytes, _ in measured]) / seconds[:, None]
     is_measured = rows.any(0)
     values = np.where(is_measured, 0.0, Constants())
@@ -203,7 +205,7 @@ def _nonnegative_lstsq(rows: Array) -> Array:
     scale = np.abs(rows).max(0)
     active = np.arange(rows.shape[1])
     while len(active):
-        solved = np.linalg.lstsq(rows[:, active] / scale[active], np.ones(len(rows)))[0]
+        solved, *_ = np.linalg.lstsq(rows[:, active] / scale[active], np.ones(len(rows)))
         if (solved >= 0).all():
             break
         active = np.delete(active, solved.argmin())
@@ -247,7 +249,7 @@ def load(library: str, shape: WorldShape) -> tuple[Constants, str]:
     tuned = _read()
     if cache_key in tuned:
         return tuned[cache_key], "tuned"
-    machine = cache_key.split(" on ", 1)[1]
+    machine = cache_key.split(" on ", 1)[1]  # the processor and the MPI library; see `key`
     for name in sorted(tuned):
         if name.split(" on ", 1)[-1] == machine:
             return _without_library(tuned[name]), "tuned for another shape"

@@ -69,6 +69,7 @@ def collective_deadline(activity: str, code: int, limit_s: float | None = None) 
     waiting_thread = threading.get_ident()
 
     def enforce() -> None:
+        """Kill frozen ranks after `limit_s`, and exit after `total_s`, unless the body ends."""
         if finished.wait(limit_s):
             return
         watch.kill_frozen(activity)
@@ -135,7 +136,7 @@ def kill_launcher_later() -> None:
         'alive "$1" "$2" && kill -KILL "$1" && sleep 0.2; '
         'case "$4" in */ompi."$1") rm -rf "$4"; esac'
     )
-    polls = 5 * LAUNCHER_GRACE_S
+    polls = 5 * LAUNCHER_GRACE_S  # the script sleeps 0.2 s between polls
     folder = os.environ.get("PMIX_SERVER_TMPDIR", "")
     arguments = [str(parent), host.started(parent), str(polls), folder]
     quiet = subprocess.DEVNULL

@@ -34,7 +34,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 FORKED = (
-    "in a forked child, which is no rank: let the child return its results to the rank that "
+    "in a forked child, which is not a rank: let the child return its results to the rank that "
     "started it"
 )
 """The reason for refusing a forked child's calls."""
@@ -83,7 +83,7 @@ class CallGuard:
         self.native = native
         self.inside = ""
         self.closed = ""
-        self._agreed_error_id = 0
+        self._collective_error_id = 0
         self._lender: threading.Thread | None = None
         self._open_fast_path()
         _guards.add(self)
@@ -93,7 +93,7 @@ class CallGuard:
         if self.inside or background.outstanding or threading.get_ident() != self.ident:
             self.check(call_name)
         self.inside = call_name
-        self._agreed_error_id = 0
+        self._collective_error_id = 0
         self._shut_fast_path()
 
     def admit(self, call_name: str) -> None:
@@ -106,11 +106,10 @@ class CallGuard:
         self.inside = self.closed
         self._open_fast_path()
 
-    def agreed(self, error: BaseException) -> None:
+    def mark_collective_error(self, error: BaseException) -> None:
         """Record that all ranks know of this error, which the running call is about to raise."""
-        self._agreed_error_id = id(
-            error
-        )  # a reference would keep the error's frames and their arrays alive
+        # A reference would keep the error's frames and their arrays alive.
+        self._collective_error_id = id(error)
 
     @contextlib.contextmanager
     def of_program(self) -> Iterator[None]:
@@ -118,7 +117,7 @@ class CallGuard:
         try:
             yield
         except Exception as error:
-            self.agreed(error)
+            self.mark_collective_error(error)
             raise
 
     def failed(self, error: BaseException) -> None:
@@ -129,8 +128,8 @@ class CallGuard:
         rest of it.
         """
         is_collective = isinstance(error, HpcaiError) and not isinstance(error, StallError)
-        agreed = is_collective or id(error) == self._agreed_error_id
-        if self.closed or (agreed and not getattr(self.native, "interrupted", False)):
+        is_known_to_all = is_collective or id(error) == self._collective_error_id
+        if self.closed or (is_known_to_all and not getattr(self.native, "interrupted", False)):
             return
         summary = f"{type(error).__name__}: {error}".splitlines()[0].removesuffix(": ")
         self.shut(
@@ -197,28 +196,28 @@ class CallGuard:
             self.ident = threading.get_ident()
         if self.inside:
             raise nested_error(call_name, self.inside)
-        self._take_turn(call_name, acting)
+        self._become_caller(call_name, acting)
 
-    def _take_turn(self, call_name: str, thread: threading.Thread) -> None:
+    def _become_caller(self, call_name: str, thread: threading.Thread) -> None:
         """Make this thread the caller, instead of the thread that made the last call.
 
         Raises: UsageError if both call at once.
         """
         if thread is not self.owner:
-            last = _callers.get(self.owner, self.owner)
-            if thread is not last:
-                _await_quiet(last)
+            last_caller = _callers.get(self.owner, self.owner)
+            if thread is not last_caller:
+                _await_quiet(last_caller)
         with _caller_lock:
-            last = _callers.get(self.owner, self.owner)
-            if thread is not last:
+            last_caller = _callers.get(self.owner, self.owner)
+            if thread is not last_caller:
                 # before the check, so that the other thread's next call is checked too
                 self._set_caller(thread)
-                if last in background.outstanding or stacks.is_calling(last):
-                    self._set_caller(last)
+                if last_caller in background.outstanding or stacks.is_calling(last_caller):
+                    self._set_caller(last_caller)
                     raise UsageError(
-                        f"{call_name} on thread {thread.name!r} while thread {last.name!r} makes "
-                        "calls: ranks could make calls of two threads in different orders. Let "
-                        "one thread wait for the other, or give the calls to a hpcai.Background"
+                        f"{call_name} on thread {thread.name!r} while thread {last_caller.name!r} "
+                        "makes calls: ranks could make calls of two threads in different orders. "
+                        "Let one thread wait for the other, or give the calls to a hpcai.Background"
                     )
         self.thread = 0 if thread is self.owner else _thread_number(thread, self._ranks_are_threads)
 
@@ -271,13 +270,14 @@ class CallGuard:
             self.native.caller = 0
 
     def _open_fast_path(self) -> None:
+        """Let the thread `ident` skip this guard's checks; no thread if the guard is closed."""
         if self.native is not None:
             self.native.caller = 0 if self.closed else self.ident
 
     def shut(self, reason: str) -> None:
         """Refuse all calls from now on, for this reason."""
         self.closed = self.inside = reason
-        self._open_fast_path()
+        self._open_fast_path()  # which shuts it, now that `closed` is set
 
 
 _guards: weakref.WeakSet[CallGuard] = weakref.WeakSet()
@@ -315,8 +315,9 @@ def _thread_number(thread: threading.Thread, ranks_are_threads: bool) -> int:
             namesakes = [other for other in earlier if re.sub(r"\d", "", other.name) == base_name]
         for other in namesakes:
             other.join(ENDING_S)
-        alive = sum(other.is_alive() for other in namesakes)
-        _numbers[thread] = 1 + 64 * zlib.crc32(base_name.encode()) + min(63, alive)
+        alive_count = sum(other.is_alive() for other in namesakes)
+        # The name's hash, with the count in the low 6 bits.
+        _numbers[thread] = 1 + 64 * zlib.crc32(base_name.encode()) + min(63, alive_count)
     return _numbers[thread]
 
 
@@ -325,7 +326,8 @@ def exclusive(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[
     call_name = method.__name__
 
     @functools.wraps(method)
-    def called(self: Any, /, *arguments: P.args, **named: P.kwargs) -> T:
+    def guarded_method(self: Any, /, *arguments: P.args, **named: P.kwargs) -> T:
+        """Call the method inside the guard, and tell the guard of any error."""
         if self.size == 1:
             return method(self, *arguments, **named)
         self.guard.enter(call_name)
@@ -337,7 +339,7 @@ def exclusive(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[
         finally:
             self.guard.leave()
 
-    return called
+    return guarded_method
 
 
 def shut_all(reason: str = FORKED) -> None:

@@ -66,9 +66,12 @@ def make(mpi_comm: Any) -> Communicator:
     world_rank = rank_lists.single(MPI.COMM_WORLD.rank)
     job_ranks = transport.allreduce_object(world_rank, rank_lists.joined)
     if not ulfm.enabled():
-        processes = transport.allreduce_object(_PROCESS, operator.xor)
+        processes_digest = transport.allreduce_object(_PROCESS, operator.xor)
         _dropped.free(transport)
-        _dropped.watch(transport.family, processes, transport.size, transport.freeing_family())
+        _dropped.watch(
+            transport.family, processes_digest, transport.size, transport.freeing_family()
+        )
+    # A random path tells this communicator from the host's others in the watchdog's answers.
     path = transport.broadcast_object(secrets.randbits(40))
     comm = Communicator(transport)
     comm.path = (path,)
@@ -88,6 +91,7 @@ def _keyval() -> int:
     """
     MPI = library.load()
     pid = os.getpid()
+    # MPI_Finalize begins by deleting the attributes of MPI_COMM_SELF, which calls `delete_fn`.
     MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=lambda *_: _end(pid)), True)
     atexit.register(_end, pid)
     return MPI.Comm.Create_keyval()

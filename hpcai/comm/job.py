@@ -319,6 +319,7 @@ def _start_program(MPI: Any, name: str) -> Communicator:
 
 
 def _start_guest(mpi_comm: Any) -> Communicator:
+    """Return a new communicator on a host program's mpi4py communicator. Collective over it."""
     _check_environment()
     MPI = library.load()
     _adopt_world(MPI)
@@ -447,7 +448,7 @@ def end(code: int, failed: bool = False) -> int:
             deadlines.quit(code)
         flush()
         with deadlines.collective_deadline("the vote to end", code):
-            _job.world.transport.all_agree(True)
+            _job.world.transport.all_agree(True)  # as a barrier of the survivors
         deadlines.quit(code)
     return code
 
@@ -480,6 +481,7 @@ def _install_hooks(world: Communicator) -> None:
     ending = threading.Event()
 
     def abort(kind: type[BaseException], error: BaseException, trace: Any) -> None:
+        """The excepthook: report the error, and end the job."""
         if isinstance(error, HpcaiError) and error.everywhere and not _job.has_other_programs:
             # raised if not all ranks have the error after all
             with contextlib.suppress(HpcaiError):
@@ -505,6 +507,7 @@ def _install_hooks(world: Communicator) -> None:
     threading.excepthook = abort_on_thread
 
     def leave() -> None:
+        """At exit, wait until all ranks have ended their programs; abort if one still calls."""
         if ending.is_set():  # MPI_Abort may return before the launcher ends this process
             time.sleep(deadlines.LAUNCHER_GRACE_S)
             return
@@ -527,7 +530,7 @@ def _install_hooks(world: Communicator) -> None:
         guard.shut_all(ENDED)
         if survives_failures():
             with deadlines.collective_deadline("the vote to end", 1):
-                init().transport.all_agree(True)
+                init().transport.all_agree(True)  # as a barrier of the survivors
 
     def forked() -> None:
         """Remove the hooks in a forked child, whose end concerns no other process."""
@@ -546,6 +549,7 @@ def _install_guest_hooks(rank: int, MPI: Any) -> None:
     host_thread_hook = threading.excepthook
 
     def abort(kind: type[BaseException], error: BaseException, trace: Any) -> None:
+        """The excepthook: call the host's own hook if it has one, then report and end the job."""
         is_rank = os.getpid() == pid and not MPI.Is_finalized()
         default_hooks = (sys.__excepthook__, _single_rank_excepthook, _failed_start_excepthook)
         if not is_rank or host_hook not in default_hooks:
@@ -581,14 +585,14 @@ def _exit_if_preempted(error: BaseException) -> None:
 
 
 def _report(
-    kind: type[BaseException], error: BaseException, trace: Any, turn: int, label: str
+    kind: type[BaseException], error: BaseException, trace: Any, print_order: int, label: str
 ) -> None:
     """Print an uncaught error with a label before each line.
 
-    Ranks with a later `turn` sleep, so that the first failing rank aborts them and only its
-    traceback is printed.
+    A rank first sleeps in proportion to `print_order`, so that the first failing rank aborts the
+    others and only its traceback is printed.
     """
-    time.sleep(min(0.4 * turn, 4.0))
+    time.sleep(min(0.4 * print_order, 4.0))
     if kind is KeyboardInterrupt:
         lines = ["interrupted\n"]
     elif issubclass(kind, HpcaiError):
@@ -684,6 +688,7 @@ def _write_stderr(text: str) -> None:
 
 
 def _code_of_uncaught(error: BaseException) -> int:
+    """Return the exit code for an uncaught error."""
     if isinstance(error, HpcaiError):
         return exit_code(error)
     if type(error) is KeyboardInterrupt:

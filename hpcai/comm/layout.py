@@ -40,6 +40,7 @@ class NodeLayout:
         self._set_nodes(map(rank_lists.compact, ranks_by_host.values()))
 
     def _set_nodes(self, nodes: Iterable[Sequence[int]]) -> None:
+        """Set all attributes from the ranks of each node."""
         self.nodes = tuple(nodes)
         self.size = sum(map(len, self.nodes))
         self.smallest = min(map(len, self.nodes))
@@ -86,6 +87,7 @@ class NodeLayout:
 
     @cached_property
     def _node_table(self) -> Array:
+        """The node of each rank, for layouts that are neither in blocks nor cyclic."""
         table = np.empty(self.size, np.intc)
         for node, ranks in enumerate(self.nodes):
             table[rank_lists.as_array(ranks)] = node

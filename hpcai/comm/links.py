@@ -1,4 +1,4 @@
-"""Chooses how long calls travel between nodes: by MPI, direct TCP connections or a lossless codec.
+"""Chooses the link of long calls between nodes: MPI, direct TCP connections or a lossless codec.
 
 Every *way* runs the same folds in the same order, so no bit of a result depends on the choice. The
 ranks choose at their first long call, after they have compared it, and all get the same answer:
@@ -74,29 +74,31 @@ SLOW_BYTES_PER_S = 5e9 / 8
 """The codec is tried only below this bandwidth per rail; above it, coding costs more than it saves.
 """
 
-LONG_TURN_BYTES = 1 << 20
-"""The bytes that a node sends in a long turn of a trial; each rail sends SHORT_TURN_BYTES at least.
+LONG_TRANSFER_BYTES = 1 << 20
+"""The bytes that a node sends in a trial's long transfer.
+
+Each rail sends at least SHORT_TRANSFER_BYTES.
 """
 
-SHORT_TURN_BYTES = 128 << 10
-"""The bytes that each rail sends in a short turn.
+SHORT_TRANSFER_BYTES = 128 << 10
+"""The bytes that each rail sends in a trial's short transfer.
 
-It shows the cost of MPI's handshakes even where the link limits long turns.
+It shows the cost of MPI's handshakes even where the link limits long transfers.
 """
 
-# The timed turns of each way. A warm-up turn comes first: in it MPI may connect, and a shaped link
-# lets a burst through.
-LONG_TURNS = 3
-SHORT_TURNS = 7
+# How often the long and the short transfer are timed in each way. A warm-up comes first: in it MPI
+# may connect, and a traffic shaper lets a burst through.
+LONG_REPEATS = 3
+SHORT_REPEATS = 7
 
-SPEEDUP = 1.1
-"""The speedup over MPI that the connections need, in long turns or in the mean of both lengths."""
+MIN_SPEEDUP = 1.1
+"""The speedup over MPI that connections need, in long transfers or in the mean of both lengths."""
 
-LONG_SPEEDUP = 0.95
-"""The speedup that they need in long turns in any case."""
+MIN_LONG_SPEED_RATIO = 0.95
+"""Connections are refused if their long transfers reach less than this fraction of MPI's speed."""
 
 TRIAL_DIGEST = 0x7472_6961_6C5F_5F5F
-"""Stands for the digest of a call in trials."""
+"""Stands for the digest of a call in trials. It is "trial___" in ASCII."""
 
 
 class Way(NamedTuple):
@@ -115,13 +117,13 @@ class Way(NamedTuple):
 
 
 class Timing(NamedTuple):
-    """The seconds of a long and of a short turn in one way."""
+    """The seconds of a long and of a short transfer in one way."""
 
     long_s: float
     short_s: float
 
     def speedup_over(self, other: Timing) -> float:
-        """Return the geometric mean of both ratios."""
+        """Return the geometric mean of the speedups of the long and the short transfer."""
         return math.sqrt(other.long_s / self.long_s * other.short_s / self.short_s)
 
 
@@ -175,7 +177,7 @@ class Links:
 
     Attributes:
         bytes_per_s: the bandwidth of a node in the fastest way; None without a probe.
-        messages: the way through the transport.
+        message_way: the way of calls that use the transport's messages, with the best pacing.
         connections: the TCP connections; None unless they were chosen.
         coding: None if the codec is neither requested nor worth a trial.
     """
@@ -191,21 +193,21 @@ class Links:
         self.transport = transport
         self.layout = layout
         self._executor = executor
-        self._coded = coded
+        self._coded_executor = coded
         self._place = Place(layout, transport.rank, layout.smallest)
-        self._rail_bytes = max(SHORT_TURN_BYTES, LONG_TURN_BYTES // layout.smallest)
+        self._rail_bytes = max(SHORT_TRANSFER_BYTES, LONG_TRANSFER_BYTES // layout.smallest)
         self._node_bytes = self._rail_bytes * layout.smallest
         coded_pacing = TLS_PACING if is_encrypted(transport) else EAGER_PACING
         self._coded_way = Way(LinkKind.CODED, coded_pacing)
         self._has_chosen = False
         self.bytes_per_s: float | None = None
-        self.messages = Way()
+        self.message_way = Way()
         self.connections: tcp_ring.TcpConnections | None = None
         self.coding: CodingChoice | None = None
 
     def executor_of(self, way: Way) -> NativeExecutor | PythonExecutor:
         """Return the executor that runs calls in this way."""
-        return self._coded if way.link == LinkKind.CODED else self._executor
+        return self._coded_executor if way.link == LinkKind.CODED else self._executor
 
     def is_due(self, call: Call, dtype: np.dtype) -> bool:
         """Return whether the ranks must `choose` before this long call."""
@@ -222,9 +224,12 @@ class Links:
             coding.update(self.transport, partial(self._try_codec, is_first=coding.trial is None))
 
     def way(self, call: Call, dtype: np.dtype, algorithm: str) -> Way:
-        """Return the way of a long call."""
+        """Return the way of a long call.
+
+        The TCP connections join only the neighbors on a rail, so only a ring can use them.
+        """
         is_ring = algorithm == "hierarchical" or (algorithm == "ring" and self.layout.largest == 1)
-        plain = self._along_rails(call) if is_ring and call.kind != "alltoall" else self.messages
+        plain = self._ring_way(call) if is_ring and call.kind != "alltoall" else self.message_way
         coding = self._coding_of(call, dtype)
         if coding is None:
             return plain
@@ -238,13 +243,15 @@ class Links:
             coding.count(call.array.nbytes)
 
     def _coding_of(self, call: Call, dtype: np.dtype) -> CodingChoice | None:
+        """Return the coding choice if it applies to the call's kind, dtype and size, else None."""
         if self.coding is None or call.kind not in CODED_KINDS or dtype not in CODED_DTYPES:
             return None
         return self.coding if call.array.nbytes >= self.coding.shortest_bytes else None
 
-    def _along_rails(self, call: Call) -> Way:
+    def _ring_way(self, call: Call) -> Way:
+        """Return the way, without the codec, of a call that runs as a ring along the rails."""
         if self.connections is None:
-            return self.messages
+            return self.message_way
         is_large = call.array.nbytes >= ZERO_COPY_BYTES * self.layout.size
         if self.connections.has_zero_copy and self.layout.largest == 1 and is_large:
             return Way(LinkKind.ZERO_COPY, CONNECTIONS_PACING, has_fast_path=False)
@@ -262,93 +269,97 @@ class Links:
         if len(self.layout.nodes) > 1 and not _is_one_machine(facts):
             self.bytes_per_s = self._node_bytes / self._try_links(facts.may_connect)
             is_slow = self.bytes_per_s < min(FAST_BYTES_PER_S, SLOW_BYTES_PER_S * self._place.rails)
-        settings = facts.lossless
+        settings = facts.lossless  # "0" on any rank forbids the codec; else "1" on any forces it
         if "0" not in settings and ("1" in settings or is_slow):
-            assert self._coded.coder is not None
+            assert self._coded_executor.coder is not None
             shortest_bytes = CODED_BYTES * len(self.layout.nodes)
             self.coding = CodingChoice(
-                self._coded.coder, shortest_bytes, is_automatic="1" not in settings
+                self._coded_executor.coder, shortest_bytes, is_automatic="1" not in settings
             )
 
     def _try_links(self, may_connect: bool) -> float:
         """Choose the pacing of messages, and whether to connect.
 
-        Return the seconds of a long turn in the chosen way.
+        Return the seconds of a long transfer in the chosen way.
         """
-        probe_s = self._long_turn_s(self.messages)
+        probe_s = self._time_long_transfer(self.message_way)
         if self._node_bytes / probe_s >= FAST_BYTES_PER_S or is_encrypted(self.transport):
             return probe_s
-        best = Timing(probe_s, self._short_turn_s(self.messages))
-        eager = self._time(Way(pacing=EAGER_PACING))
-        if eager.speedup_over(best) > 1:
-            self.messages = Way(pacing=EAGER_PACING)
-            best = eager
+        best_timing = Timing(probe_s, self._time_short_transfer(self.message_way))
+        eager_timing = self._time(Way(pacing=EAGER_PACING))
+        if eager_timing.speedup_over(best_timing) > 1:
+            self.message_way = Way(pacing=EAGER_PACING)
+            best_timing = eager_timing
         if may_connect:
-            best = self._try_connections(best)
-        return best.long_s
+            best_timing = self._try_connections(best_timing)
+        return best_timing.long_s
 
-    def _try_connections(self, messages: Timing) -> Timing:
-        """Connect, and keep the connections if they are faster.
+    def _try_connections(self, mpi_timing: Timing) -> Timing:
+        """Open direct TCP connections, and keep them if they are faster than MPI. Collective.
 
-        Return the timing of the chosen way.
+        Return their timing if they are kept, else `mpi_timing`.
         """
         assert isinstance(self._executor, NativeExecutor)
         connections = tcp_ring.connect(self.transport, self._place.rail)
         if connections is None:
-            return messages
+            return mpi_timing
         self._executor.use(connections)
-        timing = self._time(Way(LinkKind.CONNECTIONS, CONNECTIONS_PACING))
-        long_speedup = messages.long_s / timing.long_s
-        speedup = max(long_speedup, timing.speedup_over(messages))
-        if speedup < SPEEDUP or long_speedup < LONG_SPEEDUP:
+        tcp_timing = self._time(Way(LinkKind.CONNECTIONS, CONNECTIONS_PACING))
+        long_speedup = mpi_timing.long_s / tcp_timing.long_s
+        speedup = max(long_speedup, tcp_timing.speedup_over(mpi_timing))
+        if speedup < MIN_SPEEDUP or long_speedup < MIN_LONG_SPEED_RATIO:
             self._executor.use(None)
             connections.close()
-            return messages
+            return mpi_timing
         self.connections = connections
         tcp_ring.announce(self.transport, connections, speedup)
-        return timing
+        return tcp_timing
 
     def _try_codec(self, is_first: bool) -> lossless_choice.Trial:
+        """Return the times of a long transfer without and with the codec. Collective.
+
+        is_first: whether this is the codec's first trial, which reuses the probe's bandwidth.
+        """
         if self.bytes_per_s is None or not is_first:
-            # before the first trial the link has just been timed
-            plain_way = self._along_rails(Call("allreduce"))
-            self.bytes_per_s = self._node_bytes / self._long_turn_s(plain_way)
+            plain_way = self._ring_way(Call("allreduce"))
+            self.bytes_per_s = self._node_bytes / self._time_long_transfer(plain_way)
         plain_s = self._node_bytes / self.bytes_per_s
-        coded_s = self._long_turn_s(self._coded_way)
+        coded_s = self._time_long_transfer(self._coded_way)
         return lossless_choice.Trial(self._node_bytes, plain_s=plain_s, coded_s=coded_s)
 
     def _time(self, way: Way) -> Timing:
-        return Timing(self._long_turn_s(way), self._short_turn_s(way))
+        return Timing(self._time_long_transfer(way), self._time_short_transfer(way))
 
-    def _long_turn_s(self, way: Way) -> float:
-        return self._turn_s(way, self._rail_bytes, LONG_TURNS)
+    def _time_long_transfer(self, way: Way) -> float:
+        return self._time_transfer(way, self._rail_bytes, LONG_REPEATS)
 
-    def _short_turn_s(self, way: Way) -> float:
-        return self._turn_s(way, SHORT_TURN_BYTES, SHORT_TURNS)
+    def _time_short_transfer(self, way: Way) -> float:
+        return self._time_transfer(way, SHORT_TRANSFER_BYTES, SHORT_REPEATS)
 
-    def _turn_s(self, way: Way, rail_bytes: int, turns: int) -> float:
-        """Return the median time of a turn.
+    def _time_transfer(self, way: Way, rail_bytes: int, repeats: int) -> float:
+        """Return the median seconds of `repeats` transfers of `rail_bytes` per rail. Collective.
 
-        It is a mean over the ranks, since a rank that ends early waits in the next turn.
+        Each time is a mean over the ranks, since a rank that ends early waits in the next transfer.
         """
+        # Random values, since the time of the codec depends on how well they compress.
         noise = np.random.default_rng(self.transport.rank).standard_normal(1 << 14, np.float32)
-        even_length = rail_bytes // 8 * 2
+        even_length = rail_bytes // (2 * noise.itemsize) * 2
         x = np.resize(noise, even_length)
         pacing = way.pacing or pacing_of(self.transport)
-        schedule = _trial_schedule(self._place, Call("allreduce", x.size, 4), pacing)
+        schedule = _trial_schedule(self._place, Call("allreduce", x.size, x.itemsize), pacing)
         executor = self.executor_of(way)
         executor.add(TRIAL_DIGEST, Routine(schedule, x.dtype, "sum", link=way.link))
-        times = [perf_counter()]
-        for _ in range(1 + turns):
+        timestamps = [perf_counter()]
+        for _ in range(1 + repeats):
             if executor.run(TRIAL_DIGEST, x, "a trial of the link") != DONE:
                 raise RankFailed(
                     "all ranks try the link, but their comparison came out wrong: a rank failed "
                     "in it"
                 )
-            times.append(perf_counter())
-        timed_turns_s = np.diff(times)[1:]  # without the warm-up
-        sums = self.transport.allreduce_object(timed_turns_s, np.add)
-        return float(np.median(sums)) / self.transport.size
+            timestamps.append(perf_counter())
+        durations_s = np.diff(timestamps)[1:]  # without the warm-up
+        sums_s = self.transport.allreduce_object(durations_s, np.add)
+        return float(np.median(sums_s)) / self.transport.size
 
 
 def _is_one_machine(facts: Facts) -> bool:
@@ -358,18 +369,20 @@ def _is_one_machine(facts: Facts) -> bool:
 def _trial_schedule(place: Place, call: Call, pacing: Pacing) -> Schedule:
     """Return one step of each lap of a ring, which costs what an all-reduce on two nodes does.
 
-    The length is even.
+    The array's length must be even.
     """
     builder = Builder(pacing)
     opening.agree(builder, place)
     rail = place.rail
     if rail is not None:
-        count = ceil_div(call.array.nbytes // 2, pacing.segment_bytes)
+        segment_count = ceil_div(call.array.nbytes // 2, pacing.segment_bytes)
         first_half, second_half = call.array.cut(2, call.itemsize)
-        first = first_half.cut(count, call.itemsize)
-        second = second_half.cut(count, call.itemsize)
-        arrivals = [ring.Arrival(segment, folds=True) for segment in second]
-        arrivals += [ring.Arrival(segment) for segment in first]
-        depth = min(count, pacing.depth)
-        ring.stream(builder, rail.peer(1), first + second, rail.peer(-1), arrivals, depth)
+        stored_segments = first_half.cut(segment_count, call.itemsize)
+        folded_segments = second_half.cut(segment_count, call.itemsize)
+        arrivals = [ring.Arrival(segment, folds=True) for segment in folded_segments]
+        arrivals += [ring.Arrival(segment) for segment in stored_segments]
+        depth = min(segment_count, pacing.depth)
+        ring.stream(
+            builder, rail.peer(1), stored_segments + folded_segments, rail.peer(-1), arrivals, depth
+        )
     return builder.finish(widens=False)

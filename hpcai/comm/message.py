@@ -54,7 +54,9 @@ QUICK_POLLS = 20
 FORTRAN = "Fortran-ordered "
 """How the text of a header begins if the array is in Fortran order."""
 
-_HEADER = struct.Struct("<q56s")
+_TEXT_BYTES = 56
+
+_HEADER = struct.Struct(f"<q{_TEXT_BYTES}s")
 """The number of bytes, negative for an array on a GPU; then dtype and shape as text."""
 
 _BYTE = np.dtype(np.uint8)
@@ -256,9 +258,9 @@ class ReceiveRequest:
         assert self._x is not None
         target = self._on_gpu or _bytes(self._x)
         self._on_gpu = None
-        arrived = self._packet[: _HEADER.size].tobytes()
-        if arrived != header(self._x):
-            signed_nbytes, text = _HEADER.unpack(arrived)
+        sender_header = self._packet[: _HEADER.size].tobytes()
+        if sender_header != header(self._x):
+            signed_nbytes, text = _HEADER.unpack(sender_header)
             nbytes = abs(signed_nbytes)
             is_same = _HEADER.pack(nbytes, text) == header(self._x)
             if not is_same and not (self._as_bytes and self._fits(nbytes, text)):
@@ -368,9 +370,10 @@ def header(x: Array) -> bytes:
 def _header(
     nbytes: int, dtype: np.dtype, shape: tuple[int, ...], is_fortran: bool = False
 ) -> bytes:
+    """Return a header. A text that is too long is cut, and ends with a checksum of all of it."""
     order = FORTRAN if is_fortran else ""
     text = f"{order}{dtype}{list(shape)}"
-    if len(text) > 56:
+    if len(text) > _TEXT_BYTES:
         text = f"{text[:40]}... {zlib.crc32(text.encode()):08x}"
     return _HEADER.pack(nbytes, text.encode())
 
@@ -415,6 +418,7 @@ def receive(comm: MessageComm, x: Array, source: int, lane: int) -> Message:
 
 
 def _receive(kind: str, comm: MessageComm, x: Array, source: int, lane: int) -> Message:
+    """Check the arguments and start a receive. kind: "irecv", or "receive" for any dtype."""
     _check(kind, comm, x, source, lane)
     if namespace(x) is not np:
         return GpuReceiveRequest(comm, x, int(source), int(lane), kind == "receive")
@@ -505,12 +509,12 @@ class Inbox:
                 return arrived
         with timeouts.TimedWait(self.transport) as wait:
             while not (arrived := self.poll()):
-                waited = wait.seconds()
-                if waited < YIELD_S:
+                waited_s = wait.seconds()
+                if waited_s < YIELD_S:
                     os.sched_yield()
                 else:
                     time.sleep(NAP_S)
-                if waited > self.transport.timeout_s:
+                if waited_s > self.transport.timeout_s:
                     raise timeouts.stall_error(
                         self.transport, self.activity, lambda: list(self.expected)
                     )

@@ -72,16 +72,18 @@ def gather(transport: Transport, collective: Collective, value: Any, root: int) 
 
     If a rank cannot pickle its value, all ranks return the `Failure` of the lowest such rank.
     """
-    failed = np.array([transport.size], np.int64)
+    failed_rank = np.array([transport.size], np.int64)  # `size` stands for none
     try:
         raw = pickles.pickled(value, "gather_object")
     except UsageError as error:
         raw = pickles.pickled(pickles.Failure(error), "gather_object")
-        failed[0] = transport.rank
-    collective("allreduce", failed, "min", opens=True)
-    lowest = int(failed[0])
-    if lowest < transport.size:
-        return pickles.unpickled(_broadcast_bytes(collective, raw, lowest), "gather_object")
+        failed_rank[0] = transport.rank
+    collective("allreduce", failed_rank, "min", opens=True)
+    lowest_failed_rank = int(failed_rank[0])
+    if lowest_failed_rank < transport.size:
+        return pickles.unpickled(
+            _broadcast_bytes(collective, raw, lowest_failed_rank), "gather_object"
+        )
     parts = tree.gather_bytes(transport, raw, root)
     if parts is None:
         return None
@@ -101,6 +103,7 @@ def allreduce(
     """
     row = _row_of_extremes(value, combine)
     number = 0 if row < 0 else int(value)
+    # The maximum of the negated values gives the minimum, so one all-reduce finds both.
     maxima = np.array([row, -row, number, -number], np.int64)
     collective("allreduce", maxima, "max", opens=True)
     max_row, negated_min_row, largest, negated_smallest = maxima.tolist()
@@ -138,7 +141,7 @@ def allgather(transport: Transport, collective: Collective, raw: bytes) -> list[
 
 
 def _row_of_extremes(value: Any, combine: Callable[[Any, Any], Any]) -> int:
-    """Return the index in EXTREMES; -1 if there is none."""
+    """Return the index in EXTREMES of this function and this value's type; -1 if there is none."""
     for row, (function, kind) in enumerate(EXTREMES):
         is_match = combine is function and type(value) is kind
         if is_match and -MAX_EXTREME < cast(int, value) < MAX_EXTREME:
@@ -191,7 +194,7 @@ def _gather_rests(
 
 
 def _padded_zeros(nbytes: int) -> Array:
-    """Return at least `nbytes` zero bytes, in whole words.
+    """Return at least `nbytes` zero bytes, a multiple of 8.
 
     They are padded by up to an eighth, so that few lengths occur and few schedules are built.
     """

@@ -86,6 +86,13 @@ def _exchange(
     received: Sequence[int],
     result: Array,
 ) -> None:
+    """Run an all-gather or all-to-all on padded parts, and concatenate them without the padding.
+
+    Args:
+        opening: the plan that exchanged the counts.
+        slots: (ranks, capacity, ...), with a padded part for each rank; changed in place.
+        received: the true number of rows from each rank.
+    """
     key = ("padded", opening.digest, slots.shape[1])
     plan = comm.plans.get(key)
     if plan is None:

@@ -128,7 +128,7 @@ class SlowWork(Generic[T]):
         if self._is_interrupted():
             if self._heartbeat is not None:
                 self._heartbeat.join(CANCEL_S)
-            self.result()
+            self.result()  # raises the interruption
         if self._heartbeat is None:
             self._meet_until_done()
             return
@@ -149,14 +149,15 @@ class SlowWork(Generic[T]):
         finally:
             self._cancel()
         if self._is_interrupted():
-            self.result()
+            self.result()  # raises the interruption
 
     def result(self) -> T:
         """Return the result of this rank's work, or raise the error that ended or canceled it."""
         if self._error is not None:
             raise self._error
         if self._is_canceled and self.failure is not None:
-            raise self.failure[1]
+            _, error = self.failure
+            raise error
         return self._value
 
     def start_heartbeat_if_due(self) -> None:
@@ -190,12 +191,14 @@ class SlowWork(Generic[T]):
         return self._error is not None and not isinstance(self._error, Exception)
 
     def _cancel(self) -> None:
+        """Ask the work to stop, unless it has ended."""
         with _scheduler.lock:
             if not self._done.is_set():
                 self._is_canceled = True
                 progress.canceled.add(self._worker.ident or 0)
 
     def _beat(self) -> None:
+        """Run the heartbeat. If it fails, cancel the work, and raise unless that ends in time."""
         try:
             self._meet_until_done()
         except Exception as error:
@@ -250,12 +253,12 @@ class SlowWork(Generic[T]):
             if not self._done.is_set():
                 clock = time.pthread_getcpuclockid(self._worker.ident or 0)
                 cpu_ns = time.clock_gettime_ns(clock)
-        signs = (progress.bytes_read, cpu_ns)
-        if signs == self._last_progress:
+        bytes_and_cpu_ns = (progress.bytes_read, cpu_ns)
+        if bytes_and_cpu_ns == self._last_progress:
             self._idle_s += min(now - self._checked_at, self._interval_s + timeouts.SUSPENDED_S)
         else:
             self._idle_s = 0.0
-        self._last_progress = signs
+        self._last_progress = bytes_and_cpu_ns
         self._checked_at = now
         return self._idle_s
 
@@ -269,6 +272,7 @@ class SlowWork(Generic[T]):
         )
 
     def _describe(self, status: _WorkStatus) -> str:
+        """Return the text of a progress line for all ranks' status."""
         parts = [f"{counted(status.working, 'rank')} at work"]
         if status.bytes_read:
             parts.append(f"{format_bytes(status.bytes_read)} read")
@@ -278,7 +282,8 @@ class SlowWork(Generic[T]):
         if status.stall:
             parts.append(f"no progress for {duration(self._idle_s)}")
         if status.failure:
-            parts.append(f"rank {status.failure[0]} has failed")
+            failed_rank, _ = status.failure
+            parts.append(f"rank {failed_rank} has failed")
         return ", ".join(parts)
 
 
@@ -297,6 +302,7 @@ class _HeartbeatScheduler:
         self._has_thread = False
 
     def add(self, work: SlowWork[Any]) -> None:
+        """Register running work, and start the polling thread unless it runs."""
         with self.lock:
             if not self._has_thread:
                 thread = threading.Thread(target=self._poll, daemon=True, name="hpcai watch work")

@@ -125,7 +125,8 @@ class Membership:
         outcome = run_and_agree(self.world, make, self.given_up)
         if outcome is None:
             raise RankFailed("another rank failed while the ranks agreed on who trains")
-        return outcome[0]
+        (transport,) = outcome
+        return transport
 
     def run_ended(self) -> bool:
         """On a spare rank, wait until the run has ended (True) or a rank has failed (False)."""

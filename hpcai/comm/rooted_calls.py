@@ -20,7 +20,10 @@ from hpcai.core.xp import Array
 from hpcai.ops import foreign
 
 DIGEST_BYTES = 8
+"""The length of the hash by which the root of a scatter names the description of its parts."""
+
 MAX_DESCRIPTIONS = 1024
+"""A communicator's cache of those descriptions is cleared at this size."""
 
 
 def reduce(comm: PlanningComm, x: Any, op: Any, root: int, out: Any) -> Any:
@@ -106,7 +109,7 @@ def scatter(comm: PlanningComm, x: Any, root: int, out: Any) -> Any:
     opening = comm.plans.get(key) or comm.plans.keep(key, _plan_description(comm, root))
     source = NOTHING
     part = None
-    header = opening.details
+    header = opening.details  # one int64, in which the root broadcasts its description's digest
     if comm.rank == root:
         source = source_of(comm, "scatter", x)
         if source.shape[:1] != (comm.size,) or source.dtype.hasobject:
@@ -136,7 +139,10 @@ def _describe_part(shape: tuple[int, ...], dtype: np.dtype, library: str) -> tup
 
 
 def _learn_description(comm: PlanningComm, digest: int, part: Part | None, root: int) -> Part:
-    """Get the root's description. All ranks have seen the same digests, so all lack it."""
+    """Broadcast, cache and return the root's `part`, which is None on the other ranks.
+
+    All ranks have seen the same digests, so all lack it.
+    """
     known = comm.plans.descriptions
     if len(known) >= MAX_DESCRIPTIONS:
         known.clear()
@@ -148,7 +154,7 @@ def _learn_description(comm: PlanningComm, digest: int, part: Part | None, root:
 
 def _plan_description(comm: PlanningComm, root: int) -> Plan:
     """Return the plan that broadcasts a description's digest, whose details are its buffer."""
-    _checked_root(comm, "scatter", root)
+    _checked_root(comm, "scatter", root)  # raises if it is invalid
     build = plans.in_place(Call("broadcast", 1, DIGEST_BYTES, root=root))
     return plans.make(comm, Signature("scatter", root=root), HEADER, build, np.zeros(1, np.int64))
 

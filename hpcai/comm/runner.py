@@ -85,6 +85,7 @@ class Runner:
         self.links = Links(transport, self.layout, self.executor, self._coded_executor)
 
     def _join_node(self) -> None:
+        """Split off the ranks of this node, and attach their shared memory. Collective."""
         node = self.layout.node_of(self.transport.rank)
         is_alone = len(self.layout.nodes[node]) == 1
         self.node_transport = self.transport.split(None if is_alone else node, self.transport.rank)
@@ -92,6 +93,7 @@ class Runner:
             self.memory = shared_memory.attach(self.node_transport)
 
     def _node_collective(self) -> NodeCollective | None:
+        """Return the function by which a Python executor runs steps on the node, if it has any."""
         if self.memory is not None:
             return partial(on_node.in_memory, self.memory)
         if self.node_transport is not None:
@@ -123,7 +125,8 @@ class Runner:
 
     def agree(self, key: checks.Key, name: str) -> int:
         """Compare the call `name` with the other ranks' calls. Return DONE, MISMATCH or NESTED."""
-        digest = checks.digest((key[0] + ONLY_COMPARED, *key[1:]))
+        validity, *other_fields = key
+        digest = checks.digest((validity + ONLY_COMPARED, *other_fields))
         return self._execute(digest, Call("agree"), NOTHING, "", "", name, Way())
 
     def run(self, key: checks.Key, kind: str, x: Array, op: str, root: int, algorithm: str) -> int:
@@ -186,7 +189,10 @@ class Runner:
     def _execute(
         self, digest: int, call: Call, x: Array, op: str, algorithm: str, name: str, way: Way
     ) -> int:
-        """Run the schedule with this digest, building it first if the executor lacks it."""
+        """Run the schedule with this digest, building it first if the executor lacks it.
+
+        Return a status, as `agree`. name: names the call in errors.
+        """
         executor = self.links.executor_of(way)
         status = executor.run(digest, x, name)
         if status == NOT_HERE:

@@ -80,6 +80,7 @@ def _first_difference(
 
 
 def _digest_of(name: str, value: Any) -> ValueDigest:
+    """Return a value's digest and its text. Raises: UsageError if it cannot be compared."""
     try:
         digest = _hash(_canonical(value).encode(errors="backslashreplace"))
     except (TypeError, RecursionError, UsageError) as error:
@@ -118,6 +119,7 @@ def _is_array(value: Any) -> bool:
 
 
 def _canonical_array(value: Any) -> str:
+    """Return a text with an array's shape, its dtype and the hash of its elements."""
     if foreign.is_torch(value):
         value = foreign.Borrowed(value, writable=False).view
     array = foreign.as_numpy(value)

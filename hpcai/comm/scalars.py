@@ -44,10 +44,11 @@ FLAGS = {
 
 def _maximum(a: Any, b: Any) -> Any:
     """Return the larger number; a NaN wins, as in arrays."""
-    return a if a != a or a >= b else b
+    return a if a != a or a >= b else b  # only a NaN differs from itself
 
 
 def _minimum(a: Any, b: Any) -> Any:
+    """Return the smaller number; a NaN, which differs from itself, wins."""
     return a if a != a or a <= b else b
 
 
@@ -89,7 +90,7 @@ def fold_of(op: str) -> str:
 
 
 def to_slots(x: Any, op: str, size: int) -> Array:
-    """Return the array that a rank contributes. size: the number of ranks."""
+    """Return the array that a rank contributes (see SLOTS). size: the number of ranks."""
     unset, flag = FLAGS[fold_of(op)]
     if op in FLAGS or op == "mean":
         if isinstance(x, float):

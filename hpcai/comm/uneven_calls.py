@@ -34,7 +34,7 @@ class Lengths(NamedTuple):
     Attributes:
         offsets: the rows before the part in that rank's source.
         counts: the rows in the part.
-        totals: the rows in that rank's whole source.
+        totals: the rows in that rank's entire source.
         row_bytes: the size of a row.
         short_bytes: see `hierarchical.short_offer_bytes`.
     """
@@ -133,7 +133,7 @@ class CountsHeader:
 
     It holds a count for each rank, then a row for each rank of the node. A row has the offsets and
     the counts of the parts for the ranks which that rank serves (see algorithms/uneven.py), and the
-    length of the whole source. On one node only the rows are exchanged.
+    length of the entire source. On one node only the rows are exchanged.
 
     Attributes:
         sent: this rank's counts.
@@ -157,6 +157,7 @@ class CountsHeader:
         self._written = self.array
         self._arguments: tuple[Any, ...] = ()
         self.sent: Sequence[int] = ()
+        # On one node each rank serves only itself, so a row is (offset, count, total).
         self.on_node = Lengths(
             offsets=self._rows[:, 0],
             counts=self._rows[:, 1],
@@ -198,6 +199,7 @@ class CountsHeader:
         if len(layout.nodes) == 1:
             self.array[...] = self._written
             return
+        # Only this call's counts are marked as changed: a repeated call copies `_written`.
         self._written[: layout.size] += padded.tag(max(sent), has_changed=False)
         self.array[...] = self._written
         self.array[: layout.size] += padded.CHANGED
@@ -305,6 +307,7 @@ def _concatenate_on_node(
 
 
 def _uneven_signature(comm: PlanningComm, kind: str, source: Array) -> Signature:
+    """Check the source, and return what the ranks compare: all but the length of its first axis."""
     check(comm, kind, checks.type_problem(kind, source))
     if source.ndim == 0:
         message = f"{kind} expected an array with a first axis, got shape (); pass x[None]"

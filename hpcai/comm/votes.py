@@ -38,7 +38,8 @@ def first(comm: Voters, value: T | None) -> T | None:
     if not any_true(comm, value):  # the usual answer, for one short all-reduce
         return None
     candidate = (comm.rank, value) if value else None
-    return comm.allreduce_object(candidate, of_lower_rank)[1]
+    _, first_value = comm.allreduce_object(candidate, of_lower_rank)
+    return first_value
 
 
 def distinct(comm: Voters, value: Key) -> dict[Key, int]:
@@ -51,7 +52,9 @@ def of_lower_rank(a: tuple[int, T] | None, b: tuple[int, T] | None) -> tuple[int
     """Return whichever of two (rank, value) pairs has the lower rank. It is not collective."""
     if a is None or b is None:
         return a or b
-    return a if a[0] < b[0] else b
+    rank_a, _ = a
+    rank_b, _ = b
+    return a if rank_a < rank_b else b
 
 
 def _with_lowest_ranks(a: dict[Key, int], b: dict[Key, int]) -> dict[Key, int]:

@@ -141,7 +141,7 @@ def test_failing_to_start_the_launcher_killer_is_no_error(monkeypatch):
 
 
 @pytest.mark.parametrize("built", [True, False])
-def test_a_deadline_uses_the_kernels_if_built_and_is_cancelled(monkeypatch, built):
+def test_a_deadline_uses_the_kernels_if_built_and_is_canceled(monkeypatch, built):
     did = []
 
     class Deadline:

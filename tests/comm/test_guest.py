@@ -78,7 +78,7 @@ def test_the_host_keeps_its_error_handler(MPI, half):
 def test_values_that_are_no_communicator_are_refused(MPI):
     for value, words in (
         (MPI.COMM_NULL, "got MPI_COMM_NULL"),
-        (123456, "got 123456, which is no communicator"),
+        (123456, "got 123456, which is not a communicator"),
         (1 << 50, "pass ctypes.c_void_p"),
         (ctypes.c_void_p(), "no communicator|MPI_COMM_NULL"),
         ("learner", "write hpcai.init.program='learner'"),

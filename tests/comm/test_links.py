@@ -44,9 +44,9 @@ def on_simulated_nodes(monkeypatch, program, size=2):
 
 
 def test_nothing_is_tried_on_one_machine(monkeypatch):
-    monkeypatch.setattr(links.Links, "_turn_s", None)
+    monkeypatch.setattr(links.Links, "_time_transfer", None)
     for chosen in on_simulated_nodes(monkeypatch, after_a_long_call):
-        assert (chosen.bytes_per_s, chosen.messages, chosen.coding) == (None, links.Way(), None)
+        assert (chosen.bytes_per_s, chosen.message_way, chosen.coding) == (None, links.Way(), None)
 
 
 def test_short_calls_start_no_trial(monkeypatch):
@@ -62,7 +62,8 @@ def test_short_calls_start_no_trial(monkeypatch):
 def test_messages_get_the_faster_pacing(eager, expected, monkeypatch):
     made_up_trials(monkeypatch, eager=eager)
     assert [
-        chosen.messages.pacing for chosen in on_simulated_nodes(monkeypatch, after_a_long_call, 3)
+        chosen.message_way.pacing
+        for chosen in on_simulated_nodes(monkeypatch, after_a_long_call, 3)
     ] == [expected] * 3
 
 
@@ -113,7 +114,7 @@ def test_a_turn_takes_the_median_of_the_ranks_means_without_the_first(monkeypatc
     def program(comm):
         chosen = comm.runner.links
         by_thread[threading.get_ident()] = iter(clocks[comm.rank])
-        return chosen._long_turn_s(links.Way())
+        return chosen._time_long_transfer(links.Way())
 
     by_thread = {}
     monkeypatch.setattr(links, "perf_counter", lambda: next(by_thread[threading.get_ident()]))

@@ -25,7 +25,7 @@ PROGRAM = """
 import sys, numpy as np, hpcai
 from hpcai.comm.background import Background
 from hpcai.comm import links
-links.SPEEDUP = links.LONG_SPEEDUP = float(sys.argv[1])
+links.MIN_SPEEDUP = links.MIN_LONG_SPEED_RATIO = float(sys.argv[1])
 comm = hpcai.init()
 assert not comm.shares_memory and comm.selection().shape.nodes == 2
 carrier = Background()
@@ -38,7 +38,7 @@ for algorithm in ("auto", "ring", "halving_doubling", "hierarchical"):
             assert (x == ((np.arange(n) % 61) * (comm.size * (comm.size + 1) // 2)).astype(name)).all(), (algorithm, name, n)
 x = (np.arange(1 << 22) % 61 * (comm.rank + 1)).astype(np.float32)  # long enough to be sent without a copy
 assert (comm.allreduce(x) == np.arange(1 << 22) % 61 * (comm.size * (comm.size + 1) // 2)).all()
-assert (comm.runner.links.connections is not None) == (links.SPEEDUP == 0)
+assert (comm.runner.links.connections is not None) == (links.MIN_SPEEDUP == 0)
 sys.stdout.write(f"fine {comm.rank}\\n")
 """
 
@@ -113,7 +113,7 @@ def test_every_algorithm_across_a_link(per_host, speedup, tmp_path):
 COUNTING = """
 import pathlib, sys, numpy as np, hpcai
 from hpcai.comm import links
-links.SPEEDUP = links.LONG_SPEEDUP = float(sys.argv[1])
+links.MIN_SPEEDUP = links.MIN_LONG_SPEED_RATIO = float(sys.argv[1])
 comm = hpcai.init()
 x = np.ones(25 << 18, np.float32)
 def sent():

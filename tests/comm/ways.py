@@ -7,15 +7,15 @@ from hpcai.comm.transport import tcp_ring
 
 def made_up_trials(monkeypatch, gbit=10.0, eager=1.0, connections=1.0, coded=1.0):
     """The trials run, and return the time of a link of `gbit`, times a factor for each way: one, or
-    a long and a short turn's.
+    a long and a short transfer's.
 
     Returns the list of the ways that are timed on rank 0.
     """
     timed = []
-    turn_s = links.Links._turn_s
+    time_transfer = links.Links._time_transfer
 
-    def made_up(self, way, rail_bytes, turns):
-        turn_s(self, way, rail_bytes, turns)
+    def made_up(self, way, rail_bytes, repeats):
+        time_transfer(self, way, rail_bytes, repeats)
         if self.transport.rank == 0:
             timed.append(way)
         of_messages = eager if way.pacing == links.EAGER_PACING else 1.0
@@ -23,11 +23,11 @@ def made_up_trials(monkeypatch, gbit=10.0, eager=1.0, connections=1.0, coded=1.0
             way.link, of_messages
         )
         if isinstance(factor, tuple):
-            factor = factor[turns == links.SHORT_TURNS]
+            factor = factor[repeats == links.SHORT_REPEATS]
         return factor * 8e-9 * rail_bytes * self.layout.smallest / gbit
 
     monkeypatch.setattr(links, "_is_one_machine", lambda facts: False)
-    monkeypatch.setattr(links.Links, "_turn_s", made_up)
+    monkeypatch.setattr(links.Links, "_time_transfer", made_up)
     monkeypatch.setattr(tcp_ring, "reach", tcp_ring.Reach())
     # on a busy machine neighbors may take their time
     monkeypatch.setattr(tcp_ring, "HANDSHAKE_S", 60.0)

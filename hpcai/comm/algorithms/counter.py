@@ -78,19 +78,19 @@ def _count_rounds(schedule: Schedule) -> int:
     Each incoming message is assumed to have left when this rank started the send that follows its
     receive.
     """
-    chain = 0
+    chain_length = 0
     chain_when_sent: dict[int, int] = {}
-    unpaired = None
+    unpaired_receive_slot = None
     for step in schedule.steps:
         if isinstance(step, Receive):
-            chain_when_sent[step.slot] = chain
-            unpaired = step.slot
-        elif isinstance(step, Send) and unpaired in chain_when_sent:
-            chain_when_sent[unpaired] = chain
-            unpaired = None
+            chain_when_sent[step.slot] = chain_length
+            unpaired_receive_slot = step.slot
+        elif isinstance(step, Send) and unpaired_receive_slot in chain_when_sent:
+            chain_when_sent[unpaired_receive_slot] = chain_length
+            unpaired_receive_slot = None
         elif isinstance(step, Await) and step.slot in chain_when_sent:
-            chain = max(chain, chain_when_sent.pop(step.slot) + 1)
-    return chain
+            chain_length = max(chain_length, chain_when_sent.pop(step.slot) + 1)
+    return chain_length
 
 
 def bytes_leaving(layout: NodeLayout, node: int, schedule_of: Callable[[int], Schedule]) -> int:
@@ -113,26 +113,28 @@ def longest_chain(schedules: Mapping[int, Schedule]) -> int:
         schedules: by rank, of all ranks that exchange messages with each other, such as a rail.
     Raises: ValueError if they wait for a message that none of them sends.
     """
-    sent: dict[tuple[int, int], list[int]] = defaultdict(list)
+    # For each (sender, receiver), the length of the sender's chain at each of its sends.
+    chains_at_send: dict[tuple[int, int], list[int]] = defaultdict(list)
     chains = dict.fromkeys(schedules, 0)
 
     def replay(rank: int) -> Iterator[tuple[int, int]]:
         """Step through a rank's schedule; yield (source, rank) while a message is not yet sent."""
-        started: dict[int, int] = defaultdict(int)
+        receive_counts: dict[int, int] = defaultdict(int)
+        # For each slot with a receive in flight: its source, and its index among that one's sends.
         awaited: dict[int, tuple[int, int]] = {}
         for step in schedules[rank].steps:
             if isinstance(step, Send):
-                sent[rank, step.peer].append(chains[rank])
+                chains_at_send[rank, step.peer].append(chains[rank])
                 if (rank, step.peer) in blocked:
                     ready.append(blocked.pop((rank, step.peer)))
             elif isinstance(step, Receive):
-                awaited[step.slot] = step.peer, started[step.peer]
-                started[step.peer] += 1
+                awaited[step.slot] = step.peer, receive_counts[step.peer]
+                receive_counts[step.peer] += 1
             elif isinstance(step, Await) and step.slot in awaited:
-                source, number = awaited.pop(step.slot)
-                while len(sent[source, rank]) <= number:
+                source, message_index = awaited.pop(step.slot)
+                while len(chains_at_send[source, rank]) <= message_index:
                     yield source, rank
-                chains[rank] = max(chains[rank], sent[source, rank][number] + 1)
+                chains[rank] = max(chains[rank], chains_at_send[source, rank][message_index] + 1)
 
     blocked: dict[tuple[int, int], Iterator[tuple[int, int]]] = {}
     ready = deque(replay(rank) for rank in schedules)

@@ -36,12 +36,19 @@ def rounds(size: int) -> list[tuple[int, int]]:
 def reduce_scatter(builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span]) -> None:
     """Leave position c with the fold of chunk c. The chunks are adjacent."""
     cut = partial(builder.segments, itemsize=call.fold_itemsize)
-    for kept, sent in rounds(rail.size):
-        divisor = call.divisor if kept == 1 else 1
-        outgoing = _messages(chunks, rail.position + kept, sent, cut)
-        incoming = _messages(chunks, rail.position, sent, cut)
+    for kept_chunks, sent_chunks in rounds(rail.size):
+        divisor = call.divisor if kept_chunks == 1 else 1
+        outgoing = _messages(chunks, rail.position + kept_chunks, sent_chunks, cut)
+        incoming = _messages(chunks, rail.position, sent_chunks, cut)
         arrivals = [Arrival(segment, folds=True, divisor=divisor) for segment in incoming]
-        stream(builder, rail.peer(kept), outgoing, rail.peer(-kept), arrivals, builder.pacing.depth)
+        stream(
+            builder,
+            rail.peer(kept_chunks),
+            outgoing,
+            rail.peer(-kept_chunks),
+            arrivals,
+            builder.pacing.depth,
+        )
 
 
 def allgather(builder: Builder, rail: Rail, call: Call, chunks: Sequence[Span]) -> None:
@@ -61,21 +68,23 @@ def allreduce(
 def broadcast(builder: Builder, rail: Rail, span: Span, root: int) -> None:
     """Copy the span from position `root` to all: scatter down a binary tree, then all-gather."""
     chunks = span.cut(rail.size, 1)
-    first = root
-    held = rail.size
-    while held > 1:
-        kept = ceil_div(held, 2)
-        distance = (rail.position - first) % rail.size
-        for segment in _messages(chunks, first + kept, held - kept, builder.copies):
+    # In each round, the `group_size` positions from `holder` on are this rank's group. The holder
+    # has all their chunks, and sends the farther half to the position at which that half begins.
+    holder = root
+    group_size = rail.size
+    while group_size > 1:
+        kept = ceil_div(group_size, 2)
+        distance = (rail.position - holder) % rail.size
+        for segment in _messages(chunks, holder + kept, group_size - kept, builder.copies):
             if distance == 0:
                 builder.send(rail.peer(kept), segment)
             elif distance == kept:
                 builder.receive(rail.peer(-kept), segment)
         if distance < kept:
-            held = kept
+            group_size = kept
         else:
-            first += kept
-            held -= kept
+            holder += kept
+            group_size -= kept
     _doubling(builder, rail, chunks, itemsize=1, complete=root)
 
 
@@ -83,16 +92,23 @@ def _doubling(
     builder: Builder, rail: Rail, chunks: Sequence[Span], itemsize: int, complete: int | None = None
 ) -> None:
     """Add the all-gather. complete: a position that already has all chunks, and receives none."""
-    cut = partial(builder.copies, itemsize=itemsize)  # the lossless codec needs whole elements
-    for held, sent in reversed(rounds(rail.size)):
-        outgoing = _messages(chunks, rail.position, sent, cut)
-        incoming = _messages(chunks, rail.position + held, sent, cut)
-        if (rail.position - held) % rail.size == complete:
+    cut = partial(builder.copies, itemsize=itemsize)  # the lossless codec cannot split an element
+    for held_chunks, sent_chunks in reversed(rounds(rail.size)):
+        outgoing = _messages(chunks, rail.position, sent_chunks, cut)
+        incoming = _messages(chunks, rail.position + held_chunks, sent_chunks, cut)
+        if (rail.position - held_chunks) % rail.size == complete:
             outgoing = []
         if rail.position == complete:
             incoming = []
         arrivals = [Arrival(segment) for segment in incoming]
-        stream(builder, rail.peer(-held), outgoing, rail.peer(held), arrivals, builder.pacing.depth)
+        stream(
+            builder,
+            rail.peer(-held_chunks),
+            outgoing,
+            rail.peer(held_chunks),
+            arrivals,
+            builder.pacing.depth,
+        )
         # Otherwise later, longer rounds would take bandwidth from messages that others wait for.
         builder.wait_for_all()
 
@@ -100,7 +116,10 @@ def _doubling(
 def _messages(
     chunks: Sequence[Span], first: int, count: int, cut: Callable[[Span], list[Span]]
 ) -> list[Span]:
-    """Return the messages for `count` chunks from `first` on, around the ring."""
+    """Return the messages for `count` chunks from index `first` on, around the ring.
+
+    cut: cuts a span of adjacent chunks into messages.
+    """
     first %= len(chunks)
     last = first + count - 1
     if last < len(chunks):

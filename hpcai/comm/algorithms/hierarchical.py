@@ -107,7 +107,10 @@ class Place:
         owners: int = 0,
         root: int = 0,
     ) -> None:
-        """Add a collective among the node's ranks, if it has several. owners: by default all."""
+        """Add a collective among the node's ranks, if it has several.
+
+        owners: how many of the first local ranks own a chunk; 0 means all.
+        """
         if self.local_size > 1:
             builder.on_node(kind, span, itemsize, owners or self.local_size, root)
 
@@ -124,7 +127,7 @@ class Place:
             is_short = longest <= short_offer_bytes(parts)
             builder.fetch(Fetch(offer, pieces, longest, is_short))
             return
-        for _, offset, buffer, start, nbytes in pieces.tolist():
+        for _local_rank, offset, buffer, start, nbytes in pieces.tolist():
             builder.copy(Span(buffer, start, start + nbytes), offer.at(offset, nbytes))
 
     def reduce_to_rails(self, builder: Builder, span: Span, itemsize: int) -> None:
@@ -144,7 +147,7 @@ class Place:
         return span.elements(part, itemsize)
 
 
-def allreduce(builder: Builder, place: Place, call: Call, along: RailAlgorithm) -> None:
+def allreduce(builder: Builder, place: Place, call: Call, rail_algorithm: RailAlgorithm) -> None:
     """Reduce on the node, all-reduce along the rails, and all-gather on the node.
 
     16-bit floats are rounded once, between the laps.
@@ -156,19 +159,25 @@ def allreduce(builder: Builder, place: Place, call: Call, along: RailAlgorithm) 
     blocks = call.array.cut(block_count, call.itemsize)
     group_size = min(block_count, builder.pacing.block_bytes // block_bytes)
     if group_size > 1:
-        _allreduce_joined(builder, place, call, along, blocks, group_size)
+        _allreduce_joined(builder, place, call, rail_algorithm, blocks, group_size)
         return
     for block in blocks:
         sums = block
         if call.widens:
-            as_f32 = builder.scratch("block", ceil_div(call.length, block_count) * 4)
-            sums = as_f32.at(0, 2 * block.nbytes)
+            longest_block = ceil_div(call.length, block_count)
+            as_f32 = builder.scratch("block", longest_block * call.fold_itemsize)
+            sums = as_f32.at(0, 2 * block.nbytes)  # an f32 for each 16-bit float
             builder.copy(sums, block)
-        _allreduce_block(builder, place, call, along, sums, block)
+        _allreduce_block(builder, place, call, rail_algorithm, sums, block)
 
 
 def _allreduce_block(
-    builder: Builder, place: Place, call: Call, along: RailAlgorithm, sums: Span, block: Span
+    builder: Builder,
+    place: Place,
+    call: Call,
+    rail_algorithm: RailAlgorithm,
+    sums: Span,
+    block: Span,
 ) -> None:
     """Fold `sums`, and leave the result in `block`: the same span, or one of 16-bit floats."""
     nodes = len(place.layout.nodes)
@@ -177,7 +186,7 @@ def _allreduce_block(
     if rail is not None:
         chunks = place.rail_part(sums, call.fold_itemsize).cut(nodes, call.fold_itemsize)
         results = place.rail_part(block, call.itemsize).cut(nodes, call.itemsize)
-        along.allreduce(builder, rail, call, chunks, results)
+        rail_algorithm.allreduce(builder, rail, call, chunks, results)
     place.spread(builder, block, call.itemsize)
 
 
@@ -185,7 +194,7 @@ def _allreduce_joined(
     builder: Builder,
     place: Place,
     call: Call,
-    along: RailAlgorithm,
+    rail_algorithm: RailAlgorithm,
     blocks: Sequence[Span],
     group_size: int,
 ) -> None:
@@ -201,6 +210,7 @@ def _allreduce_joined(
     slot_length = round_up(longest_chunk, SLOT_MULTIPLE)
 
     def pack(group: Sequence[Span], table: Span, itemsize: int, unpacks: bool) -> None:
+        """Copy the blocks' chunks to their slots in the table, or back if `unpacks`."""
         for rail, row in enumerate(table.cut(place.rails, itemsize)):
             for number, block in enumerate(group):
                 part = block.cut(place.rails, call.itemsize)[rail]
@@ -215,11 +225,11 @@ def _allreduce_joined(
         sums = builder.scratch("block", length * call.fold_itemsize)
         results = builder.scratch("results", length * call.itemsize) if call.widens else sums
         pack(group, sums, call.fold_itemsize, unpacks=False)
-        _allreduce_block(builder, place, call, along, sums, results)
+        _allreduce_block(builder, place, call, rail_algorithm, sums, results)
         pack(group, results, call.itemsize, unpacks=True)
 
 
-def broadcast(builder: Builder, place: Place, call: Call, along: RailAlgorithm) -> None:
+def broadcast(builder: Builder, place: Place, call: Call, rail_algorithm: RailAlgorithm) -> None:
     """Broadcast on the root's node, then along the rails, and spread on the other nodes.
 
     It runs in blocks, so that the timeout of ranks on no rail need not cover the whole transfer.
@@ -228,28 +238,31 @@ def broadcast(builder: Builder, place: Place, call: Call, along: RailAlgorithm) 
     rail = place.rail
     block_bytes = BYTES_PER_PEER * len(place.layout.nodes) * place.rails
     block_bytes = max(block_bytes, builder.pacing.block_bytes)
-    blocks = ceil_div(call.array.nbytes, block_bytes) if place.layout.largest > 1 else 1
-    for block in call.array.cut(blocks, 1):
+    block_count = ceil_div(call.array.nbytes, block_bytes) if place.layout.largest > 1 else 1
+    for block in call.array.cut(block_count, 1):
         if place.node == root_node:
             place.on_node(builder, "broadcast", block, root=local_root)
         if rail is not None:
-            along.broadcast(builder, rail, place.rail_part(block, 1), root_node)
+            rail_algorithm.broadcast(builder, rail, place.rail_part(block, 1), root_node)
         if place.node != root_node:
             place.spread(builder, block, 1)
 
 
-def reduce_scatter(builder: Builder, place: Place, call: Call, along: RailAlgorithm) -> None:
+def reduce_scatter(
+    builder: Builder, place: Place, call: Call, rail_algorithm: RailAlgorithm
+) -> None:
     """Sort the chunks by rail, reduce on the node and along the rails, and hand out the chunks."""
     rail = place.rail
+    # With one rank on every node and no widening, the array needs no table.
     if rail is not None and place.layout.largest == 1 and not call.widens:
-        along.reduce_scatter(builder, rail, call, call.array.cut(rail.size, call.itemsize))
+        rail_algorithm.reduce_scatter(builder, rail, call, call.array.cut(rail.size, call.itemsize))
         return
     for table in _tables(builder, place, call):
         for node, ranks in enumerate(place.layout.nodes):
             builder.pack_ranks(ranks, table.pieces, table.slots(node))
         place.reduce_to_rails(builder, table.span, call.fold_itemsize)
         if rail is not None:
-            along.reduce_scatter(builder, rail, call, table.row())
+            rail_algorithm.reduce_scatter(builder, rail, call, table.row())
         if rail is not None and place.local_size == place.rails:
             slot = table.row()[place.node]
         else:
@@ -262,11 +275,11 @@ def reduce_scatter(builder: Builder, place: Place, call: Call, along: RailAlgori
         builder.copy(piece, slot.at(0, piece.nbytes // call.itemsize * call.fold_itemsize))
 
 
-def allgather(builder: Builder, place: Place, call: Call, along: RailAlgorithm) -> None:
+def allgather(builder: Builder, place: Place, call: Call, rail_algorithm: RailAlgorithm) -> None:
     """Hand the node's chunks to the rails, all-gather along them and on the node, sort by rank."""
     rail = place.rail
     if rail is not None and place.layout.largest == 1:
-        along.allgather(builder, rail, call, call.array.cut(rail.size, call.itemsize))
+        rail_algorithm.allgather(builder, rail, call, call.array.cut(rail.size, call.itemsize))
         return
     for table in _tables(builder, place, call):
         piece = table.own_piece()
@@ -279,7 +292,7 @@ def allgather(builder: Builder, place: Place, call: Call, along: RailAlgorithm) 
             if rail is not None:
                 builder.copy(table.row()[place.node], place.rail_part(table.of_node, call.itemsize))
         if rail is not None:
-            along.allgather(builder, rail, call, table.row())
+            rail_algorithm.allgather(builder, rail, call, table.row())
         place.spread(builder, table.span, call.itemsize)
         for node, ranks in enumerate(place.layout.nodes):
             slots = table.slots(node)

@@ -24,7 +24,7 @@ TRIAL_EVERY = 8192
 """The number of calls between trials, which are repeated since the load of links changes."""
 
 SECOND_TRIALS = (256, 2048)
-"""Calls before which a declined codec is tried again: startup may have skewed the first trial."""
+"""The call counts at which a declined codec is tried again: startup may skew the first trial."""
 
 CHOSEN_BELOW = 0.95
 """The codec is chosen if the trial takes less than this fraction of the time without it."""
@@ -78,7 +78,7 @@ class CodingChoice:
         self._overhead = MIN_OVERHEAD
         self._phase = "trying"
         self._calls_left = 1
-        self._counted = self._counts()
+        self._counts_at_phase_start = self._counts()
 
     @property
     def is_due(self) -> bool:
@@ -98,9 +98,10 @@ class CodingChoice:
             before = self._counts()
             trial = run_trial()
             trial_counts = self._counts() - before
-            self._counted += trial_counts
-            plain, coded, _ = transport.allreduce_object(trial_counts, np.add).tolist()
-            self._apply_trial(trial, coded / plain)
+            # so that the trial does not count toward the phase
+            self._counts_at_phase_start += trial_counts
+            plain_bytes, coded_bytes, _ = transport.allreduce_object(trial_counts, np.add).tolist()
+            self._apply_trial(trial, coded_bytes / plain_bytes)
 
     def codes(self, nbytes: int) -> bool:
         """Return whether to code the next call, whose array has `nbytes` bytes."""
@@ -117,6 +118,7 @@ class CodingChoice:
         return self.chosen and nbytes >= self.min_bytes and not is_off
 
     def _apply_trial(self, trial: Trial, sent_fraction: float) -> None:
+        """Decide whether to code, and from which size. sent_fraction: coded over plain bytes."""
         self.trial = trial.coded_s / trial.plain_s
         self.chosen = self.trial < CHOSEN_BELOW
         self._overhead = max(MIN_OVERHEAD, self.trial - sent_fraction)
@@ -126,19 +128,21 @@ class CodingChoice:
             self.min_bytes = max(self.shortest_bytes, break_even_bytes)
 
     def _counts(self) -> Array:
+        """Return the coder's totals of plain, coded and hidden bytes."""
         return np.array([self.coder.plain_bytes, self.coder.coded_bytes, self.coder.hidden_bytes])
 
     def _next_phase(self, transport: Transport) -> tuple[str, int]:
         """Return the next phase and its number of calls, from all ranks' bytes in the last one."""
         if self._phase == "paused":
             return "trying", 1
-        phase_counts = self._counts() - self._counted
-        plain, coded, hidden = transport.allreduce_object(phase_counts, np.add).tolist()
-        self._counted = self._counts()
-        gain = 1 - coded / plain - self._overhead
+        phase_counts = self._counts() - self._counts_at_phase_start
+        totals = transport.allreduce_object(phase_counts, np.add)
+        plain_bytes, coded_bytes, hidden_bytes = totals.tolist()
+        self._counts_at_phase_start = self._counts()
+        gain = 1 - coded_bytes / plain_bytes - self._overhead
         if self._phase == "trying":  # one call does not show how much is hidden
             return ("coding", CODED_CALLS) if gain > 0 else ("paused", SHORT_PAUSE)
-        pays_off = gain * (plain - hidden) > HIDDEN_COST * hidden
+        pays_off = gain * (plain_bytes - hidden_bytes) > HIDDEN_COST * hidden_bytes
         return ("coding", CODED_CALLS) if pays_off else ("paused", LONG_PAUSE)
 
     def __str__(self) -> str:

@@ -26,7 +26,7 @@ def replace_steps(schedule: Schedule, node: Rail, builder: Builder) -> Schedule:
         node: the ranks of this node.
         builder: an empty one.
     """
-    builder.scratch("of the schedule", schedule.scratch_bytes)
+    builder.scratch("of the schedule", schedule.scratch_bytes)  # new scratch memory goes after it
     steps: list[Step] = []
     for step in schedule.steps:
         if isinstance(step, OnNode):
@@ -48,9 +48,9 @@ def _add(builder: Builder, node: Rail, step: OnNode, widens: bool, divisor: int)
     """Add the messages of a step, in rounds that each move one segment of every owner's chunk."""
     chunks = step.span.cut(step.owners, step.itemsize)
     longest = max(chunk.nbytes for chunk in chunks)
-    count = ceil_div(longest, builder.pacing.segment_bytes)
+    round_count = ceil_div(longest, builder.pacing.segment_bytes)
     nothing = [step.span.at(0, 0)] * node.size
-    segments_by_owner = [chunk.cut(count, step.itemsize) for chunk in chunks]
+    segments_by_owner = [chunk.cut(round_count, step.itemsize) for chunk in chunks]
     for owned in zip(*segments_by_owner, strict=True):
         segments = [*owned, *nothing[step.owners :]]
         local = segments[node.position]
@@ -58,7 +58,8 @@ def _add(builder: Builder, node: Rail, step: OnNode, widens: bool, divisor: int)
             _broadcast(builder, node, segments, nothing, step.root)
             continue
         if step.kind != "allgather":
-            row_bytes = longest // count + step.itemsize
+            # Each rank receives all ranks' segments of its own chunk.
+            row_bytes = longest // round_count + step.itemsize  # segments differ by one element
             rows = [builder.scratch(("row", rank), row_bytes) for rank in range(node.size)]
             arrived = _replace([row.at(0, local.nbytes) for row in rows], node.position, local)
             _exchange(builder, node, segments, arrived)
@@ -103,8 +104,8 @@ def _fold(
     """Fold the operands in their order. `out` is one of them, and the first may be overwritten."""
     total = builder.scratch("total", 2 * out.nbytes) if widens else operands[0]
     builder.copy(total, operands[0])
-    for count, operand in enumerate(operands[1:], 2):
+    for folded_count, operand in enumerate(operands[1:], 2):
         wide = builder.scratch("operand", 2 * out.nbytes) if widens else operand
         builder.copy(wide, operand)
-        builder.fold(total, total, wide, divisor if count == len(operands) else 1)
+        builder.fold(total, total, wide, divisor if folded_count == len(operands) else 1)
     builder.copy(out, total)

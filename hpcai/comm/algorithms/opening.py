@@ -64,11 +64,11 @@ def rounds(nodes: int, node: int) -> list[Round]:
     Round(node=0, sent=range(1, 2), received=range(0, 0))
     Round(node=0, sent=range(0, 0), received=range(0, 3))
     """
-    power = 1 << (nodes.bit_length() - 1)
-    pairs = nodes - power
+    actor_count = 1 << (nodes.bit_length() - 1)  # the largest power of two up to `nodes`
+    pair_count = nodes - actor_count
     nothing = range(0)
     everything = range(nodes)
-    is_paired = node < 2 * pairs
+    is_paired = node < 2 * pair_count
     if is_paired and node % 2:
         # The other node of the pair acts for this one.
         return [
@@ -76,17 +76,18 @@ def rounds(nodes: int, node: int) -> list[Round]:
             Round(node - 1, sent=nothing, received=everything),
         ]
 
-    # The `power` nodes that take part in the recursive doubling are its *actors*.
+    # The `actor_count` nodes that take part in the recursive doubling are its *actors*.
     def node_of(actor: int) -> int:
-        return actor + min(actor, pairs)
+        return actor + min(actor, pair_count)
 
     def group(actor: int, width: int) -> range:
+        """Return the nodes of the aligned group of `width` actors that includes this actor."""
         first = actor - actor % width
         return range(node_of(first), node_of(first + width))
 
-    actor = node // 2 if is_paired else node - pairs
+    actor = node // 2 if is_paired else node - pair_count
     doubling = []
-    for bit in range(power.bit_length() - 1):
+    for bit in range(actor_count.bit_length() - 1):
         width = 1 << bit
         partner = actor ^ width
         doubling.append(Round(node_of(partner), group(actor, width), group(partner, width)))

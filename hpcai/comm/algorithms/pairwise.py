@@ -25,22 +25,33 @@ from hpcai.comm.algorithms.schedule import (
     Span,
 )
 
+BLOCK_COPIES = 4
+"""How many copies of a block lie in scratch memory at most.
+
+They are the table, the outgoing messages, and the incoming ones or the sent and received bundles.
+"""
+
 
 def alltoall(builder: Builder, place: Place, call: Call, bundled: bool) -> None:
-    """Add the all-to-all. bundled: take logarithmic rounds, which needs nodes of equal size."""
+    """Add the steps of an all-to-all, whose array has a row for each rank.
+
+    bundled: use Bruck's log2 N rounds, which needs nodes of equal size.
+    """
     size = place.layout.size
-    if place.layout.largest == 1 and not bundled:
+    has_one_rank_per_node = place.layout.largest == 1
+    if has_one_rank_per_node and not bundled:
         if call.array.nbytes <= builder.pacing.block_bytes:
             _send_from_copy(builder, Rail(range(size), place.rank), call.array)
         else:
             _swap_in_place(builder, place.rank, call.array.cut(size, 1))
         return
+    # Exchange the same piece of every row at a time, so that scratch memory stays bounded.
     row_bytes = call.array.nbytes // size
-    block_bytes = builder.pacing.block_bytes or BLOCK_BYTES
-    # a block lies in scratch memory three times
-    width = min(row_bytes, max(1, block_bytes // 4 // size))
-    for start in range(0, row_bytes, width):
-        rows = ChunkPieces(call.array, 1, size, range(size), start, min(width, row_bytes - start))
+    scratch_limit = builder.pacing.block_bytes or BLOCK_BYTES
+    piece_bytes = min(row_bytes, max(1, scratch_limit // BLOCK_COPIES // size))
+    for offset in range(0, row_bytes, piece_bytes):
+        length = min(piece_bytes, row_bytes - offset)
+        rows = ChunkPieces(call.array, 1, size, range(size), offset, length)
         _by_node(builder, place, rows, bundled)
 
 
@@ -68,45 +79,47 @@ def _swap_in_place(builder: Builder, rank: int, rows: Sequence[Span]) -> None:
 
     A segment arrives in scratch memory, while its place is being sent.
     """
-    longest = min(rows[0].nbytes, builder.pacing.segment_bytes)
-    window = min(MAX_IN_FLIGHT // 2, builder.pacing.depth * builder.pacing.segment_bytes // longest)
+    buffer_bytes = min(rows[0].nbytes, builder.pacing.segment_bytes)
+    bytes_in_flight = builder.pacing.depth * builder.pacing.segment_bytes
+    # The number of swaps in flight, each of which takes two slots: a send and a receive.
+    window = min(MAX_IN_FLIGHT // 2, bytes_in_flight // buffer_bytes)
     swaps: list[tuple[int, Span]] = []
     for step in range(len(rows)):
         peer = (step - rank) % len(rows)
         if peer != rank:
             swaps += [(peer, segment) for segment in builder.segments(rows[peer])]
 
-    def receive_buffer(turn: int) -> Span:
-        _, segment = swaps[turn]
-        return builder.scratch(("segment", turn % window), longest).at(0, segment.nbytes)
+    def receive_buffer(index: int) -> Span:
+        _, segment = swaps[index]
+        return builder.scratch(("segment", index % window), buffer_bytes).at(0, segment.nbytes)
 
-    for ahead in range(len(swaps) + window - 1):
-        if ahead < len(swaps):
-            peer, segment = swaps[ahead]
-            builder.receive(peer, receive_buffer(ahead))
+    for start_index in range(len(swaps) + window - 1):
+        if start_index < len(swaps):
+            peer, segment = swaps[start_index]
+            builder.receive(peer, receive_buffer(start_index))
             builder.send(peer, segment)
-        due = ahead - window + 1
-        if due >= 0:
-            _, segment = swaps[due]
-            builder.copy(segment, receive_buffer(due))
+        finish_index = start_index - window + 1
+        if finish_index >= 0:
+            _, segment = swaps[finish_index]
+            builder.copy(segment, receive_buffer(finish_index))
 
 
 def _by_node(builder: Builder, place: Place, rows: ChunkPieces, bundled: bool) -> None:
     """Add the all-to-all of a piece of each row, with one message from each node to a rank."""
     nodes = place.layout.nodes
-    width = rows.length
+    piece_bytes = rows.length
     messages, outgoing = _collect(builder, place, rows)
     if bundled:
         rail = Rail([ranks[place.local_rank] for ranks in nodes], place.node)
         incoming = _bundled(builder, rail, messages)
     else:
-        inbox = builder.scratch("incoming", place.layout.size * width)
+        inbox = builder.scratch("incoming", place.layout.size * piece_bytes)
         bounds = itertools.pairwise([0, *itertools.accumulate(map(len, nodes))])
-        incoming = [inbox.elements(slice(start, stop), width) for start, stop in bounds]
+        incoming = [inbox.elements(slice(start, stop), piece_bytes) for start, stop in bounds]
         _direct(builder, place, outgoing, incoming)
         incoming[place.node] = outgoing[place.rank]
     for ranks, message in zip(nodes, incoming, strict=True):
-        builder.pack_ranks(ranks, rows, Slots(message, 1, width, width), unpacks=True)
+        builder.pack_ranks(ranks, rows, Slots(message, 1, piece_bytes, piece_bytes), unpacks=True)
 
 
 def _collect(builder: Builder, place: Place, rows: ChunkPieces) -> tuple[Span, dict[int, Span]]:
@@ -119,23 +132,25 @@ def _collect(builder: Builder, place: Place, rows: ChunkPieces) -> tuple[Span, d
         rank.
     """
     size = place.local_size
-    width = rows.length
+    piece_bytes = rows.length
     nodes = [*place.layout.nodes[place.node :], *place.layout.nodes[: place.node]]
     groups = [
         ranks[start : start + size] for ranks in nodes for start in range(0, len(ranks), size)
     ]
-    table = builder.scratch("table", size * len(groups) * width)
+    table = builder.scratch("table", size * len(groups) * piece_bytes)
     for column, group in enumerate(groups):
-        from_column = table._replace(start=table.start + column * width)
-        builder.pack_ranks(group, rows, Slots(from_column, 1, width, pitch=len(groups) * width))
+        from_column = table._replace(start=table.start + column * piece_bytes)
+        builder.pack_ranks(
+            group, rows, Slots(from_column, 1, piece_bytes, pitch=len(groups) * piece_bytes)
+        )
     place.on_node(builder, "alltoall", table)
     messages = builder.scratch("outgoing", table.nbytes)
     outgoing = {}
     columns = messages.cut(len(groups), 1)
     for column, (group, message) in enumerate(zip(groups, columns, strict=True)):
         if place.local_rank < len(group):
-            pieces = ChunkPieces(table, 1, size, range(size), column * width, width)
-            builder.pack(pieces, Slots(message, 1, width, width))
+            pieces = ChunkPieces(table, 1, size, range(size), column * piece_bytes, piece_bytes)
+            builder.pack(pieces, Slots(message, 1, piece_bytes, piece_bytes))
             outgoing[group[place.local_rank]] = message
     return messages, outgoing
 
@@ -143,7 +158,12 @@ def _collect(builder: Builder, place: Place, rows: ChunkPieces) -> tuple[Span, d
 def _direct(
     builder: Builder, place: Place, outgoing: dict[int, Span], incoming: Sequence[Span]
 ) -> None:
-    """At step s, send to the node s places to the right, and receive from s places to the left."""
+    """At step s, send to the node s places to the right, and receive from s places to the left.
+
+    Args:
+        outgoing: the message for each rank that this rank serves.
+        incoming: where the message from each node is received.
+    """
     nodes = place.layout.nodes
     for step in range(1, len(nodes)):
         left = (place.node - step) % len(nodes)
@@ -155,25 +175,27 @@ def _direct(
 
 
 def _bundled(builder: Builder, rail: Rail, by_distance: Span) -> list[Span]:
-    """Move each message by the powers of two of its distance.
+    """Add Bruck's rounds: in round k, messages whose distance has bit k move 2**k places right.
 
-    Returns: where the message from each position lies.
+    Args:
+        by_distance: a message for each position of the rail, from this rank's on, around the ring.
+    Returns: where the message from each position lies afterwards.
     """
-    width = by_distance.nbytes // rail.size
+    piece_bytes = by_distance.nbytes // rail.size
     for bit in range((rail.size - 1).bit_length()):
         hop = 1 << bit
         periods, rest = divmod(rail.size, 2 * hop)
         count = periods * hop + max(0, rest - hop)  # of the distances that have this bit
-        from_hop = by_distance._replace(start=by_distance.start + hop * width)
-        moving = Slots(from_hop, width, cell_length=hop, pitch=2 * hop)
-        sent = builder.scratch("sent", by_distance.nbytes).at(0, count * width)
+        from_hop = by_distance._replace(start=by_distance.start + hop * piece_bytes)
+        moving = Slots(from_hop, piece_bytes, cell_length=hop, pitch=2 * hop)
+        sent = builder.scratch("sent", by_distance.nbytes).at(0, count * piece_bytes)
         received = builder.scratch("received", by_distance.nbytes).at(0, sent.nbytes)
-        builder.pack(ChunkPieces(sent, width, 1, range(1), 0, count), moving, unpacks=True)
+        builder.pack(ChunkPieces(sent, piece_bytes, 1, range(1), 0, count), moving, unpacks=True)
         arrivals = [Arrival(segment) for segment in builder.segments(received)]
         outgoing = builder.segments(sent)
         stream(builder, rail.peer(hop), outgoing, rail.peer(-hop), arrivals, builder.pacing.depth)
-        builder.pack(ChunkPieces(received, width, 1, range(1), 0, count), moving)
+        builder.pack(ChunkPieces(received, piece_bytes, 1, range(1), 0, count), moving)
     return [
-        by_distance.at((rail.position - position) % rail.size * width, width)
+        by_distance.at((rail.position - position) % rail.size * piece_bytes, piece_bytes)
         for position in range(rail.size)
     ]

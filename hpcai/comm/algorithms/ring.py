@@ -48,21 +48,21 @@ def stream(
     depend on the arrivals up to i - window.
     """
     longest = max((arrival.target.nbytes for arrival in arrivals if arrival.folds), default=0)
-    buffers = [builder.scratch(("segment", turn), longest) for turn in range(window)]
+    buffers = [builder.scratch(("segment", index), longest) for index in range(window)]
 
     def receive_buffer(i: int) -> Span:
         target = arrivals[i].target
         return buffers[i % window].at(0, target.nbytes) if arrivals[i].folds else target
 
-    for ahead in range(max(len(outgoing), len(arrivals)) + window - 1):
-        if ahead < len(arrivals):
-            builder.receive(source, receive_buffer(ahead))
-        if ahead < len(outgoing):
-            builder.send(to, outgoing[ahead])
-        due = ahead - window + 1
-        if 0 <= due < len(arrivals) and arrivals[due].folds:
-            target, _, divisor, result = arrivals[due]
-            builder.fold(target, target, receive_buffer(due), divisor)
+    for start_index in range(max(len(outgoing), len(arrivals)) + window - 1):
+        if start_index < len(arrivals):
+            builder.receive(source, receive_buffer(start_index))
+        if start_index < len(outgoing):
+            builder.send(to, outgoing[start_index])
+        finish_index = start_index - window + 1
+        if 0 <= finish_index < len(arrivals) and arrivals[finish_index].folds:
+            target, _, divisor, result = arrivals[finish_index]
+            builder.fold(target, target, receive_buffer(finish_index), divisor)
             builder.copy(result or target, target)
 
 
@@ -102,11 +102,12 @@ def _laps(
     longest = max(chunk.nbytes for chunk in folded or copied or ())
     is_only_stored = folded is None and rail.size == 2
     segment_bytes = builder.pacing.longest_copy if is_only_stored else builder.pacing.segment_bytes
-    count = max(1, ceil_div(longest, segment_bytes))
+    segments_per_chunk = max(1, ceil_div(longest, segment_bytes))
 
     def segments(chunks: Sequence[Span], behind: int) -> list[Span]:
+        """Return the segments of the chunk that is `behind` places left of this rank's."""
         itemsize = call.fold_itemsize if chunks is folded else call.itemsize
-        return chunks[(rail.position - behind) % rail.size].cut(count, itemsize)
+        return chunks[(rail.position - behind) % rail.size].cut(segments_per_chunk, itemsize)
 
     outgoing: list[Span] = []
     arrivals: list[Arrival] = []
@@ -121,7 +122,7 @@ def _laps(
         for step in range(1, rail.size):
             outgoing += segments(copied, step - 1)
             arrivals += map(Arrival, segments(copied, step))
-    window = min(count, builder.pacing.depth)
+    window = min(segments_per_chunk, builder.pacing.depth)
     stream(builder, rail.peer(1), outgoing, rail.peer(-1), arrivals, window)
 
 
@@ -130,8 +131,9 @@ def broadcast(builder: Builder, rail: Rail, span: Span, root: int) -> None:
     distance = (rail.position - root) % rail.size
     segments = builder.segments(span) if rail.size > 2 else builder.copies(span)
     depth = builder.pacing.depth
-    for ahead in range(len(segments) + depth - 1):
-        if distance > 0 and ahead < len(segments):
-            builder.receive(rail.peer(-1), segments[ahead])
-        if distance < rail.size - 1 and ahead >= depth - 1:
-            builder.send(rail.peer(1), segments[ahead - depth + 1])
+    # A rank receives segment `step` while it forwards the one from depth - 1 steps earlier.
+    for step in range(len(segments) + depth - 1):
+        if distance > 0 and step < len(segments):
+            builder.receive(rail.peer(-1), segments[step])
+        if distance < rail.size - 1 and step >= depth - 1:
+            builder.send(rail.peer(1), segments[step - depth + 1])

@@ -134,6 +134,7 @@ def gather(builder: Builder, layout: NodeLayout, rank: int, part_bytes: int, roo
 
 
 def _gather_on_root(builder: Builder, place: Place, table: NodeTable) -> None:
+    """Add the root's steps: fetch its own node's parts, and receive those of the other nodes."""
     layout = place.layout
     part = Span(SOURCE, 0, table.part_bytes)
     array = Span(ARRAY, 0, layout.size * part.nbytes)
@@ -172,6 +173,7 @@ def _gather_on_other_node(builder: Builder, place: Place, table: NodeTable, root
 def _receive_from_children(
     builder: Builder, table: NodeTable, route: LeaderRoute, held: Span
 ) -> None:
+    """Receive each subtree's parts into `held`, which has the parts of all of `route.nodes`."""
     for nodes in route.children:
         for window in _windows(table.within(held, route.nodes.start, nodes)):
             builder.receive(table.layout.nodes[nodes.start][0], window)
@@ -222,6 +224,7 @@ def _scatter_on_other_node(builder: Builder, place: Place, table: NodeTable, roo
 
 
 def _send_to_children(builder: Builder, table: NodeTable, route: LeaderRoute, held: Span) -> None:
+    """Send each subtree its parts from `held`, which has the parts of all of `route.nodes`."""
     for nodes in reversed(route.children):
         for window in _windows(table.within(held, route.nodes.start, nodes)):
             builder.send(table.layout.nodes[nodes.start][0], window)
@@ -245,6 +248,7 @@ class _Overlaps(NamedTuple):
 
 
 def _overlaps(window: Span, ranks: int, part_bytes: int) -> _Overlaps:
+    """Return how a window overlaps each of `ranks` adjacent parts, which begin at offset 0."""
     bounds = np.arange(ranks + 1) * part_bytes
     clipped = bounds.clip(window.start, window.stop)
     in_part = (clipped[:-1] - bounds[:-1]).clip(0, part_bytes)
@@ -252,6 +256,7 @@ def _overlaps(window: Span, ranks: int, part_bytes: int) -> _Overlaps:
 
 
 def _windows(span: Span) -> list[Span]:
+    """Cut a span into messages of at most WINDOW_BYTES."""
     return span.cut(ceil_div(span.nbytes, WINDOW_BYTES), 1)
 
 
@@ -265,22 +270,24 @@ def reduce(builder: Builder, layout: NodeLayout, rank: int, call: Call) -> None:
     if len(layout.nodes) > 1:
         rails = max(1, min(rails, call.array.nbytes // RAIL_BYTES))
     place = Place(layout, rank, rails)
-    blocks = max(1, ceil_div(call.array.nbytes, BYTES_PER_PEER * rails))
+    block_count = max(1, ceil_div(call.array.nbytes, BYTES_PER_PEER * rails))
     with opening.compared(builder, place):
-        for number, block in enumerate(call.array.cut(blocks, call.itemsize)):
-            _reduce_block(builder, place, call, block, turn=number % 2)
+        for number, block in enumerate(call.array.cut(block_count, call.itemsize)):
+            _reduce_block(builder, place, call, block, buffer_index=number % 2)
 
 
-def _reduce_block(builder: Builder, place: Place, call: Call, block: Span, turn: int) -> None:
+def _reduce_block(
+    builder: Builder, place: Place, call: Call, block: Span, buffer_index: int
+) -> None:
     """Reduce a block of the array.
 
-    turn: which of two scratch spans takes the sums, while the other is being sent.
+    buffer_index: which of two scratch spans takes the sums, while the other is being sent.
     """
     root_node, local_root = place.layout.locate(call.root)
     rail = place.rail
     part = block.at(0, 0) if rail is None else place.rail_part(block, call.itemsize)
     is_root = place.rank == call.root
-    sums = part if is_root else builder.scratch(("sums", turn), part.nbytes)
+    sums = part if is_root else builder.scratch(("sums", buffer_index), part.nbytes)
     source = block._replace(buffer=SOURCE)
     if len(place.layout.nodes) == 1:
         builder.on_node("reduce_scatter", source, call.itemsize, place.rails, 0, sums, call.divisor)
@@ -326,7 +333,12 @@ def _fold_up_tree(
     local: Span,
     sums: Span,
 ) -> None:
-    """Fold the children's values and this node's into `sums`, and send those to the parent."""
+    """Fold the children's values and this node's into `sums`, and send those to the parent.
+
+    Args:
+        ranks: the rail, whose ranks form a binary tree with the rank on `root_node` at the top.
+        local: this node's values. A leaf sends them as they are.
+    """
     position = (node - root_node) % len(ranks)
     children = [
         ranks[(root_node + child) % len(ranks)]
@@ -339,10 +351,10 @@ def _fold_up_tree(
         for segment in builder.segments(inbox, call.itemsize):
             builder.receive(child, segment)
     operands = [builder.segments(span, call.itemsize) for span in (local, *inboxes)]
-    for folded, *arrived in zip(*operands, strict=True):
+    for partial_sum, *arrived in zip(*operands, strict=True):
         for segment in arrived:
             is_last = position == 0 and segment is arrived[-1]
-            builder.fold(arrived[0], folded, segment, call.divisor if is_last else 1)
-            folded = arrived[0]
+            builder.fold(arrived[0], partial_sum, segment, call.divisor if is_last else 1)
+            partial_sum = arrived[0]
         if position:
-            builder.send(parent, folded)
+            builder.send(parent, partial_sum)

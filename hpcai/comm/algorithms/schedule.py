@@ -231,7 +231,8 @@ def piece_table(rank: Any, offset: Any, buffer: Any, start: Any, nbytes: Any) ->
     for index, column in enumerate(columns):
         table[..., index] = column
     table = table.reshape(-1, len(columns))
-    return table[table[:, -1] > 0]
+    has_bytes = table[:, -1] > 0  # the last column is `nbytes`
+    return table[has_bytes]
 
 
 NO_PIECES = np.empty((0, len(PIECE_FIELDS)), np.int64)
@@ -258,7 +259,7 @@ class Fetch(NamedTuple):
     @property
     def nbytes(self) -> int:
         """The bytes that it writes."""
-        return int(self.pieces[:, -1].sum())
+        return int(self.pieces[:, -1].sum())  # the last column is `nbytes`
 
 
 class Compare(NamedTuple):
@@ -484,6 +485,7 @@ class Builder:
         return span.cut(ceil_div(span.nbytes, self.pacing.longest_copy), itemsize)
 
     def _start(self, action: type[Send] | type[Receive], peer: int, span: Span) -> None:
+        """Add a send or a receive in a free slot; if there is none, wait for the oldest message."""
         if not self._free_slots:
             self._wait(self._in_flight[0])
         message = action(self._free_slots.pop(), peer, span)
@@ -491,11 +493,13 @@ class Builder:
         self._steps.append(message)
 
     def _before_reading(self, span: Span) -> None:
+        """Wait for the receives in flight that write into the span."""
         for message in list(self._in_flight):
             if type(message) is Receive and span.overlaps(message.span):
                 self._wait(message)
 
     def _before_writing(self, span: Span) -> None:
+        """Wait for the messages in flight that read or write the span."""
         for message in list(self._in_flight):
             if span.overlaps(message.span):
                 self._wait(message)

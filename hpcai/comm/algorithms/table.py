@@ -64,12 +64,15 @@ class Algorithm(NamedTuple):
     source: str = ""
 
 
-def _in_two_levels(builder: Builder, place: Place, call: Call, along: RailAlgorithm) -> None:
+def _in_two_levels(
+    builder: Builder, place: Place, call: Call, rail_algorithm: RailAlgorithm
+) -> None:
+    """Add the call's steps: shared memory on each node, and `rail_algorithm` between the nodes."""
     if call.kind == "alltoall":
         is_even = place.layout.smallest == place.layout.largest
-        pairwise.alltoall(builder, place, call, bundled=along is halving and is_even)
+        pairwise.alltoall(builder, place, call, bundled=rail_algorithm is halving and is_even)
     else:
-        getattr(hierarchical, call.kind)(builder, place, call, along)
+        getattr(hierarchical, call.kind)(builder, place, call, rail_algorithm)
 
 
 def rails(layout: NodeLayout, call: Call, algorithm: str) -> int:

@@ -3,7 +3,7 @@
 They read SOURCE, and write their result to ARRAY.
 
 In an all-gather the nodes' first ranks collect their nodes' parts, exchange them, and broadcast the
-whole. In an all-to-all a rank *serves* the ranks with its local rank on every node, as in
+result. In an all-to-all a rank *serves* the ranks with its local rank on every node, as in
 pairwise.py: it collects what its node sends to each of them. So a rank gets at most one message
 from each node. Empty parts are never sent. Ranks on one node need none of this.
 """
@@ -75,20 +75,20 @@ def _allgather_by_leaders(
     """Add an all-gather of uneven parts in which only each node's first rank uses the network."""
     layout = place.layout
     source = Span(SOURCE, 0, int(lengths[place.rank]))
-    on_node = lengths[rank_lists.as_array(layout.nodes[place.node])]
+    local_lengths = lengths[rank_lists.as_array(layout.nodes[place.node])]
     rail = place.rail
     if rail is None:
-        place.fetch(builder, source, NO_PIECES, int(on_node.max()))
+        place.fetch(builder, source, NO_PIECES, int(local_lengths.max()))
         return
     result = Span(ARRAY, 0, bounds[-1])
     table = result if layout.is_in_blocks else builder.scratch("table", result.nbytes)
     node_bytes = [int(lengths[rank_lists.as_array(ranks)].sum()) for ranks in layout.nodes]
     chunks = _adjacent(table, node_bytes)
-    starts = chunks[place.node].start + on_node.cumsum() - on_node
-    pieces = piece_table(np.arange(place.local_size), 0, table.buffer, starts, on_node)
-    place.fetch(builder, source, pieces, int(on_node.max()))
-    along = ring if result.nbytes >= RING_NODE_BYTES * rail.size else halving
-    along.allgather(builder, rail, Call("allgather", result.nbytes), chunks)
+    starts = chunks[place.node].start + local_lengths.cumsum() - local_lengths
+    pieces = piece_table(np.arange(place.local_size), 0, table.buffer, starts, local_lengths)
+    place.fetch(builder, source, pieces, int(local_lengths.max()))
+    rail_algorithm = ring if result.nbytes >= RING_NODE_BYTES * rail.size else halving
+    rail_algorithm.allgather(builder, rail, Call("allgather", result.nbytes), chunks)
     if table != result:
         for ranks, chunk in zip(layout.nodes, chunks, strict=True):
             _sort_by_rank(builder, chunk, ranks, bounds)
@@ -153,7 +153,13 @@ def _collect(
     local_column: int,
     bounds: list[int],
 ) -> list[Span]:
-    """Fetch this rank's parts from its node, and make the messages for the others it serves."""
+    """Fetch this rank's parts from its node, and make the messages for the others it serves.
+
+    Args:
+        local_column: this rank's own column in `counts`, whose parts go straight to the array.
+        bounds: where each rank's part begins in the array.
+    Returns: the message for each column; that of `local_column` is empty.
+    """
     forwarded = counts.lengths.copy()
     forwarded[:, local_column] = 0
     outbox = builder.scratch("outgoing", int(forwarded.sum()))
@@ -195,14 +201,14 @@ def _exchange_with_nodes(
 def _exchange(builder: Builder, incoming: dict[int, Span], outgoing: dict[int, Span]) -> None:
     """Start messages with these peers.
 
-    Their segments take turns, or receives could use up all slots on both sides.
+    Their segments are interleaved, or receives could use up all slots on both sides.
     """
-    turns = []
+    messages = []
     for is_sent, spans in ((False, incoming), (True, outgoing)):
         for peer, span in spans.items():
-            for number, segment in enumerate(builder.copies(span)):
-                turns.append((number, is_sent, peer, segment))
-    for _, is_sent, peer, segment in sorted(turns):
+            for segment_index, segment in enumerate(builder.copies(span)):
+                messages.append((segment_index, is_sent, peer, segment))
+    for _, is_sent, peer, segment in sorted(messages):
         if is_sent:
             builder.send(peer, segment)
         else:
@@ -229,5 +235,6 @@ def _rotate_pieces(pieces: Array, local_rank: int) -> Array:
 
     Otherwise the ranks of a node would all read from the same rank at once.
     """
-    first = pieces[:, 0].searchsorted(local_rank)
+    source_ranks = pieces[:, 0]
+    first = source_ranks.searchsorted(local_rank)
     return np.concatenate((pieces[first:], pieces[:first]))

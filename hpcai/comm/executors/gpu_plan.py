@@ -166,6 +166,7 @@ def _join_packs(steps: Iterable[Step]) -> Iterator[Action]:
 
 
 def _with_uploads(actions: Iterable[Action]) -> Iterator[Action]:
+    """Yield the actions, with an `Upload` after the `Await` of each receive."""
     received: dict[int, Span] = {}
     for action in actions:
         yield action
@@ -179,13 +180,13 @@ def _with_waits(unordered: Iterable[Action], is_staged: bool) -> list[Action]:
     """Insert an `AwaitGpu` before each message that needs queued work, and a `Record` after it."""
     actions: list[Action] = []
     queued = [_Access(0, (), EVERYTHING)]  # the work that the host has not waited for
-    records = set()
+    record_positions = set()
     for action in unordered:
         if isinstance(action, Send) or (isinstance(action, Receive) and not is_staged):
-            needed = _needed_by(action, queued)
-            if needed:
-                records.add(queued[needed - 1].after)
-                del queued[:needed]
+            needed_count = _needed_by(action, queued)
+            if needed_count:
+                record_positions.add(queued[needed_count - 1].after)
+                del queued[:needed_count]
                 actions.append(AwaitGpu())
         actions.append(action)
         match action:
@@ -195,7 +196,7 @@ def _with_waits(unordered: Iterable[Action], is_staged: bool) -> list[Action]:
                 queued.append(_Access(len(actions), (source,), (out,)))
             case OnNode(span=span) | Upload(span=span):
                 queued.append(_Access(len(actions), (), (span,)))
-    for position in sorted(records, reverse=True):
+    for position in sorted(record_positions, reverse=True):
         actions.insert(position, Record())
     return actions
 

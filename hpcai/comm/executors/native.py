@@ -272,14 +272,17 @@ def _as_integers(table: Iterable[tuple[int, ...]]) -> bytes:
 
 
 def _routine_codes(routine: Routine) -> tuple[int, int, int, int]:
-    """Return a routine's scratch bytes, and the numbers of its two dtypes and of its operation."""
+    """Return a routine's scratch bytes, and the codes of its array dtype, fold dtype and op."""
     array_type = FOLD_CODES.get(routine.dtype, checks.BYTES)
     fold_type = FOLD_CODES.get(routine.fold_dtype, checks.BYTES)
     return routine.schedule.scratch_bytes, array_type, fold_type, checks.FOLD_NUMBERS[routine.op]
 
 
 def _place(span: Span) -> int:
-    """Encode a span's buffer and start as one integer, as the kernels decode it."""
+    """Encode a span's buffer and start as one integer, as the kernels decode it.
+
+    It is negative for SOURCE; else its lowest bit is the buffer, ARRAY or SCRATCH.
+    """
     if span.buffer == SOURCE:
         return -1 - span.start
     return 2 * span.start + span.buffer
@@ -319,22 +322,27 @@ def _row(step: Send | Receive | Await | Fold | Copy | OnNode | Compare | Check) 
         case Fold(out, left, right, divisor):
             return Row(FOLD, _place(out), _place(left), _place(right), out.nbytes, divisor=divisor)
         case Copy(out, source):
-            action = {source.nbytes: COPY, 2 * source.nbytes: WIDEN, source.nbytes / 2: NARROW}
-            return Row(action[out.nbytes], _place(out), _place(source), nbytes=out.nbytes)
-        case OnNode(kind, span, itemsize, owners, root, written, divisor):
-            number = checks.NATIVE_KINDS.index(kind)
+            action_by_out_bytes = {
+                source.nbytes: COPY,
+                2 * source.nbytes: WIDEN,
+                source.nbytes / 2: NARROW,
+            }
+            action = action_by_out_bytes[out.nbytes]
+            return Row(action, _place(out), _place(source), nbytes=out.nbytes)
+        case OnNode(kind, span, itemsize, owners, root, out_span, divisor):
+            kind_code = checks.NATIVE_KINDS.index(kind)
             row = Row(
                 ON_NODE,
                 _place(span),
                 nbytes=span.nbytes,
                 peer=root,
-                kind=number,
+                kind=kind_code,
                 itemsize=itemsize,
                 owners=owners,
             )
-            if written is None:
+            if out_span is None:
                 return row
-            return row._replace(slot=1, left=_place(written), divisor=divisor)
+            return row._replace(slot=1, left=_place(out_span), divisor=divisor)
         case Compare(span):
             return Row(COMPARE, _place(span))
         case Check():

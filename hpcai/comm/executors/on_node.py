@@ -46,7 +46,7 @@ def by_messages(
     node: Transport, step: OnNode | Fetch, x: Array, op: str, digest: int, buffers: Sequence[Array]
 ) -> bool:
     """Run the step by messages among the node's ranks. Return False if their calls differ."""
-    if not node.agree(divmod(digest, 1 << 32)):
+    if not node.agree(divmod(digest, 1 << 32)):  # in halves: `agree` takes integers below 2**62
         return False
     if isinstance(step, Fetch):
         _fetch(node, step.pieces, x, buffers)
@@ -75,6 +75,7 @@ def by_messages(
 
 def _fetch(node: Transport, pieces: Array, offer: Array, buffers: Sequence[Array]) -> None:
     """Ask each rank for the pieces of its offer, and answer the other ranks' requests."""
+    # A piece is a row of schedule.PIECE_FIELDS, whose first column is the rank that offers it.
     for step in range(node.size):
         source = (node.rank + step) % node.size
         asker = (node.rank - step) % node.size

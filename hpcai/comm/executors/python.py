@@ -115,19 +115,19 @@ class PythonExecutor:
         self.waited_s = 0.0
         self._routines: dict[int, Routine] = {}
         self._kept_steps = 0
-        self._longest = 0
+        self._longest_routine_steps = 0
         self._scratch = np.zeros(0, np.uint8)
 
     def add(self, digest: int, routine: Routine) -> None:
         """Keep the routine of the call with this digest."""
-        max_steps = max(MAX_STEPS, LONG_ROUTINES * self._longest)
+        max_steps = max(MAX_STEPS, LONG_ROUTINES * self._longest_routine_steps)
         if len(self._routines) >= MAX_ROUTINES or self._kept_steps > max_steps:
             self._routines.clear()
             self._kept_steps = 0
-            self._longest = 0
+            self._longest_routine_steps = 0
         self._routines[digest] = routine
         self._kept_steps += len(routine.schedule.steps)
-        self._longest = max(self._longest, len(routine.schedule.steps))
+        self._longest_routine_steps = max(self._longest_routine_steps, len(routine.schedule.steps))
         self._reserve(routine)
 
     def compile(self, routine: Routine) -> Routine:
@@ -158,12 +158,18 @@ class PythonExecutor:
     def _run(
         self, routine: Routine, digest: int, array: Array, source_bytes: Array = NO_BYTES
     ) -> int:
+        """Run a routine's steps. Return DONE, or MISMATCH if the ranks make different calls.
+
+        Args:
+            digest: identifies the call, for the comparison with the other ranks.
+            array, source_bytes: the bytes of the buffers ARRAY and SOURCE.
+        """
         buffers = (array, self._scratch, source_bytes)
 
         def memory(span: Span) -> Array:
             return buffers[span.buffer][span.start : span.stop]
 
-        local_digest = memory(DIGEST).view(np.uint64)
+        local_digest = memory(DIGEST).view(np.uint64)  # becomes 0 once ranks are known to differ
         local_digest[0] = digest
         in_flight: dict[int, Pending] = {}
         is_checked = False
@@ -185,10 +191,10 @@ class PythonExecutor:
                 case Await(slot):
                     in_flight.pop(slot).wait()
                 case Fold(out, left, right, divisor):
-                    result, first, second = (
+                    result, left_values, right_values = (
                         memory(span).view(routine.fold_dtype) for span in (out, left, right)
                     )
-                    fold(result, first, second, routine.op, divisor)
+                    fold(result, left_values, right_values, routine.op, divisor)
                 case Copy(out, source):
                     _copy(memory(out), memory(source), routine.dtype)
                 case Pack():

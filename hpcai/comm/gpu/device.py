@@ -42,7 +42,7 @@ class DeviceComm(SplittableComm, Protocol):
 
     guard: CallGuard
     _device: Device | None
-    _mixed: bool
+    _mixes_gpu_and_host: bool
 
     @property
     def runner(self) -> Runner:
@@ -193,6 +193,7 @@ class Device:
         return node_messages.replace_steps(built, node_ranks, Builder(pacing))
 
     def _by_nccl(self, flat: Array, op: str) -> None:
+        """All-reduce by NCCL, whose communicator the first call makes. Raises: UsageError."""
         if self._nccl is None:
             try:
                 self._nccl = nccl.Nccl(self.comm.transport, self.xp)
@@ -207,10 +208,10 @@ class Device:
         if self._bounce is None:
             halves = [self.comm.symmetric_empty(pinned.HALF_BYTES, np.uint8) for _ in range(2)]
             self._bounce = pinned.BounceBuffer(self.comm.transport, self.xp, halves)
-        rows = (self.comm.size, -1) if kind == "alltoall" else (-1,)
+        shape = (self.comm.size, -1) if kind == "alltoall" else (-1,)
 
         def work(x: Array) -> None:
-            self.comm._collective(kind, x.reshape(rows), op, root, algorithm)
+            self.comm._collective(kind, x.reshape(shape), op, root, algorithm)
 
         parts = 1 if kind in ELEMENTWISE else self.comm.size
         pieces = list(schedule.pieces(flat.size, parts, pinned.HALF_BYTES // flat.itemsize))
@@ -244,16 +245,16 @@ def collective(
         # no kernel has these folds
         _on_host_copy(comm, xp, kind, x, op, root, "auto" if algorithm == "nccl" else algorithm)
         return
-    # `_agree` sets `_mixed` if other ranks pass host arrays. The first call compares twice, since
-    # all ranks must have GPU arrays before they make the Device together.
-    if comm._device is None and not comm._mixed:
+    # `_agree` sets `_mixes_gpu_and_host` if other ranks pass host arrays. The first call compares
+    # twice, since all ranks must have GPU arrays before they make the Device together.
+    if comm._device is None and not comm._mixes_gpu_and_host:
         comm._agree(kind, x, op, root, None, algorithm)
-    if not comm._mixed:
+    if not comm._mixes_gpu_and_host:
         device = device_of(comm, xp)
         flat = _aligned(xp, checks.flat(x)) if op else checks.flat(x)
         device.begin(flat)
         comm._agree(kind, x, op, root, None, algorithm)
-    if comm._mixed:
+    if comm._mixes_gpu_and_host:
         _on_host_copy(comm, xp, kind, x, op, root, algorithm)
         return
     if not flat.size:
@@ -325,13 +326,13 @@ def symmetric_empty(comm: DeviceComm, xp: Any, shape: tuple[int, ...], dtype: An
 
     Return None, with nothing done, if other ranks ask for a host array.
     """
-    if comm._mixed:
+    if comm._mixes_gpu_and_host:
         return None
     if comm.size > 1:
         element = xp.empty(1, dtype)
         template = xp.ndarray(shape, dtype, element.data, (0,) * len(shape))  # allocates nothing
         comm._agree("symmetric_empty", template)
-        if comm._mixed:
+        if comm._mixes_gpu_and_host:
             return None
         node_peers = device_of(comm, xp).peers
         if node_peers is not None and comm.shares_memory:

@@ -302,9 +302,10 @@ class GpuTransfer:
             self._messages.refusing.add(self._to)
             slot.release(slot.last_use)
             return None
+        # The receiver answers with a byte, 1 if it has opened the slot, and an event's IPC handle.
         answer = np.empty(1 + slots.HANDLE_BYTES, np.uint8)
-        answered = self._transport.receive(answer, self._to, ANSWER_LANES + self._lane)
-        self._when(answered, ANSWER_LANES, partial(self._take_answer, slot, answer))
+        answer_request = self._transport.receive(answer, self._to, ANSWER_LANES + self._lane)
+        self._when(answer_request, ANSWER_LANES, partial(self._take_answer, slot, answer))
         return _TICKET.pack(OFFERED, PIECE_BYTES) + offer
 
     def _take_answer(self, slot: slots.MessageSlot, answer: Array) -> None:
@@ -323,16 +324,24 @@ class GpuTransfer:
                 self._messages.refusing.add(self._to)
 
     def _by_pieces(self, x: Any, copies: bool) -> bytes:
+        """Arrange to send `x` by the transport after the current stream's work; return the ticket.
+
+        It goes in one piece from its GPU address if MPI takes that, else through pinned memory.
+
+        copies: whether MPI gets a copy of `x`, so that the caller may change `x` early.
+        """
         stream = self._xp.cuda.get_current_stream()
         if not self._messages.takes_addresses(self._to):
             self._download(x.data.ptr, stream.record(), PIECE_LANES, owner=x)
             return _TICKET.pack(PIECES, PIECE_BYTES)
         device_bytes = memory.DeviceBytes.of(x.copy("A") if copies else x)
-        written = _AfterEvent(stream.record(), self._transport, "a send")
-        self._when(written, PIECE_LANES, partial(self._send, device_bytes, PIECE_LANES))
+        gpu_work = _AfterEvent(stream.record(), self._transport, "a send")
+        self._when(gpu_work, PIECE_LANES, partial(self._send, device_bytes, PIECE_LANES))
         return _TICKET.pack(PIECES, self._nbytes)
 
-    def _download(self, address: int, written: Any, lanes: int, owner: object = None) -> Any:
+    def _download(
+        self, address: int, written_event: Any, first_lane: int, owner: object = None
+    ) -> Any:
         """Copy the bytes to pinned memory after an event, and send each piece when it is there.
 
         Return the last copy's event.
@@ -343,18 +352,21 @@ class GpuTransfer:
         stream = self._messages.stream(self._xp, self._lane, receives=False)
         for part in _pieces(self._nbytes, PIECE_BYTES):
             piece = staged[part]
-            copied = stream.copy(piece.ctypes.data, address + part.start, piece.size, [written])
-            due = _AfterEvent(copied, self._transport, "a send")
-            self._when(due, lanes, partial(self._send, piece, lanes, owner))
-        streams.keep_until(copied, staged)
-        return copied
+            copy_event = stream.copy(
+                piece.ctypes.data, address + part.start, piece.size, [written_event]
+            )
+            due = _AfterEvent(copy_event, self._transport, "a send")
+            self._when(due, first_lane, partial(self._send, piece, first_lane, owner))
+        streams.keep_until(copy_event, staged)
+        return copy_event
 
-    def _when(self, due: Pending, lanes: int, action: Callable[[], object]) -> None:
-        self._steps.append(_Step(self._transport, (self._to, lanes + self._lane), due, action))
+    def _when(self, due: Pending, first_lane: int, action: Callable[[], object]) -> None:
+        """Run `action` once `due` has ended, after the earlier actions for this rank and lane."""
+        self._steps.append(_Step(self._transport, (self._to, first_lane + self._lane), due, action))
 
-    def _send(self, piece: Any, lanes: int, owner: object = None) -> None:
+    def _send(self, piece: Any, first_lane: int, owner: object = None) -> None:
         """Give a piece to the transport. owner: only kept alive by the step that calls this."""
-        request = self._transport.send(piece, self._to, lanes + self._lane)
+        request = self._transport.send(piece, self._to, first_lane + self._lane)
         self._requests.append(request)
         if type(piece) is np.ndarray:
             self._last_from_host = request
@@ -443,18 +455,20 @@ def receive(
     When the result has ended, join a GpuDestination.
     """
     transport = messages.transport
-    way, number = _TICKET.unpack_from(ticket)
-    if way == PIECES:
-        return receive_pieces(transport, target, number, source, PIECE_LANES + lane)
+    way, address_or_piece_bytes = _TICKET.unpack_from(ticket)
     if way == LENT:
-        slot = slots.at(number)
+        slot = slots.at(address_or_piece_bytes)
         emptied, pending = _read(messages, target, slot.address, slot.last_use, lane)
         slot.release(emptied)
         return pending
+    piece_bytes = address_or_piece_bytes
+    if way == PIECES:
+        return receive_pieces(transport, target, piece_bytes, source, PIECE_LANES + lane)
     opened = _open(target, ticket[_TICKET.size :])
+    # The answer to an offer is a byte, 1 if the slot was opened, and the IPC handle of an event.
     answer = np.zeros(1 + slots.HANDLE_BYTES, np.uint8)
     if opened is None:
-        pending = receive_pieces(transport, target, number, source, REFUSED_LANES + lane)
+        pending = receive_pieces(transport, target, piece_bytes, source, REFUSED_LANES + lane)
     else:
         _, pending = _read(messages, target, opened.address, opened.filled, lane)
         with _device_of(target):
@@ -520,11 +534,11 @@ def _read(
     xp = sys.modules["cupy"]
     staged = _pinned_bytes(xp, target.size)
     stream = messages.stream(xp, lane, receives=True)
-    copied = stream.copy(staged.ctypes.data, address, staged.size, [filled])
-    streams.keep_until(copied, staged)
-    arrival = _AfterEvent(copied, messages.transport, "a receive")
+    copy_event = stream.copy(staged.ctypes.data, address, staged.size, [filled])
+    streams.keep_until(copy_event, staged)
+    arrival = _AfterEvent(copy_event, messages.transport, "a receive")
     pending.append(arrival, partial(np.copyto, target, staged))
-    return copied, pending
+    return copy_event, pending
 
 
 def _pieces(nbytes: int, piece_bytes: int) -> list[slice]:

@@ -79,6 +79,7 @@ def collectives_take_gpus(transport: Transport, nodes: int) -> bool:
 
 
 def _support(transport: Transport, between_nodes: bool) -> Support:
+    """Return which calls take GPU addresses, by $HPCAI_GPU_MPI or else by the cached trial."""
     if not hasattr(transport, "library_allreduce") or is_encrypted(transport):
         return Support()
     setting = os.environ.get("HPCAI_GPU_MPI") or "auto"

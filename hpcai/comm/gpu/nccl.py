@@ -39,6 +39,7 @@ class Nccl:
         stream = self._xp.cuda.get_current_stream().ptr
 
         def reduce(sent: Any) -> None:
+            """Queue ncclAllReduce in place: the same address is its input and its output."""
             self._comm.allReduce(
                 sent.data.ptr,
                 sent.data.ptr,

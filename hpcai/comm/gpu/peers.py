@@ -213,9 +213,13 @@ class Peers:
         this_rank = self.transport.rank
         seen = np.zeros(self.transport.size, np.uint8)
 
+        def marker(rank: int) -> int:
+            """Return the byte that a rank writes, which is never 0."""
+            return rank % 251 + 1
+
         def write(events: RankEvents) -> None:
             stream = self.xp.cuda.get_current_stream()
-            self.cuda.memsetAsync(block.addresses[this_rank], this_rank % 251 + 1, 1, stream.ptr)
+            self.cuda.memsetAsync(block.addresses[this_rank], marker(this_rank), 1, stream.ptr)
             events.record()
 
         def read(events: RankEvents) -> None:
@@ -224,7 +228,7 @@ class Peers:
             for rank, address in enumerate(block.addresses):
                 memory.copy(self.xp, seen.ctypes.data + rank, address, 1)
             self.xp.cuda.get_current_stream().synchronize()
-            if seen.tolist() != [rank % 251 + 1 for rank in range(self.transport.size)]:
+            if seen.tolist() != [marker(rank) for rank in range(self.transport.size)]:
                 raise RuntimeError("what other ranks wrote does not arrive in mapped memory")
 
         for events in (self.ready, self.finished):
@@ -262,6 +266,7 @@ class Peers:
         return self.pool.blocks[location >> OFFSET_BITS], location % (1 << OFFSET_BITS)
 
     def _locate(self, address: int) -> int:
+        """Return the location (see OFFSET_BITS) of an address; 0 if it is in no symmetric block."""
         for number, block in self.pool.blocks.items():
             offset = address - block.addresses[self.transport.rank]
             if 0 <= offset < block.stride:
@@ -281,6 +286,7 @@ class Peers:
             return address if self.one_process else self.cuda.ipcGetMemHandle(address)
 
         def map_peers(handles: list[Any]) -> GpuBlock:
+            """Return the block, from the ranks' IPC handles, or their addresses in one process."""
             if self.one_process:
                 addresses = handles
             else:
@@ -304,6 +310,7 @@ class Peers:
         return block
 
     def _give_back(self, numbers: Sequence[int]) -> None:
+        """Unmap and free the blocks with these numbers. Collective."""
         # The last collective may still use these blocks.
         streams.synchronize(self.finished.own, self.transport, "its last collective")
         addresses = [
@@ -318,7 +325,7 @@ class Peers:
         """Unmap the others' memory, and free this rank's when all have unmapped it. Collective."""
         for address in mapped:
             self.cuda.ipcCloseMemHandle(address)
-        self.transport.exchange(None)
+        self.transport.exchange(None)  # a barrier
         for address in allocated:
             self.cuda.free(address)
         self._mapped.difference_update(mapped)
@@ -357,8 +364,9 @@ def _release(
         cuda.eventDestroy(events.pop())
     while mapped:
         cuda.ipcCloseMemHandle(mapped.pop())
-    board[1, rank] = 1
-    if not board[1].all():
+    has_unmapped = board[1]  # a flag for each rank
+    has_unmapped[rank] = 1
+    if not has_unmapped.all():
         return False
     while allocated:
         cuda.free(allocated.pop())

@@ -131,6 +131,7 @@ class BounceBuffer:
         current.wait_event(self._uploaded[(len(pieces) - 1) % 2])
 
     def _half(self, flat: Array, piece: Sequence[slice], half: int) -> Array:
+        """Return the start of a half of the buffer, as an array for the piece's elements."""
         n = sum(part.stop - part.start for part in piece)
         return self._halves[half][: n * flat.itemsize].view(flat.dtype)
 
@@ -147,15 +148,16 @@ class BounceBuffer:
     def _copy(
         self, flat: Array, piece: Sequence[slice], half: int, stream: Any, to_host: bool
     ) -> None:
-        host = _address(self._halves[half])
-        begin = flat.data.ptr  # type: ignore[attr-defined]
+        """Queue copies between a piece's slices of `flat` and a half, where they are adjacent."""
+        host_address = _address(self._halves[half])
+        array_address = flat.data.ptr  # type: ignore[attr-defined]
         for part in piece:
-            gpu = begin + part.start * flat.itemsize
+            gpu_address = array_address + part.start * flat.itemsize
             nbytes = (part.stop - part.start) * flat.itemsize
-            to, source = (host, gpu) if to_host else (gpu, host)
+            to, source = (host_address, gpu_address) if to_host else (gpu_address, host_address)
             if nbytes:
                 self._cuda.memcpyAsync(to, source, nbytes, self._cuda.memcpyDefault, stream.ptr)
-            host += nbytes
+            host_address += nbytes
 
 
 def _address(memory: Array) -> int:
@@ -164,5 +166,6 @@ def _address(memory: Array) -> int:
 
 
 def _unpin(cuda: Any, memory: Array) -> bool:
+    """Unpin the memory, and return True, which tells `run_cleanups` that this is done."""
     cuda.hostUnregister(_address(memory))
     return True

@@ -146,23 +146,23 @@ class SideStream:
             yield
             return
         start.device.use()
-        number = start.device.id
-        if number not in self._streams:
+        device_id = start.device.id
+        if device_id not in self._streams:
             cuda = sys.modules["cupy"].cuda
-            self._streams[number] = cuda.Stream(non_blocking=True, priority=HIGH_PRIORITY)
-        self._streams[number].wait_event(start.event)
-        self._unjoined[number] = start.device
+            self._streams[device_id] = cuda.Stream(non_blocking=True, priority=HIGH_PRIORITY)
+        self._streams[device_id].wait_event(start.event)
+        self._unjoined[device_id] = start.device
         self._used.append(used)
-        with self._streams[number]:
+        with self._streams[device_id]:
             yield
 
     def join(self) -> None:
         """Make this thread's stream wait for all work on the side stream."""
         while self._unjoined:
-            number, device = self._unjoined.popitem()
+            device_id, device = self._unjoined.popitem()
             with device:
                 current = sys.modules["cupy"].cuda.get_current_stream()
-                current.wait_event(self._streams[number].record())
+                current.wait_event(self._streams[device_id].record())
         self._used.clear()
 
 
@@ -202,6 +202,7 @@ def keep_after(owner: object, event: Any, used: object) -> None:
 
 
 def _is_unused(event: Any, used: object) -> bool:
+    """Return whether the GPU has reached the event. used: an argument only to keep it alive."""
     return bool(event.done)
 
 

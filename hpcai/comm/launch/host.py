@@ -105,6 +105,7 @@ def ipv4_interfaces() -> dict[str, str]:
             interfaces = [interface for _, interface in socket.if_nameindex()]
             for interface in sorted(interfaces, key=_speed, reverse=True):
                 with contextlib.suppress(OSError):  # an interface without an address
+                    # struct ifreq: the name in 16 bytes, then a sockaddr_in (address at byte 4).
                     request = struct.pack("256s", interface.encode()[:15])
                     reply = fcntl.ioctl(probe.fileno(), SIOCGIFADDR, request)
                     address = socket.inet_ntoa(reply[20:24])
@@ -154,6 +155,7 @@ def fabrics() -> list[FabricAdapter]:
 
 
 def _kind_of(port: Path) -> str:
+    """Return the kind of fabric of a port's folder in /sys/class/infiniband."""
     device = port.parents[1]
     driver = (device / "device/driver").resolve().name
     if driver == "hfi1" or device.name.startswith("hfi1"):
@@ -202,10 +204,13 @@ def _stat(pid: int) -> tuple[str, str]:
     """Return the state and the start time of a process; empty if there is no such process."""
     try:
         with open(f"/proc/{pid}/stat", encoding="utf-8", errors="replace") as file:
+            # The fields after the process's name, which is in parentheses and may contain spaces.
             fields = file.read().rsplit(")", 1)[1].split()
     except OSError:
         return "", ""
-    return fields[0], fields[19]
+    state = fields[0]
+    start_time = fields[19]  # field 22 in proc(5)
+    return state, start_time
 
 
 def cores_per_rank() -> int:

@@ -129,14 +129,14 @@ def read_key(path: Path) -> bytes:
     try:
         mode = path.stat().st_mode
         if not stat.S_ISREG(mode):
-            raise UsageError(f"the job's key {path} is no regular file; make one: {KEYGEN}")
+            raise UsageError(f"the job's key {path} is not a regular file; make one: {KEYGEN}")
         if mode & 0o077:
             raise UsageError(
                 f"expected a job's key that only its owner can use, got mode {mode & 0o777:o}: "
                 f"chmod 600 {path}"
             )
         with path.open("rb") as file:
-            key = file.read(KEY_BYTES.stop + 2).strip()
+            key = file.read(KEY_BYTES.stop + 2).strip()  # enough to tell a key that is too long
     except OSError as error:
         raise UsageError(
             f"the job's key {path} cannot be read ({error.strerror}); all hosts need the same "
@@ -229,12 +229,17 @@ def _certificates(seed: bytes, name: str) -> tuple[bytes, bytes]:
     pem = serialization.Encoding.PEM
 
     def certificate(subject: str, key: Ed25519PrivateKey) -> x509.Certificate:
+        """Return a certificate for this name and key, signed by the authority."""
         issuer_name = x509.Name.from_rfc4514_string("CN=hpcai job")
         subject_name = x509.Name.from_rfc4514_string(f"CN={subject}")
         # the hosts' clocks do not matter
-        always = datetime.datetime(1970, 1, 1), datetime.datetime(9999, 12, 31)
+        validity_period = datetime.datetime(1970, 1, 1), datetime.datetime(9999, 12, 31)
         builder = x509.CertificateBuilder(
-            issuer_name, subject_name, key.public_key(), x509.random_serial_number(), *always
+            issuer_name,
+            subject_name,
+            key.public_key(),
+            x509.random_serial_number(),
+            *validity_period,
         )
         constraints = x509.BasicConstraints(ca=key is authority, path_length=None)
         return builder.add_extension(constraints, critical=True).sign(authority, None)

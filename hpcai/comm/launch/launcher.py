@@ -256,7 +256,10 @@ def _from_variables(variables: Variables) -> Launch:
 def _innermost(
     variables: Variables, ancestor_names: Callable[[], Sequence[str]]
 ) -> LauncherRow | None:
-    """Return the launcher that has started this process."""
+    """Return the launcher that has started this process; None without one.
+
+    ancestor_names: returns the names of this process's ancestors, the nearest first.
+    """
     candidates = [
         launcher
         for launcher in LAUNCHERS

@@ -62,5 +62,5 @@ def _loadable(name: str) -> str:
         return ""
     for line in maps.splitlines():
         if f"/{name.removesuffix('.12')}" in line:
-            return line.split(maxsplit=5)[5]
+            return line.split(maxsplit=5)[5]  # the path is the sixth column
     return name

@@ -32,7 +32,7 @@ def require_launcher() -> None:
         os.fstat(int(fd_text))
     except OSError:
         raise LaunchError(
-            "a rank started this process, not mpirun, so it is no rank: have it do without "
+            "a rank started this process, not mpirun, so it is not a rank: have it do without "
             "hpcai.init(), as with the program's calls below "
             'if __name__ == "__main__":, or start it without the variables PMI_FD, PMI_RANK and '
             "PMI_SIZE"
@@ -60,20 +60,22 @@ def short_lines() -> Iterator[None]:
         yield
         return
     fd = int(fd_text)
-    slurm = os.dup(fd)
-    near, far = socket.socketpair()
-    with near, far:
-        process = _start_relay(far.fileno(), slurm)
-        os.dup2(near.fileno(), fd)
+    slurm_fd = os.dup(fd)
+    rank_end, relay_end = socket.socketpair()
+    with rank_end, relay_end:
+        process = _start_relay(relay_end.fileno(), slurm_fd)
+        # From here on MPICH's descriptor leads to the relay instead of Slurm.
+        os.dup2(rank_end.fileno(), fd)
     try:
         yield
     finally:  # every request was answered before the next, so nothing is in flight
-        os.dup2(slurm, fd)
-        os.close(slurm)
+        os.dup2(slurm_fd, fd)
+        os.close(slurm_fd)
         process.wait()
 
 
-def _start_relay(rank: int, slurm: int) -> subprocess.Popen[bytes]:
+def _start_relay(rank_fd: int, slurm_fd: int) -> subprocess.Popen[bytes]:
     return subprocess.Popen(
-        [sys.executable, "-I", "-S", relay.__file__, str(rank), str(slurm)], pass_fds=[rank, slurm]
+        [sys.executable, "-I", "-S", relay.__file__, str(rank_fd), str(slurm_fd)],
+        pass_fds=[rank_fd, slurm_fd],
     )

@@ -125,6 +125,7 @@ def _launcher_commands(size: int) -> list[tuple[int, str]]:
 
 
 def _commands_of(pid: int) -> list[tuple[int, str]]:
+    """Return `parse` of the command line of the launcher `pid`; nothing if it is unreadable."""
     try:
         return parse(_words(pid, "cmdline")[1:], Path(f"/proc/{pid}/cwd"))
     except (OSError, ValueError):
@@ -193,10 +194,10 @@ def _skip_options(words: list[str]) -> list[str]:
         option = words[0].lstrip("-")
         following = words[1] if len(words) > 1 else ""
         if option in ("env", "genv"):
-            values = 1 if "=" in following else 2
+            value_count = 1 if "=" in following else 2
         elif following.startswith("-") or shutil.which(following):
-            values = 0
+            value_count = 0
         else:
-            values = 1
-        words = words[1 + values :]
+            value_count = 1
+        words = words[1 + value_count :]
     return words

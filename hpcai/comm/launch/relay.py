@@ -14,16 +14,16 @@ SHORTER = b" vallen_max=900"
 """A limit with which `cmd=put kvsname=... key=... value=...` fits into 1,024 characters."""
 
 
-def forward_lines(rank: int, slurm: int) -> None:
+def forward_lines(rank_fd: int, slurm_fd: int) -> None:
     """Forward lines between two socket descriptors, each in one piece, until either is closed."""
-    other = {rank: slurm, slurm: rank}
+    other = {rank_fd: slurm_fd, slurm_fd: rank_fd}
     while True:
-        readable, _, _ = select.select([rank, slurm], [], [])
+        readable, _, _ = select.select([rank_fd, slurm_fd], [], [])
         for fd in readable:
             line = os.read(fd, 1 << 16)
             if not line:
                 return
-            if fd == slurm:
+            if fd == slurm_fd:
                 line = line.replace(LONGEST, SHORTER)
             while line:
                 written = os.write(other[fd], line)

@@ -46,7 +46,7 @@ def find_split(transport: Transport, color: int | None, key: int) -> SplitOutcom
         return SplitOutcome((), largest)
     ranks = lists["ranks", color]
     keys = lists["keys", color]
-    if isinstance(keys, range) and keys.step > 0:
+    if isinstance(keys, range) and keys.step > 0:  # already sorted by key
         return SplitOutcome(ranks, largest)
     order = np.argsort(rank_lists.as_array(keys), kind="stable")
     return SplitOutcome(rank_lists.compact(rank_lists.as_array(ranks)[order]), largest)

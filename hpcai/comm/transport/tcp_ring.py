@@ -176,7 +176,7 @@ def connect(transport: Transport, rail: Rail | None) -> TcpConnections | None:
         if sockets is None:
             _give_up(transport)
             return None
-        opened.pop_all()
+        opened.pop_all()  # keeps the sockets open
     return TcpConnections(sockets, terms.has_zero_copy)
 
 
@@ -224,6 +224,10 @@ def announce(transport: Transport, connections: TcpConnections, speedup: float) 
 
 
 def _name_missing_interface(transport: Transport, host_name: str) -> None:
+    """If a host lacks the interface that the user has named, say so, and never connect again.
+
+    host_name: that host; empty if there is none.
+    """
     if host_name:
         reach.closed = True
         _notify(
@@ -282,7 +286,7 @@ def _dial(
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEPT_ALIVE_S)
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             connection.sendall(hello)
-            opened.push(attempt.pop_all())
+            opened.push(attempt.pop_all())  # `opened` now owns the socket
             return connection
     return None
 
@@ -301,7 +305,7 @@ def _accept(
                 if hmac.compare_digest(keyed.receive(peer, keyed.DIGEST_BYTES, HELLO_S), hello):
                     peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                     peer.sendall(keyed.digest(key, hello))
-                    opened.push(attempt.pop_all())
+                    opened.push(attempt.pop_all())  # `opened` now owns the socket
                     return peer
     return None
 

@@ -65,7 +65,7 @@ class ThreadGroup:
         self.barrier = threading.Barrier(size)
         world.on_failure(self.barrier.abort)
         self.awaited: list[int | None] = [None] * size  # whose message each rank waits for
-        self.met = [0] * size  # how often each rank has reached the barrier
+        self.barrier_counts = [0] * size  # how often each rank has reached the barrier
         self.table: list[Any] = [None] * size
         # The groups for which members are still to arrive.
         self.subgroups: dict[tuple[Any, ...], ThreadGroup] = {}
@@ -152,12 +152,13 @@ class _Receive:
             )
         except queue.Empty:
             return False
-        first = self.receives.pop(0)
-        if first.x.dtype == message.dtype == np.uint8 and first.x.ndim == message.ndim == 1:
-            first.x[: message.size] = message  # as in MPI, a receive may be longer than its message
+        oldest = self.receives.pop(0)
+        if oldest.x.dtype == message.dtype == np.uint8 and oldest.x.ndim == message.ndim == 1:
+            # as in MPI, a receive may be longer than its message
+            oldest.x[: message.size] = message
         else:
-            first.x[...] = message
-        first.complete = True
+            oldest.x[...] = message
+        oldest.complete = True
         return self.complete
 
 
@@ -173,7 +174,7 @@ class ThreadTransport:
         self.waiting_since = 0.0
         self.waited_s = 0.0
         self.expected: dict[Any, list[Any]] = {}
-        self.turns: dict[tuple[Any, ...], int] = {}
+        self._group_counts: dict[tuple[Any, ...], int] = {}
         self.in_flight = None
 
     def send(self, x: Array, to: int, lane: int = 0) -> _Sent:
@@ -211,16 +212,19 @@ class ThreadTransport:
         The first member to arrive makes the group for the others.
         """
         key = (members, tag) if isinstance(members, range) else (*members, tag)
-        turn = self.turns.get(key, 0) + 1
-        self.turns[key] = turn
+        # The same members and tag may make several groups; a serial number tells them apart.
+        serial = self._group_counts.get(key, 0) + 1
+        self._group_counts[key] = serial
         with self.group.world.lock:
-            if (key, turn) not in self.group.subgroups:
+            if (key, serial) not in self.group.subgroups:
                 ranks = rank_lists.take(self.ranks, members)
-                self.group.subgroups[key, turn] = ThreadGroup(len(members), self.group.world, ranks)
-            subgroup = self.group.subgroups[key, turn]
+                self.group.subgroups[key, serial] = ThreadGroup(
+                    len(members), self.group.world, ranks
+                )
+            subgroup = self.group.subgroups[key, serial]
             subgroup.arrivals += 1
             if subgroup.arrivals == subgroup.size:
-                del self.group.subgroups[key, turn]
+                del self.group.subgroups[key, serial]
         return ThreadTransport(members.index(self.rank), subgroup)
 
     def node_color(self) -> int:
@@ -273,17 +277,18 @@ class ThreadTransport:
         return "threads"
 
     def _gather(self, value: Any) -> list[Any]:
+        """Return every rank's value, without copying. Collective."""
         self.group.table[self.rank] = value
         self._meet()
         values = list(self.group.table)
-        self._meet()
+        self._meet()  # so that no rank overwrites its entry before all have read it
         return values
 
     def _meet(self) -> None:
         """Wait for all threads of the group. Raises: RankFailed, StallError."""
-        met = self.group.met
+        barrier_counts = self.group.barrier_counts
         began = time.monotonic()
-        met[self.rank] += 1
+        barrier_counts[self.rank] += 1
         try:
             self.group.barrier.wait(self.timeout_s)
         except threading.BrokenBarrierError:
@@ -291,5 +296,9 @@ class ThreadTransport:
                 raise RankFailed(
                     "another rank failed while this one waited in a collective"
                 ) from None
-            late = [rank for rank in range(self.size) if met[rank] < met[self.rank]]
+            late = [
+                rank
+                for rank in range(self.size)
+                if barrier_counts[rank] < barrier_counts[self.rank]
+            ]
             raise timeouts.stall_error(self, "a collective", lambda: late) from None

@@ -39,10 +39,10 @@ def relatives(rank: int, size: int, root: int = 0) -> tuple[int | None, list[int
     [(None, [1, 2, 4]), (0, [3]), (0, [5]), (4, [])]
     """
     position = (rank - root) % size
-    subtree = position & -position or size  # the lowest set bit
-    farthest = min(subtree, size - position) - 1
+    subtree_size = position & -position or size  # the lowest set bit
+    farthest = min(subtree_size, size - position) - 1
     children = [(rank + (1 << bit)) % size for bit in range(farthest.bit_length())]
-    parent = (rank - subtree) % size if position else None
+    parent = (rank - subtree_size) % size if position else None
     return parent, children
 
 
@@ -143,6 +143,7 @@ def _start_sends(transport: Transport, raw: bytes, to: int) -> list[Pending]:
 
 
 def _receive(transport: Transport, source: int) -> bytes:
+    """Receive and return the bytes that `_start_sends` sends: a head, and then any rest."""
     head = np.empty(LENGTH_BYTES + INLINE_BYTES, np.uint8)
     transport.receive(head, source, LANE).wait()
     length = int.from_bytes(head.data[:LENGTH_BYTES], "little")

@@ -70,5 +70,6 @@ def _pairs(rank: int, size: int) -> list[list[int]]:
 
     All ranks take their pairs in one order, so their waits cannot deadlock.
     """
-    firsts = sorted({(rank - 1) % size, rank}, key=lambda first: (first == size - 1, first % 2))
-    return [[first, (first + 1) % size] for first in firsts]
+    # A pair begins at an even rank, at an odd rank, or at the last rank, in this order.
+    starts = sorted({(rank - 1) % size, rank}, key=lambda start: (start == size - 1, start % 2))
+    return [[start, (start + 1) % size] for start in starts]

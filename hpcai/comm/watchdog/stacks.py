@@ -105,7 +105,7 @@ def current(frame: FrameType | None, family: list[Any]) -> ActiveCall | None:
 
     family: the communicators to search for the owner of a message's transport.
     """
-    outer = None
+    outermost_call_frame = None
     peer = None
     message = ""
     comm: Any = None
@@ -115,15 +115,20 @@ def current(frame: FrameType | None, family: list[Any]) -> ActiveCall | None:
         if code in _methods:
             comm = comm or frame.f_locals["self"]
             if code.co_name in (*checks.KINDS, *_STREAMS):
-                outer = frame
+                outermost_call_frame = frame
         elif code in _waits and comm is None:
             request = frame.f_locals["self"]
             transport = request.transport
             message = request.activity
-            peer = request.key[3] if request.key else getattr(request, "peer", None)
+            if request.key:
+                _activity, _address, _nbytes, peer, _lane = request.key
+            else:
+                peer = getattr(request, "peer", None)
         frame = frame.f_back
-    if outer is not None:
-        return ActiveCall(_describe_call(outer, comm), location(frame), comm, comm.transport)
+    if outermost_call_frame is not None:
+        return ActiveCall(
+            _describe_call(outermost_call_frame, comm), location(frame), comm, comm.transport
+        )
     if transport is None:
         return None
     comm = next((member for member in family if member.transport is transport), None)
@@ -256,9 +261,9 @@ def _present_state(family: list[Any]) -> dict[str, Any]:
         if name.startswith(WATCHDOG_THREADS):
             continue
         call = current(frame, family)
-        since, expired = timed_out.get(ident, (0.0, None))
-        if expired is not None and time.monotonic() - since < REPORT_TIMEOUT_FOR_S:
-            calls.append(expired)
+        timed_out_at, timed_out_call = timed_out.get(ident, (0.0, None))
+        if timed_out_call is not None and time.monotonic() - timed_out_at < REPORT_TIMEOUT_FOR_S:
+            calls.append(timed_out_call)
         elif call is not None:
             calls.append(_as_json(call, _waited_s(call)))
         # Threads in a call sort first, then the main thread.

@@ -176,12 +176,12 @@ def _report(
     """Return the text of a StallError, when it is this rank's turn."""
     late = _missing_in_memory(call.comm)
     lower_arrived = _lower_rank_arrived(watcher, call.comm, late)
-    leads = not lower_arrived and election.is_lowest(watcher, _is_due)
-    if not leads and not _takes_over(watcher):
+    is_reporter = not lower_arrived and election.is_lowest(watcher, _is_due)
+    if not is_reporter and not _takes_over(watcher):
         waited = _describe_wait(transport, "", call)
         return f"{waited}; a lower rank has timed out too, and reports the cause"
     answers = watcher.ask_twice(range(watcher.size))
-    if leads and any(findings.seems_ended(answers[rank]) for rank in range(watcher.rank)):
+    if is_reporter and any(findings.seems_ended(answers[rank]) for rank in range(watcher.rank)):
         time.sleep(PATIENCE_S)  # that rank may have reported, and the job may be about to end
     if call.peer is not None:
         late = [transport.ranks[call.peer]]
@@ -219,12 +219,14 @@ def _is_due(call: dict[str, Any]) -> bool:
 
 
 def _listens(answer: watch.RankAnswer) -> bool:
+    """Return whether the rank's watchdog has a port at which it can be asked."""
     return answer.process is not None and bool(answer.process.port)
 
 
 def _headline(
     transport: Any, activity: str, call: stacks.ActiveCall | None, late: Sequence[int]
 ) -> str:
+    """Return the first line of a stall report. late: the world ranks that did not arrive."""
     waited = _describe_wait(transport, activity, call)
     if late:
         return f"{waited} for {rank_ranges(late)}, which did not come"
@@ -313,9 +315,9 @@ class _Warnings:
         """Warn of waits that take too long, and return the seconds until the next check."""
         limit_s = warning_s()
         pause_s = min(5.0, limit_s / 4)
-        before_s = self._polled
+        previous_poll = self._polled
         self._polled = time.monotonic()
-        if self._polled - before_s > pause_s + SUSPENDED_S:
+        if self._polled - previous_poll > pause_s + SUSPENDED_S:
             return pause_s  # the waits do not know yet that they were suspended
         for comm in list(self.watcher.family):
             since = comm.waiting_since
@@ -370,6 +372,7 @@ class _Warnings:
         )
 
     def _call(self, comm: Any) -> stacks.ActiveCall | None:
+        """Return the call that a thread of this process is making on `comm`, if any."""
         family = _family()
         calls = [stacks.current(frame, family) for frame in sys._current_frames().values()]
         return next((call for call in calls if call is not None and call.comm is comm), None)

@@ -164,11 +164,12 @@ class Watch:
                     self._answer(peer)
 
     def _answer(self, peer: socket.socket) -> None:
+        """Answer on an accepted connection, and close it unless a relay thread has taken it."""
         with contextlib.ExitStack() as connections:
             connections.enter_context(peer).settimeout(QUESTION_S)
             secured = connections.enter_context(identity.secured(peer, server_side=True))
             if self._answer_question(secured):
-                connections.pop_all()
+                connections.pop_all()  # keeps the connection open
 
     def _answer_question(self, peer: socket.socket) -> bool:
         """Answer a question, and return whether another thread has taken over the connection."""
@@ -261,8 +262,10 @@ class Watch:
     def ask_twice(self, ranks: Iterable[int]) -> dict[int, RankAnswer]:
         """Ask these ranks, and for AGAIN_S once more those that gave no answer and may be alive."""
         answers = self.ask(ranks)
-        again = self.ask([rank for rank, answer in answers.items() if _may_answer(answer)], AGAIN_S)
-        for rank, answer in again.items():
+        second_answers = self.ask(
+            [rank for rank, answer in answers.items() if _may_answer(answer)], AGAIN_S
+        )
+        for rank, answer in second_answers.items():
             if answer.snapshot or _says_more(answer, answers[rank]):
                 answers[rank] = answer
         return answers
@@ -296,21 +299,22 @@ class Watch:
             return RankAnswer(None, False, state, process)
         if rank in self.left:
             return RankAnswer(None, False, LEFT, process)
+        # A third of the limit is left for the reply from the last address that is tried.
         deadline = time.monotonic() + limit_s * 2 / 3
         reached = False
         for address in self._addresses(process):
             if time.monotonic() > deadline:
                 break
             try:
-                plain = socket.create_connection((address, process.port), CONNECT_S)
+                connection = socket.create_connection((address, process.port), CONNECT_S)
             except OSError as error:
                 if error.errno in (errno.EMFILE, errno.ENFILE):  # this rank's fault
                     return RankAnswer(None, False, UNASKED, process)
                 continue
-            with plain:
-                plain.settimeout(limit_s / 3)
+            with connection:
+                connection.settimeout(limit_s / 3)
                 try:
-                    reply = self._converse(plain, limit_s, relayed)
+                    reply = self._converse(connection, limit_s, relayed)
                 except TimeoutError:
                     reached = True
                     break
@@ -323,10 +327,10 @@ class Watch:
         return RankAnswer(None, reached, process_state(process), process)
 
     def _converse(
-        self, plain: socket.socket, limit_s: float, relayed: Sequence[int]
+        self, connection: socket.socket, limit_s: float, relayed: Sequence[int]
     ) -> dict[str, Any]:
         """Return the reply to a question on a new connection. Raises: OSError, ValueError."""
-        with identity.secured(plain) as peer:
+        with identity.secured(connection) as peer:
             challenge = keyed.receive(peer, keyed.DIGEST_BYTES, limit_s / 3)
             if not relayed:
                 peer.sendall(keyed.digest(self.key, challenge))

@@ -37,7 +37,7 @@ def test_the_default_key_is_made_once_and_a_named_key_never(monkeypatch, tmp_pat
         ("x" * 31 + "\n", 0o600, "32 to 4096 bytes .* got 31"),
         ("x" * 10**6, 0o600, "got more"),
         ("x" * 32, 0o640, "got mode 640: chmod 600"),
-        (None, 0o600, "no regular file"),
+        (None, 0o600, "not a regular file"),
     ],
     ids=["short", "long", "shared", "pipe"],
 )

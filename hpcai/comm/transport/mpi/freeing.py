@@ -19,11 +19,11 @@ from hpcai.comm.votes import Voters
 
 
 class Name(NamedTuple):
-    """Identifies a communicator on all its ranks. turn: its number among those with this digest."""
+    """Identifies a communicator on all its ranks. serial: its number among those of this digest."""
 
     digest: int
     size: int
-    turn: int
+    serial: int
 
 
 def digest_of(ranks: Sequence[int], tag: int = -1) -> int:
@@ -35,7 +35,7 @@ def digest_of(ranks: Sequence[int], tag: int = -1) -> int:
     rank.
     """
     if isinstance(ranks, range):
-        return hash((tag, -2, ranks[0], ranks[-1], len(ranks)))
+        return hash((tag, -2, ranks[0], ranks[-1], len(ranks)))  # -2, which is not a rank, marks it
     return hash((tag, *ranks))
 
 

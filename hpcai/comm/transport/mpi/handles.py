@@ -71,20 +71,26 @@ def intracommunicator(value: Any) -> Any:
             )
     except (MPI.Exception, OverflowError):
         raise UsageError(
-            f"expected {EXPECTED}, got {value!r}, which is no communicator in {library.name()}; "
+            f"expected {EXPECTED}, got {value!r}, which is not a communicator in {library.name()}; "
             "for a C handle in an int, pass ctypes.c_void_p(handle)"
         ) from None
     return comm
 
 
 def _to_mpi4py(MPI: Any, value: Any) -> Any:
+    """Return the mpi4py communicator for an object of mpi4py or petsc4py, or for a handle.
+
+    A ctypes.c_void_p is a C handle. Any integer is a Fortran handle, which MPI_Comm_f2c converts.
+    """
     if isinstance(value, MPI.Comm):
         return value
     if hasattr(value, "tompi4py"):
         return value.tompi4py()
     if isinstance(value, ctypes.c_void_p):
-        return MPI.Comm.fromhandle(value.value or 0)
-    number = value.value if isinstance(value, ctypes.c_int) else int(value)
-    if 1 << 31 <= number < 1 << 32:  # one of MPICH's handles, read as unsigned
-        number -= 1 << 32
-    return MPI.Comm.f2py(number)
+        return MPI.Comm.fromhandle(value.value or 0)  # the value of a null pointer is None
+    fortran_handle = value.value if isinstance(value, ctypes.c_int) else int(value)
+    # A Fortran handle is a signed 32-bit integer. MPICH's may have the top bit set, so a program
+    # that has read one as unsigned passes a value that is too large by 2**32.
+    if 1 << 31 <= fortran_handle < 1 << 32:
+        fortran_handle -= 1 << 32
+    return MPI.Comm.f2py(fortran_handle)

@@ -59,28 +59,28 @@ def _import_and_start() -> Any:
     import mpi4py
 
     # If the program has imported or configured mpi4py, it has decided who finalizes.
-    finalizes = "mpi4py.MPI" not in sys.modules and mpi4py.rc.finalize is None
-    if finalizes:
+    must_finalize = "mpi4py.MPI" not in sys.modules and mpi4py.rc.finalize is None
+    if must_finalize:
         mpi4py.rc.finalize = False
     # Look before MPI starts: a host in C or Fortran may have started it, and MPICH without PMIx
     # aborts the process if it starts under a launcher for PMIx.
-    starts_later = finalizes and _is_default(mpi4py.rc)
+    starts_later = must_finalize and _is_default(mpi4py.rc)
     if starts_later:
         mpi4py.rc.initialize = False
     from mpi4py import MPI
 
     if starts_later:
         mpi4py.rc.initialize = True
-        finalizes = not MPI.Is_initialized()
-        if finalizes and "PMIX_NAMESPACE" in os.environ:
+        must_finalize = not MPI.Is_initialized()
+        if must_finalize and "PMIX_NAMESPACE" in os.environ:
             _require_pmix(MPI)
     if MPI.Is_finalized():
         raise LaunchError(FINALIZED)
     if not MPI.Is_initialized():  # as with mpi4py.rc.initialize = False
         _start(MPI)
-        finalizes = True
-    if finalizes:
-        _end_by(os.getpid())
+        must_finalize = True
+    if must_finalize:
+        _finalize_at_exit(os.getpid())
     return MPI
 
 
@@ -111,10 +111,15 @@ def _require_pmix(MPI: Any) -> None:
 
     Cray's MPI does not tell whether it does.
     """
-    about = MPI.Get_library_version()
+    version_text = MPI.Get_library_version()
     # Libraries of MPI standards before 5.0 start as a single rank instead of aborting.
     aborts = launch().size > 1 or MPI.Get_version() >= (5, 0)
-    if "MPICH" in about and "CRAY" not in about and "pmix" not in about.lower() and aborts:
+    if (
+        "MPICH" in version_text
+        and "CRAY" not in version_text
+        and "pmix" not in version_text.lower()
+        and aborts
+    ):
         refuse_launcher(MPI, "it does not speak PMIx, as this launcher does")
 
 
@@ -135,7 +140,7 @@ def _refuse(message: str) -> NoReturn:
     raise SystemExit(1)
 
 
-def _end_by(pid: int) -> None:
+def _finalize_at_exit(pid: int) -> None:
     """Call MPI_Finalize when the process `pid` exits, unless it might wait for failed ranks.
 
     mpi4py would call it in forked children too.

@@ -74,7 +74,7 @@ def find(MPI: Any) -> list[Program]:
         time.sleep(pause_s)
         pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
     sizes = []
-    for run in published.split(","):
+    for run in published.split(","):  # such as "1x2,40x8"; see `_publish_sizes`
         count, size = run.split("x")
         sizes += [int(size)] * int(count)
     return programs.of_sizes(sizes)

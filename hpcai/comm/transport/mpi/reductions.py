@@ -36,19 +36,21 @@ def reduce_by(reduce: Callable[[Array], object], x: Array, op: str, ranks: int) 
     if x.dtype.kind == "u":
         # Flipping the top bit gives signed integers of the same order.
         top_bit = 1 << (8 * x.itemsize - 1)
-        flipped = x.dtype.type(top_bit if op in ("max", "min") else 0)
-        x ^= flipped
+        flip_mask = x.dtype.type(top_bit if op in ("max", "min") else 0)
+        x ^= flip_mask
         reduce(x.view(f"i{x.itemsize}"))
-        x ^= flipped
+        x ^= flip_mask
         if op == "mean":
             ops.divide_into.trusted(x, ranks)
         return
-    wide = accumulation_dtype(x.dtype)
-    acc = x if wide == x.dtype else ops.cast_into.trusted(namespace(x).empty(x.shape, wide), x)
-    ordered = op in ("max", "min") and wide.kind == "f"
-    sent = of_floats(acc, op) if ordered else acc
+    wide_dtype = accumulation_dtype(x.dtype)
+    acc = x
+    if wide_dtype != x.dtype:
+        acc = ops.cast_into.trusted(namespace(x).empty(x.shape, wide_dtype), x)
+    goes_as_integers = op in ("max", "min") and wide_dtype.kind == "f"
+    sent = of_floats(acc, op) if goes_as_integers else acc
     reduce(sent)
-    if ordered:
+    if goes_as_integers:
         floats_into(acc, sent)
     if op == "mean":
         ops.divide_into.trusted(acc, ranks)

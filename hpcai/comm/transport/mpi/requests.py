@@ -163,12 +163,12 @@ class MpiRequest:
 
     def _wait_long(self, wait: timeouts.TimedWait) -> None:
         """Poll until the request completes: yield the core at first, then sleep between polls."""
-        nap = OVERLAP_NAP_S / 16
+        sleep_s = OVERLAP_NAP_S / 16
         while not self._poll():
             waited = wait.seconds()
             if background.computing and not host.has_spare_core():
-                time.sleep(nap)
-                nap = min(2 * nap, OVERLAP_NAP_S)
+                time.sleep(sleep_s)
+                sleep_s = min(2 * sleep_s, OVERLAP_NAP_S)
             elif waited < YIELD_S:
                 os.sched_yield()
                 continue

@@ -72,17 +72,20 @@ class SurvivorTransport(MpiTransport):
     def split(self, color: int | None, key: int) -> SurvivorTransport | None:
         """Split by messages, in which the ranks also agree on an unused transport number."""
         members = splitting.find_split(self, color, key).members
-        self.family.numbers = 1 + self.allreduce_object(self.family.numbers, max)
-        return None if color is None else self._subgroup(members, self.family.numbers)
+        number = 1 + self.allreduce_object(self.family.highest_number, max)
+        self.family.highest_number = number
+        return None if color is None else self._subgroup(members, number)
 
     def among(self, members: Sequence[int], tag: int) -> SurvivorTransport:
         """Make a group as `split` does, by messages among the members."""
         temporary = self._subgroup(members, 0)
+        # Shift its tags so that its all-reduce, which uses EXCHANGE_TAG, gets the tag GROUPS + tag.
         temporary.first_tag = self.first_tag + GROUPS + tag - EXCHANGE_TAG
-        self.family.numbers = 1 + temporary.allreduce_object(self.family.numbers, max)
-        return self._subgroup(members, self.family.numbers)
+        self.family.highest_number = 1 + temporary.allreduce_object(self.family.highest_number, max)
+        return self._subgroup(members, self.family.highest_number)
 
     def _subgroup(self, members: Sequence[int], number: int) -> SurvivorTransport:
+        """Return a transport of these ranks on the same communicator, with the tags of `number`."""
         comm_ranks = [self.members[rank] for rank in members]
         ranks = rank_lists.take(self.ranks, members)
         subgroup = SurvivorTransport(self.comm, comm_ranks, self.family, ranks, number, self.route)
@@ -99,7 +102,7 @@ class SurvivorTransport(MpiTransport):
         count = len(comm_ranks)
         if comm_ranks != self.members[:count]:
             return None
-        voters = self.first.get(self.members[count])
+        voters = self.prefix_comms.get(self.members[count])
         if voters is not None:
             voters.Ack_failed()
         return voters
@@ -132,9 +135,9 @@ def prepare(transport: Transport, training: int) -> None:
     while len(transport.reserves) < min(transport.size - 1, MAX_RECOVERIES):
         transport.reserves.append(transport.comm.Dup())
     for count in range(training, transport.size):
-        if count not in transport.first:
+        if count not in transport.prefix_comms:
             color = 0 if transport.rank < count else transport.MPI.UNDEFINED
-            transport.first[count] = transport.comm.Split(color)
+            transport.prefix_comms[count] = transport.comm.Split(color)
 
 
 def shrink(transport: Transport) -> Transport:
@@ -149,7 +152,7 @@ def shrink(transport: Transport) -> Transport:
     route = transport.route_among(range(comm.size), "reserve")
     survivors = SurvivorTransport(comm, members, route=route)
     survivors.reserves = remaining
-    survivors.first = transport.first
+    survivors.prefix_comms = transport.prefix_comms
     return survivors
 
 
@@ -172,5 +175,6 @@ def surviving_ranks(comm: Any) -> list[int]:
 def _vote_on_survivors(comm: Any, start: int, failed: Sequence[int]) -> list[int]:
     """Return the ranks, among the VOTES ranks from `start` on, that no rank considers failed."""
     ranks = range(start, min(start + VOTES, comm.size))
-    votes = comm.Agree(sum(1 << i for i, rank in enumerate(ranks) if rank not in failed))
-    return [rank for i, rank in enumerate(ranks) if votes >> i & 1]
+    # MPIX_Comm_agree returns the bitwise and of all survivors' masks.
+    alive_mask = comm.Agree(sum(1 << i for i, rank in enumerate(ranks) if rank not in failed))
+    return [rank for i, rank in enumerate(ranks) if alive_mask >> i & 1]

@@ -80,6 +80,7 @@ class Tagged:
         return all(canceled)
 
     def _end(self) -> None:
+        """Count the message as ended. Raises: RankMismatch if it was too short."""
         self._ended = True
         self._transport.in_flight[0] -= 1
         nbytes = sum(piece.transferred_bytes() for piece in self._pieces)
@@ -158,6 +159,7 @@ class _TlsPiece:
 def _piece(
     transport: MpiTransport, x: Array, peer: int | None, tag: int, receives: bool
 ) -> _Piece | _TlsPiece:
+    """Start to send or receive one piece, by TLS or MPI. peer: None receives from any rank."""
     if transport.route is not None:
         activity = "a receive" if receives else "a send"
         return _TlsPiece(TlsRequest(transport, x, peer, tag, activity, receives))
@@ -200,6 +202,7 @@ def receive(
 
 
 def _cut(x: Array) -> list[Array]:
+    """Cut an array's bytes into pieces of at most MESSAGE_BYTES; an empty array is one piece."""
     raw = x.reshape(-1).view(np.uint8)
     if raw.size <= MESSAGE_BYTES:
         return [raw]

@@ -69,7 +69,8 @@ class MpiTransport:
         members: its ranks in the communicator.
         first_tag, last_tag: the range of its tags (None: up to the library's last tag).
         voters: the communicator for votes.
-        reserves, first: the communicators for recoveries (see survivors.py).
+        reserves: duplicates of the communicator, one for each recovery (see survivors.py).
+        prefix_comms: maps N to a communicator of the first N ranks, for votes after a recovery.
         idle: completed persistent requests, which later messages start again.
     """
 
@@ -101,7 +102,7 @@ class MpiTransport:
         self.last_tag: int | None = None
         self.voters = comm
         self.reserves = list[Any]()
-        self.first = dict[int, Any]()
+        self.prefix_comms = dict[int, Any]()
         self.expected = self.family.expected
         self.in_flight = self.family.in_flight
         self.timeout_s = timeouts.timeout_s()
@@ -111,6 +112,7 @@ class MpiTransport:
         self._node: int | None = None
         self.idle: dict[tuple[Any, ...], Any] = {}
         self.dropping: weakref.finalize | None = None
+        # Buffers for `agree`: a key of up to 8 numbers, followed by their negatives.
         self._key = np.empty(16, np.int64)
         self._maxima = np.empty(16, np.int64)
         self.route = self._make_route() if route is None and identity.encrypts() else route
@@ -118,6 +120,7 @@ class MpiTransport:
             self.route.require_position(comm.rank, comm.size)
 
     def _make_route(self) -> Route:
+        """Exchange the ranks' addresses, and return their TLS route. Collective."""
         try:
             with self.failing("the exchange of addresses"):
                 return meet(self.comm)
@@ -146,6 +149,7 @@ class MpiTransport:
     def _message(
         self, x: Array, peer: int, lane: int, activity: str, receives: bool
     ) -> MpiRequest | TlsRequest:
+        """Start a send or a receive, by TLS or MPI. activity: names it in errors."""
         if self.route is not None:
             return TlsRequest(self, x, peer, self.first_tag + lane, activity, receives)
         init = self.comm.Recv_init if receives else self.comm.Send_init
@@ -154,9 +158,11 @@ class MpiTransport:
     def _start(
         self, init: Callable[..., Any], x: Array, peer: int, lane: int, activity: str
     ) -> MpiRequest:
-        """Start a new or an idle request.
+        """Start a new or an idle persistent request, and return it.
 
         Gradients stay at the same addresses, so most requests can be started again.
+
+        init: the communicator's `Send_init` or `Recv_init`.
         """
         # numpy takes a microsecond to build the interface, which only stand-ins for GPU memory need
         if type(x) is np.ndarray:
@@ -212,11 +218,12 @@ class MpiTransport:
             if self.route is not None:
                 self.route.network.poll()
             start_expected(self.expected)
-            self.comm.Iprobe(self.members[self.rank], ALARM_TAG)
+            self.comm.Iprobe(self.members[self.rank], ALARM_TAG)  # only so that MPI makes progress
 
     def agree(self, key: Sequence[int]) -> bool:
         """Return whether the key's maximum over the ranks equals its minimum."""
         n = len(key)
+        # The maximum of the negated key gives the minimum, so one all-reduce finds both.
         self._key[:n] = key
         np.negative(self._key[:n], out=self._key[n : 2 * n])
         self.maximum_into(self._maxima[: 2 * n], self._key[: 2 * n])
@@ -235,16 +242,16 @@ class MpiTransport:
     def _maximum_by_messages(self, out: Array, x: Array) -> None:
         """Find the maximum in rounds over distances 1, 2, 4, ..."""
         received = np.empty_like(out)
-        step = 1
+        distance = 1
         out[...] = x
-        while step < self.size:
-            to = (self.rank + step) % self.size
-            source = (self.rank - step) % self.size
+        while distance < self.size:
+            to = (self.rank + distance) % self.size
+            source = (self.rank - distance) % self.size
             sent = self._message(out, to, AGREEING_TAG, AGREEMENT, receives=False)
             self._message(received, source, AGREEING_TAG, AGREEMENT, receives=True).wait()
             sent.wait()
             np.maximum(out, received, out=out)
-            step *= 2
+            distance *= 2
 
     def missing(self) -> list[int]:
         """Return the ranks that do not wait, after a timeout at which the watchdog got no answers.
@@ -394,8 +401,8 @@ class MpiTransport:
         """
         if self._node is None:  # on every rank, since only some may simulate nodes
             self._node = self._find_node()
-        pretended = pretended_node(self.MPI.COMM_WORLD.rank)
-        return self._node if pretended is None else -1 - pretended
+        simulated_node = pretended_node(self.MPI.COMM_WORLD.rank)
+        return self._node if simulated_node is None else -1 - simulated_node
 
     def _find_node(self) -> int:
         """Return the lowest rank that shares memory with this one, as MPI says.
@@ -404,6 +411,7 @@ class MpiTransport:
         identifier instead.
         """
         if ulfm.enabled() or self.route is not None:
+            # 7 bytes fit a signed 64-bit integer.
             return int.from_bytes(hashlib.sha256(boot_id().encode()).digest()[:7], "little")
         with self.failing("a split"):
             shared = self.comm.Split_type(self.MPI.COMM_TYPE_SHARED)
@@ -515,7 +523,7 @@ class MpiTransport:
         """Run MPI_Allreduce in place, in pieces of at most 2**30 bytes (see reductions.py)."""
         assert self.route is None  # checks.py has refused the call
         mpi_op = getattr(self.MPI, "SUM" if op == "mean" else op.upper())
-        step = MESSAGE_BYTES // max(4, x.itemsize)
+        step = MESSAGE_BYTES // max(4, x.itemsize)  # shorter elements are widened to 4 bytes
 
         def reduce(sent: Array) -> None:
             with self.failing("MPI_Allreduce"):
@@ -545,7 +553,7 @@ class Family:
         releases: the methods to call at `revoke`.
         expected, in_flight: as for `Transport`.
         given_up: whether `revoke` has been called.
-        numbers: the highest transport number in use (see survivors.py).
+        highest_number: the highest transport number in use (see survivors.py).
         has_host: whether the program calls MPI itself.
     """
 
@@ -556,7 +564,7 @@ class Family:
         self.expected: dict[Any, list[Any]] = {}
         self.in_flight = array("q", [0])
         self.given_up = False
-        self.numbers = 0
+        self.highest_number = 0
         self.has_host = False
 
     def serve_host(self) -> None:
@@ -566,4 +574,4 @@ class Family:
         """
         if not self.has_host:
             self.has_host = True
-            self.in_flight[0] += 1
+            self.in_flight[0] += 1  # never taken back, so that a message always seems in flight

@@ -69,14 +69,14 @@ def prepare() -> None:
 def _end_with_launcher() -> None:
     """Have the kernel kill this process when its parent, the launcher, ends.
 
-    Otherwise the kernel would then resume a frozen rank. That rank would take the other ranks' end
-    for a failure, and continue on its own in the files of the restarted run.
+    Otherwise the launcher's end would resume a frozen rank. That rank would take the other ranks'
+    end for a failure, and continue on its own in the files of the restarted run.
     """
     parent = os.getppid()
     libc = ctypes.CDLL(None)
     if hasattr(libc, "prctl"):
         libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-        if os.getppid() != parent:
+        if os.getppid() != parent:  # the launcher ended before prctl took effect
             os._exit(RanksLost.exit_code)
 
 
@@ -143,7 +143,7 @@ def is_last(transport: Any) -> bool:
     """
     for _ in range(LAST_RANK_POLLS):
         with contextlib.suppress(transport.MPI.Exception):
-            transport.comm.Iprobe()
+            transport.comm.Iprobe()  # only so that MPI makes progress
         with contextlib.suppress(transport.MPI.Exception, NotImplementedError):
             if transport.comm.Get_failed().Get_size() >= transport.comm.size - 1:
                 return True

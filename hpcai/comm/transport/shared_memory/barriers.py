@@ -2,9 +2,9 @@
 
 At a flat barrier each of P ranks reads a cache line of every other rank. With groups only the
 leaders do, and the other ranks read one line of their leader, which is near: fewer lines cross
-between caches, for one more hop. Likewise every rank may fold a short array whole, or fold one part
-for all ranks and pass one more barrier. All plans give the same bytes. The faster plan depends on
-the processor, so `python -m hpcai.doctor --tune` measures it.
+between caches, for one more hop. Likewise every rank may fold all of a short array, or fold one
+part for all ranks and pass one more barrier. All plans give the same bytes. The faster plan depends
+on the processor, so `python -m hpcai.doctor --tune` measures it.
 """
 
 from __future__ import annotations

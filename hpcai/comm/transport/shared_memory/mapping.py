@@ -82,6 +82,7 @@ def warn(what: str, obstacle: Obstacle) -> None:
 
 
 def _lack_of_memory(transport: Transport, nbytes: int) -> Obstacle | None:
+    """Return an obstacle if rank 0 finds less than `nbytes` free, else None. Collective."""
     if nbytes <= UNCHECKED_BYTES:
         return None
     available = transport.broadcast_object(free_memory.machine() if transport.rank == 0 else None)
@@ -154,6 +155,7 @@ def descriptor(memory: Array) -> int:
 
 
 def _map(transport: Transport, handle: int, bytes_per_rank: int) -> Array:
+    """Map all ranks' parts of the file, with huge pages if possible, and return them as bytes."""
     mapped = _Mapping(handle, transport.size * bytes_per_rank)
     mapped.file = _file_id(handle)
     with contextlib.suppress(OSError, AttributeError):
@@ -185,6 +187,7 @@ def _file_in_folder() -> int:
 
 
 def _file_in_memory() -> int:
+    """Create a file without a name, by memfd_create or else in FOLDER; return its descriptor."""
     try:
         handle = os.memfd_create("hpcai")
     except (AttributeError, OSError):
@@ -198,12 +201,12 @@ def _file_in_memory() -> int:
 def _through_proc(rank: int, create: Callable[[], int], broadcast: Callable[[Any], Any]) -> int:
     """Have rank 0 create a file, and the other ranks open its descriptor.
 
-    Return the descriptor, or -1.
+    Return the descriptor, or -1. broadcast: returns rank 0's value on all ranks.
     """
     handle = _try_open(create) if rank == 0 else -1
     try:
         location = (boot_id(), os.getpid(), handle, *_file_id(handle))
-        machine, pid, root_handle, *file = broadcast(location)
+        machine, pid, root_handle, *root_file_id = broadcast(location)
     except BaseException:
         if handle >= 0:
             os.close(handle)
@@ -213,7 +216,7 @@ def _through_proc(rank: int, create: Callable[[], int], broadcast: Callable[[Any
     if machine != boot_id():
         return -1
     local_handle = _try_open(lambda: os.open(f"/proc/{pid}/fd/{root_handle}", os.O_RDWR))
-    if local_handle >= 0 and _file_id(local_handle) != tuple(file):
+    if local_handle >= 0 and _file_id(local_handle) != tuple(root_file_id):
         # another process's file: rank 0 has a different /proc
         os.close(local_handle)
         return -1
@@ -231,7 +234,7 @@ def _with_name(transport: Transport) -> int:
         name, machine = transport.broadcast_object((name, boot_id()))
         if transport.rank and name and machine == boot_id():
             handle = _try_open(lambda: os.open(name, os.O_RDWR))
-        votes.all_true(transport, True)  # all have opened it
+        votes.all_true(transport, True)  # a barrier: all have opened it before its name is removed
     except BaseException:
         if handle >= 0:
             os.close(handle)

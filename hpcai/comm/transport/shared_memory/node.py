@@ -89,6 +89,7 @@ class Node:
         (limits, self.staged_by), (plan, self.planned_by) = transport.broadcast_object(tuned)
         self._probe_abilities()
 
+        # The kernels read the count of messages in flight by its address.
         counter = 0 if transport.in_flight is None else transport.in_flight.buffer_info()[0]
         self.native.serve_python(
             threading.main_thread().ident, transport.in_flight, counter, _progress_of(transport)
@@ -139,7 +140,7 @@ class Node:
 
     def numa_node(self) -> int:
         """Return the NUMA node on which this rank's segments lie; -1 if Linux does not tell."""
-        middle = (2 * self.transport.rank + 1) * native.slot_bytes() // 2
+        middle = (2 * self.transport.rank + 1) * native.slot_bytes() // 2  # of this rank's slot
         return int(native.kernels().numa_node_of(self.slots.ctypes.data + middle))
 
     @property
@@ -150,7 +151,7 @@ class Node:
 
     def stage(self, limits: staging.Limits) -> None:
         """Set the staging limits, which must be equal on all ranks."""
-        self.native.staged_bytes = [0, *limits]
+        self.native.staged_bytes = [0, *limits]  # the first of the native kinds moves no array
 
     def empty(self, shape: int | Sequence[int], dtype: Any) -> Array | None:
         """Return a symmetric array, or None if shared memory has run out.
@@ -204,7 +205,7 @@ class Node:
                 "so the array is undefined on all ranks; set HPCAI_REACH=0 and start again"
             )
         self.raise_if_lost(call_name, list(range(self.transport.size)))
-        first, reason = self.native.first_to_leave()
+        first_to_leave, reason = self.native.first_to_leave()
         if reason == INTERRUPTED:
             cause = "a signal handler raised an exception there"
         else:
@@ -212,8 +213,8 @@ class Node:
         ranks = self.transport.ranks
         error_type = RankFailed if timeouts.policy.is_rank_failure else StallError
         raise error_type(
-            f"rank {ranks[self.transport.rank]} cannot finish {call_name}: rank {ranks[first]} "
-            f"has stopped waiting, since {cause}"
+            f"rank {ranks[self.transport.rank]} cannot finish {call_name}: rank "
+            f"{ranks[first_to_leave]} has stopped waiting, since {cause}"
         )
 
     def raise_stall(self, call_name: str) -> None:
@@ -245,6 +246,7 @@ class Node:
             )
 
     def _allocate(self, number: int, stride: int) -> _SharedBlock | None:
+        """Return a new block with `stride` bytes per rank; None without memory. Collective."""
         memory = self.transport.shared(stride)
         if memory is None:
             return None
@@ -336,8 +338,8 @@ def grant_attach_rights(transport: Transport) -> bool:
     Returns: whether all ranks could grant the right.
     """
     ancestors = host.ancestors(os.getpid())
-    shared = transport.allreduce_object(set(ancestors), set.intersection)
-    common = [pid for pid in ancestors if pid in shared]
+    ancestors_of_all = transport.allreduce_object(set(ancestors), set.intersection)
+    common = [pid for pid in ancestors if pid in ancestors_of_all]
     granted = False
     if common:
         _allowed_ancestors.add(common[0])

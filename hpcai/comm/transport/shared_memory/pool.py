@@ -80,11 +80,11 @@ class BlockPool(Generic[B]):
         free = self._transport.allreduce_object(frozenset(self.dropped), frozenset.intersection)
         fitting = [i for i in sorted(free) if stride <= self.blocks[i].stride <= 2 * stride]
         chosen = min(fitting, key=lambda i: self.blocks[i].stride, default=None)
-        pooled = 0
+        pooled_bytes = 0
         surplus = []
         for i in sorted(free - {chosen}):
-            pooled += self.blocks[i].stride * self._transport.size
-            if pooled > POOL_BYTES:
+            pooled_bytes += self.blocks[i].stride * self._transport.size
+            if pooled_bytes > POOL_BYTES:
                 surplus.append(i)
         if surplus:
             self._give_back(surplus)

@@ -159,6 +159,7 @@ class Outgoing(TlsConnection):
         self._begin()
 
     def _begin(self) -> None:
+        """Start over with all addresses, for the first connection or for a renewal."""
         self.untried = deque([*self.addresses] * ROUNDS)
         self.sent_bytes = 0
         self.renewing = False
@@ -269,9 +270,9 @@ class Outgoing(TlsConnection):
         with contextlib.suppress(*BLOCKED):
             while piece := tls.read(RECORD_BYTES):
                 self.ack_buffer += piece
-                complete = len(self.ack_buffer) - len(self.ack_buffer) % ANSWER.size
-                answers = self.ack_buffer[:complete]
-                self.ack_buffer = self.ack_buffer[complete:]
+                complete_bytes = len(self.ack_buffer) - len(self.ack_buffer) % ANSWER.size
+                answers = self.ack_buffer[:complete_bytes]
+                self.ack_buffer = self.ack_buffer[complete_bytes:]
                 for (number,) in ANSWER.iter_unpack(answers):
                     if number == RENEW:
                         self._begin()
@@ -284,16 +285,16 @@ class Outgoing(TlsConnection):
 
     def _write(self, tls: ssl.SSLSocket) -> bool:
         """Write about TURN_BYTES, and return whether more bytes are to be written."""
-        budget = TURN_BYTES
+        budget_bytes = TURN_BYTES
         while self.pieces or self._next_message():
-            if budget <= 0:
+            if budget_bytes <= 0:
                 return True
             try:
                 # after BLOCKED, OpenSSL needs the same bytes again
                 count = _write_corked(tls, self.pieces[0][:TURN_BYTES])
             except BLOCKED:
                 return True
-            budget -= count
+            budget_bytes -= count
             self.pieces[0] = self.pieces[0][count:]
             if not self.pieces[0]:
                 self.pieces.popleft()
@@ -320,11 +321,11 @@ class Outgoing(TlsConnection):
             self.sending_number = self.number
             self.unanswered[self.number] = transfer
         # The header shares its record with the start of the message.
-        inline = RECORD_BYTES - HEADER.size
+        inline_bytes = RECORD_BYTES - HEADER.size
         header = HEADER.pack(*transfer.label, transfer.nbytes, self.sending_number)
-        self.pieces.append(memoryview(header + transfer.memory[:inline]))
-        if transfer.nbytes > inline:
-            self.pieces.append(transfer.memory[inline:])
+        self.pieces.append(memoryview(header + transfer.memory[:inline_bytes]))
+        if transfer.nbytes > inline_bytes:
+            self.pieces.append(transfer.memory[inline_bytes:])
         return True
 
 
@@ -380,28 +381,28 @@ class Incoming(TlsConnection):
 
         The socket would report no event for the latter.
         """
-        budget = TURN_BYTES
+        budget_bytes = TURN_BYTES
         read = cast("Callable[[int, memoryview], int]", tls.read)
         with contextlib.suppress(*BLOCKED):
-            while budget > 0 or tls.pending():
+            while budget_bytes > 0 or tls.pending():
                 if self.message is None:
                     count = read(HEADER.size - self.filled, self.header[self.filled :])
                     if not count:
                         _raise_closed()
                     self._after_header(count)
-                    budget -= RECORD_BYTES
+                    budget_bytes -= RECORD_BYTES
                 message = self.message
                 if message is None:
                     continue
                 begin = message.filled
-                stop = min(message.nbytes, begin + max(budget, 1))
+                stop = min(message.nbytes, begin + max(budget_bytes, 1))
                 while message.filled < stop:  # a record at a time
                     wanted = min(RECORD_BYTES, message.nbytes - message.filled)
                     count = read(wanted, message.memory[message.filled :])
                     if not count:
                         _raise_closed()
                     message.filled += count
-                budget -= message.filled - begin
+                budget_bytes -= message.filled - begin
                 if message.finish_if_complete():
                     self.message = None
 

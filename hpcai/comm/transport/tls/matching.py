@@ -36,7 +36,8 @@ class Transfer:
     @property
     def context(self) -> bytes:
         """The context of its communicator."""
-        return self.label[0]
+        context, _ = self.label
+        return context
 
     def finish(self) -> None:
         """Mark the transfer as complete, and release its array."""
@@ -66,7 +67,8 @@ class InboundMessage:
     @property
     def context(self) -> bytes:
         """The context of its communicator."""
-        return self.label[0]
+        context, _ = self.label
+        return context
 
     def divert(self) -> None:
         """Receive the message's bytes into a buffer of its own."""
@@ -121,10 +123,15 @@ class Matcher:
     def close(self, context: bytes) -> None:
         """Drop the receives and the messages of a context, from now on."""
         self.closed.add(context)
+        # A label is (context, tag).
         self.posted = {label: queue for label, queue in self.posted.items() if label[0] != context}
         self.early = {label: queue for label, queue in self.early.items() if label[0] != context}
 
     def _pair(self, message: InboundMessage, receive: Transfer) -> None:
+        """Direct a message into a receive's memory, and acknowledge it if the sender waits.
+
+        Bytes that have already arrived are copied. A message that is too long gets its own buffer.
+        """
         if message.nbytes <= len(receive.memory):
             if message.filled:
                 receive.memory[: message.filled] = message.memory[: message.filled]

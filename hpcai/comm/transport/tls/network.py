@@ -106,6 +106,7 @@ class TlsNetwork:
         if self.failure is not None:
             return
         if wait_s:
+            # Only sleeps, without the lock; `_advance` then gets the events.
             self._poller.poll(wait_s, 1)
         self._locked(self._advance)
         self._polled_at = time.monotonic()
@@ -129,7 +130,7 @@ class TlsNetwork:
         """Return a process's description for an error message."""
         if peer in self.peers:
             return self.peers[peer].description
-        return "a process that is no rank of this job"
+        return "a process that is not a rank of this job"
 
     def end(self) -> None:
         """Send the remaining messages, and end the background thread.
@@ -221,6 +222,7 @@ class TlsNetwork:
                 self._inside = False
 
     def _send(self, transfer: Transfer) -> None:
+        """Queue a send on the connection to its peer, which the first send dials."""
         assert transfer.peer is not None
         if transfer.peer not in self.outgoing:
             endpoints = self.peers[transfer.peer].endpoints
@@ -278,10 +280,11 @@ class TlsNetwork:
                 )
 
     def _serve(self) -> None:
+        """The background thread: move bytes whenever no other thread has polled for HANDOVER_S."""
         with contextlib.suppress(Exception):  # `failure` has the error
             while self.failure is None:
                 if time.monotonic() - self._polled_at > HANDOVER_S:
-                    self._poller.poll(IDLE_S, 1)
+                    self._poller.poll(IDLE_S, 1)  # only sleeps until a socket is ready
                 if time.monotonic() - self._polled_at <= HANDOVER_S:
                     time.sleep(HANDOVER_S)
                 else:

@@ -161,22 +161,22 @@ class TlsRequest:
         if self._advance(0.0):
             return
         transport = self.transport
-        moved = self._network.moved
+        events_before = self._network.moved
         with timeouts.TimedWait(transport, for_late=self.activity == AGREEMENT) as wait:
-            waited = 0.0
+            waited_s = 0.0
             while True:
-                spins = waited < SPIN_S and not background.computing
+                spins = waited_s < SPIN_S and not background.computing
                 if self._advance(0.0 if spins else SLEEP_S):
                     return
                 if transport.expected:
                     start_expected(transport.expected)
-                if self._network.moved == moved and waited < SPIN_S:
+                if self._network.moved == events_before and waited_s < SPIN_S:
                     os.sched_yield()
-                elif self._network.moved != moved and self._is_moving():
+                elif self._network.moved != events_before and self._is_moving():
                     wait.moved()
-                moved = self._network.moved
-                waited = wait.seconds()
-                if waited > transport.timeout_s:
+                events_before = self._network.moved
+                waited_s = wait.seconds()
+                if waited_s > transport.timeout_s:
                     raise timeouts.stall_error(transport, self.activity, transport.missing)
 
     def _is_moving(self) -> bool:
@@ -215,6 +215,7 @@ class TlsRequest:
         return self.transport.ranks[self.transport.rank]
 
     def _raise_failure(self) -> None:
+        """Raise the network's error if it has failed, or RankFailed if this route was closed."""
         if self._network.failure is not None:
             kind, text = self._network.failure
             raise kind(text)
@@ -230,7 +231,7 @@ class TlsRequest:
         survives = ulfm.enabled()
         if (survives or transport.family.has_host) and not transport.MPI.Is_finalized():
             with transport.failing(self.activity):
-                transport.comm.Iprobe(self._member, PROBING_TAG)
+                transport.comm.Iprobe(self._member, PROBING_TAG)  # raises if the peer has failed
         peer = self._transfer.peer
         if peer not in self._network.lost:
             return

@@ -105,7 +105,7 @@ def test_a_recovery_makes_no_communicator(fake):
 
     transport = MpiTransport(Comm(0, 40, Dup=Many, Split=split))
     survivors.prepare(transport, 38)
-    assert [len(transport.reserves), sorted(transport.first), splits] == [
+    assert [len(transport.reserves), sorted(transport.prefix_comms), splits] == [
         survivors.MAX_RECOVERIES,
         [38, 39],
         [0, 0],
@@ -120,7 +120,7 @@ def test_a_recovery_makes_no_communicator(fake):
     )
     training = shrunk._subgroup(range(35), 1)
     single = shrunk._subgroup([0], 2)
-    assert [training.voters, single.voters] == [transport.first[38], None]
+    assert [training.voters, single.voters] == [transport.prefix_comms[38], None]
     assert training.all_agree(True)
     assert shrunk._subgroup(range(37), 1).voters is shrunk.voters
     shrunk.reserves.clear()

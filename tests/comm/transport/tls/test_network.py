@@ -139,7 +139,7 @@ def test_a_message_that_is_too_long_writes_nothing_and_the_next_arrives():
 def test_after_cancel_arrays_are_left_alone_and_other_contexts_continue():
     with networks() as (a, b), a._lock, b._lock:  # the locks hold the background threads back
         content = bytearray(b"x" * 30_000_000)
-        cancelled, memory = receive(b, a, len(content))
+        canceled, memory = receive(b, a, len(content))
         send(a, b, content)
         until(lambda: memory[0], a, b)
         a.cancel(CONTEXT), b.cancel(CONTEXT)
@@ -147,7 +147,7 @@ def test_after_cancel_arrays_are_left_alone_and_other_contexts_continue():
         parcel, later = receive(b, a, 5, context=OTHER)
         send(a, b, b"later", context=OTHER)
         until(lambda: parcel.complete, a, b)
-        assert (later, memory[-1], cancelled.complete, memory == before) == (
+        assert (later, memory[-1], canceled.complete, memory == before) == (
             b"later",
             0,
             False,
