@@ -127,15 +127,18 @@ class Channel:
             ranks = comm.on_all(lambda: self._plan(learners, solvers, spares, command, count))
             comm.require_same(group_size=group_size, solvers=ranks, spares=spares, count=self.count)
             local_arrays = comm.on_all(lambda: self._connect(ranks, spares))
-            first = comm.broadcast_object(local_arrays)
-            mismatch = None if local_arrays == first else (comm.rank, local_arrays)
+            root_arrays = comm.broadcast_object(local_arrays)
+            mismatch = None if local_arrays == root_arrays else (comm.rank, local_arrays)
             differing = votes.first(comm, mismatch)
             if differing:
-                rank, theirs = differing
+                rank, other_arrays = differing
                 layout.require_equal(
-                    first, theirs, "the groups of learner rank 0", f"those of rank {rank}"
+                    root_arrays,
+                    other_arrays,
+                    "the groups of learner rank 0",
+                    f"those of rank {rank}",
                 )
-        self._arrays = first
+        self._arrays = root_arrays
         self.observations = {
             array.name: array for array in self._arrays if array.role == protocol.OBSERVATION
         }
@@ -165,7 +168,7 @@ class Channel:
         self._start(group, self._links[group] or self._replace(group), protocol.RESET, int(seed))
 
     def send(self, group: int, actions: Mapping[str, Any]) -> None:
-        """Tell a group to make a step with these actions: whole arrays by name.
+        """Tell a group to make a step with these actions: full arrays by name.
 
         Raises: UsageError.
         """
@@ -259,6 +262,7 @@ class Channel:
             atexit.unregister(self._at_exit)
 
     def _require_idle(self, group: int) -> None:
+        """Raise UsageError unless the channel is open, and the group is this rank's and idle."""
         if self._closed:
             raise UsageError("the channel is closed")
         if group not in self._links:
@@ -272,6 +276,7 @@ class Channel:
             )
 
     def _start(self, group: int, link: Link, command: int, seed: int = 0) -> None:
+        """Send a command to a group; a failure is recorded for `receive`, not raised."""
         self._running[group] = None
         try:
             link.start(command, seed)
@@ -279,6 +284,7 @@ class Channel:
             self._running[group] = str(failure)
 
     def _has_answered(self, group: int) -> bool:
+        """Poll a group with a command under way; return whether it has answered or failed."""
         if self._running[group] is None:
             link = self._links[group]
             assert link is not None
@@ -290,6 +296,7 @@ class Channel:
         return self._running[group] is not None
 
     def _drop(self, group: int, reason: str) -> GroupReport:
+        """End a group's episode with a warning, and return the report that says so."""
         message = f"episode {self._episodes[group]} of solver group {group} is dropped: {reason}"
         self._in_episode.remove(group)
         self.dropped += 1
@@ -302,6 +309,8 @@ class Channel:
         self, learners: list[int], solvers: Any, spares: int, command: Any, count: int | None
     ) -> list[int]:
         """Check the arguments, and set `count` and `groups`. Return the solver's ranks.
+
+        learners: the learner's ranks in MPI_COMM_WORLD. For the other arguments see the class.
 
         Raises: UsageError.
         """
@@ -359,14 +368,14 @@ class Channel:
         """Connect with this rank's groups and spare groups, and return their arrays."""
         first_spare = self.count + spares * self.comm.rank
         size = self.group_size
-        numbers = [*self.groups, *range(first_spare, first_spare + spares)]
-        members = {group: ranks[group * size : (group + 1) * size] for group in numbers}
+        group_ids = [*self.groups, *range(first_spare, first_spare + spares)]
+        members = {group: ranks[group * size : (group + 1) * size] for group in group_ids}
         self._uninvited = []
         if ranks:
             self._invite(members)
-            links = [self._join(group, members[group]) for group in numbers]
+            links = [self._join(group, members[group]) for group in group_ids]
         else:
-            links = [self._spawn(group) for group in numbers]
+            links = [self._spawn(group) for group in group_ids]
         for link in links:
             try:
                 link.handshake(self.limit)
@@ -375,6 +384,7 @@ class Channel:
                     f"{link.name} failed before its first exchange: {failure}"
                 ) from None
             layout.require_equal(links[0].arrays, link.arrays, links[0].name, link.name)
+        # The links of the spare groups follow those of `groups`.
         self._links = dict(zip(self.groups, links, strict=False))
         self._spares = links[len(self.groups) :]
         return links[0].arrays
@@ -419,6 +429,7 @@ class Channel:
             )
 
     def _join(self, group: int, ranks: list[int]) -> Link:
+        """Make the communicator of this rank and a group's solver ranks, and return its link."""
         world = self.MPI.COMM_WORLD
         with deadlines.collective_deadline(
             f"the connection with solver group {group}", 1, self.timeout_s
@@ -523,6 +534,7 @@ class Channel:
         self._excepthook(*error)
 
     def _dismiss(self) -> None:
+        """Abandon the connected groups; on rank 0, also tell uninvited solver ranks to quit."""
         for link in self._connected:
             if not link.ended:
                 link.abandon()
@@ -546,7 +558,7 @@ class Channel:
             self._dismiss()
         elif self._abort_code:
             flush()
-            # launchers drop output that they have not read
+            # Launchers drop output that they have not read. Rank 0 aborts first.
             time.sleep(0.3 if getattr(self.comm, "rank", 0) == 0 else 1.0)
             self.MPI.COMM_WORLD.Abort(self._abort_code)
 

@@ -20,7 +20,7 @@ Box = tuple[slice, ...]
 
 
 class SolverArray(NamedTuple):
-    """A whole array of a group.
+    """A full array of a group, of which each solver rank has a block.
 
     Attributes:
         shape: as the learner sees it.
@@ -72,7 +72,7 @@ def from_hellos(hellos: Sequence[Any], group: str) -> GroupLayout:
             "exchange"
         )
     offsets = []
-    end = ALIGN
+    end = ALIGN  # the file starts with a token (see protocol.ATTACH_MESSAGE)
     for array in arrays:
         offsets.append(end)
         end += round_up(prod(array.shape) * array.dtype.itemsize, ALIGN)
@@ -91,21 +91,25 @@ def from_hellos(hellos: Sequence[Any], group: str) -> GroupLayout:
 
 
 def require_equal(
-    expected: Sequence[SolverArray], arrays: Sequence[SolverArray], first: str, second: str
+    expected: Sequence[SolverArray],
+    arrays: Sequence[SolverArray],
+    expected_from: str,
+    arrays_from: str,
 ) -> None:
     """Raise UsageError unless two ranks or groups have the same arrays in the same order.
 
-    first, second: their names in the message.
+    expected_from, arrays_from: their names in the message.
     """
     for one, other in itertools.zip_longest(expected, arrays, fillvalue="no further array"):
         if one != other:
             raise UsageError(
-                f"expected the same arrays in the same order, got {one} from {first} and {other} "
-                f"from {second}"
+                f"expected the same arrays in the same order, got {one} from {expected_from} "
+                f"and {other} from {arrays_from}"
             )
 
 
 def _array(block: Any) -> SolverArray:
+    """Return the full array that a protocol.BLOCK describes, in the learner's order of dims."""
     shape = tuple(block["shape"][: block["ndim"]].tolist())
     fortran = bool(block["fortran"]) and block["ndim"] > 1
     name = block["name"].decode(errors="replace")
@@ -116,6 +120,7 @@ def _array(block: Any) -> SolverArray:
 
 
 def _box(block: Any) -> Box | None:
+    """Return the slices of a protocol.BLOCK in its full array; None if the block is empty."""
     starts = block["start"][: block["ndim"]].tolist()
     counts = block["count"][: block["ndim"]].tolist()
     if not all(counts):

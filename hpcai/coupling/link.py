@@ -33,7 +33,7 @@ _unfinished: list[Any] = []
 """Requests with failed groups that MPI has not completed. They keep their buffers alive."""
 
 Parts = list[tuple[Array, Array]]
-"""Pairs of a block in a message and the same block in the whole array."""
+"""Pairs of a block in a message and the same block in the full array."""
 
 
 class GroupFailed(Exception):
@@ -70,17 +70,20 @@ class Link:
         self.arrays: list[layout.SolverArray] = []
         self.views = dict[str, Array]()
         self.observed = dict[str, Array]()
+        # (solver rank, request, receive buffer or None for a send)
         self._pending: list[tuple[int, Any, Array | None]] = []
-        self._started = 0.0
+        self._started_s = 0.0
         self._polls_overdue = 0
-        self._processes = list[int]()
+        self._pidfds = list[int]()
         self._commands = list[Array]()
         self._reports = list[Array]()
-        self._packed = Parts()
-        self._unpacked = Parts()
+        self._packed = Parts()  # the blocks of actions, copied into commands
+        self._unpacked = Parts()  # the blocks of observations, copied out of reports
 
     def handshake(self, limit: float) -> None:
         """Receive the group's arrays, and share memory with its ranks on this node.
+
+        limit: the magnitude of an observation beyond which the solver reports DIVERGED.
 
         Raises: UsageError for invalid blocks.
         """
@@ -103,7 +106,7 @@ class Link:
             if has_mapped[rank] and ulfm.enabled():
                 # the rank has opened this process's file, so both see the same process IDs
                 with contextlib.suppress(OSError):
-                    self._processes.append(os.pidfd_open(int(hellos["pid"][rank])))
+                    self._pidfds.append(os.pidfd_open(int(hellos["pid"][rank])))
 
     def _share_memory(self, group: layout.GroupLayout, limit: float) -> tuple[Array, Array]:
         """Create the file of the group's arrays, and offer it to all ranks by ATTACH messages.
@@ -113,6 +116,7 @@ class Link:
         attach = np.zeros(self.size, protocol.ATTACH_MESSAGE)
         replies = np.zeros((self.size, 2), np.int64)  # status, and whether the file is mapped
         with _shared_file(group.nbytes) as (descriptor, memory):
+            # By this token at the file's start a rank verifies that it has mapped the right file.
             token = secrets.randbits(63)
             memory[:8].view(np.int64)[0] = token
             attach["command"] = protocol.ATTACH
@@ -157,7 +161,8 @@ class Link:
         self._exchange(self._commands, self._reports)
 
     def _exchange(self, sent: list[Array], received: list[Array]) -> None:
-        self._started = time.monotonic()
+        """Start to send `sent[r]` to each solver rank r, and to receive `received[r]` from it."""
+        self._started_s = time.monotonic()
         rank = 0
         try:
             for rank, message in enumerate(sent):
@@ -170,8 +175,11 @@ class Link:
             raise self._failed(rank, error) from None
 
     def done(self) -> bool:
-        """Return whether all ranks have answered."""
-        overdue = time.monotonic() - self._started > self.timeout_s
+        """Return whether all ranks have answered.
+
+        Raises: GroupFailed if a rank has died or ended, or the timeout has passed.
+        """
+        overdue = time.monotonic() - self._started_s > self.timeout_s
         waiting = []
         for entry in self._pending:
             rank, request, message = entry
@@ -221,7 +229,7 @@ class Link:
     def stop(self) -> None:
         """Wait for the step under way, and tell the group to end."""
         self.wait()
-        self._forget_processes()  # the ranks may still write their results
+        self._close_pidfds()  # the ranks may still write their results
         answers = list(np.zeros((self.size, HEADER_BYTES), np.uint8))
         stop = np.array([protocol.STOP, 0], np.int64).view(np.uint8)
         self._exchange([stop] * self.size, answers)
@@ -237,10 +245,10 @@ class Link:
     def abandon(self) -> None:
         """End a failed group's other ranks: kill those on this node, and tell the rest to quit."""
         self.ended = True
-        for process in self._processes:
+        for pidfd in self._pidfds:
             with contextlib.suppress(OSError):
-                signal.pidfd_send_signal(process, signal.SIGKILL)
-        self._forget_processes()
+                signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+        self._close_pidfds()
         quit_command = np.array([protocol.QUIT, 0], np.int64).view(np.uint8)
         for rank in self._peers:
             with contextlib.suppress(self.MPI.Exception):
@@ -253,9 +261,9 @@ class Link:
                     _unfinished.append(request)
         self._pending = []
 
-    def _forget_processes(self) -> None:
-        while self._processes:
-            os.close(self._processes.pop())
+    def _close_pidfds(self) -> None:
+        while self._pidfds:
+            os.close(self._pidfds.pop())
 
 
 def _message(blocks: list[Array], parts: Parts) -> Array:

@@ -24,6 +24,7 @@ from hpcai.core.xp import Array
 
 VERSION = 1
 TAG = 32600
+"""The tag of all messages. TAG + 1 and TAG + 2 are those of MPI_Comm_create_group."""
 MAX_ARRAYS = 32
 MAX_DIMS = 6
 NAME_BYTES = 32

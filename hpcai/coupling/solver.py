@@ -69,11 +69,11 @@ class Solver:
         timeout_s = timeouts.timeout_s()
         if not protocol.wait_until(lambda: source.Iprobe(MPI.ANY_SOURCE, TAG, status), timeout_s):
             raise StallError(f"no learner has made a channel within {timeout_s:g} s; {advice}")
-        invitation = np.empty(status.Get_count() // 8, np.int64)
+        invitation = np.empty(status.Get_count() // 8, np.int64)  # the count is in bytes
         learner = status.Get_source()
         source.Recv(invitation.view(np.uint8), learner, TAG)
         version, self.group, self._survives_failures, *members = invitation.tolist()
-        if version == 0:
+        if version == 0:  # the learner dismisses this rank
             # the learner ends with an error; other ranks need a moment to learn that too
             time.sleep(1)
             deadlines.quit()
@@ -102,7 +102,7 @@ class Solver:
         self._places: list[dict[str, Array]] = []
         self._watched: set[str] = set()
         self._steps = 0
-        self._messages = [np.zeros(HEADER_BYTES, np.uint8)] * 2
+        self._messages = [np.zeros(HEADER_BYTES, np.uint8)] * 2  # by role
         atexit.register(self._at_exit)
         # MPI_Finalize deletes the attributes of MPI_COMM_SELF, which calls this function.
         keyval = MPI.Comm.Create_keyval(delete_fn=lambda *attribute: self._leave())
@@ -125,8 +125,8 @@ class Solver:
             role: OBSERVATION, which each exchange sends, or ACTION, which it overwrites.
             block: a numpy array or a view without its halo, such as u[1:-1]; f32, f64, i32 or i64.
                 Change it in place.
-            shape, start: of the whole array, and the block's first index in it; by default the
-                block is the whole array.
+            shape, start: of the full array, and the block's first index in it; by default the
+                block is the full array.
         Raises: UsageError.
         """
         _check_array(name, role, block)
@@ -169,7 +169,7 @@ class Solver:
             )
         if self._stopped:
             return protocol.STOP
-        if self._places:
+        if self._places:  # empty until the handshake
             for name, place in self._places[OBSERVATION].items():
                 place[...] = self._arrays[name]
                 if not protocol.within(place, self._limit):
@@ -258,13 +258,15 @@ class Solver:
                     array.nbytes for _, array, block, _ in exchanged if block["role"] == role
                 )
             self._messages[role] = np.zeros(nbytes, np.uint8)
-        ends = [HEADER_BYTES] * 2
+        next_offsets = [HEADER_BYTES] * 2
         for name, array, block, offset in exchanged:
             role = block["role"]
             place: Array
             if memory is None:
-                place = np.ndarray(array.shape, array.dtype, self._messages[role], ends[role])
-                ends[role] += array.nbytes
+                place = np.ndarray(
+                    array.shape, array.dtype, self._messages[role], next_offsets[role]
+                )
+                next_offsets[role] += array.nbytes
             else:
                 box = tuple(
                     slice(start, start + count)
@@ -300,7 +302,10 @@ class Solver:
                 signal.alarm(END_S)
 
     def _quit(self, message: str) -> NoReturn:
-        """End the process at once: MPI_Finalize would wait for ranks that have failed."""
+        """End the process at once: MPI_Finalize would wait for ranks that have failed.
+
+        message: printed by the group's rank 0. The exit code is 1 with a message, else 0.
+        """
         sys.stderr.write(message if self.comm.rank == 0 else "")
         if message:
             time.sleep(1)  # the launcher drops the output of other ranks at the first exit
@@ -333,12 +338,14 @@ def _declaration(
     if shape is None:
         shape = block.shape
     full_shape = np.atleast_1d(shape)
-    first = np.zeros(block.ndim, int) if start is None else np.atleast_1d(start)
+    block_start = np.zeros(block.ndim, int) if start is None else np.atleast_1d(start)
     are_indices = all(
-        part.shape == (block.ndim,) and part.dtype.kind == "i" for part in (full_shape, first)
+        part.shape == (block.ndim,) and part.dtype.kind == "i" for part in (full_shape, block_start)
     )
     is_inside = are_indices and (
-        (first >= 0).all() and (first + block.shape <= full_shape).all() and (full_shape >= 1).all()
+        (block_start >= 0).all()
+        and (block_start + block.shape <= full_shape).all()
+        and (full_shape >= 1).all()
     )
     if not is_inside:
         raise UsageError(
@@ -350,7 +357,7 @@ def _declaration(
     declaration["dtype"] = protocol.DTYPES.index(block.dtype)
     declaration["ndim"] = block.ndim
     declaration["shape"][: block.ndim] = full_shape
-    declaration["start"][: block.ndim] = first
+    declaration["start"][: block.ndim] = block_start
     declaration["count"][: block.ndim] = block.shape
     return declaration
 

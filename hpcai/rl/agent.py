@@ -45,7 +45,7 @@ class Agent:
             "policy": network("policy", policy, self._input_shape, self.distribution.outputs, seed)
         }
         if value is not None:
-            value_seed = seed ^ (1 << 63)
+            value_seed = seed ^ (1 << 63)  # so that the two networks' initial values differ
             self.networks["value"] = network("value", value, self._input_shape, 1, value_seed)
         self.fixed = [
             FixedArrays(role, source)
@@ -116,6 +116,8 @@ class Agent:
     ) -> None:
         """Adopt the order of parts and the bounds from another agent's `describe_spaces`.
 
+        has_default_bounds: this agent's action bounds are only a default, so accept any others.
+
         Raises: ValueError; see `stored_spaces.conform`.
         """
         self.observation_space = stored_spaces.conform(
@@ -182,9 +184,9 @@ def update_statistics(mean: Array, std: Array, count: int, rows: Array) -> None:
     """
     columns = rows.T.astype(np.float64, order="C")
     weight = len(rows) / (count + len(rows))
-    shift = columns.mean(1) - mean
+    mean_difference = columns.mean(1) - mean
     old_variance = np.square(std, dtype=np.float64)
-    variance = (1 - weight) * (old_variance + weight * shift**2) + weight * columns.var(1)
-    mean[...] = mean + weight * shift
+    variance = (1 - weight) * (old_variance + weight * mean_difference**2) + weight * columns.var(1)
+    mean[...] = mean + weight * mean_difference
     min_std = np.maximum(1e-6 * np.abs(mean), 1e-20)
     std[...] = np.maximum(np.sqrt(variance), min_std)

@@ -80,17 +80,17 @@ class Environments(gymnasium.vector.VectorEnv):
                 f"{reference} and {mismatch}"
             )
 
-        first = self.envs[0]
+        first_env = self.envs[0]
         batch_space = gymnasium.vector.utils.batch_space
-        self.single_observation_space = first.observation_space
-        self.single_action_space = first.action_space
-        self.observation_space = batch_space(first.observation_space, self.num_envs)
-        self.action_space = batch_space(first.action_space, self.num_envs)
+        self.single_observation_space = first_env.observation_space
+        self.single_action_space = first_env.action_space
+        self.observation_space = batch_space(first_env.observation_space, self.num_envs)
+        self.action_space = batch_space(first_env.action_space, self.num_envs)
         self.metadata = {
-            **first.metadata,
+            **first_env.metadata,
             "autoreset_mode": gymnasium.vector.AutoresetMode.NEXT_STEP,
         }
-        self.render_mode = first.render_mode
+        self.render_mode = first_env.render_mode
 
     def spread_over(self, comm: Communicator) -> None:
         """Divide the environments among these ranks, and create this rank's anew. Collective."""
@@ -306,6 +306,7 @@ def _env_factory(
     function = functools.partial(gymnasium.make, source) if isinstance(source, str) else source
 
     def make(env_id: int) -> Any:
+        """Return a new environment, the same for any `env_id`. Raises: UsageError."""
         try:
             env = function(**options)
         except gymnasium.error.Error as error:

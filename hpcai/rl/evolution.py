@@ -80,6 +80,7 @@ def evolution_strategies(
         return agent
 
     def generations(state: LearnerState) -> Iterator[loop.IterationReport]:
+        """Run generations without end: episodes, then an AdamW step; yield a report for each."""
         agent = state.agent
         optimizer = adamw(weight_decay=weight_decay)
         policies = [BoundPolicy(agent, agent.flat.copy()) for _ in envs.local]
@@ -138,7 +139,10 @@ class _Perturbations:
         return episode_seed
 
     def estimate_gradient(self, returns: Array, dropped: Array) -> Array | None:
-        """Return the gradient of the negative fitness; None if each pair has a dropped episode."""
+        """Return the gradient of the negative fitness; None if each pair has a dropped episode.
+
+        returns, dropped: (population,), each member's return, and whether its episode was dropped.
+        """
         pairs = np.flatnonzero(~dropped.reshape(-1, 2).any(1))
         if not len(pairs):
             return None
@@ -166,7 +170,8 @@ def _run_episodes(
 ) -> Array:
     """Run an episode for each of this rank's members, on the next free environment.
 
-    Returns: the results, (3, population), with 0 for the members of other ranks.
+    Returns: the results, (3, population), in the rows RETURN, STEPS and DROPPED, with 0 for the
+        members of other ranks.
     """
     results = np.zeros((3, population))
     distribution = agent.distribution
@@ -190,7 +195,7 @@ def _run_episodes(
             row = spaces.rows(agent.observation_space, observation)
             finite = np.isfinite(row).all()
             results[RETURN, member] += reward if finite else np.nan
-            if member in started:  # its first transition is the reset
+            if member in started:  # a member's first transition is its reset, which is not a step
                 results[STEPS, member] += 1
             started.add(member)
             if terminated or truncated or not finite or results[STEPS, member] >= episode_steps:

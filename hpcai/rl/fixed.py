@@ -14,7 +14,7 @@ from hpcai.nn.untrained import SERIALIZED
 class FixedArrays:
     """The untrained tensors of a module. Their names begin with its role, such as "policy".
 
-    left_out: the names of its state that is no dense tensor, for which checkpoints have no place.
+    left_out: the names of its state that is not a dense tensor; checkpoints have no place for it.
     """
 
     def __init__(self, role: str, module: Any):

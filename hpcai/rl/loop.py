@@ -147,7 +147,7 @@ def _run(learner: _Learner, steps: int, options: LoopOptions, settings: dict[str
     run.state = learner
     run.options = {STORED_OPTION_NAMES.get(name, name): value for name, value in settings.items()}
 
-    def iterate(number: int, comm: Communicator) -> None:
+    def iterate(iteration: int, comm: Communicator) -> None:
         metrics = learner.iterate()
         if comm.rank == 0:  # all ranks have these numbers, and their mean would be rounded
             run.log(**metrics)
@@ -230,16 +230,16 @@ def _summary_line(agent: Agent) -> str:
     """Return a line about the last episodes."""
     episodes = 0
     dropped = 0
-    total = 0.0
+    return_sum = 0.0
     for record in reversed(agent.history):
         dropped += record["dropped"]
         if record["episodes"]:
             episodes += record["episodes"]
-            total += record["episodes"] * record["return"]
+            return_sum += record["episodes"] * record["return"]
         if episodes >= LAST_EPISODES:
             break
     if episodes:
-        text = f"mean return {total / episodes:.4g} of {counted(episodes, 'episode')}"
+        text = f"mean return {return_sum / episodes:.4g} of {counted(episodes, 'episode')}"
     else:
         text = "no episode ended"
     if dropped:

@@ -20,6 +20,8 @@ from hpcai.nn.external import is_external, is_module
 from hpcai.nn.layers import Layer, Parameter, Params
 
 MAX_WIDTH = 1 << 14
+LAST_POLICY_GAIN = 0.01
+"""The factor of the initial parameters in the last layer of a policy's MLP (see `_mlp`)."""
 
 Passes = tuple[Callable[[Array], Array], Callable[[Array], object]]
 """forward(x) -> y, and backward(dy), which writes the gradients of the last forward pass."""
@@ -53,7 +55,7 @@ def network(role: str, source: Any, inputs: tuple[int, ...], outputs: int, seed:
     """
     if isinstance(source, (list, tuple)) and not isinstance(source, (models.Model, Layer)):
         if all(type(part) is int and 0 < part <= MAX_WIDTH for part in source):
-            source = _mlp(inputs, source, outputs, 0.01 if role == "policy" else 1.0)
+            source = _mlp(inputs, source, outputs, LAST_POLICY_GAIN if role == "policy" else 1.0)
         if all(isinstance(part, Layer) for part in source):
             source = models.sequential(
                 role, *source, loss=losses.mean_squared_error(), inputs=inputs
@@ -70,6 +72,7 @@ def network(role: str, source: Any, inputs: tuple[int, ...], outputs: int, seed:
             "hpcai.nn's layers, an nn.Model of such layers or a torch.nn.Module, got "
             f"{short_repr(source)}"
         )
+    # Check the network by a trial forward pass on 2 observations.
     expected = (
         f"{role}: expected a network from {(2, *inputs)} to {(2, outputs)} for 2 observations"
     )
@@ -114,6 +117,7 @@ def _from_model(model: models.Model, seed: int) -> Network:
     )
 
     def bind(flat: Array, flat_grads: Array | None) -> Passes:
+        """Return forward and backward on these flat arrays; see `Network.bind`."""
         params = models.per_layer(model, flat)
         caches = models.caches(model)
         grads = [] if flat_grads is None else models.per_layer(model, flat_grads)

@@ -40,6 +40,9 @@ MAX_MICRO_BATCHES = 1024
 RESETS, NOISE, ORDER = range(3)
 """The random streams of an iteration."""
 
+KL, VALUE_ERROR = range(2)
+"""The rows of `_Gradients`' metrics."""
+
 
 class PpoSettings(NamedTuple):
     """The settings of `ppo` that decide its result."""
@@ -118,7 +121,7 @@ def ppo(
             the options of a run.
     Returns: the Agent, on all ranks.
     Raises: UsageError, NonFiniteError, CheckpointError, FolderTaken, Preempted, on all ranks alike.
-    Cost: each rank holds the whole rollout; one all-reduce of 8 bytes a parameter for each
+    Cost: each rank holds the full rollout; one all-reduce of 8 bytes a parameter for each
         minibatch.
     Source: Schulman et al., arXiv:1707.06347.
     """
@@ -160,6 +163,7 @@ def _new_agent(
     agent = Agent(envs.single_observation_space, envs.single_action_space, policy, value, seed)
     agent.flat[agent.spans["log_std"]] = log(settings.action_std)
 
+    # A rough estimate of the memory: the numbers that a step stores, counted at 32 bytes each.
     elements_per_step = agent.width + 3 * agent.distribution.outputs + 8
     elements = envs.num_envs * (settings.rollout + 1) * elements_per_step
     require_memory(
@@ -186,13 +190,13 @@ def _iterations(
     collector.begin(_rng(state, NOISE))
     while True:
         # Collect a rollout. With overlap, the next one runs during the update.
-        collected = collector.finish()
+        trajectories = collector.finish()
         if settings.overlap:
             collector.begin(_rng(state, NOISE, ahead=1))
 
         # Estimate advantages and returns.
-        samples = _prepare_samples(state, envs, collected, settings)
-        num_samples = int(collected.valid.sum())
+        samples = _prepare_samples(state, envs, trajectories, settings)
+        num_samples = int(trajectories.valid.sum())
 
         # Optimize the policy and the value network.
         shuffle_rng = _rng(state, ORDER)
@@ -207,9 +211,9 @@ def _iterations(
                     collector.advance(wait=False)
 
         yield loop.IterationReport(
-            steps=collected.rewards.size,
-            returns=collected.returns,
-            dropped=int((collected.ends == rollout.DROPPED).sum()),
+            steps=trajectories.rewards.size,
+            returns=trajectories.returns,
+            dropped=int((trajectories.ends == rollout.DROPPED).sum()),
             metrics=gradients.metrics(num_samples * settings.epochs),
         )
         if not settings.overlap:
@@ -236,21 +240,21 @@ def _minibatches(
 
 
 def _prepare_samples(
-    state: LearnerState, envs: Environments, collected: rollout.Rollout, settings: PpoSettings
+    state: LearnerState, envs: Environments, trajectories: rollout.Rollout, settings: PpoSettings
 ) -> PpoSamples | None:
     """Turn a rollout into training samples, and update the agent's statistics. Collective.
 
     Returns: None if no step is valid.
     """
     agent = state.agent
-    valid = collected.valid
+    valid = trajectories.valid
     parameters = agent.parameters
     if not valid.any():
         return None
 
     # The value network predicts standardized returns. Each rank runs it on its own environments.
     value_forward, _ = agent.networks["value"].bind(agent.flat[agent.spans["value"]], None)
-    local_inputs = (agent.inputs(collected.observations[i], parameters) for i in envs.local)
+    local_inputs = (agent.inputs(trajectories.observations[i], parameters) for i in envs.local)
     local_values = np.stack([value_forward(inputs)[:, 0] for inputs in local_inputs])
     return_mean = parameters["returns.mean"]
     return_std = parameters["returns.deviation"]
@@ -260,10 +264,10 @@ def _prepare_samples(
         values = np.zeros((envs.num_envs, local_values.shape[1]))
 
     advantages = rollout.advantages(
-        collected.rewards, values, collected.ends, settings.gamma, settings.gae_lambda
+        trajectories.rewards, values, trajectories.ends, settings.gamma, settings.gae_lambda
     )[valid]
     returns = advantages + values[:, :-1][valid]
-    observations = collected.observations[:, :-1][valid]
+    observations = trajectories.observations[:, :-1][valid]
 
     # The statistics change in place, so the samples are standardized with the new ones.
     observation_mean = parameters["observations.mean"]
@@ -276,8 +280,8 @@ def _prepare_samples(
     returns = (returns - return_mean) / return_std
     return PpoSamples(
         inputs=agent.inputs(observations, parameters),
-        actions=collected.samples[valid],
-        old_logprobs=collected.logprobs[valid],
+        actions=trajectories.samples[valid],
+        old_logprobs=trajectories.logprobs[valid],
         advantages=advantages.astype(np.float32),
         returns=returns.astype(np.float32),
     )
@@ -306,7 +310,7 @@ class _Gradients:
         # The gradient in fixed point, and a last element that counts the ranks with an overflow.
         self._sums = envs.comm.symmetric_empty(agent.trained_size + 1, np.int64)
         self._total = np.zeros(agent.trained_size, np.float32)
-        # Row 0 sums the KL estimates of each micro-batch, and row 1 its squared value errors.
+        # For each micro-batch, the sums of its KL estimates and of its squared value errors.
         self._metrics = np.zeros((2, settings.micro_batches))
 
     def compute(self, samples: PpoSamples, minibatch: Array) -> Array:
@@ -371,7 +375,7 @@ class _Gradients:
         d_entropy = -scale * self._settings.entropy
         d_log_std = self._grads[micro_batch][log_std_span]
         backward(distribution.gradient(saved, d_logprobs, d_entropy, d_log_std))
-        self._metrics[0, micro_batch] += float(log_ratio @ log_ratio) / 2
+        self._metrics[KL, micro_batch] += float(log_ratio @ log_ratio) / 2
 
     def _value_gradient(
         self, micro_batch: int, inputs: Array, returns: Array, scale: float
@@ -380,7 +384,7 @@ class _Gradients:
         forward, backward = self._passes[micro_batch, "value"]
         errors = forward(inputs)[:, 0] - returns
         backward((errors * scale)[:, None])
-        self._metrics[1, micro_batch] += float(errors @ errors)
+        self._metrics[VALUE_ERROR, micro_batch] += float(errors @ errors)
 
     def metrics(self, num_samples: int) -> dict[str, float]:
         """Return the means over the `num_samples` samples since the last call. Collective."""

@@ -107,6 +107,8 @@ class Collector:
     def advance(self, wait: bool) -> bool:
         """Record the steps that have finished, and start the next steps.
 
+        wait: whether to block until a step finishes, if any is under way.
+
         Returns: whether any step had finished.
         """
         finished = self._envs.finished(wait)
@@ -207,7 +209,7 @@ class Collector:
         returns = []
         episode_start = np.zeros(len(ends), int)
         cumulative_at_start = np.zeros(len(ends))
-        for env_id, step in np.argwhere(ends).tolist():
+        for env_id, step in np.argwhere(ends).tolist():  # the steps that are not CONTINUED (0)
             if ends[env_id, step] == DROPPED:
                 valid[env_id, episode_start[env_id] : step + 1] = False
             else:

@@ -87,7 +87,7 @@ class SolverEnv(gymnasium.Env):
             raise UsageError(
                 f"expected no options for the reset of a solver, got {short_repr(options)}"
             )
-        super().reset(seed=seed)
+        super().reset(seed=seed)  # seeds `np_random`
         self.channel.reset(self.group, int(self.np_random.integers(2**31)))
         self._resets += 1
 
@@ -166,6 +166,7 @@ def _default_action_space(array: SolverArray) -> Any:
 
 
 def _fits(space: Any, array: SolverArray) -> bool:
+    """Return whether a space's shape and dtype suit a solver's action array."""
     if not isinstance(space, gymnasium.Space) or space.shape is None or space.dtype is None:
         return False
     same_shape = space.shape == array.shape or (space.shape == () and set(array.shape) == {1})

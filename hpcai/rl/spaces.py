@@ -108,7 +108,11 @@ class Categorical:
     def gradient(
         self, saved: Any, weights: Array, entropy_weight: float, d_log_std: Array
     ) -> Array:
-        """Return the gradient of sum(weights * logprobs + entropy_weight * entropy) for outputs."""
+        """Return the gradient of sum(weights * logprobs + entropy_weight * entropy) for outputs.
+
+        saved: the second result of `log_probability`.
+        d_log_std: unused, since this distribution has no standard deviations.
+        """
         logprobs, chosen = saved
         probabilities = np.exp(logprobs)
         gradient = probabilities * -weights

@@ -53,7 +53,7 @@ def conform(space: Any, stored: Description, where: str, has_default_bounds: boo
         space: its bounds may differ from the stored ones by rounding.
         stored: a result of `describe`.
         where: names the space in an error.
-        takes_bounds: accept any stored bounds, since those of the space are only a default.
+        has_default_bounds: accept any stored bounds, since those of the space are only a default.
     Raises: ValueError that says how the space differs.
     """
     actual = describe(space, with_bounds=False)

@@ -74,6 +74,7 @@ def _parts(comm: Communicator, local: Array) -> list[Array]:
 
 
 def _why_unshared(comm: Communicator, nbytes: int) -> str:
+    """Return why `nbytes` a rank are not in shared memory, and the remedy, for an error message."""
     if comm.shares_memory:
         return (
             f"needs {nbytes / 1e6:,.1f} MB more of shared memory for each rank, which has run out: "
@@ -107,7 +108,7 @@ class EpochOrders:
         orders_per_rank = 2 if comm.size == 1 else 1
         parts = shared_arrays(comm, (orders_per_rank, samples), np.int64)
         self.drawn = [order for part in parts for order in part]
-        self.known = [-1] * len(self.drawn)
+        self.known = [-1] * len(self.drawn)  # the epoch of each order in `drawn`; -1 for none
 
     def get(self, epoch: int) -> Array:
         """Return the order of an epoch, and draw it now if it is not known. Collective."""
@@ -141,7 +142,7 @@ class Hogwild(Wrapped):
     orders: EpochOrders | None = None
 
     def orders_of(self, samples: int, draw: Callable[[int], Array]) -> EpochOrders:
-        """Return the EpochOrders for this number of samples. Collective."""
+        """Return the EpochOrders, which the first call creates with these arguments. Collective."""
         if self.orders is None:
             self.orders = EpochOrders(self.inner.setup.mesh.dp, samples, draw)
         return self.orders
@@ -154,6 +155,7 @@ class Hogwild(Wrapped):
         params = _layer_params(self.buffers)
         slots = np.flatnonzero(features >= 0)
         self.shared[:] = 0
+        # Column 0 has the weights, with the bias in slot 0; the other columns have the factors.
         self.shared[0, 0] = params["bias"][0]
         self.shared[slots, 0] = params["weight"][features[slots]]
         if "factors" in params:
@@ -163,7 +165,7 @@ class Hogwild(Wrapped):
         """Copy the bias and the parameters of these features from `shared` back into the model."""
         params = _layer_params(self.buffers)
         slots = np.flatnonzero(features >= 0)
-        params["bias"][0] = self.shared[0, 0]
+        params["bias"][0] = self.shared[0, 0]  # the layout is that of `copy_to_shared`
         params["weight"][features[slots]] = self.shared[slots, 0]
         if "factors" in params:
             params["factors"][features[slots]] = self.shared[slots, 1:]
@@ -176,6 +178,7 @@ def hogwild() -> Strategy:
     """
 
     def init(inner: State, setup: Setup) -> Hogwild:
+        """Point all ranks at rank 0's parameters, and allocate the arrays that they share."""
         comm = setup.mesh.dp
         buffers = inner.buffers
         if comm.size > 1:
@@ -214,24 +217,24 @@ def _run(state: Hogwild, trainer: Trainer) -> bool:
     assert trainer.dataset.samples is not None
     samples: SparseRows = trainer.dataset.samples[0]
     steps = trainer.next_steps()
-    batch = trainer.batch_size
-    per_epoch = sharding.steps_per_epoch(trainer.dataset.train_samples, batch)
-    epoch, first = divmod(steps.start, per_epoch)
+    batch_size = trainer.batch_size
+    steps_per_epoch = sharding.steps_per_epoch(trainer.dataset.train_samples, batch_size)
+    epoch, step_in_epoch = divmod(steps.start, steps_per_epoch)
 
     def shuffle(epoch: int) -> Array:
         order: Array = samples.index[sharding.order(len(samples), trainer.seed, epoch)]
         return order
 
     orders = state.orders_of(len(samples), shuffle)
-    rows = orders.get(epoch)[first * batch : (first + len(steps)) * batch]
-    ends = np.minimum(batch * np.arange(1, len(steps) + 1), len(rows))
+    rows = orders.get(epoch)[step_in_epoch * batch_size : (step_in_epoch + len(steps)) * batch_size]
+    batch_ends = np.minimum(batch_size * np.arange(1, len(steps) + 1), len(rows))
     draw_next = None
-    if first == 0 and steps.start + per_epoch < trainer.total_steps:
+    if step_in_epoch == 0 and steps.start + steps_per_epoch < trainer.total_steps:
         draw_next = partial(orders.draw, epoch + 1)
 
     def work() -> LocalSums:
         rates = np.array([trainer.learning_rate(step) for step in steps])
-        losses = learn(state, samples, rows, ends, rates, draw_next)
+        losses = learn(state, samples, rows, batch_ends, rates, draw_next)
         # there is no gradient of a batch, so its norm is 0
         return LocalSums(np.stack([losses, np.zeros(len(steps))], 1))
 

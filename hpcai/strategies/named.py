@@ -87,7 +87,12 @@ def _with_outer_steps(
     delay: int,
     alpha: float,
 ) -> Strategy:
-    """Return local SGD with this outer optimizer. `argument` is H, the steps of a round."""
+    """Return local SGD with this outer optimizer.
+
+    argument: H, the steps of a round.
+    fragments: the number of slices of the parameters that are exchanged in turn.
+    delay, alpha: see `ExchangePlan`.
+    """
     from hpcai.strategies.decentralized.local_sgd import ExchangePlan, fragment_layout, outer
 
     layout, slices = fragment_layout(inputs.layout, fragments)
@@ -118,6 +123,7 @@ def _diloco(
 def _gossip(
     inputs: StrategyInputs, argument: str, global_every: int, gossip_rate: float | None
 ) -> Strategy:
+    """Return gossip on the topology named `argument`; with --compress, its CHOCO-SGD form."""
     from hpcai.strategies.decentralized import gossip
 
     compress = inputs.compression.compress
@@ -345,7 +351,7 @@ def synchronous_equivalent(name: str) -> str:
 
 
 def build(name: str, values: Mapping[str, Any], inputs: StrategyInputs) -> Strategy:
-    """Return the strategy of that name. `values` has the options of its row."""
+    """Return the strategy of that name. `values` has the options of its row in STRATEGIES."""
     settings = {
         option: value for option, value in values.items() if option != "strategy_warmup_steps"
     }
@@ -385,7 +391,7 @@ def remark(name: str, replicas: int, servers: int, elastic: bool, seed: int) -> 
 def extra_arrays(name: str, values: Mapping[str, Any], compress: str, dtype: str) -> int:
     """Return how many more parameter-sized arrays than sync a strategy needs on each rank.
 
-    One of them holds the replica's own parameters while all ranks evaluate the agreed ones.
+    One of them holds the replica's own parameters while all ranks evaluate the replicas' mean.
     """
     kind = name.partition(":")[0]
     if kind in ("sync", "ps", "hogwild"):
@@ -393,6 +399,7 @@ def extra_arrays(name: str, values: Mapping[str, Any], compress: str, dtype: str
     if name == "gossip:async":
         return 2  # one outgoing array and one incoming
     if kind == "gossip":
+        # CHOCO-SGD also keeps public copies of its own and of its peers' parameters.
         return 1 if compress == "none" else 4
     arrays = 2  # the replica's own parameters, and the outer parameters
     if kind == "diloco" and values["outer_momentum"] != 0:

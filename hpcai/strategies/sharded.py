@@ -110,7 +110,11 @@ def _init(
     duplicated: Sequence[slice],
     owned_at: Callable[[Setup, int], list[Piece]],
 ) -> Sharded:
-    """Allocate this rank's parameters, gradients and optimizer state for a ZeRO stage."""
+    """Allocate this rank's parameters, gradients and optimizer state for a ZeRO stage.
+
+    duplicated: see `sharded`.
+    owned_at(setup, rank): returns the pieces that a data-parallel rank updates.
+    """
     model = setup.model
     dp = setup.mesh.dp
     is_mixed = setup.storage != setup.dtype
@@ -189,6 +193,7 @@ def _flat_empty(dp: Communicator, size: int, dtype: np.dtype, xp: Any) -> Array:
     if xp is not np or len(dp.layout.nodes) == 1:
         return dp.symmetric_empty(size, dtype, xp)
     padded = dp.symmetric_empty(size + CACHE_LINE_BYTES // dtype.itemsize, dtype)
+    # the number of elements before the next cache line
     start = -padded.ctypes.data % CACHE_LINE_BYTES // dtype.itemsize
     return padded[start : start + size]
 
@@ -213,6 +218,7 @@ def _counted_slices(
 
 
 def _allreduce_bucket(state: Sharded, i: int) -> None:
+    """Sum bucket i over data-parallel ranks; at position 0, with the `Setup.prefix` before it."""
     setup = state.setup
     bucket = setup.buckets[i]
     if setup.prefix and bucket.start == 0:
@@ -240,6 +246,8 @@ def _finalize(state: Sharded, totals: Totals) -> Totals:
 
 def _norm(state: Sharded, values: Array, counted: list[slice]) -> float:
     """Return the global norm of an array that ranks may hold in parts.
+
+    counted: the slices of `values` that this rank counts.
 
     Collective, unless all ranks hold all of it.
     """
@@ -300,6 +308,7 @@ def non_finite_gradient(state: Sharded, step: int) -> NonFiniteError:
     """Return an error that names a parameter whose gradient is not finite. Collective."""
 
     def find_local() -> str | None:
+        """Describe a non-finite element of this rank's gradient; None if there is none."""
         for segment in state.buffers.segments:
             values = widen(state.buffers.grads[segment.grads])
             indices = np.flatnonzero(~np.isfinite(values))
@@ -329,6 +338,7 @@ def _release_parameters(state: Sharded) -> None:
 
 
 def _persistent(state: Sharded, stage: int) -> list[PersistentArray]:
+    """Return the parameters and the optimizer's state: replicated at stage 0, else as shards."""
     buffers = state.buffers
     if not stage:
         return [
@@ -354,15 +364,15 @@ def memory_bytes(buffers: Buffers) -> dict[str, int]:
     With 16-bit storage "optimizer" includes the master parameters. "buffers" are those in which
     ZeRO gathers or reduces units.
     """
-    working = [
+    buffer_bytes = [
         part.sent.nbytes
         for part in (buffers.weights, buffers.gradients)
         if isinstance(part, (GatheredParameters, ShardedGradients))
     ]
-    master = 0 if buffers.params is buffers.stored else buffers.params.nbytes
+    master_bytes = 0 if buffers.params is buffers.stored else buffers.params.nbytes
     return {
         "parameters": buffers.stored.nbytes,
         "gradients": buffers.grads.nbytes,
-        "optimizer": sum(array.nbytes for array in buffers.optimizer.values()) + master,
-        "buffers": sum(working),
+        "optimizer": sum(array.nbytes for array in buffers.optimizer.values()) + master_bytes,
+        "buffers": sum(buffer_bytes),
     }

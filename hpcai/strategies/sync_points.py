@@ -37,7 +37,7 @@ class LocalSums(NamedTuple):
 
 
 def train_step(trainer: Trainer, batch: Batch) -> StepReport:
-    """Make a whole step on this rank's part of a batch."""
+    """Make a full step on this rank's part of a batch, and return its report."""
     return trainer.publish(trainer.compute_and_update(batch))
 
 
@@ -53,6 +53,7 @@ def run_to_sync_point(
     Collective.
 
     Args:
+        work: makes this rank's share of the steps.
         replicas: the number of gradient norms in a step's sum.
         context: encloses the work and the sum (see `Strategy.together`).
     Raises: the failure of the first rank that has one, on all ranks.
@@ -87,6 +88,9 @@ def sum_reports(
     mesh: Mesh, reports: Sequence[StepReport], replicas: int, failure: Exception | None
 ) -> tuple[list[StepReport], float]:
     """Sum the reports of some steps over data-parallel ranks. Collective.
+
+    replicas: the number of gradient norms in a step's sum.
+    failure: the error that stopped this rank, if any; one of its reports then has a NaN.
 
     Returns: reports with summed losses and targets, the mean gradient norm and, in the last report,
         the summed votes; and the mean seconds of a step.

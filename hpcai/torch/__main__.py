@@ -39,6 +39,8 @@ from hpcai.torch.compressed import by_name
 from hpcai.torch.program import UserProgram
 
 NAME = "hpcai.torch"
+RANK_0_PRINT_S = 1.0
+"""How long the other ranks stay after an error at start-up, so that rank 0 can print it."""
 MAX_THREADS = 4096
 TORCHRUN_OPTIONS = ("--nproc", "--nnodes", "--standalone", "--rdzv", "--master", "--node-rank")
 UNUSED_HOOK = (
@@ -104,7 +106,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             return run_command(NAME, functools.partial(_raise, error))
         if launch().rank or os.environ.get("LOCAL_RANK", "0") != "0":
             # the launcher ends all ranks when the first has ended, so let rank 0 print
-            time.sleep(1.0)
+            time.sleep(RANK_0_PRINT_S)
         else:
             print(f"{NAME}: error: {one_line(error)}", file=sys.stderr, flush=True)
         return error.exit_code
@@ -119,6 +121,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _raise(error: HpcaiError) -> None:
+    """Raise the error; passed to `run_command`, which reports it and returns the exit code."""
     raise error
 
 
@@ -126,7 +129,7 @@ def _parse(arguments: Sequence[str]) -> TorchOptions:
     """Return the options. With --help, rank 0 prints the help. Raises: UsageError."""
     parser = Parser(NAME, __doc__, TorchOptions)
     parser.usage = f"{parser.prog} [OPTIONS] (PROGRAM.py | -m MODULE) [ARGUMENTS]"
-    if launch().rank:
+    if launch().rank:  # only rank 0 prints the help
         parser.print_help = lambda file=None: None  # type: ignore[method-assign]
     parsed, unknown = parser.parse_known_args(arguments)
     if unknown and unknown[0].replace("_", "-").startswith(TORCHRUN_OPTIONS):
@@ -161,6 +164,7 @@ def _prepare(world: Communicator, options: TorchOptions) -> None:
     if options.program:
         world.on_all(options.program.check)
     if options.compress is not None:
+        # Called only to raise UsageError for an unknown name, before the program starts.
         by_name(options.compress, world.size)
     if options.cuda_as_cpu and votes.any_true(world, backends.has_gpu()):
         raise UsageError(
@@ -169,10 +173,10 @@ def _prepare(world: Communicator, options: TorchOptions) -> None:
         )
     versions.check(world)
     program.set_variables(world)
-    planned = threads.apply(world, int(os.environ["GROUP_RANK"]), options.threads or 0)
+    thread_plan = threads.apply(world, int(os.environ["GROUP_RANK"]), options.threads or 0)
     if world.rank == 0:
-        backends.say(planned.summary)
-        for warning in planned.warnings:
+        backends.say(thread_plan.summary)
+        for warning in thread_plan.warnings:
             backends.say(f"warning: {warning}")
 
 
@@ -185,15 +189,15 @@ def _run(world: Communicator, user_program: UserProgram, options: TorchOptions) 
         say("tensors and models that the program puts on a GPU stay on the CPU")
     program.print_lines_at_once()
     program.warn_if_ranks_train_alone(world)
-    flag = user_program.local_rank_option()
+    local_rank_flag = user_program.local_rank_option()
     if options.pass_local_rank:
-        flag = flag or "--local_rank"
-        arguments = [f"{flag}={os.environ['LOCAL_RANK']}", *user_program.arguments]
+        local_rank_flag = local_rank_flag or "--local_rank"
+        arguments = [f"{local_rank_flag}={os.environ['LOCAL_RANK']}", *user_program.arguments]
         user_program = user_program._replace(arguments=arguments)
-    elif flag:
-        program.pass_local_rank_to_parsers(flag)
-    if flag:
-        say(f"each rank's program gets {flag}, as from torch.distributed.launch")
+    elif local_rank_flag:
+        program.pass_local_rank_to_parsers(local_rank_flag)
+    if local_rank_flag:
+        say(f"each rank's program gets {local_rank_flag}, as from torch.distributed.launch")
     if options.compress or options.symmetric:
         has_hooked = program.hook_every_model(options.compress or "none", options.symmetric)
         atexit.register(lambda: has_hooked() or say(UNUSED_HOOK))

@@ -18,6 +18,7 @@ def _starting_module() -> str:
     """Return the module of `python -m` while Python imports its parent packages; else ""."""
     if sys.argv[:1] != ["-m"]:
         return ""
+    # sys.argv has "-m" in the module's place, and both lists end with the same arguments.
     return commands.invocation.module if commands.invocation else sys.orig_argv[-len(sys.argv)]
 
 

@@ -106,7 +106,10 @@ def install() -> None:
 
 
 def replace_all(substitute: str, nccl_too: bool = False) -> None:
-    """Use this backend, "hpcai" or "gloo", for all CPU groups, whatever the program asks for."""
+    """Use this backend, "hpcai" or "gloo", for all CPU groups, whatever the program asks for.
+
+    nccl_too: whether it also replaces "nccl", as with --cuda-as-cpu.
+    """
     _replacement.names = {"gloo", "mpi"}
     if not has_gpu():
         _replacement.names.add(UNNAMED)
@@ -177,6 +180,7 @@ def _with_replaced_backend(make_group: Callable[..., Any]) -> Callable[..., Any]
 
     @functools.wraps(make_group)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
+        """Make the group with the substitute backend, if any; return the group and its store."""
         arguments = signature.bind(*args, **kwargs).arguments
         requested = arguments["backend"]
         substitute = _choose_substitute(str(requested), arguments)
@@ -193,13 +197,12 @@ def _with_replaced_backend(make_group: Callable[..., Any]) -> Callable[..., Any]
         if store is not None:  # else this rank is not a member
             pg_map = distributed_c10d._world.pg_map
             _, group_store = pg_map[group]
-            pg_map[group] = (
-                requested,
-                group_store,
-            )  # get_backend() returns what the program asked for
+            # get_backend() reads this entry, and must return what the program asked for.
+            pg_map[group] = (requested, group_store)
         _replacement.has_group = True
         while _replacement.listeners:
-            _replacement.listeners.pop()()
+            listener = _replacement.listeners.pop()
+            listener()
         return group, store
 
     return wrapper
@@ -224,7 +227,7 @@ def _choose_substitute(requested: str, arguments: dict[str, Any]) -> str:
         return "hpcai"
     if cpu_backend not in _replacement.names or os.getpid() != _replacement.pid:
         return ""
-    if arguments["group_size"] == -1:
+    if arguments["group_size"] == -1:  # as PyTorch passes it for "mpi"
         store, rank, size = start.rendezvous_by_mpi("", arguments["timeout"])
         arguments["group_rank"] = rank
         arguments["group_size"] = size
@@ -233,7 +236,7 @@ def _choose_substitute(requested: str, arguments: dict[str, Any]) -> str:
     rank, size = _position(arguments)
     if size != world.size:
         return "gloo"
-    if not arguments["global_ranks_in_group"]:
+    if not arguments["global_ranks_in_group"]:  # this is the default group
         with waits_limited(world, seconds(start.resolve_timeout(arguments["timeout"]))):
             _replacement.has_mpi_order = start.has_mpi_order(rank, world)
     if _replacement.has_mpi_order and rank == world.rank:

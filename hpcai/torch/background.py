@@ -77,7 +77,7 @@ def should_overlap(comm: Communicator) -> bool:
 
 
 def start(call: Callable[[], Any], tensors: Any) -> Work:
-    """Submit the call to the background thread.
+    """Submit the call to the background thread, and return its handle.
 
     On that thread itself, run the call at once, since it would wait for itself.
     tensors: the call's outputs.

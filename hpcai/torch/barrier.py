@@ -34,6 +34,7 @@ def monitored_barrier(
     limit_s = (dist.default_pg_timeout if timeout is None else timeout).total_seconds()
     if not limit_s:
         raise BarrierTimeout(f"Rank {rank} timed out in monitoredBarrier: its time limit is 0")
+    # counts this rank's barriers, so that each one has keys of its own
     generation = store.add(f"barrier/{rank}", 1)
     if rank == 0:
         late = _late_ranks(store, size, generation, limit_s, wait_all_ranks)
@@ -88,6 +89,7 @@ def _wait_for(store: Any, key: str, deadline: float) -> bool:
         while progress.in_flight and time.monotonic() < deadline and not store.check([key]):
             progress.poll()
             time.sleep(NAP_S)
+        # Wait at least 1 ms, since PyTorch takes a timeout of 0 for none.
         store.wait([key], timedelta(seconds=max(0.001, deadline - time.monotonic())))
     except dist.DistError:
         return False

@@ -56,8 +56,11 @@ def backend_call(
     """
 
     def decorate(method: Any) -> Any:
+        """Return the method, profiled, and with its UsageErrors raised as InvalidCall."""
+
         @functools.wraps(method)
         def wrapper(group: Any, *args: Any, **kwargs: Any) -> Any:
+            """Call the method, with profiler events only while the profiler runs."""
             try:  # not a context manager, which would cost a microsecond
                 if not profiler._is_profiler_enabled:
                     return method(group, *args, **kwargs)

@@ -89,6 +89,7 @@ def _rows(gloo: Any) -> Iterator[tuple[str, tuple[Call, Call]]]:
 
 
 def _allreduce(nbytes: int, group: Any) -> Call:
+    """Return a call that all-reduces `nbytes` of f32 over the group, and returns the tensor."""
     x = torch.zeros(nbytes // 4)
 
     def call() -> torch.Tensor:
@@ -146,7 +147,7 @@ def _time_alternately(calls: Sequence[Call]) -> list[list[float]]:
 
 
 def _time_block(call: Call, count: int) -> float:
-    """Return the seconds of a call on the slowest rank."""
+    """Make the call `count` times, and return its mean seconds on the slowest rank."""
     start.all_ranks().barrier()
     began = time.perf_counter()
     for _ in range(count):

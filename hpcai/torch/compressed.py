@@ -75,21 +75,22 @@ class ParameterReducers:
         reduced by one all-reduce.
         """
         comm = self._enter()
-        begin = 0
+        small_run_start = 0
         offset = 0
         _take_over_levels(comm)
         for parameter in parameters:
             end = offset + parameter.numel()
             if parameter.numel() >= max(1, self._min_elements):
-                if begin < offset:
-                    comm.allreduce(x[begin:offset], "mean")
+                if small_run_start < offset:
+                    comm.allreduce(x[small_run_start:offset], "mean")
                 self._reduce_one(comm, x[offset:end], parameter)
-                begin = end
+                small_run_start = end
             offset = end
-        if begin < offset:
-            comm.allreduce(x[begin:offset], "mean")
+        if small_run_start < offset:
+            comm.allreduce(x[small_run_start:offset], "mean")
 
     def _reduce_one(self, comm: Communicator, x: Array, parameter: torch.Tensor) -> None:
+        """Replace one parameter's gradient `x` by its compressed mean, and keep the new state."""
         name = self._names[parameter]
         if name not in self._reducers:
             self._reducers[name] = self._new_reducer(comm, name, x, tuple(parameter.shape))
@@ -106,6 +107,7 @@ class ParameterReducers:
     def _new_reducer(
         self, comm: Communicator, name: str, x: Array, shape: tuple[int, ...]
     ) -> tuple[Reducer, Any]:
+        """Return a parameter's reducer and its state: the loaded one if any, else the initial."""
         reducer = self._make(name, shape)
         state = reducer.init(x)
         saved = self._loaded.pop(name, None)
@@ -290,7 +292,7 @@ def _saved_children(initial: tuple[Any, ...], saved: Any) -> list[Any]:
 def _merge_states(initial: Any, saved: Sequence[Any]) -> Any:
     """Return one state for all ranks, from the states of another number of ranks."""
     if isinstance(initial, ErrorFeedbackState):
-        inner = [_saved_children(initial, state)[1] for state in saved]
+        inner = [_saved_children(initial, state)[1] for state in saved]  # field 1 is `inner`
         scattered = isinstance(initial.inner, ScatterState) or (
             isinstance(inner[0], dict) and tuple(inner[0]) == ScatterState._fields
         )
@@ -311,7 +313,8 @@ def _merge_states(initial: Any, saved: Sequence[Any]) -> Any:
 def _mean_residual(like: Array, saved: Sequence[dict[str, Any]]) -> Array:
     """Return the mean of the saved residuals, plus those of the chunk owners.
 
-    The owners' residuals are in units of the mean already.
+    The saved key "memory" is a rank's residual, and "owed" a chunk owner's, which is in units of
+    the mean already.
     """
     total = np.zeros_like(like)
     for state in saved:

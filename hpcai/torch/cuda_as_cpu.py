@@ -134,6 +134,7 @@ class _OnCpu(TorchFunctionMode):
         args: Sequence[Any] = (),
         kwargs: Mapping[str, Any] | None = None,
     ) -> Any:
+        """Call `func` on the CPU, and record on which pretended GPU its outputs lie."""
         kwargs = kwargs or {}
         if torch.compiler.is_compiling():
             return _on_cpu(func, args, kwargs)
@@ -244,7 +245,7 @@ def _move(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
 
 def install(count: int) -> None:
     """Keep all tensors on the CPU from now on. count: the number of GPUs to pretend."""
-    _OnCpu().__enter__()
+    _OnCpu().__enter__()  # never exited: the mode lasts as long as the process
     _enter_on_new_threads()
     # torch.compile needs another function for each name
     torch.cuda.set_device = lambda device: _gpus.select(device)
@@ -320,6 +321,7 @@ def _load_on_cpu() -> None:
 
     restore_location = torch.serialization._get_restore_location
     torch.serialization._get_restore_location = by_name
+    # The second function tags storages for saving; None leaves that to PyTorch.
     torch.serialization.register_package(BEFORE_CUDA_LOADER, lambda storage: None, restore)
 
 

@@ -47,6 +47,7 @@ class _GroupRanks(LoaderRanks):
         self.size = dist.get_world_size(group)
         self._root = 0 if group is None else dist.get_global_rank(group, 0)
         hosts = self.gather_object((socket.gethostname(), boot_id()))
+        # Only rank 0 has the hosts; the other ranks' placeholder is replaced by the broadcast.
         self.layout = self.broadcast_object(NodeLayout(hosts or [0]))
 
     def broadcast_object(self, value: T) -> T:
@@ -64,6 +65,7 @@ class _GroupRanks(LoaderRanks):
         return self.broadcast_object(value if values is None else functools.reduce(combine, values))
 
     def allgather_on_node(self, value: T) -> list[T]:
+        """Return the values of this node's ranks: rank 0 gathers all, and scatters them by node."""
         values = self.gather_object(value)
         by_rank = None
         if values is not None:
@@ -74,25 +76,27 @@ class _GroupRanks(LoaderRanks):
         return list(received[0])
 
     def broadcast_bytes(self, content: Array, takes_part: bool) -> None:
+        """Copy rank 0's bytes into `content` where `takes_part`; other ranks discard them."""
         scratch = np.empty(BROADCAST_BYTES, np.uint8)
         for start in range(0, len(content), BROADCAST_BYTES):
             part = content[start : start + BROADCAST_BYTES]
             target = part if takes_part else scratch[: len(part)]
             dist.broadcast(torch.from_numpy(target), self._root, self._group)
-        votes.all_true(self, True)  # the node's copy is complete
+        votes.all_true(self, True)  # a barrier, after which the node's copy is complete
 
     def alltoall(self, parts: Mapping[int, bytes]) -> dict[int, Any]:
-        lengths = [len(parts.get(rank, b"")) for rank in range(self.size)]
-        sizes = torch.empty(self.size, dtype=torch.int64)
-        dist.all_to_all_single(sizes, torch.tensor(lengths), group=self._group)
+        """Send each rank its bytes; return the non-empty u8 arrays received, by sender."""
+        send_sizes = [len(parts.get(rank, b"")) for rank in range(self.size)]
+        receive_sizes = torch.empty(self.size, dtype=torch.int64)
+        dist.all_to_all_single(receive_sizes, torch.tensor(send_sizes), group=self._group)
         sent = np.frombuffer(bytearray().join(parts[rank] for rank in sorted(parts)), np.uint8)
-        received = torch.empty(int(sizes.sum()), dtype=torch.uint8)
+        received = torch.empty(int(receive_sizes.sum()), dtype=torch.uint8)
         dist.all_to_all_single(
-            received, torch.from_numpy(sent), sizes.tolist(), lengths, group=self._group
+            received, torch.from_numpy(sent), receive_sizes.tolist(), send_sizes, group=self._group
         )
         return {
             rank: part.numpy()
-            for rank, part in enumerate(received.split(sizes.tolist()))
+            for rank, part in enumerate(received.split(receive_sizes.tolist()))
             if len(part)
         }
 
@@ -138,6 +142,7 @@ class LoaderDataset(torch_data.IterableDataset):
         return len(self.loader)
 
     def __iter__(self) -> Iterator[dict[str, Any]]:
+        """Iterate over the loader's batches, as tensors. Raises: UsageError in a worker."""
         if torch_data.get_worker_info() is not None:
             raise UsageError(
                 "expected num_workers=0, since each worker would repeat the samples; give the "
@@ -220,27 +225,28 @@ class _ResumableBatches:
             totals[-1] = rest
         else:
             totals = np.full(full, self.batch)
-            totals[-1:] += rest
+            totals[-1:] += rest  # a slice, since there may be no batch
         return totals
 
     def __iter__(self) -> Iterator[list[int]]:
-        permuted = order.permutation(self.samples, self.seed, self.epoch if self.window else None)
-        totals = self.totals(self.position)
+        """Yield this rank's sample indices of each batch, from the position to the epoch's end."""
+        permute = order.permutation(self.samples, self.seed, self.epoch if self.window else None)
+        batch_sizes = self.totals(self.position)
         is_identity = isinstance(self.indices, range) and self.indices == range(self.samples)
-        firsts = self.position + np.cumsum(totals) - totals
-        for begin in range(0, len(totals), PERMUTED_AT_ONCE):
-            part = slice(begin, begin + PERMUTED_AT_ONCE)
-            starts = firsts[part] + totals[part] * self.rank // self.size
-            stops = firsts[part] + totals[part] * (self.rank + 1) // self.size
-            local = permuted(order.ranges(starts, stops))
+        batch_starts = self.position + np.cumsum(batch_sizes) - batch_sizes
+        for first_batch in range(0, len(batch_sizes), PERMUTED_AT_ONCE):
+            part = slice(first_batch, first_batch + PERMUTED_AT_ONCE)
+            starts = batch_starts[part] + batch_sizes[part] * self.rank // self.size
+            stops = batch_starts[part] + batch_sizes[part] * (self.rank + 1) // self.size
+            local = permute(order.ranges(starts, stops))
             for indices in np.split(local, np.cumsum(stops - starts)[:-1]):
                 # An empty batch cannot be collated, so it gets a sample that the loader removes.
                 numbers = indices.tolist() or [0]
                 yield numbers if is_identity else [self.indices[number] for number in numbers]
 
-    def has_local_samples(self, total: int) -> bool:
+    def has_local_samples(self, batch_size: int) -> bool:
         """Return whether this rank gets any sample of a global batch of this size."""
-        return total * self.rank // self.size < total * (self.rank + 1) // self.size
+        return batch_size * self.rank // self.size < batch_size * (self.rank + 1) // self.size
 
     def set_epoch(self, epoch: int) -> None:
         require(epoch=(epoch, integer(0, order.MAX_EPOCH)))
@@ -250,6 +256,7 @@ class _ResumableBatches:
             self.version += 1
 
     def state(self) -> dict[str, Any]:
+        """Return the order and the position as a JSON value, equal on all ranks."""
         return {
             "format": STATE_FORMAT,
             "seed": self.seed,
@@ -260,6 +267,10 @@ class _ResumableBatches:
         }
 
     def from_state(self, state: Any) -> None:
+        """Continue from a result of `state`.
+
+        Raises: UsageError (not such a state); DataError (another number of samples).
+        """
         has_format = isinstance(state, Mapping) and state.get("format") == STATE_FORMAT
         if not has_format or state.keys() != self.state().keys():
             raise UsageError(
@@ -382,6 +393,10 @@ class StatefulDataLoader(torch_data.DataLoader):
         self._resumes = False
 
     def __iter__(self) -> Iterator[Any]:  # type: ignore[override, unused-ignore]
+        """Yield this rank's batches, and advance the position by each global batch.
+
+        After the last batch the position moves to the start of the next epoch.
+        """
         batches = self._order
         if not isinstance(batches, _ResumableBatches):
             yield from super().__iter__()
@@ -389,28 +404,29 @@ class StatefulDataLoader(torch_data.DataLoader):
         self._position_for_new_loop(batches)
         batches.version += 1
         version = batches.version
-        totals = batches.totals(batches.position).tolist()
+        global_sizes = batches.totals(batches.position).tolist()
         if (
-            totals
-            and totals[0] < batches.size
+            global_sizes
+            and global_sizes[0] < batches.size
             and self.collate_fn is not torch_data.default_collate
         ):
             raise UsageError(
-                f"expected a sample for each rank to collate, got {totals[0]}; give drop_last=True"
+                f"expected a sample for each rank to collate, got {global_sizes[0]}; give "
+                "drop_last=True"
             )
-        end = batches.position + sum(totals)
+        epoch_end = batches.position + sum(global_sizes)
         try:
-            for batch, total in zip(super().__iter__(), totals, strict=True):
+            for batch, global_size in zip(super().__iter__(), global_sizes, strict=True):
                 if batches.version != version:
                     raise UsageError(
                         "expected one loop at a time, but another loop or a state has moved the "
                         "position"
                     )
-                batches.position += total
-                batches.last_batch = total
-                yield batch if batches.has_local_samples(total) else _empty_batch(batch)
+                batches.position += global_size
+                batches.last_batch = global_size
+                yield batch if batches.has_local_samples(global_size) else _empty_batch(batch)
         finally:
-            if batches.version == version and batches.position == end:
+            if batches.version == version and batches.position == epoch_end:
                 batches.set_epoch(batches.epoch + 1)
 
     def _position_for_new_loop(self, batches: _ResumableBatches) -> None:

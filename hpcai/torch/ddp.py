@@ -43,6 +43,7 @@ def adapt(group_class: type) -> None:
 
     @functools.wraps(register_builtin)
     def register(model: Any, comm_hook_type: Any) -> None:
+        """Register a built-in hook; over hpcai, PyTorch's Python FP16 hook replaces the C++ one."""
         is_hpcai = isinstance(model.process_group, group_class)
         if is_hpcai and comm_hook_type == dist.BuiltinCommHookType.FP16_COMPRESS:
             # The C++ hook needs a future of a type that Python cannot make. PyTorch's Python hook

@@ -71,6 +71,8 @@ def _guarded_rpc(init_backend: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _guarded_gloo(construct: Callable[..., None]) -> Callable[..., None]:
+    """Return ProcessGroupGloo's `__init__`, changed to refuse peers in a job that encrypts."""
+
     def guarded(self: Any, store: Any, rank: int, size: int, *args: Any, **kwargs: Any) -> None:
         if size != 1 and identity.encrypts():
             raise identity.refusal(

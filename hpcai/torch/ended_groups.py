@@ -61,9 +61,9 @@ def free_empty(world: Communicator) -> None:
 
 
 def _add_counters(
-    first: collections.Counter[Any], second: collections.Counter[Any]
+    left: collections.Counter[Any], right: collections.Counter[Any]
 ) -> collections.Counter[Any]:
     """Return the sums by key. Counter's + would drop the negative ones."""
-    total = first.copy()
-    total.update(second)
+    total = left.copy()
+    total.update(right)
     return total

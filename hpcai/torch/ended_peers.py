@@ -25,7 +25,7 @@ POLL_S = 1.0
 
 
 class _ShortenedWait(NamedTuple):
-    """A wait for an ended rank: when it began, and the timeout that its communicator had."""
+    """A wait for an ended rank: when it began (time.monotonic), and its communicator's timeout."""
 
     since: float
     timeout_s: float
@@ -73,6 +73,7 @@ def _is_shortened(comm: Communicator) -> bool:
 
 
 def _long_waits(watcher: watch.Watch) -> list[stacks.ActiveCall]:
+    """Return the calls of this process's threads that have waited longer than ASK_AFTER_S."""
     family = list(watcher.family)
     began_before = time.monotonic() - ASK_AFTER_S
     waiting = [comm for comm in family if 0 < comm.waiting_since < began_before]
@@ -100,6 +101,7 @@ def _rank_to_ask(call: stacks.ActiveCall) -> int | None:
 
 
 def _has_ended(answer: watch.RankAnswer) -> bool:
+    """Return whether the rank that answered is in `leave`, which follows its program's end."""
     leaving = checks.describe("leave", None, "", 0, 0)
     calls = answer.snapshot["calls"] if answer.snapshot else []
     return any(call["text"] == leaving for call in calls)

@@ -194,6 +194,10 @@ def _take_over_mpi_lifecycle() -> None:
 
 
 def _finish() -> None:
+    """Restore mpi4py's functions after the program's exit functions, and end the other ranks.
+
+    After an uncaught exception abort the job; else release the ranks that wait for orders.
+    """
     if os.getpid() != _ending.pid:
         return
     vars(library.load()).update(_ending.mpi_functions)
@@ -222,6 +226,10 @@ def _main_excepthook(end_job: Callable[..., Any]) -> Callable[..., None]:
     """Return an excepthook that prints at once, but ends the job after the program's cleanup."""
 
     def on_error(kind: type[BaseException], error: BaseException, trace: Any) -> None:
+        """Report the error, and abort after CLEANUP_GRACE_S unless `_finish` does so earlier.
+
+        hpcai's own errors, interrupts, and errors of a lone rank go to `end_job` at once.
+        """
         if isinstance(error, (HpcaiError, KeyboardInterrupt)) or not _has_other_ranks():
             if isinstance(error, HpcaiError) and _ending.release is not None:
                 error.everywhere = False

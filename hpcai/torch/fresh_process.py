@@ -148,6 +148,7 @@ class InitialState:
         }
         method = multiprocessing.get_start_method(allow_none=True)
         preparation = multiprocessing.spawn.get_preparation_data("")
+        # get_preparation_data has fixed the start method as a side effect, so restore it.
         multiprocessing.set_start_method(method, force=True)
         preparation["authkey"] = bytes(preparation["authkey"])
         preparation["sys_argv"] = list(sys.argv)
@@ -161,7 +162,7 @@ class InitialState:
         settings = [setting.get() for setting in SETTINGS]
         try:
             _apply_settings(self._settings)
-            random.seed()
+            random.seed()  # seeds from the system, as a new process has
             np.random.seed()  # noqa: NPY002 (programs use the global generator)
             torch.default_generator.seed()
             variables = self._environment | inheritance.variables
@@ -286,6 +287,7 @@ def _flush_files(files: list[Any]) -> None:
     Only compressed files are closed, since a library may go on using its own.
     """
     compressed = [file for file in files if type(file).__module__ in COMPRESSING_MODULES]
+    # Closing a compressed file writes to the file beneath it, hence the second flush.
     for method, group in (("flush", files), ("close", compressed), ("flush", files)):
         for file in group:
             with contextlib.suppress(Exception):  # as at Python's end; the file may be closed

@@ -331,6 +331,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
     ) -> Work:
         """Do `allgather` for several tensors; `outputs` has a list for each rank."""
         pairs_by_rank = [_pairs(of_rank, inputs) for of_rank in outputs]
+        # transposed: for each input, its outputs by rank
         by_input = [[pairs[i][0] for pairs in pairs_by_rank] for i in range(len(inputs))]
         for by_rank, x in _pairs(by_input, inputs):
             self._gather_into_list(by_rank, x)
@@ -342,7 +343,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         if self._is_root(opts.rootRank):
             self._gather_into_list(outputs[0], single_tensor(inputs))
         else:
-            self._gather_rows(single_tensor(inputs))
+            self._gather_rows(single_tensor(inputs))  # take part in the all-gather; drop its result
         return CompletedWork([list(by_rank) for by_rank in outputs])
 
     @backend_call("gather_", "gather", 1)
@@ -351,7 +352,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         if self._is_root(opts.rootRank):
             self._gather_into(output, x)
         else:
-            self._gather_rows(x)
+            self._gather_rows(x)  # take part in the all-gather; drop its result
         return CompletedWork([output])
 
     @backend_call("scatter_", "scatter", 1)
@@ -364,7 +365,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
             require_like(inputs[0], output)
             for row, x in zip(rows, inputs[0], strict=True):
                 row.view(x.shape).copy_(unwrapped(x))
-        self._alltoall_in_place(rows)
+        self._alltoall_in_place(rows)  # only the row that comes from the root has meaning
         overwrite(output, rows[opts.rootRank])
         return CompletedWork([output])
 
@@ -475,7 +476,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
     @refusals_as_invalid_call()
     def shutdown(self) -> None:
         """End the group. Collective, except for the default group, whose communicator stays."""
-        self.enter()
+        self.enter()  # waits for this thread's background calls
         self._p2p.cancel_receives()
         if self._owns:
             self._owns = False
@@ -516,7 +517,8 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         gathered = array(flat)
         local = array(source)
         rank = self.comm.rank
-        is_in_place = source.data_ptr() == flat.data_ptr() + rank * local.nbytes  # fully_shard
+        # fully_shard passes this rank's part of the output as the input.
+        is_in_place = source.data_ptr() == flat.data_ptr() + rank * local.nbytes
         if not is_in_place:
             gathered[rank * local.size : (rank + 1) * local.size] = local
         self.enter().allgather(gathered)
@@ -551,10 +553,11 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         return x.detach().split(sizes)
 
     def _alltoallv(self, outputs: Tensors, inputs: Tensors) -> None:
+        """Send `inputs[r]` to each rank r and receive `outputs[r]` from it, as messages."""
         pending: list[Work] = []
-        for step in range(self.comm.size):
-            source = (self.comm.rank - step) % self.comm.size
-            destination = (self.comm.rank + step) % self.comm.size
+        for distance in range(self.comm.size):
+            source = (self.comm.rank - distance) % self.comm.size
+            destination = (self.comm.rank + distance) % self.comm.size
             pending += [
                 self._p2p.receive(outputs[source], source, None),
                 self._p2p.send(inputs[destination], destination, None),
@@ -563,10 +566,11 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
             work.wait()
 
     def _reduce_scatter(self, output: torch.Tensor, x: torch.Tensor, op: Any) -> None:
+        """Reduce `x` over all ranks, and write this rank's equal part of it to `output`."""
         require_dtype([output], x.dtype)
         require_count("elements to reduce and scatter", x.numel(), self.comm.size * output.numel())
-        name = reductions.kernel_op(x, op)
-        if not name:
+        kernel_op = reductions.kernel_op(x, op)
+        if not kernel_op:  # no kernel has this operation and dtype, so reduce everything
             total = copy_of(x)
             reductions.reduce(self.enter(), total, op)
             assign(output, total.view(self.comm.size, output.numel())[self.comm.rank])
@@ -574,7 +578,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         source = x if is_viewable(x) else contiguous(x)
         is_direct = is_viewable(output) and not overlap(output, source)
         part = output if is_direct else empty(output.shape, output.dtype)
-        self.enter()._reduce_scatter_into(array(part), array(source), name)
+        self.enter()._reduce_scatter_into(array(part), array(source), kernel_op)
         if not is_direct:
             overwrite(output, part)
         increment_version(output)

@@ -111,6 +111,7 @@ class Hook:
             return self._start(bucket)
 
     def _start(self, bucket: Any) -> torch.futures.Future[torch.Tensor]:
+        """Start a bucket's reduction, or queue it until the last bucket; return its future."""
         x = bucket.buffer()
         parameters = bucket.parameters()
         self._buckets.move(self._group, x, bucket.is_last())
@@ -126,6 +127,7 @@ class Hook:
         return future
 
     def _reduce_waiting(self) -> None:
+        """Reduce the queued buckets, and complete their futures."""
         waiting = self._waiting
         self._waiting = []
         divisor = self._divisor()
@@ -144,6 +146,7 @@ class Hook:
             x.mul_(self._group.comm.size / divisor)
 
     def _average(self, x: torch.Tensor, parameters: list[torch.Tensor]) -> None:
+        """Replace a bucket by its mean over the ranks; compression works on f32 values."""
         if x.is_sparse:
             reductions.reduce_sparse(self._group.enter(), x.div_(self._group.comm.size), SUM)
         elif self._is_uncompressed or x.dtype not in (torch.float32, torch.float16, torch.bfloat16):

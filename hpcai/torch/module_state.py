@@ -105,6 +105,7 @@ def _has_storable_extra_state(path: str, owner: torch.nn.Module) -> bool:
     if type(owner).get_extra_state is torch.nn.Module.get_extra_state:
         return False
     try:
+        # a trial round trip, made only to see whether it raises
         _from_array(SERIALIZED, _to_array(SERIALIZED, owner.get_extra_state()))
     except (pickle.PickleError, AttributeError, TypeError):
         problem = "has objects that torch.load(weights_only=True) does not read"
@@ -124,6 +125,7 @@ def _is_dense(tensor: torch.Tensor) -> bool:
 
 
 def _version(tensor: torch.Tensor | None) -> Hashable:
+    """Return a value that changes when the tensor is replaced, moved, or written in place."""
     if tensor is None:
         return None
     writes = 0 if tensor.is_inference() else tensor._version
@@ -131,6 +133,7 @@ def _version(tensor: torch.Tensor | None) -> Hashable:
 
 
 def _to_array(name: str, value: Any) -> Array:
+    """Return a tensor as an array; under a name that ends in SERIALIZED, torch.save's bytes."""
     if name.endswith(SERIALIZED):
         file = io.BytesIO()
         torch.save(value, file)
@@ -142,14 +145,15 @@ def _to_array(name: str, value: Any) -> Array:
 
 
 def _from_array(name: str, array: Array) -> Any:
+    """Return the value that `_to_array` has turned into this array."""
     if name.endswith(SERIALIZED):
         return torch.load(io.BytesIO(array.tobytes()), weights_only=True)
     tensor = torch.empty(array.shape, dtype=getattr(torch, array.dtype.name))
-    _to_array(name, tensor)[...] = array
+    _to_array(name, tensor)[...] = array  # writes through a view of the tensor
     return tensor
 
 
-def _same_bits(first: Array, second: Array) -> bool:
-    if (first.shape, first.dtype) != (second.shape, second.dtype):
+def _same_bits(a: Array, b: Array) -> bool:
+    if (a.shape, a.dtype) != (b.shape, b.dtype):
         return False
-    return np.array_equal(first.reshape(-1).view(np.uint8), second.reshape(-1).view(np.uint8))
+    return np.array_equal(a.reshape(-1).view(np.uint8), b.reshape(-1).view(np.uint8))

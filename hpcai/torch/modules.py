@@ -107,6 +107,8 @@ def on_flat_arrays(
 ) -> tuple[arena.Layout, Array, list[str], Any, Any, Callable[[Array], None]]:
     """Return the fields of an `hpcai.rl.networks.Network` for a module.
 
+    They are the layout, the initial flat parameters, the layers' type names, `bind`, a context
+    that limits PyTorch to one thread, and `store`, which copies flat parameters into the module.
     Copies of the module compute on flat arrays, in evaluation mode.
     """
     trainable = _trainable(module)
@@ -118,8 +120,12 @@ def on_flat_arrays(
     def bind(
         flat: Array, flat_grads: Array | None
     ) -> tuple[Callable[[Array], Array], Callable[[Array], None]]:
+        """Return `forward` and `backward` of a copy of the module whose parameters view `flat`.
+
+        flat_grads: where `backward` writes the gradients; None if only `forward` is used.
+        """
         clone = copy.deepcopy(module).cpu().float().eval()
-        outputs = list[torch.Tensor]()
+        outputs = list[torch.Tensor]()  # holds the last output of `forward`, for `backward`
         tensors = list(_trainable(clone).values())
         for p, view in zip(tensors, arena.views(flat, layout).values(), strict=True):
             p.data = torch.from_numpy(view)
@@ -184,7 +190,11 @@ def _external(
     weight: Callable[[torch.Tensor], Any] | None,
     predicts: bool,
 ) -> Model:
-    """Return the module as a model whose gradients an external library computes."""
+    """Return the module as a model whose gradients an external library computes.
+
+    reduction, weight: see `model`.
+    predicts: whether the model has a `predict` function.
+    """
 
     def outputs(x: Array, training: bool) -> torch.Tensor:
         module.train(training)
@@ -228,6 +238,7 @@ def _external(
         def loss_of_outputs(
             offsets: Mapping[str, Array], x: Array, target: Array
         ) -> tuple[float, dict[str, Array]]:
+            # zeros that are added to the outputs, and stand in for the parameters
             added = torch.from_numpy(offsets["added"]).requires_grad_()
             batch_loss = loss(torch.from_numpy(x) + added, torch.from_numpy(target))
             return batch_loss.item(), {"added": torch.autograd.grad(batch_loss, added)[0].numpy()}

@@ -72,6 +72,7 @@ class _Recorder(TorchFunctionMode):
         self.saw_derivative = False
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        """Call `func`; for a layer with one of the weights, record its input and add an offset."""
         padding = None
         kwargs = kwargs or {}
         if getattr(func, "__name__", "") in _DERIVATIVES:
@@ -121,6 +122,7 @@ class _Clipper:
         self._check_trial_run(params, x, target)
 
     def _check_structure(self) -> None:
+        """Raise UsageError for a loss not separable by sample, BatchNorm, or a gradient hook."""
         if self.reduction not in ("mean", "sum"):
             if self.reduction == "weighted":
                 got = "weights of classes or targets"
@@ -143,14 +145,14 @@ class _Clipper:
 
     def _check_trial_run(self, params: Mapping[str, Array], x: Array, target: Array) -> None:
         """Clip one sample; hooks track the running layer, so that an error can name it."""
-        running = ["the loss"]
+        layer_stack = ["the loss"]
         hooks = []
         for name, child in self.module.named_modules():
             label = f"{name or 'the module'} ({type(child).__name__})"
             hooks.append(
-                child.register_forward_pre_hook(lambda *_, label=label: running.append(label))
+                child.register_forward_pre_hook(lambda *_, label=label: layer_stack.append(label))
             )
-            hooks.append(child.register_forward_hook(lambda *_: running.__delitem__(-1)))
+            hooks.append(child.register_forward_hook(lambda *_: layer_stack.__delitem__(-1)))
         buffers = {name: buffer.clone() for name, buffer in self.module.named_buffers()}
         try:
             grads = {name: np.empty_like(p) for name, p in params.items()}
@@ -159,7 +161,8 @@ class _Clipper:
             raise
         except Exception as error:  # any error of the user's code
             raise UsageError(
-                f"--private: {running[-1]} cannot compute each sample on its own: {one_line(error)}"
+                f"--private: {layer_stack[-1]} cannot compute each sample on its own: "
+                f"{one_line(error)}"
             ) from error
         finally:
             for hook in hooks:
@@ -180,7 +183,11 @@ class _Clipper:
         scale: float,
         secret: int,
     ) -> None:
-        """Write scale * the sum of the samples' clipped gradients. secret: seeds dropout."""
+        """Write scale * the sum of the samples' clipped gradients to `grads`.
+
+        limit: the norm to which each sample's gradient is clipped.
+        secret: seeds dropout.
+        """
         tensors = {name: torch.from_numpy(array) for name, array in params.items()}
         if not len(x):
             for out in grads.values():
@@ -196,16 +203,16 @@ class _Clipper:
                 self.uses = self._find_uses(tensors, zero_x, zero_target)
             recorded = {use.name for use in self.uses}
             sample_bytes = sum(p.nbytes for name, p in params.items() if name not in recorded)
-            size = max(1, MAX_BYTES // max(1, sample_bytes))
-            for begin in range(0, len(x), size):
-                part = slice(begin, begin + size)
+            samples_at_once = max(1, MAX_BYTES // max(1, sample_bytes))
+            for begin in range(0, len(x), samples_at_once):
+                part = slice(begin, begin + samples_at_once)
                 gradients = self._gradients(
                     tensors, self.uses, torch.from_numpy(x[part]), torch.from_numpy(target[part])
                 )
-                squares = np.zeros(len(x[part]))
+                squared_norms = np.zeros(len(x[part]))
                 for terms in gradients.values():
-                    squares = squares + clipping.squared_norms(terms)
-                weights = clipping.factors(squares, limit) * scale
+                    squared_norms = squared_norms + clipping.squared_norms(terms)
+                weights = clipping.factors(squared_norms, limit) * scale
                 for name, out in grads.items():
                     if begin == 0:
                         clipping.sum_into(out, gradients[name], weights)

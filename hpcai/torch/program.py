@@ -89,11 +89,12 @@ class UserProgram(NamedTuple):
                 )
 
     def _check_file(self) -> None:
+        """Raise UsageError unless the name is a readable file, or a folder with a __main__.py."""
         main_in_folder = os.path.join(self.name, "__main__.py")
         if not os.path.isfile(self.name) and not os.path.isfile(main_in_folder):
             raise UsageError(
-                f"expected a Python file, got {short_repr(self.name)}, which is no file; for a "
-                "module use -m"
+                f"expected a Python file, got {short_repr(self.name)}, which is not a file; for "
+                "a module use -m"
             )
         if not os.access(self.name, os.R_OK):
             raise UsageError(
@@ -234,6 +235,7 @@ def warn_if_ranks_train_alone(world: Communicator) -> None:
         )
 
     if world.rank == 0 and world.size > 1:
+        # Making a group removes the hook, so that it runs only while there is none.
         backends.after_first_group(register_optimizer_step_pre_hook(warn).remove)
 
 
@@ -253,6 +255,7 @@ def hook_every_model(compress: str, symmetric: bool) -> Callable[[], bool]:
 
     @functools.wraps(construct)
     def init_with_hook(model: DistributedDataParallel, *args: Any, **kwargs: Any) -> None:
+        """Construct the model, and register the hook if its process group is hpcai's."""
         nonlocal count
         bound = signature.bind(model, *args, **kwargs)
         if symmetric:

@@ -53,7 +53,7 @@ def track(message: PolledMessage, MPI: Any) -> None:
 def poll() -> None:
     """Poll each message once."""
     for message in list(in_flight):
-        message.is_completed()
+        message.is_completed()  # called to move the message
 
 
 @functools.cache
@@ -77,6 +77,7 @@ def _start_thread(MPI: Any) -> bool:
 
 
 def _poll_until(ending: threading.Event, MPI: Any) -> None:
+    """Poll the messages until `ending` is set or MPI ends; sleep after IDLE_POLLS idle polls."""
     idle_polls = 0
     while not ending.wait(POLL_S) and not MPI.Is_finalized():
         idle_polls = 0 if in_flight else idle_polls + 1
@@ -92,8 +93,8 @@ def _poll_until(ending: threading.Event, MPI: Any) -> None:
 
 def _move_oldest() -> bool:
     """Poll one message, which makes MPI move all of them. Return whether data has moved."""
-    oldest = list(in_flight)[:1]
-    begun = time.thread_time()
+    oldest = list(in_flight)[:1]  # a copy, since other threads change the dictionary
+    started_cpu_s = time.thread_time()
     for message in oldest:
-        message.is_completed()
-    return time.thread_time() - begun > BUSY_S
+        message.is_completed()  # called to move the message
+    return time.thread_time() - started_cpu_s > BUSY_S

@@ -82,6 +82,7 @@ def kernel_op(x: torch.Tensor, op: Any) -> str:
 
 
 def _reduce_by_allgather(comm: Communicator, x: torch.Tensor, op: Any) -> None:
+    """Reduce a flat tensor in place: gather all ranks' copies, and fold them in rank order."""
     rows = empty((comm.size, x.numel()), x.dtype)
     rows[comm.rank] = x
     comm.allgather(array(rows))

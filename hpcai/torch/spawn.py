@@ -63,6 +63,7 @@ class WorkerFailure(NamedTuple):
 
     Failures sort by blame: those that another worker's end has caused come last.
 
+    when: the time.time() of the failure.
     trace: the traceback; empty if the worker has exited with `code`.
     """
 
@@ -134,14 +135,17 @@ class _Spawner:
         daemon: bool,
         method: str,
     ) -> Any:
-        """Do what start_processes does."""
+        """Do what start_processes does, on the ranks where they can replace the processes.
+
+        Returns: None if the ranks have run `fn`; else the result of PyTorch's start_processes.
+        """
         start_real = functools.partial(self.start_processes, fn, args, nprocs, join, daemon, method)
         if self.in_worker and _is_importing_main():
             raise RuntimeError('it spawns outside of `if __name__ == "__main__":`')
         is_main_thread = threading.current_thread() is threading.main_thread()
         if self.in_worker or dist.is_initialized() or os.getpid() != self.pid or not is_main_thread:
             return start_real()  # helpers, not ranks
-        if self.missed:
+        if self.missed:  # this rank catches up with a spawn that the parent has already made
             return None if self.missed.popleft() else start_real()
 
         suits_ranks = join and method != "fork"
@@ -184,6 +188,8 @@ class _Spawner:
 
     def _team_for(self, nprocs: int, suits_ranks: bool) -> Communicator | None:
         """Return the ranks that stand for this many processes; None if these seem to be helpers.
+
+        suits_ranks: whether the spawn is joined and not forked, so that ranks could replace it.
 
         Raises: UsageError.
         """
@@ -267,6 +273,7 @@ class _Spawner:
             ending.abort(1, f"rank {self.world.rank} was stopped by {error!r}, so all ranks end")
 
     def _execute_orders(self, team: Communicator) -> None:
+        """Receive and execute the parent's orders until "resume"; "end" exits the process."""
         while True:
             order = _broadcast_order(team, None)
             if order.kind == "resume":
@@ -300,6 +307,7 @@ class _Spawner:
         return _join_workers(self.world, failure)
 
     def _call(self, team: Communicator, pickled: bytes) -> None:
+        """Call the pickled function; warn if it changes tensors that were copied across nodes."""
         fn, args = pickle.loads(pickled)
         copies = [] if self._is_on_one_node(team) else spawn_arguments.tensors(args)
         versions = [tensor._version for tensor in copies]
@@ -401,8 +409,9 @@ def _join_workers(world: Communicator, failure: WorkerFailure | None) -> WorkerF
         return world.allreduce_object(failure, _earlier)
 
 
-def _earlier(first: WorkerFailure | None, second: WorkerFailure | None) -> WorkerFailure | None:
-    return min(filter(None, (first, second)), default=None)
+def _earlier(a: WorkerFailure | None, b: WorkerFailure | None) -> WorkerFailure | None:
+    """Return the failure to blame, in the order of WorkerFailure; None if there is none."""
+    return min(filter(None, (a, b)), default=None)
 
 
 def _have_all_left(world: Communicator) -> bool:

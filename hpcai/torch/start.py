@@ -41,6 +41,7 @@ RANK_VARIABLES = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
 """The variables from which PyTorch programs read their rank and the number of ranks."""
 
 TAGS = 1 << 15
+"""The number of MPI tags into which the names of groups are hashed."""
 
 STORE_FILES = 8
 """The descriptors that PyTorch's store takes besides those of its connections."""
@@ -90,7 +91,7 @@ def _correct_variables_of_part() -> None:
     Libraries read these variables before they make a group.
     """
     if _exported and job.is_part():
-        all_ranks()
+        all_ranks()  # called for its correction of the variables
 
 
 def world_size() -> int:
@@ -216,7 +217,7 @@ def _url_arguments(url: str) -> dict[str, str]:
 def has_mpi_order(rank: int, world: Communicator) -> bool:
     """Return whether a default group of MPI's size numbers the ranks as MPI does. Collective.
 
-    Raises: LaunchError if the ranks' numbers are no permutation of MPI's.
+    Raises: LaunchError if the ranks' numbers are not a permutation of MPI's.
     """
     if votes.all_true(world, rank == world.rank):
         return True
@@ -338,7 +339,7 @@ def _store(world: Communicator, timeout: timedelta) -> Any:
     server = None
     if world.rank == 0:
         listener = socket.create_server((address, 0), backlog=max(world.size, socket.SOMAXCONN))
-        endpoint = listener.getsockname()[:2]
+        endpoint = listener.getsockname()[:2]  # (address, port)
         server = dist.TCPStore(
             *endpoint,
             world_size=world.size,

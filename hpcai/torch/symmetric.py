@@ -27,7 +27,7 @@ class BucketMover:
         self._out_of_memory = False
 
     def move(self, group: ProcessGroupHpcai, x: torch.Tensor, is_last: bool) -> None:
-        """Move the memory of a bucket.
+        """Move the memory of a bucket. is_last: whether it is the last bucket of its step.
 
         Collective in the second step, even on a rank without data, which contributes zeros.
         """

@@ -79,9 +79,9 @@ def plan(ranks: Sequence[RankCores]) -> ThreadPlan:
         for rank, share in shares.items()
     }
     warnings = []
-    crowded = next((rank for rank in ranks if threads[rank] > shares[rank]), None)
-    if crowded:
-        neighbors = nodes[crowded.node]
+    oversubscribed = next((rank for rank in ranks if threads[rank] > shares[rank]), None)
+    if oversubscribed:
+        neighbors = nodes[oversubscribed.node]
         node_threads = sum(threads[rank] for rank in neighbors)
         warnings.append(
             "ranks share cores, which slows every step: a node runs "
@@ -98,10 +98,12 @@ def plan(ranks: Sequence[RankCores]) -> ThreadPlan:
         )
     min_threads = min(threads.values())
     max_threads = max(threads.values())
-    each = counted(max_threads, "thread")
+    threads_text = counted(max_threads, "thread")
     if min_threads != max_threads:
-        each = f"{min_threads} to {max_threads} threads"
-    summary = f"{counted(len(ranks), 'rank')} on {counted(len(nodes), 'node')}, {each} a rank"
+        threads_text = f"{min_threads} to {max_threads} threads"
+    summary = (
+        f"{counted(len(ranks), 'rank')} on {counted(len(nodes), 'node')}, {threads_text} a rank"
+    )
     return ThreadPlan([threads[rank] for rank in ranks], summary, warnings)
 
 

@@ -91,6 +91,7 @@ def _for_torch_2_6(method: Callable[..., Work]) -> Callable[..., Work]:
 
     @functools.wraps(method)
     def wrapper(*args: Any, **kwargs: Any) -> Work:
+        """Call the method with tracing off, and return a handle that its caller can keep."""
         tracer = frames.set_eval_frame(None)
         try:
             work = method(*args, **kwargs)

@@ -264,11 +264,11 @@ class PointToPoint:
             raise InvalidCall(f"Tag must be nonnegative, got {tag}")
         if tag < self._direct_tags:
             return tag
-        number = self._direct_tags + tag % self._direct_tags
-        earlier = self._high_tags.setdefault(number, tag)
-        if earlier != tag:
+        mpi_tag = self._direct_tags + tag % self._direct_tags
+        earlier_tag = self._high_tags.setdefault(mpi_tag, tag)
+        if earlier_tag != tag:
             raise InvalidCall(
-                f"this MPI cannot tell the tags {earlier} and {tag} apart: use tags below "
+                f"this MPI cannot tell the tags {earlier_tag} and {tag} apart: use tags below "
                 f"{self._direct_tags}"
             )
-        return number
+        return mpi_tag

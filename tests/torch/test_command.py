@@ -278,7 +278,7 @@ def test_torchrun_by_habit_is_one_line(monkeypatch, capsys):
     [
         (UserProgram("torchrun", False, ()), "got the launcher torchrun"),
         (UserProgram("torch.distributed.launch", True, ()), "got the launcher"),
-        (UserProgram("none.py", False, ()), "which is no file"),
+        (UserProgram("none.py", False, ()), "which is not a file"),
         (UserProgram("none.train", True, ()), "which Python does not find"),
         (UserProgram(__file__, False, ("--local_rank=0",)), "put --pass-local-rank before"),
     ],

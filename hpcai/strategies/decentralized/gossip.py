@@ -54,6 +54,7 @@ def gossip(inner: Strategy, topology: Topology, seed: int, global_every: int = 0
     """
 
     def publish(state: State) -> None:
+        """Average the parameters with this round's peers, or with all replicas, then publish."""
         replica = get_state(state, DivergedReplicas)
         params = state.buffers.params
         if replica.local_steps > 0:
@@ -143,9 +144,10 @@ def choco(
 
     def neighbors(state: Choco) -> list[Peer]:
         comm = get_state(state, DivergedReplicas).across
-        return peers(topology.round(comm.size, 0, 0), comm.rank)
+        return peers(topology.round(comm.size, 0, 0), comm.rank)  # all rounds are like round 0
 
     def publish(state: Choco) -> None:
+        """Make a round of compressed gossip, unless in the warm-up, then publish."""
         replica = get_state(state, DivergedReplicas)
         params = state.buffers.params
         if replica.local_steps == 0:
@@ -165,6 +167,8 @@ def choco(
         state.known = [copy for (copy,) in received]
 
     def persistent(state: Choco) -> list[PersistentArray]:
+        """Return `inner`'s entries, this replica's public copy, and the codec's state."""
+
         def put(counter: Any) -> None:
             if type(counter) is type(state.codec_state):
                 state.codec_state = counter

@@ -55,14 +55,14 @@ class ExchangePlan(NamedTuple):
     delay: int = 0
     alpha: float = 0.0
 
-    def starts_exchange(self, i: int, done: int) -> bool:
-        """Return whether the exchange of fragment i starts after `done` steps."""
+    def starts_exchange(self, i: int, steps_done: int) -> bool:
+        """Return whether the exchange of fragment i starts after `steps_done` steps."""
         offset = (i + 1) * self.every // len(self.fragments)
-        return done > 0 and (done - offset) % self.every == 0
+        return steps_done > 0 and (steps_done - offset) % self.every == 0
 
-    def ends_exchange(self, i: int, done: int) -> bool:
-        """Return whether the outer step of fragment i is made after `done` steps."""
-        return self.starts_exchange(i, done - self.delay)
+    def ends_exchange(self, i: int, steps_done: int) -> bool:
+        """Return whether the outer step of fragment i is made after `steps_done` steps."""
+        return self.starts_exchange(i, steps_done - self.delay)
 
 
 @dataclass
@@ -100,6 +100,7 @@ def outer(
         inner = with_reducers(inner, reducers, plan.fragments)
 
     def init(inner_state: State, setup: Setup) -> Outer:
+        """Return the state, with the current parameters as the anchor and nothing in flight."""
         replica = get_state(inner_state, DivergedReplicas)
         buffers = inner_state.buffers
         anchor = buffers.params.copy()
@@ -118,13 +119,14 @@ def outer(
         )
 
     def publish(state: Outer) -> None:
-        done = state.replicas.local_steps
-        if done == 0:  # replicas diverge after this step
+        """Start the exchanges that are due, make the outer steps that are due, then publish."""
+        steps_done = state.replicas.local_steps
+        if steps_done == 0:  # replicas diverge after this step
             state.anchor[...] = state.buffers.params
         for i in range(len(plan.fragments)):
-            if plan.starts_exchange(i, done):
+            if plan.starts_exchange(i, steps_done):
                 _start_exchange(state, plan, i)
-            if state.in_flight[i] and plan.ends_exchange(i, done):
+            if state.in_flight[i] and plan.ends_exchange(i, steps_done):
                 with state.replicas.together():
                     state.replicas.executor.wait()
                 _outer_step(state, plan, i, optimizer, lr)
@@ -143,11 +145,13 @@ def _start_exchange(state: Outer, plan: ExchangePlan, i: int) -> None:
     change = state.sent[where]
     namespace(change).subtract(state.anchor[where], state.buffers.params[where], out=change)
     state.in_flight[i] = True
-    reducers = find_state(state.inner, CompressionState)
-    if reducers is None:
+    compression = find_state(state.inner, CompressionState)
+    if compression is None:
         replica.executor.start(_mean_into, replica, change)
     else:
-        replica.executor.start(reduce_into, reducers, i, change, replica.across, replica.algorithm)
+        replica.executor.start(
+            reduce_into, compression, i, change, replica.across, replica.algorithm
+        )
 
 
 def _mean_into(replica: DivergedReplicas, change: Array) -> None:
@@ -164,6 +168,7 @@ def _outer_step(state: Outer, plan: ExchangePlan, i: int, optimizer: Optimizer, 
     anchor = state.anchor[where]
     params = state.buffers.params[where]
     outer_state = {name: array[where] for name, array in state.optimizer.items()}
+    # The step number is always 0, and the gradient's scale 1.
     optimizer.update(anchor, state.sent[where], outer_state, 0, lr, 1.0)
     state.in_flight[i] = False
     if plan.alpha:
@@ -185,7 +190,7 @@ def _persistent(state: Outer, plan: ExchangePlan) -> list[PersistentArray]:
     schedule = [plan.every, plan.delay, len(plan.fragments)]
 
     def put(counter: Any) -> None:
-        # Pending steps of another schedule are dropped.
+        # The counter is [*schedule, in_flight]. Pending steps of another schedule are dropped.
         is_same_schedule = isinstance(counter, list) and counter[:-1] == schedule
         if is_same_schedule and len(counter[-1]) == len(plan.fragments):
             state.in_flight[:] = counter[-1]
@@ -231,7 +236,7 @@ def _nearest_row(layout: Layout, position: int) -> int:
 
 
 def _split_slot(slot: Slot, cuts: Sequence[int]) -> list[Slot]:
-    """Return the parts of an array between these positions, each of whole rows."""
+    """Return the parts of an array between these positions, each of complete rows."""
     inner_cuts = [cut for cut in cuts if slot.start < cut < slot.stop]
     if not inner_cuts:
         return [slot]

@@ -28,7 +28,10 @@ POLL_S = 0.001
 
 
 class IncomingParameters(NamedTuple):
-    """Parameters that another rank sends, with their weight."""
+    """Parameters that another rank sends, with their weight.
+
+    parts: the pending receives that fill `params`.
+    """
 
     weight: float
     params: Array
@@ -36,7 +39,7 @@ class IncomingParameters(NamedTuple):
 
 
 class GossipChannel:
-    """This replica's parameters and their weight, and the messages that carry both.
+    """This replica's parameters and their weight, and the messages that send both.
 
     A replica sends to the ranks at distances 1, 2, 4, ..., in turn.
 
@@ -86,6 +89,7 @@ class GossipChannel:
         for source in arrived:
             weight, received, _ = self._incoming.pop(source)
             self.weight += weight
+            # params += (received - params) * the sender's share of the new weight, in place
             received -= self.params
             received *= weight / self.weight
             self.params += received
@@ -98,15 +102,19 @@ class GossipChannel:
         Send nothing if the weight is below 1, so that every replica keeps at least a half, or if
         the previous send is not complete.
         """
-        free = [
+        ready_receivers = [
             peer
             for peer in self._receivers
             if peer not in self._unacknowledged and peer not in self._ended
         ]
-        if not free or self.weight < 1 or not all(part.done() for part in self._outgoing):
+        if (
+            not ready_receivers
+            or self.weight < 1
+            or not all(part.done() for part in self._outgoing)
+        ):
             return
-        receiver = free[0]
-        self._receivers.remove(receiver)
+        receiver = ready_receivers[0]
+        self._receivers.remove(receiver)  # move it to the back, so that receivers take turns
         self._receivers.append(receiver)
         self._unacknowledged.add(receiver)
         self.weight /= 2

@@ -63,10 +63,12 @@ class PushSum(Wrapped):
         """Make these steps with the other replicas. Collective.
 
         compute(step): makes a step on the part `task` of the batch.
+
+        Returns: this rank's sums, with the error that stopped it, if any.
         """
         started = perf_counter()
         comm = self.replicas.across
-        sums = np.zeros((len(steps), 2))
+        sums = np.zeros((len(steps), 2))  # columns: loss, gradient norm
         failure = None
         parts = assign_parts(steps.start, len(steps), self.part_s)[comm.rank]
         with self._gossiping():
@@ -102,6 +104,7 @@ class PushSum(Wrapped):
             self.replicas.executor.abandon(error)
             raise
         self.channel.end()
+        # The weights add up to the number of replicas, so this is the weighted mean.
         params = self.buffers.params
         params *= self.channel.weight
         self.replicas.across.allreduce(params, "mean", algorithm=self.replicas.algorithm)
@@ -135,6 +138,7 @@ def push_sum(inner: Strategy) -> Strategy:
         inner.update(state.inner, totals, step, lr / state.channel.weight)
 
     def publish(state: PushSum) -> None:
+        """After the warm-up, absorb the parameters that have arrived, and send to a peer."""
         if state.replicas.local_steps <= 0:
             inner.publish(state.inner)
             return
@@ -150,6 +154,7 @@ def push_sum(inner: Strategy) -> Strategy:
         )
 
     def run(state: PushSum, trainer: Trainer) -> bool:
+        """Make the steps up to the next sync point; return False during the warm-up."""
         if trainer.step < state.replicas.warmup:
             return False
         steps = trainer.next_steps()
@@ -172,7 +177,7 @@ def push_sum(inner: Strategy) -> Strategy:
 
 
 def assign_parts(first: int, count: int, part_s: Sequence[float]) -> list[list[BatchPart]]:
-    """Return each replica's parts of the batches of `count` steps.
+    """Return each replica's parts of the batches of `count` steps from step `first`.
 
     Each replica gets one part, and each further part goes to the replica that would finish it
     first.

@@ -59,8 +59,8 @@ class DivergedReplicas(Wrapped):
     buckets: see Setup.
     warmup: see `diverging`.
     executor: the executor that runs collectives beside the steps.
-    local_params: a copy of this replica's parameters while `buffers` has the agreed ones, and until
-        a checkpoint is read.
+    local_params: a copy of this replica's parameters while `buffers` has the replicas' mean, and
+        until a checkpoint is read.
     elastic: whether the run continues without ranks that fail.
     step: the current step.
     """
@@ -115,6 +115,7 @@ def diverging(
     """
 
     def init(setup: Setup) -> DivergedReplicas:
+        """Initialize `inner` on the mesh of this replica alone, and return the state."""
         local_mesh = replica_mesh(setup.mesh)
         inner_state = inner.init(setup._replace(mesh=local_mesh))
         across = setup.mesh.dp
@@ -150,6 +151,7 @@ def diverging(
 
     @contextlib.contextmanager
     def agreed(state: DivergedReplicas) -> Iterator[None]:
+        """Replace the parameters by the replicas' mean for the duration of the context."""
         state.executor.wait()
         params = state.buffers.params
         state.local_params = params.copy()
@@ -207,7 +209,14 @@ def _local_step(state: DivergedReplicas, trainer: Trainer, step: int) -> None:
     with state.together() if trainer.dataset.source().in_files else contextlib.nullcontext():
         batch = trainer.batch(step)
     # If the step fails, this report stays, and its NaN tells all ranks at the next sync point.
-    report = StepReport(math.nan, 1, math.nan, 0.0, 0.0, trainer.votes.copy())
+    report = StepReport(
+        loss_sum=math.nan,
+        targets=1,
+        grad_norm=math.nan,
+        step_s=0.0,
+        comm_s=0.0,
+        votes=trainer.votes.copy(),
+    )
     state.step = step
     if progress.failure is None:
         try:
@@ -216,6 +225,7 @@ def _local_step(state: DivergedReplicas, trainer: Trainer, step: int) -> None:
             progress.failure = error
     local_targets = len(batch.x) * trainer.dataset.targets_a_sample
     progress.reports.append(report._replace(targets=local_targets))
+    # If a rank fails during the exchange, this flag stays set, and `_hand_over` repeats it.
     progress.exchange_pending = True
     progress.reports[-1] = trainer.publish(progress.reports[-1])
     progress.exchange_pending = False
@@ -243,7 +253,10 @@ def _no_state(inner_state: State, setup: Setup) -> State:
 
 
 def _persistent(state: DivergedReplicas, inner: list[PersistentArray]) -> list[PersistentArray]:
-    """Return the agreed parameters, and each replica's own parameters and optimizer state."""
+    """Return the replicas' mean parameters, and this replica's parameters and optimizer state.
+
+    inner: the wrapped strategy's entries; its replicated optimizer state differs by replica here.
+    """
     arrays = []
     for entry in inner:
         if entry.placement == "replicated" and entry.name != "params":

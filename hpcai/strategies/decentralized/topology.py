@@ -19,6 +19,9 @@ from hpcai.ops import random
 RANDOM_ROUNDS = 64
 """The number of random rounds from which `spectral_gap` is estimated."""
 
+ROUNDING_ERROR = 1e-12
+"""A remaining distance from the mean below this counts as 0."""
+
 
 class Term(NamedTuple):
     """A weight, and for each rank the rank from which it gets parameters."""
@@ -53,31 +56,31 @@ def _pairwise_mean(sources: Array) -> Round:
     return [Term(0.5, np.arange(len(sources))), Term(0.5, sources)]
 
 
-def _ring(ranks: int, number: int, seed: int) -> Round:
-    if ranks < 3:
-        return _complete(ranks, number, seed)
+def _ring(ranks: int, round_index: int, seed: int) -> Round:
+    if ranks < 3:  # the two neighbors would be the same rank
+        return _complete(ranks, round_index, seed)
     return [Term(1 / 3, _shifted(ranks, offset)) for offset in (0, -1, 1)]
 
 
-def _exponential(ranks: int, number: int, seed: int) -> Round:
-    return _pairwise_mean(_shifted(ranks, 2 ** (number % _doublings(ranks))))
+def _exponential(ranks: int, round_index: int, seed: int) -> Round:
+    return _pairwise_mean(_shifted(ranks, 2 ** (round_index % _ceil_log2(ranks))))
 
 
-def _doublings(ranks: int) -> int:
+def _ceil_log2(ranks: int) -> int:
     """Return ceil(log2(ranks)), and at least 1."""
     return max(1, (ranks - 1).bit_length())
 
 
-def _matching(ranks: int, number: int, seed: int) -> Round:
-    order = random.generator(seed, number).permutation(ranks)
+def _matching(ranks: int, round_index: int, seed: int) -> Round:
+    order = random.generator(seed, round_index).permutation(ranks)
     sources = np.arange(ranks)
-    first = order[0 : ranks - 1 : 2]
-    second = order[1::2]
-    sources[first], sources[second] = second, first
+    left = order[0 : ranks - 1 : 2]
+    right = order[1::2]
+    sources[left], sources[right] = right, left
     return _pairwise_mean(sources)
 
 
-def _complete(ranks: int, number: int, seed: int) -> Round:
+def _complete(ranks: int, round_index: int, seed: int) -> Round:
     return [Term(1 / ranks, _shifted(ranks, offset)) for offset in range(ranks)]
 
 
@@ -86,7 +89,7 @@ TOPOLOGIES = {
     "exp": Topology(
         "the mean with the rank 1, 2, 4, ... further, in turn",
         _exponential,
-        _doublings,
+        _ceil_log2,
         source="Ying et al., arXiv:2110.13363",
     ),
     "matching": Topology("the mean with a random rank, in pairs", _matching, lambda ranks: 0),
@@ -117,5 +120,6 @@ def spectral_gap(topology: Topology, ranks: int, seed: int = 0) -> float:
     product: Any = np.eye(ranks)
     for number in range(rounds):
         product = matrix(topology.round(ranks, number, seed)) @ product
+    # the spectral norm of the difference from the matrix that gives all ranks the exact mean
     remaining = float(np.linalg.norm(product - 1 / ranks, 2))
-    return 1.0 if remaining < 1e-12 else 1 - remaining ** (1 / rounds)
+    return 1.0 if remaining < ROUNDING_ERROR else 1 - remaining ** (1 / rounds)

@@ -139,13 +139,13 @@ class AsyncServerState(Wrapped):
 
         compute(step): makes a step on the part that this worker has taken.
         """
-        sums = np.zeros((self.ledger.count, 2))
+        sums = np.zeros((self.ledger.count, 2))  # columns: loss, gradient norm
         if isinstance(self.side, ParameterWorker):
             failure, waited_s = _work(self.side, compute)
-            sums[0, 0] = math.nan if failure else 0.0
+            sums[0, 0] = math.nan if failure else 0.0  # NaN tells all ranks (see LocalSums)
             return LocalSums(sums, waited_s, failure)
         self.side.serve()
-        if self.served.cluster.comm.rank == self.served.cluster.workers:
+        if self.served.cluster.comm.rank == self.served.cluster.servers[0]:
             # the first server reports the metrics of all parts
             finished = itertools.chain(self.ledger.done.items(), self.side.applied.items())
             for task, metrics in finished:
@@ -166,6 +166,7 @@ def asynchronous_servers(
     replica = sharded(0)
 
     def init(served: ParameterServerState, setup: Setup) -> AsyncServerState:
+        """Create this rank's worker or server, and the single-replica state of local steps."""
         base = served.base
         everything = slice(0, setup.model.layout.size)
         local_mesh = replica_mesh(setup.mesh)
@@ -183,7 +184,15 @@ def asynchronous_servers(
             counted_params=[everything],
             updated=segments,
         )
-        return AsyncServerState(served, served, local, local_mesh.world, side, ledger, elastic)
+        return AsyncServerState(
+            inner=served,
+            served=served,
+            local=local,
+            group=local_mesh.world,
+            side=side,
+            ledger=ledger,
+            elastic=elastic,
+        )
 
     def scale(state: AsyncServerState, step: int) -> float:
         return state.ledger.parts  # a push is the mean gradient of a part, if parts are equal
@@ -206,6 +215,7 @@ def asynchronous_servers(
         yield
 
     def persistent(state: AsyncServerState) -> list[PersistentArray]:
+        """Return `inner`'s entries, the mirrored arrays, and in an elastic run the ledger."""
         entries = list(inner.persistent(state.served))
         if state.mirror:
             entries += state.mirror.persistent()
@@ -281,6 +291,7 @@ def _run(state: AsyncServerState, trainer: Trainer) -> bool:
         state.begin(trainer.step, len(trainer.next_steps()))
         trainer.allocate()
 
+    # `portion` is only part of the cache's key: `trainer.batch` reads it from the role.
     @functools.lru_cache(maxsize=1)
     def batch(step: int, portion: tuple[int, int]) -> Batch:
         return trainer.batch(step)
@@ -325,7 +336,7 @@ def _work(
 def _hand_over(state: AsyncServerState, new_state: State, trainer: Trainer) -> list[StepReport]:
     """Merge the surviving ranks' records of applied gradients into the new ledger.
 
-    The next `run` completes the steps.
+    The next `run` completes the steps, so this returns no reports.
     """
     old_rank = state.served.cluster.comm.rank
     survivors = dict(trainer.mesh.dp.allgather_object((old_rank, state.applied)))

@@ -33,7 +33,7 @@ class PartMetrics(NamedTuple):
 
 
 Applied = dict[BatchPart, PartMetrics]
-"""The gradients that a server's slices have."""
+"""The parts whose gradients a server has applied to its slices, with their metrics."""
 
 
 @dataclass

@@ -41,18 +41,21 @@ class ServerMirror:
         self, served: ParameterServerState, setup: Setup, group: Communicator, ledger: Ledger
     ):
         """`group` is the communicator of the servers."""
-        first = served.cluster.workers
+        first_server = served.cluster.workers
         self.served = served
         self.cluster = served.cluster
         self.ledger = ledger
         self.backup = Backup(
-            lambda server: served.base.owned_by(first + server), group, setup.optimizer, setup.dtype
+            lambda server: served.base.owned_by(first_server + server),
+            group,
+            setup.optimizer,
+            setup.dtype,
         )
-        self.left = first + self.backup.left
-        self.right = first + self.backup.right
+        self.left = first_server + self.backup.left
+        self.right = first_server + self.backup.right
         self.applied = Applied()
         self.unacknowledged = set[int]()
-        self._sent_last = False
+        self._sent_last = False  # whether the LAST request has been sent, or received
         self._received_last = False
         self._header = request_buffer()
         self._answer = request_buffer()
@@ -91,7 +94,7 @@ class ServerMirror:
             self.unacknowledged.discard(int(request.worker))
             for pending in self._outgoing.pop(int(request.worker), []):
                 pending.wait()
-        else:
+        else:  # LAST
             self._received_last = True
         expects_update = source == self.left and not self._received_last
         expects_ack = source == self.right and self.unacknowledged

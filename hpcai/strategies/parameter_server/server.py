@@ -28,6 +28,7 @@ class Server:
     """A server, which handles the workers' requests in the order of their arrival.
 
     first_open_step: the first step that lacks gradients.
+    bound: by how many steps a worker's part may be ahead of `first_open_step`.
     updates: the number of gradients applied in the run.
     updates_at_pull: for each worker, `updates` at its last pull.
     applied: the gradients applied since the last sync point or failure.
@@ -52,11 +53,11 @@ class Server:
         self.updates = 0
         self.updates_at_pull = [0] * self.cluster.workers
         self._tasks: Iterator[BatchPart] = iter(())
-        self._pulls: dict[int, BatchPart] = {}
-        self._finished = Counter[int]()
+        self._pulls: dict[int, BatchPart] = {}  # by worker, the pulls not yet answered
+        self._finished = Counter[int]()  # by step, the number of finished parts
         self._headers = [request_buffer() for _ in range(self.cluster.comm.size)]
         self._inbox = Inbox(self.cluster.comm, "the receive of a request for a server", HEADERS)
-        self._header = np.zeros(2)
+        self._header = np.zeros(len(BatchPart._fields))
         self._copies: dict[int, list[Array]] = {}
         self._outgoing: dict[int, list[Pending]] = {}
         self._in_memory = self.cluster.comm.parts(self.params) is not None
@@ -84,6 +85,7 @@ class Server:
             self._wait_for_sends(worker)
 
     def _begin(self) -> None:
+        """Reset the counters and the parts to hand out, for the ledger's range of steps."""
         ledger = self.ledger
         self.first_open_step = ledger.first
         self.updates = ledger.first * ledger.parts + len(ledger.done)
@@ -95,6 +97,7 @@ class Server:
             self.mirror.begin(self._expect)
 
     def _advance(self) -> None:
+        """Move `first_open_step` past the steps whose parts are all finished."""
         while self._finished[self.first_open_step] == self.ledger.parts:
             self.first_open_step += 1
 
@@ -103,6 +106,10 @@ class Server:
             self._inbox.expect(self._headers[source], source)
 
     def _handle(self, source: int, request: ServerRequest) -> None:
+        """Handle a request of a worker or of another server.
+
+        Unless a worker has ended, post the receive of its next request.
+        """
         if source >= self.cluster.workers:
             assert self.mirror is not None
             self.mirror.handle(source, request)
@@ -114,7 +121,7 @@ class Server:
             self._expect(source)
 
     def _queue_pull(self, worker: int, request: ServerRequest) -> None:
-        """Record the part for which a worker needs parameters."""
+        """Record the part for which a worker needs parameters: the one it names, or the next."""
         self._pulls[worker] = request.task if request.step >= 0 else next(self._tasks, NO_PART)
 
     def take(self, worker: int, request: ServerRequest) -> None:

@@ -3,7 +3,7 @@
 A *table* is an array with a row for every feature. Other arrays, such as the bias, are sent with
 every part. A worker takes a part, finds the features of its samples, and sends each server the
 features of which that server has parameters. The optimizer must leave parameters without a gradient
-unchanged; the results then equal those of whole slices.
+unchanged; the results then equal those of full slices.
 
     worker -> server   PULL any part (first server); PULL this part, with its features;
                        PUSH their gradients; SKIP; END
@@ -51,6 +51,7 @@ class RowIndex:
     def __init__(self, layout: Layout, pieces: Sequence[Sequence[slice]]):
         """pieces: the slices of each server."""
         tables = [slot for slot in layout.slots if slot.name.rpartition(".")[2] in TABLES]
+        # for each table, its start in the flat layout and the width of a row
         self._tables = [(slot.start, (slot.stop - slot.start) // slot.shape[0]) for slot in tables]
         others = [np.arange(slot.start, slot.stop) for slot in layout.slots if slot not in tables]
         self._dense_positions = np.concatenate([np.zeros(0, np.int64), *others])
@@ -80,6 +81,7 @@ class RowIndex:
         return positions[self._on_server(positions, server)]
 
     def _on_server(self, positions: Array, server: int) -> Array:
+        """Return for each position in the flat layout whether this server owns it."""
         slice_index = np.searchsorted(self._starts, positions, "right") - 1
         owned: Array = self._servers[slice_index] == server
         return owned
@@ -87,7 +89,7 @@ class RowIndex:
 
 def ignores_zero_gradients(optimizer: Optimizer) -> bool:
     """Return whether an optimizer has no state and changes no parameter whose gradient is 0."""
-    params = np.ones(8, np.float32)
+    params = np.ones(8, np.float32)  # a trial step; its size and learning rate are arbitrary
     state = optimizer.init(params)
     optimizer.update(params, np.zeros_like(params), state, 0, 0.1, 1.0)
     return not state and bool((params == 1).all())
@@ -116,13 +118,13 @@ class RowWorker(ParameterWorker):
             return False
         features = self.features_of_step(self.task.step)
         self._indices.clear()
-        for number, server in enumerate(servers):
-            owned = self._index.features(features, number).astype(FEATURE_DTYPE)
-            self._indices.append(self._index.positions(owned.astype(np.int64), number))
+        for server_index, server in enumerate(servers):
+            owned = self._index.features(features, server_index).astype(FEATURE_DTYPE)
+            self._indices.append(self._index.positions(owned.astype(np.int64), server_index))
             self._send([server], ServerRequest(PULL, *self.task, features=len(owned)))
             _wait_all(start_send(comm, owned, server))
         for indices, server in zip(self._indices, servers, strict=True):
-            self._receive_part(server)
+            self._receive_part(server)  # consume the answer's header, which repeats `self.task`
             values = np.empty(len(indices), self.served.sent_as)
             _wait_all(start_receive(comm, values, server))
             self.params[indices] = values
@@ -152,6 +154,7 @@ class RowServer(Server):
         self._received = np.zeros(0)
 
     def _queue_pull(self, worker: int, request: ServerRequest) -> None:
+        """Answer a pull of any part at once; queue that of a named part, with its features."""
         if request.task == NO_PART:
             self._send_part(worker, next(self._tasks, NO_PART))
             return

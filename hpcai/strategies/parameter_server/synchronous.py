@@ -54,6 +54,7 @@ def synchronous_servers(
     """
 
     def owned(setup: Setup, rank: int) -> list[Piece]:
+        """Return the non-empty slices that a rank serves, packed back to back in its shard."""
         pieces = list[Piece]()
         offset = 0
         cluster = ServerCluster(setup.mesh.dp, divide_buckets(setup.buckets, servers))
@@ -65,6 +66,7 @@ def synchronous_servers(
         return pieces
 
     def init(base: Sharded, setup: Setup) -> ParameterServerState:
+        """Divide the ranks into workers and servers, and allocate the buffers of pushes."""
         cluster = ServerCluster(setup.mesh.dp, divide_buckets(setup.buckets, servers))
         # a server's part is empty, behind the last
         portion = min(cluster.comm.rank, cluster.workers), cluster.workers

@@ -76,21 +76,21 @@ class ParameterWorker:
         self.metrics = PartMetrics(0.0, 0.0)
         self.params = served.buffers.params
         self._shared = self.cluster.comm.parts(self.params)
-        rounded = self._shared is None and served.sent_as != self.params.dtype
-        self._received = np.empty(self.params.size, served.sent_as) if rounded else self.params
+        is_rounded = self._shared is None and served.sent_as != self.params.dtype
+        self._received = np.empty(self.params.size, served.sent_as) if is_rounded else self.params
         self._header = request_buffer()
-        self._answer = np.zeros(2)
-        self._filled = 0
+        self._answer = np.zeros(len(BatchPart._fields))
+        self._filled = 0  # the number of buckets sent for the current part
 
     def pull(self) -> bool:
         """Take the next part and the parameters for it; return whether there was one."""
-        first, *others = self.cluster.servers
-        self._send([first], ServerRequest(PULL))
-        self.task = self._receive_parameters(first)
+        first_server, *other_servers = self.cluster.servers
+        self._send([first_server], ServerRequest(PULL))
+        self.task = self._receive_parameters(first_server)
         self._filled = 0
         if self.task != NO_PART:
-            self._send(others, ServerRequest(PULL, *self.task))
-            for server in others:
+            self._send(other_servers, ServerRequest(PULL, *self.task))
+            for server in other_servers:
                 self._receive_parameters(server)
         return self.task != NO_PART
 
@@ -100,7 +100,10 @@ class ParameterWorker:
         self._filled = i + 1
 
     def push(self, lr: float, factor: float) -> None:
-        """Have the servers apply the gradient, which must not change before the next `pull`."""
+        """Have the servers apply the gradient, times `factor`, with this learning rate.
+
+        The gradient must not change before the next `pull`.
+        """
         self._send(self.cluster.servers, ServerRequest(PUSH, *self.task, lr, factor, *self.metrics))
 
     def skip(self) -> None:
@@ -119,7 +122,7 @@ class ParameterWorker:
             send_request(self.cluster.comm, server, request, self._header).wait()
 
     def _receive_parameters(self, server: int) -> BatchPart:
-        """Wait for a server's answer, and copy its slices of the parameters."""
+        """Wait for a server's answer, copy its slices of the parameters, and return the part."""
         task = self._receive_part(server)
         if task == NO_PART:
             return task
@@ -128,10 +131,10 @@ class ParameterWorker:
             if self._shared is not None:
                 self.params[span] = self._shared[server][span]
             else:
-                parts = start_receive(self.cluster.comm, self._received[span], server)
-                receives.append((span, parts))
-        for span, parts in receives:
-            for pending in parts:
+                requests = start_receive(self.cluster.comm, self._received[span], server)
+                receives.append((span, requests))
+        for span, requests in receives:
+            for pending in requests:
                 pending.wait()
             if self._received is not self.params:
                 cast_into(self.params[span], self._received[span])

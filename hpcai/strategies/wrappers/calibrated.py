@@ -61,6 +61,8 @@ def calibrated(inner: Strategy, ranges: Ranges) -> Strategy:
         ranges.follow(totals.ranges)
 
     def persistent(state: Calibrated) -> list[PersistentArray]:
+        """Return `inner`'s entries, and the calibrated ranges by name."""
+
         def put(counter: Any) -> None:
             ranges.known[...] = [counter[name] for name in ranges.names]
 

@@ -55,6 +55,7 @@ def with_reducers(
     """
 
     def init(inner_state: State, setup: Setup) -> CompressionState:
+        """Initialize each reducer with its bucket of the gradients, and return the state."""
         grads = inner_state.buffers.grads
         slices = list(setup.buckets if buckets is None else buckets)
         for reducer, bucket in zip(reducers, slices, strict=True):
@@ -121,7 +122,7 @@ def _persistent(state: CompressionState) -> list[PersistentArray]:
 
 
 def _residuals(part: BucketPart, start: int, nodes: NodeLayout, rank: int) -> list[PersistentArray]:
-    """Return the residuals of a part that begins at `start`.
+    """Return the residuals of a part that begins at position `start` of the flat layout.
 
     Their names in checkpoints are "memory" for a rank's residual, "residual" for a node's, and
     "owed" for the chunk owners'.
@@ -135,14 +136,15 @@ def _residuals(part: BucketPart, start: int, nodes: NodeLayout, rank: int) -> li
         residual = PersistentArray(
             "residual", "per_node", part.residual[chunk], start=start + chunk.start, early=True
         )
+    # Few nodes all-gather their messages, so that chunks have no owners.
     nodes_gather = chunk is not None and len(nodes.nodes) <= MAX_GATHER_RANKS
     if part.owner_residual is None or nodes_gather:
         return [residual]
     owned = owner_chunk(nodes, part.residual.size, rank)
-    owed = PersistentArray(
+    owner_residual = PersistentArray(
         "owed", "owner_share", part.owner_residual[owned], start=start + owned.start, early=True
     )
-    return [residual._replace(has_owners=True), owed]
+    return [residual._replace(has_owners=True), owner_residual]
 
 
 LARGEST_EXPONENT = 256
@@ -167,6 +169,8 @@ def reproducible(inner: Strategy) -> Strategy:
     """
 
     def persistent(state: ReproducibleState) -> list[PersistentArray]:
+        """Return `inner`'s entries and the exponent; an invalid stored exponent is ignored."""
+
         def put(counter: Any) -> None:
             if counter is None or (type(counter) is int and abs(counter) <= LARGEST_EXPONENT):
                 state.exponent = counter

@@ -98,6 +98,7 @@ def mixed(inner: Strategy) -> Strategy:
         return totals._replace(grad_norm=totals.grad_norm / state.scale)
 
     def update(state: Mixed, totals: Totals, step: int, lr: float) -> None:
+        """Update with unscaled gradients; with f16, skip an overflow and adapt the loss scale."""
         state.is_rounded = totals.on_device is not None and totals.on_device.rounded is not None
         if totals.on_device is not None:
             # the GPU skips an overflow, and the scale adapts when the step is settled
@@ -108,7 +109,10 @@ def mixed(inner: Strategy) -> Strategy:
             inner.update(state.inner, totals, step, lr)
 
     def round_and_exchange(state: Mixed, exchange: Callable[[State], None]) -> None:
-        """Round the master parameters to 16 bits, and let ranks exchange those."""
+        """Round the master parameters to 16 bits, and let ranks exchange those.
+
+        exchange: `inner.publish` or `inner.restored`.
+        """
         buffers = state.buffers
         if not state.is_rounded:
             is_shard = isinstance(buffers.weights, GatheredParameters)

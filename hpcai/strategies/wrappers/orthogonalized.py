@@ -1,6 +1,6 @@
 """Distributed Muon: each hidden matrix is orthogonalized by one rank, its owner.
 
-Each rank keeps the momentum of the elements that it updates: of whole matrices, of tensor-parallel
+Each rank keeps the momentum of the elements that it updates: of full matrices, of tensor-parallel
 parts, or of shards (ZeRO). A matrix has an owner among the ranks of its pipeline stage. The other
 ranks send the owner their elements of Nesterov's momentum, and the owner broadcasts the
 orthogonalized matrix. So results are the same on any mesh, and copies get the same bits.
@@ -69,9 +69,12 @@ def with_orthogonalized_updates(
 
     Unlike that of other strategies, `update` is collective here. So it cannot be repeated after a
     rank has failed.
+
+    mu: the momentum coefficient.
     """
 
     def init(inner_state: State, setup: Setup) -> Orthogonalised:
+        """Take the matrices out of `inner`'s update, and plan their owners and messages."""
         base = get_state(inner_state, Sharded)
         mesh = setup.mesh
         comm = mesh.world if mesh.pp.size == 1 else mesh.world.split(mesh.pp.rank)
@@ -88,6 +91,11 @@ def with_orthogonalized_updates(
         return Orthogonalised(inner_state, base, comm, segments, owned_by, messages)
 
     def update(state: Orthogonalised, totals: Totals, step: int, lr: float) -> None:
+        """Let `inner` update the other arrays, then make a Muon step for each matrix.
+
+        Ranks update their momentum and gather it at the owners, which orthogonalize it and
+        broadcast the direction.
+        """
         # This comes first, since it raises if the gradient is not finite.
         inner.update(state.inner, totals, step, lr)
         buffers = state.buffers
@@ -95,9 +103,11 @@ def with_orthogonalized_updates(
         factor = as_operand(scale, buffers.params.dtype)
         for matrix_segments in state.segments:
             for segment in matrix_segments.values():
-                mean = buffers.optimizer["mean"][segment.state]
-                with unless_skipped(scale, mean):
-                    orthogonal.momentum_into(mean, widen(buffers.grads[segment.grads]), mu, factor)
+                local_momentum = buffers.optimizer["mean"][segment.state]
+                with unless_skipped(scale, local_momentum):
+                    orthogonal.momentum_into(
+                        local_momentum, widen(buffers.grads[segment.grads]), mu, factor
+                    )
 
         momenta = _gather_momentum(state, matrices, mu, factor)
         directions = {
@@ -139,9 +149,9 @@ def _gather_momentum(
     for elements, source, owner in state.messages:
         if comm.rank == source:
             segment = state.segments[elements.matrix][elements]
-            mean = buffers.optimizer["mean"][segment.state]
+            local_momentum = buffers.optimizer["mean"][segment.state]
             grads = widen(buffers.grads[segment.grads])
-            nesterov = orthogonal.nesterov_direction(mean, grads, mu, scale)
+            nesterov = orthogonal.nesterov_direction(local_momentum, grads, mu, scale)
             if owner == source:
                 momenta[elements.matrix][elements.start : elements.stop] = nesterov
             else:
@@ -160,6 +170,9 @@ def split_segments(
     """Split segments into the elements of each matrix, and the rest.
 
     matrices: in the order of the layout.
+
+    Returns: for each matrix, its ranges of elements with their segments; and the segments that
+        lie outside all matrices.
     """
     by_matrix = [dict[Elements, UpdateSlices]() for _ in matrices]
     rest = list[UpdateSlices]()
@@ -170,6 +183,7 @@ def split_segments(
             stop = min(matrix.where.stop, segment.flat.stop)
             if start >= stop:
                 continue
+            # where element 0 of the full matrix would lie in the flat layout
             matrix_origin = matrix.where.start - matrix.first
             for begin in range(start, stop, MAX_MESSAGE_ELEMENTS):
                 end = min(begin + MAX_MESSAGE_ELEMENTS, stop)
@@ -184,6 +198,8 @@ def split_segments(
 
 def _within(segment: UpdateSlices, start: int, stop: int) -> UpdateSlices:
     """Return the part of a segment between two positions of the flat layout."""
-    first = start - segment.flat.start
-    end = stop - segment.flat.start
-    return UpdateSlices(*(slice(span.start + first, span.start + end) for span in segment))
+    start_offset = start - segment.flat.start
+    stop_offset = stop - segment.flat.start
+    return UpdateSlices(
+        *(slice(span.start + start_offset, span.start + stop_offset) for span in segment)
+    )

@@ -21,7 +21,7 @@ from hpcai.strategies.strategy import UpdateSlices
 class PrunedArray(NamedTuple):
     """This rank's part of an array that is pruned.
 
-    name: the name of the whole array.
+    name: the name of the full array.
     box: the part of it that this rank would have without shards.
     start: where that part starts in the flat layout.
     group: the index of the group of weights that are ranked together.
@@ -42,7 +42,7 @@ class PrunedArray(NamedTuple):
 class Prunable(NamedTuple):
     """This rank's parts of the arrays that are pruned.
 
-    matrices: for N:M sparsity, each whole array's shape and whether its last dim is the inputs,
+    matrices: for N:M sparsity, each full array's shape and whether its last dim is the inputs,
         by name; otherwise empty.
     groups: the number of groups that are ranked separately.
     local: whether this rank ranks all weights without other ranks.
@@ -146,15 +146,18 @@ def _importance(base: Sharded) -> Callable[[UpdateSlices], Array]:
 
 
 def prune(weights: Prunable, fraction: float) -> None:
-    """Set the least important weights to 0. Collective, unless this rank has all weights."""
+    """Set this fraction of the weights, the least important, to 0.
+
+    Collective, unless this rank has all weights.
+    """
     base = weights.base
     importance = _importance(weights.base)
     params = base.buffers.params
     mesh = base.setup.mesh
-    copies = 1 if base.shards else mesh.dp.size
+    times_counted = 1 if base.shards else mesh.dp.size
 
     def sum_over_ranks(counts: Array) -> Array:
-        return counts if weights.local else mesh.world.allreduce(counts) // copies
+        return counts if weights.local else mesh.world.allreduce(counts) // times_counted
 
     groups = [
         [segment for array in weights.parts if array.group == i for segment in array.counted]
@@ -170,7 +173,7 @@ def prune_inputs(weights: Prunable, keep: int, among: int) -> None:
     """Prune to N:M sparsity: for each output, keep `keep` of every `among` consecutive inputs.
 
     Collective, unless this rank has all weights. Ranks may have any parts of a matrix: a maximum
-    over ranks gives each rank the whole matrix of importances.
+    over ranks gives each rank the full matrix of importances.
     """
     base = weights.base
     importance = _importance(weights.base)

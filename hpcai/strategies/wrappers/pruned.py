@@ -109,6 +109,7 @@ def pruned(
         return inner.finalize(state.inner, totals)
 
     def update(state: Pruned, totals: Totals, step: int, lr: float) -> None:
+        """Prune if the plan says so, then update; weights that were 0 are set to 0 again."""
         # Again, since a rank that recovers from another's failure may not have finalized the step.
         _mask_gradients(state)
         if plan.due(step):
@@ -169,4 +170,5 @@ def _zero_where(x: Array, mask: Array) -> None:
     if xp is np:
         x[mask] = 0
     else:
+        # Viewed as integers, any float dtype can be zeroed alike.
         xp.copyto(x.view(f"i{x.itemsize}"), 0, where=mask)

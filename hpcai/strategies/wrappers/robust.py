@@ -33,7 +33,7 @@ class Robust(Wrapped):
 def robust(inner: Strategy, reducer: Reducer, beta: float) -> Strategy:
     """Return `inner`, which is `sharded`, with gradients that the reducer combines.
 
-    The reducer needs the norms of whole gradients, so it runs once, after the last bucket.
+    The reducer needs the norms of full gradients, so it runs once, after the last bucket.
 
     Args:
         beta: each rank contributes m = beta m + (1 - beta) g instead of its gradient g. These means
@@ -46,6 +46,7 @@ def robust(inner: Strategy, reducer: Reducer, beta: float) -> Strategy:
         return Robust(base, reducer.init(grads), np.zeros_like(grads) if beta else None)
 
     def filled(state: Robust, i: int) -> None:
+        """After the last bucket, apply this rank's momentum, and reduce the full gradient."""
         base: Sharded = state.inner
         if i < len(base.setup.buckets) - 1:
             return
@@ -60,6 +61,7 @@ def robust(inner: Strategy, reducer: Reducer, beta: float) -> Strategy:
         reducer.reduce(grads, Counting(base.collectives, base.setup.algorithm), state.center)
 
     def persistent(state: Robust) -> list[PersistentArray]:
+        """Return `inner`'s entries, and the center and the momentum where they exist."""
         entries = [
             PersistentArray("outer.robust_center", "replicated", state.center, early=True),
             PersistentArray(

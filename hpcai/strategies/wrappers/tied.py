@@ -24,8 +24,9 @@ def tied(inner: Strategy, parameter: TiedParameter, shards: bool) -> Strategy:
 
     Args:
         shards: whether ranks update shards. If so, the two ranks sum first, while gradients are
-            whole, and broadcast the parameter after the update, since the shards of the two copies
-            were summed in different orders. If not, they sum last, so that both get the same bits.
+            unsharded, and broadcast the parameter after the update, since the shards of the two
+            copies were summed in different orders. If not, they sum last, so that both get the same
+            bits.
     """
 
     def init(inner_state: State, setup: Setup) -> Tied:

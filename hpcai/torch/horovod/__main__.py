@@ -49,7 +49,7 @@ def install_as_horovod() -> None:
     modules = {
         name: module
         for name, module in sys.modules.items()
-        if name.split(".")[:3] == horovod.__name__.split(".")
+        if name.split(".")[:3] == horovod.__name__.split(".")  # the package and its submodules
     }
     aliases = {
         name.replace(horovod.__name__, "horovod.torch"): module for name, module in modules.items()
@@ -101,6 +101,7 @@ def _print_help() -> None:
 
 
 def _program(words: Sequence[str]) -> UserProgram:
+    """Return the program that the command line's words name. Raises: UsageError."""
     is_module = words[:1] == ["-m"]
     command = words[1:] if is_module else words
     if not command or not (is_module or os.path.exists(command[0])):

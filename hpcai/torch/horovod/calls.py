@@ -73,6 +73,14 @@ def _request(
     process_set: ProcessSet,
     finish: Callable[[Any], Any],
 ) -> Handle:
+    """Request a collective, and return its handle.
+
+    Args:
+        kind: a key of COLLECTIVES.
+        how: the arguments that are equal on all ranks: a Reduction, a root rank, or None.
+        name: matches the call between ranks; None matches it by order.
+        finish: turns the call's output tensors into its result.
+    """
     for x in tensors:
         require_cpu(x)
     negotiation = process_set.negotiation
@@ -95,6 +103,8 @@ def reduction(
     op: str | None, average: bool | None, before: float = 1.0, after: float = 1.0
 ) -> Reduction:
     """Return the checked arguments of a reduction.
+
+    before, after: the factors of the tensors and of the result.
 
     Raises: HorovodArgumentError (no such operation, or both op and average).
     """

@@ -174,6 +174,7 @@ COLLECTIVES = {
 
 
 def _scale(tensors: Tensors, factor: float) -> None:
+    """Multiply the tensors by the factor in place, unseen by autograd."""
     if factor == 1:
         return
     with torch.no_grad():
@@ -195,16 +196,16 @@ def _fusion_batches(tensors: Tensors) -> Iterator[list[torch.Tensor]]:
     def fusion_key(x: torch.Tensor) -> tuple[torch.dtype, bool]:
         return x.dtype, x.is_sparse or x.numel() >= LONG_MESSAGE_ELEMENTS
 
-    for (_, separate), neighbors in itertools.groupby(tensors, fusion_key):
+    for (_, is_sent_alone), neighbors in itertools.groupby(tensors, fusion_key):
         batch: list[torch.Tensor] = []
-        count = 0
+        batch_elements = 0
         for x in neighbors:
-            if batch and (separate or count + x.numel() > FUSION_ELEMENTS):
+            if batch and (is_sent_alone or batch_elements + x.numel() > FUSION_ELEMENTS):
                 yield batch
                 batch = []
-                count = 0
+                batch_elements = 0
             batch.append(x)
-            count += x.numel()
+            batch_elements += x.numel()
         yield batch
 
 

@@ -72,7 +72,7 @@ def grouped_allreduce(
 ) -> list[torch.Tensor]:
     """Return `allreduce` of several tensors, as one call."""
 
-    def reduced(xs: Tensors, name: str | None = None) -> Tensors:
+    def reduce_all(xs: Tensors, name: str | None = None) -> Tensors:
         factors = prescale_factor, postscale_factor
         return synchronize(
             calls.grouped_allreduce_async(xs, average, name, op, *factors, process_set)
@@ -80,10 +80,10 @@ def grouped_allreduce(
 
     def backward(gradients: Tensors) -> Tensors:
         _require_linear(op)
-        return reduced(gradients)
+        return reduce_all(gradients)
 
     pairs = [compression.compress(x) for x in tensors]
-    outputs = _with_gradient(lambda xs: reduced(xs, name), backward, *(x for x, _ in pairs))
+    outputs = _with_gradient(lambda xs: reduce_all(xs, name), backward, *(x for x, _ in pairs))
     return [compression.decompress(x, ctx) for x, (_, ctx) in zip(outputs, pairs, strict=True)]
 
 
@@ -161,7 +161,7 @@ def alltoall(
     Returns: the received rows in rank order; with `splits` also their number from each rank.
     """
     rows = calls.rows_for_each(tensor, splits, process_set)
-    received_splits: list[torch.Tensor] = []
+    received_splits: list[torch.Tensor] = []  # `forward` stores them here, for `backward`
 
     def forward(xs: Tensors) -> Tensors:
         output, received = synchronize(calls.alltoall_async(xs[0], rows, name, process_set))

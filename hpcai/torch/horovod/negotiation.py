@@ -156,8 +156,8 @@ class Negotiation:
 
         Return the rank that joined last.
         """
-        before = self._joins
-        while self._joins == before:
+        joins_before = self._joins
+        while self._joins == joins_before:
             last = self._meet(JOINED, "join")
         return last
 
@@ -167,6 +167,8 @@ class Negotiation:
     def _meet(self, why: str, awaited: str) -> int:
         """Meet the other ranks, and run the calls that all have requested.
 
+        why, awaited: see RankStatus.
+
         Return the last rank to join, or -1 until all have.
         """
         comm = self.group.enter()
@@ -175,14 +177,14 @@ class Negotiation:
             # Usually all tables are equal, which one hash shows without sending them.
             digest = 0
             if why != JOINED:
-                digest = sum(_digest(*entry) for entry in self._pending_signatures().items()) % (
-                    1 << 64
-                )
+                total = sum(_digest(*entry) for entry in self._pending_signatures().items())
+                digest = total % (1 << 64)
             rows = np.zeros((comm.size, 2), np.uint64)
             rows[comm.rank] = digest, time.time_ns()
             comm.allgather(rows)
             digests, self._arrival_ns = rows.T
             timeline.record_meeting()
+            # A digest of 0 stands for a rank that has joined.
             if digests[0] and (digests == digests[0]).all():
                 self._run([self._calls.pop(name) for name in sorted(self._calls)])
                 return -1
@@ -213,15 +215,15 @@ class Negotiation:
         ]
         if not ready and all(statuses[rank].why == WAITS for rank in active):
             raise self._mark_shared(HorovodInternalError(_describe_deadlock(statuses, active)))
-        run = []
+        runnable = []
         for name in ready:
             call = self._calls.pop(name, None) or _zero_call(name, candidates[name])
             problem = _mismatch(name, statuses)
             if problem is None:
-                run.append(call)
+                runnable.append(call)
             else:
                 call.error = self._mark_shared(problem)
-        self._run(run)
+        self._run(runnable)
         return -1
 
     def _mark_shared(self, error: HorovodInternalError) -> HorovodInternalError:
@@ -262,29 +264,29 @@ def _zero_call(name: str, signature: Any) -> PendingCall:
     return PendingCall(name, HorovodCollective.named(kind), how, zeros)
 
 
-def _zeros(dtype: torch.dtype, shape: tuple[int, ...], sparse: int) -> torch.Tensor:
+def _zeros(dtype: torch.dtype, shape: tuple[int, ...], sparse_dims: int) -> torch.Tensor:
     """Return zeros with the signature of another rank's tensor."""
-    if not sparse:
+    if not sparse_dims:
         return torch.zeros(shape, dtype=dtype)
-    indices = torch.empty(sparse, 0, dtype=torch.int64)
-    values = torch.empty(0, *shape[sparse:], dtype=dtype)
+    indices = torch.empty(sparse_dims, 0, dtype=torch.int64)
+    values = torch.empty(0, *shape[sparse_dims:], dtype=dtype)
     return torch.sparse_coo_tensor(indices, values, shape, check_invariants=True)
 
 
 def _mismatch(name: str, statuses: list[RankStatus]) -> HorovodInternalError | None:
     """Return the error of a call that differs between ranks or needs a joined rank; else None."""
-    sides: dict[Any, list[int]] = {}
+    ranks_by_signature: dict[Any, list[int]] = {}
     for rank, status in enumerate(statuses):
         if name in status.signatures:
-            sides.setdefault(status.signatures[name], []).append(rank)
-    if len(sides) > 1:
-        differing = _differing_tensors([tensors for _, _, tensors in sides])
+            ranks_by_signature.setdefault(status.signatures[name], []).append(rank)
+    if len(ranks_by_signature) > 1:
+        differing = _differing_tensors([tensors for _, _, tensors in ranks_by_signature])
         shown = "; ".join(
             f"{checks.name_ranks(ranks)}: {_describe(signature, differing)}"
-            for signature, ranks in sides.items()
+            for signature, ranks in ranks_by_signature.items()
         )
         return HorovodInternalError(f"ranks ask for different things by the name {name!r}. {shown}")
-    signature, ranks = next(iter(sides.items()))
+    signature, ranks = next(iter(ranks_by_signature.items()))
     kind, how, _ = signature
     if len(ranks) < len(statuses) and not HorovodCollective.named(kind).allows_joined_ranks(how):
         joined = checks.name_ranks([rank for rank in range(len(statuses)) if rank not in ranks])
@@ -296,7 +298,10 @@ def _mismatch(name: str, statuses: list[RankStatus]) -> HorovodInternalError | N
 
 
 def _differing_tensors(sides: list[Any]) -> list[int]:
-    """Return the indices of the tensors that differ; all if their numbers differ, or none does."""
+    """Return the indices of the tensors that differ; all if their numbers differ, or none does.
+
+    sides: for each distinct signature of a call, the descriptions of its tensors.
+    """
     differing = [
         i for i, signatures in enumerate(zip(*sides, strict=False)) if len(set(signatures)) > 1
     ]
@@ -318,9 +323,9 @@ def _describe(signature: Any, indices: Sequence[int] = ()) -> str:
     return f"{call} of {shown}"
 
 
-def _describe_tensor(dtype: torch.dtype, shape: tuple[int, ...], sparse: int) -> str:
+def _describe_tensor(dtype: torch.dtype, shape: tuple[int, ...], sparse_dims: int) -> str:
     text = str(dtype).removeprefix("torch.") + str(list(shape))
-    return f"sparse {text}" if sparse else text
+    return f"sparse {text}" if sparse_dims else text
 
 
 def _describe_deadlock(statuses: list[RankStatus], active: list[int]) -> str:

@@ -102,7 +102,7 @@ class _Distributed:
 
     def __reduce__(self) -> Any:
         """Pickle the plain optimizer and its reduction: pickle cannot find the generated class."""
-        kind: Any = type(self).__bases__[1]
+        kind: Any = type(self).__bases__[1]  # the optimizer's own class (see `_wrapped`)
         plain = kind.__new__(kind)
         plain.__dict__.update(vars(self))
         return _wrapped, (plain, self._gradients)
@@ -170,9 +170,10 @@ class _DistributedAdasum(_Distributed):
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Step, then reduce the changes of the parameters."""
         before = [(p, p.detach().clone(), p.grad) for p in trainable(self.param_groups)]
+        # This skips _Distributed.step, and so its reduction of the gradients.
         loss = super(_Distributed, self).step(closure)  # type: ignore[misc]
         for p, start, _ in before:
-            p.grad = p.detach() - start
+            p.grad = p.detach() - start  # `reduce` works on .grad, so put the change there
         self._gradients.reduce(self.param_groups)
         for p, start, gradient in before:
             p.detach().copy_(start + p.grad)
@@ -205,7 +206,13 @@ class OptimizerGradients:
         dense: bool,
         ranks: ProcessSet,
     ):
-        """names: of the current parameters; an optimizer may get more parameters later."""
+        """Store the options of `DistributedOptimizer`.
+
+        Args:
+            names: of the current parameters; an optimizer may get more parameters later.
+            dense: whether sparse gradients become dense ones.
+            ranks: the ranks that step together.
+        """
         self.how = how
         self._names = names
         self._compression = compression
@@ -213,7 +220,8 @@ class OptimizerGradients:
         self._ranks = ranks
         if isinstance(compression, str) and how.op != Average:
             raise HorovodArgumentError(f"compression={compression!r} is for op=hvd.Average")
-        self.compressed  # noqa: B018  # refuses names that no codec has
+        # Reading the property refuses a name that no codec has.
+        self.compressed  # noqa: B018
 
     @functools.cached_property
     def compressed(self) -> ParameterReducers | None:
@@ -264,6 +272,7 @@ class OptimizerGradients:
         return total if isinstance(loss, torch.Tensor) else total.item()
 
     def _allreduce(self, tensors: list[torch.Tensor], name: str) -> list[torch.Tensor]:
+        """Reduce the tensors in place as one call of this name, and return them."""
         return grouped_allreduce_(
             tensors,
             name=name,
@@ -274,6 +283,7 @@ class OptimizerGradients:
         )
 
     def _reduce_together(self, parameters: list[torch.Tensor]) -> None:
+        """Reduce the gradients as one call, between Horovod's `compress` and `decompress`."""
         pairs = [self._compression.compress(p.grad) for p in parameters]
         name = "gradients of " + ", ".join(self._names[p] for p in parameters)
         sums = self._allreduce([x for x, _ in pairs], name[:MAX_NAME_LENGTH])

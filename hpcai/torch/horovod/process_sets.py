@@ -87,16 +87,20 @@ class ProcessSet:
             )
         return (self.ranks or []).index(world_rank)
 
-    def _begin(self, world: Communicator, number: int) -> None:
+    def _begin(self, world: Communicator, set_id: int) -> None:
+        """Add the set under this ID (0: the global set), and on its members start negotiating.
+
+        Raises: HorovodArgumentError (ranks that `world` does not have).
+        """
         if self.ranks is None:
             self.ranks = list(range(world.size))
         if not self.ranks or not all(0 <= member < world.size for member in self.ranks):
             raise HorovodArgumentError(
                 f"a process set expected ranks from 0 to {world.size - 1}, got {self.ranks}"
             )
-        self.process_set_id = number
+        self.process_set_id = set_id
         if world.rank in self.ranks:
-            self._negotiation = Negotiation(world.group(self.ranks, number) if number else world)
+            self._negotiation = Negotiation(world.group(self.ranks, set_id) if set_id else world)
             stalls.watch(self._negotiation)
 
     def _end(self) -> None:
@@ -176,7 +180,7 @@ def start_timeline(file_path: str, mark_cycles: bool = False) -> None:
 
 def stop_timeline() -> None:
     """End the trace and complete its file. `shutdown` and the end of the program do the same."""
-    _world()
+    _world()  # raises NotInitialized before `init`
     timeline.end()
 
 
@@ -202,7 +206,7 @@ def add_process_set(process_set: ProcessSet | Sequence[int]) -> ProcessSet:
     world = _world()
     if added.mpi_comm is not None:
         return _add_communicators(added, world)
-    number = max(_sets) + 1
+    set_id = max(_sets) + 1
     problem = sameness.difference(world, {"the ranks of add_process_set": added.ranks})
     if problem:
         raise HorovodArgumentError(problem)
@@ -211,8 +215,8 @@ def add_process_set(process_set: ProcessSet | Sequence[int]) -> ProcessSet:
             "add_process_set expected new ranks, got those of an existing set: "
             f"{short_repr(added.ranks)}"
         )
-    added._begin(world, number)
-    _sets[number] = added
+    added._begin(world, set_id)
+    _sets[set_id] = added
     return added
 
 
@@ -234,10 +238,10 @@ def _add_communicators(local: ProcessSet, world: Communicator) -> ProcessSet:
             (process_set for process_set in _sets.values() if process_set.ranks == ranks), None
         )
         if existing is None:
-            number = max(_sets) + 1
+            set_id = max(_sets) + 1
             added = local if ranks == local.ranks else ProcessSet(ranks)
-            added._begin(world, number)
-            _sets[number] = added
+            added._begin(world, set_id)
+            _sets[set_id] = added
         elif ranks == local.ranks:  # as for MPI.COMM_WORLD
             local.process_set_id = existing.process_set_id
             local._negotiation = existing._negotiation
@@ -246,19 +250,19 @@ def _add_communicators(local: ProcessSet, world: Communicator) -> ProcessSet:
 
 def _of(ranks: list[int] | None) -> ProcessSet:
     """Return the set with these ranks, or a new one that is not added. Pickles name `_of`."""
-    for number, existing in _sets.items():
-        if number and existing.ranks == ranks:
+    for set_id, existing in _sets.items():
+        if set_id and existing.ranks == ranks:
             return existing
     return ProcessSet(ranks)
 
 
 def remove_process_set(process_set: ProcessSet) -> bool:
     """Remove a process set, and return whether it was added before. Collective over all ranks."""
-    number = process_set.process_set_id
-    if not number or _sets.get(number) is not process_set:
+    set_id = process_set.process_set_id
+    if not set_id or _sets.get(set_id) is not process_set:
         return False
     _world().barrier()
-    _sets.pop(number)
+    _sets.pop(set_id)
     process_set._end()
     return True
 
@@ -281,7 +285,8 @@ def local_size() -> int:
 
 def local_rank() -> int:
     """Return this rank's number on its node."""
-    return _world().layout.locate(rank())[1]
+    _, local = _world().layout.locate(rank())
+    return local
 
 
 def cross_size() -> int:

@@ -19,6 +19,10 @@ from hpcai.torch.horovod.negotiation import Negotiation
 CHECK_S = 60.0
 SHUTDOWN_S = 0.0
 """Defaults of HOROVOD_STALL_CHECK_TIME_SECONDS and HOROVOD_STALL_SHUTDOWN_TIME_SECONDS."""
+MAX_SECONDS = 1e7
+"""The values of these variables must be below this."""
+MAX_POLL_S = 5.0
+"""The longest time between two checks of the waits."""
 
 _watched: weakref.WeakSet[Negotiation] = weakref.WeakSet()
 
@@ -47,12 +51,13 @@ def _start_thread(warn_s: float) -> None:
 
 
 def _seconds(name: str, default: float) -> float:
+    """Return the seconds in HOROVOD_STALL_<name>, or the default. Raises: UsageError."""
     text = os.environ.get(f"HOROVOD_STALL_{name}") or default
     try:
         seconds = float(text)
     except ValueError:
-        seconds = -1.0
-    if not 0 <= seconds < 1e7:
+        seconds = -1.0  # refused below
+    if not 0 <= seconds < MAX_SECONDS:
         raise UsageError(f"HOROVOD_STALL_{name} is {text!r}; expected seconds, or 0 for never")
     return seconds
 
@@ -61,7 +66,7 @@ def _watch_waits(warn_s: float) -> None:
     """Warn once for each wait that is too long."""
     warned: set[tuple[int, int]] = set()
     while True:
-        time.sleep(min(5.0, warn_s / 4))
+        time.sleep(min(MAX_POLL_S, warn_s / 4))
         for negotiation in list(_watched):
             comm = negotiation.group.comm
             since = comm.waiting_since

@@ -86,8 +86,8 @@ def allgather_object(
     raw = _pickled(obj)
     length_name = name and f"{name}.length"
     lengths = synchronize(allgather_async(torch.tensor([len(raw)]), length_name, process_set))
-    joined = synchronize(allgather_async(raw, name, process_set))
-    return [pickle.loads(part.numpy()) for part in joined.split(lengths.tolist())]
+    concatenated = synchronize(allgather_async(raw, name, process_set))
+    return [pickle.loads(part.numpy()) for part in concatenated.split(lengths.tolist())]
 
 
 def _pickled(obj: Any) -> torch.Tensor:

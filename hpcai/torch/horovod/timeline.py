@@ -115,6 +115,7 @@ def record_call(
     """Record a call that has just finished.
 
     Args:
+        describe: returns the call's description; called only if there is a trace.
         asked_ns: when this rank requested it.
         begun_ns: when it began to run.
         arrival_ns: when each rank arrived.
@@ -123,8 +124,8 @@ def record_call(
         row = trace.row(name)
         trace.put(row, "B", asked_ns, name=f"NEGOTIATE_{kind.upper()}")
         # The clocks of hosts differ, so clamp the arrivals to this rank's span.
-        within = [min(max(asked_ns, int(at_ns)), begun_ns) for at_ns in arrival_ns]
-        for rank, at_ns in sorted(enumerate(within), key=lambda arrival: arrival[1]):
+        clamped_ns = [min(max(asked_ns, int(at_ns)), begun_ns) for at_ns in arrival_ns]
+        for rank, at_ns in sorted(enumerate(clamped_ns), key=lambda arrival: arrival[1]):
             trace.put(row, "X", at_ns, name=str(rank), dur=0)
         trace.put(row, "E", begun_ns)
         trace.put(row, "B", begun_ns, name=kind.upper())

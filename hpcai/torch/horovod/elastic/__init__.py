@@ -46,6 +46,8 @@ def run(train: Callable[..., Any]) -> Callable[..., Any]:
 
     @functools.wraps(train)
     def elastic(state: TorchState, *args: Any, **kwargs: Any) -> Any:
+        """Run `train` until it returns; with recovery if the job can survive a failed rank."""
+
         def until_done() -> Any:
             while True:
                 try:
@@ -55,8 +57,8 @@ def run(train: Callable[..., Any]) -> Callable[..., Any]:
                     if not interrupt.skip_sync:
                         state.sync()
 
-        chosen = process_sets._world()
-        if _failure_ends_job(chosen if guest.has(chosen) else job.default()):
+        world = process_sets._world()
+        if _failure_ends_job(world if guest.has(world) else job.default()):
             state.sync()
             return until_done()
         timeouts.survive_timeouts()
@@ -82,6 +84,10 @@ def _failure_ends_job(world: Communicator) -> bool:
 
 
 def _run_with_recovery(state: TorchState, train: Callable[[], Any]) -> Any:
+    """Call `train` until it returns on all ranks, and return its result.
+
+    After a failure the survivors form a new world, and restore the last commit.
+    """
     # The errors are kept: their frames keep arrays alive into which messages may still arrive.
     failures: list[RankFailed] = []
     job.init().transport.connect_all()
@@ -101,7 +107,7 @@ def _run_with_recovery(state: TorchState, train: Callable[[], Any]) -> Any:
 
 def _continue_on_survivors(failures: list[RankFailed]) -> None:
     """Make the surviving ranks the new world. Collective over them."""
-    before = job.init().size
+    ranks_before = job.init().size
     membership = Membership(job.init().transport, 0, given_up=failures)
 
     def restart() -> None:
@@ -116,5 +122,6 @@ def _continue_on_survivors(failures: list[RankFailed]) -> None:
             membership.shrink()
     if process_sets.rank() == 0:
         log.notice(
-            f"{before - process_sets.size()} of {counted(before, 'rank')} failed; the others go on"
+            f"{ranks_before - process_sets.size()} of {counted(ranks_before, 'rank')} failed; "
+            "the others go on"
         )
