@@ -22,10 +22,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _compare(comm: Communicator, arguments: Sequence[str]) -> None:
-    chosen = comm.on_root(lambda: options.parse(arguments))
+    parsed = comm.on_root(lambda: options.parse(arguments))
     from hpcai.bench import run  # it loads hpcai.train, which --help and --forecast do not wait for
 
-    run.compare(comm, chosen)
+    run.compare(comm, parsed)
 
 
 if __name__ == "__main__":

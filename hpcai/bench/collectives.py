@@ -47,6 +47,7 @@ def measure(
     dtype = DTYPES[options.dtype]
 
     def valid(series: list[int]) -> list[int]:
+        """Round sizes in bytes down to those that the collective allows, without 0 or repeats."""
         lengths = {kind.length(nbytes, dtype.itemsize, ranks) for nbytes in series}
         return [n * dtype.itemsize for n in sorted(lengths - {0})]
 
@@ -81,17 +82,20 @@ def contest(
     dtype: np.dtype,
     symmetric: bool,
 ) -> Contest:
-    """Return hpcai's call and MPI's calls on arrays of n elements. Collective."""
+    """Return hpcai's call and MPI's calls on arrays of n elements. Collective.
+
+    symmetric: whether hpcai's call gets a symmetric array instead of an ordinary one.
+    """
     xp = mpi.xp
     x = xp.zeros(n, dtype)
-    own = comm.adopt(x) if symmetric else x
-    entries = {HPCAI: Entry(own, *hpcai_call(comm, kind, own)), **mpi_entries(mpi, kind, x)}
+    hpcai_x = comm.adopt(x) if symmetric else x
+    entries = {HPCAI: Entry(hpcai_x, *hpcai_call(comm, kind, hpcai_x)), **mpi_entries(mpi, kind, x)}
 
     prepare = {}
     if x.nbytes >= REWRITTEN_BYTES:
         values = np.random.default_rng(comm.rank).standard_normal(min(n, RANDOM_VALUES), dtype)
-        fresh = to_library(np.resize(values, n), xp)
-        prepare = {name: rewriting(entry.x, fresh) for name, entry in entries.items()}
+        random_input = to_library(np.resize(values, n), xp)
+        prepare = {name: rewriting(entry.x, random_input) for name, entry in entries.items()}
 
     def check() -> dict[str, int]:
         known = KnownValues(kind, n, dtype, comm.rank, comm.size)
@@ -111,7 +115,8 @@ class Entry:
     def count_wrong(self, known: KnownValues) -> int:
         """Make one call on known values, and return this rank's wrong elements. Collective."""
         self.result[...] = POISON
-        with_synchronize(partial(known.fill, self.x), self.x)()
+        fill_and_wait = with_synchronize(partial(known.fill, self.x), self.x)
+        fill_and_wait()
         self.call()
         return known.count_wrong(self.result)
 
@@ -133,15 +138,18 @@ def mpi_entries(mpi: SiteMpi, kind: CollectiveKind, x: Array) -> dict[str, Entry
 
 
 def best_of_mpi(measured: Measured) -> tuple[SideTime, bool]:
-    """Return MPI's fastest time, with the wrong values of all ways, and whether it is in place."""
-    ways = {
+    """Return the time of MPI's faster variant, and whether that is the in-place one.
+
+    The result's count of wrong values is the sum over both variants.
+    """
+    variants = {
         name: side_time(measured, name)
         for name in (IN_PLACE, OUT_OF_PLACE)
         if name in measured.samples
     }
-    fastest = min(ways, key=lambda name: ways[name].time_s)
-    wrong = sum(way.wrong for way in ways.values())
-    return ways[fastest]._replace(wrong=wrong), fastest == IN_PLACE
+    fastest = min(variants, key=lambda name: variants[name].time_s)
+    wrong = sum(variant.wrong for variant in variants.values())
+    return variants[fastest]._replace(wrong=wrong), fastest == IN_PLACE
 
 
 def rewriting(x: Array, fresh: Array) -> Work:

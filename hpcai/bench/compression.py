@@ -47,7 +47,7 @@ def measure(setting: BenchSetting, budget: Budget) -> tuple[list[CodecDuel], Lef
     names = setting.options.compress
     errors: dict[str, float] = {}
     longest = max(1, setting.options.end // F32.itemsize)
-    lengths = sizes.sizes_ending_at(longest, FIRST_BYTES // F32.itemsize, 4)
+    lengths = sizes.sizes_ending_at(longest, FIRST_BYTES // F32.itemsize, factor=4)
     sweep = setting.sweep(
         lambda nbytes: _contest(setting, nbytes // F32.itemsize, errors),
         [n * F32.itemsize for n in lengths],
@@ -69,10 +69,10 @@ def measure(setting: BenchSetting, budget: Budget) -> tuple[list[CodecDuel], Lef
             side_time(measured, name),
             mpi,
             compress=name,
-            node_bytes=sent,
+            node_bytes=sent_bytes,
             error=errors[name],
         )
-        for name, sent in zip(names, node_bytes, strict=True)
+        for name, sent_bytes in zip(names, node_bytes, strict=True)
     ]
     return rows, sweep.left_out
 
@@ -121,21 +121,30 @@ def _contest(setting: BenchSetting, n: int, errors: dict[str, float]) -> Contest
     gradient = to_library(random_gradient(comm.rank, n), mpi.xp)
     x = comm.adopt(gradient)  # where a training run keeps its gradient
     reducers = {name: by_name(name, comm.size, matrices(n)) for name in setting.options.compress}
-    means = {name: RepeatedMean(comm, reducer, x) for name, reducer in reducers.items()}
-    rivals = collectives.mpi_entries(mpi, KINDS["allreduce"], gradient.copy())
+    codec_means = {name: RepeatedMean(comm, reducer, x) for name, reducer in reducers.items()}
+    mpi_entries = collectives.mpi_entries(mpi, KINDS["allreduce"], gradient.copy())
 
-    sides = {name: with_synchronize(mean, x) for name, mean in means.items()}
-    sides |= {name: entry.call for name, entry in rivals.items()}
-    prepare = dict.fromkeys(means, collectives.rewriting(x, gradient))
-    prepare |= {name: collectives.rewriting(entry.x, gradient) for name, entry in rivals.items()}
+    sides = {name: with_synchronize(mean, x) for name, mean in codec_means.items()}
+    sides |= {name: entry.call for name, entry in mpi_entries.items()}
+    prepare = dict.fromkeys(codec_means, collectives.rewriting(x, gradient))
+    prepare |= {
+        name: collectives.rewriting(entry.x, gradient) for name, entry in mpi_entries.items()
+    }
 
     def check() -> dict[str, int]:
+        """Return each side's number of wrong values on all ranks, and fill `errors`. Collective.
+
+        A codec's value is wrong if it differs from MPI's mean of (gradient - residual). Its error
+        is the relative distance to the exact mean, averaged over the ranks.
+        """
         known = KnownValues(KINDS["allreduce"], n, F32, comm.rank, comm.size)
-        wrong = {name: int(mpi.total(entry.count_wrong(known))) for name, entry in rivals.items()}
+        wrong = {
+            name: int(mpi.total(entry.count_wrong(known))) for name, entry in mpi_entries.items()
+        }
         exact = _mean_by_mpi(mpi, gradient)
-        for name, repeated in means.items():
+        for name, repeated in codec_means.items():
             repeated.restart()
-            prepare[name]()
+            prepare[name]()  # restores the gradient in x
             mean = to_host(repeated())
             # A codec may round as it likes, but must keep what it leaves out for the next step.
             delivered = _mean_by_mpi(mpi, gradient - repeated.withheld())

@@ -121,6 +121,7 @@ def parse(arguments: Sequence[str]) -> ForecastRequest:
 
 
 def _scaled(value: float | None, unit: float) -> float | None:
+    """Return value * unit, or None for an option that was not given."""
     return None if value is None else value * unit
 
 
@@ -250,6 +251,7 @@ def _row(
 ) -> ForecastRow:
     """Forecast one job. Collective."""
     memory = JobMemory(plan, dataset, shape)
+    # Check twice: estimating the activations builds the model, which must fit first.
     memory.require_room(comm)
     activation_bytes = comm.on_root(memory.activation_bytes)
     if speed.computing_s is None:
@@ -259,29 +261,29 @@ def _row(
     trace = rehearsal.trace(comm)
     calls = trace.all_calls
     counts = {call: forecast_cost.count(call, machine.chosen_by) for call in set(calls)}
-    time = forecast_cost.step_time(
+    step_time = forecast_cost.step_time(
         trace,
         lambda call: forecast_cost.call_time(counts[call], machine.constants),
-        speed.cores > 1,
+        spare_core=speed.cores > 1,
     )
 
     scratch_bytes = max((count.scratch_bytes for count in counts.values()), default=0)
-    by_use = memory.by_use(rehearsal.replica, activation_bytes, scratch_bytes)
+    memory_by_use = memory.by_use(rehearsal.replica, activation_bytes, scratch_bytes)
     return ForecastRow(
         nodes=shape.nodes,
         ranks=shape.ranks,
         batch=plan.batching.size,
         samples=rehearsal.samples,
-        step_s=time.step_s,
+        step_s=step_time.step_s,
         computing_s=trace.computing_s,
         coding_s=trace.all_coding_s,
-        communication_s=time.communication_s,
-        communication_share=time.exposed_s / time.step_s,
+        communication_s=step_time.communication_s,
+        communication_share=step_time.exposed_s / step_time.step_s,
         calls=len(calls),
         link_bytes=round(sum(counts[call].link_bytes for call in calls)),
         buckets=len(rehearsal.replica.buckets),
         overlap=rehearsal.overlaps,
         algorithms=sorted({forecast_cost.algorithm_of(call, machine.chosen_by) for call in counts}),
-        memory_bytes=max(sum(by_use.values()), memory.start_bytes()),
-        memory_by_use=by_use,
+        memory_bytes=max(sum(memory_by_use.values()), memory.start_bytes()),
+        memory_by_use=memory_by_use,
     )

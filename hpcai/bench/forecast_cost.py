@@ -68,9 +68,12 @@ def algorithm_of(recorded: RecordedCall, chosen_by: Constants) -> str:
 
 
 def count(recorded: RecordedCall, chosen_by: Constants) -> CallCount:
-    """Count a call. chosen_by: the constants by which "auto" chooses."""
-    alone = _count(recorded.call, recorded.shape, algorithm_of(recorded, chosen_by))
-    return alone._replace(link_bytes=recorded.sharers * alone.link_bytes)
+    """Return the work, link traffic and scratch memory of a recorded collective.
+
+    chosen_by: the machine constants by which "auto" chooses its algorithm.
+    """
+    one_call = _count(recorded.call, recorded.shape, algorithm_of(recorded, chosen_by))
+    return one_call._replace(link_bytes=recorded.sharers * one_call.link_bytes)
 
 
 @lru_cache(maxsize=1024)
@@ -100,6 +103,7 @@ def call_time(counted: CallCount, constants: Constants) -> CallTime:
     work = counted.work
     seconds = float(np.dot(cost_model.terms_of(work, counted.link_bytes), constants))
     network_s = work.rounds * constants.message_s + counted.link_bytes * constants.network_byte_s
+    # A core is busy except while it waits for the network; sending costs it CORE_BYTE_S a byte.
     return CallTime(seconds, seconds - network_s + min(network_s, work.sent_bytes * CORE_BYTE_S))
 
 
@@ -111,8 +115,10 @@ def step_time(
     spare_core: whether the thread that reduces early buckets has a core of its own.
     """
     step_s = _step_s(trace, time_of, spare_core)
-    silent_s = _step_s(trace, lambda call: CallTime(0.0, 0.0), spare_core)
-    return ForecastTime(step_s, _sum(map(time_of, trace.all_calls)).seconds, step_s - silent_s)
+    free_communication_s = _step_s(trace, lambda call: CallTime(0.0, 0.0), spare_core)
+    return ForecastTime(
+        step_s, _sum(map(time_of, trace.all_calls)).seconds, step_s - free_communication_s
+    )
 
 
 def _step_s(
@@ -120,13 +126,15 @@ def _step_s(
 ) -> float:
     """Return the seconds of a step in which a thread reduces early buckets beside backward."""
     thread_end_s = 0.0
-    delay_s = 0.0  # of backward, while the thread has its core
+    delay_s = 0.0  # how long backward is held up because the thread takes its core
     for bucket in trace.early:
-        calls = _sum(map(time_of, bucket.calls))
-        own_s = HANDOVER_S + bucket.coding_s
-        thread_end_s = max(thread_end_s, bucket.ready_s + delay_s) + own_s + calls.seconds
+        calls_time = _sum(map(time_of, bucket.calls))
+        local_work_s = HANDOVER_S + bucket.coding_s
+        thread_end_s = (
+            max(thread_end_s, bucket.ready_s + delay_s) + local_work_s + calls_time.seconds
+        )
         if not spare_core:
-            delay_s += own_s + calls.busy_s
+            delay_s += local_work_s + calls_time.busy_s
     waited_s = max(delay_s, thread_end_s - trace.backward_end_s)
     return trace.computing_s + waited_s + trace.coding_s + _sum(map(time_of, trace.calls)).seconds
 

@@ -75,9 +75,10 @@ class TargetMachine(NamedTuple):
 
 
 def find(comm: Communicator, ranks_per_node: int, given: GivenLink) -> TargetMachine:
-    """Return the machine.
+    """Return the constants of the machine to forecast for. Collective.
 
-    Given values count first, then the file, a measurement, the tuning file. Collective.
+    Precedence, highest first: given values, the link file, a measurement on `comm`, the tuning
+    file.
 
     Raises: UsageError if the file has no link.
     """
@@ -123,18 +124,19 @@ def _read_link(path: Path) -> tuple[float, float]:
         latency_s = arguments.number(min=0)(link["latency_s"])
         return bytes_per_s, latency_s
     except OSError as error:
-        found = f"which cannot be read ({error.strerror})"
+        problem = f"which cannot be read ({error.strerror})"
     except (ValueError, KeyError, TypeError, RecursionError):
-        found = "which has no link"
+        problem = "which has no link"
     raise UsageError(
-        f"--link-file: expected the --json of hpcai.bench on two nodes or more, got {path}, {found}"
+        "--link-file: expected the --json of hpcai.bench on two nodes or more, got "
+        f"{path}, {problem}"
     )
 
 
 def _with_measured_node(machine: TargetMachine, comm: Communicator) -> TargetMachine:
     """Return the machine with the speed of collectives on these nodes. Collective."""
     node = comm.split_by_node()
-    x = node.symmetric_empty(NODE_BYTES // 4, np.float32)
+    x = node.symmetric_empty(NODE_BYTES // np.dtype(np.float32).itemsize, np.float32)
     x[:] = 0
     short_s = _seconds(comm, lambda: node.allreduce(x[:2]), SHORT_CALLS)
     long_s = _seconds(comm, lambda: node.allreduce(x), 1)
@@ -154,21 +156,24 @@ def _measure_link(comm: Communicator, machine: TargetMachine) -> tuple[float, fl
     nodes = len(comm.layout.nodes)
 
     def timed(length: int, calls: int) -> tuple[float, forecast_cost.CallCount]:
+        """Return the seconds and the counted work of one all-reduce of `length` f32 values."""
         x = np.zeros(length, np.float32)
         call = Call("allreduce", length, x.itemsize)
         recorded = RecordedCall(call, WorldShape(nodes, 1, nodes), sharers=rails)
         seconds = _seconds(comm, lambda: rail.allreduce(x), calls)
         return seconds, forecast_cost.count(recorded, machine.chosen_by)
 
-    short_s, short = timed(2, SHORT_CALLS)
-    latency_s = short_s / short.work.rounds
+    short_s, short_count = timed(length=2, calls=SHORT_CALLS)
+    latency_s = short_s / short_count.work.rounds
     for nbytes in LONG_SIZES:
-        long_s, long = timed(nbytes // 4 // rails, 2)
+        long_s, long_count = timed(length=nbytes // np.dtype(np.float32).itemsize // rails, calls=2)
         if long_s > LONG_ENOUGH_S:
             break
-    without_bytes = machine.constants._replace(message_s=latency_s, network_byte_s=0.0)
-    others_s = forecast_cost.call_time(long, without_bytes).seconds
-    return long.link_bytes / max(long_s - others_s, long_s / 2), latency_s
+    # The transfer time is what remains after the modeled other costs, but at least half the total.
+    infinite_bandwidth = machine.constants._replace(message_s=latency_s, network_byte_s=0.0)
+    overhead_s = forecast_cost.call_time(long_count, infinite_bandwidth).seconds
+    transfer_s = max(long_s - overhead_s, long_s / 2)
+    return long_count.link_bytes / transfer_s, latency_s
 
 
 def _seconds(comm: Communicator, call: Callable[[], object], calls: int) -> float:

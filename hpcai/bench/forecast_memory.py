@@ -40,8 +40,8 @@ class JobMemory:
         layers = dry_run.layer_summaries(model, self._dataset)
         rank_batch = ceil_div(self._plan.batching.size, self._shape.ranks)
         batching = self._plan.batching._replace(size=rank_batch)
-        of_rank = self._plan.for_ranks(1)._replace(batching=batching)
-        return dry_run.estimate_activation_bytes(of_rank, self._dataset, layers)
+        rank_plan = self._plan.for_ranks(1)._replace(batching=batching)
+        return dry_run.estimate_activation_bytes(rank_plan, self._dataset, layers)
 
     def require_room(self, comm: Communicator, activation_bytes: int = 0) -> None:
         """Raise UsageError unless each rank of `comm` can hold a rank of the job. Collective."""
@@ -59,26 +59,28 @@ class JobMemory:
 
     def by_use(self, replica: Replica, activation_bytes: int, scratch_bytes: int) -> dict[str, int]:
         """Return the bytes of a node by their use, while it trains."""
-        kept = dry_run.persistent_bytes(replica)
-        of_rank = kept | {
+        persistent = dry_run.persistent_bytes(replica)
+        rank_bytes = persistent | {
             # the buffers of sharded units, and the f32 copies of 16-bit arrays
-            "buffers": kept["buffers"] + self._need.by_use["buffers"],
+            "buffers": persistent["buffers"] + self._need.by_use["buffers"],
             "activations": activation_bytes,
             "collectives": scratch_bytes,
             "Python and MPI": PROCESS_BYTES,
         }
         ranks = self._shape.per_node
-        of_node = {use: ranks * nbytes for use, nbytes in of_rank.items()}
-        of_node["data"] = 0
+        node_bytes = {use: ranks * nbytes for use, nbytes in rank_bytes.items()}
+        node_bytes["data"] = 0
         for name in ARRAYS:
             array = getattr(self._dataset, name)
             if array is not None:
                 copies = 1 if array.nbytes >= SHARED_BYTES else ranks
-                of_node["data"] += copies * array.nbytes
-        return {use: nbytes for use, nbytes in of_node.items() if nbytes}
+                node_bytes["data"] += copies * array.nbytes
+        return {use: nbytes for use, nbytes in node_bytes.items() if nbytes}
 
     def start_bytes(self) -> int:
         """Return a node's bytes while its ranks draw the initial parameters, all unsharded."""
         # The pages of the compression's arrays have not been touched yet.
-        of_rank = sum(nbytes for use, nbytes in self._need.by_use.items() if use != "compression")
-        return self._shape.per_node * (of_rank + PROCESS_BYTES)
+        rank_bytes = sum(
+            nbytes for use, nbytes in self._need.by_use.items() if use != "compression"
+        )
+        return self._shape.per_node * (rank_bytes + PROCESS_BYTES)

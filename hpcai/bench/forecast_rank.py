@@ -171,6 +171,7 @@ class RecordingRank(SilentRank):
     on_all = on_root
 
     def _record_pickles(self, kind: str, value: object, count: int) -> None:
+        """Log a collective whose size is `count` pickles of `value`."""
         if self.size > 1:
             call = Call(kind, count * len(pickle.dumps(value)))
             self.log.calls.append(RecordedCall(call, self.shape))
@@ -179,11 +180,16 @@ class RecordingRank(SilentRank):
     def _recording(
         self, kind: str, x: Array, op: str = "", algorithm: str = "auto"
     ) -> Iterator[None]:
-        began = perf_counter()
+        """Log a collective on `x`, for which the body of the `with` stands in.
+
+        The time of the body is added to `log.spent_s`, so that it does not count as computing. `op`
+        is empty for collectives that do not reduce.
+        """
+        start_s = perf_counter()
         yield
         if self.size > 1:
             widens = bool(op) and self.size > 2 and accumulation_dtype(x.dtype) != x.dtype
             sharers = self.log.busy_rails if self._is_rail else 1.0
             call = Call(kind, x.size, x.itemsize, widens)
             self.log.calls.append(RecordedCall(call, self.shape, algorithm, sharers))
-        self.log.spent_s += perf_counter() - began
+        self.log.spent_s += perf_counter() - start_s

@@ -92,12 +92,14 @@ def as_text(forecast: StepForecast) -> str:
         f"{counted(forecast.ranks_per_node, 'rank')} a node, "
         f"{counted(forecast.speed.cores, 'core')} a rank"
     )
-    last = forecast.rows[-1]
-    uses = ", ".join(f"{use} {format_bytes(nbytes)}" for use, nbytes in last.memory_by_use.items())
-    overlap = "beside backward" if last.overlap else "without overlap"
+    largest_job = forecast.rows[-1]
+    uses = ", ".join(
+        f"{use} {format_bytes(nbytes)}" for use, nbytes in largest_job.memory_by_use.items()
+    )
+    overlap = "beside backward" if largest_job.overlap else "without overlap"
     exchange = (
-        f"{counted(last.calls, 'collective')} a step ({', '.join(last.algorithms) or 'one rank'}), "
-        f"{overlap}"
+        f"{counted(largest_job.calls, 'collective')} a step "
+        f"({', '.join(largest_job.algorithms) or 'one rank'}), {overlap}"
     )
     lines = [
         f"Forecast, not a measurement: {forecast.model}, {forecast.parameters:,} parameters; "
@@ -105,7 +107,7 @@ def as_text(forecast: StepForecast) -> str:
         "",
         *_table(forecast.rows),
         "",
-        f"On {counted(last.nodes, 'node')}:",
+        f"On {counted(largest_job.nodes, 'node')}:",
         *_bullets([exchange, f"memory of a node in a step: {uses}"]),
         "",
         "The forecast assumes:",
@@ -165,7 +167,7 @@ def _node_assumptions(forecast: StepForecast) -> list[str]:
     if forecast.ranks_per_node == 1:
         return []
     machine = forecast.machine
-    gigabyte_s = 2e9 * machine.constants.node_byte_s
+    gigabyte_s = 2e9 * machine.constants.node_byte_s  # an all-reduce counts each byte twice
     text = (
         f"shared memory: an all-reduce on a node takes {gigabyte_s:.2g} s for 1 GB, "
         f"{machine.node_source}"
@@ -215,6 +217,7 @@ def _table(rows: list[ForecastRow]) -> list[str]:
 
 
 def _cells(row: ForecastRow) -> list[str]:
+    """Return the formatted cells of a row, in the order of the table's header."""
     return [
         f"{row.nodes:,}",
         f"{row.batch:,}",

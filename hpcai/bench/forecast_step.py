@@ -191,6 +191,7 @@ class StepRehearsal:
 
         Collective.
         """
+        # Split the batch over the real ranks of `comm`, not over those of the imagined job.
         role = self.replica.role._replace(portion=(comm.rank, comm.size))
         reader = dataclasses.replace(
             self.replica, strategy=self.replica.strategy._replace(role=lambda state: role)
@@ -200,10 +201,11 @@ class StepRehearsal:
         first_step = 0
         x, target, _ = load_batch(self._dataset, batching, reader, first_step, buffer)
         is_timed = self._speed.computing_s is None and len(x) > 0
-        index = np.arange(self.samples if is_timed else 0) % max(1, len(x))
-        return x[index], target[index]
+        sample_indices = np.arange(self.samples if is_timed else 0) % max(1, len(x))
+        return x[sample_indices], target[sample_indices]
 
     def _step(self, x: Array, target: Array, step: int) -> StepTrace:
+        """Run one training step, and return its times and collectives."""
         self._clock.begin()
         train_step(self.replica, x, target, self._plan.batching.size, step, LR)
         return self._clock.end()
@@ -212,7 +214,7 @@ class StepRehearsal:
 class _StepClock(Deferred):
     """Divides the time of a step.
 
-    As a replica's carrier it reduces early buckets at once, and notes when they were full.
+    As a replica's executor it reduces early buckets at once, and notes when they were full.
     """
 
     def __init__(self, log: CallLog, gradient_buckets: list[slice]):
@@ -236,19 +238,22 @@ class _StepClock(Deferred):
         self._coding_s += self._now() - start_s
 
     def start(self, call: Callable[..., Any], *arguments: Any) -> None:
-        """Reduce an early bucket."""
+        """Reduce an early bucket now, by call(*arguments), and record it as an EarlyBucket.
+
+        Its collectives move from the log into that record.
+        """
         ready_s = self._computing_s()
-        coded_before_s = self._coding_s
-        first = len(self._log.calls)
+        coding_before_s = self._coding_s
+        first_call = len(self._log.calls)
         call(*arguments)
         bucket = EarlyBucket(
             share=self._lengths[len(self._early)] / sum(self._lengths),
             ready_s=ready_s,
-            coding_s=self._coding_s - coded_before_s,
-            calls=tuple(self._log.calls[first:]),
+            coding_s=self._coding_s - coding_before_s,
+            calls=tuple(self._log.calls[first_call:]),
         )
         self._early.append(bucket)
-        del self._log.calls[first:]
+        del self._log.calls[first_call:]
 
     def wait(self) -> None:
         """Note that backward has ended."""
@@ -317,16 +322,19 @@ def _log_busy_rails(replica: Replica, layout: NodeLayout, log: CallLog) -> None:
 
 
 def _median_step(step: Callable[[int], StepTrace], comm: Communicator) -> StepTrace:
-    """Return the slowest rank's trace in the step where that is of median length. Collective."""
+    """Time some steps, and return the slowest rank's trace of the median step. Collective.
+
+    step: runs the step with this number, and returns its trace.
+    """
     traces: list[StepTrace] = []
     slowest_s: list[float] = []
     while len(traces) < MAX_TIMED_STEPS and sum(slowest_s) < TIMED_S:
         comm.barrier()
         traces.append(step(len(traces) + 1))
         slowest_s.append(float(comm.allreduce(np.array([_busy_s(traces[-1])]), "max")[0]))
-    median = int(np.argsort(slowest_s)[(len(traces) - 1) // 2])
-    _, rank = comm.allreduce_object((_busy_s(traces[median]), comm.rank), max)
-    return comm.broadcast_object(traces[median], rank)
+    median_index = int(np.argsort(slowest_s)[(len(traces) - 1) // 2])
+    _, slowest_rank = comm.allreduce_object((_busy_s(traces[median_index]), comm.rank), max)
+    return comm.broadcast_object(traces[median_index], slowest_rank)
 
 
 def _busy_s(trace: StepTrace) -> float:
@@ -339,10 +347,10 @@ def _with_computing(trace: StepTrace, computing_s: float, micro_batches: int) ->
     The last micro-batch's backward ends it, and fills buckets evenly.
     """
     backward_s = BACKWARD_FRACTION * computing_s / micro_batches
-    filled = itertools.accumulate(bucket.share for bucket in trace.early)
+    filled_fractions = itertools.accumulate(bucket.share for bucket in trace.early)
     early = [
-        bucket._replace(ready_s=computing_s - backward_s * (1 - share))
-        for bucket, share in zip(trace.early, filled, strict=True)
+        bucket._replace(ready_s=computing_s - backward_s * (1 - filled_fraction))
+        for bucket, filled_fraction in zip(trace.early, filled_fractions, strict=True)
     ]
     return trace._replace(computing_s=computing_s, backward_end_s=computing_s, early=tuple(early))
 

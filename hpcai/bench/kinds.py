@@ -49,7 +49,8 @@ class CollectiveKind(NamedTuple):
         return n - n % ranks if self.is_chunked else n
 
 
-def _one_lap(ranks: int) -> float:
+def _ring_pass_factor(ranks: int) -> float:
+    """Return the fraction of an array that a rank sends in one pass around a ring."""
     return (ranks - 1) / ranks
 
 
@@ -60,14 +61,14 @@ KINDS = {
             "allreduce",
             "all-reduce",
             "Allreduce",
-            lambda ranks: 2 * _one_lap(ranks),
+            lambda ranks: 2 * _ring_pass_factor(ranks),
             has_second_array=True,
         ),
         CollectiveKind(
             "reduce_scatter",
             "reduce-scatter",
             "Reduce_scatter_block",
-            _one_lap,
+            _ring_pass_factor,
             is_chunked=True,
             has_second_array=True,
             writes=_own_chunk,
@@ -76,7 +77,7 @@ KINDS = {
             "allgather",
             "all-gather",
             "Allgather",
-            _one_lap,
+            _ring_pass_factor,
             is_chunked=True,
             reads=_own_chunk,
         ),
@@ -85,7 +86,7 @@ KINDS = {
             "alltoall",
             "all-to-all",
             "Alltoall",
-            _one_lap,
+            _ring_pass_factor,
             is_chunked=True,
             has_second_array=True,
         ),

@@ -34,14 +34,14 @@ def measure(setting: BenchSetting, budget: Budget) -> tuple[NodeLink | None, Lef
         budget.share(LATENCY_SHARE),
         ARRAYS,
     )
-    series = sizes.sizes_ending_at(LAST_BYTES // rails, max(1, FIRST_BYTES // rails), 4)
+    series = sizes.sizes_ending_at(LAST_BYTES // rails, max(1, FIRST_BYTES // rails), factor=4)
     shifts = setting.sweep(partial(_shift, setting), series, budget, ARRAYS)
     ping = pings.largest()
     shift = shifts.largest()
     if ping is None or shift is None:
         return None, pings.left_out or shifts.left_out
     link = NodeLink(
-        latency_s=side_time(ping, "mpi").time_s / 2,
+        latency_s=side_time(ping, "mpi").time_s / 2,  # half of a round trip
         bytes_per_s=rails * shift.nbytes / side_time(shift, "mpi").time_s,
     )
     return link, shifts.left_out
@@ -51,19 +51,19 @@ def _ping_pong(setting: BenchSetting, nbytes: int) -> Contest:
     """Return a round trip between the first node and the last, which is probably far from it."""
     comm = setting.comm
     world = setting.mpi.world
-    first = comm.layout.nodes[0][0]
-    last = comm.layout.nodes[-1][0]
+    first_rank = comm.layout.nodes[0][0]
+    last_rank = comm.layout.nodes[-1][0]
     message = [bytearray(nbytes), setting.mpi.MPI.BYTE]
 
     def round_trip() -> None:
-        if comm.rank == first:
-            world.Send(message, last)
-            world.Recv(message, last)
-        elif comm.rank == last:
-            world.Recv(message, first)
-            world.Send(message, first)
+        if comm.rank == first_rank:
+            world.Send(message, last_rank)
+            world.Recv(message, last_rank)
+        elif comm.rank == last_rank:
+            world.Recv(message, first_rank)
+            world.Send(message, first_rank)
 
-    return _alone(round_trip)
+    return _mpi_only(round_trip)
 
 
 def _shift(setting: BenchSetting, nbytes: int) -> Contest:
@@ -71,13 +71,15 @@ def _shift(setting: BenchSetting, nbytes: int) -> Contest:
     layout = setting.comm.layout
     node, local_rank = layout.locate(setting.comm.rank)
     if local_rank >= layout.smallest:
-        return _alone(lambda: None)
+        return _mpi_only(lambda: None)
     right = layout.nodes[(node + 1) % len(layout.nodes)][local_rank]
     left = layout.nodes[node - 1][local_rank]
     sent = np.ones(nbytes, np.uint8)
     received = np.ones(nbytes, np.uint8)
-    return _alone(partial(setting.mpi.world.Sendrecv, sent, right, 0, received, left))
+    sendrecv = setting.mpi.world.Sendrecv
+    return _mpi_only(partial(sendrecv, sent, right, 0, received, left))  # 0 is the tag
 
 
-def _alone(call: Work) -> Contest:
+def _mpi_only(call: Work) -> Contest:
+    """Return a contest in which MPI's call is the only side, and no values are checked."""
     return Contest({"mpi": call}, prepare={}, check=dict)

@@ -144,7 +144,7 @@ class HostSurvey:
             staged_through_host=self.mpi.stages,
         )
         names = [f"HPCAI_{name}" for name in SETTINGS]
-        own = JobMachine(
+        local_machine = JobMachine(
             date=datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
             host=socket.gethostname(),
             processor=processor_name(),
@@ -160,7 +160,7 @@ class HostSurvey:
             layout=layout,
             gpu_paths=self._gpu_paths(),
         )
-        return comm.broadcast_object(own)
+        return comm.broadcast_object(local_machine)
 
     def _gpu_paths(self) -> str:
         """Describe how hpcai moves GPU arrays between the ranks; empty on CPUs or one rank."""
@@ -185,21 +185,25 @@ class HostSurvey:
 
     def rank_bytes(self) -> int:
         """Return the memory that each rank may take, on its host and on its GPU."""
-        free = memory.available()
+        free_bytes = memory.available()
         if self.mpi.xp is not np:
-            free = min(free, device.free_bytes(self.mpi.xp))
-        own = MEMORY_FRACTION * free / self._host_ranks
-        return int(self.mpi.allreduce(np.array([own]), "min")[0])
+            free_bytes = min(free_bytes, device.free_bytes(self.mpi.xp))
+        rank_bytes = MEMORY_FRACTION * free_bytes / self._host_ranks
+        return int(self.mpi.allreduce(np.array([rank_bytes]), "min")[0])
 
     def noise(self) -> list[str]:
         """Return a sentence for each sign of noise on any host, since this object was made."""
         cores = min(int(np.count_nonzero(self._ranks_by_core)), host.node_cores())
         other_load = self._load - self._host_ranks  # the ranks have just started, so they may count
         is_loaded = other_load > max(1.0, MAX_LOAD * (os.cpu_count() or 1))
-        waiting = (_waited_for_core_s() - self._waited_s) / (time.monotonic() - self._started)
+        waiting_fraction = (_waited_for_core_s() - self._waited_s) / (
+            time.monotonic() - self._started
+        )
         load = self._load if is_loaded else 0.0
-        own = [self._host_ranks / cores, self._ranks_by_core.max(), load, waiting]
-        return signs_of_noise(*self.mpi.allreduce(np.array(own, np.float64), "max").tolist())
+        local_signs = [self._host_ranks / cores, self._ranks_by_core.max(), load, waiting_fraction]
+        return signs_of_noise(
+            *self.mpi.allreduce(np.array(local_signs, np.float64), "max").tolist()
+        )
 
 
 def signs_of_noise(ranks_per_core: float, sharing: float, load: float, waiting: float) -> list[str]:
@@ -233,22 +237,23 @@ def signs_of_noise(ranks_per_core: float, sharing: float, load: float, waiting: 
 
 def _ranks_by_core(on_host: Any, MPI: Any) -> np.ndarray:
     """Return for each core of this host the number of ranks that may run on it."""
-    allowed = sorted(os.sched_getaffinity(0))
-    last = np.array([allowed[-1]], np.int32)
-    on_host.Allreduce(MPI.IN_PLACE, last, MPI.MAX)
-    ranks = np.zeros(last[0] + 1, np.int32)
-    ranks[allowed] = 1
-    on_host.Allreduce(MPI.IN_PLACE, ranks)
-    return ranks
+    allowed_cores = sorted(os.sched_getaffinity(0))
+    highest_core = np.array([allowed_cores[-1]], np.int32)
+    on_host.Allreduce(MPI.IN_PLACE, highest_core, MPI.MAX)
+    rank_counts = np.zeros(highest_core[0] + 1, np.int32)
+    rank_counts[allowed_cores] = 1
+    on_host.Allreduce(MPI.IN_PLACE, rank_counts)
+    return rank_counts
 
 
 def _waited_for_core_s() -> float:
     """Return the seconds that the main thread has spent in a run queue; 0 if unknown."""
-    fields = _read("/proc/self/schedstat").split()
+    fields = _read("/proc/self/schedstat").split()  # ns on a core, ns in a run queue, time slices
     return 1e-9 * int(fields[1]) if len(fields) > 1 else 0.0
 
 
 def _read(path: str) -> str:
+    """Return a file's text, or "" if it cannot be read."""
     try:
         return Path(path).read_text(errors="replace")
     except OSError:

@@ -58,6 +58,7 @@ def _names(known: Sequence[str] = ()) -> Callable[[str], tuple[str, ...]]:
     """Return an argparse type for names between commas. known: the only valid names, if given."""
 
     def read(text: str) -> tuple[str, ...]:
+        """Return the names in order, without repeats. Raises: ArgumentTypeError if unknown."""
         names = tuple(dict.fromkeys(name.strip() for name in text.split(",")))
         for name in names:
             if known and name not in known:
@@ -144,7 +145,7 @@ def parse(arguments: Sequence[str]) -> BenchOptions:
         end = sizes.label(options.end)
         parser.error(f"expected --end of at least --begin ({begin}), got {end}")
     for name in options.compress:
-        by_name(name, ranks=2)
+        by_name(name, ranks=2)  # raises UsageError for an unknown codec
     if options.plot is not None:
         _check_plot(options.plot, options.json)
     for path in (options.json, options.plot):
@@ -154,6 +155,7 @@ def parse(arguments: Sequence[str]) -> BenchOptions:
 
 
 def _check_plot(plot: Path, json: Path | None) -> None:
+    """Raise UsageError if --plot has an unknown suffix, or names the same file as --json."""
     if plot.suffix.lower() not in PLOT_FORMATS:
         raise UsageError(
             f"--plot: expected a name that ends in {', '.join(PLOT_FORMATS)}; got "

@@ -72,25 +72,29 @@ class KnownValues:
 
     def count_wrong(self, result: Array) -> int:
         """Return the number of wrong elements. result: the part that the collective `writes`."""
-        first = self.kind.writes(self.n, self.rank, self.ranks).start
+        result_offset = self.kind.writes(self.n, self.rank, self.ranks).start
         wrong = 0
         for block in _blocks(result.size):
-            expected = self._expected(np.arange(first + block.start, first + block.stop))
+            expected = self._expected(
+                np.arange(result_offset + block.start, result_offset + block.stop)
+            )
             wrong += int(np.count_nonzero(to_host(result[block]) != expected.astype(self.dtype)))
         return wrong
 
     def _expected(self, index: Array) -> Array:
+        """Return the correct values at these indices of this rank's array after the collective."""
         if self._reduces:
             terms = self.ranks if self.op in ("sum", "mean") else 1
             total = self._values(index, self._reduced_weight, terms)
             return total / self.ranks if self.op == "mean" else total
         if self.kind.name == "broadcast":
             return self._values(index, self._weight(0))
-        chunk = self.n // self.ranks
-        source = index // chunk
+        chunk_length = self.n // self.ranks
+        source_rank = index // chunk_length
         if self.kind.name == "alltoall":
-            index = index + (self.rank - source) * chunk
-        return self._values(index, self._weight(source))
+            # This rank's chunk r is the chunk of rank r's input that is meant for this rank.
+            index = index + (self.rank - source_rank) * chunk_length
+        return self._values(index, self._weight(source_rank))
 
     def _weight(self, rank: Array | int) -> Array | int:
         return 1 + rank % self._weights
@@ -98,6 +102,7 @@ class KnownValues:
     def _values(self, index: Array, weight: Array | int, terms: int = 1) -> Array:
         """Return the sum of `terms` ranks' elements, whose weights add up to `weight`."""
         hashed = _hash(index)
+        # Multiply and shift to map 32 bits to [0, _offsets), and 16 bits to [0, _slopes).
         offset = hashed * self._offsets >> 32
         slope = 1 + ((hashed & 0xFFFF) * self._slopes >> 16)
         return terms * offset + slope * weight
@@ -107,7 +112,7 @@ def _hash(index: Array) -> Array:
     """Return 32 well-mixed bits for each index, as int64."""
     bits = index.astype(np.uint32) + np.uint32(1)
     for _ in range(2):
-        bits *= np.uint32(0x9E3779B1)
+        bits *= np.uint32(0x9E3779B1)  # a prime near 2**32 / golden ratio
         bits ^= bits >> np.uint32(15)
     return bits.astype(np.int64)
 

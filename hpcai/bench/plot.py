@@ -53,6 +53,7 @@ def draw(results: BenchResults, verdict: BenchVerdict, path: Path) -> None:
 
 
 def _panels(results: BenchResults) -> list[Callable[[Any], None]]:
+    """Return a function for each panel that has data; it draws on the axes that it is given."""
     panels: list[Callable[[Any], None]] = []
     for kind in KINDS.values():
         if rows := results.rows_of(kind):

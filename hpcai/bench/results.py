@@ -175,6 +175,7 @@ class BenchResults:
     def wrong(self) -> dict[str, int]:
         """Return the wrong values of "hpcai" and "mpi"."""
         hpcai_wrong = sum(duel.hpcai.wrong for duel in self.duels())
+        # All codecs' rows share one measurement of MPI, so only the first counts.
         mpi_wrong = sum(duel.mpi.wrong for duel in [*self.collectives, *self.compression[:1]])
         return {"hpcai": hpcai_wrong, "mpi": mpi_wrong}
 

@@ -61,8 +61,8 @@ class SiteMpi:
 
         out: the array for the result; None for in place. The caller keeps both arrays alive.
         """
-        place = (x.size, self.world.rank, self.world.size)
-        written = kind.writes(*place)
+        size_rank_ranks = (x.size, self.world.rank, self.world.size)
+        written = kind.writes(*size_rank_ranks)
         if out is not None or kind.name == "reduce_scatter":  # MPI puts a rank's chunk first
             written = slice(0, written.stop - written.start)
         result = (x if out is None else out)[written]
@@ -73,7 +73,7 @@ class SiteMpi:
         host_out = None if out is None else self._pinned("result", out)
         host_result = (host_x if host_out is None else host_out)[written]
         call = self._call(kind, host_x, host_out)
-        read = kind.reads(*place)
+        read = kind.reads(*size_rank_ranks)
         source: Any = x[read]
         download = partial(source.get, out=host_x[read])
         is_broadcast_root = kind.name == "broadcast" and self.world.rank == 0
@@ -106,7 +106,8 @@ class SiteMpi:
         if role not in self._host or self._host[role][0].nbytes < like.nbytes:
             memory = np.empty(like.nbytes, np.uint8)
             self._host[role] = (memory, Pinned(self.xp.cuda.runtime, memory))
-        return self._host[role][0][: like.nbytes].view(like.dtype)
+        memory, _ = self._host[role]
+        return memory[: like.nbytes].view(like.dtype)
 
 
 def with_synchronize(call: Work, x: Array) -> Work:
@@ -114,8 +115,8 @@ def with_synchronize(call: Work, x: Array) -> Work:
     if namespace(x) is np:
         return call
 
-    def finished() -> None:
+    def call_and_wait() -> None:
         call()
         device.synchronize(x)
 
-    return finished
+    return call_and_wait

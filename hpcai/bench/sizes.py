@@ -16,7 +16,8 @@ def size_of(text: str) -> int:
     match = re.fullmatch(r"([0-9]{1,20}) ?(?:([KMG])(?:IB)?|B)?", text.upper())
     if match is None:
         raise ValueError(text)
-    return int(match[1]) << {None: 0, "K": 10, "M": 20, "G": 30}[match[2]]
+    digits, prefix = match.groups()
+    return int(digits) << {None: 0, "K": 10, "M": 20, "G": 30}[prefix]
 
 
 def label(nbytes: float) -> str:
@@ -26,6 +27,7 @@ def label(nbytes: float) -> str:
     ('12 B', '1020 B', '1.5 KiB', '1 MiB')
     """
     power = 0
+    # From 1023.5 on, a value would be printed as 1024.
     while nbytes >= 1023.5 and power + 1 < len(UNITS):
         nbytes /= 1024
         power += 1

@@ -55,9 +55,10 @@ def measure(setting: BenchSetting, budget: Budget) -> tuple[StepDuel | None, Lef
     options = setting.options
     widths = {
         gradient_bytes(width): width
-        for width in sizes.sizes_ending_at(options.width, FIRST_WIDTH, 2)
+        for width in sizes.sizes_ending_at(options.width, FIRST_WIDTH, factor=2)
     }
-    activation_bytes = ACTIVATIONS * 4 * options.batch * max(INPUTS, options.width)
+    f32_bytes = 4
+    activation_bytes = ACTIVATIONS * f32_bytes * options.batch * max(INPUTS, options.width)
     setting = setting._replace(rank_bytes=setting.rank_bytes - activation_bytes)
     sweep = setting.sweep(
         lambda nbytes: _contest(setting, widths[nbytes]),
@@ -132,7 +133,7 @@ class HandWrittenStep:
         self.target = target
         self.steps = 0
         self._scale = 1 / (mpi.world.size * len(x))
-        self._sums = mpi.xp.zeros(params.size + 1, params.dtype)
+        self._sums = mpi.xp.zeros(params.size + 1, params.dtype)  # the gradient, then the loss
         self._allreduce, _ = mpi.prepare(KINDS["allreduce"], self._sums)
         self._wait = with_synchronize(lambda: None, params)
         self._weights = models.per_layer(model, params)
@@ -155,9 +156,10 @@ class HandWrittenStep:
 
 
 def _contest(setting: BenchSetting, width: int) -> Contest:
-    """Return both steps, having made and compared the first.
+    """Return the contest of hpcai.train's step and the hand-written one. Collective.
 
-    Later steps cannot be compared: training amplifies the rounding of different orders of a sum.
+    Each makes its first step here, and their parameters are compared. Later steps cannot be
+    compared: training amplifies the rounding of different orders of a sum.
     """
     comm = setting.comm
     mpi = setting.mpi
@@ -168,18 +170,18 @@ def _contest(setting: BenchSetting, width: int) -> Contest:
     plan = plan_of(options, dataset, comm.size)
     replica = new_replica(plan, dataset, comm)
     initial = np.array(to_host(replica.params))
-    trainer = TrainerStep(plan, replica, *batch)
-    rival = HandWrittenStep(mpi, replica.model, replica.params.copy(), *batch)
+    trainer_step = TrainerStep(plan, replica, *batch)
+    mpi_step = HandWrittenStep(mpi, replica.model, replica.params.copy(), *batch)
 
-    trainer()
-    rival()
-    local_wrong = count_different(initial, to_host(replica.params), to_host(rival.params))
+    trainer_step()
+    mpi_step()
+    local_wrong = count_different(initial, to_host(replica.params), to_host(mpi_step.params))
     wrong = int(mpi.total(local_wrong))
     sides = {
-        "hpcai": with_synchronize(trainer, replica.params),
-        "mpi": with_synchronize(rival, replica.params),
+        "hpcai": with_synchronize(trainer_step, replica.params),
+        "mpi": with_synchronize(mpi_step, replica.params),
     }
-    return Contest(sides, {}, lambda: {"hpcai": wrong})
+    return Contest(sides, prepare={}, check=lambda: {"hpcai": wrong})
 
 
 def count_different(initial: Array, params: Array, reference: Array) -> int:

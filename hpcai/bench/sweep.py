@@ -113,22 +113,24 @@ class Sweep:
         probes: more sizes, which only predict the next; they are yielded if values are wrong.
         """
         previous: Measured | None = None
-        for index, wanted in enumerate(self.wanted):
-            if wanted > self.max_bytes:
-                self.left_out = LeftOut(wanted, "memory")
+        for index, wanted_bytes in enumerate(self.wanted):
+            if wanted_bytes > self.max_bytes:
+                self.left_out = LeftOut(wanted_bytes, "memory")
                 return
-            reached = 0 if previous is None else previous.nbytes
-            probes_before = [probe for probe in probes if reached < probe < wanted]
-            for nbytes in [*probes_before, wanted]:
+            previous_bytes = 0 if previous is None else previous.nbytes
+            probes_before = [probe for probe in probes if previous_bytes < probe < wanted_bytes]
+            for nbytes in [*probes_before, wanted_bytes]:
                 predicted_s = 0.0
                 if previous is not None:
                     predicted_s = previous.min_cost_s * nbytes / previous.nbytes
                 if predicted_s >= self.budget.left_s():
-                    self.left_out = LeftOut(wanted, "time")
+                    self.left_out = LeftOut(wanted_bytes, "time")
                     return
                 share = self.budget.share(1 / (len(self.wanted) - index))
-                previous = self._measure(nbytes, self.rounds if nbytes == wanted else 1, share)
-                if nbytes == wanted or previous.is_wrong:
+                previous = self._measure(
+                    nbytes, self.rounds if nbytes == wanted_bytes else 1, share
+                )
+                if nbytes == wanted_bytes or previous.is_wrong:
                     yield previous
 
     def largest(self) -> Measured | None:
@@ -140,13 +142,17 @@ class Sweep:
         return measured
 
     def _measure(self, nbytes: int, max_rounds: int, share: Budget) -> Measured:
+        """Build, time and check the contest of one size. Collective.
+
+        share: the part of the time budget that this size may use.
+        """
         contest = self.make(nbytes)
         make_s = share.used_s()
         calls, round_s = _calibrate(contest, share)
         samples = self._sample(contest, calls, max_rounds, share)
-        sampled_s = share.used_s()
+        sampling_end_s = share.used_s()
         wrong = contest.check()
-        check_s = share.used_s() - sampled_s
+        check_s = share.used_s() - sampling_end_s
         min_cost_s = make_s + (UNTIMED_ROUNDS + MIN_ROUNDS) * round_s + check_s
         return Measured(nbytes, samples, wrong, calls, min_cost_s)
 
@@ -157,7 +163,11 @@ class Sweep:
         max_rounds: int,
         share: Budget,
     ) -> dict[str, list[float]]:
-        """Time rounds until the share is used. The first MIN_ROUNDS may use the whole budget."""
+        """Return each side's seconds per call in each round. Collective.
+
+        Rounds of `calls` calls a side are timed until `share` is used up. The first MIN_ROUNDS may
+        use the whole budget.
+        """
         samples: dict[str, list[float]] = {name: [] for name in contest.sides}
         rounds = rounds_of(
             share.comm,
@@ -181,7 +191,7 @@ class Sweep:
 def _calibrate(contest: Contest, budget: Budget) -> tuple[int, float]:
     """Warm up, and return the calls per turn and the seconds of a round of single calls."""
     rounds = rounds_of(budget.comm, contest.sides, 1, prepare=contest.prepare, clock=budget.clock)
-    next(rounds)
+    next(rounds)  # the warm-up round, whose times are discarded
     round_s = calls_s = math.inf
     for _ in range(CALIBRATIONS):
         start_s = budget.used_s()

@@ -116,10 +116,10 @@ def compression(rows: list[CodecDuel]) -> str:
     """Return the table of codecs."""
     if not rows:
         return "\nCompression"
-    first = rows[0]
+    first_row = rows[0]
     lines = [
         "",
-        f"Compression: the mean of a gradient of {sizes.label(first.nbytes)} (f32, normally "
+        f"Compression: the mean of a gradient of {sizes.label(first_row.nbytes)} (f32, normally "
         "distributed, symmetric array)",
         CODEC_LINE.format(
             "--compress",
@@ -133,11 +133,11 @@ def compression(rows: list[CodecDuel]) -> str:
         CODEC_LINE.format("", "(ms)", "(GB/s)", "(from a node)", "", "", ""),
         CODEC_LINE.format(
             "(MPI_Allreduce)",
-            _milliseconds(first.mpi),
-            _bandwidth(first.algbw(first.mpi)),
+            _milliseconds(first_row.mpi),
+            _bandwidth(first_row.algbw(first_row.mpi)),
             "",
             "",
-            _wrong(first.mpi),
+            _wrong(first_row.mpi),
             "",
         ),
     ]

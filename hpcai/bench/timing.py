@@ -83,12 +83,12 @@ def rounds_of(
         for name in order:
             if rest_s:
                 time.sleep(rest_s)
-            before = (prepare or {}).get(name)
+            prepare_call = (prepare or {}).get(name)
             if uncounted:
-                _turn_s(comm, sides[name], uncounted, before, clock)
-            seconds[name] = _turn_s(comm, sides[name], inner, before, clock) / inner
-        slowest = comm.allreduce(np.array([seconds[name] for name in sides]), "max")
-        yield dict(zip(sides, slowest.tolist(), strict=True))
+                _turn_s(comm, sides[name], uncounted, prepare_call, clock)
+            seconds[name] = _turn_s(comm, sides[name], inner, prepare_call, clock) / inner
+        slowest_s = comm.allreduce(np.array([seconds[name] for name in sides]), "max")
+        yield dict(zip(sides, slowest_s.tolist(), strict=True))
 
 
 def interleaved(
@@ -109,15 +109,15 @@ def _turn_s(comm: Referee, call: Work, count: int, prepare: Work | None, clock: 
     """Return the seconds of `count` calls on this rank, without the time of `prepare`."""
     if prepare is None:
         comm.barrier()
-        begin = clock()
+        start_s = clock()
         for _ in range(count):
             call()
-        return clock() - begin
-    spent = 0.0
+        return clock() - start_s
+    total_s = 0.0
     for _ in range(count):
         prepare()
         comm.barrier()
-        begin = clock()
+        start_s = clock()
         call()
-        spent += clock() - begin
-    return spent
+        total_s += clock() - start_s
+    return total_s

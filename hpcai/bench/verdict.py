@@ -95,16 +95,16 @@ def judge(results: BenchResults) -> BenchVerdict:
 def unsteadiness(results: BenchResults) -> Iterator[str]:
     """Yield the warnings that follow from the samples."""
     duels = results.duels()
-    unsteady = sum(max(duel.hpcai.spread, duel.mpi.spread) > MAX_SPREAD for duel in duels)
-    if unsteady > MAX_UNSTEADY * len(duels):
+    unsteady_count = sum(max(duel.hpcai.spread, duel.mpi.spread) > MAX_SPREAD for duel in duels)
+    if unsteady_count > MAX_UNSTEADY * len(duels):
         yield (
-            f"The machine was noisy: in {unsteady} of {counted(len(duels), 'comparison')} the "
-            f"middle half of the samples spans more than {MAX_SPREAD:.0%} of the time."
+            f"The machine was noisy: in {unsteady_count} of {counted(len(duels), 'comparison')} "
+            f"the middle half of the samples spans more than {MAX_SPREAD:.0%} of the time."
         )
-    scarce = sum(len(duel.hpcai.samples_s) < MIN_ROUNDS for duel in duels)
-    if scarce:
+    undersampled_count = sum(len(duel.hpcai.samples_s) < MIN_ROUNDS for duel in duels)
+    if undersampled_count:
         yield (
-            f"Fewer than {MIN_ROUNDS} samples were taken in {scarce} of "
+            f"Fewer than {MIN_ROUNDS} samples were taken in {undersampled_count} of "
             f"{counted(len(duels), 'comparison')}; give more --seconds or --rounds."
         )
 
@@ -123,6 +123,7 @@ def _deciding_speedups(results: BenchResults) -> list[float]:
 
 
 def _overall(outcomes: set[str]) -> str:
+    """Combine outcomes: "mixed" if there are wins and losses, "tie" if there are neither."""
     decided = outcomes - {"tie"}
     if len(decided) > 1:
         return "mixed"
@@ -181,11 +182,13 @@ def _describe_compression(rows: Sequence[CodecDuel]) -> Iterator[str]:
         winner = _who_wins(best.speedup)
         yield f"Mean of a gradient of {size} with --compress {best.compress}: {winner}."
         return
-    uncompressed = max([1.0, *(row.speedup for row in rows if row.compress == "none")])
-    paying = [row for row in codecs if outcome_of(row.speedup / uncompressed) == "faster"]
-    if paying:
+    uncompressed_speedup = max([1.0, *(row.speedup for row in rows if row.compress == "none")])
+    faster_codecs = [
+        row for row in codecs if outcome_of(row.speedup / uncompressed_speedup) == "faster"
+    ]
+    if faster_codecs:
         gains = ", ".join(
-            f"{row.compress} {row.speedup:.1f}x (error {row.error:.1%})" for row in paying
+            f"{row.compress} {row.speedup:.1f}x (error {row.error:.1%})" for row in faster_codecs
         )
         yield f"Compression pays at {size}. Against MPI's all-reduce: {gains}."
     else:
@@ -203,6 +206,7 @@ def _describe_step(results: BenchResults) -> Iterator[str]:
 
 
 def _describe_omissions(results: BenchResults) -> Iterator[str]:
+    """Yield the verdict's sentences on sizes that were skipped for lack of time or memory."""
     for reason, advice in (
         ("time", "give more --seconds"),
         ("memory", "start fewer ranks on a node"),

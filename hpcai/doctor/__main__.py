@@ -126,16 +126,18 @@ def findings(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
     """Yield (name, description, ok) for each check, equal on all ranks. Collective."""
     shape = comm.selection().shape
     launcher = launch()
-    is_first = comm.split_by_node().rank == 0
-    yield from by_hosts(comm, "hpcai", (versions(), True) if is_first else None, must_agree=True)
-    yield from by_hosts(comm, "kernels", kernels() if is_first else None)
+    is_first_on_node = comm.split_by_node().rank == 0
+    yield from by_hosts(
+        comm, "hpcai", (versions(), True) if is_first_on_node else None, must_agree=True
+    )
+    yield from by_hosts(comm, "kernels", kernels() if is_first_on_node else None)
     yield from by_hosts(comm, "MPI", (comm.transport.describe(), True), must_agree=True)
     yield "launcher", f"{launcher.name or 'none'}, {counted(comm.size, 'rank')}", True
     per_node = f"{shape.per_node} on each" if shape.per_node else "of different sizes"
     yield "nodes", f"{shape.nodes}, {per_node}", True
     crowded = "; more ranks than cores" if comm.split_by_node().size > host.node_cores() else ""
     share = f"{host.cores_per_rank()} of {os.cpu_count()} for this rank{crowded}"
-    yield from by_hosts(comm, "cores", (share, True) if is_first else None)
+    yield from by_hosts(comm, "cores", (share, True) if is_first_on_node else None)
     serves_threads = votes.all_true(comm, comm.transport.serves_threads())
     yield "BLAS", *comm.on_root(blas_kernel)
     if serves_threads:
@@ -178,23 +180,26 @@ def executor(comm: Communicator) -> tuple[str, bool]:
 
 def long_arrays(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
     """Yield the findings on the transport of long arrays between nodes. Collective."""
+    # The ranks choose how long arrays travel at the first one; only that choice is needed.
     comm.allreduce(np.zeros(CODED_BYTES // 4, np.float32), algorithm="hierarchical")
-    chosen = comm.runner.links
+    link_choice = comm.runner.links
     coded_call = Call("allreduce", CODED_BYTES * len(comm.layout.nodes) // 4, 4)
-    if chosen.is_due(coded_call, np.dtype(np.float32)):  # the trial needs no array of that length
-        chosen.choose(coded_call, np.dtype(np.float32))
-    yield "lossless codec", str(chosen.coding or "off"), True
-    if chosen.connections is not None:
-        interface = comm.broadcast_object(chosen.connections.interface)
+    if link_choice.is_due(
+        coded_call, np.dtype(np.float32)
+    ):  # the trial needs no array of that length
+        link_choice.choose(coded_call, np.dtype(np.float32))
+    yield "lossless codec", str(link_choice.coding or "off"), True
+    if link_choice.connections is not None:
+        interface = comm.broadcast_object(link_choice.connections.interface)
         transport = f"over connections beside MPI on {interface}"
-        if chosen.connections.has_zero_copy:
+        if link_choice.connections.has_zero_copy:
             transport += ", the longest without a copy"
     elif is_encrypted(comm.transport):
         transport = "over TLS 1.3, like all messages"
     else:
         transport = "by MPI's messages"
-    if chosen.bytes_per_s is not None:
-        transport += f" ({8e-9 * chosen.bytes_per_s:.1f} Gbit/s from a node in a trial)"
+    if link_choice.bytes_per_s is not None:
+        transport += f" ({8e-9 * link_choice.bytes_per_s:.1f} Gbit/s from a node in a trial)"
     yield "long arrays", transport, True
 
 
@@ -220,7 +225,8 @@ def blas_kernel() -> tuple[str, bool]:
 def shared_memory(comm: Communicator) -> tuple[str, bool]:
     """Describe how the ranks of a node share memory, and return whether they do. Collective."""
     state = _shared_memory_here(comm.split_by_node())
-    return votes.first(comm, None if state[1] else state) or comm.broadcast_object(state)
+    _, is_ok = state
+    return votes.first(comm, None if is_ok else state) or comm.broadcast_object(state)
 
 
 def _shared_memory_here(node: Communicator) -> tuple[str, bool]:
@@ -285,14 +291,15 @@ def sums_are_right(comm: Communicator, algorithm: str) -> bool:
     """
     cycles, rest = divmod(comm.size, FACTORS)
     sum_of_factors = (cycles * FACTORS * (FACTORS + 1) + rest * (rest + 1)) // 2
+    # The values repeat with this period: the prime 1021, or less to keep the sums exact.
     period = max(2, min(1021, EXACT_IN_F32 // sum_of_factors))
-    right = True
+    is_correct = True
     for n in (1, 1000, 1 << 20):
         index = np.arange(n, dtype=np.int32) % period
         x = (index * (comm.rank % FACTORS + 1)).astype(np.float32)
         comm.allreduce(x, algorithm=algorithm)
-        right &= bool((x == index * sum_of_factors).all())
-    return votes.all_true(comm, right)
+        is_correct &= bool((x == index * sum_of_factors).all())
+    return votes.all_true(comm, is_correct)
 
 
 def predict(comm: Communicator, training: Sequence[str], args: DoctorOptions) -> int:

@@ -84,11 +84,13 @@ def placement(locations: Sequence[Location], homes: Sequence[int], numa_nodes: i
     text = f"{text}, {len(used)} of {numa_nodes} NUMA nodes"
     if -1 in homes:
         return text
-    far = sum(home != location.numa for home, location in zip(homes, locations, strict=True))
-    if far:
+    remote_ranks = sum(
+        home != location.numa for home, location in zip(homes, locations, strict=True)
+    )
+    if remote_ranks:
         return (
-            f"{text}; the shared segments of {counted(far, 'rank')} lie on another NUMA node: "
-            "check the memory policy (numactl)"
+            f"{text}; the shared segments of {counted(remote_ranks, 'rank')} lie on another NUMA "
+            "node: check the memory policy (numactl)"
         )
     return f"{text}; each rank's shared segments lie on its own NUMA node"
 
@@ -119,18 +121,19 @@ def tune(comm: Communicator) -> int:
         distinct.setdefault(leaders, default._replace(groups=groups))
     plans = list(distinct.values())
     times = [plan_times(comm, plans, nbytes) for nbytes in GROUP_SIZES]
+    # Each plan's time relative to that of the default plan, which is the first.
     ratios = [
         statistics.geometric_mean(row[i] / row[0] for row in times) for i in range(len(plans))
     ]
     best = plans[ratios.index(min(ratios))] if min(ratios) <= GAIN else default
 
     # Either every rank folds the whole array, or each folds one part.
-    ways = [best._replace(unshared_bytes=nbytes) for nbytes in (barriers.SHORT_BYTES, 0)]
-    fold_times = [plan_times(comm, ways, nbytes) for nbytes in FOLD_SIZES]
+    fold_plans = [best._replace(unshared_bytes=nbytes) for nbytes in (barriers.SHORT_BYTES, 0)]
+    fold_times = [plan_times(comm, fold_plans, nbytes) for nbytes in FOLD_SIZES]
     unshared_s, shared_s = np.transpose(fold_times)
     unshared_s *= GAIN if default.unshared_bytes else 1 / GAIN  # a tie goes to the default
-    limit = staging.best_limit(FOLD_SIZES, list(unshared_s), list(shared_s))
-    best = best._replace(unshared_bytes=limit)
+    limit_bytes = staging.best_limit(FOLD_SIZES, list(unshared_s), list(shared_s))
+    best = best._replace(unshared_bytes=limit_bytes)
     if comm.rank == 0:
         _print_table("the barrier's groups", [plan.groups for plan in plans], GROUP_SIZES, times)
         _print_table("what a rank folds", ["the whole array", "one part"], FOLD_SIZES, fold_times)
@@ -158,6 +161,7 @@ def plan_times(comm: Communicator, plans: Sequence[BarrierPlan], nbytes: int) ->
 def _print_table(
     subject: str, names: Sequence[str], sizes: Sequence[int], times: Sequence[Sequence[float]]
 ) -> None:
+    """Print a Markdown table of `times` in microseconds: a row per size, a column per name."""
     print(f"\nmicroseconds of an all-reduce, by {subject}\n")
     print(f"| bytes | {' | '.join(names)} |")
     print("|" + "---|" * (len(names) + 1))

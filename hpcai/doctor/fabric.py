@@ -54,16 +54,16 @@ class MpiOnHost(NamedTuple):
 
 def findings(comm: Communicator) -> Iterator[Finding]:
     """Yield the doctor's lines on the fabric. Collective."""
-    is_first = comm.split_by_node().rank == 0
-    fabrics = host.fabrics() if is_first else []
+    is_first_on_node = comm.split_by_node().rank == 0
+    fabrics = host.fabrics() if is_first_on_node else []
     some_host_has_one = votes.any_true(comm, fabrics)
     verdict: Verdict | None = None
     if fabrics:
         verdict = judge(fabrics, inspect(), len(comm.layout.nodes))
-    elif is_first and some_host_has_one:
+    elif is_first_on_node and some_host_has_one:
         text = "no active adapter, unlike other hosts: exclude the host, and tell the site"
         verdict = text, False
-    elif is_first:
+    elif is_first_on_node:
         verdict = "no active adapter of InfiniBand, Slingshot, Omni-Path, EFA or RoCE", True
     yield from by_hosts(comm, "fabric", verdict)
 
@@ -72,6 +72,8 @@ def judge(fabrics: list[host.FabricAdapter], mpi: MpiOnHost, nodes: int) -> Verd
     """Describe whether MPI uses a host's adapters.
 
     A job on one node needs none, so it only gets the advice.
+
+    Returns: the description, and whether all is well.
     """
     kind = fabrics[0].kind
     devices = ", ".join(adapter.device for adapter in fabrics if adapter.kind == kind)

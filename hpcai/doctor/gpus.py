@@ -71,19 +71,19 @@ DEVICE_FILES = Path("/dev")
 def findings(comm: Communicator) -> Iterator[Finding]:
     """Yield (name, description, ok), equal on all ranks; only one without a GPU. Collective."""
     description, xp = _local_gpu(comm.split_by_node().rank)
-    absent = votes.first(comm, description if xp is None else None)
-    if absent is not None:
+    absence_reason = votes.first(comm, description if xp is None else None)
+    if absence_reason is not None:
         if votes.any_true(comm, xp is not None):
             own_host = {socket.gethostname()} if xp is None else set()
             hosts = comm.allreduce_object(own_host, operator.or_)
-            absent = f"not on all ranks: {absent} (on {host_list(hosts)})"
-        yield "GPU", absent, True
+            absence_reason = f"not on all ranks: {absence_reason} (on {host_list(hosts)})"
+        yield "GPU", absence_reason, True
         return
     yield "GPU", comm.broadcast_object(description), True
     if problem := votes.first(comm, device.bf16_problem()):
         yield "  bf16 on GPUs", problem, True  # everything else works
-    views = votes.distinct(comm.split_by_node(), accessible_gpus())
-    if votes.any_true(comm, len(views) > 1):
+    gpu_sets = votes.distinct(comm.split_by_node(), accessible_gpus())
+    if votes.any_true(comm, len(gpu_sets) > 1):
         yield (
             "  visible GPUs",
             "expected a node's ranks to have access to the same GPUs, got different ones: cgroups "
@@ -103,6 +103,7 @@ def findings(comm: Communicator) -> Iterator[Finding]:
 
 
 def _first_two(a: list[str], b: list[str]) -> list[str]:
+    """Return the first two distinct names of both lists; a combiner for allreduce_object."""
     return list(dict.fromkeys(a + b))[:2]
 
 
@@ -207,18 +208,18 @@ def trial(path: str, hosts: Sequence[str]) -> dict[str, Any]:
 def _await_end(process: subprocess.Popen[str]) -> tuple[str, str]:
     """Return what a trial has printed, and how it has ended."""
     try:
-        printed, errors = process.communicate(timeout=TRIAL_S + trial_job.STEP_WAIT_S)
+        stdout, stderr = process.communicate(timeout=TRIAL_S + trial_job.STEP_WAIT_S)
     except subprocess.TimeoutExpired as error:
         process.terminate()  # unlike SIGKILL, this lets the launcher end its ranks
         with contextlib.suppress(subprocess.TimeoutExpired):
             process.wait(END_S)
         process.kill()
-        printed = (error.stdout or b"").decode(errors="replace")
-        return printed, f"a trial did not end within {TRIAL_S} s"
-    lines = [line for line in errors.splitlines() if line.strip()] or ["no message"]
+        stdout = (error.stdout or b"").decode(errors="replace")
+        return stdout, f"a trial did not end within {TRIAL_S} s"
+    lines = [line for line in stderr.splitlines() if line.strip()] or ["no message"]
     cause = next(filter(CAUSE.search, lines), lines[-1])
     message = one_line(RuntimeError(cause))
-    return printed, f"a trial ended with exit code {process.returncode}: {message}"
+    return stdout, f"a trial ended with exit code {process.returncode}: {message}"
 
 
 def main(path: str) -> int:
@@ -246,6 +247,7 @@ def _try_mpi(comm: Communicator, xp: Any) -> None:
     hosts = comm.allreduce_object([socket.gethostname()], _first_two)
 
     def keep(support: mpi_aware.Support) -> None:
+        """Cache and report what the library is known to support so far. Collective."""
         if comm.rank == 0:
             try:
                 mpi_aware.keep(comm.transport.describe(), support, between_nodes=len(hosts) > 1)
@@ -267,6 +269,7 @@ def _report(comm: Communicator, **results: object) -> None:
 
 
 def _values(nbytes: int, rank: int) -> Array:
+    """Return a rank's f32 test pattern: small integers, so that sums are exact."""
     return (np.arange(nbytes // 4) % 1021 * (rank + 1)).astype(np.float32)
 
 
@@ -280,22 +283,25 @@ def _try_transfers(comm: Communicator, xp: Any) -> float:
 
     Raises: HpcaiError (wrong values).
     """
-    other = 1 - comm.rank
+    peer = 1 - comm.rank
     seconds = 0.0
     for nbytes in SIZES:
-        own = _values(nbytes, comm.rank)
-        others = _values(nbytes, other)
+        own_values = _values(nbytes, comm.rank)
+        peer_values = _values(nbytes, peer)
         for sender, receiver in ((xp, xp), (xp, np), (np, xp)):
-            received = receiver.empty(own.shape, own.dtype)
-            for request in (comm.irecv(received, other), comm.isend(sender.asarray(own), other)):
+            received = receiver.empty(own_values.shape, own_values.dtype)
+            for request in (
+                comm.irecv(received, peer),
+                comm.isend(sender.asarray(own_values), peer),
+            ):
                 request.wait()
-            _require_equal(comm, received, others, "messages")
-        x = comm.adopt(xp.asarray(own))
-        _require_equal(comm, comm.allreduce(x), own + others, "sums")
-        begin = time.perf_counter()
+            _require_equal(comm, received, peer_values, "messages")
+        x = comm.adopt(xp.asarray(own_values))
+        _require_equal(comm, comm.allreduce(x), own_values + peer_values, "sums")
+        start_s = time.perf_counter()
         comm.allreduce(x)
         device.synchronize(x)
-        seconds = time.perf_counter() - begin
+        seconds = time.perf_counter() - start_s
     return seconds
 
 
@@ -304,18 +310,22 @@ def _try_library_collectives(comm: Communicator, xp: Any) -> None:
     MPI = library.load()
     world = comm.mpi
     for nbytes in SIZES:
-        first, second = (np.split(_values(nbytes, rank), 2) for rank in range(2))
-        sums = [a + b for a, b in zip(first, second, strict=True)]
+        rank0_halves, rank1_halves = (np.split(_values(nbytes, rank), 2) for rank in range(2))
+        sums = [a + b for a, b in zip(rank0_halves, rank1_halves, strict=True)]
+        # Each collective, with the parts that this rank's array must then begin with.
         calls = (
             (partial(world.Allreduce, MPI.IN_PLACE), sums),
             (partial(world.Reduce_scatter_block, MPI.IN_PLACE), [sums[comm.rank]]),
-            (partial(world.Allgather, MPI.IN_PLACE), [first[0], second[1]]),
-            (partial(world.Alltoall, MPI.IN_PLACE), [first[comm.rank], second[comm.rank]]),
-            (world.Bcast, first),
+            (partial(world.Allgather, MPI.IN_PLACE), [rank0_halves[0], rank1_halves[1]]),
+            (
+                partial(world.Alltoall, MPI.IN_PLACE),
+                [rank0_halves[comm.rank], rank1_halves[comm.rank]],
+            ),
+            (world.Bcast, rank0_halves),
         )
-        for call, parts in calls:
+        for call, expected_parts in calls:
             x = xp.asarray(_values(nbytes, comm.rank))
-            expected = np.concatenate(parts)
+            expected = np.concatenate(expected_parts)
             device.synchronize(x)
             call([MPI.buffer.fromaddress(device.address(x), x.nbytes), MPI.FLOAT])
             _require_equal(comm, x[: expected.size], expected, "MPI's collectives")

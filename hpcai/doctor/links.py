@@ -62,9 +62,9 @@ def measure(comm: Communicator) -> LinkUse:
     shape, constants, _ = comm.selection()
     for nbytes in SIZES:
         x = np.full(nbytes // 4, 0, np.float32)
-        reduce = partial(comm.allreduce, x)
-        reduce()  # connects
-        if tuning.seconds_of(comm, reduce, 1) > LONG_S:
+        allreduce_call = partial(comm.allreduce, x)
+        allreduce_call()  # connects
+        if tuning.seconds_of(comm, allreduce_call, 1) > LONG_S:
             break
     algorithm = comm._preferred
     if algorithm == "auto":
@@ -78,14 +78,14 @@ def measure(comm: Communicator) -> LinkUse:
             for _ in range(2):
                 rail.allgather(x[: x.size // senders], algorithm="ring")
 
-    transfer()
+    transfer()  # an untimed warm-up
     timings = [
-        (tuning.seconds_of(comm, reduce, 1), tuning.seconds_of(comm, transfer, 1))
+        (tuning.seconds_of(comm, allreduce_call, 1), tuning.seconds_of(comm, transfer, 1))
         for _ in range(TURNS)
     ]
     bits = 8 * 2 * nbytes * (shape.nodes - 1) / shape.nodes
-    allreduce, plain = bits / np.min(timings, axis=0)
-    return LinkUse(nbytes, allreduce, plain, senders)
+    allreduce_bits_per_s, plain_bits_per_s = bits / np.min(timings, axis=0)
+    return LinkUse(nbytes, allreduce_bits_per_s, plain_bits_per_s, senders)
 
 
 def describe(use: LinkUse, rate: float, interface: str) -> list[str]:
@@ -99,7 +99,7 @@ def describe(use: LinkUse, rate: float, interface: str) -> list[str]:
     text = f"an all-reduce of {size} sends {_gbit(use.allreduce)} from each node"
     senders = "1 rank per node sends" if use.senders == 1 else f"{use.senders} ranks per node send"
     plain = f"{use.allreduce / use.plain:.0%} of plain transfers ({_gbit(use.plain)}); {senders}"
-    if max(use.allreduce, use.plain) > 1.05 * rate:
+    if max(use.allreduce, use.plain) > 1.05 * rate:  # 5% for errors of measurement
         return [f"{text}, {plain}; the link's own speed is unknown"]
     line = f"{text}: {use.allreduce / rate:.0%} of {interface} ({_gbit(rate)}), {plain}"
     if use.allreduce >= FULL * rate:

@@ -107,10 +107,10 @@ def binding(masks: Sequence[frozenset[int]], cores: NodeCores, nodes: int, comma
         command: a launcher's command that would bind them well.
     """
     ranks = len(masks)
-    used = len(frozenset[int]().union(*masks))
+    used_cpus = len(frozenset[int]().union(*masks))
     advice = f"start with `{command}`"
-    overlap = sum(map(len, masks)) > used
-    if overlap and ranks > cores.cpus:
+    masks_overlap = sum(map(len, masks)) > used_cpus
+    if masks_overlap and ranks > cores.cpus:
         crowd = f"{counted(ranks, 'rank')} share {counted(cores.cpus, 'processor')}"
         return f"{crowd}: start fewer ranks on a node", True
     for mask in sorted(set(masks), key=lambda mask: (len(mask), sorted(mask))):
@@ -119,14 +119,17 @@ def binding(masks: Sequence[frozenset[int]], cores: NodeCores, nodes: int, comma
             processors = counted(len(mask), "processor")
             crowd = f"{counted(ranks_inside, 'rank')} are bound to the same {processors}"
             return f"{crowd} of {cores.cpus}: {advice}", False
-    if overlap:
+    if masks_overlap:
         # A rank that moves to another NUMA node leaves its memory behind.
         if min(map(len, masks)) >= cores.cpus:
             return f"ranks are not bound to cores: {advice}", nodes == 1 or cores.numa_nodes <= 1
         one_mask_per_numa_node = len(set(masks)) <= max(1, cores.numa_nodes)
         return f"the cores of ranks overlap: {advice}", nodes == 1 or one_mask_per_numa_node
-    if 2 * used <= cores.cpus // cores.threads:
-        return f"ranks are bound to {used} of {cores.cpus} processors; to use all, {advice}", True
+    if 2 * used_cpus <= cores.cpus // cores.threads:
+        return (
+            f"ranks are bound to {used_cpus} of {cores.cpus} processors; to use all, {advice}",
+            True,
+        )
     return "each rank has cores of its own", True
 
 
@@ -147,11 +150,12 @@ def shared_memory_size(free_bytes: int, memory_bytes: int, ranks: int) -> Verdic
     """Describe the room in /dev/shm for a node's ranks. memory_bytes: the node's memory."""
     if ranks == 1 or free_bytes >= ranks * MIN_SHARED_BYTES:
         return "has room for MPI's segments", True
-    wanted = f"{max(1, memory_bytes // 2 >> 30)}g"
+    suggested_size = f"{max(1, memory_bytes // 2 >> 30)}g"
     text = (
         f"only {format_bytes(free_bytes)} are free for {counted(ranks, 'rank')}, so MPI may crash "
         "with a bus error: delete your old files there, start the container with "
-        f"`--shm-size={wanted}`, or ask the site for `mount -o remount,size={wanted} /dev/shm`"
+        f"`--shm-size={suggested_size}`, or ask the site for "
+        f"`mount -o remount,size={suggested_size} /dev/shm`"
     )
     return text, False
 

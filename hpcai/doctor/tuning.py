@@ -55,16 +55,16 @@ def tune(comm: Communicator, largest: int) -> int:
         return 0
     shape = comm.selection().shape
     names = runnable(comm)
-    measured = [(name, nbytes, seconds) for nbytes, name, seconds in measure(comm, names, largest)]
+    timings = [(name, nbytes, seconds) for nbytes, name, seconds in measure(comm, names, largest)]
     overhead_s = checking_s(comm)
-    as_chosen = []  # the times under "auto", which skips the checks of a named algorithm
-    for name, nbytes, seconds in measured:
+    auto_timings = []  # the times under "auto", which skips the checks of a named algorithm
+    for name, nbytes, seconds in timings:
         if name != "mpi":
-            seconds = max(seconds - overhead_s, seconds / 20)
-        as_chosen.append((name, nbytes, seconds))
-    constants = cost_model.fit(as_chosen, shape)
+            seconds = max(seconds - overhead_s, seconds / 20)  # stays positive despite noise
+        auto_timings.append((name, nbytes, seconds))
+    constants = cost_model.fit(auto_timings, shape)
     if comm.rank == 0:
-        show(measured, names, shape, constants)
+        show(timings, names, shape, constants)
     library = comm.transport.describe()
     return save_to_cache(
         comm,
@@ -117,15 +117,16 @@ def staging_times(comm: Communicator, kind: str, nbytes: int) -> tuple[float, fl
     source = np.zeros_like(x)
     call = getattr(comm, kind)
     calls_per_turn = max(2, min(10, (1 << 21) // nbytes))
-    staged: list[float] = []
-    attached: list[float] = []
+    staged_s: list[float] = []
+    attached_s: list[float] = []
     for _ in range(STAGED_TURNS):
-        for limit, samples in ((1 << 40, staged), (0, attached)):
+        # A huge limit sends every array through segments; a limit of 0 sends none.
+        for limit, samples in ((1 << 40, staged_s), (0, attached_s)):
             with comm.staged_up_to(limit):
                 for _ in range(calls_per_turn):
                     x[:] = source
                     samples.append(seconds_of(comm, lambda: call(x), 1))
-    return statistics.median(staged), statistics.median(attached)
+    return statistics.median(staged_s), statistics.median(attached_s)
 
 
 def format_limits(limits: staging.Limits) -> str:
@@ -181,17 +182,19 @@ def measure(comm: Communicator, names: list[str], largest: int) -> Iterator[tupl
     for nbytes in [size for size in SIZES if size <= max(largest, SIZES[0])]:
         x = np.zeros(max(1, nbytes // 4), np.float32)
         calls = {name: _reduction(comm, x, name) for name in names}
-        first = {name: seconds_of(comm, call, 1) for name, call in calls.items()}
-        affordable = np.array([TURN_S / max(first.values())])
-        rounds = int(comm.allreduce(affordable, "min").clip(3, 30)[0])
+        first_call_s = {name: seconds_of(comm, call, 1) for name, call in calls.items()}
+        affordable_rounds = np.array([TURN_S / max(first_call_s.values())])
+        rounds = int(comm.allreduce(affordable_rounds, "min").clip(3, 30)[0])
         times: dict[str, list[float]] = {name: [] for name in names}
         for _ in range(rounds):
             for name, call in calls.items():
-                count = max(1, min(20, int(2e-3 / first[name])))  # about 2 ms of calls
-                times[name].append(seconds_of(comm, call, count))
+                calls_per_turn = max(
+                    1, min(20, int(2e-3 / first_call_s[name]))
+                )  # about 2 ms of calls
+                times[name].append(seconds_of(comm, call, calls_per_turn))
         for name in names:
             yield nbytes, name, statistics.median(times[name])
-        if max(first.values()) > LONGEST_S:
+        if max(first_call_s.values()) > LONGEST_S:
             return
 
 

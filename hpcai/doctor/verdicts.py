@@ -34,8 +34,8 @@ def by_hosts(
         verdict: None on ranks that have none, such as all but one rank of a node.
         must_agree: whether a verdict other than the most common one is a fault.
     """
-    own = {} if verdict is None else {verdict: frozenset([socket.gethostname()])}
-    yield from lines(name, comm.allreduce_object(own, merged), must_agree)
+    local_hosts_by_verdict = {} if verdict is None else {verdict: frozenset([socket.gethostname()])}
+    yield from lines(name, comm.allreduce_object(local_hosts_by_verdict, merged), must_agree)
 
 
 def merged(a: HostsByVerdict, b: HostsByVerdict) -> HostsByVerdict:
@@ -53,7 +53,7 @@ def lines(name: str, hosts: HostsByVerdict, must_agree: bool = False) -> Iterato
         return -len(hosts[verdict]), not ok, verdict
 
     usual, *others = sorted(hosts, key=most_common_first)
-    others.sort(key=lambda verdict: verdict[1])  # faults first
+    others.sort(key=lambda verdict: verdict[1])  # by `ok`, so that faults come first
     text, ok = usual
     if others:
         text += f" (on {counted(len(hosts[usual]), 'host')})"

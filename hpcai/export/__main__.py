@@ -85,18 +85,18 @@ def _export(arguments: Sequence[str] | None) -> str:
         raise UsageError("give either --to FORM, with a checkpoint, or --from FORM, with a folder")
     if output.exists():
         raise UsageError(f"--output {output} exists; give a new name, or delete it")
-    unfinished = output.with_name(f".{output.name}-{os.getpid()}")
+    temporary_path = output.with_name(f".{output.name}-{os.getpid()}")
     try:
         if args.origin:
-            _import(args.source, unfinished)
+            _import(args.source, temporary_path)
         else:
-            _write(args.source, args.to, unfinished)
-            _add_ledger(args.source, args.to, unfinished)
-        unfinished.rename(output)
+            _write(args.source, args.to, temporary_path)
+            _add_ledger(args.source, args.to, temporary_path)
+        temporary_path.rename(output)
     finally:
-        shutil.rmtree(unfinished, ignore_errors=True)
-        if unfinished.is_file():
-            unfinished.unlink()
+        shutil.rmtree(temporary_path, ignore_errors=True)
+        if temporary_path.is_file():
+            temporary_path.unlink()
     return str(output)
 
 
@@ -178,13 +178,14 @@ def _import(source: str, run: Path) -> None:
     run.mkdir(parents=True)
     weights.write(model, run)
     pretrained.copy_files(source, run)
-    copy = run / text.FILE
+    copied_tokenizer = run / text.FILE
+    # The tokenizer of bytes, which an export writes, is not needed in a run's folder.
     if (
         vocab_size == text.BYTES.size
-        and copy.is_file()
-        and copy.read_bytes() == gpt2.bytes_tokenizer()
+        and copied_tokenizer.is_file()
+        and copied_tokenizer.read_bytes() == gpt2.bytes_tokenizer()
     ):
-        copy.unlink()
+        copied_tokenizer.unlink()
 
 
 def state_dict(weights: Weights) -> dict[str, Array]:

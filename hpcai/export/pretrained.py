@@ -113,11 +113,14 @@ def _original_config(weights: Weights) -> dict[str, Any] | None:
     original = _translate(described.inputs.config)
     if original.shapes != {name: array.shape for name, array in weights.arrays.items()}:
         return None
-    before = original.transformer
-    now = described.transformer
-    if (now.heads, now.gelu) != (before.heads, before.gelu):
+    original_model = original.transformer
+    current_model = described.transformer
+    if (current_model.heads, current_model.gelu) != (original_model.heads, original_model.gelu):
         return None
-    if now.family == "llama" and now.architecture != before.architecture:
+    if (
+        current_model.family == "llama"
+        and current_model.architecture != original_model.architecture
+    ):
         return None
     return dict(described.inputs.config)
 

@@ -21,7 +21,7 @@ InputReader = Callable[[Mapping[str, Array]], Array]
 def input_reader(encoding: Mapping[str, Any]) -> tuple[InputReader, list[dict[str, Any]]]:
     """Return the function that reads a request's arrays, and the metadata of these arrays.
 
-    A table has one array for each column; other data has one array, `input`, with whole rows. If
+    A table has one array for each column; other data has one array, `input`, with entire rows. If
     its columns have names, an array for each may replace it.
     """
     columns = encoding.get("columns")
@@ -92,14 +92,17 @@ def _by_name(names: Sequence[str], inputs: Mapping[str, Array]) -> dict[str, Arr
 
     Raises: DataError for other columns, or ones of different lengths.
     """
-    matched = match_columns(names, [*inputs], "the request")
-    unknown = set(inputs) - set(matched)
+    request_names = match_columns(names, [*inputs], "the request")
+    unknown = set(inputs) - set(request_names)
     if unknown:
         raise DataError(f"there is no column {min(unknown)[:80]!r} in the model's data")
-    rows = inputs[matched[0]].size
-    for name in matched:
-        if not rows or inputs[name].size != rows:
+    row_count = inputs[request_names[0]].size
+    for name in request_names:
+        if not row_count or inputs[name].size != row_count:
             raise DataError(
-                f"column {name!r}: expected at least one value, and as many as {matched[0]!r} has"
+                f"column {name!r}: expected at least one value, and as many as "
+                f"{request_names[0]!r} has"
             )
-    return {name: inputs[request_name] for name, request_name in zip(names, matched, strict=True)}
+    return {
+        name: inputs[request_name] for name, request_name in zip(names, request_names, strict=True)
+    }

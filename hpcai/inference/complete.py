@@ -151,9 +151,10 @@ class TextGenerator:
                 raise UsageError("a stop sequence is empty; it needs at least one character")
             if max_tokens is None:
                 max_tokens = max(1, engine.room(len(prompt_tokens)))
-            engine.cancel(0)  # the previous text, if a stop sequence has ended it
+            request_id = 0  # there is one request at a time
+            engine.cancel(request_id)  # the previous text, if a stop sequence has ended it
             request = GenerationRequest(prompt_tokens, max_tokens, stop=stop_tokens, **sampling)
-            engine.submit(0, request)
+            engine.submit(request_id, request)
         detokenizer = tokenizer.decoder(preceding_tokens)
         return _stream_text(engine, detokenizer, StopChecker(stop), hidden_tokens)
 
@@ -173,6 +174,11 @@ class TextGenerator:
 def _stream_text(
     engine: Engine, detokenizer: Detokenizer, checker: StopChecker, hidden_tokens: frozenset[int]
 ) -> Iterator[str]:
+    """Step the engine until its one request ends, and yield the text as it grows. Collective.
+
+    The text ends before the first stop sequence that `checker` finds. The end-of-text token and
+    `hidden_tokens` are left out.
+    """
     while engine.busy and not checker.stopped:
         for output in engine.step():
             is_end_of_text = output.ended == "stop"

@@ -172,51 +172,54 @@ class ModelRunner:
         return self.tp.allreduce(x) if self.tp.size > 1 else x
 
     def run(self, x: Array, rows: TokenBatch) -> Array:
-        """Add the branches to x in place, and return x."""
-        count = len(x)
-        if count > len(self._buffers.x):
+        """Run this rank's layers on the activations x of `rows`, in place, and return x.
+
+        The layers are a list of calls bound to fixed buffers, cached for each number of rows.
+        """
+        row_count = len(x)
+        if row_count > len(self._buffers.x):
             self._plans = {}
-            self._buffers = self._allocate(_next_power_of_two(count))
+            self._buffers = self._allocate(_next_power_of_two(row_count))
         # Bound calls refer to the block tables.
         if rows.block_tables is not self._block_tables or len(self._plans) > MAX_PLANS:
             self._plans = {}
             self._block_tables = rows.block_tables
-        if count not in self._plans:
-            self._plans[count] = [
-                call for branch in self.branches for call in self._bind(branch, count)
+        if row_count not in self._plans:
+            self._plans[row_count] = [
+                call for branch in self.branches for call in self._bind(branch, row_count)
             ]
         buffers = self._buffers
-        buffers.x[:count] = x
-        buffers.slots[:count] = rows.slots
-        buffers.positions[:count] = rows.positions
+        buffers.x[:row_count] = x
+        buffers.slots[:row_count] = rows.slots
+        buffers.positions[:row_count] = rows.positions
         for key, rotary in self._rotaries.items():
             cos, sin = rotary.at(rows.positions)
-            buffers.angles[key][:count, 0] = cos
-            buffers.angles[key][:count, 1] = sin
-        for call in self._plans[count]:
+            buffers.angles[key][:row_count, 0] = cos
+            buffers.angles[key][:row_count, 1] = sin
+        for call in self._plans[row_count]:
             call()
-        x[...] = buffers.x[:count]
+        x[...] = buffers.x[:row_count]
         return x
 
     def compute_logits(self, x: Array, rows: TokenBatch) -> Array:
-        """Return the logits after each row of `sample_rows`, (ends, vocabulary)."""
+        """Return the logits after each row of `sample_rows`, (sample rows, vocabulary)."""
         assert self.head is not None
         hidden = x[rows.sample_rows]
-        count = len(hidden)
-        normalized = self._buffers.normalized[:count]
+        row_count = len(hidden)
+        normalized = self._buffers.normalized[:row_count]
         self._bind_norm(normalized, hidden, self.norm)()
-        logits = memory.empty((count, self._token_ranges[-1].stop), F32)
+        logits = memory.empty((row_count, self._token_ranges[-1].stop), F32)
         if self.tp.size == 1:
             self.head.bind(logits, normalized)()
         else:
             # Each rank computes the logits of its tokens, into its row of an all-gather.
-            rank_size = count * max(map(len, self._token_ranges))
+            rank_size = row_count * max(map(len, self._token_ranges))
             total_size = self.tp.size * rank_size
             if self._gathered.size < total_size:
                 self._gathered = self.tp.symmetric_empty(_next_power_of_two(total_size))
             gathered = self._gathered[:total_size].reshape(self.tp.size, rank_size)
             parts = [
-                _front(part, count, len(tokens))
+                _front(part, row_count, len(tokens))
                 for part, tokens in zip(gathered, self._token_ranges, strict=True)
             ]
             self.head.bind(parts[self.tp.rank], normalized)()
@@ -254,7 +257,11 @@ class ModelRunner:
         self._layers.clear()  # so that the memory of the restored parameters can be freed
 
     def _params(self, name: str) -> Params:
-        return self._layers[name][1] if name in self._layers else {}
+        """Return a layer's parameters by name; {} if this rank lacks the layer."""
+        if name not in self._layers:
+            return {}
+        _, params = self._layers[name]
+        return params
 
     def _norm(self, name: str) -> Params:
         """Return copies of a norm's parameters, plus the model's offset; {} if there is none."""
@@ -266,7 +273,8 @@ class ModelRunner:
 
     def _linear(self, name: str, bits: int, adds_bias: bool = True) -> PackedLinear:
         """Return a linear layer whose matrix is not packed yet."""
-        layer: Layer = self._layers[name][0]
+        layer: Layer
+        layer, _ = self._layers[name]
         params = self._params(name)
         shape = layer.parameters[layer.matrix].shape
         inputs, outputs = shape[::-1] if layer.transposed else shape
@@ -279,17 +287,20 @@ class ModelRunner:
     def _branch(self, name: str, pages: int, gpt_heads: int) -> ResidualBranch:
         """Return a branch whose matrices are not packed yet, with its KV cache."""
         is_attention = f"{name}/qkv" in self._layers
-        first_name, second_name = ("qkv", "out") if is_attention else ("up", "down")
-        first = self._linear(f"{name}/{first_name}", self._bits)
+        in_name, out_name = ("qkv", "out") if is_attention else ("up", "down")
+        in_projection = self._linear(f"{name}/{in_name}", self._bits)
         # The ranks' outputs are summed, so only one adds the bias.
-        second = self._linear(f"{name}/{second_name}", self._bits, adds_bias=self.tp.rank == 0)
+        out_projection = self._linear(f"{name}/{out_name}", self._bits, adds_bias=self.tp.rank == 0)
         norm = self._norm(f"{name}/norm")
         post_norm = self._norm(f"{name}/post_norm")
-        branch = ResidualBranch(norm, first, second, post_norm)
+        branch = ResidualBranch(norm, in_projection, out_projection, post_norm)
         if not is_attention:
             if self._is_llama:
                 return branch
-            return branch._replace(first=first._replace(bias=None), inner=first.bias)
+            # The GELU kernel adds the first layer's bias, so the layer itself must not.
+            return branch._replace(
+                first=in_projection._replace(bias=None), inner=in_projection.bias
+            )
 
         heads: Heads | None = None
         if self._is_llama:
@@ -301,7 +312,7 @@ class ModelRunner:
             dtype = self._storage_dtype
         else:
             kv_heads = gpt_heads
-            head_width = second.inputs // gpt_heads
+            head_width = out_projection.inputs // gpt_heads
             dtype = np.dtype(F32)
         norms = self._norm(f"{name}/head_norm")
         return branch._replace(

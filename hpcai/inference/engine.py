@@ -205,21 +205,23 @@ class Engine:
             self._exchange(None if is_last_stage else x)
 
         # All stages append the tokens of the batch that has left the last stage.
-        finished = self._batches[-1]
-        if finished is None or not finished.sequences:
+        finished_batch = self._batches[-1]
+        if finished_batch is None or not finished_batch.sequences:
             return []
-        sampled = self._sample(finished.sequences, x)
-        rows = finished.rows
+        sampled = self._sample(finished_batch.sequences, x)
+        rows = finished_batch.rows
         outputs = list[TokenOutput]()
-        rejected = set[int]()
+        ids_with_wrong_draft = set[int]()
         for sequence, row, (tokens, logprobs) in zip(
-            finished.sequences, rows.sample_rows, sampled, strict=True
+            finished_batch.sequences, rows.sample_rows, sampled, strict=True
         ):
-            if not self._is_running(sequence) or sequence.id in rejected:
+            if not self._is_running(sequence) or sequence.id in ids_with_wrong_draft:
                 continue
             position = int(rows.positions[row])
             if sequence.tokens[position] != rows.tokens[row]:
-                rejected.add(sequence.id)  # this draft token was wrong, so the later ones are void
+                ids_with_wrong_draft.add(
+                    sequence.id
+                )  # this draft token was wrong, so the later ones are void
                 continue
             sequence.num_computed = position + 1
             outputs.append(self._append(sequence, tokens, logprobs))
@@ -257,6 +259,7 @@ class Engine:
         The first token is the sampled one; the likeliest ones follow, if the request asks for them.
         """
         max_top_logprobs = max(sequence.top_logprobs for sequence in sequences)
+        # For each sequence, row 0 has tokens and row 1 their log probabilities.
         sampled = np.zeros((len(sequences), 2, 1 + max_top_logprobs))
         if self.pp.rank == self.pp.size - 1:
             assert logits is not None
@@ -267,7 +270,7 @@ class Engine:
             if sequences[local]:
                 _sample_into(sampled[local], sequences[local], logits[local])
             if ranks > 1:
-                self._tp.allreduce(sampled)
+                self._tp.allreduce(sampled)  # acts as a gather: other ranks' rows are 0 here
         if self.pp.size > 1:
             self.pp.broadcast(sampled, self.pp.size - 1)
         return sampled.tolist()
@@ -303,10 +306,10 @@ class Engine:
                 )
         if request.max_tokens < 1:
             raise UsageError(f"expected at least 1 new token, got {request.max_tokens}")
-        room = self.room(len(request.prompt))
-        if request.max_tokens > room:
+        max_new_tokens = self.room(len(request.prompt))
+        if request.max_tokens > max_new_tokens:
             prompt = counted(len(request.prompt), "token")
-            hint = f"; {room} would" if room > 0 else ""
+            hint = f"; {max_new_tokens} would" if max_new_tokens > 0 else ""
             raise UsageError(
                 f"a prompt of {prompt} and {request.max_tokens} new ones do not fit the model's "
                 f"context of {self.context}{hint}"
@@ -332,7 +335,11 @@ class Engine:
 
 
 def _sample_into(sampled: Array, sequences: list[Sequence], logits: Array) -> None:
-    """Write each sequence's tokens and log probabilities; see Engine._sample."""
+    """Sample a token for each sequence from its row of `logits`, and write it into `sampled`.
+
+    `sampled` is (sequences, 2, 1 + top logprobs). Index 0 of its middle dim has tokens, and index 1
+    their log probabilities. Column 0 is the sampled token; the likeliest tokens follow.
+    """
     positions = [len(sequence.tokens) for sequence in sequences]
     allowed = {
         i: sequence.matcher.allowed for i, sequence in enumerate(sequences) if sequence.matcher

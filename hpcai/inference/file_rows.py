@@ -62,9 +62,9 @@ def find_rows(place: str, restored: Restored, subset: str, ranks: LoaderRanks) -
         options = options._replace(context=context, token_dtype=token_dtype)
     choose = (lambda found: [ALL]) if subset == "all" else listing.each_split
     indexes = build_splits(listing.source_paths(place), options, Storage(), ranks, choose)
-    first = next(iter(indexes.values()))
-    ranks.on_all(lambda: media.require_for(first.columns))
-    warnings = first.warnings
+    first_index = next(iter(indexes.values()))
+    ranks.on_all(lambda: media.require_for(first_index.columns))
+    warnings = first_index.warnings
     if restored.encoding.get(held_out.FILES, {}).get("transformed"):
         warnings.append(
             "the model was trained on samples after transforms, but these files are predicted as "
@@ -73,7 +73,9 @@ def find_rows(place: str, restored: Restored, subset: str, ranks: LoaderRanks) -
     if ranks.rank == 0:
         for warning in warnings:
             log.warn(warning)
-    index = first if subset == "all" else ranks.share(lambda: _split(indexes, subset, restored))
+    index = (
+        first_index if subset == "all" else ranks.share(lambda: _split(indexes, subset, restored))
+    )
     return FileRows(index, is_subset=index.original_starts is not None, memory=memory)
 
 
@@ -99,7 +101,7 @@ def _split(indexes: Mapping[str, SourceIndex], subset: str, restored: Restored) 
 
 
 class FileParts:
-    """Cuts the samples into parts of whole blocks, so that each block is read by one replica.
+    """Cuts the samples into parts at block boundaries, so that each block is read by one replica.
 
     Args:
         rows: the samples.
@@ -136,10 +138,10 @@ class FileParts:
         self._inputs: list[str] = []
 
         # Encode the first sample now, so that files that do not fit the model fail early.
-        first = self._source.values(np.arange(1))
+        first_sample = self._source.values(np.arange(1))
         if not self.spec.context:
-            self._choose_columns(first, labeled)
-        self._source.encoded(functools.partial(self._encode, {}), first, np.arange(1))
+            self._choose_columns(first_sample, labeled)
+        self._source.encoded(functools.partial(self._encode, {}), first_sample, np.arange(1))
         self.kept = {name: column[:0] for name, column in self._kept_cells(np.arange(1)).items()}
 
     def _source_of(self, names: Sequence[str] | None) -> FileSource:
@@ -150,11 +152,11 @@ class FileParts:
             index.partitions = tuple(column for column in index.partitions if column.name in names)
         return FileSource(Feed(index, LoaderRanks(), self.rows.memory, cache=False))
 
-    def _choose_columns(self, first: Columns, labeled: bool) -> None:
+    def _choose_columns(self, first_sample: Columns, labeled: bool) -> None:
         """Find the columns of the label and of the inputs, from the first sample."""
         spec = self.spec
         where = self.rows.samples.name
-        label = _label_among([*first], spec, where)
+        label = _label_among([*first_sample], spec, where)
         if spec.label.get("kind") == "numbers" and labeled:
             raise UsageError(
                 f"{where}: labels of several columns are read only from a table; give csv:PATH, "
@@ -163,8 +165,10 @@ class FileParts:
         if label and labeled and spec.classes:
             classes = spec.class_names or [*range(spec.classes)]
             has_names = any(isinstance(name, str) for name in classes)
-            stated = fitting.declared_classes(self.rows.samples, label) if has_names else ()
-            self._targets = encoders.ClassTargets(label, classes, stated)
+            declared_classes = (
+                fitting.declared_classes(self.rows.samples, label) if has_names else ()
+            )
+            self._targets = encoders.ClassTargets(label, classes, declared_classes)
         elif label and labeled:
             self._targets = encoders.NumberTargets(label, spec)
         missing_marks = spec.encoding.get("missing")
@@ -173,11 +177,11 @@ class FileParts:
                 encoders.without_missing_labels, label, missing_marks, self._targets
             )
         if not spec.inputs:
-            self._inputs = encoders.input_columns(first, label, where)
+            self._inputs = encoders.input_columns(first_sample, label, where)
             if not self._inputs:
                 raise DataError(
                     f"{where}: expected a column of arrays or columns of numbers, got "
-                    f"{name_list([*first])}"
+                    f"{name_list([*first_sample])}"
                 )
 
     def _encode(self, unseen: Unseen, batch: Columns) -> tuple[Array, Array | None]:
@@ -187,25 +191,29 @@ class FileParts:
         if self._inputs:
             x = self._by_position(encoders.stacked(batch, self._inputs))
         else:
-            x, new = self._table.encode(batch)
-            unseen.update(merged_unseen([unseen, new]))
+            x, batch_unseen = self._table.encode(batch)
+            unseen.update(merged_unseen([unseen, batch_unseen]))
         try:
             return x, self._targets(batch) if self._targets else None
         except DataError as error:
             raise DataError(f"{error}; correct it, or {apply.SKIP_LABELS}") from None
 
     def _kept_cells(self, ids: Array) -> dict[str, Any]:
+        """Return the --keep-columns of the samples `ids`, as Arrow arrays by name.
+
+        Raises: UsageError for a column whose cells are not single numbers or texts.
+        """
         if self._kept_source is None:
             return {}
-        kinds = {column.name: column for column in self.rows.samples.columns}
+        columns = {column.name: column for column in self.rows.samples.columns}
         for name in self._kept_names:
-            if kinds[name].kind not in ("numbers", "nullable", "text") or kinds[name].shape:
+            if columns[name].kind not in ("numbers", "nullable", "text") or columns[name].shape:
                 raise UsageError(
-                    f"--keep-columns: expected numbers or texts, got {kinds[name]} in {name!r}; "
+                    f"--keep-columns: expected numbers or texts, got {columns[name]} in {name!r}; "
                     "leave it out"
                 )
         values = self._kept_source.values(ids)
-        return {name: _as_written(values[name], kinds[name]) for name in self._kept_names}
+        return {name: _as_written(values[name], columns[name]) for name in self._kept_names}
 
     def parts(self) -> Iterator[ReadChunk]:
         """Yield a reader for each part; the parts depend only on the files."""

@@ -37,6 +37,7 @@ class JsonMatcher:
         self._update()
 
     def _update(self) -> None:
+        """Recompute `allowed` and `error` for the text so far."""
         self.allowed: Array = np.frombuffer(self._matcher.compute_logit_bias(), np.uint8) > 0
         reason = " ".join(self._matcher.get_error().split())[:300]
         self.error = f"the JSON schema cannot be followed: {reason}" if reason else ""

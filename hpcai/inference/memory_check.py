@@ -25,7 +25,7 @@ def free_for_a_rank(mesh: Mesh) -> tuple[int, int]:
 
     Collective.
     """
-    node_limits = [1 << 62]
+    node_limits = [1 << 62]  # unlimited, if nothing is known
     machine_free = memory.machine()
     if machine_free:
         node_limits.append(machine_free)
@@ -62,6 +62,7 @@ def require(
     shards = mesh.tp.size * mesh.pp.size
 
     def needed_bytes(quantize: str | None) -> int:
+        """Return the bytes that loading takes on all ranks of a replica; f32 has 4 a parameter."""
         if quantize is None:
             return 4 * parameters
         if isinstance(source, PretrainedReader):  # an Engine reads one parameter at a time
@@ -69,23 +70,23 @@ def require(
         return 4 * parameters + engine_bytes(described, quantize)
 
     rank_free, node_ranks = free_for_a_rank(mesh)
-    available = rank_free * shards
-    needed = needed_bytes(quantize)
-    if needed <= available:
+    available_bytes = rank_free * shards
+    required_bytes = needed_bytes(quantize)
+    if required_bytes <= available_bytes:
         return
 
     remedies = []
     if quantize is not None:
-        fitting = [name for name in BITS if needed_bytes(name) <= available]
+        fitting = [name for name in BITS if needed_bytes(name) <= available_bytes]
         if fitting:
             remedies.append(f"--quantize {fitting[0]}")
-    nodes = ceil_div(needed, max(1, rank_free * node_ranks))
+    nodes = ceil_div(required_bytes, max(1, rank_free * node_ranks))
     if nodes > 1:
         remedies.append(f"{nodes} such nodes with --mesh pp={nodes}")
     else:
         remedies.append(f"--mesh pp={node_ranks}")
-    remedies.append(f"a model of {parameters * available // needed:,} parameters")
-    needed_gb = node_ranks * needed / shards / 1e9
+    remedies.append(f"a model of {parameters * available_bytes // required_bytes:,} parameters")
+    needed_gb = node_ranks * required_bytes / shards / 1e9
     free_gb = node_ranks * rank_free / 1e9
     raise UsageError(
         f"{source.path} does not fit into memory: for {parameters:,} parameters "

@@ -112,18 +112,26 @@ class MetricAccumulator:
             self.moments = part if self.moments is None else self.moments.merge(part)
 
     def _count(self, predicted: Array, target: Array) -> None:
+        """Add a batch's predicted and true class indices to `counts`.
+
+        `counts` is the confusion matrix (true, predicted). With too many classes for that, its
+        three rows count the correct, predicted and true samples of each class.
+        """
         assert self.counts is not None
-        k = self.classes
-        if len(self.counts) == k:
-            self.counts += np.bincount(target * k + predicted, minlength=k * k).reshape(k, k)
+        classes = self.classes
+        if len(self.counts) == classes:
+            self.counts += np.bincount(
+                target * classes + predicted, minlength=classes * classes
+            ).reshape(classes, classes)
         else:
             correct = target[target == predicted]
             self.counts += np.stack(
-                [np.bincount(labels, minlength=k) for labels in (correct, predicted, target)]
+                [np.bincount(labels, minlength=classes) for labels in (correct, predicted, target)]
             )
 
 
 def _batch_moments(y: Array, target: Array) -> RegressionMoments:
+    """Return the moments of one batch, from predictions and targets of shape (samples, outputs)."""
     mean = target.mean(0)
     errors = y - target
     return RegressionMoments(
@@ -261,14 +269,14 @@ def _format_row(row: list[str], widths: list[int]) -> str:
     return f"  {'  '.join(cells)}".rstrip()
 
 
-def _most_confused_with(row: list[int], i: int, listed: list[dict[str, Any]]) -> str:
+def _most_confused_with(row: list[int], true_class: int, listed: list[dict[str, Any]]) -> str:
     """Return the wrong class that was predicted most often, and how often."""
-    wrong = [0 if j == i else count for j, count in enumerate(row)]
-    largest = max(wrong)
-    if not largest:
+    wrong_counts = [0 if j == true_class else count for j, count in enumerate(row)]
+    max_count = max(wrong_counts)
+    if not max_count:
         return ""
-    name = listed[wrong.index(largest)]["name"]
-    return f"{shorten_name(name)} ({largest:,})"
+    name = listed[wrong_counts.index(max_count)]["name"]
+    return f"{shorten_name(name)} ({max_count:,})"
 
 
 def shorten_name(name: str) -> str:

@@ -1,4 +1,4 @@
-"""Restores the model of a checkpoint: the whole model, or this rank's part of it in a mesh.
+"""Restores the model of a checkpoint: the full model, or this rank's part of it in a mesh.
 
 Pruned matrices, which are mostly zero, can be multiplied by the sparse kernel.
 """
@@ -183,6 +183,7 @@ def restore(
     else:
         flat = mesh.world.on_all(lambda: _read_parameters(source, stages.model, full_model, dtype))
         if is_half_precision:
+            # Round the parameters in place: cast them to 16 bits, and back.
             ops.cast_into(flat, ops.cast_into(np.empty(flat.size, training_dtype), flat))
         params = models.per_layer(stages.model, flat)
         digest = mesh.world.on_root(lambda: source.digest)
@@ -217,6 +218,7 @@ def _require_fits(source: CheckpointReader, mesh: Mesh, quantize: str | None) ->
 
 def _download(source: PretrainedReader, mesh: Mesh, for_engine: bool) -> PretrainedReader:
     """Fetch the weights of a pretrained model, if hpcai can build that model. Collective."""
+    # Only to raise for an unsupported model before the download.
     _build_model(source.path, source.described.with_context(mesh.tp.size), mesh)
     source = mesh.world.on_root(source.fetch, slow=True)
     if for_engine and launch().rank == 0:
@@ -229,7 +231,7 @@ def _download(source: PretrainedReader, mesh: Mesh, for_engine: bool) -> Pretrai
 def _open(path: str) -> CheckpointReader:
     """Open a checkpoint, and check a LoRA run's base model, so that other ranks need not."""
     source = finding.newest(path)
-    adapters.merged_identity(source)
+    adapters.merged_identity(source)  # called for its check of the base model
     return source
 
 
@@ -352,6 +354,7 @@ def with_sparse_kernels(restored: Restored) -> Restored:
 
 
 def _sparse_layer(layer: Layer, params: Any) -> Any:
+    """Return a layer's parameters, with a sparse multiply in place of a mostly zero matrix."""
     if not layer.matrix or not uses_sparse_kernel(params[layer.matrix]):
         return params
     weight = params[layer.matrix]

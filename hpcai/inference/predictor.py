@@ -71,7 +71,7 @@ class Predictor(NamedTuple):
 
     @classmethod
     def local(cls, model: Model, flat: Array) -> Predictor:
-        """Return the predictor of a whole model with these flat parameters.
+        """Return the predictor of an unsplit model with these flat parameters.
 
         It computes in this process, without MPI.
         """
@@ -155,17 +155,17 @@ class Predictor(NamedTuple):
         stages = self.pipeline.comm.size
         group_size = 2 * stages if stages > 1 else 1
         remaining = iter(batches)
-        targets = 0
+        target_count = 0
         loss = 0.0
         correct = 0.0
         while group := list(itertools.islice(remaining, group_size)):
             group_loss, group_correct = self.forward(group, count)
             loss += float(group_loss)
             correct += float(group_correct)
-            targets += sum(target.size for _, target in group if target is not None)
+            target_count += sum(target.size for _, target in group if target is not None)
             group.clear()  # before the next group is read
-        weight = float(metrics.weight[0]) if len(metrics.weight) else targets
-        return Tally(targets, loss, correct, weight, metrics.counts, metrics.moments)
+        weight = float(metrics.weight[0]) if len(metrics.weight) else target_count
+        return Tally(target_count, loss, correct, weight, metrics.counts, metrics.moments)
 
 
 def gather_columns(tp: Communicator, y: Array, columns: int | None = None) -> Array:

@@ -109,26 +109,26 @@ class RowEngine:
     def step(self) -> list[RowOutput]:
         """Compute one batch of as many waiting rows as fit; return the requests that finish."""
         batch = dict[int, Array]()
-        budget = MAX_BATCH_ROWS
+        free_rows = MAX_BATCH_ROWS
         for id, x in self._waiting.items():
-            if budget:
-                batch[id] = x[:budget]
-                budget -= len(batch[id])
+            if free_rows:
+                batch[id] = x[:free_rows]
+                free_rows -= len(batch[id])
         outputs = self.compute(np.concatenate([*batch.values()]))
-        offset = 0
+        row_offset = 0
         finished = list[RowOutput]()
         for id, x in batch.items():
             requested = self._requested[id] or outputs
             part = {}
             for name, y in outputs.items():
-                rows = y[offset : offset + len(x)]
+                rows = y[row_offset : row_offset + len(x)]
                 part[name] = rows if name in requested else _finiteness(rows)
             self._done[id].append(part)
-            offset += len(x)
+            row_offset += len(x)
             self._waiting[id] = self._waiting[id][len(x) :]
             if not len(self._waiting[id]):
                 parts = self._done[id]
                 joined = {name: np.concatenate([part[name] for part in parts]) for name in outputs}
                 finished.append(RowOutput(id, joined))
-                self.cancel(id)
+                self.cancel(id)  # drops the finished request's state
         return finished

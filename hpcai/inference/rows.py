@@ -194,9 +194,9 @@ def _is_listed(place: str, suffixes: tuple[str, ...], path: Path) -> bool:
     return path.is_relative_to(root) or fnmatch(str(path), str(root))
 
 
-def _bytes_per_token(first: Chunk, restored: Restored) -> float:
+def _bytes_per_token(first_chunk: Chunk, restored: Restored) -> float:
     """Return the mean length of the tokens in the first windows, as training estimates it."""
-    first_windows, _ = first.take(np.arange(min(first.rows, MEASURED_WINDOWS)))
+    first_windows, _ = first_chunk.take(np.arange(min(first_chunk.rows, MEASURED_WINDOWS)))
     tokens = first_windows.reshape(-1)
     decoded = load_tokenizer(restored.path, restored.inputs.classes).decode(tokens.tolist())
     return max(1, len(decoded.encode())) / len(tokens)
@@ -320,6 +320,7 @@ def _split_into_parts(
 
 
 def _require_no_table_options(selection: RowSelection) -> None:
+    """Raise UsageError if the selection has an option that only applies to tables."""
     table_options = {
         "--keep-columns": selection.keep,
         "--decimal": selection.decimal,
@@ -391,7 +392,7 @@ def _selected_rows(rows: int, selection: RowSelection) -> Array:
 
 
 def _open_images(dataset: Dataset, restored: Restored, selection: RowSelection) -> tuple[int, Take]:
-    """Return the rows of a data set whose labels are the classes' numbers: digits or MNIST."""
+    """Return the number of selected images of digits or MNIST, and their `Take`."""
     splits = ("train", "test") if selection.subset == "all" else (selection.subset,)
     named = {
         key: np.concatenate([getattr(dataset, f"{key}_{split}") for split in splits])
@@ -404,6 +405,11 @@ def _open_images(dataset: Dataset, restored: Restored, selection: RowSelection) 
 def _open_archive(
     name: str, named: dict[str, Array], restored: Restored, selection: RowSelection
 ) -> tuple[int, Take]:
+    """Open an archive's arrays; return the number of selected rows and their `Take`.
+
+    `named` has either x_train, y_train, x_test and y_test, or unsplit arrays, which are then split
+    as training splits them.
+    """
     if "x_train" in named:
         splits = ("train", "test") if selection.subset == "all" else (selection.subset,)
         named = {key: np.concatenate([named[f"{key}_{split}"] for split in splits]) for key in "xy"}
@@ -416,7 +422,10 @@ def _open_archive(
 def _open_arrays(
     name: str, named: dict[str, Array], restored: Restored, selection: RowSelection
 ) -> tuple[int, Take]:
-    """Return samples x and maybe their labels y.
+    """Return the number of samples in named["x"], and a function that takes them by index.
+
+    That function returns the model's inputs, and the encoded targets if labels are wanted and
+    `named` has "y". `name` is for messages.
 
     Raises: DataError for arrays that do not fit the model.
     """
@@ -491,13 +500,13 @@ def _open_text(path: Path, restored: Restored, selection: RowSelection) -> Parte
     elif selection.subset == "test":
         content = content[test_start:]
     tokens = text.tokenize_text(path, content, tokenizer)
-    largest = int(tokens.max(initial=0))
-    if largest >= restored.inputs.classes:
+    max_token = int(tokens.max(initial=0))
+    if max_token >= restored.inputs.classes:
         raise DataError(
-            f"{path} has the token {largest:,}, but the model of {restored.path} has "
+            f"{path} has the token {max_token:,}, but the model of {restored.path} has "
             f"{restored.inputs.classes:,} tokens; put the model's own {text.FILE} beside it"
         )
-    count = max(0, len(tokens) - 1) // context
+    window_count = max(0, len(tokens) - 1) // context
     bytes_per_token = len(content) / max(1, len(tokens))
-    parts = _split_into_parts(count, lambda index: windows(tokens, index, context), restored)
+    parts = _split_into_parts(window_count, lambda index: windows(tokens, index, context), restored)
     return PartedData(parts, bytes_per_token=bytes_per_token)

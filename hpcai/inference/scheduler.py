@@ -195,11 +195,13 @@ class Scheduler:
 
         It has one row for each decoding sequence, then chunks of prompts (prefill).
         """
-        turn = next(self.turns)
+        group_index = next(self.turns)
         self._grow()
         self._admit()
         group = [
-            sequence for sequence in self.running.values() if sequence.slot % self.groups == turn
+            sequence
+            for sequence in self.running.values()
+            if sequence.slot % self.groups == group_index
         ]
         decoding = [
             sequence for sequence in group if len(sequence.tokens) - sequence.num_computed == 1
@@ -207,15 +209,15 @@ class Scheduler:
         prefilling = (
             sequence for sequence in group if len(sequence.tokens) - sequence.num_computed > 1
         )
-        budget = self.max_rows
+        free_rows = self.max_rows
         scheduled = list[tuple[Sequence, int]]()
         for sequence in itertools.chain(decoding, prefilling):
-            count = min(budget, len(sequence.tokens) - sequence.num_computed)
+            count = min(free_rows, len(sequence.tokens) - sequence.num_computed)
             if count:
                 scheduled.append((sequence, count))
-                budget -= count
-        rows = self.max_rows - budget
-        draft_budget = min(budget, 1 + self.max_draft_tokens - rows)
+                free_rows -= count
+        used_rows = self.max_rows - free_rows
+        draft_budget = min(free_rows, 1 + self.max_draft_tokens - used_rows)
         return self._batch(scheduled, draft_budget)
 
     def _grow(self) -> None:
@@ -239,8 +241,10 @@ class Scheduler:
         A page stays free for each one that can grow, or a new one would be preempted at once.
         """
         while self.waiting and self.free_slots:
-            growing = sum(other.capacity < other.cache_length for other in self.running.values())
-            available_positions = (len(self.free_pages) - growing) * PAGE
+            growing_count = sum(
+                other.capacity < other.cache_length for other in self.running.values()
+            )
+            available_positions = (len(self.free_pages) - growing_count) * PAGE
             if len(self.waiting[0].tokens) > available_positions:
                 return
             sequence = self.waiting.popleft()

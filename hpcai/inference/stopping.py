@@ -43,9 +43,9 @@ class StopChecker:
 
     def end(self) -> str:
         """Return the text that was held back; call this when no more text follows."""
-        held = self._held
+        held_text = self._held
         self._held = ""
-        return held
+        return held_text
 
     @staticmethod
     def _overlap(text: str, sequence: str) -> int:

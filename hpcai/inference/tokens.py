@@ -52,6 +52,10 @@ def load_bundled_template(source: CheckpointReader) -> chat.ChatTemplate | None:
 
 
 def _byte_tokenizer(checkpoint: str, vocabulary: int) -> Tokens:
+    """Return the tokenizer of bytes, for a checkpoint that has no tokenizer.json.
+
+    Raises: CheckpointError if the model's vocabulary is not that of bytes.
+    """
     if vocabulary != BYTES.size and hub.folder_of(checkpoint):
         raise CheckpointError(
             f"{checkpoint} has no {FILE}; transformers write one: tokenizer.save_pretrained(folder)"

@@ -62,11 +62,11 @@ def pack(linears: Sequence[PackedLinear]) -> list[PackedLinear]:
     fetch the next product's weights.
     """
     shapes = [_packed_shape(linear) for linear in linears]
-    free = memory.empty((sum(map(prod, shapes)),), np.uint8)
+    unused_bytes = memory.empty((sum(map(prod, shapes)),), np.uint8)
     packed = []
     for linear, shape in zip(linears, shapes, strict=True):
-        out = free[: prod(shape)].reshape(shape)
-        free = free[prod(shape) :]
+        out = unused_bytes[: prod(shape)].reshape(shape)
+        unused_bytes = unused_bytes[prod(shape) :]
         packed.append(linear if callable(linear.weight) else _pack_into(out, linear))
     return packed
 
@@ -82,6 +82,7 @@ def _pack_into(out: Array, linear: PackedLinear) -> PackedLinear:
 
 
 def _packed_shape(linear: PackedLinear) -> tuple[int, ...]:
+    """Return the shape of the uint8 array for a layer's packed matrix; (0,) for a function."""
     if callable(linear.weight):
         return (0,)
     if linear.bits == 32:

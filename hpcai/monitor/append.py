@@ -27,7 +27,7 @@ class AppendFile:
     def __init__(self, path: Path):
         self.path = path
         self._file: BinaryIO | None = None
-        self._waiting = bytearray()
+        self._buffer = bytearray()
         self._warned = False
         self._closed = False
 
@@ -37,9 +37,9 @@ class AppendFile:
         self._file = self.path.open("ab", buffering=0)
 
     def add(self, lines: bytes) -> None:
-        """Add whole lines."""
-        if len(self._waiting) < MAX_BUFFERED_BYTES:
-            self._waiting += lines
+        """Buffer complete lines. They are dropped if the buffer is full."""
+        if len(self._buffer) < MAX_BUFFERED_BYTES:
+            self._buffer += lines
 
     def flush(self) -> None:
         """Pass as many buffered lines to the operating system as it accepts."""
@@ -48,9 +48,9 @@ class AppendFile:
                 self.release()
                 self.open()
             assert self._file is not None
-            while self._waiting:
-                written = self._file.write(self._waiting)
-                del self._waiting[:written]
+            while self._buffer:
+                written = self._file.write(self._buffer)
+                del self._buffer[:written]
         except OSError as error:
             if not self._warned:
                 log.warn(
@@ -64,7 +64,7 @@ class AppendFile:
         """Flush and close. May be called again."""
         if not self._closed:
             self.flush()
-            self._waiting.clear()
+            self._buffer.clear()
             self.release()
         self._closed = True
 

@@ -95,6 +95,10 @@ def rapl(folder: Path = POWERCAP) -> list[Counter]:
 
 
 def _counter(zone: Path, name: str) -> Counter:
+    """Return the RAPL counter in the sysfs folder `zone`, whose name is "dram" or a package's.
+
+    Raises: OSError or ValueError if it cannot be read.
+    """
     counter = Counter(
         source="memory" if name == "dram" else "processors",
         name=zone.name,
@@ -196,8 +200,8 @@ def merge_by_machine(a: Mapping[str, Reading], b: Mapping[str, Reading]) -> dict
     merged = {**a, **b}
     for machine in a.keys() & b.keys():
         joules = dict(a[machine].joules)
-        for counter, used in b[machine].joules.items():
-            joules[counter] = max(used, joules.get(counter, 0.0))
+        for counter, used_joules in b[machine].joules.items():
+            joules[counter] = max(used_joules, joules.get(counter, 0.0))
         merged[machine] = Reading(joules)
     return merged
 
@@ -241,5 +245,6 @@ def with_rates(
         result["joules_per_step"] = joules / steps
         result["joules_per_sample"] = joules / samples
     if grams_per_kwh is not None:
-        result["grams_co2"] = joules / 3.6e6 * grams_per_kwh
+        joules_per_kwh = 3.6e6
+        result["grams_co2"] = joules / joules_per_kwh * grams_per_kwh
     return result

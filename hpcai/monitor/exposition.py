@@ -48,6 +48,7 @@ class Exposition:
         self._bound: dict[tuple[str, ...], Any] = {}
 
     def _register(self, name: str, metric: Metric, always: tuple[str, ...]) -> Any:
+        """Create the prometheus_client object of a metric. always: names of the common labels."""
         labels = (*always, *metric.labels)
         if metric.kind == "histogram":
             return Histogram(name, metric.about, labels, buckets=SECONDS, registry=self.registry)
@@ -69,8 +70,9 @@ class Exposition:
     def forget(self, name: str) -> None:
         """Make a metric absent again, with all its labels."""
         self._metrics[name].clear()
-        for key in list(self._bound):  # another thread may add some
-            if key[0] == name:
+        for key in list(self._bound):  # a copy, since another thread may add keys
+            metric_name, *_ = key
+            if metric_name == name:
                 self._bound.pop(key, None)
 
     def page(self) -> bytes:

@@ -18,7 +18,7 @@ def gpu(pci_bus_id: str) -> list[Counter]:
     try:
         pynvml.nvmlInit()
         handle = pynvml.nvmlDeviceGetHandleByPciBusId(pci_bus_id)
-        pynvml.nvmlDeviceGetTotalEnergyConsumption(handle)
+        pynvml.nvmlDeviceGetTotalEnergyConsumption(handle)  # fail now if it cannot be read
     except pynvml.NVMLError as error:
         raise Unmeasured(f"GPU {pci_bus_id} reports no energy: {error}") from None
 

@@ -81,7 +81,7 @@ class Prometheus:
         self.failed = False
         self._exposition = Exposition(TRAINING, {"run": run})
         self._handlers = {
-            "ranks": self._on_ranks,
+            "ranks": self._on_rank_statistics,
             "epoch": self._on_epoch,
             "checkpoint": self._on_checkpoint,
             "recovery": self._on_recovery,
@@ -118,7 +118,7 @@ class Prometheus:
         if event.kind == "step":
             self._steps.append(event)
             if len(self._steps) >= MAX_QUEUED_STEPS:
-                self._count()
+                self._sum_queued_steps()
         elif event.kind in self._handlers:
             self._handlers[event.kind](event.step, event.values)
 
@@ -134,17 +134,20 @@ class Prometheus:
                 self.textfile.unlink(missing_ok=True)
 
     def _metric(self, name: str, *labels: str) -> Any:
+        """Return the metric hpcai_train_NAME with these label values."""
         return self._exposition.of(f"hpcai_train_{name}", *labels)
 
     def _listen(self, host: str, port: int) -> None:
+        """Serve the metrics over HTTP and print their URL. A port in use only gives a warning."""
         try:
             port, self._stop_server = self._exposition.listen(host, port)
             url_host = f"[{host}]" if ":" in host else host  # IPv6
             _print(f"metrics are at http://{url_host}:{port}/metrics")
-        except UsageError as error:  # the port was free on the machine of the first rank 0
+        except UsageError as error:  # after a recovery, rank 0 may be on a host that uses the port
             log.warn(str(error))
 
     def _write_periodically(self) -> None:
+        """Write the metrics every WRITE_S seconds, and once more after `close`."""
         while True:
             closed = self._closed.is_set()
             self._refresh()
@@ -156,10 +159,10 @@ class Prometheus:
     def _refresh(self) -> None:
         """Update the metrics that change even without events."""
         self._publish()
-        waited = self.wait()
-        self._metric("stalled_seconds").set(waited.seconds)
+        current_wait = self.wait()
+        self._metric("stalled_seconds").set(current_wait.seconds)
         self._exposition.forget("hpcai_train_missing_rank")
-        for rank in waited.missing[:MAX_MISSING_RANKS]:
+        for rank in current_wait.missing[:MAX_MISSING_RANKS]:
             self._metric("missing_rank", str(rank)).set(1)
         self._metric("updated_timestamp_seconds").set(time.time())
 
@@ -179,7 +182,7 @@ class Prometheus:
                 )
             self._warned = True
 
-    def _count(self) -> None:
+    def _sum_queued_steps(self) -> None:
         """Add the queued steps to the sums, and keep the last value of each field."""
         with self._sums_lock:
             sums = self._sums
@@ -200,7 +203,7 @@ class Prometheus:
 
     def _publish(self) -> None:
         """Update the metrics of steps, with rates over the time since the last call."""
-        self._count()
+        self._sum_queued_steps()
         with self._sums_lock:
             sums = dataclasses.replace(self._sums)
             last = dict(self._last)
@@ -235,17 +238,23 @@ class Prometheus:
         self._metric(*name).inc(max(0.0, total - self._totals.get(name, 0.0)))
         self._totals[name] = total
 
-    def _on_ranks(self, step: int, values: dict[str, Any]) -> None:
+    def _on_rank_statistics(self, step: int, values: dict[str, Any]) -> None:
+        """Update the metrics from a "ranks" event, the periodic statistics that compare the ranks.
+
+        `values` has the time that ranks waited for each other, the slowest rank, the norm of the
+        compression residual, the free disk space, and the energy used. `step` is unused; all event
+        handlers share one signature.
+        """
         for name in ("waiting_share", "late_rank", "residual", "free_bytes"):
             if values.get(name) is not None:
                 self._metric(name).set(values[name])
-        for rank, seconds in enumerate(values.get("waited_s", ())):
-            self._metric("waiting_seconds_total", str(rank)).inc(seconds)
-        joules = values["energy"].get("joules", {})
-        for source, total in joules.items():
-            self._advance(total, "joules_total", source)
-        if not joules:
-            # Counters that have vanished must not leave a stale value.
+        for rank, new_wait_s in enumerate(values.get("waited_s", ())):  # since the previous event
+            self._metric("waiting_seconds_total", str(rank)).inc(new_wait_s)
+        joules_by_source = values["energy"].get("joules", {})  # running totals, not increments
+        for source, total_joules in joules_by_source.items():
+            self._advance(total_joules, "joules_total", source)
+        if not joules_by_source:
+            # Energy is no longer measured, so the last total must not stay exported.
             self._exposition.forget("hpcai_train_joules_total")
 
     def _on_epoch(self, step: int, values: dict[str, Any]) -> None:

@@ -57,9 +57,9 @@ class MetricsFile(AppendFile):
         if valid_bytes:
             os.truncate(self.path, valid_bytes)
         else:
-            self.path.open("wb").close()
+            self.path.open("wb").close()  # empties the file
         missing = [record for record in self._backlog if record["step"] > last_step]
-        self._waiting[:0] = b"".join(map(_format_line, missing))  # before all other buffered lines
+        self._buffer[:0] = b"".join(map(_format_line, missing))  # before all other buffered lines
         self._begun = True
 
     def write(self, record: dict[str, Any]) -> None:
@@ -114,17 +114,17 @@ def _find_resume_point(path: Path, after_step: int) -> tuple[int, int]:
         size = file.seek(0, os.SEEK_END)
         tail_bytes = TAIL_BYTES
         while True:
-            begin = file.seek(max(0, size - tail_bytes))
-            end = size
-            tail_lines = file.read(size - begin).splitlines(keepends=True)
-            if begin:
+            tail_offset = file.seek(max(0, size - tail_bytes))
+            line_end = size
+            tail_lines = file.read(size - tail_offset).splitlines(keepends=True)
+            if tail_offset:
                 del tail_lines[:1]  # the first line may be incomplete
             for line in reversed(tail_lines):
                 step = _parse_step(line) if line.endswith(b"\n") else None
                 if step is not None and step <= after_step:
-                    return end, step
-                end -= len(line)
-            if not begin:
+                    return line_end, step
+                line_end -= len(line)
+            if not tail_offset:
                 return 0, 0
             tail_bytes *= 4
 

@@ -103,13 +103,14 @@ class TensorBoard:
         if self._is_training:
             self._write_scalars(event.kind, event.step, event.values)
         elif event.kind == "end" and self._written:
+            # Write only the final metrics that differ from what a step has already written.
             final = event.values.get("metrics", {})
-            after_steps = {
+            changed = {
                 name: value
                 for name, value in final.items()
                 if repr(value) != self._written.get(name)
             }
-            self._write_scalars(event.kind, event.step, after_steps)
+            self._write_scalars(event.kind, event.step, changed)
 
     def close(self) -> None:
         """Complete the file."""
@@ -130,6 +131,10 @@ class TensorBoard:
             self._write_scalars("step", step, by_step[step])
 
     def _write_scalars(self, kind: str, step: int, values: dict[str, Any]) -> None:
+        """Write the values of an event of this kind as one record of scalars.
+
+        In hpcai.train only the values in NAMES are written; in other runs, all except "step".
+        """
         if self._is_training:
             tags = NAMES.get(kind, {})
         else:

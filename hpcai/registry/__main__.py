@@ -36,9 +36,9 @@ class _VerifyOptions(VersionOptions):
 
 def _verify(comm: Communicator, args: _VerifyOptions) -> str:
     registry = Registry(args.folder, args.identity)
-    version, opened = verified(registry, args.version, args.public_key, comm)
+    version, checkpoint = verified(registry, args.version, args.public_key, comm)
     checked = "signed" if args.public_key else "registered"
-    return f"{version} is what was {checked}: {opened.path}"
+    return f"{version} is what was {checked}: {checkpoint.path}"
 
 
 @dataclass(frozen=True, kw_only=True)

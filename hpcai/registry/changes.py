@@ -70,7 +70,7 @@ def register(
             f"{name[:99]!r}"
         )
     registry.authorize("register", name)
-    _next_number(registry.state, name, number)
+    _next_number(registry.state, name, number)  # rejects a wrong number before anything is copied
     if key:
         keys.require_private(key)
     registry.begin()
@@ -89,6 +89,7 @@ def _try_register(
     path = registry.writable() / VERSIONS / folder
 
     def decide(state: State) -> dict[str, Any]:
+        """Return the history entry that registers the copied folder as the next version."""
         if folder in state.given_up:
             raise UsageError("the folder of the new version was given up")
         return {
@@ -160,6 +161,7 @@ def promote(registry: Registry, wanted: str, stage: str) -> Version:
     registry.authorize("promote", wanted)
 
     def decide(state: State) -> dict[str, Any]:
+        """Return the history entry of the promotion. Raises: UsageError if it is not allowed."""
         version = require_present(state.find(wanted))
         if version.stage == stage:
             raise UsageError(f"{version} is in {stage} already")
@@ -212,7 +214,7 @@ def attest(registry: Registry, wanted: str, gate: str, report: str) -> Version:
     if gate == "signature":
         raise UsageError(f"no report passes the gate signature; {HOW_TO_PASS[gate]}")
     if Path(report).exists() and not Path(report).is_file():
-        raise UsageError(f"the report {report} is no file")
+        raise UsageError(f"the report {report} is not a file")
     try:
         evidence = {
             "report": str(Path(report).absolute()),
@@ -222,6 +224,7 @@ def attest(registry: Registry, wanted: str, gate: str, report: str) -> Version:
         raise UsageError(f"the report {report} cannot be read: {error.strerror or error}") from None
 
     def decide(state: State) -> dict[str, Any]:
+        """Return the history entry that records the passed gate with its evidence."""
         version = require_present(state.find(wanted))
         return {
             "action": "pass",
@@ -288,6 +291,10 @@ def collect(registry: Registry, keep: int | None = None, in_use_s: float = IN_US
     registry.authorize("gc")
 
     def decide(state: State) -> dict[str, Any]:
+        """Return the history entry that gives folders up, and list the versions in `deleted`.
+
+        Raises: _NothingToCollect if there are no such folders.
+        """
         deleted.clear()  # `commit` may call this again
         if keep is not None:
             for model in state.models.values():
@@ -368,15 +375,15 @@ def _last_modified(path: Path) -> float:
     entries = [str(path)]
     for folder, subfolders, files in os.walk(path):
         entries += [f"{folder}/{name}" for name in (*subfolders, *files)]
-    latest = 0.0
+    latest_mtime = 0.0
     for entry in entries:
         with contextlib.suppress(FileNotFoundError):  # it was just removed
-            latest = max(latest, os.stat(entry).st_mtime)
-    return latest
+            latest_mtime = max(latest_mtime, os.stat(entry).st_mtime)
+    return latest_mtime
 
 
 def _commit(registry: Registry, decide: Any) -> Version:
-    """Append an entry about a version, and return that version."""
+    """Append the entry that decide(state) returns, and return the version that it is about."""
     fields = registry.commit(decide).fields
     return registry.state.models[fields["name"]].versions[fields["version"] - 1]
 

@@ -65,6 +65,7 @@ class _RegisterOptions(RegistryOptions):
 
 
 def _register(registry: Registry, args: _RegisterOptions) -> str:
+    """Run `register` for NAME or NAME/NUMBER, and return the line that confirms it."""
     name, slash, digits = args.name.partition("/")
     number = None
     if slash:
@@ -84,9 +85,10 @@ class _ListOptions(RegistryOptions):
 
 
 def _list(registry: Registry, args: _ListOptions) -> str:
+    """Run `list`: return the versions that still have files, as an aligned table or as JSON."""
     registry.authorize("read", args.name)
-    model = registry.find(args.name).name if args.name else None
-    versions = [version for version in registry.read().live() if model in (None, version.name)]
+    model_name = registry.find(args.name).name if args.name else None
+    versions = [version for version in registry.read().live() if model_name in (None, version.name)]
     if args.json:
         return json.dumps([_fields(version) for version in versions], indent=1)
     rows = [_row(version) for version in versions]
@@ -114,6 +116,7 @@ class _ShowOptions(VersionOptions):
 
 
 def _show(registry: Registry, args: _ShowOptions) -> str:
+    """Run `show`: return a version's card as Markdown or as JSON."""
     registry.authorize("read", args.version)
     version = registry.find(args.version)
     card = {} if version.removed else registry.card(version)
@@ -224,6 +227,7 @@ class _PolicyOptions(RegistryOptions):
 
 
 def _policy(registry: Registry, args: _PolicyOptions) -> str:
+    """Run `policy`: set the policy from a file, or return the current one as JSON."""
     if args.file:
         changes.set_policy(registry, args.file)
         return f"the policy is {args.file} now; each command needs the identity of one of its users"

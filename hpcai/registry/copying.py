@@ -73,28 +73,30 @@ def copy(
             f"{source.path} has only LoRA adapters, but a version must hold its whole model; "
             "merge them with hpcai.export --to checkpoint, and give its output"
         )
-    model = into / MODEL
-    model.mkdir(parents=True)
+    model_folder = into / MODEL
+    model_folder.mkdir(parents=True)
     files = {}
     for file, (store, folder) in _origins(source).items():
-        files[file] = _copy_file(store, folder, file, model / file, known)
+        files[file] = _copy_file(store, folder, file, model_folder / file, known)
     checkpoint_files = {file: [entry.size, entry.digest] for file, entry in files.items()}
-    copied = format.open_checkpoint(LocalStore(into), MODEL)
-    copied.check()
+    copied_checkpoint = format.open_checkpoint(LocalStore(into), MODEL)
+    copied_checkpoint.check()
 
     # pieces.json comes last, since it lists all other files.
     metrics = _latest_metrics(source)
-    card = cards.card(name, copied.step, copied.meta, metrics)
-    files[cards.FILE] = _write_file(model / cards.FILE, card)
+    card = cards.card(name, copied_checkpoint.step, copied_checkpoint.meta, metrics)
+    files[cards.FILE] = _write_file(model_folder / cards.FILE, card)
     listing = {file: (entry.size, entry.pieces) for file, entry in files.items()}
-    files[pieces.FILE] = _write_file(model / pieces.FILE, Pieces(PIECE_BYTES, listing).to_bytes())
+    files[pieces.FILE] = _write_file(
+        model_folder / pieces.FILE, Pieces(PIECE_BYTES, listing).to_bytes()
+    )
 
     fingerprint = ""
     if key:
         digests = {file: entry.digest for file, entry in files.items()}
         signature, fingerprint = bundle.sign(digests, name, key)
         history.write(into / SIGNATURE, signature)
-    for path in (model, into, into.parent):
+    for path in (model_folder, into, into.parent):
         history.sync(path)
 
     gates = []
@@ -105,7 +107,7 @@ def copy(
     return {
         "digest": files[pieces.FILE].digest,
         "files": checkpoint_files,
-        "step": copied.step,
+        "step": copied_checkpoint.step,
         "figures": metrics,
         "signed": fingerprint,
         "passed": gates,
@@ -151,6 +153,7 @@ def _copy_file(
         os.fsync(out.fileno())
     duplicate = known.get(file_hash.hexdigest())
     if duplicate is not None:
+        # Link outside the model's folder, then rename, so that a failure leaves the copy intact.
         link = target.parent.with_name(target.name)
         with contextlib.suppress(OSError):  # it was removed meanwhile, or has too many links
             os.link(duplicate, link)

@@ -67,13 +67,13 @@ class Registry:
         Raises: CheckpointError if the history is damaged or has a gap; OSError.
         """
         # Listed first, so that another writer's new entries do not look like a gap.
-        listed = history.highest_number(self._log_names())
+        highest_listed = history.highest_number(self._log_names())
         self._read_new_entries()
-        if self.last.number < listed:
+        if self.last.number < highest_listed:
             raise CheckpointError(
                 f"the history of {self.name} is damaged: expected all entries up to "
-                f"{history.file_name(listed)}, got no {history.file_name(self.last.number + 1)}; "
-                "put the folder back from a backup"
+                f"{history.file_name(highest_listed)}, got no "
+                f"{history.file_name(self.last.number + 1)}; put the folder back from a backup"
             )
         self._listing_due = time.monotonic() + LISTING_S
         return self._state
@@ -133,9 +133,9 @@ class Registry:
         Raises: CheckpointError if the card has changed since it was registered.
         """
         store, name = self.files(version)
-        listed, _ = pieces.read(store, name, version.digest)
+        version_pieces, _ = pieces.read(store, name, version.digest)
         try:
-            raw = pieces.CheckedFiles(store, listed).read(name, cards.FILE)
+            raw = pieces.CheckedFiles(store, version_pieces).read(name, cards.FILE)
         except OSError as error:
             reason = error.strerror or error
             raise CheckpointError(
@@ -177,6 +177,7 @@ class Registry:
         """
 
         def decide(current: State) -> dict[str, Any]:
+            """Return the history entry that records whether the policy allows the action."""
             assert current.policy is not None
             allowed = current.policy.allows(self._user(current.policy), action)
             return {
@@ -215,6 +216,7 @@ class Registry:
         return keys.Credential(self.identity)
 
     def _denial(self, rules: policy.Policy, action: str) -> AccessDenied:
+        """Return the error for a user who lacks the role, or an identity that is not a user's."""
         user = self._user(rules)
         if user:
             return AccessDenied(rules.denial(user, action))

@@ -133,7 +133,7 @@ def append(folder: Path, last: HistoryEntry, fields: dict[str, Any]) -> HistoryE
         os.link(temporary, target)
     except FileExistsError:
         # With two links, this link() has succeeded, and NFS has only lost the reply.
-        if temporary.stat().st_nlink != 2:
+        if temporary.stat().st_nlink != 2:  # another writer has taken the number
             return None
     finally:
         with contextlib.suppress(OSError):

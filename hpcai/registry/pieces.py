@@ -91,8 +91,8 @@ def require_files(store: Readable, name: str, expected: Mapping[str, int]) -> No
             continue
         if file not in actual:
             problem = "is missing"
-        elif actual[file] == -1:
-            problem = "is no regular file"
+        elif actual[file] == -1:  # the size that a store lists for anything else
+            problem = "is not a regular file"
         elif file not in expected:
             problem = "was added"
         else:
@@ -109,7 +109,7 @@ class CheckedFiles:
     def __init__(self, store: Readable, pieces: Pieces):
         self.store = store
         self.pieces = pieces
-        self._cached: tuple[Any, bytes] = (None, b"")  # the last piece, after its key
+        self._cached: tuple[Any, bytes] = (None, b"")  # the key and the bytes of the last piece
 
     def path(self, name: str) -> str:
         """Return the version's path or URL, for messages."""
@@ -122,23 +122,23 @@ class CheckedFiles:
     def read(self, name: str, file: str, start: int = 0, stop: int | None = None) -> bytes:
         """Return a file's bytes from start to stop (None: to its end)."""
         size, _ = self.pieces.files[file]
-        length = self.pieces.length
+        piece_bytes = self.pieces.length
         stop = size if stop is None else min(stop, size)
         if start >= stop:
             return b""
-        first = start // length
-        parts = [self.piece(name, file, i) for i in range(first, ceil_div(stop, length))]
+        first_piece = start // piece_bytes
+        parts = [self.piece(name, file, i) for i in range(first_piece, ceil_div(stop, piece_bytes))]
         joined = b"".join(parts) if len(parts) > 1 else parts[0]
-        offset = first * length
-        return joined[start - offset : stop - offset]
+        first_piece_offset = first_piece * piece_bytes
+        return joined[start - first_piece_offset : stop - first_piece_offset]
 
     def compare(self, name: str, file: str, number: int) -> None:
         """Compare a piece with its digest, without keeping it. Raises: OSError if it differs."""
         start, stop = self._span(file, number)
-        chunk = CHUNK_BYTES if isinstance(self.store, LocalStore) else self.pieces.length
+        chunk_bytes = CHUNK_BYTES if isinstance(self.store, LocalStore) else self.pieces.length
         piece_hash = hashlib.sha256()
-        for offset in range(start, stop, chunk):
-            piece_hash.update(self.store.read(name, file, offset, min(offset + chunk, stop)))
+        for offset in range(start, stop, chunk_bytes):
+            piece_hash.update(self.store.read(name, file, offset, min(offset + chunk_bytes, stop)))
         self._require_digest(file, number, piece_hash.hexdigest())
 
     def piece(self, name: str, file: str, number: int) -> bytes:
@@ -174,6 +174,7 @@ def check(files: CheckedFiles, name: str, comm: Communicator) -> None:
     """
 
     def compare() -> None:
+        """Check this rank's pieces, dealt round-robin. Raises: CheckpointError if one differs."""
         for i, (file, number) in enumerate(files.pieces.spans()):
             if i % comm.size == comm.rank:
                 try:

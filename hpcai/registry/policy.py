@@ -152,6 +152,7 @@ def _parse_file(path: Path) -> Policy:
 
 
 def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Return the pairs of a JSON object as a dict. Raises: UsageError for a repeated key."""
     fields: dict[str, Any] = {}
     for name, value in pairs:
         if name in fields:

@@ -36,6 +36,7 @@ FIXED_OPTIONS = {
 """Options of the new run, whatever the card says. They do not affect the parameters."""
 
 KEEP_ALL = 2**31
+"""A value of --keep-checkpoints so large that no checkpoint is deleted."""
 
 
 class Reproduced(NamedTuple):
@@ -96,14 +97,18 @@ def reproduce(
 
     def compare() -> Reproduced:
         path = Path(values["run_dir"]) / "checkpoints" / naming.name_of(version.step)
-        again = finding.newest(str(path))
-        differences = _differences(card, again.record, _parse_overrides(others))
-        return Reproduced(version, _digest(source), _digest(again), differences)
+        new_checkpoint = finding.newest(str(path))
+        differences = _differences(card, new_checkpoint.record, _parse_overrides(others))
+        return Reproduced(version, _digest(source), _digest(new_checkpoint), differences)
 
     return comm.on_root(compare)
 
 
 def _parse_overrides(assignments: Sequence[str]) -> dict[str, str]:
+    """Return NAME=VALUE words as a dict, with underscores in the names and no leading dashes.
+
+    Raises: UsageError for a word without "=".
+    """
     invalid = next((word for word in assignments if "=" not in word), None)
     if invalid:
         raise UsageError(f"options are given as NAME=VALUE, as in seed=1; got {invalid[:99]!r}")
@@ -180,11 +185,13 @@ def _environment_differences(card: Mapping[str, Any], record: RunMetadata) -> li
     differences = []
     current = provenance.surroundings()
     old_machine = card["machine"] or {}
-    before = {**(card["versions"] or {}), "vector instructions": old_machine.get("lanes")}
-    now = {**current["versions"], "vector instructions": current["machine"]["lanes"]}
-    for name in before:
-        if before[name] != now.get(name):
-            differences.append(f"{name} {now.get(name, 'none')} (was {before[name]})")
+    old_versions = {**(card["versions"] or {}), "vector instructions": old_machine.get("lanes")}
+    new_versions = {**current["versions"], "vector instructions": current["machine"]["lanes"]}
+    for name in old_versions:
+        if old_versions[name] != new_versions.get(name):
+            differences.append(
+                f"{name} {new_versions.get(name, 'none')} (was {old_versions[name]})"
+            )
 
     gpu_before = old_machine.get("gpu", "none")
     gpu_now = (record.provenance["machine"] or {}).get("gpu", "none")

@@ -142,6 +142,7 @@ class State:
         return next((version for version in versions[::-1] if not version.removed), versions[-1])
 
     def _find_number(self, name: str, number: str) -> Version:
+        """Return a model's version by its number, given as text. Raises: UsageError."""
         model = self.model(name)
         is_integer = number.isdecimal() and len(number) <= 15
         if not is_integer or not 1 <= int(number) <= len(model.versions):
@@ -198,18 +199,25 @@ def _register(state: State, number: int, fields: dict[str, Any]) -> None:
     model = state.models.setdefault(fields["name"], RegisteredModel())
     if fields["version"] != len(model.versions) + 1 or fields["folder"] in state.given_up:
         raise ValueError
-    copied = {
+    version_fields = {
         key: fields[key]
         for key in ("name", "folder", "digest", "files", "step", "figures", "signed", "by", "time")
     }
     if state.policy is not None:
-        copied["by"] = fields["user"]
+        version_fields["by"] = fields["user"]
     model.versions.append(
-        Version(number=fields["version"], passed=list(fields["passed"]), entry=number, **copied)
+        Version(
+            number=fields["version"], passed=list(fields["passed"]), entry=number, **version_fields
+        )
     )
 
 
 def _promote(state: State, number: int, fields: dict[str, Any]) -> None:
+    """Apply a history entry that moves a version to a stage.
+
+    The previous holder of an exclusive stage is archived. A version that leaves production is
+    remembered in `model.before`, for a rollback.
+    """
     model = state.models[fields["name"]]
     version = model.versions[fields["version"] - 1]
     stage = fields["stage"]
@@ -224,6 +232,7 @@ def _promote(state: State, number: int, fields: dict[str, Any]) -> None:
 
 
 def _rollback(state: State, number: int, fields: dict[str, Any]) -> None:
+    """Apply a history entry that archives the production version and restores an earlier one."""
     model = state.models[fields["name"]]
     current = model.at("production")
     if current is not None:

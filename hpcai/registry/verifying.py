@@ -69,11 +69,11 @@ def verified(
     Cost: each rank reads and hashes 1/size of the bytes.
     """
     comm = comm or threads.alone()
-    version, listed = comm.on_root(lambda: _trusted_pieces(registry, wanted, key))
+    version, version_pieces = comm.on_root(lambda: _trusted_pieces(registry, wanted, key))
     store, name = registry.files(version)
-    checked = CheckedFiles(store, listed)
-    pieces.check(checked, name, comm)
-    return version, comm.on_root(lambda: format.open_checkpoint(checked, name))
+    checked_files = CheckedFiles(store, version_pieces)
+    pieces.check(checked_files, name, comm)
+    return version, comm.on_root(lambda: format.open_checkpoint(checked_files, name))
 
 
 def _trusted_pieces(registry: Registry, reference: str, key: str | None) -> tuple[Version, Pieces]:
@@ -87,30 +87,33 @@ def _trusted_pieces(registry: Registry, reference: str, key: str | None) -> tupl
         raise CheckpointError(f"{version} was removed from the registry")
     store, name = registry.files(version)
     digest = version.digest
-    signed = None
+    signed_files = None
     if key:
         try:
-            signed = bundle.verify(registry.signature(version), key)
-            digest = signed.files[pieces.FILE]
+            signed_files = bundle.verify(registry.signature(version), key)
+            digest = signed_files.files[pieces.FILE]
         except KeyError:
             raise CheckpointError(
                 f"{version} is signed without {pieces.FILE}, so its files cannot be checked"
             ) from None
         except CheckpointError as error:
             raise CheckpointError(f"{version} is not taken: {error}") from None
-    listed, size = pieces.read(store, name, digest)
-    if signed is not None and signed.files.keys() != {pieces.FILE, *listed.files}:
+    version_pieces, pieces_file_bytes = pieces.read(store, name, digest)
+    if signed_files is not None and signed_files.files.keys() != {
+        pieces.FILE,
+        *version_pieces.files,
+    }:
         raise CheckpointError(
             f"{version} is not taken: its signature is of other files than {pieces.FILE}"
         )
-    sizes = {file: file_size for file, (file_size, _) in listed.files.items()}
-    pieces.require_files(store, name, sizes | {pieces.FILE: size})
-    return version, listed
+    sizes = {file: file_size for file, (file_size, _) in version_pieces.files.items()}
+    pieces.require_files(store, name, sizes | {pieces.FILE: pieces_file_bytes})
+    return version, version_pieces
 
 
 def head(registry: Registry) -> str:
     """Return NUMBER:HASH of the last entry. Keep it out of reach of the registry's writers."""
-    registry.read()
+    registry.read()  # brings `registry.last` up to date
     return f"{registry.last.number}:{registry.last.hash}"
 
 
@@ -126,6 +129,7 @@ def verify(registry: Registry, known: str | None = None) -> str:
         raise UsageError(f"a head is NUMBER:HASH, as audit verify prints it; got {known[:99]!r}")
     current = head(registry)
     names = registry.store.files(history.LOG)
+    # highest_number gives 0 for a name that is not an entry's.
     stray = [name for name in names if not history.highest_number([name])]
     if stray:
         raise CheckpointError(
@@ -133,7 +137,8 @@ def verify(registry: Registry, known: str | None = None) -> str:
             "remove it"
         )
     if match is not None:
-        _require_head(registry, int(match[1]), match[2])
+        known_number, known_hash = match.groups()
+        _require_head(registry, int(known_number), known_hash)
     return current
 
 

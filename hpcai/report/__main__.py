@@ -76,7 +76,7 @@ def _write(path: Path, content: str) -> None:
     try:
         if path.exists() and not path.is_file():
             raise UsageError(
-                f"{path} cannot be written: it is no regular file; give another --output"
+                f"{path} cannot be written: it is not a regular file; give another --output"
             )
         with files.atomic_write(path.resolve()) as temporary:  # keeps a symbolic link
             # file names need not be valid text

@@ -133,6 +133,7 @@ def _axes(curves: Sequence[Series], from_zero: bool, ceiling: float) -> tuple[Ax
         if low < 0 or not from_zero:
             low -= margin
         high = min(high + margin, ceiling) if high <= ceiling else high + margin
+    # At least 6 steps, so that no tick falls between two steps.
     x = _axis(0.0, max(last_step, 6.0), LEFT, WIDTH - RIGHT, logarithmic=False)
     y = _axis(low, high, HEIGHT - BOTTOM, TOP, logarithmic)
     return x, y
@@ -188,6 +189,7 @@ def tick_label(value: float) -> str:
 
 
 def _grid(x: Axis, y: Axis) -> str:
+    """Return the SVG of the horizontal grid lines, and of the tick labels of both axes."""
     lines = ""
     labels = ""
     for tick in y.ticks:
@@ -245,15 +247,15 @@ def downsample(
     """
     if len(x) <= max_bins:
         return x, y, y, y
-    cuts = np.linspace(0, len(x), max_bins + 1).astype(int)[:-1]
+    bin_starts = np.linspace(0, len(x), max_bins + 1).astype(int)[:-1]
     finite = np.isfinite(y)
-    count = np.add.reduceat(finite.astype(float), cuts)
+    count = np.add.reduceat(finite.astype(float), bin_starts)
     count[count == 0] = np.nan
-    mean = np.add.reduceat(np.where(finite, y, 0.0), cuts) / count
-    low = np.minimum.reduceat(np.where(finite, y, np.inf), cuts)
-    high = np.maximum.reduceat(np.where(finite, y, -np.inf), cuts)
+    mean = np.add.reduceat(np.where(finite, y, 0.0), bin_starts) / count
+    low = np.minimum.reduceat(np.where(finite, y, np.inf), bin_starts)
+    high = np.maximum.reduceat(np.where(finite, y, -np.inf), bin_starts)
     return (
-        x[cuts],
+        x[bin_starts],
         mean,
         np.where(np.isfinite(low), low, np.nan),
         np.where(np.isfinite(high), high, np.nan),

@@ -44,13 +44,13 @@ class Bins(NamedTuple):
 
     def merged(self, width: int) -> Bins:
         """Return a bin for each `width` of these."""
-        cuts = np.arange(0, len(self.step), width)
+        bin_starts = np.arange(0, len(self.step), width)
         return Bins(
-            step=self.step[cuts],
-            finite=np.add.reduceat(self.finite, cuts),
-            total=np.add.reduceat(self.total, cuts),
-            low=np.fmin.reduceat(self.low, cuts),
-            high=np.fmax.reduceat(self.high, cuts),
+            step=self.step[bin_starts],
+            finite=np.add.reduceat(self.finite, bin_starts),
+            total=np.add.reduceat(self.total, bin_starts),
+            low=np.fmin.reduceat(self.low, bin_starts),
+            high=np.fmax.reduceat(self.high, bin_starts),
         )
 
 

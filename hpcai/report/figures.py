@@ -68,7 +68,7 @@ def times_communication(run: RunRecord) -> bool:
 
 def result(run: RunRecord) -> dict[str, Any]:
     """Return the final figures of a run by name; a missing figure is None."""
-    tested = run.summary | (run.epochs[-1] if run.epochs else {}) | run.logged
+    final_values = run.summary | (run.epochs[-1] if run.epochs else {}) | run.logged
     steps = run.curve("step")
     loss = run.curve("loss")
     step_ms = run.curve("step_ms")
@@ -86,8 +86,8 @@ def result(run: RunRecord) -> dict[str, Any]:
         "ranks": rank_counts[-1] if rank_counts else run.summary.get("ranks"),
         "steps": int(steps.last) if steps.count else 0,
         "loss": run.logged.get("loss", last_loss),
-        "test_loss": tested.get("test_loss"),
-        "test_accuracy": tested.get("test_accuracy"),
+        "test_loss": final_values.get("test_loss"),
+        "test_accuracy": final_values.get("test_accuracy"),
         "samples_per_s": samples_per_s,
         "steps_per_s": steps_per_s,
         "seconds": sum(budget(run)),
@@ -134,14 +134,14 @@ def ranked(runs: Sequence[RunRecord]) -> tuple[list[RunRecord], str | None]:
     Runs without that figure come last. If there is no such figure, the order stays.
     """
     results = {run.name: result(run) for run in runs}
-    known = [
+    available_criteria = [
         name for name in CRITERIA if any(figures[name] is not None for figures in results.values())
     ]
-    if all(run.is_training for run in runs) and "test_accuracy" not in known:
-        known = ["test_loss"]  # they get one at the end of an epoch
-    if not known:
+    if all(run.is_training for run in runs) and "test_accuracy" not in available_criteria:
+        available_criteria = ["test_loss"]  # they get one at the end of an epoch
+    if not available_criteria:
         return list(runs), None
-    name = known[0]
+    name = available_criteria[0]
 
     def key(run: RunRecord) -> tuple[bool, float]:
         value = results[run.name][name]

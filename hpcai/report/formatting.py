@@ -67,9 +67,11 @@ def in_two_units(seconds: float) -> str:
         return f"{seconds:.3g} s"
     units = ((86400, "d"), (3600, "h"), (60, "min"), (1, "s"))
     index = next(i for i, (size, _) in enumerate(units) if seconds >= size)
-    large, large_name = units[index]
-    small, small_name = units[index + 1]
-    return f"{int(seconds // large)} {large_name} {int(seconds % large // small)} {small_name}"
+    large_s, large_name = units[index]
+    small_s, small_name = units[index + 1]
+    return (
+        f"{int(seconds // large_s)} {large_name} {int(seconds % large_s // small_s)} {small_name}"
+    )
 
 
 def joules(value: float) -> str:
@@ -78,8 +80,9 @@ def joules(value: float) -> str:
     >>> joules(0.0123), joules(2500.0), joules(7.2e6)
     ('0.0123 J', '2,500 J', '2 kWh')
     """
-    if value >= 3.6e5:
-        return f"{value / 3.6e6:.3g} kWh"
+    joules_per_kwh = 3.6e6
+    if value >= joules_per_kwh / 10:
+        return f"{value / joules_per_kwh:.3g} kWh"
     return f"{value:,.0f} J" if value >= 100 else f"{value:.3g} J"
 
 

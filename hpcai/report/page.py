@@ -61,6 +61,7 @@ def _single_run(run: RunRecord) -> str:
 
 
 def _headline(run: RunRecord) -> str:
+    """Return the tiles at the top of a run's page, one for each known figure of HEADLINE."""
     results = figures.result(run)
     tiles = ""
     for name in HEADLINE:
@@ -76,6 +77,7 @@ def _charts(runs: Sequence[RunRecord]) -> str:
 
 
 def _comparison(runs: Sequence[RunRecord]) -> str:
+    """Return the body of the page for several runs: their table, best first, and their charts."""
     order, criterion = figures.ranked(runs)
     rows, number_columns = formatting.comparison(order)
     sorting = "" if criterion is None else f"The best {escape(criterion)} comes first. "
@@ -130,6 +132,7 @@ def _curves(runs: Sequence[RunRecord]) -> Iterable[str]:
 
 
 def _of_steps(name: str, run: RunRecord, key: str) -> Series:
+    """Return the series of the field `key` over a run's steps, labeled `name`."""
     bins = run.curve(key).bins
     return Series(
         name, bins.step, bins.mean, marked=not run.is_training, low=bins.low, high=bins.high
@@ -142,6 +145,7 @@ def _of_tests(name: str, run: RunRecord, key: str) -> Series:
 
 
 def _of_events(name: str, events: Sequence[dict], key: str) -> Series:
+    """Return the series of the field `key` over these events, labeled `name`; NaN if absent."""
     steps = [event["step"] for event in events]
     values = [np.nan if event.get(key) is None else event[key] for event in events]
     return Series(name, np.array(steps, float), np.array(values, float), marked=True)
@@ -149,23 +153,23 @@ def _of_events(name: str, events: Sequence[dict], key: str) -> Series:
 
 def _budget(run: RunRecord) -> str:
     """Return a stacked bar of where the run's time went, with its legend."""
-    spent = figures.budget(run)
-    total = sum(spent) or 1.0
+    time_budget = figures.budget(run)
+    total_s = sum(time_budget) or 1.0
     if figures.times_communication(run):
         parts = [
-            ("c0", "computing", spent.computing),
-            ("c1", "communication, with waiting", spent.communication),
-            ("c2", "between steps: start, evaluation, checkpoints", spent.between),
+            ("c0", "computing", time_budget.computing),
+            ("c1", "communication, with waiting", time_budget.communication),
+            ("c2", "between steps: start, evaluation, checkpoints", time_budget.between),
         ]
     else:
         parts = [
-            ("c0", "steps", spent.computing),
-            ("c2", "between steps: reports, checkpoints", spent.between),
+            ("c0", "steps", time_budget.computing),
+            ("c2", "between steps: reports, checkpoints", time_budget.between),
         ]
     bars = ""
     legend = ""
     for color, name, seconds in parts:
-        share = seconds / total
+        share = seconds / total_s
         bars += f'<i class="{color}" style="flex:{share:.4f}"></i>'
         text = f"{name}: {formatting.in_two_units(seconds)} ({share:.0%})"
         legend += f'<span><i class="{color}"></i>{text}</span>'
@@ -189,13 +193,14 @@ def _machine(run: RunRecord) -> dict[str, str]:
 
 
 def _options(run: RunRecord) -> str:
+    """Return the section on options: those that differ from the defaults, then all, folded."""
     if not run.options:
         return ""
     changed = {name: formatting.option(value) for name, value in figures.changed(run).items()}
-    every = {name: formatting.option(value) for name, value in run.options.items()}
+    all_options = {name: formatting.option(value) for name, value in run.options.items()}
     return (
         f"<h2>Options</h2>{_facts(changed)}"
-        f"<details><summary>All options</summary>{_facts(every)}</details>"
+        f"<details><summary>All options</summary>{_facts(all_options)}</details>"
     )
 
 

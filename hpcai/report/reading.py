@@ -125,12 +125,12 @@ def folders(paths: Sequence[Path]) -> list[Path]:
 
     A folder that contains runs, such as a sweep's, stands for all its runs.
 
-    Raises: DataError for a folder that is no run and contains no runs.
+    Raises: DataError for a folder that is not a run and contains no runs.
     """
     runs = []
     for folder in paths:
         if not folder.is_dir():
-            problem = "is no folder" if folder.exists() else "does not exist"
+            problem = "is not a folder" if folder.exists() else "does not exist"
             raise DataError(f"{folder} {problem}; give the folder of a run")
         children = [
             child
@@ -139,7 +139,7 @@ def folders(paths: Sequence[Path]) -> list[Path]:
         ]
         if not _is_run(folder) and not children:
             raise DataError(
-                f"{folder} is no run's folder: it has no {METRICS}, nor has a folder in it"
+                f"{folder} is not a run's folder: it has no {METRICS}, nor has a folder in it"
             )
         runs += [folder] if _is_run(folder) else children
     return list(dict.fromkeys(runs))
@@ -163,8 +163,8 @@ def read(folder: Path) -> RunRecord:
             )
     try:
         last_start = (run.of("begin") or [{}])[-1]
-        named = last_start.get("metrics_file") or run.options.get("metrics_file")
-        metrics = Path(named or folder / METRICS)
+        metrics_file = last_start.get("metrics_file") or run.options.get("metrics_file")
+        metrics = Path(metrics_file or folder / METRICS)
     except (LookupError, TypeError, ValueError):
         raise DataError(f"{folder} is damaged: its {EVENTS} or {SUMMARY} has no options") from None
     if not metrics.is_file():
@@ -182,7 +182,7 @@ def _read_metrics(path: Path, wanted: Sequence[str] | None) -> tuple[dict[str, C
     """
     curves = defaultdict[str, Curve](Curve)
     totals = np.zeros(len(Throughput._fields))
-    lines = 0
+    lines_read = 0
     for records in _chunks(path):
         columns = _columns(records, wanted)
         if len(curves.keys() | columns.keys()) > MAX_NAMES:
@@ -191,14 +191,15 @@ def _read_metrics(path: Path, wanted: Sequence[str] | None) -> tuple[dict[str, C
                 "quantity, not to a step"
             )
         steps = _dense(columns.get("step"), len(records))
-        speed = _dense(columns.get("samples_per_s"), len(records))
+        samples_per_s = _dense(columns.get("samples_per_s"), len(records))
         step_ms = _dense(columns.get("step_ms"), len(records))
         for name, column in columns.items():
             curves[name].extend(steps[column.rows], column.values)
-        totals += _throughput(speed, step_ms / 1e3, untimed=0 if lines else 1)
-        lines += len(records)
-    if lines == 1:
-        totals = np.array(_throughput(speed, step_ms / 1e3, untimed=0))
+        # The run's first step loads kernels, so it does not count for the speed.
+        totals += _throughput(samples_per_s, step_ms / 1e3, untimed=0 if lines_read else 1)
+        lines_read += len(records)
+    if lines_read == 1:  # a run of one step has no other speed
+        totals = np.array(_throughput(samples_per_s, step_ms / 1e3, untimed=0))
     return dict(curves), Throughput(*totals.tolist())
 
 
@@ -257,12 +258,13 @@ def _number(value: Any, record: dict[str, Any], path: str) -> float:
 
 
 def _summary(path: Path) -> dict[str, Any]:
+    """Return the content of summary.json; {} if there is none. Raises: DataError if damaged."""
     try:
         summary = json.loads(path.read_bytes()) if path.is_file() else {}
     except (ValueError, RecursionError):
         summary = None
     if not isinstance(summary, dict):
-        raise DataError(f"{path} is damaged: it is no JSON object")
+        raise DataError(f"{path} is damaged: it is not a JSON object")
     return summary
 
 
@@ -318,4 +320,4 @@ def _parse(text: bytes) -> Any:
 
 
 def _damaged(path: Path, line: int) -> DataError:
-    return DataError(f"line {line} of {path} is damaged: it is no JSON object")
+    return DataError(f"line {line} of {path} is damaged: it is not a JSON object")

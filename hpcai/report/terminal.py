@@ -26,8 +26,8 @@ def text(runs: Sequence[RunRecord]) -> str:
 def _single_run(run: RunRecord) -> str:
     """Return one run's results, curves and events as aligned lines."""
     results = figures.result(run)
-    spent = figures.budget(run)
-    total = sum(spent) or 1.0
+    time_budget = figures.budget(run)
+    total_s = sum(time_budget) or 1.0
     rows = [
         (formatting.COLUMNS[name], formatting.figure(name, results[name]))
         for name in formatting.COLUMNS
@@ -39,13 +39,13 @@ def _single_run(run: RunRecord) -> str:
     rows += [(name, _describe_logged(run.curve(name), last)) for name, last in run.logged.items()]
     if figures.times_communication(run):
         spans = {
-            "computing": spent.computing,
-            "communication": spent.communication,
-            "between steps": spent.between,
+            "computing": time_budget.computing,
+            "communication": time_budget.communication,
+            "between steps": time_budget.between,
         }
     else:
-        spans = {"steps": spent.computing, "between steps": spent.between}
-    shares = ", ".join(f"{name} {seconds / total:.0%}" for name, seconds in spans.items())
+        spans = {"steps": time_budget.computing, "between steps": time_budget.between}
+    shares = ", ".join(f"{name} {seconds / total_s:.0%}" for name, seconds in spans.items())
     rows.append(("time went to", shares))
     for kind in ("recovery", "checkpoint"):
         if events := run.of(kind):
@@ -92,6 +92,7 @@ def sparkline(values: np.ndarray) -> str:
 
 
 def _comparison(runs: Sequence[RunRecord]) -> str:
+    """Return an aligned table of several runs, best first, and the figure that sorts them."""
     order, criterion = figures.ranked(runs)
     table, _ = formatting.comparison(order)
     rows = [[printable(cell) for cell in row] for row in table]

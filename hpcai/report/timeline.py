@@ -31,8 +31,8 @@ def timeline(run: RunRecord) -> str:
     """Return the timeline as SVG, with a tooltip on each mark."""
     if not run.events:
         return "<p>There is no events.jsonl in its folder.</p>"
-    begin = run.events[0]["at"]
-    length = max(run.events[-1]["at"] - begin, 0.0)
+    start_time = run.events[0]["at"]
+    duration_s = max(run.events[-1]["at"] - start_time, 0.0)
     lanes = [kind for kind in LANES if run.of(kind)]
     drawn = []
     for i, kind in enumerate(lanes):
@@ -43,21 +43,23 @@ def timeline(run: RunRecord) -> str:
         drawn.append(f'<text x="0" y="{y + 4}">{name}, {len(events):,}</text>')
         stride = ceil_div(len(events), MAX_MARKS)
         for event in events[::stride]:
-            x = LEFT + 6 + (event["at"] - begin) / (length or 1.0) * (WIDTH - LEFT - 12)
-            tooltip = f"<title>{escape(describe(event, begin))}</title>"
+            x = LEFT + 6 + (event["at"] - start_time) / (duration_s or 1.0) * (WIDTH - LEFT - 12)
+            tooltip = f"<title>{escape(describe(event, start_time))}</title>"
             drawn.append(f'<circle class="{color}" cx="{x:.1f}" cy="{y}" r="4">{tooltip}</circle>')
     height = LANE * len(lanes)
-    duration = formatting.in_two_units(length)
+    duration = formatting.in_two_units(duration_s)
     drawn.append(f'<text x="{LEFT}" y="{height + 12}">0</text>')
     drawn.append(f'<text x="{WIDTH}" y="{height + 12}" text-anchor="end">{duration}</text>')
     attributes = f'viewBox="0 0 {WIDTH} {height + 18}" role="img" aria-label="timeline"'
     svg = f"<svg {attributes}>{''.join(drawn)}</svg>"
-    recoveries = [f"<p>{escape(describe(event, begin))}</p>" for event in run.of("recovery")[-10:]]
+    recoveries = [
+        f"<p>{escape(describe(event, start_time))}</p>" for event in run.of("recovery")[-10:]
+    ]
     return f'<div class="scroll timeline">{svg}</div>{"".join(recoveries)}'
 
 
 def describe(event: dict[str, Any], begin: float) -> str:
-    """Describe an event."""
+    """Describe an event in a sentence, with its time since the timestamp `begin`."""
     descriptions = {
         "begin": "the run begins" if not event["step"] else "the run goes on",
         "epoch": f"epoch {event.get('epoch')} ends",

@@ -50,6 +50,7 @@ class ClientAccess:
         self._key_of = functools.lru_cache(1024)(keys.public_text_of_token)
         if audit is not None:
             audit.begin()
+            # An empty entry, to fail now if the log cannot be written.
             audit.commit(lambda state: {"action": "requests", "decisions": []})
         self._thread = threading.Thread(target=self._refresh_loop, daemon=True, name="hpcai access")
         self._thread.start()
@@ -78,6 +79,7 @@ class ClientAccess:
             if problem:
                 raise unavailable(problem)
             return
+        # Valid tokens are shorter than 100 characters; the cut bounds the keys of the cache.
         user = current_policy.user_of(self._key_of(token.decode("latin-1")[:100]))
         allowed = not problem and current_policy.allows(user, action)
         with self._lock:
@@ -117,6 +119,10 @@ class ClientAccess:
                 )
 
     def _write_audit(self) -> None:
+        """Write the decisions counted since the last write to the audit log, as one entry.
+
+        They are subtracted only after the write, so a failed write loses none.
+        """
         with self._lock:
             counts = self._counts.copy()
         if counts and self._audit is not None:

@@ -48,15 +48,15 @@ def broadcast_commands(
 
     Collective.
     """
-    raw = b""
+    pickled = b""
     if comm.rank == 0 and commands != NO_COMMANDS:
-        raw = pickle.dumps(commands)
-    header = np.array([len(raw), signals], np.int64)
+        pickled = pickle.dumps(commands)
+    header = np.array([len(pickled), signals], np.int64)
     comm.allreduce(header, op="max")
-    length, max_signals = header.tolist()
-    if not length:
+    pickled_bytes, max_signals = header.tolist()
+    if not pickled_bytes:
         return NO_COMMANDS, max_signals
-    buffer = bytearray(raw) if comm.rank == 0 else bytearray(length)
+    buffer = bytearray(pickled) if comm.rank == 0 else bytearray(pickled_bytes)
     comm.broadcast(np.frombuffer(buffer, np.uint8))
     return pickle.loads(buffer), max_signals
 

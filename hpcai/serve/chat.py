@@ -67,6 +67,7 @@ class ChatMessage(BaseModel):
     @field_validator("content", mode="before")
     @classmethod
     def _join_parts(cls, value: Any) -> Any:
+        """Join content that is a list of text parts with newlines; return other content as is."""
         if not isinstance(value, list):
             return value
         for part in value:
@@ -159,17 +160,18 @@ def _require_room(
     model: LanguageModel, prompt_length: int, max_tokens: int | None, limit_field: str
 ) -> None:
     """Raise HttpError unless the prompt and `max_tokens`, or one token, fit into the context."""
-    room = model.context + 1 - prompt_length
-    if room < 1:
+    # The last generated token is not read again, so it needs no position: hence the + 1.
+    max_new_tokens = model.context + 1 - prompt_length
+    if max_new_tokens < 1:
         raise context_exceeded(
             f"messages of {prompt_length} tokens exceed this model's context of {model.context}; "
             "shorten the conversation",
             "messages",
         )
-    if max_tokens and room < max_tokens:
+    if max_tokens and max_new_tokens < max_tokens:
         raise context_exceeded(
             f"messages of {prompt_length} tokens and {limit_field} {max_tokens} exceed this "
-            f"model's context of {model.context}; at most {room} new tokens fit",
+            f"model's context of {model.context}; at most {max_new_tokens} new tokens fit",
             limit_field,
         )
 
@@ -221,10 +223,10 @@ def _schema(body: ChatRequest) -> str:
 
     Raises: HttpError.
     """
-    form = body.response_format
-    if form is None or form.type == "text":
+    response_format = body.response_format
+    if response_format is None or response_format.type == "text":
         return ""
-    if (form.type == "json_schema") != (form.json_schema is not None):
+    if (response_format.type == "json_schema") != (response_format.json_schema is not None):
         raise HttpError(
             400,
             "response_format: the type json_schema and the field json_schema go together",
@@ -236,7 +238,11 @@ def _schema(body: ChatRequest) -> str:
             "ignore_eos: an answer in JSON ends with its last bracket; leave it out",
             "ignore_eos",
         )
-    schema = json.dumps(ANY_OBJECT if form.json_schema is None else form.json_schema.definition)
+    schema = json.dumps(
+        ANY_OBJECT
+        if response_format.json_schema is None
+        else response_format.json_schema.definition
+    )
     if len(schema) > MAX_SCHEMA_CHARACTERS:
         problem = (
             f"expected a schema of at most {MAX_SCHEMA_CHARACTERS:,} characters, got "
@@ -283,6 +289,7 @@ class ChatReply:
         return [self._head | {"choices": [opening]}, self.format([chunk])]
 
     def _choice(self, chunk: CompletionChunk) -> dict[str, Any]:
+        """Return an element of "choices", with a "delta" in a stream and a "message" otherwise."""
         choice: dict[str, Any] = {"index": chunk.choice}
         if self._stream:
             choice["delta"] = {"content": chunk.text}
@@ -294,6 +301,8 @@ class ChatReply:
 
 
 def _logprobs(chunk: CompletionChunk) -> list[dict[str, Any]]:
+    """Return OpenAI's chat logprobs of a chunk: an entry for each token, with its alternatives."""
+
     def entry(token: str, logprob: float) -> dict[str, Any]:
         return {"token": token, "logprob": logprob, "bytes": [*token.encode()]}
 

@@ -96,9 +96,9 @@ class GenerationFields(BaseModel):
     @classmethod
     def _check_stream_options(cls, value: Any) -> Any:
         if value is not None:
-            wrong = _unsupported(value.model_extra, UNSUPPORTED_FIELDS)
-            if wrong is not None:
-                raise ValueError(f"has no field {wrong[:80]!r}")
+            unknown_field = _unsupported(value.model_extra, UNSUPPORTED_FIELDS)
+            if unknown_field is not None:
+                raise ValueError(f"has no field {unknown_field[:80]!r}")
         return value
 
     @field_validator("stop")
@@ -171,7 +171,11 @@ def _to_http_error(error: Mapping[str, Any]) -> HttpError:
 def _unsupported(
     extra: dict[str, Any] | None, neutral: Mapping[str, tuple[Any, ...]]
 ) -> str | None:
-    """Return the name of the first unsupported or unknown field."""
+    """Return the name of the first unsupported or unknown field; None if there is none.
+
+    `extra` has the fields that the pydantic model does not declare. A field is accepted if it is
+    null, or has one of the values that `neutral` lists for its name.
+    """
     for name, value in (extra or {}).items():
         if value is not None and value not in neutral.get(name, ()):
             return name
@@ -266,6 +270,7 @@ class CompletionReply:
 
 
 def _logprobs(chunk: CompletionChunk) -> dict[str, Any]:
+    """Return the "logprobs" object of a choice, in the format of OpenAI's completions."""
     top_logprobs = [_by_text(pairs) for pairs in chunk.likeliest]
     return {
         "tokens": [*chunk.tokens],

@@ -57,6 +57,7 @@ def check_json_size(raw: bytes) -> None:
     """
     if raw.count(b"[") + raw.count(b"{") <= MAX_CONTAINERS:
         return
+    # Remove escaped backslashes, then escaped quotes, so that each quote left delimits a string.
     unescaped = raw.replace(rb"\\", b"").replace(rb"\"", b"")
     characters = np.frombuffer(unescaped, np.uint8)
     in_string = np.cumsum(characters == ord('"'), dtype=np.uint8) % 2 == 1  # after an odd quote

@@ -55,7 +55,7 @@ def bind(host: str, port: int) -> socket.socket:
             )
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             sock.bind(address)
-            on_error.pop_all()
+            on_error.pop_all()  # success: keep the socket open
         return sock
     except OSError as error:
         advice = error.strerror
@@ -73,6 +73,7 @@ class Connection(H11Protocol):
 
     _header_timer: asyncio.TimerHandle | None = None
     since = 0.0
+    """The monotonic time at which the connection was made, or its last header arrived."""
 
     @property
     def awaits_header(self) -> bool:
@@ -113,6 +114,7 @@ class Connection(H11Protocol):
         super().connection_lost(exc)
 
     def _update_timer(self) -> None:
+        """Start the header timeout when a header is awaited, and cancel it when it has arrived."""
         if self.awaits_header and not self._header_timer:
             self._header_timer = self.loop.call_later(HEADER_TIMEOUT_S, self.transport.abort)
         elif not self.awaits_header and self._header_timer:
@@ -140,8 +142,9 @@ class RepeatFilter(logging.Filter):
         if is_disconnect or is_repeat:
             return False
         self._last[message] = now
-        if record.exc_info and isinstance(record.exc_info[1], OSError):
-            record.msg = f"{message}: {record.exc_info[1]}"
+        _, error, _ = record.exc_info or (None, None, None)
+        if isinstance(error, OSError):
+            record.msg = f"{message}: {error}"
             record.args = ()
             record.exc_info = None
         return True

@@ -116,6 +116,7 @@ def _load_language_model(
 
 
 def _load_row_model(restored: Restored, name: str, version: str) -> ServedModel:
+    """Return the warmed-up engine of a classifier or regressor, with its inputs and outputs."""
     engine = RowEngine(partial(_compute_outputs, restored))
     _warm_up(engine, np.zeros((1, *restored.inputs.shape)))
     read, inputs = columns.input_reader(restored.encoding)
@@ -133,6 +134,7 @@ def _warm_up(engine: Any, request: Any) -> None:
 
 
 def _version_of(path: str) -> str:
+    """Return the step in a checkpoint's name as its version; "1" if the name has no step."""
     _, name = naming.split(path)
     return str(naming.step_of(name)) if naming.CHECKPOINT_NAME.fullmatch(name) else "1"
 
@@ -160,6 +162,7 @@ def _folder_name(path: str) -> str:
 def _engine_request(
     prompt: Sequence[int], max_tokens: int, body: CompletionRequest, seed: int
 ) -> GenerationRequest:
+    """Return the engine's request for one prompt, with the sampling options of the HTTP body."""
     return GenerationRequest(
         prompt=tuple(prompt),
         max_tokens=max_tokens,
@@ -174,6 +177,10 @@ def _engine_request(
 
 
 def _output_metadata(restored: Restored) -> list[dict[str, Any]]:
+    """Return the name, datatype and shape of each output of a row model; -1 stands for the rows.
+
+    Regression has "quantity". Classification has "label" and "probabilities".
+    """
     classes = restored.inputs.classes
     targets = restored.inputs.targets
     if not classes:
@@ -187,13 +194,13 @@ def _output_metadata(restored: Restored) -> list[dict[str, Any]]:
 
 def _compute_outputs(restored: Restored, x: Array) -> Mapping[str, Array]:
     """Return each row's label and probabilities, or its regression target in the data's unit."""
-    y = scores.scores(restored, x)
-    predicted = scores.predictions(restored, y)
+    logits = scores.scores(restored, x)
+    predicted = scores.predictions(restored, logits)
     if not restored.encoding["classes"]:
         return {"quantity": predicted.astype(np.float64)}
     if predicted.dtype == bool:  # a label is spelled as in the model's list of classes
-        predicted = np.array(scores.class_names(restored))[y.argmax(1)]
-    exponentials = np.exp(y - y.max(1, keepdims=True))
+        predicted = np.array(scores.class_names(restored))[logits.argmax(1)]
+    exponentials = np.exp(logits - logits.max(1, keepdims=True))
     probabilities = exponentials / exponentials.sum(1, keepdims=True)
     return {
         "label": predicted.astype(str).astype(object),
@@ -221,6 +228,7 @@ def registry_source(
         return str(state.find(settings.model))
 
     def load_version(reference: str, mesh: Mesh) -> ServedModel:
+        """Verify and load a version, and write the success or the refusal to the audit log."""
         try:
             key = settings.public_key or None
             version, source = verified(loading_registry, reference, key, mesh.world)
@@ -229,7 +237,7 @@ def registry_source(
         except HpcaiError as error:
             _audit(audit, reference, one_line(error))
             raise
-        _audit(audit, reference, "")
+        _audit(audit, reference, refused="")
         return served
 
     return find_version, load_version

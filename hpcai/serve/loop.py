@@ -143,7 +143,8 @@ def run(
             outputs = _step(mesh, versions, rejections)
             open_ids -= {output.id for output in outputs if output.ended}
             mailbox.deliver(outputs)
-        mailbox.pages = (versions[0].engine.used, versions[0].engine.free)
+        newest_engine = versions[0].engine
+        mailbox.pages = (newest_engine.used, newest_engine.free)
         versions[1:] = [version for version in versions[1:] if version.engine.busy]
 
 
@@ -167,8 +168,8 @@ def _apply_commands(
     The newest version gets new requests.
     """
     rejections = list[Rejection]()
-    for id, target, request in commands.submit:
-        if target == replica:
+    for id, target_replica, request in commands.submit:
+        if target_replica == replica:
             try:
                 versions[0].engine.submit(id, request)
             except UsageError as error:

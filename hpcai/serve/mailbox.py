@@ -171,6 +171,7 @@ class Mailbox:
             self._changed.notify()
 
     def _close(self, id: int) -> None:
+        """Forget an open request, and stop its ticket's timeout if it was the ticket's last."""
         ticket = self.open.pop(id)
         replica = ticket.pending.pop(id)
         self._open_by_replica[replica] -= 1
@@ -178,6 +179,7 @@ class Mailbox:
             ticket.timer.cancel()
 
     def _enqueue(self, outputs: Sequence[EngineOutput]) -> None:
+        """Put each output into its ticket's queue, and close the requests that have ended."""
         for output in outputs:
             if output.id in self.open:  # else the client has gone
                 self.open[output.id].outputs.put_nowait(output)
@@ -196,10 +198,10 @@ class Mailbox:
         Raises: HpcaiError after `abandon`.
         """
         with self._changed:
-            has_news = (
+            has_commands = (
                 self._to_submit or self._to_cancel or self._offered_path or self._abandon_reason
             )
-            if wait_s and not has_news:
+            if wait_s and not has_commands:
                 self._changed.wait(wait_s)
             if self._abandon_reason:
                 raise HpcaiError(self._abandon_reason)

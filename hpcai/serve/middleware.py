@@ -175,19 +175,19 @@ def _decompress(raw: bytes, max_bytes: int) -> bytes:
 
 async def _read_body(receive: Any, max_bytes: int) -> bytes:
     """Return a request's body. Raises: HttpError if it is too long or takes too long."""
-    parts = bytearray()
-    more = True
+    body = bytearray()
+    more_body = True
     try:
         async with asyncio.timeout(BODY_TIMEOUT_S):
-            while more:
+            while more_body:
                 message = await receive()
-                parts += message.get("body", b"")
-                more = message.get("more_body", False)
-                if len(parts) > max_bytes:
+                body += message.get("body", b"")
+                more_body = message.get("more_body", False)
+                if len(body) > max_bytes:
                     raise _too_long(max_bytes)
     except TimeoutError:
         raise HttpError(408, f"the body did not arrive within {BODY_TIMEOUT_S:g} s") from None
-    return bytes(parts)
+    return bytes(body)
 
 
 async def _send_error(path: str, error: HttpError, receive: Any, send: Any) -> None:

@@ -73,32 +73,34 @@ def _serve(
     poll_s: float,
     at_end: contextlib.ExitStack,
 ) -> None:
-    """Load the model and run the loop on all ranks.
+    """Load the model and run the loop on all ranks, with the arguments of `serve`.
 
-    Rank 0 also runs HTTP and watches for newer ones.
+    Rank 0 also runs HTTP and watches for newer checkpoints. `at_end` takes its cleanups.
     """
     mesh = meshes.mesh(comm, meshes.sizes(settings.mesh, comm.size))
-    replica = meshes.replica_mesh(mesh)
+    replica_mesh = meshes.replica_mesh(mesh)
     # Only rank 0 fills this list; a return value would be sent to the other ranks.
-    opened = list[tuple[Mailbox, listener.Listener]]()
-    comm.on_root(lambda: opened.append(_open_http(settings, mesh.dp.size, at_end)))
+    http_on_root = list[tuple[Mailbox, listener.Listener]]()
+    comm.on_root(lambda: http_on_root.append(_open_http(settings, mesh.dp.size, at_end)))
     path = comm.on_root(newest)
-    first = load(path, replica)
+    initial_model = load(path, replica_mesh)
 
     def load_newer(path: str) -> ServedModel:
-        return load(path, replica)
+        return load(path, replica_mesh)
 
     with _count_signals() as signal_count:
         if comm.rank != 0:
             with _restart_on_lost_rank():
-                loop.run(mesh, first, load_newer, NullMailbox(), signal_count, settings.grace_s)
+                loop.run(
+                    mesh, initial_model, load_newer, NullMailbox(), signal_count, settings.grace_s
+                )
             return
-        mailbox, http = opened[0]
-        mailbox.model = first.about
+        mailbox, http = http_on_root[0]
+        mailbox.model = initial_model.about
         sys.setswitchinterval(SWITCH_INTERVAL_S)
         mailbox.beat()  # all ranks have just loaded the checkpoint together
         http.start()
-        _log(f"{first.about.name} ({path}) on {http.url}, {counted(comm.size, 'rank')}")
+        _log(f"{initial_model.about.name} ({path}) on {http.url}, {counted(comm.size, 'rank')}")
         watcher = threading.Thread(
             target=_watch_checkpoints,
             args=(mailbox, newest, path, poll_s),
@@ -108,7 +110,7 @@ def _serve(
         watcher.start()
         try:
             with _restart_on_lost_rank():
-                loop.run(mesh, first, load_newer, mailbox, signal_count, settings.grace_s)
+                loop.run(mesh, initial_model, load_newer, mailbox, signal_count, settings.grace_s)
         except BaseException as error:
             mailbox.fail(f"the server failed: {one_line(error)}")
             time.sleep(FAILURE_FLUSH_S)
@@ -121,9 +123,10 @@ def _serve(
 def _open_http(
     settings: Settings, replicas: int, at_end: contextlib.ExitStack
 ) -> tuple[Mailbox, listener.Listener]:
-    """Bind the port and check keys, policy and certificates.
+    """Return the mailbox and the HTTP server, which is bound but not started yet.
 
-    This is quick, so it comes before the checkpoint is read.
+    This checks keys, policy and certificates. It is quick, so it comes before the checkpoint is
+    read. `at_end` takes the cleanup that flushes the audit log.
     """
     if identity.encrypts() and not settings.ssl_certfile and settings.host not in LOCAL_HOSTS:
         raise identity.refusal(
@@ -136,8 +139,8 @@ def _open_http(
     if clients is not None:
         at_end.callback(clients.close)
         mailbox.access_problem = clients.problem
-    is_open = not keys and not (clients and clients.has_policy)
-    if is_open and settings.host not in LOCAL_HOSTS:
+    is_unprotected = not keys and not (clients and clients.has_policy)
+    if is_unprotected and settings.host not in LOCAL_HOSTS:
         log.warn(
             f"everyone who reaches --host {settings.host} can use the model; give --key-file FILE "
             "or a --policy",
@@ -198,13 +201,13 @@ def _count_signals() -> Iterator[Callable[[], int]]:
     launcher forwards it too.
     """
     count = 0
-    last = float("-inf")
+    last_signal_s = float("-inf")
 
     def on_signal(number: int, frame: Any) -> None:
-        nonlocal count, last
-        if time.monotonic() - last > SIGNAL_DEBOUNCE_S:
+        nonlocal count, last_signal_s
+        if time.monotonic() - last_signal_s > SIGNAL_DEBOUNCE_S:
             count += 1
-        last = time.monotonic()
+        last_signal_s = time.monotonic()
 
     with handling(dict.fromkeys((signal.SIGTERM, signal.SIGUSR1, signal.SIGINT), on_signal)):
         yield lambda: count

@@ -18,7 +18,7 @@ MAX_SECONDS = 1e6
 NAME_IN_PATH = "[^/]+(?:/(?!(?:ready|infer|versions)(?:/|$))[^/]+)?"
 """A model's name in a URL: NAME or OWNER/NAME.
 
-The words that follow a name in the routes are no part of it.
+The words that follow a name in the routes are not part of it.
 """
 
 
@@ -153,5 +153,5 @@ def read(arguments: Sequence[str]) -> Settings:
         raise UsageError(
             "--ssl-keyfile and its password need the certificate: give --ssl-certfile as well"
         )
-    weights.bits_of(settings.quantize)
+    weights.bits_of(settings.quantize)  # raises UsageError for an invalid --quantize
     return settings

@@ -67,9 +67,9 @@ def _require_scalars(parameters: dict[str, Any]) -> dict[str, Any]:
     non_scalars = (
         name for name, value in parameters.items() if not isinstance(value, str | int | float)
     )
-    wrong = next(non_scalars, None)
-    if wrong:
-        raise ValueError(f"{wrong[:80]!r}: expected a text, a number, true or false")
+    non_scalar_name = next(non_scalars, None)
+    if non_scalar_name:
+        raise ValueError(f"{non_scalar_name[:80]!r}: expected a text, a number, true or false")
     return parameters
 
 
@@ -133,9 +133,11 @@ def parse_request(raw: bytes, json_bytes: str | None) -> InferenceRequest:
     try:
         body = parsing.parse_body(InferenceBody, raw[:json_length])
     except ValidationError as error:
-        first = error.errors(include_url=False, include_input=False, include_context=False)[0]
-        where = ".".join(map(str, first["loc"])) or "the body"
-        raise HttpError(400, f"{where}: {first['msg'].removeprefix('Value error, ')}") from None
+        first_error = error.errors(include_url=False, include_input=False, include_context=False)[0]
+        where = ".".join(map(str, first_error["loc"])) or "the body"
+        raise HttpError(
+            400, f"{where}: {first_error['msg'].removeprefix('Value error, ')}"
+        ) from None
 
     inputs = dict[str, Array]()
     offset = json_length
@@ -176,6 +178,7 @@ def _json_length(raw: bytes, header: str | None) -> int:
 
 
 def _from_json(tensor: InputTensor) -> Array:
+    """Return a tensor's array from its JSON `data`, flat or nested. Raises: HttpError."""
     if tensor.data is None:
         raise HttpError(400, f"{tensor.name}: has neither data nor binary_data_size")
     try:
@@ -276,15 +279,15 @@ def check_outputs(
     unknown = next((name for name in request.outputs if name not in names), None)
     if unknown:
         raise HttpError(400, f"there is no output {unknown[:80]!r}, but {', '.join(names)}")
-    size = 0
+    response_bytes = 0
     for output in metadata:
         if not request.outputs or output["name"] in request.outputs:
             itemsize = np.dtype(DATATYPES.get(output["datatype"], object)).itemsize
-            size += rows * math.prod(output["shape"][1:]) * itemsize
-    if size > max_bytes:
+            response_bytes += rows * math.prod(output["shape"][1:]) * itemsize
+    if response_bytes > max_bytes:
         raise HttpError(
             413,
-            f"{counted(rows, 'row')} make an answer of {size:,} bytes, and the limit is "
+            f"{counted(rows, 'row')} make an answer of {response_bytes:,} bytes, and the limit is "
             f"{max_bytes:,}; ask for fewer rows at once, or name the outputs that you need",
         )
 
@@ -358,13 +361,14 @@ def _json_chunks(
             for offset in range(0, len(flat), JSON_CHUNK):
                 separator = ", " if offset else ""
                 json_list = json.dumps(flat[offset : offset + JSON_CHUNK].tolist())
-                yield (separator + json_list[1:-1]).encode()
+                yield (separator + json_list[1:-1]).encode()  # without the list's brackets
             yield b"]}"
         prefix = ", "
     yield b"]}"
 
 
 def _to_bytes(x: Array) -> bytes:
+    """Return an array's binary data: little-endian, or each string after its length as a u32."""
     if x.dtype != object:
         return np.ascontiguousarray(x).astype(x.dtype.newbyteorder("<")).tobytes()
     encoded = (element.encode() for element in x.flat)

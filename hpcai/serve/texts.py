@@ -20,7 +20,7 @@ CHARACTERS_PER_TOKEN = 6
 """More than ordinary text has on average, so a prompt that fits is usually tokenized only once."""
 
 CUT_TOKENS = 1024
-"""A bound on how many more tokens a prefix of a text can have than the whole text.
+"""A bound on how many more tokens a prefix of a text can have than the full text.
 
 Only the words at the cut are tokenized differently.
 """
@@ -81,6 +81,7 @@ def tokenize(model: LanguageModel, body: CompletionRequest) -> TokenizedRequest:
     """
     choices = completions.choices(body)
     n = body.n or 1
+    # Each prompt occurs n times in a row; it is tokenized once.
     distinct_prompts = [_prompt_tokens(model, choice.prompt, body) for choice in choices[::n]]
     prompts = [prompt for prompt in distinct_prompts for _ in range(n)]
     requests = []
@@ -114,16 +115,19 @@ def encode_prompt(model: LanguageModel, field: str, text: str) -> tuple[int, ...
     field: of the request, for the error.
     Raises: HttpError if a prefix is already too long; UsageError.
     """
-    limit = model.context + CUT_TOKENS
-    length = CHARACTERS_PER_TOKEN * limit
-    while length < len(text):
-        count = len(model.tokens.encode(text[:length]))
-        if count > limit:
-            problem = f"the first {length:,} of {len(text):,} characters are {count:,} tokens"
+    max_prefix_tokens = model.context + CUT_TOKENS
+    prefix_characters = CHARACTERS_PER_TOKEN * max_prefix_tokens
+    while prefix_characters < len(text):
+        prefix_tokens = len(model.tokens.encode(text[:prefix_characters]))
+        if prefix_tokens > max_prefix_tokens:
+            problem = (
+                f"the first {prefix_characters:,} of {len(text):,} characters are "
+                f"{prefix_tokens:,} tokens"
+            )
             raise context_exceeded(
                 f"{field}: {problem}, which exceed this model's context of {model.context}", field
             )
-        length *= 2
+        prefix_characters *= 2
     return model.tokens.encode(text)
 
 
@@ -132,26 +136,26 @@ def _prompt_tokens(
 ) -> tuple[int, ...]:
     """Return the tokens of a prompt, after which `max_tokens` must fit. Raises: HttpError."""
     if isinstance(prompt, str):
-        begin = () if body.add_special_tokens is False else model.tokens.begin
+        bos_tokens = () if body.add_special_tokens is False else model.tokens.begin
         try:
-            prompt = begin + encode_prompt(model, "prompt", prompt)
+            prompt = bos_tokens + encode_prompt(model, "prompt", prompt)
         except UsageError as error:
             raise HttpError(400, f"prompt: {one_line(error)}", "prompt") from None
     if not prompt:
         raise HttpError(400, "prompt: expected at least one token", "prompt")
-    room = _room(model, prompt)
+    max_new_tokens = _room(model, prompt)
     max_tokens = body.max_tokens or 1
-    if room < max_tokens:
+    if max_new_tokens < max_tokens:
         problem = (
             f"a prompt of {len(prompt)} tokens and max_tokens {max_tokens} exceed this model's "
             f"context of {model.context}"
         )
-        raise context_exceeded(problem, "max_tokens" if room > 0 else "prompt")
-    vocabulary = model.tokens.size
+        raise context_exceeded(problem, "max_tokens" if max_new_tokens > 0 else "prompt")
+    vocabulary_size = model.tokens.size
     for token in prompt:
-        if not 0 <= token < vocabulary:
+        if not 0 <= token < vocabulary_size:
             raise HttpError(
-                400, f"prompt: token {token} is not between 0 and {vocabulary - 1}", "prompt"
+                400, f"prompt: token {token} is not between 0 and {vocabulary_size - 1}", "prompt"
             )
     return tuple(prompt)
 
@@ -194,23 +198,23 @@ class _Detokenizer:
         self._previous = tuple(prompt[-PROMPT_TAIL:])
 
     def add(self, index: int, output: Any) -> CompletionChunk:
-        """Return the chunk that this token adds to the text."""
+        """Return the chunk that the engine's next token adds to the text of choice `index`."""
         self.count += 1
-        start = self._length
-        ended = output.ended
-        if ended == "stop" or output.token in self._hidden:
-            # A token that ends the text is no part of it.
+        text_offset = self._length
+        finish_reason = output.ended
+        if finish_reason == "stop" or output.token in self._hidden:
+            # A token that ends the text is not part of it.
             decoded = self._tokens.decode([output.token])
             text = ""
         else:
             decoded = self._decoder.add(output.token)
             text = self._checker.add(decoded)
-            self._length = start + len(decoded)
-        if ended:  # flush an incomplete character
+            self._length = text_offset + len(decoded)
+        if finish_reason:  # flush an incomplete character
             text += self._checker.add(self._decoder.end())
         if self._checker.stopped:
-            ended = "stop"
-        elif ended:
+            finish_reason = "stop"
+        elif finish_reason:
             text += self._checker.end()
 
         likeliest = [(self._text_of(token), logprob) for token, logprob in output.likeliest]
@@ -221,8 +225,8 @@ class _Detokenizer:
             text=text,
             tokens=[decoded],
             logprobs=[output.logprob],
-            offsets=[start],
-            ended=ended,
+            offsets=[text_offset],
+            ended=finish_reason,
             likeliest=[likeliest] if likeliest else (),
         )
 

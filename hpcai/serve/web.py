@@ -110,9 +110,8 @@ class Routes:
         self.max_response_bytes = max_response_bytes
         self.metrics = ServerMetrics(mailbox)
         self.created = int(time.time())
-        self._large_executor = ThreadPoolExecutor(
-            1, "hpcai large"
-        )  # one at a time, to bound memory
+        # One large job at a time, to bound memory.
+        self._large_executor = ThreadPoolExecutor(1, "hpcai large")
         self._small_executor = ThreadPoolExecutor(4, "hpcai small")
 
     # Health, the page, metrics.
@@ -145,7 +144,7 @@ class Routes:
 
     async def model(self, name: str) -> Any:
         """Describe the model."""
-        self._find_model(name)
+        self._find_model(name)  # raises 404 for another name
         return self._model_card() | {"id": name}
 
     def _model_card(self) -> dict[str, Any]:
@@ -192,11 +191,12 @@ class Routes:
         return await asyncio.get_running_loop().run_in_executor(executor, function, *arguments)
 
     def _language_model(self, name: str) -> LanguageModel:
+        """Return the served model. Raises: HttpError unless it is a language model of this name."""
         model = self._find_model(name)
         if not isinstance(model, LanguageModel):
             raise HttpError(
                 400,
-                f"{model.name} is no language model; ask /v2/models/{model.name}/infer",
+                f"{model.name} is not a language model; ask /v2/models/{model.name}/infer",
                 "model",
             )
         return model
@@ -204,11 +204,13 @@ class Routes:
     def _read_completion(
         self, raw: bytes
     ) -> tuple[LanguageModel, CompletionRequest, TokenizedRequest]:
+        """Parse and tokenize the body of a completion request. Raises: HttpError."""
         body = completions.parse_request(raw)
         model = self._language_model(body.model)
         return model, body, texts.tokenize(model, body)
 
     def _read_chat(self, raw: bytes) -> tuple[LanguageModel, ChatRequest, TokenizedRequest]:
+        """Parse and tokenize the body of a chat request. Raises: HttpError."""
         body = completions.parse_as(ChatRequest, raw)
         model = self._language_model(body.model)
         return model, body, chat.tokenize(model, body)
@@ -234,15 +236,22 @@ class Routes:
         generation: Generation,
         reply: CompletionReply | ChatReply,
     ) -> Response:
+        """Return the HTTP response to a submitted generation.
+
+        If the body asks for a stream, it sends server-sent events as tokens come. Otherwise this
+        waits for all texts, and returns one JSON object. `reply` formats either.
+        """
         self.metrics.prompt_tokens.inc(generation.prompt_tokens)
         if body.stream:
             events = self._events(request, body, generation, reply)
             # An error before the first event still gets its HTTP status.
-            first = await anext(events)
-            return StreamingResponse(_prepend(first, events), media_type="text/event-stream")
+            first_event = await anext(events)
+            return StreamingResponse(_prepend(first_event, events), media_type="text/event-stream")
         choices = await self._collect(request, generation)
-        logprobs = sum(1 + sum(map(len, chunk.likeliest)) for chunks in choices for chunk in chunks)
-        is_large = logprobs > LARGE_ANSWER_LOGPROBS
+        logprob_count = sum(
+            1 + sum(map(len, chunk.likeliest)) for chunks in choices for chunk in chunks
+        )
+        is_large = logprob_count > LARGE_ANSWER_LOGPROBS
         usage = self._usage(generation)
         content = await self._offload(is_large, _encode_response, reply, choices, usage)
         return Response(content, media_type="application/json")
@@ -336,15 +345,15 @@ class Routes:
 
     async def model_ready(self, name: str, version: str | None = None) -> Response:
         """Say whether the model answers."""
-        self._find_model(name, version)
+        self._find_model(name, version)  # raises 404 for another name or version
         return await self.ready()
 
     async def infer(self, request: Request, name: str, version: str | None = None) -> Response:
         """Compute outputs from inputs."""
         raw = await request.body()
-        is_large = len(raw) >= LARGE_BODY_BYTES
+        is_large_request = len(raw) >= LARGE_BODY_BYTES
         json_header = request.headers.get(tensors.JSON_LENGTH_HEADER)
-        parsed = await self._offload(is_large, tensors.parse_request, raw, json_header)
+        parsed = await self._offload(is_large_request, tensors.parse_request, raw, json_header)
         model = self._find_model(name, version)
 
         if isinstance(model, LanguageModel):
@@ -353,13 +362,19 @@ class Routes:
             tensors.check_outputs(parsed, TEXT_OUTPUTS, 0, self.max_response_bytes)
             outputs = await self._infer_texts(request, model, tokenized)
         else:
-            rows, parameters = await self._offload(is_large, _read_rows, model, parsed)
+            rows, parameters = await self._offload(is_large_request, _read_rows, model, parsed)
             tensors.check_outputs(parsed, model.outputs, len(rows), self.max_response_bytes)
             outputs = await self._infer_rows(request, rows, parsed.outputs)
 
-        is_long = sum(x.size for x in outputs.values()) > tensors.JSON_CHUNK
+        is_large_response = sum(x.size for x in outputs.values()) > tensors.JSON_CHUNK
         chunks, json_length = await self._offload(
-            is_long, tensors.response_chunks, name, model.version, parsed, outputs, parameters
+            is_large_response,
+            tensors.response_chunks,
+            name,
+            model.version,
+            parsed,
+            outputs,
+            parameters,
         )
         if json_length is None:
             media_type = "application/json"
@@ -367,13 +382,14 @@ class Routes:
         else:
             media_type = "application/octet-stream"
             headers = {tensors.JSON_LENGTH_HEADER: str(json_length)}
-        if is_long:  # a StreamingResponse produces the chunks on other threads
+        if is_large_response:  # a StreamingResponse produces the chunks on other threads
             return StreamingResponse(chunks, media_type=media_type, headers=headers)
         return Response(b"".join(chunks), media_type=media_type, headers=headers)
 
     async def _infer_texts(
         self, request: Request, model: LanguageModel, tokenized: TokenizedRequest
     ) -> dict[str, Any]:
+        """Generate a text for each prompt, and return them as the output "text_output"."""
         choices = await self._collect(request, texts.submit(self.mailbox, model, tokenized))
         generated = ["".join(chunk.text for chunk in chunks) for chunks in choices]
         return {"text_output": np.array(generated, object)}
@@ -381,6 +397,7 @@ class Routes:
     async def _infer_rows(
         self, request: Request, rows: Array, outputs: Collection[str]
     ) -> dict[str, Any]:
+        """Run the rows through the engine, and return the requested output arrays by name."""
         ticket = self.mailbox.submit([RowRequest(rows, [*outputs])])
         with self._cancel_on_disconnect(request, ticket):
             _, output = await ticket.next_output()
@@ -408,6 +425,12 @@ def _encode_response(
 
 
 def _read_prompts(model: LanguageModel, request: tensors.InferenceRequest) -> TokenizedRequest:
+    """Tokenize the prompts of an Open Inference request, as if it were a completion request.
+
+    Its one input, text_input, has the prompts, and its parameters are the other fields.
+
+    Raises: HttpError.
+    """
     prompts = request.inputs.get("text_input")
     if prompts is None or prompts.dtype != object or len(request.inputs) > 1:
         raise HttpError(400, "expected one input, text_input, of BYTES")

@@ -80,18 +80,19 @@ def _format_stage(stage: Stage) -> str:
         *stage.said,
     ]
     if len(name) > WIDTH:  # such as a teacher's path, which gets a line of its own
-        printed = [f"  {name}"]
+        output_lines = [f"  {name}"]
         label = ""
     else:
-        printed = []
+        output_lines = []
         label = name
     for line in lines:
-        printed.append(f"  {label:<{WIDTH}} {line}")
+        output_lines.append(f"  {label:<{WIDTH}} {line}")
         label = ""
-    return "\n".join(printed)
+    return "\n".join(output_lines)
 
 
 def _format_metrics(figures: dict[str, Any]) -> list[str]:
+    """Return a line with a stage's main test metric; no line if it was not evaluated."""
     if not figures:
         return []
     if "bits_per_byte" in figures:
@@ -119,6 +120,10 @@ def _parse(argv: Sequence[str]) -> tuple[ShrinkOptions, list[tuple[str, str]], d
 
 
 def _parser() -> Parser[ShrinkOptions]:
+    """Return the parser, with a flag for each row of METHODS and of OPTIONS.
+
+    The methods' flags collect (name, value) in `methods`, in the order of the command line.
+    """
     parser = Parser(PROGRAM, __doc__, ShrinkOptions)
     parser.add_encrypt()
     parser.set_defaults(methods=[])

@@ -61,8 +61,8 @@ def _on_samples(
     # Ranks took the batches in turn, so interleaving restores their order.
     by_rank = ctx.comm.allgather_object(local_batches)
     in_order = []
-    for turn in range(max(map(len, by_rank))):
-        in_order += [batches[turn] for batches in by_rank if turn < len(batches)]
+    for batch_index in range(max(map(len, by_rank))):
+        in_order += [batches[batch_index] for batches in by_rank if batch_index < len(batches)]
     sums = [np.sum([batch[k] for batch in in_order], axis=0) for k in range(len(groups))]
     if not all(np.isfinite(total).all() for total in sums):
         raise NonFiniteError(
@@ -82,7 +82,7 @@ def _taylor(network: Restored, x: Array, target: Array, groups: Sequence[UnitGro
     grads = np.zeros(model.layout.size, network.dtype)
     y = models.forward(model, network.params, caches, x)
     dy = np.empty_like(y)
-    model.loss.evaluate(dy, y, target, 1.0)
+    model.loss.evaluate(dy, y, target, 1.0)  # writes the loss's gradient into dy
     models.backward(model, network.params, models.per_layer(model, grads), caches, dy)
 
     weights = {
@@ -145,6 +145,8 @@ def with_input_hook(model: Restored, layers: Collection[str], hook: InputHook) -
 
 
 def _hooked_multiply(layer: Layer, weight: Array, hook: InputHook) -> Multiply:
+    """Return a function that passes its input to `hook`, and then applies the linear layer."""
+
     def multiply(x: Array, bias: Array | None) -> Array:
         hook(layer.name, x)
         outputs = weight.shape[0 if layer.transposed else 1]

@@ -45,9 +45,9 @@ def prune(model: Shrunken, amount: float | str, ctx: ShrinkContext) -> Shrunken:
     else:
         _prune_smallest(matrices, fraction, globally=ctx.options["prune_ranking"] == "global")
 
-    zeros = sum(int((matrix == 0).sum()) for matrix in matrices)
-    weights = sum(matrix.size for matrix in matrices)
-    sparsity = f"{zeros:,} of {counted(weights, 'weight')} are 0"
+    zero_count = sum(int((matrix == 0).sum()) for matrix in matrices)
+    weight_count = sum(matrix.size for matrix in matrices)
+    sparsity = f"{zero_count:,} of {counted(weight_count, 'weight')} are 0"
     speed = ctx.comm.on_root(lambda: describe_speed(matrices))
     return model._replace(arrays=arrays, notes=(sparsity, speed))
 
@@ -79,19 +79,19 @@ def describe_speed(weights: Sequence[Array]) -> str:
     largest = max(sparse or matrices, key=np.size)
     with blas.one_thread():
         break_even = _break_even_density(largest)
-        gain = _speedup(largest) if sparse else 0.0
-    measured = (
+        speedup = _speedup(largest) if sparse else 0.0
+    break_even_text = (
         f"one row of {largest.shape[0]} x {largest.shape[1]} is faster here from "
         f"{1 - break_even:.0%} zeros on"
     )
     if not sparse:
         return (
             f"zeros only, no speed: the sparse kernel is used from {1 - MAX_DENSITY:.1%} zeros on "
-            f"({measured})"
+            f"({break_even_text})"
         )
     return (
-        f"{len(sparse)} of {len(matrices)} matrices use the sparse kernel, {gain:.1f} times as "
-        f"fast for one row ({measured})"
+        f"{len(sparse)} of {len(matrices)} matrices use the sparse kernel, {speedup:.1f} times as "
+        f"fast for one row ({break_even_text})"
     )
 
 
@@ -120,6 +120,7 @@ def _speedup(weight: Array) -> float:
 
 
 def _seconds(run: Callable[[], object]) -> float:
+    """Return the total seconds of CALLS calls."""
     start = perf_counter()
     for _ in range(CALLS):
         run()

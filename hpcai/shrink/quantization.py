@@ -37,10 +37,12 @@ def quantize(model: Shrunken, form: str, ctx: ShrinkContext) -> Shrunken:
     override them.
     """
     network = restore_model(model, ctx)
-    trained = model.described.trained_quantized
-    _, default_group = quantized.form_and_group(trained if trained.startswith(form) else form)
+    trained_form = model.described.trained_quantized
+    _, default_group = quantized.form_and_group(
+        trained_form if trained_form.startswith(form) else form
+    )
     group = (ctx.options["group"] or default_group) if form == "int4" else 0
-    as_trained = quantized.form_and_group(trained) == (form, group)
+    as_trained = quantized.form_and_group(trained_form) == (form, group)
     forms = quantized.forms(network.model, form, group)
     matrices = quantized.matrices(network.model)
 
@@ -105,7 +107,7 @@ def _calibrate(
     context = model.encoding["context"]
     limit = max(1, CALIBRATION_TOKENS // context) if context else CALIBRATION_SAMPLES
     for x, target in samples(model, ctx, limit):
-        hooked.predictor.forward([(x, target)])
+        hooked.predictor.forward([(x, target)])  # the hook fills the histograms
     return {
         name: _params_from_histogram(name, ctx.comm.allreduce(counts), method)
         for name, counts in histograms.items()
@@ -142,4 +144,5 @@ def _params_from_histogram(name: str, counts: Array, method: str) -> Array:
 
 
 def _round_trip(values: Array, scale: float, zero: float) -> Array:
+    """Return the values after quantizing them to uint8 and back."""
     return (np.clip(np.rint(values / scale) + zero, 0, 255) - zero) * scale

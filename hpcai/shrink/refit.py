@@ -81,6 +81,7 @@ def refit_layers(
     local = refittable[comm.rank :: comm.size]
 
     def refit_local_layers() -> None:
+        """Refit this rank's share of the layers, and replace their weight and bias in `arrays`."""
         layers = [group.reader for group, _ in local]
         moments = _input_moments(network, layers, ctx._replace(comm=threads.alone()))
         for group, kept_units in local:
@@ -110,7 +111,7 @@ def _input_moments(
     moments = {name: InputMoments() for name in layers}
     hooked = with_input_hook(model, moments, lambda name, x: moments[name].add(x))
     for x, target in samples(model, ctx, *sample_counts(model)):
-        hooked.predictor.forward([(x, target)])
+        hooked.predictor.forward([(x, target)])  # the hook fills `moments`
     return moments
 
 
@@ -141,21 +142,23 @@ def refit(
         raise NonFiniteError(
             "the model computes NaN or infinity on samples of --data, so units are not removed"
         )
-    old = weight.astype(np.float64)
-    new = np.zeros(weight.shape)
+    old_weight = weight.astype(np.float64)
+    new_weight = np.zeros(weight.shape)
     removed = np.setdiff1d(np.arange(len(weight)), remaining)
 
     # The normal equations: gram @ change = the inputs' covariance with the lost part of the output.
-    lost = covariance[:, removed] @ old[removed]
+    lost = covariance[:, removed] @ old_weight[removed]
     ridge = RIDGE * covariance.trace() / len(mean) or 1
     gram = covariance + np.eye(len(mean)) * ridge
 
     # Outputs whose weights have the same pattern of zeros share one system.
-    patterns, pattern_of_output = np.unique(old[remaining] != 0, axis=1, return_inverse=True)
+    patterns, pattern_of_output = np.unique(old_weight[remaining] != 0, axis=1, return_inverse=True)
     for i, pattern in enumerate(patterns.T):
         rows = remaining[pattern]
         block = np.ix_(rows, pattern_of_output == i)
-        new[block] = old[block] + np.linalg.solve(gram[np.ix_(rows, rows)], lost[block])
+        new_weight[block] = old_weight[block] + np.linalg.solve(
+            gram[np.ix_(rows, rows)], lost[block]
+        )
 
-    new_bias = bias + mean @ (old - new)  # keeps the mean of the outputs
-    return new.astype(weight.dtype), new_bias.astype(bias.dtype)
+    new_bias = bias + mean @ (old_weight - new_weight)  # keeps the mean of the outputs
+    return new_weight.astype(weight.dtype), new_bias.astype(bias.dtype)

@@ -104,10 +104,10 @@ def samples(
     selection = RowSelection("train", labeled=True, folder=ctx.folder)
     source = open_on_all(ctx.comm, ctx.data, model, selection)
     batch_number = 0
-    remaining = limit
+    samples_left = limit
     for read in source.parts():
         part = read()
-        rows = min(part.rows, remaining)
+        rows = min(part.rows, samples_left)
         for begin in range(0, rows, batch_size):
             if batch_number % ctx.comm.size == ctx.comm.rank:
                 x, target = part.take(np.arange(begin, min(begin + batch_size, rows)))
@@ -115,10 +115,10 @@ def samples(
                     x = x.astype(model.dtype, copy=False)
                 yield x, target
             batch_number += 1
-        remaining -= part.rows
-        if remaining <= 0:
+        samples_left -= part.rows
+        if samples_left <= 0:
             return
-    if remaining == limit:
+    if samples_left == limit:
         raise DataError(
             f"{ctx.data} has no training rows, from which this method learns; give the data "
             "of the training"

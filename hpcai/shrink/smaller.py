@@ -91,23 +91,25 @@ def smaller(
     comm = job.default(comm)
     output = os.path.expanduser(output)
     output_path = Path(output)
-    steps, values = comm.on_root(lambda: _validate(methods, options, output_path))
-    unfinished = comm.on_root(lambda: output_path.with_name(f".{output_path.name}-{os.getpid()}"))
-    ctx = ShrinkContext(comm, data, data_dir, values, unfinished / "work")
+    method_values, option_values = comm.on_root(lambda: _validate(methods, options, output_path))
+    temporary_folder = comm.on_root(
+        lambda: output_path.with_name(f".{output_path.name}-{os.getpid()}")
+    )
+    ctx = ShrinkContext(comm, data, data_dir, option_values, temporary_folder / "work")
     model, source = _load(checkpoint, comm)
     stages = [_evaluate("", model, ctx, on_stage)]
-    with _temporary(unfinished) if comm.rank == 0 else contextlib.nullcontext():
-        comm.on_root(lambda: _create_folder(unfinished, source["path"]))
-        for name, value in steps:
+    with _temporary(temporary_folder) if comm.rank == 0 else contextlib.nullcontext():
+        comm.on_root(lambda: _create_folder(temporary_folder, source["path"]))
+        for name, value in method_values:
             with np.errstate(all="ignore"):  # the methods raise their own errors for NaN
                 model = METHODS[name].shrink(model._replace(notes=()), value, ctx)
             parent = source | {"relation": name}
             model = model._replace(parents=(*model.parents, parent), ranges={})
-            path = comm.on_root(functools.partial(_write, model, unfinished))
+            path = comm.on_root(functools.partial(_write, model, temporary_folder))
             model = model._replace(path=path)
             title = f"{name.replace('_', '-')} {value}"
             stages.append(_evaluate(title, model, ctx, on_stage))
-        comm.on_root(lambda: unfinished.rename(output))
+        comm.on_root(lambda: temporary_folder.rename(output))
     return Smaller(str(output), stages)
 
 
@@ -185,14 +187,15 @@ def _evaluate(
         metrics = predictions(
             model.path, ctx.data, ctx.comm, rows="test", data_dir=ctx.folder
         ).summary
-    size = sum(array.size for array in model.arrays.values())
-    stored = ctx.comm.on_root(lambda: weights.stored_bytes(model.path))
-    stage = Stage(name, size, stored, metrics, model.notes)
+    parameter_count = sum(array.size for array in model.arrays.values())
+    stored_bytes = ctx.comm.on_root(lambda: weights.stored_bytes(model.path))
+    stage = Stage(name, parameter_count, stored_bytes, metrics, model.notes)
     callback(stage)
     return stage
 
 
 def _write(model: Shrunken, folder: Path) -> str:
+    """Write the model as a checkpoint into a run's folder, and return the checkpoint's path."""
     stored = Weights(model.arrays, model.identity, model.inputs, "", model.encoding, model.parents)
     return weights.write(stored, folder)
 

@@ -134,14 +134,14 @@ def _rebuild(model: Shrunken, arrays: dict[str, Array], identity: dict[str, Any]
                 f"all blocks of a gpt have equally many units, but {name} would differ; name "
                 "layers as in */hidden"
             )
-    before = sum(array.size for array in model.arrays.values())
-    after = sum(array.size for array in arrays.values())
-    if before == after:
+    parameters_before = sum(array.size for array in model.arrays.values())
+    parameters_after = sum(array.size for array in arrays.values())
+    if parameters_before == parameters_after:
         raise UsageError(
             "--structured would remove nothing; take a larger fraction, or a smaller --multiple-of"
         )
     note = (
-        f"{after:,} of {before:,} parameters are left, in smaller matrices: "
+        f"{parameters_after:,} of {parameters_before:,} parameters are left, in smaller matrices: "
         f"{_command_line(_options(identity))}"
     )
     arrays = {name: arrays[name].reshape(shape) for name, shape in shapes.items()}
@@ -171,6 +171,7 @@ def _options(identity: dict[str, Any]) -> dict[str, Any]:
 
 
 def _command_line(options: dict[str, Any]) -> str:
+    """Return options as flags, such as "--hidden 64,32 --width 128"."""
     words = []
     for name, value in options.items():
         text = ",".join(map(str, value)) if isinstance(value, list) else value

@@ -39,7 +39,7 @@ def find_or_pack(installation: Installation, listed: list[StagedFile]) -> Path:
     # without a lock, two jobs only do the same work
     with node_disk.locked(folder / "lock", PACK_WAIT_S):
         if path.exists():
-            os.utime(path)
+            os.utime(path)  # marks it as used, so that `_remove_old` keeps it
             return path
         _remove_old(folder)
         with files.atomic_write(path) as temporary:
@@ -57,6 +57,7 @@ def _remove_old(folder: Path) -> None:
 
 
 def _pack(listed: list[StagedFile], path: Path) -> None:
+    """Write the entries into a tar file, with the file SIZES by which a node checks its copy."""
     sizes = {
         entry.name: entry.size if entry.source or entry.text else None
         for entry in listed
@@ -79,7 +80,7 @@ def _add(archive: tarfile.TarFile, entry: StagedFile) -> None:
         with open(entry.source, "rb") as file:
             status = os.fstat(file.fileno())
             member.size = status.st_size
-            member.mode = 0o600 | status.st_mode & 0o100
+            member.mode = 0o600 | status.st_mode & 0o100  # private; keeps the owner's execute bit
             # bytecode is valid only beside a source of the same time
             member.mtime = int(status.st_mtime)
             archive.addfile(member, file)

@@ -129,6 +129,10 @@ def disk_bytes(listed: list[StagedFile]) -> int:
 
 
 def _standard_library(stdlib: Path, name: str) -> Iterator[StagedFile]:
+    """Yield the entries that put the standard library at `name` in the copy.
+
+    Its sibling folders and the parts in LINKED_FROM_STDLIB become links to the originals.
+    """
     # conda's modules load libssl and others from there
     for neighbor in sorted(stdlib.parent.iterdir()):
         if neighbor != stdlib:
@@ -141,6 +145,7 @@ def _standard_library(stdlib: Path, name: str) -> Iterator[StagedFile]:
 
 
 def _checkout(package: Path, name: str) -> Iterator[StagedFile]:
+    """Yield the entries that put a checkout's package and CUDA sources at `name` in the copy."""
     package = package.resolve()
     yield from _tree(package, f"{name}/hpcai", root=package)
     for part in ("kernels/cuda", "kernels/include"):  # the source that NVRTC compiles

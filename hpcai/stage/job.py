@@ -85,14 +85,16 @@ def _stage(disk: Path, installation: contents.Installation, launcher: NodeLaunch
             # a node that sbcast does not reach reads the archive itself
             with contextlib.suppress(FileNotFoundError):
                 _run(["sbcast", request.archive, request.broadcast])
-        _ask_nodes(launcher, request)
+        _ask_nodes(launcher, request)  # now they unpack; this raises if one fails
     return str(folder / request.key / contents.PYTHON)
 
 
 def _ask_nodes(launcher: NodeLauncher, request: NodeRequest) -> list[NodeAnswer]:
     """Return the answer of each node. Raises: HpcaiError if one fails or does not answer."""
-    done = _run([*launcher.words, *commands.python(), "-m", node.__name__, json.dumps(request)])
-    lines = [line.partition(node.MARK)[2] for line in done.stdout.splitlines() if node.MARK in line]
+    process = _run([*launcher.words, *commands.python(), "-m", node.__name__, json.dumps(request)])
+    lines = [
+        line.partition(node.MARK)[2] for line in process.stdout.splitlines() if node.MARK in line
+    ]
     answers = sorted(NodeAnswer(*json.loads(line)) for line in lines)
     if failed := [answer for answer in answers if answer.error]:
         others = f" (and on {counted(len(failed) - 1, 'other node')})" if failed[1:] else ""
@@ -100,8 +102,8 @@ def _ask_nodes(launcher: NodeLauncher, request: NodeRequest) -> list[NodeAnswer]
     hosts = {answer.host for answer in answers}
     if len(hosts) != launcher.nodes:
         message = f"expected an answer from {counted(launcher.nodes, 'node')}, got {len(hosts)}"
-        last_words = done.stderr.strip().rpartition("\n")[2]
-        raise LaunchError(f"{message}: {last_words}" if last_words else message)
+        last_error_line = process.stderr.strip().rpartition("\n")[2]
+        raise LaunchError(f"{message}: {last_error_line}" if last_error_line else message)
     return answers
 
 

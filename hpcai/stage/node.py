@@ -82,11 +82,15 @@ def _check_or_unpack(request: NodeRequest) -> bool:
             if not sources:
                 return False
             _unpack(sources, copy)
-        os.utime(copy)
+        os.utime(copy)  # marks it as used, so that other jobs keep it for GRACE_S
     return True
 
 
 def _prepare_folder(disk: Path) -> Path:
+    """Create and return the folder of this user's copies on a disk.
+
+    Raises: OSError if the disk is a shared file system, or is mounted noexec.
+    """
     if node_disk.is_shared(disk):
         raise OSError(f"expected a disk of the node, but {disk} is on a shared file system")
     node_disk.private_folder(disk)

@@ -41,4 +41,5 @@ def activate(moved: dict[str, str], checkout: str | None) -> None:
 
     import fcntl
 
+    # The descriptor stays open on purpose: the lock lasts until the process ends.
     fcntl.flock(os.open(ROOT, os.O_RDONLY), fcntl.LOCK_SH)

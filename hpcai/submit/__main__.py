@@ -111,11 +111,11 @@ class SubmitOptions:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command, and return the exit code: with --follow that of the job."""
-    own, training = split_at_dashes(sys.argv[1:] if arguments is None else arguments)
+    submit_arguments, training = split_at_dashes(sys.argv[1:] if arguments is None else arguments)
     try:
-        args = ParserBeforeTraining("hpcai.submit", __doc__, SubmitOptions).parse(own)
+        args = ParserBeforeTraining("hpcai.submit", __doc__, SubmitOptions).parse(submit_arguments)
         if not _is_program(training) and only_prints(training):
-            parse(training)
+            parse(training)  # prints what was asked for, such as the help
             return 0
         return _submit(args, training)
     except (HpcaiError, OSError, MemoryError) as error:
@@ -162,6 +162,10 @@ def _training(args: SubmitOptions, training: list[str]) -> _Submission:
 
 
 def _program(args: SubmitOptions, command: list[str]) -> _Submission:
+    """Check the job of a user's own program, and return its submission.
+
+    command: the words after --, which begin with FILE.py, -m MODULE, hpcai or an executable.
+    """
     if command[0] == "hpcai":
         # run by the job's Python, which may be a staged copy or in a container
         command = ["-m", *command]
@@ -206,9 +210,15 @@ def _with_gpus(job: Job, program: Sequence[str]) -> tuple[Job, list[str]]:
 
 
 def _submit(args: SubmitOptions, words: list[str]) -> int:
+    """Write the batch script and queue it; with --dry-run only print it.
+
+    words: those after --, either options of hpcai.train or a program's command line.
+
+    Returns: the exit code; with --follow, that of the job.
+    """
     environment.check()
     environment.warn_unknown("hpcai.submit")
-    seconds(args.time)
+    seconds(args.time)  # raises UsageError for an invalid --time
     args = dataclasses.replace(args, scheduler=args.scheduler or schedulers.detect())
     scheduler = SCHEDULERS[args.scheduler]
     _check_combination(args)
@@ -226,13 +236,13 @@ def _submit(args: SubmitOptions, words: list[str]) -> int:
         return 0
 
     job = submission.job
-    scheduler.trial(job, submission.text)
+    scheduler.trial(job, submission.text)  # raises if the scheduler would refuse the script
     folder = Path(str(job.folder))
     with _writing_script(folder / f"{submission.stem}{scheduler.suffix}", submission.text) as path:
-        number, address = scheduler.enqueue(path)
-    for note in dict.fromkeys([*submission.notes, *scheduler.caveats(job)]):
+        job_number, address = scheduler.enqueue(path)
+    for note in dict.fromkeys([*submission.notes, *scheduler.caveats(job)]):  # each note once
         _say(note)
-    stem = f"{args.scheduler}-{number}"
+    stem = f"{args.scheduler}-{job_number}"
     if job.tasks:
         logs = [folder / f"{stem}_{task}.log" for task in range(len(job.tasks))]
         task_count = f" ({counted(len(job.tasks), 'task')})"
@@ -240,15 +250,15 @@ def _submit(args: SubmitOptions, words: list[str]) -> int:
         logs = [folder / f"{stem}.log"]
         task_count = ""
     log_pattern = logs[0] if len(logs) == 1 else folder / f"{stem}_*.log"
-    print(f"job {number}{task_count}, log {log_pattern}", flush=True)
+    print(f"job {job_number}{task_count}, log {log_pattern}", flush=True)
     if not args.follow:
         return 0
     try:
-        return scheduler.follow(number, logs, address)
+        return scheduler.follow(job_number, logs, address)
     except KeyboardInterrupt:
-        how_to_cancel = scheduler.how_to_cancel.format(job=number)
-        _say(f"no longer following; job {number} goes on ({how_to_cancel})")
-        return 130
+        how_to_cancel = scheduler.how_to_cancel.format(job=job_number)
+        _say(f"no longer following; job {job_number} goes on ({how_to_cancel})")
+        return 130  # a shell's exit code for Ctrl-C
 
 
 def _check_combination(args: SubmitOptions) -> None:
@@ -342,7 +352,7 @@ def _site(requested: Path | None) -> str:
 def _writing_script(path: Path, text: str) -> Iterator[Path]:
     """Write the script atomically. If the scheduler refuses it, leave the folders as they were."""
     new_folders = [folder for folder in path.parents if not folder.exists()]
-    earlier = path.read_bytes() if path.is_file() else None
+    previous_script = path.read_bytes() if path.is_file() else None
     path.parent.mkdir(parents=True, exist_ok=True)
     with files.atomic_write(path) as temporary:
         temporary.write_text(text, encoding="utf-8")
@@ -350,10 +360,10 @@ def _writing_script(path: Path, text: str) -> Iterator[Path]:
         yield path
     except UsageError:
         with contextlib.suppress(OSError):
-            if earlier is None:
+            if previous_script is None:
                 path.unlink()
             else:
-                path.write_bytes(earlier)
+                path.write_bytes(previous_script)
             for folder in new_folders:
                 folder.rmdir()
         raise

@@ -67,7 +67,10 @@ def per_node(text: str) -> list[int]:
 
 
 def of_slurm(variables: Mapping[str, str], seen: Processors) -> Allocation:
-    """Return the allocation of a Slurm job."""
+    """Return the allocation of a Slurm job.
+
+    `variables` is the job's environment, and `seen` has the processors of its first node.
+    """
     nodes = count(variables.get("SLURM_NNODES")) or 1
     tasks = per_node(variables.get("SLURM_TASKS_PER_NODE", ""))
     cpus = per_node(variables.get("SLURM_JOB_CPUS_PER_NODE", ""))
@@ -99,26 +102,26 @@ def _slurm_gpus(
     variables: Mapping[str, str], tasks: Sequence[int], whole_nodes: bool
 ) -> gpus.Reservation:
     """Return the GPUs that the job has asked for, from the first variable that tells."""
-    ranks = {  # the ranks that share the GPUs which each variable counts
+    ranks_by_variable = {  # the ranks that share the GPUs which each variable counts
         "SLURM_GPUS_PER_TASK": 1,
         "SLURM_GPUS_PER_NODE": max(tasks),
         "SLURM_GPUS_PER_SOCKET": max(tasks),
         "SLURM_GPUS": sum(tasks),
     }
-    for name, sharing in ranks.items():
+    for name, sharing_ranks in ranks_by_variable.items():
         if value := variables.get(name):
-            return gpus.Reservation(gpus.total(value) / sharing, f"{name}={value}")
+            return gpus.Reservation(gpus.total(value) / sharing_ranks, f"{name}={value}")
     if per_task := gpus.among_resources(variables.get("SLURM_TRES_PER_TASK", "")):
         return gpus.Reservation(per_task, "SLURM_TRES_PER_TASK")
-    if sharing := count(variables.get("SLURM_NTASKS_PER_GPU")):
-        return gpus.Reservation(1 / sharing, "SLURM_NTASKS_PER_GPU")
+    if sharing_ranks := count(variables.get("SLURM_NTASKS_PER_GPU")):
+        return gpus.Reservation(1 / sharing_ranks, "SLURM_NTASKS_PER_GPU")
 
     # --gres leaves no variable of its own, but only whole nodes bring GPUs that nobody asked for.
-    on_node = count(variables.get("SLURM_GPUS_ON_NODE"))
-    on_node = on_node or len(re.findall("[0-9]+", variables.get("SLURM_JOB_GPUS", "")))
-    if on_node and not whole_nodes:
-        return gpus.Reservation(on_node / tasks[0], "--gres")
-    return gpus.Reservation(whole_nodes=whole_nodes, present=on_node > 0)
+    gpus_on_node = count(variables.get("SLURM_GPUS_ON_NODE"))
+    gpus_on_node = gpus_on_node or len(re.findall("[0-9]+", variables.get("SLURM_JOB_GPUS", "")))
+    if gpus_on_node and not whole_nodes:
+        return gpus.Reservation(gpus_on_node / tasks[0], "--gres")
+    return gpus.Reservation(whole_nodes=whole_nodes, present=gpus_on_node > 0)
 
 
 def of_pbs(tasks: Sequence[int], select: str, seen: Processors, whole_nodes: bool) -> Allocation:
@@ -142,8 +145,8 @@ def of_pbs(tasks: Sequence[int], select: str, seen: Processors, whole_nodes: boo
     if asked_for_cores or not owns_visible_cpus:
         cores_per_rank = min(cores_per_rank, cpus // max(tasks))
     reservation = gpus.Reservation(whole_nodes=whole_nodes)
-    if on_chunk := count(chunk.get("ngpus")):
-        reservation = gpus.Reservation(on_chunk / chunk_ranks, f"ngpus={on_chunk}")
+    if chunk_gpus := count(chunk.get("ngpus")):
+        reservation = gpus.Reservation(chunk_gpus / chunk_ranks, f"ngpus={chunk_gpus}")
     return Allocation(
         tasks, len(tasks), cores_per_rank, owns_visible_cpus, reservation if select else None
     )

@@ -45,6 +45,7 @@ def for_slurm(label: str, text: str) -> str:
 
 
 def _in_quotes(text: str) -> str:
+    """Return a text in double quotes, with Slurm's special characters and words escaped."""
     escaped = re.sub(r'[\\"#]', r"\\\g<0>", text)
     escaped = _JOB_OF_JOBS.sub(lambda match: match[0] + "\\", escaped)
     return f'"{escaped}"'

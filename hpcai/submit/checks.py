@@ -66,7 +66,7 @@ def check_flags(arguments: Sequence[str]) -> None:
 
 
 def check_sbatch_options(options: Sequence[str]) -> None:
-    """Raise UsageError for a --sbatch that is no option of sbatch, or that the script sets."""
+    """Raise UsageError for a --sbatch that is not an option of sbatch, or that the script sets."""
     for option in options:
         match = re.match(r"--[a-z][a-z-]*|-[A-Za-z]", option)
         if not match:
@@ -74,8 +74,10 @@ def check_sbatch_options(options: Sequence[str]) -> None:
                 f"--sbatch: expected an option of sbatch, as in --sbatch=--qos=high, got {option!r}"
             )
         if match[0] in RESERVED:
-            own_option = RESERVED[match[0]]
-            instead = f"give {own_option} instead" if own_option else "the script depends on it"
+            submit_option = RESERVED[match[0]]
+            instead = (
+                f"give {submit_option} instead" if submit_option else "the script depends on it"
+            )
             raise UsageError(
                 f"--sbatch={option!r}: {match[0]} is set by the script itself; {instead}"
             )
@@ -99,6 +101,9 @@ def check_launcher(options: Options, launcher: str) -> None:
 
 def check(options: Options, ranks: int, time: str, lead_s: int) -> str:
     """Check that a run could train, and describe its expected duration.
+
+    `time` is the walltime of one allocation, and the job is signaled `lead_s` seconds before its
+    end.
 
     Raises: UsageError if it could not.
     """
@@ -128,13 +133,13 @@ def program_name(command: Sequence[str]) -> str:
 
     Raises: UsageError if its file is missing; others' modules are looked for in the job.
     """
-    first = command[0]
-    if Path(first).name in ("mpirun", "mpiexec", "srun"):
+    first_word = command[0]
+    if Path(first_word).name in ("mpirun", "mpiexec", "srun"):
         raise UsageError(
-            f"expected a program after --, got the launcher {first!r}; the job adds it, so write "
-            "-- FILE.py"
+            f"expected a program after --, got the launcher {first_word!r}; the job adds it, so "
+            "write -- FILE.py"
         )
-    is_python = re.fullmatch(r"python[\d.]*", Path(first).name)
+    is_python = re.fullmatch(r"python[\d.]*", Path(first_word).name)
     if is_python and len(command) > 1 and (command[1] == "-m" or command[1].endswith(".py")):
         return program_name(command[1:])
     module, arguments = module_of(command)
@@ -144,7 +149,7 @@ def program_name(command: Sequence[str]) -> str:
         raise UsageError(
             f"expected a command after hpcai, got {word!r}{hint}; hpcai --help lists the commands"
         )
-    if first == "-m":
+    if first_word == "-m":
         if not re.fullmatch(r"\w[\w.-]*", module):
             raise UsageError(
                 f"expected a module after -m, got {module!r}; write -- -m package.module"
@@ -156,20 +161,20 @@ def program_name(command: Sequence[str]) -> str:
             hint = did_you_mean(name, commands)
             raise UsageError(f"expected a command of hpcai after -m, got {module}{hint}")
         return module
-    exists = os.path.isfile(first) if first.endswith(".py") else shutil.which(first)
+    exists = os.path.isfile(first_word) if first_word.endswith(".py") else shutil.which(first_word)
     if not exists:
         raise UsageError(
             "expected an existing FILE.py, an executable, -m MODULE or options of hpcai.train "
-            f"after --, got {first!r}; check the path and chmod +x, and write ./NAME for an "
+            f"after --, got {first_word!r}; check the path and chmod +x, and write ./NAME for an "
             "executable in this folder"
         )
-    return module or Path(first).stem
+    return module or Path(first_word).stem
 
 
 def check_program(folder: Path, time: str, lead_s: int) -> None:
     """Raise UsageError if the logs cannot be written, or the signal would precede the start."""
     _require_writable(folder)
-    walltime.check(time, lead_s, None, None, False)
+    walltime.check(time, lead_s, None, None, False)  # no timing of earlier runs, no step count
 
 
 def data(options: Options) -> Dataset | None:
@@ -212,7 +217,7 @@ def _require_writable(folder: Path) -> None:
             _require_valid_name(existing.name)
             existing = existing.parent
         with tempfile.TemporaryFile(dir=existing):
-            pass
+            pass  # creating the file is the test
     except OSError as error:
         raise UsageError(
             f"nothing can be written to {folder}: {error.strerror or error} ({existing})"

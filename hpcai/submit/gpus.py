@@ -57,7 +57,8 @@ def takes_device(command: Sequence[str]) -> bool:
 
     It does for MODULES, unless the user's own model, which may choose a device itself, is trained.
     """
-    if module_of(command)[0] not in MODULES:
+    module, _ = module_of(command)
+    if module not in MODULES:
         return False
     given = _given_options(command)
     if "device" in given or "model" not in given:

@@ -64,6 +64,8 @@ def is_pals(library: str, mpiexec: str) -> bool:
 def for_slurm(library: str, offered: Sequence[str], default: str, has_mpirun: bool) -> str:
     """Return the launcher for an MPI library: plain srun if the site's default plugin is right.
 
+    `offered` lists Slurm's MPI plugins, and `default` is the one that plain srun uses.
+
     >>> for_slurm("CRAY MPICH version 8.1", ["cray_shasta", "pmi2"], "cray_shasta", False)
     'srun'
     >>> for_slurm("MPICH Version: 5.0", ["cray_shasta", "pmi2"], "cray_shasta", True)
@@ -92,6 +94,7 @@ def _has_option(facts: JobFacts, *names: str) -> bool:
         for word in facts.options
         if word.startswith("-")
     }
+    # A short option may have its value attached, as in -n4.
     given |= {word[1] for word in facts.options if re.fullmatch(r"-[a-z][0-9]+", word)}
     return not given.isdisjoint(names)
 
@@ -109,18 +112,20 @@ def _srun(facts: JobFacts, plugin: str) -> LaunchPlan:
         command.append("--gpu-bind=none")
 
     # With SLURM_CPU_BIND_TYPE, the binding is that of the step from which this job was submitted.
-    by_variable = (
+    is_bound_by_variable = (
         "SLURM_CPU_BIND" in facts.variables and "SLURM_CPU_BIND_TYPE" not in facts.variables
     )
-    if by_variable or _has_option(facts, "cpu-bind", "hint"):
+    if is_bound_by_variable or _has_option(facts, "cpu-bind", "hint"):
         return LaunchPlan(command, variables)
     cores = facts.allocation.cores_per_rank
-    sizes = ("SLURM_CPUS_PER_TASK", "SRUN_CPUS_PER_TASK", "SLURM_CPUS_PER_GPU")
-    sized = any(map(facts.variables.get, sizes)) or _has_option(facts, "c", "cpus-per-task")
+    cpu_count_variables = ("SLURM_CPUS_PER_TASK", "SRUN_CPUS_PER_TASK", "SLURM_CPUS_PER_GPU")
+    has_cpu_count = any(map(facts.variables.get, cpu_count_variables)) or _has_option(
+        facts, "c", "cpus-per-task"
+    )
     # Options that change the layout make the computed share wrong.
-    if not sized and _has_option(facts, "n", "ntasks", "ntasks-per-node", "N", "nodes"):
+    if not has_cpu_count and _has_option(facts, "n", "ntasks", "ntasks-per-node", "N", "nodes"):
         return LaunchPlan(command, variables)
-    if not sized and cores > 1:
+    if not has_cpu_count and cores > 1:
         # else srun would bind each rank to one core, and leave the rest idle
         command.append(f"--cpus-per-task={cores}")
         if facts.processors.cpus > facts.processors.cores:
@@ -218,8 +223,8 @@ def _counts(facts: JobFacts, per_node_flag: str) -> list[str]:
 def _gpus_of_daemons(facts: JobFacts) -> dict[str, str | None]:
     """Return variables that let the daemons, which mpirun starts by srun, see all their GPUs."""
     variables = facts.variables
-    on_node = count(variables.get("SLURM_GPUS_ON_NODE"))
-    if facts.allocation.nodes == 1 or not on_node:
+    gpus_on_node = count(variables.get("SLURM_GPUS_ON_NODE"))
+    if facts.allocation.nodes == 1 or not gpus_on_node:
         return {}
     changes: dict[str, str | None] = {}
     agents = [
@@ -231,18 +236,21 @@ def _gpus_of_daemons(facts: JobFacts) -> dict[str, str | None]:
         changes["CUDA_VISIBLE_DEVICES"] = None  # MPICH would copy this node's list to the others
 
     # Before 23.11 the daemons get the GPUs of one task each, unless they ask for more.
-    per_task = count(variables.get("SLURM_GPUS_PER_TASK", "").rpartition(":")[2])
-    per_job = per_task * count(variables.get("SLURM_NTASKS"))
-    per_job = per_job or count(variables.get("SLURM_GPUS", "").rpartition(":")[2])
-    if per_task and len(set(facts.allocation.tasks)) <= 1:
-        changes["SLURM_GPUS_PER_NODE"] = str(on_node)
-    elif per_job:
+    gpus_per_task = count(variables.get("SLURM_GPUS_PER_TASK", "").rpartition(":")[2])
+    gpus_per_job = gpus_per_task * count(variables.get("SLURM_NTASKS"))
+    gpus_per_job = gpus_per_job or count(variables.get("SLURM_GPUS", "").rpartition(":")[2])
+    if gpus_per_task and len(set(facts.allocation.tasks)) <= 1:
+        changes["SLURM_GPUS_PER_NODE"] = str(gpus_on_node)
+    elif gpus_per_job:
         has_no_local_daemon = "Open MPI" in facts.library
-        changes["SLURM_GPUS"] = str(per_job - on_node if has_no_local_daemon else per_job)
+        changes["SLURM_GPUS"] = str(
+            gpus_per_job - gpus_on_node if has_no_local_daemon else gpus_per_job
+        )
     return changes
 
 
 def _pals(facts: JobFacts, _plugin: str) -> LaunchPlan:
+    """Return the mpiexec command of HPE's PALS, which binds ranks to cores unless the user does."""
     # By default PALS runs a copy of the executable, and a copy of Python finds no environment.
     command = ["mpiexec", *_counts(facts, "--ppn"), "--no-transfer"]
     cores = facts.allocation.cores_per_rank
@@ -268,11 +276,11 @@ def check_name(launcher: str, scheduler: str) -> None:
     if not is_valid(launcher):
         raise UsageError(f"there is no launcher {launcher}; expected {expected}")
     scheduler_of = {"srun": "slurm", "pals": "pbs"}
-    needs = scheduler_of.get(launcher.partition("-")[0], scheduler)
-    if needs != scheduler:
+    required_scheduler = scheduler_of.get(launcher.partition("-")[0], scheduler)
+    if required_scheduler != scheduler:
         raise UsageError(
-            f"the launcher {launcher} needs --scheduler {needs}, got {scheduler}; take auto or "
-            "mpirun"
+            f"the launcher {launcher} needs --scheduler {required_scheduler}, got {scheduler}; "
+            "take auto or mpirun"
         )
 
 

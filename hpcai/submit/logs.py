@@ -36,15 +36,15 @@ class LogPrinter:
 
 def _print_new(log: Path, start: int, prefix: str) -> int:
     """Print the log's complete lines from byte `start`, and return the offset after them."""
-    while new := _read(log, start):
-        complete = new[: new.rfind(b"\n") + 1]
-        if not complete and len(new) == READ_BYTES:  # a line that is longer than a read
-            complete = new
+    while new_bytes := _read(log, start):
+        complete = new_bytes[: new_bytes.rfind(b"\n") + 1]
+        if not complete and len(new_bytes) == READ_BYTES:  # a line that is longer than a read
+            complete = new_bytes
         if complete:
             for line in complete.decode("utf-8", "replace").removesuffix("\n").split("\n"):
                 print(f"{prefix}{line}", flush=True)
         start += len(complete)
-        if len(new) < READ_BYTES:
+        if len(new_bytes) < READ_BYTES:
             break
     return start
 

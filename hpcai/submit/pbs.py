@@ -103,6 +103,7 @@ def _split(option: str) -> tuple[str, str]:
 
 
 def _chunk(job: Job) -> dict[str, str]:
+    """Return the resources of --select by name. PBS calls a node's resources a chunk."""
     return dict(re.findall(r"(\w+)=([^:]*)", job.select))
 
 
@@ -156,17 +157,20 @@ def directives(job: Job, requeues: bool) -> list[str]:
     if job.folder and re.fullmatch(r"[\w./+=,-]+", job.folder, re.ASCII):
         options.append(f"-o {job.folder}/")  # for PBS's own messages; else they go where qsub ran
     options += ["-j oe", "-S /bin/bash", "-V"]
-    further = [_split(option) for option in job.more]
-    if requeues and "-r" not in dict(further):
+    extra_options = [_split(option) for option in job.more]
+    if requeues and "-r" not in dict(extra_options):
         options.append("-r y")
     if len(job.tasks) > 1:  # PBS has no array of one task
         limit = f"%{job.max_parallel:d}" if job.max_parallel else ""
         options.append(f"-J 0-{len(job.tasks) - 1}{limit}")
-    options += [f"{flag} {_quote('--qsub', value)}" if value else flag for flag, value in further]
+    options += [
+        f"{flag} {_quote('--qsub', value)}" if value else flag for flag, value in extra_options
+    ]
     return [f"#PBS {option}" for option in options]
 
 
 def _quote(label: str, text: str) -> str:
+    """Quote a value for a #PBS line. Raises: UsageError, which names `label`, if impossible."""
     if not text or re.search(r"[\\\"']", text):
         raise UsageError(
             f"{label}: expected a value without quotes and backslashes for PBS, got "
@@ -210,7 +214,7 @@ def require() -> None:
 
 
 def enqueue(path: Path) -> tuple[str, str]:
-    """Queue the script, and return the job's number and its whole ID.
+    """Queue the script, and return the job's number and its full ID.
 
     Raises: UsageError if PBS refuses it.
     """
@@ -239,30 +243,32 @@ def enqueue(path: Path) -> tuple[str, str]:
 def follow(number: str, logs: Sequence[Path], job_id: str) -> int:
     """Print the tasks' logs until the last job of each has ended; return the largest exit code."""
     printer = LogPrinter(logs)
-    newest = {log: job_id.replace("[]", f"[{task}]") for task, log in enumerate(logs)}
-    codes: dict[Path, int | None] = {}
-    failures = 0
-    while len(codes) < len(logs) and failures < UNREACHABLE_AFTER:
+    newest_job_by_log = {log: job_id.replace("[]", f"[{task}]") for task, log in enumerate(logs)}
+    exit_code_by_log: dict[Path, int | None] = {}
+    failed_queries = 0
+    while len(exit_code_by_log) < len(logs) and failed_queries < UNREACHABLE_AFTER:
         printer.print_for_a_while()
-        open_jobs = {log: job for log, job in newest.items() if log not in codes}
+        open_jobs = {
+            log: job for log, job in newest_job_by_log.items() if log not in exit_code_by_log
+        }
         active = _active(list(open_jobs.values()))
-        failures = failures + 1 if active is None else 0
+        failed_queries = failed_queries + 1 if active is None else 0
         for log, job in open_jobs.items():
             if active is None or _without_server(job) in active:
                 continue
             # A job names its successor before it ends, so this is read after the query.
-            named, code = _status(log)
-            if named and _without_server(named) != _without_server(job):
-                newest[log] = named
-            elif _without_server(named) == _without_server(job) and code is not None:
-                codes[log] = code
+            job_in_status, code = _status(log)
+            if job_in_status and _without_server(job_in_status) != _without_server(job):
+                newest_job_by_log[log] = job_in_status
+            elif _without_server(job_in_status) == _without_server(job) and code is not None:
+                exit_code_by_log[log] = code
             else:
-                codes[log] = _exit_status(job)
+                exit_code_by_log[log] = _exit_status(job)
     printer.print_new()
 
     exit_codes = []
-    for log, job in newest.items():
-        code = codes.get(log)
+    for log, job in newest_job_by_log.items():
+        code = exit_code_by_log.get(log)
         if code is None:
             result = f"no result from PBS; see the log and qstat -x -f '{job}'"
             exit_codes.append(1)
@@ -324,4 +330,5 @@ def _exit_status(job_id: str) -> int | None:
     status = int(text)
     if status < 0:  # PBS could not run the job
         return 1
-    return status - 128 if status > 256 else status  # PBS gives 256 + a signal, a shell 128 +
+    # For a job killed by signal N, PBS gives 256 + N and a shell 128 + N.
+    return status - 128 if status > 256 else status

@@ -38,8 +38,8 @@ class HostFacts:
 
 def main(arguments: Sequence[str]) -> None:
     """Print assignments of launcher, launch, device and nodes, or a call of `refuse`."""
-    own, command = split_at_dashes(arguments)
-    args = Parser("hpcai.submit.plan", __doc__, HostFacts).parse(own)
+    host_arguments, command = split_at_dashes(arguments)
+    args = Parser("hpcai.submit.plan", __doc__, HostFacts).parse(host_arguments)
     try:
         lines = list(statements(args, command, os.environ, allocation.processors()))
     except HpcaiError as error:
@@ -58,29 +58,29 @@ def statements(
     launcher = _choose(args, variables) if args.launcher == "auto" else args.launcher
     if args.scheduler == "pbs":
         tasks = [int(word) for word in args.tasks.split()]
-        granted = allocation.of_pbs(tasks, args.select, seen, whole_nodes=launcher == "pals")
+        job_allocation = allocation.of_pbs(tasks, args.select, seen, whole_nodes=launcher == "pals")
     else:
-        granted = allocation.of_slurm(variables, seen)
+        job_allocation = allocation.of_slurm(variables, seen)
     options = args.launcher_options.split()
     facts = launchers.JobFacts(
-        args.scheduler, args.library, granted, seen, variables, options, args.elastic
+        args.scheduler, args.library, job_allocation, seen, variables, options, args.elastic
     )
     planned = launchers.plan(launcher, facts)
 
     notes = list(planned.notes)
-    device = []
-    if granted.reservation is not None and gpus.takes_device(command):
-        given = gpus.given_device(command)
-        device = gpus.device_flags(given, granted.reservation)
-        if granted.reservation.present and given in (None, "cpu"):
+    device_flags = []
+    if job_allocation.reservation is not None and gpus.takes_device(command):
+        given_device = gpus.given_device(command)
+        device_flags = gpus.device_flags(given_device, job_allocation.reservation)
+        if job_allocation.reservation.present and given_device in (None, "cpu"):
             notes.append(
                 "warning: the job's nodes have GPUs, which stay idle without --device cuda"
             )
 
     yield f"launcher={shlex.quote(launcher)}"
     yield f"launch=({shlex.join(planned.command)})"
-    yield f"device=({shlex.join(device)})"
-    yield f"nodes={granted.nodes}"
+    yield f"device=({shlex.join(device_flags)})"
+    yield f"nodes={job_allocation.nodes}"
     for name, value in planned.variables.items():
         yield f"unset {name}" if value is None else f"export {name}={shlex.quote(value)}"
     for note in notes:
@@ -88,6 +88,7 @@ def statements(
 
 
 def _choose(args: HostFacts, variables: Mapping[str, str]) -> str:
+    """Return the launcher that "auto" means, by the scheduler and the MPI library."""
     if args.scheduler == "pbs":
         return "pals" if launchers.is_pals(args.library, args.mpiexec) else "mpirun"
     if not args.srun:

@@ -85,7 +85,10 @@ def bench(job: Job) -> str:
 
 
 def _script(job: Job, comments: Sequence[str], function: str, requeues: bool = True) -> str:
-    """Return a script that ends by calling this function of job.sh."""
+    """Return a script that ends by calling this function of job.sh.
+
+    requeues: whether the job traps USR1 and TERM, and may ask for another allocation.
+    """
     job = _checked(job)
     scheduler = SCHEDULERS[job.scheduler]
     lines = [
@@ -145,6 +148,7 @@ def _checked(job: Job) -> Job:
 
 
 def _texts(value: object) -> Iterator[str]:
+    """Yield all strings in a value, which may be a string or nested sequences."""
     if isinstance(value, str):
         yield value
     elif isinstance(value, Sequence):

@@ -94,6 +94,7 @@ def reservation(job: Job) -> gpus.Reservation:
         per_rank = _gpus_per_rank(name, value, job)
         if per_rank is not None:
             requests.append(gpus.Reservation(per_rank, source))
+    # Without --exclusive a job shares its nodes, as it does with --exclusive=user or mcs.
     exclusive, _ = options.get("exclusive", ("user", ""))
     shares_nodes = exclusive in ("user", "mcs")
     return max(requests, default=gpus.Reservation(whole_nodes=not shares_nodes))
@@ -101,7 +102,7 @@ def reservation(job: Job) -> gpus.Reservation:
 
 def _gpus_per_rank(option: str, value: str, job: Job) -> float | None:
     """Return the GPUs that an option of sbatch reserves for each rank; None for other options."""
-    ranks = {
+    sharing_ranks = {
         "gpus": job.nodes * job.ranks_per_node,
         "gpus-per-node": job.ranks_per_node,
         "gpus-per-socket": job.ranks_per_node,  # at least; the number of sockets is not known here
@@ -111,12 +112,12 @@ def _gpus_per_rank(option: str, value: str, job: Job) -> float | None:
     }
     if option == "ntasks-per-gpu":
         return 1 / max(1, gpus.total(value))
-    if option not in ranks:
+    if option not in sharing_ranks:
         return None
     if value == "none":
         return 0
     count = gpus.total(value) if option.startswith("gpus") else gpus.among_resources(value)
-    return None if count is None else count / ranks[option]
+    return None if count is None else count / sharing_ranks[option]
 
 
 def directives(job: Job, requeues: bool) -> list[str]:
@@ -194,7 +195,8 @@ def trial(script: str) -> None:
 
 def submit(path: Path) -> str:
     """Queue the script, and return the job's number. Raises: HpcaiError if Slurm rejects it."""
-    return enqueue(path)[0]
+    job_number, _ = enqueue(path)
+    return job_number
 
 
 def enqueue(path: Path) -> tuple[str, str]:
@@ -212,6 +214,7 @@ def enqueue(path: Path) -> tuple[str, str]:
 
 
 def _sbatch(*words: str, stdin: str | None = None) -> subprocess.CompletedProcess[str]:
+    """Run sbatch with these arguments and capture its output. A failure does not raise."""
     return subprocess.run(
         ["sbatch", *words],
         input=stdin,
@@ -235,14 +238,15 @@ def follow(job: str, logs: Sequence[Path], cluster: str = "") -> int:
     flags = [f"--clusters={cluster}"] if cluster else []
     seen: States = {}
     printer = LogPrinter(logs)
-    unlisted = failures = 0
-    while unlisted < GONE_AFTER and failures < UNREACHABLE_AFTER:
+    empty_answers = failed_queries = 0
+    while empty_answers < GONE_AFTER and failed_queries < UNREACHABLE_AFTER:
         states = _states(job, *flags)
-        failures = failures + 1 if states is None else 0
-        unlisted = unlisted + 1 if states == {} else 0
+        failed_queries = failed_queries + 1 if states is None else 0
+        empty_answers = empty_answers + 1 if states == {} else 0
         if states:
             may_requeue = any(
-                now[0] in MAY_REQUEUE and seen.get(task) != now for task, now in states.items()
+                state in MAY_REQUEUE and seen.get(task) != (state, code)
+                for task, (state, code) in states.items()
             )
             seen |= states  # the controller forgets a task MinJobAge seconds after its end
             if _ended(states) == states and not may_requeue:
@@ -256,26 +260,28 @@ def follow(job: str, logs: Sequence[Path], cluster: str = "") -> int:
 
 
 def _ended(states: States) -> States:
-    return {task: result for task, result in states.items() if result[0] in ENDED}
+    """Return the tasks that are in a final state."""
+    return {task: (state, code) for task, (state, code) in states.items() if state in ENDED}
 
 
 def _report(job: str, results: States, tasks: int) -> int:
     """Print the final states and each failed task on stderr, and return the job's exit code."""
     codes = {task: _code(*result) for task, result in results.items()}
     lines = [
-        f"task {task}: {results[task][0]}, exit code {code}"
-        for task, code in codes.items()
-        if code and tasks > 1
+        f"task {task}: {state}, exit code {codes[task]}"
+        for task, (state, _) in results.items()
+        if codes[task] and tasks > 1
     ]
     states = sorted({state for state, _ in results.values()})
-    unknown = max(1, tasks) - len(results)
-    if unknown > 0:
+    unknown_tasks = max(1, tasks) - len(results)
+    if unknown_tasks > 0:
         states.append(
-            f"no result from Slurm for {counted(unknown, 'task')}; see the log and squeue -j {job}"
+            f"no result from Slurm for {counted(unknown_tasks, 'task')}; see the log and "
+            f"squeue -j {job}"
         )
     for line in (*lines, f"job {job}: {', '.join(states)}"):
         print(f"hpcai.submit: {line}", file=sys.stderr, flush=True)
-    return max([int(unknown > 0), *codes.values()])
+    return max([int(unknown_tasks > 0), *codes.values()])
 
 
 def _query(*command: str) -> tuple[str, str]:

@@ -61,14 +61,12 @@ def seconds(text: str) -> int:
     match = re.fullmatch(r"(?:([0-9]+)-)?([0-9]+)(?::([0-9]+))?(?::([0-9]+))?", text)
     if not match or len(text) > 40:
         raise UsageError(f"--time: expected minutes, H:M:S or D-H:M:S, as in 1:00:00, got {text!r}")
-    days, first, second, third = match.groups()
-    if days is not None:
-        parts = [int(days) * 24 + int(first), int(second or 0), int(third or 0)]
-    elif third is not None:
-        parts = [int(first), int(second), int(third)]
-    else:
-        parts = [0, int(first), int(second or 0)]
-    total = 3600 * parts[0] + 60 * parts[1] + parts[2]
+    days, *fields = match.groups()
+    numbers = [int(field) for field in fields if field is not None]
+    if days is None and len(numbers) < 3:  # M and M:S have no hours
+        numbers.insert(0, 0)
+    hours, minutes, secs = numbers + [0] * (3 - len(numbers))
+    total = 86_400 * int(days or 0) + 3600 * hours + 60 * minutes + secs
     if not total:
         raise UsageError(f"--time {text} is 0; expected a time above 0")
     if total > LONGEST_S:
@@ -94,9 +92,9 @@ def measured(options: Options, ranks: int) -> StepTime | None:
     A similar run has finished, with the same number of ranks and the same MUST_MATCH options.
     """
     folder = Path(options.run_dir or "runs")
-    own = _read(folder, None, ranks)
-    if own is not None:
-        return own
+    own_timing = _read(folder, None, ranks)
+    if own_timing is not None:
+        return own_timing
     try:
         siblings = sorted(
             path for path in folder.parent.iterdir() if path.is_dir() and path.name != folder.name
@@ -149,7 +147,9 @@ def _tail(path: Path, nbytes: int) -> bytes:
 
 
 def _matches(summary: dict, like: Options, ranks: int) -> bool:
+    """Return whether a run's summary has this many ranks, and the MUST_MATCH options of `like`."""
     recorded = {RENAMED.get(name, name): value for name, value in summary["options"].items()}
+    # The round trip turns tuples into lists, as in the summary.
     expected = json.loads(json.dumps({name: getattr(like, name) for name in MUST_MATCH}))
     if summary["ranks"] != ranks:
         return False
@@ -169,9 +169,9 @@ def check(
         resumes: whether `timing` is of this run, so that its steps are done already.
     Raises: UsageError if the walltime is too short for FEW_STEPS steps.
     """
-    usable = seconds(time) - lead_s
+    usable_s = seconds(time) - lead_s
     step_s = timing.step_s if timing else 0.0
-    if usable <= FEW_STEPS * step_s:
+    if usable_s <= FEW_STEPS * step_s:
         detail = ""
         if timing:
             detail = f" and {FEW_STEPS} steps of {step_s:.3g} s (measured in {timing.folder})"
@@ -184,12 +184,12 @@ def check(
     step_time = f"{1e3 * step_s:.1f} ms a step (measured in {timing.folder})"
     if total_steps is None:
         return step_time
-    left = max(0, total_steps - (timing.steps if resumes else 0))
-    total_s = left * step_s
-    allocations = max(1, ceil(total_s / usable))
+    steps_left = max(0, total_steps - (timing.steps if resumes else 0))
+    total_s = steps_left * step_s
+    allocations = max(1, ceil(total_s / usable_s))
     fits = "fits"
     if allocations > 1:
         fits = f"takes about {allocations} allocations of {time}, requeued by itself"
-    verb = "takes" if left == 1 else "take"
+    verb = "takes" if steps_left == 1 else "take"
     duration = slurm_time(total_s)
-    return f"{counted(left, 'step')} of {step_time} {verb} {duration} and start-up: it {fits}"
+    return f"{counted(steps_left, 'step')} of {step_time} {verb} {duration} and start-up: it {fits}"

@@ -145,8 +145,8 @@ def events(folder, line):
 
 WRONG = {
     "no folder": (nothing, "does not exist"),
-    "a file": (lambda folder: (folder.rmdir(), folder.write_text("")), "is no folder"),
-    "an empty folder": (lambda folder: None, "is no run's folder"),
+    "a file": (lambda folder: (folder.rmdir(), folder.write_text("")), "is not a folder"),
+    "an empty folder": (lambda folder: None, "is not a run's folder"),
     "no metrics": (lambda folder: (folder / "events.jsonl").write_text(""), "has no metrics.jsonl"),
     "no JSON": (
         lambda folder: (folder / "metrics.jsonl").write_text(
@@ -216,7 +216,7 @@ def test_a_page_takes_the_place_of_no_pipe_and_no_link(runs, tmp_path, capsys):
     pipe, link, page = (tmp_path / name for name in ("pipe", "link", "page.html"))
     os.mkfifo(pipe)
     assert main([str(runs), "--output", str(pipe)]) == 2
-    assert (pipe.is_fifo(), "no regular file" in capsys.readouterr().err) == (True, True)
+    assert (pipe.is_fifo(), "not a regular file" in capsys.readouterr().err) == (True, True)
     page.write_text("an earlier one")
     link.symlink_to(page)
     assert main([str(runs), "--output", str(link)]) == 0

@@ -249,7 +249,7 @@ def test_inputs_that_the_model_cannot_read_are_refused_by_name(rows, texts):
     assert "no output 'y', but label, probabilities" in rows.refusal(
         INFER, inputs=[tensor(X)], outputs=[{"name": "y"}]
     )
-    assert "no language model; ask /v2/models/run/infer" in rows.refusal(
+    assert "not a language model; ask /v2/models/run/infer" in rows.refusal(
         "/v1/completions", model="run", prompt="a"
     )
     assert (

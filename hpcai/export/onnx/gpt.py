@@ -87,13 +87,13 @@ def _window(graph: Graph, tokens: str, keys: str | None) -> Window:
     zero = graph.constant(np.int64(0))
     one = graph.constant(np.int64(1))
     shape = graph.add("Shape", tokens)
-    begin = zero
+    past_length = zero
     if keys is not None:
-        begin = graph.add("Gather", graph.add("Shape", keys), graph.constant(np.int64(2)))
-    end = graph.add("Add", begin, graph.add("Gather", shape, one))
-    positions = graph.add("Range", begin, end, one)
+        past_length = graph.add("Gather", graph.add("Shape", keys), graph.constant(np.int64(2)))
+    total_length = graph.add("Add", past_length, graph.add("Gather", shape, one))
+    positions = graph.add("Range", past_length, total_length, one)
     column = graph.add("Unsqueeze", positions, graph.constant(np.array([1])))
-    attends = graph.add("LessOrEqual", graph.add("Range", zero, end, one), column)
+    attends = graph.add("LessOrEqual", graph.add("Range", zero, total_length, one), column)
     mask = graph.add(
         "Where", attends, graph.constant(np.float32(0)), graph.constant(np.float32(-np.inf))
     )

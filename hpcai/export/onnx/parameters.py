@@ -152,4 +152,5 @@ def sparse_scores(graph: Graph, weights: Weights) -> str:
         sum_of_squares = add("ReduceSum", add("Mul", terms, terms), axis_1, keepdims=0)
         twice_pairs = add("ReduceSum", add("Sub", square_of_sum, sum_of_squares), axis_1)
         z = add("Add", z, add("Mul", twice_pairs, graph.constant(np.float32(0.5))))
+    # Prepend a column of zeros: (batch, 1) becomes (batch, 2).
     return add("Pad", z, graph.constant(np.array([0, 1, 0, 0])))

@@ -147,18 +147,20 @@ def samples(encoding: Encoding, feeds: Arrays) -> Array:
 
 def answer(encoding: Encoding, outputs: Arrays) -> Array:
     """Return the file's outputs in the form that `scores` returns, (rows, outputs)."""
-    first = next(iter(outputs.values()))  # the logits or the regression output, under any name
-    return first if encoding["classes"] else encoded(first, encoding["label"])
+    first_output = next(
+        iter(outputs.values())
+    )  # the logits or the regression output, under any name
+    return first_output if encoding["classes"] else encoded(first_output, encoding["label"])
 
 
 def _in_two_parts(run: RunFile, tokens: Array, empty_cache: Arrays) -> Array:
     """Return the logits from two calls, of which the second uses the KV cache of the first."""
-    cut = tokens.shape[1] // 2
-    first = run({"input_ids": tokens[:, :cut], **empty_cache})
+    split_position = tokens.shape[1] // 2
+    first_outputs = run({"input_ids": tokens[:, :split_position], **empty_cache})
     past = {
         name.replace("present", "past_key_values"): array
-        for name, array in first.items()
+        for name, array in first_outputs.items()
         if name != "logits"
     }
-    second = run({"input_ids": tokens[:, cut:], **past})
-    return np.concatenate([first["logits"], second["logits"]], 1)
+    second_outputs = run({"input_ids": tokens[:, split_position:], **past})
+    return np.concatenate([first_outputs["logits"], second_outputs["logits"]], 1)

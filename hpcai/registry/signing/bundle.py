@@ -86,7 +86,7 @@ def require_form(raw: bytes) -> None:
             "the signature has a certificate of Sigstore, but no entry of its log"
         )
     payload, _ = _unpack_envelope(fields)
-    statement(payload)
+    statement(payload)  # raises for an invalid statement
 
 
 def statement(payload: bytes) -> SignedFiles:
@@ -160,6 +160,10 @@ def _unpack_bundle(raw: bytes) -> tuple[bytes, bytes, str | None]:
 
 
 def _unpack_envelope(fields: dict[str, Any]) -> tuple[bytes, bytes]:
+    """Return the decoded payload and signature of a bundle's DSSE envelope, unverified.
+
+    Raises: CheckpointError unless it has exactly one signature and an in-toto payload.
+    """
     try:
         envelope = fields["dsseEnvelope"]
         (signature,) = envelope["signatures"]

@@ -72,7 +72,7 @@ def _write_new(path: str, content: bytes, mode: int) -> None:
 
 
 def public_text_of_token(token: str) -> str:
-    """Return the public key of a token, as text; empty if the string is no token."""
+    """Return the public key of a token, as text; empty if the string is not a token."""
     return _as_text(_key_of_token(token).public_key()) if TOKEN.fullmatch(token) else ""
 
 
@@ -89,7 +89,7 @@ def public_text(key: str, folder: Path) -> str:
 def has_signed(public: str, message: bytes, signature: str) -> bool:
     """Return whether this public key verifies the signature.
 
-    Raises: ValueError for a text that is no key or no signature.
+    Raises: ValueError for a text that is not a key or not a signature.
     """
     key = _from_text(public)
     from cryptography.exceptions import InvalidSignature
@@ -172,6 +172,7 @@ def _from_text(public: str) -> Any:
 
 
 def _as_text(key: Any) -> str:
+    """Return a public key as one line: its PEM text without the BEGIN and END lines."""
     return "".join(_pem(key).decode().splitlines()[1:-1])
 
 
@@ -180,7 +181,7 @@ def _read_key(path: str, kind: str, tokens: bool = False) -> Any:
     serialization, _ = _library()
     if Path(path).exists() and not Path(path).is_file():
         raise UsageError(
-            f"the {kind} key {path} is no regular file; it is read more than once, so it cannot "
+            f"the {kind} key {path} is not a regular file; it is read more than once, so it cannot "
             "be a pipe"
         )
     try:
