@@ -175,7 +175,7 @@ def test_a_rank_that_became_the_first_after_the_last_step_writes_a_summary_of_it
 
     def went_on(comm):
         late = reporter(tmp_path, comm, chosen, 23)
-        late.first = 20  # this run made steps, though this rank has no reports of them
+        late.first_step = 20  # this run made steps, though this rank has no reports of them
         late.open()
         return late.finish([], b"", {})
 
