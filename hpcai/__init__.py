@@ -85,13 +85,14 @@ from hpcai import released  # noqa: E402
 if not TYPE_CHECKING:  # type checkers would accept any name of a module with __getattr__
 
     def __getattr__(name: str) -> Any:
+        """Import a public name's module at its first use, and return the object."""
         if name in _PACKAGES:
             return importlib.import_module(f"hpcai.{name}")
         if name not in _HOME:
             return released.old_attribute("hpcai", name)
         module, attribute = _HOME[name].split(":")
         value = getattr(importlib.import_module(module), attribute)
-        globals()[name] = value
+        globals()[name] = value  # later uses find it without this function
         return value
 
 

@@ -62,15 +62,16 @@ def _run_module(module: str, arguments: Sequence[str]) -> None:
     runpy.run_module would restore both at its end, before the exit functions and threads of a
     user's program have run.
     """
-    fresh = types.ModuleType("__main__")
-    vars(fresh).update(__builtins__=builtins)
+    new_main = types.ModuleType("__main__")
+    vars(new_main).update(__builtins__=builtins)
     _replaced_mains.append(sys.modules["__main__"])
-    sys.modules["__main__"] = fresh
+    sys.modules["__main__"] = new_main
     sys.argv = ["-m", *arguments]
     runpy._run_module_as_main(module)  # type: ignore[attr-defined]
 
 
 def _overview(prefix: str) -> str:
+    """Return the usage text that lists all commands; `prefix` is how the user started hpcai."""
     lines = [
         f"hpcai {__version__}: distributed training with MPI",
         "",

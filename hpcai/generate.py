@@ -25,7 +25,7 @@ from hpcai.inference.complete import TextGenerator
 from hpcai.inference.scheduler import MAX_GUESSES, SPECULATE_HELP
 
 INPUT_POLL_S = 0.5
-"""How often the ranks meet while rank 0 waits for a line, so that the wait is no stall."""
+"""How often the ranks meet while rank 0 waits for a line, so that the wait is not a stall."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,6 +74,7 @@ def _generate(arguments: Sequence[str] | None) -> None:
     )
 
     def answer(prompt: Any) -> str:
+        """Generate the reply to a text or to chat messages, print it as it comes, and return it."""
         pieces = generator.stream(
             prompt,
             max_tokens=options.max_tokens,
@@ -114,14 +115,14 @@ def _write(comm: Communicator, pieces: Iterable[str]) -> str:
 def _questions(comm: Communicator) -> Iterator[str]:
     """Yield the lines of rank 0's standard input on all ranks, except empty lines. Collective."""
     unread = b""
-    ended = False
-    while unread or not ended:
+    is_at_end = False
+    while unread or not is_at_end:
         if comm.rank == 0 and not unread:
             print("> ", end="", file=sys.stderr, flush=True)
-        while b"\n" not in unread and not ended:
-            more = comm.on_root(_read_input)
-            unread = unread + (more or b"")
-            ended = more == b""
+        while b"\n" not in unread and not is_at_end:
+            new_bytes = comm.on_root(_read_input)
+            unread = unread + (new_bytes or b"")
+            is_at_end = new_bytes == b""
         line, _, unread = unread.partition(b"\n")
         if question := line.decode(errors="replace").strip():
             yield question

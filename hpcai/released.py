@@ -30,6 +30,7 @@ def _read_table() -> tuple[dict[str, str], dict[str, str]]:
         text = file.read()
     moved: dict[str, str] = {}
     renamed: dict[str, str] = {}
+    # Join each module's heading and its indented lines into one line, separated by ";".
     for block in text.replace("\n    ", ";").splitlines():
         if block.startswith("#"):
             continue
@@ -49,6 +50,7 @@ _PARENTS = {path.rpartition(".")[0] for path in MOVED}
 
 
 def _entries(module: str) -> list[list[str]]:
+    """Return [old, new] for each line of a released module in the table."""
     return [line.split(" -> ") for line in _RENAMED.get(module, "").split(";") if line]
 
 
@@ -64,9 +66,9 @@ def renamed_members(module: str) -> dict[str, str]:
 
 def locate(module: str, name: str) -> tuple[str, str]:
     """Return today's module and name of an object that had this name in a released module."""
-    home, _, new = renamed(module).get(name, name).rpartition(":")
-    if home:
-        return f"hpcai.{home}", new
+    new_module, _, new = renamed(module).get(name, name).rpartition(":")
+    if new_module:
+        return f"hpcai.{new_module}", new
     return MOVED.get(module, module), new
 
 
@@ -77,17 +79,17 @@ def old_attribute(module: str, name: str) -> Any:
     """
     if f"{module}.{name}" in MOVED:
         return importlib.import_module(f"{module}.{name}")
-    home, new = locate(module, name)
+    new_module, new = locate(module, name)
     if new == REMOVED:
         raise AttributeError(
             f"{module}.{name} was internal and has been removed; the reference lists the public "
             "names"
         )
     if name in renamed(module):
-        _warn(f"{module}.{name} is now {home}.{new}")
-    elif home == module or not hasattr(importlib.import_module(home), new):
+        _warn(f"{module}.{name} is now {new_module}.{new}")
+    elif new_module == module or not hasattr(importlib.import_module(new_module), new):
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
-    return getattr(importlib.import_module(home), new)
+    return getattr(importlib.import_module(new_module), new)
 
 
 def _warn(message: str) -> None:
@@ -139,6 +141,7 @@ def _add_old_members(module: ModuleType) -> None:
     """Give the module's classes and functions the old names of their members and arguments."""
     keywords: dict[str, dict[str, str]] = {}
     for old, new in renamed_members(module.__name__).items():
+        # `old` is "function(argument)" or "Class.member".
         path, _, argument = old.rstrip(")").partition("(")
         if argument:
             keywords.setdefault(path, {})[argument] = new
@@ -165,6 +168,10 @@ class _MovedModule(ModuleType):
         return old_attribute(self.__name__, name)
 
     def __setattr__(self, name: str, value: Any) -> None:
+        """Set the attribute in today's module, and remember its old value for `__delattr__`.
+
+        Dunder names and moved submodules, which the import system sets, stay in this module.
+        """
         if name.startswith("__") or f"{self.__name__}.{name}" in MOVED:
             super().__setattr__(name, value)
         else:

@@ -25,7 +25,7 @@ def blockwise(form: str, stochastic: bool, seed: int) -> Codec:
     random.check_seed(seed)
 
     def payload_size(n: int) -> int:
-        return 4 * ops.block_count(n) + ops.packed_bytes(n, form)
+        return 4 * ops.block_count(n) + ops.packed_bytes(n, form)  # f32 scales, then levels
 
     def payload_views(payload: Payload, x: Array) -> tuple[Array, Array]:
         """Return views of scales and levels in the payload of an array like x."""
@@ -35,6 +35,7 @@ def blockwise(form: str, stochastic: bool, seed: int) -> Codec:
 
     @takes(x="f32 n", memory="f32 n", writes="memory")
     def keep(x: Array, memory: Array | None, state: State) -> tuple[Payload, State]:
+        """Encode x + memory, and leave the error in `memory`; with None, encode x alone."""
         payload = (namespace(x).empty(payload_size(x.size), np.uint8),)
         key = int(random.sequence(seed, state).generate_state(1)[0]) if stochastic else None
         ops.encode_blocks_into.trusted(*payload_views(payload, x), x, form, memory, key)

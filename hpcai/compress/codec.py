@@ -102,7 +102,7 @@ def check_payload(
         payload: what was received.
         form: the expected (dtype, shape) of each of its arrays.
         into: the array that it will be decoded into, which it must not overlap.
-    Raises: TypeError (no such tuple, wrong dtype), ValueError (wrong shape or memory).
+    Raises: TypeError (not such a tuple, wrong dtype), ValueError (wrong shape or memory).
     """
     if not isinstance(payload, tuple) or len(payload) != len(form):
         got = f"{len(payload)}" if isinstance(payload, tuple) else type(payload).__name__

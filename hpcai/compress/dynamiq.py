@@ -82,6 +82,7 @@ def dynamiq(bits: int = DEFAULT_BITS) -> Codec:
 
     @takes(x="f32 n", memory="f32 n", writes="memory")
     def keep(x: Array, memory: Array | None, state: State) -> tuple[Payload, State]:
+        """Encode x + memory, and leave the error in `memory`; with None, encode x alone."""
         payload = (namespace(x).zeros(payload_size(x.size), np.uint8),)
         planes, absmax, group_scales, widths = payload_views(payload, x)
         _scales(absmax, group_scales, x, memory)
@@ -119,9 +120,10 @@ def dynamiq(bits: int = DEFAULT_BITS) -> Codec:
     return codec
 
 
-def _widths(absmax: Array, group_scales: Array, planes: int) -> Array:
-    """Return the blocks' widths, whose sum is at most `planes`.
+def _widths(absmax: Array, group_scales: Array, plane_budget: int) -> Array:
+    """Return the blocks' widths, whose sum is at most `plane_budget`.
 
+    A width is the bits of each element of a block.
     Each block that is not zero gets 2 bits, and each further bit goes where it lowers the squared
     error most; among equal gains to the lower bit, then to the first block.
     """
@@ -130,7 +132,7 @@ def _widths(absmax: Array, group_scales: Array, planes: int) -> Array:
     squared_scales = absmax.astype(np.float64) ** 2 * (group_scales.astype(np.float64) ** 2).sum(1)
     squared_scales = xp.where(is_nonzero, squared_scales, 0.0)
     gains = xp.concatenate([gain * squared_scales for gain in GAINS])
-    spare_bits = min(planes - 2 * int(is_nonzero.sum()), gains.size)
+    spare_bits = min(plane_budget - 2 * int(is_nonzero.sum()), gains.size)
     if not spare_bits:
         return 2 * is_nonzero
 

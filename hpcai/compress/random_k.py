@@ -38,6 +38,7 @@ def random_k(ratio: float, seed: int = 0) -> Codec:
 
     @takes(x="f32 n")
     def encode(x: Array, state: State) -> tuple[Payload, State]:
+        """Return the payload (values, block indices) and the next state, a count of calls."""
         blocks = ceil_div(x.size, BLOCK)
         rng = random.generator(seed, state)
         chosen: Any = []
@@ -51,7 +52,8 @@ def random_k(ratio: float, seed: int = 0) -> Codec:
     def keep(x: Array, memory: Array, state: State) -> tuple[Payload, State]:
         memory += x
         payload, state = encode(memory, state)
-        ops.scatter_zero_rows_into.trusted(memory, payload[1], BLOCK)
+        _, indices = payload
+        ops.scatter_zero_rows_into.trusted(memory, indices, BLOCK)  # what is sent leaves no error
         return payload, state
 
     def decode(payload: Payload, n: int) -> Array:

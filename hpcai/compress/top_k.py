@@ -44,7 +44,8 @@ def top_k(ratio: float) -> Codec:
     @takes(x="f32 n", memory="f32 n", writes="memory")
     def keep(x: Array, memory: Array, state: State) -> tuple[Payload, State]:
         payload = largest(x, kept_count(x.size), memory)
-        ops.scatter_zero_into(memory, payload[0])
+        indices, _ = payload
+        ops.scatter_zero_into(memory, indices)  # what is sent leaves no error
         return payload, state
 
     def decode(payload: Payload, n: int) -> Array:
@@ -114,11 +115,11 @@ def _candidates(x: Array, k: int, memory: Array | None) -> tuple[Array, Array]:
         while target_fraction < 0.5:
             kth = sample.size - 1 - int(target_fraction * sample.size)
             threshold = float(np.partition(sample, kth)[kth])
-            if not threshold > 0:
+            if not threshold > 0:  # zero or NaN
                 break
             capacity = max(64, int(1.5 * target_fraction * x.size))
             index, value, count = ops.select_above(x, threshold, capacity, memory)
-            if k <= count == len(index):
+            if k <= count == len(index):  # enough candidates, and all of them fit the capacity
                 return index, value
             if memory is not None:  # it holds the sum now
                 x = memory

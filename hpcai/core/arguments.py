@@ -66,25 +66,25 @@ class Parser(argparse.ArgumentParser, Generic[T]):
 
     def add_option(self, name: str, field: dataclasses.Field[Any]) -> None:
         """Add what `option` or `positional` has declared."""
-        declared = declaration_of(field)
-        settings: dict[str, Any] = {"help": _help_text(declared.help, field.default)}
-        if declared.reader is not None:
-            settings["type"] = argument(declared.reader)
+        declaration = declaration_of(field)
+        settings: dict[str, Any] = {"help": _help_text(declaration.help, field.default)}
+        if declaration.reader is not None:
+            settings["type"] = argument(declaration.reader)
         if field.default is False:
             settings["action"] = "store_true"
-        settings |= declared.settings
-        if declared.is_positional:
+        settings |= declaration.settings
+        if declaration.is_positional:
             self.add_argument(name, **settings)
             return
 
-        if declared.group not in self._groups:
-            self._groups[declared.group] = self.add_argument_group(declared.group)
+        if declaration.group not in self._groups:
+            self._groups[declaration.group] = self.add_argument_group(declaration.group)
         settings |= {"dest": name, "default": argparse.SUPPRESS}  # the dataclass has the default
-        flags = declared.flags or [flag(name)]
+        flags = declaration.flags or [flag(name)]
         is_required = field.default is REQUIRED
-        self._groups[declared.group].add_argument(*flags, required=is_required, **settings)
-        settings["help"] = argparse.SUPPRESS
-        for old in declared.old_flags:
+        self._groups[declaration.group].add_argument(*flags, required=is_required, **settings)
+        settings["help"] = argparse.SUPPRESS  # old flags work, but --help does not show them
+        for old in declaration.old_flags:
             self.add_argument(old, **settings)
 
     def add_command(
@@ -191,6 +191,7 @@ def local_file(text: str) -> Path:
 
 
 def nonempty(value: Any) -> str:
+    # A reader: it returns the value as text. Error messages quote its docstring after "expected".
     """a value (if a shell variable gives it, set the variable)"""
     if not value:  # it would count as an option that was left out, which may switch a check off
         raise ValueError
@@ -250,6 +251,7 @@ def number(
 
 def one_of(*choices: Any) -> Reader:
     """Return a reader of one of these values."""
+    # It serves as a check: `index` raises ValueError for other values, and returns a position.
     return with_description(" or ".join(map(repr, choices)), lambda value: choices.index(value))
 
 
@@ -266,6 +268,7 @@ def require(**arguments: tuple[Any, Reader]) -> None:
         try:
             if isinstance(value, str) and _NUMBER.fullmatch(value.strip(" ")):
                 raise ValueError
+            # Called only for its ValueError. numpy's scalars become Python's.
             read(value.item() if getattr(value, "shape", None) == () else value)
         except ValueError:
             raise UsageError(f"{name}: expected {read.__doc__}, got {short_repr(value)}") from None
@@ -313,7 +316,7 @@ def require_file(path: Path) -> None:
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         is_new = not path.exists()
-        path.open("ab").close()
+        path.open("ab").close()  # appending tests the permission without changing the content
         if is_new:
             path.unlink()
         with contextlib.suppress(OSError):  # another run may have written into them

@@ -55,7 +55,7 @@ OFF = Allowed(lambda value: not value)
 """Allows an option only if it is not given, or is 0, false or empty."""
 
 NO_MODEL_PARALLELISM = {"tp": 1, "pp": 1}
-"""The requirement that every rank holds the whole model: no tensor or pipeline parallelism."""
+"""The requirement that every rank holds the full model: no tensor or pipeline parallelism."""
 
 
 def allowed(values: Any) -> Allowed:

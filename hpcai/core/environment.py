@@ -77,7 +77,7 @@ VALID_TIMEOUTS = f"a number of seconds above 0, {MAX_TIMEOUT_S:.0f} at most"
 _TEXT = Variable(lambda text: "\0" not in text, "a text")
 
 VARIABLES: dict[str, Variable] = {
-    "ALGORITHM": _one_of(*ALGORITHMS[:-1]),
+    "ALGORITHM": _one_of(*ALGORITHMS[:-1]),  # all but nccl
     "BARRIER": _one_of(*BARRIERS),
     "CACHE": _TEXT,
     "CONNECTIONS": _one_of("0", "1"),
@@ -164,7 +164,7 @@ A test compares them with Options.
 def check(environment: Mapping[str, str] = os.environ) -> None:
     """Raise UsageError, one line, if a variable of VARIABLES has an invalid value."""
     for name in VARIABLES:
-        value_of(name, environment)
+        value_of(name, environment)  # called only for its error
 
 
 def value_of(name: str, environment: Mapping[str, str] = os.environ) -> str:

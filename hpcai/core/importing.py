@@ -91,6 +91,6 @@ def install() -> None:
     """Use ListedFolder for hpcai's folders, and leave the writing of bytecode to the first rank."""
     sys.path_hooks.insert(0, _finder_for)
     for folder in (PACKAGE_DIR, os.path.dirname(__file__)):
-        sys.path_importer_cache.pop(folder, None)
+        sys.path_importer_cache.pop(folder, None)  # Python has already made its own finder for it
     if not is_first_rank() and STAGED_MODULE not in sys.modules:
         sys.dont_write_bytecode = True

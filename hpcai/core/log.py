@@ -36,6 +36,7 @@ def notice(message: str, program: str = ROOT) -> None:
 
 
 def _log(message: str, program: str, line: str) -> None:
+    """Pass `message` to the logger `program`; if no handler takes it, write `line` to stderr."""
     # stderr may be closed. logging writes there too, when a handler fails.
     with contextlib.suppress(OSError, ValueError):
         if not _offer_to_logging(message, program):
@@ -53,8 +54,9 @@ def _offer_to_logging(message: str, program: str) -> bool:
     if logger.disabled:  # dictConfig and fileConfig do that to all loggers that they do not name
         return False
     if _has_handler(logger, logging.WARNING):
-        logger.warning(message, stacklevel=4)
+        logger.warning(message, stacklevel=4)  # the caller of `warn` or `notice`
         return True
+    # No handler takes it, so the caller prints it, unless a level or a filter suppresses it.
     record = logger.makeRecord(program, logging.WARNING, "", 0, message, (), None)
     passes_filters = logger.isEnabledFor(logging.WARNING) and logger.filter(record)
     return not passes_filters

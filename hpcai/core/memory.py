@@ -46,7 +46,8 @@ def machine() -> int | None:
     """Return the bytes that the kernel can give without swapping; None if it does not say."""
     for line in _read_lines("proc/meminfo"):
         if line.startswith("MemAvailable:"):
-            return int(line.split()[1]) << 10
+            available_kib = int(line.split()[1])
+            return available_kib * 1024
     return None
 
 
@@ -76,6 +77,7 @@ def control_groups() -> list[tuple[Path, int]]:
 def limit() -> int | None:
     """Return the bytes of address space that ulimit -v leaves; None if there is no limit."""
     limit_bytes, _ = resource.getrlimit(resource.RLIMIT_AS)
+    # The first field of statm is the size of the address space, in pages.
     used_pages = next(iter(_read_lines("proc/self/statm")), "0").split()[0]
     if limit_bytes == resource.RLIM_INFINITY:
         return None

@@ -61,7 +61,9 @@ def option(
         old_flags: spellings of released versions, which work but are not shown.
         settings: further arguments of argparse's add_argument, such as metavar and choices.
     """
-    declaration = OptionDeclaration(help, reader, group, flags, old_flags, False, settings)
+    declaration = OptionDeclaration(
+        help, reader, group, flags, old_flags, is_positional=False, settings=settings
+    )
     return dataclasses.field(default=default, metadata={"option": declaration})
 
 
@@ -69,7 +71,9 @@ def positional(
     help: str, reader: Reader | None = None, *, default: Any = REQUIRED, **settings: Any
 ) -> Any:
     """Declare a dataclass field as a positional argument. The arguments are as for `option`."""
-    declaration = OptionDeclaration(help, reader, None, (), (), True, settings)
+    declaration = OptionDeclaration(
+        help, reader, group=None, flags=(), old_flags=(), is_positional=True, settings=settings
+    )
     return dataclasses.field(default=default, metadata={"option": declaration})
 
 

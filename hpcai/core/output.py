@@ -46,9 +46,10 @@ class _Unfailing:
         return len(text)
 
     def _write_piece(self, piece: str) -> None:
+        """Write a piece that is short enough not to block, and leave nothing of it in a buffer."""
         file = self._file
         if self._is_standard:
-            # Bypass the buffer: text left in it would turn the program's exit code into 120.
+            # Bypass the buffer: if Python cannot flush it at exit, the exit code becomes 120.
             file.flush()
             os.write(file.fileno(), piece.encode(file.encoding, file.errors or "strict"))
         else:
@@ -61,6 +62,7 @@ class _Unfailing:
             self._file.flush()
 
     def _is_writable(self) -> bool:
+        """Wait until the file accepts a write; after a timeout, later calls only poll."""
         try:
             _, ready, _ = select.select([], [self._file], [], self._timeout_s)
         except (OSError, ValueError):  # a file in memory

@@ -68,5 +68,6 @@ class ProgressLines:
         """Print a line if one is due."""
         elapsed_s = time.monotonic() - self._start_time
         if elapsed_s >= self._due_s:
+            # The interval doubles, up to its maximum.
             self._due_s = elapsed_s + min(elapsed_s, MAX_LINE_INTERVAL_S)
             log.notice(f"{self._activity} for {duration(elapsed_s)}: {state}")

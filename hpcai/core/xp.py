@@ -81,7 +81,7 @@ def to_library(x: Array, xp: Any) -> Array:
 def copy_into(out: Array, x: Array) -> None:
     """Copy `x` into `out`, of the same shape and dtype. Each may be on a device or on the host."""
     if namespace(out) is np and namespace(x) is not np and out.flags.c_contiguous:
-        # cupy refuses a strided `out`
+        # Without a temporary array. cupy's `get` takes only a contiguous `out`.
         x.get(out=out)  # type: ignore[attr-defined]
     else:
         out[...] = to_library(x, namespace(out))

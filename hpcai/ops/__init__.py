@@ -64,6 +64,7 @@ def _operations() -> Iterator[tuple[str, Any]]:
 
 
 def __getattr__(name: str) -> Any:
+    """Import an operation's module at the first use of `ops.NAME`, and return the operation."""
     attribute = None
     if name == "__all__":
         attribute = [*dict(_operations()), *_OTHER_NAMES]
@@ -74,5 +75,5 @@ def __getattr__(name: str) -> Any:
         attribute = next(matches, None)
     if attribute is None:
         return released.old_attribute(__name__, name)
-    globals()[name] = attribute
+    globals()[name] = attribute  # later uses find it without this function
     return attribute

@@ -70,12 +70,18 @@ def count_targets_into(count: Array, target: Array) -> Array:
 def attention_into(
     y: Array, norms: Array, x: Array, heads: int, spans: Array | None = None
 ) -> Array:
-    """y = causal softmax(q k^T / sqrt(width / heads)) v for each head. Returns y."""
+    """y = causal softmax(q k^T / sqrt(width / heads)) v for each head. Returns y.
+
+    A row of x holds a token's q, k and v. For backward, `norms` receives the log-sum-exp of each
+    query's scores. With `spans`, a query sees only the keys of its own sequence.
+    """
     context = norms.shape[2]
-    width = x.shape[1] // (3 * heads)
+    head_dim = x.shape[1] // (3 * heads)
     if spans is None and _has_kernel(x):
         addresses = map(native.address, (y, norms, x))
-        native.kernels().attention(*addresses, len(norms), context, heads, width, 1 / sqrt(width))
+        native.kernels().attention(
+            *addresses, len(norms), context, heads, head_dim, 1 / sqrt(head_dim)
+        )
         return y
     return rows.attention_into(y, norms, x, heads, spans)
 
@@ -98,11 +104,11 @@ def attention_backward_into(
     Returns dx.
     """
     context = norms.shape[2]
-    width = x.shape[1] // (3 * heads)
+    head_dim = x.shape[1] // (3 * heads)
     if spans is None and _has_kernel(x):
         arrays = map(native.address, (dx, dy, y, norms, x))
         native.kernels().attention_backward(
-            *arrays, len(norms), context, heads, width, 1 / sqrt(width)
+            *arrays, len(norms), context, heads, head_dim, 1 / sqrt(head_dim)
         )
         return dx
     return rows.attention_backward_into(dx, dy, y, norms, x, heads, spans)

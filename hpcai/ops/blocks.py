@@ -74,13 +74,13 @@ def encode_blocks_into(
     kernels: Any = native.kernels()
     if kernels is None:
         return codecs.encode_blocks_into(scales, packed, x, form, memory, key)
-    residual = native.address_or_null(memory)
+    residual_address = native.address_or_null(memory)
     format_code = list(FORMATS).index(form)
     stochastic = key is not None
     return kernels.encode_blocks(
         format_code,
         native.address(x),
-        residual,
+        residual_address,
         x.size,
         native.address(scales),
         native.address(packed),
@@ -164,18 +164,18 @@ def select_above(
         value = np.empty(room, np.float32)
         _thread_buffers.selected = index, value
     threshold_bits = int(np.float32(threshold).view(np.uint32))
-    residual = native.address_or_null(memory)
+    residual_address = native.address_or_null(memory)
     count = kernels.select_above(
         native.address(x),
-        residual,
+        residual_address,
         x.size,
         threshold_bits,
         room,
         native.address(index),
         native.address(value),
     )
-    returned = min(count, room)
-    return index[:returned], value[:returned], count
+    returned_count = min(count, room)
+    return index[:returned_count], value[:returned_count], count
 
 
 @takes(acc="f32 n", index="u32 k <n", value="f32 k", writes="acc")
@@ -191,14 +191,17 @@ def scatter_zero_into(out: Array, index: Array) -> Array:
 
 
 def _scatter(out: Array, index: Array, value: Array | None, weight: float) -> Array:
+    """Do out[index] += weight * value, or out[index] = 0 if `value` is None. Returns out."""
     kernels: Any = native.kernels()
     if kernels is None:
         if value is None:
             return codecs.scatter_zero_into(out, index)
         return codecs.scatter_add_into(out, index, value, weight)
-    values = 0 if value is None else native.address(value)
+    value_address = 0 if value is None else native.address(value)
     adding = value is not None
-    kernels.scatter(adding, native.address(out), native.address(index), values, index.size, weight)
+    kernels.scatter(
+        adding, native.address(out), native.address(index), value_address, index.size, weight
+    )
     return out
 
 

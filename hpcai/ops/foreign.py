@@ -109,7 +109,8 @@ def is_on_gpu(x: Any) -> bool:
     if not hasattr(type(x), "__dlpack_device__"):
         return hasattr(x, "__cuda_array_interface__")
     try:
-        return x.__dlpack_device__()[0] in GPU_DEVICE_TYPES
+        device_type, _ = x.__dlpack_device__()
+        return device_type in GPU_DEVICE_TYPES
     except EXPORT_ERRORS:
         return False
 
@@ -127,7 +128,7 @@ def borrow(x: Any, writable: bool = True) -> Borrowed | None:
 def why_not_writable(x: Any) -> str:
     """Return why a foreign array has no writable view; empty if it has one."""
     try:
-        Borrowed(x)
+        Borrowed(x)  # only to see whether it raises
     except TypeError as error:
         return str(error)
     return ""
@@ -240,7 +241,7 @@ def _tensor_view(tensor: Any, writable: bool) -> Array:
 def _is_read_only(x: Any, interface: dict[str, Any] | None) -> bool:
     if interface is None:
         return _is_read_only_by_dlpack(x)
-    is_read_only: bool = interface["data"][1]
+    is_read_only: bool = interface["data"][1]  # "data" is (address, read-only)
     return is_read_only
 
 
@@ -271,10 +272,10 @@ def _stream_of(x: Any, interface: dict[str, Any] | None) -> int | None:
     return interface.get("stream") or DEFAULT_STREAMS[0]
 
 
-def _order_streams(cupy: Any, first: int, second: int) -> None:
-    """Make the stream `second` wait for the work that the stream `first` has been given so far."""
-    if first == second or (first in DEFAULT_STREAMS and second in DEFAULT_STREAMS):
+def _order_streams(cupy: Any, producer: int, consumer: int) -> None:
+    """Make the stream `consumer` wait for the work that `producer` has been given so far."""
+    if producer == consumer or (producer in DEFAULT_STREAMS and consumer in DEFAULT_STREAMS):
         return
     event = cupy.cuda.Event(disable_timing=True)
-    cupy.cuda.runtime.eventRecord(event.ptr, first)
-    cupy.cuda.runtime.streamWaitEvent(second, event.ptr)
+    cupy.cuda.runtime.eventRecord(event.ptr, producer)
+    cupy.cuda.runtime.streamWaitEvent(consumer, event.ptr)

@@ -1,6 +1,6 @@
 """Elementwise and row-wise operations as loops for Numba.
 
-Each makes one pass over memory. Most have a twin in C++ for f32.
+Each makes one pass over memory. Most have a C++ version for f32.
 
 Scalars are passed in the array's own dtype, so that f32 arithmetic stays f32; sums are in f64.
 There is no fast-math: every machine and every number of ranks computes the same bits from the same
@@ -96,7 +96,8 @@ def gelu_backward_into(dx: Array, dy: Array, x: Array) -> Array:
 
 @native_or_compiled
 def _softmax_cross_entropy(dlogits, logits, labels, scale):
-    total = 0.0
+    """Write scale * (softmax - one-hot) to dlogits; return (sum of losses, correct rows)."""
+    loss_sum = 0.0
     correct = 0
     for i in range(logits.shape[0]):
         argmax = 0
@@ -109,13 +110,13 @@ def _softmax_cross_entropy(dlogits, logits, labels, scale):
             sum_exp += math.exp(logits[i, j] - max_logit)
         log_sum_exp = math.log(sum_exp)
         label = labels[i]
-        total += log_sum_exp - (logits[i, label] - max_logit)
+        loss_sum += log_sum_exp - (logits[i, label] - max_logit)
         correct += argmax == label
         for j in range(logits.shape[1]):
             probability = math.exp(logits[i, j] - max_logit - log_sum_exp)
             one_hot = 1.0 if j == label else 0.0
             dlogits[i, j] = (probability - one_hot) * scale
-    return total, correct
+    return loss_sum, correct
 
 
 @takes(
@@ -137,7 +138,8 @@ def softmax_cross_entropy_into(
 
 @native_or_compiled
 def _weighted_softmax_cross_entropy(dlogits, logits, labels, weights, scale):
-    total = 0.0
+    """As `_softmax_cross_entropy`, with each row's loss and gradient times weights[label]."""
+    loss_sum = 0.0
     correct = 0
     for i in range(logits.shape[0]):
         row = slice(i, i + 1)
@@ -145,9 +147,9 @@ def _weighted_softmax_cross_entropy(dlogits, logits, labels, weights, scale):
         loss, is_correct = _softmax_cross_entropy(
             dlogits[row], logits[row], labels[row], scale * weight
         )
-        total += weight * loss
+        loss_sum += weight * loss
         correct += is_correct
-    return total, correct
+    return loss_sum, correct
 
 
 @takes(
@@ -167,6 +169,7 @@ def weighted_softmax_cross_entropy_into(
 
 @native_or_compiled
 def _im2col(cols, x, kernel, pad, stride):
+    """Copy each output pixel's receptive field in x, (n, h, w, c), to its row of cols."""
     n, h, w, c = x.shape
     out_h = (h + 2 * pad - kernel) // stride + 1
     out_w = (w + 2 * pad - kernel) // stride + 1
@@ -175,16 +178,16 @@ def _im2col(cols, x, kernel, pad, stride):
         image, pixel = divmod(row, out_h * out_w)
         top = pixel // out_w * stride - pad
         left = pixel % out_w * stride - pad
-        at = 0
+        column = 0
         for i in range(top, top + kernel):
             for j in range(left, left + kernel):
                 if 0 <= i < h and 0 <= j < w:
                     for k in range(c):
-                        cols[row, at + k] = x[image, i, j, k]
+                        cols[row, column + k] = x[image, i, j, k]
                 else:
                     for k in range(c):
-                        cols[row, at + k] = zero
-                at += c
+                        cols[row, column + k] = zero
+                column += c
 
 
 _FIELDS = "n*((h+2*pad-kernel)//stride+1)*((w+2*pad-kernel)//stride+1) kernel*kernel*c"
@@ -199,6 +202,7 @@ def im2col_into(cols: Array, x: Array, kernel: int, pad: int, stride: int = 1) -
 
 @compiled
 def _col2im(dx, cols, kernel, pad, stride):
+    """Set dx, (n, h, w, c), to the sum of the rows of cols, each at its receptive field."""
     n, h, w, c = dx.shape
     out_h = (h + 2 * pad - kernel) // stride + 1
     out_w = (w + 2 * pad - kernel) // stride + 1
@@ -207,13 +211,13 @@ def _col2im(dx, cols, kernel, pad, stride):
         image, pixel = divmod(row, out_h * out_w)
         top = pixel // out_w * stride - pad
         left = pixel % out_w * stride - pad
-        at = 0
+        column = 0
         for i in range(top, top + kernel):
             for j in range(left, left + kernel):
                 if 0 <= i < h and 0 <= j < w:
                     for k in range(c):
-                        dx[image, i, j, k] += cols[row, at + k]
-                at += c
+                        dx[image, i, j, k] += cols[row, column + k]
+                column += c
 
 
 @takes(dx="S n h w c", cols=f"T {_FIELDS}", writes="dx", where=images.FIT)
@@ -225,6 +229,7 @@ def col2im_into(dx: Array, cols: Array, kernel: int, pad: int, stride: int = 1) 
 
 @compiled
 def _max_pool(out, winner, x, size):
+    """Write the maximum of each size x size tile to out, and its index in the tile to winner."""
     n, h, w, c = out.shape
     for image in range(n):
         for i in range(h):
@@ -232,12 +237,14 @@ def _max_pool(out, winner, x, size):
                 for k in range(c):
                     out[image, i, j, k] = x[image, i * size, j * size, k]
                     winner[image, i, j, k] = 0
-                for at in range(1, size * size):
+                for tile_index in range(1, size * size):
                     for k in range(c):
-                        value = x[image, i * size + at // size, j * size + at % size, k]
-                        if value > out[image, i, j, k] or value != value:
+                        value = x[
+                            image, i * size + tile_index // size, j * size + tile_index % size, k
+                        ]
+                        if value > out[image, i, j, k] or value != value:  # NaN wins
                             out[image, i, j, k] = value
-                            winner[image, i, j, k] = at
+                            winner[image, i, j, k] = tile_index
 
 
 _TILES = "n h//size w//size c"
@@ -259,14 +266,17 @@ def max_pool_into(out: Array, winner: Array, x: Array, size: int) -> Array:
 
 @compiled
 def _max_pool_backward(dx, dy, winner, size):
+    """Write dy to the pixel of each tile that `winner` names, and 0 to the rest of dx."""
     dx[:] = dx.dtype.type(0)
     n, h, w, c = dy.shape
     for image in range(n):
         for i in range(h):
             for j in range(w):
                 for k in range(c):
-                    at = winner[image, i, j, k]
-                    dx[image, i * size + at // size, j * size + at % size, k] = dy[image, i, j, k]
+                    tile_index = winner[image, i, j, k]
+                    dx[image, i * size + tile_index // size, j * size + tile_index % size, k] = dy[
+                        image, i, j, k
+                    ]
 
 
 @takes(dx="S n h w c", dy=f"S {_TILES}", winner=f"u8 {_TILES} <size*size", writes="dx", where=_TILE)
@@ -285,6 +295,7 @@ def max_pool_backward_into(dx: Array, dy: Array, winner: Array, size: int) -> Ar
 
 @compiled
 def _sum_of_squares(x):
+    """Return the sum of x**2 in f64."""
     # Eight partial sums, so that additions do not wait for each other. The order of additions is
     # fixed.
     partial = np.zeros(8)
@@ -462,4 +473,5 @@ def lamb_step_into(p: Array, u: Array, step: float) -> None:
 
 
 def _scalars(array, *values):
+    """Yield the values in the array's dtype, so that f32 arithmetic stays f32."""
     return (array.dtype.type(value) for value in values)

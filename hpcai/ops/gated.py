@@ -31,6 +31,10 @@ _HEADS = "S rows kv_heads members d"
 
 @native_or_compiled
 def _gate(y, x, a, b):
+    """y = g * sigmoid(a g + b g**3) * up, where g and up are the halves of x's columns.
+
+    The coefficients a and b make the activation SiLU or GELU's tanh approximation.
+    """
     n = y.shape[1]
     one = x.dtype.type(1)
     for i in range(y.shape[0]):
@@ -56,6 +60,7 @@ def gate_into(y: Array, x: Array, gelu: bool = False) -> Array:
 
 @native_or_compiled
 def _gate_backward(dx, dy, x, a, b):
+    """dx = the gradient of `_gate`'s input x, from dy; a and b are as there."""
     n = dy.shape[1]
     one = x.dtype.type(1)
     three = x.dtype.type(3)
@@ -82,29 +87,36 @@ def gate_backward_into(dx: Array, dy: Array, x: Array, gelu: bool = False) -> Ar
 
 @native_or_compiled
 def _rotary(y, x, cos, sin, scale):
+    """Apply rotary position embeddings, and repeat each key and value for its group's queries.
+
+    A row of x is (kv_heads, group + 2, d): a group's queries, then its key and its value. A row of
+    y is (3, kv_heads, group, d). Queries are also multiplied by `scale`; values are only copied.
+    """
     rows, kv_heads, members, d = x.shape
     group = members - 2
     half = cos.shape[1]
     one = x.dtype.type(1)
     for r in range(rows):
-        c = cos[r % len(cos)]
-        s = sin[r % len(cos)]
+        row_cos = cos[r % len(cos)]
+        row_sin = sin[r % len(cos)]
         for h in range(kv_heads):
             for g in range(group):
                 for kind in range(3):  # query, key, value
                     member = g if kind == 0 else group + kind - 1
                     head = x[r, h, member]
-                    at = ((kind * kv_heads + h) * group + g) * d
-                    out = y[r, at : at + d]
+                    offset = ((kind * kv_heads + h) * group + g) * d
+                    out = y[r, offset : offset + d]
                     factor = scale if kind == 0 else one
                     rotated_pairs = half if kind < 2 else 0
-                    first = head[:half]
-                    second = head[half:]
+                    first_half = head[:half]
+                    second_half = head[half:]
                     out_second = out[half:]
                     for j in range(rotated_pairs):
-                        out[j] = (first[j] * c[j] - second[j] * s[j]) * factor
+                        out[j] = (first_half[j] * row_cos[j] - second_half[j] * row_sin[j]) * factor
                     for j in range(rotated_pairs):
-                        out_second[j] = (second[j] * c[j] + first[j] * s[j]) * factor
+                        out_second[j] = (
+                            second_half[j] * row_cos[j] + first_half[j] * row_sin[j]
+                        ) * factor
                     rest = head[2 * rotated_pairs :]
                     out_rest = out[2 * rotated_pairs :]
                     for j in range(len(rest)):
@@ -134,30 +146,39 @@ def rotary_into(y: Array, x: Array, cos: Array, sin: Array, scale: float = 1.0) 
 
 @native_or_compiled
 def _rotary_backward(dx, dy, cos, sin, scale):
+    """dx = the gradient of `_rotary`'s input: rotate dy back, and sum a group's keys and values.
+
+    A row of dy is (3, kv_heads, group, d). A row of dx is (kv_heads, group + 2, d): a group's
+    queries, then its key and its value.
+    """
     rows, kv_heads, members, d = dx.shape
     group = members - 2
     half = cos.shape[1]
     one = dx.dtype.type(1)
     dx[:] = 0
     for r in range(rows):
-        c = cos[r % len(cos)]
-        s = sin[r % len(cos)]
+        row_cos = cos[r % len(cos)]
+        row_sin = sin[r % len(cos)]
         for h in range(kv_heads):
             for g in range(group):
                 for kind in range(3):  # query, key, value
                     member = g if kind == 0 else group + kind - 1
                     out = dx[r, h, member]
-                    at = ((kind * kv_heads + h) * group + g) * d
-                    head = dy[r, at : at + d]
+                    offset = ((kind * kv_heads + h) * group + g) * d
+                    head = dy[r, offset : offset + d]
                     factor = scale if kind == 0 else one
                     rotated_pairs = half if kind < 2 else 0
-                    first = head[:half]
-                    second = head[half:]
+                    first_half = head[:half]
+                    second_half = head[half:]
                     out_second = out[half:]
                     for j in range(rotated_pairs):
-                        out[j] += (first[j] * c[j] + second[j] * s[j]) * factor
+                        out[j] += (
+                            first_half[j] * row_cos[j] + second_half[j] * row_sin[j]
+                        ) * factor
                     for j in range(rotated_pairs):
-                        out_second[j] += (second[j] * c[j] - first[j] * s[j]) * factor
+                        out_second[j] += (
+                            second_half[j] * row_cos[j] - first_half[j] * row_sin[j]
+                        ) * factor
                     rest = head[2 * rotated_pairs :]
                     out_rest = out[2 * rotated_pairs :]
                     for j in range(len(rest)):

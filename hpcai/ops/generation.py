@@ -28,9 +28,10 @@ _BITS = {"bits in (4, 8, 16)": "4, 8 or 16 bits"}
 
 
 def _block_bytes(bits: int) -> int:
-    """Return the bytes of 32 columns and 64 inputs. Scales add half a bit to each integer."""
-    scale_bytes = 128 if bits < 16 else 0
-    return 256 * bits + scale_bytes
+    """Return the bytes of a block of 32 columns and 64 inputs, with `bits` for each weight."""
+    weights = 32 * 64
+    scale_bytes = weights // 16 if bits < 16 else 0  # scales add half a bit to each integer
+    return weights * bits // 8 + scale_bytes
 
 
 def packed_lowbit(k: int, n: int, bits: int) -> tuple[int, int, int]:
@@ -138,10 +139,11 @@ def bind_grouped_attention(*arguments: Any) -> Call:
         arguments
     )
     arrays = map(address_or_null, (keys, values, x, slots, positions, tables, angles, norms))
-    count, kv_heads, members, head_dim = x.shape
+    row_count, kv_heads, members, head_dim = x.shape
     max_pages = tables.shape[1]
     rotated_pairs = angles.shape[2]
-    sizes = count, max_pages, kv_heads, members - 2, head_dim, rotated_pairs, window
+    queries_per_key = members - 2  # the other two members are the key and the value
+    sizes = row_count, max_pages, kv_heads, queries_per_key, head_dim, rotated_pairs, window
     is_bf16 = keys.itemsize == 2
     return partial(
         native.kernels().grouped_attention,

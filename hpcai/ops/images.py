@@ -251,7 +251,7 @@ def avg_pool_backward_into(dx: Array, dy: Array, rows: int, columns: int) -> Arr
 
 
 def _tiles(x: Array, rows: int, columns: int) -> Array:
-    """Return a view of the whole tiles, (n, tiles down, rows, tiles across, columns, c)."""
+    """Return a view of the full tiles, (n, tiles down, rows, tiles across, columns, c)."""
     n = len(x)
     down = x.shape[1] // rows
     across = x.shape[2] // columns

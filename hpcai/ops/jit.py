@@ -37,17 +37,17 @@ class NumbaLoop:
 
 
 class NativeLoop(NumbaLoop):
-    """A loop with an f32 twin in kernels/cpu/fused.cpp: the same name, arguments and bits."""
+    """A loop with an f32 version in kernels/cpu/fused.cpp: the same name, arguments and bits."""
 
     def __init__(self, function: Any, build: Callable[[], Any]):
         super().__init__(function, build)
-        self._twin = function.__name__.removeprefix("_")
+        self._native_name = function.__name__.removeprefix("_")
 
     def __call__(self, *arguments: Any) -> Any:
-        """Run the twin if it takes these arrays, else Numba's code."""
+        """Run the C++ version if it takes these arrays, else Numba's code."""
         kernels = native.kernels()
         if kernels is not None:
-            result = getattr(kernels.fused, self._twin)(*arguments)
+            result = getattr(kernels.fused, self._native_name)(*arguments)
             if result is not NotImplemented:
                 return result
         return super().__call__(*arguments)
@@ -59,7 +59,7 @@ def compiled(function: Any) -> Any:
 
 
 def native_or_compiled(function: Any) -> Any:
-    """Like `compiled`, for a function that has a twin in the native kernels."""
+    """Like `compiled`, for a function that also has a C++ version in the native kernels."""
     return NativeLoop(function, lambda: _compiler().cached(_with_dispatchers(function)))
 
 

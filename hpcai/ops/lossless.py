@@ -48,7 +48,7 @@ def encode_lossless_into(payload: Array, x: Array) -> int:
 def decode_lossless_into(out: Array, payload: Array) -> Array:
     """Write the decoded payload to the host array out. Returns out.
 
-    Raises: ValueError if it is no payload of n elements.
+    Raises: ValueError if it is not a payload of n elements.
     """
     device.require_host("decode_lossless_into", out)
     kernels: Any = native.kernels()

@@ -173,7 +173,8 @@ def fold_ranks_into(
 
     Cost: reads xs once, writes outs once.
     """
-    _native.fold_ranks(FOLD_CODES[np.dtype(dtype)], OPERATIONS[op], outs, xs, 1, start, stop)
+    divisor = 1
+    _native.fold_ranks(FOLD_CODES[np.dtype(dtype)], OPERATIONS[op], outs, xs, divisor, start, stop)
 
 
 def unify_nans(x: Array) -> None:
@@ -183,6 +184,7 @@ def unify_nans(x: Array) -> None:
     if _native is None:
         x[np.isnan(x)] = np.nan
     else:
+        # max(x, x) changes only the NaNs.
         fold_ranks_into([address(x)], [address(x), address(x)], x.dtype, "max", 0, x.size)
 
 

@@ -30,22 +30,23 @@ class _InConfiguredFolder(caching.CompileResultCacheImpl):
 class _NodeCache(caching.FunctionCache):
     """The cache of one function.
 
-    A process that misses it takes the node's turn, and keeps it until `turn` is closed.
+    A process that misses it takes the node's compile lock, and holds it until `held_lock` is
+    closed. The node's other processes wait, and then load the code.
     """
 
     _impl_class = _InConfiguredFolder
 
     def __init__(self, function: Any):
         super().__init__(function)
-        self.turn = contextlib.ExitStack()
+        self.held_lock = contextlib.ExitStack()
         self._lock_name = f"{function.__module__}.{function.__name__}"
 
     def load_overload(self, *arguments: Any) -> Any:
         """Return the cached code for these types; None if this process must compile it."""
         code = self._load(*arguments)
         if code is None:
-            self.turn.enter_context(node_disk.compile_lock(self._lock_name))
-            code = self._load(*arguments)
+            self.held_lock.enter_context(node_disk.compile_lock(self._lock_name))
+            code = self._load(*arguments)  # another process may have compiled it meanwhile
         return code
 
     def _load(self, *arguments: Any) -> Any:
@@ -53,7 +54,7 @@ class _NodeCache(caching.FunctionCache):
             return super().load_overload(*arguments)
         except Exception:  # unpickling a damaged file may raise anything
             with contextlib.suppress(OSError):
-                self.flush()
+                self.flush()  # empties the cache's index
             return None
 
     def save_overload(self, *arguments: Any) -> None:
@@ -73,25 +74,27 @@ def cached(function: Any) -> Any:
         return dispatcher
     load_or_compile = dispatcher.compile
 
-    def compile_in_turn(signature: Any) -> Any:
-        with global_compiler_lock, cache.turn:
+    def compile_with_lock(signature: Any) -> Any:
+        # Leaving the block releases the node's lock, if a cache miss has taken it.
+        with global_compiler_lock, cache.held_lock:
             return load_or_compile(signature)
 
     dispatcher._cache = cache
-    dispatcher.compile = compile_in_turn
+    dispatcher.compile = compile_with_lock
     return dispatcher
 
 
 def _open_cache(function: Any) -> _NodeCache | None:
-    configured = numba.config.CACHE_DIR
-    if not configured and (scratch := node_disk.scratch_folder()):
+    """Return the function's cache, in $NUMBA_CACHE_DIR or on the node's disk; None if unusable."""
+    configured_dir = numba.config.CACHE_DIR
+    if not configured_dir and (scratch := node_disk.scratch_folder()):
         numba.config.CACHE_DIR = str(scratch / "numba")
     try:
         return _NodeCache(function)
     except RuntimeError:  # there is no folder, or it cannot be written to
         return None
     finally:
-        numba.config.CACHE_DIR = configured  # for the program's own functions
+        numba.config.CACHE_DIR = configured_dir  # for the program's own functions
 
 
 def inlined(function: Any) -> Any:

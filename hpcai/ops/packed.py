@@ -38,7 +38,7 @@ _INT8_LIMITS = {
 
 
 def padded(n: int) -> int:
-    """Return n, rounded up to whole pages or vectors."""
+    """Return n, rounded up to full pages or vectors."""
     return round_up(n, PAGE)
 
 

@@ -23,7 +23,7 @@ def bias_gelu_into(y: Array, slope: Array, bias: Array, by_tanh: bool = False) -
     if by_tanh:
         return rows.bias_gelu_into(y, slope, bias, by_tanh)
     products.add_bias_into(y, bias)
-    fused.gelu_backward_into(slope, np.ones_like(y), y)
+    fused.gelu_backward_into(slope, np.ones_like(y), y)  # with dy = 1 it gives the derivative
     return fused.gelu_into(y, y)
 
 
@@ -85,6 +85,7 @@ def exponentials_into(
 def _exponentials_by_kernel(
     out: Array, sums: Array, picked: Array, x: Array, top: Array, labels: Array, first: int
 ) -> None:
+    """Do `exponentials_into` with the C++ kernel for `out` and `sums`, and numpy for `picked`."""
     native.kernels().row_exponentials(
         address(out), address(sums), address(x), address(top), *x.shape
     )
@@ -159,7 +160,8 @@ def layer_norm_backward_into(
 ) -> Array:
     """dx = the gradient of layer_norm_into's input. Returns dx.
 
-    centred: whether layer_norm_into had a bias, and so subtracted the mean.
+    centred: whether layer_norm_into had a bias, and so subtracted the mean. The spelling is that
+    of released versions.
     """
     weight = weight + offset if offset else weight
     if _has_kernel(x):

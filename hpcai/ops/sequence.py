@@ -22,8 +22,9 @@ F = np.float32
 
 @inlined
 def _exp_f32(x):
-    # e**x = 2**n e**r, |r| <= ln(2)/2. Two steps make r exact; bits make 2**n. NaN gives a huge
-    # number or NaN.
+    """Return e**x in f32, by Cephes' polynomial. x is clipped to where e**x is a normal f32."""
+    # e**x = 2**n e**r, with n = round(x / ln 2) and r = x - n ln 2. Subtracting ln 2 in two parts
+    # keeps r exact. NaN gives a huge number or NaN.
     x = min(max(x, F(-87.0)), F(88.0))
     n = np.floor(x * F(1.44269504) + F(0.5))
     r = x - n * F(0.693359375) + n * F(2.12194440e-4)
@@ -34,6 +35,7 @@ def _exp_f32(x):
     p = p * r + F(1.6666665459e-1)
     p = p * r + F(5.0000001201e-1)
     p = p * r * r + r + F(1.0)
+    # p is e**r. 2**n is built from its bits: the exponent, with bias 127, above 23 of mantissa.
     return p * np.int32((np.int32(n) + np.int32(127)) << np.int32(23)).view(np.float32)
 
 
@@ -90,6 +92,10 @@ def _sum_of_lanes(lanes):
 
 @compiled
 def _layer_norm(y, means, inverse, x, weight, bias, centered, epsilon):
+    """y = LayerNorm of each row of x; RMSNorm, without `bias`, unless `centered`.
+
+    `means` and `inverse` receive each row's mean and 1 / std. Sums use 8 lanes, in a fixed order.
+    """
     width = x.shape[1]
     tail_start = width - width % 8
     for i in range(x.shape[0]):
@@ -122,7 +128,7 @@ def _layer_norm(y, means, inverse, x, weight, bias, centered, epsilon):
 
 
 def layer_norm_into(y, mean, inverse, x, weight, bias=None, epsilon=EPSILON):
-    """See rows.py."""
+    """y = LayerNorm of each row, or RMSNorm without `bias`; see rows.py. Returns y."""
     has_bias = bias is not None
     if not has_bias:
         bias = weight  # never read, but Numba needs an array
@@ -132,6 +138,10 @@ def layer_norm_into(y, mean, inverse, x, weight, bias=None, epsilon=EPSILON):
 
 @compiled
 def _layer_norm_backward(dx, dy, x, means, inverse, weight, centered):
+    """dx = the gradient of `_layer_norm`'s input, from its saved `means` and `inverse` (1 / std).
+
+    Sums use 8 lanes, in a fixed order. `centered` is False for RMSNorm.
+    """
     width = dy.shape[1]
     tail_start = width - width % 8
     for i in range(dy.shape[0]):
@@ -157,13 +167,14 @@ def _layer_norm_backward(dx, dy, x, means, inverse, weight, centered):
 
 
 def layer_norm_backward_into(dx, dy, x, mean, inverse, weight, centred=True):
-    """See rows.py."""
+    """dx = the gradient of layer_norm_into's input; see rows.py. Returns dx."""
     _layer_norm_backward(dx, dy, x, mean, inverse, weight, centred)
     return dx
 
 
 @compiled
 def _layer_norm_gradients(dweight, dbias, dy, x, means, inverse, centered):
+    """Write the gradients of `_layer_norm`'s weight and, if `centered`, bias, summed over rows."""
     dweight[:] = 0
     dbias[:] = 0
     for i in range(dy.shape[0]):
@@ -177,7 +188,7 @@ def _layer_norm_gradients(dweight, dbias, dy, x, means, inverse, centered):
 
 
 def layer_norm_gradients_into(dweight, dbias, dy, x, mean, inverse):
-    """See rows.py."""
+    """Write the gradients of weight and bias (None for RMSNorm), summed over rows."""
     has_bias = dbias is not None
     if not has_bias:
         dbias = np.empty(0, dy.dtype)
@@ -188,10 +199,14 @@ def layer_norm_gradients_into(dweight, dbias, dy, x, mean, inverse):
 
 
 @native_or_compiled
-def _embed(y, tokens, table, first, positions, begin):
+def _embed(y, tokens, table, first_token, positions, first_position):
+    """y[i] = table[tokens[i] - first_token] + positions[(first_position + i) % len(positions)].
+
+    A token outside of the table counts as zeros. `positions` without columns adds nothing.
+    """
     for i in range(tokens.size):
-        row = tokens[i] - first
-        position = (begin + i) % positions.shape[0]
+        row = tokens[i] - first_token
+        position = (first_position + i) % positions.shape[0]
         if 0 <= row < table.shape[0]:
             for j in range(y.shape[1]):
                 y[i, j] = table[row, j]
@@ -228,17 +243,21 @@ def embed_into(
     if spans is not None:
         return reference.embed_into(y, tokens, table, first, positions, spans)
     if positions is None:
-        positions = np.empty((1, 0), y.dtype)
+        positions = np.empty((1, 0), y.dtype)  # the loop needs an array; no columns means none
     _embed(y, tokens, table, first, positions, 0)
     return y
 
 
 @native_or_compiled
-def _embed_backward(dtable, dpositions, dy, tokens, first):
+def _embed_backward(dtable, dpositions, dy, tokens, first_token):
+    """Set each row of dtable and dpositions to the sum of the rows of dy that used it.
+
+    Row 0 of dtable belongs to `first_token`. `dpositions` without columns is skipped.
+    """
     dtable[:] = 0
     dpositions[:] = 0
     for i in range(tokens.size):
-        row = tokens[i] - first
+        row = tokens[i] - first_token
         position = i % dpositions.shape[0]
         if 0 <= row < dtable.shape[0]:
             for j in range(dy.shape[1]):
@@ -273,7 +292,7 @@ def embed_gradients_into(
         reference.embed_gradients_into(dtable, dpositions, dy, tokens, first, spans)
         return
     if dpositions is None:
-        dpositions = np.empty((1, 0), dy.dtype)
+        dpositions = np.empty((1, 0), dy.dtype)  # the loop needs an array; no columns means none
     _embed_backward(dtable, dpositions, dy, tokens, first)
 
 
@@ -291,11 +310,12 @@ def _mix(value):
 
 @native_or_compiled
 def _dropout(y, x, key, first, limit, scale):
+    """y = x * scale, or 0 where 32 random bits from (key, first + i) are below `limit`."""
     zero = x.dtype.type(0)
     for i in range(x.size):
         number = np.uint64(first) + np.uint64(i)
-        drawn = _mix(key + number * np.uint64(0x9E3779B97F4A7C15)) >> np.uint64(32)
-        y[i] = x[i] * scale if drawn >= limit else zero
+        random_bits = _mix(key + number * np.uint64(0x9E3779B97F4A7C15)) >> np.uint64(32)
+        y[i] = x[i] * scale if random_bits >= limit else zero
 
 
 @takes(
@@ -335,7 +355,12 @@ def row_max_into(top, logits):
 
 
 @compiled
-def _exponentials(out, sums, picked, logits, top, labels, first):
+def _exponentials(out, sums, picked, logits, top, labels, first_class):
+    """out = e**(logits - top), sums = its row sums, picked = the label's logit - top.
+
+    `top` is each row's maximum. Column 0 is the class `first_class`; a label outside of the columns
+    gives picked = 0. Sums use 8 lanes, in a fixed order.
+    """
     columns = logits.shape[1]
     tail_start = columns - columns % 8
     for i in range(logits.shape[0]):
@@ -348,7 +373,7 @@ def _exponentials(out, sums, picked, logits, top, labels, first):
         for j in range(tail_start, columns):
             total[0] += out[i, j]
         sums[i] = _sum_of_lanes(total)
-        label = labels[i] - first
+        label = labels[i] - first_class
         if 0 <= label < columns:
             picked[i] = np.float64(logits[i, label]) - np.float64(top[i])
         else:
@@ -356,7 +381,7 @@ def _exponentials(out, sums, picked, logits, top, labels, first):
 
 
 def exponentials_into(out, sums, picked, logits, top, labels, first=0):
-    """See rows.py."""
+    """Write the terms of a softmax cross-entropy to out, sums and picked; see rows.py."""
     _exponentials(out, sums, picked, logits, top, labels, first)
 
 

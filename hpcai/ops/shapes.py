@@ -79,12 +79,16 @@ def shape_checker(
     names_in = {
         text: set(compile(text, title, "eval").co_names) for text in (*where, *dims, *limits)
     }
-    shaping = [name for name in scalars if any(name in used for used in names_in.values())]
+    shape_scalars = [name for name in scalars if any(name in used for used in names_in.values())]
     bound_by_arrays = {dim for dim in dims if dim.isidentifier()} | LETTERS.keys()
     scalar_conditions = [text for text in where if not names_in[text] & bound_by_arrays]
     array_conditions = [text for text in where if text not in scalar_conditions]
 
     def check_conditions(conditions: list[str], bound: dict[str, Any]) -> None:
+        """Evaluate conditions with the names in `bound`; raise for the first that is false.
+
+        The error is a TypeError if the condition concerns a dtype, else a ValueError.
+        """
         for text in conditions:
             names = names_in[text]
             if (names & bound_by_arrays) - bound.keys():  # it concerns an array that is None
@@ -98,10 +102,15 @@ def shape_checker(
                 raise error_type(f"{title}: expected {where[text]}, got {', '.join(values)}")
 
     def check(*key: Any) -> tuple[int, ...]:
+        """Check one call, and return the upper limit of each index array.
+
+        `key` is the dtype and shape of each array in turn, None for an absent one, and then the
+        scalars on which shapes depend. Raises: TypeError, ValueError.
+        """
         first_scalar = 2 * len(rules)
         dtypes = key[0:first_scalar:2]
         shapes = key[1:first_scalar:2]
-        bound: dict[str, Any] = dict(zip(shaping, key[first_scalar:], strict=True))
+        bound: dict[str, Any] = dict(zip(shape_scalars, key[first_scalar:], strict=True))
         check_conditions(scalar_conditions, bound)
         arrays = [
             (rule, dtype, shape)
@@ -116,7 +125,7 @@ def shape_checker(
         check_conditions(array_conditions, bound)
         return tuple(eval(limit, scope, bound) for limit in limits)
 
-    return check, shaping
+    return check, shape_scalars
 
 
 def accepted_dtypes(rule: Rule, bound: dict[str, Any]) -> list[np.dtype]:

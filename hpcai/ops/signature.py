@@ -137,6 +137,7 @@ def takes(
     """
 
     def decorate(operation: Operation) -> Operation:
+        """Return the operation with checks; an array annotated with None is optional."""
         signature = inspect.signature(operation)
         rules = [
             shapes.parse_rule(
@@ -175,6 +176,7 @@ def _with_checks(
         return tuple(bound.arguments.values())
 
     def enter(*args: Any, **named: Any) -> Any:
+        """Check the arguments, and run the operation on their device."""
         if named or len(args) != len(names):
             args = bind(*args, **named)
         gpu_implementation = check(args)
@@ -223,16 +225,17 @@ def _trusted(operation: Any, names: list[str], rules: list[Rule]) -> Callable[..
     """Return a function that dispatches the operation to the arrays' device, without checks."""
     array_names = [rule.name for rule in rules]
     array_positions = [names.index(name) for name in array_names]
-    first = array_positions[0]
+    first_array_position = array_positions[0]
     implementations: dict[tuple[Any, ...], Callable[..., Any]] = {}
 
     def trusted(*args: Any) -> Any:
-        if type(args[first]) is np.ndarray:
+        """Run the operation; for GPU arrays, the implementation cached for their types."""
+        if type(args[first_array_position]) is np.ndarray:
             return operation(*args)
-        key = (*map(type, args), getattr(args[first], "dtype", None))
+        key = (*map(type, args), getattr(args[first_array_position], "dtype", None))
         run = implementations.get(key)
         if run is None:
-            arrays = [args[at] for at in array_positions]
+            arrays = [args[position] for position in array_positions]
             run = device.implementation_for(operation, array_names, arrays) or operation
             implementations[key] = run
         return run(*args)
@@ -256,24 +259,28 @@ def _make_check(
         runs the call on the GPU.
     """
     title = operation.__name__
-    check_shapes, shaping = shapes.shape_checker(
+    check_shapes, shape_scalars = shapes.shape_checker(
         title, operation.__globals__, rules, where, [scalar.name for scalar in scalars]
     )
     positions = [(names.index(rule.name), rule) for rule in rules]
-    array_positions = [at for at, _ in positions]
+    array_positions = [position for position, _ in positions]
     array_names = [rule.name for rule in rules]
     scalar_positions = [(names.index(scalar.name), scalar) for scalar in scalars]
-    shaping_positions = [names.index(name) for name in shaping]
+    shaping_positions = [names.index(name) for name in shape_scalars]
     disjoint = [(a, b, {names[a], names[b]} <= same) for a, b in _disjoint_pairs(names, rules)]
     cache: dict[tuple[Any, ...], tuple[int, ...]] = {}
 
     def check(args: tuple[Any, ...]) -> Any:
+        """Check one call's arguments. Raises: TypeError, ValueError.
+
+        Returns: for GPU arrays, the function that runs the call; else the limits of index arrays.
+        """
         key: list[Any] = []
-        for at, rule in positions:
-            key += _check_array(title, rule, args[at])
-        for at, scalar in scalar_positions:
-            _check_scalar(title, scalar, args[at])
-        key += [args[at] for at in shaping_positions]
+        for position, rule in positions:
+            key += _check_array(title, rule, args[position])
+        for position, scalar in scalar_positions:
+            _check_scalar(title, scalar, args[position])
+        key += [args[position] for position in shaping_positions]
         cache_key = tuple(key)
         limits = cache.get(cache_key)
         if limits is None:
@@ -282,24 +289,28 @@ def _make_check(
             limits = cache[cache_key] = check_shapes(*key)
         for a, b, may_be_same in disjoint:
             _require_disjoint(title, names[a], args[a], names[b], args[b], may_be_same)
-        arrays = [args[at] for at in array_positions]
+        arrays = [args[position] for position in array_positions]
         gpu_implementation = device.implementation_for(operation, array_names, arrays)
         if gpu_implementation is not None:
             return gpu_implementation
         index_arrays = [
-            (rule.name, args[at])
-            for at, rule in positions
-            if rule.limit is not None and args[at] is not None
+            (rule.name, args[position])
+            for position, rule in positions
+            if rule.limit is not None and args[position] is not None
         ]
         for (name, x), limit in zip(index_arrays, limits, strict=True):
             require_indices(title, name, x, limit)
         return limits
 
-    ranged = [(at, scalar.limit) for at, scalar in scalar_positions if scalar.limit is not None]
+    scalar_limits = [
+        (position, scalar.limit)
+        for position, scalar in scalar_positions
+        if scalar.limit is not None
+    ]
     checked_positions = cached_checks.Positions(
-        array_positions, shaping_positions, ranged, disjoint
+        array_positions, shaping_positions, scalar_limits, disjoint
     )
-    return cached_checks.cached(check, checked_positions), shaping
+    return cached_checks.cached(check, checked_positions), shape_scalars
 
 
 def _disjoint_pairs(names: list[str], rules: list[Rule]) -> list[tuple[int, int]]:
@@ -363,6 +374,7 @@ def _same_memory(x: Array, y: Array) -> bool:
 def _require_disjoint(
     title: str, name: str, x: Array | None, other: str, y: Array | None, may_be_same: bool
 ) -> None:
+    """Raise ValueError if x and y overlap, unless `may_be_same` and they are the same array."""
     if x is None or y is None or not device.overlap(x, y):
         return
     if not (may_be_same and _same_memory(x, y)):
@@ -389,6 +401,7 @@ def _raise_layout_error(title: str, name: str, written: bool, x: Array) -> NoRet
 
 
 def _check_scalar(title: str, scalar: _Scalar, value: Any) -> None:
+    """Raise ValueError for a number that `scalar` does not accept, TypeError for other values."""
     if value is None and scalar.optional:
         return
     if type(value) in scalar.types and (scalar.limit is None or 0 <= value < scalar.limit):
@@ -434,23 +447,31 @@ def converting(operation: Operation) -> Operation:
 
 def _convert_inputs(operation: Any, args: tuple[Any, ...]) -> list[Any] | None:
     """Return the arguments with the inputs converted; None if there is nothing to convert."""
-    passed = list(inspect.signature(operation).parameters)[: len(args)]
-    rules = {passed.index(rule.name): rule for rule in operation.rules if rule.name in passed}
-    outputs = {
-        at: args[at] for at, rule in rules.items() if rule.written and type(args[at]) in ARRAY_TYPES
+    passed_names = list(inspect.signature(operation).parameters)[: len(args)]
+    rules = {
+        passed_names.index(rule.name): rule for rule in operation.rules if rule.name in passed_names
     }
-    letters = {rules[at].dtype: x.dtype for at, x in outputs.items()}
+    outputs = {
+        position: args[position]
+        for position, rule in rules.items()
+        if rule.written and type(args[position]) in ARRAY_TYPES
+    }
+    dtype_by_letter = {rules[position].dtype: x.dtype for position, x in outputs.items()}
     converted = list(args)
-    for at, rule in rules.items():
+    for position, rule in rules.items():
         if not rule.written:
-            converted[at] = _convert(args[at], rule, letters, outputs.values())
+            converted[position] = _convert(args[position], rule, dtype_by_letter, outputs.values())
     if all(new is old for new, old in zip(converted, args, strict=True)):
         return None
     return converted
 
 
 def _convert(x: Any, rule: Rule, letters: dict[str, np.dtype], outputs: Iterable[Array]) -> Any:
-    """Convert `x` to an array that the rule accepts, if that loses only precision."""
+    """Convert `x` to an array that the rule accepts, if that loses only precision.
+
+    `letters` has the dtype that the call's outputs give to each capital letter of the declaration.
+    An x that is one of `outputs` is copied. An x that cannot be converted is returned as it is.
+    """
     accepted = shapes.accepted_dtypes(rule, letters)
     if isinstance(x, (list, tuple)) and accepted[-1].kind == "i":
         with contextlib.suppress(ValueError):  # lists of different lengths
@@ -458,12 +479,12 @@ def _convert(x: Any, rule: Rule, letters: dict[str, np.dtype], outputs: Iterable
     if type(x) not in ARRAY_TYPES:
         return x
     if x.dtype not in accepted:
-        wider = [
+        convertible_to = [
             dtype for dtype in accepted if x.dtype.kind in _CONVERTIBLE_KINDS.get(dtype.kind, "")
         ]
-        if not wider or not x.dtype.isnative:
+        if not convertible_to or not x.dtype.isnative:
             return x
-        x = x.astype(wider[-1])
+        x = x.astype(convertible_to[-1])
     x = np.require(x, requirements=["C", "A"])
     return x.copy() if any(_same_memory(x, output) for output in outputs) else x
 
@@ -511,6 +532,10 @@ def require_fraction(maker: Maker, **values: float) -> None:
 def _require(
     maker: Maker, values: dict[str, Any], in_range: Callable[[Any], bool], expected: str
 ) -> None:
+    """Raise ValueError for the first of the named values that is not `in_range`; bools never are.
+
+    The message names the function `maker`, and says that the value must be `expected`.
+    """
     for name, value in values.items():
         try:
             # NaN is in no range

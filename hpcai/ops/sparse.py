@@ -118,8 +118,8 @@ def sparse_steps_into(
     """
     require_host("sparse_steps_into", cells)
     _require_inside("starts", starts[-1], "the number of cells", cells.size)
-    count = int(ends[-1]) if ends.size else 0
-    _require_inside("ends", count, "the number of rows", rows.size)
+    row_count = int(ends[-1]) if ends.size else 0
+    _require_inside("ends", row_count, "the number of rows", rows.size)
     if factors is None and shared.shape[1] > 1:
         raise ValueError(
             f"shared: expected 1 column if there are no factors, got {shared.shape[1]}"
@@ -150,5 +150,5 @@ def sparse_steps_into(
     samples = [native.address(array) for array in (cells, starts, heads, labels)]
     work = [native.address(array) for array in (rows, ends, rates, losses, taken)]
     native.kernels().sparse_steps(
-        weight.itemsize, tables, shared.shape, samples, work, (count, share, ranks)
+        weight.itemsize, tables, shared.shape, samples, work, (row_count, share, ranks)
     )

@@ -50,25 +50,25 @@ def hidden(model: Model, full_model: Model) -> list[HiddenMatrix]:
     An array of more than two dims is one matrix for each entry of its first dim, as attention has
     for queries, keys and values. Its middle dims are the rows.
     """
-    trained = [layer.name for layer in full_model.layers if layer.parameters]
-    first_and_last = trained[:1] + trained[-1:]
+    trainable_layers = [layer.name for layer in full_model.layers if layer.parameters]
+    first_and_last = trainable_layers[:1] + trainable_layers[-1:]
     matrices = list[HiddenMatrix]()
     for slot, parameter in zip(model.layout.slots, models.parameters(model).values(), strict=True):
         layer_name = slot.name.rpartition(".")[0]
         if len(slot.shape) != 2 or layer_name in first_and_last:
             continue
         shape = parameter.full_shape or parameter.shape
-        part = parameter.part
+        part = parameter.part  # slices of the leading dims; empty if this rank has it all
         assert len(part) < len(shape), "ranks split matrices between rows"
-        count = shape[0] if len(shape) > 2 else 1
-        first = 0
+        matrix_count = shape[0] if len(shape) > 2 else 1
+        first_element = 0
         if part:
-            first = (part[-1].start or 0) * prod(shape[len(part) :])
-        size = (slot.stop - slot.start) // count
-        matrix_shape = (prod(shape[:-1]) // count, shape[-1])
+            first_element = (part[-1].start or 0) * prod(shape[len(part) :])
+        size = (slot.stop - slot.start) // matrix_count
+        matrix_shape = (prod(shape[:-1]) // matrix_count, shape[-1])
         for start in range(slot.start, slot.stop, size):
             where = slice(start, start + size)
-            matrices.append(HiddenMatrix(slot.name, matrix_shape, where, first))
+            matrices.append(HiddenMatrix(slot.name, matrix_shape, where, first_element))
     return matrices
 
 

@@ -40,7 +40,7 @@ class Mesh(NamedTuple):
 
     @property
     def only_dp(self) -> bool:
-        """True if every rank has the whole model."""
+        """True if every rank has the full model."""
         return self.dp.size == self.world.size
 
 
@@ -64,17 +64,17 @@ def sizes(text: str, ranks: int) -> Sizes:
                 f"got {text!r}"
             )
         counts[axis] = int(count)
-    known = prod(counts.values())
+    given_ranks = prod(counts.values())
     missing = [axis for axis in AXES if axis not in counts]
-    if ranks % known or (not missing and known != ranks):
-        needed = counted(known, "rank")
+    if ranks % given_ranks or (not missing and given_ranks != ranks):
+        needed = counted(given_ranks, "rank")
         if missing:
             needed = f"a multiple of {needed}"
         raise UsageError(
             f"--mesh {text} needs {needed}, but {_there_are(ranks)}; {_suggestion(counts, ranks)}"
         )
     if missing:
-        counts[missing[0]] = ranks // known
+        counts[missing[0]] = ranks // given_ranks
     return Sizes(**counts)
 
 
@@ -84,14 +84,14 @@ def _there_are(ranks: int) -> str:
 
 def _suggestion(counts: dict[str, int], ranks: int) -> str:
     """Suggest a similar mesh for `ranks` ranks, or the number of ranks that fits this mesh."""
-    needed = prod(counts.values())
+    needed_ranks = prod(counts.values())
     for axis in ("dp", "pp", "tp"):
-        rest = prod(count for name, count in counts.items() if name != axis)
-        if axis in counts and ranks % rest == 0:
-            adjusted = counts | {axis: ranks // rest}
+        other_axes_ranks = prod(count for name, count in counts.items() if name != axis)
+        if axis in counts and ranks % other_axes_ranks == 0:
+            adjusted = counts | {axis: ranks // other_axes_ranks}
             text = ",".join(f"{name}={count}" for name, count in adjusted.items())
-            return f"--mesh {text} would fit, or mpirun -n {needed}"
-    return f"use mpirun -n {needed}"
+            return f"--mesh {text} would fit, or mpirun -n {needed_ranks}"
+    return f"use mpirun -n {needed_ranks}"
 
 
 def mesh(comm: Communicator, axes: Sizes) -> Mesh:

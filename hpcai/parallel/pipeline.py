@@ -85,8 +85,8 @@ class _Slot:
 
     def __init__(self, model: Model):
         self.caches = models.caches(model)
-        self.deferred: list[tuple[int, Array]] = []
-        self.inputs: list[Array] = []
+        self.deferred: list[tuple[int, Array]] = []  # (layer, its output's gradient), for W
+        self.inputs: list[Array] = []  # of each group of layers that is recomputed
 
 
 class Pipeline:
@@ -97,7 +97,7 @@ class Pipeline:
         self.comm = comm
         self.dtype = dtype
         self.xp = xp
-        self.count = len(stages.spans) * comm.size
+        self.count = len(stages.spans) * comm.size  # of stages, on all ranks
         self.timeline: list[TimedAction] = []
 
     def run(
@@ -115,7 +115,10 @@ class Pipeline:
 
         Args:
             plan: for len(micros) micro-batches.
+            micros: the micro-batches.
+            params: the parameters of each layer.
             grads: the destination of gradients; None if the plan has forwards only.
+            scale: the factor of the loss's gradient.
             step: the training step; None in evaluation.
             filled: is called with a layer's index when it has its gradients of all micro-batches.
             seen: is called in evaluation, on the last stage's rank, with the predictions and the
@@ -135,6 +138,7 @@ class Pipeline:
         Returns: for each micro-batch the layers' caches, and the index and the output's gradient of
             each layer with parameters.
         """
+        # F: forward. I: backward for the input's gradient alone.
         actions = tuple(Action(kind, micro) for kind in "FI" for micro in range(len(micros)))
         run = _Pass(
             self,
@@ -173,21 +177,21 @@ class _Pass:
         self.scale = scale
         self.step = step
         self.on_layer_done = filled
-        self.seen = seen
+        self.on_predictions = seen
         self.stages = pipeline.stages
         self.comm = pipeline.comm
-        self.count = pipeline.count
+        self.stage_count = pipeline.count
         self.model: Model = self.stages.model
-        self.slots: dict[tuple[int, int], _Slot] = {}
-        self.dy: dict[int, Array] = {}
-        self.sent: list[tuple[Any, Array]] = []
+        self.slots: dict[tuple[int, int], _Slot] = {}  # by (micro-batch, chunk)
+        self.dy: dict[int, Array] = {}  # the loss's gradient, by micro-batch
+        self.pending_sends: list[tuple[Any, Array]] = []
         self.loss = 0.0
         self.correct = 0
         self.micros_left = [len(micros)] * len(self.model.layers)
         self.inbox = {lane: _Inbox(self, lane) for lane in (ACTIVATIONS, GRADIENTS)}
 
     def run(self) -> tuple[float, int]:
-        """Run every action of this rank."""
+        """Run this rank's actions; return the sum of losses and the correct predictions' count."""
         if self.grads is not None:
             self.grads.begin()
         handlers = {
@@ -202,7 +206,7 @@ class _Pass:
             timeline.append(TimedAction(action, begin, perf_counter()))
         if self.grads is not None:
             self.grads.finish()
-        for pending, _ in self.sent:
+        for pending, _ in self.pending_sends:
             pending.wait()
         # breaks a reference cycle, so that all memory is free as soon as the pass is over
         self.inbox.clear()
@@ -210,7 +214,10 @@ class _Pass:
         return self.loss, self.correct
 
     def forward(self, action: Action) -> float:
-        """Run F. Return the time when its input had arrived."""
+        """Run a micro-batch forward through a stage; send the output on, or compute the loss.
+
+        Returns: the time at which the input had arrived.
+        """
         micro = self.micros[action.micro]
         stage = self.stage(action)
         span = self.stages.spans[action.chunk]
@@ -218,11 +225,11 @@ class _Pass:
         self.slots[action.micro, action.chunk] = slot
         x = micro.x if stage == 0 else self.inbox[ACTIVATIONS].take(stage, action.micro)
         begin = perf_counter()
-        moment = None if self.step is None else BatchPosition(self.step, micro.first)
-        y = self._forward_stage(slot, span, x, moment, micro)
-        is_last_stage = stage == self.count - 1
+        position = None if self.step is None else BatchPosition(self.step, micro.first)
+        y = self._forward_stage(slot, span, x, position, micro)
+        is_last_stage = stage == self.stage_count - 1
         if is_last_stage and self.step is None:
-            self.seen(to_f32(y), micro.target)
+            self.on_predictions(to_f32(y), micro.target)
         if not is_last_stage:
             self._send(y, stage + 1, ACTIVATIONS)
         elif micro.target is not None:
@@ -241,11 +248,16 @@ class _Pass:
         return begin
 
     def backward(self, action: Action) -> float:
-        """Run B or I. Return the time when the output's gradient had arrived."""
+        """Run one micro-batch backward through a stage, and send the input's gradient on.
+
+        An action of kind "B" also computes the weights' gradients; "I" leaves them to a later "W".
+
+        Returns: the time at which the output's gradient had arrived.
+        """
         stage = self.stage(action)
         span = self.stages.spans[action.chunk]
         slot = self.slots[action.micro, action.chunk]
-        if stage == self.count - 1:
+        if stage == self.stage_count - 1:
             dy = self.dy.pop(action.micro)
         else:
             dy = self.inbox[GRADIENTS].take(stage, action.micro)
@@ -261,7 +273,7 @@ class _Pass:
         return begin
 
     def weight_gradients(self, action: Action) -> float:
-        """Run W. Return its start time."""
+        """Compute the weights' gradients that an "I" action deferred. Return the start time."""
         begin = perf_counter()
         slot = self.slots[action.micro, action.chunk]
         models.gradients(
@@ -280,7 +292,7 @@ class _Pass:
     def release(self, action: Action) -> None:
         """Free the data of a micro-batch in a stage, after its last action there."""
         del self.slots[action.micro, action.chunk]
-        if self.stage(action) == self.count - 1:
+        if self.stage(action) == self.stage_count - 1:
             self.dy.pop(action.micro, None)  # without a backward pass nothing else takes it
 
     def stage(self, action: Action) -> int:
@@ -288,25 +300,31 @@ class _Pass:
         return action.chunk * self.comm.size + self.comm.rank
 
     def _send(self, y: Array, stage: int, lane: int) -> None:
-        self.sent = [(pending, x) for pending, x in self.sent if not pending.done()]
+        """Start to send y to the rank of `stage`, and forget the sends that have completed."""
+        self.pending_sends = [
+            (pending, x) for pending, x in self.pending_sends if not pending.done()
+        ]
         if y.size:
             y = namespace(y).ascontiguousarray(y)
             request = message.send_bare(self.comm, y, stage % self.comm.size, lane)
-            self.sent.append((request, y))  # y must live until the send completes
+            self.pending_sends.append((request, y))  # y must live until the send completes
 
     def _forward_stage(
-        self, slot: _Slot, span: slice, x: Array, moment: BatchPosition | None, micro: MicroBatch
+        self, slot: _Slot, span: slice, x: Array, position: BatchPosition | None, micro: MicroBatch
     ) -> Array:
-        """Run a stage's forward pass. With recomputation, keep only each group's input."""
+        """Run the layers in `span` forward on x, and return their output.
+
+        With recomputation, `slot` keeps only each group's input. `position` is None in evaluation.
+        """
         if self.stages.recompute is None or self.grads is None:
             return models.forward(
-                self.model, self.params, slot.caches, x, span, moment, micro.target, micro.spans
+                self.model, self.params, slot.caches, x, span, position, micro.target, micro.spans
             )
         # Activation checkpointing: keep only each group's input.
         for group in _groups_within(self.stages.recompute, span):
             slot.inputs.append(x)
             x = models.forward(
-                self.model, self.params, slot.caches, x, group, moment, micro.target, micro.spans
+                self.model, self.params, slot.caches, x, group, position, micro.target, micro.spans
             )
             for cache in slot.caches[group]:
                 cache.clear()
@@ -321,7 +339,11 @@ class _Pass:
         need_input_grad: bool,
         defer_weights: bool,
     ) -> Array:
-        """Run a stage's backward pass. With recomputation, first repeat each forward pass."""
+        """Run a stage's backward pass. With recomputation, first repeat each forward pass.
+
+        Returns the gradient of the stage's input, if `need_input_grad`. With `defer_weights` and no
+        recomputation, the weights' gradients are not computed, but noted in `slot.deferred`.
+        """
         grads: Any = self.grads
         if self.stages.recompute is None:
             deferred = slot.deferred if defer_weights else None
@@ -336,16 +358,17 @@ class _Pass:
                 need_input_grad=need_input_grad,
                 deferred=deferred,
             )
-        moment = None if self.step is None else BatchPosition(self.step, micro.first)
+        position = None if self.step is None else BatchPosition(self.step, micro.first)
         for group in reversed(_groups_within(self.stages.recompute, span)):
             need_group_input_grad = need_input_grad or group.start > span.start
+            # Run only to fill the caches again; the output is not needed.
             models.forward(
                 self.model,
                 self.params,
                 slot.caches,
                 slot.inputs.pop(),
                 group,
-                moment,
+                position,
                 micro.target,
                 micro.spans,
             )
@@ -384,7 +407,7 @@ class _Inbox:
             self._post()
         x, pending = self.posted.pop((stage, micro))
         if not self.posted:
-            self._post()
+            self._post()  # stay one receive ahead
         if pending is not None:
             pending.wait()
         return x
@@ -406,10 +429,10 @@ class _Inbox:
     def _expected(self) -> list[tuple[int, int]]:
         """Return (stage here, micro-batch) of all messages, in the order of the sender's plan."""
         direction = 1 if self.lane == ACTIVATIONS else -1
-        kinds = "F" if self.lane == ACTIVATIONS else "BI"
+        kinds = "F" if self.lane == ACTIVATIONS else "BI"  # the actions that send on this lane
         sent = [
             (action.chunk * self.size + self.source + direction, action.micro)
             for action in self.run.plan[self.source]
             if action.kind in kinds
         ]
-        return [(stage, micro) for stage, micro in sent if 0 <= stage < self.run.count]
+        return [(stage, micro) for stage, micro in sent if 0 <= stage < self.run.stage_count]

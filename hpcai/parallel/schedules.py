@@ -57,10 +57,10 @@ def plan(name: str, ranks: int, micros: int, chunks: int = 1) -> Plan:
             "chunk a rank"
         )
     if name == "interleaved" and ranks > 1 and micros % ranks:
-        near = max(ranks, micros // ranks * ranks)
+        nearby_micros = max(ranks, micros // ranks * ranks)
         raise UsageError(
             f"--pipeline-schedule interleaved needs --micro-batches divisible by pp={ranks}, got "
-            f"{micros}; take {near} or {near + ranks}"
+            f"{micros}; take {nearby_micros} or {nearby_micros + ranks}"
         )
     builders = {"gpipe": gpipe, "1f1b": one_f_one_b, "interleaved": interleaved, "zb-h1": zb_h1}
     return builders[name](ranks, micros, chunks)
@@ -100,10 +100,10 @@ def _interleaved_actions(rank: int, ranks: int, micros: int, chunks: int) -> tup
     """Return one rank's actions: warm-up forwards, the 1F1B steady state, cool-down backwards."""
     total = micros * chunks
     if chunks == 1:
-        turns = [(m, 0) for m in range(micros)]
+        forward_order = [(m, 0) for m in range(micros)]
         warmup = ranks - rank - 1
     else:
-        turns = [
+        forward_order = [
             (group + m, chunk)
             for group in range(0, micros, ranks)
             for chunk in range(chunks)
@@ -111,8 +111,8 @@ def _interleaved_actions(rank: int, ranks: int, micros: int, chunks: int) -> tup
         ]
         warmup = 2 * (ranks - rank - 1) + (chunks - 1) * ranks
     warmup = min(total, warmup)
-    forwards = [Action("F", micro, chunk) for micro, chunk in turns]
-    backwards = [Action("B", micro, chunks - 1 - chunk) for micro, chunk in turns]
+    forwards = [Action("F", micro, chunk) for micro, chunk in forward_order]
+    backwards = [Action("B", micro, chunks - 1 - chunk) for micro, chunk in forward_order]
     steady = [action for pair in zip(forwards[warmup:], backwards, strict=False) for action in pair]
     return (*forwards[:warmup], *steady, *backwards[total - warmup :])
 
@@ -130,6 +130,11 @@ def zb_h1(ranks: int, micros: int, chunks: int = 1) -> Plan:
 
 
 def _zb_h1_actions(rank: int, ranks: int, micros: int) -> tuple[Action, ...]:
+    """Return one rank's actions: warm-up forwards, then I, W and F in turn, then the last Ws.
+
+    I is the backward pass for the input, W that for the weights, which lags by `rank`
+    micro-batches.
+    """
     warmup = min(micros, ranks - rank)
     order = [Action("F", micro) for micro in range(warmup)]
     for micro in range(micros):
@@ -168,30 +173,30 @@ def simulate(
     Raises: RuntimeError if the plan has a deadlock.
     """
     ranks = len(schedule)
-    cost = {kind: seconds[kind] for kind in "FIW"}
-    cost["B"] = cost["I"] + cost["W"]
+    cost_s = {kind: seconds[kind] for kind in "FIW"}
+    cost_s["B"] = cost_s["I"] + cost_s["W"]
     stages = ranks * (1 + max(action.chunk for order in schedule for action in order))
-    done: dict[tuple[str, int, int], float] = {}
-    position = [0] * ranks
+    end_times: dict[tuple[str, int, int], float] = {}
+    next_action = [0] * ranks
     clock = [0.0] * ranks
     timelines: list[list[TimedAction]] = [[] for _ in range(ranks)]
-    while any(position[rank] < len(schedule[rank]) for rank in range(ranks)):
+    while any(next_action[rank] < len(schedule[rank]) for rank in range(ranks)):
         progressed = False
         for rank in range(ranks):
-            while position[rank] < len(schedule[rank]):
-                action = schedule[rank][position[rank]]
-                ready = _ready_time(action, rank, ranks, stages, done, message_s)
-                if ready is None:
+            while next_action[rank] < len(schedule[rank]):
+                action = schedule[rank][next_action[rank]]
+                ready_s = _ready_time(action, rank, ranks, stages, end_times, message_s)
+                if ready_s is None:
                     break
-                start = max(clock[rank], ready)
-                clock[rank] = start + cost[action.kind]
+                start = max(clock[rank], ready_s)
+                clock[rank] = start + cost_s[action.kind]
                 timelines[rank].append(TimedAction(action, start, clock[rank]))
                 kind = "I" if action.kind == "B" else action.kind  # both give the input's gradient
-                done[kind, _stage(action, rank, ranks), action.micro] = clock[rank]
-                position[rank] += 1
+                end_times[kind, _stage(action, rank, ranks), action.micro] = clock[rank]
+                next_action[rank] += 1
                 progressed = True
         if not progressed:
-            blocked = [order[i] for order, i in zip(schedule, position, strict=True)]
+            blocked = [order[i] for order, i in zip(schedule, next_action, strict=True)]
             raise RuntimeError(f"the plan has a deadlock at {blocked}")
     return timelines
 
@@ -205,23 +210,27 @@ def _ready_time(
     rank: int,
     ranks: int,
     stages: int,
-    done: dict[tuple[str, int, int], float],
+    end_times: dict[tuple[str, int, int], float],
     message_s: float,
 ) -> float | None:
-    """Return the time when the inputs of an action are ready; None if it is not known yet."""
+    """Return the time when the inputs of an action are ready; None if it is not known yet.
+
+    `end_times` has the end of each finished action by (kind, stage, micro-batch), with "B" entered
+    as "I". `message_s` is the time of a message between stages.
+    """
     stage = _stage(action, rank, ranks)
     micro = action.micro
     if action.kind == "W":
-        return done.get(("I", stage, micro))
+        return end_times.get(("I", stage, micro))
     if action.kind == "F":
         if stage == 0:
             return 0.0
-        before = done.get(("F", stage - 1, micro))
-        return before + message_s if before is not None else None
+        previous_stage_end = end_times.get(("F", stage - 1, micro))
+        return previous_stage_end + message_s if previous_stage_end is not None else None
     if stage == stages - 1:
-        return done.get(("F", stage, micro))
-    after = done.get(("I", stage + 1, micro))
-    return after + message_s if after is not None else None
+        return end_times.get(("F", stage, micro))
+    next_stage_end = end_times.get(("I", stage + 1, micro))
+    return next_stage_end + message_s if next_stage_end is not None else None
 
 
 def bubble(timelines: list[list[TimedAction]]) -> float:
@@ -243,9 +252,13 @@ def bubble_in_theory(
     interleaved; in ZB-H1, with at least as many micro-batches as ranks, for (ranks - 1)(F + I - W),
     or 0 if W is longer.
     """
-    f, i, w = (chunks * seconds[kind] for kind in "FIW")
-    idle_per_stage = max(0.0, f + i - w) if name == "zb-h1" else f + i + w
-    idle = (ranks - 1) * idle_per_stage
+    forward_s, input_grad_s, weight_grad_s = (chunks * seconds[kind] for kind in "FIW")
+    idle_per_stage_s = (
+        max(0.0, forward_s + input_grad_s - weight_grad_s)
+        if name == "zb-h1"
+        else forward_s + input_grad_s + weight_grad_s
+    )
+    idle_s = (ranks - 1) * idle_per_stage_s
     if name == "interleaved":
-        idle /= chunks
-    return idle / (idle + micros * (f + i + w))
+        idle_s /= chunks
+    return idle_s / (idle_s + micros * (forward_s + input_grad_s + weight_grad_s))

@@ -63,7 +63,7 @@ def groups(model: Model) -> list[slice]:
             starts.append(i)
         i += 1
     if len(starts) > 1 and not any(layer.parameters for layer in layers[: starts[1]]):
-        del starts[1]
+        del starts[1]  # a first group without parameters joins the second
     return [slice(a, b) for a, b in itertools.pairwise([*starts, len(layers)])]
 
 
@@ -86,7 +86,7 @@ def measure(model: Model, x: Array, dtype: np.dtype) -> list[LayerGroup]:
     """
     samples = len(x)
     timings = {}
-    measured = []
+    layer_groups = []
     for span in groups(model):
         layers = model.layers[span]
         names = " ".join(re.sub(r"\d+", "", layer.name) for layer in layers)
@@ -96,20 +96,21 @@ def measure(model: Model, x: Array, dtype: np.dtype) -> list[LayerGroup]:
         if key not in timings:
             part = models.parts(model, [span])
             timings[key] = _time(part, x, dtype, need_input_grad=span.start > 0)
-        seconds, shape = timings[key]
+        seconds, output_shape = timings[key]
         entering = _sample_shape(x.shape, samples)
-        leaving = _sample_shape(shape, samples)
-        measured.append(LayerGroup(span, seconds, entering, leaving))
-        x = namespace(x).zeros(shape, dtype)
-    return measured
+        leaving = _sample_shape(output_shape, samples)
+        layer_groups.append(LayerGroup(span, seconds, entering, leaving))
+        x = namespace(x).zeros(output_shape, dtype)
+    return layer_groups
 
 
 def by_weights(model: Model, context: int, tp: int) -> list[LayerGroup]:
     """Return the groups of a language model without running it.
 
-    Their cost is the size of their matrices, as in generation.
+    A group's `seconds` is not a time here, but the elements of its matrices, which decide the cost
+    of generation. `context` is the tokens of a sample, and `tp` the tensor-parallel ranks.
     """
-    tokens, width = model.layers[0].parameters["token"].shape
+    vocabulary_size, width = model.layers[0].parameters["token"].shape
     spans = groups(model)
     result = []
     for i, span in enumerate(spans):
@@ -118,9 +119,9 @@ def by_weights(model: Model, context: int, tp: int) -> list[LayerGroup]:
             for layer in model.layers[span]
             if layer.matrix
         )
-        hidden = (context // tp, width)
-        entering = (context,) if i == 0 else hidden
-        leaving = (context, tokens) if i == len(spans) - 1 else hidden
+        hidden_shape = (context // tp, width)
+        entering = (context,) if i == 0 else hidden_shape
+        leaving = (context, vocabulary_size) if i == len(spans) - 1 else hidden_shape
         result.append(LayerGroup(span, cost, entering, leaving))
     return result
 
@@ -146,6 +147,7 @@ def _time(
         )
         device.synchronize(x)
         times.append(perf_counter() - begin)
+    # The first pass is a warm-up.
     return min(times[1:]), y.shape
 
 
@@ -244,11 +246,10 @@ def divide(
     groups = (
         measure(full_model, x, dtype) if timed else by_weights(full_model, x.shape[1], mesh.tp.size)
     )
-    seconds = mesh.world.broadcast_object([group.seconds for group in groups])
-    if cut and cut[-1][1] == len(groups):
-        spans = [slice(*span) for span in cut]
-    else:
-        spans = balanced_cut(seconds, ranks * chunks)
+    costs = mesh.world.broadcast_object([group.seconds for group in groups])
+    spans = [slice(*span) for span in cut or ()]
+    if not spans or spans[-1].stop != len(groups):  # no cut, or one for other groups
+        spans = balanced_cut(costs, ranks * chunks)
     local_stages = [groups[span] for span in spans[mesh.pp.rank :: ranks]]
     layers = [slice(stage[0].span.start, stage[-1].span.stop) for stage in local_stages]
     ends = [0, *itertools.accumulate(span.stop - span.start for span in layers)]

@@ -60,6 +60,7 @@ class _Rows:
         Return this rank's (rows / P, width) of the sum; x is not changed.
         """
         if self._shared.size < x.size or self._shared.dtype != x.dtype:
+            # Collectives on a node are faster in symmetric memory; the buffer is reused.
             self._shared = self.comm.symmetric_empty(x.size, x.dtype, namespace(x))
         summands = self._shared[: x.size]
         summands[:] = x.reshape(-1)

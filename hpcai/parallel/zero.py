@@ -78,7 +78,7 @@ def memory_in_theory(
     params = n / ranks if stage >= 3 else n
     grads = n / ranks if stage >= 2 else n
     state = n / ranks if stage >= 1 else n
-    unit_buffers = max(0, stage - 1)
+    unit_buffers = max(0, stage - 1)  # one for gradients from stage 2, one for parameters in 3
     return float(itemsize) * (params + grads + states * state) + unit_buffers * unit_bytes
 
 
@@ -105,7 +105,10 @@ class FullGradients:
         self.written.clear()
 
     def __getitem__(self, i: int) -> Params:
-        """Return the arrays into which layer i's gradients are written."""
+        """Return the arrays into which layer i's gradients are written.
+
+        A gradient that this step has already written gets scratch memory, which `filled` adds.
+        """
         names = self._names[i]
         repeated = [key for key in names if names[key] in self.written]
         self.written.update(names.values())
@@ -162,8 +165,8 @@ class ShardedGradients:
         self.flat = xp.zeros(self.owned[-1].shard.stop if self.owned else 0, dtype)
         self.sent, self.working = _buffers(units, comm, dtype, sent, xp)
         self.views, self.unit_of = _unit_views(model, units, self.working)
-        self._current = -1
-        self._visited = set[str]()
+        self._current_unit = -1  # none
+        self._visited = set[str]()  # the gradients written to the current unit
 
     def begin(self) -> None:
         """Start a step."""
@@ -178,9 +181,10 @@ class ShardedGradients:
         layer = self.model.layers[i]
         owner = layer.shares_parameters_with or layer.name
         names = {f"{owner}.{key}" for key in self.views[i]}
-        if unit != self._current or names & self._visited:
+        # A second write to a gradient would overwrite the first, so the unit is reduced before it.
+        if unit != self._current_unit or names & self._visited:
             self.finish()
-            self._current = unit
+            self._current_unit = unit
             self.working[:] = 0
         self._visited |= names
         return self.views[i]
@@ -190,15 +194,15 @@ class ShardedGradients:
 
     def finish(self) -> None:
         """Reduce the unit that was written last. Collective."""
-        if self._current >= 0:
-            unit = self.units[self._current]
+        if self._current_unit >= 0:
+            unit = self.units[self._current_unit]
             sent = self.sent[: unit.stop - unit.start]
             if self.sent is not self.working:
                 ops.cast_into(sent, self.working[: sent.size])
             chunk = self.comm.reduce_scatter(sent)
-            shard = self.flat[self.owned[self._current].shard]
+            shard = self.flat[self.owned[self._current_unit].shard]
             np.add(shard, chunk.astype(shard.dtype, copy=False), out=shard)
-        self._current = -1
+        self._current_unit = -1
         self._visited = set()
 
 
@@ -225,11 +229,11 @@ class GatheredParameters(Sequence[Params]):
         compute_dtype = flat.dtype if xp is np else sent  # GPUs compute in 16 bits
         self.sent, self.working = _buffers(units, comm, compute_dtype, sent, xp)
         self.views, self.unit_of = _unit_views(model, units, self.working)
-        self._current = -1
+        self._current_unit = -1
 
     def forget(self) -> None:
         """Mark the gathered unit as out of date, since the shard has changed."""
-        self._current = -1
+        self._current_unit = -1
 
     def __len__(self) -> int:
         return len(self.views)
@@ -240,7 +244,7 @@ class GatheredParameters(Sequence[Params]):
         Collective if it begins another unit.
         """
         unit = self.unit_of[i]
-        if unit not in (-1, self._current):
+        if unit not in (-1, self._current_unit):  # -1: the layer has no parameters
             where = self.units[unit]
             piece = self.owned[unit]
             gathered = self.sent[: where.stop - where.start]
@@ -249,20 +253,20 @@ class GatheredParameters(Sequence[Params]):
             self.comm.allgather(gathered)
             if self.sent is not self.working:
                 ops.cast_into(self.working[: gathered.size], gathered)
-            self._current = unit
+            self._current_unit = unit
         return self.views[i]
 
 
 def _buffers(
-    units: Sequence[slice], comm: Communicator, dtype: np.dtype, sent: np.dtype, xp: Any
+    units: Sequence[slice], comm: Communicator, dtype: np.dtype, wire_dtype: np.dtype, xp: Any
 ) -> tuple[Array, Array]:
     """Return buffers for the longest unit, for sending and for arithmetic.
 
     They are the same array if the dtypes are equal.
     """
     size = max((unit.stop - unit.start for unit in units), default=0)
-    sending = comm.symmetric_empty(size, sent, xp)
-    return sending, sending if sent == dtype else xp.empty(size, dtype)
+    sending = comm.symmetric_empty(size, wire_dtype, xp)
+    return sending, sending if wire_dtype == dtype else xp.empty(size, dtype)
 
 
 def units(model: Model, itemsize: int, unit_bytes: int) -> list[slice]:
@@ -307,6 +311,7 @@ def _unit_containing(units: Sequence[slice], slots: Sequence[arena.Slot]) -> int
 
 
 MESSAGE_BYTES = 1 << 30
+"""The longest message of a `Backup`."""
 
 
 class Backup:

@@ -137,7 +137,7 @@ def predict(
     coding_s = 0.0
     comm_s = 0.0
     last_s = 0.0
-    sent = 0.0
+    total_sent_bytes = 0.0
     layout = layout_of(comm)
     levels = levels_of(comm)
     for n, reducer in reducers:
@@ -154,13 +154,13 @@ def predict(
             traffic = _traffic_by_node(counting.calls, link, comm, levels)
         stream_s = link.byte_s * traffic.streamed_bytes
         coding_s += statistics.median(
-            spent - link.hidden * min(overlap_s, stream_s) for spent, overlap_s in timings
+            spent_s - link.hidden * min(overlap_s, stream_s) for spent_s, overlap_s in timings
         )
         last_s = traffic.calls_s + stream_s
         comm_s += last_s
-        sent += traffic.sent
+        total_sent_bytes += traffic.sent
     _, first_reducer = reducers[0]
-    return Prediction(first_reducer.name, coding_s, comm_s, sent, last_s)
+    return Prediction(first_reducer.name, coding_s, comm_s, total_sent_bytes, last_s)
 
 
 class _Traffic(NamedTuple):
@@ -189,14 +189,14 @@ def _traffic_by_node(
 ) -> _Traffic:
     """Return the traffic of the busiest node, from the calls of all ranks. Collective."""
     streamed_bytes = sum(call.nbytes for call in calls if call.beside)
-    along_rail = sum(node_bytes(call, comm.layout) for call in calls if call.level == "rail")
-    among_all = sum(node_bytes(call, comm.layout) for call in calls if call.level == "all")
-    node_sums = levels.node.allreduce(np.array([streamed_bytes, along_rail], np.float64))
-    node_streamed, along_rails = node_sums
+    rail_bytes = sum(node_bytes(call, comm.layout) for call in calls if call.level == "rail")
+    world_bytes = sum(node_bytes(call, comm.layout) for call in calls if call.level == "all")
+    node_sums = levels.node.allreduce(np.array([streamed_bytes, rail_bytes], np.float64))
+    node_streamed_bytes, all_rails_bytes = node_sums
     local = _Traffic(
         calls_s=_calls_s(calls, link),
-        streamed_bytes=node_streamed / levels.rails,
-        sent=along_rails + among_all,
+        streamed_bytes=node_streamed_bytes / levels.rails,
+        sent=all_rails_bytes + world_bytes,
     )
     maxima = comm.allreduce(np.array(local, np.float64), "max")
     return _Traffic(*maxima.tolist())
@@ -250,7 +250,7 @@ def measure_overlap(comm: Communicator, nbytes: int) -> float:
 
     def compute() -> None:
         for _ in range(matmuls):
-            matrix @ matrix
+            matrix @ matrix  # only to keep the core busy
 
     def both() -> None:
         background.start(comm.allreduce, x, "mean")
@@ -277,28 +277,31 @@ def _fill(x: Array) -> None:
 
 def _measure_curve(
     comm: Communicator,
-    call: Callable[[Array], object],
+    collective: Callable[[Array], object],
     allocate: Callable[..., Array],
     largest: int,
 ) -> TimeCurve:
-    """Time `call` on arrays that grow fourfold, up to `largest` bytes or MAX_MEASUREMENT_S."""
+    """Time a collective on arrays that grow fourfold, up to `largest` bytes or MAX_MEASUREMENT_S.
+
+    `allocate(shape, dtype)` creates each array, which has one row for each rank. Collective.
+    """
     sizes: list[int] = []
     seconds: list[float] = []
     width = 16
     max_bytes = max(largest, 1024)
-    max_width = ceil_div(max_bytes, 4 * comm.size)
+    max_width = ceil_div(max_bytes, 4 * comm.size)  # f32 elements of a row
     while True:
         x = allocate((comm.size, width), np.float32)
         _fill(x)
         sizes.append(x.nbytes)
-        seconds.append(measure_seconds(comm, partial(call, x)))
+        seconds.append(measure_seconds(comm, partial(collective, x)))
         if x.nbytes >= max_bytes or seconds[-1] > MAX_MEASUREMENT_S:
             return TimeCurve(tuple(sizes), tuple(seconds))
         width = min(4 * width, max(width + 1, max_width))
 
 
 def _measure_stream(comm: Communicator, levels: Levels | None = None) -> tuple[float, float, float]:
-    """Measure `call_s`, `byte_s` and `hidden` of `LinkModel` on a stream of all-gathers.
+    """Measure `call_s`, `byte_s` and `hidden_fraction` of `LinkModel` on a stream of all-gathers.
 
     Three streams are timed: long arrays, long arrays with copies, short arrays with copies. The
     copies for an array take about as long as its all-gather. That time is measured on long arrays:
@@ -306,6 +309,9 @@ def _measure_stream(comm: Communicator, levels: Levels | None = None) -> tuple[f
     into thousands of copies.
 
     If `levels` is given, the streams run along all rails at once.
+
+    Returns: the seconds per call, the seconds per byte, and the fraction of the transfer time that
+        overlaps with the copies, which stand in for coding.
     """
     group = comm if levels is None else levels.rail
     source = np.zeros(4 * PART_BYTES, np.uint8)
@@ -313,7 +319,7 @@ def _measure_stream(comm: Communicator, levels: Levels | None = None) -> tuple[f
     copy_s = measure_seconds(comm, lambda: np.copyto(target, source))
     part = np.zeros((group.size, PART_BYTES // group.size), np.uint8)
     allgather_s = measure_seconds(comm, partial(group.allgather, part))
-    count = int(np.clip(MAX_MEASUREMENT_S / allgather_s, 8, 64))
+    stream_length = int(np.clip(MAX_MEASUREMENT_S / allgather_s, 8, 64))
     copies = max(1, round(allgather_s / copy_s))
 
     def with_copies(rows: list[Array], copies: int) -> Iterator[Array]:
@@ -323,17 +329,22 @@ def _measure_stream(comm: Communicator, levels: Levels | None = None) -> tuple[f
             yield row
 
     def stream_s(row_bytes: int, copies: int) -> float:
-        rows = [np.zeros((group.size, row_bytes // group.size), np.uint8) for _ in range(count)]
+        """Return the seconds of a stream of all-gathers, with `copies` copies before each."""
+        rows = [
+            np.zeros((group.size, row_bytes // group.size), np.uint8) for _ in range(stream_length)
+        ]
         return measure_seconds(
             comm, lambda: sum(1 for _ in group.allgather_each(with_copies(rows, copies)))
         )
 
-    copying_s = measure_seconds(comm, lambda: sum(1 for _ in with_copies([source] * count, copies)))
+    copying_s = measure_seconds(
+        comm, lambda: sum(1 for _ in with_copies([source] * stream_length, copies))
+    )
     calls_s = max(0.0, stream_s(8 * group.size, copies) - copying_s)
     bytes_s = max(1e-9, stream_s(PART_BYTES, 0) - calls_s)
     saved_s = bytes_s + copying_s + calls_s - stream_s(PART_BYTES, copies)
-    hidden = min(1.0, max(0.0, saved_s / min(bytes_s, copying_s)))
-    return calls_s / count, bytes_s / (count * PART_BYTES), hidden
+    hidden_fraction = min(1.0, max(0.0, saved_s / min(bytes_s, copying_s)))
+    return calls_s / stream_length, bytes_s / (stream_length * PART_BYTES), hidden_fraction
 
 
 def _measure_coding(
@@ -346,7 +357,7 @@ def _measure_coding(
     """
     original = gradient.copy()
     reducer.init(gradient)
-    timings = np.zeros((1 + REPEATS, 2))
+    timings = np.zeros((1 + REPEATS, 2))  # the first row is a warm-up
     for timing in timings:
         gradient[:] = original
         counting.calls.clear()
@@ -357,7 +368,7 @@ def _measure_coding(
         coding_s = perf_counter() - begin - sum(call.seconds for call in counting.calls)
         timing[:] = (coding_s, counting.beside_s)
     comm.allreduce(timings, "max")
-    return [(spent, min(spent, overlap_s)) for spent, overlap_s in timings[1:].tolist()]
+    return [(spent_s, min(spent_s, overlap_s)) for spent_s, overlap_s in timings[1:].tolist()]
 
 
 def measure_seconds(comm: Communicator, call: Callable[[], object]) -> float:

@@ -50,7 +50,13 @@ class BlockRows:
     """
 
     def __init__(self, n: int, ranks: int, field_bytes: Sequence[int]):
-        """field_bytes: the bytes that one block takes in each field."""
+        """Compute each block's row and column.
+
+        Args:
+            n: the number of elements.
+            ranks: the number of rows.
+            field_bytes: the bytes that one block takes in each field.
+        """
         blocks = block_count(n)
         starts = blocks * np.arange(ranks + 1) // ranks
         counts = np.diff(starts)

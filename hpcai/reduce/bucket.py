@@ -105,6 +105,7 @@ class BucketReducer:
     def reduce(self, x: Array, comm: Collectives) -> None:
         """Replace x, flat f32, by its mean over the ranks of `comm`. Collective."""
         layout = layout_of(comm)
+        # On a GPU, a repetition with the same layout skips the checks of `by_node.prepare`.
         with by_node.repeated_reduction(layout is self._last_layout):
             self._reduce_parts(x, comm)
         if namespace(x) is not np and self.steps >= self.warmup:
@@ -172,13 +173,13 @@ class BucketReducer:
         """
         if not self.cost.count:
             return 0.0
-        sent = 0.0
+        sent_bytes = 0.0
         for part in self.parts:
             n = part.where.stop - part.where.start
             is_exact = n < self.smallest or self.steps <= self.warmup
             reducer = exact() if is_exact else part.reducer
-            sent += bytes_between_nodes(layout, reducer, n, xp)
-        return sent
+            sent_bytes += bytes_between_nodes(layout, reducer, n, xp)
+        return sent_bytes
 
     def shared_arrays(self) -> list[Array]:
         """Return the state arrays that are equal on all ranks, such as PowerSGD's factors."""
@@ -198,7 +199,10 @@ class BucketReducer:
             restored = [restored]
         for part, (steps, state) in zip(self.parts, restored, strict=True):
             self.steps = steps
-            part.state = state if part.residual is None else state[1]
+            if part.residual is None:
+                part.state = state
+            else:
+                _, part.state = state  # stored as (None, state) with error feedback
 
     def _stored_form(self) -> tuple[Any, ...]:
         """Return the states, nested as manifests store them.
@@ -216,7 +220,7 @@ class BucketReducer:
 def shared_arrays(state: State) -> list[Array]:
     """Return the arrays in a reducer's state of nested tuples, except for the owner's residual."""
     if isinstance(state, ScatterState):
-        return shared_arrays((state.first, state.second))
+        return shared_arrays((state.first, state.second))  # the codec states of both encodings
     if isinstance(state, tuple):
         return [array for child in state for array in shared_arrays(child)]
     return [state] if is_array(state) else []

@@ -81,7 +81,7 @@ def prepare(x: Array, comm: Collectives, residuals: Sequence[tuple[Array, slice,
     """Check that all ranks reduce the same length, and adapt residuals to this layout. Collective.
 
     A residual from another layout may hold values outside of its chunk; these are moved to x.
-    `residuals` lists (residual, chunk, weight), as for `move_outside`.
+    `residuals` lists (residual, the chunk that stays in it, the factor of values moved to x).
     """
     if _is_repeated.get():
         return
@@ -96,6 +96,7 @@ def require_equal_length(n: int, comm: Collectives) -> None:
     It is the one call in which all ranks take part. Without it, only one node or rail would notice
     a different call or a late rank, and the others would wait for that group.
     """
+    # One all-reduce finds both extremes, since max(-n) = -min(n).
     longest, negated_shortest = comm.allreduce(np.array([n, -n], np.int64), "max").tolist()
     if longest != -negated_shortest:
         raise RankMismatch(
@@ -195,10 +196,10 @@ def _sum_on_node(x: Array, levels: Levels, chunks: list[slice]) -> None:
     node = levels.node
     if node.size == 1:
         return
-    if node.size > len(chunks):
+    if node.size > len(chunks):  # some ranks have no chunk
         node.allreduce(x)
         return
-    even_length = node.size * chunks[0].stop
+    even_length = node.size * chunks[0].stop  # the last chunk also holds what follows
     node.reduce_scatter(x[:even_length])
     if even_length < x.size:
         node.allreduce(x[even_length:])
@@ -209,11 +210,11 @@ def _spread_on_node(x: Array, levels: Levels, chunks: list[slice]) -> None:
     node = levels.node
     if node.size == 1:
         return
-    if node.size > len(chunks):
+    if node.size > len(chunks):  # some ranks have no chunk
         for rail, chunk in enumerate(chunks):
             node.broadcast(x[chunk], rail)
         return
-    even_length = node.size * chunks[0].stop
+    even_length = node.size * chunks[0].stop  # the last chunk also holds what follows
     node.allgather(x[:even_length])
     if even_length < x.size:
         node.broadcast(x[even_length:], node.size - 1)

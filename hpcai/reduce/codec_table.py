@@ -63,9 +63,11 @@ class _PlainCodec:
     def __call__(
         self, argument: str, ranks: int, places: Sequence[ArraySpec], seed: int
     ) -> Reducer:
+        """Return the reducer; only `ranks` matters. See `MakeReducer`."""
         element_bytes = BLOCK * self.bits // 8
+        scale_bytes = 4  # one f32 for each block
         codec = self.codec()
-        mark_fields(codec, (4, element_bytes) if self.has_scales else (element_bytes,))
+        mark_fields(codec, (scale_bytes, element_bytes) if self.has_scales else (element_bytes,))
         return _cheapest(codec, ranks)
 
 
@@ -80,6 +82,7 @@ class _RatioCodec:
     def __call__(
         self, argument: str, ranks: int, places: Sequence[ArraySpec], seed: int
     ) -> Reducer:
+        """Return the reducer for the ratio in `argument`. Raises: UsageError for a bad ratio."""
         ratio = float(argument) if _RATIO.fullmatch(argument) else 0.0  # codecs reject 0
         try:
             return self.collective(self.codec(ratio, seed))

@@ -60,6 +60,9 @@ MAX_GATHER_RANKS = 2
 NEGLIGIBLE_BYTES = 4096
 """A reducer does not warn of a surplus up to this size, such as the padding of a short array."""
 
+ALLREDUCE_PASSES = 2
+"""An uncompressed all-reduce moves its array twice: in a reduce-scatter and in an all-gather."""
+
 PayloadLayout = list[tuple[np.dtype, tuple[int, ...], int]]
 """Dtype, shape and bytes of each array of a payload."""
 
@@ -94,9 +97,10 @@ def by_sum(codec: Codec) -> Reducer:
 
     @takes(x="f32 n", residual="f32 n", writes="x residual")
     def keep(x: Array, residual: Array, comm: Collectives, state: State) -> Reduced:
+        """Average x + residual into x, and leave this rank's encoding error in `residual`."""
         payload, state = encode_with_feedback(codec, x, residual, state)
         comm.allreduce(payload[0], "mean")
-        x[:] = 0
+        x[:] = 0  # `add_decoded` accumulates
         return Reduced(add_decoded(codec, x, payload, 1.0), residual, state)
 
     return in_default_float_mode(Reducer(codec.name, codec.init, reduce, keep))
@@ -132,20 +136,26 @@ def by_gather(codec: Codec) -> Reducer:
     def gather(
         x: Array, residual: Array, comm: Collectives, state: State, feedback: bool
     ) -> Reduced:
+        """Replace x by its mean over ranks, and `residual` by the encoding error. Collective.
+
+        With `feedback`, the old residual is added to x first. If ranks are grouped into nodes, each
+        node sums exactly, and only the exchange between nodes is compressed.
+        """
         levels = levels_of(comm)
         if levels is None:
             exchanged = _gather(codec, x, residual, comm, state, feedback)
             return _finish(codec, x, residual, comm, state, exchanged)
 
         def along_rail(node_sum: Array, chunk: slice, scale: float) -> _Exchanged:
+            """Average one chunk of the node's sum with the same local rank of the other nodes."""
             return _gather(codec, node_sum, residual[chunk], levels.rail, state, feedback, scale)
 
         rail_chunks = chunks(layout_of(comm), x.size)
         local_chunk = by_node.local_chunk(rail_chunks, levels.node.rank)
-        residuals = [(residual, local_chunk, 1)] if feedback else []
+        residuals = [(residual, local_chunk, 1)] if feedback else []  # (array, chunk, weight)
         by_node.prepare(x, comm, residuals)
-        along_rails = by_node.reduce_by_node(x, levels, rail_chunks, along_rail)
-        return _finish(codec, x, residual, comm, state, along_rails)
+        exchanged = by_node.reduce_by_node(x, levels, rail_chunks, along_rail)
+        return _finish(codec, x, residual, comm, state, exchanged)
 
     reducer = in_default_float_mode(Reducer(codec.name, codec.init, reduce, keep))
     return with_chunks(reducer, chunks)
@@ -158,7 +168,9 @@ class ScatterState(NamedTuple):
         first: the codec's state for encoding this rank's array.
         second: the codec's state for encoding the mean of the chunk that this rank owns.
         owed: the residual of that second encoding, (n,) f32, in units of the mean. It is zero
-            outside of the owned chunk (see `owner_chunk`).
+            outside of the owned chunk (see `owner_chunk`). It is also called the owner's residual.
+
+    Saved states hold these field names, so they cannot change.
     """
 
     first: State
@@ -191,12 +203,16 @@ def by_scatter(codec: Codec) -> Reducer:
     def exchange(
         x: Array, residual: Array, comm: Collectives, state: ScatterState, scale: float = 1.0
     ) -> _Exchanged:
-        """Scatter, average and gather on one communicator, by the fastest way that applies."""
+        """Replace x by the mean of scale * (x + residual), by the fastest way that applies.
+
+        It scatters, averages and gathers on one communicator, and updates `residual` and the
+        owner's residual, `state.owed`, in place.
+        """
         coder = row_coder_for(codec, x)
         if coder is not None and coder.decode is not None:
             owned = owned_chunk(x.size, comm.size, comm.rank)
             nbytes = gpu_rows.scatter(coder, x, residual, state.owed, owned, comm, scale)
-            return _Exchanged(state, nbytes - 2 * x.nbytes)
+            return _Exchanged(state, surplus_bytes=nbytes - ALLREDUCE_PASSES * x.nbytes)
         has_short_chunks = (
             comm.size > MAX_RANKS_CODED_SEPARATELY
             and blocks.BLOCK <= x.size <= comm.size * SHORT_CHUNK
@@ -212,12 +228,13 @@ def by_scatter(codec: Codec) -> Reducer:
 
     @takes(x="f32 n", writes="x")
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
-        # Without error feedback, start from zero residuals and report both errors as one.
+        """Average x without error feedback; the residual holds the errors of both encodings."""
         residual = zero_residual(x)
-        owed = zero_residual(x)
-        reduced = scatter(x, residual, comm, state._replace(owed=owed), feedback=False)
+        owner_residual = zero_residual(x)
+        reduced = scatter(x, residual, comm, state._replace(owed=owner_residual), feedback=False)
         chunk = owner_chunk(layout_of(comm), x.size, comm.rank)
-        residual[chunk] += np.float32(comm.size) * owed[chunk]
+        # The owner's error is one of the mean, so it counts P times as one rank's residual.
+        residual[chunk] += np.float32(comm.size) * owner_residual[chunk]
         return Reduced(x, residual, reduced.state._replace(owed=state.owed))
 
     @takes(x="f32 n", residual="f32 n", writes="x residual")
@@ -227,19 +244,26 @@ def by_scatter(codec: Codec) -> Reducer:
     def scatter(
         x: Array, residual: Array, comm: Collectives, state: ScatterState, feedback: bool
     ) -> Reduced:
+        """Replace x by the mean of x + residual over ranks, and update the residuals. Collective.
+
+        If ranks are grouped into nodes, each node sums exactly, and only the exchange between nodes
+        is compressed. `feedback` is False if the residuals are known to be zero.
+        """
         levels = levels_of(comm)
         if levels is None:
             exchanged = exchange(x, residual, comm, state)
             return _finish(codec, x, residual, comm, state, exchanged)
 
         def along_rail(node_sum: Array, chunk: slice, scale: float) -> _Exchanged:
+            """Average one chunk of the node's sum with the same local rank of the other nodes."""
             chunk_residual = residual[chunk]
             rail = levels.rail
             if levels.nodes <= MAX_GATHER_RANKS:
-                first, surplus_bytes = _gather(
+                # Gathering encodes only once, so only the sender's codec state advances.
+                sender_state, surplus_bytes = _gather(
                     codec, node_sum, chunk_residual, rail, state.first, feedback=True, scale=scale
                 )
-                return _Exchanged(state._replace(first=first), surplus_bytes)
+                return _Exchanged(state._replace(first=sender_state), surplus_bytes)
             chunk_state = state._replace(owed=state.owed[chunk])
             chunk_state, surplus_bytes = exchange(
                 node_sum, chunk_residual, rail, chunk_state, scale
@@ -248,13 +272,13 @@ def by_scatter(codec: Codec) -> Reducer:
 
         layout = layout_of(comm)
         rail_chunks = by_node.rail_chunks(layout, x.size)
-        residuals = [
+        residuals = [  # (array, the chunk that this rank keeps, its weight in x)
             (residual, by_node.local_chunk(rail_chunks, levels.node.rank), 1),
             (state.owed, owner_chunk(layout, x.size, comm.rank), comm.size),
         ]
         by_node.prepare(x, comm, residuals if feedback else [])
-        along_rails = by_node.reduce_by_node(x, levels, rail_chunks, along_rail)
-        return _finish(codec, x, residual, comm, state, along_rails)
+        exchanged = by_node.reduce_by_node(x, levels, rail_chunks, along_rail)
+        return _finish(codec, x, residual, comm, state, exchanged)
 
     reducer = in_default_float_mode(Reducer(codec.name, init, reduce, keep))
     return with_chunks(reducer, by_node.rail_chunks)
@@ -265,7 +289,7 @@ class _Exchanged(NamedTuple):
 
     Attributes:
         state: the next state.
-        surplus_bytes: by how much the rows of their collectives exceed those of an uncompressed
+        surplus_bytes: the bytes that their collectives moved, minus those of an uncompressed
             all-reduce; negative if compression saves bytes.
     """
 
@@ -289,7 +313,7 @@ def _gather(
     coder = row_coder_for(codec, x)
     if coder is not None:
         nbytes = gpu_rows.gather(coder, x, residual, comm, feedback, scale)
-        return _Exchanged(state, nbytes - 2 * x.nbytes)
+        return _Exchanged(state, surplus_bytes=nbytes - ALLREDUCE_PASSES * x.nbytes)
     with by_node.scaled(x, residual, scale):
         return _gather_in_parts(codec, x, residual, comm, state, feedback)
 
@@ -314,76 +338,93 @@ def _cut_for(codec: Codec, x: Array, state: State) -> int:
 def _gather_in_parts(
     codec: Codec, x: Array, residual: Array, comm: Collectives, state: State, feedback: bool
 ) -> _Exchanged:
-    """Do `_gather` without a row coder, in parts that stay in the cache."""
+    """Replace x by the mean of all ranks' payloads, in parts that stay in the cache. Collective.
+
+    `residual` gets the encoding error. With `feedback`, its old values are added to x first.
+    """
     encode = encode_with_feedback if feedback else _encode_without_feedback
     parts = gather_parts(x.size, _cut_for(codec, x, state))
     layouts: list[PayloadLayout] = []
 
     def encode_parts() -> Iterator[Array]:
+        """Yield for each part a buffer with one row per rank, this rank's payload filled in."""
         nonlocal state
         for i, part in enumerate(parts):
             payload, state = encode(codec, x[part], residual[part], state)
             # Two buffers are enough: part i is decoded before part i + 2 is encoded.
-            rows = _row_buffer(namespace(x), comm.size, payload_bytes(payload), turn=i % 2)
+            rows = _row_buffer(namespace(x), comm.size, payload_bytes(payload), buffer_index=i % 2)
             _pack_into(rows[comm.rank], payload)
             layouts.append(_payload_layout(payload))
             del payload  # the next payload uses its memory
             yield rows
-            if codec.put is None:
-                x[part] = 0  # as `_decode_mean` requires
+            if codec.put is None:  # such a codec can only add, so the mean must start from zero
+                x[part] = 0
 
     nbytes = 0
     for i, received in enumerate(comm.allgather_each(encode_parts())):
         _decode_mean(codec, x[parts[i]], [_unpack(row, layouts[i]) for row in received])
         nbytes += received.nbytes
-    return _Exchanged(state, nbytes - 2 * x.nbytes)
+    return _Exchanged(state, surplus_bytes=nbytes - ALLREDUCE_PASSES * x.nbytes)
 
 
 def _scatter(
     codec: Codec, x: Array, residual: Array, comm: Collectives, state: ScatterState
 ) -> _Exchanged:
-    """Replace x by the mean of x + residual over all ranks, each of which averages one chunk."""
-    first, second, owner_residual = state
-    rounds = scatter_rounds(x.size, comm.size, _cut_for(codec, x, first))
+    """Replace x by the mean of x + residual over all ranks, each of which averages one chunk.
+
+    Values are encoded twice: by the sender, for the all-to-all, and as a mean by the chunk's owner,
+    for the all-gather. Each encoding has its own codec state and its own residual. Collective.
+    """
+    sender_state, owner_state, owner_residual = state
+    rounds = scatter_rounds(x.size, comm.size, _cut_for(codec, x, sender_state))
     layouts: list[list[PayloadLayout]] = []
     round_numbers = itertools.count()
 
     def encode_rounds() -> Iterator[Array]:
         """Yield for each round one row per rank: the encoded piece of that rank's chunk."""
-        nonlocal first
+        nonlocal sender_state
         for pieces in rounds:
             payloads = []
             for piece in pieces:
-                payload, first = encode_with_feedback(codec, x[piece], residual[piece], first)
+                payload, sender_state = encode_with_feedback(
+                    codec, x[piece], residual[piece], sender_state
+                )
                 payloads.append(payload)
             layouts.append([_payload_layout(payload) for payload in payloads])
             row_bytes = max(map(payload_bytes, payloads))
-            rows = _row_buffer(namespace(x), comm.size, row_bytes, turn=len(layouts) % 2)
+            # Rounds alternate between the buffers 0 and 1: the previous one may still be in use.
+            rows = _row_buffer(namespace(x), comm.size, row_bytes, buffer_index=len(layouts) % 2)
             for row, payload in zip(rows, payloads, strict=True):
                 _pack_into(row, payload)
             yield rows
 
     def average_owned(received: Array) -> Array:
         """Average the received payloads of this rank's piece, and encode the mean to gather it."""
-        nonlocal second
-        step = next(round_numbers)
-        owned_piece = rounds[step][comm.rank]
+        nonlocal owner_state
+        round_index = next(round_numbers)
+        owned_piece = rounds[round_index][comm.rank]
         mean = x[owned_piece]
-        if codec.put is None:
+        if codec.put is None:  # such a codec can only add, so the mean must start from zero
             mean[:] = 0
-        layout = layouts[step][comm.rank]
+        layout = layouts[round_index][comm.rank]
         _decode_mean(codec, mean, [_unpack(row, layout) for row in received])
-        payload, second = encode_with_feedback(codec, mean, owner_residual[owned_piece], second)
-        rows = _row_buffer(namespace(x), comm.size, received.shape[1], turn=2 + step % 2)
+        payload, owner_state = encode_with_feedback(
+            codec, mean, owner_residual[owned_piece], owner_state
+        )
+        # The all-gathers alternate between the buffers 2 and 3.
+        rows = _row_buffer(
+            namespace(x), comm.size, received.shape[1], buffer_index=2 + round_index % 2
+        )
         _pack_into(rows[comm.rank], payload)
         return rows
 
     nbytes = 0
-    for step, rows in enumerate(comm.exchange_each(encode_rounds(), average_owned)):
-        for piece, row, layout in zip(rounds[step], rows, layouts[step], strict=True):
+    for round_index, rows in enumerate(comm.exchange_each(encode_rounds(), average_owned)):
+        for piece, row, layout in zip(rounds[round_index], rows, layouts[round_index], strict=True):
             decode_into(x[piece], codec, _unpack(row, layout))
-        nbytes += 2 * rows.nbytes
-    return _Exchanged(ScatterState(first, second, owner_residual), nbytes - 2 * x.nbytes)
+        nbytes += 2 * rows.nbytes  # the all-to-all and the all-gather
+    next_state = ScatterState(sender_state, owner_state, owner_residual)
+    return _Exchanged(next_state, surplus_bytes=nbytes - ALLREDUCE_PASSES * x.nbytes)
 
 
 def _scatter_at_once(
@@ -394,16 +435,20 @@ def _scatter_at_once(
     comm: Collectives,
     state: ScatterState,
 ) -> _Exchanged:
-    """Do `_scatter` with the same few calls of the codec for any number of ranks."""
-    (encoded,), first = encode_with_feedback(codec, x, residual, state.first)
-    second = state.second
+    """Do `_scatter` with the same few calls of the codec for any number of ranks.
+
+    All of x is encoded at once, and `table` sorts the encoded blocks into one row for each owner.
+    """
+    (encoded,), sender_state = encode_with_feedback(codec, x, residual, state.first)
+    owner_state = state.second
     owned = owned_chunk(x.size, comm.size, comm.rank)
-    sent = _row_buffer(np, comm.size, table.row_bytes, turn=0)
+    sent = _row_buffer(np, comm.size, table.row_bytes, buffer_index=0)
     table.pack(sent, encoded)
 
     def average_owned(received: Array) -> Array:
-        nonlocal second
-        rows = _row_buffer(np, comm.size, table.row_bytes, turn=2)
+        """Average all ranks' rows of this rank's chunk; return the encoded mean in its own row."""
+        nonlocal owner_state
+        rows = _row_buffer(np, comm.size, table.row_bytes, buffer_index=2)
         mean = x[owned]
         if not mean.size:
             return rows
@@ -413,9 +458,11 @@ def _scatter_at_once(
         all_encoded = table.unpack_equal(received, block_count).view(encoded.dtype)
         codec.put(terms.reshape(-1), (all_encoded,), 1.0 / comm.size)
         with np.errstate(all="ignore"):
-            # This adds row after row, as `_decode_mean` does.
+            # This adds row after row, as `_decode_mean` does. Starting from -0.0 changes no bit.
             mean[:] = np.add.reduce(terms, axis=0, initial=-0.0)[: mean.size]
-        (encoded_mean,), second = encode_with_feedback(codec, mean, state.owed[owned], second)
+        (encoded_mean,), owner_state = encode_with_feedback(
+            codec, mean, state.owed[owned], owner_state
+        )
         owned_blocks = slice(owned.start // blocks.BLOCK, blocks.block_count(owned.stop))
         table.pack(rows, encoded_mean, owned_blocks)
         return rows
@@ -423,7 +470,9 @@ def _scatter_at_once(
     for rows in comm.exchange_each([sent], average_owned):
         gathered = table.unpack(rows)[: encoded.nbytes].view(encoded.dtype)
         decode_into(x, codec, (gathered,))
-    return _Exchanged(ScatterState(first, second, state.owed), 2 * sent.nbytes - 2 * x.nbytes)
+    nbytes = 2 * sent.nbytes  # the all-to-all and the all-gather
+    next_state = ScatterState(sender_state, owner_state, state.owed)
+    return _Exchanged(next_state, surplus_bytes=nbytes - ALLREDUCE_PASSES * x.nbytes)
 
 
 def _finish(
@@ -565,7 +614,7 @@ def owned_chunk(n: int, ranks: int, rank: int) -> slice:
 def owner_chunk(layout: NodeLayout, n: int, rank: int) -> slice:
     """Return the elements whose mean `rank` encodes in `by_scatter`, on any layout.
 
-    It is empty where two nodes gather.
+    The slice is empty on two nodes with several ranks, which gather and encode no mean.
     """
     if not has_two_levels(layout):
         return owned_chunk(n, layout.size, rank)
@@ -597,6 +646,7 @@ def scatter_rounds(n: int, ranks: int, cut: int) -> list[list[slice]]:
 
 
 def _pack_into(row: Array, payload: Payload) -> None:
+    """Copy the bytes of a payload's arrays into a uint8 row, one after the other."""
     offset = 0
     for part in payload:
         row[offset : offset + part.nbytes] = part.reshape(-1).view(np.uint8)
@@ -608,6 +658,7 @@ def _payload_layout(payload: Payload) -> PayloadLayout:
 
 
 def _unpack(row: Array, layout: PayloadLayout) -> Payload:
+    """Return the payload that `_pack_into` wrote to a uint8 row, as views where possible."""
     parts = []
     offset = 0
     for dtype, shape, nbytes in layout:
@@ -620,18 +671,18 @@ def _unpack(row: Array, layout: PayloadLayout) -> Payload:
     return tuple(parts)
 
 
-def _row_buffer(xp: Any, ranks: int, nbytes: int, turn: int) -> Array:
+def _row_buffer(xp: Any, ranks: int, nbytes: int, buffer_index: int) -> Array:
     """Return an uninitialized uint8 matrix with one row of at least `nbytes` for each rank.
 
-    `turn` selects one of this thread's four buffers, which are reused so that their pages and
-    requests already exist. On a GPU the matrix comes from cupy's pool, which knows the stream and
-    the device.
+    `buffer_index`, 0 to 3, selects one of this thread's buffers, which are reused so that their
+    pages and requests already exist. On a GPU the matrix comes from cupy's pool, which knows the
+    stream and the device.
     """
     row_bytes = round_up(nbytes, 8)  # aligns the rows for every dtype
     if xp is not np:
         return xp.empty((ranks, row_bytes), np.uint8)
     buffers = _thread_buffers.__dict__.setdefault("rows", {})
-    buffer = buffers.get(turn)
+    buffer = buffers.get(buffer_index)
     if buffer is None or len(buffer) < ranks * row_bytes:
-        buffer = buffers[turn] = np.empty(ranks * row_bytes, np.uint8)
+        buffer = buffers[buffer_index] = np.empty(ranks * row_bytes, np.uint8)
     return buffer[: ranks * row_bytes].reshape(ranks, row_bytes)

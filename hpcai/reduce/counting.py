@@ -104,11 +104,12 @@ def bytes_between_nodes(layout: NodeLayout, reducer: Reducer | str, n: int, xp: 
         reducer = by_name(reducer, layout.size, feedback=False)
     if len(layout.nodes) == 1:
         return 0.0
-    ranks = layout.nodes[-1]  # rank 0 would warn of a surplus
+    # Simulate the last node, since rank 0 would warn if compression increases the traffic.
+    ranks = layout.nodes[-1]
     first_calls = _silent_calls(reducer, n, layout, ranks[0], xp)
-    total = sum(node_bytes(call, layout) for call in first_calls if call.level == "all")
+    total_bytes = sum(node_bytes(call, layout) for call in first_calls if call.level == "all")
     if not any(call.level == "rail" for call in first_calls):
-        return total
+        return total_bytes
     # Rails whose chunks are equally long send the same bytes, so one of them is simulated.
     chunks = chunks_of(reducer)
     rail_keys: Sequence[int]
@@ -120,8 +121,10 @@ def bytes_between_nodes(layout: NodeLayout, reducer: Reducer | str, n: int, xp: 
     for rank, key in zip(ranks, rail_keys, strict=False):
         if key not in calls_by_key:
             calls_by_key[key] = _silent_calls(reducer, n, layout, rank, xp)
-        total += sum(node_bytes(call, layout) for call in calls_by_key[key] if call.level == "rail")
-    return total
+        total_bytes += sum(
+            node_bytes(call, layout) for call in calls_by_key[key] if call.level == "rail"
+        )
+    return total_bytes
 
 
 def _silent_calls(reducer: Reducer, n: int, layout: NodeLayout, rank: int, xp: Any) -> list[Sent]:
@@ -131,7 +134,7 @@ def _silent_calls(reducer: Reducer, n: int, layout: NodeLayout, rank: int, xp: A
     """
     x = xp.zeros(n, np.float32)
     counting = Counting(SilentRank(rank, layout.size, layout))
-    reducer.reduce(x, counting, reducer.init(x))
+    reducer.reduce(x, counting, reducer.init(x))  # only for the calls that it records
     return counting.calls
 
 
@@ -139,13 +142,13 @@ class _Stopwatch:
     """Times the producer of a stream.
 
     Attributes:
-        first: the seconds until the first array.
-        total: all seconds, including those of `timed_call`.
+        first_s: the seconds until the first array.
+        total_s: all seconds, including those of `timed_call`.
     """
 
     def __init__(self) -> None:
-        self.first = 0.0
-        self.total = 0.0
+        self.first_s = 0.0
+        self.total_s = 0.0
 
     def each(self, arrays: Iterable[Array]) -> Iterator[Array]:
         """Yield the arrays, and add up the time that producing them takes."""
@@ -153,8 +156,8 @@ class _Stopwatch:
         while True:
             begin = perf_counter()
             array = next(iterator, None)
-            self.total += perf_counter() - begin
-            self.first = self.first or self.total
+            self.total_s += perf_counter() - begin
+            self.first_s = self.first_s or self.total_s
             if array is None:
                 return
             yield array
@@ -163,7 +166,7 @@ class _Stopwatch:
         """Return work(x), and add its time."""
         begin = perf_counter()
         output = work(x)
-        self.total += perf_counter() - begin
+        self.total_s += perf_counter() - begin
         return output
 
 
@@ -238,14 +241,19 @@ class Counting:
 
         Work on an array overlaps with the sending of other arrays, except for producing the first
         array and consuming the last one. Nothing overlaps in a stream of one array.
+
+        Args:
+            kinds: the collectives that each array goes through; they share its time equally.
+            stream: the results of these collectives.
+            producer: times the work done inside of the stream, which is not communication.
         """
         consume_s = 0.0
         count = 0
         while True:
             begin = perf_counter()
-            produced_before = producer.total
+            producer_before_s = producer.total_s
             x = next(stream, None)
-            comm_s = perf_counter() - begin - (producer.total - produced_before)
+            comm_s = perf_counter() - begin - (producer.total_s - producer_before_s)
             if x is None:
                 break
             self.calls += [
@@ -258,7 +266,7 @@ class Counting:
             yield x
             consume_s = perf_counter() - begin
         if count > 1:
-            self._add_overlap(producer.total - producer.first)
+            self._add_overlap(producer.total_s - producer.first_s)
 
     def _add_overlap(self, seconds: float) -> None:
         self.beside_s += seconds
@@ -374,10 +382,10 @@ class SilentRank:
     def exchange_each(
         self, arrays: Iterable[Array], own: Callable[[Array], Array]
     ) -> Iterator[Array]:
-        """Call `own` with this rank's row of each array in all rows.
+        """Simulate an all-to-all, the owner's work `own(rows)` and an all-gather for each array.
 
-        Every other rank returns the row that it was sent. This rank's result cannot stand in for
-        theirs, since their chunks may have other lengths.
+        `own` gets this rank's row in all rows. Every other rank returns the row that it was sent.
+        This rank's result cannot stand in for theirs, since their chunks may have other lengths.
         """
         for x in arrays:
             sent = x.copy()

@@ -28,7 +28,7 @@ def gather(
     """
     rows = _empty_rows(x, comm.size, coder.payload_bytes(x.size))
     coder.encode(rows[comm.rank : comm.rank + 1], x, residual, feedback, scale)
-    for received in comm.allgather_each([rows]):
+    for received in comm.allgather_each([rows]):  # a stream of one array
         coder.average(x, received)
     return rows.nbytes
 
@@ -37,15 +37,15 @@ def scatter(
     coder: RowCoder,
     x: Array,
     residual: Array,
-    owed: Array,
+    owner_residual: Array,
     owned: slice,
     comm: Collectives,
     scale: float,
 ) -> int:
     """Replace x by the mean of scale * (x + residual), and return the bytes of both collectives.
 
-    `owned` is the chunk that this rank averages. `owed`, shaped like x, is its residual as the
-    owner of that chunk.
+    `owned` is the chunk that this rank averages. `owner_residual`, shaped like x, keeps the error
+    of encoding that chunk's mean.
     """
     assert coder.decode is not None
     longest = min(x.size, ceil_div(block_count(x.size), comm.size) * BLOCK)
@@ -53,10 +53,11 @@ def scatter(
     coder.encode(sent, x, residual, True, scale)
 
     def average_owned(received: Array) -> Array:
+        """Average all ranks' rows of this rank's chunk; return the encoded mean in its own row."""
         mean = x[owned]
         coder.average(mean, received)
         means = namespace(x).empty_like(sent)
-        coder.encode(means[comm.rank : comm.rank + 1], mean, owed[owned], True, 1.0)
+        coder.encode(means[comm.rank : comm.rank + 1], mean, owner_residual[owned], True, 1.0)
         return means
 
     for gathered in comm.exchange_each([sent], average_owned):

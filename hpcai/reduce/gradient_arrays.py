@@ -54,7 +54,7 @@ class GradientArrays:
         self._leaves = leaves
         self._same_as = _find_repeated_leaves(names, leaves)
         self._borrowed: list[foreign.Borrowed] = []
-        self._copied: list[int] = []
+        self._jax_indices: list[int] = []  # immutable leaves, whose arrays are copies
 
     def describe(self) -> list[GradientSpec]:
         """Return the spec of each leaf. Raises: UsageError."""
@@ -94,15 +94,16 @@ class GradientArrays:
         """
         for borrowed in self._borrowed:
             borrowed.give_back()
-        if not self._copied:
+        if not self._jax_indices:
             return None
         leaves = self._leaves.copy()
         shardings = [
-            leaves[index].sharding if leaves[index].committed else None for index in self._copied
+            leaves[index].sharding if leaves[index].committed else None
+            for index in self._jax_indices
         ]
-        host_means = [self.arrays[index] for index in self._copied]
+        host_means = [self.arrays[index] for index in self._jax_indices]
         means = sys.modules["jax"].device_put(host_means, shardings)
-        for index, mean in zip(self._copied, means, strict=True):
+        for index, mean in zip(self._jax_indices, means, strict=True):
             leaves[index] = mean
         return leaves
 
@@ -131,7 +132,7 @@ class GradientArrays:
         if isinstance(leaf, np.ndarray) or namespace(leaf) is not np:
             array = leaf
         elif foreign.is_jax(leaf):
-            self._copied.append(index)
+            self._jax_indices.append(index)
             return _jax_copy(leaf)
         elif foreign.is_torch(leaf) and leaf.requires_grad:
             raise TypeError("it requires a gradient; pass its .grad, or .detach()")

@@ -56,7 +56,10 @@ class MeanVotes(NamedTuple):
         )
 
     def require_agreement(self, comm: Communicator, problem: str) -> None:
-        """Raise UsageError on all ranks if these averaged votes show a mistake on any rank."""
+        """Raise UsageError on all ranks if these averaged votes show a mistake on any rank.
+
+        `problem` is this rank's own error message, or empty. Collective if any rank has one.
+        """
         if self.refused:
             raise_first_problem(comm, problem)
         if self.weighted and self.unweighted:
@@ -109,15 +112,15 @@ class ExactMean:
 
     def _add_buffer(self, specs: Sequence[GradientSpec], dtype: np.dtype, xp: Any) -> None:
         """Allocate one symmetric buffer for the small arrays of this dtype, and the votes."""
-        packed = {}
+        size_by_index = {}
         for index, spec in enumerate(specs):
             size = prod(spec.shape)
             if accumulation_dtype(spec.dtype) == dtype and size <= MAX_PACKED_ELEMENTS:
-                packed[index] = size
-        buffer = self._comm.symmetric_empty(sum(packed.values()) + VOTE_COUNT, dtype, xp)
+                size_by_index[index] = size
+        buffer = self._comm.symmetric_empty(sum(size_by_index.values()) + VOTE_COUNT, dtype, xp)
         buffer[:] = 0
         start = 0
-        for index, size in packed.items():
+        for index, size in size_by_index.items():
             self.slots[index] = buffer[start : start + size].reshape(specs[index].shape)
             start += size
         self._buffers.append(buffer)
@@ -125,7 +128,11 @@ class ExactMean:
     def reduce(self, arrays: list[Array], weight: float | None, problem: str) -> None:
         """Replace the slots and the long arrays by their means. Collective.
 
-        Raises: UsageError, before any array changes.
+        Args:
+            arrays: all leaves; only the long ones, which have no slot, are used.
+            weight: this rank's weight in the mean, or None.
+            problem: why this rank's arguments are invalid; empty if they are valid.
+        Raises: UsageError, on all ranks if any has a problem, before any array changes.
         """
         local_votes = MeanVotes.of_rank(problem, weight)
         mean_weight = 0.0
@@ -146,6 +153,10 @@ class ExactMean:
             self._reduce_long(arrays[index], factor)
 
     def _reduce_long(self, array: Array, factor: float | None) -> None:
+        """Replace a long array by the mean of factor * array, in an all-reduce of its own.
+
+        `factor` is this rank's weight over the mean weight; None without weights.
+        """
         xp = namespace(array)
         dtype = array.dtype if factor is None else accumulation_dtype(array.dtype)
         work = xp.ascontiguousarray(array, dtype)
@@ -192,10 +203,13 @@ class CompressedMean:
     def weigh(self, weight: float | None, problem: str) -> bool:
         """Scale the slots so that their plain mean is the weighted mean. Collective.
 
+        Args:
+            weight: this rank's weight in the mean, or None.
+            problem: why this rank's arguments are invalid; empty if they are valid.
         Returns: whether the gradients of all ranks are finite.
         Raises: UsageError, on all ranks.
         """
-        self.flat[self._gaps] = 0  # decoding may have written there
+        self.flat[self._gaps] = 0  # decoding may have written to the padding between slots
         nonfinite = weight != 0 and not _is_finite(self.flat)
         local_votes = np.array(MeanVotes.of_rank(problem, weight, nonfinite), np.float64)
         mean_votes = MeanVotes(*self._comm.allreduce(local_votes, "mean").tolist())
@@ -214,7 +228,7 @@ class CompressedMean:
             values = self.flat[bucket]
             reducer.reduce(values, self._comm)
             if not _is_finite(values):  # the same on all ranks
-                reducer.init(values)
+                reducer.init(values)  # drops the residuals, which may have overflowed too
                 self._warn_of_overflow(reducer.parts[0].reducer.name)
 
     def _warn_of_overflow(self, name: str) -> None:

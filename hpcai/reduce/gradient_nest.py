@@ -45,6 +45,7 @@ class GradientNest:
         Raises: UsageError if it has other leaves.
         """
         leaves: list[Any] = [None] * len(self.names)
+        # The fast path in C++ fills `leaves`, and returns whether the structure is the same.
         match_nest = getattr(native.kernels(), "match_nest", None)
         if match_nest is not None and match_nest(self._skeleton, grads, leaves):
             return leaves

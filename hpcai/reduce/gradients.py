@@ -193,11 +193,11 @@ class GradientReducer:
         except UsageError as error:
             problem = str(error)
         raise_first_problem(self.comm, problem)
-        restored_meta = None if self._restored is None else self._restored.meta["settings"]
+        restored_settings = None if self._restored is None else self._restored.meta["settings"]
         self.comm.require_same(
             "make and restore the reducer alike on all ranks",
             **self._settings,
-            restored=restored_meta,
+            restored=restored_settings,
         )
         descriptions = {spec.name: str(spec) for spec in gradients.specs}
         self.comm.require_same(
@@ -352,6 +352,7 @@ def _checked_counts(**counts: Any) -> dict[str, int]:
 
 
 def _check_codec(compress: Any, seed: int) -> None:
+    """Raise UsageError unless `compress` is a Codec or a valid name of one."""
     if isinstance(compress, Codec):
         return
     if not isinstance(compress, str):
@@ -360,12 +361,13 @@ def _check_codec(compress: Any, seed: int) -> None:
             f"{short_repr(compress)}"
         )
     try:
-        by_name(compress, ranks=1, seed=seed)
+        by_name(compress, ranks=1, seed=seed)  # built only to validate the name and the seed
     except (UsageError, ValueError) as error:
         raise UsageError(str(error).removeprefix("--")) from None
 
 
 def _checked_weight(weight: Any) -> float | None:
+    """Return a rank's weight as a float, or None. Raises: UsageError unless it is 0 or in range."""
     if weight is None:
         return None
     with contextlib.suppress(TypeError, ValueError, RuntimeError, OverflowError):

@@ -22,6 +22,7 @@ from hpcai.ops.signature import takes
 from hpcai.reduce.reducer import Reduced, Reducer, State, in_default_float_mode
 
 SMALLEST_SCALE = 2.0**-126
+"""The smallest normal f32. Smaller scales are set to 0."""
 
 MAX_RANKS = 32767
 """More ranks would leave no level besides 0 in a lane of 16 bits."""
@@ -44,8 +45,10 @@ def integer_sum() -> Reducer:
 
     @takes(x="f32 n", residual="f32 n", writes="x residual")
     def keep(x: Array, residual: Array, comm: Collectives, state: State) -> Reduced:
+        """Average x + residual into x, and leave this rank's rounding error in `residual`."""
         xp = namespace(x)
         limit, lane_dtype = lanes_for(comm.size)
+        # This also adds x to the residual, which is then what gets encoded.
         scales = integers.block_absmax_into(xp.empty(block_count(x.size), np.float32), x, residual)
         comm.allreduce(scales, "max")
         if xp is np:
@@ -53,6 +56,7 @@ def integer_sum() -> Reducer:
             scales[scales < SMALLEST_SCALE] = 0
         else:
             payload_launches.absmax_to_scales(scales, limit)
+        # The all-reduce sums i32 words of several lanes; `limit` keeps each lane from overflowing.
         words = xp.zeros(ceil_div(x.size * lane_dtype.itemsize, 4), np.int32)
         lanes = words.view(lane_dtype)[: x.size]
         integers.encode_lanes_into(lanes, scales, residual, limit)

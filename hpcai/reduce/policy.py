@@ -39,11 +39,11 @@ def policy(reducer: Reducer, smallest: int = 0, warmup: int = 0) -> Reducer:
 
     @takes(x="f32 n", writes="x")
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
-        count, inner = state
-        if x.size < smallest or count < warmup:
-            return plain.reduce(x, comm, None)._replace(state=(count + 1, inner))
+        call_count, inner = state
+        if x.size < smallest or call_count < warmup:
+            return plain.reduce(x, comm, None)._replace(state=(call_count + 1, inner))
         reduced = reducer.reduce(x, comm, inner)
-        return reduced._replace(state=(count + 1, reduced.state))
+        return reduced._replace(state=(call_count + 1, reduced.state))
 
     return with_foreign_arrays(Reducer(reducer.name, init, reduce))
 
@@ -75,6 +75,7 @@ def by_parts(parts: Sequence[tuple[slice, Reducer]]) -> Reducer:
 
     @takes(x="f32 n", writes="x")
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
+        """Average each slice of x in place; the residual is None if no part has one."""
         if ends[-1] not in (x.size, None):
             raise ValueError(
                 f"by_parts expected an array of {counted(ends[-1], 'element')}, got {x.size}"

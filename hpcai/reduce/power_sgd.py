@@ -78,6 +78,7 @@ def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 
 
     @cache
     def kernels_for(n: int) -> LowRank:
+        """Return the GPU kernels for an array of n elements. Raises: ValueError if too short."""
         min_length = max([0, *matrix_ends])
         if min_length > n:
             raise ValueError(
@@ -113,6 +114,11 @@ def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 
 
     @takes(x="f32 n", residual="f32 n", writes="x residual")
     def keep(x: Array, residual: Array, comm: Collectives, state: State) -> Reduced:
+        """Replace x by the low-rank mean of x + residual, and leave the rest in `residual`.
+
+        `state` holds the Q of each matrix from the previous step. Elements outside of the factored
+        matrices are averaged exactly. Collective.
+        """
         if namespace(x) is not np:
             return keep_on_gpu(x, residual, comm, state)
         xs = matrix_views(x)  # the gradient's matrices, and in the end their means

@@ -39,16 +39,17 @@ def reproducible() -> Reducer:
 
     @takes(x="f32 n", writes="x")
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
+        """Replace x by its mean, summed in fixed point with a unit that all ranks agree on."""
         if namespace(x) is not np:
             return Reduced(_mean_on_gpu(x, comm), None, state)
         largest = global_largest_magnitude(x, comm)
         if not np.isfinite(largest):
             x[:] = np.nan
             return Reduced(x, None, state)
-        unit = unit_for(exponent_of(largest))
-        sums = integers.add_fixed_into(np.zeros(x.size, np.int64), x, unit)
+        unit_exponent = unit_for(exponent_of(largest))
+        sums = integers.add_fixed_into(np.zeros(x.size, np.int64), x, unit_exponent)
         comm.allreduce(sums, "sum")
-        integers.from_fixed_into(x, sums, unit)
+        integers.from_fixed_into(x, sums, unit_exponent)
         x /= np.float32(comm.size)
         return Reduced(x, None, state)
 
@@ -97,7 +98,8 @@ def exponent_of(largest: float) -> int:
     >>> exponent_of(1.0), exponent_of(0.75), exponent_of(0.0)
     (1, 0, -149)
     """
-    return frexp(largest)[1] if largest else -149
+    _, exponent = frexp(largest)
+    return exponent if largest else -149  # 2**-149 is the smallest f32 above 0
 
 
 def unit_for(exponent: int) -> int:

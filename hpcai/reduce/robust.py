@@ -87,7 +87,11 @@ def _require_limit(maker: Callable[..., Reducer], limit: float | None) -> None:
 
 
 def _clipped_mean_into(x: Array, comm: Collectives, limit: float | None) -> Array:
-    """Average `x` in place after clipping each rank's norm to `limit`, by default the median."""
+    """Average `x` in place after clipping each rank's norm to `limit`, by default the median.
+
+    An array that is not finite counts as zeros. If half of them or more are not finite, the result
+    is NaN. Returns x. Collective.
+    """
     norms = np.zeros(comm.size)
     norms[comm.rank] = math.sqrt(ops.sum_of_squares(x))
     comm.allgather(norms)
@@ -138,21 +142,25 @@ def median() -> Reducer:
 
 
 def _by_sorting(name: str, f: int) -> Reducer:
-    """Return a reducer in which each rank sorts and trims one chunk of all ranks' arrays."""
+    """Return a reducer in which each rank sorts and trims one chunk of all ranks' arrays.
+
+    Of each element, the `f` smallest and `f` largest values are dropped, but at least one is kept.
+    """
 
     @takes(x="T n", writes="x")
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
-        size = comm.size
-        length = max(SEGMENT, 1024 * comm.size)
-        dropped = min(f, (size - 1) // 2)
-        for start in range(0, x.size, length):
-            segment = x[start : start + length]
-            padding = -segment.size % size
+        """Replace x by its trimmed mean over ranks, one cache-sized segment at a time."""
+        ranks = comm.size
+        segment_length = max(SEGMENT, 1024 * comm.size)
+        dropped_per_end = min(f, (ranks - 1) // 2)
+        for start in range(0, x.size, segment_length):
+            segment = x[start : start + segment_length]
+            padding = -segment.size % ranks
             padded = segment
             if padding:
                 padded = np.concatenate([segment, namespace(x).zeros(padding, x.dtype)])
-            rows = comm.alltoall(padded.reshape(size, -1))
-            total, *others = _sorted_rows(rows)[dropped : size - dropped]
+            rows = comm.alltoall(padded.reshape(ranks, -1))
+            total, *others = _sorted_rows(rows)[dropped_per_end : ranks - dropped_per_end]
             with np.errstate(all="ignore"):
                 for row in others:
                     total += row

@@ -1,8 +1,8 @@
 """The saved state of a `GradientReducer`, for checkpoints and for a change of ranks.
 
-A rank's residuals are *spans* of the flat gradient, each with a divisor. The mean gradient is
-*owed* the sum, over all ranks and spans, of the values divided by their divisor. That sum is the
-same on any ranks, so it is what a resumed run keeps.
+A rank's residuals are *spans* of the flat gradient, each with a divisor. The *total
+residual* is the sum, over all ranks and spans, of the values divided by their divisor: what the
+means so far have left out. It is the same on any ranks, so it is what a resumed run keeps.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class SavedReducer(NamedTuple):
 
 
 class ResidualSpan(NamedTuple):
-    """Residuals of the flat gradient from `start` on. The mean is owed values / divisor."""
+    """Residuals of the flat gradient from `start` on. The mean still lacks values / divisor."""
 
     start: int
     values: Array
@@ -86,6 +86,10 @@ def read(
 ) -> SavedReducer:
     """Return this rank's share of the state that any number of ranks have saved.
 
+    Args:
+        meta, shared: as in `SavedReducer`.
+        read_own: returns `SavedReducer.own` of one of the old ranks.
+        comm: the new ranks, among which the old ones are dealt round-robin.
     Raises: CheckpointError.
     Cost: reads every P-th of the old ranks' residuals, and holds one of them and their sum.
     """
@@ -97,7 +101,7 @@ def read(
         total = np.zeros(size, np.float32)
         for old_rank in old_ranks:
             _accumulate(total, _checked_spans(read_own(old_rank), size))
-        spans = [ResidualSpan(0, total, 1)]
+        spans = [ResidualSpan(start=0, values=total, divisor=1)]
     else:
         spans = []
         for old_rank in old_ranks:
@@ -124,9 +128,9 @@ def load_into(
 ) -> None:
     """Load the state into new buckets, whose slots hold this step's gradient. Collective.
 
-    If every rank has the same spans as before, it gets its residuals back. Otherwise what is owed
-    is added to every rank's gradient, and so to the mean; error feedback then leaves the new
-    residuals where this layout needs them.
+    If every rank has the same spans as before, it gets its residuals back. Otherwise the total
+    residual is added to every rank's gradient, and so to the mean; error feedback then leaves the
+    new residuals where this layout needs them.
     """
     if saved.meta["settings"] == settings:
         for reducer, counters in zip(mean.reducers, saved.meta["counters"], strict=False):
@@ -145,7 +149,7 @@ def load_into(
 
 
 def total_residual(saved: SavedReducer, size: int, comm: Communicator) -> Array:
-    """Return what the mean gradient is owed, flat f32, on all ranks. Collective."""
+    """Return what the means so far have left out, (size,) f32, on all ranks. Collective."""
     total = np.zeros(size, np.float32)
     _accumulate(total, _unpack_spans(saved.own))
     comm.allreduce(total)
@@ -237,9 +241,9 @@ def _checked_spans(own: Mapping[str, Array], size: int) -> Iterator[ResidualSpan
 
     Raises: CheckpointError unless they fit a flat gradient of this size.
     """
-    table = np.asarray(own.get("spans", [0]), np.int64)
+    table = np.asarray(own.get("spans", [0]), np.int64)  # the default fails the check below
     values = np.asarray(own.get("values", []), np.float32).reshape(-1)
-    if table.size % 3 == 0:
+    if table.size % 3 == 0:  # (start, stop, divisor) of each span
         starts, stops, divisors = table.reshape(-1, 3).T
         are_inside = np.all((starts >= 0) & (starts <= stops) & (stops <= size) & (divisors > 0))
         if are_inside and (stops - starts).sum() == values.size:

@@ -37,6 +37,9 @@ TIEBREAK_SHIFTS = (2, 0, 1)
 SEGMENT_BYTES = 1 << 20
 """`Verified.allreduce` reduces this many bytes at a time, so that its copies stay in the cache."""
 
+MAX_NAMED_HOSTS = 8
+"""An error message names at most this many hosts."""
+
 _FOLDS: dict[str, np.ufunc] = {"sum": np.add, "mean": np.add, "max": np.maximum, "min": np.minimum}
 
 
@@ -100,12 +103,13 @@ def replay(comm: Communicator, compute: Callable[[int], Mapping[str, Any]]) -> M
     """
 
     def digest_at(shift: int) -> Hashable:
+        """Compute the results of the rank `shift` places before this one; return their digests."""
         return tuple(_digests(compute((comm.rank - shift) % comm.size), "replay").items())
 
-    replayed = digest_at(1)
+    replayed_digests = digest_at(1)
     results = compute(comm.rank)
-    local = tuple(_digests(results, "replay").items())
-    fault = cross_check(comm, local, replayed, digest_at, "a result")
+    own_digests = tuple(_digests(results, "replay").items())
+    fault = cross_check(comm, own_digests, replayed_digests, digest_at, "a result")
     if fault:
         raise as_error(comm, fault)
     return results
@@ -144,8 +148,8 @@ def majority_fault(comm: Communicator, values: Mapping[str, Hashable]) -> Fault 
         return None
 
     ballots = [tuple(map(rank_values.get, differing)) for rank_values in all_values]
-    winner, votes = Counter(ballots).most_common(1)[0]
-    has_majority = 2 * votes > comm.size
+    winner, winner_count = Counter(ballots).most_common(1)[0]
+    has_majority = 2 * winner_count > comm.size
     ranks = [rank for rank, ballot in enumerate(ballots) if ballot != winner or not has_majority]
     problem = f"the copies of {', '.join(map(str, differing[:3]))} differ"
     return Fault(problem, _job_ranks(comm, ranks), certain=has_majority)
@@ -174,7 +178,7 @@ def cross_check(
     Returns: the fault, or None if all results equal their replays.
     """
     members = members or range(comm.size)
-    rounds = [(0, own), (1, replayed)]
+    rounds = [(0, own), (1, replayed)]  # (shift, digest)
     differs = False
     if not _replays_match(comm, members, own, replayed):
         parts = _gather_by_part(comm, members, rounds)
@@ -189,7 +193,7 @@ def cross_check(
     wrong = set[int]()
     suspects = set[int]()
     is_random = False
-    for pairs in _gather_by_part(comm, members, rounds):
+    for pairs in _gather_by_part(comm, members, rounds):  # each (rank, digest) of one part
         ranks_per_digest = Counter(value for _, value in set(pairs))
         confirmed = [value for value, count in ranks_per_digest.items() if count > 1]
         if len(confirmed) == 1:  # two ranks do not make the same error
@@ -261,11 +265,12 @@ def as_error(comm: Communicator, fault: Fault) -> SilentCorruption:
     job_rank = comm.transport.ranks[comm.rank]
     local = {job_rank: (socket.gethostname(), cores)} if job_rank in fault.ranks else {}
     locations = comm.allreduce_object(local, operator.or_)
-    hosts = tuple(dict.fromkeys(locations[rank][0] for rank in fault.ranks))
+    host_of = {rank: host for rank, (host, _) in locations.items()}
+    hosts = tuple(dict.fromkeys(host_of[rank] for rank in fault.ranks))
 
     label = "hosts" if len(hosts) > 1 else "host"
-    where = f"{label} {', '.join(hosts[:8])}"
-    if len(hosts) > 8:
+    where = f"{label} {', '.join(hosts[:MAX_NAMED_HOSTS])}"
+    if len(hosts) > MAX_NAMED_HOSTS:
         where += " and more"
     _, cores = locations[fault.ranks[0]]
     if len(fault.ranks) == 1 and len(cores) == 1:
@@ -316,6 +321,7 @@ class Verified:
 
         @contextlib.contextmanager
         def phase() -> Iterator[None]:
+            """Delay a SilentCorruption until the block ends, and then raise it on all ranks."""
             with contextlib.suppress(SilentCorruption):  # only one node or rail knows of it so far
                 yield
             if fault := merge_faults(self.comm, node.fault or rail.fault):
@@ -358,7 +364,10 @@ class Verified:
         return x
 
     def _reduce_segment(self, segment: Array, op: str) -> None:
-        """Reduce each chunk on two ranks, compare their results, and gather the chunks."""
+        """Reduce each chunk on two ranks, compare their results, and gather the chunks.
+
+        The result replaces `segment`. Raises: SilentCorruption, on all ranks.
+        """
         size = self.size
         width = ceil_div(segment.size, size)
         chunks = [segment[rank * width : (rank + 1) * width] for rank in range(size)]
@@ -376,14 +385,16 @@ class Verified:
             self._exchange(rows, [sent_digests[(rank - shift) % size] for rank in range(size)])
             return _fold_rows(rows, op)
 
-        replayed = digest(fold(1))
+        replayed_digest = digest(fold(1))
         folded = fold(0)
-        local = digest(folded)
-        fault = cross_check(self.comm, local, replayed, lambda shift: digest(fold(shift)), "a sum")
+        own_digest = digest(folded)
+        fault = cross_check(
+            self.comm, own_digest, replayed_digest, lambda shift: digest(fold(shift)), "a sum"
+        )
         if fault:
             self._fail(fault)
         rows[self.rank] = folded
-        self._gather(rows, local)
+        self._gather(rows, own_digest)
         segment[:] = rows.reshape(-1)[: segment.size]
 
     def reduce_scatter(self, x: Array, op: str = "sum") -> Array:

@@ -103,16 +103,16 @@ def test_every_twin_has_a_case():
         if isinstance(x, jit.NativeLoop)
     }
     assert loops == set(CASES)
-    assert {loop._twin for loop in loops} == {
+    assert {loop._native_name for loop in loops} == {
         name for name in dir(native.kernels().fused) if not name.startswith("_")
     }
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("loop", CASES, ids=lambda loop: loop._twin)
+@pytest.mark.parametrize("loop", CASES, ids=lambda loop: loop._native_name)
 def test_a_twin_has_the_bits_of_numba(loop):
     for arguments in CASES[loop]:
-        assert outcome(getattr(native.kernels().fused, loop._twin), arguments) == outcome(
+        assert outcome(getattr(native.kernels().fused, loop._native_name), arguments) == outcome(
             loop.dispatcher(), arguments
         )
 

@@ -77,13 +77,17 @@ def cached(check: Callable[[Arguments], Any], positions: Positions) -> Callable[
     For GPU arrays that it accepts, `check` returns the function that runs the call. A call that
     looks wrong here is passed to `check`, which raises the error.
     """
-    array_positions, shaping, ranged, _ = positions
+    array_positions, shape_scalars, scalar_limits, _ = positions
     first_array = array_positions[0]
-    known: dict[tuple[Any, ...], _Accepted] = {}
+    accepted_calls: dict[tuple[Any, ...], _Accepted] = {}
     # The dtype of the first array alone decides which function runs.
     by_dtype: dict[Any, Callable[..., Any]] = {}
 
     def cached_check(args: Arguments) -> Any:
+        """Return what `check` returns, but skip it for a GPU call like one that it has accepted.
+
+        Of such a call only alignment, overlaps and the ranges of scalars are tested.
+        """
         if type(args[first_array]) is np.ndarray:
             return check(args)
         if _is_repeated.get():
@@ -91,20 +95,20 @@ def cached(check: Callable[[Arguments], Any], positions: Positions) -> Callable[
             if run:
                 return run
         arrays = []
-        for at in array_positions:
-            if args[at] is not None:
-                arrays.append(args[at])
+        for position in array_positions:
+            if args[position] is not None:
+                arrays.append(args[position])
         try:
             addresses = [*map(_address, arrays)]
-            key = (*map(type, args), *map(_layout, arrays), *map(args.__getitem__, shaping))
-            accepted = known.get(key)
+            key = (*map(type, args), *map(_layout, arrays), *map(args.__getitem__, shape_scalars))
+            accepted = accepted_calls.get(key)
         except (AttributeError, TypeError, ValueError):  # not a GPU array, or not a scalar
             return check(args)
         if accepted is None:
             run = check(args)
-            if len(known) >= MAX_CACHED_CALLS:
-                known.clear()
-            known[key] = _accepted(run, args, positions)
+            if len(accepted_calls) >= MAX_CACHED_CALLS:
+                accepted_calls.clear()
+            accepted_calls[key] = _accepted(run, args, positions)
             if args[first_array] is not None:
                 by_dtype[args[first_array].dtype] = run
             return run
@@ -113,10 +117,11 @@ def cached(check: Callable[[Arguments], Any], positions: Positions) -> Callable[
             return check(args)
         for first, second, lowest, highest, may_be_same in conflicts:
             distance = addresses[second] - addresses[first]
+            # The arrays overlap, and are not one array that may be passed twice.
             if lowest < distance < highest and (distance or not may_be_same):
                 return check(args)
-        for at, limit in ranged:
-            if args[at] is not None and not 0 <= args[at] < limit:
+        for position, limit in scalar_limits:
+            if args[position] is not None and not 0 <= args[position] < limit:
                 return check(args)
         return run
 
@@ -125,7 +130,7 @@ def cached(check: Callable[[Arguments], Any], positions: Positions) -> Callable[
 
 def _accepted(run: Callable[..., Any], args: Arguments, positions: Positions) -> _Accepted:
     """Record an accepted call, with the address distances at which its arrays would overlap."""
-    present = [at for at in positions.arrays if args[at] is not None]
+    present = [position for position in positions.arrays if args[position] is not None]
     conflicts = []
     for first, second, may_be_same in positions.disjoint:
         x = args[first]
@@ -138,7 +143,7 @@ def _accepted(run: Callable[..., Any], args: Arguments, positions: Positions) ->
         highest = x_stop - y_start
         may_alias = may_be_same and x.dtype == y.dtype and x.shape == y.shape
         conflicts.append((present.index(first), present.index(second), lowest, highest, may_alias))
-    return _Accepted(run, [args[at].itemsize for at in present], conflicts)
+    return _Accepted(run, [args[position].itemsize for position in present], conflicts)
 
 
 def _extent(x: Any) -> tuple[int, int]:

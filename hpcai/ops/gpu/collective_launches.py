@@ -28,7 +28,7 @@ def _threads(nbytes: int) -> int:
 
 
 def _lanes(nbytes: int) -> int:
-    """Return the threads for a span or row, in whole warps."""
+    """Return the threads for a span or row, in full warps."""
     return (nbytes // (LANE_BYTES * WARP) + 1) * WARP
 
 
@@ -42,7 +42,7 @@ def fold_pair(
     op: str,
     divisor: int,
 ) -> None:
-    """out = (left OP right) / divisor."""
+    """out = (left OP right) / divisor, where all three are addresses of `nbytes` on the GPU."""
     arguments = out, left, right, nbytes // dtype.itemsize, np.int32(FOLD_OPERATIONS[op]), divisor
     launch(like, FILE, f"fold_pair_{SHORT_NAMES[dtype]}", _threads(nbytes), *arguments)
 
@@ -50,7 +50,10 @@ def fold_pair(
 def fold_ranks(
     bases: Array, targets: range, offset: int, nbytes: int, dtype: np.dtype, op: str, divisor: int
 ) -> None:
-    """Fold these bytes of all ranks in rank order, divide, and write to the ranks `targets`."""
+    """Fold these bytes of all ranks in rank order, divide, and write to the ranks `targets`.
+
+    `bases` has the address of each rank's array; `offset` counts bytes from there.
+    """
     target_table = address(bases) + targets.start * bases.itemsize
     start = offset // dtype.itemsize
     stop = (offset + nbytes) // dtype.itemsize

@@ -68,6 +68,7 @@ def _module(xp: Any, file: str, capability: str) -> Any:
     cubin = cache_folder / f"hpcai-{stem}-{digest}.cubin"
 
     def compile_source() -> bytes:
+        # cupy returns (binary, mapping of mangled names).
         return xp.cuda.compiler.compile_using_nvrtc(source, flags, filename=file)[0]
 
     if not cubin.exists():
@@ -85,7 +86,7 @@ def _find_or_compile(preferred: Path, compile_source: Callable[[], bytes]) -> Pa
     if scratch := node_disk.scratch_folder():
         candidates.append(scratch / "nvrtc" / preferred.name)
     for cubin in candidates:
-        if cubin.exists():  # another rank of the node had its turn first
+        if cubin.exists():  # another rank of the node has compiled it meanwhile
             return cubin
     binary = compile_source()
     for cubin in candidates:
@@ -99,6 +100,7 @@ def _find_or_compile(preferred: Path, compile_source: Callable[[], bytes]) -> Pa
 
 @functools.cache
 def _folder_of_process() -> tempfile.TemporaryDirectory[str]:
+    """Return a temporary folder, which the cache keeps alive until the process ends."""
     return tempfile.TemporaryDirectory(prefix="hpcai-kernels-")
 
 

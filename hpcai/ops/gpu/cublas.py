@@ -53,6 +53,7 @@ class _Handle:
         self.library = xp.cuda.cublas
         self.is_ampere = int(xp.cuda.Device(device).compute_capability) >= AMPERE
         self.address = self.library.create()
+        # Kept only so that the handle is destroyed with this object.
         self.owner = xp.cuda.device.Handle(self.address, self.library.destroy)
         # Otherwise cuBLAS may add the parts of a long sum in the output's 16 bits.
         self.library.setMathMode(self.address, MATH_DISALLOW_REDUCED_PRECISION_REDUCTION)
@@ -138,11 +139,19 @@ def _operand(x: Any) -> tuple[Any, int, int]:
     """Return an operand (or a contiguous copy), its OP_N or OP_T, and its leading dimension."""
     rows, columns = x.shape
     row_stride, column_stride = x.strides
-    size = x.itemsize
-    if column_stride == size and row_stride >= columns * size and row_stride % size == 0:
-        return x, OP_N, row_stride // size
-    if row_stride == size and column_stride >= rows * size and column_stride % size == 0:
-        return x, OP_T, column_stride // size
+    itemsize = x.itemsize
+    if (
+        column_stride == itemsize
+        and row_stride >= columns * itemsize
+        and row_stride % itemsize == 0
+    ):
+        return x, OP_N, row_stride // itemsize
+    if (
+        row_stride == itemsize
+        and column_stride >= rows * itemsize
+        and column_stride % itemsize == 0
+    ):
+        return x, OP_T, column_stride // itemsize
     if x.flags.f_contiguous:  # a single column, whose stride is arbitrary
         return x, OP_T, rows
     return _contiguous(x), OP_N, columns
@@ -153,6 +162,7 @@ def _contiguous(x: Array) -> Array:
 
 
 def _compute_type(xp: Any, handle: _Handle, dtype: np.dtype) -> int:
+    """Return the cublasComputeType_t for operands of this dtype; TF32 only if it is asked for."""
     if dtype == F64:
         return COMPUTE_64F
     if dtype != F32 or not handle.is_ampere:

@@ -24,7 +24,7 @@ BF16_NUMPY = "2.1.2"
 def check_array(title: str, rule: Rule, x: Any) -> tuple[np.dtype, tuple[int, ...]]:
     """Check the memory of an array that is not numpy's, and return its dtype and shape.
 
-    Raises: TypeError if it is no array.
+    Raises: TypeError if it is not an array.
     """
     if namespace(x) is np:
         raise TypeError(
@@ -89,10 +89,14 @@ def import_cupy() -> Any:
 
 
 def gpu(local_rank: int) -> Any:
-    """Make this rank's GPU the current device, and return cupy.
+    """Select this rank's GPU, check that it works, and return the module cupy.
 
-    Ranks take the visible devices in turn, by their number on the node. Nothing may have been
-    allocated on a device before. CUDA_VISIBLE_DEVICES is not changed.
+    Side effects: the GPU becomes this thread's current device, its CUDA context is created, and one
+    small kernel is compiled and run. CUDA_VISIBLE_DEVICES is not changed.
+
+    Ranks take the visible devices round-robin, by `local_rank`, their number on the node. Nothing
+    may have been allocated on a device before.
+
     Raises: UsageError, with the reason, if no GPU works.
     """
     cupy = import_cupy()
@@ -102,41 +106,41 @@ def gpu(local_rank: int) -> Any:
             "expected cupy for NVIDIA's CUDA, got cupy for AMD's ROCm, on which hpcai's kernels "
             "do not run"
         )
-    driver = runtime.driverGetVersion() // 1000  # major versions of CUDA
-    built = runtime.runtimeGetVersion() // 1000
-    if not driver:
+    driver_cuda = runtime.driverGetVersion() // 1000  # major versions of CUDA
+    cupy_cuda = runtime.runtimeGetVersion() // 1000
+    if not driver_cuda:
         raise UsageError("there is no NVIDIA driver on this node")
-    if driver < built:
+    if driver_cuda < cupy_cuda:
         raise UsageError(
-            f"cupy is built for CUDA {built}, but this node's driver is for CUDA {driver}; pip "
-            f"install 'cupy-cuda{driver}x[ctk]'"
+            f"cupy is built for CUDA {cupy_cuda}, but this node's driver is for CUDA "
+            f"{driver_cuda}; pip install 'cupy-cuda{driver_cuda}x[ctk]'"
         )
     try:
-        count = runtime.getDeviceCount()
-        cupy.cuda.Device(local_rank % count).use()
-        probe = cupy.zeros(1)
-        capability = int(cupy.cuda.Device().compute_capability)
+        device_count = runtime.getDeviceCount()
+        cupy.cuda.Device(local_rank % device_count).use()
+        probe = cupy.zeros(1)  # fails if the GPU is full or cannot be used
+        capability = int(cupy.cuda.Device().compute_capability)  # 75 means 7.5
     except MemoryError as error:
         raise UsageError(
             f"expected free memory on the GPU, got none ({one_line(error)}); nvidia-smi lists its "
             "users"
         ) from None
-    except (runtime.CUDARuntimeError, ZeroDivisionError) as error:
+    except (runtime.CUDARuntimeError, ZeroDivisionError) as error:  # the latter: 0 devices
         raise UsageError(
             f"no GPU can be used ({one_line(error)}); is $CUDA_VISIBLE_DEVICES right?"
         ) from None
-    if built >= 13 and capability < 75:
+    if cupy_cuda >= 13 and capability < 75:
         raise UsageError(
-            f"expected a GPU of compute capability 7.5 or later for CUDA {built}, got "
-            f"{capability / 10:.1f}; pip uninstall cupy-cuda{built}x, then pip install "
+            f"expected a GPU of compute capability 7.5 or later for CUDA {cupy_cuda}, got "
+            f"{capability / 10:.1f}; pip uninstall cupy-cuda{cupy_cuda}x, then pip install "
             "'cupy-cuda12x[ctk]'"
         )
     try:
-        cupy.add(probe, 1)
+        cupy.add(probe, 1)  # only to test that cupy can compile a kernel
     except Exception as error:
         # each missing library or header of CUDA raises another type of error
         raise UsageError(
-            f"cupy cannot compile ({one_line(error)}); pip install 'cupy-cuda{built}x[ctk]' "
+            f"cupy cannot compile ({one_line(error)}); pip install 'cupy-cuda{cupy_cuda}x[ctk]' "
             "brings what it needs"
         ) from None
     return cupy
@@ -166,7 +170,8 @@ def synchronize(x: Array) -> None:
 
 def free_bytes(xp: Any) -> int:
     """Return the bytes that are free on the current device of a library other than numpy."""
-    free: int = xp.cuda.Device().mem_info[0]
+    free: int
+    free, _total = xp.cuda.Device().mem_info
     return free
 
 

@@ -66,9 +66,18 @@ def im2col_into(
     The groups' matrices follow one another.
     """
     group_bytes = x.shape[3] // groups * x.itemsize
-    unit = gcd(16, group_bytes, address(x), address(cols))
-    sizes = map(int, (groups, group_bytes // unit, kernel, pad, stride))
-    launch(x, "images.cu", f"im2col_{unit}", cols.nbytes // unit, cols, x, *x.shape[:3], *sizes)
+    load_bytes = gcd(16, group_bytes, address(x), address(cols))
+    sizes = map(int, (groups, group_bytes // load_bytes, kernel, pad, stride))
+    launch(
+        x,
+        "images.cu",
+        f"im2col_{load_bytes}",
+        cols.nbytes // load_bytes,
+        cols,
+        x,
+        *x.shape[:3],
+        *sizes,
+    )
     return cols
 
 
@@ -96,16 +105,29 @@ def conv2d_into(
     winner: Array | None,
     relu: bool,
 ) -> Array:
+    """y = the convolution of x plus bias, by im2col and a matmul for each group. Returns y.
+
+    Max pooling follows if `pool` is above 1, and writes `winner`; then ReLU, if `relu`.
+    """
     require_winner(pool, winner)
-    z = y if winner is None else _unpooled(x, len(bias), kernel, pad, stride)
-    outputs = _rows(z)
-    launch_rows(z, "rows.cu", typed("repeat_row", z), *outputs.shape, outputs, bias, *outputs.shape)
+    unpooled = y if winner is None else _unpooled(x, len(bias), kernel, pad, stride)
+    outputs = _rows(unpooled)
+    # Fill each row with the bias; the matmuls add to it (beta=1).
+    launch_rows(
+        unpooled,
+        "rows.cu",
+        typed("repeat_row", unpooled),
+        *outputs.shape,
+        outputs,
+        bias,
+        *outputs.shape,
+    )
     fields = _fields(x, len(outputs), kernel, pad, stride, groups)
     for group in range(groups):
         group_outputs = _columns(outputs, group, groups)
         cublas.gemm(group_outputs, fields[group], _columns(weight, group, groups), beta=1.0)
     if winner is not None:
-        max_pool_into(y, winner, z, pool)
+        max_pool_into(y, winner, unpooled, pool)
     return relu_into(y, y) if relu else y
 
 
@@ -123,6 +145,10 @@ def conv2d_gradients_into(
     winner: Array | None,
     rectified: Array | None,
 ) -> None:
+    """Write the gradients of conv2d_into's weight and bias, summed over images.
+
+    `winner` is from the max pooling, if any. `rectified` is the output y, if ReLU was applied.
+    """
     dz = _rows(_before_pooling(dy, x, kernel, pad, stride, pool, winner, rectified))
     fields = _fields(x, len(dz), kernel, pad, stride, groups)
     for group in range(groups):
@@ -130,7 +156,7 @@ def conv2d_gradients_into(
         cublas.gemm(group_dweight, fields[group].T, _columns(dz, group, groups))
     pixels, channels = dz.shape
     part_pixels = max(MIN_PART_PIXELS, ceil_div(pixels, MAX_BIAS_PARTS))
-    slabs = _ImageParts(1, pixels, channels, part_pixels)
+    slabs = _ImageParts(images=1, pixels=pixels, channels=channels, part_pixels=part_pixels)
     _add_parts(_pixel_sums(slabs, dz), dbias)
 
 
@@ -147,6 +173,10 @@ def conv2d_backward_into(
     winner: Array | None,
     rectified: Array | None,
 ) -> Array:
+    """dx = the gradient of conv2d_into's input, by matmuls and col2im. Returns dx.
+
+    `winner` is from the max pooling, if any. `rectified` is the output y, if ReLU was applied.
+    """
     dz = _rows(_before_pooling(dy, dx, kernel, pad, stride, pool, winner, rectified))
     if _is_pointwise(kernel, pad, stride, groups):
         cublas.gemm(_rows(dx), dz, weight.T)
@@ -272,6 +302,7 @@ def _slabs_of(x: Array) -> _ImageParts:
 
 
 def _pixel_sums(slabs: _ImageParts, x: Array) -> Array:
+    """Return each channel's sum over the pixels of each part, (1, images, parts, channels) f32."""
     parts = slabs.partial_sums(x, 1)
     launch(x, "images.cu", typed("pixel_sums", x), slabs.threads, parts, x, *slabs)
     return parts
@@ -286,14 +317,14 @@ def _add_parts(parts: Array, *outs: Array, divisor: int = 1) -> None:
         for out in outs:
             out.fill(0)
         return
-    first = outs[0]
-    second = outs[1] if len(outs) == 2 else NULL
+    first_out = outs[0]
+    second_out = outs[1] if len(outs) == 2 else NULL
     channels = parts.shape[3]
-    rows = first.size // channels
-    count = parts.shape[1] * parts.shape[2] // rows
+    rows = first_out.size // channels
+    parts_per_row = parts.shape[1] * parts.shape[2] // rows
     threads = THREADS * len(outs) * rows * ceil_div(channels, SLAB_CHANNELS)
-    arguments = first, second, parts, rows, count, channels, np.float32(divisor)
-    launch(parts, "images.cu", typed("add_parts", first), threads, *arguments)
+    arguments = first_out, second_out, parts, rows, parts_per_row, channels, np.float32(divisor)
+    launch(parts, "images.cu", typed("add_parts", first_out), threads, *arguments)
 
 
 # Group normalization.
@@ -303,6 +334,7 @@ def _add_parts(parts: Array, *outs: Array, divisor: int = 1) -> None:
 def group_norm_into(
     y: Array, mean: Array, inverse: Array, x: Array, weight: Array, bias: Array, groups: int
 ) -> Array:
+    """y = GroupNorm of x, in two kernels: partial moments, then the normalization. Returns y."""
     slabs = _slabs_of(x)
     parts = slabs.partial_sums(x, 2)
     launch(x, "images.cu", typed("group_moments", x), slabs.threads, parts, x, *slabs)

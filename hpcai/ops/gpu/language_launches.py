@@ -50,10 +50,16 @@ class HeadLayout(NamedTuple):
 
 def _side_by_side(x: Array, heads: int) -> HeadLayout:
     """Return the layout of rows with all queries, then all keys, then all values."""
-    third = x.shape[1] // 3
-    width = third // heads
+    query_columns = x.shape[1] // 3
+    width = query_columns // heads
     return HeadLayout(
-        heads, 1, width, x.shape[1], between_heads=width, first_key=third, first_value=2 * third
+        heads,
+        1,
+        width,
+        x.shape[1],
+        between_heads=width,
+        first_key=query_columns,
+        first_value=2 * query_columns,
     )
 
 
@@ -61,15 +67,15 @@ def _grouped(x: Array) -> HeadLayout:
     """Return the layout of (rows, kv_heads, group + 2, width)."""
     _, kv_heads, members, width = x.shape
     group = members - 2
-    between = members * width
+    between_heads = members * width
     return HeadLayout(
         kv_heads,
         group,
         width,
-        kv_heads * between,
-        between,
+        kv_heads * between_heads,
+        between_heads,
         first_key=group * width,
-        first_value=between - width,
+        first_value=between_heads - width,
     )
 
 
@@ -243,11 +249,14 @@ def head_norm_backward_into(
 def head_norm_gradients_into(
     dquery: Array, dkey: Array, dy: Array, x: Array, inverse: Array
 ) -> None:
-    parts = ceil_div(len(x), ROWS_OF_PART) * x.shape[1]
+    """Write the gradients of the norms' weights: partial sums by rows, then their sums."""
+    part_count = ceil_div(len(x), ROWS_OF_PART) * x.shape[1]
     width = x.shape[3]
-    query_parts, key_parts = namespace(x).empty((2, parts, width), np.float32)
+    query_parts, key_parts = namespace(x).empty((2, part_count, width), np.float32)
     arguments = query_parts, key_parts, dy, x, inverse, *_heads(x), ROWS_OF_PART
-    launch(x, "llama.cu", typed("head_norm_gradients", x), parts * ceil_div(width, 4), *arguments)
+    launch(
+        x, "llama.cu", typed("head_norm_gradients", x), part_count * ceil_div(width, 4), *arguments
+    )
     column_sums_into(dquery, query_parts)
     column_sums_into(dkey, key_parts)
 

@@ -155,22 +155,26 @@ def divide_into(x: Array, divisor: int) -> Array:
 def fold_ranks_into(
     targets: Sequence[Array], sources: Sequence[Array], op: str, divisor: int
 ) -> None:
-    first = sources[0]
-    target_table = _table(first, *map(address, targets))
-    source_table = _table(first, *map(address, sources))
+    """Set each target to (sources[0] OP sources[1] OP ...) / divisor, in one kernel.
+
+    All arrays are flat, with one length and dtype. The kernel reads their addresses from tables.
+    """
+    like = sources[0]
+    target_table = _table(like, *map(address, targets))
+    source_table = _table(like, *map(address, sources))
     launch(
-        first,
+        like,
         "fold.cu",
-        f"fold_ranks_{SHORT_NAMES[first.dtype]}",
-        _pieces(first),
+        f"fold_ranks_{SHORT_NAMES[like.dtype]}",
+        _pieces(like),
         target_table,
         np.int32(len(targets)),
         source_table,
         np.int32(len(sources)),
         np.int32(FOLD_OPERATIONS[op]),
         int(divisor),
-        0,
-        first.size,
+        0,  # start and stop, in elements
+        like.size,
     )
 
 
@@ -273,7 +277,11 @@ def largest(x: Array, k: int, memory: Array | None) -> tuple[Array, Array]:
 
 
 def largest_into(index: Array, value: Array, x: Array, memory: Array | None) -> tuple[Array, Array]:
-    """Write the indices and values of the `index.size` elements of largest magnitude."""
+    """Write the indices and values of the `index.size` elements of largest magnitude.
+
+    With a residual `memory`: memory += x, and elements of that sum are selected. Returns (index,
+    value), with the indices in ascending order.
+    """
     xp = namespace(x)
     n = x.size
     k = index.size
@@ -341,9 +349,18 @@ def orthonormalize_into(p: Array, lengths: Sequence[int]) -> Array:
     columns = p.shape[1]
     if columns > MAX_COLUMNS:
         return layers.orthonormalize_into(p, lengths)
-    begin = _table(p, *layers.starts(lengths, len(p)))
+    first_rows = _table(p, *layers.starts(lengths, len(p)))
     capacity = 4 if columns <= 4 else MAX_COLUMNS
     name = f"orthonormalise_{capacity}"
-    count = len(lengths)
-    launch(p, "orthonormal.cu", name, THREADS * count, p, begin, count, np.int32(columns))
+    matrix_count = len(lengths)
+    launch(
+        p,
+        "orthonormal.cu",
+        name,
+        THREADS * matrix_count,
+        p,
+        first_rows,
+        matrix_count,
+        np.int32(columns),
+    )
     return p

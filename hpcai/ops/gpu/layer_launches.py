@@ -169,6 +169,10 @@ def weighted_softmax_cross_entropy_into(
 def _cross_entropy(
     dlogits: Array, logits: Array, labels: Array, weights: Any, scale: float
 ) -> tuple[Array, Array]:
+    """Write scale * the loss's gradient to dlogits; return (sum of losses, correct rows).
+
+    Both are 0-d arrays on the device. `weights` has one for each class, or is NULL.
+    """
     xp = namespace(logits)
     rows = len(logits)
     losses = xp.empty(rows, np.float64)
@@ -219,14 +223,14 @@ def _sum_columns(name: str, x: Array, totals: list[Array | None], *arrays: Any) 
 
     arrays: the kernel's first arguments.
     """
-    count, columns = x.shape
-    if count == 0:
+    row_count, columns = x.shape
+    if row_count == 0:
         for total in totals:
             if total is not None:
                 total.fill(0)
         return
-    rows_per_part = max(ROWS_OF_PART, ceil_div(count, MAX_PARTS))
-    parts = ceil_div(count, rows_per_part)
+    rows_per_part = max(ROWS_OF_PART, ceil_div(row_count, MAX_PARTS))
+    parts = ceil_div(row_count, rows_per_part)
     strips = ceil_div(columns, STRIP)
     partial_sums: Any = NULL
     finished_parts: Any = NULL
@@ -234,7 +238,7 @@ def _sum_columns(name: str, x: Array, totals: list[Array | None], *arrays: Any) 
         xp = namespace(x)
         partial_sums = xp.ndarray((len(totals), parts, columns), np.float32)
         finished_parts = _counters.of_stream(xp, strips)
-    arguments = *arrays, count, columns, partial_sums, finished_parts, rows_per_part
+    arguments = *arrays, row_count, columns, partial_sums, finished_parts, rows_per_part
     launch(x, "rows.cu", typed(name, x), THREADS * strips * parts, *arguments)
 
 
@@ -283,6 +287,10 @@ def windows(content: Array, index: Array, context: int, phase: int = 0) -> tuple
 def embed_into(
     y: Array, tokens: Array, table: Array, first: int, positions: Array | None, spans: Array | None
 ) -> Array:
+    """y[i] = table[tokens[i] - first], plus the row of `positions` for i, if given. Returns y.
+
+    With `spans`, positions restart in each sequence of a packed window.
+    """
     position_table: Any = NULL
     context = 1
     if positions is not None:
@@ -303,6 +311,10 @@ def embed_gradients_into(
     first: int,
     spans: Array | None,
 ) -> None:
+    """Write the gradients of embed_into's table, whose row 0 is token `first`, and positions.
+
+    The tokens are sorted, so that each row of the table can sum its rows of dy in a fixed order.
+    """
     order, sorted_tokens = _sorted(tokens)
     entries, columns = dtable.shape
     starts = namespace(dy).empty(entries + 1, np.int64)  # of each entry's run of sorted tokens
@@ -331,9 +343,11 @@ def _sorted(tokens: Array) -> tuple[Array, Array]:
         order = xp.argsort(tokens, kind="stable")
         return order, tokens[order]
     order = xp.empty(count, np.int64)
-    ordered = xp.empty(count, np.int64)
-    launch(tokens, "sequence.cu", "sort_tokens", count, order, ordered, tokens, count, block=64)
-    return order, ordered
+    sorted_tokens = xp.empty(count, np.int64)
+    launch(
+        tokens, "sequence.cu", "sort_tokens", count, order, sorted_tokens, tokens, count, block=64
+    )
+    return order, sorted_tokens
 
 
 @f32_kernel

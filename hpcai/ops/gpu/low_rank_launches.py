@@ -85,6 +85,10 @@ class LowRank:
     def _launch(
         self, name: str, first_items: list[int], threads_per_item: int, *arrays: Array
     ) -> None:
+        """Launch a kernel on all matrices.
+
+        `first_items` has the first work item of each matrix, followed by the number of all items.
+        """
         items = first_items[-1]
         if not items:
             return
@@ -94,6 +98,7 @@ class LowRank:
         launch(like, "low_rank.cu", name, threads_per_item * items, *arguments)
 
     def _launch_on_tail(self, name: str, q: Array, *arrays: Array) -> None:
+        """Launch a kernel on the elements that are in no matrix, which follow the Q's in `q`."""
         if not self.tail_size:
             return
         tables = _table(q, *self._unfactored), _table(q, *self._tail_starts)

@@ -1,7 +1,7 @@
 """Launches of the CUDA kernels that only reducers use.
 
-They have no twins for CPUs, where reducers work piece by piece in the cache, and they trust their
-arguments. None waits for the device.
+They have no versions for CPUs, where reducers work piece by piece in the cache, and they trust
+their arguments. None waits for the device.
 
 `rows` is a contiguous matrix with one payload in each row; kernels/cuda/payloads.hpp says how an
 array is cut into rows.

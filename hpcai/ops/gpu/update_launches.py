@@ -39,15 +39,19 @@ Scale = float | DeviceScale
 
 def _scalar_arguments(p: Array, scale: Scale, *rates: float) -> list[Any]:
     """Return a kernel's arguments from SCALE on, in the dtype of the parameters."""
-    number = p.dtype.type
+    scalar_type = p.dtype.type
     if isinstance(scale, DeviceScale):
-        return [number(0), scale.value, *map(number, rates)]
-    return [number(scale), NULL, *map(number, rates)]
+        return [scalar_type(0), scale.value, *map(scalar_type, rates)]
+    return [scalar_type(scale), NULL, *map(scalar_type, rates)]
 
 
 def _update(
     name: str, p: Array, g: Array, state: Sequence[Array], scale: Scale, *rates: float
 ) -> None:
+    """Launch an optimizer's kernel on parameters p, gradient g and the arrays of its state.
+
+    `scale` multiplies the gradient. `rates` are the kernel's other scalars, in its order.
+    """
     rounded = scale.rounded if isinstance(scale, DeviceScale) and g.itemsize == 2 else NULL
     assert rounded is not None, "a pass that reads 16-bit gradients writes 16-bit parameters"
     arguments = p, g, rounded, *state, p.size, *_scalar_arguments(p, scale, *rates)

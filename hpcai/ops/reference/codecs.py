@@ -34,6 +34,7 @@ def encode_blocks_into(scales, packed, x, form, memory, key):
         finite = xp.isfinite(rows)
         if form == "sign":
             lengths = _lengths(rows, x.size).astype(np.float32)
+            # `_magnitude_sums` divides by 256, so the lengths are divided too.
             scale = _magnitude_sums(rows) / (lengths * np.float32(2.0**-8))
         else:
             absmax = xp.where(finite, abs(rows), np.float32(0)).max(1)
@@ -80,7 +81,12 @@ def group_scales_into(tops, shares, x, memory):
 
 
 def encode_groups_into(planes, tops, shares, widths, x, keep):
-    """Bit k of byte j of a block's plane p is bit p of level + L of its element 32 k + j."""
+    """Quantize x with each block's width, and write the levels as bit planes.
+
+    Bit k of byte j of a block's plane p is bit p of level + L of its element 32 k + j, where L is
+    the block's largest level. `tops` has each block's absmax, and `shares` each group's scale in
+    255ths of that. With `keep`, x becomes the quantization error.
+    """
     xp = namespace(x)
     with np.errstate(all="ignore"):
         limits, steps = _group_steps(tops, shares, widths)
@@ -98,7 +104,11 @@ def encode_groups_into(planes, tops, shares, widths, x, keep):
 
 
 def decode_groups_into(out, planes, tops, shares, widths, weight, add):
-    """out = weight * step * level, or out += that if `add`."""
+    """out = weight * step * level, or out += that if `add`.
+
+    The levels are in bit planes, `widths` of them for each block. `tops` has each block's absmax,
+    and `shares` each group's scale in 255ths of that.
+    """
     xp = namespace(out)
     bit_index = xp.arange(8, dtype=np.uint8)
     all_planes = xp.zeros((len(tops), 8, PLANE_BYTES), np.uint8)
@@ -130,6 +140,7 @@ def select_above(x, threshold, room, memory):
     if memory is not None:
         memory += x
         x = memory
+    # "Not below" selects NaN too.
     index = namespace(x).flatnonzero(~(abs(x) < np.float32(threshold))).astype(np.uint32)
     return index[:room], x[index[:room]], len(index)
 
@@ -250,18 +261,22 @@ def _fp8(y, random, uniform):
     """Encode e4m3 with integer arithmetic, which every library has.
 
     Add random bits below the mantissa's last bit, or round to nearest even; then drop the low bits.
+    `random` (u32) and `uniform` (0 to below 1) are for stochastic rounding, else None. Returns the
+    codes as int8.
     """
     xp = namespace(y)
     bits = y.view(np.uint32)
     magnitude = bits & np.uint32(0x7FFFFFFF)
-    is_subnormal = magnitude < np.uint32(121 << 23)
-    scaled = abs(y) * np.float32(512)
+    is_subnormal = magnitude < np.uint32(121 << 23)  # below 2**-6, as f32's bias is 127
+    scaled = abs(y) * np.float32(512)  # in units of the smallest subnormal number, 2**-9
     if uniform is None:
         increment = np.uint32((1 << 19) - 1) + (magnitude >> np.uint32(20) & np.uint32(1))
         subnormal = xp.rint(xp.where(is_subnormal, scaled, np.float32(0)))
     else:
         increment = random >> np.uint32(12)
         subnormal = xp.floor(xp.where(is_subnormal, scaled, np.float32(0)) + uniform)
+    # Change the exponent's bias from 127 to 7, and keep 3 of the 23 bits of mantissa.
+    # 0x7E is the code of the largest number, 448.
     normal = (magnitude - np.uint32(120 << 23) + increment) >> np.uint32(20)
     code = xp.minimum(xp.where(is_subnormal, subnormal.astype(np.uint32), normal), np.uint32(0x7E))
     sign = (bits >> np.uint32(24)) & np.uint32(0x80)
@@ -269,6 +284,10 @@ def _fp8(y, random, uniform):
 
 
 def _pack(level, finite, form):
+    """Return int8 levels as bytes: 1 bit each for sign, 4 for int4, else 8; low bits first.
+
+    Where `finite` is False the format's code for NaN is stored; sign has none.
+    """
     xp = namespace(level)
     if form == "sign":
         return xp.packbits(level < 0, bitorder="little")
@@ -281,6 +300,7 @@ def _pack(level, finite, form):
 
 
 def _unpack(packed, n, form):
+    """Return the first n levels that `_pack` stored, as f32, with NaN for its code."""
     xp = namespace(packed)
     if form == "sign":
         return 1 - 2 * xp.unpackbits(packed, bitorder="little")[:n].astype(np.float32)
@@ -290,14 +310,16 @@ def _unpack(packed, n, form):
         level = packed.view(np.int8)
     else:
         nibbles = xp.stack([packed & np.uint8(15), packed >> np.uint8(4)], 1).reshape(-1)[:n]
-        level = (nibbles ^ np.uint8(8)).astype(np.int8) - np.int8(8)
+        level = (nibbles ^ np.uint8(8)).astype(np.int8) - np.int8(8)  # extends the sign of 4 bits
     return xp.where(level == NOT_FINITE[form], np.float32(np.nan), level.astype(np.float32))
 
 
 def _from_fp8(code):
+    """Return e4m3 codes (uint8) as f32: 1 bit of sign, 4 of exponent, 3 of mantissa."""
     xp = namespace(code)
     exponent = (code >> np.uint8(3) & np.uint8(15)).astype(np.int32)
     mantissa = (code & np.uint8(7)).astype(np.float32)
+    # Normal numbers have an implicit leading 1, worth 8. 10 is the bias 7, plus 3 mantissa bits.
     value = xp.ldexp(mantissa + 8 * (exponent > 0), xp.maximum(exponent, 1) - 10)
     value = xp.where(code & np.uint8(0x7F) == 0x7F, np.float32(np.nan), value)
     return xp.where(code >= 128, -value, value).astype(np.float32)

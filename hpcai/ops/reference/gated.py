@@ -139,13 +139,15 @@ def soft_cap_backward_into(dx, dy, tanh):
 def spans_into(spans, target):
     """spans = the positions at which the sequence of each row starts and stops. For numpy only."""
     context = target.shape[1]
-    after = np.arange(1, context + 1)
+    next_position = np.arange(1, context + 1)
     by_window = spans.reshape(len(target), context, 2)
     by_window[:, 0, 0] = 0
     is_end = target == END
     # A sequence starts after the last end before it, and stops after the next end.
-    by_window[:, 1:, 0] = np.maximum.accumulate(np.where(is_end, after, 0), 1)[:, :-1]
-    by_window[:, ::-1, 1] = np.minimum.accumulate(np.where(is_end, after, context)[:, ::-1], 1)
+    by_window[:, 1:, 0] = np.maximum.accumulate(np.where(is_end, next_position, 0), 1)[:, :-1]
+    by_window[:, ::-1, 1] = np.minimum.accumulate(
+        np.where(is_end, next_position, context)[:, ::-1], 1
+    )
     return spans
 
 

@@ -84,6 +84,7 @@ def pack_lowbit_into(packed, weight, bits):
         zero_point = 1 << (bits - 1)
         levels = (_levels(groups, scales, bits) + zero_point).astype(np.uint8)
     levels = levels.reshape(blocks, BLOCK // 8, 2, 4, -1)
+    # With 4 bits, two levels share a byte. A block's first line holds its scales.
     stored = levels if bits == 8 else levels[:, :, 0] | levels[:, :, 1] << 4
     lines[:, :, :1] = _words(scales.astype(bfloat16).reshape(blocks, 2, -1), panels)
     lines[:, :, 1:] = _words(stored.reshape(blocks, 8 * bits, -1), panels)
@@ -139,12 +140,13 @@ def grouped_attention_into(
             queries_and_key /= np.sqrt(
                 (queries_and_key * queries_and_key).mean(2, keepdims=True) + F32(epsilon)
             )
-            queries_and_key[:, :-1] *= norms[0]
-            queries_and_key[:, -1] *= norms[1]
-        first = queries_and_key[..., :half]
-        second = queries_and_key[..., half : 2 * half]
+            query_weight, key_weight = norms
+            queries_and_key[:, :-1] *= query_weight
+            queries_and_key[:, -1] *= key_weight
+        first_half = queries_and_key[..., :half]
+        second_half = queries_and_key[..., half : 2 * half]
         queries_and_key[..., : 2 * half] = np.concatenate(
-            [first * cos - second * sin, second * cos + first * sin], 2
+            [first_half * cos - second_half * sin, second_half * cos + first_half * sin], 2
         )
         queries = queries_and_key[:, :-1]
         first_visible = max(0, position + 1 - window) if window else 0

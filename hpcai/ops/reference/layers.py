@@ -62,7 +62,7 @@ def divide_into(x, divisor):
         return x
     if x.dtype.kind == "f":
         return namespace(x).divide(x, x.dtype.type(divisor), out=x)
-    x -= namespace(x).fmod(x, divisor)
+    x -= namespace(x).fmod(x, divisor)  # so that the floor division truncates towards zero
     x //= divisor
     return x
 
@@ -203,8 +203,9 @@ def orthonormalize_into(p, lengths):
         xp = namespace(p)
         finite = xp.isfinite(wide).all()  # used without a branch, which would wait for a GPU
         wide = xp.where(finite, wide, 0)
-        for _ in range(2):
+        for _ in range(2):  # Cholesky QR; the second pass removes the errors of the first
             gram = wide.T @ wide
+            # A tiny ridge keeps the factorization from failing if the matrix lacks full rank.
             gram += 1e-12 * xp.maximum(xp.trace(gram), 1e-300) * xp.eye(len(gram))
             wide = xp.linalg.solve(xp.linalg.cholesky(gram), wide.T).T
         p[start:stop] = xp.where(finite, wide, np.nan)

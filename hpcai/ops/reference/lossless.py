@@ -74,10 +74,11 @@ def _encode_block(block: Array) -> bytes:
         flags |= MASKED
         mask = np.packbits(present, bitorder="little").tobytes().ljust(BLOCK // 8, b"\0")
         elements = block[present]
+    # An f32 has 1 bit of sign, 8 of exponent and 23 of mantissa; bf16 is its upper half.
     f32_bits = elements.astype(np.uint32) << (32 - 8 * block.itemsize)
     exponents = (f32_bits >> 23) & 255
     upper = ((f32_bits >> 24) & 128) | ((f32_bits >> 16) & 127)  # the sign and 7 bits of mantissa
-    lower = f32_bits.astype("<u2")
+    lower = f32_bits.astype("<u2")  # the other 16 bits of mantissa
     if not lower.any():
         flags |= SHORT
     normal_count = int(np.count_nonzero(exponents))
@@ -95,7 +96,12 @@ def _encode_block(block: Array) -> bytes:
 
 
 def _encode_exponents(exponents: Array, center: int) -> bytes:
-    """Return parts 5 and 6 of a block: the levels of digits, and the outliers."""
+    """Return the bytes that encode a block's f32 exponents, most of which are near `center`.
+
+    Each exponent is a sequence of 2-bit digits, one for each level: 0, 1 or 2 picks one of that
+    level's three exponents, and 3 goes on to the next level. The digits come first, as bit planes.
+    The outliers, which no level holds, follow with a byte each.
+    """
     planes = []
     outliers = []
     for start in range(0, exponents.size, GROUP):
@@ -150,10 +156,14 @@ def _decode_block(block: Array, reader: _PayloadReader) -> None:
 
 
 def _decode_exponents(count: int, center: int, reader: _PayloadReader) -> Array:
-    """Read `count` exponents. The inverse of `_encode_exponents`."""
+    """Read `count` exponents: their 2-bit digits, then a byte for each outlier.
+
+    It is the inverse of `_encode_exponents`, which describes the digits.
+    """
+    # Peek at the most bytes that digits can take; their true length is known only at the end.
     bits = np.unpackbits(reader.rest[: 2 * LEVELS * BLOCK // 8], bitorder="little")
     exponents = np.zeros(count, np.uint32)
-    outliers = list[int]()
+    outlier_positions = list[int]()
     bits_read = 0
     for start in range(0, count, GROUP):
         remaining = np.arange(start, min(count, start + GROUP))
@@ -163,7 +173,7 @@ def _decode_exponents(count: int, center: int, reader: _PayloadReader) -> Array:
             bits_read = bits_read + 2 * remaining.size
             exponents[remaining[digits < 3]] = _exponents_at(level, center)[digits[digits < 3]]
             remaining = remaining[digits == 3]
-        outliers += remaining.tolist()
-    reader.take(ceil_div(bits_read, 8))
-    exponents[outliers] = reader.take(len(outliers))
+        outlier_positions += remaining.tolist()
+    reader.take(ceil_div(bits_read, 8))  # skip the digits
+    exponents[outlier_positions] = reader.take(len(outlier_positions))
     return exponents

@@ -82,6 +82,7 @@ def pack_int4_into(packed, levels, scales, group):
     padded_levels[:k, :n] += levels.view(np.uint8)
     parts = padded_levels.reshape(groups, group // 8, 2, 2, 2, panels, 16)
     pairs = parts.transpose(5, 0, 1, 6, 4, 2, 3)
+    # A group's first 64 bytes are its 16 scales in f32.
     packed[:, :, 64:] = (pairs[..., 0] | pairs[..., 1] << 4).reshape(panels, groups, -1)
     padded_scales = np.zeros((groups, panels * 16), np.float32)
     padded_scales[:, :n] = scales
@@ -93,6 +94,7 @@ def pack_int4_into(packed, levels, scales, group):
 def _unpacked(packed, group):
     """Return the levels (groups, group, columns), as f64, and the scales (groups, columns)."""
     panels, groups, _ = packed.shape
+    # A group's first 64 bytes are its 16 scales in f32. Levels follow, plus 8, two in a byte.
     pairs = packed[:, :, 64:].reshape(panels, groups, group // 8, 16, 2, 2)
     levels = np.stack([pairs & 15, pairs >> 4], -1)
     levels = levels.transpose(1, 2, 5, 6, 4, 0, 3).reshape(groups, group, -1)
@@ -199,11 +201,14 @@ def pack_pruned(weight):
 
 
 def pruned_matmul_into(out, x, ends, starts, places, values, bias=None):
-    """out = x weight + bias."""
+    """out = x weight + bias, with the weight as `pack_pruned` returns it. Returns out."""
     out[...] = 0 if bias is None else bias
-    for strip, (first, last) in enumerate(zip([0, *ends[:-1]], ends, strict=True)):
+    for strip, (first_step, stop_step) in enumerate(zip([0, *ends[:-1]], ends, strict=True)):
         columns = slice(strip * STRIP, min((strip + 1) * STRIP, out.shape[1]))
-        offsets = (places[first:last, None] >> BITS) & 7
-        inputs = x[:, starts[first:last, None] + offsets]
-        out[:, columns] += (inputs * values[first:last]).sum(1)[:, : columns.stop - columns.start]
+        # A step has an input for each of its 8 columns, as a 3-bit offset from its start.
+        offsets = (places[first_step:stop_step, None] >> BITS) & 7
+        inputs = x[:, starts[first_step:stop_step, None] + offsets]
+        out[:, columns] += (inputs * values[first_step:stop_step]).sum(1)[
+            :, : columns.stop - columns.start
+        ]
     return out

@@ -21,7 +21,7 @@ def bias_gelu_into(y, slope, bias, by_tanh=False):
     y += bias
     if by_tanh:
         return _gelu_by_tanh_into(y, slope)
-    layers.gelu_backward_into(slope, 1.0, y)
+    layers.gelu_backward_into(slope, 1.0, y)  # with dy = 1 it gives the derivative
     return layers.gelu_into(y, y)
 
 
@@ -100,7 +100,7 @@ def layer_norm_gradients_into(dweight, dbias, dy, x, mean, inverse):
         dbias[...] = dy.sum(0)
 
 
-# Attention, with the whole matrix of probabilities.
+# Attention, with the full matrix of probabilities.
 
 
 def attention_into(y, norms, x, heads, spans=None):
@@ -202,6 +202,7 @@ def _sums_into(out, dy, index):
 
 
 def _mix(value):
+    """Scramble u64 values by the finalizer of SplitMix64."""
     value = (value ^ (value >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     value = (value ^ (value >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
     return value ^ (value >> np.uint64(31))
@@ -211,8 +212,8 @@ def dropout_into(y, x, key, first, rate):
     """y = x / (1 - rate), or 0 with probability `rate`, drawn from (key, first + i)."""
     xp = namespace(x)
     number = xp.arange(x.size, dtype=np.uint64) + np.uint64(first)
-    drawn = _mix(number * np.uint64(0x9E3779B97F4A7C15) + np.uint64(key)) >> np.uint64(32)
-    kept = (drawn >= np.uint64(round(rate * 2**32))).reshape(x.shape)
+    random_bits = _mix(number * np.uint64(0x9E3779B97F4A7C15) + np.uint64(key)) >> np.uint64(32)
+    kept = (random_bits >= np.uint64(round(rate * 2**32))).reshape(x.shape)
     y[...] = xp.where(kept, x * x.dtype.type(1 / (1 - rate)), 0)
     return y
 

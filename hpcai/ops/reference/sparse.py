@@ -70,10 +70,10 @@ def put_first_into(cells: Array, heads: Array, starts: Array, kept: Array) -> No
     `heads` receives their number in each row.
     """
     features = cells >> 32
-    others = kept[features % len(kept)] != features
+    is_rare = kept[features % len(kept)] != features
     rows = np.repeat(np.arange(len(heads)), np.diff(starts))
-    cells[:] = cells[np.argsort(2 * rows + others, kind="stable")]
-    heads[:] = np.bincount(rows[~others], minlength=len(heads))
+    cells[:] = cells[np.argsort(2 * rows + is_rare, kind="stable")]  # by row, then frequent first
+    heads[:] = np.bincount(rows[~is_rare], minlength=len(heads))
 
 
 def sparse_steps_into(
@@ -132,22 +132,32 @@ def _step(
     label: int,
     rate: float,
 ) -> float:
-    """Make the step of one sample, and return its loss before the step."""
+    """Make the SGD step of one sample, and return its logistic loss before the step.
+
+    The first `head` cells are frequent features, whose parameters are in `local`, this rank's copy
+    of the shared table: the weight in column 0, then the factors. local[0, 0] is the bias. The
+    other features use `weight` and `factors`.
+    """
     features, values = unpacked(cells)
-    copied = features[:head] % len(local)
-    others = features[head:]
-    z = local[0, 0] + (np.concatenate([local[copied, 0], weight[others]]) * values).sum()
+    frequent_slots = features[:head] % len(local)
+    rare_features = features[head:]
+    logit = (
+        local[0, 0]
+        + (np.concatenate([local[frequent_slots, 0], weight[rare_features]]) * values).sum()
+    )
     if factors is not None:
-        terms = np.concatenate([local[copied, 1:], factors[others]]) * values[:, None]
+        terms = (
+            np.concatenate([local[frequent_slots, 1:], factors[rare_features]]) * values[:, None]
+        )
         sums = terms.sum(0)
-        z += (sums**2 - (terms**2).sum(0)).sum() / 2
-    change = rate * (label - 1 / (1 + np.exp(-z)))
+        logit += (sums**2 - (terms**2).sum(0)).sum() / 2
+    change = rate * (label - 1 / (1 + np.exp(-logit)))
     changes = change * values
     local[0, 0] += change
-    np.add.at(local[:, 0], copied, changes[:head])
-    np.add.at(weight, others, changes[head:])
+    np.add.at(local[:, 0], frequent_slots, changes[:head])
+    np.add.at(weight, rare_features, changes[head:])
     if factors is not None:
         steps = changes[:, None] * (sums - terms)
-        np.add.at(local[:, 1:], copied, steps[:head])
-        np.add.at(factors, others, steps[head:])
-    return float(np.logaddexp(0, -z if label else z))
+        np.add.at(local[:, 1:], frequent_slots, steps[:head])
+        np.add.at(factors, rare_features, steps[head:])
+    return float(np.logaddexp(0, -logit if label else logit))
