@@ -95,7 +95,7 @@ def main(arguments: Sequence[str] | None = None, comm: Any = None) -> int:
 
 
 def _print_help(arguments: Sequence[str]) -> None:
-    """Print the help of the action that the arguments begin with, else of the whole command."""
+    """Print the help of the action that the arguments begin with, else of the entire command."""
     action = [word for word in arguments[:1] if word in ACTIONS]
     with contextlib.suppress(SystemExit):
         _parser().parse_args([*action, "--help"])
@@ -124,7 +124,7 @@ def _open(
     ranks = CommunicatorRanks(comm)
     limit = memory_limit(options.memory, ranks)
     reading = ReadOptions(
-        limit // 2,
+        block_limit=limit // 2,
         columns=tuple(dict.fromkeys(options.columns.split(","))) if options.columns else None,
         context=options.context,
         token_dtype=options.token_dtype,
@@ -134,6 +134,7 @@ def _open(
     notes = []
 
     def choose_splits(source: Listing) -> Sequence[str | None]:
+        """Return the splits to read; for `inspect`, also note the skipped metadata files."""
         skipped = source.left_out[listing.NOTES]
         if action == "inspect" and skipped:
             notes.append(f"skipped {listing.describe(skipped, listing.NOTES)}")
@@ -145,7 +146,7 @@ def _open(
     first_index.left_out += notes
     columns = [column for index in indexes.values() for column in index.columns]
     ranks.on_all(lambda: media.require_for(columns))
-    return {split: Feed(index, ranks, limit, True) for split, index in indexes.items()}
+    return {split: Feed(index, ranks, limit, cache=True) for split, index in indexes.items()}
 
 
 def _splits_to_read(options: SourceOptions, source: Listing) -> Sequence[str | None]:
@@ -170,11 +171,11 @@ def _description(feed: Feed) -> Iterator[str]:
     """Yield the lines that `hpcai data inspect` prints for one split."""
     index = feed.index
     sizes = [file.size for shard in index.shards for file in shard.files]
-    held = f"cached on {counted(feed.ranks.size, 'rank')}, and shuffled as a whole"
+    storage = f"cached on {counted(feed.ranks.size, 'rank')}, and shuffled as a whole"
     if not feed.caches:
         window = feed.default_window()
         blocks = max(1, round(len(index.rows) * window / index.samples))
-        held = (
+        storage = (
             f"streamed; {counted(window, 'sample')} of {counted(blocks, 'random block')} are "
             "shuffled together"
         )
@@ -182,7 +183,7 @@ def _description(feed: Feed) -> Iterator[str]:
     yield f"files    {index.format.name}, {counted(len(sizes), 'file')}, {format_bytes(sum(sizes))}"
     yield f"blocks   {len(index.rows):,}, the largest of {counted(int(index.rows.max()), 'sample')}"
     limit = format_bytes(feed.memory)
-    yield f"memory   about {format_bytes(index.size)}; with {limit} a rank {held}"
+    yield f"memory   about {format_bytes(index.size)}; with {limit} a rank {storage}"
     for column in index.columns[:LISTED]:
         yield f"column   {printable(column.name)}: {column}"
     if len(index.columns) > LISTED:
@@ -201,7 +202,8 @@ def _verify(options: SourceOptions, comm: Communicator) -> None:
     samples = 0
     for feed in _open("verify", options, comm, skip_broken=True).values():
         broken += feed.index.broken
-        broken += find_broken(feed.index, feed.ranks)[0]
+        broken_parts, _ids = find_broken(feed.index, feed.ranks)
+        broken += broken_parts
         samples += feed.index.samples
         if comm.rank == 0:
             for warning in feed.index.left_out:
@@ -233,11 +235,11 @@ def _shard(options: ShardOptions, comm: Communicator) -> None:
             f"--test: expected a source without splits, got {name_list([*feeds])}; give --split "
             "train"
         )
-    size = int(options.megabytes * 1e6)
+    shard_bytes = int(options.megabytes * 1e6)
     counts = write(
         feeds,
         Path(options.folder),
-        size,
+        shard_bytes,
         options.seed,
         not options.no_shuffle,
         options.test,

@@ -80,15 +80,15 @@ def array_dataset(
     require_like_training(name, parts, "test")
     if "x_validation" in parts:
         require_like_training(name, parts, "validation")
-    parts, held = _with_validation(parts, task, validation)
+    parts, validation_rows = _with_validation(parts, task, validation)
     x_train = parts["x_train"]
     y = _encode_labels(name, parts["y_train"].reshape(-1), parts["y_test"].reshape(-1), task)
     max_byte = _largest_byte(x_train) if x_train.dtype == np.uint8 else 0
-    pixels = not max_byte and _are_pixels(x_train)
+    are_pixels = not max_byte and _are_pixels(x_train)
     train_rows = flat_rows(name, "x_train", x_train)
     test_rows = flat_rows(name, "x_test", parts["x_test"])
     x_warnings = _rounding_warning(x_train, train_rows) or _scale_warning(
-        train_rows, max_byte, pixels
+        train_rows, max_byte, are_pixels
     )
 
     notes = [f"y: {y.description}"]
@@ -96,8 +96,9 @@ def array_dataset(
     if max_byte:
         notes.insert(0, f"x: {SCALED} from 0 to {max_byte}")
     else:
+        # The stored key "whole" says whether all values are integers.
         encoding |= {"largest": _magnitude(train_rows), "whole": _are_integers(x_train)}
-    if pixels:
+    if are_pixels:
         encoding["pixels"] = True
     dataset = Dataset(
         name,
@@ -115,7 +116,7 @@ def array_dataset(
         encoding=encoding,
     )
     require_scale(f"{name}: x_test", parts["x_test"], dataset.scale, dataset.encoding or {})
-    return split_off_validation(dataset, held)
+    return split_off_validation(dataset, validation_rows)
 
 
 def _largest_byte(x: Array) -> int:
@@ -148,7 +149,7 @@ def require_scale(where: str, x: Array, scale: float, encoding: Mapping[str, Any
             advice += ", which hpcai scales itself"
         raise DataError(
             f"{where} has numbers from {x.min():.3g} to {x.max():.3g}, but those for training are "
-            f"whole ones from 0 to {max_byte}; {advice}"
+            f"integers from 0 to {max_byte}; {advice}"
         )
 
     # Training had normalized values, but these are pixels.
@@ -194,6 +195,7 @@ def _are_pixels(x: Array) -> bool:
 
 
 def _are_bright_pixels(x: Array) -> bool:
+    """Return whether values look like pixels, and most nonzero ones exceed MAX_SCALED."""
     return _are_pixels(x) and bool(np.median(x[x > 0]) > MAX_SCALED)
 
 
@@ -220,8 +222,10 @@ def require_like_training(name: str, parts: NamedArrays, split: str) -> None:
         )
     y_train = parts["y_train"]
     y = parts[f"y_{split}"]
-    texts = [labels.dtype.kind if labels.dtype.kind in "US" else "" for labels in (y_train, y)]
-    if split == "validation" and texts[0] != texts[1]:
+    train_text_kind, text_kind = (
+        labels.dtype.kind if labels.dtype.kind in "US" else "" for labels in (y_train, y)
+    )
+    if split == "validation" and train_text_kind != text_kind:
         raise DataError(
             f"{name}: y_train is {y_train.dtype}, y_{split} is {y.dtype}; expected texts in both, "
             "or numbers in both"
@@ -314,15 +318,15 @@ def _rounding_warning(x: Array, rows: Array) -> tuple[str, ...]:
     if rows.dtype != np.float32 or np.can_cast(x.dtype, np.float32):
         return ()
     flat = x.reshape(rows.shape).astype(np.float64, copy=False)
-    lost = np.abs(flat - rows).max(0)
-    differ = flat.max(0) > flat.min(0)
-    coarse = int((differ & (lost > flat.std(0) / 100)).sum())
-    if not coarse:
+    rounding_error = np.abs(flat - rows).max(0)
+    varies = flat.max(0) > flat.min(0)
+    coarse_features = int((varies & (rounding_error > flat.std(0) / 100)).sum())
+    if not coarse_features:
         return ()
     features = counted(rows.shape[1], "feature")
     return (
-        f"x reaches {np.abs(rows).max():.3g}, and in {coarse:,} of {features} 32 bits round "
-        "differences away: subtract the mean and divide by the deviation first",
+        f"x reaches {np.abs(rows).max():.3g}, and in {coarse_features:,} of {features} 32 bits "
+        "round differences away: subtract the mean and divide by the deviation first",
     )
 
 
@@ -347,7 +351,9 @@ def far_features(rows: Array) -> Array:
 def _scale_warning(rows: Array, max_byte: int, pixels: bool) -> tuple[str, ...]:
     """Return a warning if features are far from 1 in size, as the raw columns of a table are.
 
-    top: see `_largest_byte`.
+    Args:
+        max_byte: see `_largest_byte`; 0 if the rows are not bytes.
+        pixels: whether they look like pixels, although they are not bytes.
     """
     if pixels:
         return (
@@ -629,15 +635,16 @@ def is_table(data: Any, options: DataOptions) -> bool:
     A table is a DataFrame with the name of its label, or with cells or options that arrays cannot
     have. A DataFrame of numbers without an identifier, beside its labels, counts as an array.
     """
-    first = data[0] if isinstance(data, (tuple, list)) and data else data
-    if hasattr(first, "collect") and not hasattr(first, "__len__"):
+    first_item = data[0] if isinstance(data, (tuple, list)) and data else data
+    if hasattr(first_item, "collect") and not hasattr(first_item, "__len__"):
         raise DataError(
-            f"expected a DataFrame, got a {type(first).__name__}; call its collect() first"
+            f"expected a DataFrame, got a {type(first_item).__name__}; call its collect() first"
         )
     if not isinstance(data, (tuple, list)):
         return is_frame(data)
     if len(data) not in (2, 4) or not is_frame(data[0]):
         return False
+    frame, y = data[:2]
     named = (
         options.ignore,
         options.categorical,
@@ -647,18 +654,18 @@ def is_table(data: Any, options: DataOptions) -> bool:
         options.weight,
         options.missing,
     )
-    if is_label_name(data[1], data[0]) or any(named) or options.impute or options.hash_bits:
+    if is_label_name(y, frame) or any(named) or options.impute or options.hash_bits:
         return True
     try:
-        x = as_array("", "x", data[0])
+        x = as_array("", "x", frame)
     except DataError:
         return True
-    has_several_labels = np.ndim(data[1]) == 2 and np.shape(data[1])[1] > 1
+    has_several_labels = np.ndim(y) == 2 and np.shape(y)[1] > 1
     if x.dtype.kind not in "buif" or np.isnan(x).any() or has_several_labels:
         return True
     if options.like is not None or not len(x):  # follow the checkpoint
         return "columns" in (options.like or {})
-    names = column_names(data[0]) or ()
+    names = column_names(frame) or ()
     return any(
         is_identifier(name) and index_reason(name, x[:, i].astype(np.float64))
         for i, name in enumerate(names)

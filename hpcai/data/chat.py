@@ -83,7 +83,7 @@ class ChatTemplate(NamedTuple):
         """
         names = set()
         for source in {self.source, self.named.get("tool_use", self.source)}:
-            names.update(_SANDBOX.run(self._replace(source=source), None).split())
+            names.update(_SANDBOX.run(self._replace(source=source), variables=None).split())
         return names
 
     def stored_in(self, files: Mapping[str, bytes]) -> dict[str, bytes]:
@@ -192,7 +192,7 @@ class ChatTemplate(NamedTuple):
     ) -> tuple[int, int]:
         """Return where an answer begins and ends in the conversation's text.
 
-        The text of the first messages is not always the beginning of the whole text: some templates
+        The text of the first messages is not always the beginning of the full text: some templates
         move the system message to the last question, or drop the reasoning of earlier answers. So a
         marker takes the answer's place.
         """
@@ -212,12 +212,15 @@ class ChatTemplate(NamedTuple):
                     "of the text"
                 )
             return call_span  # a call ends with another token than an answer does
-        prompt = self.render(messages[:index], True, **variables) if index else before
-        closing = self.render(marked, **variables).partition(_MARKER)[2]
+        prompt = before
+        if index:
+            prompt = self.render(messages[:index], add_generation_prompt=True, **variables)
+        _, _, closing = self.render(marked, **variables).partition(_MARKER)
         start = len(prompt) if text.startswith(prompt) else _common_prefix_length(before, text)
         end = len(text) - len(after) + _common_prefix_length(closing, after)
         if call_span:  # some templates write a tool's result into the call's turn
-            end = min(end, call_span[1])
+            _, call_end = call_span
+            end = min(end, call_end)
         return start, end
 
     def _call_span(
@@ -235,7 +238,7 @@ class ChatTemplate(NamedTuple):
             return None  # the template demands the call's result
         if not text.startswith(prefix):
             return None
-        prompt = self.render(messages[:index], True, **variables)
+        prompt = self.render(messages[:index], add_generation_prompt=True, **variables)
         return _common_prefix_length(prompt, prefix), len(prefix)
 
 
@@ -303,7 +306,7 @@ def template_from_files(
     default = sources.pop("default")
     template = ChatTemplate(default, special, origin, sources)
     try:
-        template.variables()
+        template.variables()  # called only to check the syntax
     except UsageError as error:
         raise CheckpointError(str(error)) from None
     with contextlib.suppress(UsageError):  # the template may demand other messages

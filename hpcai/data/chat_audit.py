@@ -73,17 +73,17 @@ class Audit:
         if not any(message.get("tool_calls") for message in line.messages):
             return line
         best = line
-        fewest = None
+        fewest_lost = None
         for spelling in _spellings(line):
             lost = self._lost_in_probe(*_replace_with_markers(spelling))
             if lost is None:
                 continue
-            count = sum(span.field == "tool_calls" for span in lost)
-            if count == 0:
+            lost_count = sum(span.field == "tool_calls" for span in lost)
+            if lost_count == 0:
                 return spelling
-            if fewest is None or count < fewest:
+            if fewest_lost is None or lost_count < fewest_lost:
                 best = spelling
-                fewest = count
+                fewest_lost = lost_count
         return best
 
     def check(self, number: int, line: Line, rendered: str) -> None:
@@ -196,6 +196,10 @@ class Audit:
         return None if missing is None else [texts[index] for index in missing]
 
     def _render_probe(self, shape: str) -> list[int] | None:
+        """Render a shape (see `_replace_with_markers`), and return the lost markers' indices.
+
+        Return None if the template refuses it.
+        """
         messages, variables, markers = json.loads(shape)
         try:
             rendered = self._template.render(messages, **variables).lower()
@@ -213,11 +217,13 @@ def _replace_with_markers(line: Line) -> tuple[str, list[TextSpan]]:
     ids: dict[str, str] = {}
 
     def mark(place: tuple[int, str], text: str, form: str = "zq{}qz", is_name: bool = False) -> str:
+        """Record a text at (message index, field), and return its new, unique marker."""
         texts.append(TextSpan(*place, text, is_name))
         markers.append(form.format(len(markers)))
         return markers[-1]
 
     def visit(place: tuple[int, str], key: str, value: Any) -> Any:
+        """Return the value of a key with markers for its texts, and with its structure kept."""
         if isinstance(value, dict):
             if key in _USER_KEYED_FIELDS:
                 form = "zk{}kz" if key == "arguments" else "zq{}qz"

@@ -82,6 +82,7 @@ def read(path: Path, as_released: bool = False) -> Iterator[tuple[int, Line]]:
 
 
 def _parse_json(line: bytes) -> Any:
+    """Return the JSON value of a line. Raises: DataError if it is too long or invalid."""
     if len(line) > MAX_LINE_BYTES:
         raise DataError(f"expected at most {MAX_LINE_BYTES:,} bytes, got {len(line):,}")
     try:
@@ -188,6 +189,7 @@ def _pop_earlier_messages(fields: Fields) -> list[Fields]:
 
 
 def _pop_list(fields: Fields, name: str) -> list[Any] | None:
+    """Remove and return a field that is a list; None if it is absent or empty."""
     value = fields.pop(name, None) or None
     if not isinstance(value, list | None):
         raise DataError(f"expected a list as {name}, got {short_repr(value)}")
@@ -195,6 +197,7 @@ def _pop_list(fields: Fields, name: str) -> list[Any] | None:
 
 
 def _pop_template_arguments(fields: Fields) -> Fields:
+    """Remove and return chat_template_kwargs. Raises: DataError if it sets a reserved name."""
     arguments = fields.pop("chat_template_kwargs", None) or {}
     if not isinstance(arguments, dict):
         raise DataError(f"expected an object as chat_template_kwargs, got {short_repr(arguments)}")

@@ -60,7 +60,7 @@ def _environment() -> ImmutableSandboxedEnvironment:
     return environment
 
 
-@lru_cache(8)
+@lru_cache(maxsize=8)
 def _compile(source: str) -> Template:
     return _environment().from_string(source)
 
@@ -93,17 +93,17 @@ def _answer(
 
 def _main() -> None:
     """Render each request on stdin under limits of memory and processor time."""
-    hard = resource.getrlimit(resource.RLIMIT_AS)[1]
+    _soft, hard = resource.getrlimit(resource.RLIMIT_AS)
     limit = MEMORY_BYTES if hard == resource.RLIM_INFINITY else min(hard, MEMORY_BYTES)
     resource.setrlimit(resource.RLIMIT_AS, (limit, limit))
     # The default action ends the process, even inside a C function.
     signal.signal(signal.SIGPROF, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGPROF])
     for line in sys.stdin.buffer:
-        source, variables, now, seconds, max_characters = json.loads(line)
-        signal.setitimer(signal.ITIMER_PROF, seconds)
+        source, variables, now, cpu_seconds, max_characters = json.loads(line)
+        signal.setitimer(signal.ITIMER_PROF, cpu_seconds)
         answer = _answer(source, variables, now, max_characters)
-        signal.setitimer(signal.ITIMER_PROF, 0)
+        signal.setitimer(signal.ITIMER_PROF, 0)  # stops the timer
         print(json.dumps(answer), flush=True)
 
 

@@ -1,6 +1,6 @@
 """Conversations as a data set (--data chat:FILE), packed into windows, with targets in answers.
 
-A window holds whole conversations. The target of a conversation's last token is END, which tells
+A window holds complete conversations. The target of a conversation's last token is END, which tells
 the model where the next conversation begins, so that no conversation attends to another.
 """
 
@@ -106,12 +106,12 @@ def load(
     x, y = pack(train)
     x_test, y_test = pack(test)
 
-    filled = sum(len(conversations[i].tokens) for i in train)
-    answered = np.count_nonzero(y >= 0)
+    train_tokens = sum(len(conversations[i].tokens) for i in train)
+    answer_tokens = np.count_nonzero(y >= 0)
     note = (
         f"{counted(len(train), 'conversation')} for training fill {counted(len(x), 'window')} of "
-        f"{context} tokens to {filled / x.size:.0%}; the loss counts the {answered:,} tokens of "
-        f"answers; {len(test):,} more are for testing"
+        f"{context} tokens to {train_tokens / x.size:.0%}; the loss counts the {answer_tokens:,} "
+        f"tokens of answers; {len(test):,} more are for testing"
     )
     problems = {"cut short": truncated, "left out, since no answer begins there": dropped}
     warnings = tuple(
@@ -119,8 +119,10 @@ def load(
         for fate, count in problems.items()
         if count
     )
-    tested = y_test[y_test >= 0].tolist()
-    token_bytes = 1.0 if tokens is BYTES else len(tokens.decode(tested).encode()) / len(tested)
+    test_targets = y_test[y_test >= 0].tolist()
+    token_bytes = (
+        1.0 if tokens is BYTES else len(tokens.decode(test_targets).encode()) / len(test_targets)
+    )
     return Dataset(
         path.stem,
         x,
@@ -168,13 +170,13 @@ def _tokenize(
                 f"{path}, line {number:,}: expected a conversation, got JSON that is nested too "
                 "deeply"
             ) from None
-        answers = np.flatnonzero(is_answer[1:]) + 1
-        if not len(answers) or answers[0] >= context:
+        answer_positions = np.flatnonzero(is_answer[1:]) + 1
+        if not len(answer_positions) or answer_positions[0] >= context:
             dropped += 1
             continue
-        if answers[-1] >= context:
+        if answer_positions[-1] >= context:
             truncated += 1
-        length = answers[answers < context][-1] + 1
+        length = answer_positions[answer_positions < context][-1] + 1
         targets = np.append(np.where(is_answer, encoded, IGNORED)[1:length], END)
         conversations.append(
             Conversation(encoded[:length].astype(np.int32), targets.astype(np.int32))
@@ -191,7 +193,7 @@ def pack_conversations(conversations: Sequence[Conversation], context: int) -> t
     by length would fill windows a little better, but a batch would then have only short
     conversations, or only long ones.
     """
-    windows = 0
+    num_windows = 0
     rooms: list[tuple[int, int]] = []  # (free tokens, window), sorted
     places = []
     for conversation in conversations:
@@ -201,13 +203,13 @@ def pack_conversations(conversations: Sequence[Conversation], context: int) -> t
             free, window = rooms.pop(best)
         else:
             free = context
-            window = windows
-            windows += 1
+            window = num_windows
+            num_windows += 1
         start = context - free
         places.append((window, slice(start, start + length)))
         bisect.insort(rooms, (free - length, window))
-    x = np.zeros((windows, context), np.int32)
-    y = np.full((windows, context), IGNORED, np.int32)
+    x = np.zeros((num_windows, context), np.int32)
+    y = np.full((num_windows, context), IGNORED, np.int32)
     for place, conversation in zip(places, conversations, strict=True):
         x[place], y[place] = conversation
     return x, y

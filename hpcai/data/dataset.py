@@ -101,7 +101,8 @@ class Dataset(NamedTuple):
     def validating(self) -> Dataset:
         """This data set with its validation samples in place of the test samples."""
         if self.samples is not None:
-            return self._replace(samples=(self.samples[0], self.samples[2]))
+            train, _test, validation = self.samples[:3]
+            return self._replace(samples=(train, validation))
         assert self.x_validation is not None
         assert self.y_validation is not None
         return self._replace(x_test=self.x_validation, y_test=self.y_validation)

@@ -1,6 +1,6 @@
 """Decodes tokens into text as they come.
 
-A character of several tokens appears whole, with its last token.
+A character of several tokens appears at once, with its last token.
 
 The pieces add up to what the tokenizer decodes from all tokens at once, with one exception. For one
 invalid byte, as where a text is cut off, a tokenizer with byte fallback replaces all adjacent byte
@@ -28,6 +28,7 @@ class Utf8Detokenizer:
 
     def __init__(self, before: Sequence[int] = ()) -> None:
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
+        # The text is dropped: this only leaves an incomplete last character in the decoder.
         self._decoder.decode(bytes(before[-MAX_CHARACTER_BYTES:]))
 
     def add(self, token: int) -> str:
@@ -59,7 +60,7 @@ class IncrementalDetokenizer:
         piece = self._piece()
         if not piece or piece.endswith(REPLACEMENT):  # more bytes of the character may follow
             return ""
-        # The first piece may begin within a character, and then is no context by itself.
+        # The first piece may begin within a character, and then cannot be the context by itself.
         self._before = self._before + self._new if self._is_first else self._new
         self._new = []
         self._is_first = False
@@ -70,6 +71,7 @@ class IncrementalDetokenizer:
         return self._piece() if self._new else ""
 
     def _piece(self) -> str:
+        """Return the text that the new tokens add to that of the tokens before them."""
         before = self._decode(self._before)
         text = self._decode(self._before + self._new)
         if text.startswith(before):

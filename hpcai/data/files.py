@@ -123,7 +123,7 @@ def opened(path: Path) -> Iterator[BinaryIO]:
 
 
 def read_bytes(path: Path, max_bytes: int | None = None) -> bytes:
-    """Return the whole content of a file, decompressed.
+    """Return the entire content of a file, decompressed.
 
     max_bytes: the limit; by default half of the available memory.
 
@@ -179,7 +179,7 @@ def _open_only_member(path: Path, file: BinaryIO) -> tuple[BinaryIO, int]:
             examples = f" ({names}, ...)" if names else ""
             raise DataError(f"{path} holds {len(members)} files{examples}; expected one")
         (member,) = members
-        if member.flag_bits & 1:
+        if member.flag_bits & 1:  # the flag of encryption
             raise DataError(
                 f"{path}: {member.filename!r} in it is encrypted; extract it and give the file "
                 "itself"
@@ -238,6 +238,7 @@ class _BoundedStream(io.RawIOBase):
         return True
 
     def readinto(self, buffer: bytearray) -> int:  # type: ignore[override]
+        """Read decompressed bytes, and return their number. Raises: DataError beyond the limits."""
         with reporting_damage(self.path):
             part = self.content.read(len(buffer))
         self.size += len(part)

@@ -79,11 +79,11 @@ def _describe_objects(dataset: Dataset) -> Contents:
         count = dataset.validating.test_samples
         parts.append(("validation", dataset.validating, count))
         fields["validation samples"] = count
-    for side, part, count in parts:
-        x, target = take(part, np.array([0, count - 1]), np.empty(0), train=side == "training")
+    for split, part, count in parts:
+        x, target = take(part, np.array([0, count - 1]), np.empty(0), train=split == "training")
         fields |= {
-            f"first or last {side} input": _digest(x),
-            f"first or last {side} target": _digest(target),
+            f"first or last {split} input": _digest(x),
+            f"first or last {split} target": _digest(target),
         }
     return fields
 
@@ -141,6 +141,7 @@ def row_hashes(value: Any) -> Array:
 
 
 def _digest(array: Array, *parameters: Any) -> str:
+    """Return a hash of an array's dtype, shape and bytes, and of these parameters."""
     digest = xxhash.xxh3_128(f"{array.dtype.str} {array.shape} {parameters}".encode())
     digest.update(np.ravel(array).view("u1").data)
     return str(digest.hexdigest())

@@ -107,6 +107,7 @@ def _find(name: str, file: str, folder: Path | None) -> Path:
 
 
 def _read(path: Path, digest: str) -> Array:
+    """Return the array of an IDX file. Raises: DataError unless it has this SHA-256."""
     raw = read_bytes(path, MAX_BYTES)
     actual = hashlib.sha256(raw).hexdigest()
     if actual != digest:
@@ -117,6 +118,7 @@ def _read(path: Path, digest: str) -> Array:
 
 def _shape(raw: bytes) -> tuple[int, ...]:
     """Return the shape in an IDX file's header; empty if it has none."""
+    # A header is 00 00 08 (for bytes), the number of dims, and a big-endian u32 for each dim.
     dims = raw[3] if len(raw) > 4 and raw[:3] == b"\0\0\x08" else 0
     return struct.unpack(f">{dims}I", raw[4 : 4 + 4 * dims]) if len(raw) >= 4 + 4 * dims else ()
 

@@ -194,6 +194,7 @@ def _scaled_like(dataset: Dataset, model: DataSpec) -> Dataset:
 
 
 def _with_scale(column: dict[str, Any], scale: dict[str, Any]) -> dict[str, Any]:
+    """Return the encoding of a column with another scale, without any old exponent."""
     return {key: value for key, value in column.items() if key != "exponent"} | scale
 
 
@@ -226,7 +227,9 @@ def _as_classes(dataset: Dataset, model: DataSpec) -> Dataset:
     classes = model.class_names or [*range(model.classes)]
 
     def numbers(y: Array) -> Array:
-        values, inverse = np.unique(decode_labels(y, 0, label).round(6), return_inverse=True)
+        """Return the class number of each regression target, or -1."""
+        labels = decode_labels(y, classes=0, label=label).round(6)
+        values, inverse = np.unique(labels, return_inverse=True)
         return np.array(class_positions(values.tolist(), classes), np.int64)[inverse]
 
     if any((numbers(y) < 0).any() for y in _targets(dataset).values()):
@@ -248,10 +251,11 @@ def _target_like(dataset: Dataset, model: DataSpec) -> Dataset:
         return dataset
 
     def rescaled(y: Array) -> Array:
+        """Return class numbers or regression targets as targets in the model's scale."""
         if data.classes:
             values = np.array(data.class_names, np.float64)[y]
         else:
-            values = decode_labels(y, 0, data.label)
+            values = decode_labels(y, classes=0, label=data.label)
         return scale_of([scale]).apply(values[:, None])
 
     kept = {key: value for key, value in data.label.items() if key not in ("values", "boolean")}

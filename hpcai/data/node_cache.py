@@ -118,6 +118,7 @@ def _fetch_or_compute(name: str, compute: Callable[[], Array], timeout_s: float)
 
 
 def _listen(name: str) -> socket.socket:
+    """Return a socket that listens under this name. Raises: OSError, EADDRINUSE if it is taken."""
     listener = socket.socket(socket.AF_UNIX)
     try:
         listener.settimeout(None)  # whatever default the program has set
@@ -140,7 +141,7 @@ def _receive(name: str, timeout_s: float) -> Array | None:
         connection.connect(name)
         if not _is_same_user(connection):
             return None
-        answer, handles, _, _ = socket.recv_fds(connection, 1, 1)
+        answer, handles, _flags, _address = socket.recv_fds(connection, bufsize=1, maxfds=1)
     if not answer:
         raise ConnectionResetError
     if not handles:

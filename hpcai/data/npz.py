@@ -83,7 +83,8 @@ def read(
 
     Raises: DataError.
     """
-    return _read(path, sets)[0]
+    named, _unread = _read(path, sets)
+    return named
 
 
 def _read(
@@ -103,15 +104,15 @@ def _read(
         with files.reporting_damage(path):
             archive = zipfile.ZipFile(file)
             members = _select_members(path, archive.infolist(), sets, optional)
-        sizes = sum(info.file_size for info in members.values())
-        if sizes > available():
+        array_bytes = sum(info.file_size for info in members.values())
+        if array_bytes > available():
             raise DataError(
-                f"{path} holds {sizes:,} bytes of arrays, more than the available memory "
+                f"{path} holds {array_bytes:,} bytes of arrays, more than the available memory "
                 f"({available():,} bytes)"
             )
-        size = os.fstat(file.fileno()).st_size
+        archive_bytes = os.fstat(file.fileno()).st_size
         named = {
-            name: _read_array(f"{path}: {name}", archive, info, size)
+            name: _read_array(f"{path}: {name}", archive, info, archive_bytes)
             for name, info in members.items()
         }
         all_names = {info.filename.removesuffix(".npy") for info in archive.infolist()}
@@ -167,7 +168,7 @@ def _read_array(
     where: str, archive: zipfile.ZipFile, info: zipfile.ZipInfo, archive_bytes: int
 ) -> Array:
     """Read one array of the archive. `where` names it in errors."""
-    if info.flag_bits & 1:
+    if info.flag_bits & 1:  # the flag of encryption
         raise DataError(f"{where} is encrypted; write the archive without a password")
     compressed_bytes = min(info.compress_size, archive_bytes)
     if info.file_size > max(files.FREE_BYTES, files.MAX_EXPANSION * compressed_bytes):
@@ -196,14 +197,16 @@ def _read_header(
 
     Raises: DataError.
     """
-    first = member.read(len(np.lib.format.MAGIC_PREFIX) + 2)
-    if first[:-2] != np.lib.format.MAGIC_PREFIX:
-        raise DataError(f"{where} is no array: it starts with {first[:8].hex(' ') or 'nothing'}")
-    reader = _HEADERS.get((first[-2], first[-1]))
+    prefix = member.read(len(np.lib.format.MAGIC_PREFIX) + 2)  # and two bytes of version
+    if prefix[:-2] != np.lib.format.MAGIC_PREFIX:
+        start = prefix[:8].hex(" ") or "nothing"
+        raise DataError(f"{where} is not an array: it starts with {start}")
+    major, minor = prefix[-2:]
+    reader = _HEADERS.get((major, minor))
     if reader is None:
         raise DataError(
-            f"{where} is an array of format {first[-2]}.{first[-1]}; expected 1.0 or 2.0, as "
-            "np.savez writes numbers"
+            f"{where} is an array of format {major}.{minor}; expected 1.0 or 2.0, as np.savez "
+            "writes numbers"
         )
     shape, is_fortran, dtype = reader(member)
     if dtype.hasobject:

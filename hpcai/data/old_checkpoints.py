@@ -118,4 +118,5 @@ def _read_form(
         f"are taken from {spec}"
     )
     log.warn(f"{warning}, which must be as it was in training")
+    # The round trip gives the encoding the types that a manifest's has.
     return dataset.inputs, json.loads(json.dumps(dataset.encoding))

@@ -152,7 +152,7 @@ def fit_scale(x: Array) -> Scale:
         present = ~np.isnan(x)
     minimum = x.min(0, where=present, initial=np.inf)
     maximum = x.max(0, where=present, initial=-np.inf)
-    exponent = np.frexp(np.maximum(-minimum, maximum))[1]
+    _mantissa, exponent = np.frexp(np.maximum(-minimum, maximum))
     exponent = np.where(np.abs(exponent) > _MAX_PLAIN_EXPONENT, exponent, 0).astype(np.int64)
     scaled = np.ldexp(x, -exponent) if exponent.any() else x
     rough_mean = scaled.mean(0, where=present)
@@ -298,8 +298,15 @@ def joined_targets(parts: Sequence[Targets]) -> Targets:
     train = np.concatenate([part.train for part in parts], 1)
     test = np.concatenate([part.test for part in parts], 1)
     warnings = tuple(warning for part in parts for warning in part.warnings)
+    units = tuple(part.unit for part in parts)
     return Targets(
-        train, test, 0, tuple(part.unit for part in parts), encoding, "regression", warnings
+        train,
+        test,
+        classes=0,
+        unit=units,
+        encoding=encoding,
+        description="regression",
+        warnings=warnings,
     )
 
 
@@ -424,7 +431,15 @@ def _regression_targets(train: Array, test: Array) -> Targets:
         )
     unit = float(np.ldexp(scale.deviation[0], scale.exponent[0]))
     encoding = {"kind": "number"} | scale.described(0)
-    return Targets(z_train, z_test, 0, unit, encoding, "regression", tuple(warnings))
+    return Targets(
+        z_train,
+        z_test,
+        classes=0,
+        unit=unit,
+        encoding=encoding,
+        description="regression",
+        warnings=tuple(warnings),
+    )
 
 
 def _exact_floats(values: Array) -> Array:

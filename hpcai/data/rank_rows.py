@@ -74,9 +74,13 @@ def _differs_from_root(comm: Any, data: Any) -> bool:
     """Return whether `require_same` would refuse this rank. Collective."""
     if comm.size == 1:
         return False
-    first = comm.on_root(lambda: _probes(data))
-    local = _probes(data)
-    return bool(first) and any(rows for rows, _ in local) and not _probes_match(first, local)
+    root_probes = comm.on_root(lambda: _probes(data))
+    local_probes = _probes(data)
+    return (
+        bool(root_probes)
+        and any(rows for rows, _ in local_probes)
+        and not _probes_match(root_probes, local_probes)
+    )
 
 
 def _probes(data: Any) -> list[tuple[int, Array]]:
@@ -127,7 +131,7 @@ def _probes_match(first: list[tuple[int, Array]], second: list[tuple[int, Array]
             return False
         if left.dtype.kind == "f":
             tolerance = np.sqrt(np.finfo(left.dtype).eps)
-            is_equal = np.allclose(left, right, tolerance, tolerance, equal_nan=True)
+            is_equal = np.allclose(left, right, rtol=tolerance, atol=tolerance, equal_nan=True)
         else:
             is_equal = (left == right).all()
         if not is_equal:
@@ -208,7 +212,7 @@ def _hashes(data: Any) -> RowHashes | None:
             x_hashes = row_hashes(x)
             y_hashes = np.zeros_like(x_hashes) if y is None else row_hashes(y)
             targets.append(y_hashes)
-            rows.append(x_hashes + np.uint64(3) * y_hashes)
+            rows.append(x_hashes + np.uint64(3) * y_hashes)  # the factor tells (x, y) from (y, x)
         held_out = np.concatenate([rows[0][:0], *rows[1:]])  # the empty array sets the dtype
         return RowHashes(rows[0], held_out, np.concatenate(targets))
     except (TypeError, ValueError, IndexError):

@@ -46,18 +46,18 @@ def rotated(images: Array, angles: Array, fill: float) -> Array:
     """Rotate images, (b, h, w) or (b, h, w, c), counterclockwise by their angles in radians."""
     b, h, w, c = _with_channels(images).shape
     dtype = np.float64 if images.dtype.itemsize > 4 else np.float32
-    framed = np.full((b, h + 3, w + 3, c), fill, dtype)
-    framed[:, 1:-2, 1:-2] = _with_channels(images)
-    out = np.empty((b, h, w, c), framed.dtype)
-    _rotate_into(out, framed, angles)
+    padded = np.full((b, h + 3, w + 3, c), fill, dtype)
+    padded[:, 1:-2, 1:-2] = _with_channels(images)
+    out = np.empty((b, h, w, c), padded.dtype)
+    _rotate_into(out, padded, angles)
     return _as_dtype(out, images.dtype).reshape(images.shape)
 
 
 @compiled
-def _rotate_into(out: Array, framed: Array, angles: Array) -> None:
+def _rotate_into(out: Array, padded: Array, angles: Array) -> None:
     """Interpolate bilinearly.
 
-    framed: the images padded by 1 pixel before and 2 after, so that no bounds check is needed.
+    padded: the images with 1 more pixel before and 2 after, so that no bounds check is needed.
     """
     b, h, w, c = out.shape
     middle_y = (h - 1) / 2
@@ -65,7 +65,7 @@ def _rotate_into(out: Array, framed: Array, angles: Array) -> None:
     for i in range(b):
         cos = math.cos(angles[i])
         sin = math.sin(angles[i])
-        image = framed[i]
+        image = padded[i]
         for row in range(h):
             for column in range(w):
                 y = middle_y + 1 + cos * (row - middle_y) + sin * (column - middle_x)
@@ -74,14 +74,18 @@ def _rotate_into(out: Array, framed: Array, angles: Array) -> None:
                 x = min(max(x, 0.0), w + 1.0)
                 top = int(y)
                 left = int(x)
-                down = y - top
-                right = x - left
+                fraction_down = y - top
+                fraction_right = x - left
                 for k in range(c):
-                    upper = image[top, left, k] * (1 - right) + image[top, left + 1, k] * right
-                    lower = (
-                        image[top + 1, left, k] * (1 - right) + image[top + 1, left + 1, k] * right
+                    upper = (
+                        image[top, left, k] * (1 - fraction_right)
+                        + image[top, left + 1, k] * fraction_right
                     )
-                    out[i, row, column, k] = upper * (1 - down) + lower * down
+                    lower = (
+                        image[top + 1, left, k] * (1 - fraction_right)
+                        + image[top + 1, left + 1, k] * fraction_right
+                    )
+                    out[i, row, column, k] = upper * (1 - fraction_down) + lower * fraction_down
 
 
 def _with_channels(images: Array) -> Array:
@@ -89,6 +93,7 @@ def _with_channels(images: Array) -> Array:
 
 
 def _as_dtype(values: Array, dtype: np.dtype) -> Array:
+    """Return values in a dtype. For an integer dtype floats are first rounded, in place."""
     if dtype.kind in "bui" and values.dtype.kind == "f":
         np.rint(values, out=values)
     return values.astype(dtype, copy=False)

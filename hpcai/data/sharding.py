@@ -112,6 +112,7 @@ Ranks that are threads may use different devices and streams, so they share none
 
 
 def _order_on_device(n: int, seed: int, epoch: int, xp: Any) -> Array:
+    """Return an epoch's order on this thread's GPU, to which it is copied only once."""
     key = n, seed, epoch, xp.cuda.get_device_id(), xp.cuda.get_current_stream().ptr
     if getattr(_on_device, "key", None) != key:
         _on_device.key = _on_device.order = None  # the next order takes the memory of the last

@@ -122,6 +122,7 @@ class SampleSource:
         return x, target, index, len(batch)
 
     def _phase(self, step: int, division: BatchDivision) -> int:
+        """Return the token at which window 0 begins in a step's epoch; 0 except for a text."""
         return 0
 
     def bind(self, comm: Communicator, asynchronous: bool = False) -> None:

@@ -73,6 +73,7 @@ def _one_file(spec: str, folder: Path | None) -> list[Path]:
 
 
 def _read_table(spec: str, paths: list[Path], options: DataOptions) -> Dataset:
+    """Read the table or the folder of tables of csv:PATH as a data set."""
     from hpcai.data.table.reader import read_tables  # here, since it imports Arrow
 
     files, warnings = _tables_at(paths[0])
@@ -89,6 +90,7 @@ def table_files(spec: str, folder: Path | None) -> tuple[dict[str, list[Path]], 
 
 
 def _tables_at(path: Path) -> tuple[dict[str, list[Path]], list[str]]:
+    """Return the tables of a file or folder by split, and warnings; see `table_files`."""
     if not path.is_dir():
         return {"all": [path]}, []
     # here, since one file needs none of the loader's modules
@@ -265,7 +267,9 @@ def place_of(spec: str, folder: str | None) -> str:
     """
     require(spec)
     place = os.path.expanduser(spec.partition(":")[2])
-    data_folder = folder or read_environment()[1]
+    data_folder: str | Path | None = folder
+    if not data_folder:
+        _name, data_folder = read_environment()
     if data_folder and not os.path.exists(place):
         in_folder = os.path.join(data_folder, place)
         if os.path.exists(in_folder):
@@ -323,8 +327,8 @@ def read_environment() -> tuple[str | None, Path | None]:
         return None, Path(value)
     if not is_name and "/" in value:
         raise UsageError(
-            f"$HPCAI_DATA is {value!r}, which is no folder; expected a folder, or a data set as "
-            f"in csv:{value}"
+            f"$HPCAI_DATA is {value!r}, which is not a folder; expected a folder, or a data set "
+            f"as in csv:{value}"
         )
     return value, None
 

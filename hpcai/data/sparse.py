@@ -31,6 +31,7 @@ class CsrMatrix(NamedTuple):
     @property
     def features(self) -> int:
         """The number of features: one more than the largest index."""
+        # A cell has its feature in the high 32 bits.
         return int(self.cells.max() >> 32) + 1 if len(self.cells) else 0
 
     def require_features(self, name: str, known: int) -> None:
@@ -92,7 +93,8 @@ class SparseRows:
         is_frequent = kept[slots] == features
         curvature = np.bincount(slots[is_frequent], sizes[is_frequent] / SAMPLED_CELLS, SLOTS)
         curvature[0] = 1.0
-        ops.put_first_into(cells, heads, starts, kept)
+        ops.put_first_into(cells, heads, starts, kept)  # reorders `cells`, and fills `heads`
+        # The second derivative of the logistic loss is at most 1/4.
         curvature = np.minimum(curvature * (1 + sizes.mean()) / 4, MAX_CURVATURE)
         return FrequentFeatures(kept, heads, curvature)
 
@@ -130,9 +132,10 @@ def sparse_dataset(
     labels[rows.train] = y.train
     labels[rows.others] = y.test
     matrix = matrix._replace(labels=labels)
-    cut = len(rows.others) - rows.held
+    test_rows = len(rows.others) - rows.held
     parts = [
-        SparseRows(matrix, index) for index in (rows.train, rows.others[:cut], rows.others[cut:])
+        SparseRows(matrix, index)
+        for index in (rows.train, rows.others[:test_rows], rows.others[test_rows:])
     ]
     shape = (parts[0].longest,)
     no_labels = np.zeros(0, np.int64)

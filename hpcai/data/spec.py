@@ -186,6 +186,7 @@ def class_positions(wanted: Sequence[Any], present: Sequence[Any]) -> list[int]:
 
 
 def _unmatched(wanted: Sequence[Any], positions: Sequence[int]) -> list[Any]:
+    """Return the wanted values whose position is -1."""
     return [value for value, position in zip(wanted, positions, strict=True) if position < 0]
 
 
@@ -332,6 +333,7 @@ class _Mismatch(NamedTuple):
 
 
 def _compare_forms(model: DataSpec, data: DataSpec) -> _Mismatch | None:
+    """Return the first difference in FORM_KEYS, which decide a model's sizes; None if none."""
     for key in FORM_KEYS:
         expected = model.encoding.get(key)
         actual = data.encoding.get(key)

@@ -101,5 +101,5 @@ def resampled(sound: Array, rate: int, new_rate: int) -> Array:
 
 
 def _fast_length(min_length: int) -> int:
-    """Return the smallest length from `min_length` on that is a power of 2 times a small odd."""
+    """Return the smallest length from `min_length` on that is 1, 3, 5, 9 or 15 times 2**k."""
     return min(odd << (ceil_div(min_length, odd) - 1).bit_length() for odd in (1, 3, 5, 9, 15))

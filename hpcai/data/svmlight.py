@@ -53,7 +53,7 @@ def matrix(path: Path) -> CsrMatrix:
     Raises: DataError that names an invalid line.
     """
     empty = (np.zeros(0), np.zeros(0, np.int64), np.zeros(0, np.int64))
-    blocks = [empty, *(_parse(path, first, block) for first, block in _blocks(path))]
+    blocks = [empty, *(_parse(path, first_line, block) for first_line, block in _blocks(path))]
     labels, row_lengths, cells = zip(*blocks, strict=True)
     row_starts = np.concatenate([[0], np.cumsum(np.concatenate(row_lengths))])
     return CsrMatrix(np.concatenate(cells), row_starts, np.concatenate(labels))
@@ -85,7 +85,7 @@ def dataset(
 
 
 def _blocks(path: Path) -> Iterator[tuple[int, bytes]]:
-    """Yield blocks of whole lines, of about BLOCK_BYTES, each with the number of its first line."""
+    """Yield (number of the first line, complete lines) for blocks of about BLOCK_BYTES."""
     rest = b""
     number = 1
     with files.opened(path) as content:
@@ -104,7 +104,7 @@ def _blocks(path: Path) -> Iterator[tuple[int, bytes]]:
         yield number, rest
 
 
-def _parse(path: Path, first: int, block: bytes) -> tuple[Array, Array, Array]:
+def _parse(path: Path, first_line: int, block: bytes) -> tuple[Array, Array, Array]:
     """Return the labels of the samples in a block, the number of cells in each, and all cells.
 
     Raises: DataError.
@@ -114,11 +114,11 @@ def _parse(path: Path, first: int, block: bytes) -> tuple[Array, Array, Array]:
         return parsed
     # The fast parser has refused the block. This one handles comments, and names an invalid line.
     samples = list[list[bytes]]()
-    for number, line in enumerate(_IGNORED.sub(b"", block).split(b"\n"), first):
+    for number, line in enumerate(_IGNORED.sub(b"", block).split(b"\n"), first_line):
         if not _is_sample(line):
             raise DataError(
                 f"{path}: line {number:,} is {printable(line[:60].decode('latin-1').strip())!r}; "
-                "expected a number and feature:value pairs, as in 1 3:0.5 17:2, with whole "
+                "expected a number and feature:value pairs, as in 1 3:0.5 17:2, with integer "
                 f"features from 0 to below {MAX_FEATURES:,} and values that f32 holds"
             )
         if line.strip():

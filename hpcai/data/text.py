@@ -53,7 +53,7 @@ _JSON_START = re.compile(rb'(\xef\xbb\xbf)?[\s\[]*\{\s*"[^"\n]*"\s*:')
 class Detokenizer(Protocol):
     """Decodes the tokens of one text incrementally.
 
-    A character of several tokens appears whole, with its last token.
+    A character of several tokens appears at once, with its last token.
     """
 
     def add(self, token: int) -> str:
@@ -100,7 +100,7 @@ class Tokens(NamedTuple):
 def _encode_utf8(text: str) -> tuple[int, ...]:
     """Return the UTF-8 bytes.
 
-    Lone surrogates, which JSON can carry, become question marks, as they have no bytes.
+    Lone surrogates, which JSON can hold, become question marks, as they have no bytes.
     """
     return tuple(text.encode("utf-8", "replace"))
 
@@ -177,6 +177,7 @@ def parse_tokenizer(
             tokenizer.model.dropout = None  # it would split the same text in another way each time
 
     def encode(text: str) -> tuple[int, ...]:
+        """Return a text's tokens; see LONG_TEXT. Raises: UsageError."""
         try:
             if len(text) > LONG_TEXT and threading.active_count() > 1:
                 (encoding,) = tokenizer.encode_batch([text], add_special_tokens=with_settings)
@@ -246,7 +247,7 @@ def _leading_special_tokens(tokenizer: Any, path: str) -> tuple[int, ...]:
         if type(error).__name__ != "PanicException":  # which the package does not export
             raise
         raise CheckpointError(
-            f"{path} is not a tokenizer: its post_processor names tokens that it has not"
+            f"{path} is not a tokenizer: its post_processor names tokens that it lacks"
         ) from None
     count = len(list(takewhile(bool, encoding.special_tokens_mask)))
     return tuple(encoding.ids[:count])
@@ -263,9 +264,9 @@ def load(path: Path, context: int, known: Tokens = BYTES) -> Dataset:
     Raises: DataError for a file that is not text, or is too short for a window in each part.
     """
     text = content(path)
-    cut = first_test_byte(text, known)
-    train = tokenize_text(path, text[:cut], known)
-    test = tokenize_text(path, text[cut:], known)
+    test_start = first_test_byte(text, known)
+    train = tokenize_text(path, text[:test_start], known)
+    test = tokenize_text(path, text[test_start:], known)
     if len(test) < context + 1 or len(train) < 2 * context:
         length = counted(len(train) + len(test), "byte" if known is BYTES else "token")
         raise DataError(
@@ -274,7 +275,7 @@ def load(path: Path, context: int, known: Tokens = BYTES) -> Dataset:
             "smaller --context"
         )
     no_labels = np.zeros(0, np.int64)
-    token_bytes = 1.0 if known is BYTES else (len(text) - cut) / len(test)
+    token_bytes = 1.0 if known is BYTES else (len(text) - test_start) / len(test)
     dataset = Dataset(
         path.stem,
         train,
@@ -306,6 +307,7 @@ def first_test_byte(text: Array, tokens: Tokens) -> int:
     Unless tokens are bytes, move on to the beginning of a character.
     """
     start = len(text) - len(text) // 10
+    # The continuation bytes of UTF-8 begin with the bits 10.
     while tokens is not BYTES and start < len(text) and text[start] >> 6 == 0b10:
         start += 1
     return start
@@ -337,7 +339,7 @@ def tokenize_text(path: Path, text: Array, tokens: Tokens) -> Array:
 def _first_piece(raw: bytes) -> bytes:
     """Return the first piece of a text that begins with `raw`.
 
-    If `raw` is shorter than two pieces, it is the whole text.
+    If `raw` is shorter than two pieces, it is the entire text.
     """
     line_end = raw.find(b"\n", PIECE_BYTES)
     if line_end >= 0:
@@ -347,7 +349,7 @@ def _first_piece(raw: bytes) -> bytes:
     end = raw.rfind(b" ", PIECE_BYTES)
     if end < 0:  # a text without blanks, as in Chinese: before a character
         end = len(raw) - 1
-        while end > PIECE_BYTES and raw[end] >> 6 == 0b10:
+        while end > PIECE_BYTES and raw[end] >> 6 == 0b10:  # a continuation byte of UTF-8
             end -= 1
     return raw[:end]
 

@@ -79,6 +79,8 @@ class _PicklableApply:
 
 
 def _picklable(maker: Callable[_P, Transform]) -> Callable[_P, Transform]:
+    """Decorate a function that makes a Transform, so that pickle stores the call that made it."""
+
     @functools.wraps(maker)
     def make(*args: _P.args, **kwargs: _P.kwargs) -> Transform:
         transform = maker(*args, **kwargs)
@@ -103,6 +105,7 @@ def sample_seeds(seed: int, epoch: int, ids: Array) -> Array:
 
 def uniform(seeds: Array, count: int) -> Array:
     """Return `count` random numbers from 0 to below 1 for each seed: (b, count) f64."""
+    # The top 53 of 64 random bits fill the mantissa of an f64.
     return (
         _splitmix(seeds[:, None], np.arange(count, dtype=np.uint64)) >> np.uint64(11)
     ) * 2.0**-53
@@ -180,6 +183,7 @@ def per_sample(function: Callable[..., Any], random: bool = True) -> Transform:
         )
 
     def run(batch: dict[str, Array], seeds: Array) -> dict[str, Array]:
+        """Call the function on a copy of each sample, and stack the results by column."""
         if not len(seeds):
             return dict(batch)
         inputs = {column: [_copy(cell) for cell in values] for column, values in batch.items()}
@@ -309,6 +313,7 @@ def _column_transform(
     description = f"{name}({', '.join(arguments)})"
 
     def check_and_apply(samples: Array, seeds: Array) -> Array:
+        """Return work(samples, seeds). Raises: DataError unless the samples are of this kind."""
         # bf16 has the kind V, as structured dtypes do.
         is_numeric = samples.dtype.kind in "buifV" and not samples.dtype.names
         if samples.ndim - 1 not in _DIMS[kind] or not is_numeric:
@@ -326,6 +331,7 @@ def _column_transform(
         return work(samples, seeds)
 
     def run(batch: dict[str, Array], seeds: Array) -> dict[str, Array]:
+        """Return the batch with the new column. Samples of different shapes go one at a time."""
         values = _column(name, batch, column)
         if not len(values):
             has_shape = values.ndim - 1 in _DIMS[kind] and 0 not in values.shape[1:]
@@ -357,6 +363,7 @@ def _to_integers(fractions: Array, bound: Any) -> Array:
 
 
 def _parse_size(size: Any) -> tuple[int, int]:
+    """Return a side or a pair as (height, width). Raises: UsageError."""
     sides = tuple(size) if isinstance(size, (tuple, list)) else (size, size)
     if len(sides) != 2:
         raise UsageError(
@@ -425,6 +432,7 @@ def crop(
     window = None if size is None else _parse_size(size)
 
     def work(images: Array, seeds: Array) -> Array:
+        """Pad the images as needed, and return a random window of each."""
         shape = window or images.shape[1:3]
         padded = tuple(
             max(side + 2 * padding, window_side)
@@ -470,10 +478,12 @@ def resize(size: int | tuple[int, int], column: str = "image") -> Transform:
     resampling.require_pillow()
 
     def work(images: Array, _: Array) -> Array:
+        """Return the scaled images. Raises: DataError if a side would exceed MAX_SIDE."""
         sides = images.shape[1:3]
         height, width = target
         if keeps_ratio:
-            height, width = (side * target[0] // min(sides) for side in sides)
+            shorter_side = height  # both are `size`
+            height, width = (side * shorter_side // min(sides) for side in sides)
         if max(height, width) > MAX_SIDE:
             raise DataError(
                 f"resize: expected a result of at most {MAX_SIDE:,} pixels a side, got {height:,} "
@@ -514,6 +524,7 @@ def resized_crop(
     resampling.require_pillow()
 
     def work(images: Array, seeds: Array) -> Array:
+        """Draw each image's window: area, aspect ratio and corner. Return the windows, scaled."""
         out = np.empty((len(images), *target, *images.shape[3:]), images.dtype)
         sides = images.shape[1:3]
         for i, (area_draw, ratio_draw, *corner_draws) in enumerate(uniform(seeds, 4).tolist()):
@@ -576,13 +587,14 @@ def erase(size: int | tuple[int, int], fill: float = 0, column: str = "image") -
     """
     require(fill=(fill, number()))
     box = _parse_size(size)
+    box_height, box_width = box
 
     def work(images: Array, seeds: Array) -> Array:
         out = images.copy()
         value = _fill_value(fill, images.dtype)
         corners = _to_integers(uniform(seeds, 2), images.shape[1:3]) - np.array(box) // 2
         for image, (top, left) in zip(out, corners.tolist(), strict=True):
-            image[max(top, 0) : top + box[0], max(left, 0) : left + box[1]] = value
+            image[max(top, 0) : top + box_height, max(left, 0) : left + box_width] = value
         return out
 
     return _column_transform(
@@ -613,6 +625,7 @@ def normalize(
         )
 
     def work(samples: Array, _: Array) -> Array:
+        """Return the normalized samples. Raises: DataError for another number of channels."""
         channels = samples.shape[-1] if samples.ndim > 1 else 1
         if wrong := {len(means), len(stds)} - {1, channels}:
             raise DataError(
@@ -682,6 +695,7 @@ def mask(frames: int = 0, bands: int = 0, fill: float = 0, column: str = "sound"
     )
 
     def work(spectrograms: Array, seeds: Array) -> Array:
+        """Return copies with one random run of frames and one of bands set to `fill`."""
         draws = uniform(seeds, 4)
         sizes = np.array(spectrograms.shape[1:])
         widths = _to_integers(draws[:, :2], np.minimum((frames, bands), sizes) + 1)
@@ -690,8 +704,10 @@ def mask(frames: int = 0, bands: int = 0, fill: float = 0, column: str = "sound"
         value = _fill_value(fill, spectrograms.dtype)
         stops = starts + widths
         for sample, start, stop in zip(out, starts.tolist(), stops.tolist(), strict=True):
-            sample[start[0] : stop[0]] = value
-            sample[:, start[1] : stop[1]] = value
+            first_frame, first_band = start
+            stop_frame, stop_band = stop
+            sample[first_frame:stop_frame] = value
+            sample[:, first_band:stop_band] = value
         return out
 
     settings: dict[str, Any] = {"frames": int(frames), "bands": int(bands), "fill": float(fill)}
@@ -703,7 +719,8 @@ def resample(sample_rate: int, column: str = "sound") -> Transform:
     """Resample each sound to this rate in Hz, reading and updating the column "sample_rate"."""
     require(sample_rate=(sample_rate, integer(1, MAX_SAMPLE_RATE)))
 
-    def work(sounds: Array, rates: Array) -> Array:  # the rates take the place of the seeds
+    def work(sounds: Array, rates: Array) -> Array:
+        """Return the sounds at the new rate. `run` passes their rates in place of the seeds."""
         _require_waveforms("resample", column, sounds)
         if len(rates) and sounds.shape[1] * sample_rate > MAX_LENGTH * int(rates.min()):
             raise DataError(
@@ -722,6 +739,7 @@ def resample(sample_rate: int, column: str = "sound") -> Transform:
     )
 
     def run(batch: dict[str, Array], _: Array) -> dict[str, Array]:
+        """Check the batch's rates, and return it with the resampled sounds and the new rate."""
         rate_column = _rate_column(batch, column)
         if rate_column not in batch:
             raise DataError(
@@ -731,7 +749,7 @@ def resample(sample_rate: int, column: str = "sound") -> Transform:
         wrong = rates[~((rates >= 1) & (rates <= MAX_SAMPLE_RATE) & (rates % 1 == 0))]
         if len(wrong):
             raise DataError(
-                f"resample: expected whole sample rates from 1 to {MAX_SAMPLE_RATE:,} Hz, got "
+                f"resample: expected integer sample rates from 1 to {MAX_SAMPLE_RATE:,} Hz, got "
                 f"{wrong[0]}"
             )
         result = by_rates.apply(batch, rates.astype(np.int64))
@@ -793,6 +811,7 @@ def log_mel(
     at_rate = _column_transform("log_mel", column, "sounds", work, random=False, **settings)
 
     def run(batch: dict[str, Array], seeds: Array) -> dict[str, Array]:
+        """Check the sounds' rates if the batch has them, and return it with the spectrograms."""
         rates = np.asarray(batch.get(_rate_column(batch, column), ()))
         other = rates[rates != sample_rate]
         if len(other):
@@ -815,6 +834,7 @@ def _rate_column(batch: Mapping[str, Array], column: str) -> str:
 
 
 def _require_waveforms(name: str, column: str, sounds: Array) -> None:
+    """Raise DataError unless the sounds are floats with a plausible number of channels."""
     channels = math.prod(sounds.shape[2:])
     if sounds.dtype.kind != "f" or not 1 <= channels <= spectra.MAX_CHANNELS:
         raise DataError(

@@ -96,8 +96,10 @@ def split(dataset: Dataset, validation: Validation | None) -> Dataset:
         return dataset
     if dataset.samples is not None:
         train, held = validation_split(dataset.train_samples, validation)
-        first, *others = dataset.samples
-        return dataset._replace(samples=(Subset(first, train), others[0], Subset(first, held)))
+        train_samples, test_samples, *_ = dataset.samples
+        return dataset._replace(
+            samples=(Subset(train_samples, train), test_samples, Subset(train_samples, held))
+        )
     if dataset.context:
         return _split_text(dataset, validation)
     labels = dataset.y_train if dataset.classes else None

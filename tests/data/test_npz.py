@@ -143,8 +143,8 @@ REFUSED = {
         [GOOD[0], ("y.npy", header((20,), [("a", "|O")]) + bytes(160))],
         "y has Python objects",
     ),
-    "no array": ([GOOD[0], ("y.npy", b"0,1,2")], "y is no array: it starts with 30 2c 31"),
-    "an empty member": ([GOOD[0], ("y.npy", b"")], "y is no array: it starts with nothing"),
+    "no array": ([GOOD[0], ("y.npy", b"0,1,2")], "y is not an array: it starts with 30 2c 31"),
+    "an empty member": ([GOOD[0], ("y.npy", b"")], "y is not an array: it starts with nothing"),
     "a later format": (
         [GOOD[0], ("y.npy", b"\x93NUMPY\x03\0" + bytes(20))],
         "y is an array of format 3.0",

@@ -101,7 +101,8 @@ def test_only_the_table_of_sources_names_a_source():
 def test_a_path_in_the_environment_that_is_no_folder_is_refused(tmp_path, monkeypatch):
     monkeypatch.setenv("HPCAI_DATA", str(tmp_path / "t.csv"))
     with pytest.raises(
-        UsageError, match="which is no folder; expected a folder, or a data set as in csv:.*t.csv"
+        UsageError,
+        match="which is not a folder; expected a folder, or a data set as in csv:.*t.csv",
     ):
         sources.read_environment()
 

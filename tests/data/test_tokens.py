@@ -109,7 +109,7 @@ def test_the_settings_of_a_tokenizer_change_no_text(tmp_path, monkeypatch):
     tokenizer.enable_truncation(4)
     tokenizer.enable_padding(length=9)
     known = text.parse_tokenizer(tokenizer.to_str().encode(), text.FILE)
-    with pytest.raises(CheckpointError, match="post_processor names tokens that it has not"):
+    with pytest.raises(CheckpointError, match="post_processor names tokens that it lacks"):
         text.parse_tokenizer(
             tokenizer.to_str()
             .replace('"id":"<s>"', '"id":"<t>"')

@@ -394,7 +394,7 @@ def test_wrong_settings_are_refused(make, message):
         (
             t.resample(8000),
             {"sound": np.zeros((2, 99)), "sample_rate": np.array([8000, 0])},
-            "whole sample rates",
+            "integer sample rates",
         ),
         (
             t.resample(10**6),

@@ -494,7 +494,7 @@ def test_bytes_are_told_from_parts_of_them(tmp_path):
     for call in run.predict, partial(hpcai.predictions, path), lambda x: read({"input": x}):
         with pytest.raises(
             (DataError, HttpError),
-            match="numbers from 0 to 1, but those for training are whole ones from 0 to 255",
+            match="numbers from 0 to 1, but those for training are integers from 0 to 255",
         ):
             call(x / x.max())
 

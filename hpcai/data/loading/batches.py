@@ -140,7 +140,8 @@ class Decoder:
             ]
             for sample, result in zip(ids.tolist(), results[column.name], strict=True):
                 if isinstance(result, BrokenCell):
-                    broken[sample] = Broken(self.index.describe(sample), result.reason, 1)
+                    place = self.index.describe(sample)
+                    broken[sample] = Broken(place, result.reason, samples=1)
         if broken:
             intact = ~np.isin(ids, [*broken])
             values = {name: cells[intact] for name, cells in values.items()}
@@ -170,7 +171,8 @@ class Decoder:
         if not workers or not self.is_slow:
             yield from (self.decode(share, seed, epoch) for share in shares)
             return
-        limit = max(MIN_AHEAD_BYTES, self.index.format.options.block_limit // 4)
+        # `block_limit` is half of a rank's memory, so this is an eighth.
+        limit_bytes = max(MIN_AHEAD_BYTES, self.index.format.options.block_limit // 4)
         waiting = collections.deque[Share]()
         started = collections.deque[Future[Decoded]]()
         pool = ThreadPoolExecutor(workers, "hpcai-decode")
@@ -178,8 +180,10 @@ class Decoder:
             while True:
                 waiting.extend(itertools.islice(shares, workers + 1 - len(waiting) - len(started)))
                 # A batch is in memory twice: as cells, and stacked.
-                allowed = limit // (2 * self._largest_bytes) if self._largest_bytes else 0
-                while waiting and len(started) <= allowed:
+                max_batches_ahead = (
+                    limit_bytes // (2 * self._largest_bytes) if self._largest_bytes else 0
+                )
+                while waiting and len(started) <= max_batches_ahead:
                     started.append(pool.submit(self._decode, waiting.popleft(), seed, epoch))
                 if not started:
                     return
@@ -192,6 +196,7 @@ class Decoder:
 
 
 def _bytes_of(column: Any) -> int:
+    """Estimate the bytes of a decoded column. A cell that is not an array counts as a pointer."""
     if isinstance(column, np.ndarray) and column.dtype != object:
         return column.nbytes
     return sum(getattr(cell, "nbytes", 8) for cell in column)

@@ -58,17 +58,19 @@ def require_unchanged(
         budget: as for `checksum`.
         symptom: the error of reading the file, if there was one.
     """
-    now = storage.if_modified(file, force=bool(symptom))
-    if now is None:
+    current = storage.if_modified(file, force=bool(symptom))
+    if current is None:
         return
-    if now.size != file.size or (expected and checksum(storage, shard.files, budget) != expected):
+    if current.size != file.size or (
+        expected and checksum(storage, shard.files, budget) != expected
+    ):
         problem = symptom or "expected its content at the start, got another"
         raise StorageError(
             f"{file.path} was written again while it was in use: {problem}; restore the file, or "
             "start anew"
         )
-    is_proven = expected and file.size <= budget
-    if not is_proven and not storage.has_warned:
+    was_fully_compared = expected and file.size <= budget
+    if not was_fully_compared and not storage.has_warned:
         storage.has_warned = True
         message = (
             f"{printable(file.path)} was modified while in use; unless it was only touched, its "
@@ -76,4 +78,4 @@ def require_unchanged(
         )
         warnings.warn(message, stacklevel=1)
     if expected:
-        storage.accepted[file.path] = now.version
+        storage.accepted[file.path] = current.version

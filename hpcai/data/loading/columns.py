@@ -93,6 +93,7 @@ class FileColumn(NamedTuple):
         return _CELL_OVERHEAD
 
     def __str__(self) -> str:
+        """Describe the cells, as in "float32 (28, 28)" or "list of int64"."""
         if self.kind == "nullable":
             return f"{self.dtype} or None"
         if self.kind == "list":
@@ -135,6 +136,7 @@ def class_names(schema: pa.Schema) -> dict[str, tuple[str, ...]]:
 
 
 def _features(schema: pa.Schema) -> dict[str, dict[str, Any]]:
+    """Return, by column, the features that Hugging Face's `datasets` stored in a schema."""
     metadata = json.loads((schema.metadata or {}).get(b"huggingface", b"{}"))
     features = metadata.get("info", {}).get("features") or {}
     return {name: feature for name, feature in features.items() if isinstance(feature, dict)}
@@ -185,6 +187,7 @@ def from_arrow_type(name: str, arrow_type: pa.DataType) -> FileColumn:
 
 
 def _axes(tensor: pa.FixedShapeTensorType) -> Sequence[int]:
+    """Return the order in which a tensor type's stored axes are to be read."""
     return list(tensor.permutation or range(len(tensor.shape)))
 
 
@@ -259,6 +262,7 @@ def common_column(first: FileColumn, second: FileColumn) -> FileColumn | None:
 
 
 def _has_empty_lists(column: FileColumn) -> bool:
+    """Return whether a column has lists without values, whose element type is thus unknown."""
     return (
         column.arrow_type is not None
         and is_list(column.arrow_type)
@@ -304,7 +308,7 @@ def to_stored_rows(columns: Sequence[FileColumn], values: Mapping[str, Any], cou
     reasons: dict[int, str] = {}
 
     def convert(column: FileColumn, cells: Any, start: int) -> Rows:
-        """Convert the cells; on failure, bisect them to isolate the broken ones."""
+        """Convert the cells from row `start` on; on failure, bisect to isolate the broken ones."""
         result = try_decode(lambda part: to_stored(column, part), cells)
         if not isinstance(result, BrokenCell):
             return {column.name: result}
@@ -404,15 +408,17 @@ def _store_lists(column: FileColumn, values: pa.Array) -> pa.Array:
     """Store each list as its bytes. A list of integers with nulls is stored as JSON."""
     elements = _unwrap(values.flatten())
     lengths = values.value_lengths().fill_null(0).to_numpy()
-    ends = np.concatenate([[0], np.cumsum(lengths, dtype=np.int64)])
+    element_offsets = np.concatenate([[0], np.cumsum(lengths, dtype=np.int64)])
     content = _flat_numbers(column, elements).view(np.uint8)
-    lists = from_buffers(ends * column.dtype.itemsize, content, null_mask(values))
-    if not elements.null_count or column.dtype.kind in "fmM":
+    lists = from_buffers(element_offsets * column.dtype.itemsize, content, null_mask(values))
+    if not elements.null_count or column.dtype.kind in "fmM":  # floats have NaN, and times NaT
         return lists
 
     # Integers and booleans have no NaN, so a list with a null is stored as JSON.
     cells = lists.to_pylist()
-    rows_of_nulls = np.searchsorted(ends, np.flatnonzero(null_mask(elements)), "right") - 1
+    rows_of_nulls = (
+        np.searchsorted(element_offsets, np.flatnonzero(null_mask(elements)), "right") - 1
+    )
     for row in np.unique(rows_of_nulls).tolist():
         text = json.dumps(values[row].as_py()).encode()
         cells[row] = _JSON_LIST_MARK + text.ljust(round_up(len(text), column.dtype.itemsize))
@@ -439,9 +445,9 @@ def _transposed_tensors(values: Any, axes: Sequence[int]) -> pa.Array:
     """Return tensors with permuted axes as flat lists in their logical order."""
     storage = values.storage
     size = storage.type.list_size
-    within = np.arange(size).reshape(values.type.shape).transpose(axes).ravel()
+    logical_order = np.arange(size).reshape(values.type.shape).transpose(axes).ravel()
     starts = (storage.offset + np.arange(len(storage))) * size
-    elements = storage.values.take(np.add.outer(starts, within).ravel())
+    elements = storage.values.take(np.add.outer(starts, logical_order).ravel())
     return pa.FixedSizeListArray.from_arrays(elements, size, mask=storage.is_null())
 
 
@@ -520,7 +526,7 @@ def require_valid(values: Any) -> None:
         try:
             chunk.validate(full=True)
         except pa.ArrowInvalid:
-            chunk.validate()
+            chunk.validate()  # the quick check, since a view of a damaged array is not safe
             chunk.view(_with_bytes(chunk.type)).validate(full=True)
 
 
@@ -562,11 +568,11 @@ def from_buffers(offsets: Array, content: Array, missing: Array) -> pa.Array:
 
 
 def buffers(cells: pa.Array) -> tuple[Array, Array]:
-    """Return the offsets of cells, (n + 1,) i64 from 0, and their bytes."""
+    """Return (offsets, content) of a binary array: (n + 1,) i64 that start at 0, and u8."""
     if not len(cells):
         return np.zeros(1, np.int64), np.zeros(0, np.uint8)
-    _, offsets_buffer, content = cells.buffers()
-    offsets = np.frombuffer(offsets_buffer, np.int64, len(cells) + 1, 8 * cells.offset)
+    _validity, offsets_buffer, content = cells.buffers()
+    offsets = np.frombuffer(offsets_buffer, np.int64, count=len(cells) + 1, offset=8 * cells.offset)
     return offsets - offsets[0], np.frombuffer(content or b"", np.uint8)[offsets[0] : offsets[-1]]
 
 
@@ -638,22 +644,27 @@ def _load_lists(column: FileColumn, values: pa.Array) -> Array:
     """Return stored lists as a 2-d array if they all have one length, else as an object array."""
     offsets, content = buffers(values)
     numbers = content.view(column.dtype).copy()
-    ends = offsets // column.dtype.itemsize
-    incomplete = []
+    element_offsets = offsets // column.dtype.itemsize
+    json_rows = []
+    # Find the lists that have nulls, and so are stored as JSON. The first byte rules out most.
     if column.dtype.kind in "biu" and len(content):
         candidates = (
             (content.take(offsets[:-1], mode="clip") == _JSON_LIST_MARK[0]).nonzero()[0].tolist()
         )
-        incomplete = [
+        json_rows = [
             row
             for row in candidates
             if content[offsets[row] : offsets[row + 1]].tobytes().startswith(_JSON_LIST_MARK)
         ]
-    is_complete = not values.null_count and not incomplete
-    if len(values) and is_complete and (ends[1:] - ends[:-1] == ends[1]).all():
-        return numbers.reshape(len(values), ends[1])
-    lists = [numbers[start:stop] for start, stop in itertools.pairwise(ends.tolist())]
-    for row in incomplete:
+    is_complete = not values.null_count and not json_rows
+    if (
+        len(values)
+        and is_complete
+        and (element_offsets[1:] - element_offsets[:-1] == element_offsets[1]).all()
+    ):
+        return numbers.reshape(len(values), element_offsets[1])
+    lists = [numbers[start:stop] for start, stop in itertools.pairwise(element_offsets.tolist())]
+    for row in json_rows:
         lists[row] = json.loads(values[row].as_py().removeprefix(_JSON_LIST_MARK))
     if values.null_count:
         for row in np.flatnonzero(null_mask(values)):

@@ -55,9 +55,9 @@ class BlockCursor:
 
     def _find(self, sample: int) -> tuple[int, Rows] | None:
         """Return (first sample, rows) of the cached piece that contains a sample, if any."""
-        before = bisect.bisect(self._cached_starts, sample)
-        if before:
-            start = self._cached_starts[before - 1]
+        pieces_before = bisect.bisect(self._cached_starts, sample)
+        if pieces_before:
+            start = self._cached_starts[pieces_before - 1]
             if sample < start + num_rows(self._cached[start]):
                 return start, self._cached[start]
         return None
@@ -73,7 +73,7 @@ class BlockCursor:
         block_start, block_stop = self._index.starts[block : block + 2].tolist()
         stop = self._position
         self._position = 0  # so that a call after an error starts anew
-        if not block_start < stop <= sample:
+        if not block_start < stop <= sample:  # `_unread` is in another block, or past the sample
             self._unread = read_block(self._index, block)
             stop = block_start
         while stop <= sample:
@@ -91,4 +91,5 @@ class BlockCursor:
 
 
 def _footprint(rows: Rows) -> int:
+    """Estimate the bytes that a cached piece takes."""
     return columnar.nbytes_of(rows) + ARRAY_BYTES * len(rows)

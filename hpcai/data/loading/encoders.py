@@ -51,6 +51,7 @@ def input_columns(batch: Columns, label: str | None, where: str) -> list[str]:
 
 
 def _column(batch: Columns, name: str) -> Array:
+    """Return a batch's column by its exact name, or else by a loosely matching one."""
     return batch[name] if name in batch else batch[match_columns([name], [*batch], "the sample")[0]]
 
 
@@ -85,15 +86,17 @@ class ArrayInputs:
     Args:
         spec: has the shape and the scales.
         names: the columns.
-        first: the dtype of the first training samples. Bytes are scaled, so all samples must be
-            bytes or none.
+        first_dtype: the dtype of the first training samples. Bytes are scaled, so all samples must
+            be bytes or none.
         dtype: of the result.
     """
 
-    def __init__(self, spec: DataSpec, names: Sequence[str], first: np.dtype[Any], dtype: Any):
+    def __init__(
+        self, spec: DataSpec, names: Sequence[str], first_dtype: np.dtype[Any], dtype: Any
+    ):
         self.spec = spec
         self.names = names
-        self.first = first
+        self.first_dtype = first_dtype
         self.dtype = dtype
 
     def __call__(self, batch: Columns) -> Array:
@@ -102,9 +105,9 @@ class ArrayInputs:
         if not len(next(iter(batch.values()))):
             return np.zeros((0, *spec.shape), self.dtype)
         x = stacked(batch, self.names)
-        if x.shape[1:] != spec.shape or (x.dtype == np.uint8) != (self.first == np.uint8):
+        if x.shape[1:] != spec.shape or (x.dtype == np.uint8) != (self.first_dtype == np.uint8):
             raise DataError(
-                f"column {self.names[0]!r}: expected samples like the first, {self.first} of "
+                f"column {self.names[0]!r}: expected samples like the first, {self.first_dtype} of "
                 f"shape {spec.shape}, got {x.dtype} of shape {x.shape[1:]}"
             )
         if not np.isfinite(x).all():
@@ -199,7 +202,7 @@ class ClassTargets:
     def _learn_spellings(self, labels: list[Any]) -> None:
         """Map labels that are other spellings of a class, as "1" is of 1. Raises: DataError."""
         for label in labels:
-            is_missing = label is None or label != label
+            is_missing = label is None or label != label  # only NaN differs from itself
             number = -1
             if not self._is_stated and not is_missing:
                 [number] = class_positions([label], self.classes)

@@ -46,7 +46,7 @@ ALLOCATOR_FACTOR = 1.5
 """Rows that have just been read take up to this many times their size."""
 
 SLACK_BYTES = 2 * TASK_BYTES
-"""A store may exceed a rank's limit by this much, since ranks get whole read tasks."""
+"""A store may exceed a rank's limit by this much, since ranks get entire read tasks."""
 
 RUN_BYTES = 1 << 20
 """About the bytes that a rank fetches at once from shared memory."""
@@ -107,7 +107,7 @@ class Feed:
         self.memory = memory
         self.lent = lent
         self._has_media = any(column.kind in columnar.MEDIA for column in index.columns)
-        # Ranks get whole blocks, so one may hold up to a block more than the mean.
+        # Ranks get entire blocks, so one may hold up to a block more than the mean.
         self._imbalance = int(index.sizes.max()) if ranks.size > 1 else 0
         self._working_bytes = max(0, reading.working_bytes(index) - reading.FIXED_WORKING_BYTES)
         cache_bytes = index.size / ranks.size + self._imbalance
@@ -139,7 +139,7 @@ class Feed:
         """Estimate how much of `memory` a rank uses if `window` samples are shuffled together."""
         if self.caches:
             size = (self.index.size / self.ranks.size + self._imbalance) / CACHE_SHARE
-        else:
+        else:  # the store's window, and the rows that are read for the next
             shuffled_bytes = window / self.index.samples * self.index.size
             rank_bytes = self._bytes_per_rank(shuffled_bytes or self._unshuffled_window_bytes())
             size = rank_bytes + ALLOCATOR_FACTOR * (rank_bytes + self._prefetch_bytes(rank_bytes))
@@ -156,7 +156,11 @@ class Feed:
         return int(min(total_bytes, total_bytes / self.ranks.size + self._imbalance))
 
     def _prefetch_bytes(self, rank_bytes: int) -> int:
-        """Return how far a rank reads ahead while it holds `rank_bytes` of a window."""
+        """Return how many bytes a rank reads ahead while it holds `rank_bytes` of a window.
+
+        That is the next window or a few blocks, within the memory that is free, but at least a
+        sixteenth and at most a quarter of the budget.
+        """
         budget = self._budget
         wanted = max(rank_bytes, 4 * ORDERED_BYTES, 4 * int(self.index.sizes.mean()))
         free = int((budget - rank_bytes) / ALLOCATOR_FACTOR) - rank_bytes
@@ -219,11 +223,12 @@ class Feed:
         rank_bytes = int(scale * self._bytes_per_rank(self.index.sizes[blocks].sum()))
         if rank_bytes > max(budget // 4, SLACK_BYTES):
             release_freed_memory()
-        prefetch = min(max(budget // 16, 2 * SLACK_BYTES), MAX_TRANSIT_BYTES)
+        # A sixteenth of the budget is for prefetching, and the rest for the store.
+        prefetch_bytes = min(max(budget // 16, 2 * SLACK_BYTES), MAX_TRANSIT_BYTES)
         limit = budget - budget // 16 + SLACK_BYTES
         store = SampleStore(self.ranks, columns, rank_bytes, limit)
         reader = ReadAhead(
-            self.index, [blocks], self.ranks.rank, self.ranks.size, prefetch, keep, scale
+            self.index, [blocks], self.ranks.rank, self.ranks.size, prefetch_bytes, keep, scale
         )
         with closing(reader), suppress(StoreFull):
             self.broken.update(store.fill(reader))
@@ -318,6 +323,7 @@ class Feed:
                 yield Share(columns, ids[part], size), completes_batch
 
     def _batches_per_fetch(self, store: SampleStore, batch: int) -> int:
+        """Return how many batches one fetch serves, within 1/32 of a rank's memory."""
         share_bytes = max(store.row_bytes, NUMBER.width) * ceil_div(batch, self.ranks.size)
         wanted_bytes = RUN_BYTES if store.is_shared else MESSAGE_RUN_BYTES
         fetch_bytes = min(wanted_bytes, self.memory / 32)
@@ -355,18 +361,20 @@ class Feed:
 
         Stop early if the memory does not suffice for that.
         """
-        largest = max(self.index.sizes[window.blocks].sum() for window in windows)
-        rank_bytes = self._bytes_per_rank(largest)
-        prefetch = self._prefetch_bytes(rank_bytes)
+        largest_window_bytes = max(self.index.sizes[window.blocks].sum() for window in windows)
+        rank_bytes = self._bytes_per_rank(largest_window_bytes)
+        prefetch_bytes = self._prefetch_bytes(rank_bytes)
         # The next window is read while the store still has the current one.
-        limit = math.ceil((self._budget - ALLOCATOR_FACTOR * prefetch) / (1 + ALLOCATOR_FACTOR))
+        limit = math.ceil(
+            (self._budget - ALLOCATOR_FACTOR * prefetch_bytes) / (1 + ALLOCATOR_FACTOR)
+        )
         if rank_bytes > limit:
             return
         store = SampleStore(
             self.ranks, stored_columns(self.index), rank_bytes, limit + SLACK_BYTES, is_reused=True
         )
         blocks = (window.blocks for window in windows)
-        reader = ReadAhead(self.index, blocks, self.ranks.rank, self.ranks.size, prefetch)
+        reader = ReadAhead(self.index, blocks, self.ranks.rank, self.ranks.size, prefetch_bytes)
         with closing(store), closing(reader), suppress(StoreFull):
             for _ in windows:
                 self.broken.update(store.fill(reader))
@@ -379,33 +387,33 @@ class Feed:
     ) -> Iterator[_LoadedSpan]:
         """Yield the positions [start, stop) of a window in spans that fit into memory.
 
-        Each pass reads the whole window, and keeps only the samples of the next span. If they
+        Each pass reads the entire window, and keeps only the samples of the next span. If they
         don't fit after all, the span is halved.
         """
         samples = window.stop - window.start
         window_bytes = int(self.index.sizes[window.blocks].sum())
         capacity = CACHE_SHARE * self._budget
-        per_pass = samples
+        samples_per_pass = samples
         if self._bytes_per_rank(window_bytes) > capacity:
             # A partial store also holds the number of each sample.
-            needed = self._bytes_per_rank(window_bytes + samples * NUMBER.width)
-            per_pass = max(1, int(samples * capacity / needed))
+            needed_bytes = self._bytes_per_rank(window_bytes + samples * NUMBER.width)
+            samples_per_pass = max(1, int(samples * capacity / needed_bytes))
         while start < stop:
-            end = min(start + per_pass, stop)
-            if per_pass == samples:
+            end = min(start + samples_per_pass, stop)
+            if samples_per_pass == samples:
                 store = self._read(window.blocks)
             else:
                 self._warn_of_passes(window)
                 keep = order.between(
                     samples, seed, window.stream, start - window.start, end - window.start
                 )
-                store = self._read(window.blocks, keep, per_pass / samples)
+                store = self._read(window.blocks, keep, samples_per_pass / samples)
             if store is not None:
                 with closing(store):
                     yield _LoadedSpan(start, end, window, store)
                 start = end
-            elif per_pass > 1:
-                per_pass = ceil_div(per_pass, 2)
+            elif samples_per_pass > 1:
+                samples_per_pass = ceil_div(samples_per_pass, 2)
             else:
                 raise DataError(
                     f"{self.index.name}: expected samples of at most {format_bytes(self._budget)} "
@@ -437,6 +445,7 @@ class Feed:
 
 
 def _concatenate(parts: Sequence[Share]) -> Share:
+    """Join the fragments of one batch's share."""
     if len(parts) == 1:
         return parts[0]
     return Share(
@@ -454,14 +463,14 @@ def make_feeds(
     The first feed caches and shuffles as if it were alone. The others are for `peek`, and are
     cached if they fit into the memory that it leaves.
     """
-    first = Feed(indexes[0], ranks, memory, cache)
-    spare = memory - first.reserved
-    feeds = [first]
+    main_feed = Feed(indexes[0], ranks, memory, cache)
+    spare_bytes = memory - main_feed.reserved
+    feeds = [main_feed]
     for index in indexes[1:]:
-        feed = Feed(index, ranks, spare - first.lent, cache)
+        feed = Feed(index, ranks, spare_bytes - main_feed.lent, cache)
         if feed.caches:
             feed.memory = feed.reserved
-            first.lent += feed.memory
+            main_feed.lent += feed.memory
         else:
             feed = Feed(index, ranks, min(memory, 2 * SLACK_BYTES), cache)
         feeds.append(feed)

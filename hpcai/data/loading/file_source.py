@@ -112,7 +112,7 @@ class FileSource(SampleSource):
                     encode(cells)
                 except DataError as error:
                     raise DataError(f"{self.feed.index.describe(sample)}: {error}") from None
-            raise
+            raise  # no single sample fails, so the batch's error stands
 
     def share(
         self, step: int, division: BatchDivision, part: int, buffer: Array
@@ -127,8 +127,8 @@ class FileSource(SampleSource):
 
     def _position(self, step: int, batch: int) -> tuple[int, int]:
         """Return a step's epoch, and the number of that epoch's samples before it."""
-        epoch, number = divmod(step, sharding.steps_per_epoch(len(self), batch))
-        return epoch, number * batch
+        epoch, step_in_epoch = divmod(step, sharding.steps_per_epoch(len(self), batch))
+        return epoch, step_in_epoch * batch
 
     def _fetch_together(
         self, step: int, division: BatchDivision, share_bounds: ShareBounds
@@ -156,6 +156,7 @@ class FileSource(SampleSource):
     def _fetch_alone(
         self, step: int, division: BatchDivision, share_bounds: ShareBounds
     ) -> Decoded:
+        """Return the step's decoded batch without other ranks, for an asynchronous strategy."""
         epoch, start = self._position(step, division.batch)
         if self._order is None or (self._order.seed, self._order.epoch) != (division.seed, epoch):
             self._order = _EpochOrder(self.feed.index, division.seed, epoch, self.window)
@@ -212,7 +213,7 @@ class _EpochOrder:
         self.epoch = epoch
         windows = order.windows(index.rows, index.sizes, seed, epoch, window, index.size + 1)
         self._stops = np.array([part.stop for part in windows])
-        self._lookup = functools.lru_cache(2)(
+        self._lookup = functools.lru_cache(maxsize=2)(
             lambda number: _window_lookup(index, windows[number], seed)
         )
 

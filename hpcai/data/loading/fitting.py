@@ -120,13 +120,13 @@ class FittedInputs(NamedTuple):
     Attributes:
         names: their columns.
         encoding: the fields of an encoding that describe them.
-        first: the dtype of the first samples; None for a table.
+        first_dtype: the dtype of the first samples; None for a table.
     """
 
     names: list[str]
     shape: tuple[int, ...]
     encoding: dict[str, Any]
-    first: np.dtype[Any] | None = None
+    first_dtype: np.dtype[Any] | None = None
     scale: float = 1.0
     shift: float = 0.0
     notes: tuple[str, ...] = ()
@@ -164,11 +164,11 @@ class TrainingRows:
     @functools.cached_property
     def ids(self) -> Array:
         """The sorted numbers of the samples on which scales and categories are fitted."""
-        cells = sum(np.size(column[0]) for column in self.first.values())
+        cells_per_sample = sum(np.size(column[0]) for column in self.first.values())
         index = self.source.feed.index
         count = min(
             MAX_FITTED_ROWS,
-            MAX_FITTED_CELLS // cells,
+            MAX_FITTED_CELLS // cells_per_sample,
             FITTED_BYTES // 4 * index.samples // index.size,
         )
         return _random_samples(index, max(MIN_FITTED_ROWS, count))
@@ -206,13 +206,13 @@ def _random_samples(index: SourceIndex, count: int) -> Array:
         return np.arange(index.samples)
     rng = random.generator(0, FITTING_STREAM)
     blocks = rng.permutation(len(index.rows))[:MAX_FITTED_BLOCKS]
-    affordable = int(np.searchsorted(np.cumsum(index.sizes[blocks]), FITTED_BYTES))
-    part = index.of_blocks(np.sort(blocks[: max(affordable, MIN_FITTED_BLOCKS)]))
-    chosen = np.sort(rng.choice(part.samples, min(count, part.samples), replace=False))
+    affordable_blocks = int(np.searchsorted(np.cumsum(index.sizes[blocks]), FITTED_BYTES))
+    subset = index.of_blocks(np.sort(blocks[: max(affordable_blocks, MIN_FITTED_BLOCKS)]))
+    chosen = np.sort(rng.choice(subset.samples, min(count, subset.samples), replace=False))
     # Map the numbers within those blocks back to numbers in the index.
-    block_of = np.searchsorted(part.starts, chosen, "right") - 1
-    starts_in_index = index.starts[np.sort(blocks[: len(part.rows)])]
-    return starts_in_index[block_of] + chosen - part.starts[block_of]
+    block_of = np.searchsorted(subset.starts, chosen, "right") - 1
+    starts_in_index = index.starts[np.sort(blocks[: len(subset.rows)])]
+    return starts_in_index[block_of] + chosen - subset.starts[block_of]
 
 
 def fit_label(rows: TrainingRows, options: FileOptions) -> FittedLabel:
@@ -245,7 +245,9 @@ def fit_label(rows: TrainingRows, options: FileOptions) -> FittedLabel:
     encoding: dict[str, Any] = {"name": name, "kind": "classes"}
     if cells.dtype == bool:
         encoding["boolean"] = True
-    return FittedLabel(name, 0, encoding, _is_transformed(rows, name), notes)
+    return FittedLabel(
+        name, outputs=0, encoding=encoding, is_transformed=_is_transformed(rows, name), notes=notes
+    )
 
 
 def _require_numbers(rows: TrainingRows, name: str, cells: Array) -> None:
@@ -274,13 +276,14 @@ def _regression_label(
     """Return a regression label, with the checkpoint's scale if it applies, else a fitted one."""
     model = options.model
     if cells[0].size > 1:
-        return FittedLabel(name, cells[0].size, None, notes=notes)
+        return FittedLabel(name, outputs=cells[0].size, encoding=None, notes=notes)
     encoding: dict[str, Any] = {"name": name, "kind": "number"}
     is_same_target = not has_other_target(model, DataSpec.parse({"label": encoding}))
     if options.for_own_model and not model.label:
-        return FittedLabel(name, 1, encoding | scale_fields({}), notes=notes)
+        return FittedLabel(name, outputs=1, encoding=encoding | scale_fields({}), notes=notes)
     if model.shape and not model.classes and is_same_target:
-        return FittedLabel(name, 1, encoding | scale_fields(model.label), notes=notes)
+        encoding |= scale_fields(model.label)
+        return FittedLabel(name, outputs=1, encoding=encoding, notes=notes)
     values = rows.stacked([name]).reshape(-1)
     targets = make_targets(values, values[:1], "regression")
     warnings = targets.warnings if rows.is_complete else ()
@@ -289,7 +292,8 @@ def _regression_label(
             f"column {name!r} has floats, so this is a regression; --task classification takes "
             "its values as classes",
         )
-    return FittedLabel(name, 1, encoding | targets.encoding, notes=notes, warnings=warnings)
+    encoding |= targets.encoding
+    return FittedLabel(name, outputs=1, encoding=encoding, notes=notes, warnings=warnings)
 
 
 def _is_regression(cells: Array, name: str, options: FileOptions) -> bool:
@@ -319,6 +323,7 @@ def _is_transformed(rows: TrainingRows, name: str) -> bool:
 
 
 def _stored_column(index: SourceIndex, name: str) -> FileColumn | None:
+    """Return the files' column with this name; None if they have none."""
     [position] = column_positions([name], [column.name for column in index.columns])
     return index.columns[position] if position >= 0 else None
 
@@ -379,8 +384,8 @@ def _distinct_after_transforms(source: FileSource, name: str, rows: Rows, ids: A
     step = DECODED_AT_ONCE if source.plain.media else len(ids)
     for start in range(0, len(ids), step):
         part = slice(start, start + step)
-        share = Share({key: cells[part] for key, cells in rows.items()}, ids[part], 0)
-        batch = source.plain.decode(share, 0, 0).values
+        share = Share({key: cells[part] for key, cells in rows.items()}, ids[part], total=0)
+        batch = source.plain.decode(share, seed=0, epoch=0).values
         if name not in batch:
             raise DataError(
                 f"{source.feed.index.name}: expected a column {name!r}, as the training data "
@@ -400,7 +405,7 @@ def _distinct(name: str, cells: Array) -> set[Any]:
     if cells.ndim > 1 or not all(label is None or np.isscalar(label) for label in labels):
         raise DataError(f"column {name!r}: expected one class for each sample, got several values")
     plain = (label.item() if isinstance(label, np.generic) else label for label in labels)
-    return {label if label == label else None for label in plain}
+    return {label if label == label else None for label in plain}  # NaN differs from itself
 
 
 def _union(first: set[Any], second: set[Any]) -> set[Any]:
@@ -467,6 +472,7 @@ def with_classes(
 
 
 def _look_like_classes(values: list[Any], samples: int) -> bool:
+    """Return whether distinct integer labels seem to be classes, and not amounts."""
     counts_from_zero = min(values) == 0 and max(values) == len(values) - 1
     return counts_from_zero or are_classes(np.array(sorted(values), np.float64), samples)
 
@@ -513,6 +519,7 @@ def _no_inputs(options: FileOptions) -> UsageError:
 
 
 def _unused_note(columns: Sequence[str], used: Sequence[str]) -> list[str]:
+    """Return a note that names the columns that are not in `used`; none if all are."""
     unused = [
         name
         for name, position in zip(columns, column_positions(columns, used), strict=True)
@@ -538,7 +545,7 @@ def _array_inputs(
     follows_model = follows_model and model.is_numeric and x[0].size == np.prod(model.shape or (0,))
     inputs = FittedInputs(names, x.shape[1:], {} if has_arrays else {INPUTS: names}, x.dtype)
     if x.dtype.kind == "f" and (x % 1).any():
-        # predictions then refuse bytes that have missed the transforms
+        # Not all values are integers. Predictions then refuse bytes that have missed the transforms
         inputs.encoding["whole"] = False
 
     has_saved_scale = follows_model and model.scale != 1
@@ -552,9 +559,9 @@ def _array_inputs(
         return inputs._replace(notes=("x: each feature is standardized as in the checkpoint",))
     is_tabular = x.ndim == 2 and x.shape[1] <= MAX_ENCODED_COLUMNS
     if is_tabular and not follows_model and not options.for_own_model:
-        drawn = rows.stacked(names).astype(np.float32)
-        if arrays.far_features(drawn).any():
-            inputs.encoding["scales"] = _without_zero_std(arrays.fit_scales(drawn), rows)
+        fitted_rows = rows.stacked(names).astype(np.float32)
+        if arrays.far_features(fitted_rows).any():
+            inputs.encoding["scales"] = _without_zero_std(arrays.fit_scales(fitted_rows), rows)
             note = "x: each feature is standardized by the training rows, in predictions too"
             return inputs._replace(notes=(note,))
     if options.for_own_model and x.dtype.kind in "iu":
@@ -616,7 +623,9 @@ def _table_inputs(
     if spec.is_numeric and are_plain and not needs_table:
         if not options.model.shape and _are_near_one(rows, spec.inputs):
             # Small numbers stay unscaled, as they do in arrays.
-            unscaled = _array_inputs(rows, spec.inputs, False, options, follows_model=False)
+            unscaled = _array_inputs(
+                rows, spec.inputs, has_arrays=False, options=options, follows_model=False
+            )
             return unscaled._replace(
                 notes=tuple(_unused_note(others, spec.inputs)), warnings=fitted.warnings
             )

@@ -16,10 +16,10 @@ from hpcai.data.validation import Validation, validation_split
 from hpcai.errors import DataError, UsageError
 
 MAX_SHUFFLED = 1 << 21
-"""Above this many samples whole blocks are held out, since choosing single ones costs memory."""
+"""Above this many samples entire blocks are held out, since choosing single ones costs memory."""
 
 MIN_BLOCKS = 25
-"""The minimum number of blocks for holding out whole blocks."""
+"""The minimum number of blocks for holding out entire blocks."""
 
 FILES = "files"
 """The field of an encoding that records the split of files."""
@@ -63,8 +63,8 @@ def divide(indexes: Mapping[str, SourceIndex], validation: Validation | None) ->
             raise UsageError(
                 f"{others[1].name} gives the validation samples; leave --validation out"
             )
-        train, held = _split(train, validation)
-        others.append(held)
+        train, validation_index = _split(train, validation)
+        others.append(validation_index)
     return [train, *others]
 
 
@@ -75,25 +75,30 @@ def _split(index: SourceIndex, validation: Validation | None) -> tuple[SourceInd
             raise DataError(
                 f"{index.name}: expected a sample for training and one to hold out, got only 1"
             )
-        held = _held_out_ids(index.samples, validation)
-        return index.without(held), index.subset(held)
-    blocks = len(index.rows)
-    if blocks < MIN_BLOCKS:
+        held_out_ids = _held_out_ids(index.samples, validation)
+        return index.without(held_out_ids), index.subset(held_out_ids)
+    num_blocks = len(index.rows)
+    if num_blocks < MIN_BLOCKS:
         raise DataError(
             f"{index.name}: expected at least {MIN_BLOCKS} blocks, such as row groups, to hold "
-            f"out some of {counted(index.samples, 'sample')}, got {counted(blocks, 'block')}; "
+            f"out some of {counted(index.samples, 'sample')}, got {counted(num_blocks, 'block')}; "
             "hpcai data shard SOURCE FOLDER writes them"
         )
     if validation is not None:
-        validation = validation._replace(fraction=max(validation.fraction, 1 / blocks))
-    held = _held_out_ids(blocks, validation)
-    return index.of_blocks(np.delete(np.arange(blocks), held)), index.of_blocks(held)
+        validation = validation._replace(fraction=max(validation.fraction, 1 / num_blocks))
+    held_out_ids = _held_out_ids(num_blocks, validation)
+    return index.of_blocks(np.delete(np.arange(num_blocks), held_out_ids)), index.of_blocks(
+        held_out_ids
+    )
 
 
 def _held_out_ids(count: int, validation: Validation | None) -> Array:
+    """Return the numbers below `count` to hold out: for validation, or else for testing."""
     if validation is None:
-        return np.sort(hold_out(count)[1])
-    return validation_split(count, validation)[1]
+        _, test_ids = hold_out(count)
+        return np.sort(test_ids)
+    _, validation_ids = validation_split(count, validation)
+    return validation_ids
 
 
 def identity_of(index: SourceIndex) -> str:

@@ -120,6 +120,7 @@ class SourceIndex:
     original_starts: Array | None = None
 
     def __post_init__(self) -> None:
+        """Compute the totals and the hashes. Raises: DataError if there are no samples."""
         self.starts = np.concatenate([[0], np.cumsum(self.rows)])
         self.samples = int(self.starts[-1])
         self.size = int(self.sizes.sum())
@@ -155,18 +156,20 @@ class SourceIndex:
         Raises: StorageError, and DataError for values that don't fit.
         """
         shard = self.shards[self.shard_numbers[block]]
-        number = int(self.block_numbers[block])
-        place = functools.partial(self.format.describe, shard, number)
-        from_start = functools.partial(self._read_parts, shard, number, self._kept_rows(block))
-        parts = from_start()
-        done = 0
+        block_in_shard = int(self.block_numbers[block])
+        place = functools.partial(self.format.describe, shard, block_in_shard)
+        read_from_start = functools.partial(
+            self._read_parts, shard, block_in_shard, self._kept_rows(block)
+        )
+        parts = read_from_start()
+        parts_yielded = 0
 
         def next_part() -> Rows | None:
             nonlocal parts
             try:
                 return next(parts, None)
             except Exception:
-                parts = itertools.islice(from_start(), done, None)  # for a retry
+                parts = itertools.islice(read_from_start(), parts_yielded, None)  # for a retry
                 raise
 
         while True:
@@ -177,10 +180,13 @@ class SourceIndex:
             yield part
             if isinstance(part, Broken):
                 return
-            done += 1
+            parts_yielded += 1
 
     def _require_unchanged(self, block: int, symptom: str) -> None:
-        """Check that the files behind a block have not changed since they were indexed."""
+        """Raise StorageError if a block's files have changed since they were indexed.
+
+        symptom: the error of reading the block; "" if there was none.
+        """
         if isinstance(self.format, ImageFolder) and not self.format.options.wants(self.format.kind):
             return  # only the names are used
         number = int(self.shard_numbers[block])
@@ -206,6 +212,7 @@ class SourceIndex:
         stored = [column for column in self.columns if column.name in present]
         parts = self.format.read_parts(shard, number, stored) if stored else [{}]
         for values in parts:
+            # All columns have one length. If none is stored, the scan's count applies.
             (count,) = {len(cells) for cells in values.values()} or {expected}
             start = stop
             stop += count
@@ -267,7 +274,7 @@ class SourceIndex:
         return self._select(rows, lambda block: np.arange(rows[block]))
 
     def original_numbers(self, samples: Array) -> Array:
-        """Return the numbers that these samples of a subset have in the whole index."""
+        """Return the numbers that these samples of a subset have in the full index."""
         if self.original_starts is None:
             return samples
         blocks = np.searchsorted(self.starts, samples, "right") - 1
@@ -313,7 +320,12 @@ class SourceIndex:
 def _try_read(
     storage: Storage, place: Callable[[], str], work: Callable[[], T], samples: int | None
 ) -> T | Broken:
-    """Return the result of `work`, or a Broken if the file's content makes it fail."""
+    """Return the result of `work`, or a Broken if the file's content makes it fail.
+
+    Args:
+        place: returns what is read, for a message.
+        samples: how many a failure loses; None if unknown.
+    """
     try:
         return storage.retrying(place, work)
     except MissingValues as error:
@@ -358,9 +370,9 @@ def build_splits(
     for split in splits:
         reader = format_class(storage, options._replace(split=split))
         indexes[split or ALL] = _build_split(listing, reader, ranks)
-    first = next(iter(indexes.values()))
-    copies = _duplicate_warnings(list(indexes.values()), ranks)
-    first.left_out = ranks.on_root(lambda: [*listing.warnings(splits), *copies])
+    first_index = next(iter(indexes.values()))
+    duplicate_warnings = _duplicate_warnings(list(indexes.values()), ranks)
+    first_index.left_out = ranks.on_root(lambda: [*listing.warnings(splits), *duplicate_warnings])
     return indexes
 
 
@@ -383,7 +395,9 @@ def _build_split(listing: Listing, reader: FileFormat, ranks: LoaderRanks) -> So
     shards = [outcome for outcome in outcomes if isinstance(outcome, FileShard)]
     broken = [outcome for outcome in outcomes if isinstance(outcome, Broken)]
     broken += [
-        Broken(shard.files[0].path, reason, 1) for shard in shards for reason in shard.skipped
+        Broken(shard.files[0].path, reason, samples=1)
+        for shard in shards
+        for reason in shard.skipped
     ]
     shards = [shard for shard in shards if any(shard.rows)]
     checksums = _checksums(reader, shards, ranks)
@@ -402,7 +416,7 @@ def _list_shards(listing: Listing, reader: FileFormat) -> list[FileShard | Broke
     files = listing.of_split(reader.options.split)
     reasons = {} if isinstance(reader, Mds) else listing.missing  # its scan names a missing shard
     missing = [
-        _skip_or_raise(reader, Broken(file.path, reasons[file.name], None))
+        _skip_or_raise(reader, Broken(file.path, reasons[file.name], samples=None))
         for file in files
         if file.name in reasons
     ]
@@ -423,6 +437,8 @@ def _scan_shards(
         return outcome._replace(columns=variants.setdefault(outcome.columns, outcome.columns))
 
     def scan(shard: FileShard) -> FileShard | Broken:
+        """Return a shard with its columns and blocks, or a Broken if it is to be skipped."""
+
         def place() -> str:
             return " and ".join(file.path for file in shard.files)
 
@@ -445,7 +461,7 @@ def _check_recorded_count(
             reason = (
                 f"expected {counted(count, 'sample')}, as {record} says, got {sum(shard.rows):,}"
             )
-            return _skip_or_raise(reader, Broken(shard.files[0].path, reason, None))
+            return _skip_or_raise(reader, Broken(shard.files[0].path, reason, samples=None))
     return shard
 
 
@@ -458,6 +474,7 @@ def _map_shards(
     """
 
     def work_on(local_shards: list[FileShard]) -> list[T]:
+        """Return the results of `work` in order. Remote shards are processed on threads."""
         results = []
         is_remote = any(shard.files[0].is_remote for shard in local_shards)
         pool = ThreadPoolExecutor(REMOTE_THREADS, "hpcai-scan")
@@ -606,18 +623,18 @@ def _choose_columns(
             f"{name_list([*merged])}"
         )
     chosen = []
-    for key in wanted or merged:
-        if key not in merged or not reader.options.wants(key):
+    for column_name in wanted or merged:
+        if column_name not in merged or not reader.options.wants(column_name):
             continue
-        column, first_path = merged[key]
-        lacking_path = _first_file_without(key, variants)
-        fitting = reader.as_nullable(column) if lacking_path else column
-        if fitting is None:
+        column, first_path = merged[column_name]
+        lacking_path = _first_file_without(column_name, variants)
+        final_column = reader.as_nullable(column) if lacking_path else column
+        if final_column is None:
             raise DataError(
                 f"{lacking_path}: expected a column {column.name!r}, as in {first_path}; leave the "
                 "column out"
             )
-        chosen.append(fitting)
+        chosen.append(final_column)
     if shards and not chosen:
         raise DataError(f"{name}: expected at least one column, got none")
     return tuple(chosen)
@@ -642,6 +659,7 @@ def _merge_columns(
 
 
 def _first_file_without(name: str, variants: dict[tuple[FileColumn, ...], str]) -> str | None:
+    """Return the path of a file that lacks a column; None if all have it."""
     for columns, path in variants.items():
         if all(column.name != name for column in columns):
             return path
@@ -666,6 +684,7 @@ def _expansion_factor(index: SourceIndex) -> float:
 
 
 def _require_small_blocks(index: SourceIndex) -> None:
+    """Raise DataError if the largest block is too large to read at once."""
     block = int(index.sizes.argmax())
     shard = index.shards[index.shard_numbers[block]]
     index.format.require_small(shard, int(index.block_numbers[block]), index.sizes[block])

@@ -128,14 +128,14 @@ class Listing:
             return False
         written = self._places[file.path].split("/")
         actual = location(file.path).split("/")
-        start = len(os.path.commonprefix([written, actual]))  # noqa: RUF071
-        below = "/".join(["", *actual[start:]])
-        for match in pattern.finditer(below):
+        common_parts = len(os.path.commonprefix([written, actual]))  # noqa: RUF071
+        unnamed_path = "/".join(["", *actual[common_parts:]])
+        for match in pattern.finditer(unnamed_path):
             part = match[1]
             # As in a shell, a wildcard names it only if the first character is spelled out.
             is_named = any(
                 wildcard[:1] == part[0] and fnmatch.fnmatchcase(part, wildcard)
-                for wildcard in written[start:]
+                for wildcard in written[common_parts:]
             )
             if not is_named:
                 return True
@@ -182,7 +182,7 @@ class Listing:
             NOTES, lambda file: file.name not in names and table.is_note(file, self.format_class)
         )
         self._drop(
-            f"that are no {self.format_class.name} of a known type",
+            f"that are not {self.format_class.name} of a known type",
             lambda file: file.name not in names,
         )
         self.notes = [file for file in self.left_out[NOTES] if file.path not in underscored]
@@ -235,6 +235,7 @@ class Listing:
             unpacked = set(map(unpacked_name, record.entries))
             reason = f"that {record.file.name.rpartition('/')[2]} does not list"
             folder_start = bisect.bisect_left(names, record.folder)
+            # The highest code point sorts after every name in the folder.
             folder_stop = bisect.bisect(names, f"{record.folder}\U0010ffff")
             for name in names[folder_start:folder_stop]:
                 if record.omits(name):
@@ -283,7 +284,7 @@ class Listing:
             patterns = (f"{glob.escape(place)}/*", place.replace("**/", "*"), f"{place}/*")
             if any(fnmatch.fnmatchcase(path, pattern) for pattern in patterns):
                 self._places[path] = place
-                files.append(DataFile(path, name, 0))
+                files.append(DataFile(path, name, size=0))
         return files
 
     def _add_missing(self, file: DataFile, reason: str) -> None:
@@ -370,7 +371,7 @@ def files_by_split(place: str, suffixes: Sequence[str]) -> tuple[dict[str, list[
         (FileFormat,),
         {"name": "tables", "suffixes": tuple(suffixes), "skips_unwanted": True},
     )
-    listing = Listing([place], ReadOptions(0), Storage(), format_class)
+    listing = Listing([place], ReadOptions(block_limit=0), Storage(), format_class)
     for file in listing.files:
         if file.name in listing.missing:
             raise DataError(f"{file.path}: {listing.missing[file.name]}")

@@ -80,7 +80,7 @@ def loader(
         ignore: columns not to read.
         split: "train", "validation" or "test" for the files or the folder of that name; "other" for
             the rest; or "all".
-        shuffle: True shuffles the whole set if it is cached, else windows of about 256 MB. A number
+        shuffle: True shuffles the full set if it is cached, else windows of about 256 MB. A number
             shuffles about that many samples together on any machine. False keeps the order of the
             files.
         transform: transforms of hpcai.data.transforms or functions f(sample, rng), one or a list.
@@ -94,13 +94,14 @@ def loader(
         context: for token files, the tokens of a sample; its column "tokens" has one more, as the
             last target.
         token_dtype: for .bin files without a header, such as "uint16".
-        image_mode: "RGB", "L" (grey), "RGBA", or None for the mode of each file.
+        image_mode: "RGB", "L" (gray), "RGBA", or None for the mode of each file.
         timeout: the seconds for one request to a URL, which is tried 6 times.
     Raises: UsageError, DataError, on all ranks.
     """
     ranks = _ranks_of(comm)
 
     def check_arguments() -> dict[str, Any]:
+        """Validate the arguments, and return those that all ranks must give alike."""
         require(
             batch=(batch, integer(1, MAX_BATCH)),
             workers=(workers, integer(0, MAX_WORKERS)),
@@ -186,6 +187,10 @@ def memory_limit(memory: int | str | None, ranks: LoaderRanks) -> int:
 
 
 def _ranks_of(comm: Any) -> LoaderRanks:
+    """Return the ranks for a `comm` argument.
+
+    Raises: UsageError under torchrun without `comm`, where each process would get all samples.
+    """
     if isinstance(comm, LoaderRanks):
         return comm
     communicator = job.default(comm)
@@ -286,6 +291,7 @@ class Loader:
         self._batches: Generator[Decoded] | None = None
         self._broken_samples: dict[int, Broken] = {}
         self._reported = len(feed.index.broken)
+        """The number of broken parts that the user has been warned of."""
         self._yielded_last = False
 
     @property
@@ -361,7 +367,7 @@ class Loader:
         Unlike a generator it survives an error, so it still works on the ranks that remain after
         `Run.repeat` has recovered from a failure.
         """
-        return iter(self._next_of_any_epoch, None)
+        return iter(self._next_of_any_epoch, None)  # a batch is never None, so this never ends
 
     def _next_of_any_epoch(self) -> dict[str, Array]:
         if not self._remaining():
@@ -395,6 +401,7 @@ class Loader:
         return decoded.values
 
     def _share_bounds(self, total: int) -> tuple[int, int]:
+        """Return the (start, stop) of this rank's share in a global batch of `total` samples."""
         rank = self.feed.ranks.rank
         size = self.feed.ranks.size
         return sharding.shard_start(total, rank, size), sharding.shard_start(total, rank + 1, size)
@@ -415,6 +422,7 @@ class Loader:
         return self.decoder.ahead(shares, self.seed, self.epoch, self.workers)
 
     def _report_broken(self) -> None:
+        """With skip_broken, warn on rank 0 if this epoch found more broken parts. Collective."""
         if not self.feed.index.format.options.skip_broken:
             return
         ranks = self.feed.ranks

@@ -90,7 +90,7 @@ def image(content: bytes, mode: str | None) -> Array:
             f"expected an image ({', '.join(_FORMATS)}), got {len(content):,} other bytes"
         ) from None
     with opened:
-        _require_size(opened.width * opened.height * 3)
+        _require_size(opened.width * opened.height * 3)  # as RGB
         opened.load()
         if opened.format == "PNG":
             _require_png_checksums(content)
@@ -116,7 +116,9 @@ def _upright(opened: Any) -> Any:
 
 def _require_png_checksums(content: bytes) -> None:
     """Raise ValueError for damaged pixels, whose checksums Pillow does not read."""
-    start = 8
+    # After the file's signature, each chunk has 8 bytes of size and name, its data, and a CRC-32
+    # of name and data.
+    start = len(b"\x89PNG\r\n\x1a\n")
     while start + 8 <= len(content):
         size, name = struct.unpack_from(">I4s", content, start)
         end = start + 8 + size
@@ -136,7 +138,8 @@ def raw_image(size: tuple[int, int], stored_mode: str, content: bytes, mode: str
     """Return an image from its plain pixels. size: (width, height); mode: see `image`."""
     from PIL import Image
 
-    _require_size(size[0] * size[1] * 3)
+    width, height = size
+    _require_size(width * height * 3)  # as RGB
     return pixels(Image.frombytes(stored_mode, size, content), mode)
 
 
@@ -159,19 +162,19 @@ def sound(content: bytes) -> tuple[Array, int]:
     except soundfile.LibsndfileError as error:
         raise ValueError(f"expected a sound that soundfile reads: {error.error_string}") from None
     with opened:
-        declared = _declared_bytes(content)
-        if len(content) < declared < _UNKNOWN_SIZE:
+        declared_bytes = _declared_bytes(content)
+        if len(content) < declared_bytes < _UNKNOWN_SIZE:
             raise ValueError(
-                f"expected at least {declared:,} bytes, as the headers say, got {len(content):,}; "
-                "the file is cut"
+                f"expected at least {declared_bytes:,} bytes, as the headers say, got "
+                f"{len(content):,}; the file is cut"
             )
         _require_size(opened.frames * opened.channels)
         waveform = opened.read(opened.frames, dtype="float32")
-        declared = _declared_frames(opened, content)
-        if len(waveform) < declared:
+        declared_frames = _declared_frames(opened, content)
+        if len(waveform) < declared_frames:
             raise ValueError(
-                f"expected {declared:,} frames, as the header says, got {len(waveform):,}; the "
-                "file is cut or damaged"
+                f"expected {declared_frames:,} frames, as the header says, got "
+                f"{len(waveform):,}; the file is cut or damaged"
             )
         return waveform, opened.samplerate
 
@@ -182,12 +185,14 @@ def _declared_bytes(content: bytes) -> int:
     libsndfile would take a truncated file for a shorter sound.
     """
     magic = content[:4]
-    if magic in (b".snd", b"dns."):
+    if magic in (b".snd", b"dns."):  # AU: the data's offset and size follow
         return sum(struct.unpack_from(">2I" if magic == b".snd" else "<2I", content, 4))
     if magic == b"riff":  # Wave64
         return int.from_bytes(content[16:24], "little")
     if magic == b"OggS":
         return _ogg_end(content)
+    # WAV and AIFF: after 12 bytes come chunks, each with 8 bytes of name and size, and padded to
+    # an even length.
     start = 12
     while magic in _CHUNKS:
         if start + 8 > len(content):
@@ -203,13 +208,13 @@ def _declared_bytes(content: bytes) -> int:
 
 def _ogg_end(content: bytes) -> int:
     """Return the end of the end-of-stream page, or else of the header of a further page."""
-    header = struct.Struct("<5xB20xB")
+    header = struct.Struct("<5xB20xB")  # a page's flags, and its number of segments
     end = 0
     while content.startswith(b"OggS", end) and end + header.size <= len(content):
         flags, segments = header.unpack_from(content, end)
         end += header.size
-        end += segments + sum(content[end : end + segments])
-        if flags & 4:
+        end += segments + sum(content[end : end + segments])  # the segments' sizes, then their data
+        if flags & 4:  # end of stream
             return end
     return end + header.size
 

@@ -1,7 +1,7 @@
 """The order of an epoch: a function of the block lengths, the seed, the epoch and the window size.
 
 The blocks are shuffled and cut into *windows*, and the samples of each window are shuffled. Only
-the present window has to be in memory. A window as long as the data is a shuffle of the whole set.
+the present window has to be in memory. A window as long as the data is a shuffle of the full set.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ Longer ones are computed for the positions that a rank asks for.
 """
 
 ROUNDS = 8
+"""The number of rounds of the Feistel network that computes a long permutation."""
 
 MAX_EPOCH = 2**32 - 1
 
@@ -67,7 +68,7 @@ def windows(
     result = []
     for i in range(1, len(block_bounds)):
         window_blocks = blocks[block_bounds[i - 1] : block_bounds[i]]
-        stream = (i << 32 | epoch) if window else None
+        stream = (i << 32 | epoch) if window else None  # distinct for each window and epoch
         result.append(OrderWindow(sample_bounds[i - 1], sample_bounds[i], window_blocks, stream))
     return result
 
@@ -139,11 +140,16 @@ def between(
 
 
 def _round_tables(n: int, seed: int, stream: int) -> Array:
+    """Return the Feistel network's random round functions, (ROUNDS, base), with base² >= n."""
     base = math.isqrt(n - 1) + 1
     return random.generator(seed, stream).integers(base, size=(ROUNDS, base))
 
 
 def _feistel(tables: Array, n: int, positions: Array) -> Array:
+    """Return the samples at these positions of a permutation of range(n); see `permutation`.
+
+    Each round adds tables[round][low digit] to the high digit, modulo the base, and swaps the two.
+    """
     base = tables.shape[1]
     high, low = np.divmod(positions, base)
     for table in tables:
@@ -158,6 +164,7 @@ def _feistel(tables: Array, n: int, positions: Array) -> Array:
 
 
 def _inverse_feistel(tables: Array, n: int, samples: Array) -> Array:
+    """Return the positions of these samples, by undoing the rounds of `_feistel` in reverse."""
     base = tables.shape[1]
     high, low = np.divmod(samples, base)
     for table in tables[::-1]:
@@ -189,8 +196,8 @@ def _shifts(index_starts: Array, blocks: Array) -> Array:
     rows = index_starts[blocks + 1] - index_starts[blocks]
     starts = np.cumsum(rows) - rows
     shifts = index_starts[blocks] - starts
-    firsts = run_bounds(shifts)[:-1]
-    return np.concatenate([starts[firsts], shifts[firsts]])
+    run_starts = run_bounds(shifts)[:-1]
+    return np.concatenate([starts[run_starts], shifts[run_starts]])
 
 
 def ranges(starts: Array, stops: Array) -> Array:

@@ -183,7 +183,7 @@ class CommunicatorRanks(LoaderRanks):
         if len(self.layout.nodes) == 1:
             return self.comm.allgather_object(value)
         # a rank that is in another call gets an error here, where the node's call would wait
-        votes.all_true(self.comm, True)
+        votes.all_true(self.comm, True)  # called only for that check
         return self.comm.split_by_node().allgather_object(value)
 
     def broadcast_bytes(self, content: Array, takes_part: bool) -> None:
@@ -209,7 +209,7 @@ class CommunicatorRanks(LoaderRanks):
         comm = self.messages
         sizes = np.zeros((self.size, 1), np.int64)
         sizes[list(parts), 0] = [len(part) for part in parts.values()]
-        comm.alltoall(sizes)
+        comm.alltoall(sizes)  # in place: now the sizes of the parts that this rank receives
         received = {
             rank: np.empty(sizes[rank, 0], np.uint8) for rank in np.flatnonzero(sizes).tolist()
         }
@@ -243,7 +243,7 @@ class _PackedValue(NamedTuple):
 def _pack(value: Any) -> _PackedValue:
     """Pickle a value, with its out-of-band buffers aligned in one byte array."""
     buffers: list[pickle.PickleBuffer] = []
-    head = pickle.dumps(value, 5, buffer_callback=buffers.append)
+    head = pickle.dumps(value, protocol=5, buffer_callback=buffers.append)
     spans = []
     nbytes = 0
     for buffer in buffers:
@@ -329,7 +329,7 @@ class NodeBuffer:
                 offset = part.ctypes.data - self._bytes.ctypes.data
                 os.posix_fallocate(self._handle, offset, part.nbytes)
             except OSError as error:
-                needed = format_bytes(len(self._bytes) / 1.25)
+                needed = format_bytes(len(self._bytes) / 1.25)  # `array` adds a spare quarter
                 raise DataError(
                     f"expected room for {needed} of samples in {mapping.FOLDER}: {error.strerror}"
                 ) from None
@@ -372,18 +372,19 @@ def _broadcast_bytes_to_nodes(ranks: LoaderRanks, source: Array | None, nbytes: 
 
 def _require_room_for_copies(ranks: LoaderRanks, shared: NodeBuffer, nbytes: int) -> None:
     """Raise DataError if this node's copies do not fit, since the OOM killer gives no message."""
-    sharing = len(shared.sharing(ranks.node_ranks))
-    copies = len(ranks.node_ranks) - max(0, sharing - 1)
-    free = memory.available()
-    if copies * nbytes > free:
+    sharing_ranks = len(shared.sharing(ranks.node_ranks))
+    copies = len(ranks.node_ranks) - max(0, sharing_ranks - 1)
+    free_bytes = memory.available()
+    if copies * nbytes > free_bytes:
         raise DataError(
             f"expected room for {format_bytes(nbytes)} in {mapping.FOLDER} of "
             f"{os.uname().nodename}, or for {counted(copies, 'copy', 'copies')} in its memory, "
-            f"got {format_bytes(free)} of free memory; enlarge {mapping.FOLDER}, or start fewer "
-            "ranks on a node"
+            f"got {format_bytes(free_bytes)} of free memory; enlarge {mapping.FOLDER}, or start "
+            "fewer ranks on a node"
         )
 
 
 def _free_bytes(handle: int) -> int:
+    """Return the free bytes of the file system that holds an open file."""
     status = os.fstatvfs(handle)
     return status.f_bavail * status.f_frsize

@@ -100,29 +100,31 @@ def read_block(index: SourceIndex, block: int) -> Iterator[Piece]:
     skips = index.format.options.skip_broken
     parts = index.read(block)
     if skips:
-        first = next(parts)
-        if isinstance(first, Broken):
-            yield from _placeholders(index, block, first)
+        first_part = next(parts)
+        if isinstance(first_part, Broken):
+            yield from _placeholders(index, block, first_part)
             return
-        # A block is skipped as a whole, since its parts depend on the memory.
-        rest = collections.deque(parts, maxlen=1)
-        if rest and isinstance(rest[0], Broken):
-            yield from _placeholders(index, block, rest[0])
+        # A block is skipped entirely, since its parts depend on the memory. So read it to its end
+        # first, keeping only the last part.
+        last_parts = collections.deque(parts, maxlen=1)
+        if last_parts and isinstance(last_parts[0], Broken):
+            yield from _placeholders(index, block, last_parts[0])
             return
-        parts = index.read(block) if rest else iter([first])
+        parts = index.read(block) if last_parts else iter([first_part])
     start = int(index.starts[block])
     for rows in parts:
         progress.advance()
         if isinstance(rows, Broken):
             raise rows.error()
         reasons = rows.pop(columnar.REASONS, ())
-        bad = np.flatnonzero(reasons).tolist() if len(reasons) else []
+        broken_rows = np.flatnonzero(reasons).tolist() if len(reasons) else []
         broken = [
-            (start + row, Broken(index.describe(start + row), reasons[row], 1)) for row in bad
+            (start + row, Broken(index.describe(start + row), reasons[row], samples=1))
+            for row in broken_rows
         ]
         if skips:
             rows[INTACT.name] = np.ones(num_rows(rows), np.bool_)
-            rows[INTACT.name][bad] = False
+            rows[INTACT.name][broken_rows] = False
         elif broken:
             _, first_broken = broken[0]
             raise first_broken.error()
@@ -167,9 +169,9 @@ def _coalesce(pieces: Iterable[Piece]) -> Iterator[Piece]:
     parts: list[Rows] = []
     broken: list[tuple[int, Broken]] = []
     size = 0
-    for rows, blocks in pieces:
+    for rows, broken_parts in pieces:
         parts.append(rows)
-        broken += blocks
+        broken += broken_parts
         size += columnar.nbytes_of(rows)
         is_full = size > 2 * TASK_BYTES
         if is_full or len(parts) * len(rows) > MAX_ARRAYS:
@@ -214,6 +216,7 @@ def _assign_tasks(
     """
     sizes = np.ceil(sizes[blocks] * scale).astype(np.int64)
     weights = np.maximum(sizes, TASK_BYTES // TASK_BLOCKS)
+    # A block belongs to the task in which its midpoint falls.
     cuts = run_bounds((np.cumsum(weights) - weights // 2) // TASK_BYTES)
     row_starts = np.concatenate([[0], np.cumsum(rows[blocks])])[cuts]
     byte_starts = np.concatenate([[0], np.cumsum(sizes)])[cuts]
@@ -319,6 +322,7 @@ class ReadAhead:
                 self._expected_bytes += plan.size_of(task)
 
     def _read(self, plan: ReadPlan, task: int) -> Iterator[Piece]:
+        """Return a lazy iterator over the pieces of a task."""
         blocks = plan.blocks_of(task).tolist()
         if self._keep is None:
             return itertools.chain.from_iterable(
@@ -333,7 +337,8 @@ class ReadAhead:
             piece = next(pieces, None)
             if piece is None:
                 break
-            size = columnar.nbytes_of(piece[0])
+            rows, _ = piece
+            size = columnar.nbytes_of(rows)
             prefetched.append((piece, size))
             with self._lock:
                 self._prefetched_bytes += size

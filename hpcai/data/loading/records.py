@@ -32,10 +32,12 @@ Exists = Callable[[str], bool]
 
 
 def _saved_shards(content: bytes, exists: Exists) -> Entries:
+    """Read the state.json of a data set that Hugging Face's `datasets` saved."""
     return {entry["filename"]: None for entry in json.loads(content).get("_data_files", ())}
 
 
 def _saved_splits(content: bytes, exists: Exists) -> Entries:
+    """Read a dataset_dict.json, which lists the splits; each has its own state.json."""
     if exists(_STATE):
         raise ValueError(
             f"got {_STATE} too, so one data set was saved over another; delete the older one"
@@ -59,6 +61,7 @@ def _cached_shards(content: bytes, exists: Exists) -> Entries:
 
 
 def _parquet_files(content: bytes, exists: Exists) -> Entries:
+    """Read a Parquet _metadata file, which has the row groups of all files."""
     pa.load()
     footer = pa.parquet.read_metadata(pa.BufferReader(content))
     counts = collections.Counter[str]()
@@ -68,6 +71,7 @@ def _parquet_files(content: bytes, exists: Exists) -> Entries:
 
 
 def _mds_shards(content: bytes, exists: Exists) -> Entries:
+    """Read an MDS index.json. Of a shard's plain and compressed name, take one that exists."""
     choices = (mds.names_of(entry) for entry in json.loads(content)["shards"])
     return {next(filter(exists, names), names[-1]): None for names in choices}
 
@@ -113,6 +117,7 @@ def read(
     readers = _READERS.get(format_class, {})
 
     def record_of(file: DataFile) -> ShardRecord:
+        """Read and parse a record. Its entries get the record's folder as a prefix."""
         base = file.name.rpartition("/")[2]
         folder = file.name.removesuffix(base)
         content = storage.read(file)
@@ -169,14 +174,20 @@ def _series_with_totals(files: Iterable[DataFile]) -> list[_Series]:
         if not match:
             continue
         members = series[match["prefix"], match["suffix"]]
-        twin, _ = members.setdefault(int(match["number"]), (file, match))
-        first, first_match = next(iter(members.values()))
-        if twin is not file or int(first_match["total"]) != int(match["total"]):
-            other = first if twin is file else twin
+        number = int(match["number"])
+        other = None  # a file that cannot be in one series with this one
+        if number in members:
+            other, _ = members[number]
+        elif members:
+            first_file, first_match = next(iter(members.values()))
+            if int(first_match["total"]) != int(match["total"]):
+                other = first_file
+        if other is not None:
             raise DataError(
                 f"expected the shards of one series, got {other.path} and {file.path}; delete the "
                 "older series, or choose one by a pattern"
             )
+        members[number] = (file, match)
     return list(series.values())
 
 
@@ -208,6 +219,7 @@ def absent_by_number(files: list[DataFile]) -> Iterator[tuple[DataFile, str]]:
 
 
 def _renumbered(name: str, match: re.Match[str], number: int) -> str:
+    """Return a name with another shard number, of as many digits, in place of the matched one."""
     digits = len(match["number"])
     return f"{match['prefix']}{number:0{digits}}{name[match.end('number') :]}"
 

@@ -59,6 +59,7 @@ class ShardList:
 
 
 def _unpack(variants: Variants, content: Array, offsets: Array, number: int) -> FileShard:
+    """Return a shard from its pickle, with its columns restored. See ShardList."""
     shard: FileShard
     # `of` made these bytes, not a file
     variant, shard = pickle.loads(content[offsets[number] : offsets[number + 1]].data)

@@ -36,6 +36,7 @@ def splits_named(text: str) -> str:
 
 
 def _split_label(words: Iterable[re.Match[str]]) -> str:
+    """Return the splits that these matched words name, sorted and joined by "and"."""
     return " and ".join(sorted({SPLITS.get(word[1].lower(), "") for word in words}))
 
 
@@ -56,13 +57,13 @@ def with_splits(files: list[DataFile], by_folder: bool) -> list[DataFile]:
     [('train', 'x_.npy'), ('validation', '.npy'), ('', 'a.npy')]
     """
     common = os.path.commonprefix([file.name for file in files])  # noqa: RUF071
-    top = common.rfind("/") + 1
-    files = [file.marked("", file.name[top:]) for file in files]
+    folder_chars = common.rfind("/") + 1
+    files = [file.marked("", file.name[folder_chars:]) for file in files]
     names = "/".join(file.name for file in files).lower()
     possible = {split for word, split in SPLITS.items() if word in names}
     if not possible:
         return files
-    prefix_chars = len(re.sub("[A-Za-z]*$", "", common[top:]))
+    prefix_chars = len(re.sub("[A-Za-z]*$", "", common[folder_chars:]))
     marked = _by_top_folder(files) if by_folder else _by_name(files, prefix_chars)
     if len(_splits_of(marked)) < 2 <= len(possible):
         marked = next(_rarer_layouts(files, prefix_chars, by_folder), marked)
@@ -70,13 +71,13 @@ def with_splits(files: list[DataFile], by_folder: bool) -> list[DataFile]:
         return marked
 
     # Fall back on the last split word in the prefix that all names share.
-    prefix_length = top if by_folder else len(common)
+    prefix_length = folder_chars if by_folder else len(common)
     words = list(_WORD.finditer(_mask_partitions(files[0].name, _SPLIT_KEYS), 0, prefix_length))
     if not words:
         return marked
     split = _split_label(words[-1:])
-    start = max(0, words[-1].start() - top)
-    stop = max(0, words[-1].end() - top)
+    start = max(0, words[-1].start() - folder_chars)
+    stop = max(0, words[-1].end() - folder_chars)
     return [file.marked(split, file.inner[:start] + file.inner[stop:]) for file in files]
 
 
@@ -93,10 +94,10 @@ def _rarer_layouts(
             [_by_folder(file, depth) for file in files] for depth in depths
         )
     else:
-        layouts = [_by_words(files, _CAMEL_WORD, prefix_chars, set())]
+        layouts = [_by_words(files, _CAMEL_WORD, prefix_chars, keys=set())]
     yield from (marked for marked in layouts if len(_splits_of(marked) & {*NAMED}) > 1)
     for pattern in (_WORD, _GLUED_WORD):
-        marked = _by_words(files, pattern, prefix_chars, set())
+        marked = _by_words(files, pattern, prefix_chars, keys=set())
         stems = {(re.sub(r"\d+", "", file.inner), file.split) for file in marked if file.split}
         if len(dict(stems)) < len(stems):  # some names differ only in the split and in numbers
             yield _below_common_folder(marked)
@@ -110,7 +111,8 @@ def _below_common_folder(files: list[DataFile]) -> list[DataFile]:
 
 
 def _by_top_folder(files: list[DataFile]) -> list[DataFile]:
-    marked = [_by_folder(file, 0) for file in files]
+    """Mark files by their top folders, unless those seem to be classes."""
+    marked = [_by_folder(file, depth=0) for file in files]
     marked_depth = min((file.name.count("/") for file in marked if file.split), default=0)
     other_depth = min((file.name.count("/") for file in marked if not file.split), default=0)
     if len(_splits_of(marked)) < 2 and marked_depth <= other_depth:
@@ -139,7 +141,7 @@ def _by_name(files: list[DataFile], prefix_chars: int) -> list[DataFile]:
     A partition counts if its key is like "split", or if it has several splits as values, unlike
     vehicle=train.
     """
-    marked = _by_words(files, _WORD, prefix_chars, set())
+    marked = _by_words(files, _WORD, prefix_chars, keys=set())
     if _splits_of(marked):
         return marked
     splits = collections.defaultdict(set)
@@ -174,6 +176,7 @@ def _mask_partitions(name: str, keys: set[str]) -> str:
     """Return a name with blanks for its partitions, except for the values of these keys."""
 
     def mask(folder: re.Match[str]) -> str:
-        return (folder[2] if folder[1] in keys else "").rjust(len(folder[0]))
+        key, value = folder.groups()
+        return (value if key in keys else "").rjust(len(folder[0]))
 
     return PARTITION.sub(mask, name) if "=" in name else name

@@ -185,6 +185,7 @@ class Storage:
         caches, _, archive = _split_chain(place)
 
         def list_files() -> list[FoundFile]:
+            """List the files at the URL with fsspec, sorted; each must have a size."""
             system, key = self._locate(place)
             is_pattern = "*" in key if is_http(key) else glob.has_magic(key)
             entries = system.glob(key, detail=True) if is_pattern else system.find(key, detail=True)
@@ -256,11 +257,12 @@ class Storage:
         """Read a range of a file's bytes, retrying after transient errors."""
 
         def request() -> bytes:
+            """Make one attempt. A short read raises an OSError that counts as transient."""
             if file.is_remote:
                 with self._borrow(file.path) as (system, key):
                     content: bytes = system.cat_file(key, start=start, end=stop)
             else:
-                with open(file.path, "rb", 0) as stream:
+                with open(file.path, "rb", buffering=0) as stream:
                     content = os.pread(stream.fileno(), stop - start, start)
             if len(content) != stop - start:
                 raise OSError(
@@ -325,10 +327,13 @@ class Storage:
             yield self._locate(url)
             return
         with self._lock:
-            idle = next((entry for entry in self._idle_archives if entry[0] == archive), None)
+            idle = next((pair for pair in self._idle_archives if pair[0] == archive), None)
             if idle:
                 self._idle_archives.remove(idle)
-        system = idle[1] if idle else self._locate(url)[0]
+        if idle:
+            _, system = idle
+        else:
+            system, _ = self._locate(url)
         yield system, inner_url.partition("://")[2]
         with self._lock:
             self._idle_archives.append((archive, system))
@@ -390,6 +395,7 @@ def _call_with_timeout(timeout_s: float, request: Callable[[], T]) -> T:
 
 
 def _remote_version(info: dict[str, Any]) -> int:
+    """Return a checksum of a remote file's ETag or modification time; 0 if it has none."""
     keys = ("ETag", "etag", "CRC", "mtime", "last_modified")
     tag = next((info[key] for key in keys if info.get(key)), "")
     return zlib.crc32(str(tag).strip('"').encode())
@@ -442,13 +448,13 @@ def _walk(
             if entry.is_symlink():
                 real = _link_target(real, resolve)
             if entry.name.startswith("."):
-                yield FoundFile(entry.path, 0)
+                yield FoundFile(entry.path, size=0)
             elif entry.is_dir():
                 yield from _walk(entry.path, real, (*parents, real_folder), resolve)
             elif entry.is_file():
                 yield _found_file(entry.path, entry.stat(), real)
             else:  # a link may lead nowhere
-                yield FoundFile(entry.path, 0)
+                yield FoundFile(entry.path, size=0)
 
 
 class RangeFile(io.RawIOBase):
@@ -484,7 +490,8 @@ class RangeFile(io.RawIOBase):
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
         """Set and return the position."""
-        self._position = offset + (0, self._position, self._file.size)[whence]
+        origins = (0, self._position, self._file.size)  # of SEEK_SET, SEEK_CUR and SEEK_END
+        self._position = offset + origins[whence]
         return self._position
 
     def readable(self) -> bool:

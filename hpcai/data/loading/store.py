@@ -64,6 +64,7 @@ class SampleStore:
         self._expected = bytes_per_rank
         self._limit = limit
         self._has_gaps = columns[-1] is NUMBER
+        """Whether only some rows of a window are kept, each with its number."""
         self._skips_broken = INTACT in columns
         self._is_reused = is_reused
         self._headroom = 0
@@ -125,14 +126,16 @@ class SampleStore:
         broken: list[tuple[int, Broken]] = []
 
         def read() -> int:
+            """Read this rank's tasks into `pieces` and `broken`, and return the bytes held."""
             held_bytes = 0
             for task in plan.tasks_of(self._ranks.rank):
                 pieces[task] = []
-                for rows, parts in reader.pieces():
-                    broken.extend(parts)
+                for rows, broken_parts in reader.pieces():
+                    broken.extend(broken_parts)
                     held_bytes += columnar.nbytes_of(rows)
                     if held_bytes > self._limit:
                         raise StoreFull("the samples take more memory than their files state")
+                    # Near the limit, avoid the overhead of Arrow's allocator.
                     is_tight = (
                         not self._is_reused and 3 * max(held_bytes, self._expected) > self._limit
                     )
@@ -228,16 +231,17 @@ class SampleStore:
             array[start : start + len(values)] = values
 
         headroom = min(self._headroom, MAX_TRANSIT_BYTES)
-        moved = 0
+        moved_bytes = 0
         for parts in arrays.values():
             if len(parts) > 1:
-                put(parts[0], 0, np.zeros(1, np.int64))
-        for task, waiting in pieces.items():
-            number = np.searchsorted(local_tasks, task)
-            slot = int(self._slots[number])
-            starts = content_starts[number].tolist()
-            while waiting:
-                piece = waiting.pop(0)
+                all_offsets, _, _ = parts
+                put(all_offsets, 0, np.zeros(1, np.int64))  # each piece adds only its end offsets
+        for task, task_pieces in pieces.items():
+            local_task = np.searchsorted(local_tasks, task)
+            slot = int(self._slots[local_task])
+            starts = content_starts[local_task].tolist()
+            while task_pieces:
+                piece = task_pieces.pop(0)
                 for i, (name, parts) in enumerate(arrays.items()):
                     if len(parts) == 1:
                         put(parts[0], slot, piece[name])
@@ -249,9 +253,9 @@ class SampleStore:
                     put(null_mask, slot, piece[name].is_null().to_numpy(zero_copy_only=False))
                     starts[i] += len(content)
                 slot += num_rows(piece)
-                moved += columnar.nbytes_of(piece)
-                if moved > headroom:
-                    moved = 0
+                moved_bytes += columnar.nbytes_of(piece)
+                if moved_bytes > headroom:
+                    moved_bytes = 0
                     release_freed_memory()
 
     def close(self) -> None:
@@ -299,9 +303,11 @@ class SampleStore:
         )
 
     def _fetch_local(self, numbers: Array) -> Rows:
+        """Return a copy of rows that this rank's memory holds, by their numbers in the window."""
         if self._numbers is not None:
             return columnar.take_rows(self._rows, np.searchsorted(self._numbers, numbers))
         if self.is_shared:
+            # This memory holds only some tasks; `_slots` has the row at which each begins in it.
             return columnar.take_rows(self._rows, numbers)
         tasks = np.searchsorted(self._local_starts, numbers, "right") - 1
         return columnar.take_rows(
@@ -310,6 +316,7 @@ class SampleStore:
 
 
 def _mmap_small_pages(size: int) -> Array:
+    """Return `size` bytes of private memory without huge pages, unmapped when freed."""
     pages = mmap.mmap(-1, size, mmap.MAP_PRIVATE)
     with contextlib.suppress(AttributeError, OSError):  # a system without huge pages
         pages.madvise(mmap.MADV_NOHUGEPAGE)
@@ -324,13 +331,14 @@ def _copy_to_mmap(rows: Rows) -> Rows:
     size = columnar.nbytes_of(rows)
     if size < MIN_MAPPED_BYTES:
         return rows
-    free = _mmap_small_pages(size + 3 * ALIGNMENT * len(rows))
+    # A column has at most three arrays, each of which may need padding.
+    unused = _mmap_small_pages(size + 3 * ALIGNMENT * len(rows))
 
     def copy_array(array: Array) -> Array:
-        nonlocal free
-        copy: Array = np.ndarray(array.shape, array.dtype, free)
+        nonlocal unused
+        copy: Array = np.ndarray(array.shape, array.dtype, unused)
         copy[...] = array
-        free = free[round_up(array.nbytes, ALIGNMENT) :]
+        unused = unused[round_up(array.nbytes, ALIGNMENT) :]
         return copy
 
     def copy_cells(cells: Any) -> Any:

@@ -26,6 +26,7 @@ AHEAD_BYTES = 32 << 20
 """The maximum that a rank prefetches."""
 
 DECODED_AT_ONCE = 16
+"""The number of images or sounds that a pass decodes at a time, to bound its memory."""
 
 
 def survey(
@@ -35,7 +36,7 @@ def survey(
     combine: Callable[[T, T], T],
     empty: T,
 ) -> Iterator[T]:
-    """Yield on all ranks the result for the whole source, once. Collective.
+    """Yield one value on all ranks: the combined result of `work` for the source. Collective.
 
     Args:
         work: work(rows, their numbers, broken parts) returns the result for a part of the source.
@@ -43,10 +44,11 @@ def survey(
         empty: the result for no rows.
     """
     blocks = unshuffled(len(index.sizes))
-    ahead = min(AHEAD_BYTES, index.format.options.block_limit // 4)
-    reader = ReadAhead(index, [blocks], ranks.rank, ranks.size, ahead)
+    ahead_bytes = min(AHEAD_BYTES, index.format.options.block_limit // 4)
+    reader = ReadAhead(index, [blocks], ranks.rank, ranks.size, ahead_bytes)
 
     def process_local_tasks(plan: ReadPlan) -> T:
+        """Return the combined result of `work` for the pieces of this rank's tasks."""
         result = empty
         for task in plan.tasks_of(ranks.rank):
             task_blocks = plan.blocks_of(task)
@@ -75,6 +77,7 @@ def find_broken(index: SourceIndex, ranks: LoaderRanks) -> tuple[list[Broken], A
     decoder = Decoder(index, ())
 
     def check(rows: Rows, ids: Array, parts: list[tuple[int, Broken]]) -> dict[int, Broken]:
+        """Return the broken parts and the samples that do not decode, by sample number."""
         found = dict(parts)
         step = DECODED_AT_ONCE if decoder.media else len(ids)
         for start in range(0, len(ids), step):
@@ -83,8 +86,8 @@ def find_broken(index: SourceIndex, ranks: LoaderRanks) -> tuple[list[Broken], A
             found |= decoder.decode(share, seed=0, epoch=0).broken
         return found
 
-    rounds = survey(index, ranks, check, operator.or_, dict[int, Broken]())
-    broken = dict(sorted(item for found in rounds for item in found.items()))
+    results = survey(index, ranks, check, operator.or_, dict[int, Broken]())
+    broken = dict(sorted(item for found in results for item in found.items()))
     starts = np.array([*broken], np.int64)
     counts = np.array([part.samples for part in broken.values()], np.int64)
     return [*broken.values()], ranges(starts, starts + counts)

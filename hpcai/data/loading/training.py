@@ -83,6 +83,7 @@ def dataset_of(
 
 
 def _fingerprint(sources: Sequence[FileSource]) -> dict[str, Any]:
+    """Return what a checkpoint records of the data: counts, hashes, window and transforms."""
     by_split = dict(zip(SPLIT_NAMES, sources, strict=False))
     contents: dict[str, Any] = {
         f"{split} samples": len(source) for split, source in by_split.items()
@@ -112,10 +113,12 @@ def _token_dataset(
     """Return the description of a data set of tokens, and set its sources' converters."""
 
     def describe() -> Dataset:
+        """Return the data set without samples, judged from the first training samples."""
         tokenizer = tokens()
-        first = TrainingRows(sources[0]).first
-        x = encoders.token_windows(name, tokenizer.size, first)[0].reshape(-1)
-        context = first[TOKENS].shape[1] - 1
+        first_samples = TrainingRows(sources[0]).first
+        inputs, _ = encoders.token_windows(name, tokenizer.size, first_samples)
+        x = inputs.reshape(-1)
+        context = first_samples[TOKENS].shape[1] - 1
         return _empty_dataset(name, (context,), tokenizer.size)._replace(
             context=context,
             bytes_a_token=max(1, len(tokenizer.decode(x.tolist()).encode())) / len(x),
@@ -146,17 +149,17 @@ def _column_dataset(sources: Sequence[FileSource], options: FileOptions) -> Data
     spec = DataSpec.of(dataset)
     gives_integers = (
         options.for_own_model
-        and inputs.first is not None
-        and inputs.first.kind in "iu"
+        and inputs.first_dtype is not None
+        and inputs.first_dtype.kind in "iu"
         and spec.scale == 1
     )
     for source in sources:
         encode: Callable[[Columns], Array]
-        if inputs.first is None:
+        if inputs.first_dtype is None:
             encode = TableInputs(spec, warns=ranks.rank == 0 and source is sources[0])
         else:
             dtype = np.int64 if gives_integers else options.dtype
-            encode = ArrayInputs(spec, inputs.names, inputs.first, dtype)
+            encode = ArrayInputs(spec, inputs.names, inputs.first_dtype, dtype)
         source.gives_integers = gives_integers
         targets = _target_encoder(source, label, spec)
         missing_values = spec.encoding.get("missing")
@@ -171,6 +174,7 @@ def _column_dataset(sources: Sequence[FileSource], options: FileOptions) -> Data
 def _target_encoder(
     source: FileSource, label: FittedLabel, spec: DataSpec
 ) -> Callable[[Columns], Array]:
+    """Return the function from a batch of this source to its regression or class targets."""
     if label.outputs:
         return NumberTargets(label.name, spec)
     declared = (

@@ -76,6 +76,7 @@ def write(
     def write_splits(
         feed: Feed, number: int, rows: Rows, masks: dict[str, Array]
     ) -> dict[str, int]:
+        """Write a shard for each split whose mask has rows; return its samples or tokens."""
         counts = {}
         for name, chosen in masks.items():
             if chosen.any():
@@ -114,14 +115,16 @@ def write(
 
 
 def _add_counts(first: Counts, second: Counts) -> Counts:
+    """Return the sums of files and of samples, by split."""
     total = dict(first)
-    for side, (files, count) in second.items():
-        files_before, count_before = total.get(side, (0, 0))
-        total[side] = files_before + files, count_before + count
+    for split, (files, count) in second.items():
+        files_before, count_before = total.get(split, (0, 0))
+        total[split] = files_before + files, count_before + count
     return total
 
 
 def _begin(folder: Path) -> Path:
+    """Create and return a hidden folder, which `_finish` renames to `folder`."""
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         raise UsageError(
             f"expected a new or empty folder, but {folder} exists; remove it, or name another"
@@ -147,19 +150,28 @@ def _shards(
     index = feed.index
     rank = feed.ranks.rank
     size = feed.ranks.size
-    spare = feed.memory - index.size / size if feed.caches else feed.memory / 4
-    affordable = min(feed.memory / 8, max(spare / 5, 8e6))  # writing holds a shard about four times
-    length = max(1, int(min(shard_bytes, affordable) / index.size * index.samples))
+    spare_bytes = feed.memory - index.size / size if feed.caches else feed.memory / 4
+    max_shard_bytes = min(
+        feed.memory / 8, max(spare_bytes / 5, 8e6)
+    )  # writing holds a shard about four times
+    shard_samples = max(1, int(min(shard_bytes, max_shard_bytes) / index.size * index.samples))
 
     def share_bounds(total: int) -> tuple[int, int]:
-        return min(rank * length, total), min((rank + 1) * length, total)
+        return min(rank * shard_samples, total), min((rank + 1) * shard_samples, total)
 
     window = feed.default_window() if shuffles else 0
     shares = feed.shares(
-        seed, 0, window, 0, index.samples, length * size, share_bounds, with_ids=True
+        seed,
+        epoch=0,
+        window=window,
+        start=0,
+        stop=index.samples,
+        batch=shard_samples * size,
+        share_bounds=share_bounds,
+        with_ids=True,
     )
-    for turn, share in enumerate(shares):
-        yield turn * size + rank, share.rows, share.ids
+    for batch_number, share in enumerate(shares):
+        yield batch_number * size + rank, share.rows, share.ids
 
 
 def _write_shard(
@@ -172,6 +184,7 @@ def _write_shard(
 
 
 def _write_tokens(stem: Path, column: FileColumn, rows: Rows, tokenizing: Tokenizing) -> int:
+    """Write the texts' tokens as one .npy file, and return their number."""
     dtype = np.uint16 if tokenizing.tokens.size <= 1 << 16 else np.uint32
     texts = (cell for cells in _cell_chunks(column, rows[column.name]) for cell in cells if cell)
     pieces = [np.array([*tokenizing.tokens.prompt(cell), tokenizing.end], dtype) for cell in texts]
@@ -238,8 +251,8 @@ def _to_arrow(column: FileColumn, values: Any) -> Any:
         return _objects_to_arrow(column, values)
     if column.kind == "numbers":
         array = pa.array(values.tolist() if column.dtype.kind in "SU" else values.reshape(-1))
-        for side in reversed(column.shape):
-            array = pa.FixedSizeListArray.from_arrays(array, side)
+        for extent in reversed(column.shape):
+            array = pa.FixedSizeListArray.from_arrays(array, extent)
         return array
     if column.kind in MEDIA:
         fields = [values.cast(pa.binary()), pa.nulls(len(values), pa.string())]
@@ -299,6 +312,7 @@ def _objects_to_arrow(column: FileColumn, values: Any) -> pa.ChunkedArray:
 
 
 def _infer_type(cells: list[Any]) -> pa.DataType:
+    """Return the Arrow type for cells: nested lists like the first array, else Arrow's guess."""
     array = next((cell for cell in cells if isinstance(cell, np.ndarray)), None)
     if array is None:
         return pa.infer_type(cells)
@@ -313,6 +327,7 @@ def _to_list(cell: Any) -> Any:
 
 
 def _encode_cell(cell: Any) -> tuple[str | None, bytes | None]:
+    """Return (JSON, None), or for an array (None, .npy bytes); see `columns.ENCODED`."""
     if not isinstance(cell, np.ndarray):
         return json.dumps(cell), None
     content = io.BytesIO()

@@ -111,18 +111,21 @@ class RowEncoder:
         Raises: DataError.
         """
         raw = self.numbers(by_name, rows, where)
-        z = self.scale.apply(raw)
-        is_near = np.abs(z) < MAX_DEVIATIONS
-        if not is_near.all():
-            row, column = np.argwhere(~is_near)[0]
+        standardized = self.scale.apply(raw)
+        is_in_range = np.abs(standardized) < MAX_DEVIATIONS
+        if not is_in_range.all():
+            row, column = np.argwhere(~is_in_range)[0]
             cell = where(int(row), source_name(self.numeric[column]))
             raise DataError(f"{cell}: {raw[row, column]} is beyond any scale of the training rows")
         if "hash_bits" in self.encoding:
-            return self.hashed(by_name, z).__getitem__, {}
+            sparse_cells = self.hashed(by_name, standardized)
+            return sparse_cells.__getitem__, {}
         features, width, unseen = self.one_hot(by_name)
 
         def inputs(index: Any) -> Array:
-            return with_one_hot(z[index], [column[index] for column in features], width, np.float32)
+            return with_one_hot(
+                standardized[index], [column[index] for column in features], width, np.float32
+            )
 
         return inputs, unseen
 
@@ -164,7 +167,7 @@ class RowEncoder:
         """Return the numeric features before scaling, (rows, columns) f64. Raises: DataError."""
         x = np.empty((rows, len(self.numeric)))
         seconds = dict[str, Array]()
-        copied = list[int]()
+        copied_columns = list[int]()
         for i, column in enumerate(self.numeric):
             name = source_name(column)
             source = by_name[name]
@@ -175,13 +178,13 @@ class RowEncoder:
                 x[:, i] = cells.date_part(seconds[name], column["part"])
             elif is_numeric_array and "unit" not in column:
                 x[:, i] = source
-                copied.append(i)
+                copied_columns.append(i)
             else:
                 x[:, i] = self.values(column, _as_cells(source), where)
-        x[:, copied], infinite = cells.finite_numbers(x[:, copied], self.missing)
+        x[:, copied_columns], infinite = cells.finite_numbers(x[:, copied_columns], self.missing)
         if infinite.any():
             row, position = np.argwhere(infinite)[0]
-            cell = where(int(row), self.numeric[copied[position]]["name"])
+            cell = where(int(row), self.numeric[copied_columns[position]]["name"])
             raise DataError(f"{cell}: expected a number, as in training, got infinity; correct it")
         if "impute" not in self.encoding and np.isnan(x).any():
             row, position = np.argwhere(np.isnan(x))[0]
@@ -316,6 +319,7 @@ def feature_encoder(encoding: Encoding) -> Callable[[Mapping[str, Array]], tuple
 
     @cache
     def find(names: tuple[str, ...]) -> tuple[dict[str, str], list[str]]:
+        """Return `source_columns`, and those columns that are fields of a column of dicts."""
         sources = source_columns(encoding, names)
         nested = [
             column
@@ -325,6 +329,7 @@ def feature_encoder(encoding: Encoding) -> Callable[[Mapping[str, Array]], tuple
         return sources, nested
 
     def encode(batch: Mapping[str, Array]) -> tuple[Array, Unseen]:
+        """Return the model's inputs for a batch, and the values that training did not see."""
         sources, nested = find(tuple(batch))
         by_name = {column: batch[name] for column, name in sources.items()}
         if arrays := [column for column, values in by_name.items() if values.ndim > 1]:
@@ -365,7 +370,7 @@ class Table:
             labeled: whether to read the label, if the table has that column.
             name: of a DataFrame or of several files, in messages.
             subset: "all" rows, or those that training took for "test" or "train".
-            keep: columns, or patterns of their names, whose cells the chunks carry.
+            keep: columns, or patterns of their names, whose cells the chunks include.
             decimal, text_encoding: as the options of training, if the file needs them.
         Raises: DataError that names a missing column.
         """
@@ -377,6 +382,7 @@ class Table:
         expected = {*self.features, *labels, *split}
 
         def open_one(one: Any) -> OpenTable:
+            """Open one file or DataFrame, with the column and class names of training."""
             table = _open(one, name, encoding, expected, subset, bool(keep), text_encoding)
             table = table.named_like(expected)
             label = encoding["label"]
@@ -479,6 +485,8 @@ class Table:
             yield partial(self._read, read, numbers, int(begin))
 
     def _cells(self, block: RowBlock) -> tuple[Where, dict[str, Cells]]:
+        """Return a function that names a block's cell in messages, and its cells by column."""
+
         def where(row: int, column: str) -> str:
             return f"{self.table.name} {block.locate(row)}, column {printable(column)!r}"
 
@@ -532,8 +540,9 @@ class Table:
                 "it lacks; add it"
             )
         elif expected:
-            got = "as many with other cells" if expected[0] == actual[0] else f"{actual[0]:,}"
-            rows = counted(int(expected[0]), "row")
+            expected_rows, actual_rows = expected[0], actual[0]  # a checksum starts with its count
+            got = "as many with other cells" if expected_rows == actual_rows else f"{actual_rows:,}"
+            rows = counted(int(expected_rows), "row")
             problem = (
                 f"expected the {rows} of training, got {got}; give the table as training read it"
             )
@@ -600,13 +609,17 @@ def _open(
     encoding: Encoding,
     expected: Collection[str],
     subset: str,
-    keeps: bool,
+    keeps_columns: bool,
     text_encoding: str,
 ) -> OpenTable:
     """Open a table.
 
     Each row of a DataFrame gets a prediction, and so does an empty row of a file if cells may be
     missing.
+
+    Args:
+        expected: the names of the columns that the model needs.
+        keeps_columns: whether other columns are copied to the output.
     """
     reading = TableReading(
         expected=expected,
@@ -622,7 +635,7 @@ def _open(
     if not isinstance(source, Path):
         if subset == "all":
             reading = reading._replace(rows="all")
-        needs_all_columns = keeps or subset != "all"
+        needs_all_columns = keeps_columns or subset != "all"
         return formats.open_frame(name, source, reading, None if needs_all_columns else expected)
     trained_encoding = encoding.get("text_encoding", "")
     if not reading.has_header:  # a program that saves the table again may add the names
@@ -651,7 +664,9 @@ def kept_columns(table: str, names: Sequence[str], keep: Sequence[str]) -> list[
 def request_rows(
     encoding: Encoding, inputs: Mapping[str, Array], only_unseen: bool = False
 ) -> tuple[Array, dict[str, list[str]]]:
-    """Encode the arrays of a server request as unscaled features; also return the unseen values.
+    """Return the arrays of a server request as unscaled features, and the unseen values.
+
+    only_unseen: whether to skip the features, and return no rows.
 
     Raises: DataError.
     """

@@ -226,7 +226,7 @@ def _to_mask(flags: Cells) -> Array:
     return np.asarray(flags.to_numpy(zero_copy_only=False))
 
 
-@functools.lru_cache(16)
+@functools.lru_cache(maxsize=16)
 def _missing_marks(declared: tuple[str, ...]) -> Cells:
     return pa.array(sorted(MISSING | {mark.lower() for mark in declared}))
 
@@ -252,9 +252,9 @@ def equals(cells: Cells, text: str) -> Array:
 def has_comma(texts: Cells) -> bool:
     """Return whether a comma may occur in some strings.
 
-    This scans their whole buffer, which may include other strings.
+    This scans their entire buffer, which may include other strings.
     """
-    content = texts.buffers()[2]
+    _validity, _offsets, content = texts.buffers()
     return content is not None and bool((np.frombuffer(content, np.uint8) == ord(",")).any())
 
 
@@ -330,7 +330,7 @@ def _plain_numbers(texts: Cells, decimal: str) -> Cells | None:
         texts = pc.replace_substring(texts, ",", ".")
     try:
         if len(texts) > 1000:
-            texts[:10].cast(pa.float64())  # a cast that fails is slow
+            texts[:10].cast(pa.float64())  # to fail early, since a long cast that fails is slow
         return texts.cast(pa.float64())
     except pa.ArrowInvalid:
         return None
@@ -366,7 +366,7 @@ def _decorated_numbers(texts: Cells, decimal: str) -> tuple[Cells, Cells]:
 
 
 def dates(cells: Cells, notation: Notation) -> ParsedCells:
-    """Return the cells as whole seconds since 1970 in their local time.
+    """Return the cells as integer seconds since 1970 in their local time.
 
     >>> cells = pa.array(["1970-01-02", "3/1/1970 12:00 PM", "Jan 4, 1970", "30/2/1970"])
     >>> (dates(cells, Notation(order="dmy")).values / DAY_S).tolist()
@@ -381,11 +381,11 @@ def dates(cells: Cells, notation: Notation) -> ParsedCells:
     coded = _trimmed(cells).dictionary_encode()
     texts = coded.dictionary
     codes = coded.indices.to_numpy()
-    date, hour, minute, second, half = pc.extract_regex(texts, _TIME).flatten()
+    date, hour, minute, second, am_pm = pc.extract_regex(texts, _TIME).flatten()
     hours, minutes, seconds = (
         np.nan_to_num(numbers(part, Notation()).values) for part in (hour, minute, second)
     )
-    hours = np.where(is_blank(half), hours, hours % 12 + 12 * matches(half, "[Pp]"))
+    hours = np.where(is_blank(am_pm), hours, hours % 12 + 12 * matches(am_pm, "[Pp]"))
     days = as_strings(date).dictionary_encode()
     midnights = _midnights(days.dictionary, notation.order)[days.indices.to_numpy()]
     values = midnights + 3600 * hours + 60 * minutes + seconds
@@ -413,8 +413,8 @@ def _midnights(texts: Cells, order: str) -> Array:
         times = pc.strptime(fields, form, "s", error_is_null=True)
         values[rows] = times.cast(pa.int64()).to_numpy(zero_copy_only=False)
         if "%d" in form:  # strptime turns 30 February into 2 March
-            written = pc.extract_regex(fields, _day_pattern(form)).flatten()[0].cast(pa.int64())
-            values[rows[~_to_mask(pc.equal(pc.day(times), written))]] = np.nan
+            written_day = pc.extract_regex(fields, _day_pattern(form)).flatten()[0].cast(pa.int64())
+            values[rows[~_to_mask(pc.equal(pc.day(times), written_day))]] = np.nan
     return values
 
 
@@ -504,19 +504,20 @@ def categories(cells: Cells, missing: Collection[str], kept: Collection[str] = (
     coded = texts(cells)
     kept = set(kept)
     missing_numbers = {float(mark) for mark in missing if is_number(mark)}
-    truths = {
+    boolean_spellings = {
         value.lower(): value
         for value in sorted(coded.values, reverse=True)
         if value.lower() in TRUTH
     }
 
     def name(value: str) -> str:
+        """Return a value's final name: "" if it is missing, else in one spelling."""
         if value in missing:
             return ""
         if missing_numbers and is_number(value) and float(value) in missing_numbers:
             return ""
         if value.isascii():
-            return truths.get(value.lower(), value)
+            return boolean_spellings.get(value.lower(), value)
         return unicodedata.normalize("NFC", value)
 
     return coded.renamed([value if value in kept else name(value) for value in coded.values])

@@ -1,4 +1,4 @@
-"""Reads whole columns of a table.
+"""Reads entire columns of a table.
 
 The first rows suggest each column's kind, so that numbers are kept as f64 and not as texts.
 """
@@ -26,8 +26,11 @@ from hpcai.errors import DataError
 HEAD_ROWS = 20_000
 """At least this many rows suggest the kinds.
 
-A column whose later cells do not fit is read again and judged as a whole.
+A column whose later cells do not fit is read again and judged by all its cells.
 """
+
+_HEAD_CELLS = 1 << 22
+"""In a wide table, fewer rows suggest the kinds: those that have about this many cells."""
 
 MAX_THREADS = 4
 
@@ -85,7 +88,7 @@ def read_head(
         blocks.append(read())
         rows_read = sum(block.rows for block in blocks)
         cells_read = sum(len(block.columns) * block.rows for block in blocks)
-        if rows_read >= rows or cells_read > 1 << 22:
+        if rows_read >= rows or cells_read > _HEAD_CELLS:
             break
     head = {
         name: cells.concatenate([block.columns[i] for block in blocks])
@@ -108,7 +111,7 @@ def read_columns(table: OpenTable, names: Collection[str], guess_kinds: Guesser)
         sizes = Counter[str]()
         for block in blocks:
             sizes[block.split] += block.rows
-        return FullColumns(sizes, guesses, {}, head, notes)
+        return FullColumns(sizes, guesses, values={}, cells=head, notes=notes)
     needed = {
         name: guess
         for name, guess in guesses.items()
@@ -136,7 +139,7 @@ def _read_all_blocks(table: OpenTable, guesses: dict[str, Guess]) -> FullColumns
     parts: dict[str, list[Cells]] = {name: [] for name in guesses if name not in values}
     row_bytes = _NUMBER_BYTES * len(values) + 8 * len(parts) + _ROW_BYTES
     free = available()
-    plain = tuple(
+    plain_number_positions = tuple(
         position[name]
         for name in values
         if guesses[name].kind == "number" and not guesses[name].notation.fields
@@ -146,7 +149,8 @@ def _read_all_blocks(table: OpenTable, guesses: dict[str, Guess]) -> FullColumns
     misfits = set[str]()
 
     def convert(read: Callable[..., RowBlock]) -> tuple[RowBlock, dict[str, ParsedCells]]:
-        block = read(plain)
+        """Read a block. Return it with only its text columns, and its parsed numbers and dates."""
+        block = read(plain_number_positions)
         parsed = {
             name: parse(block.columns[position[name]], guesses[name])
             for name in values
@@ -160,12 +164,13 @@ def _read_all_blocks(table: OpenTable, guesses: dict[str, Guess]) -> FullColumns
         rows = sizes.total()
         notes |= dict.fromkeys(block.notes)
         # half, as the first rows may be shorter than the others
-        expected = max(rows, round(rows / block.fraction / 2))
-        if expected * row_bytes > free:
+        expected_rows = max(rows, round(rows / block.fraction / 2))
+        if expected_rows * row_bytes > free:
             raise DataError(
-                f"{table.name} does not fit into memory: at least {counted(expected, 'row')} of "
-                f"{row_bytes} bytes are {expected * row_bytes:,} bytes, and {free:,} are "
-                "available; leave rows out, or columns with --ignore-columns"
+                f"{table.name} does not fit into memory: at least "
+                f"{counted(expected_rows, 'row')} of {row_bytes} bytes are "
+                f"{expected_rows * row_bytes:,} bytes, and {free:,} are available; leave rows "
+                "out, or columns with --ignore-columns"
             )
         for column, part in zip(parts.values(), block.columns, strict=True):
             column.append(part)

@@ -57,6 +57,7 @@ def column_guesser(table: OpenTable, roles: ColumnRoles, options: DataOptions) -
     trained = {column["name"]: Notation.of(column, ()) for column in described}
 
     def guess_column(name: str, column: Cells, mark: DecimalMark) -> Guess:
+        """Guess how to read one column, by its role and by any kind that is prescribed for it."""
         kind, reason = roles.kinds.get(name, ("", ""))
         if name in roles.labels:
             return labels.guess_label(name, column, mark, options, kind)
@@ -70,6 +71,7 @@ def column_guesser(table: OpenTable, roles: ColumnRoles, options: DataOptions) -
         return guess.guess_feature(name, column, mark, options, kind, reason)
 
     def guess_kinds(by_name: Mapping[str, Cells]) -> dict[str, Guess]:
+        """Return the guess for each of these columns, and keep their cells for later calls."""
         head.update(by_name)
         marks = {}
         if by_name and not options.decimal:
@@ -93,10 +95,13 @@ def convert_columns(
 
     The columns are removed from `full`, so that their memory can be freed.
     """
-    guesses = {
-        name: full.guesses.get(name) or Guess("ignore", roles.kinds[name][1])
-        for name in table.names
-    }
+    guesses = {}
+    for name in table.names:
+        if name in full.guesses:
+            guesses[name] = full.guesses[name]
+        else:  # it was not read
+            _, reason = roles.kinds[name]
+            guesses[name] = Guess("ignore", reason)
     problems = [entry.problem for entry in guesses.values() if entry.problem]
     like = {}
     if roles.like:
@@ -133,7 +138,7 @@ def convert_columns(
     # These calls take the columns that are not features out of `values` and `coded`.
     keys = _split_keys(roles, guesses, values, coded, problems)
     weights = _weights(roles, guesses, values, problems)
-    _leave_out_indices(guesses, values, roles, bool(coded))
+    _leave_out_indices(guesses, values, roles, has_categories=bool(coded))
     problems = _with_joined_headers(table, problems) + _missing_cells(values, by_label, options)
     _add_label_warnings(guesses, by_label)
     _add_spelling_warnings(guesses, named, roles)
@@ -155,6 +160,7 @@ def convert_columns(
 
 
 def _add_label_warnings(guesses: dict[str, Guess], by_label: Mapping[str, Labels]) -> None:
+    """Add a warning to the guess of each numeric label that seems to have a missing-value code."""
     for name, label in by_label.items():
         if label.numbers is None or label.numbers.dtype == object or guesses[name].warning:
             continue
@@ -165,6 +171,7 @@ def _add_label_warnings(guesses: dict[str, Guess], by_label: Mapping[str, Labels
 def _add_spelling_warnings(
     guesses: dict[str, Guess], named: Mapping[str, CodedTexts], roles: ColumnRoles
 ) -> None:
+    """Add a warning to the guess of each column that has values spelled almost alike."""
     for name, texts in named.items():
         key = str.casefold if name == roles.group else cells.spelling_key  # 1 and 1.0 are one group
         warnings = (guesses[name].warning, _spelling_warning(texts.values, key))
@@ -175,9 +182,10 @@ def _spelling_warning(values: list[str], key: Callable[[str], str]) -> str:
     """Return a warning about different values with one key. They stay apart, since mA is not MA."""
     if len({*map(key, values)}) == len(values):
         return ""
-    twins = sorted(sorted(group) for group in group_by(key, values).values() if len(group) > 1)
-    listed = ", ".join(" and ".join(map(cells.quote_cell, group[:4])) for group in twins[:3])
-    more = f", as in {counted(len(twins) - 3, 'more case')}" if len(twins) > 3 else ""
+    groups = group_by(key, values).values()
+    lookalikes = sorted(sorted(group) for group in groups if len(group) > 1)
+    listed = ", ".join(" and ".join(map(cells.quote_cell, group[:4])) for group in lookalikes[:3])
+    more = f", as in {counted(len(lookalikes) - 3, 'more case')}" if len(lookalikes) > 3 else ""
     return f"{listed} count as different values{more}; if they mean the same, spell them alike"
 
 
@@ -186,11 +194,13 @@ def _with_joined_headers(table: OpenTable, problems: list[Problem]) -> list[Prob
 
     They would otherwise advise declaring the column names missing.
     """
-    harmful = {("--missing-values", name) for name in table.names}
-    rows = Counter(problem.row for problem in problems if harmful & {*(problem.options or ())})
+    harmful_advice = {("--missing-values", name) for name in table.names}
+    hits_per_row = Counter(
+        problem.row for problem in problems if harmful_advice & {*(problem.options or ())}
+    )
     text = "a row names the columns in another order; give all parts of the file one order"
     return [
-        problem._replace(text=text, options=None) if rows[problem.row] > 1 else problem
+        problem._replace(text=text, options=None) if hits_per_row[problem.row] > 1 else problem
         for problem in problems
     ]
 
@@ -219,7 +229,11 @@ def _split_keys(
     coded: dict[str, CodedTexts],
     problems: list[Problem],
 ) -> SplitKeys | None:
-    """Return the keys of the split. The column of groups is not a feature."""
+    """Return the keys by which the rows are split; None if no usable column gives them.
+
+    A column that is not a feature, as that of groups, is removed from `values` or `coded`. Its
+    guess is updated, and missing keys are added to `problems`.
+    """
     if roles.group:
         groups = coded.pop(roles.group)
         if "" in groups.values:
@@ -240,18 +254,22 @@ def _split_keys(
     keys = SplitKeys("time", roles.time, values[roles.time], guesses[roles.time])
     if roles.kind_of(roles.time) == "ignore":
         del values[roles.time]
-        guesses[roles.time] = Guess("ignore", roles.kinds[roles.time][1])
+        _, reason = roles.kinds[roles.time]
+        guesses[roles.time] = Guess("ignore", reason)
     return keys
 
 
 def _weights(
     roles: ColumnRoles, guesses: dict[str, Guess], values: dict[str, Array], problems: list[Problem]
 ) -> Array | None:
-    """Return the weight of each row. Their column is not a feature."""
+    """Return the weight of each row, or None, and remove that column from `values`.
+
+    A weight that is negative or missing is added to `problems`.
+    """
     if roles.weight not in values:
         return None
     weights = values.pop(roles.weight)
-    wrong = np.flatnonzero(~(weights >= 0))
+    wrong = np.flatnonzero(~(weights >= 0))  # also NaN
     if len(wrong):
         row = int(wrong[0])
         actual = "a missing value" if np.isnan(weights[row]) else f"{weights[row]:g}"
@@ -301,19 +319,19 @@ def _missing_cells(
             if label.numbers is None:
                 text += "; if NA or ? is a class, give --missing-values ''"
             problems.append(Problem(name, text, int(rows[0]), (IMPUTE,)))
-    gaps = {
+    first_missing_row = {
         name: int(missing.argmax())
         for name, column in values.items()
         if (missing := np.isnan(column)).any()
     }
-    if gaps:
-        first, *others = gaps
+    if first_missing_row:
+        first_column, *others = first_missing_row
         also = f", as in {name_list(others)}" if others else ""
         text = (
             f"expected a number, got a missing value{also}; fill it, or --impute mean takes the "
             "column's mean"
         )
-        problems.append(Problem(first, text, gaps[first], (IMPUTE,)))
+        problems.append(Problem(first_column, text, first_missing_row[first_column], (IMPUTE,)))
     return problems
 
 

@@ -151,7 +151,7 @@ def _read_first_lines(path: Path, encoding: str) -> tuple[list[str], str, list[s
             )
         top = _read_top(path, _utf8_reader(path, file, encoding))
     notes = []
-    utf8 = _as_utf8(path, top, 0)
+    utf8 = _as_utf8(path, top, lines_before=0)
     if utf8 is not top:
         encoding = WINDOWS
         notes.append(_WINDOWS_NOTE)
@@ -176,7 +176,7 @@ def _is_arff(lines: list[str]) -> bool:
 def _codec_name(encoding: str) -> str:
     """Return Python's canonical name of a text encoding; "" for "". Raises: DataError."""
     try:
-        b"a".decode(encoding or "utf-8", "ignore")
+        b"a".decode(encoding or "utf-8", "ignore")  # raises unless it is a known text encoding
     except (LookupError, ValueError):
         raise DataError(
             f"--encoding: expected an encoding such as utf-8, cp1252 or shift_jis, got {encoding!r}"
@@ -189,6 +189,7 @@ def _utf8_reader(path: Path, file: BinaryIO, encoding: str) -> Callable[[int], t
     decoder = codecs.getincrementaldecoder(encoding)() if encoding else None
 
     def read(size: int) -> tuple[bytes, bool]:
+        """Read `size` bytes; return them as UTF-8, and whether the file has ended."""
         raw = file.read(size)
         at_eof = len(raw) < size
         if decoder is None:
@@ -370,10 +371,11 @@ def _open_arff(path: Path, encoding: str) -> TextTable:
     """Read the header of an ARFF file, which names the columns and declares the nominal ones."""
     names: list[str] = []
     nominal: list[str] = []
-    number = 0
-    for block in _split_blocks(path, Dialect(SPACES, encoding), 0, BLOCK_BYTES):
+    line_number = 0
+    by_lines = Dialect(SPACES, encoding)  # ignores quotes, so blocks end at any line break
+    for block in _split_blocks(path, by_lines, skip_lines=0, block_bytes=BLOCK_BYTES):
         text = _as_utf8(path, block.text, block.lines_before).decode()
-        for number, line in enumerate(io.StringIO(text, newline=""), block.lines_before + 1):
+        for line_number, line in enumerate(io.StringIO(text, newline=""), block.lines_before + 1):
             if attribute := _ATTRIBUTE.match(line):
                 quoted_name, opening_brace = attribute.groups()
                 names += layout.names_in([quoted_name.strip("'\"").replace("\\'", "'")], ())
@@ -381,9 +383,9 @@ def _open_arff(path: Path, encoding: str) -> TextTable:
                     nominal.append(names[-1])
             elif line.strip().lower() == "@data":
                 dialect = Dialect(",", encoding, is_arff=True)
-                return TextTable(path, dialect, Header(names, 0), number, tuple(nominal))
+                return TextTable(path, dialect, Header(names, rows=0), line_number, tuple(nominal))
     raise DataError(
-        f"{path} begins like an ARFF file, but none of its {counted(number, 'line')} is @data"
+        f"{path} begins like an ARFF file, but none of its {counted(line_number, 'line')} is @data"
     )
 
 
@@ -557,7 +559,7 @@ def _parse_block(table: TextTable, block: _TextBlock, numeric: tuple[int, ...]) 
     if is_plain_csv and text and not _has_space_before_quote(text, delimiter):
         columns = _arrow_columns(text, delimiter, width, numeric)
         if not columns and numeric:
-            columns = _arrow_columns(text, delimiter, width, ())
+            columns = _arrow_columns(text, delimiter, width, numeric=())
         if columns:
             locate = partial(_locate_row, table, block.lines_before, text)
             return RowBlock(columns, len(columns[0]), locate, notes, block.progress)
@@ -591,8 +593,9 @@ def _require_closed_quotes(table: TextTable, text: bytes, lines_before: int) -> 
         raise DataError(f"{table.path} line {line}: a cell does not end; is a quote missing?")
 
 
-@lru_cache(4)
+@lru_cache(maxsize=4)
 def _convert_options(width: int, numeric: tuple[int, ...]) -> Any:
+    """Return Arrow's options that read the columns `numeric` as f64, and the others as texts."""
     types = dict.fromkeys(map(str, range(width)), pa.string())
     types |= dict.fromkeys(map(str, numeric), pa.float64())
     return pyarrow.csv.ConvertOptions(

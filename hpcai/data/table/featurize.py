@@ -134,7 +134,8 @@ def dense_features(
     one_hot = _one_hot_columns(categories, rows)
     width = len(names) + sum(len(column["values"]) for column in one_hot)
     count = len(rows.train) + len(rows.others)
-    if 4 * count * (width - len(names)) > available():
+    one_hot_bytes = count * (width - len(names)) * np.dtype(np.float32).itemsize
+    if one_hot_bytes > available():
         raise DataError(
             f"one-hot, the table has {width:,} features in each of {count:,} rows, more than fit "
             "into memory"
@@ -237,7 +238,10 @@ def hashed_features(
     """
     names = [column.fields["name"] for column in numbers]
     z = np.zeros((count, len(numbers)), np.float32)
-    (z[rows.train], z[rows.others]), encoding, warnings = _standardize(numbers, rows, len(names))
+    (train, others), encoding, warnings = _standardize(numbers, rows, len(names))
+    z[rows.train] = train
+    z[rows.others] = others
+    del train, others  # `z` has copies
     described = [_hashed_column(column, is_raw) for column in categories]
     keys = {
         column.name: hashed_keys(column.texts, fields, is_raw)
@@ -247,12 +251,18 @@ def hashed_features(
     encoding += described
     reasons = {column.name: counted(len(column.texts.values), "value") for column in categories}
     distinct = len(names) + sum(len(column.texts.values) for column in categories)
-    description = (
-        f"{counted(distinct, 'feature')}, hashed into {len(np.unique(hashed >> 32)):,} of "
-        f"{1 << bits:,}"
+    used_buckets = len(np.unique(hashed >> 32))  # a sparse cell has its feature in the high half
+    description = f"{counted(distinct, 'feature')}, hashed into {used_buckets:,} of {1 << bits:,}"
+    return TableFeatures(
+        train=hashed,
+        test=hashed[:0],
+        names=[],
+        columns=[],
+        encoding=encoding if len(encoding) <= MAX_ENCODED_COLUMNS else None,
+        description=description,
+        reasons=reasons,
+        warnings=warnings,
     )
-    stored = encoding if len(encoding) <= MAX_ENCODED_COLUMNS else None
-    return TableFeatures(hashed, hashed[:0], [], [], stored, description, reasons, warnings)
 
 
 def _hashed_column(column: CategoryColumn, is_raw: bool) -> dict[str, Any]:
@@ -402,6 +412,10 @@ def _standardize(
     column_batches = ([numbers.pop(0) for _ in range(group.stop - group.start)] for group in groups)
 
     def fit(group_columns: list[NumberColumn]) -> tuple[list[dict[str, Any]], Scale, Array, Array]:
+        """Fit the scale of some columns, unless a checkpoint gives it, and empty their list.
+
+        Return their fields, the scale, the standardized training rows, and the raw other rows.
+        """
         fields = [column.fields for column in group_columns]
         train = _gather(group_columns, rows.train)
         others = _gather(group_columns, rows.others)
@@ -416,19 +430,19 @@ def _standardize(
     fitted = in_threads(fit, column_batches, ahead=1)
     for group, (fields, scale, train, others) in zip(groups, fitted, strict=True):
         z = scale.apply(others)
-        size = np.abs(z).max(0, initial=0)
-        for i in np.flatnonzero(~(size < OUTLIER_DEVIATIONS)):
+        max_abs_z = np.abs(z).max(0, initial=0)
+        for i in np.flatnonzero(~(max_abs_z < OUTLIER_DEVIATIONS)):
             row = int(np.argmax(np.abs(z[:, i])))
             problem = (
                 f"column {fields[i]['name']!r}: {others[row, i]} in data row "
                 f"{rows.others[row] + 1}, which is for testing, is "
             )
-            if not size[i] < MAX_DEVIATIONS:
+            if not max_abs_z[i] < MAX_DEVIATIONS:
                 raise DataError(
                     f"{problem}beyond any scale of the training rows; correct it, or leave its "
                     "row out"
                 )
-            outliers.append(f"{problem}{size[i]:.2g} deviations from the training rows' mean")
+            outliers.append(f"{problem}{max_abs_z[i]:.2g} deviations from the training rows' mean")
         parts.append((group, train, z.astype(np.float32)))
         constant += [
             fields[i]["name"]
@@ -439,6 +453,7 @@ def _standardize(
     x = [np.zeros((len(selected), width), np.float32) for selected in (rows.train, rows.others)]
 
     def copy(task: tuple[int, slice]) -> None:
+        """Copy some rows of all column groups into `x`; side 0 is training, and 1 the others."""
         side, row_slice = task
         for group, train, others in parts:
             x[side][row_slice, group] = (others if side else train)[row_slice]

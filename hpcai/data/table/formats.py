@@ -110,11 +110,15 @@ class OpenTable(NamedTuple):
         Raises: DataError, also from these functions.
         """
         for number, pending in enumerate(self.raw_blocks()):
-            yield partial(self._read, pending, number == 0)
+            yield partial(self._read, pending, number == 0)  # whether it is the first
 
     def _read(
         self, pending: PendingBlock, is_first: bool, numeric: tuple[int, ...] = ()
     ) -> RowBlock:
+        """Parse a block, and leave out the empty rows and the footer as `rows` says.
+
+        numeric: see PendingBlock. The last block is read as texts, since it may have a footer.
+        """
         block = pending.read(() if pending.is_last else numeric)
         if self.decoded is not None and pa.types.is_integer(block.columns[self.decoded].type):
             block = _with_class_names(self.name, block, self.decoded, self.classes[self.decoded])
@@ -129,7 +133,7 @@ class OpenTable(NamedTuple):
 
 
 def _with_class_names(table: str, block: RowBlock, position: int, names: Sequence[str]) -> RowBlock:
-    """Return a block with names in a column of class numbers, where -1 is no label.
+    """Return a block with names in a column of class numbers, where -1 means "no label".
 
     Raises: DataError.
     """
@@ -150,30 +154,30 @@ def open_file(path: Path, reading: TableReading, trained_encoding: str = "") -> 
     """Open a file of text (CSV, ARFF), Parquet, Feather, JSON, Excel, OpenDocument, Stata or SAS.
 
     Args:
-        earlier_encoding: that of the training data. It applies unless the file is plainly UTF-8 or
+        trained_encoding: that of the training data. It applies unless the file is plainly UTF-8 or
             has a byte order mark.
 
     Raises: DataError.
     """
     if trained_encoding and not reading.encoding and not _is_workbook(path):
         with files.opened(path) as content:
-            first = content.read(csv_text.BLOCK_BYTES)
-        if not _contradicts_encoding(first, trained_encoding):
+            first_bytes = content.read(csv_text.BLOCK_BYTES)
+        if not _contradicts_encoding(first_bytes, trained_encoding):
             reading = reading._replace(encoding=trained_encoding)
     table = _open_file(path, reading)
     return table._replace(rows=reading.rows, totals_by_name=reading.totals_by_name)
 
 
-def _contradicts_encoding(first: bytes, encoding: str) -> bool:
+def _contradicts_encoding(first_bytes: bytes, encoding: str) -> bool:
     """Return whether a file's first bytes show that it should not be read with this encoding."""
-    if files.kind_of(first):  # a byte order mark, or a binary format
+    if files.kind_of(first_bytes):  # a byte order mark, or a binary format
         return True
-    if b"\0" in first:
+    if b"\0" in first_bytes:
         return False
-    if first.isascii():
+    if first_bytes.isascii():
         return encoding.lower().startswith("utf")
     # Is it valid UTF-8? Its last character may be cut off.
-    return "\ufffd" not in first.decode(errors="replace")[:-1]
+    return "\ufffd" not in first_bytes.decode(errors="replace")[:-1]
 
 
 def _open_file(path: Path, reading: TableReading) -> OpenTable:
@@ -181,10 +185,10 @@ def _open_file(path: Path, reading: TableReading) -> OpenTable:
     if _is_workbook(path):
         return _open_workbook(path, reading)
     with files.opened(path) as content:
-        first = content.read(4096)
-    kind = files.kind_of(first)
-    if first.startswith((b"PAR1\x15", b"ARROW1\0", _STREAM_START)):
-        return _open_arrow_file(path, is_parquet=first.startswith(b"PAR1"))
+        first_bytes = content.read(4096)
+    kind = files.kind_of(first_bytes)
+    if first_bytes.startswith((b"PAR1\x15", b"ARROW1\0", _STREAM_START)):
+        return _open_arrow_file(path, is_parquet=first_bytes.startswith(b"PAR1"))
     for suffix in path.suffixes[-2:]:
         if suffix.lower() in _BY_PANDAS:
             return _open_with_pandas(path, suffix.lower())
@@ -193,7 +197,7 @@ def _open_file(path: Path, reading: TableReading) -> OpenTable:
             f"{path} is not a table but {kind}; expected CSV, Excel, Parquet, Feather, JSON, "
             "ARFF, Stata or SAS"
         )
-    start = b"".join(first.removeprefix(b"\xef\xbb\xbf").split())
+    start = b"".join(first_bytes.removeprefix(b"\xef\xbb\xbf").split())
     if start.startswith((b'{"', b"[{")):
         return _open_json(path, reading.encoding)
     text = csv_text.open_text(
@@ -231,7 +235,7 @@ def _in_memory(
         for name, column in zip(names, columns, strict=True)
         if pa.types.is_dictionary(column.type)
     ]
-    header = Header([normalize_name(name) for name in names], 0)
+    header = Header([normalize_name(name) for name in names], rows=0)
     return OpenTable(name, header, blocks, categorical=categorical)
 
 
@@ -249,6 +253,7 @@ def _pending_blocks(
 
 
 def _parsed_block(block: RowBlock, numeric: tuple[int, ...]) -> RowBlock:
+    """Serve as PendingBlock.read for a block that needs no parsing."""
     return block
 
 
@@ -425,6 +430,7 @@ def _open_arrow_file(path: Path, is_parquet: bool) -> OpenTable:
     empty = schema.empty_table().flatten()
 
     def batches() -> Iterator[list[Cells]]:
+        """Yield the columns of at most BLOCK_ROWS rows at a time, with structs flattened."""
         if not rows:
             yield [column.combine_chunks() for column in empty.columns]
             return
@@ -448,6 +454,7 @@ def _open_arrow_file(path: Path, is_parquet: bool) -> OpenTable:
 
 
 def _open_with_pandas(path: Path, suffix: str) -> OpenTable:
+    """Read a Stata or SAS file into memory with pandas. Raises: DataError."""
     _require("pandas", path)
     import pandas
 
@@ -476,8 +483,10 @@ def _open_json(path: Path, encoding: str) -> OpenTable:
             for name, value in _flatten(record):
                 column = columns.setdefault(name, [])
                 if len(column) != row:
+                    # Pad the rows that lacked this key, or drop the value of a repeated key.
                     column[row:] = [None] * (row - len(column))
                 column.append(value)
+            # Refuse a table so sparse that its 8-byte pointers would dwarf the file.
             if len(columns) * len(records) * 8 > max(1 << 26, 100 * len(content)):
                 raise ValueError(f"its first {row + 1:,} rows have {len(columns):,} different keys")
     except (ValueError, LookupError, RecursionError) as error:
@@ -501,7 +510,7 @@ def _json_values(content: bytes) -> list[Any]:
 
     if content.startswith(b"{"):
         with suppress(ValueError):
-            return parse_lines(content, 1, None)
+            return parse_lines(content, first_line=1, skipped=None)
     text = content.decode("utf-8-sig").rstrip()
     decoder = json.JSONDecoder()
     values = []
@@ -540,6 +549,7 @@ def _records_of(document: Any) -> list[Any]:
 
 
 def _flatten(record: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield (name, cell) for each field: nested ones with dotted names, and lists as JSON."""
     for key, value in record.items():
         if isinstance(value, dict):
             yield from _flatten(value, f"{prefix}{key}.")
@@ -603,7 +613,7 @@ def _open_workbook(path: Path, reading: TableReading) -> OpenTable:
         raise DataError(f"{path} has no sheet; expected a workbook with a table")
     header = best.header
     columns = [
-        cells.from_objects([_sheet_cell(row[i], None) for row in best.rows])
+        cells.from_objects([_sheet_cell(row[i], empty=None) for row in best.rows])
         for i in range(len(header.names))
     ]
     if others := [name for name in book.sheet_names if name != best.name]:
@@ -619,20 +629,20 @@ def _read_sheet(book: Any, name: str, reading: TableReading) -> _SheetTable:
     top_rows = []  # the first rows that are not blank, as texts
     positions = []
     for position, row in enumerate(rows[: layout.TOP_ROWS]):
-        texts = [str(_sheet_cell(cell, "")) for cell in row]
+        texts = [str(_sheet_cell(cell, empty="")) for cell in row]
         if "".join(texts).strip():
             top_rows.append(texts)
             positions.append(position)
     tidy = reading.rows != "all"
     header = layout.find_header(top_rows, reading.expected, reading.has_header, tidy)
-    above = positions[header.rows - 1] + 1 if header.rows else 0
+    rows_above_data = positions[header.rows - 1] + 1 if header.rows else 0
     start_row, _ = sheet.start or (0, 0)
     score = (header_scorer(reading.expected)(header.names), len(top_rows) > 1)
-    return _SheetTable(name, header, rows[above:], start_row + above + 1, score)
+    return _SheetTable(name, header, rows[rows_above_data:], start_row + rows_above_data + 1, score)
 
 
 def _sheet_cell(cell: Any, empty: Any) -> Any:
-    """Return a sheet's cell with integers as integers, and dates as times."""
+    """Return a sheet's cell with integers as integers, dates as times, and `empty` for a blank."""
     if isinstance(cell, float) and cell.is_integer() and abs(cell) < 2**53:
         return int(cell)
     if type(cell) is datetime.date:

@@ -169,8 +169,10 @@ def _mark_evidence(column: Cells) -> _MarkEvidence:
     if not has_mark.any():
         return _MarkEvidence()
     marked = column.take(np.flatnonzero(has_mark))
-    point_fails = cells.numbers_and_units(marked, Notation("."))[0].invalid
-    comma_fails = cells.numbers_and_units(marked, Notation(","))[0].invalid
+    with_point, _ = cells.numbers_and_units(marked, Notation("."))
+    with_comma, _ = cells.numbers_and_units(marked, Notation(","))
+    point_fails = with_point.invalid
+    comma_fails = with_comma.invalid
     if 2 * np.count_nonzero(point_fails & comma_fails) > len(marked):
         return _MarkEvidence()  # most of them are not numbers
     point_lead = np.count_nonzero(comma_fails) - np.count_nonzero(point_fails)
@@ -189,8 +191,10 @@ def decimal_problem(name: str, mark: DecimalMark) -> Problem | None:
     if not mark.needs_option:
         return None
     cell = cells.from_objects([mark.ambiguous_cell])
-    point = cells.numbers_and_units(cell, Notation("."))[0].values[0]
-    comma = cells.numbers_and_units(cell, Notation(","))[0].values[0]
+    with_point, _ = cells.numbers_and_units(cell, Notation("."))
+    with_comma, _ = cells.numbers_and_units(cell, Notation(","))
+    point = with_point.values[0]
+    comma = with_comma.values[0]
     text = (
         f"{quote_cell(mark.ambiguous_cell)} may have decimals or a separator of thousands; check "
         f"the file, and give --decimal . if it is {point:.12g}, or --decimal , if it is "
@@ -285,6 +289,7 @@ def _invalid_cells_problem(name: str, column: Cells, invalid: Array, expected: s
 
 
 def _may_mark_missing(text: str) -> bool:
+    """Return whether a text can be a mark of missing values: short, without digits or commas."""
     return len(text) <= 40 and text.isprintable() and not re.search(r"[\d,]", text)
 
 
@@ -302,12 +307,12 @@ def as_date(
     may_be_text = not required and cells.is_text(column)
     if may_be_text and (not cells.matches(column, _DATE_LIKE).any() or _are_seasons(column)):
         return None
-    read = {
+    by_order = {
         order: cells.dates(column, notation._replace(order=order)) for order in ("", "dmy", "mdy")
     }
-    failures = {order: np.count_nonzero(parsed.invalid) for order, parsed in read.items()}
-    best = min(read, key=lambda order: (failures[order], order != notation.order))
-    values, invalid = read[best]
+    failures = {order: np.count_nonzero(parsed.invalid) for order, parsed in by_order.items()}
+    best = min(by_order, key=lambda order: (failures[order], order != notation.order))
+    values, invalid = by_order[best]
     if not required and 9 * failures[best] >= np.count_nonzero(~np.isnan(values)):
         return None
     guess = Guess("date", reason, notation._replace(order=best))
@@ -315,10 +320,10 @@ def as_date(
         problem = _invalid_cells_problem(name, column, invalid, "a date")
         return guess._replace(is_settled=False, problem=problem)
 
-    ambiguous_rows = np.flatnonzero(np.nan_to_num(read["dmy"].values - read["mdy"].values))
+    ambiguous_rows = np.flatnonzero(np.nan_to_num(by_order["dmy"].values - by_order["mdy"].values))
     is_tie = failures["dmy"] == failures["mdy"]
     if best and not notation.order and is_tie and len(ambiguous_rows):
-        problem = _date_order_problem(name, column, read, int(ambiguous_rows[0]))
+        problem = _date_order_problem(name, column, by_order, int(ambiguous_rows[0]))
         return guess._replace(is_settled=False, problem=problem)
     has_late_years = np.fmax.reduce(values, initial=0) > _YEAR_2040_S
     if has_late_years and not cells.matches(column, r"\d{4}").any():
@@ -370,9 +375,9 @@ def _are_numeric_dates(name: str, values: Array) -> bool:
     is_named = high > 1e7 and _DATE_NAME.search(name) is not None
     if is_named and 1800_00_00 < low <= high < 2200_00_00:
         return True
-    if not (low > -5e12 and 1e11 < high < 5e12):
+    if not (low > -5e12 and 1e11 < high < 5e12):  # milliseconds: 1811, 1973 and 2128
         return False
-    # Without a telling name they must be whole days, and not just whole seconds.
+    # Without a telling name they must be multiples of a day, and not just of a second.
     resolution_ms = 1000 if is_named else 86_400_000
     return not np.nan_to_num(values % resolution_ms).any()
 
@@ -428,7 +433,8 @@ def _is_plainly_text(column: Cells, notation: Notation) -> bool:
     if len(column) < 10 * _SAMPLED_CELLS or not cells.is_text(column):
         return False
     sample = column.take(np.random.default_rng(0).integers(0, len(column), _SAMPLED_CELLS))
-    invalid = cells.numbers_and_units(sample, notation)[0].invalid
+    parsed, _ = cells.numbers_and_units(sample, notation)
+    invalid = parsed.invalid
     has_few_words = cells.count_distinct(sample.filter(invalid)) <= 5
     if has_few_words and cells.matches(column, r"^\s*[-+]?[\d.,]+\s*$").any():
         return False  # perhaps numbers, most of which are marked missing

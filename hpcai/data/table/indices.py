@@ -63,8 +63,8 @@ def index_reason(name: str, values: Array) -> str:
     is_named = is_identifier(name)
     if is_named and 10 * np.isnan(values).sum() < len(values):
         values = values[~np.isnan(values)]
-    first = values[:1000]
-    if not (first == np.floor(first)).all():
+    first_values = values[:1000]
+    if not (first_values == np.floor(first_values)).all():
         return ""
     low = values.min()
     high = values.max()
@@ -87,12 +87,12 @@ def number_warning(name: str, values: Array, is_guessed: bool) -> str:
     """Return a warning if a numeric column seems to hold identifiers or a missing-value code."""
     low = np.fmin.reduce(values)
     high = np.fmax.reduce(values)
-    for end in {low, high} & {*_SENTINELS}:
-        others = values[np.isfinite(values) & (values != end)] * np.sign(end)
-        if len(others) and others.max() < abs(end) / 2:
+    for extreme in {low, high} & {*_SENTINELS}:
+        others = values[np.isfinite(values) & (values != extreme)] * np.sign(extreme)
+        if len(others) and others.max() < abs(extreme) / 2:
             return (
-                f"{end:g} lies far from all other numbers; if it means missing, give "
-                f"--missing-values={end:g} --impute mean"
+                f"{extreme:g} lies far from all other numbers; if it means missing, give "
+                f"--missing-values={extreme:g} --impute mean"
             )
     if not is_guessed:
         return ""

@@ -128,9 +128,12 @@ def _placeholder_warning(classes: list[str]) -> str:
 
 
 def _as_target(number: Guess) -> Guess:
-    """Return the guess for a label of numbers. A label cannot be left out."""
+    """Return the guess for a label of numbers, without any advice to leave its column out."""
     problem = number.problem
-    if problem is None or not problem.options or problem.options[0][0] != "--columns":
+    if problem is None or not problem.options:
+        return number._replace(is_settled=False)
+    first_flag, _ = problem.options[0]
+    if first_flag != "--columns":
         return number._replace(is_settled=False)
     text = problem.text.replace(
         ", or leave the column out", "; --task classification takes every text as a class"
@@ -189,7 +192,8 @@ def read_labels(
         names = cells.categories(
             column, guess.missing_texts(options, is_label=True), {*kept, *codes}
         )
-        return Labels(None, names, np.array([*map(bool, names.values)], bool)[names.codes])
+        present = np.array([*map(bool, names.values)], bool)[names.codes]
+        return Labels(numbers=None, names=names, present=present)
     values = cells.numbers(column, label.notation).values
     present = ~np.isnan(values)
     is_large = bool((np.abs(values) >= MAX_EXACT).any())

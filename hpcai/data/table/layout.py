@@ -114,7 +114,9 @@ def usual_width(grid: Grid) -> tuple[int, float]:
     widths = Counter(len(row) for row in grid if not row[0].startswith(COMMENT))
     if not widths:
         widths = Counter(map(len, grid))
-    width, count = max(widths.items(), key=lambda pair: (pair[1], pair[0]), default=(0, 0))
+    # The most frequent width wins, and among equally frequent ones the largest.
+    width = max(widths, key=lambda candidate: (widths[candidate], candidate), default=0)
+    count = widths[width]
     return width, count / max(1, widths.total())
 
 
@@ -144,7 +146,7 @@ def find_header(
         tidy: whether to leave out rows of units below the header.
     """
     if not grid:
-        return Header([], 0)
+        return Header([], rows=0)
     width, _ = usual_width(grid)
     filled = [sum(bool(cell.strip()) for cell in row) for row in grid]
     median_filled = sorted(filled)[len(filled) // 2]
@@ -197,6 +199,7 @@ def _fit_to_width(names: list[str], width: int, below: Grid) -> list[str]:
 
 
 def _skipped_note(grid: Grid, count: int) -> tuple[str, ...]:
+    """Return a note that `count` lines above the table are left out; none if it is 0."""
     if not count:
         return ()
     first = quote_cell(" ".join(grid[0]).strip())
@@ -260,7 +263,7 @@ def without_empty_rows(
     block: RowBlock, names: Sequence[str], keeps_empty: bool = False
 ) -> RowBlock:
     """Drop empty rows, unless `keeps_empty`, and repeats of the header, as in joined files."""
-    # Each column search_clip down the candidates; usually the first leaves none.
+    # Each column narrows down the candidates; usually the first leaves none.
     empty = np.arange(0 if keeps_empty else block.rows)
     repeats = np.arange(block.rows)
     for column, name in zip(block.columns, names, strict=True):
@@ -295,7 +298,7 @@ def without_footer(
     """Return the last block of a table without the notes, totals and statistics at its end.
 
     Args:
-        is_whole: whether it is the only block, so that sums can be compared.
+        is_only_block: whether the table has no other block, so that sums can be compared.
         keeps_empty: whether a row of data may lack any cells.
         by_name: whether a name such as Total suffices to drop a row; see CHECKED_TOTAL.
     """
@@ -304,28 +307,30 @@ def without_footer(
     end = block.rows
     notes = list[str]()
     lowest = max(block.rows - _MAX_FOOTER_ROWS, _MIN_ROWS_ABOVE_TOTAL if is_only_block else 0)
-    for last in range(block.rows - 1, lowest - 1, -1):
-        row = [cells.cell_at(column, last) for column in block.columns[:TOP_ROWS]]
-        position, first = next(((i, cell) for i, cell in enumerate(row) if cell), (0, ""))
-        is_new = not cells.equals(block.columns[position][:last], first).any()
-        is_statistic = is_new and _STATISTIC.fullmatch(first) is not None
-        is_named = is_new and TOTAL.fullmatch(first) is not None
-        is_total = is_named and (by_name or _may_be_total(block, last, position, keeps_empty))
-        may_be_note = is_new and end == last + 1 and not keeps_empty and len(row) > 2
-        if is_total or (is_only_block and _summarizes(block, last, is_statistic or is_named)):
+    for row_number in range(block.rows - 1, lowest - 1, -1):
+        row = [cells.cell_at(column, row_number) for column in block.columns[:TOP_ROWS]]
+        position, first_cell = next(((i, cell) for i, cell in enumerate(row) if cell), (0, ""))
+        is_new = not cells.equals(block.columns[position][:row_number], first_cell).any()
+        is_statistic = is_new and _STATISTIC.fullmatch(first_cell) is not None
+        is_named = is_new and TOTAL.fullmatch(first_cell) is not None
+        is_total = is_named and (by_name or _may_be_total(block, row_number, position, keeps_empty))
+        may_be_note = is_new and end == row_number + 1 and not keeps_empty and len(row) > 2
+        if is_total or (is_only_block and _summarizes(block, row_number, is_statistic or is_named)):
             notes += [
                 f"{block.locate(i)} sums up other rows and is left out"
-                for i in range(end - 1, last - 1, -1)
+                for i in range(end - 1, row_number - 1, -1)
             ]
         elif may_be_note and is_note(row, len(row)):
-            notes.append(f"{block.locate(last)} is a note and is left out: {quote_cell(first)}")
+            notes.append(
+                f"{block.locate(row_number)} is a note and is left out: {quote_cell(first_cell)}"
+            )
         elif is_statistic:  # it is dropped only if a total or a mean stands above it
             continue
         else:
             if is_named:
-                notes.append(f"{block.locate(last)}, {quote_cell(first)}, {NO_TOTAL}")
+                notes.append(f"{block.locate(row_number)}, {quote_cell(first_cell)}, {NO_TOTAL}")
             break
-        end = last
+        end = row_number
     if not notes:
         return block
     return block.select(np.arange(end))._replace(notes=(*block.notes, *notes[::-1]))
@@ -361,7 +366,7 @@ def _has_size_of_sum(column: Cells) -> bool:
     Half of their sum suffices, since they may include subtotals.
     """
     for decimal in ".,":
-        values = cells.numbers_and_units(column, Notation(decimal))[0].values
+        (values, _invalid), _units = cells.numbers_and_units(column, Notation(decimal))
         above = np.abs(values[:-1][~np.isnan(values[:-1])])
         last = abs(values[-1])
         with np.errstate(over="ignore"):
@@ -371,14 +376,19 @@ def _has_size_of_sum(column: Cells) -> bool:
 
 
 def _summarizes(block: RowBlock, row: int, may_be_mean: bool) -> bool:
-    """Return whether a row is the sum or mean of those above, in 2+ and half of its numbers."""
-    hits = numbers = 0
+    """Return whether a row is the sum, or if `may_be_mean` the mean, of the rows above.
+
+    That must hold for at least two of its numbers, and for at least half of them.
+    """
+    hits = 0
+    numbers = 0
     for column in block.columns[:TOP_ROWS]:
         if not _is_numeric(cells.cell_at(column, row)):
             continue
         numbers += 1
         for decimal in ".,":
-            values = cells.numbers_and_units(column[: row + 1], Notation(decimal))[0].values
+            parsed, _ = cells.numbers_and_units(column[: row + 1], Notation(decimal))
+            values = parsed.values
             above = values[:-1][~np.isnan(values[:-1])]
             last = abs(values[-1])
             with np.errstate(over="ignore", invalid="ignore"):

@@ -68,9 +68,9 @@ def match_names(
     if not absent:
         return matches
     candidates = group_by(key, (name for name in names if name not in matches))
-    for shared, seekers in group_by(key, absent).items():
-        if len(seekers) == len(candidates.get(shared, ())) == 1:
-            matches[seekers[0]] = candidates[shared][0]
+    for normalized, absent_names in group_by(key, absent).items():
+        if len(absent_names) == len(candidates.get(normalized, ())) == 1:
+            matches[absent_names[0]] = candidates[normalized][0]
     return matches
 
 
@@ -109,6 +109,7 @@ def find_columns(parts: Iterable[str], names: Collection[str]) -> tuple[list[str
     by_case = group_by(str.casefold, by_loose_name)
 
     def find(name: str) -> str | None:
+        """Return the column that a name means, ignoring case if that is unambiguous."""
         similar = by_case.get(_loose(name).casefold(), [])
         return by_loose_name.get(similar[0] if len(similar) == 1 else _loose(name))
 

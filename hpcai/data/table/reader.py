@@ -117,15 +117,16 @@ def read_frames(name: str, data: Sequence[Any], options: DataOptions) -> Dataset
         label = others[0] if others else options.label
         options = options._replace(label=str(label) if isinstance(label, int) else label)
         return table_dataset(name, formats.open_frame(name, frame, table_reading(options)), options)
-    y = others[0]
+    y, *test_pair = others
     inherited = checkpoint_labels(options)
     is_unnamed = not hasattr(y, "columns") and getattr(y, "name", None) is None
     if not is_unnamed or np.size(y) != len(frame) * len(inherited):
         inherited = []
     frames = {"train": formats.with_labels(name, frame, y, inherited)}
     label = inherited or frames["train"].column_names[len(frame.columns) :]
-    if len(data) == 4:
-        frames["test"] = formats.with_labels(name, data[2], data[3], label)
+    if len(test_pair) == 2:
+        x_test, y_test = test_pair
+        frames["test"] = formats.with_labels(name, x_test, y_test, label)
     names = {"train": "x" if "test" in frames else name, "test": "x_test"}
     reading = TableReading(rows="all")
     opened = [
@@ -187,13 +188,13 @@ def table_dataset(
     roles = find_roles(table, options)
     options = _with_label_kind(options, roles)
     options = _with_saved_missing_values(options, roles)
-    read = {*filter(roles.is_read, table.names)}
-    full = columns.read_columns(table, read, column_guesser(table, roles, options))
-    if full.rows < MIN_ROWS or len(read) <= len(roles.labels):
+    read_names = {*filter(roles.is_read, table.names)}
+    full = columns.read_columns(table, read_names, column_guesser(table, roles, options))
+    if full.rows < MIN_ROWS or len(read_names) <= len(roles.labels):
         raise DataError(
-            f"{table.name} has {counted(full.rows, 'row')} and {counted(len(read), 'column')}; "
-            f"expected at least {MIN_ROWS} rows (a fifth is for testing) and a feature beside the "
-            "label"
+            f"{table.name} has {counted(full.rows, 'row')} and "
+            f"{counted(len(read_names), 'column')}; expected at least {MIN_ROWS} rows (a fifth is "
+            "for testing) and a feature beside the label"
         )
     converted, problems = convert_columns(table, full, roles, options)
     problems = [*known, *problems]
@@ -265,8 +266,8 @@ def fit_columns(name: str, frame: Mapping[str, Array], options: DataOptions) -> 
     for column, array in objects.items():
         if any(isinstance(cell, (bytes, list, np.ndarray)) for cell in array):
             roles.kinds.setdefault(column, ("ignore", "neither numbers nor texts"))
-    read = {*filter(roles.is_read, table.names)}
-    full = columns.read_columns(table, read, column_guesser(table, roles, options))
+    read_names = {*filter(roles.is_read, table.names)}
+    full = columns.read_columns(table, read_names, column_guesser(table, roles, options))
     for column, entry in full.guesses.items():
         if entry.problem and column in objects and column not in roles.kinds:
             full.guesses[column] = Guess(
@@ -276,7 +277,7 @@ def fit_columns(name: str, frame: Mapping[str, Array], options: DataOptions) -> 
     converted, problems = convert_columns(table, full, roles, options)
     if problems:
         raise guess.combined_error(name, problems, {}, options)
-    all_for_training = RowSplit(np.arange(full.rows), np.arange(0), 0)
+    all_for_training = RowSplit(train=np.arange(full.rows), others=np.arange(0), held=0)
     x = featurize.dense_features(converted.numbers, converted.categories, all_for_training)
     encoding = {"columns": x.encoding} | _reading_fields(None, roles, options)
     notes = _list_columns(converted.guesses, x.reasons, roles)
@@ -292,6 +293,7 @@ def _with_saved_missing_values(options: DataOptions, roles: ColumnRoles) -> Data
 
 
 def _column_warnings(guesses: Mapping[str, Guess]) -> list[str]:
+    """Return the first five columns' warnings, and a line that counts the others."""
     warnings = [
         f"column {printable(column)!r}: {entry.warning}"
         for column, entry in guesses.items()
@@ -361,7 +363,10 @@ def _given_split(sizes: Counter[str], options: DataOptions) -> list[int]:
 def _split(
     converted: ConvertedTable, roles: ColumnRoles, options: DataOptions, given: list[int]
 ) -> _TableSplit:
-    """Split the labeled rows. A small table gets validation rows by default."""
+    """Split the labeled rows. A small table gets validation rows by default.
+
+    given: where the test and the validation rows start, if the files give the split.
+    """
     present = np.logical_and.reduce([label.present for label in converted.labels])
     validation = options.validation
     has_validation_file = bool(given) and given[1] < len(present)
@@ -399,10 +404,11 @@ def _split_record(
     others = train[rows.others] if is_hashed else signatures(x.test)
     strata: list[int] | None = None if split.strata is None else []
     if split.strata is not None and y.classes:
-        of_class = np.zeros(y.classes, split.strata.dtype)
-        of_class[y.train] = split.strata[rows.train]
-        of_class[y.test] = split.strata[rows.others]
-        strata = np.unique(of_class, return_inverse=True)[1].tolist()
+        stratum_of_class = np.zeros(y.classes, split.strata.dtype)
+        stratum_of_class[y.train] = split.strata[rows.train]
+        stratum_of_class[y.test] = split.strata[rows.others]
+        _, numbered_strata = np.unique(stratum_of_class, return_inverse=True)
+        strata = numbered_strata.tolist()
     return SplitRecord(
         train=checksum(train[rows.train] if is_hashed else train),
         test=checksum(others[: len(others) - rows.held]),

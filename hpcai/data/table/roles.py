@@ -197,6 +197,7 @@ def find_roles(table: OpenTable, options: DataOptions) -> ColumnRoles:
 
 
 def _require_unique_label(table: OpenTable, label: str) -> None:
+    """Raise DataError if several columns have the label's name."""
     names = [table.aliases.get(name, name) for name in table.header.names]
     places = [number for number, name in enumerate(names, 1) if name == label]
     if len(places) > 1:

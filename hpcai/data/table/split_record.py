@@ -58,16 +58,19 @@ class SplitRecord(NamedTuple):
 
         Raises: DataError if the table is too small to be split.
         """
-        if self.given and len(present) < self.given[1]:
-            if subset == "test" or len(present) != self.given[0]:
-                return np.flatnonzero(present)
-            present = np.append(present, True)  # stands for the test rows
+        if self.given:
+            test_start, validation_start = self.given
+            if len(present) < validation_start:  # the table has only a part of the files
+                if subset == "test" or len(present) != test_start:
+                    return np.flatnonzero(present)
+                present = np.append(present, True)  # stands for the test rows
         if subset == "test":
-            rows = split_rows(present, keys, None, None, self.given)
+            rows = split_rows(present, keys, validation=None, strata=None, given=self.given)
             return np.sort(rows.others[: len(rows.others) - rows.held])
         validation = None
         if self.validation:
-            validation = Validation(self.validation[0], int(self.validation[1]))
+            fraction, seed = self.validation[:2]
+            validation = Validation(fraction, int(seed))
         strata = None if targets is None else self.strata_of(targets)
         return np.sort(split_rows(present, keys, validation, strata, self.given).train)
 
@@ -78,11 +81,13 @@ def signatures(x: Array) -> Array:
     Unlike a hash it changes little under rounding.
     """
     if x.dtype.kind == "f":
+        # A fixed pseudo-random projection, which needs no random number generator.
         weights = np.sin(np.arange(1.0, x.shape[1] + 1) ** 2) / math.sqrt(x.shape[1])
         return np.sin(np.einsum("ij,j->i", x, weights.astype(x.dtype)) + 1)
     pieces = []
     for cells in np.array_split(x, 1 + x.size // _CELLS):
         features, values = unpacked(cells)
+        # Weight each value by the low 16 bits of its feature, scaled to [0, 4).
         pieces.append(signatures(values * ((features & 0xFFFF).astype(np.float32) / 0x4000)))
     return np.concatenate(pieces)
 

@@ -103,7 +103,10 @@ def split_rows(
 def _split_by_keys(
     keys: SplitKeys, rows: Array, fraction: float, rng: np.random.Generator
 ) -> tuple[Array, Array]:
-    """Return (remaining, held-out) rows, as near to `fraction` as whole keys allow."""
+    """Return (remaining, held-out) rows, as near to `fraction` as possible without cutting a key.
+
+    Groups are held out in random order, and times from the latest backward.
+    """
     values, key_index, counts = np.unique(keys.keys[rows], return_inverse=True, return_counts=True)
     if len(values) < 2:
         raise DataError(
@@ -111,6 +114,6 @@ def _split_by_keys(
             "each for training, testing and any validation"
         )
     order = rng.permutation(len(values)) if keys.by == "group" else np.arange(len(values))[::-1]
-    count = 1 + int(np.abs(np.cumsum(counts[order])[:-1] - fraction * len(rows)).argmin())
-    is_held = np.isin(key_index, order[:count])
+    held_keys = 1 + int(np.abs(np.cumsum(counts[order])[:-1] - fraction * len(rows)).argmin())
+    is_held = np.isin(key_index, order[:held_keys])
     return rows[~is_held], rows[is_held]

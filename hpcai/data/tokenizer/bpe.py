@@ -93,10 +93,11 @@ def run(arguments: TokenizerOptions, comm: Communicator) -> None:
     ranks = CommunicatorRanks(comm)
     texts = ranks.on_root(lambda: _checked_listing(arguments, output), "listing the files")
     counts, file_count = count_words(ranks, texts)
-    total = counts.total()
+    total_words = counts.total()
     distinct = len(counts)
 
     def learn_and_write() -> None:
+        """Learn the merges, write the tokenizer.json, and print a summary."""
         merges = _learn(counts, arguments.vocab_size - 256 - len(special), arguments.min_frequency)
         output.parent.mkdir(parents=True, exist_ok=True)
         with atomic_write(output) as temporary:
@@ -104,8 +105,8 @@ def run(arguments: TokenizerOptions, comm: Communicator) -> None:
             temporary.write_text(text, encoding="utf-8")
         size = len(special) + 256 + len(merges)
         print(
-            f"{output}: {size:,} tokens from {counted(total, 'word')} ({distinct:,} distinct) in "
-            f"{counted(file_count, 'file')}"
+            f"{output}: {size:,} tokens from {counted(total_words, 'word')} "
+            f"({distinct:,} distinct) in {counted(file_count, 'file')}"
         )
         if size < arguments.vocab_size:
             print(f"the text has too few frequent pairs for --vocab-size {arguments.vocab_size}")
@@ -136,6 +137,7 @@ def _check_special_tokens(special: Sequence[str], vocab_size: int) -> None:
 
 
 def _checked_listing(arguments: TokenizerOptions, output: Path) -> corpus.Corpus:
+    """Check that the output can be written, and return the corpus. Raises: UsageError."""
     require_file(output)
     if output.exists() and not output.is_file():
         raise UsageError(f"--output: expected a regular file, got {output}")
@@ -152,14 +154,15 @@ def count_words(ranks: CommunicatorRanks, texts: corpus.Corpus) -> tuple[Counter
     cost_per_byte = max(MERGING_COST, COUNTING_COST * comm.split_by_node().size)
     limit = min(MAX_WORD_BYTES, available() // cost_per_byte)
     counts = Counter[str]()
-    known = 0  # the words whose bytes are in `nbytes`
+    measured_words = 0  # the words whose bytes are in `nbytes`
     nbytes = 0
 
     def check_size() -> None:
-        nonlocal known, nbytes
-        new_words = islice(reversed(counts), len(counts) - known)
+        """Add the bytes of the new words to `nbytes`. Raises: DataError beyond the limit."""
+        nonlocal measured_words, nbytes
+        new_words = islice(reversed(counts), len(counts) - measured_words)
         nbytes += sum(len(word.encode()) + 1 for word in new_words)
-        known = len(counts)
+        measured_words = len(counts)
         if nbytes > limit:
             raise DataError(
                 f"expected at most {limit:,} bytes of distinct words, got more; train on a part "
@@ -178,6 +181,7 @@ def count_words(ranks: CommunicatorRanks, texts: corpus.Corpus) -> tuple[Counter
             count([text])
 
     def add(text: Array, numbers: Array) -> None:
+        """Add another rank's words and counts, as `_as_arrays` returns them."""
         received_words = text.tobytes().decode().split("\0")[:-1]
         counts.update(dict(zip(received_words, numbers.tolist(), strict=True)))
         check_size()
@@ -193,7 +197,7 @@ def count_words(ranks: CommunicatorRanks, texts: corpus.Corpus) -> tuple[Counter
         if comm.rank % (2 * distance) == distance:
             _send(comm, *_as_arrays(counts), comm.rank - distance)
             counts.clear()
-            known = 0
+            measured_words = 0
         elif comm.rank % (2 * distance) == 0 and comm.rank + distance < comm.size:
             received = _receive(comm, comm.rank + distance)
         ranks.on_all(partial(add, *received), COUNTING)
@@ -201,12 +205,14 @@ def count_words(ranks: CommunicatorRanks, texts: corpus.Corpus) -> tuple[Counter
 
 
 def _send(comm: Communicator, text: Array, numbers: Array, destination: int) -> None:
+    """Send the result of `_as_arrays` to a rank that calls `_receive`."""
     # The counts go in 8 parts, so that no message exceeds 2**30 bytes.
     for array in (np.array([len(text), len(numbers)]), text, *np.array_split(numbers, 8)):
         comm.isend(array, destination).wait()
 
 
 def _receive(comm: Communicator, source: int) -> tuple[Array, Array]:
+    """Return the words' bytes and their counts that rank `source` sends with `_send`."""
     length, distinct = comm.recv(np.empty(2, np.int64), source)
     text = np.empty(length, np.uint8)
     numbers = np.empty(distinct, np.int64)
@@ -229,8 +235,8 @@ def _learn(counts: Counter[str], max_merges: int, min_frequency: int) -> list[li
 
     text, numbers = _as_arrays(counts)
     counts.clear()
-    tokens = np.argsort(_BYTES).astype(np.int32)
-    tokens[0] = merges.NONE
+    tokens = np.argsort(_BYTES).astype(np.int32)  # the token of each byte
+    tokens[0] = merges.NONE  # a null byte ends each word
     chunks = merges.learn(tokens[text], numbers, max_merges, min_frequency)
     return [pair for chunk in chunks for pair in chunk.tolist()]
 

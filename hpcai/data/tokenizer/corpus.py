@@ -109,7 +109,8 @@ def _first_json(sizes: Sequence[tuple[Path, int]]) -> Path | None:
     """
     suspects = [path for path, _ in sizes if "json" in path.name.lower()]
     if sizes:
-        suspects.append(max(sizes, key=operator.itemgetter(1))[0])
+        largest, _ = max(sizes, key=operator.itemgetter(1))
+        suspects.append(largest)
     return next((path for path in suspects if text.is_json(_head(path))), None)
 
 
@@ -150,5 +151,6 @@ def read_sources(corpus: Corpus, ranks: LoaderRanks, use: Callable[[list[str]], 
         use([cell for cell in from_stored(columns[0], rows[columns[0].name]) if cell])
         return True
 
-    list(survey(index, ranks, use_rows, operator.or_, False))
+    # `survey` is a generator. It is run for the calls of `use`, and its result has no meaning.
+    list(survey(index, ranks, use_rows, operator.or_, empty=False))
     return len(index.shards)

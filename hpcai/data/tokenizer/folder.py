@@ -54,6 +54,7 @@ def _neox_steps(config: Json) -> Json:
 
 
 def _qwen_steps(config: Json) -> Json:
+    """Return the normalizer and pre-tokenizer of Qwen2's tokenizer class."""
     words = {
         "type": "Split",
         "pattern": {"Regex": _QWEN_WORDS},
@@ -91,6 +92,7 @@ def _llama_steps(config: Json) -> Json:
 
 
 def _gemma_steps(config: Json) -> Json:
+    """Return the normalizer and pre-tokenizer of Gemma's tokenizer class."""
     return {
         "normalizer": {"type": "Replace", "pattern": {"String": " "}, "content": _BLANK},
         "pre_tokenizer": {
@@ -198,6 +200,7 @@ def _resolve(folder: Path, paths: Mapping[str, Path], names: Collection[str]) ->
 
 
 def _is_run_folder(folder: Path) -> bool:
+    """Return whether a folder is an hpcai run or checkpoint, and not a model of transformers."""
     if (folder / hub.CONFIG).exists():
         return False
     markers = ("checkpoints", "events.jsonl", naming.MANIFEST)
@@ -245,6 +248,7 @@ def special_tokens(
 
 
 def _named_tokens(config: Json) -> dict[str, str]:
+    """Return the texts of the settings whose names end in _token."""
     texts = {name: _content(value) for name, value in config.items() if name.endswith("_token")}
     return {name: text for name, text in texts.items() if isinstance(text, str)}
 
@@ -255,6 +259,7 @@ def _content(token: Any) -> Any:
 
 
 def _with_settings(files: Mapping[str, bytes], changes: Json) -> dict[str, bytes]:
+    """Return the files with these settings in tokenizer_config.json; as they are if it has them."""
     config = json_object(files.get(CONFIG), CONFIG)
     if all(config.get(name, ...) == value for name, value in changes.items()):
         return dict(files)
@@ -287,13 +292,19 @@ def _apply_tokenizer_class(
         # the files may come to lie beside another config.json
         files = _with_settings(files, {"tokenizer_class": name})
 
-    kind = CLASSES.get(name)
-    if kind:
-        config = {**kind.special, **config}
+    tokenizer_class = CLASSES.get(name)
+    if tokenizer_class:
+        config = {**tokenizer_class.special, **config}
     files = with_special_tokens(files, _named_tokens(config))
-    has_settings = kind or CONFIG in files or SPECIAL in files or config["added_tokens_decoder"]
+    has_settings = (
+        tokenizer_class or CONFIG in files or SPECIAL in files or config["added_tokens_decoder"]
+    )
     if with_tokenizer and TOKENIZER in files and has_settings:
-        steps = kind.steps(config) if kind and kind.is_byte_level == is_byte_level else {}
+        steps = (
+            tokenizer_class.steps(config)
+            if tokenizer_class and tokenizer_class.is_byte_level == is_byte_level
+            else {}
+        )
         files[TOKENIZER] = _rebuild_tokenizer(files[TOKENIZER], config, steps)
     return files
 

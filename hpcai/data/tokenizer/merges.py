@@ -77,7 +77,7 @@ def learn(text: Array, counts: Array, max_merges: int, min_frequency: int) -> It
         text: the tokens from 0 to 255 of all distinct words, with NONE after each word; i32, 2**29
             at most; overwritten.
         counts: how often each word occurs; i64.
-        most: the maximum number of merges.
+        max_merges: the maximum number of merges.
         min_frequency: stop when no pair occurs this often; at least 1.
 
     >>> text = np.array([7, 7, 7, 9, NONE], np.int32)
@@ -104,16 +104,17 @@ def learn(text: Array, counts: Array, max_merges: int, min_frequency: int) -> It
     )
     pairs.tokens[:BYTE_PAIRS] = (np.arange(256)[:, None] << 32 | np.arange(256)).reshape(-1)
     _count_byte_pairs(positions, pairs)
-    for first in range(0, max_merges, 64):
-        merges = np.empty((min(64, max_merges - first), 2), np.int64)
-        done = _merge_into(merges, positions, pairs, 256 + first, min_frequency)
-        yield merges[:done]
-        if done < len(merges):
+    for first_merge in range(0, max_merges, 64):
+        merges = np.empty((min(64, max_merges - first_merge), 2), np.int64)
+        num_merged = _merge_into(merges, positions, pairs, 256 + first_merge, min_frequency)
+        yield merges[:num_merged]
+        if num_merged < len(merges):
             return
 
 
 @compiled
 def _count_byte_pairs(positions, pairs):
+    """Record each position's pair of bytes, whose number is 256 * left + right."""
     for position in range(len(positions.token)):
         if positions.after[position] != NONE:
             _record_position(
@@ -133,10 +134,10 @@ def _merge_into(merges, positions, pairs, first_token, min_frequency):
             return i
         merges[i, 0] = pairs.tokens[pair] >> 32
         merges[i, 1] = pairs.tokens[pair] & 0xFFFFFFFF
-        entry = pairs.ends[pair, 0]
+        entry = pairs.ends[pair, 0]  # the first entry of the pair's list
         while entry:
             position = np.int64(pairs.entries[entry, 0])
-            entry = pairs.entries[entry, 1]
+            entry = pairs.entries[entry, 1]  # the next entry
             if positions.pair[position] == pair:
                 _join(positions, pairs, position, first_token + i)
     return len(merges)
@@ -165,7 +166,7 @@ def _join(positions, pairs, position, token):
 
 @compiled
 def _new_pair(pairs, left, right, token):
-    """Return the number of a pair that contains the new token."""
+    """Return the number of the pair (left, right), one of which is the new token; add it if new."""
     other, side = (left, 0) if right == token else (right, 1)
     if pairs.tokens[pairs.newest[other, side]] != left << 32 | right:
         pair = pairs.sizes[_NUM_PAIRS]
@@ -181,7 +182,7 @@ def _record_position(positions, pairs, position, pair):
     entry = pairs.sizes[_NUM_ENTRIES]
     pairs.sizes[_NUM_ENTRIES] += 1
     pairs.entries[entry, 0] = position
-    if pairs.ends[pair, 0]:
+    if pairs.ends[pair, 0]:  # the list has a first entry, so link its last entry to the new one
         pairs.entries[pairs.ends[pair, 1], 1] = entry
     else:
         pairs.ends[pair, 0] = entry
@@ -203,6 +204,7 @@ def _pop_most_frequent(pairs, min_frequency):
     sizes[_NUM_OFFERED] = sizes[_NUM_PAIRS]
     top = np.int64(0)
     while sizes[_HEAP_SIZE]:
+        # A row of the heap is (count, tokens, pair).
         count = heap[0, 0]
         pair = heap[0, 2]
         if count > pairs.frequency[pair] >= min_frequency:  # the heap's count is stale

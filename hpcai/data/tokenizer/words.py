@@ -93,7 +93,7 @@ def texts(sizes: Sequence[tuple[Path, int]], part: slice) -> Iterator[str]:
             )
         if start <= size // 2 < stop:
             with files.opened(path) as content:
-                yield from _pieces(path, content, 0, 1 << 62)
+                yield from _pieces(path, content, start=0, stop=1 << 62)  # to the end
 
 
 def _next_cut(path: Path, file: BinaryIO, position: int) -> int:
@@ -114,6 +114,7 @@ def _next_cut(path: Path, file: BinaryIO, position: int) -> int:
 
 
 def _pieces(path: Path, content: BinaryIO, start: int, stop: int) -> Iterator[str]:
+    """Yield the text from byte `start`, where `content` stands, to `stop`, cut between words."""
     pending = b""
     while chunk := content.read(min(PIECE_BYTES, stop - start - len(pending))):
         if cut := _CUT.search(chunk):
@@ -136,15 +137,19 @@ def _require_short(path: Path, raw: bytes, start: int) -> None:
 
 
 def _decode_utf8(path: Path, raw: bytes, start: int) -> str:
-    wrong = raw.find(0)
-    if wrong < 0:
+    """Return bytes as text. start: their offset in the file, for the message.
+
+    Raises: DataError for a null byte, or for invalid UTF-8.
+    """
+    bad_offset = raw.find(0)
+    if bad_offset < 0:
         try:
             return raw.decode()
         except UnicodeDecodeError as error:
-            wrong = error.start
+            bad_offset = error.start
     raise DataError(
-        f"{path}: expected text in UTF-8, got the byte {raw[wrong]:#04x} at position "
-        f"{start + wrong:,}; convert the file (iconv -t UTF-8) or leave it out"
+        f"{path}: expected text in UTF-8, got the byte {raw[bad_offset]:#04x} at position "
+        f"{start + bad_offset:,}; convert the file (iconv -t UTF-8) or leave it out"
     )
 
 
@@ -197,6 +202,7 @@ def split(text: str) -> list[str]:
 
 
 def _kinds(points: Array) -> Array:
+    """Return the kind of each code point, and add those that are new to the table _KINDS."""
     kinds = _KINDS.take(points)
     if kinds.all():
         return kinds

@@ -436,7 +436,7 @@ def test_classes_are_the_folders_below_the_split(tmp_path, folders):
     loader = files.alone(tmp_path, split="train")
     assert (loader.samples, loader.classes) == (4, ["test_tube", "train_station"])
     (tmp_path / folders[0] / "test_tube/9.avif").write_bytes(b"x")
-    with pytest.warns(UserWarning, match="skipped 1 file that are no images"):
+    with pytest.warns(UserWarning, match="skipped 1 file that are not images"):
         assert files.alone(tmp_path / folders[0]).classes == ["test_tube", "train_station"]
 
 

@@ -61,7 +61,7 @@ def test_a_data_variable_that_is_neither_is_refused(monkeypatch, value):
     monkeypatch.setenv("HPCAI_DATA", value)
     with pytest.raises(
         UsageError,
-        match="HPCAI_DATA is .*, which is no folder; expected a folder, or a data set as in csv:",
+        match="HPCAI_DATA is .*, which is not a folder; expected a folder, or a data set as in csv:",
     ):
         parser.parse([])
 

@@ -53,6 +53,7 @@ def _expanded_size(table: Any) -> int:
 
 
 def _part_bytes(options: ReadOptions) -> int:
+    """Return the size of a decoded part: 1/64 of a rank's memory (`block_limit` is half)."""
     return max(MIN_PART_BYTES, options.block_limit // 32)
 
 
@@ -72,11 +73,15 @@ def _maybe_nullable(columns: Sequence[FileColumn], options: ReadOptions) -> list
     ]
 
 
-def _make_nullable(columns: tuple[FileColumn, ...], incomplete: set[str]) -> tuple[FileColumn, ...]:
-    """Return the columns, with those named in `incomplete` made nullable."""
-    if not incomplete:
+def _make_nullable(
+    columns: tuple[FileColumn, ...], names_with_nulls: set[str]
+) -> tuple[FileColumn, ...]:
+    """Return the columns, with those named in `names_with_nulls` made nullable."""
+    if not names_with_nulls:
         return columns
-    return tuple(as_nullable(column) if column.name in incomplete else column for column in columns)
+    return tuple(
+        as_nullable(column) if column.name in names_with_nulls else column for column in columns
+    )
 
 
 def open_parquet(source: Any, **options: Any) -> pa.parquet.ParquetFile:
@@ -136,6 +141,7 @@ class _FooterCache:
 
 
 def _footer_bytes(footer: pa.parquet.FileMetaData) -> int:
+    """Estimate the memory that a parsed footer takes."""
     chunks = (footer.num_columns + 1) * (footer.num_row_groups + 1)
     return int(CHUNK_BYTES * chunks + footer.serialized_size)
 
@@ -222,13 +228,11 @@ class Parquet(FileFormat):
 
         Converting a schema costs more than reading a footer, so the latest result is kept.
         """
-        last = self._last
-        if (
-            last is not None
-            and last[0].metadata == footer.metadata
-            and _schema(last[0]).equals(_schema(footer))
-        ):
-            return last[1]
+        if self._last is not None:
+            last_footer, last_columns = self._last
+            is_same_metadata = last_footer.metadata == footer.metadata
+            if is_same_metadata and _schema(last_footer).equals(_schema(footer)):
+                return last_columns
         columns = from_schema(_schema(footer).to_arrow_schema())
         is_small = _footer_bytes(footer) <= _part_bytes(self.options)
         self._last = (footer, columns) if is_small else None
@@ -246,30 +250,30 @@ class Parquet(FileFormat):
         # Estimate the memory of decoding the row group at once.
         peak_bytes = size
         hidden_bytes = 0
-        repeating = []  # the columns to keep dictionary-encoded
+        dictionary_columns = []  # the columns to keep dictionary-encoded
         for leaf, column in leaves.items():
             if column.kind != "numbers" or column.shape:
                 chunk = group.column(leaf)
                 peak_bytes += _decoding_bytes(chunk, column)
                 if _is_repeating(chunk, column):
-                    repeating.append(column.name)
+                    dictionary_columns.append(column.name)
                 else:
                     hidden_bytes += _hidden_bytes(chunk, column)
         may_grow = hidden_bytes > max_bytes
         if size > max_bytes:
             # parts don't help with very many columns, since each keeps a page and a dictionary in
             # memory
-            pages = sum(
+            page_bytes = sum(
                 min(group.column(leaf).total_uncompressed_size, BLOCK_BYTES) for leaf in leaves
             )
-            self.require_small(shard, block, min(size, pages - 8 * MIN_PART_BYTES))
+            self.require_small(shard, block, min(size, page_bytes - 8 * MIN_PART_BYTES))
 
         with _open(self.storage, shard.files[0]) as source:
             if isinstance(source, RangeFile) and size <= max_bytes:
                 _fetch_together(source, [group.column(leaf) for leaf in leaves])
             buffer_size = max(max_bytes // len(leaves), 1 << 16) if size > max_bytes else 0
             reader = open_parquet(
-                source, metadata=footer, read_dictionary=repeating, buffer_size=buffer_size
+                source, metadata=footer, read_dictionary=dictionary_columns, buffer_size=buffer_size
             ).reader
             if peak_bytes <= max_bytes and not may_grow:
                 table = reader.read_row_group(block, column_indices=[*leaves], use_threads=False)
@@ -279,7 +283,7 @@ class Parquet(FileFormat):
                 first_rows = PROBED_ROWS if may_grow else max_rows
                 batches = _batches(reader, block, [*leaves], first_rows, max_rows, max_bytes)
             for batch in batches:
-                parts = _split_batch(batch, max_bytes) if repeating else [batch]
+                parts = _split_batch(batch, max_bytes) if dictionary_columns else [batch]
                 for part in parts:
                     yield dict(zip(part.schema.names, part.columns, strict=True))
 
@@ -290,13 +294,14 @@ def _batches(
     """Yield a row group in batches, adapting their length to the size of the rows seen so far."""
     min_rows = min(PROBED_ROWS, max_rows)
     for batch in reader.iter_batches(min(first_rows, max_rows), [block], leaves, use_threads=False):
-        fitting = len(batch) * max_bytes // max(batch.get_total_buffer_size(), 1)
-        reader.set_batch_size(max(min_rows, min(fitting, max_rows, 64 * len(batch))))
+        fitting_rows = len(batch) * max_bytes // max(batch.get_total_buffer_size(), 1)
+        # The batches grow by at most 64 times, since a few rows say little about the next.
+        reader.set_batch_size(max(min_rows, min(fitting_rows, max_rows, 64 * len(batch))))
         yield batch
 
 
 def _fetch_together(source: RangeFile, chunks: Sequence[Any]) -> None:
-    """Fetch column chunks by one request, unless they lie far apart."""
+    """Fetch column chunks by one request, unless the gaps between them exceed their own size."""
     starts = [chunk.dictionary_page_offset or chunk.data_page_offset for chunk in chunks]
     sizes = [chunk.total_compressed_size for chunk in chunks]
     stop = max((start + size for start, size in zip(starts, sizes, strict=True)), default=0)
@@ -370,6 +375,7 @@ def _leaves(
         leaf = schema.column(i)
         name = leaf.path
         if name != leaf.name:
+            # A nested leaf has a path such as a.list.element; go up to the column's name.
             name = name.rpartition(".")[0]
             while name not in by_name and "." in name:
                 name = name.rpartition(".")[0]
@@ -391,7 +397,7 @@ class ArrowFiles(FileFormat):
 
     def _source(self, file: DataFile) -> pa.NativeFile:
         if file.is_remote:
-            return pa.PythonFile(RangeFile(self.storage, file, 1 << 16), "r")
+            return pa.PythonFile(RangeFile(self.storage, file, min_request=1 << 16), "r")
         return pa.OSFile(file.path)
 
     def scan(self, shard: FileShard) -> FileShard:
@@ -408,9 +414,9 @@ class ArrowFiles(FileFormat):
             _, batches = open_ipc(source, fields)
             offsets = [source.tell()]
             maybe_nullable = _maybe_nullable(columns, self.options)
-            incomplete: set[str] = set()
+            names_with_nulls: set[str] = set()
             for batch in batches:
-                incomplete.update(
+                names_with_nulls.update(
                     column.name for column in maybe_nullable if has_nulls(batch[column.name])
                 )
                 rows.append(batch.num_rows)
@@ -418,10 +424,10 @@ class ArrowFiles(FileFormat):
                 offsets.append(source.tell())
                 if pages and len(pages) > MIN_PART_BYTES:
                     pages.madvise(mmap.MADV_DONTNEED)  # else the process would grow with the file
-        columns = _make_nullable(columns, incomplete)
+        columns = _make_nullable(columns, names_with_nulls)
         if not is_file and "dictionary<" in str(schema.types):
-            return FileShard(shard.files, columns, [sum(rows)], [sum(sizes)], ())
-        return FileShard(shard.files, columns, rows, sizes, None if is_file else offsets)
+            return FileShard(shard.files, columns, [sum(rows)], [sum(sizes)], layout=())
+        return FileShard(shard.files, columns, rows, sizes, layout=None if is_file else offsets)
 
     def read_parts(
         self, shard: FileShard, block: int, columns: Sequence[FileColumn]

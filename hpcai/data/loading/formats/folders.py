@@ -20,7 +20,10 @@ from hpcai.data.loading.storage import DataFile
 from hpcai.errors import DataError
 
 FILES_PER_SHARD = 8
-"""A rank unpacks a whole shard to read one of its files (see ShardList)."""
+"""A rank unpacks an entire shard to read one of its files (see ShardList)."""
+
+_CELL_BYTES = 32
+"""About the bytes that a sample takes in memory beside its content and its name."""
 
 _NO_CLASS = re.compile(
     r"((jpeg)?images?|imgs?|photos|audios?|sounds|wavs?|clips|data|files|unlabell?ed"
@@ -66,7 +69,9 @@ class ImageFolder(FileFormat):
                 FileColumn("label", "numbers", np.dtype(np.int64), classes=tuple(classes))
             )
         reads_content = self.options.wants(self.kind)
-        sizes = [(file.size if reads_content else 0) + len(file.name) + 32 for file in files]
+        sizes = [
+            (file.size if reads_content else 0) + len(file.name) + _CELL_BYTES for file in files
+        ]
         rows = [1] * len(files)
         parts = (
             slice(start, start + FILES_PER_SHARD) for start in range(0, len(files), FILES_PER_SHARD)
@@ -105,6 +110,7 @@ class SoundFolder(ImageFolder):
 
 
 def _class_of(file: DataFile) -> str:
+    """Return the top folder of a file's inner name; "" if it has none."""
     folder, slash, _ = file.inner.partition("/")
     return folder if slash else ""
 

@@ -37,7 +37,7 @@ class ReadOptions(NamedTuple):
 
     Attributes:
         block_limit: the maximum bytes of a block.
-        verify: whether to also run the checks that read whole files at the start.
+        verify: whether to also run the checks that read entire files at the start.
         as_table: whether times are read as for tables; see `columns.times_as_in_tables`.
     """
 
@@ -137,13 +137,13 @@ class FileFormat:
 
     def describe(self, shard: FileShard, block: int, row: int | None = None) -> str:
         """Return the place of a block, or of a row in it, for a message."""
-        first = sum(shard.rows[:block])
+        first_sample = sum(shard.rows[:block])
         name = " and ".join(file.path for file in shard.files)
         if row is not None:
-            return f"{name}, sample {first + row:,}"
+            return f"{name}, sample {first_sample + row:,}"
         if len(shard.rows) == 1:
             return name
-        return f"{name}, samples {first:,} to {first + shard.rows[block] - 1:,}"
+        return f"{name}, samples {first_sample:,} to {first_sample + shard.rows[block] - 1:,}"
 
     def open(self, file: DataFile, min_request: int = BLOCK_BYTES) -> Any:
         """Open a file for reading and seeking, with at least `min_request` bytes per request."""

@@ -31,7 +31,7 @@ from hpcai.data.loading.formats.format import (
 from hpcai.data.loading.storage import DataFile, RangeFile
 
 MAX_SKIPPED = 1000
-"""A file with more broken lines than these, and than intact ones, counts as broken as a whole."""
+"""A file is broken if its broken lines outnumber both this and its intact lines."""
 
 _FIRST_OBJECT = re.compile(rb"(?:\xef\xbb\xbf)?\s*\{")
 
@@ -57,51 +57,53 @@ class JsonLines(FileFormat):
         value_counts: dict[str, int] = {}
         rows = []
         sizes = []
-        starts = [(0, 1)]
+        starts = [(0, 1)]  # each block's byte offset and first line number
         skipped: list[str] = []
         for content in self._pieces(shard.files[0]):
             offset, line = starts[-1]
-            count, found = _infer_columns(
+            num_rows, found = _infer_columns(
                 content, line, skipped if self.options.skip_broken else None
             )
-            for column, values in found:
+            for column, num_values in found:
                 known = columns.setdefault(column.name, column)
                 columns[column.name] = common_column(known, column) or self.common(known, column)
-                value_counts[column.name] = value_counts.get(column.name, 0) + values
-            rows.append(count)
-            sizes.append(len(content) + count * len(found) * _OBJECT_BYTES)
+                value_counts[column.name] = value_counts.get(column.name, 0) + num_values
+            rows.append(num_rows)
+            sizes.append(len(content) + num_rows * len(found) * _OBJECT_BYTES)
             starts.append((offset + len(content), line + content.count(b"\n")))
             if len(skipped) > MAX_SKIPPED and len(skipped) > sum(rows):
                 raise ValueError(f"{skipped[0]}; most other lines are broken too")
-        complete = tuple(
+        final_columns = tuple(
             column if value_counts[name] == sum(rows) else as_nullable(column)
             for name, column in columns.items()
         )
         if codec_of(shard.files[0]):
-            return FileShard(shard.files, complete, [sum(rows)], [sum(sizes)], None, skipped)
-        return FileShard(shard.files, complete, rows, sizes, starts, skipped)
+            return FileShard(
+                shard.files, final_columns, [sum(rows)], [sum(sizes)], layout=None, skipped=skipped
+            )
+        return FileShard(shard.files, final_columns, rows, sizes, starts, skipped)
 
     def _pieces(self, file: DataFile) -> Iterator[bytes]:
-        """Yield the file in pieces of whole lines."""
+        """Yield the file in pieces that end at line ends. Raises: ValueError for a huge line."""
         with RangeFile(self.storage, file, BLOCK_BYTES) as source:
             codec = codec_of(file)
             stream = pa.CompressedInputStream(source, codec) if codec else source
-            limit = min(self.options.block_limit, 1 << 28)
-            rest = b""
-            following = stream.read(BLOCK_BYTES)
-            while following:
-                piece = following
-                following = stream.read(BLOCK_BYTES)
-                end = piece.rfind(b"\n") + 1 if following else len(piece)
+            max_line_bytes = min(self.options.block_limit, 1 << 28)
+            partial_line = b""
+            next_piece = stream.read(BLOCK_BYTES)
+            while next_piece:
+                piece = next_piece
+                next_piece = stream.read(BLOCK_BYTES)
+                end = piece.rfind(b"\n") + 1 if next_piece else len(piece)
                 if end:
-                    yield rest + piece[:end]
-                    rest = piece[end:]
+                    yield partial_line + piece[:end]
+                    partial_line = piece[end:]
                 else:
-                    rest += piece
-                if len(rest) > limit:
+                    partial_line += piece
+                if len(partial_line) > max_line_bytes:
                     raise ValueError(
                         "expected an object on each line, got a line of more than "
-                        f"{format_bytes(limit)}"
+                        f"{format_bytes(max_line_bytes)}"
                     )
 
     def common(self, first: FileColumn, second: FileColumn) -> FileColumn:
@@ -162,6 +164,7 @@ def _arrow_type(column: FileColumn) -> pa.DataType:
 
 
 def _parse_with_arrow(content: bytes, options: Any = None) -> pa.Table:
+    """Parse lines with Arrow. options: its ParseOptions. Raises: ValueError."""
     if not _FIRST_OBJECT.match(content):  # Arrow crashes on a first line "null"
         raise ValueError("expected a JSON object")
     reading = pa.json.ReadOptions(use_threads=False, block_size=min(len(content) + 1, 1 << 30))
@@ -174,6 +177,10 @@ def _infer_columns(
     content: bytes, first_line: int, skipped: list[str] | None
 ) -> tuple[int, list[tuple[FileColumn, int]]]:
     """Return the number of objects in these lines, and each column with its number of values.
+
+    Args:
+        first_line: the number of the first line in its file, for messages.
+        skipped: collects the reasons for broken lines; with None such a line raises ValueError.
 
     Raises: ValueError.
     """
@@ -227,6 +234,7 @@ def _column(name: str, values: Any) -> FileColumn:
     if column.dtype.kind == "M":
         return FileColumn(name, "text" if column.kind == "numbers" else "object")
     largest = max(abs(bound or 0) for bound in pa.compute.min_max(values).as_py().values())
+    # From 2**53 on, an f64 cannot hold every integer.
     return FileColumn(name, column.kind, column.dtype, has_large_integers=largest >= 2**53)
 
 

@@ -94,10 +94,16 @@ class Mds(FileFormat):
                 f"{stray.path}: expected {INDEX} beside the MDS shards; name the whole folder"
             )
         order = {folder: position for position, folder in enumerate(folders)}
-        files = sorted(
-            files, key=lambda file: (order[file.name.rpartition("/")[0]], entries[file.name][0])
-        )
-        return [FileShard((file,), layout=entries[file.name][1]) for file in files]
+
+        def sort_key(file: DataFile) -> tuple[int, int]:
+            position_in_index, _ = entries[file.name]
+            return order[file.name.rpartition("/")[0]], position_in_index
+
+        shards = []
+        for file in sorted(files, key=sort_key):
+            _, entry = entries[file.name]
+            shards.append(FileShard((file,), layout=entry))
+        return shards
 
     def scan(self, shard: FileShard) -> FileShard:
         """See FileFormat."""
@@ -109,7 +115,7 @@ class Mds(FileFormat):
         if file.size != expected:
             actual = f"{file.size:,}" if file.size else "none"
             raise ValueError(f"expected {expected:,} bytes, as {INDEX} says, got {actual}")
-        if not 0 <= count <= size // 4:
+        if not 0 <= count <= size // 4:  # each sample has a u32 offset
             raise ValueError(f"expected fewer samples in {size:,} bytes, got {count:,}")
         rows = [count] if codec_of(file) else even_blocks(count, size / max(count, 1))
         columns = tuple(map(_column, entry["column_names"], entry["column_encodings"]))
@@ -132,7 +138,7 @@ class Mds(FileFormat):
         (file,) = shard.files
         entry = shard.layout
         count = shard.rows[block]
-        first = block * shard.rows[0]
+        first_sample = block * shard.rows[0]
         shard_bytes = None
         if len(shard.rows) == 1:
             shard_bytes = self.unpacked(file) if codec_of(file) else self.storage.read(file)
@@ -144,11 +150,14 @@ class Mds(FileFormat):
             require_within(start, stop, len(shard_bytes))
             return shard_bytes[start:stop]
 
-        offsets = np.frombuffer(read_range(4 + 4 * first, 8 + 4 * (first + count)), "<u4").tolist()
+        # A u32 with the number of samples precedes the u32 offsets; take `count` + 1 of those.
+        offsets = np.frombuffer(
+            read_range(4 + 4 * first_sample, 8 + 4 * (first_sample + count)), "<u4"
+        ).tolist()
         content = read_range(offsets[0], offsets[-1])
-        fixed = entry["column_sizes"]
-        head = struct.Struct(f"<{sum(not size for size in fixed)}I")
-        split = functools.partial(_cells, head, fixed)
+        fixed_sizes = entry["column_sizes"]
+        head = struct.Struct(f"<{sum(not size for size in fixed_sizes)}I")
+        split = functools.partial(_cells, head, fixed_sizes)
         samples = [
             try_decode(split, content[start - offsets[0] : stop - offsets[0]])
             for start, stop in pairwise(offsets)
@@ -177,6 +186,7 @@ class Mds(FileFormat):
         return [try_decode(decode, cell) for cell in cells]
 
     def _image(self, cell: bytes) -> Any:
+        """Decode a "pil" cell: three u32 (12 bytes), then Pillow's mode, then the raw pixels."""
         width, height, mode_length = struct.unpack_from("<3I", cell)
         mode = cell[12 : 12 + mode_length].decode()
         pixels = cell[12 + mode_length :]
@@ -221,6 +231,7 @@ def _cells(head: struct.Struct, fixed_sizes: list[int | None], sample: bytes) ->
 
 
 def _column(name: str, encoding: str) -> FileColumn:
+    """Return the column for an MDS encoding, such as "int" or "ndarray:float32:28,28"."""
     kind, *details = encoding.split(":")
     if kind == "int" or kind in _SCALARS:
         return FileColumn(name, "numbers", np.dtype("int64" if kind == "int" else kind))
@@ -236,7 +247,10 @@ def _array(cell: bytes, dtype: str) -> Any:
     if not dtype:
         dtype = _DTYPES[cell[0]]
         cell = cell[1:]
-    dims = cell[0] >> 2
-    width = 1 << (cell[0] & 3)
-    shape = np.frombuffer(cell, f"<u{width}", dims, 1).tolist()
-    return np.frombuffer(cell, dtype, math.prod(shape), 1 + dims * width).reshape(shape).copy()
+    # One byte holds the number of axes, and in its low 2 bits log2 of the bytes of each extent.
+    ndim = cell[0] >> 2
+    extent_bytes = 1 << (cell[0] & 3)
+    shape = np.frombuffer(cell, f"<u{extent_bytes}", ndim, 1).tolist()
+    return (
+        np.frombuffer(cell, dtype, math.prod(shape), 1 + ndim * extent_bytes).reshape(shape).copy()
+    )

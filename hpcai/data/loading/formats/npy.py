@@ -101,7 +101,7 @@ class Npy(FileFormat):
 
         Raises: DataError, and ValueError if the file has another size than that states.
         """
-        with self.open(file, 4096) as source:
+        with self.open(file, min_request=4096) as source:
             version = npy_format.read_magic(source)
             if version == (1, 0):
                 shape, is_fortran, dtype = npy_format.read_array_header_1_0(source)
@@ -131,29 +131,31 @@ class Npy(FileFormat):
             if column.name in names
         }
 
-    def _rows(self, file: DataFile, header: NpyHeader, first: int, count: int) -> Any:
-        """Read `count` rows, starting at row `first`."""
-        total, *shape = header.shape
-        width = math.prod(shape)
+    def _rows(self, file: DataFile, header: NpyHeader, first_row: int, count: int) -> Any:
+        """Read `count` rows, starting at row `first_row`."""
+        total_rows, *shape = header.shape
+        row_elements = math.prod(shape)
         itemsize = header.dtype.itemsize
 
-        def content(start: int, length: int) -> bytes:
+        def read_elements(start: int, length: int) -> bytes:
             offset = header.offset + start * itemsize
             return self.storage.read(file, offset, offset + length * itemsize)
 
         if not header.is_fortran:
-            values = np.frombuffer(content(first * width, count * width), header.dtype)
+            values = np.frombuffer(
+                read_elements(first_row * row_elements, count * row_elements), header.dtype
+            )
             return values.reshape(count, *shape)
 
         # In Fortran order the rows have one strip of the file per element of a row. Strips that lie
         # close together are read in one request.
-        stride = total * itemsize
-        gap_bytes = (total - count) * itemsize
-        step = max(1, BLOCK_BYTES // stride) if gap_bytes <= _MAX_GAP_BYTES else 1
-        strips = np.empty((width, count), header.dtype)
-        for i in range(0, width, step):
-            part = strips[i : i + step]
-            raw = content(i * total + first, (len(part) - 1) * total + count)
+        stride = total_rows * itemsize
+        gap_bytes = (total_rows - count) * itemsize
+        strips_per_read = max(1, BLOCK_BYTES // stride) if gap_bytes <= _MAX_GAP_BYTES else 1
+        strips = np.empty((row_elements, count), header.dtype)
+        for i in range(0, row_elements, strips_per_read):
+            part = strips[i : i + strips_per_read]
+            raw = read_elements(i * total_rows + first_row, (len(part) - 1) * total_rows + count)
             part[...] = np.ndarray(part.shape, header.dtype, raw, strides=(stride, itemsize))
         return np.ascontiguousarray(strips.reshape(*reversed(shape), count).T)
 
@@ -223,9 +225,10 @@ class TokenFiles(Npy):
             dtype = np.dtype(self.options.token_dtype)
             offset = 0
             count = ceil_div(file.size, dtype.itemsize)
+            # Small tokens that are read with half their width alternate with zeros.
             probe = self.storage.read(file, 0, min(file.size, 4096) // 16 * 16)
-            first = np.frombuffer(probe, dtype)
-            if len(first) >= 64 and first[::2].any() and not first[1::2].any():
+            first_tokens = np.frombuffer(probe, dtype)
+            if len(first_tokens) >= 64 and first_tokens[::2].any() and not first_tokens[1::2].any():
                 raise DataError(
                     f"{file.path}: expected tokens of {dtype}, but every second one is 0, so they "
                     "seem wider; give another token_dtype, or save them as .npy"

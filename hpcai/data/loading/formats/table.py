@@ -130,8 +130,8 @@ def _by_content(
 
 def _has_lines(file: DataFile, storage: Storage) -> bool:
     """Return whether a file begins with a line of one JSON object, and goes on with another."""
-    first, _, rest = storage.read(file, 0, min(file.size, _PEEK_BYTES)).partition(b"\n")
+    first_line, _, rest = storage.read(file, 0, min(file.size, _PEEK_BYTES)).partition(b"\n")
     try:
-        return rest.lstrip().startswith(b"{") and isinstance(json.loads(first), dict)
+        return rest.lstrip().startswith(b"{") and isinstance(json.loads(first_line), dict)
     except (ValueError, RecursionError):
         return False

@@ -34,6 +34,9 @@ KEY = "__key__"
 _MAX_PADDING = 1 << 20
 """The bytes after an archive's last member that must be zeros."""
 
+_CELL_BYTES = 16
+"""About the bytes that a member takes in memory beside its content."""
+
 _NAME = re.compile(r"((?:.*/)?[^./][^./]*)\.([^/]+)")
 
 _INTEGERS = (".cls", ".cls2", ".class", ".count", ".index", ".inx", ".id")
@@ -75,16 +78,16 @@ class WebDataset(FileFormat):
         rows = [0]
         sizes = [0]
         offsets = [0]
-        end = 0
+        end_offset = 0
         keys = set[str]()
-        integers = collections.Counter[str]()
-        others = collections.Counter[str]()
+        integer_counts = collections.Counter[str]()
+        other_counts = collections.Counter[str]()
         with self._open(file) as source:
             for sample in _samples(source, lambda name: _suffix(name) in _INTEGERS, has_end=True):
-                if end - offsets[-1] >= BLOCK_BYTES and not codec_of(file):
+                if end_offset - offsets[-1] >= BLOCK_BYTES and not codec_of(file):
                     rows.append(0)
                     sizes.append(0)
-                    offsets.append(end)
+                    offsets.append(end_offset)
                 if sample.key in keys:
                     raise DataError(
                         f"{file.path}: expected the files of a sample next to each other, got "
@@ -94,18 +97,24 @@ class WebDataset(FileFormat):
                 names.update(sample.sizes)
                 for name, content in sample.contents.items():
                     number = try_decode(int, content)
-                    counts = integers if isinstance(number, int) and abs(number) < 2**63 else others
+                    counts = (
+                        integer_counts
+                        if isinstance(number, int) and abs(number) < 2**63
+                        else other_counts
+                    )
                     counts[name] += 1
                 rows[-1] += 1
                 sizes[-1] += len(sample.key) + sum(
-                    size + 16 for name, size in sample.sizes.items() if self.options.wants(name)
+                    size + _CELL_BYTES
+                    for name, size in sample.sizes.items()
+                    if self.options.wants(name)
                 )
-                end = sample.end
-        columns = tuple(_column(name, integers[name], others[name]) for name in names)
-        return FileShard(shard.files, columns, rows, sizes, [*offsets, end])
+                end_offset = sample.end
+        columns = tuple(_column(name, integer_counts[name], other_counts[name]) for name in names)
+        return FileShard(shard.files, columns, rows, sizes, [*offsets, end_offset])
 
     def _open(self, file: DataFile) -> Any:
-        source = self.open(file, 4 * BLOCK_BYTES)
+        source = self.open(file, min_request=4 * BLOCK_BYTES)
         return _DecompressingFile(source, codec) if (codec := codec_of(file)) else source
 
     def common(self, first: FileColumn, second: FileColumn) -> FileColumn:
@@ -147,6 +156,7 @@ class _DecompressingFile(io.RawIOBase):
         self._position = 0
 
     def read(self, size: int = -1) -> bytes:
+        """Return the next `size` bytes. The buffer keeps one tar record before the position."""
         while self._start + len(self._buffer) < self._position + size:
             piece = self._stream.read(BLOCK_BYTES)
             if not piece:
@@ -208,7 +218,7 @@ def _samples(source: Any, reads: Callable[[str], bool], has_end: bool) -> Iterat
         source.seek(archive.offset)
         rest = source.read(_MAX_PADDING)
         has_more_data = rest.count(0) < len(rest)
-        lacks_end_marker = has_end and len(rest) < 512
+        lacks_end_marker = has_end and len(rest) < tarfile.BLOCKSIZE
         if has_more_data or lacks_end_marker:
             raise ValueError(
                 f"expected a header or the archive's end at byte {archive.offset:,}; the file is "
@@ -244,6 +254,7 @@ def _column(name: str, integers: int, others: int) -> FileColumn:
 
 
 def _values(columns: Sequence[FileColumn], samples: list[TarSample]) -> dict[str, Any]:
+    """Return the cells of these samples by column, with their keys."""
     keys = {KEY: [sample.key for sample in samples]}
     return keys | {
         column.name: [_cell(column, sample) for sample in samples]
@@ -253,6 +264,7 @@ def _values(columns: Sequence[FileColumn], samples: list[TarSample]) -> dict[str
 
 
 def _cell(column: FileColumn, sample: TarSample) -> Any:
+    """Decode a sample's member. A missing one gives None, or for numbers a BrokenCell."""
     content = sample.contents.get(column.name)
     if content is None:
         if column.kind == "numbers":
