@@ -218,7 +218,7 @@ def best_settings(
 ) -> dict[int, Side]:
     """Return the fastest setting of an MPI at each size.
 
-    least: the time of the fastest of all so far, which is updated.
+    min_times: by size, the time of the fastest setting of any MPI so far. It is updated.
     """
     fastest: dict[int, tuple[float, Side]] = {}
     for side in settings(mpi, options.collective, options.link):

@@ -104,7 +104,7 @@ def throughput(comm: Communicator) -> None:
 def steps_of(run: tuple[Any, Any, Any], sample_s: float = 0.0) -> Callable[[int], None]:
     """Return a function that makes so many steps.
 
-    begun: from `replica_of`; sample_s: seconds that a sample takes besides.
+    run: from `replica_of`; sample_s: seconds that a sample takes besides.
     """
     from hpcai.train.planning import from_options
     from hpcai.train.step import train_step

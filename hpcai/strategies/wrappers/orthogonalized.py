@@ -45,7 +45,7 @@ MAX_MESSAGE_ELEMENTS = 1 << 27
 
 
 @dataclass
-class Orthogonalised(Wrapped):
+class Orthogonalized(Wrapped):
     """The state of `with_orthogonalized_updates`.
 
     base: the innermost state.
@@ -73,7 +73,7 @@ def with_orthogonalized_updates(
     mu: the momentum coefficient.
     """
 
-    def init(inner_state: State, setup: Setup) -> Orthogonalised:
+    def init(inner_state: State, setup: Setup) -> Orthogonalized:
         """Take the matrices out of `inner`'s update, and plan their owners and messages."""
         base = get_state(inner_state, Sharded)
         mesh = setup.mesh
@@ -88,9 +88,9 @@ def with_orthogonalized_updates(
         messages = [
             message for message in all_messages if comm.rank in (message.source, message.to)
         ]
-        return Orthogonalised(inner_state, base, comm, segments, owned_by, messages)
+        return Orthogonalized(inner_state, base, comm, segments, owned_by, messages)
 
-    def update(state: Orthogonalised, totals: Totals, step: int, lr: float) -> None:
+    def update(state: Orthogonalized, totals: Totals, step: int, lr: float) -> None:
         """Let `inner` update the other arrays, then make a Muon step for each matrix.
 
         Ranks update their momentum and gather it at the owners, which orthogonalize it and
@@ -132,7 +132,7 @@ def with_orthogonalized_updates(
 
 
 def _gather_momentum(
-    state: Orthogonalised, matrices: Sequence[HiddenMatrix], mu: float, scale: float
+    state: Orthogonalized, matrices: Sequence[HiddenMatrix], mu: float, scale: float
 ) -> dict[int, Array]:
     """Return Nesterov's momentum of the matrices that this rank owns, flat, by their indices.
 
