@@ -101,7 +101,7 @@ UNITS = {  # samples to be predicted, what the model was trained on, whether the
     "from 0 to 1": ([0, 0.2, 1], "f4", BYTES, False),
     "black and white from 0 to 1": ([0, 1, 1], "f4", BYTES, False),
     "booleans": ([0, 1, 1], "?", BYTES, False),
-    "standardised": ([-1.2, 0, 2], "f8", BYTES, False),
+    "standardized": ([-1.2, 0, 2], "f8", BYTES, False),
     "black and white as integers": ([0, 1, 1], "i8", BYTES, False),
     "enlarged": ([-9.5, 7, 3, 90.5, 20.5, 254.5], "f8", BYTES, True),
     "standardized digits": ([-0.8, -0.8, 1.8], "f4", DIGITS, False),

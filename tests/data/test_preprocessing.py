@@ -66,7 +66,7 @@ REGRESSION_TARGETS = {
 
 
 @pytest.mark.parametrize("name", REGRESSION_TARGETS)
-def test_other_numbers_are_standardised_regression_targets(name):
+def test_other_numbers_are_standardized_regression_targets(name):
     values = REGRESSION_TARGETS[name]
     targets = make_targets(values, values[:2])
     assert targets.classes == 0

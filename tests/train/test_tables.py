@@ -344,7 +344,7 @@ def test_sample_weights_count_as_repeated_rows(tmp_path, task, ranks, more):
     )
 
 
-def test_arrays_far_from_1_are_standardised_in_training_and_in_predictions():
+def test_arrays_far_from_1_are_standardized_in_training_and_in_predictions():
     x = np.random.default_rng(0).normal([5000, 0], [300, 1e-3], (300, 2))
     y = (x[:, 0] - 5000) / 300 + x[:, 1] * 1e3 > 0
     trained = fit((x, y), epochs=15, lr=0.02)

@@ -94,7 +94,7 @@ NOTES = {
 
 
 @pytest.mark.parametrize("name", FORMS)
-def test_a_table_is_standardised_and_split_whatever_its_form(load, name):
+def test_a_table_is_standardized_and_split_whatever_its_form(load, name):
     data = load(FORMS[name], "kind")
     cells = np.array([[float(cell) for cell in ordinary(i).split(",")] for i in range(ROWS)])
     train, test = expected_split()
@@ -124,7 +124,7 @@ def test_columns_are_left_out_and_tables_found_by_folder(load, tmp_path):
     assert load(csv("a,text,y", lambda i: f"{i},no number,{i % 2}"), ignore=["text"]).shape == (1,)
 
 
-def test_a_regression_target_is_standardised(load):
+def test_a_regression_target_is_standardized(load):
     data = load(csv("x,y", lambda i: f"{i},{i * 0.37 + 5}", 50))
     assert data.classes == 0
     assert data.y_train.shape == (40, 1)
