@@ -80,7 +80,7 @@ def test_values_that_are_no_communicator_are_refused(MPI):
         (MPI.COMM_NULL, "got MPI_COMM_NULL"),
         (123456, "got 123456, which is not a communicator"),
         (1 << 50, "pass ctypes.c_void_p"),
-        (ctypes.c_void_p(), "no communicator|MPI_COMM_NULL"),
+        (ctypes.c_void_p(), "not a communicator|MPI_COMM_NULL"),
         ("learner", "write hpcai.init.program='learner'"),
         (True, "comm is bool"),
         (MPI.COMM_WORLD.group, "comm is Group"),
