@@ -67,6 +67,7 @@ def base_of(source: CheckpointReader) -> CheckpointReader | None:
     places = source.record.base_places or ("an unknown model",)
     problem = "is not there"
     for place in places:
+        # The first place is absolute, or a name on the hub; the second is as the user gave it.
         if place != places[0] and not os.path.exists(place):
             # A relative path from another working folder must not be taken for a name on the hub.
             continue
@@ -109,7 +110,7 @@ def merged_model(source: CheckpointReader) -> StoredModel:
 
 
 def factors(source: CheckpointReader) -> dict[str, Array]:
-    """Return the whole factors of a checkpoint's adapters, by name. Raises: CheckpointError."""
+    """Return the unsharded factors of a checkpoint's adapters, by name. Raises: CheckpointError."""
     layout = arena.layout(source.described.shapes)
     flat = np.zeros(layout.size, source.dtypes["params"])
     format.fill(flat, "params", format.full_layout(layout), [slice(0, flat.size)], source)
@@ -117,7 +118,7 @@ def factors(source: CheckpointReader) -> dict[str, Array]:
 
 
 def merged_array(source: CheckpointReader, name: str) -> Array:
-    """Return one whole parameter of a checkpoint, with its adapters' terms.
+    """Return one unsharded parameter of a checkpoint, with its adapters merged into it.
 
     Raises: CheckpointError.
     """
@@ -203,5 +204,5 @@ def _add_low_rank_updates(
             )
         *rows, columns = (slice(*span) for span in box)
         left_rows = left[tuple(rows)].reshape(-1, len(right))
-        term = (scale * left_rows) @ right[:, columns]
-        into[start : start + term.size] += term.reshape(-1)
+        update = (scale * left_rows) @ right[:, columns]
+        into[start : start + update.size] += update.reshape(-1)

@@ -79,9 +79,9 @@ def read_share(
         name, _ = name_and_copy(array)
         dtype = source.dtypes[name]
     everything = [slice(0, target.size)]
-    same = source.same_layout(target, like)
-    if same is not None:
-        share, _ = _read_assigned_runs(source, array, same, everything, readers, dtype)
+    same_layout = source.same_layout(target, like)
+    if same_layout is not None:
+        share, _ = _read_assigned_runs(source, array, same_layout, everything, readers, dtype)
         return share
 
     share = np.zeros(target.size, dtype)
@@ -100,7 +100,7 @@ def read_share(
 
 def has_copies(source: CheckpointReader, array: str) -> bool:
     """Return whether this name stands for the copies of several ranks or nodes together."""
-    _, copy = name_and_copy(f"{array}.0")
+    _, copy = name_and_copy(f"{array}.0")  # None unless arrays of this name have numbered copies
     return array in source.dtypes and copy is not None
 
 
@@ -150,10 +150,10 @@ def assigned_runs(
     total = sum(portion_counts)
     start = ceil_div(readers.rank * total, readers.size)
     stop = ceil_div((readers.rank + 1) * total, readers.size)
-    offset = 0
+    first_portion = 0
     for (shard, _), count in zip(spans, portion_counts, strict=True):
-        local = boxes.overlap(slice(start - offset, stop - offset), slice(0, count))
-        offset += count
+        local = boxes.overlap(slice(start - first_portion, stop - first_portion), slice(0, count))
+        first_portion += count
         if local.start < local.stop:
             runs = source.runs(shard, array, layout)
             yield shard, runs[len(runs) * local.start // count : len(runs) * local.stop // count]
@@ -164,6 +164,7 @@ def assemble(comm: Communicator, share: Array, destinations: Sequence[Destinatio
 
     All bits stay as they are. Collective.
     """
+    # Summing integers keeps the bits of NaN and -0.0, which summing floats might change.
     as_integers = share.view(f"u{share.itemsize}")
     for window in _windows(share.size, share.itemsize):
         values = comm.allreduce(as_integers[window].copy()).view(share.dtype)
@@ -186,7 +187,7 @@ def add_sum(
         for share, slices in terms:
             for part in boxes.within(slices, window.start, window.stop):
                 total[part.start - window.start : part.stop - window.start] += share[part]
-        comm.allreduce(total)
+        comm.allreduce(total)  # in place
         for destination in destinations:
             for into, part in _overlaps([destination], window):
                 weighted = (destination.weight * total[part]).astype(into.dtype)

@@ -1,6 +1,6 @@
-"""Parts of whole arrays, and the intersections of two layouts of such parts: integers only.
+"""Parts of full arrays, and the intersections of two layouts of such parts: integers only.
 
-A rank's flat array holds parts one after the other. Each part is a box of a whole array, in
+A rank's flat array holds parts one after the other. Each part is a box of a full array, in
 row-major order.
 """
 
@@ -20,7 +20,7 @@ Box = tuple[tuple[int, int], ...]
 
 
 class ArrayPart(NamedTuple):
-    """A box of a whole array, which has this name and shape.
+    """A box of a full (unsharded) array, which has this name and shape.
 
     `start` is the part's offset in the flat array.
     """
@@ -42,11 +42,11 @@ class ArrayPart(NamedTuple):
 
     def run(self, box: Box) -> slice:
         """Return the shortest run of the flat array that contains a non-empty box of this part."""
-        first = last = self.start
-        for index, stride in zip(self.index_of(box), self._strides(), strict=True):
-            first += index.start * stride
-            last += (index.stop - 1) * stride
-        return slice(first, last + 1)
+        first_element = last_element = self.start
+        for dim_slice, stride in zip(self.index_of(box), self._strides(), strict=True):
+            first_element += dim_slice.start * stride
+            last_element += (dim_slice.stop - 1) * stride
+        return slice(first_element, last_element + 1)
 
     def index_of(self, box: Box) -> tuple[slice, ...]:
         """Return the slices that select a box from this part's own array, of the shape `extent`."""
@@ -68,13 +68,13 @@ class ArrayPart(NamedTuple):
             if any(part.start <= self.start < part.stop for part in slices):
                 yield ()
             return
-        (top, bottom), *other_dims = self.box
+        (box_start, box_stop), *other_dims = self.box
         row_size = prod(self.extent[1:])
         for part in slices:
             if row_size and part.start < self.stop and part.stop > self.start:
                 first_row = (max(part.start, self.start) - self.start) // row_size
                 stop_row = ceil_div(min(part.stop, self.stop) - self.start, row_size)
-                yield ((top + first_row, min(bottom, top + stop_row)), *other_dims)
+                yield ((box_start + first_row, min(box_stop, box_start + stop_row)), *other_dims)
 
     def _strides(self) -> list[int]:
         """Return the stride of each dim, in elements."""
@@ -133,7 +133,10 @@ def intersections(
 
 
 def _intersect_boxes(one: Box, other: Box) -> Box | None:
-    box = tuple((max(a, c), min(b, d)) for (a, b), (c, d) in zip(one, other, strict=True))
+    box = tuple(
+        (max(start, other_start), min(stop, other_stop))
+        for (start, stop), (other_start, other_stop) in zip(one, other, strict=True)
+    )
     return box if all(start < stop for start, stop in box) else None
 
 

@@ -23,7 +23,10 @@ from hpcai.core.integers import ceil_div, round_up
 from hpcai.core.text import counted
 
 PARTIAL = ("memory", "residual", "owed")
-"""The arrays that may lack elements: compression residuals, which only some parameters have."""
+"""The arrays that may lack elements: compression residuals, which only some parameters have.
+
+"memory" is a rank's residual, "residual" a node's, and "owed" that of a chunk's owner.
+"""
 
 WITHOUT_LAYOUT = ("reducer.", "levels", "untrained", "state.")
 """Prefixes of the names of arrays that are not laid out like the parameters."""
@@ -77,7 +80,7 @@ def check(fields: dict[str, Any], name: str) -> None:
 
 
 def check_shards(manifest: Manifest) -> None:
-    """Check that the shards together hold whole arrays of the manifest's layouts.
+    """Check that the shards together hold complete arrays of the manifest's layouts.
 
     Raises: SchemaError.
     """
@@ -111,7 +114,8 @@ def check_shards(manifest: Manifest) -> None:
             )
     _check_levels(manifest)
     if manifest.kind == "state":
-        _check_state(manifest.meta["state"]["index"], dtypes, spans.get((0, "state.shared"), []))
+        index_offset = manifest.meta["state"]["index"]
+        _check_state(index_offset, dtypes, spans.get((0, "state.shared"), []))
 
 
 def file_problem(shards: Sequence[Shard], sizes: dict[str, int]) -> str:
@@ -126,7 +130,7 @@ def file_problem(shards: Sequence[Shard], sizes: dict[str, int]) -> str:
         if size is None:
             return f"{file} is missing"
         if size < 0:
-            return f"{file} is no regular file"
+            return f"{file} is not a regular file"
         if size != expected:
             return f"{file} is cut short" if size < expected else f"{file} is longer than it was"
     return ""
@@ -202,6 +206,7 @@ def _check_encoding(encoding: dict[str, Any]) -> None:
 
 
 def _parameter_shapes(parameters: list[Any]) -> dict[str, list[int]]:
+    """Return the shapes of (name, shape) pairs by name. Raises: SchemaError for a repeated name."""
     shapes: dict[str, list[int]] = {}
     for i, (name, shape) in enumerate(parameters):
         if name in shapes:
@@ -276,8 +281,8 @@ def _check_shard(field: str, shard: Shard, layouts: int) -> None:
             raise SchemaError(
                 f"is {span.layout}, of {counted(layouts, 'layout')}", f"{span_field}[1]"
             )
-        is_numbered = span.array in ("memory", "residual") or span.array.startswith("replica.")
-        if bool(span.copies) != is_numbered or not all(span.copies):
+        has_copies = span.array in ("memory", "residual") or span.array.startswith("replica.")
+        if bool(span.copies) != has_copies or not all(span.copies):
             raise SchemaError(
                 f"does not number the copies of {span.array} rightly", f"{span_field}[8]"
             )
@@ -287,6 +292,7 @@ def _check_shard(field: str, shard: Shard, layouts: int) -> None:
                 f"has {counted(span.elements, 'element')} from {span.start} to {span.stop}",
                 span_field,
             )
+        # An element that a bitmask leaves out still takes its one bit there.
         min_bytes = (span.elements - span.zeros) * itemsize(span.dtype) + span.zeros // 8
         if span.zeros > span.elements or span.nbytes < min_bytes:
             raise SchemaError(
@@ -303,13 +309,13 @@ def _count_copies(spans: Sequence[ArraySpan], ranks: int) -> int:
 
     There is one copy, or one for each node, or one for each rank that computes gradients.
     """
-    numbers = [copies for span in spans for copies in span.copies]
-    if not numbers:
+    ranges = [numbers for span in spans for numbers in span.copies]
+    if not ranges:
         return 1
     array = spans[0].array
     layout = spans[0].layout
-    count = 1 + max(copies[-1] for copies in numbers)
-    listed = sum(map(len, numbers))  # several shards may have parts of a node's copy
+    count = 1 + max(numbers[-1] for numbers in ranges)
+    listed = sum(map(len, ranges))  # several shards may have parts of a node's copy
     is_per_node = array == "residual"
     fits = (count <= min(listed, ranks)) if is_per_node else (count == listed == ranks)
     if not fits:
@@ -358,17 +364,24 @@ def _check_levels(manifest: Manifest) -> None:
         )
 
 
-def _check_state(index: int, dtypes: dict[str, str], shared: Sequence[ArraySpan]) -> None:
-    """Check that the arrays of tracked state are bytes, and that its index begins within them."""
+def _check_state(
+    index_offset: int, dtypes: dict[str, str], shared_spans: Sequence[ArraySpan]
+) -> None:
+    """Check that the arrays of tracked state are bytes, and that its JSON index begins within them.
+
+    `index_offset` is the byte offset of that index in the array state.shared, whose spans are
+    `shared_spans`. `dtypes` has the dtype of every array, by name. Raises: SchemaError.
+    """
     for array, dtype in dtypes.items():
         if not array.startswith("state.") or dtype != "int8":
             raise SchemaError(
                 f"have {array} as {dtype} in a checkpoint of the kind state", "shards"
             )
-    nbytes = max((span.stop for span in shared), default=0)
-    if index >= nbytes:
+    nbytes = max((span.stop for span in shared_spans), default=0)
+    if index_offset >= nbytes:
         raise SchemaError(
-            f"is {index}, where state.shared has {counted(nbytes, 'byte')}", "meta.state.index"
+            f"is {index_offset}, where state.shared has {counted(nbytes, 'byte')}",
+            "meta.state.index",
         )
 
 

@@ -107,7 +107,8 @@ def spans_of(runs: Iterable[StoredRun]) -> tuple[ArraySpan, ...]:
 
 def _span(array: str, layout: int, dtype: str, runs: list[StoredRun]) -> ArraySpan:
     """Summarize the stored runs of one array as a span for the manifest."""
-    numbers = [name_and_copy(name)[1] for name in {run.array for run in runs}]
+    names_and_copies = map(name_and_copy, {run.array for run in runs})
+    copy_numbers = [copy for _, copy in names_and_copies]
     return ArraySpan(
         array,
         layout,
@@ -117,7 +118,7 @@ def _span(array: str, layout: int, dtype: str, runs: list[StoredRun]) -> ArraySp
         elements=sum(run.stop - run.start for run in runs),
         nbytes=sum(run.nbytes for run in runs),
         zeros=sum(run.stop - run.start - run.nonzero for run in runs if run.nonzero is not None),
-        copies=_as_ranges(sorted(number for number in numbers if number is not None)),
+        copies=_as_ranges(sorted(number for number in copy_numbers if number is not None)),
     )
 
 

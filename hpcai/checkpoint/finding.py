@@ -30,6 +30,9 @@ R = TypeVar("R")
 MAX_LISTED = 5
 """How many names of a folder a message lists."""
 
+MAX_SCANNED = 1000
+"""How many names of a folder are read for such a message."""
+
 ADVICE = "give a run's folder, its folder of checkpoints or one checkpoint (step-N)"
 
 
@@ -140,6 +143,7 @@ def why_absent(store: Store, name: str) -> str:
 
 
 def _why_absent_locally(store: LocalStore, folder: Path) -> str:
+    """Return why `folder` is not a checkpoint, as a phrase to follow its path; "" if it is one."""
     if not os.path.lexists(folder):
         return f"does not exist{_describe_siblings(store) or _describe_parent(folder)}"
     if not folder.is_dir():
@@ -168,7 +172,8 @@ def _describe_parent(folder: Path) -> str:
 
 
 def _list_entries(folder: Path) -> str:
-    names = sorted(itertools.islice((entry.name for entry in os.scandir(folder)), 1000))
+    """Return the first few names in a folder as a phrase, with the number of the others."""
+    names = sorted(itertools.islice((entry.name for entry in os.scandir(folder)), MAX_SCANNED))
     if not names:
         return "nothing"
     text = ", ".join(describe_json(name) for name in names[:MAX_LISTED])

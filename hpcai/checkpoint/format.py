@@ -201,10 +201,13 @@ class CheckpointReader:
         partial: bool = False,
         like: int = 0,
     ) -> None:
-        """See the function `fill`."""
-        same = self.same_layout(target, like)
-        if same is not None:
-            self.read_into(into, array, same, slices, partial)
+        """Fill these slices of `into`, which has the layout `target`, with the stored `array`.
+
+        `partial` and `like` are as in the module's function `fill`. Raises: BrokenCheckpoint.
+        """
+        same_layout = self.same_layout(target, like)
+        if same_layout is not None:
+            self.read_into(into, array, same_layout, slices, partial)
             return
         for i, pieces in self.intersections(target, slices).items():
             # only the pages that are filled take memory
@@ -214,7 +217,10 @@ class CheckpointReader:
                 piece.copy(stored, into)
 
     def same_layout(self, target: FlatLayout, like: int = 0) -> int | None:
-        """Return the index of a layout that equals `target`, preferably `like`, or None."""
+        """Return the index of a layout that equals `target`; None if none does.
+
+        If several do, the index `like` is preferred.
+        """
         if like < len(self.layouts) and self.layouts[like] == target:
             return like
         return self.layouts.index(target) if target in self.layouts else None
@@ -248,7 +254,7 @@ class CheckpointReader:
         for shard, _ in self.spans(array, layout):
             for run, values in self.values(shard, self.runs(shard, array, layout)):
                 parts.append((run.start, values))
-        parts.sort(key=lambda part: part[0])
+        parts.sort(key=lambda start_and_values: start_and_values[0])
         return np.concatenate([values for _, values in parts])
 
     def check_headers(self) -> None:
@@ -257,14 +263,14 @@ class CheckpointReader:
         Raises: BrokenCheckpoint.
         """
         for shard in self.shards:
-            self._index(shard)
+            self._index(shard)  # raises if the header is damaged
 
     def check(self) -> None:
         """Read all runs and compare their checksums. Raises: BrokenCheckpoint."""
         for shard in self.shards:
             for span in shard.spans:
                 for _ in self.values(shard, self.runs(shard, span.array, span.layout)):
-                    pass
+                    pass  # `values` checks each run that it yields
 
     def _index(self, shard: Shard) -> dict[tuple[int, str], list[StoredRun]]:
         """Return a shard's runs by layout and array.
@@ -298,6 +304,10 @@ class CheckpointReader:
         return runs
 
     def _decode_run(self, file: str, run: StoredRun, raw: memoryview) -> Array:
+        """Return a run's values from its bytes in `file`, unpacked if it has a bitmask.
+
+        Raises: BrokenCheckpoint if the bytes differ from their checksum, or from the bitmask.
+        """
         where = f"{run.array}[{run.start}:{run.stop}]"
         if checksum(raw) != run.checksum:
             raise self._broken(f"{file} differs from its checksum, in {where}")
@@ -311,6 +321,7 @@ class CheckpointReader:
             ) from None
 
     def _read_bytes(self, file: str, start: int, stop: int) -> bytes:
+        """Return exactly these bytes of a shard's file. Raises: BrokenCheckpoint."""
         try:
             raw = self.store.read(self.name, file, start, stop)
         except FileNotFoundError:
@@ -328,13 +339,13 @@ class CheckpointReader:
 def _group_requests(runs: Iterable[StoredRun]) -> list[list[StoredRun]]:
     """Group runs that follow each other in their file, so that one request reads each group."""
     requests: list[list[StoredRun]] = []
-    begin = end = -1
+    request_start = request_stop = -1
     for run in runs:
-        if run.at != end or run.at + run.nbytes - begin > REQUEST_BYTES:
+        if run.at != request_stop or run.at + run.nbytes - request_start > REQUEST_BYTES:
             requests.append([])
-            begin = run.at
+            request_start = run.at
         requests[-1].append(run)
-        end = run.at + run.nbytes
+        request_stop = run.at + run.nbytes
     return requests
 
 
@@ -350,7 +361,10 @@ def open_checkpoint(place: Readable, name: str) -> CheckpointReader:
         if MANIFEST not in sizes:
             raise BrokenCheckpoint(f"{path} is not a complete checkpoint ({MANIFEST} is missing)")
         if sizes[MANIFEST] < 0:
-            raise BrokenCheckpoint(f"checkpoint {path} is corrupt: {MANIFEST} is no regular file")
+            raise BrokenCheckpoint(
+                f"checkpoint {path} is corrupt: {MANIFEST} is not a regular file"
+            )
+        # One byte more than the limit lets `decode` see that a file is too long.
         raw = place.read(name, MANIFEST, 0, manifests.MAX_BYTES + 1)
     except OSError as error:
         raise BrokenCheckpoint(f"checkpoint {path} cannot be read: {error}") from None
@@ -396,7 +410,8 @@ def fill(
 
     If a writer's layout equals `target`, its bytes are copied, including the padding between
     arrays; `like` is the layout to prefer if several are equal. Otherwise each array is copied box
-    by box, and the padding of `into` is unchanged.
+    by box, and the padding of `into` is unchanged. With `partial`, elements that the checkpoint
+    lacks are not an error.
     Raises: BrokenCheckpoint.
     """
     source.fill(into, array, target, slices, partial, like)
@@ -474,7 +489,7 @@ def _residual_rows(reader: CheckpointReader, names: Sequence[str], layout: FlatL
 
 
 def full_layout(where: arena.Layout) -> FlatLayout:
-    """Return the layout of a model that one rank holds whole."""
+    """Return the layout of a model that one rank holds unsharded."""
     parts = []
     for slot in where.slots:
         box = tuple((0, length) for length in slot.shape)

@@ -46,7 +46,8 @@ class ShardPlan(NamedTuple):
 
     def describe(self, file: str) -> Shard:
         """Return the entry that the manifest will have, but for the checksum."""
-        return Shard(file, self.nbytes, self.runs[0].at, NO_CHECKSUM, spans_of(self.runs))
+        header_bytes = self.runs[0].at  # the first run begins where the header ends
+        return Shard(file, self.nbytes, header_bytes, NO_CHECKSUM, spans_of(self.runs))
 
 
 def plan(extents: Sequence[Extent]) -> tuple[ShardPlan, list[int]]:
@@ -100,6 +101,7 @@ def _file_order(extent: Extent) -> tuple[int, int, str, int]:
 
 
 def _split_into_runs(extent: Extent, run_bytes: int) -> list[StoredRun]:
+    """Cut an extent into runs of at most `run_bytes`, as yet without offsets and checksums."""
     step = max(1, run_bytes // itemsize(extent.dtype))
     bounds = [*range(extent.start, extent.stop, step), extent.stop]
     return [

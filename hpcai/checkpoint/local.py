@@ -54,7 +54,7 @@ class LocalStore:
         return str(self.folder / name)
 
     def files(self, name: str) -> dict[str, int]:
-        """List the checkpoint's files with their sizes in bytes; -1 if one is no regular file."""
+        """List the checkpoint's files with their sizes in bytes; -1 if not a regular file."""
         try:
             with _open_folder(self.folder / name) as folder:
                 return {
@@ -72,7 +72,7 @@ class LocalStore:
         with open(handle, "rb") as opened:
             size = _regular_size(os.fstat(handle))
             if size < 0:
-                raise OSError(errno.EINVAL, "it is no regular file", file)
+                raise OSError(errno.EINVAL, "it is not a regular file", file)
             end = size if stop is None else min(size, stop)
             opened.seek(start)
             return opened.read(max(0, end - start))
@@ -92,7 +92,8 @@ class LocalStore:
     def commit(self, name: str, manifest: bytes, superseded: Sequence[str] = ()) -> list[str]:
         """Write the manifest, sync, and rename.
 
-        The same sync of the folder also removes superseded checkpoints. Returns their names.
+        The same sync of the folder also removes superseded checkpoints. Returns the names of those
+        that could be removed. An existing checkpoint called `name` is replaced.
         """
         staging = self._staging(name)
         path = self.folder / name
@@ -200,16 +201,16 @@ class LocalStore:
         """
         path = self.folder / name
         files = self.files(name)
-        ours = [file for file in files if OWN_FILES.fullmatch(file)]
-        are_all_ours = len(ours) == len(files)
-        if are_all_ours:
+        own_files = [file for file in files if OWN_FILES.fullmatch(file)]
+        has_only_own_files = len(own_files) == len(files)
+        if has_only_own_files:
             # This fails if the spare files are another user's, who lets nobody delete them.
             with contextlib.suppress(OSError):
                 _move(path, self._spare)
                 return
-        for file in sorted(ours, key=lambda file: file != MANIFEST):  # the manifest first
+        for file in sorted(own_files, key=lambda file: file != MANIFEST):  # the manifest first
             (path / file).unlink()
-        if are_all_ours:
+        if has_only_own_files:
             path.rmdir()
 
     def _delete_replaced(self, old: Path) -> None:
@@ -224,6 +225,7 @@ class LocalStore:
         _delete(old)
 
     def _leftovers(self, prefix: str) -> list[Path]:
+        """Return the hidden folders whose names are `prefix` and a checkpoint's name, by step."""
         names = in_order(path.name.removeprefix(prefix) for path in self.folder.glob(f"{prefix}*"))
         return [self.folder / f"{prefix}{name}" for name in names]
 
@@ -297,7 +299,7 @@ def _write_direct(handle: int, content: memoryview) -> int:
     except OSError as error:
         if error.errno != errno.EINVAL:
             raise
-    fcntl.fcntl(handle, fcntl.F_SETFL, 0)
+    fcntl.fcntl(handle, fcntl.F_SETFL, 0)  # the caller writes the rest through the page cache
     return written
 
 

@@ -36,7 +36,7 @@ A shard takes 12 values and 11 for each array, and the record of an epoch about 
 
 _TRAILER = ',\n "checksum": "'
 _TRAILER_PATTERN = re.compile(rb',\n "checksum": "([0-9a-f]{32})"}\n')
-_TRAILER_BYTES = len(_TRAILER) + 32 + 3
+_TRAILER_BYTES = len(_TRAILER) + 32 + len('"}\n')  # a checksum has 32 digits
 _BEGINNING = re.compile(rb'\s*\{\s*"format"\s*:\s*([0-9]{1,9})\b')
 
 
@@ -62,7 +62,7 @@ def decode(raw: bytes, name: str) -> Manifest:
     """Parse and check a manifest of any format that this version reads.
 
     Args:
-        raw: the file's first LARGEST_BYTES + 1 bytes.
+        raw: the file's first MAX_BYTES + 1 bytes.
         name: the checkpoint's name.
     Raises: SchemaError, which names the field.
     """
@@ -85,6 +85,7 @@ def decode(raw: bytes, name: str) -> Manifest:
 
 
 def _encode_shard(shard: Shard) -> dict[str, Any]:
+    """Return a shard's entry in the manifest; a range of copies becomes [start, stop, step]."""
     spans = []
     for *fields, copies in shard.spans:
         bounds = [[numbers.start, numbers.stop, numbers.step] for numbers in copies]
@@ -98,6 +99,7 @@ def _encode_shard(shard: Shard) -> dict[str, Any]:
 
 
 def _decode_shard(entry: dict[str, Any]) -> Shard:
+    """Return the shard of an entry that `_encode_shard` made."""
     spans = []
     for *fields, bounds in entry["spans"]:
         copies = tuple(range(*numbers) for numbers in bounds)
@@ -164,9 +166,9 @@ def _parse(raw: bytes) -> dict[str, Any]:
     """
     trailer = _TRAILER_PATTERN.fullmatch(raw, max(0, len(raw) - _TRAILER_BYTES))
     is_damaged = trailer is not None and checksum(raw[:-_TRAILER_BYTES]) != trailer[1].decode()
-    beginning = _BEGINNING.match(raw)
-    if beginning and int(beginning[1]) > FORMAT and not is_damaged:
-        version = int(beginning[1])
+    format_field = _BEGINNING.match(raw)
+    if format_field and int(format_field[1]) > FORMAT and not is_damaged:
+        version = int(format_field[1])
         raise NewerFormat(f"has format {version}; this version reads formats up to {FORMAT}")
     if len(raw) > MAX_BYTES:
         raise SchemaError(f"has more than {MAX_BYTES:,} bytes")
@@ -182,6 +184,7 @@ def _parse(raw: bytes) -> dict[str, Any]:
     if _count_values(raw) > MAX_VALUES:
         raise SchemaError(f"has more than {MAX_VALUES:,} values")
     try:
+        # NaN and Infinity become text, which the schema then rejects as numbers.
         fields = json.loads(
             raw.decode("ascii"), object_pairs_hook=_unique_fields, parse_constant=str
         )

@@ -22,6 +22,9 @@ FILE = "privacy.json"
 
 MAX_BYTES = 1 << 24
 
+MAX_STEPS = 2**53
+"""A start has fewer steps than this, so that a float holds their number exactly."""
+
 MIN_NOISE_MULTIPLIER = 0.3
 MAX_NOISE_MULTIPLIER = 1000.0
 
@@ -45,7 +48,7 @@ def read(path: Path | None) -> list[Start]:
 def starts_of(ledger: Any, path: str) -> list[Start]:
     """Return the starts of a ledger that was read from this path.
 
-    Raises: CheckpointError if it is no ledger.
+    Raises: CheckpointError if it is not a ledger.
     """
     try:
         is_valid = all(map(_is_valid_start, ledger["starts"]))
@@ -60,10 +63,14 @@ def starts_of(ledger: Any, path: str) -> list[Start]:
 
 
 def _is_valid_start(start: Any) -> bool:
+    """Return whether a ledger's record of one start of a private run has plausible fields.
+
+    Raises: KeyError or TypeError if a field is missing or of another type.
+    """
     return (
         isinstance(start["id"], str)
         and type(start["steps"]) is int
-        and 0 <= start["steps"] < 2**53
+        and 0 <= start["steps"] < MAX_STEPS
         and 0 < start["sample_rate"] <= 1
         and MIN_NOISE_MULTIPLIER <= start["noise_multiplier"] <= MAX_NOISE_MULTIPLIER
         and "plan" in start

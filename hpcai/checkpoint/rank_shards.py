@@ -21,6 +21,9 @@ MAX_PADDING_BYTES = 4096 + 64
 MAX_ENTRY_BYTES = 200
 """The most bytes of one entry in a shard's header, without the array's name."""
 
+_LENGTH_BYTES = 8
+"""A shard begins with the length of its header's text, in this many bytes."""
+
 Runs = dict[tuple[int, str], list[tuple[int, StoredRun]]]
 """For each (layout, array): pairs of a rank and a run that the rank wrote."""
 
@@ -66,7 +69,9 @@ def is_header(raw: bytes, runs: Sequence[StoredRun]) -> bool:
     """Return whether these bytes are the header of a rank's shard with these runs."""
     entries = shards.tensors(run._replace(layout=0) for run in runs)
     expected = json.dumps(entries, separators=(",", ":")).encode()
-    return int.from_bytes(raw[:8], "little") == len(raw) - 8 and raw[8:].rstrip(b" ") == expected
+    stated_length = int.from_bytes(raw[:_LENGTH_BYTES], "little")
+    padded_text = raw[_LENGTH_BYTES:]
+    return stated_length == len(raw) - _LENGTH_BYTES and padded_text.rstrip(b" ") == expected
 
 
 def _check_shard(field: str, shard: dict[str, Any], meta: dict[str, Any], into: Runs) -> None:
@@ -92,16 +97,17 @@ def _check_shard(field: str, shard: dict[str, Any], meta: dict[str, Any], into: 
             f"is {shard['layout']}; the layout of rank {rank} is {layout}", f"{field}.layout"
         )
     runs = [StoredRun(*run) for run in shard["runs"]]
-    end = shard["header"][0]
-    limit = MAX_PADDING_BYTES
+    header_bytes, _ = shard["header"]
+    max_header_bytes = MAX_PADDING_BYTES
     for run in runs:
         entries = 1 if run.nonzero is None else 2  # a bitmask has its own entry
-        limit += entries * (MAX_ENTRY_BYTES + len(run.array))
-    if end > limit:
+        max_header_bytes += entries * (MAX_ENTRY_BYTES + len(run.array))
+    if header_bytes > max_header_bytes:
         raise SchemaError(
-            f"is {counted(end, 'byte')}; expected {limit} at most for its runs",
+            f"is {counted(header_bytes, 'byte')}; expected {max_header_bytes} at most for its runs",
             f"{field}.header[0]",
         )
+    end = header_bytes
     for i, run in enumerate(runs):
         run_field = f"{field}.runs[{i}]"
         nbytes = (run.stop - run.start) * itemsize(run.dtype)
@@ -128,7 +134,7 @@ def _check_arrays(runs: Runs, mesh: dict[str, int]) -> None:
     dtypes: dict[str, str] = {}
     for (layout, array), array_runs in runs.items():
         end = 0
-        for _, run in sorted(array_runs, key=lambda pair: pair[1].start):
+        for run in sorted((run for _, run in array_runs), key=lambda run: run.start):
             has_illegal_gap = run.start > end and not array.startswith(consistency.PARTIAL)
             if run.start < end or has_illegal_gap:
                 raise SchemaError(

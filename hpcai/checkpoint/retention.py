@@ -54,7 +54,7 @@ class Retention:
         """Write the manifest if all its shards are there, and remove superseded checkpoints.
 
         `failed` has (rank, reason) for each rank that could not write.
-        Raises: CheckpointError, after a warning.
+        Raises: CheckpointError, after a warning if `self.warns`.
         """
         name = naming.name_of(manifest.step)
         meta = manifest.meta
@@ -103,6 +103,7 @@ class Retention:
     def _best_after(self, pending: str, meta: dict[str, Any]) -> str:
         """Return the name of the best checkpoint once `pending` is complete; "" if none is kept.
 
+        `pending` is the checkpoint being committed, and `meta` that of its manifest.
         If the best epoch's checkpoint could not be written, the one that was kept before stays.
         """
         best = meta["progress"].get("best") if meta.get("keeps_best") else None

@@ -19,6 +19,13 @@ Check = Callable[[Any], None]
 MAX_DEPTH = 32
 """The limit for levels of nested arrays and objects."""
 
+_MAX_SHOWN_BITS = 100
+"""A message gives only the size of a larger integer."""
+
+_MAX_SHOWN_CHARACTERS = 60
+_SHOWN_PREFIX_CHARACTERS = 50
+"""A message gives only this much of a value whose text exceeds _MAX_SHOWN_CHARACTERS."""
+
 _ANNOTATIONS = {"$schema", "$id", "$defs", "title", "description"}
 _TYPES: dict[str, Callable[[Any], bool]] = {
     "null": lambda value: value is None,
@@ -61,17 +68,17 @@ def check(schema: dict[str, Any]) -> Check:
 
 def depth(value: Any, limit: int = MAX_DEPTH) -> int:
     """Return how deep arrays and objects are nested, looking no deeper than limit + 1."""
-    level = [value]
-    levels = 0
-    while levels <= limit:
-        containers = [element for element in level if isinstance(element, (list, dict))]
+    values = [value]
+    nesting = 0
+    while nesting <= limit:
+        containers = [element for element in values if isinstance(element, (list, dict))]
         if not containers:
             break
-        levels += 1
-        level = []
+        nesting += 1
+        values = []
         for container in containers:
-            level.extend(container.values() if isinstance(container, dict) else container)
-    return levels
+            values.extend(container.values() if isinstance(container, dict) else container)
+    return nesting
 
 
 def describe_json(value: Any) -> str:
@@ -84,10 +91,12 @@ def describe_json(value: Any) -> str:
         return "null"
     if type(value) is bool:
         return "true" if value else "false"
-    if type(value) is int and value.bit_length() > 100:
+    if type(value) is int and value.bit_length() > _MAX_SHOWN_BITS:
         return f"a number of {value.bit_length()} bits"
     text = repr(value)
-    return text if len(text) <= 60 else f"{text[:50]}... ({len(text)} characters)"
+    if len(text) <= _MAX_SHOWN_CHARACTERS:
+        return text
+    return f"{text[:_SHOWN_PREFIX_CHARACTERS]}... ({len(text)} characters)"
 
 
 def _compile(schema: dict[str, Any], root: dict[str, Any], definitions: dict[str, Check]) -> Check:
@@ -165,6 +174,11 @@ def _run_all(checks: list[Check], value: Any) -> None:
 
 
 def _conditional_check(condition: Check, then: Check, otherwise: Check) -> Check:
+    """Return the check for "if": a value that passes `condition` must pass `then`.
+
+    Any other value must pass `otherwise`.
+    """
+
     def check_value(value: Any) -> None:
         branch = then
         try:
@@ -179,6 +193,7 @@ def _conditional_check(condition: Check, then: Check, otherwise: Check) -> Check
 def _compile_reference(
     reference: str, root: dict[str, Any], definitions: dict[str, Check]
 ) -> Check:
+    """Return the check for "$ref", and cache it in `definitions` by the name in root's "$defs"."""
     name = reference.removeprefix("#/$defs/")
     if name not in definitions:
         # A forwarding stub serves references to the definition while it is being compiled.
@@ -260,6 +275,7 @@ def _items_check(checks: list[Check], repeated: bool) -> Check:
     """Return the check of a list: one check `repeated` for all items, or one for each position."""
 
     def check_value(value: Any) -> None:
+        """Check each item of a list; an error's field gets the item's index."""
         if type(value) is not list:
             return
         item_checks = checks * len(value) if repeated else checks

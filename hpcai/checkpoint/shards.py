@@ -103,13 +103,14 @@ def checksum(content: Any) -> str:
 
 def itemsize(dtype: str) -> int:
     """Return the bytes of an element of this dtype."""
-    return _TYPES[dtype][1]
+    _, element_bytes = _TYPES[dtype]
+    return element_bytes
 
 
 def name_and_copy(array: str) -> tuple[str, int | None]:
-    """Split the name of an array of which each rank or node has its own copy.
+    """Split NAME.NUMBER, the name of one rank's or node's copy of an array, into these two.
 
-    The number of any other array is None.
+    For any other array, return its name and None.
 
     >>> name_and_copy("replica.params.12"), name_and_copy("reducer.0.1")
     (('replica.params', 12), ('reducer.0.1', None))
@@ -119,7 +120,7 @@ def name_and_copy(array: str) -> tuple[str, int | None]:
 
 
 def header(runs: Sequence[StoredRun]) -> bytes:
-    """Return the beginning of a file that has these runs one after the other.
+    """Return the header of a file that has these runs one after the other, with its length first.
 
     Their positions and checksums do not change its length, and it pads the file to whole pages,
     which bypass the page cache.
@@ -136,7 +137,7 @@ def header(runs: Sequence[StoredRun]) -> bytes:
 
 
 def read_header(raw: bytes) -> list[StoredRun]:
-    """Return the runs of a file that begins with these bytes.
+    """Return the runs, with their offsets, of a file whose header is exactly these bytes.
 
     Raises: ValueError unless `header` has made them.
     """
@@ -239,7 +240,7 @@ def pack_sparse(values: Array) -> tuple[Array, int] | None:
 
 
 def unpack_sparse(raw: bytes | memoryview, size: int, dtype: np.dtype, count: int) -> Array:
-    """Return the elements of a run.
+    """Return the `size` elements of a run that `pack_sparse` packed, `count` of them nonzero.
 
     Raises: ValueError if its bits are not those of `count` elements.
     """

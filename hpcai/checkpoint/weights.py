@@ -1,4 +1,4 @@
-"""A checkpoint's parameters as whole arrays by name, and a checkpoint made of such arrays."""
+"""A checkpoint's parameters as unsharded arrays by name, and a checkpoint made of such arrays."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ class Weights(NamedTuple):
     """A model's parameters, with what is needed to rebuild the model.
 
     Attributes:
-        arrays: by name, in the shapes of the whole model. A quantized model also has levels of int8
-            or int4 (nn/quantized.py).
+        arrays: by name, in the shapes of the unsharded model. A quantized model also has levels of
+            int8 or int4 (nn/quantized.py).
         identity: the options that define the model.
         inputs: see data.Dataset.
         path: the checkpoint's path.
@@ -60,6 +60,7 @@ class Weights(NamedTuple):
 
 
 def _require_inputs(meta: Mapping[str, Any], path: str) -> Mapping[str, Any]:
+    """Return `meta` unchanged. Raises: CheckpointError if it lacks the field "inputs"."""
     if "inputs" not in meta:
         raise CheckpointError(
             f"{path} is of an earlier version, which did not store the form and scale of samples"
@@ -74,8 +75,8 @@ def read(
 
     Args:
         path: as for `finding.newest`.
-        completed: data.old_checkpoints.completed, which adds what old manifests lack. Without it
-            these are rejected.
+        completed: takes the manifest's `meta` and the path, and returns `meta` with the fields that
+            old manifests lack (data.old_checkpoints.completed). By default these are rejected.
     Raises: CheckpointError.
     """
     reader = finding.newest(path).fetch()
@@ -97,7 +98,7 @@ def read(
 
 
 def arrays_of(reader: CheckpointReader) -> dict[str, Array]:
-    """Return the whole arrays of an opened checkpoint by name. Raises: CheckpointError."""
+    """Return the unsharded arrays of an opened checkpoint by name. Raises: CheckpointError."""
     layout = arena.layout(adapters.merged_model(reader).shapes)
     flat = np.zeros(layout.size, reader.dtypes["params"])
     adapters.fill_merged(flat, format.full_layout(layout), [slice(0, flat.size)], reader)
@@ -166,7 +167,7 @@ def _pack_levels(levels: Array) -> Array:
     if levels.dtype != int4:
         return flat
     pairs = np.append(flat, np.zeros(flat.size % 2, np.int8)).reshape(-1, 2)
-    return (pairs[:, 0] & 15) | (pairs[:, 1] << 4)
+    return (pairs[:, 0] & 0x0F) | (pairs[:, 1] << 4)
 
 
 def _unpack_int4(packed: Array, count: int) -> Array:
@@ -200,11 +201,15 @@ def write(weights: Weights, folder: Path) -> str:
         "identity": weights.identity | {"parameters": parameters},
         "inputs": weights.inputs,
     }
-    described = [[key, list(array.shape), str(array.dtype)] for key, array in levels.items()]
-    optional = {"encoding": weights.encoding, "parents": [*weights.parents], "levels": described}
+    level_entries = [[key, list(array.shape), str(array.dtype)] for key, array in levels.items()]
+    optional = {
+        "encoding": weights.encoding,
+        "parents": [*weights.parents],
+        "levels": level_entries,
+    }
     meta |= {key: value for key, value in optional.items() if value}
     store = LocalStore(folder / "checkpoints")
-    store.probe()
+    store.probe()  # raises OSError if the folder cannot be written
     writer = CheckpointWriter(threads.alone(), Retention(store, keep=None, warns=False))
     manifest = Manifest("model", 0, meta, [format.full_layout(layout)])
     return writer.save(manifest, runs, sparse=True)

@@ -52,7 +52,7 @@ class WriteTask:
         except BaseException as error:  # the next exchange reports it to all ranks
             self.failure = " ".join(str(error).split()) or type(error).__name__
         self.then(self)
-        del self.function, self.then
+        del self.function, self.then  # a finished task must not keep what they refer to alive
         self._finished.set()
 
 
@@ -68,7 +68,7 @@ class WriterThread:
         threading.Thread(
             target=_run_tasks, args=(self._tasks,), daemon=True, name="hpcai checkpoint"
         ).start()
-        weakref.finalize(self, self._tasks.put, None)
+        weakref.finalize(self, self._tasks.put, None)  # None ends the thread
 
     def begin(self, task: WriteTask) -> WriteTask:
         """Queue a task for the thread, and return it."""

@@ -83,6 +83,7 @@ class CheckpointWriter:
         self.comm.barrier()
 
         def write() -> tuple[Shard | None, str]:
+            """Write this rank's file, if it has one; return its entry and the error's text."""
             if self.image is None:
                 return None, ""
             try:
@@ -119,9 +120,9 @@ class CheckpointWriter:
         The shard may be written once all ranks of the node have copied.
         """
         arrays = [run.values for run in runs if run.values.size]
-        for values, at in zip(arrays, self._offsets, strict=True):
+        for values, offset in zip(arrays, self._offsets, strict=True):
             assert self.memory is not None
-            copy(self.memory[at : at + values.nbytes].view(values.dtype), values)
+            copy(self.memory[offset : offset + values.nbytes].view(values.dtype), values)
 
     def gather(self, shard: Shard | None, failure: str) -> Outcome:
         """Bring each rank's written shard, or the reason of its failure, to rank 0.
@@ -154,6 +155,7 @@ class CheckpointWriter:
         shards = self.gather(planned, "").shards
 
         def check() -> None:
+            """Raise CheckpointError if the manifest would be invalid, or the store lacks room."""
             try:
                 manifests.decode(manifests.encode(manifest._replace(shards=shards)), "")
             except (SchemaError, CheckpointError) as error:
@@ -173,9 +175,10 @@ class CheckpointWriter:
         if count and isinstance(store, local.LocalStore):
             self.comm.on_all(self._require_file_size)
         if len(self.comm.layout.nodes) > 1:
-            self._try_store([shard._replace(nbytes=1) for shard in shards])
+            self._try_store([shard._replace(nbytes=1) for shard in shards])  # trial files: 1 byte
 
     def _require_file_size(self) -> None:
+        """Raise CheckpointError if this rank's file would exceed the process's `ulimit -f`."""
         limit, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
         if self.image is not None and 0 <= limit < self.image.plan.nbytes:
             raise CheckpointError(
@@ -211,9 +214,9 @@ class CheckpointWriter:
 
         Collective on the node.
         """
-        by_rank = node.gather_object(extents) or []
-        planned = node.on_all(lambda: _plan_for_node(by_rank))
-        placement = (planned.shard.nbytes, planned.offsets) if planned else (0, [])
+        extents_by_rank = node.gather_object(extents) or []
+        node_plan = node.on_all(lambda: _plan_for_node(extents_by_rank))
+        placement = (node_plan.shard.nbytes, node_plan.offsets) if node_plan else (0, [])
         nbytes, offsets = node.broadcast_object(placement)
         if not nbytes:
             self._offsets = []
@@ -223,12 +226,13 @@ class CheckpointWriter:
             self._allocate_alone(extents)
             return
         self._offsets = offsets[node.rank]
-        if planned is not None:
+        if node_plan is not None:
             layout = self.comm.layout
             file = naming.shard(layout.node_of(self.comm.rank), len(layout.nodes))
-            self.image = ShardImage(file, planned.shard, self.memory)
+            self.image = ShardImage(file, node_plan.shard, self.memory)
 
     def _allocate_alone(self, extents: list[Extent]) -> None:
+        """Make a shard in private memory that holds only this rank's extents."""
         self._offsets = []
         if extents:
             plan, self._offsets = image.plan(extents)

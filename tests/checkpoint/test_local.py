@@ -108,7 +108,7 @@ def test_auto_takes_the_older_one_and_says_in_a_line_which_file_it_is(
     assert len(lines) == 1
     assert str(newer) in lines[0]
     assert (
-        f"{file} is no regular file" in lines[0]
+        f"{file} is not a regular file" in lines[0]
         if kind in ("FIFO", "/dev/zero", "folder", "link")
         else file in lines[0]
     )
@@ -368,7 +368,7 @@ def test_a_fifo_in_place_of_a_shard_keeps_nobody_waiting(tmp_path):
     shard = tmp_path / naming.name_of(1) / SHARD
     shard.unlink()
     os.mkfifo(shard)
-    with pytest.raises(OSError, match="no regular file"):
+    with pytest.raises(OSError, match="not a regular file"):
         LocalStore(tmp_path).read(naming.name_of(1), SHARD)
 
 
@@ -437,6 +437,6 @@ def test_the_command_ends_in_one_line_for_a_manifest_that_is_a_fifo(twice, tmp_p
         command, capture_output=True, text=True, timeout=150, cwd=Path(__file__).parents[2]
     )
     assert done.returncode == 1
-    assert "manifest.json is no regular file" in done.stderr
+    assert "manifest.json is not a regular file" in done.stderr
     assert "Traceback" not in done.stderr
     assert resume.newest(tmp_path / "run") == newer

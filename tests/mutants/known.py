@@ -173,8 +173,8 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
     ): "a bound between what is odd and what is not, of which no digit is promised",
     (
         "hpcai/checkpoint/schema.py",
-        "if type(value) is int and value.bit_length() > 100:",
-        "if type(value) is int and value.bit_length() > 101:",
+        "_MAX_SHOWN_BITS = 100",
+        "_MAX_SHOWN_BITS = 101",
     ): "a bound far beyond every number of a manifest",
     (
         "hpcai/checkpoint/shards.py",

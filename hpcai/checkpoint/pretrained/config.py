@@ -46,7 +46,7 @@ class TensorRows(NamedTuple):
         ours: the parameter's name.
         box: the part of the parameter that the rows fill.
         theirs: the tensor's name.
-        shape: the shape of the whole tensor.
+        shape: the shape of the full tensor.
         rows: the rows that are taken from it.
         transposed: whether the box holds the transpose of these rows.
     """
@@ -134,7 +134,7 @@ class ModelConfig(NamedTuple):
 
 
 def full_box(shape: tuple[int, ...]) -> Box:
-    """Return the box of a whole array."""
+    """Return the box that covers all of an array of this shape."""
     return tuple((0, n) for n in shape)
 
 

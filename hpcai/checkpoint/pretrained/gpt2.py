@@ -194,7 +194,7 @@ def config_of(model: Transformer, eos: Sequence[int], path: str) -> dict[str, An
 def require_representable(model: Transformer, path: str) -> None:
     """Raise UsageError for a transformer that GPT-2 cannot represent."""
     if model.family == "llama":
-        raise UsageError(f"{path} has model llama, which is no GPT-2; take --to hf")
+        raise UsageError(f"{path} has model llama, which is not a GPT-2; take --to hf")
     if model.norm != "layer":
         raise UsageError(
             f"{path} has --norm {model.norm}, which GPT-2 does not know; take --to safetensors"

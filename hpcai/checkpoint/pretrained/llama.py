@@ -21,6 +21,12 @@ from hpcai.nn.transformer import Transformer
 CONTEXT = 1024
 """The context length in training and evaluation, unless the model has fewer positions."""
 
+DEFAULT_QUERY_SCALAR = 256
+"""Gemma's query_pre_attn_scalar, if a config has null or 0 for it."""
+
+GEMMA3_WINDOW_PATTERN = 6
+"""Gemma 3's default sliding_window_pattern: every sixth block has full attention."""
+
 GELU = {"silu": False, "swish": False, "gelu_pytorch_tanh": True, "gelu_new": True}
 """The supported activations, and whether each is GELU's approximation by tanh."""
 
@@ -224,7 +230,7 @@ def _architecture(
     if model_type.startswith("gemma"):
         settings["embedding_scale"] = sqrt(options["width"])
     if "query_pre_attn_scalar" in family.defaults:
-        query_scalar = config.number("query_pre_attn_scalar") or 256
+        query_scalar = config.number("query_pre_attn_scalar") or DEFAULT_QUERY_SCALAR
         settings["score_scale"] = sqrt(options["head_width"] / query_scalar)
         settings["logit_cap"] = config.number("final_logit_softcapping")
     if model_type == "gemma2":
@@ -273,10 +279,11 @@ def _full_attention_blocks(config: ModelConfig, layers: int) -> list[int]:
 
     layer_types = config.fields.get("layer_types")
     if layer_types is not None:
-        known = 0
+        known_layers = 0
         if isinstance(layer_types, list):
-            known = layer_types.count("full_attention") + layer_types.count("sliding_attention")
-        if known != layers:
+            known_layers += layer_types.count("full_attention")
+            known_layers += layer_types.count("sliding_attention")
+        if known_layers != layers:
             raise config.field_error(
                 "layer_types",
                 f"full_attention or sliding_attention for each layer, {layers} in all",
@@ -285,7 +292,10 @@ def _full_attention_blocks(config: ModelConfig, layers: int) -> list[int]:
 
     if model_type.startswith("qwen"):
         return list(blocks[: config.integer("max_window_layers", minimum=0)])
-    period = 2 if model_type == "gemma2" else config.integer("sliding_window_pattern", 6)
+    if model_type == "gemma2":
+        period = 2  # sliding and full attention alternate
+    else:
+        period = config.integer("sliding_window_pattern", GEMMA3_WINDOW_PATTERN)
     return [i for i in blocks if i % period == 0]
 
 

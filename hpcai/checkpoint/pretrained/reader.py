@@ -77,7 +77,7 @@ class PretrainedReader(CheckpointReader):
     """Reads a folder of transformers. `described.inputs.config` keeps its config.json for exports.
 
     The weights of a model on the hub are downloaded only when they are first needed, so that an
-    unsuitable model can be rejected before.
+    unsuitable model can be rejected first.
     """
 
     was_untied = False
@@ -243,6 +243,8 @@ class PretrainedReader(CheckpointReader):
         like: int = 0,
     ) -> None:
         """Fill these slices of flat parameters with the layout `target`.
+
+        `array`, `partial` and `like` are ignored: the model has only parameters, all of them.
 
         Raises: CheckpointError.
         """

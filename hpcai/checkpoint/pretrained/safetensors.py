@@ -34,6 +34,9 @@ FILE_NAME = re.compile(r"\w[\w.-]*\.safetensors")
 SETTLED_S = 5.0
 """A file that has changed more recently may change again without getting another time stamp."""
 
+_LENGTH_BYTES = 8
+"""A file begins with the length of its header, in this many bytes."""
+
 
 class StoredTensor(NamedTuple):
     """A tensor in a file. `dtype` is named as in the format, and `at` is its offset in bytes."""
@@ -75,6 +78,7 @@ def _checksum(tensor: StoredTensor) -> str:
 
 @functools.lru_cache(maxsize=1 << 14)
 def _cached_checksum(tensor: StoredTensor, file_version: tuple[int, ...]) -> str:
+    """Return a tensor's checksum. `file_version` is only a part of the cache's key."""
     return _checksum(tensor)
 
 
@@ -131,11 +135,11 @@ def _read_header(path: Path) -> dict[str, StoredTensor]:
     try:
         with path.open("rb") as file:
             size = path.stat().st_size
-            header_bytes = int.from_bytes(file.read(8), "little")
-            if header_bytes > min(MAX_JSON_BYTES, size - 8):
+            header_bytes = int.from_bytes(file.read(_LENGTH_BYTES), "little")
+            if header_bytes > min(MAX_JSON_BYTES, size - _LENGTH_BYTES):
                 raise ValueError("it has no header")
             header = json.loads(file.read(header_bytes))
-        data_start = 8 + header_bytes
+        data_start = _LENGTH_BYTES + header_bytes
         for name, entry in header.items():
             if name == "__metadata__":
                 continue
