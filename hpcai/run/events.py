@@ -38,7 +38,8 @@ class Events:
     def open(self, about: dict[str, Any], line: ProgressLine | None, must_write: bool) -> None:
         """Begin to write, on rank 0.
 
-        The metrics file loses the lines after about["step"], and gets the kept steps that it lacks.
+        `about` describes the run to the sinks. The metrics file loses the lines after
+        about["step"], and gets the kept steps that it lacks.
 
         If the metrics file cannot be opened, that is an OSError with `must_write`, else a warning.
         """

@@ -63,8 +63,8 @@ class StepExchange:
             if position is None:
                 self._log_new(name, value)
             else:
-                view[position] += value
-                view[position + 1] += 1.0
+                view[position] += value  # the name's sum
+                view[position + 1] += 1.0  # and its count
 
     def sum(self, comm: Communicator) -> StepOutcome:
         """Return the step's outcome, and begin the next step. Collective.
@@ -76,7 +76,7 @@ class StepExchange:
         while self._requests:
             view[self._requests.pop()] = 1.0
         if comm.size > 1:
-            comm.allreduce(self._buffer)
+            comm.allreduce(self._buffer)  # in place; `view` shows the same memory
         sums = view.tolist()
         view[:] = self._zeros
         means = {}
@@ -85,7 +85,7 @@ class StepExchange:
                 means[name] = sums[position] / count
         if sums[NEW_NAMES]:
             means |= self._agree_on_names(comm)
-        del sums[NEW_NAMES:]
+        del sums[NEW_NAMES:]  # leaves the votes and the requests
         return sums, means
 
     def _allocate(self) -> None:
@@ -95,6 +95,7 @@ class StepExchange:
         self._zeros: Any = np.zeros_like(self._buffer).data
 
     def _log_new(self, name: str, value: float) -> None:
+        """Keep a value whose name has no position yet, and flag that for the next `sum`."""
         if name in RESERVED or not NAME.fullmatch(name):
             allowed = f"up to 100 letters, digits and _./@-, other than {', '.join(RESERVED)}"
             raise UsageError(f"log expected a name of {allowed}, got {short_repr(name)}")

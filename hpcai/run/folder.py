@@ -78,7 +78,7 @@ class RunFolder(NamedTuple):
         try:
             store, name = self.resumed()
             return finding.search(store, name, lambda reader: reader, warns=False)
-        except BrokenCheckpoint:  # which `read` reports
+        except BrokenCheckpoint:  # `read` reports it later
             return None
 
     def prepare(self, comm: Communicator) -> Store:
@@ -91,6 +91,7 @@ class RunFolder(NamedTuple):
         store = comm.on_all(self.open_store)
 
         def probe() -> None:
+            """Check that the store can be written, and delete its unfinished checkpoints."""
             try:
                 store.probe()
                 store.discard()

@@ -43,7 +43,13 @@ Nobody watches it, and an NFS server releases the lock of a lost node only after
 
 ANNOUNCE_AFTER_S = 1.0
 PAUSE_S = 0.1
+BACKGROUND_PAUSE_S = 1.0
+"""The pauses between attempts to lock: while the run waits, and in the thread of `take_over`."""
+
 MAX_BYTES = 4096
+"""The most bytes of a lock file that are read."""
+
+MAX_DESCRIPTION_CHARACTERS = 300
 
 LOCK_HELD_ERRORS = (errno.EACCES, errno.EAGAIN)
 LOCKS_UNSUPPORTED_ERRORS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)
@@ -83,10 +89,10 @@ class Locks:
         announced = False
         patience_s = patience() if patience_s is None else patience_s
         while (reason := self._try_lock_all()) is not None:
-            waited = time.monotonic() - start_time
-            if waited >= patience_s:
+            waited_s = time.monotonic() - start_time
+            if waited_s >= patience_s:
                 raise FolderTaken(reason)
-            if waited >= ANNOUNCE_AFTER_S and not announced:
+            if waited_s >= ANNOUNCE_AFTER_S and not announced:
                 announced = True
                 log.notice(f"{reason}; waiting for it, {patience_s:g} s at most")
             time.sleep(PAUSE_S)
@@ -120,6 +126,7 @@ class Locks:
             self._release_all()
 
     def _release_all(self) -> None:
+        """Release the held locks, and delete lock files and new folders that stayed unused."""
         while self._locked:
             key, created = self._locked.popitem()
             if created:
@@ -129,7 +136,7 @@ class Locks:
     def _retry_until_locked(self) -> None:
         with contextlib.suppress(OSError, UsageError):
             while not self._released and self._try_lock_all() is not None:
-                time.sleep(10 * PAUSE_S)
+                time.sleep(BACKGROUND_PAUSE_S)
 
     def _try_lock_all(self) -> str | None:
         """Take all locks and return None; or take none and return the reason."""
@@ -255,10 +262,12 @@ def describe_holder(text: bytes) -> str:
     description = (
         f"process {holder.get('pid')} on {holder.get('host')}{job}, since {holder.get('since')}"
     )
-    return "".join(character if character.isprintable() else "?" for character in description)[:300]
+    printable = "".join(character if character.isprintable() else "?" for character in description)
+    return printable[:MAX_DESCRIPTION_CHARACTERS]
 
 
 def _open(path: Path, access: int = os.O_RDWR | os.O_CREAT) -> int:
+    """Open a lock file, following no link; return its descriptor. Raises: UsageError, OSError."""
     handle = os.open(path, access | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK, 0o666)
     if not stat.S_ISREG(os.fstat(handle).st_mode):
         os.close(handle)

@@ -51,7 +51,7 @@ class ProgressLine:
         self.terminal = terminal()
         self.drawn = perf_counter()
         self.is_visible = False
-        self._first: tuple[int, float] | None = None
+        self._first: tuple[int, float] | None = None  # the number and end time of the first step
 
     def show(self, step: int, values: Mapping[str, float], rate: Callable[[], float]) -> None:
         """Show the progress after step number `step` (from 1), if the next update is due.
@@ -105,6 +105,7 @@ class ProgressLine:
         return parts
 
     def _write(self, text: str, permanent: bool = False) -> None:
+        """Write a line to stderr; on a terminal the next one replaces it, unless `permanent`."""
         if self.terminal is None:
             text += "\n"
         else:  # write over the former text and erase the rest of it; erasing first would flicker
@@ -132,7 +133,7 @@ def fit_line(parts: Sequence[str], done: float | None, width: int) -> str:
     while len(shown) > 1 and len(GAP.join(shown)) > available:
         shown.pop()
     text = GAP.join(shown)[: max(0, available)]
-    bar_width = min(MAX_BAR_WIDTH, available - len(text) - len(GAP) - 2)
+    bar_width = min(MAX_BAR_WIDTH, available - len(text) - len(GAP) - len("[]"))
     if done is None or bar_width < MIN_BAR_WIDTH:
         return text
     filled = int(bar_width * done)
@@ -186,11 +187,13 @@ def _launcher_pid() -> int:
             launcher = pid
         # The file has "pid (name) state ppid ...", and the name may contain anything.
         after_name = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1]
-        pid = int(after_name.split()[1])
+        _state, parent_pid, *_ = after_name.split()
+        pid = int(parent_pid)
     return launcher
 
 
 def _format_value(value: float) -> str:
+    """Format a logged value: a large count as an integer, else with 4 decimals or an exponent."""
     if 100 <= abs(value) < 1e15 and value == int(value):
         return f"{value:,.0f}"
     if value == 0 or 1e-3 <= abs(value) < 1e6:

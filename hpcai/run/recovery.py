@@ -26,6 +26,7 @@ def survive(membership: Membership, work: Callable[[], T], recover: Callable[[],
         try:
             return work()
         except RankFailed as error:
+            # Its frames keep arrays alive into which a late message may still arrive.
             membership.given_up.append(error)
             recover()
 
@@ -73,7 +74,10 @@ class StepRecovery:
         self._stalled_after = -1
 
     def survive(self, work: Callable[[], None], recover: Callable[[], None]) -> None:
-        """Call the function `survive`. The work counts as done only if it is done on all ranks."""
+        """Call `work`, and after each failure of a rank `recover` and then `work` again.
+
+        The work counts as done only if it is done on all ranks.
+        """
 
         def work_on_all() -> None:
             with all_or_none(self.membership.world):
@@ -98,11 +102,12 @@ class StepRecovery:
         membership = self.membership
 
         def among_survivors() -> Regrouped:
+            """Agree on the latest step that any survivor has ended, and restore its state."""
             nonlocal step, outcome
             comm = Communicator(membership.world)
             survivors = comm.allreduce_object([former.rank], operator.add)
             step, outcome = comm.allreduce_object((step, outcome), _later_step)
-            self.before_step(step)
+            self.before_step(step)  # a rank that has not begun the next step has no copy yet
             try:
                 self._state.recover(comm, survivors)
             except RanksLost:
@@ -111,12 +116,12 @@ class StepRecovery:
             lost = sorted(set(range(former.size)) - set(survivors))
             return Regrouped(comm, lost, step, outcome)
 
-        agreed = None
+        boxed_result = None  # a tuple of one element, once no rank has failed during an attempt
         with deadlines.collective_deadline("the recovery from a failure", RanksLost.exit_code):
-            while agreed is None:
+            while boxed_result is None:
                 membership.shrink()
-                agreed = run_and_agree(membership.world, among_survivors, membership.given_up)
-        (regrouped,) = agreed
+                boxed_result = run_and_agree(membership.world, among_survivors, membership.given_up)
+        (regrouped,) = boxed_result
         self._remembered_step = -1
         job.adopt(regrouped.comm)
         timeouts.start_watchdog(regrouped.comm)
@@ -125,6 +130,7 @@ class StepRecovery:
         return regrouped
 
     def _require_first_stall(self, step: int) -> None:
+        """Note a stall after this step. Raises: StallError if it is the second one there."""
         if self._stalled_after == step:
             raise StallError(
                 f"ranks stalled twice after step {step:,} although none has failed; see "
@@ -134,4 +140,7 @@ class StepRecovery:
 
 
 def _later_step(a: tuple[int, T], b: tuple[int, T]) -> tuple[int, T]:
-    return b if b[0] > a[0] else a
+    """Return the (step, outcome) pair with the higher step; `a` in a tie."""
+    step_a, _ = a
+    step_b, _ = b
+    return b if step_b > step_a else a

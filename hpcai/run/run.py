@@ -145,10 +145,10 @@ class Run:
         self._log: StepLog | None = None
         self._loop: Generator[int, None, None] | None = None
         self._stack: contextlib.ExitStack | None = None
-        self._checkpoint_at = math.inf  # the time at which the next checkpoint is due
+        self._checkpoint_due_time = math.inf  # in seconds of time.monotonic
         self._total: int | None = None
         self._first_step = -1  # the first step of this start; -1 before it
-        self._next_due: float = 0  # the next step after which work is due even without a vote
+        self._next_due_step: float = 0  # after this step, work is due even without a vote
         self._reported_step = 0  # the step of the last checkpoint that was reported as complete
         self._was_entered = False
         self._has_resumed = False
@@ -156,6 +156,7 @@ class Run:
         self._is_concluded = False  # whether the last step is done, with its checkpoint
 
     def __enter__(self) -> Run:
+        """Lock the run's folder, record signals, and check that it can be written. Collective."""
         with contextlib.ExitStack() as stack, self._errors_of_all_ranks():
             if self._was_entered:
                 raise UsageError(
@@ -173,7 +174,7 @@ class Run:
                 self.saver = Saver(self.comm, store, self.settings.keep_checkpoints, self.votes)
             self.comm.on_root(partial(self.settings.monitoring.require_possible, self.path))
             stack.enter_context(self.events.closing(lambda: self.step))
-            self._stack = stack.pop_all()
+            self._stack = stack.pop_all()  # on success the cleanups wait for __exit__
         return self
 
     def __exit__(
@@ -182,6 +183,10 @@ class Run:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        """Complete the last checkpoint, write the summary and release the folder. Collective.
+
+        After an error in the body it only cleans up, without collectives.
+        """
         stack = self._stack
         self._stack = None
         assert stack is not None
@@ -230,7 +235,7 @@ class Run:
             for name, value in state.items():
                 tracked.replace(name, value)
         else:
-            self._track_before_steps(state, sys._getframe(1))
+            self._track_before_steps(state, caller=sys._getframe(1))
         values = [tracked.values[name] for name in state]
         return values[0] if len(values) == 1 else tuple(values)
 
@@ -359,6 +364,10 @@ class Run:
             self.events.say(f"continuing after step {self.step:,}{of_total}{remark}")
 
     def _open_events(self, must_write: bool) -> None:
+        """Open the metrics file, the progress line and the sinks, on rank 0.
+
+        With `must_write` a metrics file that cannot be opened is an OSError, else a warning.
+        """
         line = None if self.settings.monitoring.quiet else self.new_line(self.step)
         about = {
             "step": self.step,
@@ -403,12 +412,12 @@ class Run:
             yield self.step
             if self._is_advanced:
                 continue
-            if monotonic() >= self._checkpoint_at:
+            if monotonic() >= self._checkpoint_due_time:
                 self.request_checkpoint()
             outcome = self._exchange.sum(self.comm)
-            sums, _ = outcome
+            summed_votes, _ = outcome
             self._complete_step(outcome)
-            if self.step >= self._next_due or any(sums):
+            if self.step >= self._next_due_step or any(summed_votes):
                 self._conclude_managed_step(end)
 
     def advance(self, step: int, summed_votes: Sequence[float] | Array) -> None:
@@ -429,7 +438,8 @@ class Run:
     def conclude_step(self, checkpoint: bool, last: bool) -> None:
         """Begin a checkpoint if one is due, and complete it after the last step or a signal.
 
-        A second call does nothing. Collective.
+        `checkpoint` says whether one is due, and `last` whether this step was the last. A second
+        call does nothing. Collective.
 
         Raises: Preempted if a signal asked for it; CheckpointError if the last checkpoint cannot be
             written.
@@ -471,7 +481,7 @@ class Run:
             yield self
 
     def switch_to(self, comm: Communicator, step: int) -> None:
-        """Continue among other ranks.
+        """Continue with the ranks of `comm`, after `step` steps.
 
         A new rank 0 takes over locks, files and messages, and writes the missing metrics.
         """
@@ -514,10 +524,10 @@ class Run:
             failed = f"{name_ranks(record['lost'])} of {record['of']} failed"
         else:
             failed = "some ranks stalled, but none failed"
-        left = "1 goes" if self.comm.size == 1 else f"{self.comm.size} go"
+        survivors_go = "1 goes" if self.comm.size == 1 else f"{self.comm.size} go"
         self.events.say(
-            f"{failed}; {left} on after step {self.step:,}, {1e3 * record['seconds']:.0f} ms "
-            f"later{remark}"
+            f"{failed}; {survivors_go} on after step {self.step:,}, "
+            f"{1e3 * record['seconds']:.0f} ms later{remark}"
         )
 
     @cached_property
@@ -544,7 +554,10 @@ class Run:
         )
 
     def _track_before_steps(self, state: dict[str, Any], caller: FrameType) -> None:
-        """Add and restore the new names, and replace the values of the known ones."""
+        """Add and restore the new names, and replace the values of the known ones.
+
+        `caller` is the frame that called `track`; it tells whether the program takes the result.
+        """
         tracked = self._tracked
         new = {name: value for name, value in state.items() if name not in tracked.values}
         with self._errors_of_all_ranks():
@@ -601,7 +614,10 @@ class Run:
             )
 
     def _begin_steps(self, call: str, total: int | None) -> None:
-        """Check the call and the state, and open the run's files. Collective."""
+        """Check the call and the state, and open the run's files. Collective.
+
+        `call` is "steps" or "repeat", for messages.
+        """
         self._check_steps_call(call, total)
         self._total = total
         self.new_line = partial(ProgressLine, total, 0, unit="steps")
@@ -626,6 +642,7 @@ class Run:
             self._schedule_checkpoint()
 
     def _open_files(self) -> None:
+        """Open the run's outputs on rank 0; a fresh run first moves earlier files aside."""
         if self.folder is not None and not self._has_resumed:
             self.folder.require_free()
             if self.folder.set_aside() and not self.settings.monitoring.quiet:
@@ -653,7 +670,7 @@ class Run:
     def _managed_steps(self, total: int | None) -> Iterator[int]:
         """Yield the remaining steps of a client that leaves votes and reports to the run."""
         assert self._log is not None
-        self._next_due = 0
+        self._next_due_step = 0
         with self._errors_of_all_ranks():
             if self._outcome is not None:
                 # A failure may have interrupted the work after the last step.
@@ -666,6 +683,7 @@ class Run:
             yield from self.remaining_steps(total)
 
     def _complete_step(self, outcome: StepOutcome) -> None:
+        """Count one more step as done, keep its summed votes, and report its logged means."""
         assert self._log is not None
         self._outcome = outcome
         self._summed_votes, means = outcome
@@ -676,23 +694,24 @@ class Run:
     def _conclude_managed_step(self, total: float) -> None:
         """Process votes and checkpoints after a step, and note when that is next due."""
         assert self._log is not None
-        sums = self._summed_votes
-        every = self.settings.checkpoint_steps
+        summed_votes = self._summed_votes
+        interval_steps = self.settings.checkpoint_steps
         if self.step == self._first_step + 1 and self.saver is not None and self.state is None:
             self._tracked.require_savable()  # now, and not minutes later
-        is_due = bool(sums[exchange.CHECKPOINT]) or (every is not None and self.step % every == 0)
+        ends_interval = interval_steps is not None and self.step % interval_steps == 0
+        is_due = bool(summed_votes[exchange.CHECKPOINT]) or ends_interval
         self.process_votes()
-        self.conclude_step(is_due, last=self.step >= total or bool(sums[exchange.STOP]))
-        if every is None:
-            self._next_due = total
+        self.conclude_step(is_due, last=self.step >= total or bool(summed_votes[exchange.STOP]))
+        if interval_steps is None:
+            self._next_due_step = total
         else:
-            next_checkpoint_step = (self.step // every + 1) * every
-            self._next_due = min(total, next_checkpoint_step)
+            next_checkpoint_step = (self.step // interval_steps + 1) * interval_steps
+            self._next_due_step = min(total, next_checkpoint_step)
         self._log.start_clock()
 
     def _schedule_checkpoint(self) -> None:
         minutes = self.settings.checkpoint_minutes
-        self._checkpoint_at = math.inf if minutes is None else monotonic() + 60 * minutes
+        self._checkpoint_due_time = math.inf if minutes is None else monotonic() + 60 * minutes
 
     def _report_checkpoint(self) -> None:
         """Report the last complete checkpoint, if it is new."""
@@ -714,6 +733,7 @@ class Run:
         return not reason
 
     def _repeat_elastic(self, step: StepFunction, total: int | None) -> None:
+        """Call `step` for each remaining step, and continue among the survivors of a failure."""
         state = self._saved_state()
         assert isinstance(state, RecoverableState)
         step_recovery = self._recovery = StepRecovery(self.comm, state)
@@ -722,19 +742,22 @@ class Run:
             for number in self._managed_steps(total):
                 step_recovery.before_step(number)
                 step(number, self.comm)
+                # Failed waits' arrays had to stay alive until a step was done (see Membership).
                 step_recovery.membership.given_up.clear()
 
         step_recovery.survive(make_steps, partial(self._recover, step_recovery))
 
     def _recover(self, step_recovery: StepRecovery) -> None:
+        """Continue with the survivors of a failure, after the last step that any has seen end."""
         start_time = perf_counter()
-        before = self.comm.size
+        former_size = self.comm.size
         with self._errors_of_all_ranks():
             regrouped = step_recovery.regroup(self.comm, self.step, self._outcome)
         self.switch_to(regrouped.comm, self.step)
         if regrouped.outcome is not None and regrouped.step > self.step:
+            # Another rank has seen the end of a step that this rank has not.
             self._complete_step(regrouped.outcome)
-        self.note_recovery(regrouped.lost, before, perf_counter() - start_time)
+        self.note_recovery(regrouped.lost, former_size, perf_counter() - start_time)
         self.announce_recovery()
 
     def _end_elastic(self, step_recovery: StepRecovery) -> None:
@@ -781,6 +804,7 @@ class Run:
             self.comm.limit_waits(timeout_s)
 
     def _write_summary(self, log: StepLog) -> None:
+        """Close the metrics file, write summary.json, and emit the "end" event. On rank 0."""
         self.events.close_metrics()
         path = None if self.path is None else self.path / "summary.json"
         earlier = {} if path is None else step_log.read_summary(path)
@@ -810,8 +834,10 @@ class Run:
 
 
 def _as_keyword(flag: re.Match[str]) -> str:
-    name = flag[1].replace("-", "_")
-    return name if flag[2] is None else f"{name}={flag[2]!r}"
+    """Respell a match of _FLAG as a keyword: "--resume auto" becomes "resume='auto'"."""
+    flag_name, value = flag.groups()
+    keyword = flag_name.replace("-", "_")
+    return keyword if value is None else f"{keyword}={value!r}"
 
 
 def _not_open_error(call: str) -> UsageError:

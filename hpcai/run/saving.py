@@ -63,11 +63,12 @@ class _RunRetention(Retention):
     _has_nan = False
 
     def commit_and_prune(self, manifest: Manifest, failed: Sequence[tuple[int, str]] = ()) -> None:
-        """As Retention.commit_and_prune."""
+        """Note whether the new checkpoint has a NaN; then commit it and remove superseded ones."""
         self._has_nan = _has_nan(manifest.meta)
         super().commit_and_prune(manifest, failed)
 
     def _superseded(self, spared: set[str]) -> list[str]:
+        """List the checkpoints to remove; if the new one has a NaN, spare the newest without."""
         if self._has_nan:
             complete = [
                 name for name in self.store.names() if name not in spared and self.has(name)
@@ -101,9 +102,8 @@ class Saver:
         self._thread = WriterThread()
         self._has_begun = False
         self._votes_on_copies: bool | None = None
-        self._inherited_tasks: list[WriteTask] | None = (
-            None  # the tasks of the saver before a recovery
-        )
+        # The tasks of the saver before a recovery; None if there was none.
+        self._inherited_tasks: list[WriteTask] | None = None
         self._manifest = Manifest("training", 0, {}, [])
         self._is_sparse = False
         self._copying: WriteTask | None = None
@@ -224,8 +224,8 @@ class Saver:
 
         Only the next save waits for a checkpoint in progress, and may remove it.
         """
-        fresh = Saver(comm, self.store, self.retention.keep, self._votes)
-        fresh._writer.retention = self.retention
+        saver = Saver(comm, self.store, self.retention.keep, self._votes)
+        saver._writer.retention = self.retention
         tasks = (
             *(self._inherited_tasks or []),
             self._copying,
@@ -233,17 +233,16 @@ class Saver:
             self._committing,
             self._cleaning,
         )
-        fresh._inherited_tasks = [task for task in tasks if task is not None]
-        return fresh
+        saver._inherited_tasks = [task for task in tasks if task is not None]
+        return saver
 
     def _begin(self, name: str) -> bool:
         """Prepare the first checkpoint: remove incomplete files, also of failed ranks.
 
         Return, on all ranks, whether this checkpoint already exists after a recovery. Collective.
         """
-        _wait_for_tasks(
-            self.comm, self._inherited_tasks or []
-        )  # threads of the former saver may still be writing
+        # Threads of the former saver may still be writing.
+        _wait_for_tasks(self.comm, self._inherited_tasks or [])
         self._has_begun = True
         recovered = self._inherited_tasks is not None
         self._inherited_tasks = None
@@ -348,6 +347,6 @@ def _raise_if(failure: str) -> None:
         raise CheckpointError(failure)
 
 
-def _vote(votes: Array, success: int, task: WriteTask) -> None:
-    """Cast this rank's vote on a finished task: `success`, or FAILED."""
-    votes[signals.FAILED if task.failure else success] = 1
+def _vote(votes: Array, success_position: int, task: WriteTask) -> None:
+    """Cast this rank's vote on a finished task: at `success_position`, or at FAILED."""
+    votes[signals.FAILED if task.failure else success_position] = 1

@@ -81,7 +81,7 @@ def _check_monitoring(monitoring: Monitoring) -> None:
             f"metrics_textfile: expected a path that ends in .prom, got {short_repr(textfile)}"
         )
     if monitoring.port is not None:
-        address(monitoring.port)
+        address(monitoring.port)  # raises UsageError for an invalid port
     require_sinks(monitoring.sinks)
 
 

@@ -91,6 +91,7 @@ def voting(votes: Array, names: Sequence[str], speaks: bool) -> Iterator[None]:
         votes[LEAVE] = 1
 
     def interrupt(number: int, frame: object) -> None:
+        """Vote to leave at the first Ctrl-C, and raise KeyboardInterrupt at the second."""
         if votes[INTERRUPT]:
             raise KeyboardInterrupt
         votes[INTERRUPT] = 1
@@ -103,7 +104,7 @@ def voting(votes: Array, names: Sequence[str], speaks: bool) -> Iterator[None]:
 
     with handling(dict.fromkeys(_signal_numbers(names), leave) | {signal.SIGINT: interrupt}):
         if _recorders and _early:
-            leave(0, None)
+            leave(0, None)  # a signal came while the run was starting
         yield
 
 

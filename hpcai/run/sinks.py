@@ -20,6 +20,7 @@ from hpcai.monitor.event import Kind, Wait
 from hpcai.monitor.journal import Journal
 
 LOOPBACK = "127.0.0.1"
+MAX_PORT = 65535
 
 
 class Monitoring(NamedTuple):
@@ -81,7 +82,8 @@ class Monitoring(NamedTuple):
 def address(port: int | str) -> tuple[str, int]:
     """Return host and port of PORT or HOST:PORT. Raises: UsageError."""
     host, _, number = str(port).rpartition(":")
-    if not (number.isascii() and number.isdigit() and len(number) <= 5 and int(number) < 1 << 16):
+    is_short_integer = number.isascii() and number.isdigit() and len(number) <= len(str(MAX_PORT))
+    if not (is_short_integer and int(number) <= MAX_PORT):
         raise UsageError(
             f"--metrics-port: expected a port from 0 to 65535, or HOST:PORT, got {short_repr(port)}"
         )
@@ -153,9 +155,11 @@ class Sinks:
             from hpcai.monitor.prometheus import Prometheus
 
             textfile = None if monitoring.textfile is None else Path(monitoring.textfile)
-            served = None if monitoring.port is None else address(monitoring.port)
+            host_and_port = None if monitoring.port is None else address(monitoring.port)
             run_name = os.path.abspath(folder or ".")
-            sinks.append(Prometheus(run_name, textfile, served, lambda: current_wait(self._comm())))
+            sinks.append(
+                Prometheus(run_name, textfile, host_and_port, lambda: current_wait(self._comm()))
+            )
         if monitoring.tensorboard and folder is not None:
             from hpcai.monitor.tensorboard import TensorBoard
 
@@ -168,16 +172,17 @@ def current_wait(comm: Communicator) -> Wait:
 
     May be called on any thread.
     """
-    waits = []
+    waits = []  # pairs of a wait's start time and its communicator
     for member in _family(comm):
-        since = member.waiting_since  # read once, since another thread changes it
-        if since:
-            waits.append((since, member))
+        start_time = member.waiting_since  # read once, since another thread changes it
+        if start_time:
+            waits.append((start_time, member))
     if not waits:
         return Wait(0.0, ())
-    since, blocked = min(waits, key=lambda wait: wait[0])
-    seconds = time.monotonic() - since
-    return Wait(seconds, [blocked.transport.ranks[rank] for rank in blocked.missing() or ()])
+    start_time, blocked_comm = min(waits, key=lambda wait: wait[0])
+    seconds = time.monotonic() - start_time
+    missing_ranks = [blocked_comm.transport.ranks[rank] for rank in blocked_comm.missing() or ()]
+    return Wait(seconds, missing_ranks)
 
 
 def _family(comm: Communicator) -> list[Communicator]:

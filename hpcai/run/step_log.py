@@ -28,29 +28,29 @@ class StepLog:
     def __init__(self, events: Events):
         self.latest: dict[str, float] = {}
         self._events = events
-        self._started = self._step_began = perf_counter()
-        self._show_at = 0.0
+        self._start_time = self._step_start_time = perf_counter()
+        self._next_show_time = 0.0
         self._steps = 0
         self._steps_s = 0.0
 
     def start_clock(self) -> None:
         """Count the next step's time from now, and not from the end of the step before."""
-        self._step_began = perf_counter()
+        self._step_start_time = perf_counter()
 
     def end_step(self, step: int, means: dict[str, float]) -> None:
-        """Report step number `step`, counted from 1."""
+        """Report step number `step`, counted from 1, with the means of its logged values."""
         now = perf_counter()
-        step_s = now - self._step_began
-        self._step_began = now
+        step_s = now - self._step_start_time
+        self._step_start_time = now
         self._steps += 1
         self._steps_s += step_s
         self.latest.update(means)
         events = self._events
         step_ms = step_s // 1e-6 / 1e3  # truncated to whole microseconds
         events.step({"step": step, **means, "step_ms": step_ms})
-        if now >= self._show_at and events.line is not None:
+        if now >= self._next_show_time and events.line is not None:
             events.line.show(step, self.latest, self._steps_per_s)
-            self._show_at = now + REDRAW_S
+            self._next_show_time = now + REDRAW_S
 
     def summary(self, step: int, comm: Communicator, earlier: dict[str, Any]) -> dict[str, Any]:
         """Return the content of summary.json.
@@ -71,7 +71,7 @@ class StepLog:
             "steps": step,
             "metrics": self.latest,
             "step_ms": 1e3 * self._steps_s / max(self._steps, 1),
-            "wall_s": perf_counter() - self._started,
+            "wall_s": perf_counter() - self._start_time,
             "format": journal.FORMAT,
         }
 

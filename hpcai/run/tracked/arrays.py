@@ -63,6 +63,7 @@ def dtype_name(dtype: np.dtype) -> str:
 
 
 def _numpy_traits(x: Array) -> list[str]:
+    """Return no traits. Raises: TypeError for a subclass of ndarray, or objects or records."""
     if isinstance(x, np.ndarray) and type(x) not in (np.ndarray, np.memmap):
         raise TypeError(
             f"a {type(x).__name__}, which is more than its elements; track plain arrays"
@@ -94,6 +95,10 @@ def _cupy_make(values: Array, traits: Sequence[str], like: Any) -> Any:
 
 
 def _torch_traits(x: Any) -> list[str]:
+    """Return which of "requires_grad" and "is_cuda" hold for a tensor.
+
+    Raises: TypeError if the tensor cannot be saved.
+    """
     torch = sys.modules["torch"]
     if type(x) not in (torch.Tensor, torch.nn.Parameter):
         raise TypeError(
@@ -102,7 +107,7 @@ def _torch_traits(x: Any) -> list[str]:
         )
     if x.layout != torch.strided or x.is_quantized or x.is_meta or x.is_nested:
         raise TypeError("a sparse, quantized, nested or meta tensor; track dense tensors")
-    _torch_dtype(x.dtype)
+    _torch_dtype(x.dtype)  # raises TypeError if numpy lacks the dtype
     return [trait for trait in ("requires_grad", "is_cuda") if getattr(x, trait)]
 
 
@@ -131,6 +136,7 @@ def _torch_copy(x: Any, spare: Any) -> Any:
 
 
 def _tensor_of(values: Array) -> Any:
+    """Return a copy of a numpy array as a tensor on the CPU."""
     torch = sys.modules["torch"]
     copy = np.array(values, order="C")
     if values.dtype.isbuiltin == 1:
@@ -141,6 +147,10 @@ def _tensor_of(values: Array) -> Any:
 
 
 def _torch_write(x: Any, values: Array) -> bool:
+    """Copy numpy values into a tensor and zero its gradient; return False if it is not writable.
+
+    An expanded tensor, whose elements share memory, and an inference tensor are not writable.
+    """
     is_expanded = any(
         stride == 0 and length > 1 for stride, length in zip(x.stride(), x.shape, strict=True)
     )
@@ -154,6 +164,7 @@ def _torch_write(x: Any, values: Array) -> bool:
 
 
 def _torch_make(values: Array, traits: Sequence[str], like: Any) -> Any:
+    """Return a new tensor with these values, on the device of `like`, else as the traits say."""
     tensor = _tensor_of(values)
     if like is not None:
         tensor = tensor.to(like.device)
@@ -183,6 +194,7 @@ def _jax_traits(x: Any) -> list[str]:
 
 
 def _jax_make(values: Array, traits: Sequence[str], like: Any) -> Any:
+    """Return a new JAX array with these values, placed like the array `like` if that fits."""
     jax = sys.modules["jax"]
     array = jax.numpy.asarray(np.array(values))
     if "weak_type" in traits:  # only a Python number makes a weak type, and an update keeps it

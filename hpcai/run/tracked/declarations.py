@@ -26,7 +26,7 @@ class Declaration(NamedTuple):
 
     @property
     def is_own(self) -> bool:
-        """Whether each rank has its own whole value, which is not compared with that of others."""
+        """Whether each rank has a full value of its own, which is not compared between ranks."""
         return self.spread in ("per rank", "a reducer")
 
 

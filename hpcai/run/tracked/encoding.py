@@ -26,10 +26,22 @@ PARTS = "state.parts"
 RECORD = "record"
 """Stands for the record of a rank, in an ArrayAddress."""
 
-RECORD_FIELDS = 3
-"""A rank's row in a table of records has three int64: its start, its JSON's start, and its end."""
-
 MIN_JSON_BYTES = 256
+"""JSON is padded to at least this length (see `json_bytes`)."""
+
+
+class RecordLocation(NamedTuple):
+    """The byte offsets in PARTS of one rank's record, which has its arrays and then their JSON.
+
+    It is stored as that rank's row of int64 in the table of records.
+    """
+
+    start: int
+    json_start: int
+    stop: int
+
+
+TABLE_ROW_BYTES = len(RecordLocation._fields) * np.dtype(np.int64).itemsize
 
 
 class ArrayAddress(NamedTuple):
@@ -39,7 +51,7 @@ class ArrayAddress(NamedTuple):
         area: SHARED, RECORD or PARTS. In PARTS the array is stored with its sharded axis first.
         at: the offset in bytes. In SHARED and RECORD it counts from the start of the array's name
             or record.
-        shape: the shape of the whole array.
+        shape: the shape of the full array, of which a rank may have only a part.
     """
 
     area: str
@@ -49,7 +61,7 @@ class ArrayAddress(NamedTuple):
 
     @property
     def nbytes(self) -> int:
-        """The bytes of the whole array."""
+        """The bytes of the full array."""
         return math.prod(self.shape) * np.dtype(self.dtype).itemsize
 
     def view(self, area: Array) -> Array:
@@ -73,17 +85,19 @@ def decode(encoded: list[Any], content_at: Callable[[ArrayAddress], Any]) -> Sta
 
     Raises: ValueError, TypeError or LookupError.
     """
-    kind, content, rest = encoded
+    kind, content, traits_or_members = encoded
     if kind == ARRAY:
-        if rest[0] not in arrays.LIBRARIES:
-            raise ValueError(f"an array of {rest[0]!r}")
+        traits = tuple(traits_or_members)
+        library_name = traits[0]
+        if library_name not in arrays.LIBRARIES:
+            raise ValueError(f"an array of {library_name!r}")
         address = ArrayAddress(*content)
-        _checked_dtype(address.dtype)
-        return StateNode(ARRAY, content_at(address), traits=tuple(rest))
+        _checked_dtype(address.dtype)  # rejects arrays of Python objects
+        return StateNode(ARRAY, content_at(address), traits=traits)
     if kind != PLAIN and kind not in KINDS:
         raise ValueError(f"a value of the kind {kind!r}")
     plain_content = _decode_plain(content)
-    members = {_decode_plain(key): decode(member, content_at) for key, member in rest}
+    members = {_decode_plain(key): decode(member, content_at) for key, member in traits_or_members}
     return StateNode(kind, plain_content, members)
 
 
@@ -129,6 +143,7 @@ _DECODERS: dict[str, Callable[..., Any]] = {
 
 
 def _decode_plain(value: Any) -> Any:
+    """Return the value that `_encode_plain` encoded. A dict has one key, its type's tag."""
     if isinstance(value, list):
         return [_decode_plain(member) for member in value]
     if isinstance(value, dict):

@@ -23,6 +23,7 @@ class StateRanks(CommunicatorRanks):
         """Run `work` on all ranks, and raise the lowest rank's error on all.
 
         Unlike a loader's, it has no heartbeat, since a user's `state_dict` may call collectives.
+        So `activity` is unused. Returns this rank's result.
         """
         if self.size == 1:
             return work()
@@ -35,7 +36,8 @@ class StateRanks(CommunicatorRanks):
                 raise
             raise first_error from None
         if failure := votes.first(self, None):
-            raise failure[1]
+            _, first_error = failure
+            raise first_error
         return result
 
     def offsets(self, lengths: Sequence[int]) -> tuple[list[int], list[int]]:

@@ -99,6 +99,7 @@ def _dict_kind(cls: type) -> StateKind:
 
 
 def _split_sequence(value: Iterable[Any]) -> Parts:
+    """Return a sequence's items as content if all are plain values, else as members by index."""
     items = list(value)
     item_types = set(map(type, items))
     if all(map(_is_plain_type, item_types)):  # a long list of losses stays one node
@@ -167,6 +168,7 @@ def _split_dataclass(value: Any) -> Parts:
 
 
 def _join_dataclass(source: Any, content: None, members: Members) -> Any:
+    """Set a dataclass's fields and return it; a frozen one is copied first."""
     target = copy.copy(source) if source.__dataclass_params__.frozen else source
     for field, member in members.items():
         object.__setattr__(target, str(field), member)
@@ -203,6 +205,7 @@ def _split_prng_key(key: Any) -> Parts:
 
 
 def _join_prng_key(source: Any, content: str | NewSeed, members: Members) -> Any:
+    """Return a typed random key of JAX: the saved one, or for a NewSeed a new one of its shape."""
     random = sys.modules["jax"].random
     data = members["data"]
     if isinstance(content, NewSeed):
@@ -242,6 +245,10 @@ def _has_state_dict(cls: type) -> bool:
 
 
 def _split_object(value: Any) -> Parts:
+    """Return no content, and as members the object's state dict and an optimizer's shapes.
+
+    Raises: TypeError for a GradientReducer.
+    """
     if isinstance(value, GradientReducer):
         raise TypeError(
             "a GradientReducer inside of other state; track it under a name of its own, as it is"
@@ -256,6 +263,7 @@ def _split_object(value: Any) -> Parts:
 
 
 def _join_object(source: Any, content: None, members: Members) -> Any:
+    """Load the saved state dict into `source`, zero a PyTorch object's gradients, and return it."""
     source.load_state_dict(members["state_dict"])
     is_module = arrays.is_subclass(type(source), "torch.nn", "Module")
     if is_module or arrays.is_subclass(type(source), "torch.optim", "Optimizer"):
@@ -365,7 +373,7 @@ def restore(current: StateNode | None, saved: StateNode, in_place: bool = True) 
     """Return the value of a saved tree, in the program's objects as far as they can be changed.
 
     Args:
-        own: the program's tree at this path; None if it has nothing there.
+        current: the program's tree at this path; None if it has nothing there.
         saved: the saved tree.
         in_place: False within what an object exports, which may share containers and arrays with
             the object.
@@ -409,10 +417,14 @@ def _source_for(current: StateNode | None, saved: StateNode, in_place: bool) -> 
 
 
 def _restore_array(current: StateNode | None, saved: StateNode, in_place: bool) -> Any:
+    """Return an array with the saved values: the program's own if it can be overwritten, else new.
+
+    A new array is of the library of the program's array; without one, of the saved array's.
+    """
     values = arrays.host(saved.content)
     if current is None:
-        return arrays.LIBRARIES[saved.traits[0]].make(values, saved.traits, None)
-    library = arrays.LIBRARIES[current.traits[0]]
+        return arrays.LIBRARIES[saved.library_name].make(values, saved.traits, None)
+    library = arrays.LIBRARIES[current.library_name]
     if in_place and arrays.dtype_and_shape(current.source) == arrays.dtype_and_shape(values):
         was_written = library.write(current.source, values)
         if was_written:

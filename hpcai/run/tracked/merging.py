@@ -30,6 +30,9 @@ from hpcai.run.tracked.tree import (
 UNCHANGED = StateNode("unchanged", members={})
 """Stands for a member that is not merged, so that it does not travel."""
 
+_SEED_DIGITS = 15
+"""A seed takes this many hexadecimal digits of a digest: 60 bits, so it fits an int64."""
+
 
 class PartialMerge(NamedTuple):
     """A number or an array, merged over some of the ranks.
@@ -46,6 +49,7 @@ class PartialMerge(NamedTuple):
 
 
 def _mean(a: PartialMerge, b: PartialMerge) -> Any:
+    """Return the mean of two partial means, weighted by their numbers of ranks."""
     if np.array_equal(a.values, b.values):  # also long integers stay exact
         return a.values
     ranks = a.ranks + b.ranks
@@ -82,8 +86,9 @@ def reseed(tree: StateNode, path: str, occasion: str, rank: int) -> StateNode:
     """
     if is_random(tree):
         digest = digest_of_text(f"{digest_of_all(digests(tree, path))} {occasion}")
+        seed = int(digest[:_SEED_DIGITS], 16)
         # Adding the rank changes the low bits, which all generators use.
-        return tree._replace(content=NewSeed(int(digest[:15], 16) + rank))
+        return tree._replace(content=NewSeed(seed + rank))
     members = {
         key: reseed(member, path_of(path, key), occasion, rank)
         for key, member in tree.members.items()
@@ -131,12 +136,13 @@ def allreduce_trees(
 
 def broadcast_first(ranks: StateRanks, tree: StateNode) -> StateNode:
     """Return rank 0's tree, but with this rank's generators. Collective."""
-    first = ranks.comm.broadcast_object(_without_sources(tree) if ranks.rank == 0 else None)
-    assert first is not None
-    return ranks.on_all(lambda: _finish_merge(first, tree))
+    root_tree = ranks.comm.broadcast_object(_without_sources(tree) if ranks.rank == 0 else None)
+    assert root_tree is not None
+    return ranks.on_all(lambda: _finish_merge(root_tree, tree))
 
 
 def _without_sources(node: StateNode) -> StateNode:
+    """Return a tree that can be sent: with numpy arrays, without generators and source objects."""
     if is_random(node):
         return UNCHANGED
     content = arrays.host(node.content) if node.kind == ARRAY else node.content
@@ -176,18 +182,27 @@ def _begin_merge(node: StateNode, path: str, common: Collection[str]) -> StateNo
 
 
 def _to_partial_merge(value: Any) -> Any:
+    """Return one rank's number or array as a PartialMerge; short floats are widened to float64.
+
+    Arrays of strings or times are returned as they are.
+    """
     if not isinstance(value, (np.ndarray, np.generic)):
         return PartialMerge(value, 1, type(value)())
     if value.dtype.kind in "SUMm":  # strings and times are not merged, but must be equal
         return value
-    is_short_float = value.dtype.kind not in "biuc" and value.itemsize < 8
-    like = np.zeros((), value.dtype)
+    is_short_float = value.dtype.kind not in "biuc" and value.itemsize < 8  # bf16's kind is not "f"
+    zero = np.zeros((), value.dtype)
     widened = value.astype(np.float64) if is_short_float else value
-    form = like if isinstance(value, np.ndarray) else like[()]
-    return PartialMerge(widened, 1, form)
+    like = zero if isinstance(value, np.ndarray) else zero[()]  # [()] makes a numpy scalar
+    return PartialMerge(widened, 1, like)
 
 
 def _merge_nodes(a: StateNode, b: StateNode, rule: str, path: str) -> StateNode:
+    """Merge two trees of PartialMerges member by member, by the rule "sum", "mean", "max" or "min".
+
+    Except for a mean, dicts may have different keys, and the result has all of them.
+    Raises: CheckpointError if the trees differ in another way.
+    """
     may_lack_keys = a.kind in DICTS and rule != "mean"
     if a.kind != b.kind or (a.members.keys() != b.members.keys() and not may_lack_keys):
         raise _merge_error(
@@ -200,6 +215,10 @@ def _merge_nodes(a: StateNode, b: StateNode, rule: str, path: str) -> StateNode:
 
 
 def _merge_content(a: Any, b: Any, rule: str, path: str) -> Any:
+    """Merge two nodes' contents: PartialMerges of one shape by the rule; all else must be equal.
+
+    Raises: CheckpointError.
+    """
     if not (isinstance(a, PartialMerge) and isinstance(b, PartialMerge)):
         if not _are_equal(a, b):
             raise _merge_error(path, rule, _describe(a), _describe(b))
@@ -231,6 +250,7 @@ def _merge_error(path: str, rule: str, a: str, b: str) -> CheckpointError:
 
 
 def _with_zeros(node: StateNode) -> StateNode:
+    """Return a tree of PartialMerges with all their values set to zero."""
     content = node.content
     if isinstance(content, PartialMerge):
         content = content._replace(values=np.zeros_like(content.values))

@@ -22,7 +22,14 @@ from hpcai.core.text import format_bytes, one_line
 from hpcai.core.xp import Array
 from hpcai.errors import CheckpointError
 from hpcai.run.tracked import encoding
-from hpcai.run.tracked.encoding import PARTS, RECORD, RECORD_FIELDS, SHARED, ArrayAddress
+from hpcai.run.tracked.encoding import (
+    PARTS,
+    RECORD,
+    SHARED,
+    TABLE_ROW_BYTES,
+    ArrayAddress,
+    RecordLocation,
+)
 from hpcai.run.tracked.group import StateRanks
 from hpcai.run.tracked.tree import StateNode
 
@@ -96,13 +103,14 @@ class DistributedBytes:
             {asker: self._answer(request) for asker, request in requests.items()}
         )
         for holder, answer in answers.items():
-            at = 0
+            offset = 0
             for target in targets[holder]:
-                target[:] = answer[at : at + target.size].view(np.int8)
-                at += target.size
+                target[:] = answer[offset : offset + target.size].view(np.int8)
+                offset += target.size
         return contents
 
     def _answer(self, request: Array) -> bytes:
+        """Return the held bytes of a request's (start, stop) pairs of int64, joined."""
         ranges = request.view(np.int64).reshape(-1, 2).tolist()
         return b"".join(self._local_bytes(begin, end).data for begin, end in ranges)
 
@@ -117,7 +125,7 @@ class DistributedBytes:
         return self._held[start - self._start : stop - self._start]
 
     def _pieces(self, start: int, stop: int) -> Iterator[tuple[int, int, int]]:
-        """Yield holder, start and stop of the pieces of a range."""
+        """Cut a byte range into pieces that one rank holds; yield that rank, start and stop."""
         while start < stop:
             portion = start // self._portion_bytes
             end = min(stop, (portion + 1) * self._portion_bytes, start + PIECE_BYTES)
@@ -161,7 +169,8 @@ class SavedState:
             return DistributedBytes(reader, SHARED, ranks), DistributedBytes(reader, PARTS, ranks)
 
         self._shared, self._parts = ranks.comm.on_all(read_portions, slow=True)
-        text = self._shared.broadcast(reader.meta["state"]["index"], self._shared.nbytes)
+        index_offset = reader.meta["state"]["index"]  # the index is the JSON that ends SHARED
+        text = self._shared.broadcast(index_offset, self._shared.nbytes)
         with self._decoding():
             self.index: dict[str, dict[str, Any]] = json.loads(text.tobytes())
             for entry in self.index.values():
@@ -175,6 +184,7 @@ class SavedState:
         shared = self._shared.broadcast(*entry["shared"])
 
         def content_at(address: ArrayAddress) -> Any:
+            """Return a replicated array's values, or a sharded array's checked address."""
             if address.area != PARTS:
                 return address.view(shared)
             _require_within(self._parts, address.at, address.at + address.nbytes)
@@ -184,64 +194,71 @@ class SavedState:
             return SavedTree(encoding.decode(entry["tree"], content_at), entry["beginnings"])
 
     def parts(self, ranges: Sequence[ByteRange]) -> list[Array]:
-        """Return bytes of sharded arrays."""
+        """Return the bytes of sharded arrays in these ranges, which differ between the ranks."""
         return self._parts.fetch(ranges)
 
     def records(self, name: str) -> tuple[SavedTree, list[SavedTree]]:
-        """Return per-rank state.
+        """Return per-rank state. A record is the tree that one rank has saved.
 
-        Returns: the record of the saved rank 0, or this rank's if the number of ranks is the same;
-            and the records of the saved ranks rank, rank + size, and so on.
+        Returns: a reference record, which is this rank's if the number of ranks is unchanged, else
+            that of the saved rank 0; and the records that this rank takes over: those of the saved
+            ranks rank, rank + size, and so on.
         """
         entry = self.index[name]
         group = self._group
         shared = self._shared.broadcast(*entry["shared"])
-        row_bytes = RECORD_FIELDS * 8
+
+        # A table has a row for each saved rank, with the byte offsets of that rank's record.
         with self._decoding():
-            table = entry["table"]
-            _require_within(self._parts, table, table + self.ranks * row_bytes)
-        starts = [table + rank * row_bytes for rank in range(group.rank, self.ranks, group.size)]
-        raw_rows = self._parts.fetch([(start, start + row_bytes) for start in starts])
-        rows = [row.view(np.int64).tolist() for row in raw_rows]
+            table_start = entry["table"]
+            _require_within(self._parts, table_start, table_start + self.ranks * TABLE_ROW_BYTES)
+        saved_ranks = range(group.rank, self.ranks, group.size)
+        row_starts = [table_start + rank * TABLE_ROW_BYTES for rank in saved_ranks]
+        rows = self._parts.fetch([(start, start + TABLE_ROW_BYTES) for start in row_starts])
+        locations = [RecordLocation(*row.view(np.int64).tolist()) for row in rows]
 
-        def check_rows() -> None:
+        def check_locations() -> None:
             with self._decoding():
-                for start, _, stop in rows:
-                    _require_within(self._parts, start, stop)
+                for location in locations:
+                    _require_within(self._parts, location.start, location.stop)
 
-        group.on_all(check_rows)
-        contents = self._parts.fetch([(start, stop) for start, _, stop in rows])
+        group.on_all(check_locations)
+        contents = self._parts.fetch([(location.start, location.stop) for location in locations])
 
         def decode_records() -> list[SavedTree]:
-            pairs = zip(rows, contents, strict=True)
-            return [self._decode_record(row, content, shared) for row, content in pairs]
+            pairs = zip(locations, contents, strict=True)
+            return [self._decode_record(location, content, shared) for location, content in pairs]
 
-        local = group.on_all(decode_records)
+        local_records = group.on_all(decode_records)
         if self.ranks == group.size:
-            return local[0], local
-        first_row = group.broadcast_object(rows[0] if rows else None)
-        assert first_row is not None
-        start, _, stop = first_row
-        return self._decode_record(first_row, self._parts.broadcast(start, stop), shared), local
+            return local_records[0], local_records
 
-    def _decode_record(self, row: list[int], content: Array, shared: Array) -> SavedTree:
-        """Decode one rank's record, whose arrays lie in `content` or in the shared area."""
+        # Rank 0's first record is that of the saved rank 0.
+        root_location = group.broadcast_object(locations[0] if locations else None)
+        assert root_location is not None
+        root_content = self._parts.broadcast(root_location.start, root_location.stop)
+        return self._decode_record(root_location, root_content, shared), local_records
+
+    def _decode_record(self, location: RecordLocation, content: Array, shared: Array) -> SavedTree:
+        """Decode one rank's record, whose arrays lie in its bytes `content`, or in `shared`."""
         common = []
 
         def content_at(address: ArrayAddress) -> Array:
+            """Return an array of the record; one from the shared bytes is noted in `common`."""
             if address.area == RECORD:
                 return address.view(content)
             common.append(address.view(shared))
             return common[-1]
 
-        start, text_start, _ = row
+        json_offset = location.json_start - location.start
         with self._decoding():
-            fields = json.loads(content[text_start - start :].tobytes())
+            fields = json.loads(content[json_offset:].tobytes())
             tree = encoding.decode(fields["tree"], content_at)
             return SavedTree(tree, fields["beginnings"], common)
 
     @contextlib.contextmanager
     def _decoding(self) -> Iterator[None]:
+        """Turn the errors that malformed JSON causes in the body into BrokenCheckpoint."""
         try:
             yield
         except (ValueError, TypeError, LookupError, AttributeError, RecursionError) as error:
@@ -251,6 +268,6 @@ class SavedState:
             ) from None
 
 
-def _require_within(dealt: DistributedBytes, start: int, stop: int) -> None:
-    if not 0 <= start <= stop <= dealt.nbytes:
-        raise ValueError(f"bytes {start:,} to {stop:,} of {dealt.nbytes:,}")
+def _require_within(stored: DistributedBytes, start: int, stop: int) -> None:
+    if not 0 <= start <= stop <= stored.nbytes:
+        raise ValueError(f"bytes {start:,} to {stop:,} of {stored.nbytes:,}")

@@ -36,7 +36,7 @@ class StateCopy:
         self._trees: dict[str, StateNode] = {}
         self._reducers: dict[str, Any] = {}
         self._loaders: list[Loader] | None = None
-        self._unbound = ""  # the path of a loader that cannot be bound to other ranks
+        self._unbindable_path = ""  # the path of a loader that cannot be bound to other ranks
         spares = {} if before is None else before._trees
         for name, value in values.items():
             if declarations[name].spread == "a reducer":
@@ -54,10 +54,10 @@ class StateCopy:
         """
         if self._loaders is None:  # before they are bound to other ranks
             self._loaders = self._find_loaders()
-        if unbound := votes.first(ranks.comm, self._unbound):
+        if unbindable_path := votes.first(ranks.comm, self._unbindable_path):
             raise RanksLost(
-                f"{unbound} cannot go on with other ranks; track an hpcai.data.loader of the "
-                f"run's ranks; {_RESUME}"
+                f"{unbindable_path} cannot go on with other ranks; track an hpcai.data.loader of "
+                f"the run's ranks; {_RESUME}"
             )
         try:
             trees = {name: self._for_survivors(name, ranks) for name in sorted(self._trees)}
@@ -86,11 +86,11 @@ class StateCopy:
                     continue
                 if loader is None:
                     if arrays.is_subclass(type(node.source), "torch.utils.data", "DataLoader"):
-                        self._unbound = path
+                        self._unbindable_path = path
                 elif loader.feed.ranks.size == self.size:
                     found.append(loader)
                 elif loader.feed.ranks.size > 1:
-                    self._unbound = path
+                    self._unbindable_path = path
         return found
 
     def _for_survivors(self, name: str, ranks: StateRanks) -> StateNode:

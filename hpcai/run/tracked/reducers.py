@@ -22,13 +22,13 @@ def describe(reducer: GradientReducer, name: str) -> StateNode:
 
 
 def read(
-    reducer: GradientReducer, ranks: StateRanks, first: StateNode, records: Sequence[StateNode]
+    reducer: GradientReducer, ranks: StateRanks, reference: StateNode, records: Sequence[StateNode]
 ) -> Any:
     """Return what `reducer.restore` takes, given the trees from SavedState.records.
 
     Raises: CheckpointError.
     """
-    state = kinds.restore(None, first)
+    state = kinds.restore(None, reference)
     meta = json.loads(state["meta"].tobytes())
 
     def read_own(saved_rank: int) -> Any:

@@ -92,6 +92,10 @@ class Resumption:
             )
 
     def _require_declared_alike(self, name: str, declaration: Declaration) -> None:
+        """Raise CheckpointError unless the checkpoint has this name, spread in the same way.
+
+        State that was saved as replicated may now be per rank, and the merge rule may change.
+        """
         entry = self.saved.index.get(name)
         if entry is None:
             names = name_list(list(self.saved.index)) or "none"
@@ -106,6 +110,11 @@ class Resumption:
     def _require_fitting(
         self, name: str, current: StateNode, saved: SavedTree, axis: int | None = None
     ) -> None:
+        """Raise CheckpointError unless the program's tree has the saved or an initial structure.
+
+        The length along `axis`, the axis of sharded state, is not compared.
+        """
+
         def check() -> None:
             current_structure = structure_of(current, name, axis)
             saved_structure = structure_of(saved.tree, name, axis)
@@ -116,9 +125,12 @@ class Resumption:
         self._ranks.on_all(check)
 
     def _prepare_reducer(self, name: str, reducer: Any) -> Restoration:
-        first, records = self.saved.records(name)
+        """Read a GradientReducer's saved state, and return how to load it into `reducer`."""
+        reference, records = self.saved.records(name)
         trees = [record.tree for record in records]
-        loaded = self._ranks.on_all(lambda: reducers.read(reducer, self._ranks, first.tree, trees))
+        loaded = self._ranks.on_all(
+            lambda: reducers.read(reducer, self._ranks, reference.tree, trees)
+        )
 
         def apply() -> Any:
             reducer.restore(loaded)
@@ -185,32 +197,34 @@ class Resumption:
         rule = declaration.merge
         if self.saved.index[name]["spread"] == "replicated":
             # Every saved rank had the same value, so its mean, max and min are that value.
-            first = self.saved.tree(name)
+            reference = self.saved.tree(name)
             saved_ranks = range(ranks.rank, self.saved.ranks, ranks.size)
-            records = [first for _ in saved_ranks]
+            records = [reference for _ in saved_ranks]
             if rule not in ("sum", "reset"):
                 rule = "first"
         else:
-            first, records = self.saved.records(name)
+            reference, records = self.saved.records(name)
         if self.saved.ranks == ranks.size:
-            self._require_fitting(name, current, first)
-            return first
+            self._require_fitting(name, current, reference)
+            return reference
 
         if rule != "reset":
-            self._require_fitting(name, current, first)
+            self._require_fitting(name, current, reference)
         trees = [record.tree for record in records]
         if rule == "reset":
             merged = current
-        elif rule == "first" or (rule is None and merging.is_only_random(first.tree)):
-            merged = first.tree
+        elif rule == "first" or (rule is None and merging.is_only_random(reference.tree)):
+            merged = reference.tree
         elif rule == "sum":
-            merged = ranks.on_all(lambda: merging.sum_trees(trees, first.tree, name))
+            merged = ranks.on_all(lambda: merging.sum_trees(trees, reference.tree, name))
         elif rule is not None:
-            stored_once = set(map(id, first.common))
+            stored_once = set(map(id, reference.common))
             common = {
-                path for path, x in array_leaves(first.tree, name).items() if id(x) in stored_once
+                path
+                for path, x in array_leaves(reference.tree, name).items()
+                if id(x) in stored_once
             }
-            merged = merging.allreduce_trees(ranks, rule, trees, first.tree, name, common)
+            merged = merging.allreduce_trees(ranks, rule, trees, reference.tree, name, common)
         else:
             raise CheckpointError(
                 f"{name}: expected {counted(self.saved.ranks, 'rank')}, as in checkpoint "
@@ -219,11 +233,12 @@ class Resumption:
             )
         occasion = f"step {self.saved.step} on {ranks.size}"
         reseeded = merging.reseed(merged, name, occasion, ranks.rank)
-        return SavedTree(reseeded, first.initial_digests)
+        return SavedTree(reseeded, reference.initial_digests)
 
 
 def _is_of_jax(tree: StateNode, name: str) -> bool:
-    return {node.traits[0] for _, node in nodes(tree, name) if node.kind == ARRAY} == {"jax"}
+    """Return whether a tree has arrays, and all of them are JAX's."""
+    return {node.library_name for _, node in nodes(tree, name) if node.kind == ARRAY} == {"jax"}
 
 
 def _describe(declaration: Declaration) -> str:

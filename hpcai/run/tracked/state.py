@@ -158,7 +158,7 @@ class TrackedState:
 
     def require_savable(self) -> None:
         """Raise UsageError, on all ranks, if `capture` would. Collective."""
-        self._checked_trees()
+        self._checked_trees()  # only its checks matter here
 
     def loader_positions(self) -> dict[str, Any]:
         """Return the position of each name that is a loader, or wraps one. Not collective."""
@@ -190,7 +190,10 @@ class TrackedState:
                 )
 
     def capture(self, step: int) -> Capture:
-        """As RunState.capture."""
+        """Return this rank's part of the checkpoint after `step` steps. Collective.
+
+        Raises: UsageError, on all ranks, if the state cannot be saved or its replicas differ.
+        """
         ranks = self._ranks
         names = sorted(self.values)
         declarations = self._declarations
@@ -207,11 +210,11 @@ class TrackedState:
         return layout.capture(step, self._rebound, self._find_nan(step, trees))
 
     def remember(self) -> None:
-        """As RecoverableState.remember."""
+        """Keep a copy of the present values for `recover`. Not collective."""
         self._copy = StateCopy(self.values, self._declarations, self._ranks.size, self._copy)
 
     def recover(self, comm: Communicator, survivors: Sequence[int]) -> None:
-        """As RecoverableState.recover."""
+        """Return to the values that `remember` copied, on the ranks of `comm`. Collective."""
         assert self._copy is not None
         self._ranks = StateRanks(comm)
         if votes.any_true(comm, not self._first_digests):
@@ -282,6 +285,7 @@ class TrackedState:
         return tree
 
     def _on_host(self, name: str) -> StateNode:
+        """Return the checked tree of a name's present value, with numpy arrays."""
         tree = self._describe(name, self.values[name], self._declarations[name])
         structure.require_restorable(tree, name, self._initial[name].structure)
         return with_arrays(tree, name, lambda _, x: arrays.host(x))
@@ -325,7 +329,8 @@ class TrackedState:
     ) -> None:
         """Raise UsageError, on all ranks, if one of these digests differs between ranks.
 
-        Collective.
+        `by_name` has each name's digests by path. `advice` ends the message, and may contain
+        "{name}". Collective.
         """
         by_path = {
             path: digest
@@ -357,17 +362,17 @@ class TrackedState:
             was_compared = not self._first_digests
             if was_compared or step <= self._first_step:
                 return
-        present = {
+        present_digests = {
             name: self._watched_digest(name, tree, path_digests[name])
             for name, tree in trees.items()
         }
         if self._first_step is None:
             self._first_step = step
-            self._first_digests = present
+            self._first_digests = present_digests
             return
         unchanged = {
             name
-            for name, digest in present.items()
+            for name, digest in present_digests.items()
             if digest and digest == self._first_digests[name]
         }
         stale = sorted(self._ranks.comm.allreduce_object(unchanged - self._replaced, operator.and_))
@@ -403,6 +408,7 @@ def _has_nan(x: Array) -> bool:
 
 
 def _as_declared(value: Any) -> Declared:
+    """Return a value with its declaration: the program's, else the one that its type implies."""
     if isinstance(value, Declared):
         return value
     if isinstance(value, ShardedObject):
@@ -413,6 +419,7 @@ def _as_declared(value: Any) -> Declared:
 
 
 def _apply(name: str, restoration: Restoration) -> Any:
+    """Restore a name and return its value. Errors of the program's code become CheckpointError."""
     try:
         return restoration.apply()
     except HpcaiError:

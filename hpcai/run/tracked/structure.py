@@ -41,7 +41,10 @@ def structure_of(tree: StateNode, name: str, axis: int | None = None) -> Structu
 def _entries(
     node: StateNode, path: str, axis: int | None, is_exported: bool
 ) -> Iterator[tuple[str, str]]:
-    """Yield the path and a description of each entry that makes up the state's structure."""
+    """Yield the path and a description of each entry that makes up the state's structure.
+
+    `is_exported` says whether the node lies within an object's copy of its state, as a state dict.
+    """
     if node.kind == ARRAY:
         yield path, f"an array of {describe_array(node.content, axis)}"
         return
@@ -74,10 +77,10 @@ def require_matching(
     """Raise CheckpointError unless a program's structure is the saved one, or an initial one.
 
     Args:
-        own: the structure of the program's state.
+        current: the structure of the program's state.
         saved: the structure in the checkpoint.
         initial_digests: those of the structures with which the run began.
-        place: the checkpoint's path.
+        checkpoint_path: for the message.
     """
     if current == saved or digest_of_all(current) in initial_digests:
         return
@@ -156,7 +159,7 @@ class RestoreCheck:
         Raises: CheckpointError, DataError, UsageError.
         """
         if saved.kind == ARRAY and (current is None or current.kind != ARRAY):
-            arrays.require_imported(saved.traits[0], path)
+            arrays.require_imported(saved.library_name, path)
         if current is not None and current.kind == saved.kind:
             self._require_loadable(current, saved, path)
             other_path = self._conflicting_path(current, saved, path) if in_place else ""
@@ -176,7 +179,7 @@ class RestoreCheck:
     def _require_loadable(self, current: StateNode, saved: StateNode, path: str) -> None:
         """Check that a loader or an object with parameters can take its saved state."""
         if saved.kind == LOADER:
-            current.source.position_in(
+            current.source.position_in(  # raises if the loader cannot go to that position
                 {key: member.content for key, member in saved.members.items()}
             )
         if saved.kind == OBJECT and PARAMETERS in current.members and PARAMETERS in saved.members:
@@ -193,11 +196,17 @@ class RestoreCheck:
                     )
 
     def _conflicting_path(self, current: StateNode, saved: StateNode, path: str) -> str:
-        """Return the path at which the same object takes another value; empty if there is none."""
-        if current.kind in (PLAIN, KEY) or current.traits[:1] == ("jax",):
+        """Return the path at which the same object takes another value; empty if there is none.
+
+        It records the first path at which each of the program's objects is seen.
+        """
+        is_jax_array = current.kind == ARRAY and current.library_name == "jax"
+        if current.kind in (PLAIN, KEY) or is_jax_array:  # these are never changed in place
             return ""
-        first_path, _, first = self._targets.setdefault(id(current.source), (path, current, saved))
-        if first is saved or digests(first, "") == digests(saved, ""):
+        first_path, _, first_saved = self._targets.setdefault(
+            id(current.source), (path, current, saved)
+        )
+        if first_saved is saved or digests(first_saved, "") == digests(saved, ""):
             return ""
         return first_path
 

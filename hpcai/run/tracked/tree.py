@@ -34,6 +34,11 @@ class StateNode(NamedTuple):
     source: Any = None
     traits: tuple[str, ...] = ()
 
+    @property
+    def library_name(self) -> str:
+        """For an array, the name of its library: a key of arrays.LIBRARIES."""
+        return self.traits[0]
+
 
 def path_of(parent: str, key: Hashable) -> str:
     """Return a member's path, as in params['w'][0]."""

@@ -73,17 +73,18 @@ class StateLayout:
         fields = {"tree": encoding.encode(tree, name, addresses), "beginnings": initial_digests}
         text = encoding.json_bytes(fields)
         array_bytes = sum(x.nbytes for x in local.values())
-        (offset,), (total,) = self._ranks.offsets([array_bytes + text.nbytes])
+        (rank_offset,), (total_bytes,) = self._ranks.offsets([array_bytes + text.nbytes])
 
         # This rank's record has its arrays, then their JSON.
-        at = start = self._parts_bytes + offset
+        end = start = self._parts_bytes + rank_offset
         for piece in (*map(arrays.as_bytes, local.values()), text):
-            self._parts.append(ArrayRun(PARTS, at, piece))
-            at += piece.nbytes
-        self._parts_bytes += total
+            self._parts.append(ArrayRun(PARTS, end, piece))
+            end += piece.nbytes
+        self._parts_bytes += total_bytes
 
-        # A table after all records has a row for each rank (see RECORD_FIELDS).
-        row = arrays.as_bytes(np.array([start, start + array_bytes, at], np.int64))
+        # A table after all records has a row for each rank.
+        location = encoding.RecordLocation(start, json_start=start + array_bytes, stop=end)
+        row = arrays.as_bytes(np.array(location, np.int64))
         self._index[name]["table"] = self._parts_bytes
         self._parts.append(ArrayRun(PARTS, self._parts_bytes + self._ranks.rank * row.nbytes, row))
         self._parts_bytes += self._ranks.size * row.nbytes
@@ -102,24 +103,30 @@ class StateLayout:
             self._index[name]["rebound"] = True
         chunk = self._ranks.comm.chunk(self._shared_bytes)
         runs = []
-        at = 0
+        offset = 0
         for x in self._shared:
-            start = max(chunk.start, at)
-            stop = min(chunk.stop, at + x.nbytes)
+            start = max(chunk.start, offset)
+            stop = min(chunk.stop, offset + x.nbytes)
             if start < stop:
-                runs.append(ArrayRun(SHARED, start, arrays.as_bytes(x)[start - at : stop - at]))
-            at += x.nbytes
+                in_chunk = arrays.as_bytes(x)[start - offset : stop - offset]
+                runs.append(ArrayRun(SHARED, start, in_chunk))
+            offset += x.nbytes
+        index_offset = offset  # the index follows the arrays
         if self._ranks.rank == 0:
-            runs.append(ArrayRun(SHARED, at, encoding.json_bytes(self._index)))
+            runs.append(ArrayRun(SHARED, index_offset, encoding.json_bytes(self._index)))
         meta = {
             "identity": {"model": "state", "dtype": "int8", "parameters": []},
-            "state": {"ranks": self._ranks.size, "index": at, "has_nan": has_nan},
+            "state": {"ranks": self._ranks.size, "index": index_offset, "has_nan": has_nan},
         }
         return Capture(Manifest("state", step, meta, [FlatLayout(0, ())]), runs + self._parts)
 
     def _add_shared(
         self, name: str, declaration: Declaration, leaves: Mapping[str, Array]
     ) -> dict[str, ArrayAddress]:
+        """Append arrays that all ranks have to the shared bytes, and begin the name's index entry.
+
+        Returns: their addresses by path, which count from the first of these arrays.
+        """
         start = self._shared_bytes
         self._shared += leaves.values()
         self._shared_bytes += sum(x.nbytes for x in leaves.values())
@@ -131,7 +138,7 @@ class StateLayout:
         return _consecutive_addresses(SHARED, leaves)
 
     def _add_sharded(self, leaves: Mapping[str, Array], axis: int) -> dict[str, ArrayAddress]:
-        """Place this rank's rows of sharded arrays, and return the whole arrays' addresses."""
+        """Place this rank's rows of sharded arrays, and return the full arrays' addresses."""
         starts, totals = self._ranks.offsets([x.shape[axis] for x in leaves.values()])
         addresses = {}
         for (path, x), start, total in zip(leaves.items(), starts, totals, strict=True):
@@ -141,8 +148,8 @@ class StateLayout:
             shape[axis] = total
             dtype = arrays.dtype_name(x.dtype)
             addresses[path] = ArrayAddress(PARTS, self._parts_bytes, dtype, shape)
-            at = self._parts_bytes + start * row_bytes
-            self._parts.append(ArrayRun(PARTS, at, arrays.as_bytes(rows)))
+            offset = self._parts_bytes + start * row_bytes
+            self._parts.append(ArrayRun(PARTS, offset, arrays.as_bytes(rows)))
             self._parts_bytes += total * row_bytes
         return addresses
 
@@ -150,8 +157,8 @@ class StateLayout:
 def _consecutive_addresses(area: str, leaves: Mapping[str, Array]) -> dict[str, ArrayAddress]:
     """Return the addresses of arrays that follow each other from the start of an area."""
     addresses = {}
-    at = 0
+    offset = 0
     for path, x in leaves.items():
-        addresses[path] = ArrayAddress(area, at, arrays.dtype_name(x.dtype), x.shape)
-        at += x.nbytes
+        addresses[path] = ArrayAddress(area, offset, arrays.dtype_name(x.dtype), x.shape)
+        offset += x.nbytes
     return addresses
