@@ -29,6 +29,10 @@ from hpcai.errors import CheckpointError, UsageError
 from hpcai.run.state import Capture
 
 KEEP = 2
+"""How many of the newest checkpoints stay."""
+
+MAX_NAME_LENGTH = 200
+"""The most characters in the name of a table or of a dense array."""
 
 
 class TableShard(NamedTuple):
@@ -50,9 +54,9 @@ class TableCheckpoints:
         self.comm = comm
         self.shards = shards
         self.optimizer = optimizer
-        first = next(iter(shards.values()))
-        self.dtype = first.values.dtype
-        self.state_arrays = [f"optimizer.{key}" for key in first.state]
+        any_shard = next(iter(shards.values()))
+        self.dtype = any_shard.values.dtype
+        self.state_arrays = [f"optimizer.{key}" for key in any_shard.state]
         self.continued: dict[str, int] = {}
         """For each store, the last step that these tables wrote to it or were restored from."""
 
@@ -78,7 +82,8 @@ class TableCheckpoints:
         store = self._open(run_dir, dense)
         restored = finding.search(store, "", lambda reader: self.read(reader, dense), self.comm)
         if restored is not None:
-            self.continued = {_address(store): restored[0]}
+            step, _ = restored
+            self.continued = {_address(store): step}
         return restored
 
     def capture(self, step: int, info: dict[str, Any], dense: Mapping[str, Array]) -> Capture:
@@ -100,17 +105,20 @@ class TableCheckpoints:
         reader.require_kind("embeddings")
         layout = self._layout(dense)
         self._require_same_tables(reader, layout)
-        slots = layout.slots[len(self.shards) :]
-        begin = slots[0].start if slots else layout.size
-        flat = np.empty(layout.size - begin, self.dtype)
+        dense_slots = layout.slots[len(self.shards) :]
+        dense_start = dense_slots[0].start if dense_slots else layout.size
+        flat = np.empty(layout.size - dense_start, self.dtype)
 
         def read_dense() -> None:
-            reader.read_into(flat, "params", 0, [slice(begin, layout.size)], offset=begin)
+            reader.read_into(
+                flat, "params", 0, [slice(dense_start, layout.size)], offset=dense_start
+            )
 
         self.comm.on_root(read_dense)
         self.comm.broadcast(flat)
-        for slot in slots:
-            dense[slot.name][...] = flat[slot.start - begin : slot.stop - begin].reshape(slot.shape)
+        for slot in dense_slots:
+            stored = flat[slot.start - dense_start : slot.stop - dense_start]
+            dense[slot.name][...] = stored.reshape(slot.shape)
         for array, start, values in self._table_runs(layout):
             reader.read_into(values, array, 0, [slice(start, start + values.size)], offset=start)
         return reader.step, reader.meta["embeddings"]
@@ -140,7 +148,7 @@ class TableCheckpoints:
 
     def _check_dense(self, name: Any, array: Any) -> None:
         """Raise UsageError for a taken name, or an array of another dtype or read-only."""
-        if not isinstance(name, str) or not 0 < len(name) <= 200 or name in self.shards:
+        if not isinstance(name, str) or not 0 < len(name) <= MAX_NAME_LENGTH or name in self.shards:
             raise UsageError(f"dense: expected a name that no table has, got {short_repr(name)}")
         if not isinstance(array, np.ndarray):
             got = type(array).__name__
@@ -170,11 +178,11 @@ class TableCheckpoints:
     def _prepare(self, retention: Retention) -> None:
         """Set aside checkpoints that these tables do not continue, which `restore` would prefer."""
         store = retention.store
-        last = self.continued.get(_address(retention.store), -1)
+        last_step = self.continued.get(_address(retention.store), -1)
         try:
             store.probe()
             store.discard()
-            others = [name for name in store.names() if naming.step_of(name) > last]
+            others = [name for name in store.names() if naming.step_of(name) > last_step]
             if others:
                 folder = store.set_aside(others)
                 log.notice(f"moved checkpoints that this run does not continue to {folder}")
@@ -188,7 +196,8 @@ class TableCheckpoints:
         """Yield this rank's rows and their optimizer state, as views."""
         names = ["params", *self.state_arrays]
         for slot, shard in zip(layout.slots, self.shards.values(), strict=False):
-            start = slot.start + shard.rows.start * shard.shape[1]
+            _, width = shard.shape
+            start = slot.start + shard.rows.start * width
             for name, values in zip(names, [shard.values, *shard.state.values()], strict=True):
                 yield ArrayRun(name, start, values.reshape(-1))
 
@@ -205,12 +214,13 @@ class TableCheckpoints:
                 yield ArrayRun(array, part.start, np.zeros(part.stop - part.start, self.dtype))
 
     def _require_same_tables(self, reader: CheckpointReader, layout: arena.Layout) -> None:
+        """Raise CheckpointError unless a checkpoint has this dtype, optimizer and these arrays."""
         current = self._identity(layout)
         stored = reader.meta["identity"]
-        pairs = [(field, current[field], stored[field]) for field in ("dtype", "optimizer")]
+        comparisons = [(field, current[field], stored[field]) for field in ("dtype", "optimizer")]
         for expected, got in zip(_array_labels(current), _array_labels(stored), strict=False):
-            pairs.append(("array", expected, got))
-        for field, expected, got in pairs:
+            comparisons.append(("array", expected, got))
+        for field, expected, got in comparisons:
             if expected != got:
                 raise CheckpointError(
                     f"expected a checkpoint with the {field} {expected}, got {got} in "
@@ -230,6 +240,10 @@ def _address(store: Store) -> str:
 
 
 def _as_json(info: Any) -> dict[str, Any]:
+    """Return a copy of `info` as it will be read back from JSON.
+
+    Raises: UsageError unless it is a dict of JSON values that a manifest can hold.
+    """
     try:
         copy = json.loads(json.dumps(info, allow_nan=False))
     except (TypeError, ValueError, RecursionError) as error:

@@ -64,6 +64,7 @@ def _cut(array: Array, lengths: Array) -> list[Array]:
 
 
 def _messages(values: Array) -> list[Array]:
+    """Return an array's bytes as views that are each short enough for one message."""
     raw = values.view(np.uint8)
     return [
         raw[start : start + message.MESSAGE_BYTES]

@@ -24,7 +24,7 @@ from hpcai.core.arguments import integer, number, require
 from hpcai.core.memory import available
 from hpcai.core.text import did_you_mean, short_repr
 from hpcai.core.xp import Array
-from hpcai.embeddings.checkpoints import TableCheckpoints, TableShard
+from hpcai.embeddings.checkpoints import MAX_NAME_LENGTH, TableCheckpoints, TableShard
 from hpcai.embeddings.exchange import exchange_rows
 from hpcai.errors import CheckpointError, HpcaiError, NonFiniteError, UsageError
 from hpcai.ops import foreign
@@ -67,7 +67,7 @@ def _collective(method: Callable[P, T]) -> Callable[P, T]:
         try:
             return method(*args, **keywords)
         except (UsageError, CheckpointError, NonFiniteError) as error:
-            error.everywhere = job.has_all(getattr(args[0], "comm", None))
+            error.everywhere = job.has_all(getattr(args[0], "comm", None))  # args[0] is self
             raise
 
     return wrapper
@@ -161,17 +161,20 @@ class Embeddings:
             and its row travel once.
         """
 
-        def distinct() -> dict[str, _Routed]:
+        def route_distinct_ids() -> dict[str, _Routed]:
             return {
                 name: _Routed(*_distinct(array)) for name, array in self._checked_ids(ids).items()
             }
 
-        routed, sent, received, requested = self._send_ids(distinct, lambda: LOOKUP)
+        routed, sent_counts, received_counts, requested = self._send_ids(
+            route_distinct_ids, lambda: LOOKUP
+        )
         rows = [
             shard.values.take(local_rows, 0)
             for shard, local_rows in zip(self._shards.values(), requested, strict=True)
         ]
-        replies = exchange_rows(self._comm, rows, received, sent)
+        # The rows go back the way that the ids came, so the counts change places.
+        replies = exchange_rows(self._comm, rows, received_counts, sent_counts)
         answers = dict(zip(self._shards, replies, strict=True))
         return {name: answers[name].take(routed[name].values, 0) for name in ids}
 
@@ -182,7 +185,7 @@ class Embeddings:
         Other rows and their optimizer state stay as they are.
 
         A row's gradient is the sum over all its occurrences on all ranks. For a mean, divide by the
-        size of the whole batch.
+        size of the global batch.
 
         Args:
             ids: as for `lookup`.
@@ -193,7 +196,8 @@ class Embeddings:
         Cost: as `lookup`.
         """
 
-        def summed() -> dict[str, _Routed]:
+        def route_gradients() -> dict[str, _Routed]:
+            """Check the arguments, and return each table's ids and gradients, ready to send."""
             require(lr=(lr, number(0)))
             checked = self._checked_ids(ids)
             if not isinstance(gradients, Mapping) or gradients.keys() != ids.keys():
@@ -207,11 +211,15 @@ class Embeddings:
                 for name, array in checked.items()
             }
 
-        routed, sent, received, requested = self._send_ids(summed, lambda: lr)
-        arrived = exchange_rows(
-            self._comm, [table.values for table in routed.values()], sent, received
+        routed, sent_counts, received_counts, requested = self._send_ids(
+            route_gradients, lambda: lr
         )
-        for shard, rows, gradient in zip(self._shards.values(), requested, arrived, strict=True):
+        received_gradients = exchange_rows(
+            self._comm, [table.values for table in routed.values()], sent_counts, received_counts
+        )
+        for shard, rows, gradient in zip(
+            self._shards.values(), requested, received_gradients, strict=True
+        ):
             if len(rows):
                 self._update_rows(shard, *_sum_by_id(rows, gradient), float(lr))
         self.steps += 1
@@ -305,15 +313,17 @@ class Embeddings:
 
     def _require_memory(self) -> None:
         """Raise UsageError if a node cannot hold its rows and their optimizer state. Collective."""
-        copies = 1 + len(self._optimizer.init(np.zeros(1, self._dtype)))
+        copies = 1 + len(self._optimizer.init(np.zeros(1, self._dtype)))  # rows, and each state
         local_elements = sum(
             int(np.diff(self._bounds[name])[self._comm.rank]) * width
             for name, (_, width) in self._shapes.items()
         )
         local_bytes = local_elements * copies * self._dtype.itemsize
-        needed = self._comm.split_by_node().allreduce_object(local_bytes, operator.add)
-        free = available()
-        shortage = votes.first(self._comm, (needed, free) if needed > free else None)
+        node_bytes = self._comm.split_by_node().allreduce_object(local_bytes, operator.add)
+        free_bytes = available()
+        shortage = votes.first(
+            self._comm, (node_bytes, free_bytes) if node_bytes > free_bytes else None
+        )
         if shortage:
             nbytes, limit = shortage
             raise UsageError(
@@ -322,9 +332,11 @@ class Embeddings:
             )
 
     def _new_shard(self, name: str, seed: int, std: float) -> TableShard:
+        """Return this rank's rows of a table, with initial values and fresh optimizer state."""
         shape = self._shapes[name]
-        local_rows = self._comm.chunk(shape[0])
-        values = np.zeros((local_rows.stop - local_rows.start, shape[1]), self._dtype)
+        row_count, width = shape
+        local_rows = self._comm.chunk(row_count)
+        values = np.zeros((local_rows.stop - local_rows.start, width), self._dtype)
         if std:
             _fill_normal(values, local_rows, name, seed, std)
         state = {
@@ -351,7 +363,7 @@ class Embeddings:
         for name, value in ids.items():
             self._require_table(name)
             array = _as_array(f"ids[{name!r}]", value, "iu", "integers")
-            rows = self._shapes[name][0]
+            rows, _ = self._shapes[name]
             if array.size and not 0 <= array.min() <= array.max() < rows:
                 wrong = array.min() if array.min() < 0 else array.max()
                 raise UsageError(
@@ -363,7 +375,8 @@ class Embeddings:
 
     def _routed_gradient(self, name: str, ids: Array, value: Any) -> _Routed:
         """Check a table's gradient, and arrange its rows by id for sending to their owners."""
-        shape = (*ids.shape, self._shapes[name][1])
+        _, width = self._shapes[name]
+        shape = (*ids.shape, width)
         if value is None:
             value = []
         gradient = _as_array(f"gradients[{name!r}]", value, "iuf", "numbers")
@@ -373,7 +386,7 @@ class Embeddings:
             )
         with np.errstate(over="ignore", invalid="ignore"):
             ids = ids.reshape(-1)
-            gradient = gradient.astype(self._dtype, copy=False).reshape(-1, shape[-1])
+            gradient = gradient.astype(self._dtype, copy=False).reshape(-1, width)
             if self._comm.size > 1 and self._reproducible:
                 order = np.argsort(ids, kind="stable")
                 ids = ids[order]
@@ -392,11 +405,13 @@ class Embeddings:
     ) -> tuple[dict[str, _Routed], Array, Array, list[Array]]:
         """Check a call by `route`, and send its ids to their owners.
 
-        The call's code is sent along with the counts, so checks cost no message.
+        `route()` returns each table's ids, or raises. `code()` returns LOOKUP or the learning rate,
+        and is sent along with the counts, so checks cost no message.
 
         Returns: the result of `route`; the (ranks, tables) numbers of ids sent and received; for
             each table the requested indices into this rank's rows.
         """
+        # A row for each rank: the call's code, and then the number of ids for each table.
         header = np.full((self._comm.size, 1 + len(self._shapes)), FAILED, np.float64)
         failure = None
         try:
@@ -410,29 +425,30 @@ class Embeddings:
         except HpcaiError as error:
             failure = error
         sent = header[:, 1:].astype(np.int64)
-        codes = self._comm.alltoall(header)[:, 0]
+        codes = self._comm.alltoall(header)[:, 0]  # in place: `header` now has what arrived
         if (codes == FAILED).any():
             first_error = self._comm.broadcast_object(failure, int(np.argmax(codes == FAILED)))
             raise first_error  # type: ignore[misc]
         if (codes != codes[0]).any():
             rank = int(np.argmax(codes != codes[0]))
-            first = _call_name(codes[0])
-            other = _call_name(codes[rank])
+            root_call = _call_name(codes[0])
+            other_call = _call_name(codes[rank])
             raise UsageError(
-                f"expected the same call on all ranks, got {first} on rank 0 and {other} on rank "
-                f"{rank}"
+                f"expected the same call on all ranks, got {root_call} on rank 0 and "
+                f"{other_call} on rank {rank}"
             )
         received = header[:, 1:].astype(np.int64)
-        arrived = exchange_rows(
+        received_ids = exchange_rows(
             self._comm, [table.ids for table in routed.values()], sent, received
         )
         requested = [
             ids - shard.rows.start
-            for ids, shard in zip(arrived, self._shards.values(), strict=True)
+            for ids, shard in zip(received_ids, self._shards.values(), strict=True)
         ]
         return routed, sent, received, requested
 
     def _update_rows(self, shard: TableShard, rows: Array, gradient: Array, lr: float) -> None:
+        """Run the optimizer on copies of these distinct local rows, and write them back."""
         arrays = [shard.values, *shard.state.values()]
         copies = [array.take(rows, 0) for array in arrays]
         params, *state_arrays = (copy.reshape(-1) for copy in copies)
@@ -453,7 +469,7 @@ class TablesState:
         self._info = info
 
     def capture(self, step: int) -> Capture:
-        """As RunState.capture."""
+        """Return this rank's part of the checkpoint after `step` steps, as views."""
         return self._tables._checkpoints.capture(step, self._info, {})
 
     def read(self, reader: CheckpointReader) -> dict[str, Any]:
@@ -471,11 +487,13 @@ def _fill_normal(values: Array, rows: slice, table: str, seed: int, std: float) 
     width = values.shape[1]
     block_rows = BLOCK_ELEMENTS // width
     table_key = zlib.crc32(table.encode()) << 32
-    for first in range(rows.start - rows.start % block_rows, rows.stop, block_rows):
-        stream = generator(seed, (table_key + first // block_rows) % 2**64)
-        block = stream.standard_normal((min(block_rows, rows.stop - first), width), np.float32)
-        block = block[max(0, rows.start - first) :]  # the first block may begin on another rank
-        offset = max(0, first - rows.start)
+    for block_start in range(rows.start - rows.start % block_rows, rows.stop, block_rows):
+        stream = generator(seed, (table_key + block_start // block_rows) % 2**64)
+        drawn_rows = min(block_rows, rows.stop - block_start)
+        block = stream.standard_normal((drawn_rows, width), np.float32)
+        # The first block may begin on another rank.
+        block = block[max(0, rows.start - block_start) :]
+        offset = max(0, block_start - rows.start)
         values[offset : offset + len(block)] = block * std
 
 
@@ -493,17 +511,18 @@ def _check_arguments(
             f"std: expected a number, or a dict with the keys {list(shapes)}, got {list(stds)}"
         )
     for name, shape in shapes.items():
-        is_name = isinstance(name, str) and 0 < len(name) <= 200
+        is_name = isinstance(name, str) and 0 < len(name) <= MAX_NAME_LENGTH
         is_pair = isinstance(shape, (tuple, list)) and len(shape) == 2
         if not (is_name and is_pair):
             raise UsageError(
                 f"shapes: expected a name with (rows, columns), got {short_repr(name)} with "
                 f"{short_repr(shape)}"
             )
+        rows, columns = shape
         require(
             **{
-                f"rows of {name}": (shape[0], integer(1, MAX_ROWS)),
-                f"columns of {name}": (shape[1], integer(1, MAX_WIDTH)),
+                f"rows of {name}": (rows, integer(1, MAX_ROWS)),
+                f"columns of {name}": (columns, integer(1, MAX_WIDTH)),
             }
         )
         require(std=(stds[name], number(0, 1e30)))
@@ -519,7 +538,10 @@ def _check_arguments(
         )
     if dtype is None or not any(_is_dtype(dtype, kind) for kind in (np.float32, np.float64)):
         raise UsageError(f"dtype: expected numpy's float32 or float64, got {short_repr(dtype)}")
-    sizes = {name: (int(shapes[name][0]), int(shapes[name][1])) for name in sorted(shapes)}
+    sizes = {}
+    for name in sorted(shapes):
+        rows, columns = shapes[name]
+        sizes[name] = (int(rows), int(columns))
     return sizes, {name: float(stds[name]) for name in sizes}, np.dtype(dtype)
 
 
@@ -541,6 +563,10 @@ def _is_dtype(value: Any, kind: type) -> bool:
 
 
 def _as_array(argument: str, value: Any, kinds: str, expected: str) -> Array:
+    """Return a value as a numpy array whose dtype has one of numpy's `kinds`, such as "iu".
+
+    `argument` names the value in errors, and `expected` these kinds. Raises: UsageError.
+    """
     try:
         array = foreign.as_numpy(value)
     except (TypeError, ValueError, RuntimeError) as error:

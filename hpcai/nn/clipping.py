@@ -68,10 +68,10 @@ def squared_norms(gradients: PerSample) -> Array:
     if not isinstance(gradients, list):
         return _sum_of_squares(gradients.reshape(len(gradients), -1))
     left, right = gradients[0]
-    if len(gradients) == 1 and left.ndim == 3:
+    if len(gradients) == 1 and left.ndim == 3:  # one term, whose left factor is not one-hot
         _, rows, m = left.shape
         n = right.shape[2]
-        if rows == 1:
+        if rows == 1:  # the norm of an outer product is the product of its factors' norms
             return _sum_of_squares(left[:, 0]).astype(np.float64) * _sum_of_squares(right[:, 0])
         if m * n <= rows * (m + n):  # the gradients of a few samples cost less than Gram matrices
             products = (
@@ -96,7 +96,7 @@ def _convolution_squared_norms(gradients: Convolved) -> Array:
     m = kernel**2 * x.shape[3] // groups
     n = dy.shape[3]
     squares = np.empty(len(x))
-    if groups == 1 and 2 * pixels * (m + n) < m * n:
+    if groups == 1 and 2 * pixels * (m + n) < m * n:  # Gram matrices cost less than the gradient
         for block in _blocks(len(x), pixels * m):
             patches = buffer((len(x[block]) * pixels, m), x)
             ops.im2col_into(patches, x[block], kernel, pad, stride)
@@ -126,13 +126,14 @@ def _blocks(samples: int, elements: int) -> Iterator[slice]:
 
 def _gram_squared_norms(terms: Sequence[OuterProducts]) -> Array:
     """Return the squared norms of the terms' sum, from the inner products of all pairs of rows."""
-    squares, bound = np.zeros((2, len(terms[0].right)))
-    for i, first in enumerate(terms):
-        for second in terms[i:]:
-            products = _gram(first.right, second.right)
-            products *= _gram(first.left, second.left)
-            squares += products.sum((1, 2)) * (1 if second is first else 2)
-            if second is first:
+    squares, bound = np.zeros((2, len(terms[0].right)))  # bound: the norm if no rows cancel
+    for i, term in enumerate(terms):
+        for other in terms[i:]:
+            products = _gram(term.right, other.right)
+            products *= _gram(term.left, other.left)
+            # A pair of different terms counts in both orders.
+            squares += products.sum((1, 2)) * (1 if other is term else 2)
+            if other is term:
                 bound += np.sqrt(products.diagonal(0, 1, 2)).sum(1)
     return np.maximum(
         squares, MIN_ROUNDING_ERRORS * float(np.finfo(terms[0].right.dtype).eps) * bound**2
@@ -196,7 +197,7 @@ def _weighted(x: Array, weights: Array) -> Array:
 def _weighted_matmul_into(out: Array, left: Array, right: Array, weights: Array) -> Array:
     """Write the sum of the samples' outer products, each weighted, into `out`."""
     m, n = out.shape
-    if left.ndim == 2:
+    if left.ndim == 2:  # integers that stand for one-hot rows
         ops.embed_gradients_into(
             out, None, _weighted(right, weights).reshape(-1, n), left.reshape(-1)
         )

@@ -95,7 +95,8 @@ def external(
     }
 
     def forward(params: Params, cache: Cache, x: Array) -> Array:
-        training = cache.get("moment") is not None
+        """Return the predictions, with the call attached that the loss will complete."""
+        training = cache.get("moment") is not None  # only training has a batch position
         call = _Call(functions, params, x, training)
         cache["call"] = call
         return _Output.of(call, dtype=next(iter(params.values())).dtype)
@@ -198,6 +199,7 @@ def require_sum(functions: Functions, params: Params, x: Array, target: Array) -
     """
 
     def summed(part: slice) -> list[Array]:
+        """Return the summed loss of a slice of the samples, followed by each gradient of it."""
         weight = functions.multiplier(target[part])
         if not weight:
             return [np.zeros(()), *(np.zeros_like(value) for value in params.values())]
@@ -244,11 +246,15 @@ def difference(summed: Callable[[slice], list[Array]], count: int) -> tuple[floa
         is_deterministic = _is_sum(full, [summed(everything)])
         if not is_deterministic:  # a random loss cannot be checked
             return None
-    return float(full[0]), float(sum(part[0] for part in parts))
+    full_loss, *_ = full
+    return float(full_loss), float(sum(part_loss for part_loss, *_ in parts))
 
 
 def _is_sum(full: list[Array], parts: list[list[Array]]) -> bool:
-    """Return whether the loss and all gradients are the sums over the parts, or not finite."""
+    """Return whether the loss and all gradients are the sums over the parts, or not finite.
+
+    `full` and each of the parts have a loss, followed by its gradients.
+    """
     if not all(np.isfinite(value).all() for value in full):
         return True
     errors = []
@@ -256,8 +262,10 @@ def _is_sum(full: list[Array], parts: list[list[Array]]) -> bool:
     for value, *terms in zip(full, *parts, strict=True):
         errors.append(float(np.abs(value - sum(terms)).max()))
         sizes.append(sum(float(np.abs(term).max()) for term in terms))
-    loss_agrees = errors[0] <= TOLERANCE * sizes[0]
-    return loss_agrees and max(errors[1:]) <= TOLERANCE * max(sizes[1:])
+    loss_error, *gradient_errors = errors
+    loss_size, *gradient_sizes = sizes
+    loss_agrees = loss_error <= TOLERANCE * loss_size
+    return loss_agrees and max(gradient_errors) <= TOLERANCE * max(gradient_sizes)
 
 
 def is_external(model: Model) -> bool:
@@ -304,6 +312,10 @@ class _Output(np.ndarray):
 
     @classmethod
     def of(cls, call: _Call, dtype: np.dtype) -> _Output:
+        """Return the (b, outputs) predictions of a call; zeros in training or without `predict`.
+
+        Raises: UsageError if `predict` returns another shape.
+        """
         predict = call.functions.predict
         if call.training or not len(call.x) or predict is None:
             predictions = np.zeros((len(call.x), 1))
@@ -320,7 +332,10 @@ class _Output(np.ndarray):
 
 
 def _evaluate(dy: Array, y: Array, target: Array, scale: float) -> tuple[float, int]:
-    """Return the summed loss and the number of correct predictions; see `Loss.evaluate`."""
+    """Return the summed loss and the number of correct predictions; see `Loss.evaluate`.
+
+    In training the gradients, times `scale`, go into the call attached to `y`; `dy` is unused.
+    """
     call = y.call  # type: ignore[attr-defined]  # an array that knows the call that made it
     weight = call.functions.multiplier(target)
     if not call.training:
@@ -384,10 +399,15 @@ def _as_float(loss: Any, name: str) -> float:
 def _loss(call: _Call, target: Array) -> float:
     if call.functions.loss is not None:
         return _as_float(call.functions.loss(call.params, call.x, target), "loss")
-    return _call_loss_and_gradients(call, target)[0]
+    loss, _ = _call_loss_and_gradients(call, target)
+    return loss
 
 
 def _scaled_gradient(key: str, gradients: NamedGradients, parameter: Array, scale: float) -> Array:
+    """Return gradients[key] * scale, in the parameter's dtype.
+
+    Raises: UsageError if that gradient has another shape than the parameter, or is not real.
+    """
     gradient = np.asarray(gradients[key])
     if gradient.shape != parameter.shape:
         raise UsageError(

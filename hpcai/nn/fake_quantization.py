@@ -52,7 +52,7 @@ class Ranges:
             self.seen[i] = np.maximum(self.seen[i], (-float(x.min()), float(x.max())))
 
     def follow(self, seen: Array) -> None:
-        """Move the running ranges towards the ranges that all ranks together observed in a step."""
+        """Move the running ranges toward the ranges that all ranks together observed in a step."""
         is_initialized = self.known.any(1, keepdims=True)
         moving_average = self.known + RANGE_MOMENTUM * (seen - self.known)
         self.known[...] = np.where(is_initialized, moving_average, seen)
@@ -88,12 +88,12 @@ def _fake_quantize_layer(layer: Layer, forms: dict[str, Form], ranges: Ranges | 
     }
     if not layer_forms:
         return layer
-    i = -1  # the layer's row in `ranges`, if it has one
+    range_row = -1  # the layer's row in `ranges`, if it has one
     if layer.matrix:
         name = f"{owner}.{layer.matrix}"
         _require_unsplit_groups(layer, name, layer_forms[layer.matrix])
         if ranges is not None:
-            i = ranges.names.index(name)
+            range_row = ranges.names.index(name)
 
     def fake_quantize(params: Params) -> Params:
         return params | {
@@ -101,13 +101,14 @@ def _fake_quantize_layer(layer: Layer, forms: dict[str, Form], ranges: Ranges | 
         }
 
     def forward(params: Params, cache: Cache, x: Array) -> Array:
-        if ranges is not None and i >= 0:
-            if cache.get("moment") is not None:
-                ranges.watch(i, x)
-            x, cache["inside"] = fake_quantize_inputs(x, *ranges.known[i])
+        if ranges is not None and range_row >= 0:
+            if cache.get("moment") is not None:  # in training
+                ranges.watch(range_row, x)
+            x, cache["inside"] = fake_quantize_inputs(x, *ranges.known[range_row])
         return layer.forward(fake_quantize(params), cache, x)
 
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
+        """Pass the gradient straight through the rounding; clipped inputs get none."""
         dx = layer.backward(fake_quantize(params), cache, dy)
         inside = cache.get("inside")
         return dx if inside is None else namespace(dx).multiply(dx, inside, out=dx)
@@ -159,7 +160,8 @@ def fake_quantize_weight(weight: Array, form: Form) -> Array:
 def fake_quantize_inputs(x: Array, below: Any, above: Any) -> tuple[Array, Array | None]:
     """Return inputs rounded to uint8 levels, and a mask of the unclipped inputs.
 
-    If both bounds are 0, no range is known yet.
+    The inputs' range is from -below to above. If both are 0, no range is known yet, and the result
+    is x and None.
     """
     if not below and not above:
         return x, None
@@ -168,6 +170,8 @@ def fake_quantize_inputs(x: Array, below: Any, above: Any) -> tuple[Array, Array
     step = x.dtype.type(scale)
     levels = xp.divide(x, step, out=buffer(x.shape, x))
     xp.rint(levels, out=levels)
-    clipped = xp.clip(levels, -zero_point, 255 - zero_point, out=buffer(x.shape, x))
+    clipped = xp.clip(
+        levels, -zero_point, quantized.MAX_INPUT_LEVEL - zero_point, out=buffer(x.shape, x)
+    )
     inside = clipped == levels
     return xp.multiply(clipped, step, out=clipped), inside

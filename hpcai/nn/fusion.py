@@ -17,6 +17,10 @@ from hpcai.core.xp import Array, namespace
 from hpcai.nn.layers import FUSABLE, Cache, Layer, Params, buffer, contiguous, dims
 from hpcai.ops import images
 
+MIN_POOL_SIZE = 2
+MAX_POOL_SIZE = 16
+"""The sides of the pooling tiles that are fused. A position within a tile must fit a uint8."""
+
 
 def fused(
     layers: tuple[Layer, ...], caches: Sequence[Cache], indices: range, like: Array
@@ -44,14 +48,15 @@ def fused(
 
 
 def _is_fusable(layer: Layer) -> bool:
+    """Return whether a layer still has its built-in functions, and a fusable pool size."""
     functions: list[object] = [layer.forward, layer.backward]
     if layer.parameters:
         functions.append(layer.gradients)
-    size = layer.settings.get("size", 2)
+    size = layer.settings.get("size", MIN_POOL_SIZE)  # only a pooling layer has a size
     is_unchanged = all(
         isinstance(function, FunctionType) and function in FUSABLE for function in functions
     )
-    return is_unchanged and isinstance(size, int) and 2 <= size <= 16
+    return is_unchanged and isinstance(size, int) and MIN_POOL_SIZE <= size <= MAX_POOL_SIZE
 
 
 def _fuse(convolution: Layer, after: dict[str, tuple[Layer, Cache]]) -> list[Layer]:
@@ -62,13 +67,18 @@ def _fuse(convolution: Layer, after: dict[str, tuple[Layer, Cache]]) -> list[Lay
     kernel, pad, stride, groups = (
         convolution.settings.get(key, 1) for key in ("kernel", "pad", "stride", "groups")
     )
-    size = after["max_pool"][0].settings["size"] if "max_pool" in after else 1
+    size = 1  # the side of the pooling tiles
+    if "max_pool" in after:
+        pool_layer, _ = after["max_pool"]
+        size = pool_layer.settings["size"]
     sizes = kernel, pad, stride, groups, size
     saved: Cache = {}  # for backward, which empties the caches of the later layers first
 
     @dims(4)
     def forward(params: Params, cache: Cache, x: Array) -> Array:
+        """Convolve, pool and rectify in one call, and fill the caches of all these layers."""
         h, w = ((side + 2 * pad - kernel) // stride + 1 for side in x.shape[1:3])
+        # The kernel takes no weight that is a function, and no image smaller than a tile.
         if callable(params["weight"]) or min(h, w) < size:
             for layer, layer_cache in ((convolution, cache), *after.values()):
                 x = layer.forward(params, layer_cache, x)
@@ -79,14 +89,17 @@ def _fuse(convolution: Layer, after: dict[str, tuple[Layer, Cache]]) -> list[Lay
         winner = None
         if "max_pool" in after:
             winner = buffer(y.shape, x, np.uint8)
-            after["max_pool"][1].update(input=(len(x), h, w, outputs), winner=winner)
+            _, pool_cache = after["max_pool"]
+            pool_cache.update(input=(len(x), h, w, outputs), winner=winner)
         if "relu" in after:
-            after["relu"][1]["y"] = y
+            _, relu_cache = after["relu"]
+            relu_cache["y"] = y
         return ops.conv2d_into(
             y, x, contiguous(params["weight"]), params["bias"], *sizes, winner, "relu" in after
         )
 
     def save_cache(params: Params, cache: Cache, dy: Array) -> Array:
+        """Keep a fused layer's cache for the convolution's backward, and pass dy on."""
         saved.update(cache)
         return dy
 

@@ -1,4 +1,4 @@
-"""A decoder-only transformer over bytes or other tokens, whole or split between ranks."""
+"""A decoder-only transformer over bytes or other tokens, unsplit or split between ranks."""
 
 from __future__ import annotations
 
@@ -11,6 +11,9 @@ from hpcai.nn.layers import Layer, Parameter
 from hpcai.nn.models import Model, sequential
 from hpcai.nn.split import UNSPLIT, Split
 from hpcai.nn.transformer import Architecture, Transformer
+
+INITIAL_STD = 0.02
+"""The standard deviation of the initial weights, as in GPT-2."""
 
 
 class Shape(NamedTuple):
@@ -59,7 +62,7 @@ def gpt(shape: Shape | Transformer, seed: int = 0, split: Split = UNSPLIT) -> Mo
     """
     shape = describe(shape)
     shape.check(split.parts)
-    dropout_numbers = iter(range(2 * shape.layers + 1))
+    dropout_numbers = iter(range(2 * shape.layers + 1))  # the embedding's, and two in each block
     positions = shape.architecture.positions or None
 
     def dropout(name: str) -> Layer:
@@ -90,14 +93,17 @@ def gpt(shape: Shape | Transformer, seed: int = 0, split: Split = UNSPLIT) -> Mo
 
 
 def _attention_branch(shape: Transformer, name: str, dropout, split: Split) -> tuple[Layer, ...]:
-    """Return the layers of a block's residual attention branch, for this rank's heads."""
+    """Return the layers of a block's residual attention branch, for this rank's heads.
+
+    `dropout(name)` returns the model's next dropout layer.
+    """
     heads = split.share(shape.heads)
     width = shape.width
     d = shape.head_width
     local_heads = heads.stop - heads.start
     weight = Parameter(
         (3 * local_heads * d, width),
-        0.02,
+        INITIAL_STD,
         "normal",
         full_shape=(3, shape.heads, d, width),
         part=(slice(None), heads),
@@ -124,11 +130,16 @@ def _attention_branch(shape: Transformer, name: str, dropout, split: Split) -> t
 
 
 def _mlp_branch(shape: Transformer, name: str, dropout, split: Split) -> tuple[Layer, ...]:
-    """Return the layers of a block's residual MLP branch, for this rank's hidden units."""
+    """Return the layers of a block's residual MLP branch, for this rank's hidden units.
+
+    `dropout(name)` returns the model's next dropout layer.
+    """
     hidden = shape.hidden_width
     shard = split.share(hidden)
     columns = shard.stop - shard.start
-    weight = Parameter((columns, shape.width), 0.02, "normal", (hidden, shape.width), (shard,))
+    weight = Parameter(
+        (columns, shape.width), INITIAL_STD, "normal", (hidden, shape.width), (shard,)
+    )
     bias = Parameter((columns,), 0.0, "constant", (hidden,), (shard,))
     return sequence.residual(
         name,
@@ -156,7 +167,7 @@ def output_projection(
     The standard deviation falls with the number of branches, so that the sum of branches does not
     grow with depth.
     """
-    std = 0.02 / sqrt(2 * blocks)
+    std = INITIAL_STD / sqrt(2 * blocks)
     weight = Parameter((shard.stop - shard.start, width), std, "normal", (inputs, width), (shard,))
     return weight, Parameter((width,), 0.0, "constant")
 

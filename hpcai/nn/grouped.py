@@ -63,33 +63,40 @@ def attention(name: str, heads: Heads, context: int) -> Layer:
 
     @functools.cache
     def angles(dtype: np.dtype, xp: Any) -> list[Array]:
+        """Return the cosines and the sines of all positions, as arrays of the library `xp`."""
         return [to_library(table, xp) for table in heads.rotary.at(np.arange(context), dtype)]
 
     def forward_on_gpu(cache: Cache, x: Array) -> Array:
+        """Rotate queries and keys, and return the attention's output, without copying heads."""
         dtype = accumulation_dtype(x.dtype)
         spans = cache.get("spans")
         qkv = heads.grouped(buffer(x.shape, x))
         ops.rotate_into(qkv, heads.grouped(x), *angles(dtype, namespace(x)), spans, heads.scale)
         y = buffer((len(x), query_heads * heads.width), x)
-        norms = buffer((len(x) // context, query_heads, context), x, dtype)
+        logsumexp = buffer((len(x) // context, query_heads, context), x, dtype)
         cache["qkv"] = qkv
         cache["y"] = y
-        cache["norms"] = norms
-        return ops.gqa_into(y, norms, qkv, spans, heads.window, heads.cap)
+        cache["norms"] = logsumexp
+        return ops.gqa_into(y, logsumexp, qkv, spans, heads.window, heads.cap)
 
     def backward_on_gpu(cache: Cache, dy: Array) -> Array:
+        """Return the gradient of x: through the attention, and then through the rotation."""
         qkv = cache["qkv"]
-        norms = cache["norms"]
+        logsumexp = cache["norms"]
         spans = cache.get("spans")
         dx = buffer((len(dy), (query_heads + 2 * heads.kv_heads) * heads.width), dy)
         dqkv = ops.gqa_backward_into(
-            heads.grouped(dx), dy, cache["y"], norms, qkv, spans, heads.window, heads.cap
+            heads.grouped(dx), dy, cache["y"], logsumexp, qkv, spans, heads.window, heads.cap
         )
-        ops.rotate_into(dqkv, dqkv, *angles(norms.dtype, namespace(dy)), spans, heads.scale, True)
+        # The last argument rotates back.
+        ops.rotate_into(
+            dqkv, dqkv, *angles(logsumexp.dtype, namespace(dy)), spans, heads.scale, True
+        )
         return dx
 
     @dims(2)
     def forward(params: Params, cache: Cache, x: Array) -> Array:
+        """Rotate queries and keys and attend; on a CPU each query head gets its own k and v."""
         if namespace(x) is not np:
             return forward_on_gpu(cache, x)
         y = buffer((len(x), query_heads * heads.width), x)
@@ -103,6 +110,7 @@ def attention(name: str, heads: Heads, context: int) -> Layer:
 
     @dims(2)
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
+        """Return the gradient of x: through the attention, and then through the rotation."""
         if namespace(dy) is not np:
             return backward_on_gpu(cache, dy)
         dqkv = buffer(cache["qkv"].shape, dy)
@@ -138,9 +146,9 @@ def _probabilities(q: Array, k: Array, heads: Heads) -> Iterator[tuple[slice, sl
     """
     context = q.shape[1]
     window = heads.window or q.shape[1]
-    for first in range(0, context, QUERIES_AT_ONCE):
-        queries = slice(first, min(first + QUERIES_AT_ONCE, context))
-        keys = slice(max(0, first + 1 - window), queries.stop)
+    for first_query in range(0, context, QUERIES_AT_ONCE):
+        queries = slice(first_query, min(first_query + QUERIES_AT_ONCE, context))
+        keys = slice(max(0, first_query + 1 - window), queries.stop)
         slope = 1 / sqrt(heads.width)
         logits = q[:, queries] @ k[:, keys].transpose(0, 2, 1) * slope
         if heads.cap:
@@ -154,6 +162,7 @@ def _probabilities(q: Array, k: Array, heads: Heads) -> Iterator[tuple[slice, sl
 
 
 def _attend(y: Array, qkv: Array, heads: Heads, context: int) -> Array:
+    """Write causal attention with a window or a cap into y, by numpy, and return y."""
     outputs = _by_head(y, heads, context)
     inputs = _by_head(qkv, heads, context)
     for (out,), (q, k, v) in zip(outputs, inputs, strict=True):
@@ -163,6 +172,7 @@ def _attend(y: Array, qkv: Array, heads: Heads, context: int) -> Array:
 
 
 def _attend_backward(dqkv: Array, dy: Array, qkv: Array, heads: Heads, context: int) -> None:
+    """Write into dqkv the gradient of `_attend`'s qkv. The probabilities are computed again."""
     dqkv[...] = 0
     sequences = (_by_head(x, heads, context) for x in (dqkv, dy, qkv))
     for (dq, dk, dv), (dout,), (q, k, v) in zip(*sequences, strict=True):
@@ -181,6 +191,7 @@ def head_norm(name: str, heads: Heads, epsilon: float, offset: float, split: Spl
     """
 
     def get_rows(x: Array, key: str) -> Array:
+        """Return the queries or the keys of x (key: "query" or "key") as rows, one a head."""
         return np.ascontiguousarray(heads.grouped(x)[:, :, NORMED[key]]).reshape(-1, heads.width)
 
     def set_rows(y: Array, key: str, rows: Array) -> None:
@@ -189,14 +200,15 @@ def head_norm(name: str, heads: Heads, epsilon: float, offset: float, split: Spl
 
     @dims(2)
     def forward(params: Params, cache: Cache, x: Array) -> Array:
+        """Return x with normalized queries and keys; the cache keeps their 1 / RMS."""
         if namespace(x) is not np:
             y = buffer(x.shape, x)
-            inverse = buffer(heads.grouped(x).shape[:3], x, accumulation_dtype(x.dtype))
+            inverse_rms = buffer(heads.grouped(x).shape[:3], x, accumulation_dtype(x.dtype))
             cache["x"] = heads.grouped(x)
-            cache["inverse"] = inverse
+            cache["inverse"] = inverse_rms
             ops.head_norm_into(
                 heads.grouped(y),
-                inverse,
+                inverse_rms,
                 cache["x"],
                 params["query"],
                 params["key"],
@@ -208,20 +220,21 @@ def head_norm(name: str, heads: Heads, epsilon: float, offset: float, split: Spl
         for key in NORMED:
             rows = get_rows(x, key)
             mean = buffer((len(rows),), x)
-            inverse = buffer((len(rows),), x)
-            cache[key] = rows, mean, inverse
+            inverse_rms = buffer((len(rows),), x)
+            cache[key] = rows, mean, inverse_rms
             weight = params[key] + offset
             set_rows(
                 y,
                 key,
                 ops.layer_norm_into(
-                    buffer(rows.shape, x), mean, inverse, rows, weight, None, epsilon
+                    buffer(rows.shape, x), mean, inverse_rms, rows, weight, None, epsilon
                 ),
             )
         return y
 
     @dims(2)
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
+        """Write the gradients of both weights, summed over the ranks that split the heads."""
         if namespace(dy) is not np:
             ops.head_norm_gradients_into(
                 grads["query"], grads["key"], heads.grouped(dy), cache["x"], cache["inverse"]
@@ -234,6 +247,7 @@ def head_norm(name: str, heads: Heads, epsilon: float, offset: float, split: Spl
 
     @dims(2)
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
+        """Return the gradient of x; that of the values passes unchanged."""
         if namespace(dy) is not np:
             dx = buffer(dy.shape, dy)
             weights = (params["query"], params["key"])

@@ -53,13 +53,14 @@ def group_norm(name: str, channels: int | None = None, groups: int | None = None
 
     @dims(4)
     def forward(params: Params, cache: Cache, x: Array) -> Array:
+        """Normalize x; the cache keeps x, and the mean and 1 / std for each image and channel."""
         mean = buffer((len(x), channels), x, accumulation_dtype(x.dtype))
-        inverse = buffer(mean.shape, mean)
+        inverse_std = buffer(mean.shape, mean)
         cache["x"] = x
         cache["mean"] = mean
-        cache["inverse"] = inverse
+        cache["inverse"] = inverse_std
         return ops.group_norm_into(
-            buffer(x.shape, x), mean, inverse, x, params["weight"], params["bias"], groups
+            buffer(x.shape, x), mean, inverse_std, x, params["weight"], params["bias"], groups
         )
 
     @dims(4)

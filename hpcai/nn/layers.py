@@ -99,7 +99,7 @@ def mark_16_bits(function: Compute) -> Compute:
 
     A wrapper of it needs a mark of its own.
     """
-    _TAKE_16_BITS.add(getattr(function, "__func__", function))
+    _TAKE_16_BITS.add(getattr(function, "__func__", function))  # a bound method is short-lived
     return function
 
 
@@ -406,6 +406,7 @@ def conv2d(
     require_sizes(name, minimum=0, pad=pad)
 
     def build(shape: tuple[int, ...]) -> tuple[Layer, ...]:
+        """Return the layers for this input shape; images without channels get one channel."""
         if len(shape) == 3:
             add_channel = reshape("image", (*shape[1:], 1))
             return add_channel, conv2d(name, 1, outputs, kernel, pad, stride, groups)
@@ -425,6 +426,7 @@ def conv2d(
 
     @dims(4)
     def forward(params: Params, cache: Cache, x: Array) -> Array:
+        """Return the convolution of images x. Raises: ValueError if the kernel exceeds them."""
         cache["x"] = x
         b = len(x)
         h, w = ((side + 2 * pad - kernel) // stride + 1 for side in x.shape[1:3])
@@ -436,6 +438,7 @@ def conv2d(
         if callable(params["weight"]):
             return forward_by_im2col(params, x, b * h * w).reshape(b, h, w, outputs)
         y = buffer((b, h, w, outputs), x)
+        # The last arguments turn off what fusion.py uses: pooling, its indices, and ReLU.
         return ops.conv2d_into(
             y, x, contiguous(params["weight"]), params["bias"], *sizes, 1, None, False
         )
@@ -459,6 +462,7 @@ def conv2d(
 
     @dims(4)
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
+        # The last arguments say that no pooling and no ReLU are fused.
         ops.conv2d_gradients_into(
             grads["weight"], grads["bias"], contiguous(dy), cache["x"], *sizes, 1, None, None
         )
@@ -467,6 +471,7 @@ def conv2d(
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
         dy = contiguous(dy)
         weight = contiguous(params["weight"])
+        # The last arguments say that no pooling and no ReLU are fused.
         return ops.conv2d_backward_into(
             buffer(cache["x"].shape, dy), dy, weight, *sizes, 1, None, None
         )
@@ -506,7 +511,7 @@ def max_pool(name: str = "max_pool", size: int = 2) -> Layer:
         b, h, w, c = x.shape
         cache["input"] = x.shape
         y = buffer((b, h // size, w // size, c), x)
-        winner = cache["winner"] = buffer(y.shape, x, np.uint8)
+        winner = cache["winner"] = buffer(y.shape, x, np.uint8)  # the argmax within each tile
         return ops.max_pool_into(y, winner, x, size)
 
     @dims(4)
@@ -527,8 +532,11 @@ def dims(count: int) -> Callable[[Compute], Compute]:
     """
 
     def decorate(compute: Compute) -> Compute:
+        """Wrap a layer's forward, backward or gradients with the check."""
+
         @wraps(compute)
         def checked(*args: Any) -> Any:
+            """Raise TypeError unless the last argument, x or dy, is an array with these dims."""
             x = args[-1]
             is_array = type(x) in ARRAY_TYPES or namespace(x) is not np
             if not is_array or (x.ndim != count if count else x.ndim == 0):

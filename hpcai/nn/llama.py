@@ -1,4 +1,4 @@
-"""Llama-type language models, whole or split between ranks.
+"""Llama-type language models, unsplit or split between ranks.
 
 One description: Llama, Mistral, Qwen, SmolLM2, Gemma and Phi-3.
 
@@ -78,7 +78,7 @@ def llama(shape: LlamaShape | Transformer, seed: int = 0, split: Split = UNSPLIT
     def column_parallel(name: str, full_shape: tuple[int, ...], part: tuple[slice, ...]) -> Layer:
         """Return a linear layer that computes `part` of outputs of the shape `full_shape`."""
         outputs = prod(full_shape[:-1]) * (part[-1].stop - part[-1].start)
-        weight = Parameter((outputs, width), 0.02, "normal", (*full_shape, width), part)
+        weight = Parameter((outputs, width), gpt.INITIAL_STD, "normal", (*full_shape, width), part)
         bias = Parameter((outputs,), 0.0, "constant", full_shape, part)
         return layers.matmul(name, weight, bias if has_bias(name) else None, transposed=True)
 
@@ -90,6 +90,7 @@ def llama(shape: LlamaShape | Transformer, seed: int = 0, split: Split = UNSPLIT
         )
 
     def branch(name: str, *inner: Layer) -> tuple[Layer, ...]:
+        """Return a residual branch: a norm, the `inner` layers, any post-norm, and dropout."""
         before = [norm(f"{name}/norm"), *split.gather(f"{name}/gather")]
         after = [*split.scatter(f"{name}/scatter")]
         if config.post_norms:
@@ -105,6 +106,7 @@ def llama(shape: LlamaShape | Transformer, seed: int = 0, split: Split = UNSPLIT
         return slice(local_heads.start * per_kv_head * d, local_heads.stop * per_kv_head * d)
 
     def attention_branch(name: str, heads: grouped.Heads) -> tuple[Layer, ...]:
+        """Return a block's attention branch for this rank's key-value heads and their queries."""
         qkv_width = shape.kv_heads * (group + 2) * d
         inner = [column_parallel(f"{name}/qkv", (qkv_width,), (local_rows(group + 2),))]
         if config.head_norm:
@@ -125,7 +127,7 @@ def llama(shape: LlamaShape | Transformer, seed: int = 0, split: Split = UNSPLIT
             row_parallel(f"{name}/down", shape.hidden_width, local_units),
         )
 
-    full = grouped.Heads(
+    full_attention = grouped.Heads(
         kv_heads=local_heads.stop - local_heads.start,
         group=group,
         width=d,
@@ -134,9 +136,9 @@ def llama(shape: LlamaShape | Transformer, seed: int = 0, split: Split = UNSPLIT
         window=0,
         cap=config.score_cap,
     )
-    windowed = full._replace(
+    windowed_attention = full_attention._replace(
         window=config.window,
-        rotary=rotary(config.window_rope, d) if config.window_rope else full.rotary,
+        rotary=rotary(config.window_rope, d) if config.window_rope else full_attention.rotary,
     )
     parts = [
         sequence.embedding(
@@ -147,7 +149,8 @@ def llama(shape: LlamaShape | Transformer, seed: int = 0, split: Split = UNSPLIT
     if config.embedding_scale != 1:
         parts.append(grouped.scaled("embedding/scale", config.embedding_scale))
     for i in range(1, shape.layers + 1):
-        heads = windowed if config.window and i not in config.full_blocks else full
+        has_window = config.window and i not in config.full_blocks
+        heads = windowed_attention if has_window else full_attention
         parts += attention_branch(f"block{i}/attention", heads)
         parts += mlp_branch(f"block{i}/hidden")
     parts += [

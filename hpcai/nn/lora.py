@@ -105,7 +105,7 @@ def adapted(
 
 
 def numbered_like(part: Model, full_model: Model) -> Model:
-    """Return a part of an adapted model, with its parameters numbered as in the whole model."""
+    """Return a part of an adapted model, with its parameters numbered as in the full model."""
     numbers = dict(zip(models.parameters(full_model), full_model.numbers, strict=True))
     for layer in full_model.layers:
         owner = layer.shares_parameters_with
@@ -118,6 +118,7 @@ def numbered_like(part: Model, full_model: Model) -> Model:
 
 
 def _adapt_layer(layer: Layer, frozen: Params, adapters: Adapters, split: Split) -> Layer:
+    """Return the layer frozen, with an adapter or with trained token rows if it gets any."""
     if adapters.adapts(layer):
         return _with_adapter(layer, frozen, adapters, split)
     if adapters.tokens and token_rows.has_token_rows(layer):
@@ -126,6 +127,7 @@ def _adapt_layer(layer: Layer, frozen: Params, adapters: Adapters, split: Split)
 
 
 def _freeze(layer: Layer, frozen: Params) -> Layer:
+    """Return a layer without parameters that computes as `layer` does with the values `frozen`."""
     if not layer.parameters:
         return layer
     return layer._replace(
@@ -165,8 +167,9 @@ def _with_adapter(layer: Layer, frozen: Params, adapters: Adapters, split: Split
         return factors[LEFT], factors[RIGHT]
 
     def forward(params: Params, cache: Cache, x: Array) -> Array:
+        """Run the frozen layer, with x W + scale * x A B in place of its product x W."""
         a, b = a_and_b(params)
-        cache.pop("lora dh", None)
+        cache.pop("lora dh", None)  # else `shared_gradients` would return stale values
 
         def multiply(x: Array, bias: Array | None) -> Array:
             y = apply_linear(x, frozen["weight"], b.shape[1], layer.transposed, bias)
@@ -189,6 +192,7 @@ def _with_adapter(layer: Layer, frozen: Params, adapters: Adapters, split: Split
         return cache.get("dz", dy), cache["lora dh"]
 
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
+        """Write the gradients of both factors. h is scale * x A, and dh the gradient of x A."""
         dz, dh = shared_gradients(params, cache, dy)
         x = cache["lora x"]
         h = cache["lora h"]

@@ -92,7 +92,7 @@ def softmax_cross_entropy(weights: Sequence[float] | Array | None = None) -> Los
             "expected one finite number of at least 0 for each class, not all of them 0"
         )
 
-    copies = {np: class_weights}
+    copies = {np: class_weights}  # by array library, so that a GPU gets them only once
 
     @mark_16_bits
     def evaluate(dy: Array, y: Array, target: Array, scale: float) -> tuple[float, int]:
@@ -118,6 +118,10 @@ def with_sample_weights(loss: Loss) -> Loss:
     def evaluate(
         dy: Array, y: Array, x: Array, with_weights: Array, scale: float
     ) -> tuple[float, int]:
+        """Write the weighted gradient into dy; return the weighted sum of losses and correct rows.
+
+        `with_weights` has the targets, and each sample's weight in its last column.
+        """
         xp = namespace(y)
         is_regression = loss.name == "mean_squared_error"
         if with_weights.ndim < 2 or (is_regression and with_weights.shape == y.shape):
@@ -185,17 +189,21 @@ def token_cross_entropy(split: Split = UNSPLIT, tokens: int = 256) -> Loss:
         where={"rows == b * context": "as many targets as rows"},
     )
     def evaluate(dy: Array, y: Array, target: Array, scale: float) -> tuple[float, int]:
+        """Write the gradient of this rank's logits into dy; return summed loss and correct rows.
+
+        Collective among the ranks of the split.
+        """
         labels = target.reshape(-1)
         require_indices("token_cross_entropy", "token", labels, tokens)
         xp = namespace(y)
         row_max = xp.empty(len(y), accumulation_dtype(y.dtype))
         row_max = split.max_into(ops.row_max_into(row_max, y))
         totals = xp.empty((2, len(y)))  # one array, so that one all-reduce sums both rows
-        sums = totals[0]
-        picked = totals[1]
-        ops.exponentials_into(dy, sums, picked, y, row_max, labels, first_token)
+        exp_sums = totals[0]
+        target_logits = totals[1]  # minus the row's maximum; 0 if another rank has the target
+        ops.exponentials_into(dy, exp_sums, target_logits, y, row_max, labels, first_token)
         split.sum_into(totals)
-        ops.cross_entropy_backward_into(dy, sums, labels, first_token, scale)
-        return ops.cross_entropy_totals(sums, picked)
+        ops.cross_entropy_backward_into(dy, exp_sums, labels, first_token, scale)
+        return ops.cross_entropy_totals(exp_sums, target_logits)
 
     return Loss("token_cross_entropy", evaluate)

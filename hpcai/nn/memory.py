@@ -32,7 +32,9 @@ SLAB = 1 << 25
 
 HUGE_PAGE = 1 << 21
 
-GAP = 17 * 64
+CACHE_LINE = 64
+
+GAP = 17 * CACHE_LINE
 """Bytes between blocks, so that equal offsets in them fall into different cache sets."""
 
 
@@ -113,7 +115,7 @@ class _Slabs:
                 mapped = mmap.mmap(-1, SLAB, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
                 mapped.madvise(mmap.MADV_HUGEPAGE)
                 slab = np.frombuffer(mapped, np.uint8)
-                self.rest = slab[-slab.ctypes.data % HUGE_PAGE :]
+                self.rest = slab[-slab.ctypes.data % HUGE_PAGE :]  # from the first huge page on
             block = self.rest[:size]
             self.rest = self.rest[size + GAP :]
             return block
@@ -123,10 +125,10 @@ _slabs = _Slabs()
 
 
 def _new_block(size: int, free_list: list[_PoolBlock]) -> _PoolBlock:
-    """Return a new block, aligned to a cache line (64 bytes)."""
+    """Return a new block, aligned to a cache line."""
     if size in HUGE_SIZES and hasattr(mmap, "MADV_HUGEPAGE"):
         with contextlib.suppress(OSError):
             block = _slabs.take(size)
             return _PoolBlock(block, block.ctypes.data, free_list)
-    memory = np.empty(size + 64, np.uint8)
-    return _PoolBlock(memory, round_up(memory.ctypes.data, 64), free_list)
+    memory = np.empty(size + CACHE_LINE, np.uint8)
+    return _PoolBlock(memory, round_up(memory.ctypes.data, CACHE_LINE), free_list)

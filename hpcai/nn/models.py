@@ -39,7 +39,7 @@ class GradientViews(Protocol):
 class Model(NamedTuple):
     """Layers applied in order, a loss, and the layout of the parameters in a flat buffer.
 
-    numbers: for each parameter in the layout's order, its index in the whole model; this decides
+    numbers: for each parameter in the layout's order, its index in the full model; this decides
     initial values.
     """
 
@@ -115,7 +115,7 @@ def parts(model: Model, spans: Sequence[slice]) -> Model:
     A layer that shares the parameters of a layer outside gets its own parameters, with the same
     initial values.
     """
-    numbered = dict(zip(_owned_parameters(model.layers), model.numbers, strict=True))
+    number_by_name = dict(zip(_owned_parameters(model.layers), model.numbers, strict=True))
     selected = [layer for span in spans for layer in model.layers[span]]
     names = {layer.name for layer in selected}
     kept = []
@@ -123,7 +123,7 @@ def parts(model: Model, spans: Sequence[slice]) -> Model:
     for layer in selected:
         owner = layer.shares_parameters_with or layer.name
         if layer.shares_parameters_with not in names:
-            numbers += [numbered[f"{owner}.{key}"] for key in layer.parameters]
+            numbers += [number_by_name[f"{owner}.{key}"] for key in layer.parameters]
             layer = layer._replace(shares_parameters_with=None)
         kept.append(layer)
     return sequential(model.name, *kept, loss=model.loss)._replace(numbers=tuple(numbers))
@@ -164,8 +164,8 @@ def mlp(
     """
     widths = [prod(inputs), *hidden]
     parts = [layers.flatten(inputs)]
-    for i, (a, b) in enumerate(itertools.pairwise(widths), start=1):
-        parts += [layers.linear(f"linear{i}", a, b), _activation(activation, i)]
+    for i, (fan_in, fan_out) in enumerate(itertools.pairwise(widths), start=1):
+        parts += [layers.linear(f"linear{i}", fan_in, fan_out), _activation(activation, i)]
     parts.append(layers.linear(f"linear{len(widths)}", widths[-1], outputs))
     return sequential("mlp", *parts, loss=loss)
 
@@ -188,17 +188,17 @@ def cnn(
     Raises: UsageError below 2**len(channels) pixels of height or width; if image_channels is None,
         also if channels seem to come first.
     """
-    first, (h, w, c) = as_images("cnn", inputs, image_channels, 2 ** len(channels))
-    parts = [first]
-    for i, k in enumerate(channels, start=1):
+    image_layer, (h, w, c) = as_images("cnn", inputs, image_channels, 2 ** len(channels))
+    parts = [image_layer]
+    for i, stage_channels in enumerate(channels, start=1):
         parts += [
-            layers.conv2d(f"conv{i}", c, k),
+            layers.conv2d(f"conv{i}", c, stage_channels),
             layers.max_pool(f"pool{i}"),
             layers.relu(f"relu{i}"),
         ]
         h = h // 2
         w = w // 2
-        c = k
+        c = stage_channels
     parts += [
         layers.flatten((h, w, c)),
         layers.linear("linear1", h * w * c, width),
@@ -267,6 +267,7 @@ def initialize(model: Model, seed: int, dtype: Any = np.float32) -> Array:
 
 
 def _initial_values(parameter: Parameter, rng: np.random.Generator) -> Array:
+    """Return this rank's part of a parameter's initial values. Random ones are drawn in full."""
     full_shape = parameter.full_shape or parameter.shape
     if parameter.initial == "given":
         assert parameter.values is not None
@@ -288,9 +289,9 @@ def parameters(model: Model) -> dict[str, Parameter]:
 def pieces(
     model: Model, full_model: Model
 ) -> list[tuple[str, tuple[int, ...], list[tuple[int, int]], int]]:
-    """Locate each array of `model`, a part of `full_model`, in the whole model.
+    """Locate each array of `model`, a part of `full_model`, in the full model.
 
-    Returns: for each array the whole array's name and shape, the piece's (start, stop) in each dim,
+    Returns: for each array the full array's name and shape, the piece's (start, stop) in each dim,
         and its offset in the flat buffer.
     """
     by_number = dict(zip(full_model.numbers, parameters(full_model), strict=True))
@@ -300,7 +301,7 @@ def pieces(
         shape = parameter.full_shape or parameter.shape
         uncut_dims = len(shape) - len(parameter.part)
         cuts = parameter.part + (ALL,) * uncut_dims
-        box = [cut.indices(n)[:2] for cut, n in zip(cuts, shape, strict=True)]
+        box = [cut.indices(n)[:2] for cut, n in zip(cuts, shape, strict=True)]  # without the step
         boxes.append((by_number[number], shape, box, slot.start))
     return boxes
 
@@ -321,8 +322,8 @@ def starts(model: Model) -> list[int]:
     A layer that owns no parameters gets the end of the buffer.
     """
     offsets = {slot.name: slot.start for slot in model.layout.slots}
-    firsts = (f"{layer.name}.{next(iter(layer.parameters), '')}" for layer in model.layers)
-    return [offsets.get(name, model.layout.size) for name in firsts]
+    first_names = (f"{layer.name}.{next(iter(layer.parameters), '')}" for layer in model.layers)
+    return [offsets.get(name, model.layout.size) for name in first_names]
 
 
 def caches(model: Model) -> list[Cache]:
@@ -407,14 +408,15 @@ def backward(
         need_input_grad: also compute and return the gradient of the input.
         deferred: compute no gradients of parameters, but append each layer's index and dy to this
             list, for `gradients`. Without `deferred`, the caches are emptied along the way.
+    Returns: with `need_input_grad`, the gradient of the input.
     """
     indices = range(*span.indices(len(model.layers)))
-    first = indices.start
+    lowest_layer = indices.start
     if not need_input_grad:  # layers before the first one with parameters need no backward
-        first = next((i for i in indices if model.layers[i].parameters), first)
+        lowest_layer = next((i for i in indices if model.layers[i].parameters), lowest_layer)
     if deferred is None:
         model = model._replace(layers=fusion.fused(model.layers, caches, indices, dy))
-    for i in reversed(indices[first - indices.start :]):
+    for i in reversed(indices[lowest_layer - indices.start :]):
         layer = model.layers[i]
         if layer.gradients is not None:
             if deferred is None:
@@ -422,7 +424,7 @@ def backward(
                 filled(i)
             else:
                 deferred.append((i, dy))
-        if i > first or need_input_grad:
+        if i > lowest_layer or need_input_grad:
             dy = layer.backward(params[i], caches[i], dy)
         if deferred is None and layer.shares_cache_with is None:
             caches[i].clear()
@@ -437,7 +439,12 @@ def gradients(
     deferred: Sequence[tuple[int, Array]] = (),
     filled: Callable[[int], None] = lambda layer: None,
 ) -> None:
-    """Compute the gradients that a backward pass deferred."""
+    """Compute the gradients that a backward pass deferred.
+
+    Args:
+        deferred: the pairs of a layer's index and its dy that `backward` collected.
+        filled: is called with a layer's index when its gradients are written.
+    """
     for i, dy in deferred:
         _write_gradients(model.layers[i], params, grads, caches[i], i, dy)
         filled(i)
@@ -466,13 +473,15 @@ def first_non_finite(
     with np.errstate(all="ignore"):
         if not np.isfinite(x).all():
             return "the input data"
-        for layer, p, cache in zip(model.layers, params, caches, strict=True):
-            broken = [
-                key for key, value in p.items() if not np.isfinite(layers.to_f32(value)).all()
+        for layer, layer_params, cache in zip(model.layers, params, caches, strict=True):
+            non_finite = [
+                key
+                for key, value in layer_params.items()
+                if not np.isfinite(layers.to_f32(value)).all()
             ]
-            if broken:
-                return f"layer {layer.name} (its {' and '.join(broken)})"
-            x = layer.forward(p, cache, x)
+            if non_finite:
+                return f"layer {layer.name} (its {' and '.join(non_finite)})"
+            x = layer.forward(layer_params, cache, x)
             if not np.isfinite(layers.to_f32(x)).all():
                 return f"layer {layer.name} (its output)"
         return None

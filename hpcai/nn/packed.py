@@ -86,25 +86,30 @@ def _per_sequence_attention(layer: Layer) -> Layer:
         return np.concatenate(parts, out=rows)
 
     def forward(params: Params, cache: Cache, x: Array) -> Array:
+        """Attend within each sequence; cache["each"] keeps its rows, its layer and its cache."""
         if "packing" not in cache or not len(x):
             return layer.forward(params, cache, x)
-        make = ATTENTIONS[layer.kind]
+        make_attention = ATTENTIONS[layer.kind]
         heads = layer.settings["heads"]
         cache["each"] = [
-            (rows, make(layer.name, heads, rows.stop - rows.start), {})
+            (rows, make_attention(layer.name, heads, rows.stop - rows.start), {})
             for rows in cache["packing"].sequences
         ]
         return concatenate(
-            [part.forward(params, part_cache, x[rows]) for rows, part, part_cache in cache["each"]]
+            [
+                attention.forward(params, sequence_cache, x[rows])
+                for rows, attention, sequence_cache in cache["each"]
+            ]
         )
 
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
+        """Run the backward of each sequence's own attention layer, and join the gradients."""
         if "each" not in cache:
             return layer.backward(params, cache, dy)
         return concatenate(
             [
-                part.backward(params, part_cache, dy[rows])
-                for rows, part, part_cache in cache["each"]
+                attention.backward(params, sequence_cache, dy[rows])
+                for rows, attention, sequence_cache in cache["each"]
             ]
         )
 
@@ -115,6 +120,7 @@ def _per_sequence_positions(layer: Layer, split: Split) -> Layer:
     """Return the embedding whose positions start from 0 in each sequence."""
 
     def forward(params: Params, cache: Cache, x: Array) -> Array:
+        """Embed the tokens without positions, then add each sequence's positions from 0."""
         if "packing" not in cache:
             return layer.forward(params, cache, x)
         position = params["position"]
@@ -126,6 +132,7 @@ def _per_sequence_positions(layer: Layer, split: Split) -> Layer:
         return y
 
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
+        """Write the embedding's gradients, and redo that of the positions for each sequence."""
         assert layer.gradients is not None
         layer.gradients(params, grads, cache, dy)
         if "packing" in cache:

@@ -61,10 +61,14 @@ def _row_sums(x: Array) -> Array:
     return x[:, 0] if x.shape[1] == 1 else np.ones(x.shape[1], x.dtype) @ x
 
 
-def _matrix(run: LayerPass, x: Array, dy: Array) -> dict[str, PerSample]:
-    x = run.by_sample(x)
-    dy = run.by_sample(dy)
-    layer = run.layer
+def _matrix(layer_pass: LayerPass, x: Array, dy: Array) -> dict[str, PerSample]:
+    """Return the per-sample gradients of a layer's matrix, as factors, and of its bias.
+
+    `x` is the matmul's input, and `dy` the gradient of its output.
+    """
+    x = layer_pass.by_sample(x)
+    dy = layer_pass.by_sample(dy)
+    layer = layer_pass.layer
     term = OuterProducts(dy, x) if layer.transposed else OuterProducts(x, dy)
     gradients: dict[str, PerSample] = {layer.matrix: [term]}
     if "bias" in layer.parameters:
@@ -72,45 +76,47 @@ def _matrix(run: LayerPass, x: Array, dy: Array) -> dict[str, PerSample]:
     return gradients
 
 
-def _convolution(run: LayerPass) -> dict[str, PerSample]:
-    dy = np.ascontiguousarray(run.dy)
-    settings = run.layer.settings
+def _convolution(layer_pass: LayerPass) -> dict[str, PerSample]:
+    dy = np.ascontiguousarray(layer_pass.dy)
+    settings = layer_pass.layer.settings
     return {
-        "weight": Convolved(run.cache["x"], dy, **settings),
-        "bias": _row_sums(run.by_sample(dy)),
+        "weight": Convolved(layer_pass.cache["x"], dy, **settings),
+        "bias": _row_sums(layer_pass.by_sample(dy)),
     }
 
 
-def _group_norm(run: LayerPass) -> dict[str, PerSample]:
-    weight, bias = buffer((2, run.samples, run.dy.shape[-1]), run.dy)
-    cache = run.cache
-    ops.group_norm_gradients_into(weight, bias, run.dy, cache["x"], cache["mean"], cache["inverse"])
+def _group_norm(layer_pass: LayerPass) -> dict[str, PerSample]:
+    weight, bias = buffer((2, layer_pass.samples, layer_pass.dy.shape[-1]), layer_pass.dy)
+    cache = layer_pass.cache
+    ops.group_norm_gradients_into(
+        weight, bias, layer_pass.dy, cache["x"], cache["mean"], cache["inverse"]
+    )
     return {"weight": weight, "bias": bias}
 
 
-def _embedding(run: LayerPass) -> dict[str, PerSample]:
+def _embedding(layer_pass: LayerPass) -> dict[str, PerSample]:
     """Return the per-sample gradients of token and position embeddings."""
-    dy = run.by_sample(run.dy)
-    vocabulary = run.layer.parameters["token"].part[0]
-    tokens = run.cache["x"].reshape(run.samples, -1)
+    dy = layer_pass.by_sample(layer_pass.dy)
+    vocabulary = layer_pass.layer.parameters["token"].part[0]
+    tokens = layer_pass.cache["x"].reshape(layer_pass.samples, -1)
     local_dy = dy
-    if run.split.parts > 1:
+    if layer_pass.split.parts > 1:
         is_local = (vocabulary.start <= tokens) & (tokens < vocabulary.stop)
         tokens = np.where(is_local, tokens - vocabulary.start, 0)
         local_dy = np.where(is_local[:, :, None], dy, 0)
     gradients: dict[str, PerSample] = {"token": [OuterProducts(tokens, local_dy)]}
-    position = run.layer.parameters.get("position")
+    position = layer_pass.layer.parameters.get("position")
     if position is not None:
         context = dy.shape[1]
         if position.shape[0] == context:
             gradients["position"] = dy
         else:
-            used_rows = np.tile(np.arange(context), (run.samples, 1))
+            used_rows = np.tile(np.arange(context), (layer_pass.samples, 1))
             gradients["position"] = [OuterProducts(used_rows, dy)]
     return gradients
 
 
-def _norm(run: LayerPass) -> dict[str, PerSample]:
+def _norm(layer_pass: LayerPass) -> dict[str, PerSample]:
     """Return the per-sample gradients of a normalization's weight and bias."""
 
     def summed(rows: Array) -> Array:
@@ -118,37 +124,42 @@ def _norm(run: LayerPass) -> dict[str, PerSample]:
 
         Tensor-parallel ranks divide the rows of all samples, regardless of where a sample ends.
         """
-        if run.split.parts == 1:
-            return _row_sums(run.by_sample(rows))
-        all_rows = np.zeros((run.split.parts, *rows.shape), rows.dtype)
-        all_rows[run.split.place] = rows
-        return run.split.sum_into(_row_sums(run.by_sample(all_rows)))
+        if layer_pass.split.parts == 1:
+            return _row_sums(layer_pass.by_sample(rows))
+        all_rows = np.zeros((layer_pass.split.parts, *rows.shape), rows.dtype)
+        all_rows[layer_pass.split.place] = rows
+        return layer_pass.split.sum_into(_row_sums(layer_pass.by_sample(all_rows)))
 
-    terms = run.cache["x"] - run.cache["mean"][:, None]
-    terms *= run.cache["inverse"][:, None]
-    terms *= run.dy
-    return {key: summed(terms if key == "weight" else run.dy) for key in run.layer.parameters}
+    terms = layer_pass.cache["x"] - layer_pass.cache["mean"][:, None]
+    terms *= layer_pass.cache["inverse"][:, None]
+    terms *= layer_pass.dy
+    return {
+        key: summed(terms if key == "weight" else layer_pass.dy)
+        for key in layer_pass.layer.parameters
+    }
 
 
-def _head_norm(run: LayerPass) -> dict[str, PerSample]:
+def _head_norm(layer_pass: LayerPass) -> dict[str, PerSample]:
     """Return each sample's sum over its queries and over its keys.
 
     Tensor-parallel ranks divide the heads.
     """
     gradients: dict[str, PerSample] = {}
     for key, heads in grouped.NORMED.items():
-        rows, _, inverse = run.cache[key]
-        dy = run.layer.settings["heads"].grouped(run.dy)[:, :, heads].reshape(rows.shape)
-        gradients[key] = run.split.sum_into(_row_sums(run.by_sample(rows * inverse[:, None] * dy)))
+        rows, _, inverse_rms = layer_pass.cache[key]
+        grouped_dy = layer_pass.layer.settings["heads"].grouped(layer_pass.dy)
+        dy = grouped_dy[:, :, heads].reshape(rows.shape)
+        local_sums = _row_sums(layer_pass.by_sample(rows * inverse_rms[:, None] * dy))
+        gradients[key] = layer_pass.split.sum_into(local_sums)
     return gradients
 
 
-def _linear(run: LayerPass) -> dict[str, PerSample]:
-    return _matrix(run, run.cache["x"], run.dy)
+def _linear(layer_pass: LayerPass) -> dict[str, PerSample]:
+    return _matrix(layer_pass, layer_pass.cache["x"], layer_pass.dy)
 
 
-def _linear_gelu(run: LayerPass) -> dict[str, PerSample]:
-    return _matrix(run, run.cache["x"], run.cache["dz"])
+def _linear_gelu(layer_pass: LayerPass) -> dict[str, PerSample]:
+    return _matrix(layer_pass, layer_pass.cache["x"], layer_pass.cache["dz"])
 
 
 GRADIENTS: dict[str, Callable[[LayerPass], dict[str, PerSample]]] = {
@@ -258,8 +269,9 @@ def gradients(passes: Sequence[LayerPass]) -> dict[str, PerSample]:
     Collective among the ranks of the split.
     """
     by_name: dict[str, Any] = {}
-    for run in passes:
-        for key, terms in GRADIENTS[maker(run.layer.forward)](run).items():
-            name = f"{run.layer.shares_parameters_with or run.layer.name}.{key}"
+    for layer_pass in passes:
+        for key, terms in GRADIENTS[maker(layer_pass.layer.forward)](layer_pass).items():
+            name = f"{layer_pass.layer.shares_parameters_with or layer_pass.layer.name}.{key}"
+            # A shared parameter has a list of terms, which + joins.
             by_name[name] = by_name[name] + terms if name in by_name else terms
     return by_name

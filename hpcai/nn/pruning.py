@@ -106,9 +106,9 @@ def n_m_mask(importance: Array, keep: int, group: int, inputs_last: bool) -> Arr
     groups = xp.full((outputs, round_up(inputs, group)), -np.inf, rows.dtype)
     groups[:, :inputs] = rows
     groups = groups.reshape(-1, group)
-    bound = xp.sort(groups, 1)[:, group - keep, None]
-    above = groups > bound
-    equal = groups == bound
+    threshold = xp.sort(groups, 1)[:, group - keep, None]
+    above = groups > threshold
+    equal = groups == threshold
     free_slots = keep - above.sum(1, keepdims=True)
     wins_tie = equal & (equal.cumsum(1) <= free_slots)
     pruned = ~(above | wins_tie)
@@ -139,11 +139,11 @@ def bounds(
     [1.0]
     """
     unsigned = np.dtype(f"u{dtype.itemsize}")
-    width = 8 * dtype.itemsize
+    bits = 8 * dtype.itemsize
     position = np.zeros(len(groups), np.int64)
-    prefix = np.zeros(len(groups), unsigned)
+    prefix = np.zeros(len(groups), unsigned)  # the bytes of each threshold that are known so far
     prunes_any = np.zeros(len(groups), bool)
-    for shift in range(width - 8, -8, -8):  # from the most significant byte
+    for shift in range(bits - 8, -8, -8):  # from the most significant byte
         counts = np.zeros((len(groups), 256), np.int64)
         for i, group in enumerate(groups):
             for part in group:
@@ -151,7 +151,7 @@ def bounds(
                 counts[i] += _byte_histogram(keys, int(prefix[i]), shift)
                 del keys  # as large as the part
         cumulative = sum_up(counts).cumsum(1)
-        if shift == width - 8:
+        if shift == bits - 8:
             # The threshold's position among the sorted weights, from 1.
             position = np.rint(fraction * cumulative[:, -1]).astype(np.int64)
             prunes_any = position > 0
@@ -159,7 +159,8 @@ def bounds(
             byte = min(255, int(np.searchsorted(row, position[i])))
             position[i] -= row[byte - 1] if byte else 0
             prefix[i] |= unsigned.type(byte << shift)
-    sign = unsigned.type(1 << (width - 1))
+    sign = unsigned.type(1 << (bits - 1))
+    # Undo `_sortable_bits`.
     thresholds = np.where(prefix & sign, prefix ^ sign, ~prefix).view(dtype)
     return [
         threshold if prunes else dtype.type(-np.inf)

@@ -27,6 +27,9 @@ from hpcai.ops.packed import GROUPS, MAX_INT8_TERMS
 MAX_LEVEL = {np.dtype(np.int8): 127, int4: 7}
 """The largest level of a weight. Levels are symmetric around 0."""
 
+MAX_INPUT_LEVEL = 255
+"""The largest level of a matrix's input, which is rounded to uint8."""
+
 CLIP_FRACTIONS = (np.arange(20, 10, -1) / 20).astype(np.float32)
 """Candidate clipping thresholds, as fractions of a group's largest weight.
 
@@ -68,10 +71,10 @@ def matrices(model: Model) -> dict[str, Layer]:
             "convolutions"
         )
     for name, layer in by_name.items():
-        k = layer.parameters[layer.matrix].shape[1 if layer.transposed else 0]
-        if k > MAX_INT8_TERMS:
+        inputs = layer.parameters[layer.matrix].shape[1 if layer.transposed else 0]
+        if inputs > MAX_INT8_TERMS:
             raise UsageError(
-                f"{name} has {k:,} inputs, whose sum could overflow int32; expected "
+                f"{name} has {inputs:,} inputs, whose sum could overflow int32; expected "
                 f"{MAX_INT8_TERMS:,} at most"
             )
     return by_name
@@ -97,13 +100,13 @@ def forms(model: Model, form: str, group: int) -> dict[str, Form]:
         group: see `form_and_group`.
     Raises: UsageError, as `matrices`.
     """
-    rows = {
+    row_wise_forms = {
         name: Form(np.dtype(np.int8), 1)
         for name, parameter in models.parameters(model).items()
         if len(parameter.full_shape or parameter.shape) == 2
     }
     dtype = int4 if form == "int4" else np.dtype(np.int8)
-    return rows | {
+    return row_wise_forms | {
         name: Form(dtype, int(layer.transposed), group) for name, layer in matrices(model).items()
     }
 
@@ -156,7 +159,7 @@ def scale_and_zero(low: float, high: float) -> tuple[float, float]:
     """
     low = min(low, 0.0)
     high = max(high, 0.0)
-    scale = float(np.float32((high - low) / 255)) or 1.0
+    scale = float(np.float32((high - low) / MAX_INPUT_LEVEL)) or 1.0
     return scale, float(np.rint(-low / scale))
 
 
@@ -193,8 +196,8 @@ def per_layer(
     Quantized matrices are functions.
 
     Args:
-        model: the whole model, or this rank's part of it.
-        arrays: of the whole model.
+        model: the full model, or this rank's part of it.
+        arrays: of the full model.
     Raises: CheckpointError if the arrays do not fit the model.
     """
     stored_names = [name for name, *_ in models.pieces(model, full_model)]
@@ -257,11 +260,11 @@ def _local_shard(
     rows = np.arange(prod(x.shape[:-1])).reshape(x.shape[:-1])[parameter.part].reshape(-1)
     if len(scale) == prod(x.shape[:-1]):
         return shard, scale[rows]
-    first = rows[0] // group
-    last = rows[-1] // group
-    if rows[0] % group and first != last:
+    first_group = rows[0] // group
+    last_group = rows[-1] // group
+    if rows[0] % group and first_group != last_group:
         return dequantize(x, scale, group)[parameter.part].reshape(parameter.shape), None
-    return shard, scale[first : last + 1]
+    return shard, scale[first_group : last_group + 1]
 
 
 def _scales_fit(levels: Array, scale: Array, group: int) -> bool:

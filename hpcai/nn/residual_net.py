@@ -80,22 +80,24 @@ def resnet(
     if not len(channels):
         raise UsageError("model resnet: expected the channels of at least one stage, got none")
     layers.require_sizes("resnet", blocks=blocks)
-    first, (h, w, c) = models.as_images("resnet", inputs, image_channels, 2)
-    parts = [first, layers.conv2d("stem", c, channels[0]), layers.max_pool("pool")]
+    image_layer, (h, w, c) = models.as_images("resnet", inputs, image_channels, 2)
+    parts = [image_layer, layers.conv2d("stem", c, channels[0]), layers.max_pool("pool")]
     h = h // 2
     w = w // 2
     c = channels[0]
-    block_channels = [k for k in channels for _ in range(blocks)]
-    for i, k in enumerate(block_channels):
+    block_channels = [stage_channels for stage_channels in channels for _ in range(blocks)]
+    for i, block_outputs in enumerate(block_channels):
         name = f"block{i + 1}"
         stride = 2 if i and i % blocks == 0 else 1
         h = ceil_div(h, stride)
         w = ceil_div(w, stride)
         after = []
         if dropout:
-            after.append(sequence.sample_dropout(f"{name}/dropout", dropout, h * w * k, number=i))
-        parts += _block(name, c, k, stride, after)
-        c = k
+            after.append(
+                sequence.sample_dropout(f"{name}/dropout", dropout, h * w * block_outputs, number=i)
+            )
+        parts += _block(name, c, block_outputs, stride, after)
+        c = block_outputs
     parts += [
         images.group_norm("norm", c),
         layers.relu(),

@@ -18,6 +18,9 @@ from hpcai.errors import UsageError
 F32 = np.float32
 RopeSettings = Mapping[str, Any]
 
+MIN_RAMP_WIDTH = 1e-3
+"""Replaces the width of a blend whose two ends are equal, to avoid a division by 0."""
+
 
 class Rotary(NamedTuple):
     """Rotary position embeddings (RoPE).
@@ -46,7 +49,7 @@ def _llama3(inv_freq: Array, settings: RopeSettings) -> Rotary:
     rotations = settings["original_max_position_embeddings"] / (2 * pi / inv_freq)
     low = settings["low_freq_factor"]
     high = settings["high_freq_factor"]
-    smooth = np.clip((rotations - low) / ((high - low) or 1e-3), 0, 1)
+    smooth = np.clip((rotations - low) / ((high - low) or MIN_RAMP_WIDTH), 0, 1)
     return Rotary((1 - smooth) * inv_freq / settings["factor"] + smooth * inv_freq)
 
 
@@ -72,7 +75,8 @@ def _yarn(inv_freq: Array, settings: RopeSettings) -> Rotary:
         high = ceil(high)
     low = max(low, 0)
     high = min(high, 2 * len(inv_freq) - 1)
-    ramp = np.clip((np.arange(len(inv_freq), dtype=F32) - low) / ((high - low) or 1e-3), 0, 1)
+    ramp_width = (high - low) or MIN_RAMP_WIDTH
+    ramp = np.clip((np.arange(len(inv_freq), dtype=F32) - low) / ramp_width, 0, 1)
     mscale = settings.get("mscale")
     mscale_all_dim = settings.get("mscale_all_dim")
     if mscale and mscale_all_dim:
@@ -121,7 +125,7 @@ def rotary(settings: RopeSettings, head_width: int) -> Rotary:
         "partial_rotary_factor": 1.0,
         **settings,
     }
-    if settings["rope_type"] not in [*SCALINGS]:
+    if settings["rope_type"] not in [*SCALINGS]:  # a list, since the value may be unhashable
         raise UsageError(
             f"expected a rope_type of {', '.join(SCALINGS)}, got {settings['rope_type']!r}"
         )

@@ -87,20 +87,22 @@ def embedding(
     @converting
     @takes(x=f"i64 b {context} <{tokens}")
     def forward(params: Params, cache: Cache, x: Array) -> Array:
+        """Return the embeddings of this rank's tokens; the first rank adds the positions."""
         cache["x"] = x.reshape(-1)
         y = buffer((x.size, width), params["token"])
-        added = params["position"][:context] if positions != 0 and split.place == 0 else None
+        adds_positions = positions != 0 and split.place == 0
+        position_rows = params["position"][:context] if adds_positions else None
         return ops.embed_into(
-            y, cache["x"], params["token"], vocabulary.start, added, cache.get("spans")
+            y, cache["x"], params["token"], vocabulary.start, position_rows, cache.get("spans")
         )
 
     @dims(2)
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
         if positions:
             grads["position"][context:] = 0
-        used = None if positions == 0 else grads["position"][:context]
+        position_grads = None if positions == 0 else grads["position"][:context]
         ops.embed_gradients_into(
-            grads["token"], used, dy, cache["x"], vocabulary.start, cache.get("spans")
+            grads["token"], position_grads, dy, cache["x"], vocabulary.start, cache.get("spans")
         )
 
     @dims(2)
@@ -181,16 +183,17 @@ def norm(
 
     @dims(2)
     def forward(params: Params, cache: Cache, x: Array) -> Array:
+        """Normalize the rows of x; the cache keeps x, and each row's mean and 1 / std."""
         dtype = accumulation_dtype(x.dtype)
         mean = buffer((len(x),), x, dtype)
-        inverse = buffer((len(x),), x, dtype)
+        inverse_std = buffer((len(x),), x, dtype)
         cache["x"] = x
         cache["mean"] = mean
-        cache["inverse"] = inverse
+        cache["inverse"] = inverse_std
         return ops.layer_norm_into(
             buffer(x.shape, x),
             mean,
-            inverse,
+            inverse_std,
             x,
             params["weight"],
             params.get("bias"),
@@ -228,11 +231,11 @@ def attention(name: str, heads: int, context: int) -> Layer:
     @dims(2)
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         y = buffer((len(x), x.shape[1] // 3), x)
-        norms = buffer((len(x) // context, heads, context), x, accumulation_dtype(x.dtype))
+        logsumexp = buffer((len(x) // context, heads, context), x, accumulation_dtype(x.dtype))
         cache["x"] = x
         cache["y"] = y
-        cache["norms"] = norms
-        return ops.attention_into(y, norms, x, heads, cache.get("spans"))
+        cache["norms"] = logsumexp
+        return ops.attention_into(y, logsumexp, x, heads, cache.get("spans"))
 
     @dims(2)
     def backward(params: Params, cache: Cache, dy: Array) -> Array:
@@ -288,7 +291,7 @@ def sample_dropout(name: str, rate: float, size: int, seed: int = 0, number: int
 
 
 def seeded(layers: Sequence[Layer], seed: int) -> tuple[Layer, ...]:
-    """Return a whole model's layers, with each `sample_dropout` drawing masks from this seed."""
+    """Return a full model's layers, with each `sample_dropout` drawing masks from this seed."""
     result = []
     for i, layer in enumerate(layers):
         if layer.kind == "sample_dropout":
@@ -300,7 +303,14 @@ def seeded(layers: Sequence[Layer], seed: int) -> tuple[Layer, ...]:
 def _dropout(
     name: str, rate: float, seed: int, number: int, size: int, place: int, ndim: int
 ) -> Layer:
-    """Return a dropout layer whose mask depends on seed, step and the element's global position."""
+    """Return a dropout layer whose mask depends on seed, step and the element's global position.
+
+    Args:
+        number: tells the model's dropout layers apart.
+        size: the elements of one sample.
+        place: this rank's index among the tensor-parallel ranks that split the rows.
+        ndim: the dims that the input must have; 0: any.
+    """
     random.check_seed(seed)
 
     @dims(ndim)
@@ -329,6 +339,7 @@ def residual(
     shortcut = (shortcut,) if isinstance(shortcut, Layer) else shortcut
 
     def add(x: Array, skipped: Array) -> Array:
+        """Return x + skipped, in x's memory if `in_place`. Raises: ValueError for other shapes."""
         if x.shape != skipped.shape:
             raise ValueError(
                 f"residual {name!r}: expected a branch that gives {skipped.shape[1:]} like the "

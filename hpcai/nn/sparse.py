@@ -56,19 +56,21 @@ def fm(features: int, outputs: int, loss: Loss, factors: int = 8) -> Model:
 
     def forward(params: Params, cache: Cache, x: Array) -> Array:
         index, values = cache["x"] = unpacked(np.asarray(x, np.int64))
-        parts = params["factors"][index] * values[..., None]
-        cache["parts"] = parts
-        cache["sums"] = parts.sum(1)
-        pairs = (cache["sums"] ** 2 - (parts**2).sum(1)).sum(1) / 2
-        return _logits(params["bias"] + (params["weight"][index] * values).sum(1) + pairs)
+        weighted_factors = params["factors"][index] * values[..., None]
+        cache["parts"] = weighted_factors
+        cache["sums"] = weighted_factors.sum(1)
+        interactions = (cache["sums"] ** 2 - (weighted_factors**2).sum(1)).sum(1) / 2
+        return _logits(params["bias"] + (params["weight"][index] * values).sum(1) + interactions)
 
     def gradients(params: Params, grads: Params, cache: Cache, dy: Array) -> None:
+        """Write the dense gradients of weight, bias and factors. dy[:, 1] is that of z."""
         _linear_gradients(grads, cache, dy)
         index, values = cache["x"]
-        change = (dy[:, 1, None] * values)[..., None] * (cache["sums"][:, None] - cache["parts"])
+        other_factors = cache["sums"][:, None] - cache["parts"]  # summed over the other features
+        factor_gradients = (dy[:, 1, None] * values)[..., None] * other_factors
         for k in range(factors):
             grads["factors"][:, k] = np.bincount(
-                index.reshape(-1), change[..., k].reshape(-1), features
+                index.reshape(-1), factor_gradients[..., k].reshape(-1), features
             )
 
     parameters = {

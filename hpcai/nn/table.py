@@ -23,6 +23,9 @@ from hpcai.nn.transformer import BYTE_TOKENS, Family, Transformer
 
 Inputs = tuple[int, ...]
 
+CNN_HIDDEN_WIDTH = 128
+"""The default units of a cnn's hidden layer."""
+
 
 def _softmax(inputs: Inputs, outputs: int, loss: Loss, split: Split, seed: int) -> Model:
     return models.softmax(inputs, outputs, loss)
@@ -44,7 +47,8 @@ def _cnn(
     image_channels: Any,
     hidden_width: int | None,
 ) -> Model:
-    return models.cnn(inputs, outputs, loss, channels, hidden_width or 128, image_channels)
+    width = hidden_width or CNN_HIDDEN_WIDTH
+    return models.cnn(inputs, outputs, loss, channels, width, image_channels)
 
 
 def _resnet(

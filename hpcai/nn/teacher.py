@@ -28,6 +28,10 @@ def distillation_loss(
     """
 
     def evaluate(dy: Array, y: Array, x: Array, target: Array, scale: float) -> tuple[float, int]:
+        """Write the gradient of the blended loss into dy; return its sum and the correct rows.
+
+        p are the teacher's softened probabilities, and q the student's.
+        """
         hard_loss, correct = loss.evaluate(dy, y, target, (1 - weight) * scale)
         xp = namespace(y)
         t = y.dtype.type(temperature)

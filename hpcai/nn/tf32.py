@@ -28,6 +28,8 @@ def _layer_with_tf32(layer: Layer) -> Layer:
 
 
 def _using_tf32(compute: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a function that calls `compute` with TF32 enabled, and then restores the setting."""
+
     def wrapper(*arguments: Any) -> Any:
         token = USE_TF32.set(True)
         try:

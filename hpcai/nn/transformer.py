@@ -125,9 +125,9 @@ def _parse(text: str | None) -> dict[str, Any]:
     except (ValueError, RecursionError):
         settings = None
     if not isinstance(settings, dict):
-        start = (text or "")[:80]
+        excerpt = (text or "")[:80]
         raise UsageError(
-            f'--architecture: expected a JSON object such as {{"window": 64}}, got {start!r}'
+            f'--architecture: expected a JSON object such as {{"window": 64}}, got {excerpt!r}'
         )
     for name, value in settings.items():
         _check_setting(name, value)
@@ -140,6 +140,10 @@ def _parse(text: str | None) -> dict[str, Any]:
 
 
 def _check_setting(name: str, value: Any) -> None:
+    """Raise UsageError unless `name` is a field of Architecture, and `value` has its JSON type.
+
+    Numbers must be finite and not negative.
+    """
     if name not in Architecture._fields:
         raise UsageError(
             f"--architecture: expected settings of {', '.join(Architecture._fields)}, got {name!r}"
@@ -182,6 +186,7 @@ class Transformer:
     architecture: Architecture = dataclasses.field(default_factory=Architecture)
 
     def __post_init__(self) -> None:
+        """Raise UsageError for sizes that are out of range or do not fit together."""
         _require_positive(
             layers=self.layers, width=self.width, heads=self.heads, context=self.context
         )
@@ -300,6 +305,7 @@ class Transformer:
 
     def _check_llama(self, tp: int) -> None:
         """Raise UsageError if a llama of this shape cannot be split over `tp` ranks."""
+        # `rotary` raises UsageError for invalid settings; its result is not needed here.
         rotary(self.architecture.rope, self.head_width)
         if self.architecture.window_rope:
             rotary(self.architecture.window_rope, self.head_width)

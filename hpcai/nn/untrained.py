@@ -91,9 +91,9 @@ def access_of(model: Model) -> StateAccess:
     return next(found, NO_STATE)
 
 
-def fits(name: str, first: Array, second: Array) -> bool:
+def fits(name: str, value: Array, other: Array) -> bool:
     """Return whether one value of this name can stand for the other."""
-    return name.endswith(SERIALIZED) or first.shape == second.shape
+    return name.endswith(SERIALIZED) or value.shape == other.shape
 
 
 def reconfigured_names(access: StateAccess, stored: Mapping[str, Array]) -> list[str]:
@@ -136,6 +136,7 @@ def substituted(access: StateAccess, values: Mapping[str, Array]) -> Iterator[No
     """
 
     def write(arrays: Mapping[str, Array]) -> None:
+        """Write the arrays into the model, except those smaller than its present values."""
         sizes = {
             name: array.size
             for name, array in access.read(arrays).items()

@@ -137,6 +137,7 @@ def _recommend(comm: Communicator, arguments: Sequence[str]) -> None:
         users = [_row_of_user(source, user) for user in options.user]
         options = _with_defaults(options, source)
         with _new_run(comm, options) as run:
+            # A row has the factors, and then a bias.
             shapes = {table: (rows, options.factors + 1) for table, rows in source.rows.items()}
             tables = Embeddings(
                 shapes, adam(eps=1e-12), seed=options.seed, std=0.1, reproducible=True, comm=comm
@@ -190,6 +191,7 @@ def _source(comm: Communicator, options: RecommendOptions) -> ClickSource:
 
 
 def _row_of_user(source: ClickSource, user: int) -> int:
+    """Return the table's row for a user's id in the data. Raises: UsageError if there is none."""
     names = range(source.rows["user"]) if source.names is None else source.names["user"].tolist()
     if user not in names:
         raise UsageError(
@@ -226,18 +228,20 @@ def _resume(run: Run, tables: Embeddings, source: ClickSource, options: Recommen
 
 def _train(run: Run, tables: Embeddings, source: ClickSource, options: RecommendOptions) -> None:
     """Make the steps that are left, and test the tables of each checkpoint."""
-    local = run.comm.chunk(options.batch)
-    began = monotonic()
+    local_samples = run.comm.chunk(options.batch)
+    start_time = monotonic()
 
     def test() -> None:
-        elapsed = duration(monotonic() - began)
+        elapsed = duration(monotonic() - start_time)
         run.print(f"step {tables.steps:,}, {elapsed}: {_test(run, tables, source)}")
 
     if run.step >= options.steps:
         run.print(f"step {run.step:,}: {_test(run, tables, source)}")
     try:
         for step in run.steps(options.steps):
-            samples = source.train(step * options.batch + np.arange(local.start, local.stop))
+            samples = source.train(
+                step * options.batch + np.arange(local_samples.start, local_samples.stop)
+            )
             lr = options.lr * (1 - step / options.steps)
             loss = model.train_step(tables, samples, options.batch, lr, options.l2)
             run.log(loss=loss * run.comm.size)  # the run takes the mean over ranks

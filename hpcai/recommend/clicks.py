@@ -89,15 +89,16 @@ def generated(users: int, items: int, seed: int) -> ClickSource:
     user_key, item_key, train_key, test_key = keys
 
     def samples(key: Array, numbers: Array) -> Clicks:
-        draws = _uniform(key, numbers, np.uint32)
-        user = (draws[:, 0] * users).astype(np.int64)
-        item = (draws[:, 1] ** 2 * items).astype(np.int64)
+        """Return the samples with these numbers, of the training or the test set as `key` says."""
+        user_draw, item_draw, click_draw, *_ = _uniform(key, numbers, np.uint32).T
+        user = (user_draw * users).astype(np.int64)
+        item = (item_draw**2 * items).astype(np.int64)  # squaring favors the first items
         # A row has the factors and then the bias, all between -1 and 1.
         user_row = _uniform(user_key, user, np.uint16) * 2 - 1
         item_row = _uniform(item_key, item, np.uint16) * 2 - 1
         affinity = (user_row[:, :FACTORS] * item_row[:, :FACTORS]).sum(1)
         logit = 1.5 * affinity + user_row[:, FACTORS] + item_row[:, FACTORS] - 1
-        clicked = draws[:, 2] * (1 + np.exp(-logit)) < 1  # draw < sigmoid(logit)
+        clicked = click_draw * (1 + np.exp(-logit)) < 1  # click_draw < sigmoid(logit)
         return Clicks({"user": user, "item": item}, clicked, logit)
 
     return ClickSource(
@@ -193,12 +194,12 @@ def indexed(ratings: Array, seed: int) -> IndexedRatings:
         names[table], ids[table] = np.unique(ratings[table], return_inverse=True)
     shuffled = generator(seed, 0).permutation(len(ratings))
     test, train = np.split(shuffled, [len(ratings) // 10])
-    liked = np.count_nonzero(clicked[test])
-    if not 0 < liked < len(test):
+    test_clicks = np.count_nonzero(clicked[test])
+    if not 0 < test_clicks < len(test):
         raise DataError(
             f"expected ratings both below and from {MIN_CLICK_STARS} stars in the tenth for "
-            f"testing, got {liked:,} of {len(test):,} from {MIN_CLICK_STARS} stars; give more "
-            "ratings"
+            f"testing, got {test_clicks:,} of {len(test):,} from {MIN_CLICK_STARS} stars; give "
+            "more ratings"
         )
     crc = zlib.crc32(ratings.view(np.uint8).data)
     return IndexedRatings(Clicks(ids, clicked), names, train, test, crc)
@@ -218,6 +219,7 @@ def rated(ratings: IndexedRatings, seed: int) -> ClickSource:
         return sharding.shuffled(len(train), seed, 1 + epoch)
 
     def samples(numbers: Array) -> Clicks:
+        """Return the training samples with these numbers, which run on through the epochs."""
         epochs, rows = np.divmod(numbers, len(train))
         for epoch in np.unique(epochs).tolist():
             in_epoch = epochs == epoch

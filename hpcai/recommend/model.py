@@ -109,7 +109,5 @@ def best_items(
 
     # Pairs of (-logit, item) sort with the best first, and ties by item.
     candidates = list(zip((-logit[best]).tolist(), items[best].tolist(), strict=True))
-    overall = comm.allreduce_object(
-        candidates, lambda first, second: sorted(first + second)[:count]
-    )
+    overall = comm.allreduce_object(candidates, lambda left, right: sorted(left + right)[:count])
     return [(item, float(probabilities(np.array(-negated)))) for negated, item in overall]

@@ -194,14 +194,14 @@ def test_no_gradient_of_a_matrix_is_kept_for_each_sample():
     assert peak < 512 * model.layout.size * 4 / 20
 
 
-def centred(params, cache, x):
+def centered(params, cache, x):
     return x - x.mean(0)
 
 
 LINEAR = nn.linear("scores", 6, 3)
 REFUSED = {
-    "layer 'center'": (nn.Layer("centre", {}, centred, centred), LINEAR),
-    "layer 'disguised'": (nn.relu("disguised")._replace(forward=centred), LINEAR),
+    "layer 'center'": (nn.Layer("center", {}, centered, centered), LINEAR),
+    "layer 'disguised'": (nn.relu("disguised")._replace(forward=centered), LINEAR),
     "layer 'again'": (
         nn.linear("first", 6, 6),
         nn.linear("again", 6, 6)._replace(shares_parameters_with="first"),
