@@ -154,8 +154,8 @@ def by_gather(codec: Codec) -> Reducer:
         local_chunk = by_node.local_chunk(rail_chunks, levels.node.rank)
         residuals = [(residual, local_chunk, 1)] if feedback else []  # (array, chunk, weight)
         by_node.prepare(x, comm, residuals)
-        exchanged = by_node.reduce_by_node(x, levels, rail_chunks, along_rail)
-        return _finish(codec, x, residual, comm, state, exchanged)
+        rail_exchange = by_node.reduce_by_node(x, levels, rail_chunks, along_rail)
+        return _finish(codec, x, residual, comm, state, rail_exchange)
 
     reducer = in_default_float_mode(Reducer(codec.name, codec.init, reduce, keep))
     return with_chunks(reducer, chunks)
@@ -277,8 +277,8 @@ def by_scatter(codec: Codec) -> Reducer:
             (state.owed, owner_chunk(layout, x.size, comm.rank), comm.size),
         ]
         by_node.prepare(x, comm, residuals if feedback else [])
-        exchanged = by_node.reduce_by_node(x, levels, rail_chunks, along_rail)
-        return _finish(codec, x, residual, comm, state, exchanged)
+        rail_exchange = by_node.reduce_by_node(x, levels, rail_chunks, along_rail)
+        return _finish(codec, x, residual, comm, state, rail_exchange)
 
     reducer = in_default_float_mode(Reducer(codec.name, init, reduce, keep))
     return with_chunks(reducer, by_node.rail_chunks)
