@@ -98,7 +98,7 @@ class FolderStore:
         replicas: int = 1,
     ):
         if output.exists() and not output.is_file():
-            kind = "a folder" if output.is_dir() else "no regular file"
+            kind = "a folder" if output.is_dir() else "not a regular file"
             raise UsageError(f"--output {output} is {kind}; give another name")
         self.output = output.resolve()  # write through a symbolic link
         self.format = format_of(output, style)

@@ -52,7 +52,7 @@ class Monitoring(NamedTuple):
         uses_prometheus = self.textfile is not None or self.port is not None
         if uses_prometheus and find_spec("prometheus_client") is None:
             raise UsageError(
-                "--metrics-textfile and --metrics-port needs prometheus_client: pip install "
+                "--metrics-textfile and --metrics-port need prometheus_client: pip install "
                 "prometheus_client"
             )
         if self.tensorboard and find_spec("tensorboardX") is None:

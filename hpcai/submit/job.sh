@@ -160,7 +160,7 @@ pbs_requeue() { # qrerun is for operators, so submit this script as a new job
     done </proc/$$/environ
     variables+=("HPCAI_FIRST_JOB=$first_job" "HPCAI_SWEEP_INDEX=$task" "HPCAI_RESTARTS=$((restarts + 1))")
 
-    # The new job is no array, and waits for nothing.
+    # The new job is not an array, and waits for nothing.
     copy=$(mktemp) || return
     grep -a -v -E '^#PBS +-(J|h|a|W *"?depend=)' "$0" >"$copy" &&
         answer=$(cd "$PBS_O_WORKDIR" && retry env -i "${variables[@]}" "$qsub" "${flags[@]}" "$copy") &&

@@ -89,7 +89,7 @@ def test_settings_of_generation_that_are_not_applied_are_named(command, tmp_path
 def test_a_form_that_cannot_hold_the_model_is_refused(command, tmp_path):
     llama, _ = trained(tmp_path / "llama", "llama", text(tmp_path), **GPT)
     mlp, _ = trained(tmp_path / "mlp", "mlp", points(), hidden=(4,))
-    assert "which is no GPT-2; take --to hf" in command(llama, "--to hf-gpt2 --output out", 2)
+    assert "which is not a GPT-2; take --to hf" in command(llama, "--to hf-gpt2 --output out", 2)
     assert "expected a gpt or a llama, got mlp" in command(mlp, "--to hf --output out", 2)
     pytest.importorskip("onnx")
     assert "which --to onnx does not write; take --to hf" in command(

@@ -195,7 +195,7 @@ def test_a_run_interrupted_at_any_point_continues(tmp_path, ready, monkeypatch):
 def test_the_output_replaces_no_folder_pipe_or_link(tmp_path):
     os.mkfifo(tmp_path / "pipe.csv")
     (tmp_path / "folder.csv").mkdir()
-    for name, message in {"pipe.csv": "no regular file", "folder.csv": "a folder"}.items():
+    for name, message in {"pipe.csv": "not a regular file", "folder.csv": "a folder"}.items():
         with pytest.raises(UsageError, match=message):
             parts.FolderStore(tmp_path / name, "x")
     (tmp_path / "link.csv").symlink_to(tmp_path / "behind.csv")

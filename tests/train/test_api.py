@@ -687,7 +687,7 @@ def test_a_missing_package_is_named_with_what_needs_it(tmp_path, monkeypatch):
         ({"tensorboard": True}, "--tensorboard needs tensorboardX"),
         (
             {"metrics_textfile": tmp_path / "run.prom"},
-            "--metrics-textfile and --metrics-port needs? prometheus_client",
+            "--metrics-textfile and --metrics-port need prometheus_client",
         ),
         ({"private": "epsilon=3,delta=1e-5"}, "--private needs the package dp-accounting"),
     ]
