@@ -9,8 +9,8 @@ _SEED = "another seed by default is as good"
 CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
     (
         "hpcai/optim/clip.py",
-        "return sqrt(square) if (square := float(ops.sum_of_squares(grads))) >= 0 else square",
-        "return sqrt(square) if (square := float(ops.sum_of_squares(grads))) > 0 else square",
+        "return sqrt(square) if square >= 0 else square",
+        "return sqrt(square) if square > 0 else square",
     ): "the root of 0 is 0",
     (
         "hpcai/compress/sign.py",
@@ -84,10 +84,10 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
     ): "how much is done at a time",
     (
         "hpcai/reduce/named.py",
-        "def by_name(name: str, ranks: int, places: Sequence[ArraySpec] = (), seed: int = 0, "
-        "feedback: bool = True) -> Reducer:",
-        "def by_name(name: str, ranks: int, places: Sequence[ArraySpec] = (), seed: int = 1, "
-        "feedback: bool = True) -> Reducer:",
+        "name: str, ranks: int, places: Sequence[ArraySpec] = (), seed: int = 0, "
+        "feedback: bool = True",
+        "name: str, ranks: int, places: Sequence[ArraySpec] = (), seed: int = 1, "
+        "feedback: bool = True",
     ): _SEED,
     (
         "hpcai/comm/launch/relay.py",
@@ -106,8 +106,8 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
     ): "at that very instant a wait may yield as well as sleep",
     (
         "hpcai/comm/transport/mpi/requests.py",
-        "POLLS, YIELD_S, NAP_S, OVERLAP_NAP_S = 200, 0.001, 0.0001, 0.0004",
-        "POLLS, YIELD_S, NAP_S, OVERLAP_NAP_S = 201, 0.001, 0.0001, 0.0004",
+        "POLLS = 200",
+        "POLLS = 201",
     ): "how often it polls before it yields, give or take one",
     (
         "hpcai/comm/transport/mpi/requests.py",
@@ -121,8 +121,8 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
             before.replace("-1", "-2"),
         ): "any negative number is no descriptor"
         for before in (
-            "handle = _tried(create) if rank == 0 else -1",
-            'handle, name = -1, ""',
+            "handle = _try_open(create) if rank == 0 else -1",
+            "handle = -1",
             "return -1",
         )
     },
@@ -143,8 +143,8 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
     ): _KEY_SPACE,
     (
         "hpcai/comm/transport/mpi/transport.py",
-        "self._seen = np.empty(16, np.int64)",
-        "self._seen = np.empty(17, np.int64)",
+        "self._maxima = np.empty(16, np.int64)",
+        "self._maxima = np.empty(17, np.int64)",
     ): _KEY_SPACE,
     (
         "hpcai/comm/transport/mpi/transport.py",
@@ -161,11 +161,6 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
         "self.look: Callable[[], float] = lambda: 0.2",
         "self.look: Callable[[], float] = lambda: 0.4",
     ): "how often it looks whether it is told what to look at, in the first instants",
-    (
-        "hpcai/parallel/stages.py",
-        "return [slice(a, b) for a, b in zip(starts, [*starts[1:], len(layers)], strict=True)]",
-        "return [slice(a, b) for a, b in zip(starts, [*starts[1:], len(layers)], strict=False)]",
-    ): "both have one of each start",
     (
         "hpcai/data/preprocessing.py",
         "MAX_DEVIATIONS = 1e15",
