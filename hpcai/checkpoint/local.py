@@ -66,6 +66,7 @@ class LocalStore:
 
     def read(self, name: str, file: str, start: int = 0, stop: int | None = None) -> bytes:
         """Return a file's bytes from start to stop (None: to its end). Raises: OSError."""
+        # Follow no symbolic link, and do not wait for the writer of a pipe.
         flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
         with _open_folder(self.folder / name) as folder:
             handle = os.open(file, flags, dir_fd=folder)

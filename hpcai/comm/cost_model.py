@@ -257,11 +257,12 @@ def load(library: str, shape: WorldShape) -> tuple[Constants, str]:
 
 
 def load_nearest() -> tuple[str, Constants] | None:
-    """Return a cache key and constants that hold for any shape; None if nothing is tuned.
+    """Return a cache key and constants for a job of any size; None if nothing is tuned.
 
     It needs no running job. Entries of this machine come first, then those with more nodes: a login
     node may have another processor than the job.
     """
+    # A key reads "8 ranks, 2 nodes on MACHINE; LIBRARY".
     here = f" on {tuning_cache.machine()};"
 
     def preference(name: str) -> tuple[bool, int]:
@@ -272,6 +273,7 @@ def load_nearest() -> tuple[str, Constants] | None:
     if not tuned:
         return None
     name = max(sorted(tuned), key=preference)
+    # The times of MPI_Allreduce hold only for the ranks and nodes on which they were measured.
     return name, _without_library(tuned[name])
 
 

@@ -43,7 +43,10 @@ class MetricsFile(AppendFile):
         self._records: list[dict[str, Any]] = []
 
     def open(self) -> None:
-        """Open the file. The first call truncates it and adds the backlog.
+        """Open the file for appending.
+
+        The first call cuts off the lines after the resumed step, or all lines in a new run, and
+        queues the backlog's records of later steps.
 
         Raises: OSError if the file cannot be opened.
         """

@@ -274,9 +274,9 @@ def _max_pool_backward(dx, dy, winner, size):
             for j in range(w):
                 for k in range(c):
                     tile_index = winner[image, i, j, k]
-                    dx[image, i * size + tile_index // size, j * size + tile_index % size, k] = dy[
-                        image, i, j, k
-                    ]
+                    row = i * size + tile_index // size
+                    column = j * size + tile_index % size
+                    dx[image, row, column, k] = dy[image, i, j, k]
 
 
 @takes(dx="S n h w c", dy=f"S {_TILES}", winner=f"u8 {_TILES} <size*size", writes="dx", where=_TILE)

@@ -45,7 +45,7 @@ def distill(model: Shrunken, teacher: str, ctx: ShrinkContext) -> Shrunken:
     shapes = {name: array.shape for name, array in model.arrays.items()}
     prune_arrays = (*ctx.options["prune_arrays"], *pruning.prunable(shapes))
 
-    silence = (
+    silence = (  # only rank 0 prints the trainer's progress
         contextlib.redirect_stdout(io.StringIO())
         if ctx.comm.rank == 0
         else contextlib.nullcontext()
@@ -65,7 +65,7 @@ def distill(model: Shrunken, teacher: str, ctx: ShrinkContext) -> Shrunken:
             teacher_weight=ctx.options["teacher_weight"],
             epochs=epochs,
             lr_schedule="cosine",
-            checkpoint_steps=0,
+            checkpoint_steps=0,  # only at the end
             run_dir=str(ctx.scratch),
         )
     student = ctx.comm.on_all(

@@ -82,7 +82,8 @@ def _taylor(network: Restored, x: Array, target: Array, groups: Sequence[UnitGro
     grads = np.zeros(model.layout.size, network.dtype)
     y = models.forward(model, network.params, caches, x)
     dy = np.empty_like(y)
-    model.loss.evaluate(dy, y, target, 1.0)  # writes the loss's gradient into dy
+    loss_scale = 1.0
+    model.loss.evaluate(dy, y, target, loss_scale)  # writes the loss's gradient into dy
     models.backward(model, network.params, models.per_layer(model, grads), caches, dy)
 
     weights = {
@@ -95,6 +96,7 @@ def _taylor(network: Restored, x: Array, target: Array, groups: Sequence[UnitGro
     for group in groups:
         changes = []
         for axis in group.incoming:
+            # The units lie along dim 1 of three.
             by_unit = axis.view(weights[axis.name] * gradients[axis.name], group.size)
             changes.append(by_unit.sum((0, 2), dtype=np.float64))
         scores.append(np.sum(changes, axis=0) ** 2)

@@ -58,7 +58,7 @@ def require_equal_arithmetic(comm: Communicator) -> None:
         "OMP_NUM_THREADS",
         numpy=np.__version__,
         BLAS=blas.architecture(),
-        kernels=native.lanes(),
+        kernels=native.lanes(),  # the vector instructions
         threads=blas.threads or "default",
     )
 

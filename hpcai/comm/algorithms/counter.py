@@ -75,8 +75,8 @@ def bytes_on_node(kind: str, nbytes: int) -> int:
 def _count_rounds(schedule: Schedule) -> int:
     """Estimate the longest chain of messages from one rank's schedule alone.
 
-    Each incoming message is assumed to have left when this rank started the send that follows its
-    receive.
+    The peers' schedules are not known. They are assumed to mirror this one: an incoming message
+    left when this rank started the send that follows its receive.
     """
     chain_length = 0
     chain_when_sent: dict[int, int] = {}

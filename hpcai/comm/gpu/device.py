@@ -238,7 +238,10 @@ def device_of(comm: DeviceComm, xp: Any) -> Device:
 def collective(
     comm: DeviceComm, xp: Any, kind: str, x: Array, op: str, root: int, algorithm: str
 ) -> None:
-    """Compare a call, whose arguments are valid on this rank, with the others', and run it."""
+    """Compare a call, whose arguments are valid on this rank, with the others', and run it.
+
+    op: the reduction; empty for a collective that only moves data.
+    """
     if comm.size == 1:
         return
     if op in checks.BIT_OPERATIONS or (x.dtype.kind == "c" and op == "prod"):
@@ -252,19 +255,19 @@ def collective(
     if not comm._mixes_gpu_and_host:
         device = device_of(comm, xp)
         flat = _aligned(xp, checks.flat(x)) if op else checks.flat(x)
-        device.begin(flat)
+        device.begin(flat)  # publishes the array, so the node's ranks see it after the comparison
         comm._agree(kind, x, op, root, None, algorithm)
     if comm._mixes_gpu_and_host:
         _on_host_copy(comm, xp, kind, x, op, root, algorithm)
         return
     if not flat.size:
         return
-    with comm.guard.nested():
-        if op and flat.dtype.kind in "biu":
+    with comm.guard.nested():  # the device makes further calls on `comm`
+        if op and flat.dtype.kind in "biu":  # kernels exist only for two integer types
             _reduce_integers(device, kind, flat, op, algorithm)
         else:
             device.run(kind, flat, op, int(root), algorithm, is_published=True)
-    if address(flat) != address(x):
+    if address(flat) != address(x):  # `flat` is an aligned copy
         memory.copy(xp, address(x), address(flat), x.nbytes)
 
 

@@ -129,7 +129,7 @@ class Watch:
     def close(self) -> None:
         """Stop answering, and end the thread, which would keep objects alive past shutdown."""
         self.closed.set()
-        if self.pid == os.getpid():
+        if self.pid == os.getpid():  # a forked child has no thread, and shares the parent's socket
             if self.listener is not None:
                 with contextlib.suppress(OSError):
                     self.listener.shutdown(socket.SHUT_RDWR)  # ends its wait

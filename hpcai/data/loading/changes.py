@@ -34,14 +34,16 @@ def checksum_budget(shards: int) -> int:
 
 
 def checksum(storage: Storage, files: Sequence[DataFile], budget: int) -> int:
-    """Hash the files' sizes and `budget` bytes of each, sampled evenly from the footer backward."""
+    """Hash the files' sizes and `budget` bytes of each, sampled evenly from its end backward."""
     state = xxhash.xxh3_64()
     for file in files:
         state.update(file.size.to_bytes(8, "little"))
         pieces = 1 if file.size <= budget else max(1, min(MAX_PIECES, budget // PIECE_BYTES))
         length = min(file.size, budget // pieces)
         for piece in range(pieces):
-            stop = file.size - piece * (file.size - length) // max(1, pieces - 1)
+            # The first piece ends at the file's end, and the last of several begins at its start.
+            bytes_after = piece * (file.size - length) // max(1, pieces - 1)
+            stop = file.size - bytes_after
             state.update(storage.read(file, stop - length, stop))
     return int(state.intdigest())
 

@@ -154,11 +154,11 @@ def _feistel(tables: Array, n: int, positions: Array) -> Array:
     high, low = np.divmod(positions, base)
     for table in tables:
         high += table.take(low)
-        high -= base * (high >= base)
+        high -= base * (high >= base)  # modulo base, since both terms are below it
         high, low = low, high
     samples = high * base + low
     beyond = np.flatnonzero(samples >= n)
-    if len(beyond):  # cycle walking
+    if len(beyond):  # cycle walking: permute again until the result is below n
         samples[beyond] = _feistel(tables, n, samples[beyond])
     return samples
 

@@ -353,7 +353,10 @@ def _date_order_problem(
 
 
 def _are_seasons(column: Cells) -> bool:
-    """Return whether the first cells are pairs of years such as 2004-05, and not months."""
+    """Return whether the first cells are two or more different pairs of years, as in 2004-05.
+
+    A single such text may as well be a month.
+    """
     pairs = [
         re.fullmatch(r"\d\d(\d\d)[-/](\d\d)", value)
         for value in cells.texts(column[:_SAMPLED_CELLS]).values

@@ -102,14 +102,16 @@ def runner(content: bytes, threads: int = 0) -> RunFile:
 
 def example(encoding: Encoding, rows: int, rng: np.random.Generator) -> dict[str, Array]:
     """Return random samples that resemble the training data, as the file's inputs."""
-    if encoding["features"]:
+    sparse_features = encoding["features"]  # 0 for a dense model
+    if sparse_features:
+        entries_per_row = 5  # any small number will do
         return {
-            "features": rng.integers(0, encoding["features"], (rows, 5)),
-            "values": rng.standard_normal((rows, 5), np.float32),
+            "features": rng.integers(0, sparse_features, (rows, entries_per_row)),
+            "values": rng.standard_normal((rows, entries_per_row), np.float32),
         }
     if not encoding.get("columns"):
         shape = (rows, *encoding["shape"])
-        if "scales" in encoding:
+        if "scales" in encoding:  # each feature is standardized
             mean, std, _ = scale_of(encoding["scales"])
             return {"input": (mean + std * rng.standard_normal(shape)).astype(np.float32)}
         takes_bytes = encoding["scale"] != 1
@@ -120,6 +122,7 @@ def example(encoding: Encoding, rows: int, rng: np.random.Generator) -> dict[str
     for column in encoding["columns"]:
         if column["kind"] == "number":
             values = column["mean"] + column["deviation"] * rng.standard_normal(rows)
+            # Mean and std of extreme columns are stored in units of 2 ** exponent.
             feeds[column["name"]] = np.ldexp(values, column.get("exponent", 0))
             if "impute" in encoding:
                 feeds[column["name"]][rng.random(rows) < 0.1] = np.nan

@@ -330,7 +330,8 @@ class TrackedState:
         """Raise UsageError, on all ranks, if one of these digests differs between ranks.
 
         `by_name` has each name's digests by path. `advice` ends the message, and may contain
-        "{name}". Collective.
+        "{name}". The digests of sharded state leave out what may differ, such as its values.
+        Collective.
         """
         by_path = {
             path: digest
@@ -340,7 +341,7 @@ class TrackedState:
         difference = self._ranks.difference(by_path)
         if not difference:
             return
-        # The message begins with a path, and that with a tracked name.
+        # The message begins with the path that differs, as in "model[0]: ...".
         names = [name for name in by_name if difference.startswith((f"{name}[", f"{name}:"))]
         name = names[0] if names else "..."
         if declarations.get(name, Declaration()).spread == "sharded":

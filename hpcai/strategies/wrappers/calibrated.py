@@ -36,18 +36,22 @@ class Calibrated(Wrapped):
 def calibrated(inner: Strategy, ranges: Ranges) -> Strategy:
     """Return `inner`, extended to update the model's `ranges` from the inputs on all ranks.
 
-    Cost: an all-reduce of two numbers for each matrix in each step.
+    Quantization-aware training rounds each matrix's input to its range: how far it reaches below
+    and above 0. `ranges.follow` keeps a moving average of the steps' ranges.
+
+    Cost: an all-reduce of these two numbers for each matrix in each step.
     """
 
     def scale(state: Calibrated, step: int) -> float:
-        # Reset here, so that neither the guard's replays nor an abandoned step leave ranges behind.
+        # The loss scale is asked for before the passes. Reset here, so that neither the guard's
+        # replays nor an abandoned step leave ranges behind.
         ranges.seen[...] = 0
         return inner.scale(state.inner, step)
 
     def finalize(state: Calibrated, totals: Totals) -> Totals:
         if find_state(state, Robust) is None:
             seen = state.world.allreduce(ranges.seen.copy(), "max")
-        else:
+        else:  # clip each rank's ranges first, so that a faulty rank cannot decide them
             seen = bounded(ranges.seen, state.world).max(0)
         return inner.finalize(state.inner, totals)._replace(ranges=seen)
 
@@ -66,6 +70,7 @@ def calibrated(inner: Strategy, ranges: Ranges) -> Strategy:
         def put(counter: Any) -> None:
             ranges.known[...] = [counter[name] for name in ranges.names]
 
+        # A "counter" is stored as JSON, and `put` restores it.
         known = dict(zip(ranges.names, ranges.known.tolist(), strict=True))
         return [
             *inner.persistent(state.inner),

@@ -76,7 +76,7 @@ def allreduce(group: ProcessGroupHpcai, how: Reduction, tensors: Tensors) -> Ten
         if how.op == "Adasum":  # Adasum is computed for each tensor separately
             for x in batch:
                 adasum(group.enter(), x)
-        elif batch[0].is_sparse:
+        elif batch[0].is_sparse:  # alone in its batch; the op is Sum or Average
             reductions.reduce_sparse(group.enter(), batch[0], ReduceOp(ReduceOp.SUM))
             _scale(batch, 1 / group.comm.size if how.op == "Average" else 1.0)
         elif len(batch) == 1 and is_viewable(batch[0]):

@@ -261,13 +261,15 @@ class TlsNetwork:
 
     def _accept(self) -> None:
         """Accept a connection. The oldest of those without a known peer makes room, if needed."""
+        # Keep those that are still open, and so watched for events, and have proved no name.
         self._strangers = [
             stranger for stranger in self._strangers if not stranger.peer and stranger.events
         ]
         if len(self._strangers) >= STRANGERS:
             self._strangers.pop(0).close()
         try:
-            with self.listener.accept()[0] as accepted:
+            accepted, _address = self.listener.accept()
+            with accepted:  # TLS takes over the descriptor, so this closes it only after an error
                 self._strangers.append(Incoming(self, accepted))
         except OSError as error:
             is_out_of_descriptors = error.errno in (errno.EMFILE, errno.ENFILE)
