@@ -242,7 +242,7 @@ def format_class_table(summary: dict[str, Any], classes: int) -> str:
     header = ["class", "precision", "recall", "f1", "support"]
     aligned_columns = len(header)
     if confusion is not None:
-        header.append("mostly taken for")
+        header.append("most confused with")
     rows = [header]
     for i in shown:
         entry = listed[i]
