@@ -40,8 +40,8 @@ from hpcai.parallel.stages import divide
 MAX_DENSITY = 1 / 8
 """The largest fraction of non-zero weights for which the sparse kernel is used.
 
-At this density it is several times as fast as the dense kernel for one row, and equally fast for
-many rows (bench/results/smaller.md).
+At this density it is about twice as fast as the dense kernel for one row, and about as fast for
+many rows (bench/results/integers.md).
 """
 
 MIN_SPARSE_WEIGHTS = 1 << 15
