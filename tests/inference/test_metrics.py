@@ -127,9 +127,9 @@ def test_a_run_ends_with_a_line_for_each_class_by_its_name(tmp_path, capsys):
         "recall",
         "f1",
         "support",
-        "mostly",
-        "taken",
-        "for",
+        "most",
+        "confused",
+        "with",
     ]
     assert [line[2:26].strip() for line in lines[at + 1 : at + 4]] == [
         "a very long name of a...",
