@@ -152,7 +152,7 @@ void Executor::pack(const Routine& routine, const PackRule& rule) {
             const std::int64_t cell = position / rule.cell_length;
             const std::int64_t in_cell = position % rule.cell_length;
             const std::int64_t length = std::min(stop - start, rule.cell_length - in_cell);
-            unsigned char* const piece = at(rule.whole) + start * rule.itemsize;
+            unsigned char* const piece = at(rule.array) + start * rule.itemsize;
             unsigned char* const packed =
                 at(rule.slots) + (cell * rule.pitch + in_cell) * rule.slot_itemsize;
             if (rule.slot_itemsize == rule.itemsize) {

@@ -47,7 +47,7 @@ struct Step {
 
 // As `PackRule` there. A step PACK has the index of its rule as its `slot`.
 #define HPCAI_PACK_RULE(EACH) \
-    EACH(whole)               \
+    EACH(array)               \
     EACH(elements)            \
     EACH(itemsize)            \
     EACH(parts)               \
