@@ -142,7 +142,9 @@ class RepeatFilter(logging.Filter):
         if is_disconnect or is_repeat:
             return False
         self._last[message] = now
-        _, error, _ = record.exc_info or (None, None, None)
+        if not record.exc_info:
+            return True
+        _type, error, _traceback = record.exc_info
         if isinstance(error, OSError):
             record.msg = f"{message}: {error}"
             record.args = ()

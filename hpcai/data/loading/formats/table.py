@@ -130,7 +130,8 @@ def _by_content(
 
 def _has_lines(file: DataFile, storage: Storage) -> bool:
     """Return whether a file begins with a line of one JSON object, and goes on with another."""
-    first_line, _, rest = storage.read(file, 0, min(file.size, _PEEK_BYTES)).partition(b"\n")
+    head = storage.read(file, 0, min(file.size, _PEEK_BYTES))
+    first_line, _, rest = head.partition(b"\n")
     try:
         return rest.lstrip().startswith(b"{") and isinstance(json.loads(first_line), dict)
     except (ValueError, RecursionError):
