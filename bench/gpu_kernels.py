@@ -10,8 +10,7 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.comm.communicator import Communicator
-from hpcai.compress import quantize, random_k, top_k
-from hpcai.compress.row_coder import row_coder_for
+from hpcai.compress import random_k, top_k
 from hpcai.core.xp import bfloat16
 from hpcai.ops.gpu.collective_launches import fold_pair
 from hpcai.reduce.power_sgd import power_sgd
@@ -115,23 +114,6 @@ def _decoding(xp: Any, n: int) -> Call:
     return lambda: ops.add_blocks_into(acc, scales, packed, "int8", 0.5)
 
 
-def _coding_rows(verb: str) -> Callable[[Any, int], Call]:
-    """Return what prepares a kernel of an int8 reduction on 4 ranks."""
-
-    def prepare(xp: Any, n: int) -> Call:
-        x = normal(xp, n)
-        residual = xp.zeros(n, np.float32)
-        coder = row_coder_for(quantize.int8(), x)
-        assert coder is not None
-        row_elements = n if verb == "average" else n // 4 + 2 * ops.BLOCK
-        rows = xp.zeros((4, coder.payload_bytes(row_elements) // 8 + 1), np.uint64)
-        if verb == "encode":
-            return lambda: coder.encode(rows, x, residual, True, 0.25)
-        return lambda: getattr(coder, verb)(x, rows)
-
-    return prepare
-
-
 def _folding(xp: Any, n: int) -> Call:
     acc = xp.zeros(n, np.float32)
     x = _half(xp, n)
@@ -193,9 +175,6 @@ KERNELS = {
     "bf16 + error feedback": Kernel(14, 0.9, _casting),
     "int8 + error feedback": Kernel(13, 0.9, _encoding("int8")),
     "int8 decode + accumulate": Kernel(9, 0.9, _decoding),
-    "int8 into the rows of 4 ranks": Kernel(13, 0.9, _coding_rows("encode")),
-    "int8 mean of 4 rows": Kernel(8, 0.9, _coding_rows("average")),
-    "int8 out of the rows of 4 ranks": Kernel(5, 0.9, _coding_rows("decode")),
     "int4 + error feedback": Kernel(12.5, 0.85, _encoding("int4")),
     "fp8 + error feedback": Kernel(13, 0.9, _encoding("fp8")),
     "sign + error feedback": Kernel(12.1, 0.9, _encoding("sign")),

@@ -8,7 +8,6 @@ from __future__ import annotations
 import numpy as np
 
 from hpcai import ops
-from hpcai.compress import row_coder
 from hpcai.compress.codec import Codec, Payload, State, check_payload, payload_library
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import random
@@ -56,9 +55,4 @@ def blockwise(form: str, stochastic: bool, seed: int) -> Codec:
     def add(acc: Array, payload: Payload, weight: float) -> Array:
         return ops.add_blocks_into.trusted(acc, *payload_views(payload, acc), form, weight)
 
-    codec = Codec(
-        form, encode, decode, init=lambda x: 0, keep=keep, add=add, put=put, cut=ops.BLOCK
-    )
-    if not stochastic:
-        row_coder.mark_row_coder(codec, row_coder.for_format(form, payload_size))
-    return codec
+    return Codec(form, encode, decode, init=lambda x: 0, keep=keep, add=add, put=put, cut=ops.BLOCK)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import numpy as np
 
 from hpcai import ops
-from hpcai.compress import row_coder
 from hpcai.compress.codec import Codec, Payload, State, check_payload, payload_library
 from hpcai.core.xp import DTYPES, Array, namespace
 from hpcai.ops.signature import takes
@@ -57,6 +56,4 @@ def _cast(short_name: str) -> Codec:
     def add(acc: Array, payload: Payload, weight: float) -> Array:
         return ops.widen_scaled_into.trusted(acc, values(payload, acc), weight, True)
 
-    codec = Codec(name, encode, decode, summable=True, keep=keep, add=add, put=put, cut=1)
-    row_coder.mark_row_coder(codec, row_coder.for_format(short_name, lambda n: n * dtype.itemsize))
-    return codec
+    return Codec(name, encode, decode, summable=True, keep=keep, add=add, put=put, cut=1)

@@ -9,12 +9,9 @@ Source: Han, Vargaftik, Mitzenmacher & Ben Basat, arXiv:2602.08923, for the scal
 
 from __future__ import annotations
 
-from functools import partial
-
 import numpy as np
 
 from hpcai.compress.codec import Codec, Payload, State, check_payload, payload_library
-from hpcai.compress.row_coder import RowCoder, mark_row_coder
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import groups
 from hpcai.ops.blocks import BLOCK, block_count
@@ -85,6 +82,9 @@ def dynamiq(bits: int = DEFAULT_BITS) -> Codec:
         """Encode x + memory, and leave the error in `memory`; with None, encode x alone."""
         payload = (namespace(x).zeros(payload_size(x.size), np.uint8),)
         planes, absmax, group_scales, widths = payload_views(payload, x)
+        if namespace(x) is not np:
+            payload_launches.encode_groups(payload[0], widths, bits, GAINS, x, memory)
+            return payload, state
         _scales(absmax, group_scales, x, memory)
         for start in range(0, len(absmax), SPAN // BLOCK):
             span = slice(start, start + SPAN // BLOCK)
@@ -101,23 +101,22 @@ def dynamiq(bits: int = DEFAULT_BITS) -> Codec:
     def decode(payload: Payload, n: int) -> Array:
         return put(payload_library(payload).empty(n, np.float32), payload, 1.0)
 
+    def decode_into(out: Array, payload: Payload, weight: float, add: bool) -> Array:
+        planes, absmax, group_scales, widths = payload_views(payload, out)
+        if namespace(out) is np or namespace(planes) is np:
+            return _decode(out, planes, absmax, group_scales, widths, weight, add)
+        payload_launches.decode_groups(payload[0], widths, bits, out, weight, add)
+        return out
+
     @takes(out="f32 n", writes="out")
     def put(out: Array, payload: Payload, weight: float) -> Array:
-        return _decode(out, *payload_views(payload, out), weight, False)
+        return decode_into(out, payload, weight, add=False)
 
     @takes(acc="f32 n", writes="acc")
     def add(acc: Array, payload: Payload, weight: float) -> Array:
-        return _decode(acc, *payload_views(payload, acc), weight, True)
+        return decode_into(acc, payload, weight, add=True)
 
-    coder = RowCoder(
-        payload_size,
-        encode=partial(payload_launches.encode_group_rows, bits, GAINS),
-        average=partial(payload_launches.average_rows, "groups", bits=bits),
-        decode=partial(payload_launches.decode_rows, "groups", bits=bits),
-    )
-    codec = Codec(name, encode, decode, keep=keep, add=add, put=put, cut=SPAN)
-    mark_row_coder(codec, coder)
-    return codec
+    return Codec(name, encode, decode, keep=keep, add=add, put=put, cut=SPAN)
 
 
 def _widths(absmax: Array, group_scales: Array, plane_budget: int) -> Array:
@@ -127,20 +126,19 @@ def _widths(absmax: Array, group_scales: Array, plane_budget: int) -> Array:
     Each block that is not zero gets 2 bits, and each further bit goes where it lowers the squared
     error most; among equal gains to the lower bit, then to the first block.
     """
-    xp = namespace(absmax)
     is_nonzero = absmax > 0
     squared_scales = absmax.astype(np.float64) ** 2 * (group_scales.astype(np.float64) ** 2).sum(1)
-    squared_scales = xp.where(is_nonzero, squared_scales, 0.0)
-    gains = xp.concatenate([gain * squared_scales for gain in GAINS])
+    squared_scales = np.where(is_nonzero, squared_scales, 0.0)
+    gains = np.concatenate([gain * squared_scales for gain in GAINS])
     spare_bits = min(plane_budget - 2 * int(is_nonzero.sum()), gains.size)
     if not spare_bits:
         return 2 * is_nonzero
 
     # Grant the `spare_bits` largest gains.
     kth = gains.size - spare_bits
-    min_gain = xp.partition(gains, kth)[kth]
+    min_gain = np.partition(gains, kth)[kth]
     above = gains > min_gain
     ties = gains == min_gain
-    granted_ties = ties & (xp.cumsum(ties) <= spare_bits - above.sum())
+    granted_ties = ties & (np.cumsum(ties) <= spare_bits - above.sum())
     extra_bits = (above | granted_ties).reshape(len(GAINS), -1).sum(0)
     return (2 + extra_bits) * is_nonzero

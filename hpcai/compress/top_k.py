@@ -12,10 +12,8 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.compress.codec import Codec, Payload, State, check_payload, payload_library
-from hpcai.compress.row_coder import RowCoder, mark_row_coder
 from hpcai.core.xp import Array
 from hpcai.ops import signature
-from hpcai.ops.gpu import payload_launches
 from hpcai.ops.signature import takes
 
 SAMPLE_SIZE = 1 << 14
@@ -61,16 +59,7 @@ def top_k(ratio: float) -> Codec:
     def kept_count(n: int) -> int:
         return min(n, max(1, round(ratio * n)))
 
-    def encode_row(rows: Array, x: Array, residual: Array, feedback: bool, scale: float) -> None:
-        payload_launches.encode_largest(rows[0], kept_count(x.size), x, residual, feedback, scale)
-
-    def average_rows(out: Array, rows: Array) -> None:
-        payload_launches.average_sparse_rows(out, rows, kept_count(out.size))
-
-    coder = RowCoder(lambda n: 8 * kept_count(n), encode_row, average_rows)
-    codec = Codec(name, encode, decode, keep=keep, add=add)
-    mark_row_coder(codec, coder)
-    return codec
+    return Codec(name, encode, decode, keep=keep, add=add)
 
 
 @takes(x="f32 n", memory="f32 n", writes="memory")

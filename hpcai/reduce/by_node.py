@@ -20,7 +20,7 @@ from hpcai.comm.levels import Levels
 from hpcai.comm.protocols import Collectives
 from hpcai.core.xp import Array, namespace
 from hpcai.errors import RankMismatch
-from hpcai.ops.blocks import BLOCK, block_count
+from hpcai.ops.blocks import BLOCK
 from hpcai.ops.gpu import payload_launches
 
 T = TypeVar("T")
@@ -139,29 +139,20 @@ def reduce_by_node(
     scale = levels.nodes / levels.ranks
     node = levels.node
     chunk = local_chunk(chunks, node.rank)
-    rows = _padded_chunks(x, node.size, chunks)
     result = None
 
     # 1. Sum within the node.
     with levels.phase():
-        if rows is None:
-            _sum_on_node(x, levels, chunks)
-        else:
-            node.reduce_scatter(rows.reshape(-1))
+        _sum_on_node(x, levels, chunks)
 
     # 2. Average each chunk between nodes.
     with levels.phase():
         if node.rank < len(chunks):
-            node_sum = x[chunk] if rows is None else rows[node.rank, : chunk.stop - chunk.start]
-            result = along_rail(node_sum, chunk, scale)
+            result = along_rail(x[chunk], chunk, scale)
 
     # 3. Distribute the means within the node.
     with levels.phase():
-        if rows is None:
-            _spread_on_node(x, levels, chunks)
-        else:
-            node.allgather(rows.reshape(-1))
-            payload_launches.unpad_chunks(x, rows, chunks)
+        _spread_on_node(x, levels, chunks)
     return result
 
 
@@ -174,21 +165,6 @@ def scaled(x: Array, residual: Array, scale: float) -> Iterator[None]:
     yield
     if scale != 1:
         residual /= np.float32(scale)
-
-
-def _padded_chunks(x: Array, ranks: int, chunks: list[slice]) -> Array | None:
-    """Copy the uneven chunks of a GPU array into equal rows, one for each rank of the node.
-
-    On a GPU two copies are expected to cost less than further collectives. Returns None on a CPU,
-    and where one collective each way is enough anyway.
-    """
-    is_even = len(chunks) == ranks and ranks * chunks[0].stop == x.size
-    if namespace(x) is np or len(chunks) == 1 or is_even:
-        return None
-    longest = chunks[-1].stop - chunks[-1].start
-    rows: Array = namespace(x).empty((ranks, block_count(longest) * BLOCK), np.float32)
-    payload_launches.pad_chunks(rows, x, chunks)
-    return rows
 
 
 def _sum_on_node(x: Array, levels: Levels, chunks: list[slice]) -> None:

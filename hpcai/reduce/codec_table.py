@@ -16,8 +16,6 @@ from hpcai.compress.codec import Codec
 from hpcai.core.choices import NO_MODEL_PARALLELISM, OFF, Choice, because
 from hpcai.core.text import did_you_mean
 from hpcai.errors import UsageError
-from hpcai.ops.blocks import BLOCK
-from hpcai.reduce.block_rows import mark_fields
 from hpcai.reduce.combine import MAX_GATHER_RANKS, by_gather, by_scatter, by_sum, exact
 from hpcai.reduce.integer_sum import integer_sum
 from hpcai.reduce.power_sgd import ArraySpec, power_sgd
@@ -64,10 +62,7 @@ class _PlainCodec:
         self, argument: str, ranks: int, places: Sequence[ArraySpec], seed: int
     ) -> Reducer:
         """Return the reducer; only `ranks` matters. See `MakeReducer`."""
-        element_bytes = BLOCK * self.bits // 8
-        scale_bytes = 4  # one f32 for each block
         codec = self.codec()
-        mark_fields(codec, (scale_bytes, element_bytes) if self.has_scales else (element_bytes,))
         return _cheapest(codec, ranks)
 
 

@@ -6,10 +6,7 @@ The names describe the composition: `error_feedback(by_gather(top_k(0.01)))`.
 from __future__ import annotations
 
 import functools
-import itertools
-import threading
-from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
@@ -18,14 +15,12 @@ from hpcai.comm.layout import NodeLayout
 from hpcai.comm.levels import has_two_levels, layout_of, levels_of
 from hpcai.comm.protocols import Collectives
 from hpcai.compress.codec import Codec, Payload, add_decoded, encode_with_feedback, payload_bytes
-from hpcai.compress.row_coder import row_coder_for
 from hpcai.core import log
 from hpcai.core.integers import round_up
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import blocks
 from hpcai.ops.signature import takes
-from hpcai.reduce import by_node, gpu_rows
-from hpcai.reduce.block_rows import BlockRows, fields_of
+from hpcai.reduce import by_node
 from hpcai.reduce.reducer import (
     Reduced,
     Reducer,
@@ -45,15 +40,6 @@ PIECE = 1 << 18
 With shorter pieces int4 was slower than with whole chunks (bench/compressed_step.py).
 """
 
-MAX_RANKS_CODED_SEPARATELY = 8
-"""Up to this many ranks or nodes, `by_scatter` calls the codec for each one's chunk."""
-
-SHORT_CHUNK = 1 << 16
-"""Chunks of up to this many elements are coded all at once. The value is an estimate.
-
-Coding them at once trades calls from Python for copies.
-"""
-
 MAX_GATHER_RANKS = 2
 """Up to this many ranks or nodes, gathering payloads sends no more bytes than scattering them."""
 
@@ -65,8 +51,6 @@ ALLREDUCE_PASSES = 2
 
 PayloadLayout = list[tuple[np.dtype, tuple[int, ...], int]]
 """Dtype, shape and bytes of each array of a payload."""
-
-_thread_buffers = threading.local()
 
 
 def exact() -> Reducer:
@@ -111,7 +95,7 @@ def by_gather(codec: Codec) -> Reducer:
 
     It suits few ranks, and payloads whose sum needs as many bytes as all of them together. If the
     codec can cut arrays, they are sent in parts of 1 MiB, which stay in the cache. A GPU sends one
-    part.
+    part, unless the codec has a state.
 
     On N nodes with several ranks, the ranks of a node first sum their arrays exactly, and the nodes
     gather the payloads of these sums. A node's ranks share the encoding if the codec can cut
@@ -148,7 +132,8 @@ def by_gather(codec: Codec) -> Reducer:
 
         def along_rail(node_sum: Array, chunk: slice, scale: float) -> _Exchanged:
             """Average one chunk of the node's sum with the same local rank of the other nodes."""
-            return _gather(codec, node_sum, residual[chunk], levels.rail, state, feedback, scale)
+            with by_node.scaled(node_sum, residual[chunk], scale):
+                return _gather(codec, node_sum, residual[chunk], levels.rail, state, feedback)
 
         rail_chunks = chunks(layout_of(comm), x.size)
         local_chunk = by_node.local_chunk(rail_chunks, levels.node.rank)
@@ -187,7 +172,7 @@ def by_scatter(codec: Codec) -> Reducer:
     With error feedback, the owner keeps the residual of the second encoding and adds it to its next
     mean. In the owner's gradient that residual would count P times and be encoded once more. If the
     codec can cut arrays, chunks are exchanged in pieces that stay in the cache. A GPU sends whole
-    chunks.
+    chunks, unless the codec has a state.
 
     On N nodes with several ranks, the ranks of a node first sum their arrays exactly and share the
     encoding of the sum, and the nodes own the chunks. Two such nodes gather their payloads instead:
@@ -198,30 +183,6 @@ def by_scatter(codec: Codec) -> Reducer:
 
     Source: the two errors of Tang et al., arXiv:1905.05957.
     """
-    field_bytes = fields_of(codec)
-
-    def exchange(
-        x: Array, residual: Array, comm: Collectives, state: ScatterState, scale: float = 1.0
-    ) -> _Exchanged:
-        """Replace x by the mean of scale * (x + residual), by the fastest way that applies.
-
-        It scatters, averages and gathers on one communicator, and updates `residual` and the
-        owner's residual, `state.owed`, in place.
-        """
-        coder = row_coder_for(codec, x)
-        if coder is not None and coder.decode is not None:
-            owned = owned_chunk(x.size, comm.size, comm.rank)
-            nbytes = gpu_rows.scatter(coder, x, residual, state.owed, owned, comm, scale)
-            return _Exchanged(state, surplus_bytes=nbytes - ALLREDUCE_PASSES * x.nbytes)
-        has_short_chunks = (
-            comm.size > MAX_RANKS_CODED_SEPARATELY
-            and blocks.BLOCK <= x.size <= comm.size * SHORT_CHUNK
-        )
-        with by_node.scaled(x, residual, scale):
-            if field_bytes and has_short_chunks and namespace(x) is np:
-                table = BlockRows(x.size, comm.size, field_bytes)
-                return _scatter_at_once(codec, table, x, residual, comm, state)
-            return _scatter(codec, x, residual, comm, state)
 
     def init(x: Array) -> State:
         return ScatterState(codec.init(x), codec.init(x), zero_residual(x))
@@ -251,7 +212,7 @@ def by_scatter(codec: Codec) -> Reducer:
         """
         levels = levels_of(comm)
         if levels is None:
-            exchanged = exchange(x, residual, comm, state)
+            exchanged = _scatter(codec, x, residual, comm, state)
             return _finish(codec, x, residual, comm, state, exchanged)
 
         def along_rail(node_sum: Array, chunk: slice, scale: float) -> _Exchanged:
@@ -260,14 +221,16 @@ def by_scatter(codec: Codec) -> Reducer:
             rail = levels.rail
             if levels.nodes <= MAX_GATHER_RANKS:
                 # Gathering encodes only once, so only the sender's codec state advances.
-                sender_state, surplus_bytes = _gather(
-                    codec, node_sum, chunk_residual, rail, state.first, feedback=True, scale=scale
-                )
+                with by_node.scaled(node_sum, chunk_residual, scale):
+                    sender_state, surplus_bytes = _gather(
+                        codec, node_sum, chunk_residual, rail, state.first, feedback=True
+                    )
                 return _Exchanged(state._replace(first=sender_state), surplus_bytes)
             chunk_state = state._replace(owed=state.owed[chunk])
-            chunk_state, surplus_bytes = exchange(
-                node_sum, chunk_residual, rail, chunk_state, scale
-            )
+            with by_node.scaled(node_sum, chunk_residual, scale):
+                chunk_state, surplus_bytes = _scatter(
+                    codec, node_sum, chunk_residual, rail, chunk_state
+                )
             return _Exchanged(chunk_state._replace(owed=state.owed), surplus_bytes)
 
         layout = layout_of(comm)
@@ -297,33 +260,16 @@ class _Exchanged(NamedTuple):
     surplus_bytes: int
 
 
-def _gather(
-    codec: Codec,
-    x: Array,
-    residual: Array,
-    comm: Collectives,
-    state: State,
-    feedback: bool,
-    scale: float = 1.0,
-) -> _Exchanged:
-    """Replace x by the mean of all ranks' payloads.
-
-    Each rank encodes scale * x, or with `feedback` scale * (x + residual).
-    """
-    coder = row_coder_for(codec, x)
-    if coder is not None:
-        nbytes = gpu_rows.gather(coder, x, residual, comm, feedback, scale)
-        return _Exchanged(state, surplus_bytes=nbytes - ALLREDUCE_PASSES * x.nbytes)
-    with by_node.scaled(x, residual, scale):
-        return _gather_in_parts(codec, x, residual, comm, state, feedback)
-
-
 def _encode_without_feedback(
     codec: Codec, x: Array, residual: Array, state: State
 ) -> tuple[Payload, State]:
     """Encode x alone, and overwrite `residual` with the error."""
     payload, state = codec.encode(x, state)
-    namespace(x).subtract(x, codec.decode(payload, x.size), out=residual)
+    if namespace(x) is np:
+        np.subtract(x, codec.decode(payload, x.size), out=residual)
+    else:  # cupy's subtraction would flush subnormal errors to zero
+        residual[:] = x
+        add_decoded(codec, residual, payload, -1.0)
     return payload, state
 
 
@@ -335,7 +281,7 @@ def _cut_for(codec: Codec, x: Array, state: State) -> int:
     return codec.cut if namespace(x) is np or state is not None else 0
 
 
-def _gather_in_parts(
+def _gather(
     codec: Codec, x: Array, residual: Array, comm: Collectives, state: State, feedback: bool
 ) -> _Exchanged:
     """Replace x by the mean of all ranks' payloads, in parts that stay in the cache. Collective.
@@ -343,27 +289,15 @@ def _gather_in_parts(
     `residual` gets the encoding error. With `feedback`, its old values are added to x first.
     """
     encode = encode_with_feedback if feedback else _encode_without_feedback
-    parts = gather_parts(x.size, _cut_for(codec, x, state))
-    layouts: list[PayloadLayout] = []
-
-    def encode_parts() -> Iterator[Array]:
-        """Yield for each part a buffer with one row per rank, this rank's payload filled in."""
-        nonlocal state
-        for i, part in enumerate(parts):
-            payload, state = encode(codec, x[part], residual[part], state)
-            # Two buffers are enough: part i is decoded before part i + 2 is encoded.
-            rows = _row_buffer(namespace(x), comm.size, payload_bytes(payload), buffer_index=i % 2)
-            _pack_into(rows[comm.rank], payload)
-            layouts.append(_payload_layout(payload))
-            del payload  # the next payload uses its memory
-            yield rows
-            if codec.put is None:  # such a codec can only add, so the mean must start from zero
-                x[part] = 0
-
     nbytes = 0
-    for i, received in enumerate(comm.allgather_each(encode_parts())):
-        _decode_mean(codec, x[parts[i]], [_unpack(row, layouts[i]) for row in received])
-        nbytes += received.nbytes
+    for part in gather_parts(x.size, _cut_for(codec, x, state)):
+        payload, state = encode(codec, x[part], residual[part], state)
+        layout = _payload_layout(payload)
+        rows = _empty_rows(x, comm.size, payload_bytes(payload))
+        _pack_into(rows[comm.rank], payload)
+        comm.allgather(rows)
+        _decode_mean(codec, x[part], [_unpack(row, layout) for row in rows])
+        nbytes += rows.nbytes
     return _Exchanged(state, surplus_bytes=nbytes - ALLREDUCE_PASSES * x.nbytes)
 
 
@@ -376,102 +310,35 @@ def _scatter(
     for the all-gather. Each encoding has its own codec state and its own residual. Collective.
     """
     sender_state, owner_state, owner_residual = state
-    rounds = scatter_rounds(x.size, comm.size, _cut_for(codec, x, sender_state))
-    layouts: list[list[PayloadLayout]] = []
-    round_numbers = itertools.count()
-
-    def encode_rounds() -> Iterator[Array]:
-        """Yield for each round one row per rank: the encoded piece of that rank's chunk."""
-        nonlocal sender_state
-        for pieces in rounds:
-            payloads = []
-            for piece in pieces:
-                payload, sender_state = encode_with_feedback(
-                    codec, x[piece], residual[piece], sender_state
-                )
-                payloads.append(payload)
-            layouts.append([_payload_layout(payload) for payload in payloads])
-            row_bytes = max(map(payload_bytes, payloads))
-            # Rounds alternate between the buffers 0 and 1: the previous one may still be in use.
-            rows = _row_buffer(namespace(x), comm.size, row_bytes, buffer_index=len(layouts) % 2)
-            for row, payload in zip(rows, payloads, strict=True):
-                _pack_into(row, payload)
-            yield rows
-
-    def average_owned(received: Array) -> Array:
-        """Average the received payloads of this rank's piece, and encode the mean to gather it."""
-        nonlocal owner_state
-        round_index = next(round_numbers)
-        owned_piece = rounds[round_index][comm.rank]
-        mean = x[owned_piece]
-        if codec.put is None:  # such a codec can only add, so the mean must start from zero
-            mean[:] = 0
-        layout = layouts[round_index][comm.rank]
-        _decode_mean(codec, mean, [_unpack(row, layout) for row in received])
-        payload, owner_state = encode_with_feedback(
-            codec, mean, owner_residual[owned_piece], owner_state
-        )
-        # The all-gathers alternate between the buffers 2 and 3.
-        rows = _row_buffer(
-            namespace(x), comm.size, received.shape[1], buffer_index=2 + round_index % 2
-        )
-        _pack_into(rows[comm.rank], payload)
-        return rows
-
     nbytes = 0
-    for round_index, rows in enumerate(comm.exchange_each(encode_rounds(), average_owned)):
-        for piece, row, layout in zip(rounds[round_index], rows, layouts[round_index], strict=True):
+    for pieces in scatter_rounds(x.size, comm.size, _cut_for(codec, x, sender_state)):
+        # 1. Send each owner its piece.
+        payloads = []
+        for piece in pieces:
+            payload, sender_state = encode_with_feedback(
+                codec, x[piece], residual[piece], sender_state
+            )
+            payloads.append(payload)
+        layouts = [_payload_layout(payload) for payload in payloads]
+        rows = _empty_rows(x, comm.size, max(map(payload_bytes, payloads)))
+        for row, payload in zip(rows, payloads, strict=True):
+            _pack_into(row, payload)
+        comm.alltoall(rows)
+
+        # 2. Average this rank's piece.
+        owned = pieces[comm.rank]
+        _decode_mean(codec, x[owned], [_unpack(row, layouts[comm.rank]) for row in rows])
+        payload, owner_state = encode_with_feedback(
+            codec, x[owned], owner_residual[owned], owner_state
+        )
+
+        # 3. Gather the means.
+        _pack_into(rows[comm.rank], payload)
+        comm.allgather(rows)
+        for piece, row, layout in zip(pieces, rows, layouts, strict=True):
             decode_into(x[piece], codec, _unpack(row, layout))
         nbytes += 2 * rows.nbytes  # the all-to-all and the all-gather
     next_state = ScatterState(sender_state, owner_state, owner_residual)
-    return _Exchanged(next_state, surplus_bytes=nbytes - ALLREDUCE_PASSES * x.nbytes)
-
-
-def _scatter_at_once(
-    codec: Codec,
-    table: BlockRows,
-    x: Array,
-    residual: Array,
-    comm: Collectives,
-    state: ScatterState,
-) -> _Exchanged:
-    """Do `_scatter` with the same few calls of the codec for any number of ranks.
-
-    All of x is encoded at once, and `table` sorts the encoded blocks into one row for each owner.
-    """
-    (encoded,), sender_state = encode_with_feedback(codec, x, residual, state.first)
-    owner_state = state.second
-    owned = owned_chunk(x.size, comm.size, comm.rank)
-    sent = _row_buffer(np, comm.size, table.row_bytes, buffer_index=0)
-    table.pack(sent, encoded)
-
-    def average_owned(received: Array) -> Array:
-        """Average all ranks' rows of this rank's chunk; return the encoded mean in its own row."""
-        nonlocal owner_state
-        rows = _row_buffer(np, comm.size, table.row_bytes, buffer_index=2)
-        mean = x[owned]
-        if not mean.size:
-            return rows
-        block_count = blocks.block_count(mean.size)
-        terms = np.empty((comm.size, block_count * blocks.BLOCK), np.float32)
-        assert codec.put is not None
-        all_encoded = table.unpack_equal(received, block_count).view(encoded.dtype)
-        codec.put(terms.reshape(-1), (all_encoded,), 1.0 / comm.size)
-        with np.errstate(all="ignore"):
-            # This adds row after row, as `_decode_mean` does. Starting from -0.0 changes no bit.
-            mean[:] = np.add.reduce(terms, axis=0, initial=-0.0)[: mean.size]
-        (encoded_mean,), owner_state = encode_with_feedback(
-            codec, mean, state.owed[owned], owner_state
-        )
-        owned_blocks = slice(owned.start // blocks.BLOCK, blocks.block_count(owned.stop))
-        table.pack(rows, encoded_mean, owned_blocks)
-        return rows
-
-    for rows in comm.exchange_each([sent], average_owned):
-        gathered = table.unpack(rows)[: encoded.nbytes].view(encoded.dtype)
-        decode_into(x, codec, (gathered,))
-    nbytes = 2 * sent.nbytes  # the all-to-all and the all-gather
-    next_state = ScatterState(sender_state, owner_state, state.owed)
     return _Exchanged(next_state, surplus_bytes=nbytes - ALLREDUCE_PASSES * x.nbytes)
 
 
@@ -582,9 +449,11 @@ def decode_into(x: Array, codec: Codec, payload: Payload) -> None:
 
 
 def _decode_mean(codec: Codec, x: Array, payloads: list[Payload]) -> None:
-    """Write the mean of the decoded payloads to x. For a codec without `put`, x must hold zeros."""
+    """Write the mean of the decoded payloads to x."""
     weight = 1.0 / len(payloads)
-    if codec.put is not None:
+    if codec.put is None:
+        x[:] = 0
+    else:
         codec.put(x, payloads[0], weight)
         payloads = payloads[1:]
     for payload in payloads:
@@ -671,18 +540,7 @@ def _unpack(row: Array, layout: PayloadLayout) -> Payload:
     return tuple(parts)
 
 
-def _row_buffer(xp: Any, ranks: int, nbytes: int, buffer_index: int) -> Array:
-    """Return an uninitialized uint8 matrix with one row of at least `nbytes` for each rank.
-
-    `buffer_index`, 0 to 3, selects one of this thread's buffers, which are reused so that their
-    pages and requests already exist. On a GPU the matrix comes from cupy's pool, which knows the
-    stream and the device.
-    """
+def _empty_rows(like: Array, ranks: int, nbytes: int) -> Array:
+    """Return an uninitialized uint8 matrix with one row of at least `nbytes` for each rank."""
     row_bytes = round_up(nbytes, 8)  # aligns the rows for every dtype
-    if xp is not np:
-        return xp.empty((ranks, row_bytes), np.uint8)
-    buffers = _thread_buffers.__dict__.setdefault("rows", {})
-    buffer = buffers.get(buffer_index)
-    if buffer is None or len(buffer) < ranks * row_bytes:
-        buffer = buffers[buffer_index] = np.empty(ranks * row_bytes, np.uint8)
-    return buffer[: ranks * row_bytes].reshape(ranks, row_bytes)
+    return namespace(like).empty((ranks, row_bytes), np.uint8)

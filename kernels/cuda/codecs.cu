@@ -11,12 +11,9 @@
 //       out = weight * decoded
 //   add_FORM(...)
 //       out += weight * decoded
-//
-// encode_rows_CODEC, decode_rows_CODEC and average_rows_CODEC are described in payloads.hpp. CODEC
-// is a FORM, bf16 or f16.
 #include "hpcai/blocks.hpp"
 #include "hpcai/fold.hpp"
-#include "payloads.hpp"
+#include "warp.hpp"
 
 namespace hpcai {
 
@@ -103,72 +100,6 @@ HPCAI_TILE void decode(float* out, long n, const float* scales, const std::uint8
     });
 }
 
-// A payload of scales, then levels.
-template <class Format>
-struct Levels {
-    static constexpr bool kSums = Format::kBits == 1;
-    struct Coded {
-        float scale;
-        std::uint8_t levels[Warp::kPerLane];
-    };
-
-    HPCAI_TILE static void put(std::uint8_t* row, long tile, long n, int count, const float* local,
-                               float* error_term, float* shared) {
-        Coded coded;
-        encode_block<Format>(Warp{shared}, local, error_term, count, &coded.scale, coded.levels,
-                             Rounding{}, 0);
-        store_levels<Format>(row + 4 * tile_count(n), coded.levels, tile, n);
-        if (Warp::lane() == 0) reinterpret_cast<float*>(row)[tile / kTileElements] = coded.scale;
-    }
-    HPCAI_TILE static Coded fetch(const std::uint8_t* row, long tile, long n) {
-        Coded coded = {reinterpret_cast<const float*>(row)[tile / kTileElements]};
-        load_levels<Format>(coded.levels, row + 4 * tile_count(n), tile, n);
-        return coded;
-    }
-    HPCAI_TILE static void add(float* local, const Coded& coded, float weight) {
-        decode_block<Format, true>(Warp{nullptr}, local, kTileElements, coded.scale, coded.levels,
-                                   weight);
-    }
-};
-
-// A payload of 16-bit floats.
-template <class Half>
-struct Halves {
-    static constexpr bool kSums = false;
-    struct Coded {
-        Half values[Warp::kPerLane];
-    };
-
-    HPCAI_TILE static void put(std::uint8_t* row, long tile, long n, int, const float* local,
-                               float* error_term, float*) {
-        Coded coded;
-        cast_keeping(coded.values, local, error_term, Warp::kPerLane);
-        store_tile(reinterpret_cast<Half*>(row), coded.values, tile, n);
-    }
-    HPCAI_TILE static Coded fetch(const std::uint8_t* row, long tile, long n) {
-        Coded coded;
-        load_tile(coded.values, reinterpret_cast<const Half*>(row), tile, n);
-        return coded;
-    }
-    HPCAI_TILE static void add(float* local, const Coded& coded, float weight) {
-        widen_scaled<true>(local, coded.values, Warp::kPerLane, weight);
-    }
-};
-
-template <class Coder>
-HPCAI_TILE void encode_rows(std::uint8_t* rows, long count, long row_bytes, Source source) {
-    __shared__ float shared[Coder::kSums ? kPayloadWarps * kTileElements : 1];
-    float* const of_warp = shared + (Coder::kSums ? threadIdx.x / 32 * kTileElements : 0);
-    each_tile(source.n, [&](long tile, int elements) {
-        float local[Warp::kPerLane], error_term[Warp::kPerLane];
-        source.get(local, error_term, tile);
-        const Chunk chunk = chunk_of_tile(tile, source.n, count);
-        Coder::put(rows + chunk.row * row_bytes, tile - chunk.begin, chunk.n, elements, local,
-                   error_term, of_warp);
-        store_residual(source.residual, error_term, tile, source.n, source.scale);
-    });
-}
-
 }  // namespace hpcai
 
 using namespace hpcai;
@@ -198,17 +129,3 @@ CODEC(int8, Int8)
 CODEC(int4, Int4)
 CODEC(fp8, Fp8)
 CODEC(sign, Sign)
-
-#define ROWS(NAME, CODER)                                                                  \
-    extern "C" __global__ void __launch_bounds__(32 * kPayloadWarps)                       \
-        encode_rows_##NAME(std::uint8_t* rows, long count, long row_bytes, const float* x, \
-                           float* residual, long n, bool feedback, float scale) {          \
-        encode_rows<CODER>(rows, count, row_bytes, {x, residual, n, feedback, scale});     \
-    }                                                                                      \
-    HPCAI_READ_ROWS(NAME, CODER{})
-ROWS(int8, Levels<Int8>)
-ROWS(int4, Levels<Int4>)
-ROWS(fp8, Levels<Fp8>)
-ROWS(sign, Levels<Sign>)
-ROWS(bf16, Halves<bf16>)
-ROWS(f16, Halves<fp16>)

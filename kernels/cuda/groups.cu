@@ -1,21 +1,20 @@
-// The codec dynamiq in the rows of a collective. hpcai/ops/groups.py describes the fields, and
-// payloads.hpp rows and chunks. A row holds the planes, each tile's absmax, the groups' scales and
-// the widths, in this order. A span of 1,024 tiles shares a budget of bits, and its planes begin at
-// a fixed place. Three kernels encode, each with the arguments (unsigned char* rows, long count,
-// long row_bytes, long n, int bits, ...):
+// The codec dynamiq. hpcai/ops/groups.py describes the fields. A payload holds the planes, each
+// tile's absmax, the groups' scales and the widths, in this order. A span of 1,024 tiles shares a
+// budget of bits. A warp takes a tile; blocks consist of at most 8 whole warps. The arguments begin
+// with (unsigned char* payload, long n, int bits); plane_ends is the cumulative sum of the widths.
 //
-//   group_scales(..., const float* x, float* residual, bool feedback, float scale)
+//   group_scales(..., const float* x, float* residual, bool feedback)
 //       residual = what is encoded; writes its absmaxes and group scales
-//   group_widths(..., long spans, double gain3, ..., double gain8)
-//       a block of 256 threads takes a span; a row has at most `spans`
-//   group_planes(..., float* residual, float scale)
-//       the planes of residual, which becomes their error, / scale
-//
-// decode_rows_groups and average_rows_groups are described in payloads.hpp.
+//   group_widths(..., double gain3, ..., double gain8)
+//       a block of 256 threads takes a span
+//   group_planes(..., const long* plane_ends, float* residual)
+//       the planes of residual, which becomes their error
+//   decode_groups(..., const long* plane_ends, float* out, float weight, bool add)
+//       out = weight * decoded, or out += that
 #include "hpcai/blocks.hpp"
-#include "payloads.hpp"
 #include "rows.hpp"
 #include "scan.hpp"
+#include "warp.hpp"
 
 namespace hpcai {
 
@@ -40,9 +39,9 @@ struct Fields {
     long tiles;
     int bits;
 
-    HPCAI_TILE Fields(const std::uint8_t* row, long n, int bits)
-        : tiles(tile_count(n)), bits(bits) {
-        planes = reinterpret_cast<std::uint32_t*>(const_cast<std::uint8_t*>(row));
+    HPCAI_TILE Fields(const std::uint8_t* payload, long n, int bits)
+        : tiles((n + kTileElements - 1) / kTileElements), bits(bits) {
+        planes = reinterpret_cast<std::uint32_t*>(const_cast<std::uint8_t*>(payload));
         absmaxes = reinterpret_cast<float*>(planes + plane_count(tiles, bits) * kPlaneWords);
         group_scale_bytes = reinterpret_cast<std::uint8_t*>(absmaxes + tiles);
         widths = group_scale_bytes + tiles * kGroups;
@@ -59,60 +58,12 @@ struct Fields {
         const float distance = unit * (float(group_scale(number, half)) / 255.0f);
         return distance < kSmallestScale ? 0.0f : distance;
     }
-
-    // The first plane of a tile. The warp sums the widths before it in its span, four at a time.
-    HPCAI_TILE long first_plane(long number) const {
-        const long span = number / kSpan * kSpan;
-        const std::uint32_t* words = reinterpret_cast<const std::uint32_t*>(widths + span);
-        const int before = int(number - span);
-        unsigned sum = 0;
-        for (int at = 4 * int(Warp::lane()); at < before; at += 4 * 32) {
-            const std::uint32_t wanted = before - at < 4 ? (1u << 8 * (before - at)) - 1 : ~0u;
-            sum += (words[at / 4] & wanted) * kEachByte >> 24;
-        }
-        for (int other = 16; other; other /= 2) sum += __shfl_xor_sync(kFullMask, sum, other);
-        return plane_count(span, bits) + sum;
-    }
 };
 
 // Bit k of byte j of a plane belongs to element 32 k + j. So a lane's four elements of a half have
 // one bit in each byte of a word.
 HPCAI_TILE unsigned word_of_lane() { return Warp::lane() % kPlaneWords; }
 HPCAI_TILE unsigned bit_of_lane(int half) { return Warp::lane() / kPlaneWords + 4 * half; }
-
-struct Groups {
-    int bits;
-    struct Coded {
-        float steps[2];
-        std::uint32_t stored[2];  // level + offset, a byte for each element
-        int offset;
-    };
-
-    HPCAI_TILE Coded fetch(const std::uint8_t* row, long tile, long n) const {
-        const Fields fields(row, n, bits);
-        const long number = tile / kTileElements;
-        const long first = fields.first_plane(number);
-        const int width = fields.widths[number] < kMaxWidth ? fields.widths[number] : kMaxWidth;
-        const long room = plane_count(fields.tiles, bits) - first;
-        Coded coded = {{fields.step(number, 0, width), fields.step(number, 1, width)},
-                       {0, 0},
-                       largest_level(width)};
-        for (int p = 0; p < kMaxWidth; ++p) {
-            const std::uint32_t word =
-                p < width && p < room ? fields.planes[(first + p) * kPlaneWords + word_of_lane()]
-                                      : 0;
-            for (int half = 0; half < 2; ++half)
-                coded.stored[half] |= (word >> bit_of_lane(half) & kEachByte) << p;
-        }
-        return coded;
-    }
-    HPCAI_TILE static void add(float* local, const Coded& coded, float weight) {
-        for (int j = 0; j < Warp::kPerLane; ++j) {
-            const int level = int(coded.stored[j / 4] >> 8 * (j % 4) & 255) - coded.offset;
-            local[j] += weight * (coded.steps[j / 4] * float(level));
-        }
-    }
-};
 
 // Gains are not negative, and so are ordered like their bits.
 HPCAI_TILE std::int64_t key_of(double gain) {
@@ -184,16 +135,17 @@ HPCAI_TILE void choose_widths(const Fields& fields, long first, int count,
 
 using namespace hpcai;
 
-extern "C" __global__ void __launch_bounds__(32 * kPayloadWarps)
-    group_scales(std::uint8_t* rows, long count, long row_bytes, long n, int bits, const float* x,
-                 float* residual, bool feedback, float scale) {
-    const Source source = {x, residual, n, feedback, scale};
+extern "C" __global__ void __launch_bounds__(256)
+    group_scales(std::uint8_t* payload, long n, int bits, const float* x, float* residual,
+                 bool feedback) {
+    const Fields fields(payload, n, bits);
     each_tile(n, [&](long tile, int) {
         float local[Warp::kPerLane], error_term[Warp::kPerLane];
         std::uint32_t group_absmax_bits[2] = {0, 0};
-        source.get(local, error_term, tile);
+        load_tile(local, x, tile, n);
+        if (feedback) load_tile(error_term, residual, tile, n);
         for (int j = 0; j < Warp::kPerLane; ++j) {
-            error_term[j] += local[j];
+            error_term[j] = feedback ? error_term[j] + local[j] : local[j];
             group_absmax_bits[j / 4] =
                 Larger{}(group_absmax_bits[j / 4], bits_of(error_term[j]) & 0x7fffffffu);
         }
@@ -206,9 +158,7 @@ extern "C" __global__ void __launch_bounds__(32 * kPayloadWarps)
         float absmax = float_of(absmax_bits) < kSmallestScale ? 0.0f : float_of(absmax_bits);
         if (absmax_bits >= kInfinity) absmax = float_of(0x7fc00000u);
 
-        const Chunk chunk = chunk_of_tile(tile, n, count);
-        const Fields fields(rows + chunk.row * row_bytes, chunk.n, bits);
-        const long number = (tile - chunk.begin) / kTileElements;
+        const long number = tile / kTileElements;
         if (Warp::lane() == 0) fields.absmaxes[number] = absmax;
         if (Warp::lane() % 4 == 0)
             for (int half = 0; half < 2; ++half) {
@@ -223,30 +173,25 @@ extern "C" __global__ void __launch_bounds__(32 * kPayloadWarps)
 }
 
 extern "C" __global__ void __launch_bounds__(256)
-    group_widths(std::uint8_t* rows, long count, long row_bytes, long n, int bits, long spans,
-                 double gain3, double gain4, double gain5, double gain6, double gain7,
-                 double gain8) {
+    group_widths(std::uint8_t* payload, long n, int bits, double gain3, double gain4, double gain5,
+                 double gain6, double gain7, double gain8) {
     const double gains[kGains] = {gain3, gain4, gain5, gain6, gain7, gain8};
-    for (long span = blockIdx.x; span < count * spans; span += gridDim.x) {
-        const Chunk chunk = chunk_of_row(span / spans, n, count);
-        const Fields fields(rows + chunk.row * row_bytes, chunk.n, bits);
-        const long first = span % spans * kSpan;
-        const long left = fields.tiles - first;
-        if (left > 0) choose_widths(fields, first, int(left < kSpan ? left : kSpan), gains);
+    const Fields fields(payload, n, bits);
+    for (long span = blockIdx.x; span * kSpan < fields.tiles; span += gridDim.x) {
+        const long left = fields.tiles - span * kSpan;
+        choose_widths(fields, span * kSpan, int(left < kSpan ? left : kSpan), gains);
     }
 }
 
-extern "C" __global__ void __launch_bounds__(32 * kPayloadWarps)
-    group_planes(std::uint8_t* rows, long count, long row_bytes, long n, int bits, float* residual,
-                 float scale) {
+extern "C" __global__ void __launch_bounds__(256)
+    group_planes(std::uint8_t* payload, long n, int bits, const long* plane_ends, float* residual) {
+    const Fields fields(payload, n, bits);
     each_tile(n, [&](long tile, int) {
         float error_term[Warp::kPerLane];
         load_tile(error_term, residual, tile, n);
-        const Chunk chunk = chunk_of_tile(tile, n, count);
-        const Fields fields(rows + chunk.row * row_bytes, chunk.n, bits);
-        const long number = (tile - chunk.begin) / kTileElements;
-        const long first = fields.first_plane(number);
+        const long number = tile / kTileElements;
         const int width = fields.widths[number];
+        const long first = plane_ends[number] - width;
         const int offset = largest_level(width);
         const float limit = float(offset);
         std::uint32_t stored[2] = {0, 0};
@@ -262,7 +207,7 @@ extern "C" __global__ void __launch_bounds__(32 * kPayloadWarps)
                 stored[half] |= std::uint32_t(level + offset) << 8 * j;
             }
         }
-        store_residual(residual, error_term, tile, n, scale);
+        store_tile(residual, error_term, tile, n);
         for (int p = 0; p < width; ++p) {
             std::uint32_t word = (stored[0] >> p & kEachByte) << bit_of_lane(0) |
                                  (stored[1] >> p & kEachByte) << bit_of_lane(1);
@@ -274,4 +219,31 @@ extern "C" __global__ void __launch_bounds__(32 * kPayloadWarps)
     });
 }
 
-HPCAI_READ_ROWS(groups, Groups{bits})
+extern "C" __global__ void __launch_bounds__(256)
+    decode_groups(const std::uint8_t* payload, long n, int bits, const long* plane_ends, float* out,
+                  float weight, bool add) {
+    const Fields fields(payload, n, bits);
+    each_tile(n, [&](long tile, int) {
+        const long number = tile / kTileElements;
+        // The limits keep a damaged payload's reads within its planes.
+        const int width = fields.widths[number] < kMaxWidth ? fields.widths[number] : kMaxWidth;
+        const long first = plane_ends[number] - width;
+        const long room = plane_count(fields.tiles, bits) - first;
+        std::uint32_t stored[2] = {0, 0};  // level + offset, a byte for each element
+        for (int p = 0; p < kMaxWidth; ++p) {
+            const long at = (first + p) * kPlaneWords + word_of_lane();
+            const std::uint32_t word = p < width && p < room ? fields.planes[at] : 0;
+            for (int half = 0; half < 2; ++half)
+                stored[half] |= (word >> bit_of_lane(half) & kEachByte) << p;
+        }
+        const float steps[2] = {fields.step(number, 0, width), fields.step(number, 1, width)};
+        float local[Warp::kPerLane];
+        if (add) load_tile(local, out, tile, n);
+        for (int j = 0; j < Warp::kPerLane; ++j) {
+            const int level = int(stored[j / 4] >> 8 * (j % 4) & 255) - largest_level(width);
+            const float term = weight * (steps[j / 4] * float(level));
+            local[j] = add ? local[j] + term : term;
+        }
+        store_tile(out, local, tile, n);
+    });
+}

@@ -19,12 +19,6 @@
 //   scatter_add(float* out, long n, const unsigned* index, const float* value, long count,
 //               float weight)
 //   scatter_zero(float* out, long n, const unsigned* index, long count)
-//   scaled_sum(float* residual, const float* x, long n, bool feedback, float scale)
-//       residual = scale x, + scale residual with feedback
-//   average_rows_sparse(const unsigned char* rows, long count, long row_bytes, float* out, long n,
-//                       long k, float weight)
-//       out = 0 + weight row 0 + weight row 1 + ..., in this order; a row has k ascending indices,
-//       then their k values
 //
 // Of x as rows of `width` elements, by their numbers:
 //   gather_rows(float* rows, const float* x, long n, const unsigned* index, long count, long width)
@@ -225,66 +219,6 @@ extern "C" __global__ void scatter_zero(float* out, long n, const unsigned* inde
     for (long i = long(blockIdx.x) * blockDim.x + threadIdx.x; i < count;
          i += long(gridDim.x) * blockDim.x)
         if (index[i] < n) out[index[i]] = 0.0f;
-}
-
-extern "C" __global__ void scaled_sum(float* residual, const float* x, long n, bool feedback,
-                                      float scale) {
-    const auto sum = [=](float* error_term, const float* local) {
-        for (int j = 0; j < 4; ++j)
-            error_term[j] = feedback ? error_term[j] * scale + local[j] * scale : local[j] * scale;
-    };
-    each_piece<4>(n, sum, updates(residual), reads(x));
-}
-
-namespace hpcai {
-
-// How many of k ascending indices are below `limit`.
-HPCAI_TILE long count_below(const unsigned* index, long k, long limit) {
-    long low = 0;
-    long high = k;
-    while (low < high) {
-        const long mid = (low + high) / 2;
-        if (index[mid] < limit)
-            low = mid + 1;
-        else
-            high = mid;
-    }
-    return low;
-}
-
-}  // namespace hpcai
-
-// A block sums a tile of `out` in shared memory. Each thread finds the tile's entries in one row;
-// then all add row after row.
-extern "C" __global__ void __launch_bounds__(256)
-    average_rows_sparse(const std::uint8_t* rows, long count, long row_bytes, float* out, long n,
-                        long k, float weight) {
-    __shared__ float sums[kTileSize];
-    __shared__ unsigned begins[256], ends[256];
-    const auto indices = [=](long row) {
-        return reinterpret_cast<const unsigned*>(rows + row * row_bytes);
-    };
-    for (long tile = long(blockIdx.x) * kTileSize; tile < n; tile += long(gridDim.x) * kTileSize) {
-        for (int i = threadIdx.x; i < kTileSize; i += blockDim.x) sums[i] = 0.0f;
-        for (long first = 0; first < count; first += blockDim.x) {
-            if (first + threadIdx.x < count) {
-                begins[threadIdx.x] = unsigned(count_below(indices(first + threadIdx.x), k, tile));
-                ends[threadIdx.x] =
-                    unsigned(count_below(indices(first + threadIdx.x), k, tile + kTileSize));
-            }
-            __syncthreads();
-            for (unsigned r = 0; r < blockDim.x && first + r < count; ++r) {
-                const unsigned* index = indices(first + r);
-                const float* value = reinterpret_cast<const float*>(index + k);
-                for (long i = long(begins[r]) + threadIdx.x; i < ends[r]; i += blockDim.x)
-                    if (in_range(index[i] - tile, kTileSize))
-                        sums[index[i] - tile] += weight * value[i];
-                __syncthreads();
-            }
-        }
-        for (int i = threadIdx.x; i < kTileSize && tile + i < n; i += blockDim.x)
-            out[tile + i] = sums[i];
-    }
 }
 
 namespace hpcai {

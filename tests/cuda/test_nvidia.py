@@ -35,15 +35,8 @@ WIDE = {
     "codecs.cu": {
         **{f"encode_{form}": (4, 2) for form in FORMATS},
         **{f"add_{form}": (2, 2) for form in FORMATS},
-        **{f"encode_rows_{form}": (4, 2) for form in (*FORMATS, "bf16", "f16")},
-        **{
-            f"{verb}_rows_{form}": (0, 2)
-            for verb in ("decode", "average")
-            for form in (*FORMATS, "bf16", "f16")
-        },
     },
-    "groups.cu": {"group_scales": (4, 2), "group_planes": (2, 2), "decode_rows_groups": (0, 2)},
-    "rails.cu": {"pad_chunks": (1, 1), "unpad_chunks": (1, 1)},
+    "groups.cu": {"group_scales": (4, 2), "group_planes": (2, 2), "decode_groups": (2, 2)},
     "integers.cu": {"block_tops": (4, 2), "encode_u8": (2, 2), "decode_u8": (0, 2)},
     "llama.cu": {
         "gate_f32": (2, 1),

@@ -39,7 +39,6 @@ ATTENTION = "cuda/attention.cu"
 ORTHONORMAL = "cuda/orthonormal.cu"
 LLAMA = "cuda/llama.cu"
 IMAGES = "cuda/images.cu"
-PAYLOADS = "cuda/payloads.hpp"
 GROUPS = "cuda/groups.cu"
 RAILS = "cuda/rails.cu"
 SCAN = "cuda/scan.hpp"
@@ -55,11 +54,10 @@ TESTS = {
     OF_ROWS: ["test_layers.py", "-k", "rows or cross"],
     OPTIMIZERS: ["test_layers.py", "-k", "optimizers or squares"],
     SEQUENCE: ["test_layers.py", "-k", "embeddings"],
-    SELECT: ["test_select.py", "test_payloads.py::test_sparse_rows_are_added_in_their_order"],
+    SELECT: ["test_select.py"],
     SCAN: ["test_select.py"],
-    PAYLOADS: ["test_payloads.py", "-k", "int8"],
     GROUPS: ["test_payloads.py", "-k", "groups"],
-    RAILS: ["test_payloads.py", "-k", "padded or outside"],
+    RAILS: ["test_payloads.py", "-k", "outside"],
     LOW_RANK: ["../reduce/test_gpu.py", "-k", "power_sgd"],
     ATTENTION: ["test_language.py", "-k", "attention"],
     LLAMA: ["test_language.py", "-k", "not attention"],
@@ -89,10 +87,7 @@ BY_HAND = (
     Fault(OPTIMIZERS, "if (threadIdx.x == 0) parts[part] = sum;", "if (part == 0) parts[part] = sum;", "only the first part is written"),
     Fault(SEQUENCE, "if (known) from.get", "from.get", "a token that is not in the table"),
     Fault(SEQUENCE, "const long end = begin[entry + 1];", "const long end = begin[entry + 1] + 1;", "two entries take the same row"),
-    Fault(PAYLOADS, "(tile / kTileElements + 1) * rows - 1", "tile / kTileElements * rows", "a tile goes to the row before"),
-    Fault(PAYLOADS, "error_term[j] /= scale", "error_term[j] *= 1.0f / scale", "a residual is rounded twice"),
     Fault(GROUPS, "earlier < bits_for_ties", "earlier <= bits_for_ties", "equal gains get more bits than there are"),
-    Fault(GROUPS, "return plane_count(span, bits) + sum;", "return sum;", "all spans write the same planes"),
     Fault(RAILS, " || in_range(at + j - begin, end - begin)", "", "a residual moves from the edge of its chunk"),
     Fault(LOW_RANK, "if (!Warp::max(is_used)) return;", "", "a column of zeros stays zero"),
     Fault(SELECT, "key > threshold || equal < need", "key > threshold || equal <= need", "one equal element too many"),

@@ -10,15 +10,14 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from hpcai.comm import cost_model, pipelined
+from hpcai.comm import cost_model
 from hpcai.comm.algorithms import table
 from hpcai.comm.algorithms.schedule import Call, Fold
 from hpcai.comm.executors import gpu, gpu_plan
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.levels import Levels, has_two_levels
-from hpcai.compress import quantize
+from hpcai.compress import cast, quantize
 from hpcai.compress.codec import Codec
-from hpcai.compress.row_coder import row_coder_for
 from hpcai.core.version import PACKAGE_DIR
 from hpcai.core.xp import namespace
 from hpcai.errors import RankMismatch
@@ -41,8 +40,8 @@ NAMES = [
 ]
 """A value of --compress for every row of the table."""
 
-IN_ROWS = ["bf16", "fp16", "fp8", "int8", "int4", "sign", "dynamiq:4", "topk:0.1"]
-"""Those that have a row coder."""
+EXCHANGED = ["bf16", "fp16", "fp8", "int8", "int4", "sign", "dynamiq:4", "topk:0.1"]
+"""Those whose payloads are exchanged, not summed."""
 
 HOSTS = {"2 ranks": "aa", "5 ranks": "aaaaa", "2 x 2": "aabb", "3 x 2": "aabbcc", "uneven": "aaabb"}
 BUCKET = 25 << 18
@@ -94,7 +93,7 @@ def steps_of(n, *kinds):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("hosts", HOSTS.values(), ids=HOSTS)
-@pytest.mark.parametrize("name", IN_ROWS)
+@pytest.mark.parametrize("name", EXCHANGED)
 def test_means_residuals_and_states_have_the_bits_of_the_cpu(cupy, name, hosts):
     reducer = by_name(name, len(hosts))
     results = assert_bits_of_the_cpu(
@@ -107,11 +106,9 @@ def test_means_residuals_and_states_have_the_bits_of_the_cpu(cupy, name, hosts):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [*IN_ROWS, "int8sum", "reproducible"])
+@pytest.mark.parametrize("name", [*EXCHANGED, "int8sum", "reproducible"])
 def test_hard_values_without_feedback_have_the_bits_of_the_cpu(cupy, name):
-    # the sign of a residual's zero may differ
-    kinds = [kind for kind in KINDS if kind != "zeros" or name != "topk:0.1"]
-    assert_bits_of_the_cpu("aa", by_name(name, 2, feedback=False), cupy, steps_of(515, *kinds))
+    assert_bits_of_the_cpu("aa", by_name(name, 2, feedback=False), cupy, steps_of(515, *KINDS))
 
 
 @pytest.mark.slow
@@ -227,14 +224,6 @@ def test_a_codec_of_two_functions_gets_aligned_gpu_arrays_in_one_piece(
     assert max(lengths[np]) == 256 < min(lengths[cupy])
 
 
-def test_a_codec_with_a_replaced_function_loses_its_row_coder(cupy):
-    codec = quantize.int8()
-    x = cupy.empty(1, np.float32)
-    assert row_coder_for(codec._replace(name="mine"), x) is not None
-    assert row_coder_for(codec._replace(keep=None), x) is None
-    assert row_coder_for(codec, np.empty(1, np.float32)) is None
-
-
 @pytest.mark.slow
 def test_residuals_of_another_layout_are_delivered_as_on_the_cpu(cupy):
     reducer = by_name("int8", 6)
@@ -248,14 +237,15 @@ def test_residuals_of_another_layout_are_delivered_as_on_the_cpu(cupy):
 
 
 @pytest.mark.slow
-def test_ranks_with_arrays_on_cpus_and_on_gpus_are_refused(cupy):
-    def program(comm):
-        reducer = by_name("int8", 2)
-        x = (cupy if comm.rank else np).zeros(256, np.float32)
-        reducer.reduce(x, comm, reducer.init(x))
+def test_ranks_on_cpus_and_on_gpus_agree_unless_they_cut_differently(cupy):
+    def mean(comm, n):
+        reducer = by_gather(cast.bf16())
+        x = (cupy if comm.rank else np).full(n, comm.rank, np.float32)
+        return device.off(reducer.reduce(x, comm, None).mean)
 
-    with pytest.raises(RankMismatch, match="on a GPU"):
-        on_nodes("aa", program)
+    np.testing.assert_array_equal(on_nodes("aa", lambda comm: mean(comm, 256)), 0.5)
+    with mock.patch.object(combine, "PART", 256), pytest.raises(RankMismatch):
+        on_nodes("aa", lambda comm: mean(comm, 512))
 
 
 def bucket_of(name, ranks, x):
@@ -296,23 +286,34 @@ class Idle(SilentRank):
         return x
 
     alltoall = allgather
-    exchange_each = pipelined.exchange_in_turn
 
 
 SIZES = [[2], [3], [8], [64], [1] * 1000, [2, 2], [4] * 16, [3] * 21, [4, 3, 4], [4] * 1000]
 
-MAX_KERNELS = dict.fromkeys(NAMES, 6) | {"dynamiq:4": 10, "topk:0.1": 9, "powersgd:2": 8}
+PER_PAYLOAD = ["dynamiq:4", "topk:0.1"]
+"""Those that launch kernels for each rank's payload."""
+
+MAX_KERNELS = {name: 6 for name in NAMES if name not in PER_PAYLOAD} | {"powersgd:2": 8}
 """A reducer's own kernels, without those of its collectives."""
 
 
 @device.only_standin
 @pytest.mark.slow
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", PER_PAYLOAD)
+@pytest.mark.parametrize("sizes", [[2], [3], [2, 2], [4, 3, 4]], ids=str)
+def test_payloads_stay_on_the_gpu_and_the_host_never_waits(cupy, name, sizes):
+    comm = Idle(0, sum(sizes), NodeLayout.of_sizes(sizes))
+    with device.calls(dry=True):
+        calls, _ = repeated_calls(name, comm, cupy.empty(BUCKET + 3, np.float32))
+    assert {call.kind for call in calls} <= {"kernel", "memset", "on device"}
+
+
+@device.only_standin
+@pytest.mark.slow
+@pytest.mark.parametrize("name", MAX_KERNELS)
 def test_a_bucket_takes_few_kernels_and_no_wait_on_any_number_of_ranks(cupy, name):
     x = cupy.empty(BUCKET + 3, np.float32)
     for sizes in SIZES:
-        if name.startswith("topk") and len(sizes) > 64:  # each rank would hold 5 GB of payloads
-            continue
         with device.calls(dry=True):
             calls, collectives = repeated_calls(
                 name, Idle(0, sum(sizes), NodeLayout.of_sizes(sizes)), x
@@ -396,7 +397,7 @@ def python_calls(name, sizes, x):
 
 @device.only_standin
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["int8", "bf16", "dynamiq:4", "int8sum"])
+@pytest.mark.parametrize("name", ["int8", "bf16", "int8sum"])
 def test_the_calls_of_python_do_not_grow_with_ranks_or_nodes(cupy, name):
     x = cupy.empty(BUCKET + 3, np.float32)
     with device.calls(dry=True):

@@ -242,44 +242,6 @@ def test_pieces_give_the_same_result_as_whole_chunks(size, codec, monkeypatch):
     assert threads.run(size, program, codec) == whole
 
 
-class InTurn(SilentRank):
-    """Each array has arrived before the next one is taken."""
-
-    def exchange_each(self, arrays, own):
-        return (self.allgather(own(self.alltoall(x))) for x in arrays)
-
-
-class Travelling(SilentRank):
-    """Arrays are under way until the next one was taken, and must not change meanwhile; threads
-    copy what they send at once.
-    """
-
-    def in_turn(self, arrays, arrive):
-        sent = None
-        for x in arrays:
-            if sent is not None:
-                assert sent[0].tobytes() == sent[1]
-                yield arrive(sent[0])
-            sent = x, x.tobytes()
-        yield arrive(sent[0])
-
-    def allgather_each(self, arrays):
-        return self.in_turn(arrays, self.allgather)
-
-    def exchange_each(self, arrays, own):
-        return self.allgather_each(
-            map(own, self.in_turn(arrays, lambda x: self.alltoall(x.copy())))
-        )
-
-
-@pytest.mark.parametrize("way", [by_gather, by_scatter])
-def test_buffers_in_flight_are_not_written(way):
-    reducer = way(quantize.int8())
-    x = data(0, 9 * PIECE + 7)
-    expected = reducer.reduce(x.copy(), InTurn(1, 3), reducer.init(x)).mean
-    assert (reducer.reduce(x.copy(), Travelling(1, 3), reducer.init(x)).mean == expected).all()
-
-
 @pytest.mark.parametrize("n", [0, 1, 255, 1000, 3 * PIECE, 3 * PIECE + 1, 7 * PIECE + 300])
 @pytest.mark.parametrize("cut", [0, 1, 256])
 def test_rounds_cover_each_element_once_in_its_owner_s_chunk(n, cut):

@@ -272,19 +272,15 @@ TILE = 4096
 
 @kernel
 def largest(x: Array, k: int, memory: Array | None) -> tuple[Array, Array]:
-    xp = namespace(x)
-    return largest_into(xp.empty(k, np.uint32), xp.empty(k, np.float32), x, memory)
-
-
-def largest_into(index: Array, value: Array, x: Array, memory: Array | None) -> tuple[Array, Array]:
-    """Write the indices and values of the `index.size` elements of largest magnitude.
+    """Select the k elements of largest magnitude.
 
     With a residual `memory`: memory += x, and elements of that sum are selected. Returns (index,
     value), with the indices in ascending order.
     """
     xp = namespace(x)
     n = x.size
-    k = index.size
+    index = xp.empty(k, np.uint32)
+    value = xp.empty(k, np.float32)
     if n >= 2**32:
         raise ValueError(f"top-k: expected fewer than 2**32 elements, got {n}")
     if k == 0:

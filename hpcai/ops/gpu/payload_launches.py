@@ -1,10 +1,7 @@
-"""Launches of the CUDA kernels that only reducers use.
+"""Launches of the CUDA kernels that only reducers and codecs use.
 
 They have no versions for CPUs, where reducers work piece by piece in the cache, and they trust
 their arguments. None waits for the device.
-
-`rows` is a contiguous matrix with one payload in each row; kernels/cuda/payloads.hpp says how an
-array is cut into rows.
 """
 
 from __future__ import annotations
@@ -14,19 +11,12 @@ from collections.abc import Sequence
 import numpy as np
 
 from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array
+from hpcai.core.xp import Array, namespace
 from hpcai.ops.blocks import block_count
-from hpcai.ops.gpu import launches
 from hpcai.ops.gpu.launches import THREADS, WARP, launch
 
 SPAN_BLOCKS = 1024
 """The blocks that share their bits in groups.cu."""
-
-
-def _matrix(rows: Array) -> tuple[Array, int, int]:
-    """Return a kernel's first arguments: the rows, their number, and the bytes of a row."""
-    count, columns = rows.shape
-    return rows, count, columns * rows.itemsize
 
 
 def _warp_per_block(x: Array) -> int:
@@ -39,97 +29,41 @@ def _thread_per_four(x: Array) -> int:
     return (x.size + 3) // 4
 
 
-# codecs.cu and groups.cu
+# groups.cu
 
 
-def encode_rows(
-    form: str, rows: Array, x: Array, residual: Array, feedback: bool, scale: float
-) -> None:
-    """Encode chunk r of x into row r, as `RowCoder.encode`.
-
-    form: a format of blocks, "bf16" or "f16".
-    """
-    source = x, residual, x.size, np.bool_(feedback), np.float32(scale)
-    launch(x, "codecs.cu", f"encode_rows_{form}", _warp_per_block(x), *_matrix(rows), *source)
-
-
-def encode_group_rows(
+def encode_groups(
+    payload: Array,
+    widths: Array,
     bits: int,
     gains: Sequence[float],
-    rows: Array,
     x: Array,
-    residual: Array,
-    feedback: bool,
-    scale: float,
+    residual: Array | None,
 ) -> None:
-    """Encode chunk r of x into row r with `bits` bits an element, as `RowCoder.encode`.
+    """Encode x + residual with dynamiq, and leave the error in `residual`; with None, x alone.
 
+    widths: the view of the blocks' widths in `payload`.
     gains: of a block's 3rd to 8th bit.
     """
-    layout = *_matrix(rows), x.size, np.int32(bits)
-    spans = ceil_div(block_count(x.size), len(rows) * SPAN_BLOCKS)
-    source = x, residual, np.bool_(feedback), np.float32(scale)
-    launch(x, "groups.cu", "group_scales", _warp_per_block(x), *layout, *source)
-    launch(x, "groups.cu", "group_widths", THREADS * len(rows) * spans, *layout, spans, *gains)
-    launch(x, "groups.cu", "group_planes", _warp_per_block(x), *layout, residual, np.float32(scale))
+    fields = payload, x.size, np.int32(bits)
+    feedback = np.bool_(residual is not None)
+    if residual is None:
+        residual = namespace(x).empty_like(x)
+    spans = ceil_div(widths.size, SPAN_BLOCKS)
+    launch(x, "groups.cu", "group_scales", _warp_per_block(x), *fields, x, residual, feedback)
+    launch(x, "groups.cu", "group_widths", THREADS * spans, *fields, *gains)
+    plane_ends = widths.cumsum(dtype=np.int64)
+    launch(x, "groups.cu", "group_planes", _warp_per_block(x), *fields, plane_ends, residual)
 
 
-def decode_rows(form: str, out: Array, rows: Array, bits: int = 0) -> None:
-    """Decode row r into chunk r of `out`.
-
-    form: as for `encode_rows`, or "groups" with their `bits`.
-    """
-    arguments = *_matrix(rows), out, out.size, np.int32(bits)
-    launch(out, _file_of(form), f"decode_rows_{form}", _warp_per_block(out), *arguments)
-
-
-def average_rows(form: str, out: Array, rows: Array, bits: int = 0) -> None:
-    """Write the mean of the decoded rows, added in their order, to `out`.
-
-    form, bits: as for `decode_rows`.
-    """
-    weight = np.float32(1.0 / len(rows))
-    arguments = *_matrix(rows), out, out.size, np.int32(bits), weight
-    launch(out, _file_of(form), f"average_rows_{form}", _warp_per_block(out), *arguments)
-
-
-def _file_of(form: str) -> str:
-    return "groups.cu" if form == "groups" else "codecs.cu"
-
-
-# select.cu
-
-
-def encode_largest(
-    row: Array, k: int, x: Array, residual: Array, feedback: bool, scale: float
+def decode_groups(
+    payload: Array, widths: Array, bits: int, out: Array, weight: float, add: bool
 ) -> None:
-    """Write the indices of the k largest elements to `row`, and then their values.
-
-    Other arguments: as `RowCoder.encode`.
-    """
-    words = row.view(np.uint32)
-    index = words[:k]
-    value = words[k : 2 * k].view(np.float32)
-    if feedback and scale == 1:
-        launches.largest_into(index, value, x, residual)
-    else:
-        arguments = residual, x, x.size, np.bool_(feedback), np.float32(scale)
-        launch(x, "select.cu", "scaled_sum", _thread_per_four(x), *arguments)
-        launches.largest_into(index, value, residual, None)
-    if feedback:
-        launches.scatter_zero_into(residual, index)
-    else:
-        # Subtract instead of zeroing, so that a non-finite value leaves NaN in the residual.
-        launches.scatter_add_into(residual, index, value, -1.0)
-    if scale != 1:
-        residual /= np.float32(scale)
-
-
-def average_sparse_rows(out: Array, rows: Array, k: int) -> None:
-    """Write the mean of rows from `encode_largest`, added in their order, to `out`."""
-    tiles = ceil_div(out.size, launches.TILE)
-    arguments = *_matrix(rows), out, out.size, k, np.float32(1.0 / len(rows))
-    launch(out, "select.cu", "average_rows_sparse", THREADS * tiles, *arguments)
+    """Write weight * the decoded payload of `encode_groups` to `out`, or add it."""
+    fields = payload, out.size, np.int32(bits)
+    plane_ends = widths.cumsum(dtype=np.int64)
+    arguments = *fields, plane_ends, out, np.float32(weight), np.bool_(add)
+    launch(out, "groups.cu", "decode_groups", _warp_per_block(out), *arguments)
 
 
 # integers.cu
@@ -170,23 +104,6 @@ def mean_of_fixed(out: Array, sums: Array, largest: Array, bits: int, ranks: int
 
 
 # rails.cu
-
-
-def pad_chunks(rows: Array, x: Array, chunks: Sequence[slice]) -> None:
-    """Copy chunk r of x to row r of `rows`, f32, and fill up with zeros.
-
-    All chunks but the last are equally long.
-    """
-    chunk_size = chunks[0].stop
-    arguments = rows, *rows.shape, x, x.size, len(chunks), chunk_size
-    launch(x, "rails.cu", "pad_chunks", _thread_per_four(rows), *arguments)
-
-
-def unpad_chunks(x: Array, rows: Array, chunks: Sequence[slice]) -> None:
-    """Undo `pad_chunks`."""
-    chunk_size = chunks[0].stop
-    arguments = rows, rows.shape[1], x, x.size, len(chunks), chunk_size
-    launch(x, "rails.cu", "unpad_chunks", _thread_per_four(x), *arguments)
 
 
 def move_outside(source: Array, kept: slice, target: Array, weight: int) -> None:
