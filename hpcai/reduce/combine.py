@@ -65,7 +65,10 @@ def exact() -> Reducer:
 def by_sum(codec: Codec) -> Reducer:
     """Return a reducer that sums payloads in an all-reduce and decodes the sum.
 
-    Raises: ValueError if the codec is not summable. Cost: 2(P-1)/P payloads sent per rank.
+    Integers and bools are summed exactly, in a wider dtype whenever their own might overflow.
+
+    Raises: ValueError if the codec is not summable.
+    Cost: 2(P-1)/P payloads sent per rank; for integers also a short all-reduce.
     """
     if not codec.summable:
         raise ValueError(
@@ -76,6 +79,8 @@ def by_sum(codec: Codec) -> Reducer:
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
         payload, state = codec.encode(x, state)
         residual = x - codec.decode(payload, x.size)
+        if payload[0].dtype.kind in "biu":
+            return Reduced(_average_integers(codec, x, payload, comm), residual, state)
         comm.allreduce(payload[0], "mean")
         return Reduced(codec.decode(payload, x.size), residual, state)
 
@@ -83,11 +88,58 @@ def by_sum(codec: Codec) -> Reducer:
     def keep(x: Array, residual: Array, comm: Collectives, state: State) -> Reduced:
         """Average x + residual into x, and leave this rank's encoding error in `residual`."""
         payload, state = encode_with_feedback(codec, x, residual, state)
+        if payload[0].dtype.kind in "biu":
+            return Reduced(_average_integers(codec, x, payload, comm), residual, state)
         comm.allreduce(payload[0], "mean")
         x[:] = 0  # `add_decoded` accumulates
         return Reduced(add_decoded(codec, x, payload, 1.0), residual, state)
 
     return in_default_float_mode(Reducer(codec.name, codec.init, reduce, keep))
+
+
+def _average_integers(codec: Codec, x: Array, payload: Payload, comm: Collectives) -> Array:
+    """Write the mean of all ranks' summable integer payloads to x, and return x. Collective.
+
+    A mean of integers would truncate, so the sum is decoded and then divided. A codec may only know
+    its own dtype, so a sum that exceeds it is decoded digit by digit.
+    """
+    levels, *shared = payload
+    xp = namespace(levels)
+    largest = max(float(levels.max()), -float(levels.min())) if levels.size else 0.0
+    bound = int(comm.allreduce(np.array([largest]), "sum")[0])
+    total = comm.allreduce(levels.astype(_sum_dtype(levels, bound), order="C"), "sum")
+
+    def decode(digits: Array) -> Array:
+        return codec.decode((digits.astype(levels.dtype), *shared), x.size)
+
+    offset = decode(xp.zeros_like(levels)).copy()  # of a zero point, which must count only once
+    x[:] = offset
+    base = 2 if levels.dtype == bool else np.iinfo(levels.dtype).max + 1
+    weight = 1.0 / comm.size
+    while bound >= base:
+        divisor = total.dtype.type(base)
+        digits = xp.fmod(total, divisor)
+        x += np.float32(weight) * (decode(digits) - offset)
+        total = (total - digits) // divisor
+        bound //= base
+        weight *= base
+    x += np.float32(weight) * (decode(total) - offset)
+    return x
+
+
+def _sum_dtype(levels: Array, bound: int) -> np.dtype:
+    """Return the narrowest dtype, no narrower than that of `levels`, for sums up to `bound`."""
+    if namespace(levels) is not np:
+        names = ["i4", "i8"]  # GPUs reduce no other integers
+    elif levels.dtype.kind == "i":
+        names = ["i1", "i2", "i4", "i8"]
+    else:
+        names = ["u1", "u2", "u4", "u8"]
+    for name in names:
+        dtype = np.dtype(name)
+        if dtype.itemsize >= levels.itemsize and bound <= np.iinfo(dtype).max:
+            return dtype
+    return np.dtype(np.float64)  # rounds far less than the mean's f32
 
 
 def by_gather(codec: Codec) -> Reducer:
