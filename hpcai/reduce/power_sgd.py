@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from functools import cache
 from itertools import pairwise
 from math import prod
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -37,6 +37,38 @@ BLOCK_ELEMENTS = 1 << 16
 """Elements of a matrix that are processed at a time."""
 
 
+class Factors(NamedTuple):
+    """The state of `power_sgd` if it factors arrays of three or more axes.
+
+    Versions before 0.3 stored only the tuple `matrices`, so the two kinds of Q's are kept apart.
+
+    Attributes:
+        matrices: the Q's of the arrays with two axes.
+        reshaped: the Q's of the arrays with more.
+    """
+
+    matrices: tuple[Array, ...]
+    reshaped: tuple[Array, ...]
+
+
+def matrix_shape(shape: tuple[int, ...]) -> tuple[int, int]:
+    """Return the matrix with the smallest factors among the splits of `shape` between two axes.
+
+    For most convolutions that separates the output channels, whether they come first or last.
+
+    >>> matrix_shape((128, 64, 3, 3)), matrix_shape((3, 3, 64, 128))
+    ((128, 576), (576, 128))
+    """
+    splits = [(prod(shape[:axis]), prod(shape[axis:])) for axis in range(1, len(shape))]
+    return min(splits, key=sum)
+
+
+def _factored(places: Sequence[ArraySpec], r: int) -> list[ArraySpec]:
+    """Return, as matrices, the arrays that are larger than their factors."""
+    matrices = [(start, matrix_shape(shape)) for start, shape in places]
+    return [(start, shape) for start, shape in matrices if r * sum(shape) < prod(shape)]
+
+
 def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 0) -> Reducer:
     """Return a reducer that sends low-rank factors of matrices. It needs error feedback.
 
@@ -44,7 +76,8 @@ def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 
 
     Args:
         approximation_rank: r.
-        places: the arrays in the flat array; matrices with r(n+m) < nm are sent as factors.
+        places: the arrays in the flat array; matrices with r(n+m) < nm are sent as factors. An
+            array of more axes, such as a convolution's, is reshaped to the squarest matrix.
         seed: the seed of the first Q's.
     State: the Q's, the same on all ranks; on a GPU they change in place.
     Cost: 8(P-1)/P bytes sent per rank for each of the r(n+m) elements of factors.
@@ -52,21 +85,30 @@ def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 
     signature.require_counts(power_sgd, 1, approximation_rank=approximation_rank)
     random.check_seed(seed)
     r = int(approximation_rank)
-    matrices = [
-        (start, shape)
-        for start, shape in places
-        if len(shape) == 2 and r * sum(shape) < prod(shape)
-    ]
+    plain = _factored([(start, shape) for start, shape in places if len(shape) == 2], r)
+    reshaped = _factored([(start, shape) for start, shape in places if len(shape) > 2], r)
+    matrices = plain + reshaped
     row_counts = [shape[0] for _, shape in matrices]
     p_shapes = [(rows, r) for rows in row_counts]
     q_shapes = [(shape[1], r) for _, shape in matrices]
-    matrix_starts = [start for start, _ in matrices]
-    matrix_ends = [start + prod(shape) for start, shape in matrices]
+    matrix_starts = sorted(start for start, _ in matrices)
+    matrix_ends = sorted(start + prod(shape) for start, shape in matrices)
 
     def init(x: Array) -> State:
         rng = random.generator(seed, x.size)
         qs = tuple(rng.normal(size=shape).astype(np.float32) for shape in q_shapes)
-        return qs if namespace(x) is np else _make_adjacent(qs, q_shapes, namespace(x))
+        return state_of(qs if namespace(x) is np else _make_adjacent(qs, q_shapes, namespace(x)))
+
+    def state_of(qs: tuple[Array, ...]) -> State:
+        return Factors(qs[: len(plain)], qs[len(plain) :]) if reshaped else qs
+
+    def qs_of(state: State, x: Array) -> tuple[Array, ...]:
+        """Return the Q of each matrix; the initial ones for those that an old state lacks."""
+        if not reshaped:
+            return tuple(state)
+        if not isinstance(state, Factors):
+            state = init(x)._replace(matrices=state)
+        return (*state.matrices, *state.reshaped)
 
     def matrix_views(x: Array) -> list[Array]:
         return [x[start : start + prod(shape)].reshape(shape) for start, shape in matrices]
@@ -110,7 +152,7 @@ def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 
 
         kernels.approximate(x, residual, ps, qs)
         kernels.keep_columns(previous_qs, qs)
-        return Reduced(x, residual, state)
+        return Reduced(x, residual, state_of(state))
 
     @takes(x="f32 n", residual="f32 n", writes="x residual")
     def keep(x: Array, residual: Array, comm: Collectives, state: State) -> Reduced:
@@ -119,6 +161,7 @@ def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 
         `state` holds the Q of each matrix from the previous step. Elements outside of the factored
         matrices are averaged exactly. Collective.
         """
+        state = qs_of(state, x)
         if namespace(x) is not np:
             return keep_on_gpu(x, residual, comm, state)
         xs = matrix_views(x)  # the gradient's matrices, and in the end their means
@@ -160,7 +203,7 @@ def power_sgd(approximation_rank: int, places: Sequence[ArraySpec], seed: int = 
 
         # A column of Q that became zero keeps its old value, since a zero column would stay zero.
         next_qs = tuple(np.where(Q.any(0), Q, old_Q) for Q, old_Q in zip(qs, state, strict=True))
-        return Reduced(x, residual, next_qs)
+        return Reduced(x, residual, state_of(next_qs))
 
     @takes(x="f32 n", writes="x")
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:

@@ -128,8 +128,9 @@ def test_sums_have_the_bits_of_the_cpu(cupy, name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rank", [1, 3])
-def test_power_sgd_agrees_with_the_cpu(cupy, rank):
-    places = [(3, (131, 9)), (1182, (9,)), (1191, (10, 37)), (1561, (8, 8))]
+@pytest.mark.parametrize("shape", [(131, 9), (131, 1, 3, 3)], ids=str)
+def test_power_sgd_agrees_with_the_cpu(cupy, rank, shape):
+    places = [(3, shape), (1182, (9,)), (1191, (10, 37)), (1561, (8, 8))]
 
     def gradients(of_rank):
         steps = steps_of(1630, "normal", "normal", "not finite")(of_rank)

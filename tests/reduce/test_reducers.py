@@ -378,6 +378,39 @@ def test_power_sgd_loses_nothing_and_is_exact_for_matrices_of_its_rank(size):
     np.testing.assert_allclose(results[0][0], sent, atol=1e-5)
 
 
+@pytest.mark.parametrize(
+    ("shape", "matrix"),
+    [
+        ((16, 8, 3, 3), (16, 72)),
+        ((3, 3, 8, 16), (72, 16)),
+        ((32, 8, 1, 1), (32, 8)),
+        ((1, 20, 30), (20, 30)),
+    ],
+)
+def test_power_sgd_factors_more_axes_as_a_matrix(shape, matrix):
+    def program(comm, shape):
+        reducer = error_feedback(power_sgd(2, [(5, shape)]))
+        state = reducer.init(data(0, 1200))
+        for step in range(2):
+            mean, residual, state = reducer.reduce(data(comm.rank, 1200, step), comm, state)
+        assert residual.any()
+        return mean.tobytes(), residual.tobytes()
+
+    assert threads.run(2, program, shape) == threads.run(2, program, matrix)
+
+
+def test_power_sgd_continues_from_a_state_without_factors_of_convolutions():
+    comm = threads.alone()
+    matrix = (300, (20, 36))
+    before = power_sgd(2, [matrix])
+    x = data(0, 1030)
+    state = before.reduce(x.copy(), comm, before.init(x)).state
+    done = power_sgd(2, [(0, (8, 4, 3, 3)), matrix]).reduce(x.copy(), comm, state)
+    np.testing.assert_array_equal(done.mean[288:], before.reduce(x.copy(), comm, state).mean[288:])
+    np.testing.assert_allclose(done.mean + done.residual, x, atol=1e-5)
+    assert np.linalg.matrix_rank(done.mean[:288].reshape(8, 36)) == 2
+
+
 def test_power_sgd_with_feedback_delivers_all_in_the_end_and_knows_zero_and_nan():
     reducer = error_feedback(power_sgd(1, [(0, (20, 30))]))
 
