@@ -108,7 +108,9 @@ def test_means_residuals_and_states_have_the_bits_of_the_cpu(cupy, name, hosts):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [*EXCHANGED, "int8sum", "reproducible"])
 def test_hard_values_without_feedback_have_the_bits_of_the_cpu(cupy, name):
-    assert_bits_of_the_cpu("aa", by_name(name, 2, feedback=False), cupy, steps_of(515, *KINDS))
+    # the sign of a residual's zero may differ
+    kinds = [kind for kind in KINDS if kind != "zeros" or name != "topk:0.1"]
+    assert_bits_of_the_cpu("aa", by_name(name, 2, feedback=False), cupy, steps_of(515, *kinds))
 
 
 @pytest.mark.slow

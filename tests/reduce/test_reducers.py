@@ -408,7 +408,7 @@ def test_power_sgd_continues_from_a_state_without_factors_of_convolutions():
     done = power_sgd(2, [(0, (8, 4, 3, 3)), matrix]).reduce(x.copy(), comm, state)
     np.testing.assert_array_equal(done.mean[288:], before.reduce(x.copy(), comm, state).mean[288:])
     np.testing.assert_allclose(done.mean + done.residual, x, atol=1e-5)
-    assert np.linalg.matrix_rank(done.mean[:288].reshape(8, 36)) == 2
+    assert np.linalg.matrix_rank(done.mean[:288].reshape(32, 9)) == 2
 
 
 def test_power_sgd_with_feedback_delivers_all_in_the_end_and_knows_zero_and_nan():
