@@ -28,7 +28,7 @@ else()
                         ${CPU}/signature.cpp ${CPU}/integers.cpp ${CPU}/layers.cpp ${CPU}/levels.cpp ${CPU}/sparse.cpp ${CPU}/svmlight.cpp
                         ${CPU}/lowbit.cpp ${CPU}/network/tcp_link.cpp)
     target_sources(_native PRIVATE ${CPU}/groups.cpp ${CPU}/lossless.cpp ${CPU}/network/executor.cpp ${CPU}/network/python.cpp)
-    target_sources(_native PRIVATE ${CPU}/fused.cpp)
+    target_sources(_native PRIVATE ${CPU}/fused.cpp ${CPU}/wire.cpp)
     target_include_directories(_native SYSTEM PRIVATE ${Python_NumPy_INCLUDE_DIRS})
     # numpy loads the system's C++ library first, which is too old for a newer compiler from a module or from conda.
     include(CheckLinkerFlag)
@@ -62,6 +62,7 @@ if(CMAKE_SYSTEM_PROCESSOR STREQUAL "x86_64")
         list(JOIN ${name} "," extensions)
         target_compile_definitions(${BUILT} PRIVATE HPCAI_${name}="${extensions}")
     endforeach()
+    set_source_files_properties(${CPU}/wire.cpp PROPERTIES COMPILE_OPTIONS -mprfchw)  # older processors ignore that prefetch
     add_simd_source(fold_avx2.cpp ${AVX2})
     if(NOT HPCAI_HARNESS)
         add_simd_source(layers_avx2.cpp ${AVX2})

@@ -29,8 +29,8 @@ from bench.harness.machine import machine
 from bench.harness.output import print_on_root, table_header, table_row
 from bench.harness.stats import median_ratio
 from bench.harness.timing import interleaved
-from hpcai.comm import plans
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.plan_cache import MAX_PLANS
 from hpcai.core.xp import Array
 from hpcai.doctor.tuning import format_size
 
@@ -142,7 +142,7 @@ def alltoallv(comm: Communicator, world: Any, n: int, is_known: bool = False) ->
 
 def changing_allgatherv(comm: Communicator, world: Any, n: int) -> Sides:
     """Rank 0's count takes more values in turn than a communicator keeps plans."""
-    extras = range(plans.MAX_PLANS + 1)
+    extras = range(MAX_PLANS + 1)
     x = values(comm, n + extras[-1])
     out = values(comm, comm.size * n + extras[-1])
     arguments = []

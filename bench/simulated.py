@@ -13,7 +13,7 @@ from __future__ import annotations
 import sys
 import textwrap
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -32,6 +32,7 @@ from hpcai.comm.algorithms.table import SHORT, WorldShape
 from hpcai.comm.cost_model import Constants
 from hpcai.data.dataset import Dataset
 from hpcai.doctor.tuning import format_size
+from hpcai.reduce.wire import flat_call
 from hpcai.train.options.parser import parse
 from hpcai.train.planning.from_options import plan_of
 
@@ -50,17 +51,17 @@ COMPUTING_S = 0.1
 
 
 class Series(NamedTuple):
-    """A curve of the weak scaling, with the assumed seconds of coding in a step."""
+    """A curve of the weak scaling, with the cores of a node that share the coding."""
 
     name: str
     compress: str
-    coding_s: float
+    cores: int
 
 
 SERIES = (
-    Series("f32", "none", 0.0),
-    Series("int8, 10 ms of coding", "int8", 0.01),
-    Series("int8, 200 ms of coding", "int8", 0.2),
+    Series("f32", "none", 1),
+    Series("int8, 16 cores code", "int8", 16),
+    Series("int8, one core codes", "int8", 1),
 )
 
 METHOD = """\
@@ -83,8 +84,9 @@ SCALING = """\
 Milliseconds of a step of GPT-2 small (124 million parameters), with the trainer's own buckets and
 calls as the forecast records them. Their times are SimGrid's, and in parentheses the counter's.
 **Assumed:** a node computes for {computing:.0f} ms, two thirds of that in backward, and has a spare
-core that reduces buckets meanwhile. One core codes this gradient in about 200 ms
-(`bench.compressed_step`); 10 ms stand for many cores or a GPU."""
+core that reduces buckets meanwhile. The time of coding is measured: one core of this machine runs
+the schedules' coding steps, in {fastest:.0f} to {slowest:.0f} ms. 16 cores are assumed to take a
+sixteenth of that. Coding is added to the transfers, although the schedules overlap them."""
 
 
 def algorithms_for(nbytes: int) -> list[str]:
@@ -113,16 +115,12 @@ def auto_ratio(nodes: int, nbytes: int, seconds: dict[str, float]) -> float:
 
 def lockstep_errors(tree: FatTree, sizes: tuple[int, ...]) -> list[float]:
     """Return the relative errors of lockstep replays, for all-reduces and the calls of int8."""
-    cases = [
+    cases: list[tuple[Any, str]] = [
         (Call("allreduce", nbytes // 4, 4), name)
         for nbytes in sizes
         for name in algorithms_for(nbytes)
     ]
-    cases += [
-        (Call(kind, tree.nodes * 50_000), name)
-        for kind in ("alltoall", "allgather")
-        for name in ALGORITHMS[1:]
-    ]
+    cases += [(flat_call("int8", (), tree.nodes * n), "int8") for n in (1 << 12, 1 << 19)]
     ways = (simulated_replay.full, simulated_replay.lockstep)
     seconds = simulate(tree, [replay(tree.nodes, *case) for case in cases for replay in ways])
     return [
@@ -155,7 +153,7 @@ def allreduce_table(
 
 
 def gpt2_trace(nodes: int, compress: str) -> StepTrace:
-    """Return the calls of a step of GPT-2 small. Coding takes no time yet."""
+    """Return the calls of a step of GPT-2 small, with the measured time of coding."""
     options = parse([*GPT2.split(), "--batch", str(nodes), "--compress", compress])
     tokens = np.zeros(4 * options.context, np.uint16)
     no_labels = np.zeros(0, np.int64)
@@ -169,14 +167,17 @@ def gpt2_trace(nodes: int, compress: str) -> StepTrace:
         TOKENS,
         context=options.context,
     )
-    speed = RankSpeed(cores=2, computing_s=COMPUTING_S, coding_s=0.0)
+    speed = RankSpeed(cores=2, computing_s=COMPUTING_S)
     plan = plan_of(options, dataset, nodes)
     rehearsal = StepRehearsal(plan, dataset, WorldShape(nodes, 1, nodes), Constants(), speed)
     return rehearsal.trace(threads.alone())
 
 
-def weak_scaling() -> tuple[np.ndarray, np.ndarray]:
-    """Return the seconds of a step by SimGrid and by the counter, each (series, node counts)."""
+def weak_scaling() -> tuple[np.ndarray, np.ndarray, list[float]]:
+    """Return the seconds of a step by SimGrid and by the counter, each (series, node counts).
+
+    The third value has the milliseconds in which one core codes, by node count.
+    """
     codecs = dict.fromkeys(series.compress for series in SERIES)
     traces = {(nodes, codec): gpt2_trace(nodes, codec) for nodes in NODE_COUNTS for codec in codecs}
     calls = list(dict.fromkeys(call for trace in traces.values() for call in trace.all_calls))
@@ -195,11 +196,12 @@ def weak_scaling() -> tuple[np.ndarray, np.ndarray]:
     steps = np.zeros((2, len(SERIES), len(NODE_COUNTS)))
     for row, series in enumerate(SERIES):
         for column, nodes in enumerate(NODE_COUNTS):
-            trace = with_coding(traces[nodes, series.compress], series.coding_s)
+            measured = traces[nodes, series.compress]
+            trace = with_coding(measured, measured.all_coding_s / series.cores)
             steps[:, row, column] = [
                 forecast_cost.step_time(trace, way, True).step_s for way in (by_simgrid, by_counter)
             ]
-    return steps[0], steps[1]
+    return steps[0], steps[1], [1e3 * traces[nodes, "int8"].all_coding_s for nodes in NODE_COUNTS]
 
 
 def scaling_table(simulated: np.ndarray, counted: np.ndarray) -> list[str]:
@@ -255,7 +257,7 @@ def main() -> int:
     errors = lockstep_errors(CHECK_TREE, (*SIZES[:-1], 64 << 20))
     times = allreduce_seconds(TREE)
     tapered = allreduce_seconds(TAPERED)
-    simulated, counted = weak_scaling()
+    simulated, counted, coding_ms = weak_scaling()
     _, version = simulated_replay.find_simgrid() or ("", "")
     blocks = [
         "# Simulated: 1,024 nodes on a fat tree",
@@ -265,7 +267,12 @@ def main() -> int:
         textwrap.fill(ALLREDUCE, 130),
         "\n".join(allreduce_table(times, tapered)),
         "## Weak scaling",
-        textwrap.fill(SCALING.format(computing=1e3 * COMPUTING_S), 130),
+        textwrap.fill(
+            SCALING.format(
+                computing=1e3 * COMPUTING_S, fastest=min(coding_ms), slowest=max(coding_ms)
+            ),
+            130,
+        ),
         "\n".join(scaling_table(simulated, counted)),
         "![Simulated weak scaling](simulated.png)",
     ]

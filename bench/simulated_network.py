@@ -29,7 +29,6 @@ The default model would add TCP's window, acknowledgments, and factors of 13 and
 PEERS: dict[str, Callable[[int, int, int], int]] = {
     "xor": lambda node, peer, nodes: node ^ peer,
     "shift": lambda node, peer, nodes: (node + peer) % nodes,
-    "mirror": lambda node, peer, nodes: (peer - node) % nodes,
 }
 """To whom a node sends when node 0 sends to `peer`."""
 

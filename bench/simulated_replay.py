@@ -16,7 +16,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hpcai.comm.algorithms import table
+from hpcai.comm.algorithms import compressed, table
+from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.algorithms.schedule import (
     Await,
     Call,
@@ -28,7 +29,7 @@ from hpcai.comm.algorithms.schedule import (
     Schedule,
     Send,
 )
-from hpcai.comm.cost_model import Constants
+from hpcai.comm.cost_model import UNSEGMENTED, Constants
 from hpcai.comm.layout import NodeLayout
 from hpcai.core import strict_json
 from hpcai.core.integers import ceil_div
@@ -95,12 +96,20 @@ def simulate(tree: FatTree, replays: Sequence[Replay]) -> list[float]:
     return seconds
 
 
-def full(nodes: int, call: Call, algorithm: str) -> Replay:
+def _schedule(
+    layout: NodeLayout, rank: int, call: Call | CompressedCall, algorithm: str
+) -> Schedule:
+    if isinstance(call, CompressedCall):  # one message for each peer, as lockstep needs
+        return compressed.build(layout, rank, call, UNSEGMENTED)
+    return table.build(layout, rank, call, algorithm)
+
+
+def full(nodes: int, call: Call | CompressedCall, algorithm: str) -> Replay:
     """Return the replay of every rank's schedule."""
     layout = NodeLayout(range(nodes))
     return {
         "schedules": [
-            list(_own_actions(table.build(layout, rank, call, algorithm))) for rank in range(nodes)
+            list(_own_actions(_schedule(layout, rank, call, algorithm))) for rank in range(nodes)
         ]
     }
 
@@ -117,19 +126,18 @@ def _own_actions(schedule: Schedule) -> Iterator[Action]:
             yield "work", step.nbytes * FOLD_BYTE_S
 
 
-def lockstep(nodes: int, call: Call, algorithm: str) -> Replay:
+def lockstep(nodes: int, call: Call | CompressedCall, algorithm: str) -> Replay:
     """Return the replay of rank 0's schedule on all nodes."""
     assert nodes.bit_count() == 1
-    schedule = table.build(NodeLayout(range(nodes)), 0, call, algorithm)
-    is_tournament = call.kind == "alltoall" and algorithm == "hierarchical"
-    steps = _steps(schedule, "mirror" if is_tournament else "shift")
+    schedule = _schedule(NodeLayout(range(nodes)), 0, call, algorithm)
+    steps = _steps(schedule)
     return {
         "nodes": nodes,
         "program": [action for run in _runs(steps) for action in _shortened(run)],
     }
 
 
-def _steps(schedule: Schedule, later_pattern: str) -> list[list[Action]]:
+def _steps(schedule: Schedule) -> list[list[Action]]:
     """Return the actions of a schedule, cut before each send.
 
     In lockstep a rank's n-th send and its n-th receive end together, so they are one message. A
@@ -154,7 +162,7 @@ def _steps(schedule: Schedule, later_pattern: str) -> list[list[Action]]:
             earlier_s = steps[-1].pop()[1] if steps[-1] and steps[-1][-1][0] == "work" else 0.0
             steps[-1].append(("work", earlier_s + step.nbytes * FOLD_BYTE_S))
         elif isinstance(step, Check):
-            pattern = later_pattern
+            pattern = "shift"
     return steps
 
 
@@ -173,13 +181,13 @@ def _runs(steps: list[list[Action]]) -> list[list[list[Action]]]:
 def _is_alike(a: Action, b: Action) -> bool:
     """Return whether two actions take equally long.
 
-    Chunks may differ by an element, and a tournament's peers always do.
+    Chunks may differ by an element.
     """
     if a[0] != b[0] or a[0] == "wait":
         return a == b
     if a[0] == "work":
         return math.isclose(a[1], b[1], rel_tol=0.01, abs_tol=4.1 * FOLD_BYTE_S)
-    has_same_peers = a[1:3] == b[1:3] or a[1] == b[1] == "mirror"
+    has_same_peers = a[1:3] == b[1:3]
     return has_same_peers and math.isclose(a[3], b[3], rel_tol=0.01, abs_tol=4)
 
 

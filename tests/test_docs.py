@@ -44,6 +44,9 @@ MAKES = {
 """A function that returns one of these types belongs in the reference, unless INNER lists it."""
 
 INNER = {
+    "comm.algorithms.compressed.build",
+    "comm.algorithms.table.build_joined",
+    "reduce.wire.by_wire",
     "comm.algorithms.table.build",
     *("comm.algorithms.node_messages.build", "comm.algorithms.node_messages.replace_steps"),
     *(

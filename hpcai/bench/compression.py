@@ -17,6 +17,7 @@ from hpcai.bench.sweep import Contest, LeftOut
 from hpcai.bench.timing import Budget
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array, to_host, to_library
+from hpcai.ops import wire
 from hpcai.reduce.combine import ErrorFeedbackState, total_residual
 from hpcai.reduce.counting import bytes_between_nodes
 from hpcai.reduce.named import by_name
@@ -148,13 +149,18 @@ def _contest(setting: BenchSetting, n: int, errors: dict[str, float]) -> Contest
             mean = to_host(repeated())
             # A codec may round as it likes, but must keep what it leaves out for the next step.
             delivered = _mean_by_mpi(mpi, gradient - repeated.withheld())
-            is_right = np.abs(mean - delivered) <= TOLERANCE
+            is_right = np.abs(mean - delivered) <= _tolerance(name)
             wrong[name] = int(mpi.total(n - int(np.count_nonzero(is_right))))
             error = float(np.linalg.norm(mean - exact) / np.linalg.norm(exact))
             errors[name] = mpi.total(error) / comm.size
         return wrong
 
     return Contest(sides, prepare, check)
+
+
+def _tolerance(name: str) -> float:
+    """Return by how much a value may miss. Stochastic rounding may miss by a few of its levels."""
+    return 32 / 2 ** wire.BITS[name] if name in wire.STOCHASTIC else TOLERANCE
 
 
 def _node_bytes(comm: Communicator, name: str, n: int) -> float:

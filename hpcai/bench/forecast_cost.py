@@ -12,7 +12,8 @@ import numpy as np
 from hpcai.bench.forecast_rank import RecordedCall
 from hpcai.bench.forecast_step import StepTrace
 from hpcai.comm import cost_model
-from hpcai.comm.algorithms import counter, table
+from hpcai.comm.algorithms import compressed, counter, table
+from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.algorithms.schedule import Call
 from hpcai.comm.algorithms.table import WorldShape
 from hpcai.comm.cost_model import Constants
@@ -48,10 +49,12 @@ class ForecastTime(NamedTuple):
 
 
 def algorithm_of(recorded: RecordedCall, chosen_by: Constants) -> str:
-    """Return the algorithm that runs a call; "node" for shared memory.
+    """Return the algorithm that runs a call, or its wire format; "node" for shared memory.
 
     Raises: UsageError if it has no schedule.
     """
+    if isinstance(recorded.call, CompressedCall):
+        return recorded.call.form
     name = recorded.algorithm
     if name == "auto" and recorded.call.kind == "allreduce":
         name = os.environ.get("HPCAI_ALGORITHM") or "auto"
@@ -77,9 +80,9 @@ def count(recorded: RecordedCall, chosen_by: Constants) -> CallCount:
 
 
 @lru_cache(maxsize=1024)
-def _count(call: Call, shape: WorldShape, algorithm: str) -> CallCount:
+def _count(call: Call | CompressedCall, shape: WorldShape, algorithm: str) -> CallCount:
     """Count rank 0's schedule of a call, or its work in shared memory."""
-    if algorithm == "node":
+    if isinstance(call, Call) and algorithm == "node":
         node_bytes = counter.bytes_on_node(call.kind, call.array.nbytes)
         work = counter.Work(
             rounds=0,
@@ -91,9 +94,15 @@ def _count(call: Call, shape: WorldShape, algorithm: str) -> CallCount:
         )
         return CallCount(work, link_bytes=0, scratch_bytes=0)
     layout = shape.layout()
-    schedule = table.build(layout, 0, call, algorithm, cost_model.UNSEGMENTED)
+    if isinstance(call, CompressedCall):
+        schedule = compressed.build(layout, 0, call, cost_model.UNSEGMENTED)
+        senders = compressed.place_of(layout, 0, call).rails
+    else:
+        schedule = table.build(layout, 0, call, algorithm, cost_model.UNSEGMENTED)
+        senders = (
+            shape.per_node if call.kind == "alltoall" else table.rails(layout, call, algorithm)
+        )
     work = counter.work_of(schedule)
-    senders = shape.per_node if call.kind == "alltoall" else table.rails(layout, call, algorithm)
     link_bytes = work.opening_bytes + senders * (work.sent_bytes - work.opening_bytes)
     return CallCount(work, link_bytes if shape.nodes > 1 else 0, schedule.scratch_bytes)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pickle
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from time import perf_counter
@@ -13,6 +13,7 @@ import numpy as np
 
 from hpcai.comm import cost_model, threads
 from hpcai.comm.algorithms import schedule
+from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.algorithms.schedule import Call
 from hpcai.comm.algorithms.table import WorldShape
 from hpcai.comm.communicator import Communicator
@@ -33,7 +34,7 @@ class RecordedCall(NamedTuple):
         sharers: how many such calls share a node's link, as those along the rails of a codec do.
     """
 
-    call: Call
+    call: Call | CompressedCall
     shape: WorldShape
     algorithm: str = "auto"
     sharers: float = 1.0
@@ -122,22 +123,16 @@ class RecordingRank(SilentRank):
         with self._recording("allgather", x):
             return super().allgather(x)
 
-    def exchange_each(
-        self, arrays: Iterable[Array], own: Callable[[Array], Array]
-    ) -> Iterator[Array]:
-        """Record an all-to-all and an all-gather for each array.
-
-        Each owner returns the payload that it was sent. This rank's own result would not decode as
-        a chunk of another length.
-        """
-        for x in arrays:
-            with self._recording("alltoall", x):
-                sent = x.copy()
-                super().alltoall(x)
-            gathered = own(x)
-            with self._recording("allgather", gathered):
-                gathered[:] = sent
-            yield gathered
+    def compressed_mean(
+        self, call: CompressedCall, runs: Sequence[Array], residual: Array | None, key: int = 0
+    ) -> float:
+        """Record a call in a wire format, and do this rank's coding."""
+        start_s = perf_counter()
+        coding_s = super().compressed_mean(call, runs, residual, key)
+        if self.size > 1:
+            self.log.calls.append(RecordedCall(call, self.shape))
+        self.log.spent_s += perf_counter() - start_s - coding_s
+        return coding_s
 
     def alltoall(self, x: Array) -> Array:
         """Record an all-to-all."""

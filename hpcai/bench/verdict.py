@@ -13,7 +13,7 @@ from hpcai.bench.kinds import KINDS
 from hpcai.bench.results import BenchResults, CodecDuel, CollectiveDuel
 from hpcai.bench.sweep import MIN_ROUNDS
 from hpcai.core.text import counted
-from hpcai.reduce.codec_table import WITHOUT_RESIDUAL
+from hpcai.reduce.codec_table import UNCOMPRESSED
 
 TIE = 1.1
 """A side counts as faster from this ratio on."""
@@ -176,7 +176,7 @@ def _describe_compression(rows: Sequence[CodecDuel]) -> Iterator[str]:
     if not rows:
         return
     size = sizes.label(rows[0].nbytes)
-    codecs = [row for row in rows if row.compress not in WITHOUT_RESIDUAL]
+    codecs = [row for row in rows if row.compress not in UNCOMPRESSED]
     if not codecs:
         best = max(rows, key=lambda row: row.speedup)
         winner = _who_wins(best.speedup)

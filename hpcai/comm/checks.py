@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import hashlib
 import math
 import zlib
 from collections.abc import Callable, Sequence
@@ -11,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.comm import habits
+from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.launch import identity
 from hpcai.comm.protocols import Transport, is_encrypted
 from hpcai.core.environment import ALGORITHMS
@@ -20,6 +22,8 @@ from hpcai.ops import foreign, native
 
 NATIVE_KINDS = ("agree", "allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall")
 """The kinds of calls that the kernels also know, under the same numbers."""
+
+COMPRESSED = "compressed_mean"
 
 KINDS = (
     *NATIVE_KINDS,
@@ -38,6 +42,7 @@ KINDS = (
     "scatter",
     "allgatherv",
     "alltoallv",
+    COMPRESSED,
 )
 REDUCING = ("allreduce", "reduce_scatter")
 POSITIONAL = ("reduce_scatter", "allgather", "alltoall")
@@ -112,7 +117,7 @@ def key(
     kind: str,
     x: Array | None,
     op: str,
-    choice: int,
+    choice: int | str,
     algorithm: str,
     problem: Exception | None,
     thread: int = 0,
@@ -125,7 +130,7 @@ def key(
     it.
 
     Args:
-        choice: the root; 0 for a call without one.
+        choice: the root, or the description of a compressed call; else 0.
         problem: the error in this rank's arguments, if any. The key then equals no other rank's.
         thread: the calling thread's number (guard.py).
     """
@@ -137,6 +142,8 @@ def key(
         count = x.size
         dtype = dtype_code(x.dtype)
         shape = shape_code(x.shape) | (is_fortran(x) << SHAPE_BITS)
+    if isinstance(choice, str):
+        choice = int(hashlib.blake2b(choice.encode(), digest_size=7).hexdigest(), 16)
     algorithm_code = 0 if algorithm == "node" else ALGORITHMS.index(algorithm)
     if namespace(x) is not np:
         algorithm_code += ON_DEVICE
@@ -201,12 +208,12 @@ def shape_code(shape: tuple[int, ...]) -> int:
 
 
 def describe(
-    kind: str, x: Array | None, op: str, choice: int, calls: int, algorithm: str = "auto"
+    kind: str, x: Array | None, op: str, choice: int | str, calls: int, algorithm: str = "auto"
 ) -> str:
     """Describe a call in words.
 
     Args:
-        choice: the root; 0 is not shown.
+        choice: as for `key`; 0 is not shown.
         calls: the number of calls so far, including this call.
     """
     if kind == "leave":
@@ -221,7 +228,7 @@ def describe(
     if op:
         parts.append(f"op {op}")
     if choice:
-        parts.append(f"root {choice}")
+        parts.append(choice if isinstance(choice, str) else f"root {choice}")
     if algorithm != "auto":
         parts.append(f"by {algorithm}")
     return " ".join(parts) + f" (call {calls})"
@@ -251,6 +258,32 @@ def array_problem(kind: str, x: Array, op: str) -> Exception | None:
             f"{kind} works in place: expected a writeable array, got a read-only one; pass "
             "x.copy(), or out="
         )
+    return None
+
+
+def bucket_problem(
+    call: CompressedCall, runs: Sequence[Array], residual: Array | None
+) -> Exception | None:
+    """Return the error for arrays that do not fit a compressed call, else None."""
+    arrays = list(runs)
+    lengths = call.lengths
+    if residual is not None:
+        arrays.append(residual)
+        lengths = [*lengths, max(residual.size, call.extent)]
+    if [x.size for x in arrays] != lengths:
+        return ValueError(
+            f"{call.form} expected arrays of the lengths {lengths}, got {[x.size for x in arrays]}"
+        )
+    xp = namespace(runs[0])
+    for x in arrays:
+        is_plain = isinstance(x, xp.ndarray) and (
+            x.flags.carray if xp is np else x.flags.c_contiguous
+        )
+        if not is_plain or x.dtype != np.float32:
+            return ValueError(
+                f"{call.form} expected contiguous, writeable f32 arrays on one device, got "
+                f"{x.dtype}{list(x.shape)}"
+            )
     return None
 
 

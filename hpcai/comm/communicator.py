@@ -40,6 +40,7 @@ from hpcai.comm import (
     votes,
 )
 from hpcai.comm.algorithms import schedule
+from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.background import Deferred, Request, of_this_thread
 from hpcai.comm.borrowed import BorrowedRequest
 from hpcai.comm.executors.native import NativeExecutor
@@ -48,6 +49,7 @@ from hpcai.comm.gpu.messages import GpuMessages
 from hpcai.comm.guard import CallGuard, exclusive, nested_error
 from hpcai.comm.launch import identity
 from hpcai.comm.levels import Levels, split_levels
+from hpcai.comm.plan_cache import PlanCache
 from hpcai.comm.protocols import Pending, Transport
 from hpcai.comm.runner import NOTHING, Runner
 from hpcai.comm.transport import splitting
@@ -134,6 +136,7 @@ class Communicator:
         self.size = transport.size
         self._calls = 0
         self._splits = 0
+        self.plans = PlanCache()
         self._memory: node.Node | None = None
         self._runner: Runner | None = None
         self._native: Any = None  # the kernels' object with the fast path
@@ -165,7 +168,6 @@ class Communicator:
         self._levels: Levels | None = None
         self._selection: cost_model.Selection | None = None
         self._device: device.Device | None = None
-        self.plans = plans.Plans(self.size)
         self._mpi: Any = None
         self._mixes_gpu_and_host = False  # some ranks pass GPU arrays, and others host arrays
         self._preferred = os.environ.get("HPCAI_ALGORITHM") or "auto"
@@ -183,7 +185,7 @@ class Communicator:
         Ranks that share memory create it only when a call asks for such an algorithm by name.
         """
         if self._runner is None:
-            self._runner = Runner(self.transport, self.layout, self._memory)
+            self._runner = Runner(self.transport, self.layout, self._memory, self.plans)
         return self._runner
 
     # Groups and memory.
@@ -540,6 +542,36 @@ class Communicator:
             return cast(Request, BorrowedRequest(request, borrowed))
         executor = of_this_thread() if self.transport.serves_threads() else Deferred()
         return Request(executor, partial(self.allreduce, algorithm=algorithm), x, op)
+
+    @exclusive
+    def compressed_mean(
+        self, call: CompressedCall, runs: Sequence[Array], residual: Array | None, key: int = 0
+    ) -> float:
+        """Internal: replace a bucket by its mean, which travels in a wire format.
+
+        Args:
+            call: describes the bucket; equal on all ranks.
+            runs: an f32 array for each of its runs. No two overlap.
+            residual: of error feedback, or None. A rank uses it only where it encodes.
+            key: of stochastic rounding; 32 bits, which should differ between ranks and calls.
+        Returns: the seconds for which this rank has coded; 0 on a GPU.
+        """
+        kind = checks.COMPRESSED
+        x = runs[0]
+        if problem := checks.bucket_problem(call, runs, residual):
+            self._agree(kind, problem=problem)  # raises on all ranks
+        if namespace(x) is not np:
+            device.compressed_mean(self, call, runs, residual, key)
+            return 0.0
+        self._calls += 1
+        compared = checks.key(
+            self.rank, kind, x, "", call.description, "auto", None, self.guard.thread
+        )
+        coded_before_s = self.runner.executor.coding_s
+        while status := self.runner.run_compressed(compared, call, (residual, *runs), key):
+            # It returns only if other ranks passed GPU arrays. They retry through host memory.
+            self._handle_failure(status, kind, x, "", call.description, "auto", None)
+        return self.runner.executor.coding_s - coded_before_s
 
     def reduce_scatter(
         self, x: Array, op: Any = "sum", *, out: Any = None, algorithm: str = "auto"
@@ -1399,7 +1431,7 @@ class Communicator:
         kind: str,
         x: Array | None = None,
         op: str = "",
-        choice: int = 0,
+        choice: int | str = 0,
         problem: Exception | None = None,
         algorithm: str = "auto",
     ) -> None:
@@ -1408,7 +1440,7 @@ class Communicator:
         All ranks raise if the calls differ or if any rank has a `problem`.
 
         Args:
-            choice: the root; 0 for a call without one.
+            choice: as for `checks.key`.
             problem: the error in this rank's arguments, if any.
         """
         self._calls += 1
@@ -1433,7 +1465,7 @@ class Communicator:
         kind: str,
         x: Array | None,
         op: str,
-        choice: int,
+        choice: int | str,
         algorithm: str,
         problem: Exception | None,
     ) -> None:

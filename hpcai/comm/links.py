@@ -348,10 +348,10 @@ class Links:
         pacing = way.pacing or pacing_of(self.transport)
         schedule = _trial_schedule(self._place, Call("allreduce", x.size, x.itemsize), pacing)
         executor = self.executor_of(way)
-        executor.add(TRIAL_DIGEST, Routine(schedule, x.dtype, "sum", link=way.link))
+        routine = executor.compile(Routine(schedule, link=way.link))
         timestamps = [perf_counter()]
         for _ in range(1 + repeats):
-            if executor.run(TRIAL_DIGEST, x, "a trial of the link") != DONE:
+            if executor.run(routine, TRIAL_DIGEST, (x,), "a trial of the link") != DONE:
                 raise RankFailed(
                     "all ranks try the link, but their comparison came out wrong: a rank failed "
                     "in it"

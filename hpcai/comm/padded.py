@@ -14,7 +14,8 @@ import numpy as np
 
 from hpcai.comm import plans
 from hpcai.comm.algorithms.schedule import Call
-from hpcai.comm.plans import Plan, PlanningComm
+from hpcai.comm.plan_cache import Plan
+from hpcai.comm.plans import PlanningComm
 from hpcai.comm.runner import NOTHING
 from hpcai.core.xp import Array
 

@@ -6,29 +6,24 @@ for its counts and its data. Each has a plan, and compares the ranks' calls.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
 from hpcai.comm import checks, objects
-from hpcai.comm.algorithms import table
 from hpcai.comm.algorithms.schedule import Builder, Call, Schedule
 from hpcai.comm.executors.python import Routine
 from hpcai.comm.guard import CallGuard
 from hpcai.comm.layout import NodeLayout
+from hpcai.comm.plan_cache import Plan, PlanCache
 from hpcai.comm.protocols import Transport
 from hpcai.comm.runner import NOTHING, Runner
 from hpcai.comm.transport.shared_memory.node import DONE, Node
 from hpcai.core.xp import Array
 
-MAX_PLANS = 256
-MIN_PLANS = 4
-PLANNED_RANKS = 1 << 18
-"""A communicator keeps PLANNED_RANKS / size plans, but from MIN_PLANS to MAX_PLANS.
-
-The memory of a plan may grow with the number of ranks.
-"""
+RANKS_PER_STEP = 4
+"""The counts and pieces of this many ranks take about as much memory as a step."""
 
 # The phases of a call.
 HEADER = 1
@@ -49,22 +44,6 @@ class Signature(NamedTuple):
     root: int = 0
 
 
-class Plan(NamedTuple):
-    """One rank's part in a phase.
-
-    Attributes:
-        signature: the arguments that the ranks compare.
-        digest: a hash of the signature and the phase.
-        routine: what the executor runs; None if there is one rank.
-        details: anything else that the call caches with the plan.
-    """
-
-    signature: Signature
-    digest: int
-    routine: Any
-    details: Any
-
-
 class PlanningComm(Protocol):
     """The part of a communicator that calls with plans use."""
 
@@ -73,7 +52,7 @@ class PlanningComm(Protocol):
     transport: Transport
     layout: NodeLayout
     guard: CallGuard
-    plans: Plans
+    plans: PlanCache
     _calls: int
     _memory: Node | None
 
@@ -110,25 +89,6 @@ class PlanningComm(Protocol):
         """Raise the error of a call that ended with this status."""
 
 
-class Plans(dict[Hashable, Plan]):
-    """A communicator's cache of plans.
-
-    descriptions: maps a digest to the description of a scattered array; equal on all ranks.
-    """
-
-    def __init__(self, size: int):
-        super().__init__()
-        self.descriptions: dict[int, Any] = {}
-        self._limit = max(MIN_PLANS, min(MAX_PLANS, PLANNED_RANKS // size))
-
-    def keep(self, key: Hashable, plan: Plan) -> Plan:
-        """Cache a plan, evicting the oldest if the cache is full, and return it."""
-        if len(self) >= self._limit:
-            del self[next(iter(self))]
-        self[key] = plan
-        return plan
-
-
 Build = Callable[[Runner], Schedule]
 
 
@@ -148,14 +108,18 @@ def make(
         folds: the dtype and the operation, if the schedule reduces.
     """
     if comm.size == 1:
-        return Plan(signature, 0, None, details)
+        return Plan(None, signature=signature, details=details)
     kind, shape, dtype, op, root = signature
     key = checks.key(comm.rank, kind, None, op, root, "auto", None, comm.guard.thread)
     array_key = () if shape is None else (checks.dtype_code(dtype), len(shape), *shape)
     fold_dtype, fold_op = folds or (NOTHING.dtype, "sum")
     routine = Routine(build(comm.runner), np.dtype(fold_dtype), fold_op)
-    compiled = comm.runner.executor.compile(routine)
-    return Plan(signature, checks.digest((*key, *array_key, phase)), compiled, details)
+    return Plan.of(comm.runner.executor, routine)._replace(
+        signature=signature,
+        digest=checks.digest((*key, *array_key, phase)),
+        details=details,
+        extra_steps=comm.size // RANKS_PER_STEP,
+    )
 
 
 def run(
@@ -173,7 +137,7 @@ def run(
             array[...] = source.reshape(array.shape)
         return
     kind = plan.signature.kind
-    status = comm.runner.executor.run_compiled(plan.routine, plan.digest, array, source, kind)
+    status = comm.runner.executor.run(plan.routine, plan.digest, (array, source), kind)
     if status != DONE:
         comm._handle_failure(
             status, kind, shown, plan.signature.op, plan.signature.root, "auto", None
@@ -201,7 +165,6 @@ def in_place(call: Call) -> Build:
     def build(runner: Runner) -> Schedule:
         if len(runner.layout.nodes) == 1:
             return by(on_one_node)(runner)
-        algorithm = runner.choose(call, with_library=False)
-        return table.build(runner.layout, runner.transport.rank, call, algorithm, runner.pacing)
+        return runner.schedule(call, "auto", runner.pacing)
 
     return build

@@ -13,7 +13,8 @@ from hpcai.comm import checks, objects, plans
 from hpcai.comm.algorithms import rooted
 from hpcai.comm.algorithms.schedule import Call
 from hpcai.comm.out_of_place import as_returned, check, result_for, source_of
-from hpcai.comm.plans import DATA, HEADER, Plan, PlanningComm, Signature
+from hpcai.comm.plan_cache import Plan
+from hpcai.comm.plans import DATA, HEADER, PlanningComm, Signature
 from hpcai.comm.runner import NOTHING, call_of
 from hpcai.comm.transport.mpi import handles
 from hpcai.core.xp import Array

@@ -2,28 +2,32 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 
 import numpy as np
 
 from hpcai.comm import checks, cost_model, links
-from hpcai.comm.algorithms import table
+from hpcai.comm.algorithms import compressed, table
+from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.algorithms.lossless import LinkCoder
-from hpcai.comm.algorithms.schedule import Call
+from hpcai.comm.algorithms.schedule import Call, Pacing, Schedule
 from hpcai.comm.executors import native as native_executor
 from hpcai.comm.executors import on_node
 from hpcai.comm.executors.native import NativeExecutor
-from hpcai.comm.executors.python import LinkKind, NodeCollective, PythonExecutor, Routine
+from hpcai.comm.executors.python import Buffers, LinkKind, NodeCollective, PythonExecutor, Routine
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.links import Links, Way
+from hpcai.comm.plan_cache import Plan, PlanCache
 from hpcai.comm.protocols import Transport
 from hpcai.comm.transport.mpi.transport import MpiTransport
 from hpcai.comm.transport.shared_memory import node as shared_memory
-from hpcai.comm.transport.shared_memory.node import DONE, NOT_HERE, Node
+from hpcai.comm.transport.shared_memory.node import DONE, Node
 from hpcai.core.xp import Array, accumulation_dtype
 from hpcai.ops import native
 
 NOTHING = np.empty(0, np.uint8)
+F32 = np.dtype(np.float32)
 
 ONLY_COMPARED = 2
 """Added to the first number of a key, so that a call that is only compared has its own digest."""
@@ -55,11 +59,14 @@ class Runner:
         links: chooses how the messages of long calls travel.
     """
 
-    def __init__(self, transport: Transport, layout: NodeLayout, memory: Node | None):
+    def __init__(
+        self, transport: Transport, layout: NodeLayout, memory: Node | None, plans: PlanCache
+    ):
         """Collective, unless all ranks share memory. memory: the memory that they share."""
         self.transport = transport
         self.layout = layout
         self.memory = memory
+        self._plans = plans
         self.pacing = links.pacing_of(transport)
         self.selection = cost_model.agree(transport, layout) if memory is None else None
         self.node_transport: Transport | None = None
@@ -127,7 +134,7 @@ class Runner:
         """Compare the call `name` with the other ranks' calls. Return DONE, MISMATCH or NESTED."""
         validity, *other_fields = key
         digest = checks.digest((validity + ONLY_COMPARED, *other_fields))
-        return self._execute(digest, Call("agree"), NOTHING, "", "", name, Way())
+        return self._execute(Call("agree"), (NOTHING,), "", "", name, digest, Way())
 
     def run(self, key: checks.Key, kind: str, x: Array, op: str, root: int, algorithm: str) -> int:
         """Compare a collective with the other ranks' calls, and run it on the flat array x.
@@ -143,13 +150,53 @@ class Runner:
             algorithm = "ring"
         if algorithm == "mpi" and op in checks.BIT_OPERATIONS:
             algorithm = "ring"
+        execute = partial(self._execute, call, (x,), op, algorithm, kind)
         if links.is_long(call, algorithm):
-            return self._run_long(key, call, x, op, algorithm)
-        way = Way(has_fast_path=algorithm != "mpi")
-        status = self._execute(checks.digest(key), call, x, op, algorithm, kind, way)
+            return self._run_long(key, call, x.dtype, algorithm, execute)
+        status = execute(checks.digest(key), Way(has_fast_path=algorithm != "mpi"))
         if status == DONE and algorithm == "mpi" and x.size:
             self._run_library(x, op)
         return status
+
+    def run_compressed(
+        self, key: checks.Key, call: CompressedCall, arrays: Buffers, random_key: int
+    ) -> int:
+        """Compare a call in a wire format with the other ranks' calls, and run it.
+
+        Returns: a status, as `agree`.
+        """
+        whole = Call(call.kind, sum(call.lengths), F32.itemsize)
+        is_exact = call.form == compressed.EXACT
+        # The links must know whether it is a ring, as the exchange of two nodes is.
+        is_ring = len(self.layout.nodes) == 2
+        if is_exact and not is_ring:
+            is_ring = all(
+                self._choose_f32(length) == "hierarchical" for length in set(call.lengths)
+            )
+        algorithm = "hierarchical" if is_ring else "halving_doubling"
+        execute = partial(
+            self._execute, call, arrays, "", algorithm, checks.COMPRESSED, random_key=random_key
+        )
+        if is_exact:
+            return self._run_long(key, whole, F32, algorithm, execute)
+        if links.is_long(whole, algorithm):
+            # Records are bytes in reused memory: neither for the lossless codec nor for zero-copy.
+            return self._run_long(key, Call(call.kind), NOTHING.dtype, algorithm, execute)
+        return execute(checks.digest(key), Way())
+
+    def schedule(
+        self, call: Call | CompressedCall, algorithm: str, pacing: Pacing, opens: bool = True
+    ) -> Schedule:
+        """Return this rank's schedule of a call, for any executor. opens: as for `Builder`."""
+        if isinstance(call, CompressedCall):
+            if call.form == compressed.EXACT:
+                return table.build_joined(
+                    self.layout, self.transport.rank, call.lengths, self._choose_f32, pacing
+                )
+            return compressed.build(self.layout, self.transport.rank, call, pacing, opens)
+        if algorithm == "auto":
+            algorithm = self.choose(call, with_library=False)
+        return table.build(self.layout, self.transport.rank, call, algorithm, pacing, opens=opens)
 
     def choose(self, call: Call, with_library: bool = True) -> str:
         """Return the algorithm that "auto" stands for.
@@ -166,42 +213,66 @@ class Runner:
             return "hierarchical"  # it sends halves, which MPI sends eagerly
         return algorithm
 
-    def _run_long(self, key: checks.Key, call: Call, x: Array, op: str, algorithm: str) -> int:
-        """Run a long call over the link that `Links` chooses, after any trials that are due."""
-        if self.links.is_due(call, x.dtype):
+    def _choose_f32(self, length: int) -> str:
+        return self.choose(Call("allreduce", length, F32.itemsize), with_library=False)
+
+    def _run_long(
+        self,
+        key: checks.Key,
+        call: Call,
+        dtype: np.dtype,
+        algorithm: str,
+        execute: Callable[[int, Way], int],
+    ) -> int:
+        """Run a long call over the link that `Links` chooses, after any trials that are due.
+
+        execute(digest, way): runs it.
+        """
+        if self.links.is_due(call, dtype):
             status = self.agree(key, call.kind)
             if status != DONE:
                 return status
-            self.links.choose(call, x.dtype)
-        way = self.links.way(call, x.dtype, algorithm)
+            self.links.choose(call, dtype)
+        way = self.links.way(call, dtype, algorithm)
         digest = checks.digest(key)
         if way.link == LinkKind.CODED:
             digest ^= CODED_DIGEST
-        status = self._execute(digest, call, x, op, algorithm, call.kind, way)
+        status = execute(digest, way)
         if status != DONE:
             return status
-        self.links.count(call, x.dtype)
+        self.links.count(call, dtype)
         if way.link == LinkKind.ZERO_COPY:
             # a rank that left the call by an error may have changed bytes that were still in flight
             return self.agree(key, call.kind)
         return DONE
 
     def _execute(
-        self, digest: int, call: Call, x: Array, op: str, algorithm: str, name: str, way: Way
+        self,
+        call: Call | CompressedCall,
+        arrays: Buffers,
+        op: str,
+        algorithm: str,
+        name: str,
+        digest: int,
+        way: Way,
+        random_key: int = 0,
     ) -> int:
-        """Run the schedule with this digest, building it first if the executor lacks it.
+        """Run the plan with this digest, which is made first if the cache lacks it.
 
         Return a status, as `agree`. name: names the call in errors.
         """
         executor = self.links.executor_of(way)
-        status = executor.run(digest, x, name)
-        if status == NOT_HERE:
-            pacing = way.pacing or self.pacing
-            schedule = table.build(self.layout, self.transport.rank, call, algorithm, pacing)
-            routine = Routine(schedule, x.dtype, checks.FOLD_NAMES[op], way.has_fast_path, way.link)
-            executor.add(digest, routine)
-            status = executor.run(digest, x, name)
-        return status
+        plan = self._plans.get(digest)
+        if plan is None:
+            overlaps = executor.native is not None and call.kind == "allreduce"
+            pacing = (way.pacing or self.pacing)._replace(overlaps=overlaps)
+            schedule = self.schedule(call, algorithm, pacing)
+            assert arrays[-1] is not None
+            routine = Routine(schedule, arrays[-1].dtype, checks.FOLD_NAMES[op], way.link)
+            plan = self._plans.keep(digest, Plan.of(executor, routine))
+            if way.has_fast_path and isinstance(call, Call) and executor.native is not None:
+                executor.native.add_fast_path(digest, plan.routine)
+        return executor.run(plan.routine, digest, arrays, name, random_key)
 
     def _run_library(self, x: Array, op: str) -> None:
         """Run MPI_Allreduce, and unify NaNs.

@@ -17,7 +17,8 @@ from hpcai.comm.algorithms import uneven
 from hpcai.comm.algorithms.hierarchical import Place, short_offer_bytes
 from hpcai.comm.algorithms.schedule import ARRAY, DIGEST, Call, Check, OnNode, Schedule, Span
 from hpcai.comm.out_of_place import as_returned, check, refuse, result_for, source_of
-from hpcai.comm.plans import DATA, HEADER, Plan, PlanningComm, Signature
+from hpcai.comm.plan_cache import Plan
+from hpcai.comm.plans import DATA, HEADER, PlanningComm, Signature
 from hpcai.comm.runner import NOTHING, Runner
 from hpcai.comm.transport.shared_memory.node import DONE
 from hpcai.core.text import counted

@@ -5,7 +5,9 @@ Code asks an array for its library, instead of testing for a GPU.
 
 from __future__ import annotations
 
+import contextlib
 import sys
+from collections.abc import Iterator, Sequence
 from typing import Any, TypeAlias
 
 import ml_dtypes
@@ -90,3 +92,13 @@ def copy_into(out: Array, x: Array) -> None:
 def accumulation_dtype(dtype: np.dtype) -> np.dtype:
     """Return the dtype in which values are summed: f32 for 16-bit floats, else `dtype` itself."""
     return np.dtype(np.float32) if dtype.itemsize == 2 and dtype.kind not in "iu" else dtype
+
+
+@contextlib.contextmanager
+def on_host(arrays: Sequence[Any]) -> Iterator[list[Any]]:
+    """Yield the list with host copies of its GPU arrays, and copy these back afterwards."""
+    copies = [x if namespace(x) is np else to_host(x) for x in arrays]
+    yield copies
+    for x, copy in zip(arrays, copies, strict=True):
+        if copy is not x:
+            copy_into(x, copy)

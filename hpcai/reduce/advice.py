@@ -2,8 +2,8 @@
 
 For each collective, a curve of seconds over bytes is measured, up to sizes that take a tenth of a
 second. Beyond these sizes, a byte costs as much as in the curve's last segment. Coding is timed on
-the real sizes, on all ranks at once, with nothing sent. The fraction of coding that overlaps with
-communication is measured too, since moving bytes also needs the core.
+the real sizes, on all ranks at once, with nothing sent. A wire format has a curve of its own, since
+its coding overlaps with its transfers.
 
 On several nodes with several ranks, the collectives on a node have their own curves, and payloads
 are timed along all rails at once, since the rails share a node's link.
@@ -11,35 +11,36 @@ are timed along all rails at once, since the rails share a node's link.
 
 from __future__ import annotations
 
-import statistics
-from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from collections.abc import Callable, Sequence
+from functools import lru_cache, partial
 from time import perf_counter
 from typing import NamedTuple
 
 import numpy as np
 
+from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.background import Background
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.levels import Levels, layout_of, levels_of
 from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array
+from hpcai.ops import wire
+from hpcai.ops.blocks import BLOCK
 from hpcai.reduce.bucket import BucketPart, BucketReducer
 from hpcai.reduce.counting import Counting, Sent, SilentRank, node_bytes, sent_bytes
 from hpcai.reduce.reducer import Reducer
+from hpcai.reduce.wire import flat_call
 
 KINDS = ("gradient", "allreduce", "allgather", "alltoall")
 NODE_KINDS = ("allreduce", "reduce_scatter", "allgather", "broadcast")
 MAX_MEASUREMENT_S = 0.1
 REPEATS = 5
-PART_BYTES = 1 << 18
-"""Bytes of each array in the stream of all-gathers that is measured."""
 
 
 class TimeCurve(NamedTuple):
     """The seconds of a collective at some sizes of its array, in bytes."""
 
-    sizes: tuple[int, ...]
+    sizes: tuple[float, ...]
     seconds: tuple[float, ...]
 
     def at(self, nbytes: int) -> float:
@@ -60,19 +61,16 @@ class LinkModel(NamedTuple):
     """The measured speed of the connection between ranks.
 
     Attributes:
-        curves: one for each kind of collective; with two levels also for those within a node,
-            under keys such as "node allgather".
-        call_s: the seconds per call, during which the core is busy.
-        byte_s: the seconds per byte.
-        hidden: the fraction of the transfer time that can overlap with coding.
-
-    The last three describe `allgather_each`; with two levels, along a rail while all rails send.
+        curves: one for each kind of collective; with two levels also for those within a node
+            and along a rail, under keys such as "node allgather". `predict` adds wire formats.
+        call_s, byte_s: the seconds of a short all-gather, and for each byte of a long one.
+        hidden: always 0; programs may unpack it.
     """
 
     curves: dict[str, TimeCurve]
-    call_s: float
-    byte_s: float
-    hidden: float
+    call_s: float = 0.0
+    byte_s: float = 0.0
+    hidden: float = 0.0
 
 
 class Prediction(NamedTuple):
@@ -80,8 +78,8 @@ class Prediction(NamedTuple):
 
     Attributes:
         name: the reducer's name.
-        coding_s: seconds of coding that communication does not hide.
-        wire_s: seconds of communication.
+        coding_s: seconds of coding.
+        wire_s: seconds of communication that coding does not hide.
         sent: bytes that a rank sends; on several nodes, bytes that leave a node.
         last_s: seconds of communication for the last bucket.
         hidden_s: seconds of communication that the backward pass hides (see `with_overlap`).
@@ -120,11 +118,17 @@ def measure_link(comm: Communicator, largest: int, algorithm: str = "auto") -> L
         "alltoall": _measure_curve(comm, comm.alltoall, np.empty, largest),
     }
     levels = comm.levels()
-    if levels is None:
-        return LinkModel(curves, *_measure_stream(comm))
-    for kind in NODE_KINDS:
-        curves[f"node {kind}"] = _measure_curve(comm, getattr(levels.node, kind), np.empty, largest)
-    return LinkModel(curves, *_measure_stream(comm, levels))
+    if levels is not None:
+        for kind in NODE_KINDS:
+            curves[f"node {kind}"] = _measure_curve(
+                comm, getattr(levels.node, kind), np.empty, largest
+            )
+        along_rail = _measure_curve(
+            comm, lambda x: levels.rail.allgather(x.view(np.uint8)), np.empty, largest
+        )
+        curves |= dict.fromkeys(("rail allgather", "rail alltoall"), along_rail)
+    sizes, seconds = curves["allgather"]
+    return LinkModel(curves, call_s=seconds[0], byte_s=seconds[-1] / sizes[-1])
 
 
 def predict(
@@ -147,70 +151,44 @@ def predict(
         else:
             bucket = BucketReducer([BucketPart(slice(0, n), reducer)])
         counting = Counting(SilentRank(comm.rank, comm.size, layout), gradient=gradient)
-        timings = _measure_coding(bucket, gradient, comm, counting)
+        bucket_coding_s = _measure_coding(bucket, gradient, comm, counting)
+        forms = sorted({call.kind for call in counting.calls} & wire.BITS.keys())
+        for form in forms:
+            if form not in link.curves:
+                link.curves[form] = _measure_format(comm, form, 4 * max(n for n, _ in reducers))
         if levels is None:
-            traffic = _traffic(counting.calls, link, comm.size)
+            last_s = _calls_s(counting.calls, link)
+            sent = sum(sent_bytes(call, comm.size) for call in counting.calls)
         else:
-            traffic = _traffic_by_node(counting.calls, link, comm, levels)
-        stream_s = link.byte_s * traffic.streamed_bytes
-        coding_s += statistics.median(
-            spent_s - link.hidden * min(overlap_s, stream_s) for spent_s, overlap_s in timings
-        )
-        last_s = traffic.calls_s + stream_s
+            last_s, sent = _traffic_by_node(counting.calls, link, comm, levels)
+        if forms:  # their curves include the coding
+            last_s = max(0.0, last_s - bucket_coding_s)
+        coding_s += bucket_coding_s
         comm_s += last_s
-        total_sent_bytes += traffic.sent
+        total_sent_bytes += sent
     _, first_reducer = reducers[0]
     return Prediction(first_reducer.name, coding_s, comm_s, total_sent_bytes, last_s)
 
 
-class _Traffic(NamedTuple):
-    """The communication of one reduction.
-
-    Attributes:
-        calls_s: the seconds that coding cannot overlap.
-        streamed_bytes: the bytes of the arrays in streams.
-        sent: as in `Prediction`.
-    """
-
-    calls_s: float
-    streamed_bytes: float
-    sent: float
-
-
-def _traffic(calls: Sequence[Sent], link: LinkModel, ranks: int) -> _Traffic:
-    """Return the traffic of a rank's calls on one level."""
-    streamed_bytes = sum(call.nbytes for call in calls if call.beside)
-    sent = sum(sent_bytes(call, ranks) for call in calls)
-    return _Traffic(_calls_s(calls, link), streamed_bytes, sent)
-
-
 def _traffic_by_node(
     calls: Sequence[Sent], link: LinkModel, comm: Communicator, levels: Levels
-) -> _Traffic:
-    """Return the traffic of the busiest node, from the calls of all ranks. Collective."""
-    streamed_bytes = sum(call.nbytes for call in calls if call.beside)
+) -> list[float]:
+    """Return the seconds and the sent bytes of the busiest node. Collective."""
     rail_bytes = sum(node_bytes(call, comm.layout) for call in calls if call.level == "rail")
     world_bytes = sum(node_bytes(call, comm.layout) for call in calls if call.level == "all")
-    node_sums = levels.node.allreduce(np.array([streamed_bytes, rail_bytes], np.float64))
-    node_streamed_bytes, all_rails_bytes = node_sums
-    local = _Traffic(
-        calls_s=_calls_s(calls, link),
-        streamed_bytes=node_streamed_bytes / levels.rails,
-        sent=all_rails_bytes + world_bytes,
-    )
-    maxima = comm.allreduce(np.array(local, np.float64), "max")
-    return _Traffic(*maxima.tolist())
+    all_rails_bytes = levels.node.allreduce(float(rail_bytes))
+    busy_fraction = all_rails_bytes / (levels.rails * rail_bytes) if rail_bytes else 0.0
+    local = np.array([_calls_s(calls, link, busy_fraction), all_rails_bytes + world_bytes])
+    return comm.allreduce(local, "max").tolist()
 
 
-def _calls_s(calls: Sequence[Sent], link: LinkModel) -> float:
-    """Return the seconds of the blocking calls, and of starting the calls in streams."""
+def _calls_s(calls: Sequence[Sent], link: LinkModel, busy_fraction: float = 1.0) -> float:
+    """Return the seconds of a rank's calls. busy_fraction: of the rails, which share a link."""
     seconds = 0.0
     for call in calls:
-        if call.beside:
-            seconds += link.call_s
-        else:
-            kind = f"node {call.kind}" if call.level == "node" else call.kind
-            seconds += link.curves[kind].at(call.nbytes)
+        kind = call.kind if call.level == "all" else f"{call.level} {call.kind}"
+        nbytes = call.nbytes * busy_fraction if call.level == "rail" else call.nbytes
+        seconds += link.curves[kind].at(round(nbytes))
     return seconds
 
 
@@ -300,75 +278,40 @@ def _measure_curve(
         width = min(4 * width, max(width + 1, max_width))
 
 
-def _measure_stream(comm: Communicator, levels: Levels | None = None) -> tuple[float, float, float]:
-    """Measure `call_s`, `byte_s` and `hidden_fraction` of `LinkModel` on a stream of all-gathers.
+def _measure_format(comm: Communicator, form: str, largest: int) -> TimeCurve:
+    """Time the mean in a wire format, by the bytes of its records. Collective."""
 
-    Three streams are timed: long arrays, long arrays with copies, short arrays with copies. The
-    copies for an array take about as long as its all-gather. That time is measured on long arrays:
-    a curve of small arrays, extended to long arrays, would turn a disturbance of its last points
-    into thousands of copies.
+    @lru_cache(maxsize=1)
+    def operands(n: int) -> tuple[CompressedCall, Array | None]:
+        return flat_call(form, (), n), None if form in wire.STOCHASTIC else np.zeros(n, np.float32)
 
-    If `levels` is given, the streams run along all rails at once.
+    def mean(x: Array) -> None:
+        call, residual = operands(x.size)
+        comm.compressed_mean(call, [x], residual)
 
-    Returns: the seconds per call, the seconds per byte, and the fraction of the transfer time that
-        overlaps with the copies, which stand in for coding.
-    """
-    group = comm if levels is None else levels.rail
-    source = np.zeros(4 * PART_BYTES, np.uint8)
-    target = np.empty_like(source)
-    copy_s = measure_seconds(comm, lambda: np.copyto(target, source))
-    part = np.zeros((group.size, PART_BYTES // group.size), np.uint8)
-    allgather_s = measure_seconds(comm, partial(group.allgather, part))
-    stream_length = int(np.clip(MAX_MEASUREMENT_S / allgather_s, 8, 64))
-    copies = max(1, round(allgather_s / copy_s))
-
-    def with_copies(rows: list[Array], copies: int) -> Iterator[Array]:
-        for row in rows:
-            for _ in range(copies):
-                np.copyto(target, source)
-            yield row
-
-    def stream_s(row_bytes: int, copies: int) -> float:
-        """Return the seconds of a stream of all-gathers, with `copies` copies before each."""
-        rows = [
-            np.zeros((group.size, row_bytes // group.size), np.uint8) for _ in range(stream_length)
-        ]
-        return measure_seconds(
-            comm, lambda: sum(1 for _ in group.allgather_each(with_copies(rows, copies)))
-        )
-
-    copying_s = measure_seconds(
-        comm, lambda: sum(1 for _ in with_copies([source] * stream_length, copies))
-    )
-    calls_s = max(0.0, stream_s(8 * group.size, copies) - copying_s)
-    bytes_s = max(1e-9, stream_s(PART_BYTES, 0) - calls_s)
-    saved_s = bytes_s + copying_s + calls_s - stream_s(PART_BYTES, copies)
-    hidden_fraction = min(1.0, max(0.0, saved_s / min(bytes_s, copying_s)))
-    return calls_s / stream_length, bytes_s / (stream_length * PART_BYTES), hidden_fraction
+    sizes, seconds = _measure_curve(comm, mean, comm.symmetric_empty, largest)
+    ratio = wire.record_bytes(form) / (4 * BLOCK)
+    return TimeCurve(tuple(ratio * nbytes for nbytes in sizes), seconds)
 
 
 def _measure_coding(
     reducer: BucketReducer, gradient: Array, comm: Communicator, counting: Counting
-) -> list[tuple[float, float]]:
-    """Time a few reductions that send nothing.
+) -> float:
+    """Return the slowest rank's median seconds of coding, in a few reductions that send nothing.
 
-    Return for each the seconds of coding on the slowest rank, and how many of these seconds
-    communication could hide. `counting` keeps the calls of the last reduction.
+    `counting` keeps the calls of the last reduction.
     """
     original = gradient.copy()
     reducer.init(gradient)
-    timings = np.zeros((1 + REPEATS, 2))  # the first row is a warm-up
-    for timing in timings:
+    times = []
+    for _ in range(1 + REPEATS):  # the first is a warm-up
         gradient[:] = original
         counting.calls.clear()
-        counting.beside_s = 0.0
         comm.barrier()
         begin = perf_counter()
         reducer.reduce(gradient, counting)
-        coding_s = perf_counter() - begin - sum(call.seconds for call in counting.calls)
-        timing[:] = (coding_s, counting.beside_s)
-    comm.allreduce(timings, "max")
-    return [(spent_s, min(spent_s, overlap_s)) for spent_s, overlap_s in timings[1:].tolist()]
+        times.append(perf_counter() - begin - sum(call.seconds for call in counting.calls))
+    return float(np.median(comm.allreduce(np.array(times[1:]), "max")))
 
 
 def measure_seconds(comm: Communicator, call: Callable[[], object]) -> float:

@@ -9,17 +9,18 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
 
+from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.levels import has_two_levels, layout_of
 from hpcai.comm.protocols import Collectives
 from hpcai.core.xp import Array, namespace
 from hpcai.ops.signature import is_array
-from hpcai.reduce import by_node
+from hpcai.reduce import by_node, wire
 from hpcai.reduce.combine import (
     ErrorFeedbackState,
     ScatterState,
@@ -29,6 +30,7 @@ from hpcai.reduce.combine import (
     zero_residual,
 )
 from hpcai.reduce.counting import CostRecord, bytes_between_nodes
+from hpcai.reduce.power_sgd import Factors
 from hpcai.reduce.reducer import Reducer, State, chunks_of
 
 
@@ -42,6 +44,7 @@ class BucketPart:
         feedback: whether to use error feedback.
         residual: this rank's residual; None without feedback or compression.
         state: the reducer's state.
+        call: what the reducer calls, if it has a wire format.
     """
 
     where: slice
@@ -49,6 +52,10 @@ class BucketPart:
     feedback: bool = False
     residual: Array | None = None
     state: State = None
+    call: CompressedCall | None = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.call = wire.call_of_reducer(self.reducer, self.where.stop - self.where.start)
 
     @property
     def owner_residual(self) -> Array | None:
@@ -57,16 +64,20 @@ class BucketPart:
             return self.state.owed
         return None
 
-    def rail_chunk(self, layout: NodeLayout, rank: int) -> slice | None:
-        """Return the slice of the part for which `rank` holds its node's residual.
+    def node_shares(self, layout: NodeLayout, rank: int) -> list[slice]:
+        """Return the slices of the part for which `rank` holds its node's residual.
 
-        Returns None if every rank has its own residual.
+        There are none if every rank has its own residual; otherwise at least an empty one.
         """
+        if self.residual is None or not has_two_levels(layout):
+            return []
+        if self.call is not None:
+            return wire.residual_slices(layout, rank, self.call) or [by_node.EMPTY]
         chunks = chunks_of(self.reducer)
-        if self.residual is None or chunks is None or not has_two_levels(layout):
-            return None
+        if chunks is None:
+            return []
         _, local_rank = layout.locate(rank)
-        return by_node.local_chunk(chunks(layout, self.residual.size), local_rank)
+        return [by_node.local_chunk(chunks(layout, self.residual.size), local_rank)]
 
 
 class BucketReducer:
@@ -77,12 +88,16 @@ class BucketReducer:
         smallest: parts with fewer elements are not compressed, since only latency matters for them.
         warmup: the number of first steps that are not compressed, since their gradients vary
             widely.
+        seed: of stochastic rounding in a wire format.
     """
 
-    def __init__(self, parts: Sequence[BucketPart], smallest: int = 0, warmup: int = 0):
+    def __init__(
+        self, parts: Sequence[BucketPart], smallest: int = 0, warmup: int = 0, seed: int = 0
+    ):
         self.parts = parts
         self.smallest = smallest
         self.warmup = warmup
+        self.seed = seed
         names = [
             f"{part.reducer.name}, error feedback" if part.feedback else part.reducer.name
             for part in parts
@@ -102,22 +117,32 @@ class BucketReducer:
                 part.state = part.reducer.init(x[part.where])
                 part.residual = zero_residual(x[part.where]) if part.feedback else None
 
-    def reduce(self, x: Array, comm: Collectives) -> None:
-        """Replace x, flat f32, by its mean over the ranks of `comm`. Collective."""
+    def reduce(self, x: Array, comm: Collectives, apart: Sequence[Array] = ()) -> None:
+        """Replace x, flat f32, by its mean over the ranks of `comm`. Collective.
+
+        apart: the further runs of a single part in a wire format, whose first run is x.
+        """
         layout = layout_of(comm)
         # On a GPU, a repetition with the same layout skips the checks of `by_node.prepare`.
         with by_node.repeated_reduction(layout is self._last_layout):
-            self._reduce_parts(x, comm)
+            self._reduce_parts(x, comm, apart)
         if namespace(x) is not np and self.steps >= self.warmup:
             self._last_layout = layout
         self.steps += 1
 
-    def _reduce_parts(self, x: Array, comm: Collectives) -> None:
+    def _reduce_parts(self, x: Array, comm: Any, apart: Sequence[Array]) -> None:
         """Average each part of a bucket in place; uncompressed if small, or in the warm-up."""
         for part in self.parts:
             values = x[part.where]
-            if values.size < self.smallest or self.steps < self.warmup:
-                comm.allreduce(values, "mean")
+            if part.where.stop - part.where.start < self.smallest or self.steps < self.warmup:
+                for run in (values, *apart):
+                    comm.allreduce(run, "mean")
+                continue
+            if part.call is not None:
+                if self.steps == self.warmup and comm.rank == 0:
+                    wire.warn_of_padding(comm.layout, part.call)
+                key = wire.random_key(self.seed, self.steps, comm.rank)
+                comm.compressed_mean(part.call, [values, *apart], part.residual, key)
                 continue
             if part.residual is None:
                 mean, _, part.state = part.reducer.reduce(values, comm, part.state)
@@ -149,7 +174,7 @@ class BucketReducer:
                 continue
             state = ErrorFeedbackState(part.residual, part.state)
             norm = float(np.linalg.norm(total_residual(state, comm)))
-            if part.rail_chunk(layout, comm.rank) is not None:
+            if part.node_shares(layout, comm.rank):
                 norm *= len(layout.nodes) / layout.size
             squares.append(norm**2)
         return math.sqrt(sum(squares)) if squares else None
@@ -162,8 +187,8 @@ class BucketReducer:
         layout = layout_of(comm)
         norms = []
         for part in self.parts:
-            chunk = part.rail_chunk(layout, comm.rank) or slice(None)
-            norms.append(float(np.linalg.norm(x[part.where][chunk])))
+            for chunk in part.node_shares(layout, comm.rank) or [slice(None)]:
+                norms.append(float(np.linalg.norm(x[part.where][chunk])))
         return math.hypot(*norms)
 
     def bytes_between_nodes(self, layout: NodeLayout, xp: Any = np) -> float:
@@ -183,7 +208,11 @@ class BucketReducer:
 
     def shared_arrays(self) -> list[Array]:
         """Return the state arrays that are equal on all ranks, such as PowerSGD's factors."""
-        return [array for part in self.parts for array in shared_arrays(part.state)]
+        # Checkpoints number them by position, and old ones have no factors of reshaped arrays.
+        states = [part.state for part in self.parts]
+        first = [state.matrices if isinstance(state, Factors) else state for state in states]
+        last = [state.reshaped for state in states if isinstance(state, Factors)]
+        return shared_arrays((*first, *last))
 
     def counters(self) -> Any:
         """Return the step count and the codecs' counters, as JSON for a checkpoint's manifest."""

@@ -16,11 +16,13 @@ from hpcai.compress.codec import Codec
 from hpcai.core.choices import NO_MODEL_PARALLELISM, OFF, Choice, because
 from hpcai.core.text import did_you_mean
 from hpcai.errors import UsageError
+from hpcai.ops.wire import STOCHASTIC
 from hpcai.reduce.combine import MAX_GATHER_RANKS, by_gather, by_scatter, by_sum, exact
 from hpcai.reduce.integer_sum import integer_sum
 from hpcai.reduce.power_sgd import ArraySpec, power_sgd
 from hpcai.reduce.reducer import Reducer
 from hpcai.reduce.reproducible import reproducible
+from hpcai.reduce.wire import by_wire
 
 MakeReducer = Callable[[str, int, Sequence[ArraySpec], int], Reducer]
 """A row's `make(argument, ranks, places, seed)`.
@@ -44,26 +46,25 @@ def reducer_of(codec: Codec, ranks: int) -> Reducer:
     return by_sum(codec) if codec.summable else _cheapest(codec, ranks)
 
 
-@dataclass(frozen=True)
-class _PlainCodec:
-    """Makes the reducer of a codec without an argument, with the cheapest collective.
+PLAIN: dict[str, Callable[..., Codec]] = {
+    "bf16": cast.bf16,
+    "fp16": cast.fp16,
+    "fp8": quantize.fp8,
+    "int8": quantize.int8,
+    "int4": quantize.int4,
+    "sign": sign.sign,
+}
+"""Name -> codec(), for the codecs without an argument."""
 
-    Attributes:
-        codec: the function that creates the codec.
-        bits: the bits of each element in a payload.
-        has_scales: whether an f32 scale for each block precedes the elements.
-    """
 
-    codec: Callable[[], Codec]
-    bits: int
-    has_scales: bool = True
+def _wire(form: str) -> MakeReducer:
+    """Return the `make` of a wire format."""
 
-    def __call__(
-        self, argument: str, ranks: int, places: Sequence[ArraySpec], seed: int
-    ) -> Reducer:
-        """Return the reducer; only `ranks` matters. See `MakeReducer`."""
-        codec = self.codec()
-        return _cheapest(codec, ranks)
+    def make(argument: str, ranks: int, places: Sequence[ArraySpec], seed: int) -> Reducer:
+        codec = PLAIN[STOCHASTIC[form]](True, seed) if form in STOCHASTIC else PLAIN[form]()
+        return by_wire(form, codec, [start for start, _ in places], seed)
+
+    return make
 
 
 @dataclass(frozen=True)
@@ -119,27 +120,33 @@ def _power_sgd(argument: str, ranks: int, places: Sequence[ArraySpec], seed: int
 
 CODECS = {
     "none": Choice("no compression", _fixed(exact)),
-    "bf16": Choice("bfloat16", _PlainCodec(cast.bf16, bits=16, has_scales=False)),
-    "fp16": Choice("IEEE half precision", _PlainCodec(cast.fp16, bits=16, has_scales=False)),
+    "bf16": Choice("bfloat16", _wire("bf16")),
+    "fp16": Choice("IEEE half precision", _wire("fp16")),
     "fp8": Choice(
         "8-bit floating point (e4m3) with a scale for each block",
-        _PlainCodec(quantize.fp8, bits=8),
+        _wire("fp8"),
         source="arXiv:2209.05433",
     ),
     "int8": Choice(
         "8-bit levels with a scale for each block",
-        _PlainCodec(quantize.int8, bits=8),
+        _wire("int8"),
         source="arXiv:1610.02132",
     ),
     "int4": Choice(
         "4-bit levels with a scale for each block",
-        _PlainCodec(quantize.int4, bits=4),
+        _wire("int4"),
         source="arXiv:1610.02132",
     ),
     "sign": Choice(
         "signs with a scale for each block",
-        _PlainCodec(sign.sign, bits=1),
+        _wire("sign"),
         source="arXiv:1802.04434",
+    ),
+    "int8sr": Choice(
+        "int8 with stochastic rounding, and no residual", _wire("int8sr"), source="arXiv:1610.02132"
+    ),
+    "int4sr": Choice(
+        "int4 with stochastic rounding, and no residual", _wire("int4sr"), source="arXiv:1610.02132"
     ),
     "int8sum": Choice("8-bit levels, which the all-reduce sums as integers", _fixed(integer_sum)),
     "dynamiq:BITS": Choice(
@@ -172,15 +179,10 @@ CODECS = {
 }
 """Name, with its argument in capitals -> row."""
 
-WITHOUT_RESIDUAL = ("none", "reproducible")
-"""The choices that need no error feedback."""
+UNCOMPRESSED = ("none", "reproducible")
 
-PLAIN = {
-    name: choice.make.codec
-    for name, choice in CODECS.items()
-    if isinstance(choice.make, _PlainCodec)
-}
-"""Name -> codec(), for the codecs without an argument."""
+WITHOUT_RESIDUAL = (*UNCOMPRESSED, *STOCHASTIC)
+"""The choices that need no error feedback."""
 
 WITH_RATIO = {
     choice.make.name: choice.make.codec

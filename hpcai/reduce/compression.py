@@ -66,4 +66,6 @@ def _bucket_reducer(
         feedback = compression.error_feedback and codec not in WITHOUT_RESIDUAL
         where = slice(start - bucket.start, stop - bucket.start)
         parts.append(BucketPart(where, reducer, feedback))
-    return BucketReducer(parts, compression.min_elements, compression.warmup_steps)
+    return BucketReducer(
+        parts, compression.min_elements, compression.warmup_steps, compression.seed
+    )

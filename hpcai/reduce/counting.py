@@ -6,35 +6,41 @@ alone; `bytes_between_nodes` counts what leaves a node, for any layout.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from functools import partial
+from functools import lru_cache
 from time import perf_counter
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, cast
 
 import numpy as np
 
 from hpcai.comm import pipelined
-from hpcai.comm.algorithms import schedule
+from hpcai.comm.algorithms import compressed, schedule
+from hpcai.comm.algorithms.compressed import CompressedCall
+from hpcai.comm.executors.python import PythonExecutor, Routine
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.levels import Levels, has_two_levels, layout_of, levels_of
 from hpcai.comm.protocols import Collectives
-from hpcai.core.xp import Array
+from hpcai.core.xp import Array, namespace
+from hpcai.ops import wire
 from hpcai.reduce.named import by_name
 from hpcai.reduce.reducer import Reducer, chunks_of
 
 Level = Literal["all", "node", "rail"]
+
+ALLREDUCES = ("allreduce", "gradient", *wire.BITS)
+"""The kinds of `Sent` that are all-reduces."""
 
 
 class Sent(NamedTuple):
     """The record of one call of a collective.
 
     Attributes:
-        kind: the collective, such as "allreduce".
-        nbytes: the bytes of its array.
-        seconds: the time that it took.
-        beside: whether coding overlapped with it.
+        kind: the collective, such as "allreduce"; or the wire format of a compressed one.
+        nbytes: the bytes of its array, or of its records.
+        seconds: the time that it took, without coding.
+        beside: always False; programs may unpack it.
         level: whether all ranks took part, or those of this rank's node or rail.
     """
 
@@ -51,7 +57,7 @@ def sent_bytes(sent: Sent, ranks: int) -> float:
     >>> sent_bytes(Sent("allreduce", 1000), 2), sent_bytes(Sent("allgather", 1000), 4)
     (1000.0, 750.0)
     """
-    passes = 2 if sent.kind in ("allreduce", "gradient") else 1
+    passes = 2 if sent.kind in ALLREDUCES else 1
     return passes * sent.nbytes * (ranks - 1) / ranks
 
 
@@ -68,7 +74,7 @@ def node_bytes(sent: Sent, layout: NodeLayout) -> float:
     """
     if sent.level == "node":
         return 0.0
-    if sent.level == "rail" or sent.kind in ("allreduce", "gradient"):
+    if sent.level == "rail" or sent.kind in ALLREDUCES:
         return sent_bytes(sent, len(layout.nodes))
     if sent.kind == "alltoall":
         return max(
@@ -98,7 +104,7 @@ def bytes_between_nodes(layout: NodeLayout, reducer: Reducer | str, n: int, xp: 
 
     >>> layout, n = NodeLayout.of_sizes([8] * 12), 1 << 20
     >>> round(bytes_between_nodes(layout, "int8", n) / bytes_between_nodes(layout, "none", n), 2)
-    0.26
+    0.25
     """
     if isinstance(reducer, str):
         reducer = by_name(reducer, layout.size, feedback=False)
@@ -138,38 +144,6 @@ def _silent_calls(reducer: Reducer, n: int, layout: NodeLayout, rank: int, xp: A
     return counting.calls
 
 
-class _Stopwatch:
-    """Times the producer of a stream.
-
-    Attributes:
-        first_s: the seconds until the first array.
-        total_s: all seconds, including those of `timed_call`.
-    """
-
-    def __init__(self) -> None:
-        self.first_s = 0.0
-        self.total_s = 0.0
-
-    def each(self, arrays: Iterable[Array]) -> Iterator[Array]:
-        """Yield the arrays, and add up the time that producing them takes."""
-        iterator = iter(arrays)
-        while True:
-            begin = perf_counter()
-            array = next(iterator, None)
-            self.total_s += perf_counter() - begin
-            self.first_s = self.first_s or self.total_s
-            if array is None:
-                return
-            yield array
-
-    def timed_call(self, work: Callable[[Array], Array], x: Array) -> Array:
-        """Return work(x), and add its time."""
-        begin = perf_counter()
-        output = work(x)
-        self.total_s += perf_counter() - begin
-        return output
-
-
 class Counting:
     """A wrapper of a communicator that records its calls in `calls`.
 
@@ -177,9 +151,6 @@ class Counting:
         comm: the communicator to wrap.
         algorithm: used for all-reduces.
         gradient: all-reduces of this array or its parts are recorded as kind "gradient".
-
-    Attributes:
-        beside_s: the seconds of coding that overlapped with a collective.
     """
 
     def __init__(self, comm: Collectives, algorithm: str = "auto", gradient: Array | None = None):
@@ -189,7 +160,6 @@ class Counting:
         self.algorithm = algorithm
         self.gradient = gradient
         self.calls: list[Sent] = []
-        self.beside_s = 0.0
         self.level: Level = "all"
 
     @property
@@ -220,56 +190,17 @@ class Counting:
         self.comm.allgather(x)
         return self._record("allgather", x, begin)
 
-    def allgather_each(self, arrays: Iterable[Array]) -> Iterator[Array]:
-        """Call Communicator.allgather_each and record the time of its communication alone."""
-        producer = _Stopwatch()
-        stream = self.comm.allgather_each(producer.each(arrays))
-        yield from self._record_stream(("allgather",), stream, producer)
+    def compressed_mean(self, call: CompressedCall, *arguments: Any) -> float:
+        """Call Communicator.compressed_mean and record it."""
+        begin = perf_counter()
+        coding_s: float = cast(Any, self.comm).compressed_mean(call, *arguments)
+        seconds = perf_counter() - begin - coding_s
+        nbytes = compressed.payload_bytes(self.layout, call)
+        self.calls.append(Sent(call.form, nbytes, seconds, level=self.level))
+        return coding_s
 
-    def exchange_each(
-        self, arrays: Iterable[Array], own: Callable[[Array], Array]
-    ) -> Iterator[Array]:
-        """Call Communicator.exchange_each and record the time of its communication alone."""
-        producer = _Stopwatch()
-        stream = self.comm.exchange_each(producer.each(arrays), partial(producer.timed_call, own))
-        yield from self._record_stream(("alltoall", "allgather"), stream, producer)
-
-    def _record_stream(
-        self, kinds: tuple[str, ...], stream: Iterator[Array], producer: _Stopwatch
-    ) -> Iterator[Array]:
-        """Yield the stream's arrays and record their calls.
-
-        Work on an array overlaps with the sending of other arrays, except for producing the first
-        array and consuming the last one. Nothing overlaps in a stream of one array.
-
-        Args:
-            kinds: the collectives that each array goes through; they share its time equally.
-            stream: the results of these collectives.
-            producer: times the work done inside of the stream, which is not communication.
-        """
-        consume_s = 0.0
-        count = 0
-        while True:
-            begin = perf_counter()
-            producer_before_s = producer.total_s
-            x = next(stream, None)
-            comm_s = perf_counter() - begin - (producer.total_s - producer_before_s)
-            if x is None:
-                break
-            self.calls += [
-                Sent(kind, x.nbytes, comm_s / len(kinds), beside=True, level=self.level)
-                for kind in kinds
-            ]
-            self._add_overlap(consume_s)
-            count += 1
-            begin = perf_counter()
-            yield x
-            consume_s = perf_counter() - begin
-        if count > 1:
-            self._add_overlap(producer.total_s - producer.first_s)
-
-    def _add_overlap(self, seconds: float) -> None:
-        self.beside_s += seconds
+    allgather_each = pipelined.allgather_in_turn
+    exchange_each = pipelined.exchange_in_turn
 
     def alltoall(self, x: Array) -> Array:
         """Call Communicator.alltoall and record it."""
@@ -291,7 +222,6 @@ class _CountingLevel(Counting):
         super().__init__(comm)
         self.level = level
         self.calls = parent.calls
-        self._parent = parent
 
     def reduce_scatter(self, x: Array, op: str = "sum") -> Array:
         """Call Communicator.reduce_scatter and record it."""
@@ -305,9 +235,6 @@ class _CountingLevel(Counting):
         begin = perf_counter()
         self.comm.broadcast(x, root)
         return self._record("broadcast", x, begin)
-
-    def _add_overlap(self, seconds: float) -> None:
-        self._parent.beside_s += seconds
 
 
 @dataclass
@@ -347,6 +274,7 @@ class SilentRank:
         self.rank = rank
         self.size = size
         self.layout = layout or NodeLayout.of_sizes([size])
+        self._scattered: tuple[Array, Array] | None = None  # rows, and their values before
 
     def levels(self) -> Levels | None:
         """Return this rank's node and rail, which are silent too; None with only one level."""
@@ -370,34 +298,40 @@ class SilentRank:
         return x
 
     def allgather(self, x: Array) -> Array:
-        """Copy this rank's row of x, (P, k), into all rows. A flat array stays unchanged."""
-        if x.ndim > 1:
+        """Copy this rank's row of x, (P, k), into all rows. A flat array stays unchanged.
+
+        After an `alltoall` of x the other ranks return the rows that they were sent, since their
+        chunks may have other lengths.
+        """
+        if self._scattered is not None and self._scattered[0] is x:
+            _, sent = self._scattered
+            sent[self.rank] = x[self.rank]
+            x[:] = sent
+        elif x.ndim > 1:
             x[:] = x[self.rank]
         return x
 
-    def allgather_each(self, arrays: Iterable[Array]) -> Iterator[Array]:
-        """Copy this rank's row of each array into all rows."""
-        yield from pipelined.allgather_in_turn(self, arrays)
-
-    def exchange_each(
-        self, arrays: Iterable[Array], own: Callable[[Array], Array]
-    ) -> Iterator[Array]:
-        """Simulate an all-to-all, the owner's work `own(rows)` and an all-gather for each array.
-
-        `own` gets this rank's row in all rows. Every other rank returns the row that it was sent.
-        This rank's result cannot stand in for theirs, since their chunks may have other lengths.
-        """
-        for x in arrays:
-            sent = x.copy()
-            gathered = own(self.alltoall(x))
-            if gathered.shape != sent.shape:
-                yield self.allgather(gathered)
-                continue
-            gathered[: self.rank] = sent[: self.rank]
-            gathered[self.rank + 1 :] = sent[self.rank + 1 :]
-            yield gathered
-
     def alltoall(self, x: Array) -> Array:
-        """Copy this rank's row of x, (P, k), into all rows."""
+        """Copy this rank's row of x into all rows."""
+        self._scattered = x, x.copy()
         x[:] = x[self.rank]
         return x
+
+    allgather_each = pipelined.allgather_in_turn
+    exchange_each = pipelined.exchange_in_turn
+
+    def compressed_mean(
+        self, call: CompressedCall, runs: Sequence[Array], residual: Array | None, key: int = 0
+    ) -> float:
+        """Run only the coding steps of this rank's schedule, on a CPU; return their seconds."""
+        executor = PythonExecutor(cast(Any, None), on_node=None)  # its zeros stand for messages
+        if namespace(runs[0]) is np:
+            routine = _coding_routine(self.layout, self.rank, call)
+            executor.run(routine, 1, (residual, *runs), call.kind, key)
+        return executor.coding_s
+
+
+@lru_cache(maxsize=256)
+def _coding_routine(layout: NodeLayout, rank: int, call: CompressedCall) -> Routine:
+    whole = compressed.build(layout, rank, call, opens=False)
+    return Routine(whole._replace(steps=[s for s in whole.steps if isinstance(s, schedule.Code)]))

@@ -72,6 +72,11 @@ class GradientArrays:
         not_copied = _copy_plain_arrays(slots, self.arrays)
         # Leaves that are repeated, now or in the first call, must be checked even if copied.
         for index in sorted({*not_copied, *repeated, *self._same_as}):
+            x = self.arrays[index]
+            if slots[index] is None and type(x) is np.ndarray and x.flags.carray:
+                same_as = self._same_as.get(index, "")
+                if (x.shape, x.dtype, False, same_as) == specs[index][1:]:
+                    continue  # the usual long array, in a third of the time
             spec = self._convert(index)
             if spec != specs[index]:
                 raise UsageError(

@@ -152,15 +152,14 @@ class GradientReducer:
             problem = str(error)
             weight = None
 
+        leaves = [] if arrays is None else arrays.arrays
         if isinstance(mean, ExactMean):
-            mean.reduce([] if arrays is None else arrays.arrays, weight, problem)
+            mean.reduce(leaves, weight, problem)
         else:
-            all_finite = mean.weigh(weight, problem)
-            if all_finite:
+            factor, compresses = mean.vote(leaves, weight, problem)
+            if compresses:
                 self._apply_restored_state(mean)
-                mean.reduce()
-            else:
-                mean.reduce_exactly()
+            mean.reduce(leaves, factor, compresses)
 
         assert arrays is not None
         arrays.unpack(mean.slots)

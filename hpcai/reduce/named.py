@@ -25,9 +25,10 @@ def by_name(
     Args:
         name: a value of --compress.
         ranks: the number of ranks that will reduce.
-        places: for powersgd, the start and shape of each array in the flat array.
+        places: the start and shape of each array in the flat array. Blocks begin anew at each, and
+            powersgd finds its matrices.
         seed: the seed of random choices.
-        feedback: use error feedback, except for "none" and "reproducible".
+        feedback: use error feedback, except for "none", "reproducible" and stochastic rounding.
     Raises: UsageError, which names the choices.
     """
     _, _, argument = name.partition(":")
@@ -40,7 +41,7 @@ def by_name(
 def codec_by_name(name: str, *, seed: int = 0) -> Codec | None:
     """Return the codec of that name without a collective, for messages between two ranks.
 
-    Returns None for choices that only reduce: none, int8sum, powersgd and reproducible.
+    Returns None for choices that only reduce, such as none, int8sr and powersgd.
     """
     base, _, argument = name.partition(":")
     if base == "dynamiq":

@@ -11,13 +11,15 @@ Source: the idea of Demmel & Nguyen, ARITH 2013, doi:10.1109/ARITH.2013.9, with 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from math import frexp
+from typing import Any
 
 import numpy as np
 
 from hpcai.comm.protocols import Collectives
 from hpcai.core.xp import Array, namespace
-from hpcai.ops import integers
+from hpcai.ops import integers, native
 from hpcai.ops.gpu import payload_launches
 from hpcai.ops.signature import takes
 from hpcai.reduce.reducer import Reduced, Reducer, State, in_default_float_mode
@@ -83,13 +85,22 @@ def largest_magnitude(x: Array) -> float:
     >>> largest_magnitude(np.float32([1, -3])), largest_magnitude(np.float32([]))
     (3.0, 0.0)
     """
-    if namespace(x) is not np and x.dtype == np.float32 and x.flags.c_contiguous:
-        largest = namespace(x).zeros(1, np.float64)
-        payload_launches.raise_to_largest_magnitude(largest, x)
-        return float(largest[0])
+    if x.dtype == np.float32 and x.flags.c_contiguous:
+        if namespace(x) is not np:
+            return largest_on_gpu([x], namespace(x))
+        if native.is_native() and x.flags.aligned:
+            return float(native.kernels().absmax(native.address(x), x.size))
     if not x.size:
         return 0.0
     return max(abs(float(x.max())), abs(float(x.min())))
+
+
+def largest_on_gpu(arrays: Iterable[Array], xp: Any) -> float:
+    """Return the largest magnitude in contiguous f32 arrays, with one wait for their GPU."""
+    largest = xp.zeros(1, np.float64)
+    for x in arrays:
+        payload_launches.raise_to_largest_magnitude(largest, x)
+    return float(largest[0])
 
 
 def exponent_of(largest: float) -> int:

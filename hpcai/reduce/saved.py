@@ -17,7 +17,7 @@ from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.core import arena
 from hpcai.core.text import counted, one_line
-from hpcai.core.xp import Array, namespace, to_host, to_library
+from hpcai.core.xp import Array, to_host
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.reduce.bucket import BucketReducer
 from hpcai.reduce.combine import owner_chunk
@@ -126,11 +126,11 @@ def require_shapes(saved: SavedReducer, specs: Sequence[GradientSpec]) -> None:
 def load_into(
     saved: SavedReducer, mean: CompressedMean, settings: dict[str, Any], comm: Communicator
 ) -> None:
-    """Load the state into new buckets, whose slots hold this step's gradient. Collective.
+    """Load the state into new buckets. Collective.
 
     If every rank has the same spans as before, it gets its residuals back. Otherwise the total
-    residual is added to every rank's gradient, and so to the mean; error feedback then leaves the
-    new residuals where this layout needs them.
+    residual is added to every rank's next gradient, and so to the mean; error feedback then leaves
+    the new residuals where this layout needs them.
     """
     if saved.meta["settings"] == settings:
         for reducer, counters in zip(mean.reducers, saved.meta["counters"], strict=False):
@@ -144,8 +144,7 @@ def load_into(
         for live, stored in zip(live_spans, _unpack_spans(saved.own), strict=True):
             assign(live.values, stored.values)
     else:
-        residual = total_residual(saved, mean.flat.size, comm)
-        mean.flat += to_library(residual, namespace(mean.flat))
+        mean.carried = total_residual(saved, mean.size, comm)
 
 
 def total_residual(saved: SavedReducer, size: int, comm: Communicator) -> Array:
@@ -167,8 +166,8 @@ def _live_spans(mean: CompressedMean, comm: Communicator) -> list[ResidualSpan]:
             if part.residual is None:
                 continue
             start = bucket.start + part.where.start
-            chunk = part.rail_chunk(comm.layout, comm.rank) or slice(0, part.residual.size)
-            spans.append(ResidualSpan(start + chunk.start, part.residual[chunk], comm.size))
+            for chunk in part.node_shares(comm.layout, comm.rank) or [slice(0, part.residual.size)]:
+                spans.append(ResidualSpan(start + chunk.start, part.residual[chunk], comm.size))
             if part.owner_residual is not None:
                 owned = owner_chunk(comm.layout, part.residual.size, comm.rank)
                 spans.append(ResidualSpan(start + owned.start, part.owner_residual[owned], 1))

@@ -17,18 +17,24 @@ import os
 import socket
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple, NoReturn
+from types import SimpleNamespace
+from typing import Any, NamedTuple, NoReturn, cast
 
 import numpy as np
 
 from hpcai.checkpoint.shards import checksum
-from hpcai.comm import pipelined
+from hpcai.comm import checks, pipelined, votes
+from hpcai.comm.algorithms import compressed
+from hpcai.comm.algorithms.compressed import CompressedCall
+from hpcai.comm.algorithms.schedule import OnNode, split
 from hpcai.comm.checks import name_ranks
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.executors.python import PythonExecutor, Routine
 from hpcai.comm.levels import Levels
+from hpcai.comm.protocols import Transport
 from hpcai.comm.votes import all_true, any_true, distinct
 from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array, accumulation_dtype, copy_into, namespace, to_host
+from hpcai.core.xp import Array, accumulation_dtype, copy_into, namespace, on_host, to_host
 from hpcai.errors import RankMismatch, SilentCorruption
 
 TIEBREAK_SHIFTS = (2, 0, 1)
@@ -351,12 +357,7 @@ class Verified:
                 f"Verified.allreduce expected sum, max, min, or the mean of floats; got {op!r} of "
                 f"{x.dtype}"
             )
-        calls = sorted(distinct(self.comm, f"{op} of {x.size} {x.dtype}"))
-        if len(calls) > 1:
-            raise RankMismatch(
-                f"Verified.allreduce expected the same call on all ranks, got {calls[0]} and "
-                f"{calls[1]}"
-            )
+        self._require_same_call("allreduce", f"{op} of {x.size} {x.dtype}")
         flat = x.reshape(-1)
         length = max(SEGMENT_BYTES // x.itemsize, 1024 * self.size)
         for start in range(0, flat.size, length):
@@ -421,15 +422,49 @@ class Verified:
         self._gather(x, digest(x.reshape(-1)[self.comm.chunk(x.size)]))
         return x
 
-    def allgather_each(self, arrays: Iterable[Array]) -> Iterator[Array]:
-        """Run `allgather` on several arrays in turn."""
-        return pipelined.allgather_in_turn(self, arrays)
+    allgather_each = pipelined.allgather_in_turn
+    exchange_each = pipelined.exchange_in_turn
 
-    def exchange_each(
-        self, arrays: Iterable[Array], own: Callable[[Array], Array]
-    ) -> Iterator[Array]:
-        """Run `alltoall`, `own` and `allgather` on several arrays in turn."""
-        return pipelined.exchange_in_turn(self, arrays, own)
+    def compressed_mean(
+        self, call: CompressedCall, runs: Sequence[Array], residual: Array | None, key: int = 0
+    ) -> float:
+        """Internal: as Communicator.compressed_mean, with the same bits, in host memory."""
+        self._require_same_call("compressed_mean", f"a mean {call.description}")
+        if problem := votes.first(self.comm, checks.bucket_problem(call, runs, residual)):
+            raise problem
+        levels = self.levels()
+        transport = _DigestingTransport(self.comm.transport)
+        executor = PythonExecutor(cast(Transport, transport), levels and levels.node._run_step)
+        routine = Routine(compressed.build(self.layout, self.rank, call, opens=False))
+        phase = levels.phase() if levels else contextlib.nullcontext()
+        with on_host([residual, *runs]) as arrays, phase:
+            executor.run(routine, 1, tuple(arrays), call.kind, key)
+        sent = [digest(np.array(digests, "S")) for digests in transport.sent]
+        received = [np.array(digests, "S") for digests in transport.received]
+        self._require_intact(received, self.comm.alltoall(_digest_rows(sent)))
+        return executor.coding_s
+
+    def _run_step(self, step: OnNode, x: Array, *_: Any) -> bool:
+        """Run a schedule's step on this node. A fault is only noted, since other nodes go on."""
+        with contextlib.suppress(SilentCorruption):
+            if step.kind in checks.REDUCING:
+                self.allreduce(x)
+            elif step.kind == "broadcast":
+                self.broadcast(x, step.root)
+            elif step.owners == self.size:
+                self.allgather(x.view(np.float32))
+            else:
+                for owner in range(step.owners):
+                    self.broadcast(x.view(np.float32)[split(x.size, step.owners, owner)], owner)
+        return True
+
+    def _require_same_call(self, method: str, description: str) -> None:
+        calls = sorted(distinct(self.comm, description))
+        if len(calls) > 1:
+            raise RankMismatch(
+                f"Verified.{method} expected the same call on all ranks, got {calls[0]} and "
+                f"{calls[1]}"
+            )
 
     def _exchange(self, rows: Array, digests: list[str]) -> None:
         self.comm.alltoall(rows)
@@ -468,6 +503,32 @@ class Verified:
     def _fail(self, fault: Fault) -> NoReturn:
         self.fault = fault
         raise as_error(self.comm, fault)
+
+
+class _DigestingTransport:
+    """Passes a schedule's messages on, and keeps their digests by peer, in their order."""
+
+    def __init__(self, transport: Transport):
+        self._transport = transport
+        self.sent: list[list[str]] = [[] for _ in range(transport.size)]
+        self.received: list[list[str]] = [[] for _ in range(transport.size)]
+
+    def send(self, x: Array, peer: int, lane: int) -> Any:
+        """As Transport.send."""
+        self.sent[peer].append(digest(x))
+        return self._transport.send(x, peer, lane)
+
+    def receive(self, x: Array, peer: int, lane: int) -> Any:
+        """As Transport.receive."""
+        message = self._transport.receive(x, peer, lane)
+        index = len(self.received[peer])
+        self.received[peer].append("")
+
+        def wait() -> None:
+            message.wait()
+            self.received[peer][index] = digest(x)
+
+        return SimpleNamespace(wait=wait)
 
 
 def _fold_rows(rows: Array, op: str) -> Array:

@@ -3,7 +3,7 @@
 Each parameter has its own reducer, so that results do not depend on the buckets.
 
 A `state_dict` holds the reducers' states as tensors and numbers in tuples and dictionaries, without
-classes. Where a node has one residual, each rank's state holds only its own chunk of it.
+classes. Where a node has one residual, each rank's state holds only its own share of it.
 """
 
 from __future__ import annotations
@@ -21,13 +21,16 @@ from hpcai.core.xp import Array, namespace
 from hpcai.errors import CheckpointError
 from hpcai.reduce import by_node, named
 from hpcai.reduce.combine import ErrorFeedbackState, ScatterState, owner_chunk
+from hpcai.reduce.power_sgd import Factors
 from hpcai.reduce.reducer import Reducer
 
 ReducerFactory = Callable[[str, tuple[int, ...]], Reducer]
 """Returns the reducer of a parameter, from the parameter's name and shape."""
 
 _RESIDUAL_FIELDS = ("memory", "owed")
-_CHUNK_FIELDS = ("size", "start", "values")
+
+_MIN_GAP = 4096
+"""A stored residual leaves out stretches of at least this many zeros."""
 
 
 def by_name(compress: str, ranks: int, *, seed: int = 0, feedback: bool = True) -> ReducerFactory:
@@ -200,7 +203,7 @@ def _release_former_chunks(state: Any, comm: Communicator) -> None:
 def to_state_dict(state: Any, trim: bool = False) -> Any:
     """Return a reducer's state with dictionaries for named tuples, and tensors for arrays.
 
-    trim: store residuals without the zeros at both ends, which are the chunks of other ranks.
+    trim: store residuals without their stretches of zeros, which are the shares of other ranks.
     """
     if hasattr(state, "_asdict"):
         has_residuals = isinstance(state, ErrorFeedbackState | ScatterState)
@@ -217,26 +220,23 @@ def to_state_dict(state: Any, trim: bool = False) -> Any:
 
 
 def _trimmed(residual: Array) -> dict[str, Any]:
-    """Return a flat array without the zeros at its ends: its size, and start and values."""
-    nonzero = residual.view(np.uint32) != 0
-    start = 0
-    stop = 0
-    if nonzero.any():
-        start = int(nonzero.argmax())
-        stop = residual.size - int(nonzero[::-1].argmax())
-    return {
-        "size": residual.size,
-        "start": start,
-        "values": torch.from_numpy(residual[start:stop].copy()),
-    }
+    """Return a flat array's size, the spans between its stretches of zeros, and their values."""
+    nonzero = np.flatnonzero(residual.view(np.uint32))
+    groups = np.split(nonzero, 1 + np.flatnonzero(np.diff(nonzero) > _MIN_GAP))
+    spans = [(int(group[0]), int(group[-1]) + 1) for group in groups if group.size]
+    values = np.concatenate([residual[:0], *(residual[start:stop] for start, stop in spans)])
+    return {"size": residual.size, "spans": spans, "values": torch.from_numpy(values)}
 
 
 def _untrimmed(like: Array, saved: dict[str, Any]) -> Array:
-    """Return the array that `_trimmed` has stored."""
+    """Return the array that `_trimmed` has stored. Before version 0.3 it had one span."""
     if like.shape != (saved["size"],):
         raise _mismatch_error()
     residual = np.zeros(like.shape, like.dtype)
-    residual[saved["start"] : saved["start"] + len(saved["values"])] = saved["values"].numpy()
+    values = saved["values"].numpy()
+    spans = saved["spans"] if "spans" in saved else [(saved["start"], saved["start"] + len(values))]
+    for start, stop in spans:
+        residual[start:stop], values = np.split(values, [stop - start])
     return residual
 
 
@@ -256,6 +256,11 @@ def from_state_dicts(initial: Any, saved: Sequence[Any], rank: int, ranks: int) 
 
 def _fill_state(initial: Any, saved: Any) -> Any:
     """Return `initial` with the values of `saved`."""
+    if isinstance(initial, int | None) and _is_scattered(saved):
+        # Before version 0.3 the wire formats had owners of chunks. Their reducer takes this over.
+        owed = saved["owed"]
+        size = owed["size"] if isinstance(owed, dict) else len(owed)
+        initial = ScatterState(initial, initial, np.zeros(size, np.float32))
     if isinstance(initial, tuple):
         children = [
             _fill_state(child, saved_child)
@@ -263,7 +268,7 @@ def _fill_state(initial: Any, saved: Any) -> Any:
         ]
         return _tuple_like(initial, children)
     if isinstance(initial, np.ndarray):
-        if isinstance(saved, dict) and tuple(saved) == _CHUNK_FIELDS:
+        if isinstance(saved, dict) and saved.keys() > {"size", "values"}:
             return _untrimmed(initial, saved)
         if isinstance(saved, torch.Tensor) and initial.shape == tuple(saved.shape):
             return saved.numpy().astype(initial.dtype)
@@ -273,6 +278,10 @@ def _fill_state(initial: Any, saved: Any) -> Any:
     return saved
 
 
+def _is_scattered(saved: Any) -> bool:
+    return isinstance(saved, dict) and tuple(saved) == ScatterState._fields
+
+
 def _tuple_like(like: tuple[Any, ...], children: list[Any]) -> tuple[Any, ...]:
     """Return the children in a tuple or named tuple of the same type as `like`."""
     return type(like)(*children) if hasattr(like, "_fields") else tuple(children)
@@ -280,6 +289,8 @@ def _tuple_like(like: tuple[Any, ...], children: list[Any]) -> tuple[Any, ...]:
 
 def _saved_children(initial: tuple[Any, ...], saved: Any) -> list[Any]:
     """Return the saved children of a state that is a tuple."""
+    if isinstance(initial, Factors) and isinstance(saved, tuple | list):  # from before version 0.3
+        return [saved, to_state_dict(initial.reshaped)]
     names = getattr(initial, "_fields", None)
     kind = dict if names else (tuple, list)
     if not isinstance(saved, kind) or len(saved) != len(initial):
@@ -293,9 +304,7 @@ def _merge_states(initial: Any, saved: Sequence[Any]) -> Any:
     """Return one state for all ranks, from the states of another number of ranks."""
     if isinstance(initial, ErrorFeedbackState):
         inner = [_saved_children(initial, state)[1] for state in saved]  # field 1 is `inner`
-        scattered = isinstance(initial.inner, ScatterState) or (
-            isinstance(inner[0], dict) and tuple(inner[0]) == ScatterState._fields
-        )
+        scattered = isinstance(initial.inner, ScatterState) or _is_scattered(inner[0])
         residual = _mean_residual(initial.memory, saved)
         if scattered:  # the chunk owners' residuals are in the mean, so they start anew
             return ErrorFeedbackState(residual, initial.inner)

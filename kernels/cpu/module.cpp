@@ -21,6 +21,7 @@
 #include "fused.hpp"
 #include "groups.hpp"
 #include "hpcai/blocks.hpp"
+#include "hpcai/wire.hpp"
 #include "integers.hpp"
 #include "layers_table.hpp"
 #include "levels_table.hpp"
@@ -33,6 +34,7 @@
 #include "node/python.hpp"
 #include "simd.hpp"
 #include "sparse.hpp"
+#include "wire.hpp"
 
 namespace nb = nanobind;
 using Address = std::uintptr_t;
@@ -163,12 +165,13 @@ static nb::dict tables() {
     all["step"] = string_tuple({HPCAI_STEP(HPCAI_NAME)});
     all["pack_rule"] = string_tuple({HPCAI_PACK_RULE(HPCAI_NAME)});
     all["piece"] = string_tuple({HPCAI_PIECE(HPCAI_NAME)});
-    all["schedule"] = nb::make_tuple(kMaxInFlight, kDigestOffset);
+    all["schedule"] = nb::make_tuple(kMaxInFlight, kDigestOffset, kOffsetBits);
     all["shape_code"] = nb::make_tuple(kShapeFactor, kShapeBits);
     all["place_bits"] = kPlaceBits;
     all["slot_alignment"] = alignof(Slot);
     all["most_ranks"] = kMaxRanks;
     all["formats"] = nb::tuple(formats);
+    all["wire_formats"] = string_tuple({HPCAI_WIRE_FORMATS(HPCAI_NAME)});
     all["block"] = hpcai::kTileElements;
     all["smallest_scale"] = double(hpcai::kSmallestScale);
     all["lane_types"] = string_tuple({HPCAI_LANE_TYPES(HPCAI_NAME)});
@@ -221,6 +224,9 @@ NB_MODULE(_native, m) {
     add_nests(m);
     m.def("lanes", &simd_name);
     m.def("tables", &tables);
+    add_codec(m, "encode_wire", &encode_wire);
+    add_codec(m, "decode_wire", &decode_wire);
+    add_codec(m, "absmax", &absmax);
     add_codec(m, "encode_blocks", &encode_blocks);
     m.def(
         "decode_blocks",

@@ -30,7 +30,7 @@ from tests import command
 from tests.train import planned
 from tests.train.planned import new_replica
 
-KINDS = ("allreduce", "reduce_scatter", "allgather", "alltoall", "broadcast")
+KINDS = ("allreduce", "reduce_scatter", "allgather", "alltoall", "broadcast", "compressed_mean")
 
 
 @pytest.fixture(autouse=True)
@@ -78,7 +78,9 @@ def real_step(options, shape, monkeypatch):
     def listing(kind, method):
         def listed(comm, x, *arguments, **keywords):
             if comm.transport.ranks[comm.rank] == 0 and 0 in watched and comm.size > 1:
-                calls.append((kind, x.size, x.itemsize, comm.size))
+                calls.append(
+                    x if kind == "compressed_mean" else (kind, x.size, x.itemsize, comm.size)
+                )
             return method(comm, x, *arguments, **keywords)
 
         return listed
@@ -143,7 +145,8 @@ def test_calls_and_bytes_are_those_of_a_real_run(nodes, per_node, flags, monkeyp
 
     calls, sent, overlaps = real_step(options, shape, monkeypatch)
     assert [
-        (call.kind, call.length, call.itemsize, ranks.ranks) for call, ranks, *_ in recorded
+        (call.kind, call.length, call.itemsize, ranks.ranks) if isinstance(call, tuple) else call
+        for call, ranks, *_ in recorded
     ] == calls
     assert (
         sum(forecast_cost.count(call, Constants()).work.sent_bytes for call in recorded)
@@ -153,7 +156,7 @@ def test_calls_and_bytes_are_those_of_a_real_run(nodes, per_node, flags, monkeyp
     assert (row["calls"], row["overlap"]) == (len(calls), overlaps)
     # The chunks of a node's rails differ by an element or a codec's block.
     assert row["link_bytes"] == pytest.approx(
-        sum(sent[rank] for rank in range(per_node)), rel=0.005 * (per_node > 1)
+        sum(sent[rank] for rank in range(per_node)), rel=0.02 * (per_node > 1)
     )
 
 

@@ -8,7 +8,7 @@ import math
 import numpy as np
 import pytest
 
-from hpcai.comm import plans, threads
+from hpcai.comm import threads
 from hpcai.comm.algorithms import rooted, uneven
 from hpcai.core.xp import bfloat16
 from hpcai.errors import RankMismatch
@@ -253,7 +253,7 @@ def test_any_strides_and_dtypes_and_an_out_that_overlaps():
 
 def test_plans_and_descriptions_are_bounded(monkeypatch):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "1")
-    monkeypatch.setattr(plans, "MAX_PLANS", 4)
+    monkeypatch.setattr("hpcai.comm.plan_cache.MAX_PLANS", 4)
     monkeypatch.setattr("hpcai.comm.rooted_calls.MAX_DESCRIPTIONS", 3)
 
     def program(comm):

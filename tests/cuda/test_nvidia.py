@@ -13,7 +13,7 @@ from tests.cuda import nvidia
 from tests.cuda.emulator import CUDA
 
 FILES = sorted(path.name for path in CUDA.glob("*.cu"))
-WITH_FALLBACK = ("codecs.cu", "groups.cu", "integers.cu", "low_rank.cu")
+WITH_FALLBACK = ("codecs.cu", "groups.cu", "integers.cu", "low_rank.cu", "wire.cu")
 """Files whose code differs before sm_80, by Warp::max."""
 
 WIDE = {

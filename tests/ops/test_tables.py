@@ -14,7 +14,7 @@ from hpcai.comm.executors import native as native_executor
 from hpcai.comm.transport.shared_memory import node
 from hpcai.core import environment
 from hpcai.core.xp import CODES, CPU_DTYPES, DTYPES, FOLD_CODES, bfloat16
-from hpcai.ops import blocks, native, shapes, signature
+from hpcai.ops import blocks, native, shapes, signature, wire
 from hpcai.ops.reference import codecs
 
 pytestmark = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
@@ -36,7 +36,8 @@ def stated_in_python():
         "step": native_executor.Row._fields,
         "pack_rule": native_executor.PackRule._fields,
         "piece": schedule.PIECE_FIELDS,
-        "schedule": (schedule.MAX_IN_FLIGHT, schedule.DIGEST.start),
+        "schedule": (schedule.MAX_IN_FLIGHT, schedule.DIGEST.start, native_executor.OFFSET_BITS),
+        "wire_formats": tuple(wire.BITS),
         "shape_code": (checks.SHAPE_FACTOR, checks.SHAPE_BITS),
         "place_bits": checks.OFFSET_BITS,
         "slot_alignment": protocols.ALIGNMENT,

@@ -12,12 +12,12 @@ from hpcai.reduce import advice
 from hpcai.reduce.advice import LinkModel, Prediction, TimeCurve
 from hpcai.reduce.combine import by_gather, error_feedback, exact
 from hpcai.reduce.counting import Sent, SilentRank
+from hpcai.reduce.named import by_name
 
 
 def test_curves_grow_and_are_the_same_on_all_ranks():
     links = threads.run(3, lambda comm: advice.measure_link(comm, 100_000))
     assert links[0] == links[1] == links[2]
-    assert 0 <= links[0].hidden <= 1
     assert set(links[0].curves) == set(advice.KINDS)
     for curve in links[0].curves.values():
         assert curve.sizes == tuple(sorted(set(curve.sizes)))
@@ -28,12 +28,7 @@ def test_curves_grow_and_are_the_same_on_all_ranks():
 @pytest.mark.parametrize("size", [2, 4])
 def test_a_prediction_adds_the_link_s_time_for_the_bytes_sent(size):
     """On a link of 1 us a byte coding does not matter."""
-    link = LinkModel(
-        dict.fromkeys(advice.KINDS, TimeCurve((0, 1000), (0.0, 1e-3))),
-        call_s=0.0,
-        byte_s=1e-6,
-        hidden=1.0,
-    )
+    link = LinkModel(dict.fromkeys(advice.KINDS, TimeCurve((0, 1000), (0.0, 1e-3))))
     n = 10_240
     other = 256
 
@@ -76,12 +71,7 @@ def test_backward_hides_a_fraction_of_the_shorter_time_but_not_the_last_bucket()
 
 
 def test_the_last_bucket_s_communication_time_is_predicted():
-    link = LinkModel(
-        dict.fromkeys(advice.KINDS, TimeCurve((0, 1000), (0.0, 1e-3))),
-        call_s=0.0,
-        byte_s=1e-6,
-        hidden=1.0,
-    )
+    link = LinkModel(dict.fromkeys(advice.KINDS, TimeCurve((0, 1000), (0.0, 1e-3))))
     plain = threads.run(
         2, lambda comm: advice.predict([(1000, exact()), (50, exact())], comm, link)
     )[0]
@@ -135,68 +125,7 @@ def test_a_curve_has_straight_lines_and_does_not_fall_beyond_its_end():
     assert TimeCurve((100,), (2.0,)).at(1000) == 2.0
 
 
-def test_a_stream_is_timed_with_and_without_copies(monkeypatch):
-    """Ten arrays with two copies each.
-
-    Copying alone takes 0.1 s, short arrays 0.03 s more, so that bytes of long ones, 0.23 s without
-    copies, take 0.2 s; both together 0.25 s instead of 0.33 s: of the 0.1 s of copying 0.08 s are
-    hidden.
-    """
-    times = {
-        "a copy": 5e-3,
-        "alone": 1e-2,
-        "copies": 0.1,
-        "short": 0.13,
-        "long": 0.23,
-        "long, with copies": 0.25,
-    }
-    seconds = iter(times.values())
-    monkeypatch.setattr(advice, "measure_seconds", lambda comm, call: next(seconds))
-    part = advice.PART_BYTES
-    measured = advice._measure_stream(SilentRank(0, 2))
-    assert measured == pytest.approx((0.003, 0.2 / (10 * part), 0.8))
-    assert next(seconds, None) is None
-
-
-@pytest.mark.parametrize("alone_s, count", [(1.0, 8), (0.1 / 40, 40), (1e-6, 64)])
-def test_a_stream_has_as_many_arrays_as_take_a_tenth_of_a_second_within_bounds(
-    monkeypatch, alone_s, count
-):
-    """By what a call is said to cost: 0.1 s more than copying for all of them."""
-    seconds = iter([1.0, alone_s, 0.1, 0.2, 0.5, 0.5])
-    monkeypatch.setattr(advice, "measure_seconds", lambda comm, call: next(seconds))
-    assert advice._measure_stream(SilentRank(0, 2))[0] == pytest.approx(0.1 / count)
-
-
-def test_a_disturbed_measurement_of_short_arrays_makes_no_long_one_of_streams(monkeypatch):
-    """The last of the short arrays took 1 s, for once: continued to a part that would be minutes,
-    with as many copies each.
-    """
-    monkeypatch.setattr(
-        advice,
-        "_measure_curve",
-        lambda comm, call, make, largest: TimeCurve((128, 512, 1024), (1e-5, 1e-5, 1.0)),
-    )
-    copied = []
-    inner = np.copyto
-
-    def copyto(target, source):
-        copied.append(1)
-        assert len(copied) < 20_000
-        inner(target, source)
-
-    monkeypatch.setattr(advice.np, "copyto", copyto)
-    link = threads.run(1, lambda comm: advice.measure_link(comm, 8))[0]
-    assert set(link.curves) == set(advice.KINDS)
-
-
-@pytest.mark.parametrize("hidden, coding_s", [(0.0, 6.0), (0.5, 5.0), (1.0, 4.0)])
-def test_coding_overlaps_with_a_stream_as_far_as_the_link_allows(monkeypatch, hidden, coding_s):
-    """A stream of 3 arrays of 1000 bytes, 3 s in all: of 6 s of coding, of which 2 s could hide,
-    those may.
-
-    Median of three.
-    """
+def test_each_call_takes_the_time_of_its_own_curve(monkeypatch):
     curves = {
         kind: TimeCurve((0, 1000), (0.0, s))
         for kind, s in zip(advice.KINDS, (1.0, 2.0, 4.0, 8.0), strict=True)
@@ -204,30 +133,28 @@ def test_coding_overlaps_with_a_stream_as_far_as_the_link_allows(monkeypatch, hi
 
     def coding(reducer, gradient, comm, counting):
         counting.calls += [Sent("gradient", 500), Sent("allreduce", 1000), Sent("alltoall", 250)]
-        counting.calls += [Sent("allgather", 1000, 0.0, beside=True)] * 3
-        return [(60.0, 2.0), (6.0, 2.0), (0.6, 0.2)]
+        counting.calls += [Sent("allgather", 1000)] * 3
+        return 6.0
 
     monkeypatch.setattr(advice, "_measure_coding", coding)
-    prediction = advice.predict(
-        [(10, exact()), (20, exact())], SilentRank(0, 2), LinkModel(curves, 0.25, 1e-3, hidden)
-    )
-    assert prediction.coding_s == pytest.approx(2 * coding_s)
-    assert prediction.wire_s == pytest.approx(2 * (0.5 + 2.0 + 2.0 + 3 * 0.25 + 3.0))
-    assert prediction.seconds == prediction.coding_s + prediction.wire_s
+    prediction = advice.predict([(10, exact()), (20, exact())], SilentRank(0, 2), LinkModel(curves))
+    assert prediction.coding_s == 2 * 6.0
+    assert prediction.wire_s == pytest.approx(2 * (0.5 + 2.0 + 2.0 + 3 * 4.0))
     assert prediction.sent == pytest.approx(2 * (500 + 1000 + 125 + 1500))
 
 
-def test_no_more_coding_hides_than_the_stream_takes(monkeypatch):
-    def coding(reducer, gradient, comm, counting):
-        counting.calls.append(Sent("allgather", 1000, 0.0, beside=True))
-        return [(9.0, 7.0)]
+def test_a_wire_format_is_timed_as_a_whole_so_that_coding_counts_once(monkeypatch):
+    def second_per_element(comm, call):
+        call()
+        return float(call.args[0].size)
 
-    monkeypatch.setattr(advice, "_measure_coding", coding)
-    flat = dict.fromkeys(advice.KINDS, TimeCurve((0,), (0.0,)))
-    assert (
-        advice.predict([(10, exact())], SilentRank(0, 2), LinkModel(flat, 0.0, 1e-3, 0.5)).coding_s
-        == 9.0 - 0.5 * 1.0
-    )
+    monkeypatch.setattr(advice, "measure_seconds", second_per_element)
+    monkeypatch.setattr(advice, "MAX_MEASUREMENT_S", 500)
+    buckets = [(10_240, by_name("int8", 2))]
+    for prediction in threads.run(2, lambda comm: advice.predict(buckets, comm, LinkModel({}))):
+        assert prediction.coding_s > 0
+        assert prediction.seconds == pytest.approx(10_240, abs=1e-7, rel=0)
+        assert prediction.sent == 40 * 260
 
 
 @pytest.mark.parametrize(

@@ -65,7 +65,7 @@ def test_the_bits_and_counters_are_those_of_the_composed_public_reducers(ranks, 
     [
         ([(slice(0, 200), "randomk:0.1")], 2, True, [7, [None, 5]]),
         ([(slice(0, 200), "randomk:0.1")], 2, False, [7, 5]),
-        ([(slice(0, 200), "bf16")], 3, True, [7, [None, [None, None, None]]]),
+        ([(slice(0, 200), "dynamiq:4")], 3, True, [7, [None, [None, None, None]]]),
         (
             [(slice(0, 200), "randomk:0.1"), (slice(200, 210), "bf16")],
             2,
@@ -116,3 +116,10 @@ def test_the_norm_of_a_nodes_residual_is_divided_by_the_average_ranks_of_a_node(
 
     for hosts, divisor in {"aa": 1, "ab": 1, "aab": 1.5, "aabb": 2, "aabbcc": 2}.items():
         assert on_nodes(hosts, program)[0] == pytest.approx(5 / divisor), hosts
+
+
+@pytest.mark.parametrize("name, codec_state", [("bf16", None), ("int8", 0)])
+def test_a_wire_format_takes_the_step_of_released_counters(name, codec_state):
+    reducer = new_reducer([(slice(0, 200), name)], 3, True)
+    reducer.load_counters([7, [None, [codec_state, codec_state, None]]])
+    assert reducer.counters() == [7, [None, codec_state]]

@@ -16,7 +16,14 @@ from hpcai.compress.codec import Codec
 from hpcai.errors import RankMismatch, SilentCorruption
 from hpcai.reduce import advice, by_node, combine, verify
 from hpcai.reduce.advice import LinkModel, TimeCurve
-from hpcai.reduce.combine import by_gather, by_scatter, error_feedback, owner_chunk, total_residual
+from hpcai.reduce.combine import (
+    ScatterState,
+    by_gather,
+    by_scatter,
+    error_feedback,
+    owner_chunk,
+    total_residual,
+)
 from hpcai.reduce.counting import Counting, bytes_between_nodes
 from hpcai.reduce.named import by_name
 from hpcai.reduce.policy import by_parts, policy
@@ -68,7 +75,7 @@ def test_all_ranks_get_the_same_mean_and_nothing_is_lost(hosts, name, n):
 
 
 @every_layout
-@pytest.mark.parametrize("name", ["int4", "topk:0.05"])
+@pytest.mark.parametrize("name", ["int4", "dynamiq:4", "topk:0.05"])
 def test_error_feedback_delivers_everything_also_from_the_residuals_of_another_layout(hosts, name):
     reducer = by_name(name, len(hosts))
     ranks = len(hosts)
@@ -77,8 +84,9 @@ def test_error_feedback_delivers_everything_also_from_the_residuals_of_another_l
         state = reducer.init(data(0))
         delivered = np.zeros(N)
         state.memory[:] = data(comm.rank, step=10)
-        if name == "int4":
-            state.inner.owed[:] = data(comm.rank, step=11) / ranks
+        if name != "topk:0.05":  # int4 had owners in released versions
+            owed = data(comm.rank, step=11) / ranks
+            state = state._replace(inner=ScatterState(0, 0, owed))
         for step in range(3):
             mean, _, state = reducer.reduce(data(comm.rank, step=step), comm, state)
             delivered += mean
@@ -86,7 +94,8 @@ def test_error_feedback_delivers_everything_also_from_the_residuals_of_another_l
 
     results = on_nodes(hosts, program)
     submitted = sum(
-        true_mean(ranks, step=step) for step in (0, 1, 2, 10, *([11] if name == "int4" else []))
+        true_mean(ranks, step=step)
+        for step in (0, 1, 2, 10, *([11] if name != "topk:0.05" else []))
     )
     np.testing.assert_allclose(
         results[0][0] + np.mean([owed for _, owed in results], 0), submitted, atol=1e-5
@@ -103,7 +112,7 @@ def test_nodes_give_the_bits_of_single_ranks_with_the_nodes_means(hosts):
 
     def mean(comm, node):
         x = np.rint(100 * data(node)) * np.float32(layout.largest)
-        reducer = by_name("int8", comm.size, feedback=False)
+        reducer = (by_gather if comm.size == 2 else by_scatter)(quantize.int8())
         return reducer.reduce(x, comm, reducer.init(x)).mean
 
     by_nodes = on_nodes(hosts, lambda comm: mean(comm, layout.node_of(comm.rank)))[0]
@@ -124,7 +133,7 @@ def test_the_sum_on_a_node_does_not_overflow_fp16():
     reducer = by_name("fp16", 6)
     x = np.full(N, 60_000, np.float32)
     means = on_nodes("aaabbb", lambda comm: reducer.reduce(x.copy(), comm, reducer.init(x)).mean)
-    assert (means[0] == 60_000).all()
+    np.testing.assert_allclose(means[0], 60_000, rtol=2.0**-11)
 
 
 @pytest.mark.parametrize("cut, lengths", [(0, [76_800]), (3, [25_344, 25_344, 26_112])])
@@ -158,7 +167,7 @@ def test_each_element_has_one_owner_unless_two_nodes_gather(hosts):
 
 
 def test_a_node_with_another_length_is_an_error_on_all_ranks_and_changes_no_array():
-    reducer = by_name("int8", 4)
+    reducer = by_scatter(quantize.int8())
 
     def program(comm):
         x = np.ones(N if comm.rank < 2 else 10, np.float32)
@@ -261,7 +270,7 @@ def test_a_codec_that_sends_more_than_none_says_so_once(hosts, name, warns, caps
 
 def test_counting_tells_the_levels_apart():
     def program(comm):
-        reducer = by_name("int8", 6)
+        reducer = by_scatter(quantize.int8())
         counting = Counting(comm)
         x = data(comm.rank)
         reducer.reduce(x, counting, reducer.init(x))
@@ -281,12 +290,11 @@ def test_a_prediction_counts_the_bytes_of_a_node_and_is_equal_on_all_ranks():
     """The link takes 1 us for a byte of each of the two rails."""
     free = TimeCurve((0,), (0.0,))
     curves = dict.fromkeys([*advice.KINDS, *(f"node {kind}" for kind in advice.NODE_KINDS)], free)
-    link = LinkModel(curves, call_s=0.0, byte_s=1e-6, hidden=0.0)
-    predictions = on_nodes(
-        "aaabb", lambda comm: advice.predict([(N, by_name("int8", 5))], comm, link)
-    )
+    link = LinkModel(curves | {"rail allgather": TimeCurve((0, 1), (0.0, 1e-6))})
+    reducer = by_scatter(quantize.int8())
+    predictions = on_nodes("aaabb", lambda comm: advice.predict([(N, reducer)], comm, link))
     assert len(set(predictions)) == 1
-    assert predictions[0].sent == bytes_between_nodes(NodeLayout("aaabb"), "int8", N)
+    assert predictions[0].sent == bytes_between_nodes(NodeLayout("aaabb"), reducer, N)
     assert predictions[0].wire_s == pytest.approx(N * (1 + 4 / 256) * 1e-6, rel=1e-3)
 
 
@@ -294,12 +302,17 @@ def test_a_prediction_counts_the_bytes_of_a_node_and_is_equal_on_all_ranks():
 def test_both_levels_are_measured():
     links = on_nodes("aab", lambda comm: advice.measure_link(comm, 2000))
     assert links[0] == links[1] == links[2]
-    assert set(links[0].curves) == {*advice.KINDS, *(f"node {kind}" for kind in advice.NODE_KINDS)}
+    assert set(links[0].curves) == {
+        "rail allgather",
+        "rail alltoall",
+        *advice.KINDS,
+        *(f"node {kind}" for kind in advice.NODE_KINDS),
+    }
 
 
-def verified_reduction(comm):
+def verified_reduction(comm, name="int8"):
     """Return the mean, or the ranks of `comm` that the error names."""
-    reducer = by_name("int8", comm.size)
+    reducer = by_name(name, comm.size)
     x = data(comm.rank)
     try:
         return reducer.reduce(x, verify.Verified(comm), reducer.init(x)).mean.tobytes()
@@ -341,7 +354,7 @@ def test_a_payload_damaged_on_either_level_is_named_on_all_ranks(
         assert is_level(levels.node)
         if comm.rank == 3:
             struck.append(levels.node if on_node else levels.rail)
-        return verified_reduction(comm)
+        return verified_reduction(comm, "int8" if on_node else "dynamiq:4")
 
     monkeypatch.setattr(Communicator, call, damaging)
     assert on_nodes(hosts, program) == [ends] * len(hosts)

@@ -8,6 +8,7 @@ from hpcai.comm.layout import NodeLayout
 from hpcai.reduce import counting
 from hpcai.reduce.counting import CostRecord, Sent, SilentRank
 from hpcai.reduce.named import by_name
+from hpcai.reduce.wire import flat_call
 
 
 def test_calls_and_the_time_of_coding_are_counted():
@@ -32,8 +33,8 @@ def test_calls_and_the_time_of_coding_are_counted():
         assert cost.coding_s >= 0.04
         assert [(call.kind, call.nbytes, call.beside) for call in cost.calls] == [
             ("allreduce", 24, False),
-            ("allgather", 24, True),
-            ("allgather", 24, True),
+            ("allgather", 24, False),
+            ("allgather", 24, False),
         ]
         assert all(call.seconds >= 0 for call in cost.calls)
 
@@ -46,10 +47,9 @@ def test_a_silent_rank_receives_its_own_data_from_all_ranks():
         assert x.tolist() == [[2.0, 3.0]] * 3
     (x,) = silent.allgather_each([np.arange(6.0).reshape(3, 2)])
     assert x.tolist() == [[2.0, 3.0]] * 3
-    (x,) = silent.exchange_each(
-        [np.arange(6.0).reshape(3, 2)], lambda came: came + np.arange(3.0)[:, None]
-    )
-    assert x.tolist() == [[0.0, 1.0], [3.0, 4.0], [4.0, 5.0]]
+    rows = silent.alltoall(np.arange(6.0).reshape(3, 2))
+    rows[1] += 1
+    assert silent.allgather(rows).tolist() == [[0.0, 1.0], [3.0, 4.0], [4.0, 5.0]]
     whole = np.arange(3.0)
     assert silent.allreduce(whole) is whole
     assert whole.tolist() == [0.0, 1.0, 2.0]
@@ -69,7 +69,7 @@ class Clock:
 
 
 def test_seconds_of_coding_and_communication_are_separated_exactly(monkeypatch):
-    """Making an item takes 1 s, sending it 2, taking it 4, other coding 16; an all-reduce 8."""
+    """Coding takes 16 s, an all-reduce 8, and a compressed call 3, of which it codes for 1."""
     clock = Clock()
     monkeypatch.setattr(counting, "perf_counter", clock)
 
@@ -80,53 +80,19 @@ def test_seconds_of_coding_and_communication_are_separated_exactly(monkeypatch):
         def allreduce(self, x, op, *, algorithm):
             return clock.passes(8, x)
 
-        def allgather_each(self, items):
-            for x in items:
-                yield clock.passes(2, x)
+        def compressed_mean(self, call, runs, residual):
+            return clock.passes(3, 1.0)
 
     cost = CostRecord()
     row = np.zeros(2, np.float32)
     assert (cost.count, cost.coding_s, Sent("allgather", 8).seconds) == (0, 0.0, 0.0)
     for turn in (1, 2):
         with cost.of(FakeComm(), "auto") as counted:
-            assert (counted.calls, counted.beside_s) == ([], 0.0)
             clock.passes(16, counted.allreduce(row))
-            for x in counted.allgather_each(clock.passes(1, row) for _ in range(3)):
-                clock.passes(4, x)
-        assert [call.seconds for call in cost.calls] == [8.0, 2.0, 2.0, 2.0]
-        assert counted.beside_s == 2 * 4 + 2 * 1  # taking the first two, and making the last two
+            counted.compressed_mean(flat_call("int8", (), 2), [row], None)
+        assert cost.calls == [Sent("allreduce", 8, 8.0), Sent("int8", 260, 2.0)]
         assert cost.count == turn
-        assert cost.coding_s == turn * (16 + 3 * (1 + 4))
-
-
-def test_seconds_of_an_exchange_are_separated_too(monkeypatch):
-    """Making rows takes 1 s, sending them 2, owning them 32, sending that 3, taking it 4; coding of
-    one exchange alone hides nothing.
-    """
-    clock = Clock()
-    monkeypatch.setattr(counting, "perf_counter", clock)
-
-    class FakeComm:
-        rank = 0
-        size = 2
-
-        def exchange_each(self, items, own):
-            for x in items:
-                yield clock.passes(3, own(clock.passes(2, x)))
-
-    for count, beside in ((3, 2 * 1 + 3 * 32 + 2 * 4), (1, 0)):
-        cost = CostRecord()
-        row = np.zeros(2, np.float32)
-        with cost.of(FakeComm(), "auto") as counted:
-            rows = (clock.passes(1, row) for _ in range(count))
-            for x in counted.exchange_each(rows, lambda came: clock.passes(32, came)):
-                clock.passes(4, x)
-        assert [(call.kind, call.nbytes, call.seconds, call.beside) for call in cost.calls] == [
-            ("alltoall", 8, 2.5, True),
-            ("allgather", 8, 2.5, True),
-        ] * count
-        assert counted.beside_s == beside
-        assert cost.coding_s == count * (1 + 32 + 4)
+        assert cost.coding_s == turn * (16 + 1)
 
 
 @pytest.mark.parametrize("kind, expected", [("alltoall", 3 * 200), ("allgather", 3 * 100)])
@@ -141,10 +107,9 @@ def test_nothing_leaves_a_single_node():
     assert counting.bytes_between_nodes(NodeLayout.of_sizes([4]), "int8", 1024) == 0
 
 
-@pytest.mark.parametrize("name", ["dynamiq:5", "int8"])
 @pytest.mark.parametrize("rank", [0, 11])
-def test_a_silent_rank_decodes_chunks_of_other_lengths_than_its_own(name, rank):
+def test_a_silent_rank_decodes_chunks_of_other_lengths_than_its_own(rank):
     x = np.random.default_rng(0).standard_normal(41 * 256 - 9, np.float32)
-    reducer = by_name(name, 12, feedback=False)
+    reducer = by_name("dynamiq:5", 12, feedback=False)
     mean = reducer.reduce(x.copy(), SilentRank(rank, 12), reducer.init(x)).mean
     assert np.linalg.norm(mean - x) < 0.15 * np.linalg.norm(x)

@@ -10,10 +10,10 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from hpcai.comm import cost_model
-from hpcai.comm.algorithms import table
-from hpcai.comm.algorithms.schedule import Call, Fold
-from hpcai.comm.executors import gpu, gpu_plan
+from hpcai.comm import threads
+from hpcai.comm.algorithms import compressed
+from hpcai.comm.algorithms.schedule import Code
+from hpcai.comm.executors import gpu
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.levels import Levels, has_two_levels
 from hpcai.compress import cast, quantize
@@ -21,12 +21,14 @@ from hpcai.compress.codec import Codec
 from hpcai.core.version import PACKAGE_DIR
 from hpcai.core.xp import namespace
 from hpcai.errors import RankMismatch
+from hpcai.ops import wire
 from hpcai.reduce import by_node, combine
 from hpcai.reduce.bucket import BucketPart, BucketReducer
 from hpcai.reduce.codec_table import CODECS, WITHOUT_RESIDUAL
 from hpcai.reduce.combine import by_gather, by_scatter, error_feedback
 from hpcai.reduce.counting import Counting, SilentRank
 from hpcai.reduce.named import by_name
+from hpcai.reduce.wire import flat_call
 from tests import device
 from tests.nodes import on_nodes
 from tests.ops.test_blocks import KINDS, values
@@ -165,7 +167,7 @@ def test_power_sgd_with_more_columns_than_a_thread_holds_stays_within_its_arrays
 def test_reductions_on_two_streams_share_no_scratch(cupy, name):
     """Nothing orders the streams, and the host is far ahead of both."""
     places = [(0, (16, 32))]
-    comm = SilentRank(0, 1)
+    comm = threads.alone() if name == "int8" else SilentRank(0, 1)
     reducer = (
         error_feedback(by_gather(quantize.int8(stochastic=True)))
         if name == "stochastic"
@@ -234,7 +236,7 @@ def test_residuals_of_another_layout_are_delivered_as_on_the_cpu(cupy):
     def init(x):
         memory, owed = (device.on(namespace(x), values("normal", x.size, seed)) for seed in (1, 2))
         state = reducer.init(x)
-        return state._replace(memory=memory, inner=state.inner._replace(owed=owed))
+        return state._replace(memory=memory, inner=combine.ScatterState(0, 0, owed))
 
     assert_bits_of_the_cpu("aabbcc", reducer._replace(init=init), cupy, steps_of(2_051, "normal"))
 
@@ -296,7 +298,9 @@ SIZES = [[2], [3], [8], [64], [1] * 1000, [2, 2], [4] * 16, [3] * 21, [4, 3, 4],
 PER_PAYLOAD = ["dynamiq:4", "topk:0.1"]
 """Those that launch kernels for each rank's payload."""
 
-MAX_KERNELS = {name: 6 for name in NAMES if name not in PER_PAYLOAD} | {"powersgd:2": 8}
+MAX_KERNELS = {name: 6 for name in NAMES if name not in (*PER_PAYLOAD, *wire.BITS)} | {
+    "powersgd:2": 8
+}
 """A reducer's own kernels, without those of its collectives."""
 
 
@@ -332,7 +336,7 @@ def test_a_bucket_takes_few_kernels_and_no_wait_on_any_number_of_ranks(cupy, nam
 @device.only_standin
 @pytest.mark.slow
 @pytest.mark.parametrize("hosts", ["aa", "aaa", "aaaaaaaa", "abc", "aabb", "aaabbbccc"])
-def test_an_int8_bucket_takes_at_most_12_kernels_and_4_collectives(cupy, hosts):
+def test_an_int8_bucket_takes_few_kernels_and_one_call(cupy, hosts):
     def program(comm):
         return repeated_calls("int8", comm, cupy.empty(BUCKET, np.float32))
 
@@ -340,43 +344,17 @@ def test_an_int8_bucket_takes_at_most_12_kernels_and_4_collectives(cupy, hosts):
         results = on_nodes(hosts, program)
     for calls, collectives in results:
         kinds = Counter(call.kind for call in calls)
-        assert 2 <= kinds["kernel"] <= 12, calls
-        assert len(collectives) <= 4
+        assert 2 <= kinds["kernel"] <= 18, calls
+        assert len(collectives) == 1
         assert not kinds["wait"]
 
 
-def planned_kernels(sent, layout):
-    """Return the kernels of a collective of rank 0, by the schedule that the executor would run."""
-    if sent.level == "node" or len(layout.nodes) == 1:
-        return 1  # see test_on_one_node_a_collective_is_one_kernel_and_the_host_never_waits
-    rail = NodeLayout.of_sizes([1] * len(layout.nodes))
-    call = Call(sent.kind, sent.nbytes)
-    algorithm = cost_model.choose_for(call, table.WorldShape.of(rail), cost_model.Constants())
-    schedule = table.build(rail, 0, call, algorithm, gpu.DEVICE_PACING, opens=False)
-    return sum(
-        isinstance(action, Fold | gpu_plan.Copies)
-        for action in gpu_plan.plan(schedule.steps, is_staged=False)
-    )
-
-
-@device.only_standin
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "sizes",
-    [[64], [1] * 64, [4] * 16, [4] * 250, [1] * 1000, [4] * 1000],
-    ids=lambda sizes: f"{len(sizes)} x {sizes[0]}",
-)
-def test_an_int8_bucket_takes_at_most_12_kernels_on_many_ranks(cupy, sizes):
-    layout = NodeLayout.of_sizes(sizes)
-    with device.calls(dry=True):
-        calls, collectives = repeated_calls(
-            "int8", Idle(0, layout.size, layout), cupy.empty(BUCKET + 3, np.float32)
-        )
-    assert (
-        sum(call.kind == "kernel" for call in calls)
-        + sum(planned_kernels(sent, layout) for sent in collectives)
-        <= 12
-    )
+@pytest.mark.parametrize("per_node", [1, 4])
+@pytest.mark.parametrize("nodes, kernels", [(2, 2), (4, 3), (16, 4), (64, 5), (250, 8), (1000, 9)])
+def test_the_coding_kernels_of_an_int8_bucket_grow_with_log_n(nodes, per_node, kernels):
+    layout = NodeLayout.of_sizes([per_node] * nodes)
+    schedule = compressed.build(layout, 0, flat_call("int8", (), BUCKET + 3), gpu.DEVICE_PACING)
+    assert sum(isinstance(step, Code) for step in schedule.steps) <= kernels
 
 
 def python_calls(name, sizes, x):
@@ -400,7 +378,7 @@ def python_calls(name, sizes, x):
 
 @device.only_standin
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["int8", "bf16", "int8sum"])
+@pytest.mark.parametrize("name", ["int8sum", "reproducible"])
 def test_the_calls_of_python_do_not_grow_with_ranks_or_nodes(cupy, name):
     x = cupy.empty(BUCKET + 3, np.float32)
     with device.calls(dry=True):

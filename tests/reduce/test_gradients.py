@@ -9,6 +9,7 @@ import pytest
 
 import hpcai
 from hpcai.comm import threads
+from hpcai.compress import cast
 from hpcai.compress.codec import Codec
 from hpcai.core import nests
 from hpcai.core.xp import bfloat16
@@ -329,7 +330,7 @@ def test_a_step_that_is_not_finite_shows_in_the_mean_and_leaves_the_state(compre
     )
 
 
-@pytest.mark.parametrize("compress", ["fp16", "powersgd:1"])
+@pytest.mark.parametrize("compress", [cast.fp16(), "powersgd:1"], ids=["fp16", "powersgd"])
 def test_a_codecs_own_overflow_does_not_last(compress, monkeypatch):
     warnings = []
     monkeypatch.setattr("hpcai.core.log.warn", warnings.append)

@@ -1,6 +1,6 @@
 import pytest
 
-from hpcai.compress import quantize, random_k, top_k
+from hpcai.compress import dynamiq, random_k, top_k
 from hpcai.reduce.combine import by_gather, by_scatter, by_sum, error_feedback, exact
 from hpcai.reduce.integer_sum import integer_sum
 from hpcai.reduce.named import by_name
@@ -13,9 +13,9 @@ from hpcai.reduce.reproducible import reproducible
         ("none", 4, exact()),
         ("reproducible", 4, reproducible()),
         ("int8sum", 4, integer_sum()),
-        ("int8", 1, by_gather(quantize.int8())),
-        ("int8", 2, by_gather(quantize.int8())),
-        ("int8", 3, by_scatter(quantize.int8())),
+        ("dynamiq:5", 1, by_gather(dynamiq.dynamiq(5))),
+        ("dynamiq:5", 2, by_gather(dynamiq.dynamiq(5))),
+        ("dynamiq:5", 3, by_scatter(dynamiq.dynamiq(5))),
         ("topk:0.1", 2, by_gather(top_k.top_k(0.1))),
         ("topk:0.1", 8, by_gather(top_k.top_k(0.1))),
         ("randomk:0.1", 2, by_sum(random_k.random_k(0.1))),

@@ -9,6 +9,7 @@ from hpcai.comm import threads
 from hpcai.compress import cast, dynamiq, quantize, random_k, sign, top_k
 from hpcai.compress.codec import Codec
 from hpcai.ops import blocks
+from hpcai.reduce.bucket import BucketPart, BucketReducer
 from hpcai.reduce.combine import (
     PART,
     PIECE,
@@ -454,3 +455,15 @@ def test_a_gradient_is_gathered_in_parts_that_are_cut_where_codecs_cut():
         assert all(cut.stop - cut.start == step for cut in cuts[:-1])
     assert gather_parts(3 * PART, 0) == [slice(0, 3 * PART)]
     assert len(gather_parts(3 * PART + 5, 256)) == 4
+
+
+def test_a_bucket_numbers_the_factors_of_convolutions_after_those_of_all_matrices():
+    reducer = power_sgd(2, [(0, (8, 4, 3, 3)), (300, (10, 20))])
+    bucket = BucketReducer([BucketPart(slice(start, start + 500), reducer) for start in (0, 500)])
+    bucket.init(np.zeros(1000, np.float32))
+    assert [len(q) for q in bucket.shared_arrays()] == [20, 20, 9, 9]
+
+
+@pytest.mark.parametrize("name", ["by_scatter dynamiq", "by_scatter top_k"])
+def test_a_silent_rank_stands_in_for_owners_of_other_lengths(name):
+    assert sent(REDUCERS[name], data(0, 1100), 3) > 0

@@ -10,6 +10,7 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.core.xp import bfloat16
 from hpcai.errors import RankMismatch, SilentCorruption
 from hpcai.reduce import verify
@@ -94,7 +95,7 @@ def test_a_rank_that_adds_wrongly_is_named(monkeypatch):
     assert named(4, lambda comm: verify.Verified(comm).allreduce(np.ones(100))) == ((2,), True)
 
 
-@pytest.mark.parametrize("codec", ["none", "int8", "topk:0.1", "powersgd:2"])
+@pytest.mark.parametrize("codec", ["none", "dynamiq:4", "topk:0.1", "powersgd:2"])
 @pytest.mark.parametrize(
     "senders, expected", [((), None), ((0,), ((0, 2), False)), ((0, 3), ((2,), True))]
 )
@@ -145,3 +146,31 @@ def test_a_verified_mean_is_for_floats():
 
 def test_a_verified_gather_of_no_arrays_yields_nothing():
     assert list(verify.Verified(threads.alone()).allgather_each([])) == []
+
+
+@pytest.mark.parametrize(
+    "per_node, senders, expected",
+    [
+        (4, (), None),
+        (4, (0,), ((0, 2), False)),
+        (4, (0, 3), ((2,), True)),
+        (2, (0,), ((0, 2), False)),
+    ],
+)
+def test_damaged_records_of_a_wire_format_name_their_ends(monkeypatch, per_node, senders, expected):
+    send = ThreadTransport.send
+
+    def damaging(transport, x, peer, lane):
+        if transport.rank in senders and peer == 2 and x.nbytes in (4 * 260, 16 * 260):
+            x = x.copy()
+            x[9] ^= 1
+        return send(transport, x, peer, lane)
+
+    def program(comm):
+        reducer = by_name("int8", 4)
+        x = np.arange(4096, dtype=np.float32) + comm.rank
+        reducer.reduce(x, verify.Verified(comm), reducer.init(x))
+
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", str(per_node))
+    monkeypatch.setattr(ThreadTransport, "send", damaging)
+    assert named(4, program) == expected

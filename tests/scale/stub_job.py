@@ -132,7 +132,8 @@ class StubJob:
             ),
         ]
         wrapped: list[tuple[Any, str, Any]] = [
-            (NativeExecutor, "add", self._add_routine),
+            (NativeExecutor, "compile", self._compile),
+            (Communicator, "compressed_mean", self._compressed_mean),
             (Communicator, "__init__", self._make_communicator),
             (Communicator, "_execute", self._execute),
             (communicator, "split_levels", self._split_levels),
@@ -168,14 +169,12 @@ class StubJob:
         flag[0] = 1
         return 0
 
-    def _add_routine(
-        self, add: Callable[..., None], executor: NativeExecutor, digest: int, routine: Any
-    ) -> None:
+    def _compile(self, compile: Callable[..., Any], executor: NativeExecutor, routine: Any) -> Any:
         steps = routine.schedule.steps
         self.traffic.schedule_steps += len(steps)
         self.traffic.scratch_bytes = max(self.traffic.scratch_bytes, routine.schedule.scratch_bytes)
         kept = [step for step in steps if not isinstance(step, schedule.OnNode)]
-        add(executor, digest, routine._replace(schedule=routine.schedule._replace(steps=kept)))
+        return compile(routine._replace(schedule=routine.schedule._replace(steps=kept)))
 
     # The values of collectives.
 
@@ -204,6 +203,13 @@ class StubJob:
         return self._run(
             comm, lambda: execute(comm, key, kind, x, op, root, *rest), kind, x, op, root
         )
+
+    def _compressed_mean(
+        self, mean: Callable[..., float], comm: Communicator, call: Any, runs: Any, *rest: Any
+    ) -> float:
+        """Run it on a copy, since the records that it decodes have never arrived."""
+        (x,) = runs
+        return mean(comm, call, [self._inputs[: x.nbytes].view(x.dtype)], None)
 
     def _run(
         self,

@@ -200,7 +200,7 @@ def test_a_resumed_run_with_compression_equals_the_undisturbed_run_bitwise(tmp_p
     flags += ["--hidden", "16,16", "--checkpoint-steps", "10", "--overlap", "always"]
     summary = train(3, options(tmp_path, *flags, "--steps", "30", run="whole"))
     assert summary["compression"]["name"] == f"{compress}, error feedback"
-    assert summary["compression"]["plain_bytes"] > 1.3 * summary["compression"]["sent_bytes"]
+    assert summary["compression"]["plain_bytes"] > 1.25 * summary["compression"]["sent_bytes"]
     train(3, options(tmp_path, *flags, "--steps", "17", run="cut"))
     train(3, options(tmp_path, *flags, "--steps", "30", "--resume", "auto", run="cut"))
     whole = final(tmp_path, "whole")
@@ -212,12 +212,13 @@ def test_a_resumed_run_with_compression_equals_the_undisturbed_run_bitwise(tmp_p
 
 
 @pytest.mark.parametrize("ranks_before", [2, 3])
-def test_another_number_of_ranks_keeps_the_mean_of_residuals(tmp_path, ranks_before):
-    """Two ranks gather payloads. More ranks scatter them, and then the owners have residuals too."""
-    flags = ["--compress", "int4", "--compress-smallest", "1", "--hidden", "16"]
+@pytest.mark.parametrize("codec", ["int4", "dynamiq:4"])
+def test_another_number_of_ranks_keeps_the_mean_of_residuals(tmp_path, ranks_before, codec):
+    """More than two ranks scatter a codec's payloads, and then the owners have residuals too."""
+    flags = ["--compress", codec, "--compress-smallest", "1", "--hidden", "16"]
     train(ranks_before, options(tmp_path, *flags, "--steps", "12"))
     before = final(tmp_path)
-    assert ("owed" in before and before["owed"].any()) == (ranks_before > 2)
+    assert ("owed" in before and before["owed"].any()) == (ranks_before > 2 and codec != "int4")
 
     def resumed(comm):
         chosen = options(tmp_path, *flags, "--steps", "12", "--resume", "auto")

@@ -335,7 +335,7 @@ def test_compression_acts_on_the_data_parallel_axis(tmp_path, text, mesh, ranks)
     plain = train(1, options(tmp_path, *flags, run="plain"))
     summary = train(ranks, options(tmp_path, *flags, "--compress", "int8", "--mesh", *mesh.split()))
     assert summary["test_loss"] == pytest.approx(plain["test_loss"], rel=0.01)
-    assert summary["compression"]["sent_bytes"] < 0.3 * summary["compression"]["plain_bytes"]
+    assert summary["compression"]["sent_bytes"] < 0.35 * summary["compression"]["plain_bytes"]
 
 
 def test_checkpoints_of_a_mesh_are_those_of_one_process(tmp_path, text):

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from hpcai.comm.algorithms.schedule import (
     Await,
     Check,
+    Code,
     Copy,
     Fetch,
     Fold,
@@ -36,6 +37,7 @@ class Work(NamedTuple):
         node_bytes: the bytes that those move (see `bytes_on_node`).
         opening_bytes: the part of `sent_bytes` that belongs to the opening, which only a node's
             first rank sends.
+        encoded_bytes: the bytes of the f32 values that it encodes in a wire format.
     """
 
     rounds: int
@@ -44,6 +46,7 @@ class Work(NamedTuple):
     node_calls: int
     node_bytes: int
     opening_bytes: int
+    encoded_bytes: int = 0
 
 
 def work_of(schedule: Schedule) -> Work:
@@ -61,6 +64,7 @@ def work_of(schedule: Schedule) -> Work:
         node_calls=len(on_node) + len(fetches),
         node_bytes=collective_bytes + fetched_bytes,
         opening_bytes=sum(step.span.nbytes for step in opening if isinstance(step, Send)),
+        encoded_bytes=sum(step.nbytes for step in steps if isinstance(step, Code) and step.out),
     )
 
 

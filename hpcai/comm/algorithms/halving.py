@@ -19,7 +19,7 @@ from hpcai.comm.algorithms.schedule import Builder, Call, Rail, Span
 from hpcai.core.integers import ceil_div
 
 
-def rounds(size: int) -> list[tuple[int, int]]:
+def rounds(size: int, radix: int = 2) -> list[tuple[int, int]]:
     """Return for each round of the halving how many chunks a rank keeps, and how many it sends.
 
     >>> rounds(5)
@@ -27,7 +27,7 @@ def rounds(size: int) -> list[tuple[int, int]]:
     """
     counts = []
     while size > 1:
-        kept = ceil_div(size, 2)
+        kept = ceil_div(size, radix)
         counts.append((kept, size - kept))
         size = kept
     return counts
@@ -101,6 +101,9 @@ def _doubling(
         if rail.position == complete:
             incoming = []
         arrivals = [Arrival(segment) for segment in incoming]
+        if held_chunks > 1:
+            # Otherwise this longer round would take bandwidth from messages that others wait for.
+            builder.wait_for_all()
         stream(
             builder,
             rail.peer(-held_chunks),
@@ -109,8 +112,6 @@ def _doubling(
             arrivals,
             builder.pacing.depth,
         )
-        # Otherwise later, longer rounds would take bandwidth from messages that others wait for.
-        builder.wait_for_all()
 
 
 def _messages(

@@ -150,9 +150,12 @@ class Place:
 def allreduce(builder: Builder, place: Place, call: Call, rail_algorithm: RailAlgorithm) -> None:
     """Reduce on the node, all-reduce along the rails, and all-gather on the node.
 
-    16-bit floats are rounded once, between the laps.
+    16-bit floats are rounded once, between the laps. While the last messages of a block travel, the
+    node spreads the block before it, and sums the next.
     """
     block_bytes = BYTES_PER_PEER * len(place.layout.nodes) * place.rails
+    if len(place.layout.nodes) == 2 and place.layout.largest > 1 and not builder.pacing.is_for_gpu:
+        block_bytes //= 4  # a finer pipeline; on two nodes the blocks change no sum
     if call.widens:
         block_bytes = min(block_bytes, BLOCK_BYTES)
     block_count = ceil_div(call.length * call.fold_itemsize, block_bytes)
@@ -161,7 +164,7 @@ def allreduce(builder: Builder, place: Place, call: Call, rail_algorithm: RailAl
     if group_size > 1:
         _allreduce_joined(builder, place, call, rail_algorithm, blocks, group_size)
         return
-    for block in blocks:
+    for index, block in enumerate(blocks):
         sums = block
         if call.widens:
             longest_block = ceil_div(call.length, block_count)
@@ -169,6 +172,9 @@ def allreduce(builder: Builder, place: Place, call: Call, rail_algorithm: RailAl
             sums = as_f32.at(0, 2 * block.nbytes)  # an f32 for each 16-bit float
             builder.copy(sums, block)
         _allreduce_block(builder, place, call, rail_algorithm, sums, block)
+        if index:
+            place.spread(builder, blocks[index - 1], call.itemsize)
+    place.spread(builder, blocks[-1], call.itemsize)
 
 
 def _allreduce_block(
@@ -179,7 +185,7 @@ def _allreduce_block(
     sums: Span,
     block: Span,
 ) -> None:
-    """Fold `sums`, and leave the result in `block`: the same span, or one of 16-bit floats."""
+    """Fold `sums`, and leave each rail's result in `block`: that span, or one of 16-bit floats."""
     nodes = len(place.layout.nodes)
     rail = place.rail
     place.reduce_to_rails(builder, sums, call.fold_itemsize)
@@ -187,7 +193,6 @@ def _allreduce_block(
         chunks = place.rail_part(sums, call.fold_itemsize).cut(nodes, call.fold_itemsize)
         results = place.rail_part(block, call.itemsize).cut(nodes, call.itemsize)
         rail_algorithm.allreduce(builder, rail, call, chunks, results)
-    place.spread(builder, block, call.itemsize)
 
 
 def _allreduce_joined(
@@ -226,6 +231,7 @@ def _allreduce_joined(
         results = builder.scratch("results", length * call.itemsize) if call.widens else sums
         pack(group, sums, call.fold_itemsize, unpacks=False)
         _allreduce_block(builder, place, call, rail_algorithm, sums, results)
+        place.spread(builder, results, call.itemsize)
         pack(group, results, call.itemsize, unpacks=True)
 
 

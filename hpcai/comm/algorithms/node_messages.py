@@ -34,7 +34,7 @@ def replace_steps(schedule: Schedule, node: Rail, builder: Builder) -> Schedule:
             steps += builder.take_steps()
         else:
             steps.append(step)
-    return builder.finish(schedule.widens)._replace(steps=steps)
+    return builder.finish(schedule.widens)._replace(steps=steps, form=schedule.form)
 
 
 def build(node: Rail, call: Call, builder: Builder) -> Schedule:

@@ -16,11 +16,14 @@ import numpy as np
 from hpcai.comm import rank_lists
 from hpcai.core.integers import ceil_div, round_up
 from hpcai.core.xp import Array
+from hpcai.ops import wire
 
 # The buffers.
 ARRAY = 0  # the caller's array
 SCRATCH = 1  # memory that the executor keeps
 SOURCE = 2  # the input of an out-of-place call
+# A compressed call has its residual as ARRAY, and the arrays of its bucket from here on.
+FIRST_RUN = 2
 
 MAX_IN_FLIGHT = 64
 """The number of slots for messages in flight."""
@@ -119,6 +122,31 @@ class Copy(NamedTuple):
     def nbytes(self) -> int:
         """The bytes that it writes."""
         return self.out.nbytes
+
+
+class Code(NamedTuple):
+    """Encode or decode f32 values in the schedule's wire format (ops/wire.py).
+
+    With `out`: out = the records of values + residual + terms, and the residual keeps the error.
+    Without: values = the sum of one or two terms / divisor.
+
+    pieces: the parts of `values` on which it works, as for `wire.table`.
+    """
+
+    values: Span
+    pieces: Array
+    terms: Sequence[Span]
+    out: Span | None
+    divisor: int
+
+    @property
+    def nbytes(self) -> int:
+        """The bytes of the values that it codes."""
+        return 4 * int(self.pieces[:, -1].sum())  # the last column is the length
+
+    def table(self) -> Array:
+        """Return its operands for the kernels."""
+        return wire.table(self.pieces, [term.start for term in self.terms])
 
 
 class ChunkPieces(NamedTuple):
@@ -275,18 +303,20 @@ class Check(NamedTuple):
     """
 
 
-Step = Send | Receive | Await | Fold | Copy | Pack | OnNode | Fetch | Compare | Check
+Step = Send | Receive | Await | Fold | Copy | Code | Pack | OnNode | Fetch | Compare | Check
 
 
 class Schedule(NamedTuple):
     """One rank's part of a collective.
 
     widens: whether folds work on f32 in place of the array's 16-bit floats.
+    form: the wire format of its `Code` steps.
     """
 
     steps: Sequence[Step]
     scratch_bytes: int
     widens: bool
+    form: str = ""
 
 
 class Call(NamedTuple):
@@ -297,6 +327,7 @@ class Call(NamedTuple):
         length, itemsize: of the array.
         widens: whether the array has 16-bit floats that are folded as f32.
         divisor: of a mean.
+        buffer: the one that holds the array.
     """
 
     kind: str
@@ -305,11 +336,12 @@ class Call(NamedTuple):
     widens: bool = False
     divisor: int = 1
     root: int = 0
+    buffer: int = ARRAY
 
     @property
     def array(self) -> Span:
         """The whole array."""
-        return Span(ARRAY, 0, self.length * self.itemsize)
+        return Span(self.buffer, 0, self.length * self.itemsize)
 
     @property
     def fold_itemsize(self) -> int:
@@ -328,12 +360,20 @@ class Pacing(NamedTuple):
         copy_bytes: the longest message that is only stored, if that is more.
         block_bytes: the longest block that passes through scratch memory; 0 for blocks that suit a
             CPU's cache.
+        overlaps: whether the executor moves messages during a collective on the node. This alone
+            may differ between ranks.
     """
 
     segment_bytes: int
     depth: int
     copy_bytes: int = 0
     block_bytes: int = 0
+    overlaps: bool = False
+
+    @property
+    def is_for_gpu(self) -> bool:
+        """Whether few long steps are better than many that stay in a cache."""
+        return self.block_bytes > 0
 
     @property
     def longest_copy(self) -> int:
@@ -413,6 +453,14 @@ class Builder:
             self._before_writing(out)
             self._steps.append(Copy(out, source))
 
+    def code(self, step: Code) -> None:
+        """Add a `Code`. No message touches its values."""
+        for term in step.terms:
+            self._before_reading(term)
+        if step.out is not None:
+            self._before_writing(step.out)
+        self._steps.append(step)
+
     def pack(self, pieces: ChunkPieces, slots: Slots, unpacks: bool = False) -> None:
         """Add a `Pack`."""
         if pieces.chunks and pieces.length:
@@ -438,8 +486,11 @@ class Builder:
         out: Span | None = None,
         divisor: int = 1,
     ) -> None:
-        """Add an `OnNode`, after all messages have ended: MPI makes no progress during it."""
-        self.wait_for_all()
+        """Add an `OnNode`. Messages end before it, unless the executor moves them meanwhile."""
+        if self.pacing.overlaps and out is None:
+            self._before_writing(span)
+        else:
+            self.wait_for_all()
         self._steps.append(OnNode(kind, span, itemsize, owners, root, out, divisor))
 
     def fetch(self, step: Fetch) -> None:

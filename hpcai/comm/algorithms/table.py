@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from hpcai.comm.algorithms import halving, hierarchical, opening, pairwise, ring
 from hpcai.comm.algorithms.hierarchical import Place, RailAlgorithm
-from hpcai.comm.algorithms.schedule import FABRIC, Builder, Call, Pacing, Schedule
+from hpcai.comm.algorithms.schedule import FABRIC, FIRST_RUN, Builder, Call, Pacing, Schedule
 from hpcai.comm.layout import NodeLayout
 from hpcai.core.integers import ceil_div
 
@@ -164,3 +164,22 @@ def build(
         nodes = layout if len(layout.nodes) > 1 else layout.flat
         ALGORITHMS[algorithm].add(builder, nodes, rank, call)
     return builder.finish(call.widens)
+
+
+def build_joined(
+    layout: NodeLayout,
+    rank: int,
+    lengths: Sequence[int],
+    choose: Callable[[int], str],
+    pacing: Pacing,
+) -> Schedule:
+    """Return a rank's schedule for the means of several long f32 arrays, with one opening.
+
+    choose: returns the algorithm for a length.
+    """
+    builder = Builder(pacing)
+    opening.agree(builder, Place(layout, rank))
+    for buffer, length in enumerate(lengths, FIRST_RUN):
+        call = Call("allreduce", length, itemsize=4, divisor=layout.size, buffer=buffer)
+        ALGORITHMS[choose(length)].add(builder, layout, rank, call)
+    return builder.finish(widens=False)

@@ -8,30 +8,34 @@ fold in the CPU's order, and give the same bytes.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Hashable, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 
 from hpcai.comm.algorithms.schedule import (
+    ARRAY,
+    SCRATCH,
     Await,
+    Code,
     Copy,
     Fold,
     OnNode,
     Pacing,
     Receive,
-    Schedule,
     Send,
     Span,
 )
 from hpcai.comm.executors import gpu_plan
 from hpcai.comm.executors.gpu_plan import Action, AwaitGpu, Copies, Record, Upload
-from hpcai.comm.executors.python import LANE, LONG_ROUTINES, MAX_ROUTINES, MAX_STEPS
+from hpcai.comm.executors.python import LANE, Buffers, Routine
 from hpcai.comm.gpu import memory, pinned, streams
 from hpcai.comm.gpu.direct import NodeCall
 from hpcai.comm.gpu.node import NodeGpus
 from hpcai.comm.protocols import Pending, Transport
-from hpcai.core.xp import Array, accumulation_dtype
+from hpcai.core.xp import Array
+from hpcai.ops import wire
 from hpcai.ops.gpu import collective_launches as kernels
 from hpcai.ops.gpu.device import address
 
@@ -42,11 +46,12 @@ STAGED_PACING = Pacing(segment_bytes=2 << 20, depth=3, block_bytes=128 << 20)
 """Through pinned memory, where the copies of some segments overlap with the transfer of others."""
 
 
-class GpuProgram(NamedTuple):
-    """The actions of a schedule, with their tables on the GPU."""
+@dataclass
+class GpuProgram:
+    """The actions of a routine, with their tables on the GPU."""
 
     actions: Sequence[Action]
-    widens: bool
+    routine: Routine
 
 
 class GpuExecutor:
@@ -77,51 +82,44 @@ class GpuExecutor:
         self._last_event = last_event
         self._staging = None if takes_gpus else pinned.Staging(transport, xp)
         self.pacing = DEVICE_PACING if takes_gpus else STAGED_PACING
-        self._programs: dict[Hashable, GpuProgram] = {}
         self._scratch: list[Array] = []  # at most one array; a list, which outlives this object
         self._idle_events: list[Any] = []
-        streams.keep_after(self, last_event, (self._programs, self._scratch))
+        streams.keep_after(self, last_event, self._scratch)
 
-    def program(self, key: Hashable, build: Callable[[], Schedule]) -> GpuProgram:
-        """Return the program of this key.
-
-        On first use this builds its schedule, and grows the scratch memory if necessary.
-        """
-        if key in self._programs:
-            return self._programs[key]
-        lengths = [len(kept.actions) for kept in self._programs.values()]
-        max_actions = max(MAX_STEPS, LONG_ROUTINES * max(lengths, default=0))
-        if len(lengths) >= MAX_ROUTINES or sum(lengths) > max_actions:
-            streams.keep_until(self._last_event, list(self._programs.values()))
-            self._programs.clear()
-        schedule = build()
+    def compile(self, routine: Routine) -> GpuProgram:
+        """Return what `run` takes, and grow the scratch memory if necessary."""
+        schedule = routine.schedule
         actions = gpu_plan.plan(schedule.steps, is_staged=self._staging is not None)
         for i, action in enumerate(actions):
             if isinstance(action, Copies):
                 actions[i] = action._replace(spans=self._xp.asarray(action.spans))
+            elif isinstance(action, Code):
+                actions[i] = action._replace(pieces=self._xp.asarray(action.table()))
         if not self._scratch or self._scratch[0].size < schedule.scratch_bytes:
             # its pool may be that of another stream
             streams.keep_until(self._last_event, self._scratch[:])
             self._scratch[:] = [self._xp.empty(schedule.scratch_bytes, np.uint8)]
-        program = GpuProgram(actions, schedule.widens)
-        self._programs[key] = program
+        program = GpuProgram(actions, routine)
+        streams.keep_after(program, self._last_event, actions)
         return program
 
-    def run(self, program: GpuProgram, x: Array, dtype: np.dtype, op: str, activity: str) -> None:
-        """Run a program on the flat array x.
+    def run(self, program: GpuProgram, arrays: Buffers, activity: str, key: int = 0) -> None:
+        """Run a program.
 
         When it returns, all messages have ended, and the rest is queued on the stream.
 
         Args:
-            dtype, op: of the values that are folded.
             activity: names the call in errors.
+            key: of stochastic rounding.
         """
         transport = self._transport
         xp = self._xp
         staging = self._staging
-        buffers = x, self._scratch[0]
-        bases = address(x), address(self._scratch[0])
-        fold_dtype = accumulation_dtype(dtype) if program.widens else dtype
+        x = self._scratch[0]  # tells the launches the array library
+        buffers = arrays[ARRAY], x, *arrays[1:]
+        bases = [0 if buffer is None else address(buffer) for buffer in buffers]
+        schedule, dtype, op, _ = program.routine
+        fold_dtype = program.routine.fold_dtype
         in_flight: dict[int, Pending] = {}
         events: deque[Any] = deque()
 
@@ -163,6 +161,15 @@ class GpuExecutor:
                     kernels.fold_pair(
                         x, at(out), at(left), at(right), out.nbytes, fold_dtype, op, divisor
                     )
+                case Code(values, table, terms, records, divisor):
+                    blocks = (records or terms[0]).nbytes // wire.record_bytes(schedule.form)
+                    operands = schedule.form, table, blocks, bases[SCRATCH], at(values)
+                    if records is None:
+                        kernels.code_wire("decode", *operands, divisor)
+                    else:
+                        kernels.code_wire(
+                            "encode", *operands, bases[ARRAY], at(records), np.uint32(key)
+                        )
                 case Upload(slot, span):
                     assert staging is not None
                     staging.upload(slot, at(span), activity)

@@ -13,9 +13,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.comm.algorithms.schedule import (
-    ARRAY,
-    SCRATCH,
     Await,
+    Code,
     Copy,
     Fold,
     OnNode,
@@ -60,7 +59,7 @@ class AwaitGpu(NamedTuple):
     """Wait on the host for the oldest event that it has not waited for."""
 
 
-Action = Send | Receive | Await | Fold | Copy | OnNode | Copies | Upload | Record | AwaitGpu
+Action = Send | Receive | Await | Fold | Copy | Code | OnNode | Copies | Upload | Record | AwaitGpu
 
 
 class _Access(NamedTuple):
@@ -71,8 +70,8 @@ class _Access(NamedTuple):
     writes: Sequence[Span]
 
 
-EVERYTHING = (Span(ARRAY, 0, 1 << 62), Span(SCRATCH, 0, 1 << 62))
-"""What the work before the call may have touched."""
+EARLIER_WORK = _Access(0, (), ())
+"""The work before the call, which may have touched anything."""
 
 
 def plan(steps: Iterable[Step], is_staged: bool) -> list[Action]:
@@ -80,7 +79,7 @@ def plan(steps: Iterable[Step], is_staged: bool) -> list[Action]:
 
     is_staged: messages pass through pinned memory.
 
-    >>> first, second = Span(ARRAY, 0, 8), Span(ARRAY, 8, 16)
+    >>> first, second = Span(0, 0, 8), Span(0, 8, 16)
     >>> steps = [Fold(first, first, first, 1), Fold(second, second, second, 1)]
     >>> steps += [Send(0, 1, first), Await(0)]
     >>> [type(action).__name__ for action in plan(steps, is_staged=False)]
@@ -159,7 +158,7 @@ def _join_packs(steps: Iterable[Step]) -> Iterator[Action]:
         if batch is not None and not isinstance(step, Await):
             yield batch.action()
             batch = None
-        assert isinstance(step, Send | Receive | Await | Fold | Copy | OnNode)
+        assert isinstance(step, Send | Receive | Await | Fold | Copy | Code | OnNode)
         yield step
     if batch is not None:
         yield batch.action()
@@ -179,7 +178,7 @@ def _with_uploads(actions: Iterable[Action]) -> Iterator[Action]:
 def _with_waits(unordered: Iterable[Action], is_staged: bool) -> list[Action]:
     """Insert an `AwaitGpu` before each message that needs queued work, and a `Record` after it."""
     actions: list[Action] = []
-    queued = [_Access(0, (), EVERYTHING)]  # the work that the host has not waited for
+    queued = [EARLIER_WORK]  # the work that the host has not waited for
     record_positions = set()
     for action in unordered:
         if isinstance(action, Send) or (isinstance(action, Receive) and not is_staged):
@@ -194,6 +193,8 @@ def _with_waits(unordered: Iterable[Action], is_staged: bool) -> list[Action]:
                 queued.append(_Access(len(actions), (left, right), (out,)))
             case Copy(out, source) | Copies(out, source):
                 queued.append(_Access(len(actions), (source,), (out,)))
+            case Code(values, _, terms, records):
+                queued.append(_Access(len(actions), (values, *terms), (records or values,)))
             case OnNode(span=span) | Upload(span=span):
                 queued.append(_Access(len(actions), (), (span,)))
     for position in sorted(record_positions, reverse=True):
@@ -206,6 +207,6 @@ def _needed_by(message: Send | Receive, queued: Sequence[_Access]) -> int:
     for count in range(len(queued), 0, -1):
         _, reads, writes = queued[count - 1]
         touched = writes if isinstance(message, Send) else (*reads, *writes)
-        if any(map(message.span.overlaps, touched)):
+        if queued[count - 1] is EARLIER_WORK or any(map(message.span.overlaps, touched)):
             return count
     return 0

@@ -17,9 +17,9 @@ from typing import Any, NamedTuple, NoReturn
 
 from hpcai.comm import checks
 from hpcai.comm.algorithms.schedule import (
-    SOURCE,
     Await,
     Check,
+    Code,
     Compare,
     Copy,
     Fetch,
@@ -30,7 +30,7 @@ from hpcai.comm.algorithms.schedule import (
     Send,
     Span,
 )
-from hpcai.comm.executors.python import LANE, Routine
+from hpcai.comm.executors.python import LANE, Buffers, Routine
 from hpcai.comm.launch import host
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.protocols import Transport, is_encrypted
@@ -40,18 +40,16 @@ from hpcai.comm.transport.mpi.requests import AGREEMENT
 from hpcai.comm.transport.mpi.transport import MpiTransport
 from hpcai.comm.transport.shared_memory import node as shared_memory
 from hpcai.comm.transport.shared_memory.node import (
-    DONE,
     LINK_FAILED,
     MISMATCH,
     NESTED,
-    NOT_HERE,
     STALLED,
     Node,
 )
 from hpcai.comm.watchdog import timeouts
-from hpcai.core.xp import FOLD_CODES, Array
+from hpcai.core.xp import FOLD_CODES
 from hpcai.errors import RankFailed
-from hpcai.ops import native
+from hpcai.ops import native, wire
 
 ACTIONS = (
     "SEND",
@@ -66,10 +64,14 @@ ACTIONS = (
     "CHECK",
     "PACK",
     "FETCH",
+    "ENCODE",
+    "DECODE",
 )
-SEND, RECEIVE, WAIT, FOLD, COPY, WIDEN, NARROW, ON_NODE, COMPARE, CHECK, PACK, FETCH = range(
-    len(ACTIONS)
-)
+SEND, RECEIVE, WAIT, FOLD, COPY, WIDEN, NARROW, ON_NODE, COMPARE, CHECK, PACK, FETCH = range(12)
+ENCODE, DECODE = range(12, len(ACTIONS))
+
+OFFSET_BITS = 44
+"""A place is the number of a buffer, followed by so many bits of an offset in it."""
 
 
 class Row(NamedTuple):
@@ -78,6 +80,7 @@ class Row(NamedTuple):
     ON_NODE: `peer` is the root. If `slot` is 1, `left` is the place of `out`.
     FETCH: it has `owners` of the routine's pieces, from `slot` on. `right` is the longest offer,
     and `kind` is 1 if it is short.
+    ENCODE, DECODE: its table begins at `slot`, `kind` is the format, and `left` is `out`.
     """
 
     action: int
@@ -164,20 +167,26 @@ class NativeExecutor:
         """As Communicator.waited_s: the waits in openings."""
         return float(self.native.waited_s)
 
-    def add(self, digest: int, routine: Routine) -> None:
-        """Keep the routine of the call with this digest."""
-        rows, rules, _ = _tables(routine)
-        self.native.add(
-            digest, rows, rules, *_routine_codes(routine), routine.has_fast_path, int(routine.link)
+    @property
+    def coding_s(self) -> float:
+        """The seconds spent in `Code` steps."""
+        return float(self.native.coding_s)
+
+    @staticmethod
+    def compile(routine: Routine) -> Any:
+        """Return what `run` takes."""
+        return native.kernels().Executor.compile(
+            *_tables(routine),
+            routine.schedule.scratch_bytes,
+            FOLD_CODES.get(routine.dtype, checks.BYTES),
+            FOLD_CODES.get(routine.fold_dtype, checks.BYTES),
+            checks.FOLD_NUMBERS[routine.op],
+            int(routine.link),
         )
 
-    def compile(self, routine: Routine) -> Any:
-        """Return what `run_compiled` takes. The caller keeps it."""
-        return self.native.compile(*_tables(routine), *_routine_codes(routine))
-
-    def run_compiled(self, routine: Any, digest: int, x: Array, source: Array, name: str) -> int:
-        """Run a routine on two arrays in C order. Return DONE, MISMATCH or NESTED."""
-        status: int = self.native.run_compiled(routine, digest, x, source)
+    def run(self, routine: Any, digest: int, arrays: Buffers, name: str, key: int = 0) -> int:
+        """As PythonExecutor.run. It may also return NESTED."""
+        status: int = self.native.run(routine, digest, arrays, key)
         if status and status not in (MISMATCH, NESTED):
             self.raise_failure(status, name)
         return status
@@ -189,16 +198,6 @@ class NativeExecutor:
             self.native.connect(*connections.descriptors)
         else:
             self.native.disconnect()
-
-    def run(self, digest: int, x: Array, name: str) -> int:
-        """Run a kept routine on the flat array x.
-
-        Return DONE, MISMATCH, NESTED, or NOT_HERE if there is no such routine.
-        """
-        status: int = self.native.run(digest, native.address(x), x)
-        if status not in (DONE, MISMATCH, NESTED, NOT_HERE):
-            self.raise_failure(status, name)
-        return status
 
     def raise_failure(self, status: int, name: str) -> NoReturn:
         """Raise the error of the call `name`, which this rank has left half-way."""
@@ -239,12 +238,13 @@ def _progress_of(transport: Transport) -> Callable[[], None]:
     return progress
 
 
-def _tables(routine: Routine) -> tuple[bytes, bytes, bytes]:
-    """Return the rows, the rules and the pieces of a routine, as 64-bit integers."""
+def _tables(routine: Routine) -> tuple[bytes, bytes, bytes, bytes]:
+    """Return the rows, rules, pieces and coding tables of a routine, as 64-bit integers."""
     rows: list[Row] = []
     rules: list[PackRule] = []
     pieces: list[bytes] = []
     piece_count = 0
+    tables = array("q")
     for step in routine.schedule.steps:
         if isinstance(step, Pack):
             rows.append(Row(PACK, slot=len(rules)))
@@ -262,30 +262,24 @@ def _tables(routine: Routine) -> tuple[bytes, bytes, bytes]:
             rows.append(row)
             pieces.append(step.pieces.tobytes())
             piece_count += len(step.pieces)
+        elif isinstance(step, Code):
+            form = wire.NUMBERS[routine.schedule.form]
+            row = Row(
+                DECODE, _place(step.values), slot=len(tables), divisor=step.divisor, kind=form
+            )
+            rows.append(row._replace(action=ENCODE, left=_place(step.out)) if step.out else row)
+            tables.frombytes(step.table().tobytes())
         else:
             rows.append(_row(step))
-    return _as_integers(rows), _as_integers(rules), b"".join(pieces)
+    return _as_integers(rows), _as_integers(rules), b"".join(pieces), tables.tobytes()
 
 
 def _as_integers(table: Iterable[tuple[int, ...]]) -> bytes:
     return array("q", itertools.chain.from_iterable(table)).tobytes()
 
 
-def _routine_codes(routine: Routine) -> tuple[int, int, int, int]:
-    """Return a routine's scratch bytes, and the codes of its array dtype, fold dtype and op."""
-    array_type = FOLD_CODES.get(routine.dtype, checks.BYTES)
-    fold_type = FOLD_CODES.get(routine.fold_dtype, checks.BYTES)
-    return routine.schedule.scratch_bytes, array_type, fold_type, checks.FOLD_NUMBERS[routine.op]
-
-
 def _place(span: Span) -> int:
-    """Encode a span's buffer and start as one integer, as the kernels decode it.
-
-    It is negative for SOURCE; else its lowest bit is the buffer, ARRAY or SCRATCH.
-    """
-    if span.buffer == SOURCE:
-        return -1 - span.start
-    return 2 * span.start + span.buffer
+    return span.buffer << OFFSET_BITS | span.start
 
 
 def _rule(step: Pack) -> PackRule:

@@ -19,6 +19,7 @@ from hpcai.comm.algorithms.schedule import (
     DIGEST,
     Await,
     Check,
+    Code,
     Compare,
     Copy,
     Fetch,
@@ -32,27 +33,20 @@ from hpcai.comm.algorithms.schedule import (
 )
 from hpcai.comm.checks import FOLD_NUMBERS
 from hpcai.comm.protocols import Pending, Transport
-from hpcai.comm.transport.shared_memory.node import DONE, MISMATCH, NOT_HERE
-from hpcai.core.xp import FOLD_CODES, Array, accumulation_dtype
-from hpcai.ops import native
+from hpcai.comm.transport.shared_memory.node import DONE, MISMATCH
+from hpcai.core.xp import DTYPES, FOLD_CODES, Array, accumulation_dtype
+from hpcai.ops import native, wire
 from hpcai.ops.reference import layers
 
 LANE = 0
 """The transport's lane for all messages of schedules."""
 
-# Beyond this many routines, or steps in all, the cache of routines is cleared.
-MAX_ROUTINES = 1024
-MAX_STEPS = 1 << 16
-
-LONG_ROUTINES = 64
-"""This many routines are cached however long they are.
-
-On many nodes a training step would otherwise rebuild its schedules each time.
-"""
-
 BITWISE_UFUNCS = {"band": np.bitwise_and, "bor": np.bitwise_or, "bxor": np.bitwise_xor}
 
 NO_BYTES = np.empty(0, np.uint8)
+
+Buffers = tuple[Array | None, ...]
+"""The arrays of a call, in C order: ARRAY, and then the buffers that follow SCRATCH."""
 
 NodeCollective = Callable[[OnNode | Fetch, Array, str, int, Sequence[Array]], bool]
 """Runs a step among the ranks of a node, and returns False if their calls differ.
@@ -78,13 +72,11 @@ class Routine(NamedTuple):
     """A schedule with the dtype and the operation of its call.
 
     op: one of checks.FOLD_NUMBERS.
-    has_fast_path: whether the call may skip Python from now on.
     """
 
     schedule: Schedule
-    dtype: np.dtype
-    op: str
-    has_fast_path: bool = False
+    dtype: np.dtype = DTYPES["f32"]
+    op: str = "sum"
     link: LinkKind = LinkKind.MESSAGES
 
     @property
@@ -97,6 +89,7 @@ class PythonExecutor:
     """Runs one rank's schedules on a transport.
 
     waited_s: the seconds that it has waited in openings.
+    coding_s: those that it has spent in `Code` steps.
     """
 
     native = None
@@ -113,58 +106,25 @@ class PythonExecutor:
         self.on_node = on_node
         self.coder = coder
         self.waited_s = 0.0
-        self._routines: dict[int, Routine] = {}
-        self._kept_steps = 0
-        self._longest_routine_steps = 0
+        self.coding_s = 0.0
         self._scratch = np.zeros(0, np.uint8)
 
-    def add(self, digest: int, routine: Routine) -> None:
-        """Keep the routine of the call with this digest."""
-        max_steps = max(MAX_STEPS, LONG_ROUTINES * self._longest_routine_steps)
-        if len(self._routines) >= MAX_ROUTINES or self._kept_steps > max_steps:
-            self._routines.clear()
-            self._kept_steps = 0
-            self._longest_routine_steps = 0
-        self._routines[digest] = routine
-        self._kept_steps += len(routine.schedule.steps)
-        self._longest_routine_steps = max(self._longest_routine_steps, len(routine.schedule.steps))
-        self._reserve(routine)
-
     def compile(self, routine: Routine) -> Routine:
-        """Return what `run_compiled` takes. The caller keeps it."""
+        """Return what `run` takes."""
         return routine
 
-    def run_compiled(
-        self, routine: Routine, digest: int, x: Array, source: Array, name: str
-    ) -> int:
-        """Run a routine on two arrays in C order. Return DONE or MISMATCH."""
-        self._reserve(routine)
-        return self._run(routine, digest, _bytes_of(x), _bytes_of(source))
-
-    def _reserve(self, routine: Routine) -> None:
-        if self._scratch.size < routine.schedule.scratch_bytes:
-            self._scratch = np.zeros(routine.schedule.scratch_bytes, np.uint8)
-
-    def run(self, digest: int, x: Array, name: str) -> int:
-        """Run a kept routine on the flat array x.
-
-        Return DONE, MISMATCH, or NOT_HERE if there is no such routine.
-        """
-        routine = self._routines.get(digest)
-        if routine is None:
-            return NOT_HERE
-        return self._run(routine, digest, x.view(np.uint8) if x.nbytes else x)
-
-    def _run(
-        self, routine: Routine, digest: int, array: Array, source_bytes: Array = NO_BYTES
-    ) -> int:
+    def run(self, routine: Routine, digest: int, arrays: Buffers, name: str, key: int = 0) -> int:
         """Run a routine's steps. Return DONE, or MISMATCH if the ranks make different calls.
 
         Args:
             digest: identifies the call, for the comparison with the other ranks.
-            array, source_bytes: the bytes of the buffers ARRAY and SOURCE.
+            name: names the call in errors.
+            key: of stochastic rounding.
         """
-        buffers = (array, self._scratch, source_bytes)
+        if self._scratch.size < routine.schedule.scratch_bytes:
+            self._scratch = np.zeros(routine.schedule.scratch_bytes, np.uint8)
+        first, *others = map(_bytes_of, arrays)
+        buffers = (first, self._scratch, *(others or [NO_BYTES]))
 
         def memory(span: Span) -> Array:
             return buffers[span.buffer][span.start : span.stop]
@@ -197,6 +157,15 @@ class PythonExecutor:
                     fold(result, left_values, right_values, routine.op, divisor)
                 case Copy(out, source):
                     _copy(memory(out), memory(source), routine.dtype)
+                case Code(values, _, _, records, divisor):
+                    operands = routine.schedule.form, step.table(), self._scratch
+                    x = memory(values).view(np.float32)
+                    coding_began = time.monotonic()
+                    if records is None:
+                        wire.decode(*operands, x, divisor)
+                    else:
+                        wire.encode(*operands, x, arrays[ARRAY], memory(records), key)
+                    self.coding_s += time.monotonic() - coding_began
                 case Pack():
                     for out, source in step.copies():
                         _copy(memory(out), memory(source), routine.dtype)
@@ -240,8 +209,8 @@ def fold(out: Array, left: Array, right: Array, op: str, divisor: int = 1) -> No
     layers.cast_into(out, result)
 
 
-def _bytes_of(x: Array) -> Array:
-    return x.reshape(-1).view(np.uint8) if x.nbytes else NO_BYTES
+def _bytes_of(x: Array | None) -> Array:
+    return x.reshape(-1).view(np.uint8) if x is not None and x.nbytes else NO_BYTES
 
 
 def _copy(out: Array, source: Array, dtype: np.dtype) -> None:

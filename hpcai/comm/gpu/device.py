@@ -17,18 +17,21 @@ from typing import Any, Protocol
 import numpy as np
 
 from hpcai.comm import checks, votes
-from hpcai.comm.algorithms import node_messages, schedule, table
+from hpcai.comm.algorithms import node_messages, schedule
+from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.algorithms.schedule import Builder, Call, Rail, Schedule
 from hpcai.comm.executors.gpu import GpuExecutor
+from hpcai.comm.executors.python import Buffers, Routine
 from hpcai.comm.gpu import memory, mpi_aware, nccl, peers, pinned, streams
 from hpcai.comm.gpu.direct import NodeCall
 from hpcai.comm.gpu.node import ELEMENTWISE, NodeGpus
 from hpcai.comm.guard import CallGuard
+from hpcai.comm.plan_cache import Plan, PlanCache
 from hpcai.comm.protocols import SplittableComm
 from hpcai.comm.runner import Runner, call_of
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.core import log
-from hpcai.core.xp import Array
+from hpcai.core.xp import Array, namespace, on_host
 from hpcai.errors import UsageError
 from hpcai.ops.gpu.device import address
 
@@ -41,12 +44,18 @@ class DeviceComm(SplittableComm, Protocol):
     """The part of a communicator that a Device uses."""
 
     guard: CallGuard
+    plans: PlanCache
     _device: Device | None
     _mixes_gpu_and_host: bool
 
     @property
     def runner(self) -> Runner:
         """As Communicator.runner."""
+
+    def compressed_mean(
+        self, call: CompressedCall, runs: Sequence[Array], residual: Array | None, key: int = ...
+    ) -> float:
+        """As Communicator.compressed_mean."""
 
     def _meet(self, kind: str) -> None:
         """Wait for the ranks of this node: a barrier inside a call of this kind."""
@@ -59,7 +68,7 @@ class DeviceComm(SplittableComm, Protocol):
         kind: str,
         x: Array,
         op: str = ...,
-        choice: int = ...,
+        choice: int | str = ...,
         problem: None = ...,
         algorithm: str = ...,
     ) -> None:
@@ -150,9 +159,27 @@ class Device:
     def _by_schedule(self, kind: str, flat: Array, op: str, root: int, algorithm: str) -> None:
         """Run the collective by messages, on the GPU executor."""
         call = call_of(kind, flat, op, root, self.comm.size)
-        build = functools.partial(self._schedule, call, algorithm)
-        program = self._executor.program((call, algorithm), build)
-        self._executor.run(program, flat, _real_dtype(flat.dtype), _fold_op(op), kind)
+        program = self._program(call, algorithm, _real_dtype(flat.dtype), _fold_op(op))
+        self._executor.run(program, (flat,), kind)
+
+    def run_compressed(self, call: CompressedCall, arrays: Buffers, key: int) -> None:
+        """Run a call in a wire format, after all ranks have compared their calls."""
+        # the last call may have used another stream
+        self.xp.cuda.get_current_stream().wait_event(self._last_work.event)
+        program = self._program(call, "", np.dtype(np.float32), "sum")
+        self._executor.run(program, arrays, checks.COMPRESSED, key)
+        self._last_work.watch(checks.COMPRESSED)
+
+    def _program(
+        self, call: Call | CompressedCall, algorithm: str, dtype: np.dtype, op: str
+    ) -> Any:
+        """Return what the GPU executor runs for a call."""
+        key = ("gpu", call, algorithm, dtype, op)
+        plan = self.comm.plans.get(key)
+        if plan is None:
+            routine = Routine(self._schedule(call, algorithm), dtype, op)
+            plan = self.comm.plans.keep(key, Plan.of(self._executor, routine))
+        return plan.routine
 
     def _run_on_node(self, kind: str, flat: Array, op: str, root: int, is_published: bool) -> bool:
         """Let the ranks work on each other's arrays.
@@ -176,16 +203,14 @@ class Device:
             return False
         return True
 
-    def _schedule(self, call: Call, algorithm: str) -> Schedule:
+    def _schedule(self, call: Call | CompressedCall, algorithm: str) -> Schedule:
         """Return this rank's schedule, by the algorithm that a host array would take."""
         rank = self.comm.rank
         pacing = self._executor.pacing
-        if algorithm == "node":
+        if isinstance(call, Call) and algorithm == "node":
             return node_messages.build(Rail(range(self.comm.size), rank), call, Builder(pacing))
         runner = self.comm.runner
-        if algorithm == "auto":
-            algorithm = runner.choose(call, with_library=False)
-        built = table.build(runner.layout, rank, call, algorithm, pacing, opens=False)
+        built = runner.schedule(call, algorithm, pacing, opens=False)
         if self._node is not None:
             return built
         node, local_rank = runner.layout.locate(rank)
@@ -269,6 +294,21 @@ def collective(
             device.run(kind, flat, op, int(root), algorithm, is_published=True)
     if address(flat) != address(x):  # `flat` is an aligned copy
         memory.copy(xp, address(x), address(flat), x.nbytes)
+
+
+def compressed_mean(
+    comm: DeviceComm, call: CompressedCall, runs: Sequence[Array], residual: Array | None, key: int
+) -> None:
+    """As Communicator.compressed_mean, for valid GPU arrays."""
+    if not comm._mixes_gpu_and_host:
+        comm._agree(checks.COMPRESSED, runs[0], "", call.description)
+    if comm._mixes_gpu_and_host:
+        with comm.guard.nested(), on_host([residual, *runs]) as (host_residual, *host_runs):
+            comm.compressed_mean(call, host_runs, host_residual, key)
+        return
+    device = device_of(comm, namespace(runs[0]))
+    with comm.guard.nested():
+        device.run_compressed(call, (residual, *runs), key)
 
 
 def _aligned(xp: Any, flat: Array) -> Array:

@@ -105,3 +105,8 @@ def swap_rows(bases: Array, rank: int, offset: int, row_bytes: int) -> None:
     lanes = _lanes(row_bytes // 2)
     arguments = address(bases), np.int32(bases.size), np.int32(rank), offset, row_bytes, lanes
     launch(bases, FILE, "swap_rows", (bases.size - 1) * lanes, *arguments)
+
+
+def code_wire(direction: str, form: str, table: Array, blocks: int, *arguments: object) -> None:
+    """Launch "encode" or "decode" of wire.cu, which lists the further arguments."""
+    launch(table, "wire.cu", f"{direction}_wire_{form}", WARP * blocks, table, blocks, *arguments)

@@ -129,22 +129,24 @@ def _residuals(part: BucketPart, start: int, nodes: NodeLayout, rank: int) -> li
     """
     if part.residual is None:
         return []
-    chunk = part.rail_chunk(nodes, rank)
-    if chunk is None:
-        residual = PersistentArray("memory", "per_rank", part.residual, start=start, early=True)
-    else:
-        residual = PersistentArray(
-            "residual", "per_node", part.residual[chunk], start=start + chunk.start, early=True
+    shares = part.node_shares(nodes, rank)
+    residuals = [
+        PersistentArray(
+            "residual", "per_node", part.residual[share], start=start + share.start, early=True
         )
+        for share in shares
+    ]
+    if not shares:
+        residuals = [PersistentArray("memory", "per_rank", part.residual, start=start, early=True)]
     # Few nodes all-gather their messages, so that chunks have no owners.
-    nodes_gather = chunk is not None and len(nodes.nodes) <= MAX_GATHER_RANKS
+    nodes_gather = shares and len(nodes.nodes) <= MAX_GATHER_RANKS
     if part.owner_residual is None or nodes_gather:
-        return [residual]
+        return residuals
     owned = owner_chunk(nodes, part.residual.size, rank)
     owner_residual = PersistentArray(
         "owed", "owner_share", part.owner_residual[owned], start=start + owned.start, early=True
     )
-    return [residual._replace(has_owners=True), owner_residual]
+    return [residuals[0]._replace(has_owners=True), owner_residual]
 
 
 LARGEST_EXPONENT = 256

@@ -71,7 +71,9 @@ def table(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
         replica, plan.batching.size, dataset, comm
     )
     compute_s = comm.allgather(compute_s_by_rank).tolist()
-    codec_costs = auto_compress.predicted(plan, replica, dataset, comm, auto_compress.CANDIDATES)
+    codec_costs = auto_compress.predicted(
+        plan, replica, dataset, comm, auto_compress.candidates(plan)
+    )
     params = replica.params.copy()  # not zeros, which the lossless codec would send in no time
     first_round = TOPOLOGIES["exp"].round(comm.size, 0, plan.batching.seed)
     neighbors = peers(first_round, comm.rank)

@@ -31,7 +31,10 @@ from hpcai.train.setup import memory_check
 from hpcai.train.step import cut_micro_batches
 
 CANDIDATES = ("none", "bf16", "int8", "int4", "powersgd:4")
-"""What "auto" considers: the codecs that cost no accuracy in bench/results/convergence.md."""
+"""What "auto" considers with SGD: codecs that cost no accuracy (bench/results/convergence.md)."""
+
+ADAPTIVE_CANDIDATES = ("none", "bf16", "fp8")
+"""The same with optimizers that enlarge small gradients, as Adam does."""
 
 BACKWARD_FRACTION = 2 / 3
 """Backward's fraction of a step's compute time: it has two matmuls for each one of forward."""
@@ -47,6 +50,7 @@ TABLE_CODECS = (
     "fp16",
     "fp8",
     "int8",
+    "int8sr",
     "int8sum",
     "dynamiq:5",
     "int4",
@@ -56,6 +60,12 @@ TABLE_CODECS = (
     "randomk:0.01",
     "powersgd:4",
 )
+
+
+def candidates(plan: TrainingPlan) -> tuple[str, ...]:
+    """Return the codecs that keep the accuracy under the plan's optimizer."""
+    is_sgd = plan.optimizer.name in ("sgd", "momentum", "nesterov")
+    return CANDIDATES if is_sgd else ADAPTIVE_CANDIDATES
 
 
 def choose(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
@@ -79,7 +89,7 @@ def choose(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
         name = "none"
     else:
         replica = new_replica(uncompressed(plan), dataset, comm)
-        predictions = predicted(plan, replica, dataset, comm, CANDIDATES)
+        predictions = predicted(plan, replica, dataset, comm, candidates(plan))
         del replica  # frees its memory
         best = advice.best(predictions)
         reason = "; ".join(
@@ -200,7 +210,9 @@ def table(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
             f"| {1e3 * prediction.wire_s:.2f} ms | {1e3 * prediction.hidden_s:.2f} ms | "
             f"{1e3 * step_s:.2f} ms | {baseline_step_s / step_s:.2f}x |"
         )
-    best = advice.best([candidate for candidate in predictions if candidate.name in CANDIDATES])
+    best = advice.best(
+        [candidate for candidate in predictions if candidate.name in candidates(plan)]
+    )
     if best.name == "none":
         recommendation = "do not compress: no codec that keeps the accuracy is faster"
     else:

@@ -25,6 +25,7 @@ from hpcai.nn import lora
 from hpcai.ops.gpu import device
 from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.parallel import mesh as meshes
+from hpcai.reduce.codec_table import WITHOUT_RESIDUAL
 from hpcai.strategies import named as strategies
 from hpcai.train.builders import device as placement
 from hpcai.train.builders import parts
@@ -210,7 +211,7 @@ def _bytes_by_use(
 
     if codec == "reproducible":
         compression_itemsize = INT64_BYTES  # the fixed-point sums
-    elif codec not in ("none", "auto") and plan.compression.error_feedback:
+    elif codec not in (*WITHOUT_RESIDUAL, "auto") and plan.compression.error_feedback:
         compression_itemsize = F32_BYTES  # the residuals
     else:
         compression_itemsize = 0

@@ -9,16 +9,11 @@
 
 #include "../clock.hpp"
 #include "../float_mode.hpp"
+#include "../wire.hpp"
 
 namespace hpcai::cpu {
 namespace {
 
-// Limits of the cache of routines. The steps take 22 MiB.
-constexpr std::size_t kMaxRoutines = 1024;
-constexpr std::size_t kMaxSteps = 1 << 18;
-// So many routines are kept however long they are: on many nodes a training step would otherwise
-// build its schedules again each time.
-constexpr std::size_t kLongRoutines = 64;
 constexpr std::size_t kHugePage = 2 << 20;
 constexpr std::size_t kSmallScratch = 264 << 10;  // the opening's inbox has 256 KiB
 
@@ -47,23 +42,6 @@ Executor::~Executor() {
     if (mapping_ && failure_ == DONE) munmap(mapping_, mapping_bytes_);
 }
 
-void Executor::add(std::uint64_t digest, Routine routine) {
-    reserve(routine.scratch_bytes);
-    if (routines_.size() >= kMaxRoutines ||
-        kept_steps_ > std::max(kMaxSteps, kLongRoutines * longest_routine_)) {
-        routines_.clear();
-        kept_steps_ = longest_routine_ = 0;
-    }
-    kept_steps_ += routine.steps.size();
-    longest_routine_ = std::max(longest_routine_, routine.steps.size());
-    routines_[digest] = std::move(routine);
-}
-
-const Routine* Executor::find(std::uint64_t digest) const {
-    const auto found = routines_.find(digest);
-    return found == routines_.end() ? nullptr : &found->second;
-}
-
 // Pages that no call touches, such as most of the opening's inbox, take no memory. A leader that
 // sends more than a few pages takes huge ones, since MPI pins or registers each page of a long
 // message.
@@ -83,16 +61,17 @@ void Executor::reserve(std::size_t scratch_bytes) {
     if (is_huge) madvise(scratch_, usable, MADV_HUGEPAGE);
 }
 
-Status Executor::run(const Routine& routine, std::uint64_t call_digest, unsigned char* array,
-                     unsigned char* source) {
+Status Executor::run(const Routine& routine, std::uint64_t call_digest, unsigned char** buffers,
+                     std::uint32_t key) {
     if (in_call_) return NESTED;
     if (failure_ != DONE) return ABANDONED;
     const DefaultFloatMode mode;
     in_call_ = true;
-    buffers_[0] = array;
-    // copies are fastest between equal alignments
+    buffers_ = buffers;
+    // Copies are fastest between equal alignments. A bucket may have no residual.
+    const unsigned char* const array = buffers[0] ? buffers[0] : buffers[2];
     buffers_[1] = scratch_ + reinterpret_cast<std::uintptr_t>(array) % kLine / 16 * 16;
-    buffers_[2] = source;
+    key_ = key;
     digest() = call_digest;
     node_key_[0] = std::int64_t(call_digest);
     is_checked_ = node_differs_ = false;
@@ -104,7 +83,7 @@ Status Executor::run(const Routine& routine, std::uint64_t call_digest, unsigned
     }
     if (status != DONE && status != MISMATCH) {
         failure_ = status;
-        must_keep_array |= in_flight_ > 0 && is_checked_;
+        must_keep_array |= in_flight_ && is_checked_;
     } else {
         link_ = messages_.get();
     }
@@ -115,10 +94,13 @@ Status Executor::run(const Routine& routine, std::uint64_t call_digest, unsigned
 inline Status Executor::run_step(const Routine& routine, const Step& step) {
     unsigned char* const place = at(step.place);
     const auto bytes = std::size_t(step.nbytes);
+    const int slot = int(step.slot);
     switch (Action(step.action)) {
-        case SEND: return started(link_->send(int(step.slot), int(step.peer), place, bytes));
-        case RECEIVE: return started(link_->receive(int(step.slot), int(step.peer), place, bytes));
-        case WAIT: return wait(int(step.slot));
+        case SEND: return started(slot, link_->send(slot, int(step.peer), place, bytes));
+        case RECEIVE: return started(slot, link_->receive(slot, int(step.peer), place, bytes));
+        case WAIT: return wait(slot);
+        case ENCODE:
+        case DECODE: code(routine, step); return DONE;
         case ON_NODE: return on_node(routine, step);
         case FETCH: return fetch(routine, step);
         case FOLD: {
@@ -138,6 +120,19 @@ inline Status Executor::run_step(const Routine& routine, const Step& step) {
         case PACK: pack(routine, routine.rules[std::size_t(step.slot)]); return DONE;
     }
     return DONE;
+}
+
+// The residual is the first buffer.
+void Executor::code(const Routine& routine, const Step& step) {
+    const double begin = now();
+    const std::int64_t* const table = routine.tables.data() + step.slot;
+    float* const x = reinterpret_cast<float*>(at(step.place));
+    if (step.action == ENCODE)
+        encode_wire(int(step.kind), table, buffers_[1], x, reinterpret_cast<float*>(buffers_[0]),
+                    at(step.left), key_);
+    else
+        decode_wire(int(step.kind), table, buffers_[1], x, long(step.divisor));
+    coding_s += now() - begin;
 }
 
 // Like Pack.copies in hpcai/comm/algorithms/schedule.py.
@@ -191,7 +186,16 @@ Status Executor::on_node(const Routine& routine, const Step& step) {
     if (work.reduces()) work.type = routine.fold_type;
     if (step.slot) work.out = at(step.left);
     const double waited_before = node_->barrier.waited_s.load(std::memory_order_relaxed);
-    return ended_on_node(node_->collective(work, node_key_), waited_before);
+    if (in_flight_) node_->barrier.advance = [this] { advance(); };
+    const Status status = ended_on_node(node_->collective(work, node_key_), waited_before);
+    node_->barrier.advance = nullptr;
+    return status == DONE && link_error ? LINK_FAILED : status;
+}
+
+// A test of one incomplete message moves all. The later wait for a complete one returns at once.
+void Executor::advance() {
+    for (bool complete = true; complete && in_flight_ && !link_error;)
+        poll(__builtin_ctzll(in_flight_), complete);
 }
 
 Status Executor::fetch(const Routine& routine, const Step& step) {
@@ -215,8 +219,8 @@ inline Status Executor::ended_on_node(Status status, double waited_before) {
     return status;
 }
 
-inline Status Executor::started(int error) {
-    ++in_flight_;
+inline Status Executor::started(int slot, int error) {
+    in_flight_ |= std::uint64_t(1) << slot;
     link_error = error;
     return error ? LINK_FAILED : DONE;
 }
@@ -224,7 +228,7 @@ inline Status Executor::started(int error) {
 inline Status Executor::poll(int slot, bool& complete) {
     link_error = link_->test(slot, complete);
     if (link_error) return LINK_FAILED;
-    in_flight_ -= complete;
+    in_flight_ &= ~(std::uint64_t(complete) << slot);
     return DONE;
 }
 

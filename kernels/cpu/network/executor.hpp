@@ -4,7 +4,6 @@
 #include <atomic>
 #include <functional>
 #include <memory>
-#include <unordered_map>
 
 #include "../node/node.hpp"
 #include "link.hpp"
@@ -24,11 +23,15 @@ namespace hpcai::cpu {
     EACH(COMPARE)           \
     EACH(CHECK)             \
     EACH(PACK)              \
-    EACH(FETCH)
+    EACH(FETCH)             \
+    EACH(ENCODE)            \
+    EACH(DECODE)
 enum Action : int { HPCAI_ACTIONS(HPCAI_MEMBER) };
 
-// A step as `Row` in hpcai/comm/executors/native.py has it. A place is
-//   2 * offset in the array, 2 * offset + 1 in the scratch, or -1 - offset in the source.
+// A place is the number of a buffer, followed by so many bits of an offset in it.
+constexpr int kOffsetBits = 44;
+
+// A step as `Row` in hpcai/comm/executors/native.py has it.
 #define HPCAI_STEP(EACH) \
     EACH(action)         \
     EACH(place)          \
@@ -75,12 +78,12 @@ enum class LinkKind : int { MESSAGES, CONNECTIONS, ZERO_COPY };
 struct Routine {
     std::vector<Step> steps;
     std::vector<PackRule> rules;
+    std::vector<Piece> pieces;         // of all steps FETCH
+    std::vector<std::int64_t> tables;  // of all steps ENCODE and DECODE
     std::size_t scratch_bytes;
     Type array_type, fold_type;
     Op op;
-    bool has_fast_path;  // whether the call may skip Python from now on
     LinkKind link;
-    std::vector<Piece> pieces;  // of all steps FETCH
 };
 
 class Executor {
@@ -92,13 +95,10 @@ public:
     Executor(const Executor&) = delete;
     Executor& operator=(const Executor&) = delete;
 
-    // Keep the routine of the call with this digest. Old routines are dropped when there are too
-    // many.
-    void add(std::uint64_t digest, Routine routine);
-    const Routine* find(std::uint64_t digest) const;
-    Status run(const Routine& routine, std::uint64_t digest, unsigned char* array,
-               unsigned char* source = nullptr);
-    // Make room for a routine that the caller keeps. Not within a call.
+    // buffers: the address of each; this fills in that of the scratch. key: of stochastic rounding.
+    Status run(const Routine& routine, std::uint64_t digest, unsigned char** buffers,
+               std::uint32_t key);
+    // Make room for a routine. Not within a call.
     void reserve(std::size_t scratch_bytes);
 
     bool in_call() const { return in_call_; }
@@ -122,13 +122,14 @@ public:
     // As in Barrier. Only waits before the check, also on the node, count in `waited_s`: later ones
     // are for transfers.
     std::atomic<double> waiting_since{0}, waited_s{0};
+    double coding_s = 0;  // in all steps ENCODE and DECODE
     // Whether a thread of this process computes beside the collectives, so that waits must leave it
     // the core.
     static inline std::atomic<bool> computing{false};
 
 private:
     unsigned char* at(std::int64_t place) const {
-        return place < 0 ? buffers_[2] + ~place : buffers_[place & 1] + (place >> 1);
+        return buffers_[place >> kOffsetBits] + (place & ((std::int64_t(1) << kOffsetBits) - 1));
     }
     std::uint64_t& digest() const {
         return *reinterpret_cast<std::uint64_t*>(buffers_[1] + kDigestOffset);
@@ -139,7 +140,9 @@ private:
     Status on_node(const Routine& routine, const Step& step);
     Status fetch(const Routine& routine, const Step& step);
     Status ended_on_node(Status status, double waited_before);
-    Status started(int error);
+    void code(const Routine& routine, const Step& step);
+    void advance();
+    Status started(int slot, int error);
     Status poll(int slot, bool& complete);
     Status wait(int slot);
     Status wait_long(int slot, double& begin);
@@ -153,10 +156,6 @@ private:
     Node* const node_;
     const int spins_;
     const bool has_spare_core_;
-    std::unordered_map<std::uint64_t, Routine> routines_;
-    std::size_t kept_steps_ = 0;
-    std::size_t longest_routine_ = 0;
-    unsigned char* buffers_[kBuffers] = {};  // of the running call
     unsigned char* mapping_ = nullptr;
     unsigned char* scratch_ = nullptr;
     std::size_t mapping_bytes_ = 0;
@@ -166,7 +165,9 @@ private:
 
     // Of the running call.
     std::int64_t node_key_[kKey] = {};
-    int in_flight_ = 0;
+    unsigned char** buffers_ = nullptr;
+    std::uint32_t key_ = 0;
+    std::uint64_t in_flight_ = 0;  // a bit for each slot
     bool is_checked_ = false;
     bool node_differs_ = false;
     double signals_due_ = 0;

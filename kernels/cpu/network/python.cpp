@@ -5,6 +5,7 @@
 
 #include <algorithm>
 #include <cstring>
+#include <unordered_map>
 
 #include "../node/python.hpp"
 #include "../signature.hpp"
@@ -17,6 +18,11 @@ namespace {
 
 using Address = std::uintptr_t;
 
+// A routine that Python owns, in its cache of plans.
+struct Compiled {
+    std::shared_ptr<const Routine> routine;
+};
+
 // These members are read and written under the GIL.
 struct PythonExecutor : Executor {
     using Executor::Executor;
@@ -24,6 +30,8 @@ struct PythonExecutor : Executor {
     // the thread that may take the fast path, as Python numbers it; 0: none
     unsigned long caller = 0;
     std::uint64_t fast_calls = 0;  // calls that took it
+    std::unordered_map<std::uint64_t, std::weak_ptr<const Routine>> fast_routines;  // by digest
+    std::vector<unsigned char*> buffers;  // of the running call, unless it takes the fast path
 };
 
 // The digest 0 says that ranks differ. Like `digest` in hpcai/comm/checks.py.
@@ -31,14 +39,14 @@ std::uint64_t call_digest(const std::int64_t* key) {
     return std::max<std::uint64_t>(1, digest_of(key));
 }
 
-// Run the routine on the memory of `array`, without the GIL.
+// Run the routine without the GIL. owner: keeps the buffers alive.
 Status run(PythonExecutor& executor, const Routine& routine, std::uint64_t digest,
-           unsigned char* data, PyObject* array) {
+           unsigned char** buffers, PyObject* owner, std::uint32_t key = 0) {
     PyThreadState* state = PyEval_SaveThread();
-    const Status status = executor.run(routine, digest, data);
+    const Status status = executor.run(routine, digest, buffers, key);
     PyEval_RestoreThread(state);
     if (status == DONE) return status;
-    if (std::exchange(executor.must_keep_array, false)) Py_INCREF(array);
+    if (std::exchange(executor.must_keep_array, false)) Py_INCREF(owner);
     if (status == INTERRUPTED) throw nb::python_error();
     return status;
 }
@@ -48,10 +56,13 @@ Status try_fast_path(PythonExecutor& executor, PyObject* const* arguments) {
     PlainCall call;
     if (!read_plain_call(executor.caller, executor.size, arguments, call)) return NOT_HERE;
     const std::uint64_t digest = call_digest(call.key);
-    const Routine* routine = executor.find(digest);
-    if (!routine || !routine->has_fast_path) return NOT_HERE;
+    const auto found = executor.fast_routines.find(digest);
+    if (found == executor.fast_routines.end()) return NOT_HERE;
+    const auto routine = found->second.lock();
+    if (!routine) return NOT_HERE;
     ++executor.fast_calls;
-    return run(executor, *routine, digest, call.work.x, arguments[1]);
+    unsigned char* buffers[kBuffers] = {call.work.x};
+    return run(executor, *routine, digest, buffers, arguments[1]);
 }
 
 void construct(PythonExecutor* self, const std::array<Address, 5>& library, int handle_bytes,
@@ -77,67 +88,40 @@ std::vector<Record> records_of(const nb::bytes& integers) {
     return records;
 }
 
-// steps, rules: as 64-bit integers. A running call reads its routine and the scratch, so nothing
-// may be added within it.
-void add(PythonExecutor& executor, std::uint64_t digest, nb::bytes steps, nb::bytes rules,
-         std::size_t scratch_bytes, int array_type, int fold_type, int op, bool has_fast_path,
-         int link) {
+// The bytes are 64-bit integers.
+Compiled compile(nb::bytes steps, nb::bytes rules, nb::bytes pieces, nb::bytes tables,
+                 std::size_t scratch_bytes, int array_type, int fold_type, int op, int link) {
+    return {std::make_shared<const Routine>(
+        Routine{records_of<Step>(steps), records_of<PackRule>(rules), records_of<Piece>(pieces),
+                records_of<std::int64_t>(tables), scratch_bytes, Type(array_type), Type(fold_type),
+                Op(op), LinkKind(link)})};
+}
+
+// Let calls with this digest skip Python, for as long as Python keeps the routine.
+void add_fast_path(PythonExecutor& executor, std::uint64_t digest, const Compiled& compiled) {
     if (executor.in_call()) return;
-    executor.add(digest, {records_of<Step>(steps),
-                          records_of<PackRule>(rules),
-                          scratch_bytes,
-                          Type(array_type),
-                          Type(fold_type),
-                          Op(op),
-                          has_fast_path,
-                          LinkKind(link),
-                          {}});
+    executor.reserve(compiled.routine->scratch_bytes);
+    auto& routines = executor.fast_routines;
+    for (auto entry = routines.begin(); entry != routines.end();)
+        entry = entry->second.expired() ? routines.erase(entry) : std::next(entry);
+    routines[digest] = compiled.routine;
 }
 
-// A routine that Python keeps.
-Routine compile(nb::bytes steps, nb::bytes rules, nb::bytes pieces, std::size_t scratch_bytes,
-                int array_type, int fold_type, int op) {
-    return {records_of<Step>(steps),
-            records_of<PackRule>(rules),
-            scratch_bytes,
-            Type(array_type),
-            Type(fold_type),
-            Op(op),
-            false,
-            LinkKind::MESSAGES,
-            records_of<Piece>(pieces)};
-}
-
-unsigned char* data_of(nb::handle array) {
-    void* data = address_of(array.ptr());
-    if (!data) throw nb::python_error();
-    return static_cast<unsigned char*>(data);
-}
-
-int run_compiled(PythonExecutor& executor, const Routine& routine, std::uint64_t digest,
-                 nb::handle array, nb::handle source) {
+// arrays: an array or None for each buffer but the scratch.
+int run_compiled(PythonExecutor& executor, const Compiled& compiled, std::uint64_t digest,
+                 nb::tuple arrays, std::uint32_t key) {
     if (executor.in_call()) return NESTED;
-    unsigned char* const written = data_of(array);
-    unsigned char* const read = data_of(source);
-    executor.reserve(routine.scratch_bytes);
-    PyThreadState* state = PyEval_SaveThread();
-    const Status status = executor.run(routine, digest, written, read);
-    PyEval_RestoreThread(state);
-    if (std::exchange(executor.must_keep_array, false)) {
-        array.inc_ref();
-        source.inc_ref();
+    const std::size_t count = arrays.size();
+    auto& buffers = executor.buffers;
+    buffers.resize(count + kBuffers);
+    for (std::size_t i = 0; i < count; ++i) {
+        PyObject* const array = PyTuple_GET_ITEM(arrays.ptr(), i);
+        void* const data = array == Py_None ? nullptr : address_of(array);
+        if (!data && PyErr_Occurred()) throw nb::python_error();
+        buffers[i ? i + 1 : 0] = static_cast<unsigned char*>(data);
     }
-    if (status == INTERRUPTED) throw nb::python_error();
-    return status;
-}
-
-// NOT_HERE: there is no routine for this digest.
-int run_known(PythonExecutor& executor, std::uint64_t digest, Address data, nb::handle array) {
-    if (executor.in_call()) return NESTED;
-    const Routine* routine = executor.find(digest);
-    return routine ? run(executor, *routine, digest, reinterpret_cast<unsigned char*>(data),
-                         array.ptr())
-                   : NOT_HERE;
+    executor.reserve(compiled.routine->scratch_bytes);
+    return run(executor, *compiled.routine, digest, buffers.data(), arrays.ptr(), key);
 }
 
 // expected: a dict that is not empty while the program awaits headers of messages. A wait reads
@@ -154,16 +138,15 @@ void serve_python(PythonExecutor& executor, unsigned long main_thread, nb::dict 
 
 void add_executor(nb::module_& module) {
     module.def("set_computing", [](bool computing) { Executor::computing = computing; });
-    nb::class_<Routine>(module, "Routine");
+    nb::class_<Compiled>(module, "Routine");
     using E = PythonExecutor;
     nb::class_<E>(module, "Executor")
         .def("__init__", &construct, nb::arg(), nb::arg(), nb::arg(), nb::arg(), nb::arg(),
              nb::arg().none(), nb::arg(), nb::arg(), nb::keep_alive<1, 7>())
         .def_prop_ro("try_fast_path", &bind_fast_path<E, try_fast_path>)
-        .def("add", &add)
+        .def("add_fast_path", &add_fast_path)
         .def_static("compile", &compile)
-        .def("run_compiled", &run_compiled)
-        .def("run", &run_known, nb::arg(), nb::arg(), nb::arg().none())
+        .def("run", &run_compiled)
         .def("connect",
              [](E& executor, int right, int left) {
                  executor.connections = std::make_unique<TcpLink>(right, left);
@@ -178,6 +161,7 @@ void add_executor(nb::module_& module) {
         .def("serve_python", &serve_python)
         .def_rw("caller", &E::caller)
         .def_ro("fast_calls", &E::fast_calls)
+        .def_ro("coding_s", &E::coding_s)
         .def_rw("timeout_s", &E::timeout_s)
         .def_ro("failed_on_node", &E::failed_on_node)
         .def_ro("link_error", &E::link_error)

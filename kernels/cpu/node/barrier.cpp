@@ -136,8 +136,10 @@ Status Barrier::wait_for(Slot& owner, const Word& watched, Word& futex) {
     }
     double begin = now();  // shorter waits are not lateness, and are not worth reading the clock
     // On a busy core each yield may take milliseconds, in which the end of a rank goes unnoticed.
-    for (int i = 3; i < 1000 && !reached(watched, epoch_) && now() < begin + kYieldSeconds; ++i)
+    for (int i = 3; i < 1000 && !reached(watched, epoch_) && now() < begin + kYieldSeconds; ++i) {
+        if (advance) advance();
         sched_yield();
+    }
     Status status = DONE;
     if (!reached(watched, epoch_)) {
         owner.sleepers.fetch_add(1, std::memory_order_seq_cst);
@@ -170,8 +172,10 @@ Status Barrier::sleep(const Word& watched, Word& futex, double& begin) {
             if (!on_wait(moves_messages)) return INTERRUPTED;
             signals_due = polled_at + kSignalInterval;
         }
+        if (advance) advance();
+        const long nap = moves_messages || advance ? kShortNap : kNap;
         const std::uint32_t seen = futex.load(std::memory_order_seq_cst);
-        if (!at_least(seen, epoch_)) futex_wait(futex, seen, moves_messages ? kShortNap : kNap);
+        if (!at_least(seen, epoch_)) futex_wait(futex, seen, nap);
     }
     return DONE;
 }

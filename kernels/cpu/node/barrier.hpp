@@ -74,6 +74,8 @@ public:
     // It returns false to end the wait.
     std::function<bool(bool)> on_wait;
     const std::int64_t* messages = nullptr;
+    // Set while a schedule has messages in flight, for which another node may wait: moves them.
+    std::function<void()> advance;
     // When the present wait began (CLOCK_MONOTONIC; 0: there is none), and all waits beyond the
     // spinning, in seconds.
     std::atomic<double> waiting_since{0}, waited_s{0};

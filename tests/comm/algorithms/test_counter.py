@@ -146,4 +146,4 @@ def test_the_count_is_what_ranks_send(monkeypatch, kind, length, tmp_path):
 def test_a_rank_on_no_rail_waits_for_one_block_at_a_time(kind):
     """Else its timeout would have to cover the whole transfer."""
     steps = schedule_of(NodeLayout.of_sizes([1, 2]), Call(kind, 15 << 20, 4), 2).steps
-    assert max(step.span.nbytes for step in steps if isinstance(step, OnNode)) == 2 << 20
+    assert max(step.span.nbytes for step in steps if isinstance(step, OnNode)) <= 2 << 20

@@ -7,13 +7,12 @@ import random
 import numpy as np
 import pytest
 
-from hpcai.comm import checks
 from hpcai.comm.algorithms import table
-from hpcai.comm.algorithms.schedule import ARRAY, Call, ChunkPieces, Pack, Slots, Span
+from hpcai.comm.algorithms.schedule import ARRAY, Call, ChunkPieces, Pack, Schedule, Slots, Span
 from hpcai.comm.executors import native as native_executor
+from hpcai.comm.executors.python import Routine
 from hpcai.comm.layout import NodeLayout
 from hpcai.core.integers import ceil_div
-from hpcai.core.xp import FOLD_CODES
 from hpcai.ops import native
 
 ROOM = Span(ARRAY, 4096, 16384)
@@ -42,8 +41,6 @@ def random_pack(draw):
 @pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
 def test_the_kernels_make_the_copies_that_the_step_lists():
     executor = native.kernels().Executor([0] * 5, 4, 0, 1, [], None, False, True)
-    rows = np.array([native_executor.Row(native_executor.PACK)], np.int64).tobytes()
-    codes = FOLD_CODES[np.dtype(np.float16)], FOLD_CODES[np.dtype(np.float32)], checks.FOLDS["sum"]
     draw = random.Random(0)
     for _ in range(300):
         step = random_pack(draw)
@@ -57,16 +54,8 @@ def test_the_kernels_make_the_copies_that_the_step_lists():
             expected[out.start : out.stop].view(out_dtype)[:] = memory[
                 source.start : source.stop
             ].view(source_dtype)
-        executor.add(
-            1,
-            rows,
-            np.array([native_executor._rule(step)], np.int64).tobytes(),
-            64,
-            *codes,
-            False,
-            0,
-        )
-        assert executor.run(1, memory.ctypes.data, memory) == 0
+        routine = Routine(Schedule([step], 64, widens=True), np.dtype(np.float16))
+        assert executor.run(native_executor.NativeExecutor.compile(routine), 1, (memory,), 0) == 0
         assert np.array_equal(memory, expected), step
 
 

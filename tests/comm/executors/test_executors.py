@@ -14,12 +14,12 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.comm.executors import native as native_executor
-from hpcai.comm.executors import python as python_executor
 from hpcai.comm.transport.mpi import abi
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.core.xp import CPU_DTYPES, DTYPES
 from hpcai.errors import RankMismatch, UsageError
-from hpcai.ops import native
+from hpcai.ops import native, wire
+from tests.comm.algorithms import test_compressed
 from tests.comm.pacing import cut_finely
 
 needs_kernels = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
@@ -93,6 +93,23 @@ def test_both_executors_give_the_same_bytes(comm, monkeypatch, per_node, cyclic)
         assert len(results) == 1
         assert not is_equal_on_all or len(set(comm.allgather_object(results.pop()))) == 1
     assert fast.runner.executor.native.fast_calls > 0
+
+
+@needs_kernels
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize(("per_node", "cyclic"), [(1, False), (2, True), (3, False)])
+def test_both_executors_give_the_same_bytes_in_wire_formats(comm, monkeypatch, per_node, cyclic):
+    test_compressed.cut_into_short_stages(monkeypatch)
+    names = ("auto", "python", "python" if comm.rank % 2 else "auto")
+    groups = [across_nodes(comm, monkeypatch, per_node, name, cyclic) for name in names]
+    rng = np.random.default_rng(0)
+    for form in wire.BITS:
+        call = test_compressed.random_call(rng, form)
+        first, *others = (test_compressed.steps_of(nodes, call) for nodes in groups)
+        assert all(np.array_equal(first, other) for other in others)
+        given, delivered, residual = first
+        comm.require_same(delivered=delivered)
+        np.testing.assert_allclose(delivered, comm.allreduce(given - residual, "mean"), atol=1e-5)
 
 
 @pytest.mark.parametrize("size", [4, 5])
@@ -273,11 +290,11 @@ def test_waiting_on_the_node_for_a_transfer_is_no_lateness(monkeypatch):
 
 def test_calls_whose_routines_were_dropped_are_planned_again(monkeypatch):
     monkeypatch.setenv("HPCAI_NODE", "0")
-    monkeypatch.setattr(python_executor, "MAX_ROUTINES", 2)
+    monkeypatch.setattr("hpcai.comm.plan_cache.MAX_PLANS", 2)
 
     def program(comm):
         for n in (1, 2, 3, 1, 4, 2):
             assert comm.allreduce(np.full(n, comm.rank + 1.0)).tolist() == [3] * n
-            assert 1 <= len(comm.runner.executor._routines) <= 2
+            assert 1 <= len(comm.plans) <= 2
 
     threads.run(2, program)

@@ -15,12 +15,11 @@ from hpcai.comm import threads
 from hpcai.comm.algorithms.hierarchical import Place
 from hpcai.comm.algorithms.schedule import ARRAY, FABRIC, Builder, Span
 from hpcai.comm.executors import native as native_executor
-from hpcai.comm.executors.python import LinkKind
+from hpcai.comm.executors.python import LinkKind, Routine
 from hpcai.comm.launch import keyed
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.transport import tcp_ring
 from hpcai.comm.transport.shared_memory.node import ABANDONED, DONE, LINK_FAILED, STALLED
-from hpcai.core.xp import FOLD_CODES
 from hpcai.ops import native
 
 pytestmark = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
@@ -69,13 +68,8 @@ class Rank:
         builder.check()
         for action, start, stop in messages:
             getattr(builder, action)(1, Span(ARRAY, start, stop))
-        schedule = builder.finish(False)
-        rows = np.array([native_executor._row(step) for step in schedule.steps], np.int64)
-        code = FOLD_CODES[x.dtype]
-        self.executor.add(
-            1, rows.tobytes(), b"", schedule.scratch_bytes, code, code, 0, False, int(link)
-        )
-        return self.executor.run(1, native.address(x), x)
+        routine = Routine(builder.finish(False), x.dtype, link=link)
+        return self.executor.run(native_executor.NativeExecutor.compile(routine), 1, (x,), 0)
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import json
 import numpy as np
 import pytest
 
-from hpcai.compress import cast, quantize, random_k
+from hpcai.compress import cast, dynamiq, quantize, random_k
 from hpcai.compress.codec import Codec
 from hpcai.core.xp import namespace
 from hpcai.errors import UsageError
@@ -20,6 +20,10 @@ HERE = "tests.train.builders.test_own_codec"
 
 def int8():
     return quantize.int8()
+
+
+def five_bits():
+    return dynamiq.dynamiq(5)
 
 
 def summable():
@@ -79,7 +83,7 @@ def assert_same(actual, expected):
 
 @pytest.mark.parametrize(
     ("ranks", "own", "builtin"),
-    [(2, "int8", "int8"), (3, "int8", "int8"), (2, "summable", "randomk:0.5")],
+    [(2, "five_bits", "dynamiq:5"), (3, "five_bits", "dynamiq:5"), (2, "summable", "randomk:0.5")],
 )
 def test_a_named_codec_gives_the_bits_of_the_same_built_in_one(tmp_path, ranks, own, builtin):
     assert_same(

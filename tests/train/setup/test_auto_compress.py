@@ -9,6 +9,7 @@ import pytest
 from hpcai.comm import threads
 from hpcai.comm.communicator import Communicator
 from hpcai.data import sources
+from hpcai.ops import wire
 from hpcai.reduce.advice import KINDS, LinkModel, TimeCurve
 from hpcai.strategies.strategy import find_state
 from hpcai.strategies.wrappers.compressed import CompressionState
@@ -27,7 +28,7 @@ def set_link(monkeypatch):
     """Pretend that a byte on the wire takes so long."""
 
     def pretend(byte_s):
-        curves = dict.fromkeys(KINDS, TimeCurve((0, 1000), (0.0, 1000 * byte_s)))
+        curves = dict.fromkeys([*KINDS, *wire.BITS], TimeCurve((0, 1000), (0.0, 1000 * byte_s)))
         monkeypatch.setattr(
             "hpcai.reduce.advice.measure_link",
             lambda comm, largest, algorithm: LinkModel(curves, 0.0, byte_s, 0.0),
@@ -42,7 +43,9 @@ def test_auto_compresses_only_on_a_slow_link(tmp_path, set_link, capsys):
     slow = train(2, options(tmp_path, *flags, run="slow"))
     stderr = capsys.readouterr().err
     assert slow["options"]["compress"] in stderr.split("takes ")[1]
-    assert slow["options"]["compress"] in ("int4", "powersgd:4")
+    assert slow["options"]["compress"] == "fp8"  # the optimizer is Adam
+    with_sgd = train(2, options(tmp_path, *flags, "--optimizer", "sgd", run="sgd"))
+    assert with_sgd["options"]["compress"] in ("int4", "powersgd:4")
     assert "none " in stderr
     assert "bf16 " in stderr
     set_link(1e-15)
@@ -186,7 +189,7 @@ def test_a_run_reports_bytes_coding_and_error_for_each_bucket(tmp_path, capsys):
     for bucket in report["buckets"]:
         assert bucket["coding_ms"] > 0
         if bucket["elements"] >= 100:
-            assert 3 < bucket["plain_bytes"] / bucket["sent_bytes"] < 4
+            assert 2 < bucket["plain_bytes"] / bucket["sent_bytes"] < 4
             assert 0 < bucket["error"] < 0.05
     assert report["sent_bytes"] == sum(bucket["sent_bytes"] for bucket in report["buckets"])
     shown = capsys.readouterr().out

@@ -1,0 +1,470 @@
+"""The mean of a bucket of f32 arrays, which travels between nodes in a wire format (ops/wire.py).
+
+    sum on the node -> encode -> between nodes -> decode -> spread on the node
+
+The bucket is cut into *stages*, of which several are under way at once. Each rail has a share of
+each stage. Two nodes exchange their records. More nodes take the rounds of halving.py, with a
+larger radix: a node adds the records that it has received to its own values when it encodes these,
+and the all-gather forwards records unchanged. So a node encodes each element once, one residual
+serves, and all ranks decode the same bytes. On a single node every rank counts as a node.
+
+Stages and shares depend on the layout and the call alone, and so do the bits of the result.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import itertools
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import numpy as np
+
+from hpcai.comm.algorithms import halving, opening
+from hpcai.comm.algorithms.hierarchical import Place
+from hpcai.comm.algorithms.schedule import (
+    FABRIC,
+    FIRST_RUN,
+    Builder,
+    Code,
+    Pacing,
+    Rail,
+    Schedule,
+    Span,
+    split,
+)
+from hpcai.comm.layout import NodeLayout
+from hpcai.core.integers import ceil_div, round_up
+from hpcai.core.text import counted
+from hpcai.core.xp import Array
+from hpcai.ops import wire
+from hpcai.ops.blocks import BLOCK
+
+F32_BYTES = 4
+
+EXACT = "f32"
+"""The format of long host arrays that take the ordinary algorithms between nodes, as one call."""
+
+MIN_SHARE = 1 << 14
+"""A call uses only as many rails and stages as have this many elements in a share."""
+
+SHARE_PER_NODE = 1 << 18
+"""A share has at most this many elements for each node, so that it stays in the cache."""
+
+MAX_SHARE = 1 << 21
+"""Limits the elements of a share, and so the scratch memory."""
+
+GPU_SHARE = 7 << 20
+"""A GPU joins stages up to about this share, since each costs launches and waits."""
+
+MIN_STAGES = 4
+"""With this many stages, most of the work on a node overlaps with transfers."""
+
+SEGMENT_BLOCKS = 720
+"""Two CPUs without a node around them exchange this many blocks at a time."""
+
+RADIX = 4
+COARSE_RADIX = 32
+"""The radix of 4 bits and less, where each further encoding on the way adds a large error."""
+
+SCRATCH_MULTIPLE = 64 << 10
+"""Scratch memory is rounded up to this, so that stages of nearly equal lengths can share it."""
+
+# The columns of a table of blocks, or of pieces: the buffer, the offset there, the position in the
+# residual, and the length, in elements.
+BUFFER, OFFSET, POSITION, LENGTH = range(4)
+
+Run = tuple[tuple[int, int], ...]
+"""Arrays that follow each other in memory: of each, its position in the residual and its length."""
+
+
+@dataclass(frozen=True)
+class CompressedCall:
+    """What a compressed schedule depends on, besides the layout and the rank.
+
+    Attributes:
+        form: the wire format, or EXACT.
+        runs: the bucket. Blocks begin anew at each array.
+        kind: "allreduce", or "reduce_scatter" of a single run.
+    """
+
+    form: str
+    runs: tuple[Run, ...]
+    kind: str = "allreduce"
+
+    @functools.cached_property
+    def lengths(self) -> list[int]:
+        """The elements of each run."""
+        return [sum(length for _, length in run) for run in self.runs]
+
+    @functools.cached_property
+    def extent(self) -> int:
+        """The elements that its residual needs."""
+        return max(map(sum, itertools.chain(*self.runs)), default=0)
+
+    @functools.cached_property
+    def description(self) -> str:
+        """The call in words, which the ranks compare."""
+        arrays = counted(sum(map(len, self.runs)), "array")
+        checksum = hashlib.blake2b(repr(self.runs).encode(), digest_size=7).hexdigest()
+        return (
+            f"by {self.kind} in {self.form}, with {sum(self.lengths)} elements in {arrays} "
+            f"(layout {checksum})"
+        )
+
+    @functools.cached_property
+    def _tables(self) -> list[Array]:
+        return [np.array(run, np.int64).reshape(-1, 2).T for run in self.runs]
+
+    def pieces(self, spans: Iterable[Span]) -> Array:
+        """Return the table of the arrays' pieces that lie in these spans of the runs."""
+        tables = [np.empty((0, 4), np.int64)]
+        for buffer, start, stop in spans:
+            positions, lengths = self._tables[buffer - FIRST_RUN]
+            offsets = lengths.cumsum() - lengths
+            first = np.maximum(offsets, start // F32_BYTES)
+            inside = np.minimum(offsets + lengths, stop // F32_BYTES) - first
+            columns = np.full_like(first, buffer), first, positions + first - offsets, inside
+            tables.append(np.column_stack(columns)[inside > 0])
+        return np.concatenate(tables)
+
+
+class _Stage(NamedTuple):
+    """One rank's part of a stage.
+
+    Attributes:
+        spans: what its node sums before, and spreads afterwards.
+        blocks: the table of the blocks that it encodes.
+        owners: for each of these, the node that completes its sum.
+    """
+
+    spans: Sequence[Span]
+    blocks: Array
+    owners: Array
+
+
+def build(
+    layout: NodeLayout, rank: int, call: CompressedCall, pacing: Pacing = FABRIC, opens: bool = True
+) -> Schedule:
+    """Return a rank's schedule. opens: as for `Builder`."""
+    builder = Builder(pacing, opens)
+    opening.agree(builder, Place(layout, rank))
+    place = place_of(layout, rank, call)
+    if call.kind == "allreduce":
+        _pipeline(builder, place, call, _allreduce_stages(place, call, pacing))
+    else:
+        _reduce_scatter(builder, place, call)
+    return builder.finish(widens=False)._replace(form=call.form)
+
+
+def place_of(layout: NodeLayout, rank: int, call: CompressedCall) -> Place:
+    """Return a rank's place among those that encode."""
+    nodes = layout if len(layout.nodes) > 1 else layout.flat
+    shortest = MIN_SHARE
+    if call.kind == "reduce_scatter":  # the part of each node ends with a padded block
+        shortest = max(shortest, 8 * BLOCK * len(nodes.nodes))
+    return Place(nodes, rank, max(1, min(nodes.smallest, sum(call.lengths) // shortest)))
+
+
+def encoded_pieces(layout: NodeLayout, rank: int, call: CompressedCall) -> Array:
+    """Return the table of the pieces that a rank encodes. Only there has it a residual."""
+    place = place_of(layout, rank, call)
+    if call.kind == "allreduce":
+        shares = [_share(place, spans) for spans in _cut_stages(place, call)]
+    else:
+        shares = [_chunks(place, call, ranks, place.local_rank) for ranks in place.layout.nodes]
+    return call.pieces(itertools.chain(*shares))
+
+
+@functools.lru_cache(maxsize=1024)
+def payload_bytes(layout: NodeLayout, call: CompressedCall) -> int:
+    """Return the bytes of the records that a node encodes."""
+    place = place_of(layout, 0, call)
+    senders = place.layout.nodes[0][: place.rails]
+    pieces = np.concatenate([encoded_pieces(layout, rank, call) for rank in senders])
+    return int(_block_counts(pieces).sum()) * wire.record_bytes(call.form)
+
+
+# Who encodes what.
+
+
+def _cut_stages(place: Place, call: CompressedCall) -> list[list[Span]]:
+    """Return the spans of each stage of an all-reduce."""
+    nodes = len(place.layout.nodes)
+    share = ceil_div(sum(call.lengths), place.rails)
+    count = ceil_div(share, min(MAX_SHARE, nodes * SHARE_PER_NODE))
+    if place.layout.largest > 1:
+        count = max(count, min(MIN_STAGES, share // max(MIN_SHARE, nodes * BLOCK // 8)))
+    unit = place.rails * BLOCK
+    stages: list[list[Span]] = []
+    room = 0
+    for buffer, length in enumerate(call.lengths, FIRST_RUN):
+        start = 0
+        while start < length:
+            if room <= 0:
+                stages.append([])
+                room = place.rails * ceil_div(share, count)
+            stop = min(length, start + round_up(room, unit))
+            stages[-1].append(Span(buffer, F32_BYTES * start, F32_BYTES * stop))
+            room -= stop - start
+            start = stop
+    return stages
+
+
+def _share(place: Place, spans: Sequence[Span]) -> list[Span]:
+    """Return the parts of these spans that this rank's rail handles."""
+    return [place.rail_part(span, F32_BYTES) for span in spans if place.local_rank < place.rails]
+
+
+def _block_counts(pieces: Array) -> Array:
+    return (pieces[:, LENGTH] + BLOCK - 1) // BLOCK
+
+
+def _blocks(pieces: Array) -> Array:
+    """Cut a table of pieces into a table of blocks."""
+    counts = _block_counts(pieces)
+    in_piece = np.arange(counts.sum()) - np.repeat(counts.cumsum() - counts, counts)
+    blocks = np.repeat(pieces, counts, axis=0)
+    blocks[:, OFFSET] += BLOCK * in_piece
+    blocks[:, POSITION] += BLOCK * in_piece
+    blocks[:, LENGTH] = np.minimum(BLOCK, blocks[:, LENGTH] - BLOCK * in_piece)
+    return blocks
+
+
+def _allreduce_stages(place: Place, call: CompressedCall, pacing: Pacing) -> Iterator[_Stage]:
+    """Yield the stages, joined for a GPU and cut further for a CPU, which changes no bit."""
+    nodes = len(place.layout.nodes)
+    stages = _cut_stages(place, call)
+    groups = (
+        ceil_div(sum(call.lengths), place.rails * GPU_SHARE) if pacing.is_for_gpu else len(stages)
+    )
+    for number in range(groups):
+        group = stages[split(len(stages), groups, number)]
+        tables = [_blocks(call.pieces(_share(place, spans))) for spans in group]
+        blocks = np.concatenate(tables)
+        owners = np.concatenate([np.arange(len(table)) * nodes // len(table) for table in tables])
+        # With fewer blocks than nodes, the rails take turns, so that no node owns many.
+        owners = (owners + place.local_rank) % nodes
+        if not pacing.is_for_gpu and place.layout.size <= 2:
+            count = ceil_div(len(blocks), SEGMENT_BLOCKS)
+            for segment in (split(len(blocks), count, index) for index in range(count)):
+                yield _Stage((), blocks[segment], owners[segment])
+        else:
+            yield _Stage(list(itertools.chain(*group)), blocks, owners)
+
+
+def _chunks(place: Place, call: CompressedCall, ranks: Sequence[int], rail: int) -> list[Span]:
+    """Return the chunks of a reduce-scatter that a rail delivers to the node of these ranks."""
+    (length,) = call.lengths
+    spans: list[Span] = []
+    for rank in ranks[split(len(ranks), place.rails, rail)]:
+        chunk = split(length, place.layout.size, rank)
+        start = F32_BYTES * chunk.start
+        if spans and spans[-1].stop == start:
+            start = spans.pop().start
+        spans.append(Span(FIRST_RUN, start, F32_BYTES * chunk.stop))
+    return spans
+
+
+def _reduce_scatter(builder: Builder, place: Place, call: CompressedCall) -> None:
+    """Sum on the node, reduce along the rails, and hand each rank its chunk."""
+    (length,) = call.lengths
+    nodes = place.layout.nodes
+    place.on_node(builder, "allreduce", Span(FIRST_RUN, 0, F32_BYTES * length), F32_BYTES)
+    by_node = [
+        _blocks(call.pieces(_chunks(place, call, ranks, place.local_rank))) for ranks in nodes
+    ]
+    count = ceil_div(length, place.rails * min(MAX_SHARE, len(nodes) * SHARE_PER_NODE))
+
+    def stage(index: int) -> _Stage:
+        tables = [blocks[split(len(blocks), count, index)] for blocks in by_node]
+        owners = np.repeat(range(len(nodes)), list(map(len, tables)))
+        return _Stage((), np.concatenate(tables), owners)
+
+    _pipeline(builder, place, call, map(stage, range(count)))
+    if place.local_size > place.rails:
+        for rail in range(place.rails):
+            for span in _chunks(place, call, nodes[place.node], rail):
+                place.on_node(builder, "broadcast", span, root=rail)
+
+
+# The steps.
+
+
+def _pipeline(
+    builder: Builder, place: Place, call: CompressedCall, stages: Iterable[_Stage]
+) -> None:
+    """Add the stages, which take turns: one is summed or coded while another's messages travel."""
+    rail = place.rail
+    depth = 3 if place.layout.size == 2 else 2
+    is_exchange = len(place.layout.nodes) == 2 and call.kind == "allreduce"
+
+    def turns(index: int, stage: _Stage) -> Iterator[bool]:
+        for span in stage.spans:
+            place.reduce_to_rails(builder, span, F32_BYTES)
+        if rail is None:
+            yield True
+        else:
+            records = _Records(builder, rail, call, stage, place.layout.size, index % depth)
+            yield from records.exchange() if is_exchange else records.in_rounds()
+        for span in stage.spans:
+            place.spread(builder, span, F32_BYTES)
+
+    waiting = itertools.starmap(turns, enumerate(stages))
+    active: deque[Iterator[bool]] = deque()
+    while True:
+        starting = next(waiting, None) if len(active) < depth else None
+        if starting is None and not active:
+            return
+        current = starting or active.popleft()
+        if next(current, False):
+            active.append(current)
+
+
+class _RoundPeer(NamedTuple):
+    """The node so far to the right gets the `far` blocks; the one to the left sends the `near`."""
+
+    distance: int
+    far: range
+    near: range
+
+
+class _Records:
+    """Adds the steps of one stage along a rail. Its generators pause while messages travel."""
+
+    def __init__(
+        self,
+        builder: Builder,
+        rail: Rail,
+        call: CompressedCall,
+        stage: _Stage,
+        ranks: int,
+        slot: int,
+    ):
+        """slot: stages with the same one share their scratch memory."""
+        self._builder = builder
+        self._rail = rail
+        self._call = call
+        self._blocks = stage.blocks
+        self._owners = stage.owners
+        self._ranks = ranks
+        self._slot = slot
+        self._record_bytes = wire.record_bytes(call.form)
+        self._own = self._scratch("records", len(stage.blocks))
+
+    def exchange(self) -> Iterator[bool]:
+        """Swap all records with the other node, and decode the sum of both."""
+        everything = range(len(self._blocks))
+        theirs = self._scratch("terms", len(everything))
+        self._transfer(1, everything, theirs, terms=[])
+        yield True
+        for blocks in self._messages(everything):
+            self._code(blocks, [self._own, theirs])
+
+    def in_rounds(self) -> Iterator[bool]:
+        """Reduce-scatter the records and, in an all-reduce, gather them by the same rounds."""
+        rail = self._rail
+        # In the order of their owners' distances, the blocks of each message are adjacent.
+        distances = (self._owners - rail.position) % rail.size
+        order = np.argsort(distances, kind="stable")
+        self._blocks = self._blocks[order]
+        bounds = np.searchsorted(distances[order], np.arange(rail.size + 1)).tolist()
+        radix = RADIX if wire.BITS[self._call.form] >= 8 else COARSE_RADIX
+        rounds = []
+        for kept, sent in halving.rounds(rail.size, radix):
+            groups = itertools.pairwise([*range(kept, kept + sent, kept), kept + sent])
+            rounds.append(
+                [
+                    _RoundPeer(
+                        first, range(bounds[first], bounds[stop]), range(bounds[stop - first])
+                    )
+                    for first, stop in groups
+                ]
+            )
+
+        inbox = self._scratch("terms", sum(len(peer.near) for peers in rounds for peer in peers))
+        terms: list[Span] = []
+        # A CPU codes each message when it is due. A GPU takes fewer, longer kernels.
+        is_for_gpu = self._builder.pacing.is_for_gpu
+        for peers in rounds:
+            if is_for_gpu:
+                self._code(range(peers[0].far.start, peers[-1].far.stop), terms, out=self._own)
+            for distance, far, near in peers:
+                term = self._part(inbox, near)
+                inbox = inbox._replace(start=term.stop)
+                self._transfer(distance, far, term, None if is_for_gpu else terms)
+                terms.append(term)
+            yield True
+
+        complete = range(bounds[1])
+        self._code(complete, terms, out=self._own)
+        for peers in reversed(rounds if self._call.kind == "allreduce" else []):
+            for distance, far, near in peers:
+                self._transfer(-distance, near, self._part(self._own, far))
+            if not is_for_gpu:
+                self._code(complete, [self._own])
+            complete = range(0 if is_for_gpu else complete.stop, peers[-1].far.stop)
+            yield True
+        self._code(complete, [self._own])
+
+    def _transfer(
+        self, distance: int, blocks: range, inbox: Span, terms: list[Span] | None = None
+    ) -> None:
+        """Send the records of some blocks so far to the right, and receive from as far to the left.
+
+        terms: are added while the blocks are encoded; None if the records exist.
+        """
+        incoming = self._messages(range(inbox.nbytes // self._record_bytes))
+        for sent, received in itertools.zip_longest(self._messages(blocks), incoming):
+            if received:
+                self._builder.receive(self._rail.peer(-distance), self._part(inbox, received))
+            if sent:
+                if terms is not None:
+                    self._code(sent, terms, out=self._own)
+                self._builder.send(self._rail.peer(distance), self._part(self._own, sent))
+
+    def _messages(self, blocks: range) -> list[range]:
+        longest = max(1, self._builder.pacing.segment_bytes // self._record_bytes)
+        count = ceil_div(len(blocks), longest)
+        return [blocks[split(len(blocks), count, index)] for index in range(count)]
+
+    def _code(self, blocks: range, terms: Sequence[Span], out: Span | None = None) -> None:
+        """Add the steps that encode some blocks into `out`, or decode them without one.
+
+        Terms and `out` begin with the record of block 0. A step ends where a term or a run ends.
+        """
+        ends = [term.nbytes // self._record_bytes for term in terms]
+        buffers = self._blocks[blocks.start : blocks.stop, BUFFER]
+        run_ends = blocks.start + 1 + np.flatnonzero(buffers[1:] != buffers[:-1])
+        cuts = {blocks.start, blocks.stop, *run_ends.tolist(), *filter(blocks.__contains__, ends)}
+        for part in itertools.starmap(range, itertools.pairwise(sorted(cuts))):
+            values, pieces = _joined(self._blocks[part.start : part.stop])
+            covering = (term for term, end in zip(terms, ends, strict=True) if end >= part.stop)
+            spans = [self._part(term, part) for term in covering]
+            self._builder.code(
+                Code(values, pieces, spans, out and self._part(out, part), self._ranks)
+            )
+
+    def _part(self, records: Span, blocks: range) -> Span:
+        return records.elements(slice(blocks.start, blocks.stop), self._record_bytes)
+
+    def _scratch(self, name: str, blocks: int) -> Span:
+        nbytes = blocks * self._record_bytes
+        region = self._builder.scratch((name, self._slot), round_up(nbytes, SCRATCH_MULTIPLE))
+        return region.at(0, nbytes)
+
+
+def _joined(blocks: Array) -> tuple[Span, Array]:
+    """Return the span that holds some blocks of a run, and their pieces as `Code` has them."""
+    buffers, offsets, positions, lengths = blocks.T
+    continues = (
+        (np.diff(offsets) == BLOCK) & (np.diff(positions) == BLOCK) & (lengths[:-1] == BLOCK)
+    )
+    firsts = np.flatnonzero(np.append(True, ~continues))
+    start = int(offsets.min())
+    stop = int((offsets + lengths).max())
+    columns = firsts, offsets[firsts] - start, positions[firsts], np.add.reduceat(lengths, firsts)
+    return Span(int(buffers[0]), F32_BYTES * start, F32_BYTES * stop), np.column_stack(columns)

@@ -1,0 +1,125 @@
+"""References of the operations in wire.py. kernels/include/hpcai/wire.hpp does the same in C++."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import numpy as np
+
+from hpcai.core.integers import ceil_div
+from hpcai.core.xp import Array, bfloat16, float8
+from hpcai.ops.reference.codecs import BLOCK, LARGEST, SMALLEST_SCALE, in_blocks, random_bits
+
+BITS = {"bf16": 16, "fp16": 16, "fp8": 8, "int8": 8, "int8sr": 8, "int4": 4, "int4sr": 4, "sign": 1}
+"""The bits of a level in each format."""
+
+STOCHASTIC = {"int8sr": "int8", "int4sr": "int4"}
+"""The formats that round up or down at random, and those whose levels they have."""
+
+FLOATS = {"bf16": bfloat16, "fp16": np.float16, "fp8": float8}
+
+GOLDEN_RATIO = 0x9E3779B9
+"""The step between the random numbers of a block's elements, in 32 bits."""
+
+NOISE_UNIT = np.float32(2.0**-32 - 2.0**-46)
+"""Turns an int32 into noise just within +-1/2, which cannot push the largest level further."""
+
+
+def record_bytes(form: str) -> int:
+    """Return the bytes of a block on the wire."""
+    return 4 + BLOCK * BITS[form] // 8
+
+
+@np.errstate(all="ignore")
+def encode(
+    form: str, table: Array, scratch: Array, x: Array, residual: Array | None, out: Array, key: int
+) -> None:
+    """out = the records of x + residual + the terms; residual = what they leave out."""
+    for records, in_x, in_residual, terms in _pieces(form, table, scratch):
+        values = x[in_x] if residual is None else x[in_x] + residual[in_residual]
+        for term in terms:
+            values = values + _decoded(form, term)[: values.size]
+        rows = in_blocks(values)
+        scales = _scales(form, rows, values.size)
+        scales[scales < SMALLEST_SCALE] = 0
+        rows_scaled = rows * np.where(scales > 0, 1 / scales, 0)[:, None]
+        if form in STOCHASTIC:
+            starts = np.arange(in_residual.start, in_residual.stop, BLOCK).astype(np.uint32)
+            steps = np.arange(BLOCK, dtype=np.uint32) * np.uint32(GOLDEN_RATIO)
+            random = random_bits(key, starts)[:, None] + steps
+            rows_scaled += random.view(np.int32).astype(np.float32) * NOISE_UNIT
+        fields = _codes(form, rows_scaled).reshape(len(rows), 32 // BITS[form], -1)
+        words = np.bitwise_or.reduce(fields << _shifts(form), axis=1)
+        is_finite = abs(rows).max(1) < 2.0**127
+        scales[~is_finite] = np.nan
+        words[~is_finite] = 0
+        out[records] = np.column_stack([scales.view(np.uint32), words]).ravel().view(np.uint8)
+        if residual is not None:
+            errors = values - _decoded(form, out[records])[: values.size]
+            np.copyto(residual[in_residual], errors, where=~np.isnan(errors))
+
+
+@np.errstate(all="ignore")
+def decode(form: str, table: Array, scratch: Array, x: Array, divisor: int) -> None:
+    """x = the sum of the terms / divisor."""
+    for _, in_x, _, terms in _pieces(form, table, scratch):
+        first, *others = (_decoded(form, term, divisor) for term in terms)
+        x[in_x] = sum(others, first)[: in_x.stop - in_x.start]
+
+
+def _pieces(
+    form: str, table: Array, scratch: Array
+) -> Iterator[tuple[slice, slice, slice, list[Array]]]:
+    """Yield each piece's slices of the records, of x and of the residual, and its terms."""
+    offsets, pieces = np.split(table[2:], [table[1]])
+    for first, offset, position, length in pieces.reshape(-1, 4).tolist():
+        stop = first + ceil_div(length, BLOCK)
+        records = slice(first * record_bytes(form), stop * record_bytes(form))
+        terms = [scratch[start:][records] for start in offsets]
+        yield records, slice(offset, offset + length), slice(position, position + length), terms
+
+
+def _scales(form: str, rows: Array, n: int) -> Array:
+    """Return the scale of each block. n: the elements without the padding."""
+    absmax = abs(rows).max(1)
+    if form == "bf16":
+        return np.ones_like(absmax)
+    if form == "fp16":  # the power of two that puts the largest magnitude just below 2**15
+        return np.ldexp(np.sign(absmax), np.frexp(absmax)[1] - 15)
+    if form != "sign":
+        return absmax / np.float32(LARGEST[STOCHASTIC.get(form, form)])
+    # The mean magnitude, added in the order of a GPU's warp.
+    sums = (abs(rows) / BLOCK).reshape(len(rows), -1, 32).cumsum(1)[:, -1]
+    while sums.shape[1] > 1:
+        sums = np.add(*np.hsplit(sums, 2))
+    lengths = np.minimum(BLOCK, np.arange(n, 0, -BLOCK))
+    return sums[:, 0] / (lengths / BLOCK).astype(np.float32)
+
+
+def _codes(form: str, x: Array) -> Array:
+    """Return the bits of the nearest levels, as uint32."""
+    if form == "sign":
+        return np.signbit(x).astype(np.uint32)
+    if form in FLOATS:
+        return x.astype(FLOATS[form]).view(f"u{BITS[form] // 8}").astype(np.uint32)
+    return np.rint(x).astype(np.int32).view(np.uint32) % (1 << BITS[form])
+
+
+def _decoded(form: str, records: Array, divisor: int = 1) -> Array:
+    """Return the values of whole blocks, divided by `divisor`."""
+    bits = BITS[form]
+    words = records.reshape(-1, record_bytes(form)).view(np.uint32)
+    codes = (words[:, None, 1:] >> _shifts(form)).reshape(-1, BLOCK) % (1 << bits)
+    if form == "sign":
+        levels = np.where(codes, -1, 1)
+    elif form in FLOATS:
+        levels = codes.astype(f"u{bits // 8}").view(FLOATS[form])
+    else:
+        levels = (codes << (32 - bits)).view(np.int32) >> (32 - bits)
+    scales = np.float32(1) / np.float32(divisor) * words[:, :1].view(np.float32)
+    return (scales * levels.astype(np.float32)).ravel()
+
+
+def _shifts(form: str) -> Array:
+    """Return the lowest bit of each field of a word, as a column."""
+    return np.arange(0, 32, BITS[form], dtype=np.uint32)[:, None]

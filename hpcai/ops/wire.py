@@ -1,0 +1,60 @@
+"""The wire formats of compressed collectives, and the kernels of a schedule's `Code` steps.
+
+A block of 256 elements travels as a *record*: an f32 scale, and a level of a few bits for each
+element. A block with a NaN or a magnitude of 2**127 or more decodes to NaN and keeps its residual.
+
+A step works on *pieces* of arrays, in each of which the blocks begin anew. Its *terms* are records
+of the same blocks in scratch memory. The functions here trust their arguments.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from hpcai.core.xp import Array
+from hpcai.ops import native
+from hpcai.ops.reference import wire as reference
+from hpcai.ops.reference.wire import BITS, STOCHASTIC, record_bytes
+
+__all__ = ["BITS", "NUMBERS", "STOCHASTIC", "decode", "encode", "record_bytes", "table"]
+
+NUMBERS = {name: number for number, name in enumerate(BITS)}
+"""The kernels' number of each format."""
+
+
+def table(pieces: Array, terms: Sequence[int]) -> Array:
+    """Return the operands of a step as one array of int64.
+
+    Args:
+        pieces: for each, the number of its first record, its offset in x, its position in the
+            residual, and its length.
+        terms: their offsets in the scratch memory, in bytes.
+    """
+    return np.concatenate([[len(pieces), len(terms), *terms], pieces.ravel()], dtype=np.int64)
+
+
+def encode(
+    form: str, table: Array, scratch: Array, x: Array, residual: Array | None, out: Array, key: int
+) -> None:
+    """Write the records of x + residual + the terms to `out`, and their error to `residual`.
+
+    key: 32 bits, from which stochastic rounding derives its random numbers.
+    """
+    kernels: Any = native.kernels()
+    if kernels is None:
+        reference.encode(form, table, scratch, x, residual, out, key)
+        return
+    addresses = map(native.address_or_null, (table, scratch, x, residual, out))
+    kernels.encode_wire(NUMBERS[form], *addresses, key)
+
+
+def decode(form: str, table: Array, scratch: Array, x: Array, divisor: int) -> None:
+    """Write the sum of one or two terms, divided by `divisor`, to x."""
+    kernels: Any = native.kernels()
+    if kernels is None:
+        reference.decode(form, table, scratch, x, divisor)
+        return
+    kernels.decode_wire(NUMBERS[form], *map(native.address, (table, scratch, x)), divisor)

@@ -1,0 +1,207 @@
+// Plain loops of constant length, which the compiler vectorizes for each instruction set.
+#include "wire.hpp"
+
+#include <algorithm>
+
+#include "hpcai/wire.hpp"
+#include "simd.hpp"
+
+namespace hpcai::cpu {
+namespace {
+
+using namespace wire;
+typedef std::uint32_t Word __attribute__((may_alias));
+constexpr int kBlock = kTileElements;
+
+// Hardware prefetching stops at each page, so prefetch so many elements ahead. Doing that for the
+// residual too was slower.
+constexpr int kAhead = 1024;
+
+HPCAI_TILE void prefetch(const float* x, int count) {
+    for (int i = 0; i < count; i += 16) __builtin_prefetch(x + i);
+}
+
+HPCAI_TILE std::int32_t magnitude_bits(float x) { return std::int32_t(bits_of(x) & ~kSignBit); }
+
+// The records of one block in all terms.
+struct Terms {
+    const unsigned char* scratch;
+    const std::int64_t* offsets;
+    std::int64_t count;
+
+    const Word* operator[](std::int64_t term) const {
+        return reinterpret_cast<const Word*>(scratch + offsets[term]);
+    }
+};
+
+// out = weight * the decoded records, added in their order; with kAdds, to what `out` holds.
+template <class Format, bool kAdds, class... Record>
+HPCAI_TILE void decode_records(float* __restrict out, float weight,
+                               const Record* __restrict... records) {
+    constexpr int W = kWords<Format>;
+    HPCAI_INDEPENDENT_LOOP
+#pragma GCC unroll 1
+    for (int w = 0; w < W; ++w) {
+#pragma GCC unroll 32
+        for (int field = 0; field < kBlock / W; ++field) {
+            float sum = kAdds ? out[field * W + w] : -0.0f;
+            ((sum += weight * float_of(records[0]) * field_value<Format>(records[1 + w], field)),
+             ...);
+            out[field * W + w] = sum;
+        }
+    }
+}
+
+// In the order of a warp's sum. Terms are divided by 256, so that the sum cannot overflow.
+HPCAI_TILE float mean_magnitude(const float* values, int n) {
+    float part[32] = {};
+    for (int j = 0; j < kBlock; j += 32)
+        for (int k = 0; k < 32; ++k) part[k] += std::fabs(values[j + k]) * 0x1p-8f;
+#pragma GCC unroll 5
+    for (int half = 16; half; half /= 2)
+        for (int k = 0; k < half; ++k) part[k] += part[k + half];
+    return part[0] / (float(n) * 0x1p-8f);
+}
+
+// Encode 256 elements, of which those from n on are zeros.
+template <class Format, bool kKeeps>
+HPCAI_TILE void encode_block(const float* __restrict x, float* __restrict residual, int n,
+                             Terms terms, Word* __restrict record, std::uint32_t random) {
+    constexpr int W = kWords<Format>;
+    alignas(64) float values[kBlock];
+    std::int32_t top = 0;
+    prefetch(x + kAhead, kBlock);
+#pragma GCC unroll 8
+    for (int e = 0; e < kBlock; ++e) {
+        values[e] = kKeeps ? x[e] + residual[e] : x[e];
+        top = std::max(top, magnitude_bits(values[e]));
+    }
+    if (terms.count) {
+        for (std::int64_t t = 0; t < terms.count; ++t) {
+            decode_records<Format, true>(values, 1.0f, terms[t]);
+            asm volatile("" ::: "memory");  // else GCC joins two turns, and vectorizes neither
+        }
+        std::fill(values + n, values + kBlock, 0.0f);
+        top = 0;
+        for (int e = 0; e < kBlock; ++e) top = std::max(top, magnitude_bits(values[e]));
+    }
+    if (__builtin_expect(std::uint32_t(top) >= kOverflow, 0)) {
+        record[0] = kNan;
+        std::memset(record + 1, 0, W * sizeof(Word));
+        return;
+    }
+    const float statistic = Format::kBits > 1 ? float_of(top) : mean_magnitude(values, n);
+    const float scale = wire::scale_of<Format>(statistic);
+    const float inverse = inverse_of(scale);
+    record[0] = bits_of(scale);
+    HPCAI_INDEPENDENT_LOOP
+#pragma GCC unroll 1
+    for (int w = 0; w < W; ++w) {
+        std::uint32_t word = 0;
+#pragma GCC unroll 32
+        for (int field = 0; field < kBlock / W; ++field) {
+            const int e = field * W + w;
+            const Level level = Format::round(values[e] * inverse, random_of(random, field * W));
+            word |= level.code << (Format::kBits * field);
+            if (kKeeps) residual[e] = values[e] - scale * level.value;
+        }
+        record[1 + w] = word;
+        random = random_of(random, 1);
+    }
+}
+
+// A short last block goes through padded copies.
+template <class Format, bool kKeeps>
+HPCAI_TILE void encode_piece(Piece piece, Terms terms, const float* x, float* residual,
+                             unsigned char* out, std::uint32_t key) {
+    constexpr int kRecordBytes = 4 + 4 * kWords<Format>;
+    float padded[2][kBlock];
+    terms.scratch += piece.first_block * kRecordBytes;
+    out += piece.first_block * kRecordBytes;
+    for (std::int64_t at = 0; at < piece.length; at += kBlock) {
+        const int n = int(std::min<std::int64_t>(kBlock, piece.length - at));
+        const float* const values = x + piece.offset + at;
+        float* const errors = kKeeps ? residual + piece.position + at : nullptr;
+        // Whoever sent the last records from here may still have their cache lines.
+        for (int i = 0; i < kRecordBytes; i += 64)
+            __builtin_prefetch(out + 8 * kRecordBytes + i, 1);
+        const bool is_short = n < kBlock;
+        if (is_short) {
+            std::memset(padded, 0, sizeof padded);
+            std::copy_n(values, n, padded[0]);
+            if (kKeeps) std::copy_n(errors, n, padded[1]);
+        }
+        encode_block<Format, kKeeps>(is_short ? padded[0] : values, is_short ? padded[1] : errors,
+                                     n, terms, reinterpret_cast<Word*>(out),
+                                     random_bits(key, std::uint32_t(piece.position + at)));
+        if (kKeeps && is_short) std::copy_n(padded[1], n, errors);
+        terms.scratch += kRecordBytes;
+        out += kRecordBytes;
+    }
+}
+
+template <class Format>
+HPCAI_TILE void decode_piece(Piece piece, Terms terms, float* x, float weight) {
+    constexpr int kRecordBytes = 4 + 4 * kWords<Format>;
+    float padded[kBlock];
+    terms.scratch += piece.first_block * kRecordBytes;
+    for (std::int64_t at = 0; at < piece.length; at += kBlock) {
+        float* const values = x + piece.offset + at;
+        float* const out = piece.length - at < kBlock ? padded : values;
+        prefetch(values + kAhead, kBlock);
+        if (terms.count == 1)
+            decode_records<Format, false>(out, weight, terms[0]);
+        else
+            decode_records<Format, false>(out, weight, terms[0], terms[1]);
+        if (out == padded) std::copy_n(padded, piece.length - at, values);
+        terms.scratch += kRecordBytes;
+    }
+}
+
+struct Coder {
+    // [without a residual, with one]
+    void (*encode[2])(Piece, Terms, const float*, float*, unsigned char*, std::uint32_t);
+    void (*decode)(Piece, Terms, float*, float);
+};
+
+#define CODER(NAME, FORMAT)                                                             \
+    {{vectorized<encode_piece<FORMAT, false>>, vectorized<encode_piece<FORMAT, true>>}, \
+     vectorized<decode_piece<FORMAT>>},
+constexpr Coder kCoders[] = {HPCAI_WIRE_FORMATS(CODER)};
+
+HPCAI_TILE float absmax_loop(const float* x, std::size_t n) {
+    // Several streams keep more requests to memory in flight than one.
+    constexpr int kStreams = 8;
+    const std::size_t part = n / kStreams;
+    std::int32_t top = 0;
+    for (std::size_t i = 0; i < part; ++i) {
+        std::int32_t of_streams = 0;
+        for (int s = 0; s < kStreams; ++s)
+            of_streams = std::max(of_streams, magnitude_bits(x[s * part + i]));
+        top = std::max(top, of_streams);
+    }
+    for (std::size_t i = kStreams * part; i < n; ++i) top = std::max(top, magnitude_bits(x[i]));
+    return float_of(top);
+}
+
+}  // namespace
+
+void encode_wire(int format, const std::int64_t* numbers, const unsigned char* scratch,
+                 const float* x, float* residual, unsigned char* out, std::uint32_t key) {
+    const Table table{numbers};
+    const Terms terms{scratch, table.terms(), table.term_count()};
+    for (std::int64_t i = 0; i < table.piece_count(); ++i)
+        kCoders[format].encode[residual != nullptr](table.piece(i), terms, x, residual, out, key);
+}
+
+void decode_wire(int format, const std::int64_t* numbers, const unsigned char* scratch, float* x,
+                 long divisor) {
+    const Table table{numbers};
+    const Terms terms{scratch, table.terms(), table.term_count()};
+    for (std::int64_t i = 0; i < table.piece_count(); ++i)
+        kCoders[format].decode(table.piece(i), terms, x, 1.0f / float(divisor));
+}
+
+float absmax(const float* x, std::size_t n) { return vectorized<absmax_loop>(x, n); }
+
+}  // namespace hpcai::cpu
