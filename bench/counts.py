@@ -12,13 +12,14 @@ from functools import partial
 
 from bench.harness.output import print_header, print_row
 from hpcai.comm import cost_model
-from hpcai.comm.algorithms import counter, table
+from hpcai.comm.algorithms import compressed, counter, table
+from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.algorithms.schedule import Call, Schedule
 from hpcai.comm.layout import NodeLayout
-from hpcai.reduce.counting import bytes_between_nodes
+from hpcai.reduce.wire import flat_call
 
 BUCKET_BYTES = 25 << 20
-SIZES = ((2, 6), (12, 8), (100, 128), (1000, 128))
+SIZES = ((2, 6), (12, 8), (16, 128), (100, 128), (1000, 128))
 PLACEMENTS = ("blocks", "cyclic", "uneven")
 
 
@@ -38,15 +39,17 @@ def choice(layout: NodeLayout, call: Call) -> str:
     return cost_model.choose_for(call, table.WorldShape.of(layout), cost_model.Constants())
 
 
-def schedule_of(layout: NodeLayout, call: Call, rank: int) -> Schedule:
+def schedule_of(layout: NodeLayout, call: Call | CompressedCall, rank: int) -> Schedule:
     """Return a rank's schedule under "auto"."""
+    if isinstance(call, CompressedCall):
+        return compressed.build(layout, rank, call)
     return table.build(layout, rank, call, choice(layout, call))
 
 
-def most_bytes_leaving(layout: NodeLayout, call: Call) -> int:
+def most_bytes_leaving(layout: NodeLayout, call: Call | CompressedCall) -> int:
     """Return the bytes that leave the busiest node.
 
-    Nodes differ only in their size and in their part in the opening.
+    It looks at three: nodes differ in their size, their part in the opening, and by a few blocks.
     """
     classes = {0, 1, len(layout.nodes) - 1}
     return max(
@@ -54,7 +57,7 @@ def most_bytes_leaving(layout: NodeLayout, call: Call) -> int:
     )
 
 
-def chain(layout: NodeLayout, call: Call) -> int:
+def chain(layout: NodeLayout, call: Call | CompressedCall) -> int:
     """Return the longest chain of messages.
 
     Only leaders take part in the opening, so no rail has a longer one than theirs.
@@ -66,6 +69,7 @@ def chain(layout: NodeLayout, call: Call) -> int:
 def main() -> None:
     f32 = Call("allreduce", BUCKET_BYTES // 4, 4)
     half = Call("allreduce", BUCKET_BYTES // 2, 2, widens=True)
+    int8 = flat_call("int8", (), f32.length)
     print_header(
         "nodes x ranks",
         "placement",
@@ -74,7 +78,8 @@ def main() -> None:
         "f32",
         "16 bits",
         "int8",
-        "bf16 codec",
+        "coded by a core",
+        "chain of int8",
         "chain of 8 B",
         "2 log2 N + 2",
     )
@@ -82,6 +87,10 @@ def main() -> None:
         for placement in PLACEMENTS:
             layout = layout_of(nodes, per_node, placement)
             plain = most_bytes_leaving(layout, f32)
+            encoded_bytes = max(
+                counter.work_of(schedule_of(layout, int8, rank)).encoded_bytes
+                for rank in layout.nodes[0]
+            )
             cells = [
                 f"{nodes:,} x {per_node}",
                 placement,
@@ -89,10 +98,9 @@ def main() -> None:
                 table.rails(layout, f32, choice(layout, f32)),
                 f"{plain / BUCKET_BYTES:.3f} n",
                 f"{most_bytes_leaving(layout, half) / BUCKET_BYTES:.3f} n",
-                *(
-                    f"{bytes_between_nodes(layout, codec, f32.length) / plain:.3f}"
-                    for codec in ("int8", "bf16")
-                ),
+                f"{most_bytes_leaving(layout, int8) / plain:.3f}",
+                f"1/{BUCKET_BYTES / encoded_bytes:.0f}",
+                chain(layout, int8),
                 chain(layout, Call("allreduce", 2, 4)),
                 f"{2 * math.log2(nodes) + 2:.1f}",
             ]

@@ -3,8 +3,8 @@
     python -m bench.equal_loss --text input.txt --curves runs/curves.json
     bench/two_hosts.sh 100mbit 1 python -m bench.equal_loss \\
         --text input.txt --curves runs/curves.json
-    bench/two_hosts.sh 25mbit 2 python -m bench.equal_loss \\
-        --models digits --choices int8 --steps 200 --seeds 1
+    bench/two_hosts.sh 10gbit 1 python -m bench.equal_loss \\
+        --models mnist --choices fp8 int8 --steps 300
 
 Without --curves the ranks train on the link, the codecs in turns, and the time is the sum of the
 steps' measured times.
@@ -45,9 +45,7 @@ MODELS = {
         "--data text:{text} --layers 2 --width 64 --heads 4 --context 32 --batch 16 --optimizer "
         "adamw --lr 1e-3"
     ),
-    "digits": (
-        "--data digits --model mlp --hidden 512,512 --batch 64 --optimizer momentum --lr 0.01"
-    ),
+    "mnist": "--data mnist --hidden 2048,2048 --batch 32",
 }
 DEFAULT_MODELS = ("mlp", "gpt")
 STEPS_PER_TURN = 10
