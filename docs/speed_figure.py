@@ -53,19 +53,27 @@ def draw_allreduce(axes) -> None:
 
 
 def draw_compression(axes) -> None:
-    """Draw the time until an MLP reaches the same loss, without and with compression."""
-    table = (RESULTS / "equal_loss.md").read_text().partition("## Two ranks on each host")[2]
-    seconds = [float(row(table, codec)[4].removesuffix(" s")) for codec in ("none", "int8")]
-    bars = axes.bar(["uncompressed", "int8"], seconds, 0.6, color=["gray", COLORS[0]])
-    axes.bar_label(bars, fmt="%.1f s", padding=2)
-    axes.set_ylim(0, 55)
-    axes.set_ylabel("seconds to the same loss")
-    axes.set_title("Training on a slow link\n2 nodes of 2 ranks, 25 Mbit/s")
+    """Draw the mean speed-up of `GradientReducer` on each link, without and with compression."""
+    table = (RESULTS / "compression.md").read_text()
+    header = row(table, "link, size")
+    links = ("1 Gbit/s", "10 Gbit/s", "25 Gbit/s", "fabric")
+    for series, (codec, color) in enumerate(
+        zip(("none", "fp8", "int8"), ("gray", *COLORS), strict=True)
+    ):
+        means = [float(row(table, f"{link}, mean")[header.index(codec)]) for link in links]
+        positions = np.arange(len(links)) + 0.29 * (series - 1)
+        bars = axes.bar(positions, means, 0.29, color=color, label=codec)
+        axes.bar_label(bars, fmt="%.1f", padding=2)
+    axes.set_xticks(range(len(links)), [*links[:-1], "shared memory\nas a fabric"])
+    axes.axhline(1, color="gray", linewidth=0.8, linestyle="--", zorder=0)
+    axes.legend(frameon=False)
+    axes.set_ylim(0, 4.4)
+    axes.set_title("Compressed gradients, 4 to 108 MiB\nagainst Open MPI; one core a node")
 
 
 def main() -> None:
     """Write speed.png."""
-    figure, panels = plt.subplots(1, 2, figsize=(9, 3.7), width_ratios=(2, 1), layout="constrained")
+    figure, panels = plt.subplots(1, 2, figsize=(10, 3.9), layout="constrained")
     draw_allreduce(panels[0])
     draw_compression(panels[1])
     for axes in panels:

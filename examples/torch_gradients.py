@@ -12,7 +12,7 @@ if __name__ == "__main__":
     x = np.random.default_rng(0).uniform(-1, 1, (2000, 2))
     y = np.digitize(np.hypot(*x.T), [0.4, 0.8])  # in which of three rings a point lies
     trained = hpcai.fit(
-        net, (x, y), epochs=20, lr=0.01, compress="int8", zero=1, run_dir="runs/torch"
+        net, (x, y), epochs=20, lr=0.01, compress="fp8", zero=1, run_dir="runs/torch"
     )
     if hpcai.init().rank == 0:
         print(f"loss {trained.history[0]['loss']:.3f}, then {trained.history[-1]['loss']:.3f}")
