@@ -42,7 +42,7 @@ def trained_loss(flags: list[str], comm: Communicator, codec: str, seed: int) ->
 
 def regression_loss(comm: Communicator, codec: str, seed: int) -> float:
     """Return the expected squared error of a linear model, with weights (outputs, inputs)."""
-    units = np.float32([1000] + [1] * 63)
+    units = np.array([1000] + [1] * 63, np.float32)
     truth = np.random.default_rng(seed).normal(size=(64, 64)) / 8 / units
     weights, first, second = np.zeros((3, *truth.shape))
     reducer = hpcai.GradientReducer(comm, codec, seed=seed)

@@ -48,7 +48,7 @@ COMMON = {
         "dtype": "floating-point type",
         "mesh": "data-, tensor- and pipeline-parallel ranks (default: all are dp)",
         "zero": "shard optimizer state (1), gradients (2), parameters (3)",
-        "compress": "compress gradients: bf16, int8, auto and others",
+        "compress": "compress gradients: fp8, int8, auto and others",
     },
     "the run": {
         "run_dir": "folder for logs and checkpoints (default: runs/DATA-MODEL)",
