@@ -108,12 +108,10 @@ class CompressedCall:
     @functools.cached_property
     def description(self) -> str:
         """The call in words, which the ranks compare."""
+        elements = counted(sum(self.lengths), "element")
         arrays = counted(sum(map(len, self.runs)), "array")
         checksum = hashlib.blake2b(repr(self.runs).encode(), digest_size=7).hexdigest()
-        return (
-            f"by {self.kind} in {self.form}, with {sum(self.lengths)} elements in {arrays} "
-            f"(layout {checksum})"
-        )
+        return f"by {self.kind} in {self.form}, with {elements} in {arrays} (layout {checksum})"
 
     @functools.cached_property
     def _tables(self) -> list[Array]:

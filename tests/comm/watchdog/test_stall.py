@@ -174,8 +174,8 @@ comm = hpcai.init()
 comm.allreduce(np.ones(1 << 16), algorithm="ring")
 connections, build = comm.runner.links.connections, table.build
 assert connections is not None
-def first_half(*arguments):
-    schedule = build(*arguments)
+def first_half(*arguments, **named):
+    schedule = build(*arguments, **named)
     return schedule._replace(steps=schedule.steps[: len(schedule.steps) // 2])
 if comm.rank == 1:
     if not {agreeing}:
