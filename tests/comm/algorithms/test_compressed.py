@@ -161,7 +161,7 @@ def test_different_buckets_are_a_mismatch_before_any_write(on_hosts, hosts, othe
     def program(comm):
         call = flat_call(*other) if comm.rank == 1 else flat_call("int8", (), 1000)
         x = np.full(call.extent, comm.rank + 0.3, np.float32)
-        with pytest.raises(RankMismatch, match="in int8, with 1000 elements in 1 array"):
+        with pytest.raises(RankMismatch, match="in int8, with 1,000 elements in 1 array"):
             comm.compressed_mean(call, [x], None)
         assert (x == np.float32(comm.rank + 0.3)).all()
 
