@@ -140,6 +140,7 @@ class CallGuard:
     @contextlib.contextmanager
     def closed_for(self, call_name: str) -> Iterator[None]:
         """Refuse calls within the body, during which the other ranks make no calls."""
+        background.settle_submitted(threading.current_thread())
         if getattr(self.native, "in_call", False):  # the fast path does not enter the guard
             raise nested_error(call_name, "a collective")
         self.enter(call_name)
@@ -176,6 +177,13 @@ class CallGuard:
 
     def check(self, call_name: str) -> None:
         """Raise UsageError, with the reason, if this thread may not begin the call."""
+        if background.outstanding:
+            caller_ident = background.acts_as.get(threading.get_ident())
+            if not caller_ident:
+                background.settle_submitted(threading.current_thread())
+                background.settle_submitted(self.owner)
+            elif caller_ident == self.ident and not self.inside:
+                return  # the owner's background thread
         if self.closed:
             raise UsageError(f"{call_name} {self.closed}")
         thread = threading.current_thread()
@@ -192,8 +200,8 @@ class CallGuard:
             )
         acting = background.acting_for(thread)
         if acting is not self.owner and not self.owner.is_alive():
-            self.owner = thread
-            self.ident = threading.get_ident()
+            self.owner = acting
+            self.ident = acting.ident
         if self.inside:
             raise nested_error(call_name, self.inside)
         self._become_caller(call_name, acting)
