@@ -139,8 +139,7 @@ class Pushes:
         for server, pieces in enumerate(self.cluster.pieces):
             for array in self._encode(pieces[i], i * len(self.cluster.pieces) + server):
                 requests += start_send(self.cluster.comm, array, self.cluster.workers + server)
-        for request in requests:
-            request.wait()
+        wait_all(requests)
 
     def expect(self, worker: int, i: int) -> None:
         """On a server: start to receive bucket i of a worker's gradient."""
@@ -160,8 +159,7 @@ class Pushes:
         if self.in_memory:
             return
         payload, pending = self._incoming.pop((worker, i))
-        for request in pending:
-            request.wait()
+        wait_all(pending)
         into = self.gradients[worker][i]
         if self.compression and self._encodes(into.size):
             decode_into(into, self.compression.codec, payload)
@@ -236,3 +234,9 @@ def _message_chunks(x: Array) -> Iterator[Array]:
     """Return the parts of an array that are short enough for a message; none if it is empty."""
     flat = x.reshape(-1).view(np.uint8)
     return (flat[start : start + MESSAGE_BYTES] for start in range(0, flat.size, MESSAGE_BYTES))
+
+
+def wait_all(requests: Sequence[Pending]) -> None:
+    """Wait for the messages of `start_send` or `start_receive`."""
+    for pending in requests:
+        pending.wait()

@@ -16,7 +16,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.protocols import Pending
 from hpcai.parallel.zero import Backup, Piece
 from hpcai.strategies.parameter_server.ledger import Applied, Ledger, PartMetrics
-from hpcai.strategies.parameter_server.pushes import start_receive, start_send
+from hpcai.strategies.parameter_server.pushes import start_receive, start_send, wait_all
 from hpcai.strategies.parameter_server.synchronous import ParameterServerState
 from hpcai.strategies.parameter_server.worker import (
     COPIED,
@@ -92,8 +92,7 @@ class ServerMirror:
             self._apply_copy(request)
         elif request.kind == COPIED:
             self.unacknowledged.discard(int(request.worker))
-            for pending in self._outgoing.pop(int(request.worker), []):
-                pending.wait()
+            wait_all(self._outgoing.pop(int(request.worker), []))
         else:  # LAST
             self._received_last = True
         expects_update = source == self.left and not self._received_last
@@ -123,8 +122,7 @@ class ServerMirror:
                 backup.grads[piece.shard] = pushes.gradient(int(request.worker), piece)
             else:
                 receives += start_receive(self.cluster.comm, backup.grads[piece.shard], self.left)
-        for pending in receives:
-            pending.wait()
+        wait_all(receives)
         answer = send_request(
             self.cluster.comm, self.left, request._replace(kind=COPIED), self._answer
         )
