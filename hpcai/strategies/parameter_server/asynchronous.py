@@ -69,6 +69,7 @@ from hpcai.strategies.strategy import (
     wrap_strategy,
 )
 from hpcai.strategies.sync_points import LocalSums, run_to_sync_point, train_step
+from hpcai.strategies.wrappers.redundant import mirrored_arrays
 
 
 @dataclass
@@ -218,7 +219,7 @@ def asynchronous_servers(
         """Return `inner`'s entries, the mirrored arrays, and in an elastic run the ledger."""
         entries = list(inner.persistent(state.served))
         if state.mirror:
-            entries += state.mirror.persistent()
+            entries += mirrored_arrays(state.mirror.backup, state.buffers.params, state.mirror.left)
         if elastic:
             ledger = state.ledger
             entries.append(

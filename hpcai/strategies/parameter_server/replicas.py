@@ -14,7 +14,7 @@ from collections.abc import Callable
 
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.protocols import Pending
-from hpcai.parallel.zero import Backup, Piece
+from hpcai.parallel.zero import Backup
 from hpcai.strategies.parameter_server.ledger import Applied, Ledger, PartMetrics
 from hpcai.strategies.parameter_server.pushes import start_receive, start_send, wait_all
 from hpcai.strategies.parameter_server.synchronous import ParameterServerState
@@ -26,8 +26,7 @@ from hpcai.strategies.parameter_server.worker import (
     request_buffer,
     send_request,
 )
-from hpcai.strategies.sharded import named_arrays
-from hpcai.strategies.strategy import PersistentArray, Setup
+from hpcai.strategies.strategy import Setup
 
 
 class ServerMirror:
@@ -132,14 +131,3 @@ class ServerMirror:
         backup.update(params, optimizer, int(request.update), request.rate, request.factor, pieces)
         self.applied[request.task] = PartMetrics(request.loss_sum, request.grad_norm)
         answer.wait()
-
-    def persistent(self) -> list[PersistentArray]:
-        """Return the mirrored arrays, which the survivors use if the left neighbor is lost."""
-        backup = self.backup
-        flat_pieces = [Piece(piece.flat, piece.flat) for piece in self.backup.owned]
-        return [
-            PersistentArray(
-                name, "mirror", array, flat_pieces if name == "params" else backup.owned, self.left
-            )
-            for name, array in named_arrays(self.served.buffers.params, backup.state)
-        ]
