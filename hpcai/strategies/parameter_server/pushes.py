@@ -147,8 +147,11 @@ class Pushes:
             return
         into = self.gradients[worker][i]
         payload: Payload = (into,)
-        if self._encodes(into.size):
-            payload = self._payloads.setdefault((worker, i), self._empty_payload(into))
+        if self.compression and self._encodes(into.size):
+            codec = self.compression.codec
+            # Encoding zeros gives the shapes that the codec sends.
+            like, _ = codec.encode(np.zeros_like(into), codec.init(into))
+            payload = self._payloads.setdefault((worker, i), tuple(map(np.empty_like, like)))
         pending = []
         for array in payload:
             pending += start_receive(self.cluster.comm, array, worker)
@@ -201,12 +204,6 @@ class Pushes:
                 codec, x, self.residual[where], state
             )
         return payload
-
-    def _empty_payload(self, x: Array) -> Payload:
-        """Return uninitialized arrays of the shapes that the codec sends for x."""
-        assert self.compression is not None
-        payload, _ = self.compression.codec.encode(np.zeros_like(x), self.compression.codec.init(x))
-        return tuple(np.empty_like(part) for part in payload)
 
 
 def cast_into(out: Array, x: Array) -> None:
