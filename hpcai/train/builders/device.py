@@ -109,9 +109,14 @@ def to_device(dataset: Dataset, xp: Any) -> Dataset:
     """
     if xp is np or not dataset.source().in_memory or dataset.is_packed:
         return dataset
-    arrays = {name: getattr(dataset, name) for name in ARRAYS if getattr(dataset, name) is not None}
+    arrays = arrays_of(dataset)
     nbytes = sum(array.nbytes for array in arrays.values())
     if FREE_TO_DATA_RATIO * nbytes > device.free_bytes(xp):
         return dataset
     on_device: dict[str, Any] = {name: to_library(array, xp) for name, array in arrays.items()}
     return dataset._replace(**on_device)
+
+
+def arrays_of(dataset: Dataset) -> dict[str, Any]:
+    """Return the data set's array fields by name, without those that are None."""
+    return {name: getattr(dataset, name) for name in ARRAYS if getattr(dataset, name) is not None}
