@@ -34,6 +34,7 @@ from hpcai.nn.external import is_external
 from hpcai.nn.models import Model
 from hpcai.train import loop
 from hpcai.train.builders import device, parts, user_objects
+from hpcai.train.builders.teacher import flat_parameters
 from hpcai.train.history import Progress
 from hpcai.train.options import own_name, parser
 from hpcai.train.options.options import Options
@@ -212,10 +213,7 @@ class Trained:
     def _scores(self, rows: Array) -> Iterator[Array]:
         """Yield the scores batch by batch, since those of all rows may not fit into memory."""
         dtype = np.float64 if self.options.dtype == "f64" else np.float32
-        flat = np.zeros(self.model.layout.size, dtype)
-        for key, view in arena.views(flat, self.model.layout).items():
-            # The model gives some parameters extra dims, along which tensor parallelism splits.
-            view[...] = self.parameters[key].reshape(view.shape)
+        flat = flat_parameters(self.model, self.parameters, np.dtype(dtype))
         if not len(rows):
             yield np.zeros((0, self.data.outputs))
             return
