@@ -26,6 +26,7 @@ from hpcai.nn.losses import targets_in
 from hpcai.nn.models import Model
 from hpcai.nn.per_sample import EXTERNAL
 from hpcai.torch import module_state, per_sample
+from hpcai.torch.module_state import trainable_parameters
 
 Loss = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 
@@ -81,7 +82,7 @@ def load(module: torch.nn.Module, parameters: Mapping[str, Array]) -> None:
     """
     trained, state = untrained.separate(parameters)
     arrays = {name.removeprefix(f"{NAME}."): array for name, array in trained.items()}
-    trainable = _trainable(module)
+    trainable = trainable_parameters(module)
     expected_shapes = {name: tuple(p.shape) for name, p in trainable.items()}
     if expected_shapes != {name: array.shape for name, array in arrays.items()}:
         raise UsageError(
@@ -111,7 +112,7 @@ def on_flat_arrays(
     that limits PyTorch to one thread, and `store`, which copies flat parameters into the module.
     Copies of the module compute on flat arrays, in evaluation mode.
     """
-    trainable = _trainable(module)
+    trainable = trainable_parameters(module)
     layout = arena.layout({name: tuple(p.shape) for name, p in trainable.items()})
     initial = np.zeros(layout.size, np.float32)
     for view, p in zip(arena.views(initial, layout).values(), trainable.values(), strict=True):
@@ -126,7 +127,7 @@ def on_flat_arrays(
         """
         clone = copy.deepcopy(module).cpu().float().eval()
         outputs = list[torch.Tensor]()  # holds the last output of `forward`, for `backward`
-        tensors = list(_trainable(clone).values())
+        tensors = list(trainable_parameters(clone).values())
         for p, view in zip(tensors, arena.views(flat, layout).values(), strict=True):
             p.data = torch.from_numpy(view)
         grads = [] if flat_grads is None else list(arena.views(flat_grads, layout).values())
@@ -250,7 +251,7 @@ def _external(
         with _with_parameters(module, parameters):
             require_sum(functions, offsets, y.numpy(), target)
 
-    initial = {name: p.detach().float().numpy() for name, p in _trainable(module).items()}
+    initial = {name: p.detach().float().numpy() for name, p in trainable_parameters(module).items()}
     wrapped = external(
         initial,
         loss_and_gradients,
@@ -306,10 +307,6 @@ def _state_access(module: torch.nn.Module, loss: Loss) -> untrained.StateAccess:
     if isinstance(loss, torch.nn.Module) and type(loss).__module__ != "torch.nn.modules.loss":
         return module_state.access({NAME: module, untrained.LOSS: loss})
     return module_state.access({NAME: module})
-
-
-def _trainable(module: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
-    return {name: p for name, p in module.named_parameters() if p.requires_grad}
 
 
 def _default_loss(data: Any) -> Loss:

@@ -25,6 +25,7 @@ from hpcai.errors import UsageError
 from hpcai.nn import clipping
 from hpcai.nn.clipping import OuterProducts, PerSample
 from hpcai.nn.per_sample import ExternalClipping
+from hpcai.torch.module_state import trainable_parameters
 
 Tensors = dict[str, torch.Tensor]
 
@@ -137,7 +138,7 @@ class _Clipper:
                     f"--private: {name} ({type(child).__name__}) mixes samples; take GroupNorm or "
                     "LayerNorm"
                 )
-        for name, parameter in self._trained().items():
+        for name, parameter in trainable_parameters(self.module).items():
             if parameter._backward_hooks:
                 raise UsageError(
                     f"--private: {name} has a hook on its gradient, which would not run; remove it"
@@ -221,13 +222,6 @@ class _Clipper:
                         clipping.sum_into(clipped, gradients[name], weights)
                         out += clipped
 
-    def _trained(self) -> dict[str, torch.nn.Parameter]:
-        return {
-            name: parameter
-            for name, parameter in self.module.named_parameters()
-            if parameter.requires_grad
-        }
-
     def _loss(
         self, tensors: Tensors, recorder: _Recorder, x: torch.Tensor, target: torch.Tensor
     ) -> torch.Tensor:
@@ -247,7 +241,7 @@ class _Clipper:
         leaves = {name: tensor.detach().requires_grad_() for name, tensor in tensors.items()}
         recorder = _Recorder(leaves, None)
         loss = self._loss(leaves, recorder, x, target)
-        originals = self._trained()
+        originals = trainable_parameters(self.module)
         gradients = torch.autograd.grad(
             loss, [*leaves.values(), *originals.values()], allow_unused=True
         )

@@ -21,6 +21,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import identity
 from hpcai.comm.transport.mpi import handles
 from hpcai.core import arena, files
+from hpcai.core.options import flag
 from hpcai.core.xp import Array, to_library
 from hpcai.data.arrays import apply_scales, as_frame, as_samples, is_frame, require_scale
 from hpcai.data.dataset import Dataset, unseen_warnings
@@ -442,8 +443,7 @@ def _resolve_options(
     if resolved.dry_run or resolved.find_lr:
         name = "dry_run" if resolved.dry_run else "find_lr"
         raise UsageError(
-            f"{name} is for the command: python -m hpcai.train --{name.replace('_', '-')} --model "
-            "module:function"
+            f"{name} is for the command: python -m hpcai.train {flag(name)} --model module:function"
         )
     local_objects: dict[str, Any] = {
         kind: option for kind, option in wrapped.items() if isinstance(option, own_name.UserObject)

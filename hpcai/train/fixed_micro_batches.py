@@ -25,7 +25,7 @@ from hpcai.nn.sequence import BatchPosition
 from hpcai.ops import integers
 from hpcai.ops.gpu import payload_launches
 from hpcai.reduce import reproducible
-from hpcai.strategies.strategy import find_state
+from hpcai.strategies.strategy import get_state
 from hpcai.strategies.wrappers.compressed import ReproducibleState
 from hpcai.train.replica import Replica
 
@@ -52,8 +52,7 @@ def sum_into(
         seconds of communication; None if a gradient is not finite.
     """
     comm = replica.mesh.dp
-    state = find_state(replica.state, ReproducibleState)
-    assert state is not None
+    state = get_state(replica.state, ReproducibleState)
     micro_batch_size = replica.fixed_micro_batch
     first_sample = sharding.shard_start(
         batch, comm.rank, comm.size, micro_batch_size, replica.shares

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import textwrap
+from itertools import pairwise
 from math import inf, isfinite, nan
 from pathlib import Path
 from typing import Any
@@ -111,9 +112,7 @@ def _draw_losses(axes: Any, steps: list[tuple[int, float]], history: list[dict[s
     steps: (step number, training loss) pairs.
     """
     epoch_ends = [record["step"] for record in history]
-    epoch_middles = [
-        (start + end) / 2 for start, end in zip([0, *epoch_ends], epoch_ends, strict=False)
-    ]
+    epoch_middles = [(start + end) / 2 for start, end in pairwise([0, *epoch_ends])]
     mean_losses = [_number(record.get("loss")) for record in history]
     test_losses = [_number(record.get("test_loss")) for record in history]
     axes.plot(

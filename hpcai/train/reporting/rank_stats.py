@@ -6,6 +6,7 @@ after the same step.
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import shutil
@@ -108,7 +109,10 @@ class RankStats:
         self.due = perf_counter() + max(INTERVAL_S, collecting_s / MAX_OVERHEAD)
         self.energy = energy.sum_over_machines(list(totals.readings.items()))
         # Only rank 0 asks, since this is a request to the shared file system.
-        free_bytes = self._free_bytes() if comm.rank == 0 else None
+        free_bytes = None
+        if comm.rank == 0:
+            with contextlib.suppress(OSError):
+                free_bytes = shutil.disk_usage(self.folder).free
         values: dict[str, Any] = {
             "energy": self.energy,
             "residual": totals.residual,
@@ -142,12 +146,6 @@ class RankStats:
             shortest_s=spent_s,
             longest_s=spent_s,
         )
-
-    def _free_bytes(self) -> int | None:
-        try:
-            return shutil.disk_usage(self.folder).free
-        except OSError:
-            return None
 
 
 def residual_norm(replica: Replica) -> float | None:
