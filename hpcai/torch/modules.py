@@ -266,7 +266,11 @@ def _external(
     only_counts = is_default_weight and getattr(loss, "weight", None) is None
     is_weighted = weight is not None and not only_counts
     clipping = per_sample.clipping_of(module, loss, "weighted" if is_weighted else reduction)
-    settings = {EXTERNAL: clipping, untrained.SETTING: _state_access(module, loss)}
+    roots = {NAME: module}
+    # PyTorch's own losses are left out, since their class weights may change in a resumed run.
+    if isinstance(loss, torch.nn.Module) and type(loss).__module__ != "torch.nn.modules.loss":
+        roots[untrained.LOSS] = loss
+    settings = {EXTERNAL: clipping, untrained.SETTING: module_state.access(roots)}
     wrapped = wrapped._replace(layers=(wrapped.layers[0]._replace(settings=settings),))
     if reduction == "batch":
         return wrapped
@@ -299,38 +303,22 @@ def _with_parameters(
         torch.clear_autocast_cache()
 
 
-def _state_access(module: torch.nn.Module, loss: Loss) -> untrained.StateAccess:
-    """Return the access to the state of a module and its loss.
-
-    Class weights of PyTorch's losses may change in a resumed run.
-    """
-    if isinstance(loss, torch.nn.Module) and type(loss).__module__ != "torch.nn.modules.loss":
-        return module_state.access({NAME: module, untrained.LOSS: loss})
-    return module_state.access({NAME: module})
-
-
 def _default_loss(data: Any) -> Loss:
     """Return the default loss for the data."""
 
     def cross_entropy(y: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
-        logits = _checked_logits(y, data.classes)
-        return functional.cross_entropy(logits.flatten(0, -2), target.flatten())
+        if y.ndim < 2 or y.shape[-1] < data.classes:
+            raise UsageError(
+                f"the module gives outputs of shape {tuple(y.shape)} for {data.classes} classes; "
+                "end it with an output for each class, without softmax, or give a loss of your "
+                "own: hpcai.torch.model(net, loss)"
+            )
+        return functional.cross_entropy(y.flatten(0, -2), target.flatten())
 
     def mean_squared_error(y: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
         return functional.mse_loss(y.reshape(target.shape), target.to(y.dtype))
 
     return cross_entropy if data.classes or data.context else mean_squared_error
-
-
-def _checked_logits(y: torch.Tensor, classes: int) -> torch.Tensor:
-    """Return a module's outputs if there is one for each class. Raises: UsageError."""
-    if y.ndim < 2 or y.shape[-1] < classes:
-        raise UsageError(
-            f"the module gives outputs of shape {tuple(y.shape)} for {classes} classes; end it "
-            "with an output for each class, without softmax, or give a loss of your own: "
-            "hpcai.torch.model(net, loss)"
-        )
-    return y
 
 
 def _require_no_statistics(module: torch.nn.Module) -> None:

@@ -119,11 +119,6 @@ class _Clipper:
 
     def require(self, params: Mapping[str, Array], x: Array, target: Array) -> None:
         """Raise UsageError, which names the layer, unless this sample's gradient can be clipped."""
-        self._check_structure()
-        self._check_trial_run(params, x, target)
-
-    def _check_structure(self) -> None:
-        """Raise UsageError for a loss not separable by sample, BatchNorm, or a gradient hook."""
         if self.reduction not in ("mean", "sum"):
             if self.reduction == "weighted":
                 got = "weights of classes or targets"
@@ -144,8 +139,7 @@ class _Clipper:
                     f"--private: {name} has a hook on its gradient, which would not run; remove it"
                 )
 
-    def _check_trial_run(self, params: Mapping[str, Array], x: Array, target: Array) -> None:
-        """Clip one sample; hooks track the running layer, so that an error can name it."""
+        # Clip one sample; hooks track the running layer, so that an error can name it.
         layer_stack = ["the loss"]
         hooks = []
         for name, child in self.module.named_modules():
