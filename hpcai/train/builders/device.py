@@ -80,18 +80,15 @@ def gpu_after_failure(compute: Compute, comm: Communicator, joins: bool) -> int 
     if compute.device == "cpu":
         return None
     node = comm.split_by_node()
+    try:
+        own_gpu = int(device.import_cupy().cuda.runtime.getDevice())
+    except (UsageError, RuntimeError):  # `library` reports it on all ranks
+        own_gpu = 0
     assigned = list[int]()
-    for current_gpu, is_new in node.allgather_object((_current_gpu(), joins)):
+    for current_gpu, is_new in node.allgather_object((own_gpu, joins)):
         first_free = next(number for number in itertools.count() if number not in assigned)
         assigned.append(first_free if is_new and current_gpu in assigned else current_gpu)
     return assigned[node.rank]
-
-
-def _current_gpu() -> int:
-    try:
-        return int(device.import_cupy().cuda.runtime.getDevice())
-    except (UsageError, RuntimeError):  # `library` reports it on all ranks
-        return 0
 
 
 def library_of(name: str) -> Any:
