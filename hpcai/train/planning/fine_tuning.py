@@ -134,9 +134,8 @@ def defaults(
     return values
 
 
-def note(options: Options) -> str:
-    """Describe the options that were chosen."""
-    flags = " ".join(
+def chosen_flags(options: Options) -> str:
+    """Return the options that were chosen for the user, as on a command line."""
+    return " ".join(
         format_option(name, getattr(options, name)) for name in options.auto_options or ()
     )
-    return f"for fine-tuning the defaults are {flags}"
