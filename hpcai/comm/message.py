@@ -20,16 +20,14 @@ from typing import Protocol
 import numpy as np
 
 from hpcai.comm import checks
-from hpcai.comm.borrowed import BufferedReceive
 from hpcai.comm.gpu import messages as gpu
 from hpcai.comm.guard import CallGuard
 from hpcai.comm.protocols import Pending, Transport, start_channel, start_expected
 from hpcai.comm.transport.mpi import requests
 from hpcai.comm.transport.mpi.requests import NAP_S, YIELD_S
 from hpcai.comm.watchdog import stacks, timeouts
-from hpcai.core import eager
 from hpcai.core.text import counted
-from hpcai.core.xp import Array, copy_into, namespace
+from hpcai.core.xp import Array, namespace
 from hpcai.errors import RankMismatch
 
 MESSAGE_BYTES = 1 << 30
@@ -74,7 +72,6 @@ class MessageComm(Protocol):
     gpu_messages: gpu.GpuMessages
 
 
-@eager.methods()
 class SendRequest:
     """An array in flight to another rank; call `wait()` before you change the array."""
 
@@ -123,7 +120,6 @@ class SendRequest:
         requests.progress_in_background(self._parts[-1])
 
 
-@eager.methods()
 class GpuSendRequest:
     """A GPU array in flight to another rank; `wait()` before you queue work that changes it."""
 
@@ -177,7 +173,6 @@ class GpuSendRequest:
         self._body.move()
 
 
-@eager.methods()
 class ReceiveRequest:
     """An array in flight from another rank; its values are valid after `wait()`."""
 
@@ -322,7 +317,6 @@ class ReceiveRequest:
         return nbytes == self._x.nbytes and sent_in_fortran == checks.is_fortran(self._x)
 
 
-@eager.methods()
 class GpuReceiveRequest:
     """An array in flight to a GPU.
 
@@ -350,7 +344,7 @@ class GpuReceiveRequest:
         return self._request.advance()
 
 
-Message = SendRequest | ReceiveRequest | GpuSendRequest | GpuReceiveRequest | BufferedReceive
+Message = SendRequest | ReceiveRequest | GpuSendRequest | GpuReceiveRequest
 
 
 def drop_ended(messages: list[Message]) -> None:
@@ -386,7 +380,7 @@ def _header(
 
 def isend(comm: MessageComm, x: Array, to: int, lane: int) -> Message:
     """See Communicator.isend."""
-    x = _checked("isend", comm, x, to, lane)
+    _check("isend", comm, x, to, lane)
     if namespace(x) is not np:
         return _send_from_gpu(comm, x, int(to), int(lane))
     return SendRequest(comm, x, int(to), int(lane))
@@ -394,7 +388,7 @@ def isend(comm: MessageComm, x: Array, to: int, lane: int) -> Message:
 
 def send(comm: MessageComm, x: Array, to: int, lane: int) -> Message:
     """See Communicator.send."""
-    x = _checked("send", comm, x, to, lane)
+    _check("send", comm, x, to, lane)
     if namespace(x) is not np:
         sent = _send_from_gpu(comm, x, int(to), int(lane), copies=True)
     elif x.nbytes > INLINE_BYTES:
@@ -425,10 +419,7 @@ def receive(comm: MessageComm, x: Array, source: int, lane: int) -> Message:
 
 def _receive(kind: str, comm: MessageComm, x: Array, source: int, lane: int) -> Message:
     """Check the arguments and start a receive. kind: "irecv", or "receive" for any dtype."""
-    buffer = _checked(kind, comm, x, source, lane)
-    if buffer is not x:
-        request = _receive(kind, comm, buffer, source, lane)
-        return BufferedReceive(request, functools.partial(copy_into, x, buffer))
+    _check(kind, comm, x, source, lane)
     if namespace(x) is not np:
         return GpuReceiveRequest(comm, x, int(source), int(lane), kind == "receive")
     if not x.flags.writeable:
@@ -457,11 +448,8 @@ def receive_bare(comm: MessageComm, x: Array, source: int, lane: int) -> Pending
     return GpuReceiveRequest(comm, x, source, lane, as_bytes=True)
 
 
-def _checked(kind: str, comm: MessageComm, x: Array, peer: int, lane: int) -> Array:
-    """Return `x`, or a contiguous copy of a strided view. Raise the error of an invalid argument.
-
-    The usual arguments are recognized without a call.
-    """
+def _check(kind: str, comm: MessageComm, x: Array, peer: int, lane: int) -> None:
+    """Raise the error of an invalid argument. The usual arguments are recognized without a call."""
     usual_peer = type(peer) is int and 0 <= peer < comm.size and peer != comm.rank
     usual_lane = type(lane) is int and 0 <= lane <= 1
     usual_array = (
@@ -471,20 +459,13 @@ def _checked(kind: str, comm: MessageComm, x: Array, peer: int, lane: int) -> Ar
         and x.nbytes <= MESSAGE_BYTES
     )
     if usual_peer and usual_lane and usual_array:
-        return x
-    if problem := checks.type_problem(kind, x):
-        raise problem
-    is_strided = not (x.flags.c_contiguous or x.flags.f_contiguous)
-    if is_strided and (kind in ("send", "isend") or checks.needs_c_order(kind, x)):
-        x = x.copy()
+        return
     problem = checks.peer_problem(kind, peer, lane, comm.rank, comm.size)
-    if is_strided:
-        problem = problem or checks.memory_problem(kind, x)
+    problem = problem or checks.memory_problem(kind, x)
     if problem is None and x.nbytes > MESSAGE_BYTES:
         problem = ValueError(f"{kind} transfers 2**30 bytes at most, got {x.nbytes}: send slices")
     if problem is not None:
         raise problem
-    return x
 
 
 def _bytes(x: Array) -> Array:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import io
 import pickle
 import time
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from hpcai.comm.communicator import Communicator
@@ -125,7 +124,7 @@ def _welcome(training: Training, comm: Communicator, with_data: bool = False) ->
     )
     comm.broadcast_object(invitation)
     if with_data:
-        _share_dataset(comm, lambda: training.dataset, training.dataset.source().in_files)
+        _send_dataset(comm, training.dataset)
     alive = set(range(training.comm.size))
     fresh = transfer.rebuild_replica(
         training.plan,
@@ -139,16 +138,25 @@ def _welcome(training: Training, comm: Communicator, with_data: bool = False) ->
     return RankState(comm, fresh, training.progress)
 
 
-def _share_dataset(
-    comm: Communicator, load: Callable[[], Dataset], in_files: bool = False
-) -> Dataset:
-    """Return rank 0's data set on old and new ranks; only its `in_files` counts. Collective.
+def _send_dataset(comm: Communicator, dataset: Dataset) -> None:
+    """Send the data set to new ranks.
 
-    For data in files new ranks get the index, so they neither list nor scan the files.
+    For data in files they get the index, so they neither list nor scan the files. Collective.
     """
-    if comm.broadcast_object(in_files):
-        return CommunicatorRanks(comm).share(load)
-    return broadcast_dataset(comm, load)
+    if comm.broadcast_object(dataset.source().in_files):
+        CommunicatorRanks(comm).share(lambda: dataset)
+    else:
+        broadcast_dataset(comm, lambda: dataset)
+
+
+def _receive_dataset(comm: Communicator, plan: TrainingPlan) -> Dataset:
+    """Return the data set that the other ranks give to `_send_dataset`. Collective."""
+
+    def load() -> Dataset:
+        return load_local(plan.data, plan.origins)
+
+    in_files = comm.broadcast_object(False)  # receives rank 0's value
+    return CommunicatorRanks(comm).share(load) if in_files else broadcast_dataset(comm, load)
 
 
 def require_data(option: str, dataset: Dataset) -> None:
@@ -208,9 +216,7 @@ def join(comm: Communicator, dataset: Dataset | None = None) -> tuple[Invitation
     assert isinstance(invitation, Invitation)
     blas.limit_threads(invitation.cores)
     if dataset is None:
-        dataset = _share_dataset(
-            comm, lambda: load_local(invitation.plan.data, invitation.plan.origins)
-        )
+        dataset = _receive_dataset(comm, invitation.plan)
     replica = transfer.rebuild_replica(
         invitation.plan, dataset, comm, None, set(), invitation.decided, joined=True
     )

@@ -217,11 +217,12 @@ def _read(kind: type, name: str, value: Any, where: str) -> Any:
     reader = readers_of(kind)[name]
     try:
         return reader(value)
-    except (ValueError, TypeError) as error:
-        hint = error if isinstance(error, readers.UnknownChoice) else ""
+    except readers.UnknownChoice as error:
         raise _refusal(
-            f"{where}: expected {reader.__doc__}, got {short_repr(value)}{hint}"
+            f"{where}: expected {reader.__doc__}, got {short_repr(value)}{error}"
         ) from None
+    except (ValueError, TypeError):
+        raise _refusal(f"{where}: expected {reader.__doc__}, got {short_repr(value)}") from None
 
 
 def _path(where: str, value: str) -> str:

@@ -111,7 +111,7 @@ def _resumed_starts(progress: Progress, folder: Path) -> list[ledger.Start]:
     return merge_starts(saved, listed)
 
 
-def announce(training: Training) -> None:
+def announce(training: Training, has_weights: bool) -> None:
     """Print the guarantee that the run will have at its end, and what the guarantee leaves out.
 
     On rank 0.
@@ -136,7 +136,7 @@ def announce(training: Training) -> None:
     else:
         unit = "training samples"
         unprotected = "the test samples"
-    if training.origins.weights is not None:
+    if has_weights:
         unprotected += ", and the data from which --weights learned"
     training.reporter.say(
         f"hpcai: private: noise multiplier {current_start['noise_multiplier']:g} gives each of "
