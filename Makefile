@@ -55,6 +55,9 @@ GPU_TESTS = $(sort $(wildcard tests/cuda/test_*.py) $(shell grep -rlE --include=
 # One case of each test, always the same.
 ONE_CASE := HPCAI_SHARE=1000+ HPCAI_SHARE_SEED=0
 
+# A quick test that hangs prints its stacks and fails. pytest-timeout cannot end one that holds the GIL.
+END_HANGS := -o faulthandler_timeout=400 -o faulthandler_exit_on_timeout=true
+
 # Variables for the three longest suites beside test-all. CI sets HPCAI_SHARE here on a slow machine.
 LONG_SUITES ?=
 
@@ -67,7 +70,7 @@ doctor: $(VENV)/run-$(MPI)  ## check MPI, the launcher and memory on this machin
 	mpirun -n $(RANKS) python -m hpcai.doctor
 
 test: $(VENV)/dev-$(MPI)  ## the quick tests with one case each, then on 2 ranks; some minutes
-	$(ONE_CASE) pytest -q -n 2 -m "not slow"
+	$(ONE_CASE) pytest -q -n 2 -m "not slow" $(END_HANGS)
 	$(ONE_CASE) mpirun -n 2 pytest -q -m "not slow"
 
 test-all: lint types unit mpi-test command-test pages-test  ## everything that must be green; half an hour
