@@ -51,6 +51,7 @@ LAWS_OF_TRANSFERS = (
     "tests/comm/gpu/test_executor.py",
     "tests/comm/gpu/test_messages.py",
     "tests/cuda/test_payloads.py",
+    "tests/cuda/test_copy.py",
     "tests/reduce/test_gpu.py",
 )
 LAWS_OF_MODELS = (

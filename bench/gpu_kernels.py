@@ -13,6 +13,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.compress import random_k, top_k
 from hpcai.core.xp import bfloat16
 from hpcai.ops.gpu.collective_launches import fold_pair
+from hpcai.ops.gpu.copy_launches import copy_arrays
 from hpcai.reduce.power_sgd import power_sgd
 
 BUFFERS = 3
@@ -153,6 +154,12 @@ def _casting(xp: Any, n: int) -> Call:
     return lambda: ops.cast_keeping_into(out, x, residual)
 
 
+def _packing(xp: Any, n: int) -> Call:
+    targets = xp.split(xp.empty(n, np.float32), 8)  # few, so that the host keeps ahead
+    sources = [xp.zeros_like(target) for target in targets]
+    return lambda: copy_arrays(targets, sources)
+
+
 def _largest(xp: Any, n: int) -> Call:
     x = normal(xp, n)
     residual = xp.zeros(n, np.float32)
@@ -172,6 +179,7 @@ KERNELS = {
     "fold: f32 += bf16": Kernel(10, 0.9, _folding),
     "fold of 4 ranks' arrays": Kernel(20, 0.9, _folding_ranks),
     "ring's fold: f32 = f32 + f32": Kernel(12, 0.9, _folding_pair),
+    "pack of 8 arrays": Kernel(8, 0.9, _packing),
     "bf16 + error feedback": Kernel(14, 0.9, _casting),
     "int8 + error feedback": Kernel(13, 0.9, _encoding("int8")),
     "int8 decode + accumulate": Kernel(9, 0.9, _decoding),

@@ -17,7 +17,6 @@ from hpcai.checkpoint import boxes
 from hpcai.checkpoint.contents import FlatLayout, Shard
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.shards import StoredRun, name_and_copy
-from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, namespace, to_library
@@ -43,21 +42,10 @@ ALONE = Readers(0, 1)
 
 
 class Destination(NamedTuple):
-    """An array, on the host or a GPU, that takes the elements of the flat layout from `start` on.
-
-    `add_sum` multiplies the values by `weight`.
-    """
+    """An array, on the host or a GPU, that takes the flat layout's elements from `start` on."""
 
     start: int
     array: Array
-    weight: float = 1.0
-
-
-class Summand(NamedTuple):
-    """A share, of which these sorted slices go into a sum."""
-
-    share: Array
-    slices: Sequence[slice]
 
 
 def read_share(
@@ -159,39 +147,22 @@ def assigned_runs(
             yield shard, runs[len(runs) * local.start // count : len(runs) * local.stop // count]
 
 
-def assemble(comm: Communicator, share: Array, destinations: Sequence[Destination]) -> None:
-    """Fill the destinations from shares of which only one has each element.
+def assemble(
+    comm: Communicator, share: Array, destinations: Sequence[Destination], copies: int = 0
+) -> None:
+    """Fill the destinations from all ranks' shares. Collective.
 
-    All bits stay as they are. Collective.
+    copies: if the shares add up to the sum of so many, take their mean. Otherwise only one share
+        has each element, and all bits stay as they are.
     """
     # Summing integers keeps the bits of NaN and -0.0, which summing floats might change.
-    as_integers = share.view(f"u{share.itemsize}")
+    terms = share if copies else share.view(f"u{share.itemsize}")
     for window in _windows(share.size, share.itemsize):
-        values = comm.allreduce(as_integers[window].copy()).view(share.dtype)
+        values = comm.allreduce(terms[window].copy()).view(share.dtype)
+        if copies:
+            values *= 1 / copies
         for into, part in _overlaps(destinations, window):
             into[...] = to_library(values[part], namespace(into))
-
-
-def add_sum(
-    comm: Communicator, size: int, terms: Sequence[Summand], destinations: Sequence[Destination]
-) -> None:
-    """Add the sum of all ranks' terms to the destinations, times their weights. Collective.
-
-    The terms are flat arrays of `size` elements.
-    """
-    has_values = any(share[part].any() for share, slices in terms for part in slices)
-    if not votes.any_true(comm, has_values):
-        return
-    for window in _windows(size, np.dtype(np.float64).itemsize):
-        total = np.zeros(window.stop - window.start, np.float64)
-        for share, slices in terms:
-            for part in boxes.within(slices, window.start, window.stop):
-                total[part.start - window.start : part.stop - window.start] += share[part]
-        comm.allreduce(total)  # in place
-        for destination in destinations:
-            for into, part in _overlaps([destination], window):
-                weighted = (destination.weight * total[part]).astype(into.dtype)
-                into += to_library(weighted, namespace(into))
 
 
 def _windows(size: int, itemsize: int) -> list[slice]:
@@ -201,7 +172,7 @@ def _windows(size: int, itemsize: int) -> list[slice]:
 
 def _overlaps(destinations: Sequence[Destination], window: slice) -> Iterator[tuple[Array, slice]]:
     """Yield each destination's view within a window, with its slice of that window."""
-    for start, array, _ in destinations:
+    for start, array in destinations:
         common = boxes.overlap(window, slice(start, start + array.size))
         if common.start < common.stop:
             into = array[common.start - start : common.stop - start]

@@ -34,6 +34,12 @@ outstanding: dict[threading.Thread, Background] = {}
 There are several if ranks are threads.
 """
 
+acts_as: dict[int | None, int | None] = {}
+"""`outstanding` by thread identifiers, for the fast paths of the guard and the kernels.
+
+A background thread maps to its caller, whose fast path it takes. The caller maps to 0.
+"""
+
 deputies: weakref.WeakKeyDictionary[threading.Thread, threading.Thread] = (
     weakref.WeakKeyDictionary()
 )
@@ -71,6 +77,8 @@ class Background:
         self._thread: threading.Thread | None = None
         self._caller: threading.Thread | None = None
         self._pid = os.getpid()
+        self._waits_implicitly = False
+        self.unreported: list[Exception] = []
 
     def start(self, call: Callable[..., Any], *arguments: Any) -> None:
         """Queue `call(*arguments)` for the background thread. Its result is dropped.
@@ -79,8 +87,8 @@ class Background:
             thread on another Background, have not been waited for; after `abandon`, until the
             abandoned calls end; in a forked child.
         """
-        self._check_start(call)
-        _set_computing(True)
+        thread = threading.current_thread()
+        self._check_start(call, thread)
         if self._thread is None:
             thread_args = self._calls, weakref.ref(self)
             self._thread = threading.Thread(
@@ -90,9 +98,35 @@ class Background:
             weakref.finalize(self, self._calls.put, None).atexit = False
             _workers[self._thread] = self
             self._thread.start()
+        _set_computing(True)
         with self._idle:
+            if self._caller is None:
+                self._caller = thread
+                outstanding[thread] = self
+                acts_as[thread.ident] = 0
+                acts_as[self._thread.ident] = thread.ident
+                _update_fast_path()
+            if thread is self._caller:
+                self._waits_implicitly = False
             self._pending += 1
         self._calls.put((call, arguments, streams.mark()))
+
+    def submit(self, call: Callable[[], Any]) -> None:
+        """As `start`, but the caller's next call on a communicator waits instead of being refused.
+
+        It is for libraries with handles of their own, whose users cannot call `wait`. That next
+        call raises the first error that the library has left in the list `unreported`.
+        """
+        self.start(call)
+        self._waits_implicitly = True
+
+    def settle(self) -> None:
+        """As `wait`; also raise the first error in `unreported`, and empty that list."""
+        self.wait()
+        if self.unreported:
+            first = self.unreported[0]
+            self.unreported.clear()
+            raise first
 
     def wait(self) -> None:
         """Wait until all calls have run. If a call fails, the later calls are skipped.
@@ -150,23 +184,22 @@ class Background:
     def _free_caller(self) -> None:
         """Let the calling thread make its own calls again."""
         self.abandoned = None
-        if self._caller is not None:
+        if self._caller is not None and self._thread is not None:
             outstanding.pop(self._caller, None)
+            if self._caller.is_alive():  # else a new thread may have its identifier
+                acts_as.pop(self._caller.ident, None)
+            acts_as.pop(self._thread.ident, None)
             self._caller = None
             _update_fast_path()
 
-    def _check_start(self, call: Any) -> None:
-        """Register this thread as the caller.
-
-        Raises: UsageError if other ranks could make the call in another order.
-        """
+    def _check_start(self, call: Any, thread: threading.Thread) -> None:
+        """Raise UsageError if other ranks could make the thread's call in another order."""
         self._check_process("start")
         if not callable(call):
             raise UsageError(
                 f"start() expected a callable and its arguments, got {call!r}; call it as in "
                 "start(comm.allreduce, x)"
             )
-        thread = threading.current_thread()
         if thread is self._thread:
             return  # a running call starts further calls
         if thread in _workers:
@@ -182,13 +215,12 @@ class Background:
         if self.abandoned is not None:
             raise UsageError(f"start() {why_abandoned(self.abandoned)}") from self.abandoned
         if outstanding.get(thread, self) is not self:
+            settle_submitted(thread)
+        if outstanding.get(thread, self) is not self:
             raise UsageError(
                 "start() while another Background runs calls of this thread: wait() for it "
                 "first, or give it this call too"
             )
-        self._caller = thread
-        outstanding[thread] = self
-        _update_fast_path()
 
     def _check_process(self, method_name: str) -> None:
         if self._pid != os.getpid():
@@ -330,6 +362,13 @@ def of_this_thread() -> Background:
 _thread_local = threading.local()
 
 
+def settle_submitted(thread: threading.Thread) -> None:
+    """Wait for the thread's background calls if the last one came from `Background.submit`."""
+    pending = outstanding.get(thread)
+    if pending is not None and pending._waits_implicitly and pending.abandoned is None:
+        pending.settle()
+
+
 def why_abandoned(error: BaseException) -> str:
     """Return the reason for refusing a call while an abandoned call is still running."""
     summary = f"{type(error).__name__}: {error}".removesuffix(": ")
@@ -358,18 +397,17 @@ def _set_computing(is_computing: bool) -> None:
 
 
 def _update_fast_path() -> None:
-    """Let the kernels skip guard.py's checks, unless a Background has outstanding calls.
-
-    The kernels compare only thread identifiers, so they cannot check that case themselves.
-    """
+    """Give the kernels a copy of `acts_as`."""
     if (kernels := native.kernels()) is not None:
-        kernels.open_fast_path(not outstanding)
+        kernels.set_acts_as(acts_as)
 
 
 def _reset_after_fork() -> None:
     """Forget the background threads, which a forked child does not inherit."""
     _set_computing(False)
     outstanding.clear()
+    acts_as.clear()
+    _update_fast_path()
     _workers.clear()
 
 

@@ -1,12 +1,38 @@
-"""A collective or a message in flight on an array of another library (see ops/foreign.py)."""
+"""A collective or a message in flight on a view or a copy of the caller's array."""
 
 from __future__ import annotations
 
+import functools
+from collections.abc import Callable
 from typing import Any
 
+from hpcai.core import eager
 from hpcai.ops.foreign import Borrowed
 
 
+@eager.methods()
+class BufferedReceive:
+    """A receive into a buffer, whose values `deliver` hands to the caller, once."""
+
+    def __init__(self, request: Any, deliver: Callable[[], Any]):
+        self._request = request
+        self._deliver = functools.cache(deliver)
+        self.advance: Callable[[], bool] = request.advance
+
+    def done(self) -> bool:
+        """Return whether the values have arrived."""
+        is_done: bool = self._request.done()
+        if is_done:
+            self._deliver()
+        return is_done
+
+    def wait(self) -> Any:
+        """Wait for the values, and return the result of `deliver`."""
+        self._request.wait()
+        return self._deliver()
+
+
+@eager.methods()
 class BorrowedRequest:
     """A request on a view, which returns the array to its library once the request has ended."""
 

@@ -186,10 +186,23 @@ def is_fortran(x: Array) -> bool:
     return not x.flags.c_contiguous and x.flags.f_contiguous
 
 
-def needs_c_order(x: Any) -> bool:
-    """Return whether `x` is a writeable Fortran-order array, which POSITIONAL collectives copy."""
-    is_plain = type(x) in (namespace(x).ndarray, np.memmap)
-    return is_plain and is_fortran(x) and getattr(x.flags, "writeable", True)
+def needs_c_order(kind: str, x: Any) -> bool:
+    """Return whether a call writes to a copy of `x` in C order, which is then copied back."""
+    if type(x) not in (namespace(x).ndarray, np.memmap) or x.flags.c_contiguous:
+        return False
+    if x.flags.f_contiguous and kind not in POSITIONAL:
+        return False
+    return getattr(x.flags, "writeable", True) and not may_overlap_itself(x)
+
+
+def may_overlap_itself(x: Array) -> bool:
+    """Return whether elements may share memory, as those of an expanded tensor do."""
+    extent = x.itemsize
+    for stride, length in sorted(zip(map(abs, x.strides), x.shape, strict=True)):
+        if length > 1 and stride < extent:
+            return True
+        extent += stride * (length - 1)
+    return False
 
 
 def flat(x: Array) -> Array:
@@ -256,7 +269,7 @@ def array_problem(kind: str, x: Array, op: str) -> Exception | None:
     if not getattr(x.flags, "writeable", True):  # GPU memory is always writeable
         return ValueError(
             f"{kind} works in place: expected a writeable array, got a read-only one; pass "
-            "x.copy(), or out="
+            "out=, or first write x = x.copy()"
         )
     return None
 
@@ -314,7 +327,7 @@ def fold_problem(kind: str, dtype: np.dtype, op: str) -> Exception | None:
     if dtype.kind == "b" and op in ("sum", "mean"):
         return TypeError(
             f'{kind} of bool expected op "max" (or) or "min" (and); to count, convert by '
-            "x.astype(np.int64) first"
+            "x = x.astype(np.int64), or for a tensor x = x.long()"
         )
     if dtype not in FOLD_CODES and dtype.kind != "b":
         return TypeError(
@@ -327,11 +340,11 @@ def fold_problem(kind: str, dtype: np.dtype, op: str) -> Exception | None:
 def _conversion_advice(dtype: np.dtype) -> str:
     """Return advice for a dtype that cannot be reduced: the least lossy conversion, if any."""
     if not dtype.isnative and dtype.newbyteorder("=") in FOLD_CODES:
-        return f": convert with x.astype(np.{dtype.name}) first, to this machine's byte order"
+        return f": convert with x = x.astype(np.{dtype.name}) first, to this machine's byte order"
     if dtype.kind == "c":
-        return ": convert with x.astype(np.complex128) first"
+        return ": convert with x = x.astype(np.complex128) first"
     if dtype.kind == "f" or np.can_cast(dtype, np.float64):
-        return ": convert with x.astype(np.float64) first"
+        return ": convert with x = x.astype(np.float64) first"
     return ""
 
 
@@ -351,11 +364,12 @@ def chunk_problem(kind: str, x: Array) -> Exception | None:
 
     cupy has no read-only arrays.
     """
-    if kind == "reduce_scatter" and namespace(x) is not np and is_fortran(x):
+    is_gpu_chunk = kind == "reduce_scatter" and namespace(x) is not np
+    if is_gpu_chunk and x.ndim > 1 and not x.flags.c_contiguous:
+        order = "in Fortran order" if is_fortran(x) else f"with strides {x.strides}"
         return ValueError(
-            f"reduce_scatter expected a GPU array in C order, got shape {x.shape} in Fortran "
-            "order, whose chunk would be a copy that loses changes; pass x.T, or "
-            "cupy.ascontiguousarray(x)"
+            f"reduce_scatter expected a GPU array in C order, got shape {x.shape} {order}, whose "
+            "chunk would be a copy that loses changes; pass out=, or first write x = x.flatten()"
         )
     return None
 
@@ -384,13 +398,10 @@ def memory_problem(kind: str, x: Array) -> Exception | None:
     if problem := type_problem(kind, x):
         return problem
     if not x.flags.c_contiguous and (kind in POSITIONAL or not x.flags.f_contiguous):
-        if kind in ("send", "isend"):
-            advice = "pass x.copy()"
-        else:
-            advice = "pass y = x.copy(), and afterwards write x[...] = y"
         return ValueError(
-            f"{kind} works in place: expected a contiguous array, got shape {x.shape} with "
-            f"strides {x.strides}; {advice}"
+            f"{kind} works in place: expected a contiguous array, or a writeable view whose "
+            f"elements do not overlap, got shape {x.shape} with strides {x.strides}; first write "
+            "x = x.copy(), or for a tensor x = x.clone()"
         )
     return None
 
@@ -399,6 +410,10 @@ def _not_an_array_error(kind: str, x: Any) -> TypeError:
     """Return the error for a value that cannot be viewed as a numpy or cupy array."""
     name = f"{type(x).__module__}.{type(x).__qualname__}"
     obstacle = foreign.why_not_writable(x) if foreign.is_foreign(x) else ""
+    if foreign.is_torch(x) and "sparse" in str(x.layout):
+        obstacle = "it is sparse; write x = x.to_dense() first"
+    elif foreign.is_torch(x) and (x.is_conj() or x.is_neg()):
+        obstacle = "its conjugation or negation is pending; write x = x.clone() first"
     if foreign.is_on_gpu(x):
         return TypeError(
             f"{kind} expected a GPU array that cupy can write to, got {name}: {obstacle}"

@@ -41,8 +41,8 @@ from hpcai.comm import (
 )
 from hpcai.comm.algorithms import schedule
 from hpcai.comm.algorithms.compressed import CompressedCall
-from hpcai.comm.background import Deferred, Request, of_this_thread
-from hpcai.comm.borrowed import BorrowedRequest
+from hpcai.comm.background import Background, Deferred, Request, of_this_thread
+from hpcai.comm.borrowed import BorrowedRequest, BufferedReceive
 from hpcai.comm.executors.native import NativeExecutor
 from hpcai.comm.gpu import device
 from hpcai.comm.gpu.messages import GpuMessages
@@ -58,6 +58,7 @@ from hpcai.comm.transport.mpi.transport import MpiTransport
 from hpcai.comm.transport.shared_memory import node, staging
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.comm.watchdog import stacks, timeouts
+from hpcai.core import eager
 from hpcai.core.environment import ALGORITHMS
 from hpcai.core.xp import FOLD_CODES, Array, namespace
 from hpcai.errors import HpcaiError, LaunchError, RankFailed, RankMismatch, StallError, UsageError
@@ -82,6 +83,10 @@ def _no_fast_path(kind: str, x: Any, op: str, root: int) -> int:
     return node.NOT_HERE
 
 
+eager.methods()(Background)
+eager.methods()(Request)
+
+
 class _RootError(NamedTuple):
     """What rank 0 sends in place of the result of its work."""
 
@@ -99,6 +104,7 @@ def _require_file_descriptors(transport: Transport, is_world: bool) -> None:
 
 
 @habits.advises
+@eager.methods(but=("chunk", "staged_up_to"))
 @stacks.communicator
 class Communicator:
     """A group of ranks.
@@ -327,7 +333,8 @@ class Communicator:
 
         Collective: every rank passes an array of the same shape and dtype. `x` itself is unchanged
         and may be dropped. As with `symmetric_empty` the copy is an ordinary array where the ranks
-        do not share memory. It is C-contiguous; torch.from_numpy and the like share its memory.
+        do not share memory. It is C-contiguous and in the library of `x`. That of a JAX array or
+        of a CUDA tensor is an ordinary copy.
 
         Raises: TypeError (not an array, or of objects).
         Cost: a barrier and a copy; later collectives on the copy copy nothing.
@@ -336,6 +343,8 @@ class Communicator:
         >>> threads.run(2, lambda comm: comm.allreduce(comm.adopt(np.ones(3))).tolist())
         [[2.0, 2.0, 2.0], [2.0, 2.0, 2.0]]
         """
+        if foreign.is_foreign(x):
+            return operands.like(self.adopt(operands.readable("adopt", x)), x)
         xp = namespace(x)
         if not isinstance(x, xp.ndarray):
             raise TypeError(f"adopt expected a numpy array, got {type(x).__name__}")
@@ -388,6 +397,8 @@ class Communicator:
 
         Returns: None if `x` is not symmetric.
         """
+        if foreign.is_foreign(x):
+            x = operands.readable("addresses", x)
         if self._memory is None or namespace(x) is not np:
             return None
         return self._memory.addresses(x)
@@ -400,6 +411,9 @@ class Communicator:
 
         Returns: None if `x` is not symmetric.
         """
+        if foreign.is_foreign(x):
+            parts = self.parts(operands.readable("parts", x))
+            return parts and [operands.like(part, x) for part in parts]
         if self._memory is None or namespace(x) is not np:
             return None
         return self._memory.parts(x)
@@ -482,7 +496,7 @@ class Communicator:
         Every rank gets the same bytes, and the same input gives the same bytes again.
 
         Args:
-            x: contiguous array of any shape, in C or Fortran order; f16, bf16, f32, f64, complex64,
+            x: array of any shape, copied unless it is contiguous; f16, bf16, f32, f64, complex64,
                 complex128, or signed or unsigned integers; equal shape, order and dtype on all
                 ranks. A bool array takes "max" (or) and "min" (and). Or a number of Python or
                 numpy: its type may differ between ranks, and integers never overflow.
@@ -493,16 +507,15 @@ class Communicator:
                 of integers is right also where their sum would overflow, which wraps as numpy's
                 does; a float sum that overflows gives an infinite mean. A NaN on any rank gives
                 NaN, also for "max" and "min".
-            out: an array of the shape and dtype of `x`, for the result. `x` is then only read, and
-                may have any strides.
+            out: an array of the shape and dtype of `x`, for the result. `x` is then only read.
             algorithm: "node" (shared memory), "hierarchical" (shared memory on each node, a ring
                 between them), "halving_doubling" (the same with log2 N rounds between N nodes),
                 "ring" (messages through all ranks), "mpi" for the library's own MPI_Allreduce,
                 "nccl" for NVIDIA's library; "auto" is $HPCAI_ALGORITHM if set, else "node" where
                 the ranks share memory, else chosen from the layout, the size and the tuning file.
         Returns: `x`, or `out`. For a number or an array of JAX, which cannot change, a new one.
-        Raises: TypeError (no plain numpy array, or a dtype that is not listed), ValueError (not
-            contiguous, read-only, unknown op or algorithm), RankMismatch (ranks disagree),
+        Raises: TypeError (no plain numpy array, or a dtype that is not listed), ValueError
+            (elements overlap, read-only, unknown op or algorithm), RankMismatch (ranks disagree),
             StallError (a rank missed the timeout), RankFailed (a rank ended).
         Cost: node: P reads and P writes of every element in all for symmetric arrays, 3 + P passes
             through the cache for others, 1 barrier for short messages, else 2. Between N nodes:
@@ -585,9 +598,9 @@ class Communicator:
             out: an array with as many elements as the chunk, which is written and returned. `x` is
                 then only read.
             algorithm: "auto", "node" or "ring".
-        Returns: the view `x.reshape(-1)[comm.chunk(x.size)]`. For an array in Fortran order that is
-            a copy, so it is read-only. A GPU array cannot be read-only, so one in Fortran order is
-            refused.
+        Returns: the view `x.reshape(-1)[comm.chunk(x.size)]`. With several axes that are not in C
+            order it is a copy, which is read-only in numpy, and comes with a warning in PyTorch.
+            Such an array on a GPU needs `out`.
         Raises: as `allreduce`.
         Cost: half of `allreduce`.
         """
@@ -595,15 +608,32 @@ class Communicator:
             return self._reduce_scatter_to_out(out, x, op, algorithm)
         if type(x) is not np.ndarray and (borrowed := foreign.borrow(x)):
             with borrowed.using() as view:
-                return self.reduce_scatter(view, op, algorithm=algorithm)
-        x = self._collective("reduce_scatter", x, op, 0, algorithm)
-        own_slice = _chunk_slice(x.size, self.size, self.rank)
-        if x.ndim == 1:
+                if not foreign.is_torch(x):
+                    return self.reduce_scatter(view, op, algorithm=algorithm)
+                self._collective("reduce_scatter", view, op, 0, algorithm)
+        else:
+            x = view = self._collective("reduce_scatter", x, op, 0, algorithm)
+        own_slice = _chunk_slice(view.size, self.size, self.rank)
+        axes = view.ndim
+        if axes == 1:
             return x[own_slice]
+        if axes == 0 and self.size > 1:
+            x = self.broadcast(x, self.size - 1)  # completes the sum, which `allgather` will not
+            operands.warn(
+                "reduce_scatter got a value without axes, which allgather does not change in "
+                "place; pass x.reshape(1) to both"
+            )
         chunk = x.reshape(-1)[own_slice]
-        if isinstance(x, np.ndarray) and not x.flags.c_contiguous:
+        if not hasattr(view, "flags") or view.flags.c_contiguous:  # JAX has none
+            return chunk
+        if isinstance(chunk, np.ndarray):
             # a change of the copy would never reach `allgather`
             chunk.flags.writeable = False
+        else:
+            operands.warn(
+                "reduce_scatter returns a copy of the chunk, since x is not in C order, so changes "
+                "of it will not reach allgather(x); pass out=, or first write x = x.flatten()"
+            )
         return chunk
 
     def _reduce_scatter_to_out(self, out: T, x: Any, op: Any, algorithm: str) -> T:
@@ -625,7 +655,7 @@ class Communicator:
             source = operands.readable("reduce_scatter", x)
             chunk = _chunk_slice(source.size, self.size, self.rank)
             shape = operands.chunk_shape(out, source, chunk)
-        except (TypeError, ValueError) as problem:
+        except operands.PROBLEMS as problem:
             self._refuse("reduce_scatter", problem)
 
         is_sum_or_mean = type(op) is str and op in ("sum", "mean")
@@ -675,18 +705,36 @@ class Communicator:
         `x.T`.
 
         Args:
-            x: contiguous array of any dtype without Python objects; equal shape and dtype on all
+            x: array of any dtype without Python objects; equal shape and dtype on all
                 ranks.
-            out: the full array in C order, with `size` times the elements of `x`. Then `x` is only
+            out: the full array, with `size` times the elements of `x`. Then `x` is only
                 this rank's part.
             algorithm: "auto", "node" or "ring".
-        Returns: `x`, or `out`. For a number, the list of all ranks' numbers.
+        Returns: `x`, or `out`. For a number, the list of all ranks' numbers. An array without axes
+            is only read, and gives a new array of all ranks' values.
         Raises: as `allreduce`.
         Cost: between N nodes, n(N-1)/N elements leave each node.
         """
         if out is not None:
             x = self._copy_to_chunk(out, x)
-        return self._collective("allgather", x, "", 0, algorithm)
+        elif getattr(x, "ndim", 1) == 0 and not scalars.is_number(x):
+            return self._allgather_value(x, algorithm)
+        if algorithm != "auto":
+            return self._checked_collective("allgather", x, "", 0, algorithm)
+        try:  # `_collective` is inlined, as in `allreduce`
+            status = self._fast_path("allgather", x, "", 0)
+        except BaseException as error:
+            self._note_interruption(error)
+            raise
+        return self._leave_fast_path(status, "allgather", x, "", 0) if status else x
+
+    def _allgather_value(self, x: Any, algorithm: str) -> Any:
+        """Return all ranks' values of an array without axes, in its library."""
+        try:
+            values = operands.on_host("allgather", x).repeat(self.size)
+        except operands.PROBLEMS as problem:
+            self._refuse("allgather", problem)
+        return operands.like(self.allgather(values, algorithm=algorithm), x)
 
     def allgather_each(self, arrays: Iterable[Array]) -> Iterator[Array]:
         """Run `allgather` on several arrays in turn.
@@ -720,7 +768,7 @@ class Communicator:
         """Copy `x` from rank `root` to all ranks, in place.
 
         Args:
-            x: contiguous array of any dtype without Python objects; equal shape and dtype on all
+            x: array of any dtype without Python objects; equal shape and dtype on all
                 ranks. Or a number on all ranks.
             root: the rank whose values are copied; equal on all ranks.
             out: as for `allreduce`.
@@ -737,7 +785,7 @@ class Communicator:
         """Send row r of `x` to rank r and replace it by the row that rank r sends here, in place.
 
         Args:
-            x: contiguous array (size, ...) of any dtype without Python objects; equal shape and
+            x: array (size, ...) of any dtype without Python objects; equal shape and
                 dtype on all ranks.
             out: as for `allreduce`.
         Returns: as `allreduce`.
@@ -813,7 +861,8 @@ class Communicator:
     def allgatherv(self, x: Any, *, out: Any = None, return_counts: bool = False) -> Any:
         """Concatenate all ranks' `x` along the first axis. `x` is only read.
 
-        The length of that axis may differ between ranks, and may be 0.
+        The length of that axis may differ between ranks, and may be 0. A number or an array
+        without axes is one row.
 
         Args:
             x: array of any strides and any dtype without Python objects; equal dtype and other axes
@@ -822,7 +871,7 @@ class Communicator:
             return_counts: also return a numpy array with the number of rows from each rank.
         Returns: `out`, or a new array in the library of `x`; with `return_counts`, that and the
             counts.
-        Raises: as `allreduce`; ValueError (no first axis, `out` does not fit).
+        Raises: as `allreduce`; ValueError (`out` does not fit).
         Cost: an `allgather` of the counts; then every element enters each other node once.
 
         >>> from hpcai.comm import threads
@@ -844,7 +893,7 @@ class Communicator:
             x, out, return_counts: as for `allgatherv`.
             counts: a sequence or an array with an integer from 0 for each rank; they sum to len(x).
         Returns: as `allgatherv`: the rows for this rank, in the order of their senders.
-        Raises: as `allgatherv`; ValueError (no such counts).
+        Raises: as `allgatherv`; ValueError (no first axis, no such counts).
         Cost: an `alltoall` of the counts; then at most one message from each other node.
 
         >>> from hpcai.comm import threads
@@ -871,12 +920,12 @@ class Communicator:
         """Start to send `x` to rank `to`. Messages are not compared with other ranks' calls.
 
         Args:
-            x: contiguous array of any dtype without Python objects, 2**30 bytes at most; do not
+            x: array of any dtype without Python objects, 2**30 bytes at most; do not
                 change it before `wait()`.
             to: another rank.
             lane: 0 or 1; messages from one rank to another arrive in order within a lane.
         Returns: the message in flight, with `wait()` and `done()`.
-        Raises: ValueError (no other rank, no lane, not contiguous, too long), TypeError (dtype of
+        Raises: ValueError (no other rank, no lane, too long), TypeError (dtype of
             objects, no plain array).
         """
         return self._start_message(message.isend, x, to, lane)
@@ -885,8 +934,8 @@ class Communicator:
         """Start to receive into `x` from rank `source`.
 
         Args:
-            x: contiguous, writeable array of the sender's shape and dtype; it holds the values
-                after `wait()`.
+            x: writeable array of the sender's shape and dtype; it holds the values
+                after `wait()`. For an array of JAX, `wait()` returns a new one.
             source: another rank.
             lane: 0 or 1, as the sender's.
         Returns: the message in flight, with `wait()` and `done()`.
@@ -908,12 +957,13 @@ class Communicator:
         return self._start_message(message.send, x, to, lane)
 
     def recv(self, x: Array, source: int, lane: int = 0) -> Array:
-        """Receive into `x` from rank `source`, and return `x`.
+        """Receive into `x` from rank `source`, and return `x`; for JAX, a new array.
 
         Arguments and errors as `irecv` and its `wait`.
         """
-        self.irecv(x, source, lane).wait()
-        return x
+        request: Any = self.irecv(x, source, lane)
+        new = request.wait()
+        return x if new is None else new
 
     def receive(self, x: Array, source: int, lane: int = 0) -> Pending:
         """As `irecv`, but into any dtype and shape with as many bytes as were sent.
@@ -928,6 +978,8 @@ class Communicator:
         """Start a message, and keep it until it ends: nothing else may keep its array alive."""
         if type(x) is not np.ndarray:
             is_receive = start in (message.irecv, message.receive)
+            if not is_receive:
+                x = operands.detached(start.__name__, x)
             borrowed = foreign.borrow(x, writable=is_receive)
             if borrowed:
                 on_view = self._start_message(start, borrowed.view, peer, lane)
@@ -935,6 +987,12 @@ class Communicator:
                     # a copy may be queued, and the caller may drop the array
                     borrowed.give_back()
                 return BorrowedRequest(on_view, borrowed)
+            if foreign.is_jax(x):
+                copy = operands.readable(start.__name__, x).copy()
+                on_copy = self._start_message(start, copy, peer, lane)
+                if is_receive:
+                    return BufferedReceive(on_copy, partial(operands.like, copy, x))
+                return on_copy
         self.guard.admit(start.__name__)
         message.drop_ended(self._messages)
         started = start(self, x, peer, lane)
@@ -1195,7 +1253,7 @@ class Communicator:
             return out
         try:
             operands.copy_to_out(kind, out, x)
-        except (TypeError, ValueError) as problem:
+        except operands.PROBLEMS as problem:
             self._refuse(kind, problem)
         return out
 
@@ -1207,7 +1265,7 @@ class Communicator:
             return out
         try:
             operands.copy_to_chunk(out, x, self.rank, self.size)
-        except (TypeError, ValueError) as problem:
+        except operands.PROBLEMS as problem:
             self._refuse("allgather", problem)
         return out
 
@@ -1307,8 +1365,7 @@ class Communicator:
             if op_name:
                 self._collective(kind, x, op_name, root, algorithm)
                 return
-        needs_copy = kind in checks.POSITIONAL and checks.needs_c_order(x)
-        if needs_copy and not checks.chunk_problem(kind, x):
+        if checks.needs_c_order(kind, x) and not checks.chunk_problem(kind, x):
             in_c_order = x.copy()
             self._collective(kind, in_c_order, op, root, algorithm)
             x[...] = in_c_order

@@ -9,6 +9,9 @@ threads could be summed. Therefore the guard refuses the second thread, and the 
 thread calls. A thread may hand its calls to a `Background`, which runs them in order; the thread
 then makes no calls itself until it has waited for them. If the owner has ended, the next thread
 that calls becomes the owner.
+
+Threads that Python did not start are compared as the owner: JAX runs an ordered callback on the
+owner or on any thread of its pool, and ranks differ in that. Their calls must not overlap either.
 """
 
 from __future__ import annotations
@@ -140,6 +143,7 @@ class CallGuard:
     @contextlib.contextmanager
     def closed_for(self, call_name: str) -> Iterator[None]:
         """Refuse calls within the body, during which the other ranks make no calls."""
+        background.settle_submitted(threading.current_thread())
         if getattr(self.native, "in_call", False):  # the fast path does not enter the guard
             raise nested_error(call_name, "a collective")
         self.enter(call_name)
@@ -176,6 +180,13 @@ class CallGuard:
 
     def check(self, call_name: str) -> None:
         """Raise UsageError, with the reason, if this thread may not begin the call."""
+        if background.outstanding:
+            caller_ident = background.acts_as.get(threading.get_ident())
+            if not caller_ident:
+                background.settle_submitted(threading.current_thread())
+                background.settle_submitted(self.owner)
+            elif caller_ident == self.ident and not self.inside:
+                return  # the owner's background thread
         if self.closed:
             raise UsageError(f"{call_name} {self.closed}")
         thread = threading.current_thread()
@@ -192,8 +203,8 @@ class CallGuard:
             )
         acting = background.acting_for(thread)
         if acting is not self.owner and not self.owner.is_alive():
-            self.owner = thread
-            self.ident = threading.get_ident()
+            self.owner = acting
+            self.ident = acting.ident
         if self.inside:
             raise nested_error(call_name, self.inside)
         self._become_caller(call_name, acting)
@@ -203,7 +214,8 @@ class CallGuard:
 
         Raises: UsageError if both call at once.
         """
-        if thread is not self.owner:
+        is_compared = thread is not self.owner and not stacks.is_native(thread)
+        if is_compared:
             last_caller = _callers.get(self.owner, self.owner)
             if thread is not last_caller:
                 _await_quiet(last_caller)
@@ -219,7 +231,7 @@ class CallGuard:
                         "makes calls: ranks could make calls of two threads in different orders. "
                         "Let one thread wait for the other, or give the calls to a hpcai.Background"
                     )
-        self.thread = 0 if thread is self.owner else _thread_number(thread, self._ranks_are_threads)
+        self.thread = _thread_number(thread, self._ranks_are_threads) if is_compared else 0
 
     def _set_caller(self, thread: threading.Thread) -> None:
         """Record which thread calls for the owner.
@@ -234,6 +246,7 @@ class CallGuard:
             if guard.owner is self.owner:
                 guard.ident = self.owner.ident if thread is self.owner else 0
                 if not guard.inside:
+                    guard.thread = 0  # `_become_caller` sets it at each call of another thread
                     guard._open_fast_path()
 
     def hand_over(self) -> None:

@@ -20,14 +20,16 @@ from typing import Protocol
 import numpy as np
 
 from hpcai.comm import checks
+from hpcai.comm.borrowed import BufferedReceive
 from hpcai.comm.gpu import messages as gpu
 from hpcai.comm.guard import CallGuard
 from hpcai.comm.protocols import Pending, Transport, start_channel, start_expected
 from hpcai.comm.transport.mpi import requests
 from hpcai.comm.transport.mpi.requests import NAP_S, YIELD_S
 from hpcai.comm.watchdog import stacks, timeouts
+from hpcai.core import eager
 from hpcai.core.text import counted
-from hpcai.core.xp import Array, namespace
+from hpcai.core.xp import Array, copy_into, namespace
 from hpcai.errors import RankMismatch
 
 MESSAGE_BYTES = 1 << 30
@@ -72,6 +74,7 @@ class MessageComm(Protocol):
     gpu_messages: gpu.GpuMessages
 
 
+@eager.methods()
 class SendRequest:
     """An array in flight to another rank; call `wait()` before you change the array."""
 
@@ -120,6 +123,7 @@ class SendRequest:
         requests.progress_in_background(self._parts[-1])
 
 
+@eager.methods()
 class GpuSendRequest:
     """A GPU array in flight to another rank; `wait()` before you queue work that changes it."""
 
@@ -173,6 +177,7 @@ class GpuSendRequest:
         self._body.move()
 
 
+@eager.methods()
 class ReceiveRequest:
     """An array in flight from another rank; its values are valid after `wait()`."""
 
@@ -317,6 +322,7 @@ class ReceiveRequest:
         return nbytes == self._x.nbytes and sent_in_fortran == checks.is_fortran(self._x)
 
 
+@eager.methods()
 class GpuReceiveRequest:
     """An array in flight to a GPU.
 
@@ -344,7 +350,7 @@ class GpuReceiveRequest:
         return self._request.advance()
 
 
-Message = SendRequest | ReceiveRequest | GpuSendRequest | GpuReceiveRequest
+Message = SendRequest | ReceiveRequest | GpuSendRequest | GpuReceiveRequest | BufferedReceive
 
 
 def drop_ended(messages: list[Message]) -> None:
@@ -380,7 +386,7 @@ def _header(
 
 def isend(comm: MessageComm, x: Array, to: int, lane: int) -> Message:
     """See Communicator.isend."""
-    _check("isend", comm, x, to, lane)
+    x = _checked("isend", comm, x, to, lane)
     if namespace(x) is not np:
         return _send_from_gpu(comm, x, int(to), int(lane))
     return SendRequest(comm, x, int(to), int(lane))
@@ -388,7 +394,7 @@ def isend(comm: MessageComm, x: Array, to: int, lane: int) -> Message:
 
 def send(comm: MessageComm, x: Array, to: int, lane: int) -> Message:
     """See Communicator.send."""
-    _check("send", comm, x, to, lane)
+    x = _checked("send", comm, x, to, lane)
     if namespace(x) is not np:
         sent = _send_from_gpu(comm, x, int(to), int(lane), copies=True)
     elif x.nbytes > INLINE_BYTES:
@@ -419,7 +425,10 @@ def receive(comm: MessageComm, x: Array, source: int, lane: int) -> Message:
 
 def _receive(kind: str, comm: MessageComm, x: Array, source: int, lane: int) -> Message:
     """Check the arguments and start a receive. kind: "irecv", or "receive" for any dtype."""
-    _check(kind, comm, x, source, lane)
+    buffer = _checked(kind, comm, x, source, lane)
+    if buffer is not x:
+        request = _receive(kind, comm, buffer, source, lane)
+        return BufferedReceive(request, functools.partial(copy_into, x, buffer))
     if namespace(x) is not np:
         return GpuReceiveRequest(comm, x, int(source), int(lane), kind == "receive")
     if not x.flags.writeable:
@@ -448,8 +457,11 @@ def receive_bare(comm: MessageComm, x: Array, source: int, lane: int) -> Pending
     return GpuReceiveRequest(comm, x, source, lane, as_bytes=True)
 
 
-def _check(kind: str, comm: MessageComm, x: Array, peer: int, lane: int) -> None:
-    """Raise the error of an invalid argument. The usual arguments are recognized without a call."""
+def _checked(kind: str, comm: MessageComm, x: Array, peer: int, lane: int) -> Array:
+    """Return `x`, or a contiguous copy of a strided view. Raise the error of an invalid argument.
+
+    The usual arguments are recognized without a call.
+    """
     usual_peer = type(peer) is int and 0 <= peer < comm.size and peer != comm.rank
     usual_lane = type(lane) is int and 0 <= lane <= 1
     usual_array = (
@@ -459,13 +471,20 @@ def _check(kind: str, comm: MessageComm, x: Array, peer: int, lane: int) -> None
         and x.nbytes <= MESSAGE_BYTES
     )
     if usual_peer and usual_lane and usual_array:
-        return
+        return x
+    if problem := checks.type_problem(kind, x):
+        raise problem
+    is_strided = not (x.flags.c_contiguous or x.flags.f_contiguous)
+    if is_strided and (kind in ("send", "isend") or checks.needs_c_order(kind, x)):
+        x = x.copy()
     problem = checks.peer_problem(kind, peer, lane, comm.rank, comm.size)
-    problem = problem or checks.memory_problem(kind, x)
+    if is_strided:
+        problem = problem or checks.memory_problem(kind, x)
     if problem is None and x.nbytes > MESSAGE_BYTES:
         problem = ValueError(f"{kind} transfers 2**30 bytes at most, got {x.nbytes}: send slices")
     if problem is not None:
         raise problem
+    return x
 
 
 def _bytes(x: Array) -> Array:

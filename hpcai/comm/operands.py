@@ -5,25 +5,42 @@ Both may be of any library.
 
 from __future__ import annotations
 
+import sys
+import warnings
 from typing import Any
 
 import numpy as np
 
-from hpcai.comm import checks
+from hpcai.comm import checks, scalars
 from hpcai.core.text import one_line
 from hpcai.core.xp import Array, copy_into, namespace, to_host
 from hpcai.ops import foreign
 
+PROBLEMS = (TypeError, ValueError, UserWarning)
+"""What the checks of operands raise. A program may have turned warnings into errors."""
+
+
+def warn(message: str) -> None:
+    """Warn at the line that called the communicator."""
+    frame = sys._getframe()
+    level = 1
+    while frame.f_back and frame.f_globals.get("__package__") == __package__:
+        frame = frame.f_back
+        level += 1
+    warnings.warn(message, stacklevel=level)
+
 
 def readable(kind: str, x: Any) -> Array:
     """Return an input as an array of numpy or cupy, with any strides. Raises: TypeError."""
-    name = f"{type(x).__module__}.{type(x).__qualname__}"
     try:
         if foreign.is_jax(x):
             x = np.asarray(x)
         elif foreign.is_foreign(x):
-            x = foreign.Borrowed(x, writable=False).view
+            x = foreign.Borrowed(detached(kind, x), writable=False).view
+        elif type(x) is not np.ndarray and scalars.is_number(x):
+            x = np.asarray(x)
     except (TypeError, RuntimeError) as error:
+        name = f"{type(x).__module__}.{type(x).__qualname__}"
         raise TypeError(
             f"{kind} expected an array whose values it can read, got {name}: {one_line(error)}"
         ) from None
@@ -33,10 +50,23 @@ def readable(kind: str, x: Any) -> Array:
     return view
 
 
+def detached(kind: str, x: Any) -> Any:
+    """Return an input without autograd's graph, and warn if that cuts the graph."""
+    if not getattr(x, "requires_grad", False) or not foreign.is_torch(x):
+        return x
+    if sys.modules["torch"].is_grad_enabled():
+        warn(
+            f"{kind} is not differentiable, but got a tensor that requires a gradient: backward() "
+            "will not reach the layers before this call. If that is intended, pass x.detach(); "
+            "else call it in a torch.autograd.Function whose backward sends the gradient back"
+        )
+    return x.detach()
+
+
 def release(x: Any) -> None:
     """Make the library of a GPU input wait for the copies from it that this thread has queued."""
     if foreign.is_on_gpu(x) and not foreign.is_jax(x):
-        borrowed = foreign.borrow(x, writable=False)
+        borrowed = foreign.borrow(x.detach() if foreign.is_torch(x) else x, writable=False)
         if borrowed:
             borrowed.give_back()
 
@@ -67,6 +97,10 @@ def writable(kind: str, out: Any) -> Array:
         raise problem
     if not getattr(view.flags, "writeable", True):
         raise ValueError(f"{kind} expected an out that it can write to, got a read-only array")
+    if not view.flags.c_contiguous and checks.may_overlap_itself(view):
+        raise ValueError(
+            f"{kind} expected an out whose elements do not overlap, got strides {view.strides}"
+        )
     return view
 
 
@@ -134,13 +168,15 @@ def copy_to_chunk(out: Any, x: Any, rank: int, size: int) -> None:
     """Copy a rank's input of an all-gather to its chunk of `out`. Raises: TypeError, ValueError."""
     source = readable("allgather", x)
     view = writable("allgather", out)
-    if view.size != size * source.size or view.dtype != source.dtype or not view.flags.c_contiguous:
+    if view.size != size * source.size or view.dtype != source.dtype:
         raise ValueError(
             f"allgather expected out of {source.dtype}{[size, *source.shape]} or of as many "
-            f"elements, in C order, got {view.dtype}{list(view.shape)} with strides "
-            f"{view.strides}; for uneven parts, call allgatherv(x)"
+            f"elements, got {view.dtype}{list(view.shape)}; for uneven parts, call allgatherv(x)"
         )
-    copy_into(view.reshape(size, source.size)[rank], source.reshape(-1))
+    in_c_order = view if view.flags.c_contiguous else view.copy()
+    copy_into(in_c_order.reshape(size, source.size)[rank], source.reshape(-1))
+    if in_c_order is not view:
+        view[...] = in_c_order
     release(x)
 
 

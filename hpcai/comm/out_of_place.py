@@ -23,7 +23,7 @@ def source_of(comm: PlanningComm, kind: str, x: Any) -> Array:
             return x
     try:
         return operands.on_host(kind, x)
-    except TypeError as problem:
+    except operands.PROBLEMS as problem:
         refuse(comm, kind, problem)
 
 
@@ -48,7 +48,7 @@ def result_for(
     if not (is_match and out.flags.writeable):
         try:
             view = operands.checked_out(kind, out, shape, dtype)
-        except (TypeError, ValueError) as problem:
+        except operands.PROBLEMS as problem:
             refuse(comm, kind, problem)
     if type(view) is np.ndarray and view.flags.carray:
         # This test takes a tenth of the time of `may_share_memory`.

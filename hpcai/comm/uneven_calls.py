@@ -75,7 +75,9 @@ class LengthsHeader:
 def allgatherv(comm: PlanningComm, x: Any, out: Any, return_counts: bool) -> Any:
     """As Communicator.allgatherv."""
     source = source_of(comm, "allgatherv", x)
-    key = ("allgatherv", source.shape[1:], source.ndim, source.dtype, comm.guard.thread)
+    if not source.ndim:
+        source = source[None]
+    key = ("allgatherv", source.shape[1:], source.dtype, comm.guard.thread)
     opening = comm.plans.get(key) or comm.plans.keep(key, _plan_lengths(comm, source))
     header = opening.details
     rows = len(source)

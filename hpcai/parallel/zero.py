@@ -140,6 +140,9 @@ class ShardedGradients:
     """This rank's shard of the gradients, summed over ranks.
 
     Layers write into one unit, which is reduced before the next.
+
+    Attributes:
+        compress: if set, `compress(i, x)` reduces unit i in place, at least this rank's chunk.
     """
 
     def __init__(
@@ -165,6 +168,7 @@ class ShardedGradients:
         self.flat = xp.zeros(self.owned[-1].shard.stop if self.owned else 0, dtype)
         self.sent, self.working = _buffers(units, comm, dtype, sent, xp)
         self.views, self.unit_of = _unit_views(model, units, self.working)
+        self.compress: Callable[[int, Array], None] | None = None
         self._current_unit = -1  # none
         self._visited = set[str]()  # the gradients written to the current unit
 
@@ -197,9 +201,14 @@ class ShardedGradients:
         if self._current_unit >= 0:
             unit = self.units[self._current_unit]
             sent = self.sent[: unit.stop - unit.start]
-            if self.sent is not self.working:
-                ops.cast_into(sent, self.working[: sent.size])
-            chunk = self.comm.reduce_scatter(sent)
+            working = self.working[: sent.size]
+            if self.compress is not None:
+                self.compress(self._current_unit, working)
+                chunk = working[self.comm.chunk(sent.size)]
+            else:
+                if self.sent is not self.working:
+                    ops.cast_into(sent, working)
+                chunk = self.comm.reduce_scatter(sent)
             shard = self.flat[self.owned[self._current_unit].shard]
             np.add(shard, chunk.astype(shard.dtype, copy=False), out=shard)
         self._current_unit = -1
@@ -230,6 +239,7 @@ class GatheredParameters(Sequence[Params]):
         self.sent, self.working = _buffers(units, comm, compute_dtype, sent, xp)
         self.views, self.unit_of = _unit_views(model, units, self.working)
         self._current_unit = -1
+        self.gathered_bytes = 0
 
     def forget(self) -> None:
         """Mark the gathered unit as out of date, since the shard has changed."""
@@ -251,6 +261,7 @@ class GatheredParameters(Sequence[Params]):
             local = slice(piece.flat.start - where.start, piece.flat.stop - where.start)
             gathered[local] = self.shard[piece.shard]
             self.comm.allgather(gathered)
+            self.gathered_bytes += gathered.nbytes
             if self.sent is not self.working:
                 ops.cast_into(self.working[: gathered.size], gathered)
             self._current_unit = unit

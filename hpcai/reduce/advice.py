@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from time import perf_counter
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -23,7 +23,7 @@ from hpcai.comm.background import Background
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.levels import Levels, layout_of, levels_of
 from hpcai.core.integers import ceil_div
-from hpcai.core.xp import Array
+from hpcai.core.xp import Array, namespace, to_library
 from hpcai.ops import wire
 from hpcai.ops.blocks import BLOCK
 from hpcai.reduce.bucket import BucketPart, BucketReducer
@@ -35,6 +35,12 @@ KINDS = ("gradient", "allreduce", "allgather", "alltoall")
 NODE_KINDS = ("allreduce", "reduce_scatter", "allgather", "broadcast")
 MAX_MEASUREMENT_S = 0.1
 REPEATS = 5
+
+SAFE_CODECS = ("none", "bf16", "fp8")
+"""These cost no accuracy with any optimizer (bench/results/convergence.md)."""
+
+TIMED_ELEMENTS = 1 << 18, 1 << 22
+"""The shortest and the longest array with which `fastest_format` measures."""
 
 
 class TimeCurve(NamedTuple):
@@ -248,9 +254,35 @@ def best(predictions: Sequence[Prediction], gain: float = 1.05) -> Prediction:
     return fastest if baseline.seconds > gain * fastest.seconds else baseline
 
 
+def fastest_format(comm: Communicator, elements: int, xp: Any = np, dtype: Any = np.float32) -> str:
+    """Time the means of about so many elements, and return the best of SAFE_CODECS. Collective.
+
+    dtype: in which they travel without compression.
+    """
+    n = int(np.clip(elements, *TIMED_ELEMENTS))
+    x = xp.empty(n, np.float32)
+    _fill(x)
+    uncompressed = x.astype(dtype)
+    residual = xp.zeros_like(x)
+
+    def mean(call: CompressedCall) -> None:
+        if call.form == "none":
+            comm.allreduce(uncompressed, "mean")
+        else:
+            comm.compressed_mean(call, [x], residual)
+        float(x[0])  # waits for a GPU
+
+    predictions = []
+    for name in SAFE_CODECS:
+        seconds = measure_seconds(comm, partial(mean, flat_call(name, (), n)))
+        predictions.append(Prediction(name, 0.0, seconds, 0.0))
+    return best(predictions).name
+
+
 def _fill(x: Array) -> None:
     """Fill x with values like a gradient's. The lossless codec would send zeros in no time."""
-    x[...] = np.resize(np.random.default_rng(0).standard_normal(1 << 12, np.float32), x.shape)
+    values = np.random.default_rng(0).standard_normal(1 << 12, np.float32)
+    x[...] = to_library(np.resize(values, x.shape), namespace(x))
 
 
 def _measure_curve(

@@ -8,16 +8,17 @@ directly.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
 
-from hpcai.comm.algorithms.compressed import CompressedCall
+from hpcai.comm.algorithms.compressed import CompressedCall, Run
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.levels import has_two_levels, layout_of
 from hpcai.comm.protocols import Collectives
+from hpcai.core import log
 from hpcai.core.xp import Array, namespace
 from hpcai.ops.signature import is_array
 from hpcai.reduce import by_node, wire
@@ -25,6 +26,7 @@ from hpcai.reduce.combine import (
     ErrorFeedbackState,
     ScatterState,
     exact,
+    owner_chunk,
     reduce_with_residual,
     total_residual,
     zero_residual,
@@ -32,6 +34,19 @@ from hpcai.reduce.combine import (
 from hpcai.reduce.counting import CostRecord, bytes_between_nodes
 from hpcai.reduce.power_sgd import Factors
 from hpcai.reduce.reducer import Reducer, State, chunks_of
+from hpcai.reduce.reproducible import largest_magnitude, largest_on_gpu
+from hpcai.reduce.residuals import ResidualSpan
+
+MAX_CODED = 1e30
+"""Sums of smaller magnitudes cannot overflow in a wire format."""
+
+
+def can_compress(runs: Iterable[Array], xp: Any, is_wire: bool) -> bool:
+    """Return whether these f32 arrays are finite, and for a wire format not huge."""
+    limit = MAX_CODED if is_wire else math.inf
+    if xp is np:
+        return all(largest_magnitude(run) < limit for run in runs)
+    return largest_on_gpu(runs, xp) < limit
 
 
 @dataclass
@@ -89,39 +104,76 @@ class BucketReducer:
         warmup: the number of first steps that are not compressed, since their gradients vary
             widely.
         seed: of stochastic rounding in a wire format.
+        names: of its arrays.
+        is_sharded: whether a rank needs only its `chunk` of the mean.
+
+    Attributes:
+        is_wire: whether all of it travels in one wire format.
+        scatters: whether it takes a reduce-scatter.
+        repeat: tells apart the reductions of one step, if the caller sets `steps` itself.
     """
 
     def __init__(
-        self, parts: Sequence[BucketPart], smallest: int = 0, warmup: int = 0, seed: int = 0
+        self,
+        parts: Sequence[BucketPart],
+        smallest: int = 0,
+        warmup: int = 0,
+        seed: int = 0,
+        names: Sequence[str] = (),
+        is_sharded: bool = False,
     ):
         self.parts = parts
         self.smallest = smallest
         self.warmup = warmup
         self.seed = seed
-        names = [
+        self.names = names
+        call = parts[0].call if len(parts) == 1 else None
+        self.is_wire = call is not None
+        self.scatters = is_sharded and self.is_wire
+        if call and is_sharded:
+            parts[0].call = replace(call, kind="reduce_scatter")
+        codecs = [
             f"{part.reducer.name}, error feedback" if part.feedback else part.reducer.name
             for part in parts
         ]
-        self.name = " and ".join(dict.fromkeys(names))
+        self.name = " and ".join(dict.fromkeys(codecs))
         self.steps = 0
+        self.repeat = 0
+        self._has_warned = False
         self.cost = CostRecord()
         self._last_layout: NodeLayout | None = None  # of the last compressed reduction on a GPU
 
-    def init(self, x: Array) -> None:
-        """Allocate the residuals and states for buckets like x.
+    def init(self, x: Array, runs: tuple[Run, ...] = ()) -> None:
+        """Allocate the residuals and states for buckets like x, before the first step.
 
-        Call it once, before the first step.
+        runs: where the arrays of a wire format lie, if x has only some of them.
         """
+        first = self.parts[0]
+        if runs and first.call:
+            first.call = replace(first.call, runs=runs)
+            x = namespace(x).broadcast_to(namespace(x).empty(1, x.dtype), (first.where.stop,))
         for part in self.parts:
             if x[part.where].size >= self.smallest:
                 part.state = part.reducer.init(x[part.where])
                 part.residual = zero_residual(x[part.where]) if part.feedback else None
 
-    def reduce(self, x: Array, comm: Collectives, apart: Sequence[Array] = ()) -> None:
+    def reduce(
+        self,
+        x: Array,
+        comm: Collectives,
+        apart: Sequence[Array] = (),
+        is_finite: bool | None = None,
+    ) -> None:
         """Replace x, flat f32, by its mean over the ranks of `comm`. Collective.
 
-        apart: the further runs of a single part in a wire format, whose first run is x.
+        Args:
+            apart: the further runs of a wire format, whose first run is x.
+            is_finite: whether all ranks `can_compress`. If not, the mean is exact, and the state
+                stays. None saves the checks, where a NaN ends the run or no residual is kept.
         """
+        if is_finite is False:
+            self._reduce_exactly([x, *apart], comm)
+            return
         layout = layout_of(comm)
         # On a GPU, a repetition with the same layout skips the checks of `by_node.prepare`.
         with by_node.repeated_reduction(layout is self._last_layout):
@@ -129,19 +181,31 @@ class BucketReducer:
         if namespace(x) is not np and self.steps >= self.warmup:
             self._last_layout = layout
         self.steps += 1
+        if is_finite and not self.is_wire and not math.isfinite(largest_magnitude(x)):
+            self.init(x)  # on all ranks; the residuals may have overflowed too
+            if comm.rank == 0 and not self._has_warned:
+                log.warn(
+                    f"finite gradients overflowed in {self.parts[0].reducer.name}, so a bucket's "
+                    "residuals were dropped; scale the gradients down"
+                )
+            self._has_warned = True
+
+    def _reduce_exactly(self, runs: Sequence[Array], comm: Any) -> None:
+        collective = comm.reduce_scatter if self.scatters else comm.allreduce
+        for run in runs:
+            collective(run, "mean")
 
     def _reduce_parts(self, x: Array, comm: Any, apart: Sequence[Array]) -> None:
         """Average each part of a bucket in place; uncompressed if small, or in the warm-up."""
         for part in self.parts:
             values = x[part.where]
             if part.where.stop - part.where.start < self.smallest or self.steps < self.warmup:
-                for run in (values, *apart):
-                    comm.allreduce(run, "mean")
+                self._reduce_exactly([values, *apart], comm)
                 continue
             if part.call is not None:
                 if self.steps == self.warmup and comm.rank == 0:
                     wire.warn_of_padding(comm.layout, part.call)
-                key = wire.random_key(self.seed, self.steps, comm.rank)
+                key = wire.random_key(self.seed, self.steps, self.repeat * comm.size + comm.rank)
                 comm.compressed_mean(part.call, [values, *apart], part.residual, key)
                 continue
             if part.residual is None:
@@ -153,13 +217,37 @@ class BucketReducer:
             if mean is not values:
                 values[:] = mean
 
-    def reduce_and_record(self, x: Array, comm: Collectives, algorithm: str) -> None:
+    def reduce_and_record(
+        self, x: Array, comm: Collectives, algorithm: str, is_finite: bool | None = None
+    ) -> None:
         """Call `reduce` with this all-reduce algorithm, and record its bytes and seconds in `cost`.
 
         Collective.
         """
         with self.cost.of(comm, algorithm) as counting:
-            self.reduce(x, counting)
+            self.reduce(x, counting, is_finite=is_finite)
+
+    def residuals(
+        self, start: int, layout: NodeLayout, rank: int
+    ) -> Iterator[tuple[str, ResidualSpan]]:
+        """Yield views of a rank's residuals, if the bucket begins at `start` of the flat gradient.
+
+        Each has its name in checkpoints: "memory" for a rank's, "residual" for its share of a
+        node's, and "owed" for a chunk owner's.
+        """
+        for part in self.parts:
+            if part.residual is None:
+                continue
+            first = start + part.where.start
+            shares = part.node_shares(layout, rank)
+            for share in shares:
+                span = ResidualSpan(first + share.start, part.residual[share], layout.size)
+                yield "residual", span
+            if not shares:
+                yield "memory", ResidualSpan(first, part.residual, layout.size)
+            owned = owner_chunk(layout, part.residual.size, rank)
+            if part.owner_residual is not None and owned.start < owned.stop:
+                yield "owed", ResidualSpan(first + owned.start, part.owner_residual[owned], 1)
 
     def residual_norm(self, comm: Collectives) -> float | None:
         """Return the norm of this rank's `total_residual`; None without error feedback.

@@ -173,6 +173,7 @@ CODECS = {
             "micro_batches": because(1, "use --fixed-micro-batch instead"),
             "trace_file": OFF,
             "zero": 0,
+            "dtype": "f32",
             **NO_MODEL_PARALLELISM,
         },
     ),

@@ -1,4 +1,4 @@
-"""Builds a reducer for each bucket of a flat gradient, for `hpcai.train` and `GradientReducer`."""
+"""Builds a reducer for each bucket of a flat gradient."""
 
 from __future__ import annotations
 
@@ -18,6 +18,13 @@ BUCKET_BYTES = 25 << 20
 MIN_ELEMENTS = 4096
 """By default fewer elements than this are not compressed, since only latency matters for them."""
 
+FOR_SHARDS = {
+    **{name: name for name in ("none", "bf16", "fp16", "fp8", "int8sr", "int4sr")},
+    "int8": "int8sr",
+    "int4": "int4sr",
+}
+"""What a codec becomes if gradients are sharded, where a residual would take the saved memory."""
+
 
 class BucketCompression(NamedTuple):
     """How buckets are compressed.
@@ -28,6 +35,7 @@ class BucketCompression(NamedTuple):
         warmup_steps: the number of first steps that are not compressed.
         error_feedback: whether residuals are added to the next gradient.
         seed: the seed of the codecs' random choices.
+        is_sharded: whether a rank needs only its chunk of each bucket's mean.
     """
 
     codec_of: Callable[[str], str | Codec]
@@ -35,6 +43,7 @@ class BucketCompression(NamedTuple):
     warmup_steps: int = 0
     error_feedback: bool = True
     seed: int = 0
+    is_sharded: bool = False
 
 
 def bucket_reducers(
@@ -67,5 +76,10 @@ def _bucket_reducer(
         where = slice(start - bucket.start, stop - bucket.start)
         parts.append(BucketPart(where, reducer, feedback))
     return BucketReducer(
-        parts, compression.min_elements, compression.warmup_steps, compression.seed
+        parts,
+        compression.min_elements,
+        compression.warmup_steps,
+        compression.seed,
+        [slot.name for slot in slots],
+        compression.is_sharded,
     )

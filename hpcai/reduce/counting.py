@@ -154,7 +154,7 @@ class Counting:
     """
 
     def __init__(self, comm: Collectives, algorithm: str = "auto", gradient: Array | None = None):
-        self.comm = comm
+        self.comm: Any = comm
         self.rank = comm.rank
         self.size = comm.size
         self.algorithm = algorithm
@@ -190,13 +190,21 @@ class Counting:
         self.comm.allgather(x)
         return self._record("allgather", x, begin)
 
+    def reduce_scatter(self, x: Array, op: str = "sum") -> Array:
+        """Call Communicator.reduce_scatter and record it."""
+        begin = perf_counter()
+        chunk: Array = self.comm.reduce_scatter(x, op)
+        self._record("reduce_scatter", x, begin)
+        return chunk
+
     def compressed_mean(self, call: CompressedCall, *arguments: Any) -> float:
         """Call Communicator.compressed_mean and record it."""
         begin = perf_counter()
-        coding_s: float = cast(Any, self.comm).compressed_mean(call, *arguments)
+        coding_s: float = self.comm.compressed_mean(call, *arguments)
         seconds = perf_counter() - begin - coding_s
         nbytes = compressed.payload_bytes(self.layout, call)
-        self.calls.append(Sent(call.form, nbytes, seconds, level=self.level))
+        kind = call.form if call.kind == "allreduce" else call.kind
+        self.calls.append(Sent(kind, nbytes, seconds, level=self.level))
         return coding_s
 
     allgather_each = pipelined.allgather_in_turn
@@ -216,19 +224,10 @@ class Counting:
 class _CountingLevel(Counting):
     """A node or a rail that records its calls in the `Counting` of all ranks."""
 
-    comm: Any
-
     def __init__(self, comm: Collectives, level: Level, parent: Counting):
         super().__init__(comm)
         self.level = level
         self.calls = parent.calls
-
-    def reduce_scatter(self, x: Array, op: str = "sum") -> Array:
-        """Call Communicator.reduce_scatter and record it."""
-        begin = perf_counter()
-        chunk: Array = self.comm.reduce_scatter(x, op)
-        self._record("reduce_scatter", x, begin)
-        return chunk
 
     def broadcast(self, x: Array, root: int = 0) -> Array:
         """Call Communicator.broadcast and record it."""

@@ -7,15 +7,18 @@ from __future__ import annotations
 
 import contextlib
 import sys
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai import ops
 from hpcai.core.text import one_line
 from hpcai.core.xp import DTYPES, Array, bfloat16, namespace, to_library
 from hpcai.errors import UsageError
 from hpcai.ops import foreign, native
-from hpcai.reduce.gradient_nest import UNCHANGED_ADVICE
+from hpcai.ops.gpu import copy_launches
+from hpcai.reduce.gradient_nest import MISSING_ADVICE, UNCHANGED_ADVICE
 
 FLOAT_NAMES = {DTYPES[name]: name for name in ("f16", "bf16", "f32", "f64")}
 
@@ -60,7 +63,7 @@ class GradientArrays:
         """Return the spec of each leaf. Raises: UsageError."""
         return [self._convert(index) for index in range(len(self.arrays))]
 
-    def pack(self, slots: list[Any], specs: list[GradientSpec], repeated: list[int]) -> None:
+    def pack(self, slots: list[Any], specs: Sequence[GradientSpec], repeated: list[int]) -> None:
         """Copy each leaf to its slot, unless that is None.
 
         Args:
@@ -83,14 +86,11 @@ class GradientArrays:
                     f"{spec.name}: expected {specs[index]}, as in the first call, got {spec}; "
                     f"{UNCHANGED_ADVICE}"
                 )
-            if slots[index] is not None:
-                assign(slots[index], self.arrays[index])
+        _copy_others(slots, self.arrays, not_copied)
 
     def unpack(self, slots: list[Any]) -> None:
         """Copy each slot that is not None to its leaf's array."""
-        for index in _copy_plain_arrays(self.arrays, slots):
-            if slots[index] is not None:
-                assign(self.arrays[index], slots[index])
+        _copy_others(self.arrays, slots, _copy_plain_arrays(self.arrays, slots))
 
     def finish(self) -> list[Any] | None:
         """Give the arrays back to their libraries.
@@ -141,24 +141,28 @@ class GradientArrays:
             return _jax_copy(leaf)
         elif foreign.is_torch(leaf) and leaf.requires_grad:
             raise TypeError("it requires a gradient; pass its .grad, or .detach()")
-        elif foreign.is_torch(leaf) and leaf.is_sparse:
-            raise TypeError("it is sparse; pass its .to_dense()")
+        elif foreign.is_torch(leaf) and leaf.layout is not sys.modules["torch"].strided:
+            raise TypeError("it is sparse; first assign p.grad = p.grad.to_dense()")
         elif foreign.is_foreign(leaf):
             borrowed = foreign.Borrowed(leaf)
             self._borrowed.append(borrowed)
             array = borrowed.view
         elif leaf is None:
-            raise TypeError("give zeros for a missing gradient")
+            raise TypeError(MISSING_ADVICE)
         elif isinstance(leaf, (int, float, np.generic)):
             raise TypeError(
-                "a number cannot change in place; pass np.array(x), or use comm.allreduce"
+                "a number cannot change in place; first assign x = np.array(x), or use "
+                "comm.allreduce"
             )
         else:
             raise TypeError("pass arrays in dicts, lists and tuples")
         if namespace(array) is np and not array.flags.writeable:
-            raise TypeError("it is read-only; pass a copy")
+            raise TypeError("it is read-only; first assign x = x.copy()")
         if 0 in array.strides and _is_broadcast(array):
-            raise TypeError("it is broadcast, so its elements share memory; pass a contiguous copy")
+            raise TypeError(
+                "it is broadcast, so its elements share memory; first assign x = x.copy(), or "
+                "p.grad = p.grad.contiguous()"
+            )
         return array
 
 
@@ -172,7 +176,28 @@ def _is_broadcast(array: Array) -> bool:
 
 def assign(target: Array, source: Array) -> None:
     """Copy `source` into `target`, between any float types and devices."""
-    target[...] = to_library(source, namespace(target))
+    source = to_library(source, namespace(target))
+    is_half_cast = target.itemsize + source.itemsize == 6
+    if is_half_cast and namespace(target) is np and target.flags.carray and source.flags.carray:
+        ops.cast_into(target, source)  # many times faster than numpy
+    else:
+        target[...] = source
+
+
+def _copy_others(targets: list[Any], sources: list[Any], indices: Sequence[int]) -> None:
+    """Copy these pairs, except those with a None. All pairs on a GPU share one kernel."""
+    on_gpu = []
+    for index in indices:
+        target = targets[index]
+        source = sources[index]
+        if target is None or source is None:
+            continue
+        if np in (namespace(target), namespace(source)):
+            assign(target, source)
+        else:
+            on_gpu.append((target, source))
+    if on_gpu:
+        copy_launches.copy_arrays(*map(list, zip(*on_gpu, strict=True)))
 
 
 def _copy_plain_arrays(targets: list[Any], sources: list[Any]) -> Any:

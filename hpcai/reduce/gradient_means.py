@@ -1,33 +1,32 @@
-"""The exact and the compressed mean of many arrays over all ranks.
-
-Both pack the short arrays into flat buffers that they keep.
-"""
+"""`GradientGroup`: the mean of many arrays over all ranks, in few collectives."""
 
 from __future__ import annotations
 
 import os
-from bisect import bisect_left
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from itertools import chain
-from math import inf, isfinite, prod
+from itertools import accumulate
+from math import prod
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from hpcai.comm import votes
-from hpcai.comm.algorithms.compressed import EXACT, CompressedCall, Run
+from hpcai.comm.algorithms.compressed import EXACT, CompressedCall
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.levels import has_two_levels
-from hpcai.core import arena, log
+from hpcai.core import arena
 from hpcai.core.integers import round_up
 from hpcai.core.xp import Array, accumulation_dtype, namespace, to_library
 from hpcai.errors import UsageError
 from hpcai.ops import native
 from hpcai.ops.gpu.memory import address
+from hpcai.reduce import residuals
+from hpcai.reduce.bucket import can_compress
 from hpcai.reduce.compression import BucketCompression, bucket_reducers
-from hpcai.reduce.gradient_arrays import GradientSpec, assign
-from hpcai.reduce.reproducible import largest_magnitude, largest_on_gpu
+from hpcai.reduce.gradient_arrays import GradientArrays, GradientSpec, assign
+from hpcai.reduce.residuals import ResidualSpan
 
 F32 = np.dtype(np.float32)
 
@@ -40,8 +39,8 @@ It is an estimate.
 MAX_PACKED_FOR_WIRE = 1 << 13
 """The same for a wire format, where an array costs no call unless a node must sum it."""
 
-MAX_CODED = 1e30
-"""Sums of smaller magnitudes cannot overflow in a wire format."""
+MAX_PACKED_ON_GPU = 1 << 22
+"""The same on a GPU, where one kernel packs all arrays, and each call costs launches and waits."""
 
 
 class MeanVotes(NamedTuple):
@@ -59,18 +58,7 @@ class MeanVotes(NamedTuple):
     weighted: float
     unweighted: float
     weight: float
-    nonfinite: float = 0.0
-
-    @classmethod
-    def of_rank(cls, problem: str, weight: float | None, nonfinite: bool = False) -> MeanVotes:
-        """Return this rank's votes."""
-        return cls(
-            refused=bool(problem),
-            weighted=weight is not None,
-            unweighted=weight is None,
-            weight=weight or 0.0,
-            nonfinite=nonfinite,
-        )
+    nonfinite: float
 
     def require_agreement(self, comm: Communicator, problem: str) -> None:
         """Raise UsageError on all ranks if these averaged votes show a mistake on any rank.
@@ -107,126 +95,15 @@ def flat_layout(specs: Sequence[GradientSpec]) -> arena.Layout:
     return arena.layout({spec.name: spec.shape for spec in specs})
 
 
-class ExactMean:
-    """Averages without compression.
+class GradientGroup:
+    """Arrays that are averaged together, after one vote on mistakes, weights and NaN.
 
-    Short arrays and the votes share one all-reduce for f64, and one for the other types. Between
-    nodes, the long f32 arrays of a CPU share another, where they lie.
-
-    Attributes:
-        slots: for each leaf, its place in a buffer; None for a long array.
-    """
-
-    def __init__(self, comm: Communicator, specs: Sequence[GradientSpec], xp: Any):
-        """Allocate the buffers. Collective."""
-        self._comm = comm
-        self._long = [
-            index for index, spec in enumerate(specs) if prod(spec.shape) > MAX_PACKED_ELEMENTS
-        ]
-        self._joined: list[int] = []
-        if xp is np and _takes_schedules(comm):
-            self._joined = [index for index in self._long if specs[index].dtype == F32]
-            self._long = [index for index in self._long if specs[index].dtype != F32]
-        runs = tuple(((0, prod(specs[index].shape)),) for index in self._joined)
-        self._call = CompressedCall(EXACT, runs)
-        self._buffers: list[Array] = []
-        self.slots: list[Any] = [None] * len(specs)
-        for dtype in sorted({accumulation_dtype(spec.dtype) for spec in specs}):
-            self._add_buffer(specs, dtype, xp)
-
-    def _add_buffer(self, specs: Sequence[GradientSpec], dtype: np.dtype, xp: Any) -> None:
-        """Allocate one symmetric buffer for the small arrays of this dtype, and the votes."""
-        size_by_index = {}
-        for index, spec in enumerate(specs):
-            size = prod(spec.shape)
-            if accumulation_dtype(spec.dtype) == dtype and size <= MAX_PACKED_ELEMENTS:
-                size_by_index[index] = size
-        buffer = self._comm.symmetric_empty(sum(size_by_index.values()) + VOTE_COUNT, dtype, xp)
-        buffer[:] = 0
-        start = 0
-        for index, size in size_by_index.items():
-            self.slots[index] = buffer[start : start + size].reshape(specs[index].shape)
-            start += size
-        self._buffers.append(buffer)
-
-    def reduce(self, arrays: list[Array], weight: float | None, problem: str) -> None:
-        """Replace the slots and the long arrays by their means. Collective.
-
-        Args:
-            arrays: all leaves; only the long ones, which have no slot, are used.
-            weight: this rank's weight in the mean, or None.
-            problem: why this rank's arguments are invalid; empty if they are valid.
-        Raises: UsageError, on all ranks if any has a problem, before any array changes.
-        """
-        local_votes = MeanVotes.of_rank(problem, weight)
-        mean_weight = 0.0
-        # f64 comes last, so the long arrays get the most precise weight
-        for buffer in self._buffers:
-            values = buffer[:-VOTE_COUNT]
-            if weight is not None:
-                _scale(values, weight)
-            assign(buffer[-VOTE_COUNT:], np.array(local_votes, buffer.dtype))
-            self._comm.allreduce(buffer, "mean")
-            mean_votes = MeanVotes(*buffer[-VOTE_COUNT:].tolist())
-            mean_votes.require_agreement(self._comm, problem)
-            mean_weight = mean_votes.weight
-            if weight is not None:
-                values /= mean_weight
-        factor = None if weight is None else weight / mean_weight
-        for index in self._long:
-            self._reduce_long(arrays[index], factor)
-        if self._joined:
-            with _separate(arrays, self._joined) as separate:
-                runs = [np.asarray(separate[index]) for index in self._joined]
-                if factor is not None:
-                    for run in runs:
-                        _scale(run, factor)
-                self._comm.compressed_mean(self._call, runs, None)
-
-    def _reduce_long(self, array: Array, factor: float | None) -> None:
-        """Replace a long array by the mean of factor * array, in an all-reduce of its own.
-
-        `factor` is this rank's weight over the mean weight; None without weights.
-        """
-        work = _plain(array, array.dtype if factor is None else accumulation_dtype(array.dtype))
-        if factor is not None:
-            _scale(work, factor)
-        self._comm.allreduce(work, "mean")
-        if work is not array:
-            array[...] = work
-
-
-def _takes_schedules(comm: Communicator) -> bool:
-    """Return whether every long all-reduce is a schedule between nodes that "auto" chooses."""
-    if len(comm.layout.nodes) == 1 or os.environ.get("HPCAI_ALGORITHM"):
-        return False
-    return not comm.selection().constants.library_byte_s
-
-
-class _BucketArrays(NamedTuple):
-    """Where the arrays of a bucket lie.
+    Short arrays are packed into buffers, and long ones stay where they lie. Short arrays without a
+    codec travel with the votes. Arrays with a codec form buckets.
 
     Attributes:
-        packed: its slice of the buffer.
-        long: the indices of the leaves that stay where they are.
-        runs: the positions and lengths of the packed arrays and then of each long one.
-    """
-
-    packed: slice
-    long: list[int]
-    runs: tuple[Run, ...]
-
-
-class CompressedMean:
-    """Averages bucket by bucket in f32, with the reducers that `hpcai.train` uses.
-
-    A wire format codes long arrays where they lie. All other arrays are packed.
-
-    Attributes:
-        slots: for each leaf, its place in the buffer; None for a long array.
-        size, buckets: the length and the slices of the flat gradient, to which residuals refer.
+        layout: of the flat gradient, to which residuals refer. The buckets come first.
         reducers: one for each bucket.
-        carried: a flat gradient in host memory, which the next compressed mean includes.
     """
 
     def __init__(
@@ -237,125 +114,221 @@ class CompressedMean:
         compression: BucketCompression,
         bucket_bytes: int,
     ):
-        """Allocate the buffer and the residuals. Collective."""
-        layout = flat_layout(specs)
+        """Allocate the buffers and the residuals. Collective."""
+        self.specs = specs
         self._comm = comm
         self._xp = xp
-        self._has_warned = False
-        self.size = layout.size
-        self.carried: Array | None = None
-        self.buckets = arena.buckets(layout, F32.itemsize, bucket_bytes)
-        self.reducers = bucket_reducers(compression, layout, self.buckets, comm.size)
-        self._is_wire = any(reducer.parts[0].call for reducer in self.reducers)
+        self._sizes = [prod(spec.shape) for spec in specs]
+        self._repeated = [index for index, spec in enumerate(specs) if spec.same_as]
+        self._slots: list[Any] = [None] * len(specs)
+        self._buffers: list[Array] = []
+        self._unplaced: list[ResidualSpan] | None = None
+        coded: list[int] = []
+        exact: list[int] = []
+        for index, spec in enumerate(specs):
+            (exact if compression.codec_of(spec.name) == "none" else coded).append(index)
+        self.layout = flat_layout([specs[index] for index in coded + exact])
+        self._plan_exact(exact)
+        self._plan_buckets(coded, compression, bucket_bytes)
 
-        longest = MAX_PACKED_ELEMENTS if has_two_levels(comm.layout) else MAX_PACKED_FOR_WIRE
-        on_gpu = xp is not np
-        packed = flat_layout(
-            [
-                spec
-                for spec in specs
-                if not self._is_wire or prod(spec.shape) <= longest or spec.on_gpu != on_gpu
-            ]
-        )
-        self._buffer = comm.symmetric_empty(packed.size, F32, xp)
-        self._buffer[:] = 0
-        views = arena.views(self._buffer, packed)
-        self.slots: list[Any] = [views.get(spec.name) for spec in specs]
-        self._long = [index for index, slot in enumerate(self.slots) if slot is None]
-        gaps = [index for gap in arena.gaps(packed) for index in range(gap.start, gap.stop)]
-        self._gaps = to_library(np.array(gaps, np.int64), xp)
+    def _pack(self, indices: list[int], dtype: np.dtype, extra: int = 0, align: int = 1) -> Array:
+        """Return a new buffer with a slot for each of these arrays, and `extra` elements more."""
+        lengths = [round_up(self._sizes[index], align) for index in indices]
+        buffer = self._comm.symmetric_empty(sum(lengths) + extra, dtype, self._xp)
+        buffer[:] = 0
+        for index, start in zip(indices, accumulate(lengths, initial=0), strict=False):
+            slot = buffer[start : start + self._sizes[index]]
+            self._slots[index] = slot.reshape(self.specs[index].shape)
+        self._buffers.append(buffer[: sum(lengths)])
+        return buffer
 
-        self._contents = list(self._locate_buckets(layout))
-        for reducer, content in zip(self.reducers, self._contents, strict=True):
-            (part,) = reducer.parts
-            if part.call is None:
-                reducer.init(self._buffer[content.packed])
+    def _plan_exact(self, indices: list[int]) -> None:
+        """Decide how the arrays without a codec travel. Collective."""
+        short = defaultdict[np.dtype, list[int]](list)
+        medium = defaultdict[np.dtype, list[int]](list)
+        self._joined: list[int] = []
+        self._long: list[int] = []
+        joins = bool(indices) and self._xp is np and _takes_schedules(self._comm)
+        for index in indices:
+            spec = self.specs[index]
+            # The votes need the precision of a long array too, for its weight.
+            with_votes = short[accumulation_dtype(spec.dtype)]
+            if self._sizes[index] <= MAX_PACKED_ELEMENTS:
+                with_votes.append(index)
+            elif spec.on_gpu and self._sizes[index] <= MAX_PACKED_ON_GPU:
+                medium[spec.dtype].append(index)
             else:
-                part.call = CompressedCall(part.call.form, content.runs)
-                reducer.init(xp.broadcast_to(xp.empty(1, F32), (part.where.stop,)))
+                (self._joined if joins and spec.dtype == F32 else self._long).append(index)
+        self._with_votes = [self._pack(short[dtype], dtype, VOTE_COUNT) for dtype in sorted(short)]
+        self._medium = [self._pack(members, dtype) for dtype, members in medium.items()]
+        runs = tuple(((0, self._sizes[index]),) for index in self._joined)
+        self._joined_call = CompressedCall(EXACT, runs)
 
-    def _locate_buckets(self, layout: arena.Layout) -> Iterator[_BucketArrays]:
-        """Yield where the arrays of each bucket lie, from the last to the first."""
-        starts = [slot.start for slot in layout.slots]
-        stop = self._buffer.size
-        for bucket in self.buckets:
-            packed = []
-            long = {}
-            for index in range(bisect_left(starts, bucket.start), bisect_left(starts, bucket.stop)):
-                position = starts[index] - bucket.start
-                length = layout.slots[index].stop - starts[index]
-                if self.slots[index] is None:
-                    long[index] = ((position, length),)
+    def _plan_buckets(
+        self, indices: list[int], compression: BucketCompression, bucket_bytes: int
+    ) -> None:
+        """Cut the arrays with a codec into buckets. Only a wire format takes unpacked ones."""
+        layout = flat_layout([self.specs[index] for index in indices])
+        self._buckets = arena.buckets(layout, F32.itemsize, bucket_bytes)
+        self.reducers = bucket_reducers(compression, layout, self._buckets, self._comm.size)
+        self._is_wire = all(reducer.is_wire for reducer in self.reducers)
+        longest = MAX_PACKED_ELEMENTS if has_two_levels(self._comm.layout) else MAX_PACKED_FOR_WIRE
+        on_gpu = self._xp is not np
+        if on_gpu:
+            longest = MAX_PACKED_ON_GPU
+        packed = [
+            index
+            for index in indices
+            if not self._is_wire
+            or self._sizes[index] <= longest
+            or self.specs[index].on_gpu != on_gpu
+        ]
+        self._contents: list[_BucketArrays] = []
+        self._apart: list[int] = []
+        if not indices:
+            return
+        self._coded = self._pack(packed, F32, align=arena.ALIGN)
+        gaps = arena.gaps(flat_layout([self.specs[index] for index in packed]))
+        padding = [position for gap in gaps for position in range(gap.start, gap.stop)]
+        self._padding = to_library(np.array(padding, np.int64), self._xp)
+
+        places = {
+            slot.name: (index, slot) for index, slot in zip(indices, layout.slots, strict=True)
+        }
+        stop = self._coded.size  # the first bucket is the last in memory
+        for bucket, reducer in zip(self._buckets, self.reducers, strict=True):
+            run = []
+            apart = {}
+            for name in reducer.names:
+                index, slot = places[name]
+                position = slot.start - bucket.start
+                if self._slots[index] is None:
+                    apart[index] = ((position, self._sizes[index]),)
                 else:
-                    packed.append((position, round_up(length, arena.ALIGN)))
-            start = stop - sum(length for _, length in packed)
-            yield _BucketArrays(slice(start, stop), list(long), (tuple(packed), *long.values()))
-            stop = start
+                    run.append((position, round_up(self._sizes[index], arena.ALIGN)))
+            x = self._coded[stop - sum(length for _, length in run) : stop]
+            stop -= x.size
+            self._contents.append(_BucketArrays(x, list(apart)))
+            self._apart += apart
+            reducer.init(x, (tuple(run), *apart.values()) if apart else ())
 
-    def vote(self, arrays: list[Array], weight: float | None, problem: str) -> tuple[float, bool]:
-        """Read all gradients once, and tell the other ranks. Collective.
+    def reduce(
+        self, gradients: GradientArrays | None, weight: float | None = None, problem: str = ""
+    ) -> None:
+        """Replace the arrays by their means. Collective.
 
         Args:
-            as for `ExactMean.reduce`.
+            weight: this rank's weight in the mean, or None.
+            problem: why this rank has no valid gradients, if it has none.
+        Raises: UsageError, on all ranks if any has a problem, before any array changes.
+        """
+        arrays = []
+        try:
+            if gradients is not None:
+                gradients.pack(self._slots, self.specs, self._repeated)
+                arrays = gradients.arrays
+        except UsageError as error:  # this rank still votes, which tells the others
+            problem = str(error)
+        factor, is_finite = self._vote(arrays, weight, problem)
+        assert gradients is not None
+
+        for array in [*self._medium, *(arrays[index] for index in self._long)]:
+            dtype = array.dtype if weight is None else accumulation_dtype(array.dtype)
+            with _scaled([array], dtype, factor) as (run,):
+                self._comm.allreduce(run, "mean")
+        if self._joined or self.reducers:
+            with _separate(arrays, self._joined + self._apart) as separate:
+                if self._joined:
+                    with _scaled([separate[index] for index in self._joined], F32, factor) as runs:
+                        self._comm.compressed_mean(self._joined_call, runs, None)
+                for reducer, (packed, apart) in zip(self.reducers, self._contents, strict=True):
+                    with _scaled([packed, *map(separate.get, apart)], F32, factor) as (x, *runs):
+                        reducer.reduce(x, self._comm, runs, is_finite)
+        gradients.unpack(self._slots)
+        if self._unplaced is not None and is_finite:
+            self._deliver(self._unplaced, arrays)
+            self._unplaced = None
+
+    def _vote(self, arrays: list[Array], weight: float | None, problem: str) -> tuple[float, bool]:
+        """Average the votes, and the short arrays that travel with them. Collective.
+
         Returns: this rank's weight over the mean weight, and whether all ranks can compress.
-        Raises: UsageError, on all ranks.
         """
-        self._buffer[self._gaps] = 0  # decoding may have written to the padding between slots
-        nonfinite = not problem and weight != 0 and not self._can_compress(arrays)
-        local_votes = np.array(MeanVotes.of_rank(problem, weight, nonfinite), np.float64)
-        mean_votes = MeanVotes(*self._comm.allreduce(local_votes, "mean").tolist())
-        mean_votes.require_agreement(self._comm, problem)
-        return 1.0 if weight is None else weight / mean_votes.weight, not mean_votes.nonfinite
+        if self.reducers:
+            self._coded[self._padding] = 0  # decoding may have written there
+        nonfinite = False
+        if self.has_state and not problem and weight != 0:
+            # What is coded first is read last, so that it is still in the cache.
+            unpacked = [arrays[index] for index in self._long + self._joined + self._apart[::-1]]
+            runs = (to_library(_plain(x, F32), self._xp) for x in unpacked + self._buffers)
+            nonfinite = not can_compress(runs, self._xp, self._is_wire)
+        own = MeanVotes(bool(problem), weight is not None, weight is None, weight or 0, nonfinite)
+        for buffer in self._with_votes or [np.empty(VOTE_COUNT)]:  # f64 comes last
+            values = buffer[:-VOTE_COUNT]
+            if weight is not None:
+                _scale(values, weight)
+            buffer[-VOTE_COUNT:] = to_library(np.array(own, buffer.dtype), namespace(buffer))
+            self._comm.allreduce(buffer, "mean")
+            mean = MeanVotes(*buffer[-VOTE_COUNT:].tolist())
+            mean.require_agreement(self._comm, problem)
+            if weight is not None:
+                values /= mean.weight
+        return 1.0 if weight is None else weight / mean.weight, not mean.nonfinite
 
-    def _can_compress(self, arrays: list[Array]) -> bool:
-        """Return whether this rank's values are finite, and for a wire format not huge."""
-        limit = MAX_CODED if self._is_wire else inf
-        # What is coded first is read last, so that it is still in the cache.
-        order = [index for content in self._contents for index in content.long][::-1]
-        runs = chain((_plain(arrays[index], F32) for index in order), [self._buffer])
-        if self._xp is np:
-            return all(largest_magnitude(run) < limit for run in runs)
-        return largest_on_gpu(runs, self._xp) < limit
+    @property
+    def has_state(self) -> bool:
+        """Whether any rank has something to keep between steps."""
+        return bool(self.reducers) or self._unplaced is not None
 
-    def reduce(self, arrays: list[Array], factor: float, compresses: bool) -> None:
-        """Replace the slots and the long arrays by the means of `factor` times them. Collective.
+    def residuals(self) -> list[ResidualSpan]:
+        """Return views of all residuals that this rank has."""
+        spans = list(self._unplaced or ())
+        for bucket, reducer in zip(self._buckets, self.reducers, strict=True):
+            named = reducer.residuals(bucket.start, self._comm.layout, self._comm.rank)
+            spans += [span for _, span in named]
+        return spans
 
-        compresses: if False, the means are exact, and the residuals stay as they are.
+    def take_residuals(self, spans: Sequence[ResidualSpan]) -> None:
+        """Start with these residuals. Where the codec keeps none, they join the next finite mean.
+
+        Collective.
         """
-        with _separate(arrays, self._long) as separate:
-            for number, content in enumerate(self._contents):
-                targets = [separate[index] for index in content.long]
-                runs = [self._buffer[content.packed], *(_plain(target, F32) for target in targets)]
-                for run in runs:
-                    _scale(run, factor)
-                    if not compresses:
-                        self._comm.allreduce(run, "mean")
-                if compresses:
-                    self._compress(number, runs)
-                for target, mean in zip(targets, runs[1:], strict=True):
-                    if mean is not target:
-                        target[...] = mean
-        if compresses:
-            self.carried = None
+        unplaced = residuals.move(self._comm, self.layout.size, spans, self.residuals())
+        self._unplaced = unplaced if votes.any_true(self._comm, unplaced) else None
 
-    def _compress(self, number: int, runs: list[Array]) -> None:
-        """Replace the runs of a bucket by their compressed means. Collective."""
-        if self.carried is not None:
-            _add_flat(runs, self._contents[number].runs, self.carried[self.buckets[number]])
-        reducer = self.reducers[number]
-        packed, *apart = runs
-        reducer.reduce(packed, self._comm, apart)
-        if not self._is_wire and not isfinite(largest_magnitude(packed)):  # the same on all ranks
-            reducer.init(packed)  # drops the residuals, which may have overflowed too
-            self._warn_of_overflow(reducer.parts[0].reducer.name)
+    def _deliver(self, spans: Sequence[ResidualSpan], means: list[Array]) -> None:
+        total = self._comm.allreduce(residuals.flat(spans, self.layout.size))
+        by_name = arena.views(total, self.layout)
+        for spec, mean in zip(self.specs, means, strict=True):
+            if not spec.same_as:
+                mean[...] = mean + to_library(by_name[spec.name], namespace(mean))
 
-    def _warn_of_overflow(self, name: str) -> None:
-        if self._comm.rank == 0 and not self._has_warned:
-            log.warn(
-                f"finite gradients overflowed in {name}, so a bucket's residuals were dropped; "
-                "scale the gradients down"
-            )
-        self._has_warned = True
+
+def _takes_schedules(comm: Communicator) -> bool:
+    """Return whether every long all-reduce is a schedule between nodes that "auto" chooses."""
+    if len(comm.layout.nodes) == 1 or os.environ.get("HPCAI_ALGORITHM"):
+        return False
+    return not comm.selection().constants.library_byte_s
+
+
+class _BucketArrays(NamedTuple):
+    """A bucket's part of the buffer, and the indices of its arrays that are not packed."""
+
+    packed: Array
+    apart: list[int]
+
+
+@contextmanager
+def _scaled(arrays: list[Any], dtype: np.dtype, factor: float) -> Iterator[list[Array]]:
+    """Yield `factor` times the arrays, as `_plain` has them. Copies are written back in the end."""
+    runs = [_plain(array, dtype) for array in arrays]
+    if factor != 1:
+        for run in runs:
+            _scale(run, factor)
+    yield runs
+    for array, run in zip(arrays, runs, strict=True):
+        if run is not array:
+            assign(array, run)
 
 
 def _scale(x: Array, factor: float) -> None:
@@ -369,8 +342,12 @@ def _scale(x: Array, factor: float) -> None:
 def _plain(array: Array, dtype: np.dtype) -> Array:
     """Return the array itself if it is aligned, in C order and of this dtype; else such a copy."""
     xp = namespace(array)
-    plain: Array = xp.ascontiguousarray(array, dtype)
-    return plain.copy() if xp is np and not plain.flags.aligned else plain
+    if array.dtype == dtype and (array.flags.carray if xp is np else array.flags.c_contiguous):
+        plain: Array = xp.asarray(array)
+    else:
+        plain = xp.empty(array.shape, dtype)
+        assign(plain, array)
+    return plain
 
 
 @contextmanager
@@ -394,11 +371,3 @@ def _separate(arrays: list[Array], indices: list[int]) -> Iterator[dict[int, Arr
     for index in indices:
         if separate[index] is not arrays[index]:
             arrays[index][...] = separate[index]
-
-
-def _add_flat(runs: list[Array], places: Sequence[Run], flat: Array) -> None:
-    """Add its parts of a bucket's flat array to each run."""
-    for run, place in zip(runs, places, strict=True):
-        if place:
-            values = np.concatenate([flat[start : start + length] for start, length in place])
-            run += to_library(values, namespace(run)).reshape(run.shape)

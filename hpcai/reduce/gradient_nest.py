@@ -19,7 +19,9 @@ ROOT = "grads"
 KEY_TYPES = (str, int, float, bytes, tuple, enum.Enum)
 """Keys of these types are spelled alike in all processes."""
 
-UNCHANGED_ADVICE = "give zeros for a missing gradient, and take another reducer for other arrays"
+MISSING_ADVICE = "set a missing gradient to zeros, as in p.grad = torch.zeros_like(p)"
+
+UNCHANGED_ADVICE = f"{MISSING_ADVICE}, and take another reducer for other arrays"
 
 
 class GradientNest:
@@ -29,15 +31,16 @@ class GradientNest:
         names: the sorted names of its leaves that are not None.
     """
 
-    def __init__(self, grads: Any):
-        """Record the structure of `grads`. Raises: UsageError."""
-        self.names = sorted(named_leaves(grads))
+    def __init__(self, grads: Any, root: str = ROOT):
+        """Record the structure of `grads`, whose own name is `root`. Raises: UsageError."""
+        self._root = root
+        self.names = sorted(named_leaves(grads, root))
         if not self.names:
             raise UsageError(
-                f"{ROOT}: expected at least one array, got none; compute the gradients first"
+                f"{root}: expected at least one array, got none; compute the gradients first"
             )
         self._index_of = {name: index for index, name in enumerate(self.names)}
-        self._skeleton = map_leaves(grads, lambda name, _: self._index_of[name])
+        self._skeleton = map_leaves(grads, root, lambda name, _: self._index_of[name])
 
     def leaves(self, grads: Any) -> list[Any]:
         """Return the leaves of a nest in the order of `names`.
@@ -49,7 +52,7 @@ class GradientNest:
         match_nest = getattr(native.kernels(), "match_nest", None)
         if match_nest is not None and match_nest(self._skeleton, grads, leaves):
             return leaves
-        by_name = named_leaves(grads)
+        by_name = named_leaves(grads, self._root)
         if by_name.keys() != self._index_of.keys():
             name = min(by_name.keys() ^ self._index_of.keys())
             if name in by_name:
@@ -64,10 +67,10 @@ class GradientNest:
     def with_leaves(self, leaves: list[Any], like: Any = None) -> Any:
         """Return a new nest of these leaves, with the containers of `like` or the first nest."""
         template = self._skeleton if like is None else like
-        return map_leaves(template, lambda name, _: leaves[self._index_of[name]])
+        return map_leaves(template, self._root, lambda name, _: leaves[self._index_of[name]])
 
 
-def named_leaves(grads: Any) -> dict[str, Any]:
+def named_leaves(grads: Any, root: str = ROOT) -> dict[str, Any]:
     """Return the leaves that are not None, by name. Raises: UsageError.
 
     >>> named_leaves({"w": [1, None], "b": 2})
@@ -78,10 +81,10 @@ def named_leaves(grads: Any) -> dict[str, Any]:
         for key in path:
             if not isinstance(key, KEY_TYPES):
                 raise UsageError(
-                    f"{ROOT}: expected strings or numbers as keys, got {type(key).__name__}; use "
+                    f"{root}: expected strings or numbers as keys, got {type(key).__name__}; use "
                     "names"
                 )
-        name = nests.format_path(ROOT, path)
+        name = nests.format_path(root, path)
         if _is_pytree(node):
             tree_util = sys.modules["jax"].tree_util
             for keys, leaf in tree_util.tree_leaves_with_path(node):
@@ -91,7 +94,7 @@ def named_leaves(grads: Any) -> dict[str, Any]:
     return by_name
 
 
-def map_leaves(grads: Any, function: Callable[[str, Any], Any]) -> Any:
+def map_leaves(grads: Any, root: str, function: Callable[[str, Any], Any]) -> Any:
     """Return a new nest with function(name, leaf) in place of each leaf that is not None."""
 
     def map_node(name: str, node: Any) -> Any:
@@ -103,7 +106,7 @@ def map_leaves(grads: Any, function: Callable[[str, Any], Any]) -> Any:
         )
 
     nodes = {
-        path: map_node(nests.format_path(ROOT, path), node)
+        path: map_node(nests.format_path(root, path), node)
         for path, node in nests.leaves(grads)
         if node is not None
     }

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.comm import job
+from hpcai.comm import background, job
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.transport.mpi import handles
 from hpcai.compress.codec import Codec
@@ -16,12 +16,12 @@ from hpcai.core import arena
 from hpcai.core.text import counted, short_repr
 from hpcai.core.xp import Array, namespace
 from hpcai.errors import CheckpointError, UsageError
-from hpcai.reduce import saved as states
-from hpcai.reduce.compression import BUCKET_BYTES, MIN_ELEMENTS, BucketCompression
+from hpcai.reduce import residuals, saved
+from hpcai.reduce.compression import BUCKET_BYTES, MIN_ELEMENTS
+from hpcai.reduce.engine import EngineState, GradientEngine, checked_codec
 from hpcai.reduce.gradient_arrays import GradientArrays, GradientSpec
-from hpcai.reduce.gradient_means import CompressedMean, ExactMean, flat_layout, raise_first_problem
-from hpcai.reduce.gradient_nest import GradientNest
-from hpcai.reduce.named import by_name
+from hpcai.reduce.gradient_means import flat_layout, raise_first_problem
+from hpcai.reduce.gradient_nest import ROOT, GradientNest
 from hpcai.reduce.saved import SavedReducer
 
 MIN_WEIGHT = 1e-15
@@ -29,22 +29,39 @@ MAX_WEIGHT = 1e15
 """Between these, a weight times a gradient stays within the range of f32."""
 
 
-class _AgreedGradients(NamedTuple):
-    """What all ranks have agreed on in the first call.
+class _Gradients(NamedTuple):
+    """What a part of the gradients is like in every step.
 
     Attributes:
-        nest: the structure of the gradients.
         specs: what each leaf must be.
-        repeated: the indices of the leaves that are the same object as an earlier leaf.
         xp: the array library of the buffers.
         device: a context in which their GPU is current.
     """
 
     nest: GradientNest
     specs: list[GradientSpec]
-    repeated: list[int]
     xp: Any
     device: Any
+
+
+class _MeanCall(NamedTuple):
+    """The arguments of `mean` or `start`. If `problem` says why they are invalid, the rest is None.
+
+    root: the name of this part of the gradients.
+    """
+
+    root: str
+    problem: str
+    grads: Any = None
+    gradients: Any = None
+    arrays: Any = None
+    weight: float | None = None
+
+    def result(self) -> Any:
+        """Give the arrays back to their libraries, and return the means."""
+        with self.gradients.device:
+            leaves = self.arrays.finish()
+        return self.grads if leaves is None else self.gradients.nest.with_leaves(leaves, self.grads)
 
 
 class GradientReducer:
@@ -54,8 +71,9 @@ class GradientReducer:
 
     Args:
         comm: the ranks, as for `hpcai.fit`; by default those of `hpcai.init()`.
-        compress: a name that --compress accepts, such as "int8" or "powersgd:4", or a `Codec`.
-            Codecs work in f32.
+        compress: a name that --compress accepts, such as "int8" or "powersgd:4", a `Codec`, or
+            None. Codecs work in f32. "auto" is exact on one node; between nodes it takes the
+            fastest of "none", "bf16" and "fp8", and keeps that after a resume.
         min_elements: a bucket with fewer elements is not compressed.
         warmup_steps: the number of first calls that are not compressed.
         bucket_bytes: arrays are compressed together until they reach this size in f32.
@@ -74,7 +92,7 @@ class GradientReducer:
     def __init__(
         self,
         comm: Any = None,
-        compress: str | Codec = "none",
+        compress: str | Codec | None = "none",
         *,
         min_elements: int = MIN_ELEMENTS,
         warmup_steps: int = 0,
@@ -93,29 +111,23 @@ class GradientReducer:
             bucket_bytes=bucket_bytes,
             seed=seed,
         )
-        _check_codec(compress, counts["seed"])
-        if compress == "reproducible":  # an all-reduce of floats would depend on the topology
-            counts |= {"min_elements": 0, "warmup_steps": 0}
+        self.compress = checked_codec(compress, counts["seed"])
         self.comm = job.default(comm)
-        self.compress = compress
-        self._settings: dict[str, Any] = {
-            "compress": compress if isinstance(compress, str) else compress.name,
-            **counts,
-        }
-        self._gradients: _AgreedGradients | None = None
-        self._mean: ExactMean | CompressedMean | None = None
-        self._restored: SavedReducer | None = None  # set until the next `mean` applies it
+        self._engine = GradientEngine(self.compress, **counts)
+        self._parts: dict[str, _Gradients] = {}
+        self._started: list[tuple[_MeanCall, background.Request]] = []
         self._remembered: SavedReducer | None = None
 
     def __repr__(self) -> str:
-        return f"GradientReducer({self.comm!r}, compress={self._settings['compress']!r})"
+        return f"GradientReducer({self.comm!r}, compress={self._engine.settings['compress']!r})"
 
     def mean(self, grads: Any, weight: float | None = None) -> Any:
         """Return the mean of the gradients over all ranks, with the same bytes on each. Collective.
 
         Arrays of numpy, cupy and PyTorch change in place. JAX's are returned in a new nest. If a
         rank has a NaN or an infinity, the mean is not compressed, and the residuals stay as they
-        are.
+        are. With PyTorch's GradScaler, call `mean` before `unscale_` and `step`, so that all ranks
+        skip the same steps.
 
         Args:
             grads: an array, or dicts, lists, tuples and JAX's pytrees of arrays and None, or an
@@ -126,106 +138,83 @@ class GradientReducer:
         Returns: `grads`; a list for an iterator; a new nest if it has arrays of JAX.
         Raises: UsageError, on all ranks, before any array changes.
         """
+        call = self._checked(ROOT, grads, weight)
+        self._reduce(call)
+        return call.result()
+
+    def start(self, grads: Any, weight: float | None = None) -> None:
+        """Start the `mean` of a part of the gradients, while this thread computes the next part.
+
+        All ranks start the same parts in the same order in every step, and then `wait`. Until then,
+        leave their arrays alone, and call no other collective. A NaN affects only its own part.
+        A reducer takes either `start` or `mean`.
+
+        Args:
+            grads, weight: as for `mean`.
+        """
+        call = self._checked(f"{ROOT}[{len(self._started)}]", grads, weight)
+        has_thread = self.comm.transport.serves_threads()
+        executor = background.of_this_thread() if has_thread else background.Deferred()
+        self._started.append((call, background.Request(executor, self._reduce, call)))
+
+    def wait(self) -> list[Any]:
+        """Wait for the started parts, and return for each what `mean` would. Collective.
+
+        Raises: UsageError, on all ranks. Only the parts before the invalid one have changed.
+        """
+        started = self._started
+        self._started = []
+        for _, request in started:
+            request.wait()
+        return [call.result() for call, _ in started]
+
+    def _checked(self, root: str, grads: Any, weight: Any) -> _MeanCall:
+        """Find the arrays of a call. Not collective, so it keeps a problem for the vote."""
         if isinstance(grads, (Iterator, ValuesView)):
             grads = list(grads)
         try:
-            gradients = self._gradients or self._start(grads)
-            with gradients.device, np.errstate(all="ignore"):
-                arrays = self._reduce(gradients, grads, weight)
-                leaves = arrays.finish()
+            gradients = self._parts.get(root) or self._describe(root, grads)
+            arrays = GradientArrays(gradients.nest.names, gradients.nest.leaves(grads))
+            if root != ROOT and gradients.xp is not np:
+                with gradients.device:
+                    arrays.describe()  # other libraries' tensors follow this thread's streams
+            return _MeanCall(root, "", grads, gradients, arrays, _checked_weight(weight))
+        except UsageError as error:
+            return _MeanCall(root, str(error))
+
+    def _describe(self, root: str, grads: Any) -> _Gradients:
+        """Return the structure of a new part. Raises: UsageError unless it fits the state."""
+        if ROOT in self._parts or (root == ROOT and self._parts):
+            raise UsageError(
+                "expected either mean or start in all steps, got both; take a reducer for each"
+            )
+        gradients = _describe_gradients(grads, root)
+        restored = self._engine.restored.shapes
+        expected = {name: shape for name, shape in restored.items() if name.startswith(root)}
+        got = {spec.name: list(spec.shape) for spec in gradients.specs}
+        for name in sorted(expected | got) if restored else ():
+            if expected.get(name) != got.get(name):
+                raise UsageError(
+                    f"{name}: expected {expected.get(name, 'nothing')}, the shape in the reducer's "
+                    f"restored state, got {got.get(name, 'nothing')}; resume with the same model, "
+                    "or start a new run"
+                )
+        return gradients
+
+    def _reduce(self, call: _MeanCall) -> None:
+        """Replace the arrays of a call by their means. Collective."""
+        root = call.root
+        try:
+            if root not in self._parts:
+                raise_first_problem(self.comm, call.problem)
+                with call.gradients.device:
+                    self._engine.add(root, call.gradients.specs, self.comm, call.gradients.xp)
+                self._parts[root] = call.gradients
+            with self._parts[root].device, np.errstate(all="ignore"):
+                self._engine.groups[root].reduce(call.arrays, call.weight, call.problem)
         except UsageError as error:
             error.everywhere = job.has_all(self.comm)  # so that a program ends with one line
             raise
-        return grads if leaves is None else gradients.nest.with_leaves(leaves, grads)
-
-    def _reduce(self, gradients: _AgreedGradients, grads: Any, weight: Any) -> GradientArrays:
-        """Pack the gradients, average them, and write the means to the returned arrays."""
-        mean = self._mean
-        assert mean is not None
-        arrays = None
-        problem = ""
-        try:
-            weight = _checked_weight(weight)
-            arrays = GradientArrays(gradients.nest.names, gradients.nest.leaves(grads))
-            arrays.pack(mean.slots, gradients.specs, gradients.repeated)
-        except UsageError as error:  # this rank still joins the collective, which tells the others
-            problem = str(error)
-            weight = None
-
-        leaves = [] if arrays is None else arrays.arrays
-        if isinstance(mean, ExactMean):
-            mean.reduce(leaves, weight, problem)
-        else:
-            factor, compresses = mean.vote(leaves, weight, problem)
-            if compresses:
-                self._apply_restored_state(mean)
-            mean.reduce(leaves, factor, compresses)
-
-        assert arrays is not None
-        arrays.unpack(mean.slots)
-        if self.compress == "none" and isinstance(mean, CompressedMean) and self._restored is None:
-            # The residuals restored from a compressed run are delivered, so switch to ExactMean.
-            self._mean = self._new_mean(gradients)
-        return arrays
-
-    def _apply_restored_state(self, mean: CompressedMean) -> None:
-        """Load the state from `restore` into the buckets, if one is pending. Collective."""
-        if self._restored is not None:
-            states.load_into(self._restored, mean, self._settings, self.comm)
-            self._restored = None
-
-    def _start(self, grads: Any) -> _AgreedGradients:
-        """Agree on the gradients and the settings, and allocate the buffers. Collective."""
-        gradients = self._agree_on(grads)
-        with gradients.device:
-            self._mean = self._new_mean(gradients)
-        self._gradients = gradients
-        return gradients
-
-    def _agree_on(self, grads: Any) -> _AgreedGradients:
-        """Describe the gradients, and check that all ranks have the same. Collective."""
-        problem = ""
-        try:
-            gradients = _describe_gradients(grads)
-            if self._restored is not None:
-                states.require_shapes(self._restored, gradients.specs)
-        except UsageError as error:
-            problem = str(error)
-        raise_first_problem(self.comm, problem)
-        restored_settings = None if self._restored is None else self._restored.meta["settings"]
-        self.comm.require_same(
-            "make and restore the reducer alike on all ranks",
-            **self._settings,
-            restored=restored_settings,
-        )
-        descriptions = {spec.name: str(spec) for spec in gradients.specs}
-        self.comm.require_same(
-            "give the same nest on all ranks, with zeros for a missing gradient", **descriptions
-        )
-        return gradients
-
-    def _new_mean(self, gradients: _AgreedGradients) -> ExactMean | CompressedMean:
-        """Return the exact or the compressed mean for gradients of this structure."""
-        if self.compress == "none" and self._restored is None:
-            return ExactMean(self.comm, gradients.specs, gradients.xp)
-        settings = self._settings
-        compress = self.compress
-        compression = BucketCompression(
-            lambda name: compress,
-            min_elements=settings["min_elements"],
-            warmup_steps=settings["warmup_steps"],
-            seed=settings["seed"],
-        )
-        mean = CompressedMean(
-            self.comm, gradients.specs, gradients.xp, compression, settings["bucket_bytes"]
-        )
-        is_user_codec = isinstance(compress, Codec)
-        if is_user_codec and any(reducer.shared_arrays() for reducer in mean.reducers):
-            raise UsageError(
-                f"compress: expected None or integers as the state of {settings['compress']}, got "
-                "arrays; the reducer keeps the residual itself"
-            )
-        return mean
 
     def owed(self, like: Any = None) -> Any:
         """Return what compression has left out of the means so far. Collective.
@@ -233,22 +222,34 @@ class GradientReducer:
         Args:
             like: a nest with the gradients' structure; needed only if no `mean` came before, or
                 since a restore.
-        Returns: a nest of f32 numpy arrays, equal on all ranks.
+        Returns: a nest of f32 numpy arrays, equal on all ranks; after `start`, a list of the parts.
         Raises: UsageError, on all ranks.
         """
-        if like is None and self._gradients is None:
+        if like is None and not self._parts:
             raise UsageError(
                 "owed: expected a call of mean before, got none; pass like=, a nest such as the "
                 "gradients"
             )
-        gradients = self._gradients
-        if gradients is None:
-            if isinstance(like, (Iterator, ValuesView)):
-                like = list(like)
-            gradients = self._agree_on(like)
-        layout = flat_layout(gradients.specs)
-        total = states.total_residual(self.save(), layout.size, self.comm)
-        return gradients.nest.with_leaves(list(arena.views(total, layout).values()))
+        parts = self._parts
+        if not parts:
+            call = self._checked(ROOT, like, None)
+            raise_first_problem(self.comm, call.problem)
+            parts = {ROOT: call.gradients}
+        by_name = self._state().residuals
+        nests = []
+        for gradients in parts.values():
+            layout = flat_layout(gradients.specs)
+            own = residuals.flat(residuals.joined(by_name, layout), layout.size)
+            leaves = arena.views(self.comm.allreduce(own), layout)
+            nests.append(gradients.nest.with_leaves(list(leaves.values())))
+        return nests[0] if ROOT in parts else nests
+
+    def _state(self) -> EngineState:
+        if self._started:
+            raise UsageError(
+                "expected no part under way, got one that was started; call wait first"
+            )
+        return self._engine.state()
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of this rank's state, of plain values and numpy arrays.
@@ -284,12 +285,7 @@ class GradientReducer:
 
     def save(self) -> SavedReducer:
         """Return a copy of this rank's state."""
-        if self._restored is not None:
-            return self._restored
-        if self._gradients is None or not isinstance(self._mean, CompressedMean):
-            return states.empty(self.comm.size)
-        with self._gradients.device:
-            return states.capture(self._mean, self._gradients.specs, self._settings, self.comm)
+        return saved.write(self._state(), self.comm.size)
 
     def read(
         self,
@@ -304,16 +300,16 @@ class GradientReducer:
             read_own: returns `own` of one of those ranks.
         Raises: CheckpointError.
         """
-        return states.read(meta, shared, read_own, self.comm)
+        return saved.read(meta, shared, read_own, self.comm)
 
     def restore(self, loaded: SavedReducer) -> None:
         """Continue from what `read` returned.
 
         The next `mean` applies the state, since only it knows the arrays' device.
         """
-        self._restored = None if loaded.meta["shapes"] is None else loaded
-        self._gradients = None
-        self._mean = None
+        self._engine.restore(saved.opened(loaded))
+        self._parts = {}
+        self._started = []
 
     def remember(self) -> None:
         """Keep a copy of the present state for `recover`."""
@@ -321,48 +317,31 @@ class GradientReducer:
 
     def recover(self, comm: Communicator) -> None:
         """Return to the remembered state on new ranks. The residuals of failed ranks are lost."""
-        remembered = self._remembered or states.empty(comm.size)
         self.comm = comm
-        self.restore(remembered._replace(meta={**remembered.meta, "ranks": comm.size}))
+        self.restore(self._remembered or saved.write(EngineState(), comm.size))
 
 
-def _describe_gradients(grads: Any) -> _AgreedGradients:
+def _describe_gradients(grads: Any, root: str) -> _Gradients:
     """Return the structure of this rank's gradients. Raises: UsageError."""
-    nest = GradientNest(grads)
+    nest = GradientNest(grads, root)
     arrays = GradientArrays(nest.names, nest.leaves(grads))
     specs = arrays.describe()
-    repeated = [index for index, spec in enumerate(specs) if spec.same_as]
     on_gpu: list[Any] = [array for array in arrays.arrays if namespace(array) is not np]
     if not on_gpu:
-        return _AgreedGradients(nest, specs, repeated, np, contextlib.nullcontext())
+        return _Gradients(nest, specs, np, contextlib.nullcontext())
     gpus = sorted({array.device.id for array in on_gpu})
     if len(gpus) > 1:
         raise UsageError(
             f"grads: expected arrays on one GPU, got the GPUs {gpus}; take a reducer for each"
         )
-    return _AgreedGradients(nest, specs, repeated, namespace(on_gpu[0]), on_gpu[0].device)
+    return _Gradients(nest, specs, namespace(on_gpu[0]), on_gpu[0].device)
 
 
-def _checked_counts(**counts: Any) -> dict[str, int]:
+def _checked_counts(**counts: Any) -> dict[str, Any]:
     for name, count in counts.items():
         if isinstance(count, bool) or not isinstance(count, (int, np.integer)) or count < 0:
             raise UsageError(f"{name}: expected an integer from 0, got {short_repr(count)}")
     return {name: int(count) for name, count in counts.items()}
-
-
-def _check_codec(compress: Any, seed: int) -> None:
-    """Raise UsageError unless `compress` is a Codec or a valid name of one."""
-    if isinstance(compress, Codec):
-        return
-    if not isinstance(compress, str):
-        raise UsageError(
-            'compress: expected a name such as "int8" or "none", or a Codec, got '
-            f"{short_repr(compress)}"
-        )
-    try:
-        by_name(compress, ranks=1, seed=seed)  # built only to validate the name and the seed
-    except (UsageError, ValueError) as error:
-        raise UsageError(str(error).removeprefix("--")) from None
 
 
 def _checked_weight(weight: Any) -> float | None:

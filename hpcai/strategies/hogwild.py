@@ -141,12 +141,6 @@ class Hogwild(Wrapped):
     claimed: Array
     orders: EpochOrders | None = None
 
-    def orders_of(self, samples: int, draw: Callable[[int], Array]) -> EpochOrders:
-        """Return the EpochOrders, which the first call creates with these arguments. Collective."""
-        if self.orders is None:
-            self.orders = EpochOrders(self.inner.setup.mesh.dp, samples, draw)
-        return self.orders
-
     def copy_to_shared(self, features: Array) -> None:
         """Copy the bias and the parameters of these features to `shared`.
 
@@ -225,7 +219,9 @@ def _run(state: Hogwild, trainer: Trainer) -> bool:
         order: Array = samples.index[sharding.order(len(samples), trainer.seed, epoch)]
         return order
 
-    orders = state.orders_of(len(samples), shuffle)
+    if state.orders is None:
+        state.orders = EpochOrders(state.inner.setup.mesh.dp, len(samples), shuffle)
+    orders = state.orders
     rows = orders.get(epoch)[step_in_epoch * batch_size : (step_in_epoch + len(steps)) * batch_size]
     batch_ends = np.minimum(batch_size * np.arange(1, len(steps) + 1), len(rows))
     draw_next = None

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 from hpcai.core.arena import Layout
@@ -26,7 +27,7 @@ from hpcai.core.xp import DTYPES
 from hpcai.errors import UsageError
 from hpcai.nn.table import SPARSE
 from hpcai.optim import optimizers
-from hpcai.optim.optimizers import ELEMENTWISE, OPTIMIZERS, Optimizer
+from hpcai.optim.optimizers import ELEMENTWISE, OPTIMIZERS
 from hpcai.reduce.bucket import BucketReducer
 from hpcai.reduce.named import codec_by_name
 from hpcai.strategies.decentralized.topology import TOPOLOGIES, spectral_gap
@@ -81,13 +82,13 @@ class StrategyInputs(NamedTuple):
 def _with_outer_steps(
     inputs: StrategyInputs,
     argument: str,
-    optimizer: Optimizer,
-    lr: float,
+    outer_lr: float,
+    outer_momentum: float,
     fragments: int,
     delay: int,
     alpha: float,
 ) -> Strategy:
-    """Return local SGD with this outer optimizer.
+    """Return local SGD whose outer optimizer has this learning rate and momentum.
 
     argument: H, the steps of a round.
     fragments: the number of slices of the parameters that are exchanged in turn.
@@ -98,26 +99,8 @@ def _with_outer_steps(
     layout, slices = fragment_layout(inputs.layout, fragments)
     plan = ExchangePlan(int(argument), slices, delay, alpha if delay else 0.0)
     replicas = inputs.replicas(background=delay > 0)
-    return outer(replicas, plan, optimizer, lr, inputs.reducers(layout, slices))
-
-
-def _local(
-    inputs: StrategyInputs, argument: str, fragments: int, delay: int, alpha: float
-) -> Strategy:
-    return _with_outer_steps(inputs, argument, optimizers.sgd(), 1.0, fragments, delay, alpha)
-
-
-def _diloco(
-    inputs: StrategyInputs,
-    argument: str,
-    outer_lr: float,
-    outer_momentum: float,
-    fragments: int,
-    delay: int,
-    alpha: float,
-) -> Strategy:
     optimizer = optimizers.nesterov(mu=outer_momentum) if outer_momentum else optimizers.sgd()
-    return _with_outer_steps(inputs, argument, optimizer, outer_lr, fragments, delay, alpha)
+    return outer(replicas, plan, optimizer, outer_lr, inputs.reducers(layout, slices))
 
 
 def _gossip(
@@ -219,14 +202,14 @@ STRATEGIES = {
     ),
     "local:H": Choice(
         "each replica makes H local steps, then all take their mean",
-        _local,
+        partial(_with_outer_steps, outer_lr=1.0, outer_momentum=0.0),
         _ROUND_OPTIONS,
         requires=_DIVERGING,
         source="arXiv:1805.09767",
     ),
     "diloco:H": Choice(
         "as local:H, but an outer optimizer with momentum applies the mean change",
-        _diloco,
+        _with_outer_steps,
         {"outer_lr": 0.7, "outer_momentum": 0.9, **_ROUND_OPTIONS},
         requires=_DIVERGING,
         source="arXiv:2311.08105",
@@ -352,9 +335,8 @@ def synchronous_equivalent(name: str) -> str:
 
 def build(name: str, values: Mapping[str, Any], inputs: StrategyInputs) -> Strategy:
     """Return the strategy of that name. `values` has the options of its row in STRATEGIES."""
-    settings = {
-        option: value for option, value in values.items() if option != "strategy_warmup_steps"
-    }
+    settings = dict(values)
+    settings.pop("strategy_warmup_steps", None)
     strategy: Strategy = row(name).make(inputs, name.partition(":")[2], **settings)
     return strategy
 

@@ -59,7 +59,6 @@ class PersistentArray(NamedTuple):
     among: how many ranks, the first ones, have a per-rank array; 0 for all.
     early: whether a step changes it before the step is decided; a repeated step undoes that first.
     fallback: the checkpoint's array to start from, if the checkpoint has none of this name.
-    has_owners: for a residual, whether its elements also have an "owner_share" on some rank.
     """
 
     name: str
@@ -73,7 +72,6 @@ class PersistentArray(NamedTuple):
     among: int = 0
     early: bool = False
     fallback: str = ""
-    has_owners: bool = False
 
 
 class Totals(NamedTuple):

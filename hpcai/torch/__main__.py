@@ -56,7 +56,7 @@ class TorchOptions:
     is_module: bool = option(False, "the program is a module, as for python -m", flags=["-m"])
     compress: str | None = option(
         None,
-        "compress the gradients of every DDP model: bf16, int8, topk:0.01, powersgd:4 ...",
+        "compress the gradients of every DDP and FSDP2 model: auto, bf16, int8, topk:0.01 ...",
         metavar="NAME",
     )
     symmetric: bool = option(
@@ -203,8 +203,8 @@ def _run(world: Communicator, user_program: UserProgram, options: TorchOptions) 
         atexit.register(lambda: has_hooked() or say(UNUSED_HOOK))
     if options.compress not in (None, "none"):
         say(
-            f"DDP models compress gradients with {options.compress}; the program's checkpoints do "
-            "not hold the residuals"
+            f"FSDP2 and DDP models compress gradients with {options.compress}; the program's "
+            "checkpoints do not hold the residuals"
         )
     with ending.supervised():
         spawn.install(world)

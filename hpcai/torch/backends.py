@@ -96,7 +96,7 @@ def install() -> None:
             "warning: the process group was made before hpcai.torch was imported, and runs over "
             "Gloo: import it earlier"
         )
-    if _is_mpi_rank():
+    if start.is_mpi_rank():
         distributed_c10d._MPI_AVAILABLE = True  # accelerate and Trainer then ask for "mpi"
         if not has_gpu():
             _replacement.names.add(UNNAMED)
@@ -151,18 +151,6 @@ def say(text: str) -> None:
             log.warn(text.removeprefix("warning: "), "hpcai.torch")
         else:
             print(f"hpcai.torch: {text}", file=sys.stderr, flush=True)
-
-
-def _is_mpi_rank() -> bool:
-    """Return whether an MPI launcher started this process, not torchrun or multiprocessing."""
-    launched = launch()
-    speaks_mpi = launched.name != "srun" or "PMI_RANK" in os.environ or "PMIX_RANK" in os.environ
-    is_child = "TORCHELASTIC_RUN_ID" in os.environ or any(
-        word.startswith("from multiprocessing.") for word in sys.orig_argv
-    )
-    if not launched.name or not speaks_mpi or is_child:
-        return False
-    return os.environ.get("WORLD_SIZE") in (None, str(launched.size), str(start.world_size()))
 
 
 def _tell_accelerate_to_use_cpu(ranks: int) -> None:

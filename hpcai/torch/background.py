@@ -19,19 +19,14 @@ from hpcai.comm.communicator import Communicator
 from hpcai.torch.calls import refusals_as_invalid_call
 from hpcai.torch.work import CompletedWork, seconds, wait_at_most
 
-_unreported: list[Exception] = []
-"""The errors of background calls that no `Work.wait` has raised.
-
-The next call of the program raises them.
-"""
-
 
 class BackgroundWork(Work):
     """The handle of a call that runs on the background thread."""
 
-    def __init__(self, future: torch.futures.Future):
+    def __init__(self, future: torch.futures.Future, unreported: list[Exception]):
         super().__init__()
         self._future = future
+        self._unreported = unreported
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Wait until the call has finished.
@@ -44,8 +39,8 @@ class BackgroundWork(Work):
         try:
             self._future.wait()
         except Exception as error:
-            if error in _unreported:
-                _unreported.remove(error)
+            if error in self._unreported:
+                self._unreported.remove(error)
             raise
         return True
 
@@ -82,9 +77,10 @@ def start(call: Callable[[], Any], tensors: Any) -> Work:
     On that thread itself, run the call at once, since it would wait for itself.
     tensors: the call's outputs.
     """
-    if background.acting_for(threading.current_thread()) is not threading.current_thread():
+    if background.acts_as.get(threading.get_ident()):
         call()
         return CompletedWork(tensors)
+    executor = background.of_this_thread()
     future: torch.futures.Future = torch.futures.Future()
 
     def run() -> None:
@@ -96,13 +92,13 @@ def start(call: Callable[[], Any], tensors: Any) -> Work:
             with refusals_as_invalid_call():
                 call()
         except Exception as error:
-            _unreported.append(error)
+            executor.unreported.append(error)
             future.set_exception(error)
         else:
             future.set_result(tensors)
 
-    background.of_this_thread().start(run)
-    return BackgroundWork(future)
+    executor.submit(run)
+    return BackgroundWork(future, executor.unreported)
 
 
 def wait_for_submitted() -> None:
@@ -111,8 +107,4 @@ def wait_for_submitted() -> None:
     Raises: the error of a failed call.
     """
     if threading.current_thread() in background.outstanding:
-        background.of_this_thread().wait()
-        if _unreported:
-            first = _unreported[0]
-            _unreported.clear()
-            raise first
+        background.of_this_thread().settle()

@@ -36,41 +36,32 @@ def monitored_barrier(
         raise BarrierTimeout(f"Rank {rank} timed out in monitoredBarrier: its time limit is 0")
     # counts this rank's barriers, so that each one has keys of its own
     generation = store.add(f"barrier/{rank}", 1)
+    verdict_key = f"barrier/{generation}/verdict"
+    deadline = time.monotonic() + limit_s
     if rank == 0:
-        late = _late_ranks(store, size, generation, limit_s, wait_all_ranks)
-        verdict = ""
+        late = _late_ranks(store, size, generation, deadline, wait_all_ranks)
         if late:
-            verdict = (
-                f"{_format_ranks(late)} failed to pass monitoredBarrier in {limit_s * 1000:.0f} ms"
-            )
-        store.set(f"barrier/{generation}/verdict", verdict or "fine")
-        if verdict:
+            ranks = ("Ranks " if len(late) > 1 else "Rank ") + ", ".join(map(str, late))
+            verdict = f"{ranks} failed to pass monitoredBarrier in {limit_s * 1000:.0f} ms"
+            store.set(verdict_key, verdict)
             raise BarrierTimeout(verdict)
-    else:
-        store.set(f"barrier/{generation}/{rank}", "here")
-        verdict = _await_verdict(store, generation, limit_s)
-        if verdict != "fine":
-            reached = (
-                f"Rank {rank} successfully reached monitoredBarrier, but received errors while "
-                "waiting for send/recv from rank 0"
-            )
-            raise BarrierTimeout(f"{reached}: {verdict}")
-
-
-def _await_verdict(store: Any, generation: int, limit_s: float) -> str:
-    """Return rank 0's verdict: "fine", or the description of the failure."""
-    key = f"barrier/{generation}/verdict"
-    deadline = time.monotonic() + limit_s + VERDICT_GRACE_S
-    if not _wait_for(store, key, deadline):
-        return f"it did not come within {limit_s:g} s"
-    return store.get(key).decode()
+        store.set(verdict_key, "fine")
+        return
+    store.set(f"barrier/{generation}/{rank}", "here")
+    verdict = f"it did not come within {limit_s:g} s"
+    if _wait_for(store, verdict_key, deadline + VERDICT_GRACE_S):
+        verdict = store.get(verdict_key).decode()
+    if verdict != "fine":
+        raise BarrierTimeout(
+            f"Rank {rank} successfully reached monitoredBarrier, but received errors while "
+            f"waiting for send/recv from rank 0: {verdict}"
+        )
 
 
 def _late_ranks(
-    store: Any, size: int, generation: int, limit_s: float, wait_all_ranks: bool
+    store: Any, size: int, generation: int, deadline: float, wait_all_ranks: bool
 ) -> list[int]:
     """Return the ranks that did not arrive in time; only the first unless `wait_all_ranks`."""
-    deadline = time.monotonic() + limit_s
     late = []
     for rank in range(1, size):
         if not _wait_for(store, f"barrier/{generation}/{rank}", deadline):
@@ -94,8 +85,3 @@ def _wait_for(store: Any, key: str, deadline: float) -> bool:
     except dist.DistError:
         return False
     return True
-
-
-def _format_ranks(ranks: list[int]) -> str:
-    noun = "Ranks" if len(ranks) > 1 else "Rank"
-    return f"{noun} {', '.join(map(str, ranks))}"

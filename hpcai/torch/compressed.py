@@ -1,28 +1,38 @@
-"""Reduces PyTorch gradients with hpcai's reducers.
+"""Hands the gradients of PyTorch's parameters to the gradient engine, or to a user's reducers.
 
-Each parameter has its own reducer, so that results do not depend on the buckets.
-
-A `state_dict` holds the reducers' states as tensors and numbers in tuples and dictionaries, without
-classes. Where a node has one residual, each rank's state holds only its own share of it.
+A `state_dict` has, for each parameter, a list with an entry for each rank, of tensors and numbers
+in tuples and dictionaries. The engine's entries are spans of residuals, and the very first also has
+the rest of its state. Other entries are a reducer's state, as all were before version 0.3.
 """
 
 from __future__ import annotations
 
+import operator
 import threading
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.levels import has_two_levels
+from hpcai.compress.codec import Codec
+from hpcai.core import arena
+from hpcai.core.integers import round_up
 from hpcai.core.xp import Array, namespace
 from hpcai.errors import CheckpointError
-from hpcai.reduce import by_node, named
+from hpcai.reduce import by_node, named, residuals
 from hpcai.reduce.combine import ErrorFeedbackState, ScatterState, owner_chunk
+from hpcai.reduce.compression import BUCKET_BYTES
+from hpcai.reduce.engine import EngineState, GradientEngine, checked_codec
+from hpcai.reduce.gradient_arrays import GradientArrays
 from hpcai.reduce.power_sgd import Factors
 from hpcai.reduce.reducer import Reducer
+from hpcai.reduce.residuals import ResidualSpan
+from hpcai.reduce.saved import dealt, pack_spans, unpack_spans
 
 ReducerFactory = Callable[[str, tuple[int, ...]], Reducer]
 """Returns the reducer of a parameter, from the parameter's name and shape."""
@@ -33,17 +43,33 @@ _MIN_GAP = 4096
 """A stored residual leaves out stretches of at least this many zeros."""
 
 
-def by_name(compress: str, ranks: int, *, seed: int = 0, feedback: bool = True) -> ReducerFactory:
-    """Return the factory of the reducers that --compress of hpcai.train knows by this name.
+class NamedReducers(NamedTuple):
+    """A `ReducerFactory` whose work the gradient engine can do, in buckets."""
 
-    Raises: UsageError (no such name).
-    """
+    compress: Any
+    ranks: int
+    seed: int
+    feedback: bool
 
-    def make(name: str, shape: tuple[int, ...]) -> Reducer:
-        return named.by_name(compress, ranks, places=[(0, shape)], seed=seed, feedback=feedback)
+    def __call__(self, name: str, shape: tuple[int, ...]) -> Reducer:
+        """Return the reducer of one parameter."""
+        return named.by_name(self.compress, self.ranks, [(0, shape)], self.seed, self.feedback)
 
-    make("", (1,))  # rejects an unknown name now
-    return make
+
+def by_name(
+    compress: str | Codec | None, ranks: int, *, seed: int = 0, feedback: bool = True
+) -> ReducerFactory:
+    """Return the factory for a value of `GradientReducer`'s `compress`. Raises: UsageError."""
+    return NamedReducers(checked_codec(compress, seed), ranks, seed, feedback)
+
+
+def views(x: Array, parameters: list[torch.Tensor]) -> dict[torch.Tensor, Array]:
+    """Return each parameter's part of their concatenated gradients."""
+    gradients = {}
+    for parameter in parameters:
+        gradients[parameter] = x[: parameter.numel()].reshape(parameter.shape)
+        x = x[parameter.numel() :]
+    return gradients
 
 
 class ParameterReducers:
@@ -55,6 +81,7 @@ class ParameterReducers:
         names: Mapping[torch.Tensor, str],
         make: ReducerFactory,
         smallest: int,
+        bucket_bytes: int = BUCKET_BYTES,
     ):
         """Start without residuals.
 
@@ -68,32 +95,76 @@ class ParameterReducers:
         self._names = names
         self._make = make
         self._min_elements = smallest
+        self._bucket_bytes = bucket_bytes
         self._reducers: dict[str, tuple[Reducer, Any]] = {}
         self._loaded: dict[str, list[Any]] = {}
+        self._has_engine = isinstance(make, NamedReducers)
+        if isinstance(make, NamedReducers):
+            self._engine = GradientEngine(
+                make.compress,
+                smallest,
+                bucket_bytes=bucket_bytes,
+                min_elements=0,
+                error_feedback=make.feedback,
+                seed=make.seed,
+            )
+
+    def buckets(self, parameters: Container[torch.Tensor]) -> list[list[torch.Tensor]]:
+        """Return these parameters in buckets, the model's last first."""
+        by_name = {name: p for p, name in self._names.items() if p in parameters}
+        layout = arena.layout({name: p.shape for name, p in by_name.items()})
+        return [
+            [
+                by_name[slot.name]
+                for slot in layout.slots
+                if bucket.start <= slot.start < bucket.stop
+            ]
+            for bucket in arena.buckets(layout, 4, self._bucket_bytes)
+        ]
 
     def reduce(self, x: Array, parameters: list[torch.Tensor]) -> None:
-        """Replace the concatenated f32 gradients in `x` by their means.
+        """Replace the concatenated f32 gradients in `x` by their means. Collective."""
+        self.mean(views(x, parameters))
 
-        Large gradients are compressed one by one; each run of small gradients between them is
-        reduced by one all-reduce.
-        """
+    def mean(self, gradients: Mapping[torch.Tensor, Any]) -> None:
+        """Replace the gradients of some parameters by their means. Collective."""
         comm = self._enter()
-        small_run_start = 0
-        offset = 0
         _take_over_levels(comm)
-        for parameter in parameters:
-            end = offset + parameter.numel()
-            if parameter.numel() >= max(1, self._min_elements):
-                if small_run_start < offset:
-                    comm.allreduce(x[small_run_start:offset], "mean")
-                self._reduce_one(comm, x[offset:end], parameter)
-                small_run_start = end
-            offset = end
-        if small_run_start < offset:
-            comm.allreduce(x[small_run_start:offset], "mean")
+        if not self._has_engine:
+            for parameter, x in gradients.items():
+                if x.size >= max(1, self._min_elements):
+                    self._reduce_one(comm, x.reshape(-1), parameter)
+                else:
+                    comm.allreduce(x, "mean")
+            return
+        if self._loaded:
+            self._engine.restore(self._engine_state(comm))
+            self._loaded = {}
+        names = [self._names[parameter] for parameter in gradients]
+        arrays = GradientArrays(names, list(gradients.values()))
+        key = (*names, *(x.dtype for x in gradients.values()))
+        if key not in self._engine.groups:
+            self._engine.add(key, arrays.describe(), comm, np)
+        with np.errstate(all="ignore"):
+            self._engine.groups[key].reduce(arrays)
+
+    def _engine_state(self, comm: Communicator) -> EngineState:
+        """Return this rank's share of the loaded state. Raises: CheckpointError."""
+        state = EngineState()
+        sizes = {name: parameter.numel() for parameter, name in self._names.items()}
+        for name, by_rank in self._loaded.items():
+            spans_of = partial(_stored_spans, by_rank, sizes[name])
+            padded_size = round_up(sizes[name], arena.ALIGN)
+            state.residuals[name] = dealt(spans_of, len(by_rank), padded_size, comm)
+            match _map_leaves(by_rank[:1], torch.Tensor, torch.Tensor.numpy):
+                case [{"engine": common}]:
+                    state = replace(state, **common)
+                case [{"inner": [np.ndarray() as factor]} | [np.ndarray() as factor]]:  # PowerSGD's
+                    state.shared[name] = factor
+        return state
 
     def _reduce_one(self, comm: Communicator, x: Array, parameter: torch.Tensor) -> None:
-        """Replace one parameter's gradient `x` by its compressed mean, and keep the new state."""
+        """Replace one parameter's gradient `x` by what the user's reducer makes of it."""
         name = self._names[parameter]
         if name not in self._reducers:
             self._reducers[name] = self._new_reducer(comm, name, x, tuple(parameter.shape))
@@ -132,14 +203,24 @@ class ParameterReducers:
         from hpcai.data.loading.ranks import CommunicatorRanks
 
         comm = self._enter()
-        gathered = {}
-        for name, (_, state) in sorted(self._reducers.items()):
-            local = to_state_dict(state, trim=has_two_levels(comm.layout))
-            gathered[name] = comm.gather_object(
-                _map_leaves(local, torch.Tensor, torch.Tensor.numpy)
-            )
+        gathered = {name: comm.gather_object(entry) for name, entry in self._entries(comm)}
         shared = CommunicatorRanks(comm).share(lambda: gathered)
         return {**self._loaded, **_map_leaves(shared, np.ndarray, _as_tensor)}
+
+    def _entries(self, comm: Communicator) -> Iterator[tuple[str, Any]]:
+        """Yield this rank's entries of `state_dict`, with numpy arrays. Collective."""
+        for name, (_, state) in sorted(self._reducers.items()):
+            entry = to_state_dict(state, trim=has_two_levels(comm.layout))
+            yield name, _map_leaves(entry, torch.Tensor, torch.Tensor.numpy)
+        if self._has_engine:
+            common = vars(self._engine.state())
+            spans = common.pop("residuals")
+            shapes = common.pop("shapes")
+            names = comm.allreduce_object({name for name in spans if spans[name]}, operator.or_)
+            first = {"engine": common} if comm.rank == 0 else {}
+            for name in sorted(names) or list(shapes)[:1]:
+                yield name, pack_spans(spans[name]) | first
+                first = {}
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
         """Continue with the residuals from `state_dict`.
@@ -155,6 +236,8 @@ class ParameterReducers:
             )
         self._loaded = dict(saved)
         self._reducers = {}
+        if self._has_engine:
+            self._engine.restore(EngineState())
 
 
 def _map_leaves(tree: Any, kind: type, convert: Callable[[Any], Any]) -> Any:
@@ -305,7 +388,9 @@ def _merge_states(initial: Any, saved: Sequence[Any]) -> Any:
     if isinstance(initial, ErrorFeedbackState):
         inner = [_saved_children(initial, state)[1] for state in saved]  # field 1 is `inner`
         scattered = isinstance(initial.inner, ScatterState) or _is_scattered(inner[0])
-        residual = _mean_residual(initial.memory, saved)
+        size = initial.memory.size
+        spans = (span for rank in range(len(saved)) for span in _stored_spans(saved, size, rank))
+        residual = residuals.flat(spans, size)
         if scattered:  # the chunk owners' residuals are in the mean, so they start anew
             return ErrorFeedbackState(residual, initial.inner)
         return ErrorFeedbackState(residual, _merge_states(initial.inner, inner))
@@ -319,19 +404,20 @@ def _merge_states(initial: Any, saved: Sequence[Any]) -> Any:
     return _fill_state(initial, saved[0])
 
 
-def _mean_residual(like: Array, saved: Sequence[dict[str, Any]]) -> Array:
-    """Return the mean of the saved residuals, plus those of the chunk owners.
-
-    The saved key "memory" is a rank's residual, and "owed" a chunk owner's, which is in units of
-    the mean already.
-    """
-    total = np.zeros_like(like)
-    for state in saved:
-        total += _fill_state(like, state["memory"]) / np.float32(len(saved))
-    for state in saved:
-        if isinstance(state["inner"], dict) and "owed" in state["inner"]:
-            total += _fill_state(like, state["inner"]["owed"])
-    return total
+def _stored_spans(by_rank: Sequence[Any], size: int, rank: int) -> list[ResidualSpan]:
+    """Return the residuals in one rank's entry of a parameter with `size` elements."""
+    like = np.empty(size, np.float32)
+    match by_rank[rank]:
+        case {"spans": _} as packed:
+            return unpack_spans(packed, round_up(size, arena.ALIGN))
+        case {"memory": memory, "inner": inner}:
+            spans = [ResidualSpan(0, _fill_state(like, memory), len(by_rank))]
+            if _is_scattered(inner):
+                spans.append(ResidualSpan(0, _fill_state(like, inner["owed"]), 1))
+            return spans
+        case [_, dict()] | {"states": _}:  # of a user's `policy` or `by_parts`
+            raise _mismatch_error()
+    return []
 
 
 def _mismatch_error() -> CheckpointError:

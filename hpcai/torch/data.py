@@ -219,13 +219,11 @@ class _ResumableBatches:
         """
         remaining = (self.samples - position) // self.multiple * self.multiple
         full, rest = divmod(remaining, self.batch)
+        totals = np.full(full, self.batch)
         rest_is_batch = rest >= self.size or (rest > 0 and not full)
         if rest_is_batch:
-            totals = np.full(full + 1, self.batch)
-            totals[-1] = rest
-        else:
-            totals = np.full(full, self.batch)
-            totals[-1:] += rest  # a slice, since there may be no batch
+            return np.append(totals, rest)
+        totals[-1:] += rest  # a slice, since there may be no batch
         return totals
 
     def __iter__(self) -> Iterator[list[int]]:

@@ -3,37 +3,44 @@
 Gradients can be compressed with error feedback, and lie in memory that the ranks share.
 
 DistributedDataParallel cuts gradients into buckets, and rebuilds the buckets after the first step.
-`ParameterReducers` does not depend on the buckets, so that a resumed run continues bit for bit.
-Uncompressed buckets that cross three or more nodes are the exception: there an element's position
-decides the order of its sum, so the first step after a resume may round differently.
+Compression has buckets of its own, which never change, so that a resumed run continues bit for bit.
+Without compression on three or more nodes, an element's position decides the order of its sum, so
+the first step after a resume may round differently.
 """
 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 import torch
+from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
+from hpcai.compress.codec import Codec
+from hpcai.core.xp import Array
 from hpcai.errors import UsageError
 from hpcai.torch import ddp, reductions
 from hpcai.torch.calls import profiled, refusals_as_invalid_call
-from hpcai.torch.compressed import ParameterReducers, ReducerFactory, by_name
+from hpcai.torch.compressed import ParameterReducers, ReducerFactory, by_name, views
+from hpcai.torch.fsdp import ShardedHook
 from hpcai.torch.group import SUM, ProcessGroupHpcai
 from hpcai.torch.symmetric import BucketMover
 from hpcai.torch.tensors import array
 
+CODED_DTYPES = (torch.float32, torch.float16, torch.bfloat16)
+
 
 def hook(
-    model: DistributedDataParallel,
-    compress: str | ReducerFactory = "none",
+    model: torch.nn.Module,
+    compress: str | Codec | ReducerFactory | None = "none",
     *,
     smallest: int = 1024,
     feedback: bool = True,
     seed: int = 0,
-) -> Hook:
+) -> Hook | ShardedHook:
     """Register a communication hook with which hpcai reduces the gradients of `model`.
 
     With "none" the hook computes the same mean as DistributedDataParallel, without its copies:
@@ -41,19 +48,28 @@ def hook(
     gradient_as_bucket_view=True, so that gradients are not copied either.
 
     Args:
-        model: with a process group of the backend "hpcai".
-        compress: as --compress of hpcai.train, such as "int8" or "powersgd:4"; or a function that
-            returns a reducer (see hpcai.reduce) for a parameter's name and shape.
-        smallest: parameters of fewer elements are not compressed.
+        model: a DistributedDataParallel or a model of `fully_shard`, over the backend "hpcai".
+        compress: as for `GradientReducer`, such as "int8" or "auto"; or a function that returns a
+            reducer (see hpcai.reduce) for a parameter's name and shape. A sharded model keeps no
+            residuals, and takes bf16, fp16, fp8, and int8 or int4 with stochastic rounding.
+        smallest: parameters of fewer elements are not compressed; if sharded, such modules.
         feedback: use error feedback: add the residual of earlier steps to each gradient.
         seed: of random choices.
     Returns: the hook, whose `state_dict` goes into checkpoints.
     Raises: UsageError (another backend; no such compression; a model that has a hook).
     """
     is_ddp = isinstance(model, DistributedDataParallel)
+    if not is_ddp and isinstance(model, torch.nn.Module):
+        sharded = [part for part in model.modules() if hasattr(part, "set_custom_reduce_scatter")]
+        if sharded:
+            sharded_hook = ShardedHook(compress or "none", smallest, seed)
+            for module in sharded:
+                module.set_custom_reduce_scatter(sharded_hook)
+            return sharded_hook
     if not is_ddp or not isinstance(model.process_group, ProcessGroupHpcai):
         raise UsageError(
-            'hook expected a DistributedDataParallel over the backend "hpcai"; call '
+            "hook expected a DistributedDataParallel, or a model of fully_shard with "
+            'set_custom_reduce_scatter, over the backend "hpcai"; call '
             'init_process_group("hpcai") first'
         )
     group: ProcessGroupHpcai = model.process_group
@@ -63,8 +79,11 @@ def hook(
     else:
         factory = by_name(compress, group.comm.size, seed=seed, feedback=feedback)
     names = {parameter: name for name, parameter in model.module.named_parameters()}
-    reducers = ParameterReducers(group.enter, names, factory, smallest)
-    new_hook = Hook(group, reducers, plain=compress == "none", ddp_reducer=model.reducer)
+    reducers = ParameterReducers(group.enter, names, factory, smallest, model.bucket_bytes_cap)
+    plain = compress in (None, "none") or (compress == "auto" and len(group.comm.layout.nodes) == 1)
+    skips_buckets = getattr(model, "skip_all_reduce_unused_params", False)  # and rebuilds none
+    regroups = not callable(compress) and not skips_buckets
+    new_hook = Hook(group, reducers, plain, model.reducer, regroups)
     try:
         model.register_comm_hook(None, lambda state, bucket: new_hook.reduce(bucket))
     except RuntimeError as error:
@@ -81,12 +100,14 @@ class Hook:
         compressed: ParameterReducers,
         plain: bool,
         ddp_reducer: Any = None,
+        regroups: bool = False,
     ):
         """Use `hook` to make and register one.
 
         Args:
             plain: whether compression is off.
             ddp_reducer: the model's, which knows how many ranks have data under `join`.
+            regroups: whether compression has buckets of its own.
         """
         # A weak reference, since the reducer owns this hook.
         self._ddp_reducer = None if ddp_reducer is None else weakref.ref(ddp_reducer)
@@ -94,11 +115,16 @@ class Hook:
         self._compressed = compressed
         self._is_uncompressed = plain
         self._buckets = BucketMover()
-        self._waiting: list[
-            tuple[torch.futures.Future[torch.Tensor], torch.Tensor, list[torch.Tensor]]
-        ] = []
+        self._regroups = regroups
+        self._own_buckets: list[list[torch.Tensor]] = []
+        self._begin_step()
 
-    def reduce(self, bucket: Any) -> torch.futures.Future[torch.Tensor]:
+    def _begin_step(self) -> None:
+        self._waiting: list[tuple[Future, torch.Tensor, list[torch.Tensor]]] = []
+        self._ready: dict[torch.Tensor, Array] = {}
+        self._started: list[Future] = []
+
+    def reduce(self, bucket: Any) -> Future:
         """Replace the gradients in a bucket by their mean over the ranks.
 
         DistributedDataParallel calls this method. Without a background thread, all buckets are
@@ -110,30 +136,57 @@ class Hook:
         ):
             return self._start(bucket)
 
-    def _start(self, bucket: Any) -> torch.futures.Future[torch.Tensor]:
+    def _start(self, bucket: Any) -> Future:
         """Start a bucket's reduction, or queue it until the last bucket; return its future."""
         x = bucket.buffer()
         parameters = bucket.parameters()
         self._buckets.move(self._group, x, bucket.is_last())
-        if self._group.uses_thread:
-            divisor = self._divisor()
-            return self._group.submit(lambda: self._reduce(x, parameters, divisor), x).get_future()
+        is_regrouped = self._regroups and self._compresses(x)
         if not bucket.index():
-            self._waiting = []  # left over from a backward pass that failed
-        future: torch.futures.Future[torch.Tensor] = torch.futures.Future()
-        self._waiting.append((future, x, parameters))
-        if bucket.is_last():
-            self._reduce_waiting()
+            self._begin_step()  # also after a backward pass that failed
+        if is_regrouped:
+            self._ready |= views(array(x), parameters)
+        if is_regrouped or not self._group.uses_thread:
+            future = Future()
+            self._waiting.append((future, x, parameters))
+        else:
+            future = self._submit(self._reduce, x, parameters, self._divisor())
+        if self._ready and (self._group.uses_thread or bucket.is_last()):
+            self._start_own_buckets(bucket.is_last())
+        if self._waiting and bucket.is_last():
+            self._submit(self._finish, self._waiting, self._started, self._divisor())
+            self._begin_step()
         return future
 
-    def _reduce_waiting(self) -> None:
-        """Reduce the queued buckets, and complete their futures."""
-        waiting = self._waiting
-        self._waiting = []
-        divisor = self._divisor()
-        for future, x, parameters in waiting:
-            self._reduce(x, parameters, divisor)
+    def _submit(self, call: Callable[..., None], written: Any, *arguments: Any) -> Future:
+        return self._group.submit(partial(call, written, *arguments), written).get_future()
+
+    def _start_own_buckets(self, has_all: bool) -> None:
+        """Start the next buckets of compression, as far as their gradients are ready."""
+        if has_all and not self._own_buckets:
+            self._own_buckets = self._compressed.buckets(self._ready)
+        for parameters in self._own_buckets[len(self._started) :]:
+            if not all(parameter in self._ready for parameter in parameters):
+                break
+            gradients = {parameter: self._ready[parameter] for parameter in parameters}
+            self._started.append(self._submit(self._compressed.mean, gradients))
+
+    def _finish(self, waiting: list[Any], started: list[Future], divisor: int) -> None:
+        """Complete the queued buckets and their futures, which also get any error."""
+        try:
+            for future in started:
+                future.wait()
+            for _, x, parameters in waiting:
+                self._reduce(x, parameters, divisor)
+        except Exception as error:
+            for future, _, _ in waiting:
+                future.set_exception(error)
+            raise
+        for future, x, _ in waiting:
             future.set_result(x)
+
+    def _compresses(self, x: torch.Tensor) -> bool:
+        return not self._is_uncompressed and not x.is_sparse and x.dtype in CODED_DTYPES
 
     def _divisor(self) -> int:
         ranks = self._group.comm.size
@@ -146,12 +199,12 @@ class Hook:
             x.mul_(self._group.comm.size / divisor)
 
     def _average(self, x: torch.Tensor, parameters: list[torch.Tensor]) -> None:
-        """Replace a bucket by its mean over the ranks; compression works on f32 values."""
+        """Replace a bucket by its mean over the ranks, unless `_start_own_buckets` does that."""
         if x.is_sparse:
             reductions.reduce_sparse(self._group.enter(), x.div_(self._group.comm.size), SUM)
-        elif self._is_uncompressed or x.dtype not in (torch.float32, torch.float16, torch.bfloat16):
+        elif not self._compresses(x):
             self._group.enter().allreduce(array(x), "mean")
-        else:
+        elif not self._regroups:
             x_f32 = x.float()
             self._compressed.reduce(array(x_f32), parameters)
             if x_f32 is not x:

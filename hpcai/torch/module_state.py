@@ -157,3 +157,8 @@ def _same_bits(a: Array, b: Array) -> bool:
     if (a.shape, a.dtype) != (b.shape, b.dtype):
         return False
     return np.array_equal(a.reshape(-1).view(np.uint8), b.reshape(-1).view(np.uint8))
+
+
+def trainable_parameters(module: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
+    """Return the parameters that are not frozen, by name."""
+    return {name: p for name, p in module.named_parameters() if p.requires_grad}

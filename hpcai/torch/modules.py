@@ -26,6 +26,7 @@ from hpcai.nn.losses import targets_in
 from hpcai.nn.models import Model
 from hpcai.nn.per_sample import EXTERNAL
 from hpcai.torch import module_state, per_sample
+from hpcai.torch.module_state import trainable_parameters
 
 Loss = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 
@@ -81,7 +82,7 @@ def load(module: torch.nn.Module, parameters: Mapping[str, Array]) -> None:
     """
     trained, state = untrained.separate(parameters)
     arrays = {name.removeprefix(f"{NAME}."): array for name, array in trained.items()}
-    trainable = _trainable(module)
+    trainable = trainable_parameters(module)
     expected_shapes = {name: tuple(p.shape) for name, p in trainable.items()}
     if expected_shapes != {name: array.shape for name, array in arrays.items()}:
         raise UsageError(
@@ -111,7 +112,7 @@ def on_flat_arrays(
     that limits PyTorch to one thread, and `store`, which copies flat parameters into the module.
     Copies of the module compute on flat arrays, in evaluation mode.
     """
-    trainable = _trainable(module)
+    trainable = trainable_parameters(module)
     layout = arena.layout({name: tuple(p.shape) for name, p in trainable.items()})
     initial = np.zeros(layout.size, np.float32)
     for view, p in zip(arena.views(initial, layout).values(), trainable.values(), strict=True):
@@ -126,7 +127,7 @@ def on_flat_arrays(
         """
         clone = copy.deepcopy(module).cpu().float().eval()
         outputs = list[torch.Tensor]()  # holds the last output of `forward`, for `backward`
-        tensors = list(_trainable(clone).values())
+        tensors = list(trainable_parameters(clone).values())
         for p, view in zip(tensors, arena.views(flat, layout).values(), strict=True):
             p.data = torch.from_numpy(view)
         grads = [] if flat_grads is None else list(arena.views(flat_grads, layout).values())
@@ -250,7 +251,7 @@ def _external(
         with _with_parameters(module, parameters):
             require_sum(functions, offsets, y.numpy(), target)
 
-    initial = {name: p.detach().float().numpy() for name, p in _trainable(module).items()}
+    initial = {name: p.detach().float().numpy() for name, p in trainable_parameters(module).items()}
     wrapped = external(
         initial,
         loss_and_gradients,
@@ -265,7 +266,11 @@ def _external(
     only_counts = is_default_weight and getattr(loss, "weight", None) is None
     is_weighted = weight is not None and not only_counts
     clipping = per_sample.clipping_of(module, loss, "weighted" if is_weighted else reduction)
-    settings = {EXTERNAL: clipping, untrained.SETTING: _state_access(module, loss)}
+    roots = {NAME: module}
+    # PyTorch's own losses are left out, since their class weights may change in a resumed run.
+    if isinstance(loss, torch.nn.Module) and type(loss).__module__ != "torch.nn.modules.loss":
+        roots[untrained.LOSS] = loss
+    settings = {EXTERNAL: clipping, untrained.SETTING: module_state.access(roots)}
     wrapped = wrapped._replace(layers=(wrapped.layers[0]._replace(settings=settings),))
     if reduction == "batch":
         return wrapped
@@ -298,42 +303,22 @@ def _with_parameters(
         torch.clear_autocast_cache()
 
 
-def _state_access(module: torch.nn.Module, loss: Loss) -> untrained.StateAccess:
-    """Return the access to the state of a module and its loss.
-
-    Class weights of PyTorch's losses may change in a resumed run.
-    """
-    if isinstance(loss, torch.nn.Module) and type(loss).__module__ != "torch.nn.modules.loss":
-        return module_state.access({NAME: module, untrained.LOSS: loss})
-    return module_state.access({NAME: module})
-
-
-def _trainable(module: torch.nn.Module) -> dict[str, torch.nn.Parameter]:
-    return {name: p for name, p in module.named_parameters() if p.requires_grad}
-
-
 def _default_loss(data: Any) -> Loss:
     """Return the default loss for the data."""
 
     def cross_entropy(y: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
-        logits = _checked_logits(y, data.classes)
-        return functional.cross_entropy(logits.flatten(0, -2), target.flatten())
+        if y.ndim < 2 or y.shape[-1] < data.classes:
+            raise UsageError(
+                f"the module gives outputs of shape {tuple(y.shape)} for {data.classes} classes; "
+                "end it with an output for each class, without softmax, or give a loss of your "
+                "own: hpcai.torch.model(net, loss)"
+            )
+        return functional.cross_entropy(y.flatten(0, -2), target.flatten())
 
     def mean_squared_error(y: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
         return functional.mse_loss(y.reshape(target.shape), target.to(y.dtype))
 
     return cross_entropy if data.classes or data.context else mean_squared_error
-
-
-def _checked_logits(y: torch.Tensor, classes: int) -> torch.Tensor:
-    """Return a module's outputs if there is one for each class. Raises: UsageError."""
-    if y.ndim < 2 or y.shape[-1] < classes:
-        raise UsageError(
-            f"the module gives outputs of shape {tuple(y.shape)} for {classes} classes; end it "
-            "with an output for each class, without softmax, or give a loss of your own: "
-            "hpcai.torch.model(net, loss)"
-        )
-    return y
 
 
 def _require_no_statistics(module: torch.nn.Module) -> None:

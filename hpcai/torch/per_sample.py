@@ -25,6 +25,7 @@ from hpcai.errors import UsageError
 from hpcai.nn import clipping
 from hpcai.nn.clipping import OuterProducts, PerSample
 from hpcai.nn.per_sample import ExternalClipping
+from hpcai.torch.module_state import trainable_parameters
 
 Tensors = dict[str, torch.Tensor]
 
@@ -118,11 +119,6 @@ class _Clipper:
 
     def require(self, params: Mapping[str, Array], x: Array, target: Array) -> None:
         """Raise UsageError, which names the layer, unless this sample's gradient can be clipped."""
-        self._check_structure()
-        self._check_trial_run(params, x, target)
-
-    def _check_structure(self) -> None:
-        """Raise UsageError for a loss not separable by sample, BatchNorm, or a gradient hook."""
         if self.reduction not in ("mean", "sum"):
             if self.reduction == "weighted":
                 got = "weights of classes or targets"
@@ -137,14 +133,13 @@ class _Clipper:
                     f"--private: {name} ({type(child).__name__}) mixes samples; take GroupNorm or "
                     "LayerNorm"
                 )
-        for name, parameter in self._trained().items():
+        for name, parameter in trainable_parameters(self.module).items():
             if parameter._backward_hooks:
                 raise UsageError(
                     f"--private: {name} has a hook on its gradient, which would not run; remove it"
                 )
 
-    def _check_trial_run(self, params: Mapping[str, Array], x: Array, target: Array) -> None:
-        """Clip one sample; hooks track the running layer, so that an error can name it."""
+        # Clip one sample; hooks track the running layer, so that an error can name it.
         layer_stack = ["the loss"]
         hooks = []
         for name, child in self.module.named_modules():
@@ -221,13 +216,6 @@ class _Clipper:
                         clipping.sum_into(clipped, gradients[name], weights)
                         out += clipped
 
-    def _trained(self) -> dict[str, torch.nn.Parameter]:
-        return {
-            name: parameter
-            for name, parameter in self.module.named_parameters()
-            if parameter.requires_grad
-        }
-
     def _loss(
         self, tensors: Tensors, recorder: _Recorder, x: torch.Tensor, target: torch.Tensor
     ) -> torch.Tensor:
@@ -247,7 +235,7 @@ class _Clipper:
         leaves = {name: tensor.detach().requires_grad_() for name, tensor in tensors.items()}
         recorder = _Recorder(leaves, None)
         loss = self._loss(leaves, recorder, x, target)
-        originals = self._trained()
+        originals = trainable_parameters(self.module)
         gradients = torch.autograd.grad(
             loss, [*leaves.values(), *originals.values()], allow_unused=True
         )

@@ -16,6 +16,7 @@ import socket
 import sys
 import traceback
 import types
+import warnings
 import weakref
 from collections.abc import Callable, Sequence
 from importlib.machinery import SourceFileLoader, SourcelessFileLoader
@@ -240,13 +241,16 @@ def warn_if_ranks_train_alone(world: Communicator) -> None:
 
 
 def hook_every_model(compress: str, symmetric: bool) -> Callable[[], bool]:
-    """Register hpcai's communication hook on every DistributedDataParallel made from now on.
+    """Register hpcai's communication hook on every DDP and FSDP2 model made from now on.
 
     Args:
         compress: as for `hook`.
         symmetric: whether gradients become views of the buckets.
     Returns: a function that tells whether any model got the hook.
     """
+    from torch.distributed import fsdp  # takes a second
+
+    shard = fsdp.fully_shard
     construct = DistributedDataParallel.__init__
     register = DistributedDataParallel.register_comm_hook
     signature = inspect.signature(construct)
@@ -276,6 +280,19 @@ def hook_every_model(compress: str, symmetric: bool) -> Callable[[], bool]:
             raise error
         register(model, *args, **kwargs)
 
+    @functools.wraps(shard)
+    def shard_with_hook(module: Any, *args: Any, **kwargs: Any) -> Any:
+        nonlocal count
+        result = shard(module, *args, **kwargs)
+        try:
+            hook(module[0] if isinstance(module, list) else module, compress)
+            count += 1
+        except (UsageError, ValueError) as error:
+            warnings.warn(f"--compress has no effect on this model: {error}", stacklevel=1)
+        return result
+
+    if compress != "none":
+        fsdp.fully_shard = shard_with_hook
     DistributedDataParallel.__init__ = init_with_hook
     DistributedDataParallel.register_comm_hook = register_unless_hooked
     return lambda: count > 0

@@ -50,8 +50,7 @@ def reduce(comm: Communicator, x: torch.Tensor, op: Any) -> None:
     if name:
         if comm.size > 1:
             comm.allreduce(array(x), name)
-    elif op.op == OP.PREMUL_SUM:
-        _check_floating(x.dtype)
+    elif op.op == OP.PREMUL_SUM and (x.is_floating_point() or x.is_complex()):
         factor = op.__getstate__()[1]  # PyTorch 2.6 has no op.factor
         overwrite(x, unwrapped(x) * factor)
         reduce(comm, x, ReduceOp(OP.SUM))
@@ -94,11 +93,6 @@ def _reduce_by_allgather(comm: Communicator, x: torch.Tensor, op: Any) -> None:
     if op == OP.AVG:
         total = torch.div(total, comm.size, rounding_mode="trunc")
     overwrite(x, total)
-
-
-def _check_floating(dtype: torch.dtype) -> None:
-    if not dtype.is_floating_point and not dtype.is_complex:
-        raise UsageError(f"there is no reduction PREMUL_SUM of {dtype}")
 
 
 def _check_supported(dtype: torch.dtype, op: Any) -> None:

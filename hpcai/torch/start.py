@@ -6,11 +6,13 @@ It also tunes malloc for PyTorch's steps.
 from __future__ import annotations
 
 import atexit
+import contextlib
 import ctypes
 import functools
 import os
 import resource
 import socket
+import sys
 import zlib
 from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
@@ -63,7 +65,7 @@ before_rendezvous: list[Callable[[], object]] = []
 
 
 def register() -> None:
-    """Register the backend, and let `env://` use MPI unless MASTER_ADDR is set.
+    """Register the backend, and let `env://` use MPI.
 
     Under a launcher, also set RANK_VARIABLES.
     """
@@ -72,12 +74,26 @@ def register() -> None:
     barrier = _monitored_barrier(dist.monitored_barrier)
     dist.monitored_barrier = barrier
     distributed_c10d.monitored_barrier = barrier
-    if launch().name and "RANK" not in os.environ and "MASTER_ADDR" not in os.environ:
+    if "MASTER_ADDR" in os.environ and ("LOCAL_RANK" in os.environ or not is_mpi_rank()):
+        return  # the batch script numbers the ranks in its own way
+    if launch().name and "RANK" not in os.environ:
         launched = job.position()
         _set_rank_variables(launched.rank, launched.size, launched.local_rank, launched.local_size)
         _exported.append((launched.local_rank, launched.local_size))
         job.first_guest_listeners.append(_correct_variables_of_part)
         _correct_variables_of_part()
+
+
+def is_mpi_rank() -> bool:
+    """Return whether an MPI launcher started this process, not torchrun or multiprocessing."""
+    launched = launch()
+    speaks_mpi = launched.name != "srun" or "PMI_RANK" in os.environ or "PMIX_RANK" in os.environ
+    is_child = "TORCHELASTIC_RUN_ID" in os.environ or any(
+        word.startswith("from multiprocessing.") for word in sys.orig_argv
+    )
+    if not launched.name or not speaks_mpi or is_child:
+        return False
+    return os.environ.get("WORLD_SIZE") in (None, str(launched.size), str(world_size()))
 
 
 def _set_rank_variables(rank: int, size: int, local_rank: int, local_size: int) -> None:
@@ -222,13 +238,9 @@ def has_mpi_order(rank: int, world: Communicator) -> bool:
     if votes.all_true(world, rank == world.rank):
         return True
     ranks = world.gather_object(rank) or []
-    if not world.on_root(functools.partial(_is_permutation, ranks)):
+    if not world.on_root(lambda: sorted(ranks) == list(range(world.size))):
         _require_same_rank(rank, world.size, world)
     return False
-
-
-def _is_permutation(ranks: list[int]) -> bool:
-    return sorted(ranks) == list(range(len(ranks)))
 
 
 def _rendezvous(
@@ -236,32 +248,31 @@ def _rendezvous(
 ) -> Iterator[tuple[Any, int, int]]:
     """Yield the store, rank and size for `env://`.
 
-    With MASTER_ADDR, use PyTorch's own handler. Without it, rank 0 opens a store and sends its
-    address through MPI.
-
     Raises: LaunchError if the variables contradict MPI, since ranks would then wait forever.
     """
-    if "MASTER_ADDR" in os.environ and os.getpid() not in ignoring_master_addr:
-        # srun may start torchrun, or ranks for NCCL without MPI
-        by_mpi = launch().name not in ("", "srun")
-        if by_mpi and "TORCHELASTIC_RUN_ID" not in os.environ:
-            # Also for other backends, so that an error on one rank ends the others, which would
-            # wait.
-            world = all_ranks()
-            rank, size = _requested_position({}, world)
-            if size >= world.size:
-                _require_same_rank(rank, size, world)
-        yield from _env_rendezvous_handler(url, timeout, **kwargs)
-    elif "MASTER_ADDR" in os.environ and _is_for_some_ranks(url):
+    if "MASTER_ADDR" in os.environ and _meets_at_master_addr(_url_arguments(url)):
         yield from _env_rendezvous_handler(url, timeout, **kwargs)
     else:
         yield rendezvous_by_mpi(url, timeout)
 
 
-def _is_for_some_ranks(url: str) -> bool:
-    """Return whether the requested group is smaller than MPI's."""
-    _, size = _requested_position(_url_arguments(url), all_ranks())
-    return size < all_ranks().size
+def _meets_at_master_addr(arguments: Mapping[str, str]) -> bool:
+    """Return whether the user has arranged PyTorch's own rendezvous, with a port and ranks."""
+    if os.getpid() in ignoring_master_addr:
+        _, size = _requested_position(arguments, all_ranks())
+        return size < all_ranks().size
+    if "MASTER_PORT" not in os.environ:
+        return not is_mpi_rank()
+    # srun may start torchrun, or ranks for NCCL without MPI
+    if launch().name in ("", "srun") or "TORCHELASTIC_RUN_ID" in os.environ:
+        return True
+    # Also for other backends, so that an error on one rank ends the others, which would wait.
+    world = all_ranks()
+    rank, size = _requested_position({}, world)
+    if size < world.size:
+        return True
+    _require_same_rank(rank, size, world)
+    return bool(arguments) or ("RANK" in os.environ and not _exported)
 
 
 @functools.cache
@@ -302,14 +313,17 @@ def rendezvous_by_mpi(url: str, timeout: timedelta) -> tuple[Any, int, int]:
 
 
 def reachable_address(world: Communicator) -> str:
-    """Return the address at which other ranks reach this one; loopback if all are on one host.
+    """Return the address at which other ranks reach rank 0, on that rank. Collective.
 
-    Collective.
+    That is loopback within one network namespace, else MASTER_ADDR if it names this host.
     """
-    hosts = votes.distinct(world, host.boot_id())
-    if len(hosts) == 1:
+    if len(votes.distinct(world, host.network_id())) == 1:
         return "127.0.0.1"
     addresses = host.ipv4_addresses()
+    if world.rank == 0:
+        with contextlib.suppress(KeyError, OSError):
+            if (named := socket.gethostbyname(os.environ["MASTER_ADDR"])) in addresses:
+                return named
     return addresses[0] if addresses else socket.gethostname()
 
 
@@ -332,33 +346,24 @@ def _allow_connections(ranks: int) -> None:
 
 
 def _store(world: Communicator, timeout: timedelta) -> Any:
-    """Return a store that rank 0 serves; only on loopback if all ranks are on one host."""
+    """Return a store that rank 0 serves; only on loopback if all ranks reach it there."""
     world.on_root(lambda: _allow_connections(world.size))
     address = reachable_address(world)
+    open_store = functools.partial(
+        dist.TCPStore,
+        world_size=world.size,
+        timeout=timeout,
+        wait_for_workers=False,
+        use_libuv=False,
+    )
     endpoint = ("", 0)
     server = None
     if world.rank == 0:
         listener = socket.create_server((address, 0), backlog=max(world.size, socket.SOMAXCONN))
         endpoint = listener.getsockname()[:2]  # (address, port)
-        server = dist.TCPStore(
-            *endpoint,
-            world_size=world.size,
-            is_master=True,
-            timeout=timeout,
-            wait_for_workers=False,
-            master_listen_fd=listener.detach(),
-            use_libuv=False,
-        )
-    address, port = world.broadcast_object(endpoint)
-    store = server or dist.TCPStore(
-        address,
-        port,
-        world_size=world.size,
-        is_master=False,
-        timeout=timeout,
-        wait_for_workers=False,
-        use_libuv=False,
-    )
+        server = open_store(*endpoint, is_master=True, master_listen_fd=listener.detach())
+    endpoint = world.broadcast_object(endpoint)
+    store = server or open_store(*endpoint)
     # otherwise rank 0 might finish and close its store before the other ranks have connected
     world.barrier()
     return store

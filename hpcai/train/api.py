@@ -21,6 +21,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch import identity
 from hpcai.comm.transport.mpi import handles
 from hpcai.core import arena, files
+from hpcai.core.options import flag
 from hpcai.core.xp import Array, to_library
 from hpcai.data.arrays import apply_scales, as_frame, as_samples, is_frame, require_scale
 from hpcai.data.dataset import Dataset, unseen_warnings
@@ -34,6 +35,7 @@ from hpcai.nn.external import is_external
 from hpcai.nn.models import Model
 from hpcai.train import loop
 from hpcai.train.builders import device, parts, user_objects
+from hpcai.train.builders.teacher import flat_parameters
 from hpcai.train.history import Progress
 from hpcai.train.options import own_name, parser
 from hpcai.train.options.options import Options
@@ -212,10 +214,7 @@ class Trained:
     def _scores(self, rows: Array) -> Iterator[Array]:
         """Yield the scores batch by batch, since those of all rows may not fit into memory."""
         dtype = np.float64 if self.options.dtype == "f64" else np.float32
-        flat = np.zeros(self.model.layout.size, dtype)
-        for key, view in arena.views(flat, self.model.layout).items():
-            # The model gives some parameters extra dims, along which tensor parallelism splits.
-            view[...] = self.parameters[key].reshape(view.shape)
+        flat = flat_parameters(self.model, self.parameters, np.dtype(dtype))
         if not len(rows):
             yield np.zeros((0, self.data.outputs))
             return
@@ -444,8 +443,7 @@ def _resolve_options(
     if resolved.dry_run or resolved.find_lr:
         name = "dry_run" if resolved.dry_run else "find_lr"
         raise UsageError(
-            f"{name} is for the command: python -m hpcai.train --{name.replace('_', '-')} --model "
-            "module:function"
+            f"{name} is for the command: python -m hpcai.train {flag(name)} --model module:function"
         )
     local_objects: dict[str, Any] = {
         kind: option for kind, option in wrapped.items() if isinstance(option, own_name.UserObject)

@@ -29,7 +29,7 @@ from hpcai.inference.predictor import BATCH_SIZE, MAX_ELEMENTS, Predictor
 from hpcai.inference.sampling import sample_text
 from hpcai.run import signals
 from hpcai.strategies.sharded import Sharded, weight_norm
-from hpcai.strategies.strategy import find_state
+from hpcai.strategies.strategy import get_state
 from hpcai.train import early_stopping, guard
 from hpcai.train.groups import ModelSettings
 from hpcai.train.history import Evaluation
@@ -136,9 +136,7 @@ def _epoch_record(training: Training) -> dict[str, Any]:
     if training.dataset.validates:
         validation = evaluate(training.replica, training.device_dataset.validating)
         metrics |= {"validation_loss": validation.loss, "validation_accuracy": validation.accuracy}
-    base = find_state(training.replica.state, Sharded)
-    assert base is not None
-    metrics["weight_norm"] = weight_norm(base)
+    metrics["weight_norm"] = weight_norm(get_state(training.replica.state, Sharded))
     privacy = training.progress.privacy
     if privacy is not None:
         metrics["loss"] = None  # the training loss is not private

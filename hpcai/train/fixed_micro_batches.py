@@ -25,7 +25,7 @@ from hpcai.nn.sequence import BatchPosition
 from hpcai.ops import integers
 from hpcai.ops.gpu import payload_launches
 from hpcai.reduce import reproducible
-from hpcai.strategies.strategy import find_state
+from hpcai.strategies.strategy import get_state
 from hpcai.strategies.wrappers.compressed import ReproducibleState
 from hpcai.train.replica import Replica
 
@@ -52,8 +52,8 @@ def sum_into(
         seconds of communication; None if a gradient is not finite.
     """
     comm = replica.mesh.dp
-    state = find_state(replica.state, ReproducibleState)
-    assert state is not None
+    state = get_state(replica.state, ReproducibleState)
+    grads = replica.buffers.grads
     micro_batch_size = replica.fixed_micro_batch
     first_sample = sharding.shard_start(
         batch, comm.rank, comm.size, micro_batch_size, replica.shares
@@ -64,7 +64,12 @@ def sum_into(
         exponent = 0 if state.exponent is None else state.exponent
         unit = reproducible.unit_for(exponent)
         limit = 2.0**exponent
-        sums, losses, largest = _accumulate(replica, x, target, scale, position, unit, limit)
+        passes = _micro_batch_losses(replica, x, target, scale, position)
+        sums = namespace(grads).zeros(grads.size, np.int64)
+        if namespace(grads) is np:
+            losses, largest = _add_on_host(sums, grads, passes, unit, limit)
+        else:
+            losses, largest = _add_on_device(sums, grads, passes, unit)
         comm_started = perf_counter()
         largest = float(comm.allreduce(np.array([largest]), "max")[0])
         if not math.isfinite(largest):
@@ -74,7 +79,7 @@ def sum_into(
         if largest < limit and is_precise:
             break
     comm.allreduce(sums, algorithm=replica.algorithm)
-    integers.from_fixed_into(replica.buffers.grads, sums, unit)
+    integers.from_fixed_into(grads, sums, unit)
     weights: list[float] = []
     for start in range(0, len(x), micro_batch_size):
         weights += weights_of(replica.model.loss, target[start : start + micro_batch_size])
@@ -105,29 +110,13 @@ def exact_sum(comm: Communicator, values: Sequence[float]) -> float:
     return finite / UNITS_IN_ONE if math.isfinite(non_finite) else non_finite
 
 
-def _accumulate(
-    replica: Replica,
-    x: Array,
-    target: Array,
-    scale: float,
-    position: BatchPosition,
-    unit: int,
-    limit: float,
-) -> tuple[Array, list[float], float]:
-    """Run forward and backward over this rank's micro-batches; add the gradients in fixed point.
+def _add_on_host(
+    sums: Array, grads: Array, micro_batch_losses: Iterator[Any], unit: int, limit: float
+) -> tuple[list[float], float]:
+    """Add each micro-batch's gradients to `sums`; return the losses and the largest magnitude.
 
-    Gradients that reach the limit are not added; the step is then computed again, and only the
-    magnitude counts.
-
-    Returns: the sums in units of 2**unit, each micro-batch's loss, and the largest magnitude.
+    The sums are valid only if that magnitude is below `limit`.
     """
-    grads = replica.buffers.grads
-    xp = namespace(replica.buffers.grads)
-    sums = xp.zeros(grads.size, np.int64)
-    micro_batch_losses = _micro_batch_losses(replica, x, target, scale, position)
-    if xp is not np:
-        losses, largest = _add_on_device(sums, grads, micro_batch_losses, unit)
-        return sums, losses, largest
     losses = []
     largest = 0.0
     for loss in micro_batch_losses:
@@ -138,7 +127,7 @@ def _accumulate(
             break
         if largest < limit:
             integers.add_fixed_into(sums, grads, unit)
-    return sums, losses, largest
+    return losses, largest
 
 
 def _add_on_device(

@@ -284,7 +284,7 @@ def _share_of(training: Training, local: Batch, part: int, replayer: int) -> Bat
     and users' objects may be slow or random, so their samples are sent.
     """
     replica = training.replica
-    dp = training.replica.mesh.dp
+    dp = replica.mesh.dp
     if training.dataset.source().in_memory:
         largest_share = max(replica.shares or [1])
         max_samples = ceil_div(local.samples * largest_share, sum(replica.shares) or dp.size)
@@ -327,7 +327,7 @@ def _verified_step(
     """
     replica = training.replica
     digests = list[str]()
-    verified = verify.Verified(training.replica.mesh.dp)
+    verified = verify.Verified(replica.mesh.dp)
 
     def filled(state: State, i: int) -> None:
         """Record the digest of full bucket i, then let the strategy reduce it."""
@@ -414,7 +414,7 @@ def _handle_fault(training: Training, fault: Fault, when: str) -> None:
         process.
     """
     replica = training.replica
-    world = training.replica.mesh.world
+    world = replica.mesh.world
     error = verify.as_error(world, fault)
     guard = replica.guard
     faulty_ranks = {

@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Iterator, Sequence
 from functools import partial
 from time import time
-from typing import Any, NamedTuple
+from typing import Any
 
 from hpcai.comm import job
 from hpcai.comm.communicator import Communicator
@@ -32,11 +32,10 @@ from hpcai.run.run import Run
 from hpcai.train import step_functions
 from hpcai.train.builders import parts
 from hpcai.train.checkpoints import resume
-from hpcai.train.checkpoints.origins import Origins
 from hpcai.train.checkpoints.undo import FolderUndo
 from hpcai.train.elastic import newcomers, recover, spares
 from hpcai.train.epoch import RunResult, after_step, before_first_step, finish
-from hpcai.train.groups import DataSettings, Failures
+from hpcai.train.groups import Failures
 from hpcai.train.history import Progress
 from hpcai.train.options import own_name
 from hpcai.train.options.options import Options
@@ -84,8 +83,7 @@ def run_to_end(
         with contextlib.closing(membership), _new_run(draft, ranks, sinks) as run:
             plan = resolve.finalize(draft, dataset, ranks)
             replica = _new_replica(plan, dataset, ranks)
-            samples_text = plan.text_sample is not None
-            tokenizer = _read_tokenizer(plan.data, plan.origins, samples_text, ranks)
+            tokenizer_files, tokens = _read_tokenizer(plan, ranks)
 
             undo = FolderUndo(plan.origins.folder, plan.outputs)
             ranks.on_root(undo.record)
@@ -94,12 +92,12 @@ def run_to_end(
             with undo.on_refusal(lambda: progress.step > 0):
                 ranks.on_root(
                     lambda: outputs.write_tokenizer(
-                        tokenizer.files, plan.origins.folder.local_folders()
+                        tokenizer_files, plan.origins.folder.local_folders()
                     )
                 )
                 training = _new_training(run, plan, dataset, replica, progress, membership)
             training.in_script = in_script
-            training.tokens = tokenizer.tokens
+            training.tokens = tokens
 
             with undo.on_refusal(lambda: training.has_begun), training.reporter.closing():
                 _begin(training)
@@ -199,36 +197,27 @@ def _resume_or_start(run: Run, plan: TrainingPlan, dataset: Dataset, replica: Re
     )
 
 
-class _RunTokenizer(NamedTuple):
-    """The tokenizer of a run.
-
-    files: the contents of its files by name; only on rank 0.
-    tokens: the loaded tokenizer, if --sample-bytes needs it.
-    """
-
-    files: dict[str, bytes]
-    tokens: Tokens | None
-
-
 def _read_tokenizer(
-    settings: DataSettings, origins: Origins, samples_text: bool, comm: Communicator
-) -> _RunTokenizer:
+    plan: TrainingPlan, comm: Communicator
+) -> tuple[dict[str, bytes], Tokens | None]:
     """Read the tokenizer before a fresh run moves aside the files of --weights in its own folder.
 
     Collective.
 
-    samples_text: whether the run generates text at its end, for which all ranks load the tokenizer.
+    Returns: its files by name, only on rank 0; and the tokenizer, if --sample-bytes needs it.
     """
     contents: dict[str, bytes] = {}  # filled in place, since on_root would broadcast a result
 
     def read() -> None:
-        tokenizer = data.tokenizer(settings, origins)
-        chat_template = data.chat_template(settings, origins)
+        tokenizer = data.tokenizer(plan.data, plan.origins)
+        chat_template = data.chat_template(plan.data, plan.origins)
         contents.update(outputs.tokenizer_files(tokenizer, chat_template))
 
     comm.on_root(read)
-    tokens = comm.on_all(lambda: data.load_tokens(settings, origins)) if samples_text else None
-    return _RunTokenizer(contents, tokens)
+    tokens = (
+        comm.on_all(lambda: data.load_tokens(plan.data, plan.origins)) if plan.text_sample else None
+    )
+    return contents, tokens
 
 
 def _new_training(
@@ -282,7 +271,7 @@ def _begin(training: Training) -> None:
         lambda: training.reporter.open(resume.changed(origins, training.plan.record, run.step))
     )
     if training.privacy is not None:
-        run.comm.on_root(lambda: budget.announce(training, has_weights=origins.weights is not None))
+        run.comm.on_root(lambda: budget.announce(training))
     if steps_are_left:
         run.leave_branch()
     before_first_step(training)

@@ -31,6 +31,7 @@ from hpcai.run import signals
 from hpcai.strategies import sharded
 from hpcai.strategies.strategy import Batch, StepReport, Totals, find_state, get_state
 from hpcai.strategies.wrappers.calibrated import Calibrated
+from hpcai.strategies.wrappers.compressed import CompressionState
 from hpcai.strategies.wrappers.mixed import Mixed, skips_overflow
 from hpcai.train import step as steps
 from hpcai.train.groups import Failures, OptimizerSettings, StrategySettings
@@ -61,6 +62,8 @@ def can_queue(
         find_state(replica.state, Calibrated) is not None,  # the ranges are host arrays
         optimizer.is_own,  # its scale is a number
         replica.untrained.exists,
+        # A queued step is repeated when the loss scale changes, and would use its residuals twice.
+        skips_overflow(replica.state) and find_state(replica.state, CompressionState),
     )
     return not any(host_decides)
 

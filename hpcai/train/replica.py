@@ -461,12 +461,6 @@ def _strategy(
     stage = plan.parallelism.zero
     is_sync = plan.strategy.is_sync
     strategy = sharded(stage, _duplicated_slices(model, mesh, tied_parameter))
-    if is_sync:
-        reducers = parts.build_reducers(
-            plan.compression, model, setup.buckets, mesh.dp.size, mesh.tp.size > 1
-        )
-        if reducers:
-            strategy = compressed(strategy, reducers)
     if plan.robust is not None:
         strategy = robust(strategy, robust_rule(plan.robust.rule), plan.robust.momentum)
     if plan.optimizer.name == "muon":
@@ -475,6 +469,12 @@ def _strategy(
         strategy = reproducible(strategy)
     if setup.storage != setup.dtype:
         strategy = mixed(strategy)
+    if is_sync:
+        reducers = parts.build_reducers(
+            plan.compression, model, setup.units, mesh.dp.size, mesh.tp.size > 1, stage
+        )
+        if reducers:
+            strategy = compressed(strategy, reducers)
     if is_sync and plan.failures.mirrors_shards and stage and mesh.dp.size > 1:
         strategy = redundant(strategy, has_full_gradients=stage < 2)
     if tied_parameter is not None:

@@ -100,7 +100,14 @@ def decide_step(replica: Replica, x: Array, target: Array, batch: int, step: int
     loss_sum, *extra_sums = sums
     if not math.isfinite(loss_sum) and _is_robust(replica):
         loss_sum = finite_sum(replica.local_loss, replica.mesh.dp)
-    loss_sum, factor = _apply_target_weights(replica, loss_sum, extra_sums, targets)
+    factor = 1.0
+    if replica.model.loss.is_weighted:
+        # A replica's targets stand for those of all.
+        weight = extra_sums.pop() * replica.role.groups
+        to_weighted_mean = targets / weight if weight else 0.0
+        loss_sum *= to_weighted_mean
+        if replica.reduction != "sum":
+            factor = to_weighted_mean
     if not math.isfinite(loss_sum):
         raise non_finite_loss(replica, x, step, loss_sum)
     unknown_norm = math.nan  # finalize computes it
@@ -124,20 +131,6 @@ def targets_and_scale(replica: Replica, target: Array, batch: int, step: int) ->
     targets = batch * target.shape[1] if is_sequence else batch
     normalizer = 1.0 if replica.reduction == "sum" else 1.0 / targets
     return targets, replica.strategy.scale(replica.state, step) * normalizer
-
-
-def _apply_target_weights(
-    replica: Replica, loss_sum: float, extra_sums: list[float], targets: int
-) -> tuple[float, float]:
-    """Return the loss, and the factor for the gradients, that give a weighted mean over targets.
-
-    If targets have weights, their total weight is popped from the end of `extra_sums`.
-    """
-    if not replica.model.loss.is_weighted:
-        return loss_sum, 1.0
-    weight = extra_sums.pop() * replica.role.groups  # a replica's targets stand for those of all
-    factor = targets / weight if weight else 0.0
-    return loss_sum * factor, 1.0 if replica.reduction == "sum" else factor
 
 
 def update(replica: Replica, totals: Totals, step: int, lr: float) -> None:

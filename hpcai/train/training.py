@@ -187,15 +187,12 @@ class Training:
         if self.early_stopping.keep_best is not None:
             max_stored += 1
         missing = max_stored - self.comm.on_root(lambda: len(self.saver.store.names()))
-        return min(self._checkpoints_left(), max(1, missing))
-
-    def _checkpoints_left(self) -> int:
-        """Return how many checkpoints the run writes at least, unless it ends early."""
-        every = self.checkpointing.every_steps
-        if not every:
+        interval = min(self.checkpointing.every_steps, self.per_epoch)
+        if not interval:
             return 1
-        interval = min(every, self.per_epoch)
-        return (self.total_steps - 1) // interval - self.progress.step // interval + 1
+        # The run writes at least this many, unless it ends early.
+        left = (self.total_steps - 1) // interval - self.progress.step // interval + 1
+        return min(left, max(1, missing))
 
     def switch_to(self, state: RankState) -> None:
         """Continue with this state, among its ranks."""

@@ -138,9 +138,6 @@ cells(
     read_only_alltoall=lambda c: c.alltoall(np.frombuffer(bytes(16), "f4").reshape(2, 2)),
     zero_stride=lambda c: c.allreduce(np.lib.stride_tricks.as_strided(ones(1), (4,), (0,))),
     overlapping=lambda c: c.allreduce(np.lib.stride_tricks.as_strided(ones(5), (2, 4), (4, 4))),
-    fortran_with_gaps=lambda c: c.allreduce(np.ones((3, 3), order="F")[1:]),
-    backwards=lambda c: c.allreduce(ones(4)[::-1]),
-    gaps_sent=lambda c: c.isend(ones(4)[::2], 1 - c.rank),
 )
 cells(
     "shapes",

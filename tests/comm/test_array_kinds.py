@@ -202,20 +202,6 @@ def test_ranks_with_different_orders_get_an_error_and_no_transposed_values(kind,
     threads.run(2, program)
 
 
-def test_the_advice_for_an_array_with_gaps_works():
-    def program(comm):
-        x = field(comm.rank)[1:, ::2]
-        with pytest.raises(
-            ValueError, match=r"expected a contiguous array, got shape \(2, 2, 5\) with strides"
-        ) as raised:
-            comm.allreduce(x)
-        assert "pass y = x.copy(), and afterwards write x[...] = y" in str(raised.value)
-        x[...] = comm.allreduce(x.copy())
-        assert x.tolist() == (field(0) + field(1))[1:, ::2].tolist()
-
-    threads.run(2, program)
-
-
 @pytest.mark.parametrize(
     "dtype, advice",
     [
@@ -226,7 +212,7 @@ def test_the_advice_for_an_array_with_gaps_works():
     ],
 )
 def test_the_advice_for_another_dtype_keeps_the_values(dtype, advice):
-    assert f"convert with x.astype(np.{advice})" in str(
+    assert f"convert with x = x.astype(np.{advice})" in str(
         checks.array_problem("allreduce", np.ones(2, dtype), "sum")
     )
 

@@ -1,5 +1,6 @@
 """Calls on the background thread: in order, with their errors, and the same results as without it."""
 
+import sys
 import threading
 import time
 
@@ -294,3 +295,29 @@ def test_polling_a_deferred_request_runs_it_and_leaves_its_error_to_wait():
     assert request.done()
     with pytest.raises(ZeroDivisionError):
         request.wait()
+
+
+@pytest.mark.mpi(min_size=2)
+def test_the_background_thread_takes_the_fast_path_instead_of_its_caller(comm):
+    x = np.ones(8)
+    counts = []
+
+    def count_python_calls():
+        events = []
+        sys.setprofile(lambda frame, event, argument: events.append(event))
+        comm.allreduce(x)
+        sys.setprofile(None)
+        counts.append(events.count("call"))
+
+    comm.allreduce(x)  # makes the plan
+    count_python_calls()
+    runner = Background()
+    runner.start(count_python_calls)
+    with pytest.raises(UsageError, match="while a Background runs"):
+        comm.allreduce(x)
+    runner.wait()
+    count_python_calls()
+    assert (x == comm.size**4).all()
+    if counts[0] > 1:
+        pytest.skip("this communicator has no fast path")
+    assert counts == [1, 1, 1]

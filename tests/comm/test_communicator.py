@@ -134,7 +134,7 @@ def test_a_different_number_of_calls_is_noticed():
     [
         (np.ones(3, np.complex64), "max", TypeError, "complex64"),
         ([1.0, 2.0], "sum", TypeError, "list"),
-        (np.ones((4, 4))[:, :2], "sum", ValueError, "contiguous"),
+        (np.broadcast_to(1.0, 3), "sum", ValueError, "contiguous"),
         (np.ones(3), "product", ValueError, "product"),
         (np.frombuffer(b"12345678"), "sum", ValueError, "writeable"),
     ],

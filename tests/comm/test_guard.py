@@ -1,10 +1,11 @@
 """The call guard's internal state, which the misuse matrix (misuse.py) cannot see."""
 
+import _thread
 import gc
 import threading
 import time
 import weakref
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 
 import numpy as np
 import pytest
@@ -198,3 +199,35 @@ def test_a_communicator_is_not_handed_over_within_a_call_of_another_thread():
     for error in threads.run(2, program):
         assert isinstance(error, UsageError)
         assert "hand_over" in str(error)
+
+
+def on_a_native_thread(call):
+    """Return the future of a call on a thread that `threading` has not started."""
+    future = Future()
+
+    def run():
+        try:
+            future.set_result(call())
+        except Exception as error:
+            future.set_exception(error)
+        finally:
+            threading._active.pop(threading.get_ident(), None)  # else it is listed for ever
+
+    _thread.start_new_thread(run, ())
+    return future
+
+
+def test_a_native_thread_is_compared_as_the_owner_but_must_not_overlap():
+    def program(comm):
+        other = comm.split(0)
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(other.barrier).result()
+        for group in (comm, other):
+            if comm.rank:
+                on_a_native_thread(group.barrier).result(60)
+            else:
+                group.barrier()
+        with pytest.raises(UsageError, match="makes calls"):
+            comm.on_root(lambda: on_a_native_thread(other.barrier).result(60))
+
+    threads.run(2, program)

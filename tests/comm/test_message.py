@@ -49,7 +49,6 @@ def test_wrong_messages_are_refused_at_once_and_the_next_goes_on(method):
         (np.zeros(3), None),
         ([0.0], 1),
         (np.zeros(3, object), 1),
-        (np.zeros((4, 4))[:, ::2], 1),
         (np.ma.zeros(3), 1),
     ]
 

@@ -332,7 +332,7 @@ INVALID = {
     r"out of float64\[2, 3\], got": lambda comm, is_wrong: comm.allreduce(
         ONES, out=np.empty((2, 3), "f4" if is_wrong else "f8")
     ),
-    "a first axis": lambda comm, is_wrong: comm.allgatherv(np.ones(() if is_wrong else 1)),
+    "a first axis": lambda comm, is_wrong: comm.alltoallv(np.ones(() if is_wrong else 1), [1, 0]),
     "Python objects": lambda comm, is_wrong: comm.gather(
         ONES.astype(object if is_wrong else float)
     ),

@@ -50,6 +50,10 @@ def refused():
         not in subprocess.run([MPIRUN, "--version"], capture_output=True, text=True).stdout
     ):
         return "needs Open MPI"
+    return lacks_namespaces()
+
+
+def lacks_namespaces():
     if os.geteuid() or not shutil.which("ip") or not shutil.which("tc"):
         return "needs root and iproute2"
     probe = subprocess.run(

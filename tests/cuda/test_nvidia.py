@@ -36,6 +36,7 @@ WIDE = {
         **{f"encode_{form}": (4, 2) for form in FORMATS},
         **{f"add_{form}": (2, 2) for form in FORMATS},
     },
+    "copy.cu": {"copy_arrays": (11, 11)},
     "groups.cu": {"group_scales": (4, 2), "group_planes": (2, 2), "decode_groups": (2, 2)},
     "integers.cu": {"block_tops": (4, 2), "encode_u8": (2, 2), "decode_u8": (0, 2)},
     "llama.cu": {

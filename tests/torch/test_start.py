@@ -5,6 +5,7 @@ nothing hangs.
 import os
 import subprocess
 import sys
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -12,6 +13,7 @@ import pytest
 from hpcai.comm import threads
 from hpcai.errors import LaunchError
 from tests import command
+from tests.comm import test_two_hosts as two_hosts
 from tests.command import needs_mpirun
 
 pytest.importorskip("torch")
@@ -220,3 +222,48 @@ def test_an_estimated_local_size_is_corrected_once(monkeypatch):
     start.os.environ["LOCAL_RANK"] = "the program's"
     start._correct_local_variables()
     assert start.os.environ["LOCAL_RANK"] == "the program's"
+
+
+def test_calls_of_hpcai_follow_those_of_pytorch_on_two_nodes(tmp_path):
+    program = Path(__file__).parent / "programs" / "beside_hpcai.py"
+    code, out, err = command.run(2, program=(program, tmp_path), HPCAI_RANKS_PER_NODE="1")
+    assert (code, out.count("fine")) == (0, 2), err
+
+
+MEETINGS = """
+assert os.environ["WORLD_SIZE"] == "2"
+
+def meet(**arguments):
+    dist.init_process_group("hpcai", **arguments)
+    store = dist.group.WORLD.get_group_store()
+    store.add("ranks", 1)
+    dist.barrier()
+    assert store.add("ranks", 0) == 2
+    dist.barrier()
+    dist.destroy_process_group()
+
+meet()
+meet(rank=int(os.environ["RANK"]), world_size=2)
+os.environ["MASTER_PORT"] = "29500"
+meet()
+os.environ["MASTER_ADDR"] = "localhost"
+meet()
+del os.environ["MASTER_ADDR"]
+meet()
+print("fine")
+"""
+
+
+def test_master_addr_needs_no_rank_and_no_port():
+    code, out, err = run(2, BEGIN + MEETINGS, MASTER_ADDR="127.0.0.1")
+    assert (code, out.count("fine")) == (0, 2), err
+
+
+def test_ranks_meet_across_network_namespaces(tmp_path):
+    if why := two_hosts.lacks_namespaces():
+        pytest.skip(why)
+    version = subprocess.check_output([command.MPIRUN, "--version"], text=True)
+    mpi = "openmpi" if "Open MPI" in version else "intel" if "Intel" in version else "mpich"
+    program = tmp_path / "program.py"
+    program.write_text(BEGIN + MEETINGS)
+    assert two_hosts.across(1, program, MPI=mpi).count("fine") == 2

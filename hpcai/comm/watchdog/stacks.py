@@ -149,6 +149,11 @@ def is_calling(thread: threading.Thread) -> bool:
     return False
 
 
+def is_native(thread: threading.Thread) -> bool:
+    """Return whether a library started the thread, and not Python's `threading`."""
+    return isinstance(thread, threading._DummyThread)
+
+
 def is_blocked(thread: threading.Thread) -> bool:
     """Return whether the thread has ended or waits for other threads, as in `join`.
 
@@ -172,7 +177,9 @@ def _frames(thread: threading.Thread) -> Iterator[FrameType]:
 
     A thread that has ended has none: another thread may have its identifier now.
     """
-    frame = sys._current_frames().get(thread.ident or 0) if thread.is_alive() else None
+    # `is_alive` of a native thread may raise once its callback has returned.
+    is_alive = thread in threading.enumerate() if is_native(thread) else thread.is_alive()
+    frame = sys._current_frames().get(thread.ident or 0) if is_alive else None
     while frame is not None:
         yield frame
         frame = frame.f_back

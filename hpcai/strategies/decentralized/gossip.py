@@ -155,7 +155,14 @@ def choco(
             for copy in (state.public, *state.known):
                 copy[...] = params
         elif replica.local_steps > 0:
-            _choco_step(state, codec, rate, replica.across, neighbors(state))
+            # Publish this replica's change, and move towards the public copies of the peers.
+            payload, state.codec_state = codec.encode(params - state.public, state.codec_state)
+            add_decoded(codec, state.public, payload, 1.0)
+            others = neighbors(state)
+            payloads = exchange(payload, replica.across, others)
+            for other, copy, received in zip(others, state.known, payloads, strict=True):
+                add_decoded(codec, copy, tuple(received), 1.0)
+                params += rate * other.weight * (copy - state.public)
             if _is_global(replica.local_steps, global_every):
                 replica.across.allreduce(params, "mean", algorithm=replica.algorithm)
         inner.publish(state.inner)
@@ -183,16 +190,3 @@ def choco(
     return wrap_strategy(inner, init)._replace(
         publish=publish, persistent=persistent, restored=restored
     )
-
-
-def _choco_step(
-    state: Choco, codec: Codec, rate: float, comm: Communicator, others: Sequence[Peer]
-) -> None:
-    """Publish this replica's change, and move towards the public copies of the peers."""
-    params = state.buffers.params
-    payload, state.codec_state = codec.encode(params - state.public, state.codec_state)
-    add_decoded(codec, state.public, payload, 1.0)
-    payloads = exchange(payload, comm, others)
-    for other, copy, received in zip(others, state.known, payloads, strict=True):
-        add_decoded(codec, copy, tuple(received), 1.0)
-        params += rate * other.weight * (copy - state.public)

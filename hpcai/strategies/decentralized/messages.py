@@ -18,7 +18,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.message import Inbox, send_bare
 from hpcai.comm.protocols import Pending
 from hpcai.core.xp import Array
-from hpcai.strategies.parameter_server.pushes import HEADERS, start_receive, start_send
+from hpcai.strategies.parameter_server.pushes import HEADERS, start_receive, start_send, wait_all
 
 ACK = 0.0
 END = -1.0
@@ -129,11 +129,9 @@ class GossipChannel:
         while self._inbox.expected:
             self._handle(self._inbox.wait())
             for incoming in self._incoming.values():
-                for part in incoming.parts:
-                    part.wait()
+                wait_all(incoming.parts)
             self.absorb()
-        for part in self._outgoing:
-            part.wait()
+        wait_all(self._outgoing)
 
     def _handle(self, peers: list[int]) -> None:
         """Act on each peer's header: an acknowledgment, its end, or parameters to receive."""

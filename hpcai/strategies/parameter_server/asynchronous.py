@@ -69,6 +69,7 @@ from hpcai.strategies.strategy import (
     wrap_strategy,
 )
 from hpcai.strategies.sync_points import LocalSums, run_to_sync_point, train_step
+from hpcai.strategies.wrappers.redundant import mirrored_arrays
 
 
 @dataclass
@@ -173,11 +174,19 @@ def asynchronous_servers(
         segments = [UpdateSlices(everything, everything, everything, everything)]
         ledger = Ledger(parts=served.cluster.workers)
         side = _new_side(served, setup, ledger, bound, mirrored, elastic)
+
+        def push(
+            params: Array, grads: Array, state: dict[str, Array], step: int, lr: float, scale: float
+        ) -> None:
+            """Leave the update to the servers."""
+            assert isinstance(side, ParameterWorker)
+            side.push(lr, scale)
+
         local = replace(
             base,
             setup=setup._replace(mesh=local_mesh),
             buffers=replace(base.buffers, optimizer={}, segments=segments),
-            optimizer=_push_optimizer(side),
+            optimizer=Optimizer("push", lambda params: {}, push),
             owned=[Piece(everything, everything)],
             shards=False,
             counted=[everything],
@@ -218,7 +227,7 @@ def asynchronous_servers(
         """Return `inner`'s entries, the mirrored arrays, and in an elastic run the ledger."""
         entries = list(inner.persistent(state.served))
         if state.mirror:
-            entries += state.mirror.persistent()
+            entries += mirrored_arrays(state.mirror.backup, state.buffers.params, state.mirror.left)
         if elastic:
             ledger = state.ledger
             entries.append(
@@ -350,15 +359,3 @@ def _hand_over(state: AsyncServerState, new_state: State, trainer: Trainer) -> l
     merged = merge_ledgers(state.ledger, applied, pieces)
     get_state(new_state, AsyncServerState).ledger.load_json(merged.to_json())
     return []
-
-
-def _push_optimizer(side: ParameterWorker | Server) -> Optimizer:
-    """Return an optimizer that leaves the update to the servers."""
-
-    def update(
-        params: Array, grads: Array, state: dict[str, Array], step: int, lr: float, scale: float
-    ) -> None:
-        assert isinstance(side, ParameterWorker)
-        side.push(lr, scale)
-
-    return Optimizer("push", lambda params: {}, update)

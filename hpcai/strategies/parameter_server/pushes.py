@@ -139,8 +139,7 @@ class Pushes:
         for server, pieces in enumerate(self.cluster.pieces):
             for array in self._encode(pieces[i], i * len(self.cluster.pieces) + server):
                 requests += start_send(self.cluster.comm, array, self.cluster.workers + server)
-        for request in requests:
-            request.wait()
+        wait_all(requests)
 
     def expect(self, worker: int, i: int) -> None:
         """On a server: start to receive bucket i of a worker's gradient."""
@@ -148,8 +147,11 @@ class Pushes:
             return
         into = self.gradients[worker][i]
         payload: Payload = (into,)
-        if self._encodes(into.size):
-            payload = self._payloads.setdefault((worker, i), self._empty_payload(into))
+        if self.compression and self._encodes(into.size):
+            codec = self.compression.codec
+            # Encoding zeros gives the shapes that the codec sends.
+            like, _ = codec.encode(np.zeros_like(into), codec.init(into))
+            payload = self._payloads.setdefault((worker, i), tuple(map(np.empty_like, like)))
         pending = []
         for array in payload:
             pending += start_receive(self.cluster.comm, array, worker)
@@ -160,8 +162,7 @@ class Pushes:
         if self.in_memory:
             return
         payload, pending = self._incoming.pop((worker, i))
-        for request in pending:
-            request.wait()
+        wait_all(pending)
         into = self.gradients[worker][i]
         if self.compression and self._encodes(into.size):
             decode_into(into, self.compression.codec, payload)
@@ -204,12 +205,6 @@ class Pushes:
             )
         return payload
 
-    def _empty_payload(self, x: Array) -> Payload:
-        """Return uninitialized arrays of the shapes that the codec sends for x."""
-        assert self.compression is not None
-        payload, _ = self.compression.codec.encode(np.zeros_like(x), self.compression.codec.init(x))
-        return tuple(np.empty_like(part) for part in payload)
-
 
 def cast_into(out: Array, x: Array) -> None:
     """Copy x to `out`, rounded if `out` has fewer bits."""
@@ -236,3 +231,9 @@ def _message_chunks(x: Array) -> Iterator[Array]:
     """Return the parts of an array that are short enough for a message; none if it is empty."""
     flat = x.reshape(-1).view(np.uint8)
     return (flat[start : start + MESSAGE_BYTES] for start in range(0, flat.size, MESSAGE_BYTES))
+
+
+def wait_all(requests: Sequence[Pending]) -> None:
+    """Wait for the messages of `start_send` or `start_receive`."""
+    for pending in requests:
+        pending.wait()

@@ -14,9 +14,9 @@ from collections.abc import Callable
 
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.protocols import Pending
-from hpcai.parallel.zero import Backup, Piece
+from hpcai.parallel.zero import Backup
 from hpcai.strategies.parameter_server.ledger import Applied, Ledger, PartMetrics
-from hpcai.strategies.parameter_server.pushes import start_receive, start_send
+from hpcai.strategies.parameter_server.pushes import start_receive, start_send, wait_all
 from hpcai.strategies.parameter_server.synchronous import ParameterServerState
 from hpcai.strategies.parameter_server.worker import (
     COPIED,
@@ -26,8 +26,7 @@ from hpcai.strategies.parameter_server.worker import (
     request_buffer,
     send_request,
 )
-from hpcai.strategies.sharded import named_arrays
-from hpcai.strategies.strategy import PersistentArray, Setup
+from hpcai.strategies.strategy import Setup
 
 
 class ServerMirror:
@@ -92,8 +91,7 @@ class ServerMirror:
             self._apply_copy(request)
         elif request.kind == COPIED:
             self.unacknowledged.discard(int(request.worker))
-            for pending in self._outgoing.pop(int(request.worker), []):
-                pending.wait()
+            wait_all(self._outgoing.pop(int(request.worker), []))
         else:  # LAST
             self._received_last = True
         expects_update = source == self.left and not self._received_last
@@ -123,8 +121,7 @@ class ServerMirror:
                 backup.grads[piece.shard] = pushes.gradient(int(request.worker), piece)
             else:
                 receives += start_receive(self.cluster.comm, backup.grads[piece.shard], self.left)
-        for pending in receives:
-            pending.wait()
+        wait_all(receives)
         answer = send_request(
             self.cluster.comm, self.left, request._replace(kind=COPIED), self._answer
         )
@@ -134,14 +131,3 @@ class ServerMirror:
         backup.update(params, optimizer, int(request.update), request.rate, request.factor, pieces)
         self.applied[request.task] = PartMetrics(request.loss_sum, request.grad_norm)
         answer.wait()
-
-    def persistent(self) -> list[PersistentArray]:
-        """Return the mirrored arrays, which the survivors use if the left neighbor is lost."""
-        backup = self.backup
-        flat_pieces = [Piece(piece.flat, piece.flat) for piece in self.backup.owned]
-        return [
-            PersistentArray(
-                name, "mirror", array, flat_pieces if name == "params" else backup.owned, self.left
-            )
-            for name, array in named_arrays(self.served.buffers.params, backup.state)
-        ]

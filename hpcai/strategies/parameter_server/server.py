@@ -18,7 +18,7 @@ from hpcai.strategies.parameter_server.ledger import (
     Ledger,
     PartMetrics,
 )
-from hpcai.strategies.parameter_server.pushes import HEADERS, cast_into, start_send
+from hpcai.strategies.parameter_server.pushes import HEADERS, cast_into, start_send, wait_all
 from hpcai.strategies.parameter_server.replicas import ServerMirror
 from hpcai.strategies.parameter_server.synchronous import ParameterServerState
 from hpcai.strategies.parameter_server.worker import END, PULL, PUSH, ServerRequest, request_buffer
@@ -200,5 +200,4 @@ class Server:
 
     def _wait_for_sends(self, worker: int) -> None:
         """Wait until the last sends to a worker are complete."""
-        for pending in self._outgoing.pop(worker, []):
-            pending.wait()
+        wait_all(self._outgoing.pop(worker, []))

@@ -16,13 +16,12 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from hpcai.comm.protocols import Pending
 from hpcai.core.arena import Layout
 from hpcai.core.xp import Array
 from hpcai.nn.sparse import TABLES
 from hpcai.optim.optimizers import Optimizer
 from hpcai.strategies.parameter_server.ledger import NO_PART, Ledger
-from hpcai.strategies.parameter_server.pushes import start_receive, start_send
+from hpcai.strategies.parameter_server.pushes import start_receive, start_send, wait_all
 from hpcai.strategies.parameter_server.server import Server
 from hpcai.strategies.parameter_server.synchronous import ParameterServerState
 from hpcai.strategies.parameter_server.worker import (
@@ -122,11 +121,11 @@ class RowWorker(ParameterWorker):
             owned = self._index.features(features, server_index).astype(FEATURE_DTYPE)
             self._indices.append(self._index.positions(owned.astype(np.int64), server_index))
             self._send([server], ServerRequest(PULL, *self.task, features=len(owned)))
-            _wait_all(start_send(comm, owned, server))
+            wait_all(start_send(comm, owned, server))
         for indices, server in zip(self._indices, servers, strict=True):
             self._receive_part(server)  # consume the answer's header, which repeats `self.task`
             values = np.empty(len(indices), self.served.sent_as)
-            _wait_all(start_receive(comm, values, server))
+            wait_all(start_receive(comm, values, server))
             self.params[indices] = values
         return True
 
@@ -137,7 +136,7 @@ class RowWorker(ParameterWorker):
         """Have the servers apply the gradient."""
         for indices, server in zip(self._indices, self.cluster.servers, strict=True):
             self._send([server], ServerRequest(PUSH, *self.task, lr, factor, *self.metrics))
-            _wait_all(start_send(self.cluster.comm, self.served.buffers.grads[indices], server))
+            wait_all(start_send(self.cluster.comm, self.served.buffers.grads[indices], server))
 
     def skip(self) -> None:
         """Give the part up."""
@@ -159,7 +158,7 @@ class RowServer(Server):
             self._send_part(worker, next(self._tasks, NO_PART))
             return
         features = np.empty(int(request.features), FEATURE_DTYPE)
-        _wait_all(start_receive(self.cluster.comm, features, worker))
+        wait_all(start_receive(self.cluster.comm, features, worker))
         server = self.cluster.comm.rank - self.cluster.workers
         self._indices[worker] = self._index.positions(features.astype(np.int64), server)
         self._pulls[worker] = request.task
@@ -172,7 +171,7 @@ class RowServer(Server):
     def _wait_for_gradient(self, worker: int, request: ServerRequest) -> None:
         if request.kind == PUSH:
             self._received = np.empty(len(self._indices[worker]), self.params.dtype)
-            _wait_all(start_receive(self.cluster.comm, self._received, worker))
+            wait_all(start_receive(self.cluster.comm, self._received, worker))
 
     def _update(self, request: ServerRequest) -> None:
         indices = self._indices[int(request.worker)]
@@ -181,8 +180,3 @@ class RowServer(Server):
             rows, self._received, {}, int(request.update), request.rate, request.factor
         )
         self.params[indices] = rows
-
-
-def _wait_all(requests: Sequence[Pending]) -> None:
-    for pending in requests:
-        pending.wait()

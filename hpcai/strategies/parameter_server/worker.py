@@ -12,7 +12,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.protocols import Pending
 from hpcai.core.xp import Array
 from hpcai.strategies.parameter_server.ledger import NO_PART, BatchPart, Ledger, PartMetrics
-from hpcai.strategies.parameter_server.pushes import HEADERS, cast_into, start_receive
+from hpcai.strategies.parameter_server.pushes import HEADERS, cast_into, start_receive, wait_all
 from hpcai.strategies.parameter_server.synchronous import ParameterServerState
 
 PULL, PUSH, SKIP, END, COPY, COPIED, LAST = range(7)
@@ -134,8 +134,7 @@ class ParameterWorker:
                 requests = start_receive(self.cluster.comm, self._received[span], server)
                 receives.append((span, requests))
         for span, requests in receives:
-            for pending in requests:
-                pending.wait()
+            wait_all(requests)
             if self._received is not self.params:
                 cast_into(self.params[span], self._received[span])
         return task

@@ -6,26 +6,42 @@ state of sums that have the same bits for any number of ranks.
 
 from __future__ import annotations
 
+import weakref
+from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
+from hpcai import ops
+from hpcai.comm import votes
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.protocols import Collectives
 from hpcai.core import arena
-from hpcai.core.xp import Array
-from hpcai.reduce.bucket import BucketPart, BucketReducer
-from hpcai.reduce.combine import MAX_GATHER_RANKS, owner_chunk
+from hpcai.core.xp import Array, namespace
+from hpcai.parallel.zero import GatheredParameters, ShardedGradients
+from hpcai.reduce.bucket import BucketReducer, can_compress
+from hpcai.reduce.residuals import ResidualSpan
 from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import (
     PersistentArray,
+    Placement,
     Setup,
     State,
     Strategy,
     Totals,
     Wrapped,
+    get_state,
     wrap_strategy,
 )
+from hpcai.strategies.wrappers.mixed import skips_overflow
+
+RESIDUALS: dict[str, Placement] = {
+    "memory": "per_rank",
+    "residual": "per_node",
+    "owed": "owner_share",
+}
+"""The placement of each kind of residual, by its name in checkpoints."""
 
 
 @dataclass
@@ -35,6 +51,9 @@ class CompressionState(Wrapped):
     gaps: slices of the layout that belong to no parameter.
     nodes: the layout of the data-parallel ranks on nodes.
     rank: this rank among them.
+    step, loss_scale: of the present step.
+    repeats: how often ZeRO-2 or 3 has reduced each bucket in that step.
+    gathered_bytes: of the parameters that ZeRO gathers in that step.
     """
 
     buckets: list[slice]
@@ -42,6 +61,10 @@ class CompressionState(Wrapped):
     gaps: list[slice]
     nodes: NodeLayout
     rank: int
+    step: int = 0
+    loss_scale: float = 1.0
+    repeats: Counter[int] = field(default_factory=Counter)
+    gathered_bytes: int = 0
 
 
 def with_reducers(
@@ -56,10 +79,11 @@ def with_reducers(
 
     def init(inner_state: State, setup: Setup) -> CompressionState:
         """Initialize each reducer with its bucket of the gradients, and return the state."""
-        grads = inner_state.buffers.grads
-        slices = list(setup.buckets if buckets is None else buckets)
-        for reducer, bucket in zip(reducers, slices, strict=True):
-            reducer.init(grads[bucket])
+        gradients = inner_state.buffers.gradients
+        slices = list(setup.units if buckets is None else buckets)
+        if not isinstance(gradients, ShardedGradients):  # whose codecs have no state
+            for reducer, bucket in zip(reducers, slices, strict=True):
+                reducer.init(gradients.flat[bucket])
         dp = setup.mesh.dp
         return CompressionState(
             inner_state, slices, reducers, arena.gaps(setup.model.layout), dp.layout, dp.rank
@@ -81,32 +105,70 @@ def compressed(inner: Strategy, reducers: Sequence[BucketReducer]) -> Strategy:
     """Return `inner` with compressed gradients, one reducer for each bucket.
 
     A reducer computes the mean over data-parallel ranks, not the sum. To make up for that, `scale`
-    multiplies the loss's gradient by the number of those ranks.
+    multiplies the loss's gradient by the number of those ranks. With mixed precision, `inner` is
+    made by `mixed`: the f32 gradients are compressed, and their mean is rounded to 16 bits.
     """
+    strategy = with_reducers(inner, reducers)
 
-    def filled(state: CompressionState, i: int) -> None:
-        base: Sharded = state.inner
-        bucket = base.buffers.grads[state.buckets[i]]
-        reduce_into(state, i, bucket, base.collectives, base.setup.algorithm)
+    def init(setup: Setup) -> CompressionState:
+        state: CompressionState = strategy.init(setup)
+        if isinstance(state.buffers.gradients, ShardedGradients):
+            state.buffers.gradients.compress = partial(_reduce_unit, weakref.proxy(state))
+        return state
+
+    def scale(state: CompressionState, step: int) -> float:
+        """Begin a step."""
+        state.step = step
+        state.loss_scale = inner.scale(state.inner, step)
+        state.repeats.clear()
+        if isinstance(state.buffers.weights, GatheredParameters):
+            state.buffers.weights.gathered_bytes = 0
+        return state.loss_scale * state.nodes.size
 
     def finalize(state: CompressionState, totals: Totals) -> Totals:
-        for gap in state.gaps:  # decoding may write to elements that belong to no parameter
-            state.buffers.grads[gap] = 0
+        buffers = state.buffers
+        if not isinstance(buffers.gradients, ShardedGradients):
+            for gap in state.gaps:  # decoding may write to elements that belong to no parameter
+                buffers.grads[gap] = 0
+        state.gathered_bytes = getattr(buffers.weights, "gathered_bytes", buffers.stored.nbytes)
         return inner.finalize(state.inner, totals)
 
-    return with_reducers(inner, reducers)._replace(
-        scale=lambda state, step: inner.scale(state.inner, step) * state.inner.setup.mesh.dp.size,
-        filled=filled,
-        finalize=finalize,
-    )
+    return strategy._replace(init=init, scale=scale, filled=_reduce_bucket, finalize=finalize)
+
+
+def _reduce_bucket(state: CompressionState, i: int) -> None:
+    """Write the mean of bucket i to `Buffers.grads`; with ZeRO-1, at least this rank's chunk."""
+    base = get_state(state, Sharded)
+    reducer = state.reducers[i]
+    x = base.buffers.gradients.flat[state.buckets[i]]
+    if skips_overflow(state):
+        x /= state.loss_scale  # so that the residuals are valid at every scale
+        is_finite = can_compress([x], namespace(x), reducer.is_wire)
+        all_finite = votes.all_true(base.setup.mesh.dp, is_finite)
+        reducer.reduce_and_record(x, base.collectives, base.setup.algorithm, all_finite)
+        x *= state.loss_scale
+    else:
+        reducer.reduce_and_record(x, base.collectives, base.setup.algorithm)
+    if x.dtype != base.buffers.grads.dtype:
+        ops.cast_into(base.buffers.grads[state.buckets[i]], x)
+
+
+def _reduce_unit(state: CompressionState, i: int, x: Array) -> None:
+    """Reduce a unit of ZeRO-2 or 3, as each micro-batch does at least once."""
+    base = get_state(state, Sharded)
+    reducer = state.reducers[i]
+    reducer.steps = state.step
+    reducer.repeat = state.repeats[i]
+    state.repeats[i] += 1
+    reducer.reduce_and_record(x, base.collectives, base.setup.algorithm)
 
 
 def _persistent(state: CompressionState) -> list[PersistentArray]:
     """Return each bucket's residuals, shared arrays and counters."""
     entries = []
     for i, (bucket, reducer) in enumerate(zip(state.buckets, state.reducers, strict=True)):
-        for part in reducer.parts:
-            entries += _residuals(part, bucket.start + part.where.start, state.nodes, state.rank)
+        for name, (start, values, _) in reducer.residuals(bucket.start, state.nodes, state.rank):
+            entries.append(PersistentArray(name, RESIDUALS[name], values, start=start, early=True))
         for k, array in enumerate(reducer.shared_arrays()):
             entries.append(PersistentArray(f"reducer.{i}.{k}", "global", array, early=True))
         entries.append(
@@ -121,32 +183,13 @@ def _persistent(state: CompressionState) -> list[PersistentArray]:
     return entries
 
 
-def _residuals(part: BucketPart, start: int, nodes: NodeLayout, rank: int) -> list[PersistentArray]:
-    """Return the residuals of a part that begins at position `start` of the flat layout.
-
-    Their names in checkpoints are "memory" for a rank's residual, "residual" for a node's, and
-    "owed" for the chunk owners'.
-    """
-    if part.residual is None:
-        return []
-    shares = part.node_shares(nodes, rank)
-    residuals = [
-        PersistentArray(
-            "residual", "per_node", part.residual[share], start=start + share.start, early=True
-        )
-        for share in shares
+def residual_spans(entries: Sequence[PersistentArray], ranks: int) -> list[ResidualSpan]:
+    """Return the residuals among the state of one of so many data-parallel ranks."""
+    return [
+        ResidualSpan(entry.start, entry.array, 1 if entry.name == "owed" else entry.among or ranks)
+        for entry in entries
+        if entry.name in RESIDUALS and entry.array is not None
     ]
-    if not shares:
-        residuals = [PersistentArray("memory", "per_rank", part.residual, start=start, early=True)]
-    # Few nodes all-gather their messages, so that chunks have no owners.
-    nodes_gather = shares and len(nodes.nodes) <= MAX_GATHER_RANKS
-    if part.owner_residual is None or nodes_gather:
-        return residuals
-    owned = owner_chunk(nodes, part.residual.size, rank)
-    owner_residual = PersistentArray(
-        "owed", "owner_share", part.owner_residual[owned], start=start + owned.start, early=True
-    )
-    return [residuals[0]._replace(has_owners=True), owner_residual]
 
 
 LARGEST_EXPONENT = 256

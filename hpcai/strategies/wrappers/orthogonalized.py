@@ -39,6 +39,7 @@ from hpcai.strategies.strategy import (
     get_state,
     wrap_strategy,
 )
+from hpcai.strategies.wrappers.prunable import within
 
 MAX_MESSAGE_ELEMENTS = 1 << 27
 """The maximum length of a message: 2**30 bytes of f64."""
@@ -141,10 +142,10 @@ def _gather_momentum(
     comm = state.comm
     buffers = state.buffers
     pending = []
-    owned = [i for i, owner in enumerate(state.owned_by) if owner == comm.rank]
     momenta = {
         i: namespace(buffers.params).empty(prod(matrices[i].shape), buffers.params.dtype)
-        for i in owned
+        for i, owner in enumerate(state.owned_by)
+        if owner == comm.rank
     }
     for elements, source, owner in state.messages:
         if comm.rank == source:
@@ -187,19 +188,10 @@ def split_segments(
             matrix_origin = matrix.where.start - matrix.first
             for begin in range(start, stop, MAX_MESSAGE_ELEMENTS):
                 end = min(begin + MAX_MESSAGE_ELEMENTS, stop)
-                by_matrix[i][Elements(i, begin - matrix_origin, end - matrix_origin)] = _within(
+                by_matrix[i][Elements(i, begin - matrix_origin, end - matrix_origin)] = within(
                     segment, begin, end
                 )
-            rest.append(_within(segment, position, start))
+            rest.append(within(segment, position, start))
             position = stop
-        rest.append(_within(segment, position, segment.flat.stop))
+        rest.append(within(segment, position, segment.flat.stop))
     return by_matrix, [segment for segment in rest if segment.flat.start < segment.flat.stop]
-
-
-def _within(segment: UpdateSlices, start: int, stop: int) -> UpdateSlices:
-    """Return the part of a segment between two positions of the flat layout."""
-    start_offset = start - segment.flat.start
-    stop_offset = stop - segment.flat.start
-    return UpdateSlices(
-        *(slice(span.start + start_offset, span.start + stop_offset) for span in segment)
-    )

@@ -95,7 +95,7 @@ def prunable(
         if name not in names:
             continue
         where = slice(slot.start, slot.stop)
-        overlaps = [_within(segment, where) for segment in base.buffers.segments]
+        overlaps = [within(segment, slot.start, slot.stop) for segment in base.buffers.segments]
         updated = [segment for segment in overlaps if segment.flat.start < segment.flat.stop]
         present = [UpdateSlices(where, where, where, where)] if is_complete else updated
         if is_local:
@@ -116,15 +116,6 @@ def prunable(
             )
         )
     return Prunable(base, parts, matrices, groups=len(names) if by_layer else 1, local=is_local)
-
-
-def _within(segment: UpdateSlices, where: slice) -> UpdateSlices:
-    """Return the part of a segment that lies within a slice of the flat layout; it may be empty."""
-    start = max(segment.flat.start, where.start)
-    offset = start - segment.flat.start
-    size = max(0, min(segment.flat.stop, where.stop) - start)
-    spans = [slice(span.start + offset, span.start + offset + size) for span in segment]
-    return UpdateSlices(*spans)
 
 
 def _importance(base: Sharded) -> Callable[[UpdateSlices], Array]:
@@ -198,3 +189,12 @@ def prune_inputs(weights: Prunable, keep: int, among: int) -> None:
 def _inside(part: PrunedArray, segment: UpdateSlices) -> slice:
     """Return where a segment lies in its part's flattened box."""
     return slice(segment.flat.start - part.start, segment.flat.stop - part.start)
+
+
+def within(segment: UpdateSlices, start: int, stop: int) -> UpdateSlices:
+    """Return the part of a segment between two positions of the flat layout; it may be empty."""
+    start = max(segment.flat.start, start)
+    offset = start - segment.flat.start
+    size = max(0, min(segment.flat.stop, stop) - start)
+    spans = [slice(span.start + offset, span.start + offset + size) for span in segment]
+    return UpdateSlices(*spans)

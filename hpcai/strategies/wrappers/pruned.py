@@ -19,6 +19,7 @@ from hpcai.nn.models import Model
 from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import (
     PersistentArray,
+    Setup,
     State,
     Strategy,
     Totals,
@@ -104,6 +105,13 @@ def pruned(
     Raises: UsageError if the plan's arrays do not exist.
     """
 
+    def init(inner_state: State, setup: Setup) -> Pruned:
+        base = get_state(inner_state, Sharded)
+        weights = prunable(
+            base, full_model, plan.arrays, plan.ranking == "layer", plan.among > 0, duplicated
+        )
+        return Pruned(inner_state, weights, plan.held)
+
     def finalize(state: Pruned, totals: Totals) -> Totals:
         _mask_gradients(state)
         return inner.finalize(state.inner, totals)
@@ -138,20 +146,9 @@ def pruned(
             PersistentArray("pruned", "counter", counter=int(state.begun), put=put),
         ]
 
-    strategy = wrap_strategy(
-        inner, lambda inner_state, setup: _init(inner_state, plan, full_model, duplicated)
+    return wrap_strategy(inner, init)._replace(
+        finalize=finalize, update=update, persistent=persistent
     )
-    return strategy._replace(finalize=finalize, update=update, persistent=persistent)
-
-
-def _init(
-    inner_state: State, plan: PruningPlan, full_model: Model, duplicated: Sequence[slice]
-) -> Pruned:
-    base = get_state(inner_state, Sharded)
-    weights = prunable(
-        base, full_model, plan.arrays, plan.ranking == "layer", plan.among > 0, duplicated
-    )
-    return Pruned(inner_state, weights, plan.held)
 
 
 def _mask_gradients(state: Pruned) -> None:

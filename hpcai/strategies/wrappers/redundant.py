@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from hpcai.core.xp import namespace
+from hpcai.core.xp import Array, namespace
 from hpcai.parallel.zero import Backup, Piece
 from hpcai.strategies.sharded import Sharded, named_arrays, update_scale
 from hpcai.strategies.strategy import (
@@ -54,13 +54,10 @@ def redundant(inner: Strategy, has_full_gradients: bool) -> Strategy:
         state.backup.update(state.buffers.params, state.base.optimizer, step, lr, scale)
 
     def persistent(state: Redundant) -> list[PersistentArray]:
-        backup = state.backup
-        pieces = {"params": [Piece(piece.flat, piece.flat) for piece in backup.owned]}
-        copies = [
-            PersistentArray(name, "mirror", array, pieces.get(name, backup.owned), backup.left)
-            for name, array in named_arrays(state.buffers.params, backup.state)
+        return [
+            *inner.persistent(state.inner),
+            *mirrored_arrays(state.backup, state.buffers.params, state.backup.left),
         ]
-        return [*inner.persistent(state.inner), *copies]
 
     def restored(state: Redundant) -> None:
         inner.restored(state.inner)
@@ -69,3 +66,12 @@ def redundant(inner: Strategy, has_full_gradients: bool) -> Strategy:
     return wrap_strategy(inner, init)._replace(
         finalize=finalize, update=update, persistent=persistent, restored=restored
     )
+
+
+def mirrored_arrays(backup: Backup, params: Array, source_rank: int) -> list[PersistentArray]:
+    """Return the arrays that the survivors use if the rank that `backup` mirrors is lost."""
+    pieces = {"params": [Piece(piece.flat, piece.flat) for piece in backup.owned]}
+    return [
+        PersistentArray(name, "mirror", array, pieces.get(name, backup.owned), source_rank)
+        for name, array in named_arrays(params, backup.state)
+    ]

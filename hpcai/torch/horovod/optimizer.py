@@ -17,7 +17,6 @@ from hpcai.torch.horovod.collectives import COLLECTIVES, Reduction
 from hpcai.torch.horovod.compression import Compression
 from hpcai.torch.horovod.negotiation import HorovodArgumentError
 from hpcai.torch.horovod.process_sets import ProcessSet, global_process_set
-from hpcai.torch.tensors import array, flatten, unflatten_into
 
 Groups = list[dict[str, Any]]
 
@@ -46,8 +45,8 @@ def DistributedOptimizer(  # Horovod's name
         optimizer: any optimizer with PyTorch's interface.
         named_parameters: as model.named_parameters(), for messages and for the residuals of
             compression.
-        compression: Compression.none, Compression.fp16, or a --compress name of hpcai.train, such
-            as "int8". These use error feedback; the attribute `residuals` holds its state.
+        compression: Compression.none or None, Compression.fp16, or a name as for `GradientReducer`,
+            such as "int8" or "auto". Then the attribute `residuals` holds the state.
         backward_passes_per_step: how many gradients are summed before a step; any number works.
         op: as for `allreduce`. With Adasum each rank steps with its own gradients, and the
             parameters' changes are reduced.
@@ -215,7 +214,7 @@ class OptimizerGradients:
         """
         self.how = how
         self._names = names
-        self._compression = compression
+        self._compression = Compression.none if compression is None else compression
         self._dense = dense
         self._ranks = ranks
         if isinstance(compression, str) and how.op != Average:
@@ -297,9 +296,7 @@ class OptimizerGradients:
         negotiation = self._ranks.negotiation
         gradients = [p.grad for p in parameters]
         negotiation.wait(negotiation.request(COLLECTIVES["barrier"], self._compression, gradients))
-        flat = flatten([x.float() for x in gradients])
-        compressed.reduce(array(flat), parameters)
-        unflatten_into(flat, gradients)
+        compressed.mean({p: p.grad.detach() for p in parameters})
 
 
 def _names(

@@ -13,7 +13,6 @@ from hpcai.checkpoint import adapters, boxes
 from hpcai.checkpoint.contents import FlatLayout
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.comm import votes
-from hpcai.comm.communicator import Communicator
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import log
 from hpcai.core.text import name_list
@@ -101,7 +100,9 @@ def load(
     )
     parts = tuple(boxes.part(*piece) for piece in models.pieces(model, full_model))
     layout = FlatLayout(model.layout.size, parts)
-    node = _node_ranks(mesh.dp) if settings.shares_base else None
+    node = None  # the data-parallel ranks of this node, if they share one copy
+    if settings.shares_base:
+        node = mesh.dp if len(mesh.dp.layout.nodes) == 1 else mesh.dp.split_by_node()
 
     def read() -> Array | None:
         """Return the flat frozen parameters; None if this rank has them, or gets its node's."""
@@ -171,11 +172,6 @@ def _identity(
                 "the rows of these tokens too"
             )
     return identity
-
-
-def _node_ranks(dp: Communicator) -> Communicator | None:
-    """Return the data-parallel ranks of this node. Collective."""
-    return dp if len(dp.layout.nodes) == 1 else dp.split_by_node()
 
 
 def adapted(

@@ -80,18 +80,15 @@ def gpu_after_failure(compute: Compute, comm: Communicator, joins: bool) -> int 
     if compute.device == "cpu":
         return None
     node = comm.split_by_node()
+    try:
+        own_gpu = int(device.import_cupy().cuda.runtime.getDevice())
+    except (UsageError, RuntimeError):  # `library` reports it on all ranks
+        own_gpu = 0
     assigned = list[int]()
-    for current_gpu, is_new in node.allgather_object((_current_gpu(), joins)):
+    for current_gpu, is_new in node.allgather_object((own_gpu, joins)):
         first_free = next(number for number in itertools.count() if number not in assigned)
         assigned.append(first_free if is_new and current_gpu in assigned else current_gpu)
     return assigned[node.rank]
-
-
-def _current_gpu() -> int:
-    try:
-        return int(device.import_cupy().cuda.runtime.getDevice())
-    except (UsageError, RuntimeError):  # `library` reports it on all ranks
-        return 0
 
 
 def library_of(name: str) -> Any:
@@ -109,9 +106,14 @@ def to_device(dataset: Dataset, xp: Any) -> Dataset:
     """
     if xp is np or not dataset.source().in_memory or dataset.is_packed:
         return dataset
-    arrays = {name: getattr(dataset, name) for name in ARRAYS if getattr(dataset, name) is not None}
+    arrays = arrays_of(dataset)
     nbytes = sum(array.nbytes for array in arrays.values())
     if FREE_TO_DATA_RATIO * nbytes > device.free_bytes(xp):
         return dataset
     on_device: dict[str, Any] = {name: to_library(array, xp) for name, array in arrays.items()}
     return dataset._replace(**on_device)
+
+
+def arrays_of(dataset: Dataset) -> dict[str, Any]:
+    """Return the data set's array fields by name, without those that are None."""
+    return {name: getattr(dataset, name) for name in ARRAYS if getattr(dataset, name) is not None}

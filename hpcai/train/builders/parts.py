@@ -30,7 +30,7 @@ from hpcai.parallel.pipeline import Stages
 from hpcai.parallel.schedules import Plan
 from hpcai.parallel.stages import Cut, divide
 from hpcai.reduce.bucket import BucketReducer
-from hpcai.reduce.compression import BucketCompression, bucket_reducers
+from hpcai.reduce.compression import FOR_SHARDS, BucketCompression, bucket_reducers
 from hpcai.strategies import named as strategies
 from hpcai.strategies.strategy import Setup, Strategy
 from hpcai.strategies.wrappers.orthogonalized import with_orthogonalized_updates
@@ -174,6 +174,7 @@ def build_reducers(
     buckets: list[slice],
     ranks: int,
     tensor_parallel: bool = False,
+    zero: int = 0,
 ) -> list[BucketReducer]:
     """Return a reducer for each bucket; an empty list if gradients are summed uncompressed.
 
@@ -193,14 +194,17 @@ def build_reducers(
 
     def codec_of(name: str) -> str | Codec:
         choice = "none" if name in replicated else _codec_name(compression, name)
+        if zero > 1:
+            return FOR_SHARDS[choice]
         return own_codec_of(choice) if own_name.is_own_codec(choice) else choice
 
     by_bucket = BucketCompression(
         codec_of,
         min_elements=compression.smallest,
         warmup_steps=compression.warmup_steps,
-        error_feedback=compression.error_feedback,
+        error_feedback=compression.error_feedback and zero < 2,
         seed=compression.seed,
+        is_sharded=zero > 0,
     )
     return bucket_reducers(by_bucket, model.layout, buckets, ranks)
 

@@ -77,7 +77,7 @@ def with_teacher(
     def read() -> tuple[StoredModel, dict[str, str]]:
         """Read the teacher's parameters; return its description and its checkpoint's record."""
         checkpoint = weights.read(path, old_checkpoints.complete_manifest)
-        read_on_root.append(_flatten(checkpoint.described.build(), checkpoint.arrays, dtype))
+        read_on_root.append(flat_parameters(checkpoint.described.build(), checkpoint.arrays, dtype))
         return checkpoint.described, privacy.parent("distil", finding.newest(checkpoint.path))
 
     described, parent = comm.on_root(read)
@@ -93,8 +93,10 @@ def with_teacher(
     return student._replace(loss=loss._replace(teacher=flat)), parent
 
 
-def _flatten(model: Model, arrays: dict[str, Array], dtype: np.dtype) -> Array:
+def flat_parameters(model: Model, arrays: dict[str, Array], dtype: np.dtype) -> Array:
+    """Return the arrays, by their names, in the flat layout of the model."""
     flat = np.zeros(model.layout.size, dtype)
     for name, view in arena.views(flat, model.layout).items():
+        # The model gives some parameters extra dims, along which tensor parallelism splits.
         view[...] = arrays[name].reshape(view.shape)
     return flat

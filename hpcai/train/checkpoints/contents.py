@@ -63,7 +63,7 @@ class ReplicaState:
         numbered = mesh.world.gather_object(entry)
         if numbered is None:
             return [value]
-        by_index = dict(pair for pair in numbered if pair is not None)
+        by_index = dict(filter(None, numbered))
         return [by_index[index] for index in sorted(by_index)]
 
 

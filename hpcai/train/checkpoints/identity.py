@@ -46,6 +46,13 @@ IDENTITY_OF = {
 }
 """Further options that must be equal for some models."""
 
+_DIFFERENCES = {
+    "parameters": "other parameters",
+    "teacher": "another --teacher, or with none",
+    "base": "other --weights",
+}
+"""What follows "was made with" for the entries of an identity that are not options."""
+
 TEMPLATE_TIME = "template_time"
 """The key, in a data set's `contents` and a checkpoint's metadata, of a chat template's clock."""
 
@@ -90,13 +97,20 @@ def check(checkpoint: CheckpointReader, record: OptionsRecord, replica: Replica)
 
     optional = dict.fromkeys(("augment", "architecture", *adapters.IDENTITY))
     new = optional | of(record, replica)
-    old = _stored_identity(checkpoint, record.value("model"), new["teacher"])
+    # Old checkpoints lack some of the model's options, and the teacher's digest.
+    model = record.value("model")
+    old = {name: MODELS[model].options[name] for name in IDENTITY_OF.get(model, ())}
+    old |= checkpoint.meta.get("identity", {})
+    if old.get("teacher") == "" and new["teacher"]:
+        old["teacher"] = new["teacher"]
     if old.get("validation") == new["validation"]:
         # Otherwise the message should be about --validation, the cause of other data.
         _check_data(checkpoint, replica)
     for name in new:
         if old.get(name) != new[name]:
-            difference = _describe_difference(name, old.get(name), new[name])
+            difference = _DIFFERENCES.get(name) or (
+                f"{_as_option(name, old.get(name))}, but this run has {_as_option(name, new[name])}"
+            )
             raise CheckpointError(
                 f"checkpoint {checkpoint.path} was made with {difference}; give the same options, "
                 "or start afresh without --resume"
@@ -119,33 +133,6 @@ def _check_privacy(checkpoint: CheckpointReader, is_private: bool) -> None:
             f"checkpoint {checkpoint.path} was made without --private; its steps had no noise; "
             "start afresh without --resume"
         )
-
-
-def _stored_identity(
-    checkpoint: CheckpointReader, model: str, teacher_digest: str | None
-) -> dict[str, Any]:
-    """Return the checkpoint's identity, completed by what old checkpoints lack.
-
-    Those are the model's newer options, which get their defaults, and the digest of a pretrained
-    teacher, which is taken to be the run's.
-    """
-    identity = {name: MODELS[model].options[name] for name in IDENTITY_OF.get(model, ())}
-    identity |= checkpoint.meta.get("identity", {})
-    if identity.get("teacher") == "" and teacher_digest:
-        identity["teacher"] = teacher_digest
-    return identity
-
-
-def _describe_difference(name: str, old: Any, new: Any) -> str:
-    """Say how an entry of the identity differs, to follow "was made with"."""
-    phrases = {
-        "parameters": "other parameters",
-        "teacher": "another --teacher, or with none",
-        "base": "other --weights",
-    }
-    if name in phrases:
-        return phrases[name]
-    return f"{_as_option(name, old)}, but this run has {_as_option(name, new)}"
 
 
 def _check_arrays(checkpoint: CheckpointReader, replica: Replica) -> None:

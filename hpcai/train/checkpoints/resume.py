@@ -140,7 +140,23 @@ def restored(
         return _Loaded(source, restoring.read(replica, source))
 
     loaded = origins.folder.read(comm, read) if search is None else search(read)
-    return None if loaded is None else _restore(loaded, replica, comm)
+    if loaded is None:
+        return None
+
+    source, state = loaded
+    meta = source.meta
+    initial_weights.keep_eos_tokens(replica, source)
+    layout_index = arrays.layout_index(replica)
+    counters = meta["counters"]
+    named_counters = {"loss_scale": meta["loss_scale"]} | (meta.get("strategy") or {})
+    layout_counters = counters[layout_index] if layout_index < len(counters) else counters[0]
+    restoring.restore(replica, state, layout_counters, named_counters)
+
+    progress = Progress.from_fields(meta["progress"])
+    parents = [parent for parent in source.record.parents if parent["relation"] != "resume"]
+    resumed = comm.on_root(lambda: initial_weights.parent("resume", source))
+    progress.parents = [*parents, resumed]
+    return progress
 
 
 class _Loaded(NamedTuple):
@@ -152,25 +168,6 @@ class _Loaded(NamedTuple):
 
 Search = Callable[[Callable[[CheckpointReader], _Loaded]], _Loaded | None]
 """search(read) tries `read` on the checkpoints, newest first, until one can be loaded."""
-
-
-def _restore(loaded: _Loaded, replica: Replica, comm: Communicator) -> Progress:
-    """Put a loaded checkpoint's arrays and counters into the replica; return its progress.
-
-    Collective.
-    """
-    meta = loaded.source.meta
-    initial_weights.keep_eos_tokens(replica, loaded.source)
-    layout_index = arrays.layout_index(replica)
-    counters = meta["counters"]
-    named_counters = {"loss_scale": meta["loss_scale"]} | (meta.get("strategy") or {})
-    layout_counters = counters[layout_index] if layout_index < len(counters) else counters[0]
-    restoring.restore(replica, loaded.read, layout_counters, named_counters)
-    progress = Progress.from_fields(meta["progress"])
-    parents = [parent for parent in loaded.source.record.parents if parent["relation"] != "resume"]
-    resumed = comm.on_root(lambda: initial_weights.parent("resume", loaded.source))
-    progress.parents = [*parents, resumed]
-    return progress
 
 
 def newest(folder: Path) -> Path | None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import io
 import pickle
 import time
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from hpcai.comm.communicator import Communicator
@@ -124,7 +125,7 @@ def _welcome(training: Training, comm: Communicator, with_data: bool = False) ->
     )
     comm.broadcast_object(invitation)
     if with_data:
-        _send_dataset(comm, training.dataset)
+        _share_dataset(comm, lambda: training.dataset, training.dataset.source().in_files)
     alive = set(range(training.comm.size))
     fresh = transfer.rebuild_replica(
         training.plan,
@@ -138,25 +139,16 @@ def _welcome(training: Training, comm: Communicator, with_data: bool = False) ->
     return RankState(comm, fresh, training.progress)
 
 
-def _send_dataset(comm: Communicator, dataset: Dataset) -> None:
-    """Send the data set to new ranks.
+def _share_dataset(
+    comm: Communicator, load: Callable[[], Dataset], in_files: bool = False
+) -> Dataset:
+    """Return rank 0's data set on old and new ranks; only its `in_files` counts. Collective.
 
-    For data in files they get the index, so they neither list nor scan the files. Collective.
+    For data in files new ranks get the index, so they neither list nor scan the files.
     """
-    if comm.broadcast_object(dataset.source().in_files):
-        CommunicatorRanks(comm).share(lambda: dataset)
-    else:
-        broadcast_dataset(comm, lambda: dataset)
-
-
-def _receive_dataset(comm: Communicator, plan: TrainingPlan) -> Dataset:
-    """Return the data set that the other ranks give to `_send_dataset`. Collective."""
-
-    def load() -> Dataset:
-        return load_local(plan.data, plan.origins)
-
-    in_files = comm.broadcast_object(False)  # receives rank 0's value
-    return CommunicatorRanks(comm).share(load) if in_files else broadcast_dataset(comm, load)
+    if comm.broadcast_object(in_files):
+        return CommunicatorRanks(comm).share(load)
+    return broadcast_dataset(comm, load)
 
 
 def require_data(option: str, dataset: Dataset) -> None:
@@ -216,7 +208,9 @@ def join(comm: Communicator, dataset: Dataset | None = None) -> tuple[Invitation
     assert isinstance(invitation, Invitation)
     blas.limit_threads(invitation.cores)
     if dataset is None:
-        dataset = _receive_dataset(comm, invitation.plan)
+        dataset = _share_dataset(
+            comm, lambda: load_local(invitation.plan.data, invitation.plan.origins)
+        )
     replica = transfer.rebuild_replica(
         invitation.plan, dataset, comm, None, set(), invitation.decided, joined=True
     )

@@ -46,6 +46,7 @@ from hpcai.nn.table import LANGUAGE, MODELS, SPARSE
 from hpcai.optim.optimizers import OPTIMIZERS
 from hpcai.parallel.mesh import Sizes
 from hpcai.reduce import codec_table, robust
+from hpcai.reduce.compression import FOR_SHARDS
 from hpcai.reduce.named import by_name
 from hpcai.reduce.reproducible import MAX_CONTRIBUTIONS
 from hpcai.strategies import named as strategies
@@ -219,19 +220,11 @@ RULES: list[tuple[Requirements, Requirements]] = [
         {"balance": "auto"},
         {"strategy": because("sync", "ranks exchange their speeds with each step's gradients")},
     ),
-    # ZeRO-2 and ZeRO-3 reduce gradients during backward, and keep no full gradient that a codec
-    # could encode.
-    (
-        {"zero": (2, 3)},
-        {
-            "compress": because("none", "--zero 1 works with compression"),
-            "overlap": other_than("always"),
-        },
-    ),
+    ({"zero": (2, 3)}, {"overlap": other_than("always")}),
     ({"overlap": "always"}, NO_MODEL_PARALLELISM),
     ({"allreduce_algorithm": "nccl"}, {"device": "cuda"}),
     # compression
-    ({"compress": other_than("none")}, {"dtype": "f32"}),
+    ({"compress": other_than("none")}, {"dtype": ("f32", "bf16", "f16")}),
     (
         {"compress": "auto"},
         {
@@ -356,6 +349,11 @@ def _check_reducers(options: Options) -> None:
     for codec in codecs:
         if not is_own_codec(codec):
             by_name(codec, 1)  # raises for an unknown name
+        if options.zero > 1 and codec not in FOR_SHARDS:
+            raise UsageError(
+                f"--zero {options.zero} keeps no residuals: expected --compress "
+                f"{', '.join(FOR_SHARDS)} or auto, got {codec}; --zero 1 takes every codec"
+            )
     user_codecs = [codec for codec in layer_codecs if is_own_codec(codec)]
     if is_auto and user_codecs:
         raise UsageError(

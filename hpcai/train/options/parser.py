@@ -217,12 +217,11 @@ def _read(kind: type, name: str, value: Any, where: str) -> Any:
     reader = readers_of(kind)[name]
     try:
         return reader(value)
-    except readers.UnknownChoice as error:
+    except (ValueError, TypeError) as error:
+        hint = error if isinstance(error, readers.UnknownChoice) else ""
         raise _refusal(
-            f"{where}: expected {reader.__doc__}, got {short_repr(value)}{error}"
+            f"{where}: expected {reader.__doc__}, got {short_repr(value)}{hint}"
         ) from None
-    except (ValueError, TypeError):
-        raise _refusal(f"{where}: expected {reader.__doc__}, got {short_repr(value)}") from None
 
 
 def _path(where: str, value: str) -> str:

@@ -113,7 +113,13 @@ def defaults(
     if "lr" in values and options.lora_rank:
         values["lr"] = LORA_LR
     if "batch" in values:
-        values["batch"] = _default_batch(values["batch"], dataset, axes.dp, options.micro_batches)
+        batch = values["batch"]
+        while dataset is not None and batch > 1 and dataset.train_samples < EPOCH_STEPS * batch:
+            batch //= 2
+        min_batch = axes.dp * options.micro_batches  # a rank needs a sample for each micro-batch
+        if options.micro_batches > 1 or batch < min_batch:
+            batch = round_up(batch, min_batch)
+        values["batch"] = batch
         resumed = origins.readable_resumed_meta()
         if "identity" in resumed:
             values["batch"] = resumed["identity"]["batch"]
@@ -128,20 +134,8 @@ def defaults(
     return values
 
 
-def _default_batch(batch: int, dataset: Dataset | None, dp: int, micro_batches: int) -> int:
-    """Return the batch size, halved for a small data set, and large enough for all ranks."""
-    if dataset is not None:
-        while batch > 1 and dataset.train_samples < EPOCH_STEPS * batch:
-            batch //= 2
-    min_batch = dp * micro_batches  # a rank needs a sample for each micro-batch
-    if micro_batches > 1 or batch < min_batch:
-        return round_up(batch, min_batch)
-    return batch
-
-
-def note(options: Options) -> str:
-    """Describe the options that were chosen."""
-    flags = " ".join(
+def chosen_flags(options: Options) -> str:
+    """Return the options that were chosen for the user, as on a command line."""
+    return " ".join(
         format_option(name, getattr(options, name)) for name in options.auto_options or ()
     )
-    return f"for fine-tuning the defaults are {flags}"

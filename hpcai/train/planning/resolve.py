@@ -158,7 +158,7 @@ def _with_data(
     defaults = comm.on_root(lambda: fine_tuning.defaults(shortened, origins, ranks, dataset))
     final = _override(shortened, defaults)
     if comm.rank == 0:
-        log.notice(fine_tuning.note(final))
+        log.notice(f"for fine-tuning the defaults are {fine_tuning.chosen_flags(final)}")
     return _override(final, {"auto_options": ()}), dataset
 
 

@@ -15,8 +15,8 @@ from hpcai.data.dataset import Dataset
 from hpcai.data.options import SMALL_TABLE_ROWS
 from hpcai.errors import CheckpointError
 from hpcai.train.checkpoints.origins import Origins
-from hpcai.train.options.compatibility import format_option
 from hpcai.train.options.options import SMALL_TABLE, Options
+from hpcai.train.planning.fine_tuning import chosen_flags
 
 
 def inherited(options: Options, origins: Origins) -> dict[str, Any]:
@@ -76,9 +76,7 @@ def choose(options: Options, origins: Origins, dataset: Dataset) -> dict[str, An
 
 def note(options: Options, dataset: Dataset) -> str:
     """Describe the options that were chosen for a small table; empty if there are none."""
-    chosen = " ".join(
-        format_option(name, getattr(options, name)) for name in options.auto_options or ()
-    )
+    chosen = chosen_flags(options)
     if not chosen:
         return ""
     rows = counted(dataset.train_samples, "training row")

@@ -111,7 +111,7 @@ def _resumed_starts(progress: Progress, folder: Path) -> list[ledger.Start]:
     return merge_starts(saved, listed)
 
 
-def announce(training: Training, has_weights: bool) -> None:
+def announce(training: Training) -> None:
     """Print the guarantee that the run will have at its end, and what the guarantee leaves out.
 
     On rank 0.
@@ -136,7 +136,7 @@ def announce(training: Training, has_weights: bool) -> None:
     else:
         unit = "training samples"
         unprotected = "the test samples"
-    if has_weights:
+    if training.origins.weights is not None:
         unprotected += ", and the data from which --weights learned"
     training.reporter.say(
         f"hpcai: private: noise multiplier {current_start['noise_multiplier']:g} gives each of "

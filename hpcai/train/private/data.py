@@ -25,7 +25,6 @@ from hpcai.errors import DataError, UsageError
 from hpcai.train.builders import user_objects
 from hpcai.train.groups import DataSettings
 from hpcai.train.options import own_name
-from hpcai.train.options.own_name import OwnObject
 
 _WHOLE_WORDS = re.compile(r"\S*(\s.*\S)\s+\S*", re.DOTALL)
 """Its group is a piece of text without the first and the last word, which may be cut."""
@@ -35,8 +34,12 @@ def load(settings: DataSettings, data_options: DataOptions) -> Dataset:
     """Return the data set. Raises: UsageError for data that cannot be private; DataError."""
     folder = Path(settings.folder) if settings.folder else None
     if settings.own is not None:
+        built = user_objects.build_data(settings.own)
+        if type(built) in (tuple, list) and len(built) == 4:
+            built = dict(zip(npz.SPLIT, built, strict=True))
+        parts = _split_arrays(settings.own.name, built)
         name = own_name.short_name(settings.source)
-        dataset = _dataset_from_arrays(name, _own_arrays(settings.own), settings, data_options)
+        dataset = _dataset_from_arrays(name, parts, settings, data_options)
     elif settings.source.startswith("npz:"):
         named = npz.read(sources.files(settings.source, folder)[0])
         parts = _split_arrays(settings.source, named)
@@ -92,13 +95,6 @@ def _first_tokens(span: str, tokens: text.Tokens, count: int) -> Array:
     if len(encoded_span) < count:
         encoded_span = tokens.encode(span)
     return np.resize(np.array(encoded_span, np.int64), count)
-
-
-def _own_arrays(own: OwnObject) -> dict[str, Any]:
-    built = user_objects.build_data(own)
-    if type(built) in (tuple, list) and len(built) == 4:
-        built = dict(zip(npz.SPLIT, built, strict=True))
-    return _split_arrays(own.name, built)
 
 
 def _split_arrays(name: str, named: Any) -> dict[str, Any]:

@@ -394,11 +394,11 @@ def _gradient_exchange(strategy: str, codec: str, replica: Replica) -> str:
         size = f"{replica.params.nbytes / 2**20:,.1f} MiB"
         return f"not sent: with --strategy {strategy} replicas exchange {size} of parameters"
     shards = f", --zero {replica.zero}" if replica.zero else ""
+    compression = f", --compress {codec}" if codec != "none" else ""
     if replica.zero > 1:
-        return f"reduce-scatter while backward computes them{shards}"
+        return f"reduce-scatter while backward computes them{shards}{compression}"
     size = f"{replica.buffers.grads.nbytes / 2**20:,.1f} MiB"
     if replica.role.servers:
-        compression = f", --compress {codec}" if codec != "none" else ""
         return f"pushed to {counted(replica.role.servers, 'server')}, {size}{compression}"
 
     if codec != "none":

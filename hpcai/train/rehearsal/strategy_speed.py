@@ -83,25 +83,20 @@ def table(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
     gossip_s = measure_seconds(comm, partial(mix_into, params, comm, neighbors))
     scalars = np.zeros(2 + signals.COUNT)  # the loss, the targets' weight, and the votes
     scalar_allreduce_s = measure_seconds(comm, partial(comm.allreduce, scalars))
+    step_s = predicted(StepTimes(compute_s, codec_costs, averaging_s, gossip_s, scalar_allreduce_s))
     lines = [
         f"{replica.model.name} on {dataset.name}, batch {plan.batching.size} on "
         f"{counted(comm.size, 'rank')}: {params.nbytes:,} bytes of parameters; a rank computes "
         f"for {1e3 * min(compute_s):.2f} to {1e3 * max(compute_s):.2f} ms",
-        *_rows(StepTimes(compute_s, codec_costs, averaging_s, gossip_s, scalar_allreduce_s)),
+        "",
+        "| | step | speed |",
+        "|---|---|---|",
     ]
-    return "\n".join(lines)
-
-
-def _rows(measured: StepTimes) -> list[str]:
-    """Return the table's lines, and the advice."""
-    step_s = predicted(measured)
-    sync_s = step_s["sync"]
-    lines = ["", "| | step | speed |", "|---|---|---|"]
     lines += [
-        f"| --strategy {name} | {1e3 * seconds:.2f} ms | {sync_s / seconds:.2f}x |"
+        f"| --strategy {name} | {1e3 * seconds:.2f} ms | {step_s['sync'] / seconds:.2f}x |"
         for name, seconds in step_s.items()
     ]
-    return [*lines, "", f"advice: {_advice(step_s)}"]
+    return "\n".join([*lines, "", f"advice: {_advice(step_s)}"])
 
 
 def predicted(measured: StepTimes) -> dict[str, float]:
@@ -131,10 +126,9 @@ def _advice(step_s: dict[str, float]) -> str:
     step_s: the predicted seconds of a step, by strategy.
     """
     sync_strategies = [name for name in step_s if name.startswith("sync")]
-    local_strategies = ROUNDS.keys()
     fastest_sync = min(sync_strategies, key=step_s.__getitem__)
     best_sync = fastest_sync if step_s["sync"] > MIN_SYNC_SPEEDUP * step_s[fastest_sync] else "sync"
-    best_local = min(local_strategies, key=step_s.__getitem__)
+    best_local = min(ROUNDS, key=step_s.__getitem__)
     speedup = step_s[best_sync] / step_s[best_local]
     if speedup < MIN_SPEEDUP:
         return (

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import textwrap
+from itertools import pairwise
 from math import inf, isfinite, nan
 from pathlib import Path
 from typing import Any
@@ -65,7 +66,11 @@ def plot(
     matplotlib.use("Agg")
     from matplotlib import pyplot, ticker
 
-    test_metrics = _test_metrics(history)
+    test_metrics = {}
+    for key in ("test_accuracy", "test_mae", "test_rmse"):
+        values = [_number(record.get(key)) for record in history]
+        if any(map(isfinite, values)):
+            test_metrics[key] = values
     height_ratios = [3, 2] if test_metrics else [3]
     figure, panels = pyplot.subplots(
         len(height_ratios),
@@ -111,9 +116,7 @@ def _draw_losses(axes: Any, steps: list[tuple[int, float]], history: list[dict[s
     steps: (step number, training loss) pairs.
     """
     epoch_ends = [record["step"] for record in history]
-    epoch_middles = [
-        (start + end) / 2 for start, end in zip([0, *epoch_ends], epoch_ends, strict=False)
-    ]
+    epoch_middles = [(start + end) / 2 for start, end in pairwise([0, *epoch_ends])]
     mean_losses = [_number(record.get("loss")) for record in history]
     test_losses = [_number(record.get("test_loss")) for record in history]
     axes.plot(
@@ -136,16 +139,6 @@ def _draw_losses(axes: Any, steps: list[tuple[int, float]], history: list[dict[s
     spans_decade = finite and min(finite) > 0 and max(finite) / min(finite) >= DECADE
     axes.set_yscale("log" if spans_decade else "linear")
     axes.legend()
-
-
-def _test_metrics(history: list[dict[str, Any]]) -> dict[str, list[float]]:
-    """Return the epochs' test metrics other than the loss, by key.
-
-    A metric that no epoch has is left out.
-    """
-    keys = ("test_accuracy", "test_mae", "test_rmse")
-    series = {key: [_number(record.get(key)) for record in history] for key in keys}
-    return {key: values for key, values in series.items() if any(map(isfinite, values))}
 
 
 def _draw_test_metrics(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import getpass
 import hashlib
@@ -51,11 +52,13 @@ def surroundings() -> dict[str, Any]:
 
     Cost: about 10 ms, for git.
     """
+    from importlib import metadata  # here, since only rank 0 needs it
+
     versions = {"hpcai": __version__, "python": platform.python_version()}
     for package in PACKAGES:
-        version = _version(package)
-        if version:
-            versions[package] = version
+        with contextlib.suppress(metadata.PackageNotFoundError):
+            if version := metadata.version(package):
+                versions[package] = version
     versions["kernels"] = native.digest()
     return {
         "versions": versions,
@@ -68,15 +71,6 @@ def surroundings() -> dict[str, Any]:
         },
         "by": _user(),
     }
-
-
-def _version(package: str) -> str:
-    from importlib import metadata  # here, since only rank 0 needs it
-
-    try:
-        return metadata.version(package)
-    except metadata.PackageNotFoundError:
-        return ""
 
 
 def _code() -> dict[str, str] | None:

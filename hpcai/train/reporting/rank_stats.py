@@ -6,6 +6,7 @@ after the same step.
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import shutil
@@ -102,13 +103,30 @@ class RankStats:
         """Return the statistics of all ranks, as the values of the event "ranks". Collective."""
         workers = comm.size - waiting.servers
         started = perf_counter()
-        local = self._local_totals(replica, comm.rank, workers, waiting)
+        waited_s = waiting.waited_s - self._reported_waited_s
+        spent_s = waiting.spent_s - self._reported_spent_s
+        self._reported_waited_s = waiting.waited_s
+        self._reported_spent_s = waiting.spent_s
+        local = RankTotals(
+            residual=residual_norm(replica), readings={self.machine: self.meter.read()}
+        )
+        if comm.rank < workers:
+            local = local._replace(
+                waited_s=waited_s,
+                least_waited=(waited_s, comm.rank),
+                by_rank=((comm.rank, waited_s),) if workers <= MAX_LISTED_RANKS else (),
+                shortest_s=spent_s,
+                longest_s=spent_s,
+            )
         collecting_s = perf_counter() - started
         totals = comm.allreduce_object(local, RankTotals.merge)
         self.due = perf_counter() + max(INTERVAL_S, collecting_s / MAX_OVERHEAD)
         self.energy = energy.sum_over_machines(list(totals.readings.items()))
         # Only rank 0 asks, since this is a request to the shared file system.
-        free_bytes = self._free_bytes() if comm.rank == 0 else None
+        free_bytes = None
+        if comm.rank == 0:
+            with contextlib.suppress(OSError):
+                free_bytes = shutil.disk_usage(self.folder).free
         values: dict[str, Any] = {
             "energy": self.energy,
             "residual": totals.residual,
@@ -121,33 +139,6 @@ class RankStats:
             cost_s = stragglers.straggler_cost_s(totals.waited_s, min_waited_s, workers)
             values |= {"waiting_share": cost_s / totals.longest_s, "late_rank": late_rank}
         return values
-
-    def _local_totals(
-        self, replica: Replica, rank: int, workers: int, waiting: stragglers.WaitTimer
-    ) -> RankTotals:
-        """Return this rank's statistics since the last call."""
-        waited_s = waiting.waited_s - self._reported_waited_s
-        spent_s = waiting.spent_s - self._reported_spent_s
-        self._reported_waited_s = waiting.waited_s
-        self._reported_spent_s = waiting.spent_s
-        local = RankTotals(
-            residual=residual_norm(replica), readings={self.machine: self.meter.read()}
-        )
-        if rank >= workers:
-            return local
-        return local._replace(
-            waited_s=waited_s,
-            least_waited=(waited_s, rank),
-            by_rank=((rank, waited_s),) if workers <= MAX_LISTED_RANKS else (),
-            shortest_s=spent_s,
-            longest_s=spent_s,
-        )
-
-    def _free_bytes(self) -> int | None:
-        try:
-            return shutil.disk_usage(self.folder).free
-        except OSError:
-            return None
 
 
 def residual_norm(replica: Replica) -> float | None:

@@ -184,16 +184,12 @@ class Reporter:
         events.line.show(number, shown, lambda: self._samples_per_s(last=THROUGHPUT_STEPS))
         initial_loss = self.progress.initial_loss
         if initial_loss is not None and len(self.reports) >= RECENT_STEPS:
-            self._check_recent_losses(initial_loss)
-
-    def _check_recent_losses(self, initial_loss: float) -> None:
-        """Warn if the last steps' loss is clearly above the one at which fine-tuning began."""
-        first_loss = self.reports[0].loss_sum / self.reports[0].targets
-        recent_loss = statistics.fmean(
-            [report.loss_sum / report.targets for report in self.reports[-RECENT_STEPS:]]
-        )
-        if recent_loss > NOISE * max(initial_loss, first_loss):
-            self._warn_of_rise(f"the loss of the last {RECENT_STEPS} steps", recent_loss)
+            first_loss = self.reports[0].loss_sum / self.reports[0].targets
+            recent_loss = statistics.fmean(
+                [recent.loss_sum / recent.targets for recent in self.reports[-RECENT_STEPS:]]
+            )
+            if recent_loss > NOISE * max(initial_loss, first_loss):
+                self._warn_of_rise(f"the loss of the last {RECENT_STEPS} steps", recent_loss)
 
     def initial(self, loss: float, accuracy: float | None) -> None:
         """Report the evaluation before the first step."""

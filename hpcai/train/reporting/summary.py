@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 from typing import Any
 
@@ -9,9 +10,11 @@ from hpcai.comm.levels import has_two_levels
 from hpcai.core.text import counted
 from hpcai.core.xp import namespace
 from hpcai.inference.metrics import MAX_SHOWN, format_amount, format_regression
+from hpcai.parallel import matrices
 from hpcai.reduce.counting import Sent, node_bytes, sent_bytes
 from hpcai.strategies.strategy import find_state
 from hpcai.strategies.wrappers.compressed import CompressionState
+from hpcai.strategies.wrappers.redundant import Redundant
 from hpcai.train.options.options import RENAMED
 from hpcai.train.options.record import OptionsRecord
 from hpcai.train.private.accounting import rounded_up
@@ -183,6 +186,8 @@ def _compression_rows(summary: dict[str, Any]) -> list[Row]:
     unit = "a step" if summary["options"]["strategy"] == "sync" else "an exchange"
     sender = report.get("sender", "rank")
     rows = [("compression", f"{report['name']}: {_describe_compression(report, sender, unit)}")]
+    if exact_bytes := report.get("exact_bytes"):
+        rows.append(("", f"of these, {exact_bytes:,.0f} bytes of the update are not compressed"))
     if len(buckets) == 1:
         return rows
     for i, bucket in enumerate(buckets[:SHOWN_BUCKETS]):
@@ -231,43 +236,62 @@ def compression(replica: Replica) -> dict[str, Any]:
     sender: whose bytes are counted: "rank", or "node" if there are several nodes with several
         data-parallel ranks.
     error: on this rank, the norm of its residual over the norm of the mean gradient; None without
-        error feedback.
+        error feedback, and with ZeRO.
+    exact_bytes: what the update sends, such as ZeRO's parameters. Both totals include it.
     """
-    buckets = []
+    buckets: list[dict[str, Any]] = []
     dp = replica.mesh.dp
     by_node = has_two_levels(dp.layout)
     state = find_state(replica.state, CompressionState)
     assert state is not None
-    for span, reducer in zip(state.buckets, state.reducers, strict=True):
-        uncompressed = Sent("allreduce", 4 * (span.stop - span.start))  # 4 bytes for each f32
-        if by_node:
-            bucket_sent_bytes = reducer.bytes_between_nodes(dp.layout, namespace(replica.params))
-            uncompressed_bytes = node_bytes(uncompressed, dp.layout)
+    buffers = replica.buffers
+
+    def sent(call: Sent) -> float:
+        return node_bytes(call, dp.layout) if by_node else sent_bytes(call, dp.size)
+
+    collective = "reduce_scatter" if replica.zero else "allreduce"
+    for i, (span, reducer) in enumerate(zip(state.buckets, state.reducers, strict=True)):
+        elements = span.stop - span.start
+        repeats = state.repeats.get(i, 1)
+        if by_node and not reducer.scatters:
+            nbytes = reducer.bytes_between_nodes(dp.layout, namespace(replica.params))
         else:
-            bucket_sent_bytes = sum(sent_bytes(call, dp.size) for call in reducer.cost.calls)
-            uncompressed_bytes = sent_bytes(uncompressed, dp.size)
-        residual_norm = reducer.residual_norm(dp)
-        gradient_norm = reducer.encoded_norm(replica.buffers.grads[span], dp)
+            nbytes = sum(map(sent, reducer.cost.calls))
+        error = None
+        if not replica.zero and (residual_norm := reducer.residual_norm(dp)) is not None:
+            gradient_norm = reducer.encoded_norm(buffers.gradients.flat[span], dp)
+            error = residual_norm * state.loss_scale / gradient_norm if gradient_norm else None
         buckets.append(
             {
-                "elements": span.stop - span.start,
-                "sent_bytes": bucket_sent_bytes,
-                "plain_bytes": uncompressed_bytes,
-                "coding_ms": 1e3 * reducer.cost.coding_s / max(1, reducer.cost.count),
-                "error": None
-                if residual_norm is None or not gradient_norm
-                else residual_norm / gradient_norm,
+                "elements": elements,
+                "sent_bytes": repeats * nbytes,
+                "plain_bytes": repeats * sent(Sent(collective, buffers.stored.itemsize * elements)),
+                "coding_ms": 1e3 * repeats * reducer.cost.coding_s / max(1, reducer.cost.count),
+                "error": error,
             }
         )
+
+    gathered_bytes = state.gathered_bytes if replica.zero else 0
+    if replica.optimizer_name == "muon":  # owners gather momentum shards, and broadcast updates
+        hidden = matrices.hidden(replica.model, replica.full_model)
+        matrix_bytes = buffers.params.itemsize * sum(math.prod(matrix.shape) for matrix in hidden)
+        senders = len(dp.layout.nodes) if by_node else dp.size
+        gathered_bytes += matrix_bytes + (matrix_bytes // senders if replica.zero else 0)
+    exact_bytes = sent(Sent("allgather", gathered_bytes))
+    if mirror := find_state(replica.state, Redundant):
+        exact_bytes += mirror.backup.grads.nbytes
     names = dict.fromkeys(reducer.name for reducer in state.reducers)
     total = {
         key: sum(bucket[key] for bucket in buckets)
         for key in ("elements", "sent_bytes", "plain_bytes", "coding_ms")
     }
+    total["sent_bytes"] += exact_bytes
+    total["plain_bytes"] += exact_bytes
     return {
         "name": " and ".join(names),
         "sender": "node" if by_node else "rank",
         **total,
+        "exact_bytes": exact_bytes,
         "buckets": buckets,
     }
 

@@ -63,7 +63,7 @@ def write(path: Path, timelines: Timelines, replica: Replica) -> None:
     """
     events: list[dict[str, Any]] = []
     for rank, actions in timelines.items():
-        (dp, tp), stage = _mesh_coordinates(replica, rank)
+        stage, pipeline = divmod(rank, replica.mesh.dp.size * replica.mesh.tp.size)
         for timed in actions:
             events.append(
                 {
@@ -72,7 +72,7 @@ def write(path: Path, timelines: Timelines, replica: Replica) -> None:
                     "ph": "X",  # a complete event; its start and duration are in microseconds
                     "ts": round(1e6 * timed.start, 1),
                     "dur": round(1e6 * (timed.end - timed.start), 1),
-                    "pid": dp * replica.mesh.tp.size + tp,
+                    "pid": pipeline,
                     "tid": stage,
                     "args": {
                         "rank": rank,
@@ -161,11 +161,8 @@ def draw(axes: Any, timelines: list[list[TimedAction]], end: float) -> None:
 
 def bubbles(replica: Replica, timelines: Timelines) -> tuple[float, float]:
     """Return the bubble fraction of rank 0's pipeline: measured, and in theory for its times."""
-    pipeline = []
-    for rank, actions in timelines.items():
-        (dp, tp), _ = _mesh_coordinates(replica, rank)
-        if dp == 0 and tp == 0:
-            pipeline.append(actions)
+    stage_ranks = replica.mesh.dp.size * replica.mesh.tp.size
+    pipeline = [actions for rank, actions in timelines.items() if rank % stage_ranks == 0]
     all_actions = [timed for actions in pipeline for timed in actions]
     mean_s = {}
     for kind in "FBIW":  # forward, backward, and backward's parts for the input and the weights
@@ -185,10 +182,3 @@ def bubbles(replica: Replica, timelines: Timelines) -> tuple[float, float]:
         replica.chunks,
     )
     return schedules.bubble(pipeline), theory
-
-
-def _mesh_coordinates(replica: Replica, rank: int) -> tuple[tuple[int, int], int]:
-    """Return ((dp rank, tp rank), pp rank) of a rank of the world."""
-    rest, tp = divmod(rank, replica.mesh.tp.size)
-    pp, dp = divmod(rest, replica.mesh.dp.size)
-    return (dp, tp), pp

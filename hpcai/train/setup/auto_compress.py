@@ -22,7 +22,7 @@ from hpcai.reduce.advice import Prediction
 from hpcai.reduce.combine import exact
 from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import find_state
-from hpcai.train.builders.parts import build_reducers
+from hpcai.train.builders.parts import build_model, build_reducers
 from hpcai.train.groups import Parallelism
 from hpcai.train.options.own_name import is_own_codec
 from hpcai.train.plan import TrainingPlan
@@ -32,9 +32,6 @@ from hpcai.train.step import cut_micro_batches
 
 CANDIDATES = ("none", "bf16", "int8", "int4", "powersgd:4")
 """What "auto" considers with SGD: codecs that cost no accuracy (bench/results/convergence.md)."""
-
-ADAPTIVE_CANDIDATES = ("none", "bf16", "fp8")
-"""The same with optimizers that enlarge small gradients, as Adam does."""
 
 BACKWARD_FRACTION = 2 / 3
 """Backward's fraction of a step's compute time: it has two matmuls for each one of forward."""
@@ -65,7 +62,7 @@ TABLE_CODECS = (
 def candidates(plan: TrainingPlan) -> tuple[str, ...]:
     """Return the codecs that keep the accuracy under the plan's optimizer."""
     is_sgd = plan.optimizer.name in ("sgd", "momentum", "nesterov")
-    return CANDIDATES if is_sgd else ADAPTIVE_CANDIDATES
+    return CANDIDATES if is_sgd else advice.SAFE_CODECS
 
 
 def choose(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
@@ -84,9 +81,13 @@ def choose(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
     if resumed is not None:
         reason = "as in the run that is resumed"
         name = resumed
-    elif comm.size == 1:
-        reason = "there is only one rank"
+    elif len(comm.layout.nodes) == 1:
+        reason = "there is only one " + ("rank" if comm.size == 1 else "node")
         name = "none"
+    elif plan.parallelism.zero or plan.compute.is_half:
+        reason = f"the fastest of {', '.join(advice.SAFE_CODECS)}"
+        elements = build_model(plan.model, dataset).layout.size
+        name = advice.fastest_format(comm, elements, dtype=plan.compute.storage_dtype)
     else:
         replica = new_replica(uncompressed(plan), dataset, comm)
         predictions = predicted(plan, replica, dataset, comm, candidates(plan))
@@ -223,7 +224,7 @@ def table(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
 def require_plain(dtype: str, parallelism: Parallelism) -> None:
     """Raise UsageError for settings that the predictions do not cover."""
     if dtype != "f32":
-        raise UsageError(f"codecs work on f32; leave --dtype {dtype} out")
+        raise UsageError(f"predictions are only for f32; leave --dtype {dtype} out")
     if parallelism.axes.tp * parallelism.axes.pp > 1 or parallelism.zero:
         raise UsageError("predictions are only for data parallelism; leave --mesh and --zero out")
 

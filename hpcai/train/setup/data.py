@@ -29,6 +29,7 @@ from hpcai.data.tokenizer import folder as tokenizer_folder
 from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.inference.tokens import load_tokenizer
 from hpcai.train.builders import user_objects
+from hpcai.train.builders.device import arrays_of
 from hpcai.train.checkpoints.identity import TEMPLATE_TIME
 from hpcai.train.checkpoints.origins import Origins
 from hpcai.train.groups import DataSettings
@@ -316,7 +317,7 @@ def broadcast_dataset(
             dataset = dataset._replace(contents=contents(dataset))
         loaded.append(dataset)
         specs: dict[str, Any] = {
-            name: (array.shape, array.dtype) for name, array in _arrays(dataset).items()
+            name: (array.shape, array.dtype) for name, array in arrays_of(dataset).items()
         }
         is_sparse = dataset.samples is not None and all(
             isinstance(part, SparseRows) for part in dataset.samples
@@ -326,8 +327,8 @@ def broadcast_dataset(
     with liveness.waiting_for(function, comm):
         described, has_samples, is_sparse = ranks.on_root(describe)
     received: dict[str, Any] = {}
-    for name, (shape, dtype) in _arrays(described).items():
-        array = np.require(_arrays(loaded[0])[name], requirements=["C", "W"]) if loaded else None
+    for name, (shape, dtype) in arrays_of(described).items():
+        array = np.require(arrays_of(loaded[0])[name], requirements=["C", "W"]) if loaded else None
         if comm.size > 1 and math.prod(shape) * dtype.itemsize >= SHARED_BYTES:
             received[name] = broadcast_to_nodes(comm, array, shape, dtype)
         else:
@@ -378,18 +379,3 @@ def _samples(comm: Communicator, load: Callable[[], Dataset]) -> tuple[Any, ...]
             "must be equal"
         )
     return samples
-
-
-def _arrays(dataset: Dataset) -> dict[str, Any]:
-    """Return the data set's array fields by name, without those that are None."""
-    names = (
-        "x_train",
-        "y_train",
-        "x_test",
-        "y_test",
-        "x_validation",
-        "y_validation",
-        "sample_weights",
-    )
-    fields = {name: getattr(dataset, name) for name in names}
-    return {name: array for name, array in fields.items() if array is not None}

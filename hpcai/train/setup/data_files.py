@@ -128,12 +128,7 @@ def _vocabulary(settings: DataSettings, weights: str | None, tokens: Tokens) -> 
             f"--data {settings.source}: expected the tokenizer that made the files; give "
             "--tokenizer FILE"
         )
-    _require_one_tokenizer(settings, weights)
-    return tokens.size
-
-
-def _require_one_tokenizer(settings: DataSettings, weights: str | None) -> None:
-    """Raise UsageError unless the token files, --tokenizer and --weights share a vocabulary."""
+    # The token files, --tokenizer and --weights must share a vocabulary.
     paths: list[Path | None] = [Path(sources.place_of(settings.source, settings.folder)) / FILE]
     if settings.tokenizer:
         named = Path(settings.tokenizer)
@@ -142,6 +137,7 @@ def _require_one_tokenizer(settings: DataSettings, weights: str | None) -> None:
         with contextlib.suppress(CheckpointError):
             paths.append(finding.find_file(finding.newest(weights).path, FILE))
     require_one_vocabulary(paths)
+    return tokens.size
 
 
 def _open(

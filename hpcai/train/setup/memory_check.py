@@ -211,7 +211,7 @@ def _bytes_by_use(
 
     if codec == "reproducible":
         compression_itemsize = INT64_BYTES  # the fixed-point sums
-    elif codec not in (*WITHOUT_RESIDUAL, "auto") and plan.compression.error_feedback:
+    elif codec not in (*WITHOUT_RESIDUAL, "auto") and plan.compression.error_feedback and zero < 2:
         compression_itemsize = F32_BYTES  # the residuals
     else:
         compression_itemsize = 0

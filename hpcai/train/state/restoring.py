@@ -14,14 +14,17 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.checkpoint import adapters, assembly, boxes, consistency
-from hpcai.checkpoint.assembly import ALONE, Destination, Readers, Summand
+from hpcai.checkpoint import adapters, assembly, consistency
+from hpcai.checkpoint.assembly import ALONE, Destination, Readers
 from hpcai.checkpoint.format import CheckpointReader
 from hpcai.checkpoint.pretrained.reader import PretrainedReader
 from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array, namespace, to_library
+from hpcai.reduce import residuals
+from hpcai.reduce.residuals import ResidualSpan
 from hpcai.strategies.strategy import PersistentArray
+from hpcai.strategies.wrappers.compressed import residual_spans
 from hpcai.train.replica import Replica
 from hpcai.train.state import arrays
 
@@ -88,7 +91,7 @@ class _StateReader:
         self.layout = arrays.flat_layout(replica)
         self.index = arrays.layout_index(replica)
         self.same_layout = source.same_layout(self.layout, self.index)
-        self.everything = [slice(0, self.layout.size)]
+        self.learners = self.dp.size - replica.role.servers
         self.dtype = np.dtype(np.float64 if replica.params.dtype == np.float64 else np.float32)
         self.merges = isinstance(source, PretrainedReader) or (
             only_parameters and source.described.adapters is not None
@@ -96,7 +99,6 @@ class _StateReader:
 
     def read(self, entries: Sequence[PersistentArray]) -> list[Filling]:
         """Read what these entries need, and return the functions that will fill them."""
-        residuals = [entry for entry in entries if entry.name in consistency.PARTIAL]
         entries_by_name: dict[str, list[PersistentArray]] = {}
         own_copies = []  # (stored name, entry) of the arrays that this rank reads alone
         for entry in entries:
@@ -114,32 +116,21 @@ class _StateReader:
 
         # Servers and workers have other entries, but every rank reads a share for all.
         names = self.dp.allreduce_object(set(entries_by_name), operator.or_)
-        local_holders = max((entry.among or self.dp.size for entry in residuals), default=0)
-        holders = self.dp.allreduce_object(local_holders, max)
-        levels = self.dp.levels() if _with_placement(residuals, "per_node") else None
+        has_residuals = votes.any_true(self.dp, residual_spans(entries, self.dp.size))
+        levels = self.dp.levels() if _with_placement(entries, "per_node") else None
 
         fillings = []
         for name in sorted(names):
-            fillings += self._read_common(name, entries_by_name.get(name, []))
+            share = self._merged_share() if self.merges else self._share(name, _readers(self.dp))
+            places = _destinations(entries_by_name.get(name, []))
+            fillings.append(partial(assembly.assemble, self.dp, share, places, self._copies(name)))
         for name, entry in own_copies:
             share = self._share(f"{name}.{self.dp.rank}", ALONE)
             fillings.append(partial(_put, share, _destinations([entry])))
         fillings.append(self._read_globals(_with_placement(entries, "global")))
-        if holders and ("memory" in self.source.dtypes or "residual" in self.source.dtypes):
-            fillings += self._read_residuals(residuals, holders, levels and levels.node)
+        if has_residuals:
+            fillings.append(self._read_residuals(entries, levels and levels.node))
         return fillings
-
-    def _read_common(self, name: str, entries: Sequence[PersistentArray]) -> list[Filling]:
-        """Read a share of an array that all ranks get alike; return the functions that fill it.
-
-        If each writer had its own, all ranks get the mean of theirs.
-        """
-        share = self._merged_share() if self.merges else self._share(name, _readers(self.dp))
-        stored_copies = self._copies(name)
-        if not stored_copies:
-            return [partial(assembly.assemble, self.dp, share, _destinations(entries))]
-        means = _destinations(entries, 1 / stored_copies)
-        return [partial(_zero, means), self._sum_filling([Summand(share, self.everything)], means)]
 
     def _read_globals(self, entries: Sequence[PersistentArray]) -> Filling:
         """Read, on the first rank, the arrays that are in no layout; return their filling.
@@ -162,76 +153,43 @@ class _StateReader:
         return put
 
     def _read_residuals(
-        self, entries: Sequence[PersistentArray], holders: int, node: Communicator | None
-    ) -> list[Filling]:
-        """Read shares of the residuals, such that their effect on the mean gradient is preserved.
+        self, entries: Sequence[PersistentArray], node: Communicator | None
+    ) -> Filling:
+        """Read shares of the residuals, and return the filling that keeps their total.
 
         A rank or a node gets its own residual again if there are as many of them as before. All
-        other residuals go into a pool, which is divided evenly.
+        other residuals are divided evenly.
 
-        Args:
-            holders: how many ranks compute gradients.
-            node: this node's ranks, if nodes have residuals.
+        node: this node's ranks, if nodes have residuals.
         """
         dp = self.dp
-        nodes = len(dp.layout.nodes)
-        # The checkpoint's names: "memory" is a rank's residual, "residual" is a node's, and "owed"
-        # is that of a chunk's owner.
-        stored_holders = consistency.learners(self.source.meta)
-        rank_destinations = _destinations(_with_placement(entries, "per_rank"), 1 / stored_holders)
-        node_destinations = _destinations(
-            _with_placement(entries, "per_node"), holders / nodes / stored_holders
-        )
-        rank_slices = boxes.merge_slices(
-            slice(start, start + array.size) for start, array, _ in rank_destinations
-        )
-        fillings: list[Filling] = [partial(_zero, _destinations(entries))]
-        pool: list[Summand] = []
+        stored_ranks = consistency.learners(self.source.meta)
+        # By name: the ranks that read a stored array together, and that array.
+        readers: dict[str, tuple[Any, str]] = {name: (dp, name) for name in consistency.PARTIAL}
+        if self._copies("memory") == self.learners:
+            readers["memory"] = residuals.ONE_RANK, f"memory.{dp.rank}"
+            if dp.rank >= self.learners:
+                del readers["memory"]
+        if node is not None and self._copies("residual") == len(dp.layout.nodes):
+            readers["residual"] = node, f"residual.{dp.layout.node_of(dp.rank)}"
+        shares = [
+            (name, group, self._share(stored, _readers(group)))
+            for name, (group, stored) in readers.items()
+            if name in self.source.dtypes
+        ]
 
-        if self._copies("memory") not in (0, holders):
-            pool.append(Summand(self._share("memory", _readers(dp)), self.everything))
-        elif dp.rank < self._copies("memory"):
-            local = self._share(f"memory.{dp.rank}", ALONE)
-            fillings.append(partial(_put, local, rank_destinations))
-            pool.append(Summand(local, _complement(rank_slices, local.size)))
+        def fill() -> None:
+            targets = residual_spans(entries, dp.size)
+            for span in targets:
+                span.values[:] = 0
+            rest = []
+            for name, group, share in shares:
+                source = ResidualSpan(0, share, 1 if name == "owed" else stored_ranks)
+                alike = residual_spans([entry for entry in entries if entry.name == name], dp.size)
+                rest += residuals.spread(group, self.layout.size, [source], alike)
+            residuals.spread(dp, self.layout.size, rest, targets)
 
-        if node is not None and self._copies("residual") == nodes:
-            share = self._share(f"residual.{dp.layout.node_of(dp.rank)}", _readers(node))
-            fillings.append(partial(assembly.assemble, node, share, node_destinations))
-            fillings.append(partial(_scale, node_destinations, holders / stored_holders))
-            pool.append(Summand(share, rank_slices))
-        elif self._copies("residual"):
-            pool.append(Summand(self._share("residual", _readers(dp)), self.everything))
-
-        fillings.append(self._sum_filling(pool, [*rank_destinations, *node_destinations]))
-        if "owed" in self.source.dtypes:
-            fillings += self._read_owner_residuals(entries, holders / nodes)
-        return fillings
-
-    def _read_owner_residuals(
-        self, entries: Sequence[PersistentArray], ranks_per_node: float
-    ) -> list[Filling]:
-        """Read a share of the residuals of the chunks' owners.
-
-        They are in units of the mean gradient. Elements that have no owner now go to the other
-        residuals.
-        """
-        share = self._share("owed", _readers(self.dp))
-        owners = _destinations(_with_placement(entries, "owner_share"))
-        unowned = [entry for entry in entries if not entry.has_owners]
-        others = _destinations(_with_placement(unowned, "per_rank"))
-        others += _destinations(_with_placement(unowned, "per_node"), ranks_per_node)
-
-        def add_to_others() -> None:
-            if votes.any_true(self.dp, others):
-                assembly.add_sum(self.dp, share.size, [Summand(share, self.everything)], others)
-
-        return [partial(assembly.assemble, self.dp, share, owners), add_to_others]
-
-    def _sum_filling(
-        self, terms: Sequence[Summand], destinations: Sequence[Destination]
-    ) -> Filling:
-        return partial(assembly.add_sum, self.dp, self.layout.size, terms, destinations)
+        return fill
 
     def _share(self, name: str, readers: Readers) -> Array:
         return assembly.read_share(self.source, name, self.layout, readers, self.index)
@@ -261,37 +219,19 @@ def _with_placement(entries: Sequence[PersistentArray], placement: str) -> list[
     return [entry for entry in entries if entry.placement == placement]
 
 
-def _destinations(entries: Sequence[PersistentArray], weight: float = 1.0) -> list[Destination]:
+def _destinations(entries: Sequence[PersistentArray]) -> list[Destination]:
     """Return the entries' arrays, or their pieces, with their places in the flat layout."""
     destinations = []
     for entry in entries:
         if entry.array is not None and entry.placement == "shard":
             destinations += [
-                Destination(piece.flat.start, entry.array[piece.shard], weight)
-                for piece in entry.pieces
+                Destination(piece.flat.start, entry.array[piece.shard]) for piece in entry.pieces
             ]
         elif entry.array is not None:
-            destinations.append(Destination(entry.start, entry.array, weight))
+            destinations.append(Destination(entry.start, entry.array))
     return destinations
 
 
-def _complement(slices: Sequence[slice], size: int) -> list[slice]:
-    """Return the slices of range(size) that lie between these sorted slices."""
-    starts = [0, *(part.stop for part in slices)]
-    stops = [*(part.start for part in slices), size]
-    return boxes.merge_slices(map(slice, starts, stops))
-
-
 def _put(flat: Array, destinations: Sequence[Destination]) -> None:
-    for start, array, _ in destinations:
+    for start, array in destinations:
         array[...] = to_library(flat[start : start + array.size], namespace(array))
-
-
-def _zero(destinations: Sequence[Destination]) -> None:
-    for _, array, _ in destinations:
-        array[...] = 0
-
-
-def _scale(destinations: Sequence[Destination], factor: float) -> None:
-    for _, array, _ in destinations:
-        array *= np.float32(factor)

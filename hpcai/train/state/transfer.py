@@ -1,8 +1,6 @@
 """Rebuild a replica on another set of ranks, from this rank's former replica and from other ranks.
 
-Residuals of compression are kept. The mean divides by the number of ranks, so a residual is scaled
-by the ratio of the new number of ranks to the old number. Where a node has one residual, its ranks
-sum what they held, and cut the sum into the new chunks. What a lost rank held is lost.
+The survivors' residuals of compression are kept. What a lost rank held is lost.
 """
 
 from __future__ import annotations
@@ -13,7 +11,9 @@ from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import Array, namespace
 from hpcai.data.dataset import Dataset
+from hpcai.reduce import residuals
 from hpcai.strategies.strategy import PersistentArray
+from hpcai.strategies.wrappers.compressed import residual_spans
 from hpcai.train.builders import device
 from hpcai.train.plan import TrainingPlan
 from hpcai.train.replica import Decided, Replica, new_replica
@@ -81,8 +81,9 @@ def carry_over(old: Replica | None, fresh: Replica, alive: set[int]) -> None:
         if entry.placement in ("replicated", "shard", "global", "counter")
     }
     replica_state = {entry.name: entry for entry in old_entries if _is_replica_state(entry)}
-    residual = _rescaled_residual(old, dp.size)
-    node_residual = _sum_on_node(residual, fresh)
+    if targets := residual_spans(fresh.persistent(), dp.size):
+        sources = [] if old is None else residual_spans(old_entries, old.mesh.dp.size)
+        residuals.move(dp, size, sources, targets)
     same_buckets = old is not None and old.buckets == fresh.buckets
     for entry in fresh.persistent():
         source = by_name.get(entry.name)
@@ -103,10 +104,6 @@ def carry_over(old: Replica | None, fresh: Replica, alive: set[int]) -> None:
             source = replica_state.get(entry.name) or by_name.get(entry.fallback)
             if source is not None:
                 array[...] = source.array
-        elif entry.placement == "per_rank" and residual is not None:
-            array[:] = residual[entry.start : entry.start + array.size]
-        elif entry.placement == "per_node" and node_residual is not None:
-            array[:] = node_residual[entry.start : entry.start + array.size]
         elif entry.placement == "global" and same_buckets and _same_shape(source, array):
             assert source is not None
             array[...] = source.array
@@ -140,43 +137,6 @@ def _start_newcomers_at_mean(fresh: Replica, is_new: bool) -> None:
         total = dp.allreduce(entry.array * weight)
         if is_new:
             entry.array[...] = total / survivor_count
-
-
-def _rescaled_residual(old: Replica | None, ranks: int) -> Array | None:
-    """Return this rank's total residual, flat and scaled for `ranks` ranks; None without one."""
-    entries = [] if old is None else old.persistent()
-    placements = ("per_rank", "per_node", "owner_share")
-    residuals = [
-        entry for entry in entries if entry.placement in placements and not _is_replica_state(entry)
-    ]
-    if old is None or not residuals:
-        return None
-    dp = old.mesh.dp
-    flat = namespace(old.params).zeros(old.model.layout.size, np.float32)
-    for entry in residuals:
-        assert entry.array is not None
-        # an owner's residual is in units of the mean
-        weight = dp.size if entry.placement == "owner_share" else 1
-        flat[entry.start : entry.start + entry.array.size] += np.float32(weight) * entry.array
-    flat *= np.float32(ranks / dp.size)
-    return flat
-
-
-def _sum_on_node(residual: Array | None, fresh: Replica) -> Array | None:
-    """Return the sum of the flat residuals of this node's ranks. Collective.
-
-    Return None unless `fresh` has a residual for each node.
-    """
-    if not any(entry.placement == "per_node" for entry in fresh.persistent()):
-        return None
-    levels = fresh.mesh.dp.levels()
-    assert levels is not None
-    if residual is None:
-        total = namespace(fresh.params).zeros(fresh.model.layout.size, np.float32)
-    else:
-        total = residual.copy()
-    levels.node.allreduce(total)
-    return total
 
 
 def _assemble(

@@ -26,8 +26,15 @@ struct PythonNode : Node {
     std::vector<Piece> pieces;     // of the running concatenation
 };
 
-// closed while a background thread makes calls (see hpcai/comm/guard.py)
-bool fast_path_open = true;
+// `acts_as` of hpcai/comm/background.py: for a thread, the one whose fast path it takes; 0: none.
+std::map<unsigned long, unsigned long> acts_as;
+
+bool is_this_thread(unsigned long caller) {
+    const unsigned long thread = PyThread_get_thread_ident();
+    if (acts_as.empty()) return caller == thread;
+    const auto found = acts_as.find(thread);
+    return caller && caller == (found == acts_as.end() ? thread : found->second);
+}
 
 // Strings from Python, in the order of their numbers. They are interned, like string literals in a
 // program.
@@ -214,9 +221,7 @@ bool read_plain_call(unsigned long caller, int size, PyObject* const* arguments,
     PyObject* object = arguments[1];
     PyObject* op = arguments[2];
     PyObject* root = arguments[3];
-    if (caller != PyThread_get_thread_ident() || !fast_path_open ||
-        Py_TYPE(object) != &PyArray_Type)
-        return false;
+    if (!is_this_thread(caller) || Py_TYPE(object) != &PyArray_Type) return false;
     auto* x = reinterpret_cast<PyArrayObject*>(object);
     const int kind = kinds.find(kind_name);
     const int operation = operations.find(op);
@@ -279,7 +284,7 @@ void add_node(nb::module_& module) {
     module.attr("SLOT_BYTES") = sizeof(Slot);
     module.def("numa_node_of", &numa_node_of);
     module.def("allow_attach", &allow_attach);
-    module.def("open_fast_path", [](bool open) { fast_path_open = open; });
+    module.def("set_acts_as", [](decltype(acts_as) threads) { acts_as = std::move(threads); });
     module.def("prepare_fast_path",
                [](nb::handle bfloat16, const std::map<int, std::int64_t>& codes) {
                    if (!prepare_fast_path(bfloat16.ptr(), codes)) throw nb::python_error();

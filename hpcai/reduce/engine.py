@@ -1,0 +1,183 @@
+"""The gradient engine, through which every training loop averages its gradients.
+
+    GradientReducer, the DDP hook, Horovod    find the arrays, and say when they are ready
+    GradientEngine                            settings, and the state by the arrays' names
+    GradientGroup                             the vote, packing, buckets
+    BucketReducer                             codecs, residuals, non-finite steps, counts
+    comm                                      one call a bucket
+
+The trainer and FSDP2 have flat buckets already, so they enter at `BucketReducer`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Sequence
+from dataclasses import dataclass, field, replace
+from math import prod
+from typing import Any
+
+from hpcai.comm.communicator import Communicator
+from hpcai.compress.codec import Codec
+from hpcai.core.text import short_repr
+from hpcai.core.xp import Array, to_host
+from hpcai.errors import UsageError
+from hpcai.reduce import advice, residuals
+from hpcai.reduce.bucket import BucketReducer
+from hpcai.reduce.compression import BucketCompression
+from hpcai.reduce.gradient_arrays import GradientSpec, assign
+from hpcai.reduce.gradient_means import GradientGroup
+from hpcai.reduce.gradient_nest import MISSING_ADVICE
+from hpcai.reduce.named import by_name
+from hpcai.reduce.residuals import ResidualSpan
+
+
+@dataclass
+class EngineState:
+    """One rank's state of a `GradientEngine`, in host memory. Only `residuals` differ by rank.
+
+    Attributes:
+        settings: those under which the counters and shared arrays are valid; None if unknown.
+        choice: what "auto" has chosen between nodes, if anything.
+        shapes, residuals: by the arrays' names.
+        counters: of each bucket.
+        shared: arrays such as PowerSGD's factors, as "BUCKET.INDEX" or by an array's name.
+    """
+
+    settings: dict[str, Any] | None = None
+    choice: str = ""
+    shapes: dict[str, Any] = field(default_factory=dict)
+    residuals: dict[str, list[ResidualSpan]] = field(default_factory=dict)
+    counters: list[Any] = field(default_factory=list)
+    shared: dict[str, Array] = field(default_factory=dict)
+
+
+def checked_codec(compress: Any, seed: int = 0) -> str | Codec:
+    """Return a user's argument `compress`, with "none" for None. Raises: UsageError."""
+    if compress is None:
+        return "none"
+    if not isinstance(compress, str | Codec):
+        raise UsageError(
+            'compress: expected a name such as "int8" or "auto", a Codec or None, got '
+            f"{short_repr(compress)}"
+        )
+    try:
+        if isinstance(compress, str) and compress != "auto":
+            by_name(compress, ranks=1, seed=seed)  # built only to validate the name and the seed
+    except (UsageError, ValueError) as error:
+        raise UsageError(str(error).removeprefix("--")) from None
+    return compress
+
+
+class GradientEngine:
+    """Makes the groups in which named arrays are averaged, and keeps their state.
+
+    The state follows the names: into other groups, onto other ranks, and to other codecs.
+
+    Args:
+        compress: as `checked_codec` returns it.
+        shortest: an array of fewer elements takes no codec.
+        counts: `bucket_bytes`, and fields of `BucketCompression`.
+
+    Attributes:
+        groups: by the keys that `add` got.
+        restored: the state that no group has taken yet.
+    """
+
+    def __init__(self, compress: str | Codec, shortest: int = 0, **counts: Any):
+        if compress == "reproducible":  # an all-reduce of floats would depend on the topology
+            counts |= {"min_elements": 0, "warmup_steps": 0}
+            shortest = 0
+        self.settings = {"compress": getattr(compress, "name", compress), **counts}
+        self._compress = compress
+        self._shortest = shortest
+        self._bucket_bytes = counts.pop("bucket_bytes")
+        self._counts = counts
+        self.restore(EngineState())
+
+    def restore(self, state: EngineState) -> None:
+        """Drop the groups. The next ones continue from this state."""
+        self.groups: dict[Hashable, GradientGroup] = {}
+        self.restored = replace(state, residuals=dict(state.residuals))
+        if state.settings not in (None, self.settings):
+            self.restored = EngineState(shapes=state.shapes, residuals=self.restored.residuals)
+
+    def _codec(self, comm: Communicator, elements: int, xp: Any) -> str | Codec:
+        """Return the codec. Collective the first time that "auto" meets several nodes."""
+        if self._compress != "auto":
+            return self._compress
+        if len(comm.layout.nodes) == 1:
+            return "none"
+        self.restored.choice = self.restored.choice or advice.fastest_format(comm, elements, xp)
+        return self.restored.choice
+
+    def add(
+        self, key: Hashable, specs: Sequence[GradientSpec], comm: Communicator, xp: Any
+    ) -> None:
+        """Make a group of these arrays. If another has one of them, drop all others. Collective.
+
+        Raises: UsageError, on all ranks, if they differ in arrays or settings.
+        """
+        descriptions = {spec.name: str(spec) for spec in specs}
+        if any(spec.name in descriptions for group in self.groups.values() for spec in group.specs):
+            self.restore(self.state())
+        comm.require_same(
+            "make and restore the reducer alike on all ranks",
+            **self.settings,
+            restored=(self.restored.settings, self.restored.choice),
+        )
+        comm.require_same(f"give the same arrays on all ranks; {MISSING_ADVICE}", **descriptions)
+
+        codec = self._codec(comm, sum(prod(spec.shape) for spec in specs), xp)
+        codecs = {
+            spec.name: codec if prod(spec.shape) >= self._shortest else "none" for spec in specs
+        }
+        compression = BucketCompression(codecs.__getitem__, **self._counts)
+        group = GradientGroup(comm, specs, xp, compression, self._bucket_bytes)
+        if isinstance(codec, Codec) and any(reducer.shared_arrays() for reducer in group.reducers):
+            raise UsageError(
+                f"compress: expected None or integers as the state of {codec.name}, got arrays; "
+                "the reducer keeps the residual itself"
+            )
+        self._resume(group)
+        self.groups[key] = group
+
+    def _resume(self, group: GradientGroup) -> None:
+        """Give a new group its part of the restored state. Collective."""
+        state = self.restored
+        for number, reducer in enumerate(group.reducers, len(self._reducers())):
+            if number < len(state.counters):
+                reducer.load_counters(state.counters[number])
+            of_arrays = (state.shared[name] for name in reducer.names if name in state.shared)
+            for index, array in enumerate(reducer.shared_arrays()):
+                stored = state.shared.get(f"{number}.{index}", next(of_arrays, None))
+                if stored is not None and stored.size == array.size:
+                    assign(array, stored.reshape(array.shape))
+        own = {spec.name: state.residuals.pop(spec.name, []) for spec in group.specs}
+        group.take_residuals(residuals.joined(own, group.layout))
+
+    def _reducers(self) -> list[BucketReducer]:
+        return [reducer for group in self.groups.values() for reducer in group.reducers]
+
+    def state(self) -> EngineState:
+        """Return this rank's state. Its residuals may be views, which the next mean changes."""
+        restored = self.restored
+        has_state = any(group.has_state for group in self.groups.values())
+        if not (has_state or restored.residuals or restored.choice or restored.counters):
+            return EngineState()
+        reducers = self._reducers()
+        state = EngineState(
+            self.settings,
+            restored.choice,
+            dict(restored.shapes),
+            dict(restored.residuals),
+            [reducer.counters() for reducer in reducers] + restored.counters[len(reducers) :],
+            dict(restored.shared),
+        )
+        for group in self.groups.values():
+            spans = (span._replace(values=to_host(span.values)) for span in group.residuals())
+            state.residuals |= residuals.by_array(spans, group.layout)
+            state.shapes |= {spec.name: list(spec.shape) for spec in group.specs}
+        for number, reducer in enumerate(reducers):
+            for index, array in enumerate(reducer.shared_arrays()):
+                state.shared[f"{number}.{index}"] = to_host(array).flatten()
+        return state

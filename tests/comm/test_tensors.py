@@ -1,0 +1,228 @@
+"""Every call takes every library, memory format and dtype, and returns the caller's kind of array."""
+
+import itertools
+import warnings
+
+import numpy as np
+import pytest
+
+from hpcai.comm import checks, operands, threads
+from hpcai.core.xp import bfloat16, to_host
+from hpcai.ops import foreign
+from tests import command, device
+
+DTYPES = ("f4", "f2", bfloat16, "?", "c8", "i1", "u2", "i4")
+
+FORMATS = {
+    "contiguous": lambda x, move: move(x),
+    "transposed": lambda x, move: move(x.reshape(2, -1).T).T,
+    "channels_last": lambda x, move: move(x.transpose(0, 2, 3, 1)).swapaxes(2, 3).swapaxes(1, 2),
+    "strided": lambda x, move: move(x.repeat(2, 1))[:, ::2],
+    "column": lambda x, move: move(x[:, :, 0, 0])[:, 1],
+    "empty": lambda x, move: move(x[:, :0]),
+}
+
+
+def exchange(comm, send, x, out):
+    sending = send(x, 1 - comm.rank)
+    received = comm.recv(out, 1 - comm.rank)
+    sending.wait()
+    return received
+
+
+IN_PLACE = {
+    "allreduce": lambda comm, x, **out: comm.allreduce(x, "prod", **out),
+    "allreduce by a ring": lambda comm, x: comm.allreduce(x, "prod", algorithm="ring"),
+    "iallreduce": lambda comm, x: comm.iallreduce(x, "prod").wait(),
+    "broadcast": lambda comm, x, **out: comm.broadcast(x, 1, **out),
+    "allgather": lambda comm, x: comm.allgather(x),
+    "allgather_each": lambda comm, x: next(comm.allgather_each([x])),
+    "alltoall": lambda comm, x, **out: comm.alltoall(x, **out),
+    "send": lambda comm, x: exchange(comm, comm.send, x, x),
+}
+READING = {
+    "reduce": lambda comm, x, **out: [comm.reduce(x, "prod", r, **out) for r in (0, 1)][comm.rank],
+    "gather": lambda comm, x: [comm.gather(x, root) for root in (0, 1)][comm.rank],
+    "scatter": lambda comm, x: [comm.scatter(x, root) for root in (0, 1)][1 - comm.rank],
+    "allgatherv": lambda comm, x: comm.allgatherv(x),
+    "alltoallv": lambda comm, x, **out: comm.alltoallv(x, [1, 1], **out),
+    "adopt": lambda comm, x: comm.adopt(x),
+}
+CALLS = IN_PLACE | READING | {"reduce_scatter": lambda comm, x: comm.reduce_scatter(x, "prod")}
+WITH_OUT = {
+    **{name: CALLS[name] for name in ("allreduce", "broadcast", "alltoall", "reduce", "alltoallv")},
+    "allgather": lambda comm, x, out: comm.allgather(x[0, ...], out),
+    "allgatherv": lambda comm, x, out: comm.allgatherv(x[:1], out=out),
+    "gather": lambda comm, x, out: [comm.gather(x[0, ...], r, out=out) for r in (0, 1)][comm.rank],
+    "scatter": lambda comm, x, out: [comm.scatter(x, r, out=out[r, ...]) for r in (0, 1)] and out,
+    "reduce_scatter": lambda comm, x, out: (comm.reduce_scatter(x, "prod", out=out[:1]), out)[1],
+    "isend": lambda comm, x, out: exchange(comm, comm.isend, x, out),
+}
+
+
+@pytest.fixture(params=["numpy", "torch", "jax", "cupy"])
+def move(request):
+    """A function that copies a numpy array to a library."""
+    if request.param == "cupy":
+        xp = device.library("cupy")
+        return lambda x: xp.asarray(x.copy())
+    pytest.importorskip(request.param)
+    return lambda x: foreign.in_library(x.copy(), request.param)
+
+
+def plain(x):
+    return to_host(operands.readable("a test", x)).copy()
+
+
+def is_same(x, expected):
+    return plain(x).dtype == expected.dtype and np.array_equal(plain(x), expected)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:reduce_scatter returns a copy")
+@pytest.mark.parametrize("per_node", ["2", "1"])
+@pytest.mark.parametrize("form", FORMATS)
+def test_calls_agree_with_those_on_contiguous_numpy_arrays(monkeypatch, move, form, per_node):
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", per_node)
+
+    def program(comm):
+        values = np.random.default_rng(comm.rank).integers(0, 5, (2, 3, 4, 5))
+        wrong = []
+        calls = [
+            *((*item, 0) for item in CALLS.items()),
+            *((*item, 1) for item in WITH_OUT.items()),
+        ]
+        for dtype, (name, call, has_out) in itertools.product(DTYPES, calls):
+            x, out = (FORMATS[form](v.astype(dtype), move) for v in (values, values + 1))
+            before = plain(x)
+            if has_out and foreign.is_jax(x):
+                continue
+            if not has_out and checks.chunk_problem(name, x):
+                x = x.flatten()  # as the error advises
+            try:
+                if has_out:
+                    expected = call(comm, plain(x), out=plain(out))
+                    got = call(comm, x, out=out)
+                    assert got is out
+                else:
+                    expected = call(comm, plain(x))
+                    got = call(comm, x)
+                    assert got is x or name not in IN_PLACE or foreign.is_jax(x)
+                assert type(got) is type(x)
+                assert is_same(got, expected)
+                if has_out or name in READING or foreign.is_jax(x):
+                    assert is_same(x, before)
+            except (AssertionError, TypeError, ValueError) as error:
+                wrong.append(f"{name}{' with out' * has_out}, {x.dtype}: {error}")
+        assert not wrong, f"{len(wrong)} wrong, first {wrong[0]}"
+
+    threads.run(2, program)
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_a_value_without_axes_is_gathered_as_a_number_is(move, size):
+    def program(comm):
+        x = move(np.array(comm.rank, np.float32))
+        ranks = np.arange(size, dtype=np.float32)
+        for call in (comm.allgather, comm.allgatherv):
+            assert type(call(x)) is type(x)
+            assert is_same(call(x), ranks)
+            assert list(call(comm.rank)) == list(ranks)
+            assert list(call(1.0 * comm.rank, out=np.empty(size))) == list(ranks)
+        assert float(x) == comm.rank
+        assert float(comm.allreduce(x)) == ranks.sum()
+
+    threads.run(size, program)
+
+
+def test_changes_of_a_chunk_reach_allgather_or_there_is_a_warning():
+    torch = pytest.importorskip("torch")
+
+    def program(comm):
+        for x in (torch.ones(2, 3), torch.ones(6)[::2], torch.tensor(1.0).reshape(1)):
+            comm.reduce_scatter(x).mul_(3)
+            assert (comm.allgather(x) == 6).all()
+
+    threads.run(2, program)
+    with pytest.warns(UserWarning, match="reduce_scatter returns a copy"):
+        threads.alone().reduce_scatter(torch.ones(2, 3).T)
+    with pytest.warns(UserWarning, match=r"pass x.reshape\(1\) to both"):
+        threads.run(2, lambda comm: comm.reduce_scatter(torch.tensor(1.0)))
+
+
+def test_a_strided_receive_is_written_once():
+    comm = threads.alone()
+    grid = np.zeros((3, 2))
+    comm.send(np.ones(3), 0)
+    request = comm.receive(grid[:, 0], 0)
+    assert request.done()
+    grid += 1
+    request.wait()
+    assert grid.tolist() == [[2, 1]] * 3
+
+
+def test_an_adopted_tensor_is_symmetric():
+    torch = pytest.importorskip("torch")
+
+    def program(comm):
+        x = comm.adopt(torch.ones(3) * comm.rank)
+        comm.barrier()
+        if comm.shares_memory:
+            assert comm.addresses(x)[comm.rank] == x.data_ptr()
+            assert torch.stack(comm.parts(x)).tolist() == [[0] * 3, [1] * 3]
+
+    threads.run(2, program)
+
+
+def test_a_call_that_cuts_the_graph_warns_at_the_line_of_the_program():
+    torch = pytest.importorskip("torch")
+    calls = [
+        *READING.values(),
+        *(lambda c, x, call=call: call(c, x, out=torch.ones(2, 3)) for call in WITH_OUT.values()),
+        lambda comm, x: comm.allgather(x.sum()),
+    ]
+    x = torch.ones(2, 3, requires_grad=True)
+    for call in calls:
+        with pytest.warns(UserWarning, match="is not differentiable") as warned:
+            threads.run(2, call, 2 * x)
+        assert {warning.filename for warning in warned} == {__file__}
+        threads.run(2, call, x.detach())
+        threads.run(2, torch.no_grad()(call), x)
+
+    def program(comm):
+        with pytest.raises(UserWarning):
+            comm.allgatherv(x)
+        comm.barrier()
+
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        threads.run(2, program)
+
+
+def test_the_advice_for_a_tensor_that_cannot_be_written_keeps_the_result():
+    torch = pytest.importorskip("torch")
+
+    def program(comm):
+        for x in (
+            np.broadcast_to(np.ones(3), 3),
+            torch.ones(1).expand(3),
+            torch.ones(3).to_sparse(),
+            torch.ones(3, dtype=torch.complex64).conj(),
+            torch.full((3,), -1j).conj().imag,
+        ):
+            with pytest.raises((TypeError, ValueError), match="x = ") as raised:
+                comm.allreduce(x)
+            methods = [word for word in str(raised.value).split() if word.startswith("x.")]
+            advice = methods[-1 if torch.is_tensor(x) else 0].rstrip(",")
+            assert comm.allreduce(eval(advice)).tolist() == [2] * 3
+
+    threads.run(2, program)
+
+
+@pytest.mark.slow
+@command.needs_mpirun
+@pytest.mark.parametrize("library", ["torch", "jax"])
+def test_calls_in_compiled_functions(library):
+    pytest.importorskip(library)
+    code, _, errors = command.run(2, library, program=("-m", "tests.comm.compiled"))
+    assert code == 0, errors
