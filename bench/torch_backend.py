@@ -4,8 +4,9 @@
     mpirun -n 4 python -m bench.torch_backend --only steps    # Trainer's row needs transformers
     mpirun -n 1 python -m bench.torch_backend --only calls    # all-reduces of 1 KiB to 64 MiB
     GLIBC_TUNABLES= mpirun -n 2 python -m bench.torch_backend --only ddp
+    bench/two_hosts.sh 10gbit 1 python -m bench.torch_backend --only compressed
 
-The last command leaves malloc as it is without `import hpcai.torch`.
+The fourth command leaves malloc as it is without `import hpcai.torch`.
 
 Sums and losses are compared before anything is timed. A block's time is the slowest rank's; ratios
 are medians over blocks that followed each other.
@@ -28,6 +29,7 @@ os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
 
 import torch
 import torch.distributed as dist
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
@@ -48,6 +50,7 @@ SIZES = {
     "64 MiB": 1 << 26,
 }
 WIDTHS = (784, 1024, 1024, 10)
+WIDE = (784, 2048, 2048, 10)
 BATCH = 128
 MANY_SMALL = (784, *[64] * 199, 10)
 """The widths of a model of 400 small tensors."""
@@ -59,7 +62,7 @@ def main() -> None:
     """Compare, and print the tables."""
     parser = new_parser("torch_backend", __doc__)
     parser.add_argument("--blocks", type=int, default=15)
-    parser.add_argument("--only", choices=("calls", "steps", "ddp", "fsdp"))
+    parser.add_argument("--only", choices=("calls", "steps", "ddp", "fsdp", "compressed"))
     arguments = parser.parse_args()
     torch.set_num_threads(1)
     dist.init_process_group("hpcai")
@@ -75,6 +78,8 @@ def main() -> None:
     for name, sides in (("ddp", ddp_sides), ("fsdp", fsdp_sides)):
         if arguments.only in (None, name) and comm.size > 1:
             steps(comm, sides(gloo), arguments.blocks)
+    if arguments.only == "compressed":
+        compressed_steps(comm, gloo, arguments.blocks)
     dist.destroy_process_group()
 
 
@@ -136,12 +141,14 @@ def network(widths: Sequence[int] = WIDTHS) -> torch.nn.Sequential:
     return torch.nn.Sequential(*layers[:-1])
 
 
-def step_of(net: Any, keep: bool = False, batch: int = BATCH) -> Callable[[], float]:
+def step_of(
+    net: Any, keep: bool = False, batch: int = BATCH, lr: float = 0.01
+) -> Callable[[], float]:
     """A step of SGD with momentum on this rank's batch; returns the loss.
 
     keep: whether gradients are set to 0, not dropped.
     """
-    optimizer = torch.optim.SGD(net.parameters(), 0.01, 0.9)
+    optimizer = torch.optim.SGD(net.parameters(), lr, 0.9)
     source = torch.Generator().manual_seed(dist.get_rank())
     x = torch.randn(batch, WIDTHS[0], generator=source)
     y = torch.randint(0, WIDTHS[-1], (batch,), generator=source)
@@ -208,6 +215,43 @@ def ddp_sides(gloo: Any) -> Sides:
         "no exchange, but ranks wait for each other": with_barrier(step_of(network())),
         "no exchange": step_of(network()),
     }
+
+
+def compressed_steps(comm: Any, gloo: Any, blocks: int) -> None:
+    """Time DDP's step at batch 8 with PyTorch's hooks over Gloo, and with hpcai's."""
+
+    def model(group: Any = None, **options: Any) -> Any:
+        return DistributedDataParallel(
+            network(WIDE), process_group=group, gradient_as_bucket_view=True, **options
+        )
+
+    nets = {"Gloo": model(gloo), "hpcai": model()}
+    halving = {
+        "fp16": default_hooks.fp16_compress_hook,
+        # PyTorch refuses this hook by its name without NCCL.
+        "bf16": lambda group, bucket: default_hooks.bf16_compress_hook(group, bucket),
+    }
+    for name, hook in halving.items():
+        net = nets[f"Gloo, {name}"] = model(gloo)
+        net.register_comm_hook(gloo, hook)
+    for rank in (1, 4):  # one bucket, since this hook mixes up several over Gloo
+        net = nets[f"Gloo, PowerSGD of rank {rank}"] = model(gloo, bucket_cap_mb=100)
+        state = powerSGD_hook.PowerSGDState(gloo, rank, start_powerSGD_iter=2)
+        net.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
+    for name in ("none", "bf16", "fp8", "int8", "auto"):
+        net = nets[f"hpcai, {name}"] = model()
+        hpcai.torch.hook(net, name)
+
+    # This model learns its batch by heart, and subnormal gradients would slow it down.
+    sides = {side: step_of(net, batch=8, lr=1e-5) for side, net in nets.items()}
+    losses = {side: [step() for _ in range(5)] for side, step in sides.items()}
+    times = interleaved(comm, sides, blocks, 3)
+    if comm.rank == 0:
+        print_header("backend, hook", "step", "over hpcai's int8", "fifth loss")
+        for side, values in times.items():
+            median = f"{1e3 * statistics.median(values):.1f} ms"
+            slower = ratio(times, side, "hpcai, int8")
+            print_row(side, median, f"{slower:.2f}", f"{losses[side][-1]:.5f}")
 
 
 def sharded(group: Any) -> Any:

@@ -12,7 +12,7 @@ from hpcai.comm import background, job
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.transport.mpi import handles
 from hpcai.compress.codec import Codec
-from hpcai.core import arena
+from hpcai.core import arena, eager
 from hpcai.core.text import counted, short_repr
 from hpcai.core.xp import Array, namespace
 from hpcai.errors import CheckpointError, UsageError
@@ -64,6 +64,7 @@ class _MeanCall(NamedTuple):
         return self.grads if leaves is None else self.gradients.nest.with_leaves(leaves, self.grads)
 
 
+@eager.methods()
 class GradientReducer:
     """Averages gradients over the ranks in few collectives, optionally with compression.
 

@@ -20,6 +20,7 @@ from hpcai.comm.checks import name_ranks
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.tuning_cache import machine
 from hpcai.comm.watchdog import timeouts
+from hpcai.core import eager
 from hpcai.core.arguments import integer, require
 from hpcai.core.output import ignoring_write_errors
 from hpcai.core.text import name_list, short_repr
@@ -297,6 +298,7 @@ class Run:
                 for number in self._managed_steps(total):
                     step(number, self.comm)
 
+    @eager.function
     def log(self, **values: Any) -> None:
         """Report numbers of this step, such as its loss.
 

@@ -45,7 +45,7 @@ MAX_THREADS = 4096
 TORCHRUN_OPTIONS = ("--nproc", "--nnodes", "--standalone", "--rdzv", "--master", "--node-rank")
 UNUSED_HOOK = (
     "warning: --compress and --symmetric had no effect: the program made no "
-    "DistributedDataParallel over hpcai"
+    "DistributedDataParallel or FSDP2 model over hpcai"
 )
 
 

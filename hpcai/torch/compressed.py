@@ -10,9 +10,9 @@ from __future__ import annotations
 import operator
 import threading
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import torch
@@ -43,7 +43,8 @@ _MIN_GAP = 4096
 """A stored residual leaves out stretches of at least this many zeros."""
 
 
-class NamedReducers(NamedTuple):
+@dataclass(frozen=True)
+class NamedReducers:
     """A `ReducerFactory` whose work the gradient engine can do, in buckets."""
 
     compress: Any

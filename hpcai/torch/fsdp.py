@@ -32,7 +32,9 @@ class ShardedHook:
         self._compress = compress
         self._smallest = smallest
         self._seed = seed
-        self.load_state_dict({"calls": 0, "choice": ""})
+        self._calls = 0
+        self._choice = ""
+        self._reducers: dict[int, BucketReducer] = {}
 
     def allocate(self, size: Sequence[int], **options: Any) -> torch.Tensor:
         """Return a buffer for PyTorch."""
@@ -89,6 +91,6 @@ class ShardedHook:
             raise CheckpointError(
                 f"expected the state of a sharded model's hook, got {short_repr(list(saved))}"
             )
-        self._calls: int = saved["calls"]
-        self._choice: str = saved["choice"]
-        self._reducers: dict[int, BucketReducer] = {}
+        self._calls = saved["calls"]
+        self._choice = saved["choice"]
+        self._reducers.clear()

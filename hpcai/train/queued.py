@@ -63,7 +63,7 @@ def can_queue(
         optimizer.is_own,  # its scale is a number
         replica.untrained.exists,
         # A queued step is repeated when the loss scale changes, and would use its residuals twice.
-        skips_overflow(replica.state) and find_state(replica.state, CompressionState),
+        skips_overflow(replica.state) and find_state(replica.state, CompressionState) is not None,
     )
     return not any(host_decides)
 

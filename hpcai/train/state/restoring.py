@@ -119,7 +119,7 @@ class _StateReader:
         has_residuals = votes.any_true(self.dp, residual_spans(entries, self.dp.size))
         levels = self.dp.levels() if _with_placement(entries, "per_node") else None
 
-        fillings = []
+        fillings: list[Filling] = []
         for name in sorted(names):
             share = self._merged_share() if self.merges else self._share(name, _readers(self.dp))
             places = _destinations(entries_by_name.get(name, []))

@@ -67,13 +67,13 @@ def test_residuals_keep_their_weight_on_another_number_of_ranks(
         if then is None:
             return None
         fresh = new_replica(chosen, dataset, then)
-        if comm.rank >= live:
-            return part_of_the_mean(fresh), np.zeros(fresh.params.size)
-        transfer.carry_over(replica, fresh, set(range(live)))
-        return part_of_the_mean(fresh), part_of_the_mean(replica)
+        survivor = replica if comm.rank < live else None
+        was = part_of_the_mean(survivor or fresh)
+        transfer.carry_over(survivor, fresh, set(range(live)))
+        return part_of_the_mean(fresh), was
 
     pairs = [pair for pair in threads.run(max(before, after), program) if pair is not None]
     assert len(pairs) == after
     assert all(was.any() for _, was in pairs[:live])
-    for now, was in pairs:
-        np.testing.assert_allclose(now, was, rtol=1e-5, atol=1e-5 * np.abs(was).max())
+    now, was = np.sum(pairs, axis=0)
+    np.testing.assert_allclose(now, was, rtol=1e-5, atol=1e-5 * np.abs(was).max())
