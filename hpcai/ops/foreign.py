@@ -232,7 +232,7 @@ def _tensor_view(tensor: Any, writable: bool) -> Array:
     if tensor.dtype == torch.bfloat16:
         return _tensor_view(tensor.view(torch.int16), writable).view(bfloat16)
     if tensor.is_neg():  # DLPack would drop the sign
-        raise TypeError("its negation is pending; pass x.resolve_neg()")
+        raise TypeError("its negation is pending; first assign x = x.resolve_neg()")
     view = np.from_dlpack(tensor)
     # With a DLPack older than 1.0, every view is read-only.
     return view if view.flags.writeable else tensor.numpy()

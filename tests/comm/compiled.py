@@ -28,7 +28,15 @@ def with_torch(comm):
         f"{name} with out": lambda comm, x, call=call: call(comm, x, out=torch.zeros_like(x))
         for name, call in WITH_OUT.items()
     }
-    for name, call in (CALLS | OTHERS | with_out).items():
+    exact, coded, in_parts = (
+        hpcai.GradientReducer(comm, codec, min_elements=0) for codec in (None, "bf16", None)
+    )
+    means = {
+        "mean": lambda comm, x: exact.mean({"x": x})["x"],
+        "generator": lambda comm, x: coded.mean(row for row in x)[1],
+        "start": lambda comm, x: (in_parts.start(x), in_parts.wait()[0])[1],
+    }
+    for name, call in (CALLS | OTHERS | with_out | means).items():
         torch.compiler.reset()
 
         def step(x, call=call):

@@ -364,6 +364,83 @@ def test_recovery_returns_to_what_the_survivors_remember():
     np.testing.assert_allclose(results[0][1] + results[2][1], results[0][0], atol=1e-5)
 
 
+def mean_in_parts(reducer, parts, weight=None):
+    for part in parts:
+        reducer.start(part, weight)
+    return reducer.wait()
+
+
+@pytest.mark.parametrize("hosts", ["aa", "ab", "aabb"])
+@pytest.mark.parametrize("compress", [None, "int8", "topk:0.1", "powersgd:2"])
+def test_started_parts_equal_reducers_of_their_own_through_a_nan_and_a_resume(compress, hosts):
+    def parts(rank, step):
+        both = [model(rank, step), model(rank, step + 9)]
+        if step == rank == 1:
+            both[0]["w"][0, 0] = np.nan
+        return both
+
+    def program(comm):
+        reducer, *singles = (GradientReducer(comm, compress) for _ in range(3))
+        for step in range(3):
+            reducer.load_state_dict(reducer.state_dict())
+            means = mean_in_parts(reducer, parts(comm.rank, step), comm.rank + 1)
+            for single, part, mean in zip(singles, parts(comm.rank, step), means, strict=True):
+                np.testing.assert_array_equal(flat(mean), flat(single.mean(part, comm.rank + 1)))
+        assert np.array_equal(flat(reducer.owed()), flat([single.owed() for single in singles]))
+
+    on_nodes(hosts, program)
+
+
+def test_mistakes_with_started_parts():
+    def invalid_part(comm):
+        mean_in_parts(GradientReducer(comm), [good(), "text" if comm.rank else good(), good()])
+
+    def both_ways(comm):
+        reducer = GradientReducer(comm)
+        mean_in_parts(reducer, [good()])
+        reducer.mean(good())
+
+    def early_state(comm):
+        reducer = GradientReducer(comm)
+        reducer.start(good())
+        try:
+            reducer.state_dict()
+        finally:
+            reducer.wait()
+
+    assert "rank 1: grads[1]" in errors_of(2, invalid_part)
+    assert "either mean or start" in errors_of(2, both_ways)
+    assert "call wait first" in errors_of(2, early_state)
+
+
+def test_auto_is_exact_on_one_node_and_keeps_its_choice_for_several(monkeypatch):
+    assert run_steps("ab", "auto", [0])[2][0].meta["choice"] in ("none", "bf16", "fp8")
+    monkeypatch.setattr("hpcai.reduce.advice.fastest_format", lambda *arguments: "fp8")
+    first, _, saved = run_steps("ab", "auto", [0])
+    assert np.array_equal(first, run_steps("ab", "fp8", [0])[0])
+
+    monkeypatch.setattr("hpcai.reduce.advice.fastest_format", None)
+    second, _, saved = run_steps("aa", "auto", [1], saved)
+    np.testing.assert_allclose(first + second, true_sum(2, [0, 1]), atol=1e-6)
+    assert np.array_equal(run_steps("abc", "auto", [2], saved)[0], run_steps("abc", "fp8", [2])[0])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("compress", ["none", "int8"])
+def test_the_work_of_a_gpu_does_not_grow_with_the_arrays(compress):
+    cupy = device.library("cupy")
+
+    def count_calls(comm, arrays):
+        grads = [cupy.ones(150 * 256 // arrays, np.float32) for _ in range(arrays)]
+        reducer = GradientReducer(comm, compress)
+        reducer.mean(grads)
+        with device.calls() as calls:
+            reducer.mean(grads)
+        return len(calls)
+
+    assert threads.run(1, count_calls, 150) <= threads.run(1, count_calls, 10)
+
+
 def test_state_dict():
     def program(comm):
         reducer = GradientReducer(comm, "int8")

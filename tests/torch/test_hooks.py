@@ -13,7 +13,6 @@ import hpcai.torch  # noqa: E402
 from hpcai.comm import threads  # noqa: E402
 from hpcai.errors import CheckpointError, UsageError  # noqa: E402
 from hpcai.reduce import named  # noqa: E402
-from hpcai.reduce.combine import owner_chunk, total_residual  # noqa: E402
 from hpcai.torch import compressed, symmetric  # noqa: E402
 from tests.nodes import on_nodes  # noqa: E402
 from tests.torch.test_training import data_parallel, parameters, train  # noqa: E402
@@ -149,15 +148,16 @@ def test_the_total_residual_survives_another_number_of_ranks(how, before, after)
         compressed.from_state_dicts((template,), [state for state, _, _ in results], 0, after)
 
 
-def reduced_on_nodes(hosts, saved, steps, name="int4"):
+def reduced_on_nodes(hosts, saved, steps, name="int4", is_own=False):
     """Return the state_dict after these steps, and what the steps left out: the exact means minus
-    the delivered ones.
+    the delivered ones. is_own: whether the reducers come from a user's function.
     """
     weight = torch.zeros(60_000)
 
     def program(comm):
+        factory = compressed.by_name(name, comm.size)
         reducers = compressed.ParameterReducers(
-            lambda: comm, {weight: "w"}, compressed.by_name(name, comm.size), 1
+            lambda: comm, {weight: "w"}, factory.__call__ if is_own else factory, 1
         )
         reducers.load_state_dict(saved)
         left_out = np.zeros(len(weight))
@@ -166,11 +166,11 @@ def reduced_on_nodes(hosts, saved, steps, name="int4"):
             left_out += comm.allreduce(x.astype(np.float64), "mean")
             reducers.reduce(x, [weight])
             left_out -= x
-        state = reducers._reducers["w"][1]
-        owned = owner_chunk(comm.layout, len(weight), comm.rank)
-        if name != "int4":
-            assert np.count_nonzero(state.inner.owed) == np.count_nonzero(state.inner.owed[owned])
-        return reducers.state_dict(), left_out, comm.allreduce(total_residual(state, comm), "mean")
+        state = reducers.state_dict()
+        residuals = np.zeros((12, len(weight)), np.float32)
+        for x in residuals:  # means of zeros deliver them
+            reducers.reduce(x, [weight])
+        return state, left_out, residuals.sum(0)
 
     state, left_out, residual = on_nodes(hosts, program)[0]
     file = io.BytesIO()
@@ -180,7 +180,7 @@ def reduced_on_nodes(hosts, saved, steps, name="int4"):
 
 def test_a_state_dict_has_one_residual_for_each_node_and_continues_bit_for_bit():
     saved, _, _ = reduced_on_nodes("aaabbcc", {}, range(2))
-    assert sum(len(state["memory"]["values"]) for state in saved["w"]) <= 3 * 60_000
+    assert sum(len(state["values"]) for state in saved["w"]) <= 3 * 60_000
     assert (
         reduced_on_nodes("aaabbcc", saved, [2])[2].tobytes()
         == reduced_on_nodes("aaabbcc", {}, range(3))[2].tobytes()
@@ -198,9 +198,10 @@ def test_a_state_dict_has_one_residual_for_each_node_and_continues_bit_for_bit()
     ],
 )
 @pytest.mark.parametrize("name", ["int4", "dynamiq:4"])
-def test_the_total_residual_survives_another_layout(before, after, name):
-    saved, left_out, _ = reduced_on_nodes(before, {}, range(2), name)
-    _, also_left_out, residual = reduced_on_nodes(after, saved, [2], name)
+@pytest.mark.parametrize("was_own, is_own", [(False, False), (True, False), (True, True)])
+def test_the_total_residual_survives_another_layout(before, after, name, was_own, is_own):
+    saved, left_out, _ = reduced_on_nodes(before, {}, range(2), name, was_own)
+    _, also_left_out, residual = reduced_on_nodes(after, saved, [2], name, is_own)
     np.testing.assert_allclose(residual, left_out + also_left_out, atol=1e-5)
 
 
@@ -248,7 +249,7 @@ def test_the_ranks_of_a_node_share_the_tensors_of_a_state_dict():
         reducers.reduce(
             np.random.default_rng(comm.rank).standard_normal(len(weight), np.float32), [weight]
         )
-        return reducers.state_dict()["w"][0]["memory"]["values"]
+        return reducers.state_dict()["w"][0]["values"]
 
     residuals = on_nodes("abab", program)
     assert residuals[0].any()
@@ -281,3 +282,42 @@ def test_a_released_state_with_owners_of_chunks_loses_nothing(hosts):
 
     _, left_out, residual = reduced_on_nodes(hosts, {"w": list(map(state, range(3)))}, [0])
     np.testing.assert_allclose(residual, left_out + 1.5, atol=1e-5)
+
+
+def sharded_gradient(compress, dtype=torch.float32, divisor=None):
+    """Return the full gradient of a sharded layer after a step, and after the same step resumed."""
+    from torch.distributed import fsdp
+
+    torch.manual_seed(0)
+    net = fsdp.fully_shard(torch.nn.Linear(97, 101), mp_policy=fsdp.MixedPrecisionPolicy(dtype))
+    if not hasattr(net, "set_custom_reduce_scatter"):
+        pytest.skip("this PyTorch has no custom reduce-scatter")
+    if divisor:
+        net.set_gradient_divide_factor(divisor)
+    hook = compress and hpcai.torch.hook(net, compress)
+    x = torch.randn(4, 97, generator=torch.Generator().manual_seed(dist.get_rank()))
+
+    def step():
+        net.zero_grad()
+        net(x).square().sum().backward()
+        return net.weight.grad.full_tensor()
+
+    step()
+    state = hook and hook.state_dict()
+    gradient = step()
+    if hook:
+        hook.load_state_dict(state)
+    return gradient, step()
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("options", [{}, {"dtype": torch.bfloat16}, {"divisor": 8.0}])
+def test_a_sharded_model_gets_rounded_means_and_resumes_bit_for_bit(world, options):
+    exact, _ = sharded_gradient(None, **options)
+    for compress in ("int8", "fp8"):
+        gradient, resumed = sharded_gradient(compress, **options)
+        assert 0.001 < (gradient - exact).norm() / exact.norm() < 0.04
+        assert torch.equal(gradient, resumed)
+    assert (sharded_gradient("auto", **options)[0] - exact).norm() < 0.005 * exact.norm()
+    with pytest.raises(UsageError, match="keeps no residuals"):
+        sharded_gradient("topk:0.1")

@@ -18,9 +18,10 @@ from hpcai.comm import votes
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.protocols import Collectives
 from hpcai.core import arena
-from hpcai.core.xp import Array, namespace
+from hpcai.core.xp import Array
 from hpcai.parallel.zero import GatheredParameters, ShardedGradients
-from hpcai.reduce.bucket import BucketReducer, can_compress
+from hpcai.reduce.bucket import BucketReducer
+from hpcai.reduce.reproducible import largest_magnitude
 from hpcai.reduce.residuals import ResidualSpan
 from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import (
@@ -35,6 +36,8 @@ from hpcai.strategies.strategy import (
     wrap_strategy,
 )
 from hpcai.strategies.wrappers.mixed import skips_overflow
+
+F16_MAX = 65504
 
 RESIDUALS: dict[str, Placement] = {
     "memory": "per_rank",
@@ -142,10 +145,11 @@ def _reduce_bucket(state: CompressionState, i: int) -> None:
     reducer = state.reducers[i]
     x = base.buffers.gradients.flat[state.buckets[i]]
     if skips_overflow(state):
+        # What overflows f16 is still finite here, and would outlast its step in the residuals.
+        fits = largest_magnitude(x) < F16_MAX * state.nodes.size
+        all_fit = votes.all_true(base.setup.mesh.dp, fits)
         x /= state.loss_scale  # so that the residuals are valid at every scale
-        is_finite = can_compress([x], namespace(x), reducer.is_wire)
-        all_finite = votes.all_true(base.setup.mesh.dp, is_finite)
-        reducer.reduce_and_record(x, base.collectives, base.setup.algorithm, all_finite)
+        reducer.reduce_and_record(x, base.collectives, base.setup.algorithm, all_fit)
         x *= state.loss_scale
     else:
         reducer.reduce_and_record(x, base.collectives, base.setup.algorithm)

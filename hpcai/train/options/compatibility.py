@@ -225,13 +225,7 @@ RULES: list[tuple[Requirements, Requirements]] = [
     ({"allreduce_algorithm": "nccl"}, {"device": "cuda"}),
     # compression
     ({"compress": other_than("none")}, {"dtype": ("f32", "bf16", "f16")}),
-    (
-        {"compress": "auto"},
-        {
-            "device": because("cpu", "auto times codecs on the CPU; name a codec instead"),
-            **NO_MODEL_PARALLELISM,
-        },
-    ),
+    ({"compress": "auto"}, NO_MODEL_PARALLELISM),
     (
         {"compress_layers": ON},
         {

@@ -22,6 +22,7 @@ from hpcai.reduce.advice import Prediction
 from hpcai.reduce.combine import exact
 from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import find_state
+from hpcai.train.builders import device
 from hpcai.train.builders.parts import build_model, build_reducers
 from hpcai.train.groups import Parallelism
 from hpcai.train.options.own_name import is_own_codec
@@ -84,10 +85,11 @@ def choose(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
     elif len(comm.layout.nodes) == 1:
         reason = "there is only one " + ("rank" if comm.size == 1 else "node")
         name = "none"
-    elif plan.parallelism.zero or plan.compute.is_half:
+    elif plan.parallelism.zero or plan.compute.is_half or plan.compute.device != "cpu":
         reason = f"the fastest of {', '.join(advice.SAFE_CODECS)}"
         elements = build_model(plan.model, dataset).layout.size
-        name = advice.fastest_format(comm, elements, dtype=plan.compute.storage_dtype)
+        xp = device.library(plan.compute, comm)
+        name = advice.fastest_format(comm, elements, xp, plan.compute.storage_dtype)
     else:
         replica = new_replica(uncompressed(plan), dataset, comm)
         predictions = predicted(plan, replica, dataset, comm, candidates(plan))
