@@ -64,13 +64,17 @@ def main() -> None:
     parser.add_argument("--text", required=True, help="for the gpt")
     parser.add_argument("--mnist", required=True, help="the folder of its files")
     parser.add_argument("--codecs", nargs="+", default=CODECS)
+    parser.add_argument("--gpt-flags", default="", help="train only the gpt, with these too")
     arguments = parser.parse_args()
     comm = hpcai.init()
+    gpt_flags = [*GPT.split(), *arguments.gpt_flags.split(), "--data", f"text:{arguments.text}"]
     models = {
-        "gpt": partial(trained_loss, [*GPT.split(), "--data", f"text:{arguments.text}"], comm),
+        "gpt": partial(trained_loss, gpt_flags, comm),
         "cnn": partial(trained_loss, [*CNN.split(), "--data-dir", arguments.mnist], comm),
         "regression": partial(regression_loss, comm),
     }
+    if arguments.gpt_flags:
+        models = {"gpt": models["gpt"]}
     print_on_root(comm, table_header("`--compress`", *models))
     for codec in arguments.codecs:
         losses = [[loss(codec, seed) for seed in SEEDS] for loss in models.values()]

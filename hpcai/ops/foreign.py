@@ -51,14 +51,19 @@ class Borrowed:
         """Raises: TypeError, with the reason, if there is no such view."""
         self.original = x
         self._stream: int | None = None
+        if is_torch(x) and x.requires_grad:  # a parameter is written only under no_grad
+            if writable and sys.modules["torch"].is_grad_enabled():
+                raise TypeError(
+                    "it requires a gradient; use tensor.detach(), or call under torch.no_grad()"
+                )
+            x = x.detach()
         try:
-            self.view = self._gpu_view(writable) if is_on_gpu(x) else _host_view(x, writable)
+            self.view = self._gpu_view(x, writable) if is_on_gpu(x) else _host_view(x, writable)
         except (*EXPORT_ERRORS, UsageError) as error:
             raise TypeError(one_line(error)) from None
 
-    def _gpu_view(self, writable: bool) -> Array:
+    def _gpu_view(self, x: Any, writable: bool) -> Array:
         """Return a cupy view of the foreign GPU array, by DLPack or the CUDA array interface."""
-        x = self.original
         cupy = import_cupy()
         interface = _interface_of(x)
         if writable and _is_read_only(x, interface):
@@ -211,26 +216,17 @@ def _device_of(view: Array) -> Any:
 
 
 def _host_view(x: Any, writable: bool) -> Array:
-    view = _tensor_view(x, writable) if is_torch(x) else np.from_dlpack(x)
+    view = _tensor_view(x) if is_torch(x) else np.from_dlpack(x)
     if writable and not view.flags.writeable:
         raise TypeError(NOT_WRITABLE)
     return view
 
 
-def _tensor_view(tensor: Any, writable: bool) -> Array:
-    """View a CPU tensor of PyTorch, also one of bf16, which numpy's DLPack lacks.
-
-    A parameter is written only under no_grad.
-    """
+def _tensor_view(tensor: Any) -> Array:
+    """View a CPU tensor of PyTorch, also one of bf16, which numpy's DLPack lacks."""
     torch = sys.modules["torch"]
-    if tensor.requires_grad:
-        if writable and torch.is_grad_enabled():
-            raise TypeError(
-                "it requires a gradient; use tensor.detach(), or call under torch.no_grad()"
-            )
-        tensor = tensor.detach()
     if tensor.dtype == torch.bfloat16:
-        return _tensor_view(tensor.view(torch.int16), writable).view(bfloat16)
+        return _tensor_view(tensor.view(torch.int16)).view(bfloat16)
     if tensor.is_neg():  # DLPack would drop the sign
         raise TypeError("its negation is pending; first assign x = x.resolve_neg()")
     view = np.from_dlpack(tensor)

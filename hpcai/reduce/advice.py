@@ -274,6 +274,8 @@ def fastest_format(comm: Communicator, elements: int, xp: Any = np, dtype: Any =
 
     predictions = []
     for name in SAFE_CODECS:
+        if wire.BITS.get(name) == 8 * uncompressed.itemsize:  # saves nothing
+            continue
         seconds = measure_seconds(comm, partial(mean, flat_call(name, (), n)))
         predictions.append(Prediction(name, 0.0, seconds, 0.0))
     return best(predictions).name

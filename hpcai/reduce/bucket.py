@@ -106,6 +106,7 @@ class BucketReducer:
         seed: of stochastic rounding in a wire format.
         names: of its arrays.
         is_sharded: whether a rank needs only its `chunk` of the mean.
+        exempt: slices within the parts that travel exactly, in one all-reduce.
 
     Attributes:
         is_wire: whether all of it travels in one wire format.
@@ -121,12 +122,14 @@ class BucketReducer:
         seed: int = 0,
         names: Sequence[str] = (),
         is_sharded: bool = False,
+        exempt: Sequence[slice] = (),
     ):
         self.parts = parts
         self.smallest = smallest
         self.warmup = warmup
         self.seed = seed
         self.names = names
+        self._exempt = exempt
         call = parts[0].call if len(parts) == 1 else None
         self.is_wire = call is not None
         self.scatters = is_sharded and self.is_wire
@@ -177,7 +180,10 @@ class BucketReducer:
         layout = layout_of(comm)
         # On a GPU, a repetition with the same layout skips the checks of `by_node.prepare`.
         with by_node.repeated_reduction(layout is self._last_layout):
-            self._reduce_parts(x, comm, apart)
+            if self._exempt:
+                self._reduce_with_exempt(x, comm)
+            else:
+                self._reduce_parts(x, comm, apart)
         if namespace(x) is not np and self.steps >= self.warmup:
             self._last_layout = layout
         self.steps += 1
@@ -194,6 +200,16 @@ class BucketReducer:
         collective = comm.reduce_scatter if self.scatters else comm.allreduce
         for run in runs:
             collective(run, "mean")
+
+    def _reduce_with_exempt(self, x: Array, comm: Collectives) -> None:
+        views = [x[where] for where in self._exempt]
+        means = comm.allreduce(namespace(x).concatenate(views), "mean")
+        for view in views:
+            view[:] = 0  # leaves no residual
+        self._reduce_parts(x, comm, ())
+        for view in views:
+            view[:] = means[: view.size]
+            means = means[view.size :]
 
     def _reduce_parts(self, x: Array, comm: Any, apart: Sequence[Array]) -> None:
         """Average each part of a bucket in place; uncompressed if small, or in the warm-up."""

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from itertools import groupby
+from math import prod
 from typing import NamedTuple
 
 from hpcai.compress.codec import Codec
-from hpcai.core.arena import Layout
+from hpcai.core.arena import Layout, Slot
+from hpcai.ops.wire import BITS
 from hpcai.reduce.bucket import BucketPart, BucketReducer
 from hpcai.reduce.codec_table import WITHOUT_RESIDUAL, reducer_of
 from hpcai.reduce.named import by_name
@@ -60,10 +62,11 @@ def _bucket_reducer(
     slots = [
         slot for slot in layout.slots if bucket.start <= slot.start and slot.stop <= bucket.stop
     ]
-    groups = [
-        (codec, list(members))
-        for codec, members in groupby(slots, lambda slot: compression.codec_of(slot.name))
-    ]
+    codecs = {slot: compression.codec_of(slot.name) for slot in slots}
+    exempt = _exempt_slots(codecs) if compression.is_sharded else []
+    groups = [(codec, list(members)) for codec, members in groupby(slots, codecs.__getitem__)]
+    if exempt:
+        groups = [(next(codec for codec, _ in groups if codec != "none"), slots)]
     bounds = [members[0].start for _, members in groups] + [bucket.stop]
     parts = []
     for (codec, members), start, stop in zip(groups, bounds, bounds[1:], strict=False):
@@ -82,4 +85,18 @@ def _bucket_reducer(
         compression.seed,
         [slot.name for slot in slots],
         compression.is_sharded,
+        [slice(slot.start - bucket.start, slot.stop - bucket.start) for slot in exempt],
     )
+
+
+def _exempt_slots(codecs: dict[Slot, str | Codec]) -> list[Slot]:
+    """Return the arrays without a codec, if the others have one wire format and most elements.
+
+    Parts take all-reduces, so a reduce-scatter of the whole bucket then sends fewer bytes.
+    """
+    exempt = [slot for slot, codec in codecs.items() if codec == "none"]
+    others = set(map(str, codecs.values())) - {"none"}
+    are_few = 2 * sum(prod(slot.shape) for slot in exempt) < sum(
+        prod(slot.shape) for slot in codecs
+    )
+    return exempt if are_few and len(others) == 1 and others <= BITS.keys() else []

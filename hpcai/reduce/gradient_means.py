@@ -232,7 +232,7 @@ class GradientGroup:
         factor, is_finite = self._vote(arrays, weight, problem)
         assert gradients is not None
 
-        for array in [*self._medium, *(arrays[index] for index in self._long)]:
+        for array in (*self._medium, *map(arrays.__getitem__, self._long)):
             dtype = array.dtype if weight is None else accumulation_dtype(array.dtype)
             with _scaled([array], dtype, factor) as (run,):
                 self._comm.allreduce(run, "mean")
@@ -262,17 +262,18 @@ class GradientGroup:
             unpacked = [arrays[index] for index in self._long + self._joined + self._apart[::-1]]
             runs = (to_library(_plain(x, F32), self._xp) for x in unpacked + self._buffers)
             nonfinite = not can_compress(runs, self._xp, self._is_wire)
-        own = MeanVotes(bool(problem), weight is not None, weight is None, weight or 0, nonfinite)
+        # The fields of MeanVotes; numpy reads a plain tuple much faster.
+        own = (bool(problem), weight is not None, weight is None, weight or 0, nonfinite)
         for buffer in self._with_votes or [np.empty(VOTE_COUNT)]:  # f64 comes last
-            values = buffer[:-VOTE_COUNT]
             if weight is not None:
-                _scale(values, weight)
-            buffer[-VOTE_COUNT:] = to_library(np.array(own, buffer.dtype), namespace(buffer))
+                _scale(buffer[:-VOTE_COUNT], weight)
+            tail = buffer[-VOTE_COUNT:]
+            tail[:] = own if type(tail) is np.ndarray else self._xp.asarray(own, tail.dtype)
             self._comm.allreduce(buffer, "mean")
-            mean = MeanVotes(*buffer[-VOTE_COUNT:].tolist())
+            mean = MeanVotes(*tail.tolist())
             mean.require_agreement(self._comm, problem)
             if weight is not None:
-                values /= mean.weight
+                buffer[:-VOTE_COUNT] /= mean.weight
         return 1.0 if weight is None else weight / mean.weight, not mean.nonfinite
 
     @property

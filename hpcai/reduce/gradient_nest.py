@@ -37,7 +37,8 @@ class GradientNest:
         self.names = sorted(named_leaves(grads, root))
         if not self.names:
             raise UsageError(
-                f"{root}: expected at least one array, got none; compute the gradients first"
+                f"{root}: expected at least one array, got none; compute the gradients first, and "
+                "leave out layers that have none"
             )
         self._index_of = {name: index for index, name in enumerate(self.names)}
         self._skeleton = map_leaves(grads, root, lambda name, _: self._index_of[name])

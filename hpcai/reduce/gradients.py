@@ -29,7 +29,7 @@ MAX_WEIGHT = 1e15
 """Between these, a weight times a gradient stays within the range of f32."""
 
 
-class _Gradients(NamedTuple):
+class _PartSpec(NamedTuple):
     """What a part of the gradients is like in every step.
 
     Attributes:
@@ -115,7 +115,7 @@ class GradientReducer:
         self.compress = checked_codec(compress, counts["seed"])
         self.comm = job.default(comm)
         self._engine = GradientEngine(self.compress, **counts)
-        self._parts: dict[str, _Gradients] = {}
+        self._parts: dict[str, _PartSpec] = {}
         self._started: list[tuple[_MeanCall, background.Request]] = []
         self._remembered: SavedReducer | None = None
 
@@ -183,7 +183,7 @@ class GradientReducer:
         except UsageError as error:
             return _MeanCall(root, str(error))
 
-    def _describe(self, root: str, grads: Any) -> _Gradients:
+    def _describe(self, root: str, grads: Any) -> _PartSpec:
         """Return the structure of a new part. Raises: UsageError unless it fits the state."""
         if ROOT in self._parts or (root == ROOT and self._parts):
             raise UsageError(
@@ -197,8 +197,8 @@ class GradientReducer:
             if expected.get(name) != got.get(name):
                 raise UsageError(
                     f"{name}: expected {expected.get(name, 'nothing')}, the shape in the reducer's "
-                    f"restored state, got {got.get(name, 'nothing')}; resume with the same model, "
-                    "or start a new run"
+                    f"restored state, got {got.get(name, 'nothing')}; resume with the same model "
+                    "and the same calls of mean or start, or without this state"
                 )
         return gradients
 
@@ -322,20 +322,20 @@ class GradientReducer:
         self.restore(self._remembered or saved.write(EngineState(), comm.size))
 
 
-def _describe_gradients(grads: Any, root: str) -> _Gradients:
+def _describe_gradients(grads: Any, root: str) -> _PartSpec:
     """Return the structure of this rank's gradients. Raises: UsageError."""
     nest = GradientNest(grads, root)
     arrays = GradientArrays(nest.names, nest.leaves(grads))
     specs = arrays.describe()
     on_gpu: list[Any] = [array for array in arrays.arrays if namespace(array) is not np]
     if not on_gpu:
-        return _Gradients(nest, specs, np, contextlib.nullcontext())
+        return _PartSpec(nest, specs, np, contextlib.nullcontext())
     gpus = sorted({array.device.id for array in on_gpu})
     if len(gpus) > 1:
         raise UsageError(
             f"grads: expected arrays on one GPU, got the GPUs {gpus}; take a reducer for each"
         )
-    return _Gradients(nest, specs, namespace(on_gpu[0]), on_gpu[0].device)
+    return _PartSpec(nest, specs, namespace(on_gpu[0]), on_gpu[0].device)
 
 
 def _checked_counts(**counts: Any) -> dict[str, Any]:

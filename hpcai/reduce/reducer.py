@@ -10,6 +10,7 @@ import numpy as np
 
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.protocols import Collectives
+from hpcai.core import eager
 from hpcai.core.xp import Array
 from hpcai.ops import foreign, native
 
@@ -80,12 +81,14 @@ def with_foreign_arrays(reducer: Reducer) -> Reducer:
     numpy or cupy.
     """
 
+    @eager.function
     def init(x: Array) -> State:
         if type(x) is np.ndarray or not foreign.is_foreign(x):
             return reducer.init(x)
         with _borrow(x).using() as view:
             return reducer.init(view)
 
+    @eager.function
     @wraps(reducer.reduce)
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
         if type(x) is np.ndarray or not foreign.is_foreign(x):

@@ -10,7 +10,7 @@ from __future__ import annotations
 import operator
 import threading
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -151,15 +151,13 @@ class ParameterReducers:
 
     def _engine_state(self, comm: Communicator) -> EngineState:
         """Return this rank's share of the loaded state. Raises: CheckpointError."""
-        state = EngineState()
+        state = EngineState(**_engine_fields(self._loaded))
         sizes = {name: parameter.numel() for parameter, name in self._names.items()}
         for name, by_rank in self._loaded.items():
             spans_of = partial(_stored_spans, by_rank, sizes[name])
             padded_size = round_up(sizes[name], arena.ALIGN)
             state.residuals[name] = dealt(spans_of, len(by_rank), padded_size, comm)
             match _map_leaves(by_rank[:1], torch.Tensor, torch.Tensor.numpy):
-                case [{"engine": common}]:
-                    state = replace(state, **common)
                 case [{"inner": [np.ndarray() as factor]} | [np.ndarray() as factor]]:  # PowerSGD's
                     state.shared[name] = factor
         return state
@@ -216,11 +214,10 @@ class ParameterReducers:
         if self._has_engine:
             common = vars(self._engine.state())
             spans = common.pop("residuals")
-            shapes = common.pop("shapes")
             names = comm.allreduce_object({name for name in spans if spans[name]}, operator.or_)
             first = {"engine": common} if comm.rank == 0 else {}
-            for name in sorted(names) or list(shapes)[:1]:
-                yield name, pack_spans(spans[name]) | first
+            for name in sorted(names) or list(common["shapes"])[:1]:
+                yield name, pack_spans(spans.get(name, [])) | first
                 first = {}
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
@@ -235,10 +232,26 @@ class ParameterReducers:
             raise CheckpointError(
                 f"the saved residuals belong to {unknown[0]!r}, which the model does not have"
             )
+        shapes = _engine_fields(saved).get("shapes", {})
+        for parameter, name in self._names.items():
+            if name in saved and tuple(shapes.get(name, parameter.shape)) != parameter.shape:
+                raise CheckpointError(
+                    f"{name}: expected residuals of shape {list(parameter.shape)}, got "
+                    f"{shapes[name]}; start another model without them"
+                )
         self._loaded = dict(saved)
         self._reducers = {}
         if self._has_engine:
             self._engine.restore(EngineState())
+
+
+def _engine_fields(saved: Mapping[str, Any]) -> Any:
+    """Return a `state_dict`'s fields of `EngineState`, except for the residuals."""
+    for by_rank in saved.values():
+        match by_rank:
+            case [{"engine": fields}, *_]:
+                return _map_leaves(fields, torch.Tensor, torch.Tensor.numpy)
+    return {}
 
 
 def _map_leaves(tree: Any, kind: type, convert: Callable[[Any], Any]) -> Any:

@@ -81,9 +81,7 @@ def hook(
     names = {parameter: name for name, parameter in model.module.named_parameters()}
     reducers = ParameterReducers(group.enter, names, factory, smallest, model.bucket_bytes_cap)
     plain = compress in (None, "none") or (compress == "auto" and len(group.comm.layout.nodes) == 1)
-    skips_buckets = getattr(model, "skip_all_reduce_unused_params", False)  # and rebuilds none
-    regroups = not callable(compress) and not skips_buckets
-    new_hook = Hook(group, reducers, plain, model.reducer, regroups)
+    new_hook = Hook(group, reducers, plain, model, regroups=not callable(compress))
     try:
         model.register_comm_hook(None, lambda state, bucket: new_hook.reduce(bucket))
     except RuntimeError as error:
@@ -99,23 +97,24 @@ class Hook:
         group: ProcessGroupHpcai,
         compressed: ParameterReducers,
         plain: bool,
-        ddp_reducer: Any = None,
-        regroups: bool = False,
+        model: Any,
+        regroups: bool,
     ):
         """Use `hook` to make and register one.
 
         Args:
             plain: whether compression is off.
-            ddp_reducer: the model's, which knows how many ranks have data under `join`.
-            regroups: whether compression has buckets of its own.
+            regroups: whether compression may have buckets of its own.
         """
-        # A weak reference, since the reducer owns this hook.
-        self._ddp_reducer = None if ddp_reducer is None else weakref.ref(ddp_reducer)
+        self._ddp_reducer = weakref.ref(model.reducer)  # which owns this hook
+        self._parameter_count = model._get_ddp_logging_data()["num_parameter_tensors"]
+        # Then a step may lack its last bucket, so none can wait. They are never rebuilt.
+        self._skips_buckets = getattr(model, "skip_all_reduce_unused_params", False)
         self._group = group
         self._compressed = compressed
         self._is_uncompressed = plain
         self._buckets = BucketMover()
-        self._regroups = regroups
+        self._regroups = regroups and not self._skips_buckets
         self._own_buckets: list[list[torch.Tensor]] = []
         self._begin_step()
 
@@ -123,6 +122,7 @@ class Hook:
         self._waiting: list[tuple[Future, torch.Tensor, list[torch.Tensor]]] = []
         self._ready: dict[torch.Tensor, Array] = {}
         self._started: list[Future] = []
+        self._seen: set[int] = set()
 
     def reduce(self, bucket: Any) -> Future:
         """Replace the gradients in a bucket by their mean over the ranks.
@@ -140,10 +140,15 @@ class Hook:
         """Start a bucket's reduction, or queue it until the last bucket; return its future."""
         x = bucket.buffer()
         parameters = bucket.parameters()
-        self._buckets.move(self._group, x, bucket.is_last())
-        is_regrouped = self._regroups and self._compresses(x)
-        if not bucket.index():
-            self._begin_step()  # also after a backward pass that failed
+        if self._skips_buckets:
+            return self._submit(self._reduce, x, parameters, self._divisor())
+        if id(parameters[0]) in self._seen:  # a backward pass has failed
+            self._begin_step()
+        self._seen.update(map(id, parameters))
+        # In the first step of a static graph, every bucket claims to be the first.
+        is_last = bucket.is_last() or len(self._seen) == self._parameter_count
+        self._buckets.move(self._group, x, is_last)
+        is_regrouped = self._regroups and self._compresses(x, parameters)
         if is_regrouped:
             self._ready |= views(array(x), parameters)
         if is_regrouped or not self._group.uses_thread:
@@ -151,10 +156,11 @@ class Hook:
             self._waiting.append((future, x, parameters))
         else:
             future = self._submit(self._reduce, x, parameters, self._divisor())
-        if self._ready and (self._group.uses_thread or bucket.is_last()):
-            self._start_own_buckets(bucket.is_last())
-        if self._waiting and bucket.is_last():
-            self._submit(self._finish, self._waiting, self._started, self._divisor())
+        if self._ready and (self._group.uses_thread or is_last):
+            self._start_own_buckets(is_last)
+        if is_last:
+            if self._waiting:
+                self._submit(self._finish, self._waiting, self._started, self._divisor())
             self._begin_step()
         return future
 
@@ -185,12 +191,12 @@ class Hook:
         for future, x, _ in waiting:
             future.set_result(x)
 
-    def _compresses(self, x: torch.Tensor) -> bool:
-        return not self._is_uncompressed and not x.is_sparse and x.dtype in CODED_DTYPES
+    def _compresses(self, x: torch.Tensor, parameters: list[torch.Tensor]) -> bool:
+        is_coded = parameters[0].dtype in CODED_DTYPES  # a complex bucket looks like one of f32
+        return is_coded and not self._is_uncompressed and not x.is_sparse
 
     def _divisor(self) -> int:
-        ranks = self._group.comm.size
-        return ranks if self._ddp_reducer is None else ddp.divisor(self._ddp_reducer(), ranks)
+        return ddp.divisor(self._ddp_reducer(), self._group.comm.size)
 
     def _reduce(self, x: torch.Tensor, parameters: list[torch.Tensor], divisor: int) -> None:
         """Replace the gradients by their sum over the ranks, divided by `divisor`."""
@@ -202,7 +208,7 @@ class Hook:
         """Replace a bucket by its mean over the ranks, unless `_start_own_buckets` does that."""
         if x.is_sparse:
             reductions.reduce_sparse(self._group.enter(), x.div_(self._group.comm.size), SUM)
-        elif not self._compresses(x):
+        elif not self._compresses(x, parameters):
             self._group.enter().allreduce(array(x), "mean")
         elif not self._regroups:
             x_f32 = x.float()

@@ -168,7 +168,7 @@ def require_cpu(x: torch.Tensor) -> None:
         raise InvalidCall(
             f'the backend "hpcai" takes tensors in the host\'s memory, got one on {x.device}: '
             'use a group of its own for them, as by torch.distributed.new_group(backend="nccl"), '
-            "or pass x.cpu(). A backend for each device in one group, as in "
+            "or first assign x = x.cpu(). A backend for each device in one group, as in "
             '"cpu:hpcai,cuda:nccl", does not work with process groups written in Python'
         )
 

@@ -9,10 +9,10 @@ constexpr double kMaxCountedPause = 1;
 // seconds between two checks for signals, each of which takes the GIL
 constexpr double kSignalInterval = 0.05;
 
-// Seconds, as Python's time.monotonic counts them.
-inline double now() {
+// Seconds; by default as Python's time.monotonic counts them.
+inline double now(clockid_t clock = CLOCK_MONOTONIC) {
     timespec t;
-    clock_gettime(CLOCK_MONOTONIC, &t);
+    clock_gettime(clock, &t);
     return double(t.tv_sec) + 1e-9 * double(t.tv_nsec);
 }
 

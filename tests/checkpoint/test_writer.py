@@ -101,7 +101,7 @@ def test_each_node_writes_one_file_that_safetensors_and_any_ranks_read(
         assembly.assemble(comm, share, destinations)
         return all(
             array.tobytes() == BITS[start : start + array.size].tobytes()
-            for start, array, _ in destinations
+            for start, array in destinations
         )
 
     for ranks in (1, 2, 7):

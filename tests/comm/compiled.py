@@ -6,6 +6,7 @@ import warnings
 import numpy as np
 
 import hpcai
+from hpcai.reduce.named import by_name
 from tests.comm.test_tensors import CALLS, WITH_OUT
 
 OTHERS = {
@@ -31,7 +32,9 @@ def with_torch(comm):
     exact, coded, in_parts = (
         hpcai.GradientReducer(comm, codec, min_elements=0) for codec in (None, "bf16", None)
     )
+    flat = by_name("bf16", comm.size)
     means = {
+        "flat": lambda comm, x: flat.reduce(x[0], comm, flat.init(x[0])).mean,
         "mean": lambda comm, x: exact.mean({"x": x})["x"],
         "generator": lambda comm, x: coded.mean(row for row in x)[1],
         "start": lambda comm, x: (in_parts.start(x), in_parts.wait()[0])[1],

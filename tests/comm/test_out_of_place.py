@@ -419,7 +419,7 @@ def test_tensors_of_pytorch(dtype):
         weight = torch.nn.Parameter(torch.full((2,), float(comm.rank)))
         with torch.no_grad():
             comm.broadcast(weight, 1)
-        return comm.allgatherv(weight).tolist()
+            return comm.allgatherv(weight).tolist()
 
     assert threads.run(2, program) == [[1] * 4] * 2
 

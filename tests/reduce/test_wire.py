@@ -133,7 +133,8 @@ def test_a_reducer_holds_little_beside_its_residual():
 
 
 @pytest.mark.slow
-def test_long_arrays_on_a_gpu_get_the_bits_of_the_cpu():
+def test_long_arrays_on_a_gpu_get_the_bits_of_the_cpu(monkeypatch):
+    monkeypatch.setattr("hpcai.reduce.gradient_means.MAX_PACKED_ON_GPU", 1 << 13)
     cupy = device.library("cupy")
 
     def program(comm):

@@ -230,6 +230,49 @@ def test_gradients_of_each_dtype_become_the_mean_of_the_ranks(world):
             ), (dtype, how)
 
 
+class Sums(torch.nn.Module):
+    def __init__(self, *dtypes, size=300_000):
+        super().__init__()
+        self.weights = torch.nn.ParameterList(torch.ones(size, dtype=dtype) for dtype in dtypes)
+
+    def forward(self, factor, first=0):
+        return sum((factor * weight).real.sum() for weight in list(self.weights)[first:])
+
+
+@pytest.mark.mpi
+@pytest.mark.parametrize("uses_thread", [False, True])
+@pytest.mark.parametrize("how", [None, "int8"])
+def test_unusual_buckets_get_their_means(world, how, uses_thread, monkeypatch):
+    monkeypatch.setattr(world, "uses_thread", uses_thread)
+    cases = [
+        (Sums(torch.float32, torch.complex64), {}, 0),
+        (Sums(torch.float32, torch.bfloat16, torch.float64), {"static_graph": True}, 0),
+    ]
+    if torch.__version__ >= "2.8":
+        skipping = {"find_unused_parameters": True, "skip_all_reduce_unused_params": True}
+        cases.append((Sums(*[torch.float32] * 3), skipping, 2))
+    for module, options, first in cases:
+        net = torch.nn.parallel.DistributedDataParallel(module, bucket_cap_mb=1, **options)
+        hpcai.torch.hook(net, how)
+        for _ in range(3):
+            net.zero_grad()
+            net(2 * dist.get_rank() + 1, first).backward()
+            for weight in list(module.weights)[first:]:
+                assert (weight.grad - dist.get_world_size()).abs().max() < 0.02, options
+
+
+@pytest.mark.mpi
+def test_the_residuals_of_another_shape_are_refused(world):
+    short, long = (
+        torch.nn.parallel.DistributedDataParallel(Sums(torch.float32, size=size))
+        for size in (2000, 3000)
+    )
+    hook = hpcai.torch.hook(short, "int8")
+    short(1).backward()
+    with pytest.raises(CheckpointError, match=r"shape \[3000\], got \[2000\]"):
+        hpcai.torch.hook(long, "int8").load_state_dict(hook.state_dict())
+
+
 def test_a_saved_residual_of_another_size_or_kind_is_refused():
     initial = np.zeros(4, np.float32)
     chunk = {"size": 4, "start": 1, "values": torch.tensor([2.0, 3.0])}

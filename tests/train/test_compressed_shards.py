@@ -13,7 +13,7 @@ from tests.train.test_loop import final, options
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
-FLAGS = ["--hidden", "96,96", "--optimizer", "sgd", "--checkpoint-steps", "100"]
+FLAGS = ["--hidden", "96,96", "--optimizer", "sgd", "--batch", "48", "--checkpoint-steps", "100"]
 
 
 @pytest.mark.parametrize("hosts", ["aa", "abc", "aabb"])
@@ -41,6 +41,31 @@ def test_the_summary_counts_a_quarter_of_the_gradients_and_all_parameters(tmp_pa
     assert 1 <= report["exact_bytes"] / half_bytes <= (2 if zero == "3" else 1)
     assert report["plain_bytes"] == half_bytes + report["exact_bytes"]
     assert 0.25 < (report["sent_bytes"] - report["exact_bytes"]) / half_bytes < 0.3
+
+
+@pytest.mark.parametrize("zero", "12")
+def test_a_few_exact_arrays_leave_the_others_their_reduce_scatter(tmp_path, zero):
+    flags = [*FLAGS, "--zero", zero, "--steps", "1"]
+    train("aabb", options(tmp_path, *flags, run="exact"))
+    flags += ["--compress", "int8", "--compress-layers", "*.b*=none"]
+    report = train("aabb", options(tmp_path, *flags))["compression"]
+    assert report["sent_bytes"] < 1.33 * report["exact_bytes"]
+    errors = np.abs(final(tmp_path)["params"] - final(tmp_path, "exact")["params"])
+    weights, bias, _ = np.split(errors, [64 * 96, 65 * 96])
+    assert bias.max() < 1e-8 < 1e-6 < weights.max() < 1e-3
+
+
+def test_replicas_in_bf16_are_compared_with_their_exchange_in_f32(tmp_path):
+    flags = ["--dtype", "bf16", "--strategy", "local:2", "--compress", "int8", "--steps", "2"]
+    report = train("ab", options(tmp_path, *FLAGS, *flags))["compression"]
+    assert report["plain_bytes"] == 4 * report["elements"]
+
+
+def test_auto_chooses_anew_if_the_shards_cannot_take_the_resumed_codec(tmp_path, capsys):
+    train("aa", options(tmp_path, *FLAGS, "--compress", "powersgd:4", "--steps", "1"))
+    flags = ["--zero", "2", "--compress", "auto", "--steps", "2", "--resume", "auto"]
+    train("aa", options(tmp_path, *FLAGS, *flags))
+    assert "auto takes none (there is only one node)" in capsys.readouterr().err
 
 
 @pytest.mark.filterwarnings("ignore:overflow")

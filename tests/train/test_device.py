@@ -331,11 +331,15 @@ def test_a_cupy_that_cannot_be_imported_is_one_line_and_training_on_the_cpu_work
     assert "hpcai.ops.gpu.dispatch" not in sys.modules
 
 
+@pytest.mark.slow
+def test_auto_times_the_codecs_on_the_gpu(tmp_path, cupy, monkeypatch, capsys):
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "1")
+    monkeypatch.setattr("hpcai.reduce.advice.TIMED_ELEMENTS", (1000, 1000))
+    run(tmp_path, "--model softmax --compress auto", 2, "cuda", "--device", "cuda")
+    assert "(the fastest in a trial)" in capsys.readouterr().err
+
+
 def test_options_that_need_the_cpu_are_refused_by_name(tmp_path):
-    with pytest.raises(
-        UsageError, match="--compress auto needs --device cpu, got --device cuda; .* name a codec"
-    ):
-        options(tmp_path, "--device", "cuda", "--compress", "auto")
     own = external({"w": np.zeros((3, 1))}, lambda p, x, target: (0.0, {"w": p["w"]}))
     with pytest.raises(
         UsageError, match="--device cuda is for layers of hpcai; model external has its own device"

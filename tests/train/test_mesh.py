@@ -132,7 +132,7 @@ def test_an_incompatible_mesh_is_refused_before_anything_is_written(
     "flags, words",
     [
         (["--zero", "4"], "--zero: expected an integer from 0 to 3, got '4'"),
-        (["--zero", "2", "--compress", "int8", "--dtype", "f32"], "--zero 2 needs --compress none"),
+        (["--zero", "2", "--compress", "sign", "--dtype", "f32"], "--zero 2 keeps no residuals"),
         (["--zero", "1", "--optimizer", "lamb"], "lamb needs --zero 0, got --zero 1"),
         (["--recompute", "--pipeline-schedule", "zb-h1"], "zb-h1 does not work with --recompute"),
         (["--model", "mlp"], "needs --model gpt or llama, got --model mlp"),
@@ -335,7 +335,8 @@ def test_compression_acts_on_the_data_parallel_axis(tmp_path, text, mesh, ranks)
     plain = train(1, options(tmp_path, *flags, run="plain"))
     summary = train(ranks, options(tmp_path, *flags, "--compress", "int8", "--mesh", *mesh.split()))
     assert summary["test_loss"] == pytest.approx(plain["test_loss"], rel=0.01)
-    assert summary["compression"]["sent_bytes"] < 0.35 * summary["compression"]["plain_bytes"]
+    sent, plain, exact = (summary["compression"][f"{x}_bytes"] for x in ("sent", "plain", "exact"))
+    assert sent - exact < 0.35 * (plain - exact)
 
 
 def test_checkpoints_of_a_mesh_are_those_of_one_process(tmp_path, text):

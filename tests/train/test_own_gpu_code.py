@@ -142,7 +142,7 @@ def test_auto_takes_the_cpu_for_code_that_needs_it(tmp_path, cupy, capsys):
 
 
 NEED_THE_CPU = (
-    *("--guard", "--robust median", "--compress auto", "--private epsilon=1,delta=1e-5"),
+    *("--guard", "--robust median", "--private epsilon=1,delta=1e-5"),
     *("--strategy local:4", "--strategy ps", "--strategy gossip:ring"),
     *(
         "--data svmlight:a --model logistic",

@@ -250,6 +250,7 @@ def compression(replica: Replica) -> dict[str, Any]:
         return node_bytes(call, dp.layout) if by_node else sent_bytes(call, dp.size)
 
     collective = "reduce_scatter" if replica.zero else "allreduce"
+    itemsize = buffers.stored.itemsize if replica.role.groups == 1 else 4  # replicas exchange f32
     for i, (span, reducer) in enumerate(zip(state.buckets, state.reducers, strict=True)):
         elements = span.stop - span.start
         repeats = state.repeats.get(i, 1)
@@ -265,7 +266,7 @@ def compression(replica: Replica) -> dict[str, Any]:
             {
                 "elements": elements,
                 "sent_bytes": repeats * nbytes,
-                "plain_bytes": repeats * sent(Sent(collective, buffers.stored.itemsize * elements)),
+                "plain_bytes": repeats * sent(Sent(collective, itemsize * elements)),
                 "coding_ms": 1e3 * repeats * reducer.cost.coding_s / max(1, reducer.cost.count),
                 "error": error,
             }

@@ -20,6 +20,7 @@ from hpcai.errors import UsageError
 from hpcai.reduce import advice
 from hpcai.reduce.advice import Prediction
 from hpcai.reduce.combine import exact
+from hpcai.reduce.compression import FOR_SHARDS
 from hpcai.strategies.sharded import Sharded
 from hpcai.strategies.strategy import find_state
 from hpcai.train.builders import device
@@ -79,14 +80,14 @@ def choose(plan: TrainingPlan, dataset: Dataset, comm: Communicator) -> str:
             f"--compress auto: the resumed run had a codec of its own; give --compress {resumed}, "
             "or another codec"
         )
-    if resumed is not None:
+    if resumed is not None and (plan.parallelism.zero < 2 or resumed in FOR_SHARDS):
         reason = "as in the run that is resumed"
         name = resumed
     elif len(comm.layout.nodes) == 1:
         reason = "there is only one " + ("rank" if comm.size == 1 else "node")
         name = "none"
     elif plan.parallelism.zero or plan.compute.is_half or plan.compute.device != "cpu":
-        reason = f"the fastest of {', '.join(advice.SAFE_CODECS)}"
+        reason = "the fastest in a trial"
         elements = build_model(plan.model, dataset).layout.size
         xp = device.library(plan.compute, comm)
         name = advice.fastest_format(comm, elements, xp, plan.compute.storage_dtype)

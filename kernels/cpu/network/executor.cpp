@@ -27,6 +27,19 @@ constexpr double kProgress = 0.00005;
 // the opening's last send may be complete here and still lie in the library.
 constexpr double kFirstMpiPause = 0.0005;
 constexpr double kLongestMpiPause = 0.01;
+// A thread that counts as computing may be waiting, as for a future of PyTorch, and MPI sends only
+// while it is polled. So a core that nobody took is not offered again for so long.
+constexpr double kKeepCoreSeconds = 0.002;
+
+// Sleep, and return whether the other threads of this process made use of that.
+bool lend_core(double seconds) {
+    const auto others_s = [] {
+        return now(CLOCK_PROCESS_CPUTIME_ID) - now(CLOCK_THREAD_CPUTIME_ID);
+    };
+    const double before = others_s();
+    sleep_for(seconds);
+    return others_s() - before > seconds / 4;
+}
 
 }  // namespace
 
@@ -276,8 +289,8 @@ Status Executor::wait_long(int slot, double& begin) {
             signals_due_ = polled_at + kSignalInterval;
             progress_due = polled_at + kProgress;
         }
-        if (yields_core()) {
-            sleep_for(overlap_nap);
+        if (yields_core() && polled_at >= keeps_core_until_) {
+            if (!lend_core(overlap_nap)) keeps_core_until_ = polled_at + kKeepCoreSeconds;
             overlap_nap = std::min(2 * overlap_nap, kOverlapNap);
         } else if (polled_at - begin < kYieldSeconds) {
             sched_yield();

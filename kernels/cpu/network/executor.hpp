@@ -171,6 +171,7 @@ private:
     bool is_checked_ = false;
     bool node_differs_ = false;
     double signals_due_ = 0;
+    double keeps_core_until_ = 0;
 };
 
 }  // namespace hpcai::cpu

@@ -67,12 +67,18 @@ class Trainer:
         planned.restored(self.options, self.replica)
 
 
+def in_order(grads):
+    """The order in a bucket decides the rounding, and a reducer sorts arrays by their names."""
+    return {f"{index:02}": x for index, x in enumerate(grads)}
+
+
 class OwnLoop:
     def __init__(self, shapes):
         self.reducer = hpcai.GradientReducer(comm, "int8")
 
     def mean(self, grads):
-        return self.reducer.mean(grads)
+        self.reducer.mean(in_order(grads))
+        return grads
 
     def save(self):
         return comm.allgather_object(self.reducer.save())
@@ -84,8 +90,9 @@ class OwnLoop:
 
 class Overlapped(OwnLoop):
     def mean(self, grads):
-        self.reducer.start(grads)
-        return self.reducer.wait()[0]
+        self.reducer.start(in_order(grads))
+        self.reducer.wait()
+        return grads
 
 
 class Weights(torch.nn.Module):

@@ -26,6 +26,7 @@ pytestmark = pytest.mark.usefixtures("clean_environment")
 @pytest.fixture
 def set_link(monkeypatch):
     """Pretend that a byte on the wire takes so long."""
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "1")
 
     def pretend(byte_s):
         curves = dict.fromkeys([*KINDS, *wire.BITS], TimeCurve((0, 1000), (0.0, 1000 * byte_s)))
