@@ -44,8 +44,10 @@ def methods(*, but: tuple[str, ...] = ()) -> Callable[[type[T]], type[T]]:
 def _skip_pending() -> None:
     """Tell PyTorch to skip the frames of marked functions, and all frames below them."""
     frames = sys.modules["torch"]._C._dynamo.eval_frame
-    while _pending and hasattr(frames, "set_code_exec_strategy"):  # PyTorch 2.6 lacks it
-        _, code = _pending.popitem()
+    if not hasattr(frames, "set_code_exec_strategy"):  # PyTorch 2.6 lacks it
+        return
+    for key, code in _pending.copy().items():  # other threads may be here too
+        _pending.pop(key, None)
         skip = frames._FrameAction.SKIP
         frames.set_code_exec_strategy(code, frames._FrameExecStrategy(skip, skip))
 

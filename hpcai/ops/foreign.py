@@ -51,6 +51,11 @@ class Borrowed:
         """Raises: TypeError, with the reason, if there is no such view."""
         self.original = x
         self._stream: int | None = None
+        if is_torch(x) and _has_no_memory(x):  # DLPack would export it all the same
+            raise TypeError(
+                "it has no memory of its own; of a DTensor, pass .to_local(). fully_shard averages "
+                "gradients itself, and hpcai.torch.hook compresses them"
+            )
         if is_torch(x) and x.requires_grad:  # a parameter is written only under no_grad
             if writable and sys.modules["torch"].is_grad_enabled():
                 raise TypeError(
@@ -213,6 +218,11 @@ def _interface_of(x: Any) -> dict[str, Any] | None:
 def _device_of(view: Array) -> Any:
     """Return a context in which the view's GPU, if it has one, is the current device."""
     return contextlib.nullcontext() if namespace(view) is np else view.device
+
+
+def _has_no_memory(tensor: Any) -> bool:
+    """Return whether a tensor only wraps other tensors."""
+    return hasattr(tensor, "__tensor_flatten__")
 
 
 def _host_view(x: Any, writable: bool) -> Array:

@@ -69,8 +69,8 @@ def hook(
     if not is_ddp or not isinstance(model.process_group, ProcessGroupHpcai):
         raise UsageError(
             "hook expected a DistributedDataParallel, or a model of fully_shard with "
-            'set_custom_reduce_scatter, over the backend "hpcai"; call '
-            'init_process_group("hpcai") first'
+            f'set_custom_reduce_scatter, over the backend "hpcai", got {type(model).__name__}; '
+            'call init_process_group("hpcai"), and then wrap the model'
         )
     group: ProcessGroupHpcai = model.process_group
     if callable(compress):

@@ -364,3 +364,13 @@ def test_a_sharded_model_gets_rounded_means_and_resumes_bit_for_bit(world, optio
     assert (sharded_gradient("auto", **options)[0] - exact).norm() < 0.005 * exact.norm()
     with pytest.raises(UsageError, match="keeps no residuals"):
         sharded_gradient("topk:0.1")
+
+
+@pytest.mark.mpi
+def test_a_dtensor_is_refused(world, comm):
+    from torch.distributed.fsdp import fully_shard
+
+    x = fully_shard(torch.nn.Linear(8, 8)).weight.detach()
+    for call in (hpcai.GradientReducer(comm).mean, comm.allreduce, comm.allgatherv):
+        with pytest.raises((UsageError, TypeError), match="to_local"):
+            call(x)

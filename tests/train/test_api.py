@@ -515,7 +515,7 @@ def test_events_arrive_in_order_on_rank_0(tmp_path):
         ({"compress": 8}, "compress: expected a text"),
         ({"model": 7}, "gave int; expected an hpcai.nn.Model"),
         ({"data": 7}, "gave int; expected (x, y)"),
-        ({"zero": 2, "compress": "int8"}, "--zero 1 works with compression"),
+        ({"zero": 2, "compress": "sign"}, "--zero 1 takes every codec"),
         ({"sinks": [3]}, "a sink is int; expected an object with open(about)"),
         ({"sinks": print}, "sinks is builtin_function_or_method; expected a list"),
         ({"after_step": "print"}, "after_step is str; expected a function of a dict"),

@@ -135,7 +135,7 @@ def test_hidden(text, numbers):
             ["--compress", "reproducible", "--compress-layers", "linear1.weight=int8"],
             "applies to all arrays",
         ),
-        (["--compress", "reproducible", "--dtype", "f64"], "needs --dtype f32, bf16 or f16"),
+        (["--compress", "reproducible", "--dtype", "f64"], "needs --dtype f32, got --dtype f64"),
         (
             ["--compress", "reproducible", "--fixed-micro-batch", "0"],
             "--fixed-micro-batch: expected an integer from 1",
