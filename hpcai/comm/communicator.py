@@ -534,6 +534,9 @@ class Communicator:
             self._note_interruption(error)
             raise
         if status:
+            is_vector = type(x) is np.ndarray and x.ndim == 1
+            if is_vector and out is None and checks.needs_c_order("allreduce", x):
+                self._refuse("allreduce", ValueError(checks.STRIDED_VECTOR))  # programs catch it
             return self._leave_fast_path(status, "allreduce", x, op, 0)
         return x
 
@@ -554,7 +557,10 @@ class Communicator:
             request = self.iallreduce(borrowed.view, op, algorithm=algorithm)
             return cast(Request, BorrowedRequest(request, borrowed))
         executor = of_this_thread() if self.transport.serves_threads() else Deferred()
-        return Request(executor, partial(self.allreduce, algorithm=algorithm), x, op)
+        reduce = partial(self.allreduce, algorithm=algorithm)
+        if checks.needs_c_order("allreduce", x):
+            reduce = partial(reduce, out=x)  # which may be a strided vector
+        return Request(executor, reduce, x, op)
 
     @exclusive
     def compressed_mean(
