@@ -534,7 +534,7 @@ class Communicator:
             self._note_interruption(error)
             raise
         if status:
-            is_vector = type(x) is np.ndarray and x.ndim == 1
+            is_vector = isinstance(x, np.ndarray) and x.ndim == 1
             if is_vector and out is None and checks.needs_c_order("allreduce", x):
                 self._refuse("allreduce", ValueError(checks.STRIDED_VECTOR))  # programs catch it
             return self._leave_fast_path(status, "allreduce", x, op, 0)
