@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import json
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -105,11 +104,7 @@ class Progress:
 
 
 def _json_record(record: dict[str, Any]) -> dict[str, Any]:
-    """Return a record as JSON can hold it: NaN and infinity as text."""
-    return {
-        name: json.dumps(value) if isinstance(value, float) and not math.isfinite(value) else value
-        for name, value in record.items()
-    }
+    return {name: _as_json(value) for name, value in record.items()}
 
 
 def _parse_record(record: dict[str, Any]) -> dict[str, Any]:
@@ -117,6 +112,15 @@ def _parse_record(record: dict[str, Any]) -> dict[str, Any]:
     return {
         name: float(value) if isinstance(value, str) else value for name, value in record.items()
     }
+
+
+def _as_json(value: Any) -> Any:
+    """Return a value as JSON can hold it: NaN and infinity as text."""
+    if not isinstance(value, float) or math.isfinite(value):
+        return value
+    if math.isnan(value):
+        return "NaN"
+    return "Infinity" if value > 0 else "-Infinity"
 
 
 class Evaluation(NamedTuple):
