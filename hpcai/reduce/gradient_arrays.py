@@ -179,7 +179,7 @@ def assign(target: Array, source: Array) -> None:
     source = to_library(source, namespace(target))
     is_half_cast = target.itemsize + source.itemsize == 6
     if is_half_cast and namespace(target) is np and target.flags.carray and source.flags.carray:
-        ops.cast_into(target, source)  # many times faster than numpy
+        ops.cast_into(target.ravel(), source.ravel())  # many times faster than numpy
     else:
         target[...] = source
 
