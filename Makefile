@@ -108,7 +108,7 @@ slurm-scripts: $(VENV)/run-$(MPI)  ## regenerate slurm/*.sbatch and train.pbs af
 	python -m hpcai.submit.script train.pbs > slurm/train.pbs
 
 dist:  ## sdist and wheels into dist/, each tried in an empty environment (PYTHONS="python3.12 ..."; default: all installed)
-	$(PYTHON) -m tests.dist $(PYTHONS)
+	$(PYTHON) -m tests.support.dist $(PYTHONS)
 
 asan: $(VENV)/dev-$(MPI)  ## tests of the kernels' callers with AddressSanitizer and UBSan, in a copy of the tree
 	pip install -q 'nanobind>=2.4' 'cmake>=3.18' ninja
@@ -125,7 +125,7 @@ tsan:  ## the node's collectives with ThreadSanitizer, on ranks that are threads
 	setarch -R build/tsan/harness 200
 
 compilers: $(VENV)/dev-$(MPI)  ## wheels from several compilers, and the kernels' tests on each (COMPILERS="g++-9 clang++ aarch64")
-	tests/compilers.sh $(COMPILERS)
+	tests/support/compilers.sh $(COMPILERS)
 
 cupy-wheel: $(CUPY)  ## only install cupy for the simulated GPU, into build/cupy
 
@@ -135,8 +135,8 @@ cupy-test: $(VENV)/dev-$(MPI) volta-test numba-cuda-test  ## all cases of all GP
 	for n in 2 4; do HPCAI_SHARE=1 mpirun -n $$n pytest -q $$(grep -l mark.mpi $(GPU_TESTS)) || exit 1; done
 
 gpu-histories: $(VENV)/dev-$(MPI)  ## missing waits between streams: 1,000 random histories, 100 on processes, then each wait dropped (SEED)
-	python -m tests.histories --first $(SEED) --count 1000 --plant
-	mpirun -n 4 python -m tests.histories --first $(SEED) --count 100
+	python -m tests.support.histories --first $(SEED) --count 1000 --plant
+	mpirun -n 4 python -m tests.support.histories --first $(SEED) --count 100
 
 volta-test: $(VENV)/dev-$(MPI)  ## the CUDA kernels compiled for V100, by the NVRTC of CUDA 12
 	pip install -q --upgrade --no-deps --target build/nvrtc12 nvidia-cuda-nvrtc-cu12
@@ -186,7 +186,7 @@ fuzz: $(VENV)/dev-$(MPI)  ## random collectives on 1 to 8 ranks, on one node and
 	done; done
 
 fuzz-inputs: $(VENV)/dev-$(MPI)  ## 20,000 damaged and odd files of data, options and checkpoints, and batch scripts (MINUTES, SEED)
-	python -m tests.fuzz_inputs --minutes $(MINUTES) --seed $(SEED)
+	python -m tests.support.fuzz_inputs --minutes $(MINUTES) --seed $(SEED)
 
 coverage: export COVERAGE_PROCESS_START := $(abspath pyproject.toml)
 coverage: export COVERAGE_FILE := $(abspath build)/coverage/data
@@ -199,20 +199,20 @@ coverage: $(VENV)/dev-$(MPI)  ## the branches that no test reaches, of all cases
 
 mutants: $(VENV)/dev-$(MPI)  ## 400 faults planted one by one, each against the tests of its package; an hour or more (SEED)
 	pip install -q coverage
-	python -m tests.mutants --workers 2 --seed $(SEED)
+	python -m tests.support.mutants --workers 2 --seed $(SEED)
 
 mutants-kernels: $(VENV)/dev-$(MPI)  ## faults planted by hand in the C++ kernels; half an hour
 	pip install -q nanobind cmake
-	python -m tests.mutants.kernels
+	python -m tests.support.mutants.kernels
 
 mutants-cuda: $(VENV)/dev-$(MPI)  ## the same for the CUDA kernels, on their emulator: each barrier, each mask, and more
-	python -m tests.mutants.cuda
+	python -m tests.support.mutants.cuda
 
 torture: $(VENV)/dev-$(MPI)  ## 1,000 ranks killed in runs, 1,000 within collectives, 200 frozen (MPI=openmpi); 1,000 kills while checkpoints are written
-	$(if $(filter openmpi,$(MPI)),python -m tests.torture --kills 1000)
-	$(if $(filter openmpi,$(MPI)),python -m tests.torture --freeze 200)
-	$(if $(filter openmpi,$(MPI)),python -m tests.torture --kills 100 --replicas)
-	$(if $(filter openmpi,$(MPI)),python -m tests.torture --kills 300 --servers async --upon 0.3)
+	$(if $(filter openmpi,$(MPI)),python -m tests.support.torture --kills 1000)
+	$(if $(filter openmpi,$(MPI)),python -m tests.support.torture --freeze 200)
+	$(if $(filter openmpi,$(MPI)),python -m tests.support.torture --kills 100 --replicas)
+	$(if $(filter openmpi,$(MPI)),python -m tests.support.torture --kills 300 --servers async --upon 0.3)
 	$(if $(filter openmpi,$(MPI)),HPCAI_TORTURE=1000 pytest tests/comm/test_killed.py --timeout 7200)
 	HPCAI_TORTURE=1000 pytest tests/comm/transport/shared_memory/test_node_failures.py -k histories
 	HPCAI_TORTURE=1000 pytest tests/checkpoint/test_format.py -k kill --timeout 1800

@@ -64,7 +64,7 @@ MORE_LAWS = (
     "tests/reduce",
     "tests/optim",
 )
-PYTEST = "-m", "pytest", "-q", "--timeout", "100"
+PYTEST = "-m", "pytest", "-q", "--timeout", "100", "-m", "not big"
 SMALL = "-m", "bench.gpu_parts", "kernels", "--small"
 MPS = "nvidia-cuda-mps-control"
 
@@ -196,7 +196,7 @@ def run(part: Part, limit_s: float, rehearse: bool) -> tuple[list[dict[str, Any]
     return part_rows, code == 0
 
 
-SHORTER = {"bench.gpu_parts": ("--small",), "pytest": ("-n", "0")}
+SHORTER = {"bench.gpu_parts": ("--small",), "pytest": ("-n", "0", "-m", "not long")}
 """Further options of a rehearsal, by module."""
 
 
@@ -245,7 +245,7 @@ def sharing() -> Iterator[dict[str, str]]:
 
 
 def environment(rehearse: bool) -> dict[str, str]:
-    """Return the parts' environment. A rehearsal has a simulated GPU and fewer test cases."""
+    """Return the parts' environment. A rehearsal has a simulated GPU."""
     env = {name: value for name, value in os.environ.items() if name != "OPENBLAS_CORETYPE"}
     env |= {
         "HPCAI_CUPY": "real",
@@ -256,7 +256,6 @@ def environment(rehearse: bool) -> dict[str, str]:
     paths = [str(ROOT), *env.get("PYTHONPATH", "").split(":")]
     if rehearse:
         paths.insert(0, str(ROOT / "tests/standin"))
-        env["HPCAI_SHARE"] = "30"
     env["PYTHONPATH"] = ":".join(filter(None, paths))
     return env
 

@@ -67,7 +67,7 @@ def main() -> None:
 
 def calls_of_a_step(flags: str) -> list[Any]:
     """Return the calls of a step on one rank, after some others."""
-    from tests import device
+    from tests.support import device
 
     device.library("cupy")
     calls: list[Any] = []

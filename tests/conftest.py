@@ -7,6 +7,7 @@ their next collective. pytest-timeout ends the job if a test is stuck.
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 import re
@@ -14,11 +15,12 @@ import signal
 import sys
 from pathlib import Path
 
+import hypothesis
 import pytest
 
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.watchdog import timeouts
-from tests import owned, share
+from tests.support import levels, owned
 
 LAUNCHED = launch()
 UNDER_LAUNCHER = bool(LAUNCHED.name)
@@ -26,6 +28,9 @@ UNDER_LAUNCHER = bool(LAUNCHED.name)
 # A test that opens an s3:// URL without a server of its own must reach neither a cloud nor a
 # machine's metadata service.
 os.environ |= {"AWS_EC2_METADATA_DISABLED": "true", "AWS_ENDPOINT_URL": "http://127.0.0.1:9"}
+
+hypothesis.settings.register_profile("seeded", derandomize=True, database=None, deadline=None)
+hypothesis.settings.load_profile("seeded")
 
 
 @pytest.hookimpl(trylast=True)
@@ -42,38 +47,50 @@ def pytest_configure(config):
         reporter._tw._file = open(os.devnull, "w")  # noqa: SIM115
 
 
-def pytest_ignore_collect(collection_path):
-    """Under a launcher, skip files without MPI tests: importing them would take longer than running
-    all MPI tests.
-    """
-    if (
-        UNDER_LAUNCHER
-        and collection_path.suffix == ".py"
-        and "mark.mpi" not in collection_path.read_text()
-    ):
-        return True
-    return None
+def pytest_ignore_collect(collection_path, config):
+    """Skip files of which no test would run: importing them takes longer than many tests."""
+    if collection_path.suffix != ".py":
+        return None
+    if UNDER_LAUNCHER:
+        needed = "mark.mpi"
+    elif config.getoption("-m") == "not slow" and not levels.is_in_depth(collection_path):
+        needed = "mark.smoke"
+    else:
+        return None
+    return None if needed in collection_path.read_text() else True
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem():
+    cases = yield
+    if isinstance(cases, list) and cases:
+        levels.mark(cases)
+    return cases
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config, items):
-    if hidden := next(
-        (item for item in items if "mpi" in item.keywords and not item.get_closest_marker("mpi")),
-        None,
-    ):
-        raise pytest.UsageError(
-            f"pytest-mpi would skip {hidden.nodeid} for the word mpi as a folder or a case; "
-            "rename that"
-        )
-    marks = config.getoption("-m")
-    selected = [item for item in items if not UNDER_LAUNCHER or "mpi" in item.keywords]
-    selected = [item for item in selected if "big" not in item.keywords or "big" in marks]
-    selected = share.drawn(selected)
-    # not for a pytest that a test starts: it runs the cases another way
-    os.environ.pop("HPCAI_SHARE_AFTER_QUICK", None)
-    if len(selected) < len(items):
-        config.hook.pytest_deselected(items=[item for item in items if item not in selected])
-        items[:] = selected
+    """Keep the MPI tests under a launcher, and the others without one."""
+    with_mpi = UNDER_LAUNCHER or config.option.with_mpi or config.option.only_mpi
+    selected = []
+    deselected = []
+    for item in items:
+        is_mpi = item.get_closest_marker("mpi") is not None
+        if "mpi" in item.keywords and not is_mpi:
+            raise pytest.UsageError(
+                f"pytest-mpi would skip {item.nodeid} for the word mpi as a folder or a case; "
+                "rename that"
+            )
+        runs = with_mpi if is_mpi else not UNDER_LAUNCHER
+        (selected if runs else deselected).append(item)
+    config.hook.pytest_deselected(items=deselected)
+    items[:] = selected
+
+
+def pytest_collection_finish():
+    """Spare each later garbage collection the millions of objects of libraries and tests."""
+    gc.collect()
+    gc.freeze()
 
 
 HALF_INSTALLED = re.compile(r"could not import '(?!hpcai|tests)(\w+).*?': No module named '(\w+)")

@@ -23,7 +23,7 @@ from hpcai.reduce.named import CHOICES, by_name
 from hpcai.shrink.methods import METHODS
 from hpcai.shrink.methods import OPTIONS as METHOD_OPTIONS
 from hpcai.train.options.options import GROUPS, RENAMED, Options
-from tests import pages
+from tests.support import pages
 
 pytestmark = pytest.mark.skipif(not pages.DOCS.exists(), reason="installed without docs")
 sys.path.append(str(pages.DOCS))

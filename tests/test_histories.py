@@ -9,9 +9,9 @@ import os
 import pytest
 
 from hpcai.ops import native
-from tests import device
-from tests.command import needs_mpirun, run
-from tests.histories import history, plants
+from tests.support import device
+from tests.support.command import needs_mpirun, run
+from tests.support.histories import history, plants
 
 pytestmark = [
     device.only_standin,
@@ -30,7 +30,9 @@ def test_gpus_give_the_results_of_the_cpu(seed):
 
 @needs_mpirun
 def test_on_two_nodes_of_two_processes():
-    code, stdout, stderr = run(4, "--count", 6, "--first", 7, program=("-m", "tests.histories"))
+    code, stdout, stderr = run(
+        4, "--count", 6, "--first", 7, program=("-m", "tests.support.histories")
+    )
     assert code == 0, stderr
     assert "6 histories gave the CPU's results" in stdout
 

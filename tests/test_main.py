@@ -16,7 +16,7 @@ import pytest
 import hpcai
 from hpcai.__main__ import COMMANDS, main
 from hpcai.comm.launch import programs
-from tests.command import MPIRUN, console_script, environment, needs_mpirun, run
+from tests.support.command import MPIRUN, console_script, environment, needs_mpirun, run
 
 PACKAGE = Path(hpcai.__file__).parent
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from tests import owned
+from tests.support import owned
 
 OWNER = (
-    "import sys, time; from tests import owned; print(owned.folder('try', sys.argv[1]), "
+    "import sys, time; from tests.support import owned; print(owned.folder('try', sys.argv[1]), "
     "flush=True); time.sleep(float(sys.argv[2]))"
 )
 

@@ -5,8 +5,8 @@ import shutil
 
 import pytest
 
-from tests import pages
-from tests.command import needs_mpirun, run
+from tests.support import pages
+from tests.support.command import needs_mpirun, run
 
 pytestmark = [
     needs_mpirun,

@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
-from tests import pages
-from tests.command import environment
+from tests.support import pages
+from tests.support.command import environment
 
 README = pages.ROOT / "README.md"
 pytestmark = pytest.mark.skipif(not README.exists(), reason="installed without README")

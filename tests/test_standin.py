@@ -10,9 +10,9 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-from tests import device
 from tests.cuda import emulator, launched
 from tests.standin.simulated import machine, memory, wheel
+from tests.support import device
 
 pytestmark = device.only_standin
 

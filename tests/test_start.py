@@ -10,8 +10,9 @@ import pytest
 
 from hpcai.core.version import PACKAGE_DIR
 from hpcai.ops import native
-from tests.command import MPIRUN, end_with_this_process, environment, needs_mpirun
-from tests.file_calls import STRACE, calls_below, require_strace
+from tests.support.command import MPIRUN, environment, needs_mpirun
+from tests.support.file_calls import STRACE, calls_below, require_strace
+from tests.support.tied import tied
 
 pytestmark = [
     pytest.mark.slow,
@@ -64,9 +65,9 @@ def traced(folder, arguments):
     (folder / "text.txt").write_text("A text to learn from. " * 40)
     ranks = [["-n", "1", *STRACE, f"rank{rank}", sys.executable, *arguments] for rank in (0, 1)]
     variables = environment(PYTHONDONTWRITEBYTECODE="", COVERAGE_PROCESS_START="")
-    how = {"cwd": folder, "env": variables, "preexec_fn": end_with_this_process, "timeout": 200}
+    how = {"cwd": folder, "env": variables, "timeout": 200}
     done = subprocess.run(
-        [MPIRUN, *ranks[0], ":", *ranks[1]], capture_output=True, text=True, **how
+        tied([MPIRUN, *ranks[0], ":", *ranks[1]]), capture_output=True, text=True, **how
     )
     assert done.returncode == 0, done.stdout + done.stderr
     return [calls_below(folder / f"rank{rank}", *ENVIRONMENT) for rank in (0, 1)]

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import hpcai
-from tests import structure
+from tests.support import structure
 
 PACKAGE = Path(hpcai.__file__).parent
 

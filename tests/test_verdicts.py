@@ -4,8 +4,8 @@ import signal
 
 import pytest
 
-from tests import verdicts
-from tests.strikes import Strike
+from tests.support import verdicts
+from tests.support.strikes import Strike
 
 
 def test_a_run_whose_ranks_differ_is_not_fine(tmp_path):

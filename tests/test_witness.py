@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests import witness
+from tests.support import witness
 from tests.train.test_loop import options, train
 
 SAME = {"1": "step 9: a", "2": "step 9: a"}

@@ -119,10 +119,6 @@ VARIABLES: dict[str, Variable] = {
     "FUZZ_SEED": _integer(0),
     "PREDICTED_ROWS": _integer(1),
     "PROMPTS": _integer(1),
-    "SHARE": _TEXT,
-    "SHARE_AFTER_QUICK": _TEXT,
-    "SHARE_SEED": _TEXT,
-    "SHARE_WHOLE": _TEXT,
     "TORTURE": _integer(1),
     "TORTURE_SEED": _integer(0),
 }

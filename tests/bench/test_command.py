@@ -17,7 +17,7 @@ from hpcai.comm import threads
 from hpcai.comm.launch import host
 from hpcai.doctor import fabric
 from hpcai.errors import UsageError
-from tests import command, device, nodes
+from tests.support import command, device, nodes
 
 ROOT = str(Path(__file__).parents[2])
 TINY = (

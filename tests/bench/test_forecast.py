@@ -26,7 +26,7 @@ from hpcai.train.options.parser import parse
 from hpcai.train.planning import from_options
 from hpcai.train.step import train_step
 from hpcai.train.training import load_batch, sample_buffer
-from tests import command
+from tests.support import command
 from tests.train import planned
 from tests.train.planned import new_replica
 

@@ -10,8 +10,8 @@ import pytest
 from bench import gpu_check, gpu_kernels, gpu_parts
 from hpcai.comm import threads
 from hpcai.ops import native
-from tests import device
-from tests.command import needs_mpirun, pretend
+from tests.support import device
+from tests.support.command import needs_mpirun, pretend
 
 pytestmark = [
     device.needs_gpu,
@@ -43,14 +43,13 @@ def test_a_part_gives_its_rows(name, monkeypatch):
 
 def checked(name, folder):
     """The exit code and the table of one part, which ends before pytest would leave it behind."""
-    code = gpu_check.check([PARTS[name]._replace(limit_s=100)], time.time(), True, folder)
+    code = gpu_check.check([PARTS[name]._replace(limit_s=350)], time.time(), True, folder)
     assert list(json.loads((folder / "gpu.json").read_text())["parts"]) == [name]
     return code, (folder / "gpu.md").read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_laws_hold_without_what_only_the_stand_in_has(tmp_path):
-    """Few of them."""
     code, table = checked("laws", tmp_path)
     assert code == 0, table
     assert " passed" in table

@@ -36,7 +36,7 @@ from hpcai.train.checkpoints import resume
 from hpcai.train.history import Progress
 from hpcai.train.planning import from_options
 from hpcai.train.state import arrays
-from tests import owned
+from tests.support import owned
 from tests.train import planned
 from tests.train.planned import load, new_replica
 from tests.train.test_loop import final, options, train

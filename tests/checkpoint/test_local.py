@@ -18,7 +18,7 @@ from hpcai.errors import CheckpointError, UsageError
 from hpcai.train.checkpoints import resume
 from hpcai.train.loop import fit
 from tests.checkpoint.test_format import SMALL, started
-from tests.nodes import on_nodes
+from tests.support.nodes import on_nodes
 from tests.train import mutations
 from tests.train.test_loop import options, train
 

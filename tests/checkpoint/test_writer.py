@@ -33,7 +33,7 @@ from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.core import arena
 from hpcai.errors import CheckpointError
 from hpcai.train.loop import fit
-from tests.nodes import LAYOUTS, on_nodes
+from tests.support.nodes import LAYOUTS, on_nodes
 from tests.train.state.test_node_residuals import saved_again
 from tests.train.test_loop import final, options, train
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from hpcai.ops import native
-from tests.command import needs_mpirun, run
+from tests.support.command import needs_mpirun, run
 
 OVER_TCP = {
     "HPCAI_RANKS_PER_NODE": "2",

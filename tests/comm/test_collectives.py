@@ -12,7 +12,7 @@ from hpcai.comm import threads
 from hpcai.core.xp import DTYPES
 from hpcai.ops import native
 from tests.comm.pacing import cut_finely
-from tests.laws import OPS, RANKS, SIZES, assert_reduced, shares
+from tests.support.laws import OPS, RANKS, SIZES, assert_reduced, shares
 
 
 @pytest.fixture(

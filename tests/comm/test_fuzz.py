@@ -26,7 +26,7 @@ from hpcai.core.xp import DTYPES
 from hpcai.errors import RankMismatch
 from tests.comm.late import LateTransport
 from tests.comm.pacing import cut_finely
-from tests.laws import OPS, assert_reduced, shares
+from tests.support.laws import OPS, assert_reduced, shares
 
 HEAP = 1 << 21
 PERIOD = 1021

@@ -18,8 +18,8 @@ from hpcai.comm.gpu import memory, messages, peers, streams
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.core.xp import copy_into
 from hpcai.errors import UsageError
-from tests import device
 from tests.comm.test_gpu_ranks import all_are_right, needs_kernels
+from tests.support import device
 
 pytestmark = device.only_standin
 

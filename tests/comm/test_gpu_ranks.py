@@ -13,10 +13,10 @@ from hpcai.comm.background import Background
 from hpcai.comm.gpu import peers
 from hpcai.errors import StallError
 from hpcai.ops import native
-from tests import device
-from tests.command import needs_mpirun, run
-from tests.device import only_standin
-from tests.laws import OPS, shares
+from tests.support import device
+from tests.support.command import needs_mpirun, run
+from tests.support.device import only_standin
+from tests.support.laws import OPS, shares
 
 needs_kernels = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
 

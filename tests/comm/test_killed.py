@@ -10,8 +10,7 @@ import pytest
 
 from hpcai.ops import native
 from tests.comm import killed
-from tests.command import run
-from tests.train.elastic.runs import ulfm
+from tests.support.command import run, ulfm
 
 KILLS = int(os.environ.get("HPCAI_TORTURE", "4"))
 

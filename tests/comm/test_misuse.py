@@ -6,7 +6,7 @@ import pytest
 
 from hpcai.comm import threads
 from tests.comm import misuse
-from tests.command import needs_mpirun, run
+from tests.support.command import needs_mpirun, run
 
 ON_THREADS = [cell for cell in misuse.CELLS if not cell.only_mpi]
 

@@ -13,7 +13,7 @@ from hpcai.comm.algorithms import rooted, uneven
 from hpcai.core.xp import bfloat16
 from hpcai.errors import RankMismatch
 from hpcai.ops import native
-from tests import device
+from tests.support import device
 
 UFUNCS = {
     "sum": np.add,

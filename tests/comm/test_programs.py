@@ -4,7 +4,7 @@ words that help.
 
 import pytest
 
-from tests.command import needs_mpirun, run
+from tests.support.command import needs_mpirun, run
 
 pytestmark = needs_mpirun
 

@@ -7,15 +7,19 @@ from pathlib import Path
 
 import pytest
 
-from tests.command import MPIRUN, end, end_with_this_process, environment, needs_mpirun
+from tests.support.command import (
+    MPIRUN,
+    OPEN_MPI,
+    end,
+    environment,
+    needs_mpirun,
+    ulfm,
+)
+from tests.support.tied import tied
 
 pytestmark = [needs_mpirun, pytest.mark.slow]
 
 ROOT = Path(__file__).parents[2]
-OPEN_MPI = (
-    MPIRUN.exists()
-    and "Open MPI" in subprocess.run([MPIRUN, "--version"], capture_output=True, text=True).stdout
-)
 PRELUDE = """\
 import os, signal, sys, time
 import numpy as np
@@ -60,7 +64,6 @@ def job(tmp_path):
             command += [":", "-n", str(ranks), sys.executable, f"{name}.py"]
         how = {
             "env": environment(PYTHONPATH=str(ROOT), **variables or {}),
-            "preexec_fn": end_with_this_process,
             "cwd": tmp_path,
         }
         pipes = {
@@ -69,7 +72,7 @@ def job(tmp_path):
             "stderr": subprocess.PIPE,
             "text": True,
         }
-        process = subprocess.Popen([MPIRUN, *launcher, *command[1:]], **how, **pipes)
+        process = subprocess.Popen(tied([MPIRUN, *launcher, *command[1:]]), **how, **pipes)
         try:
             out, err = process.communicate(timeout=100)
         except subprocess.TimeoutExpired:
@@ -217,7 +220,7 @@ def test_a_killed_rank_ends_the_other_program(job, victim):
     assert job(solver=(1, solver), learner=(2, learner))[0] != 0
 
 
-@pytest.mark.skipif(not OPEN_MPI, reason="only Open MPI lets ranks outlive a failure")
+@ulfm
 @pytest.mark.parametrize("victim", ["solver", "learner"])
 def test_under_ulfm_the_program_that_stays_is_told_and_goes_on(job, victim):
     meeting = """

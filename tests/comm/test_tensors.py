@@ -9,7 +9,7 @@ import pytest
 from hpcai.comm import checks, operands, threads
 from hpcai.core.xp import bfloat16, to_host
 from hpcai.ops import foreign
-from tests import command, device
+from tests.support import command, device
 
 DTYPES = ("f4", "f2", bfloat16, "?", "c8", "i1", "u2", "i4")
 

@@ -18,7 +18,16 @@ from hpcai.comm.algorithms import counter, table
 from hpcai.comm.algorithms.schedule import Call
 from hpcai.comm.layout import NodeLayout
 from hpcai.train.checkpoints import resume
-from tests.command import MPIRUN, descendants, end_with_this_process, environment, run, wait_for
+from tests.support.command import (
+    OPEN_MPI,
+    descendants,
+    environment,
+    run,
+    wait_for,
+)
+from tests.support.tied import tied
+
+pytestmark = pytest.mark.open_mpi
 
 SCRIPT = Path(__file__).parents[2] / "bench" / "two_hosts.sh"
 PROGRAM = """
@@ -44,13 +53,7 @@ sys.stdout.write(f"fine {comm.rank}\\n")
 
 
 def refused():
-    if (
-        not MPIRUN.exists()
-        or "Open MPI"
-        not in subprocess.run([MPIRUN, "--version"], capture_output=True, text=True).stdout
-    ):
-        return "needs Open MPI"
-    return lacks_namespaces()
+    return lacks_namespaces() if OPEN_MPI else "needs Open MPI"
 
 
 def lacks_namespaces():
@@ -87,12 +90,11 @@ def across(per_host, *command, **variables):
 def started(per_host, *command, **variables):
     command = ["bash", SCRIPT, "1gbit", str(per_host), sys.executable, *map(str, command)]
     return subprocess.Popen(
-        command,
+        tied(command),
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
         env=environment(**variables),
-        preexec_fn=end_with_this_process,
     )
 
 

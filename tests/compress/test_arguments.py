@@ -9,7 +9,7 @@ import pytest
 from hpcai import compress
 from hpcai.compress import cast, codec, quantize, random_k, sign, top_k
 from tests.compress.test_codecs import CODECS
-from tests.guarded import assert_checked
+from tests.support.guarded import assert_checked
 
 N = 700
 

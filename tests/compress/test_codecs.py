@@ -9,8 +9,8 @@ from hpcai.comm import threads
 from hpcai.compress import cast, dynamiq, quantize, random_k, sign, top_k
 from hpcai.compress.codec import Codec, add_decoded, encode_with_feedback, payload_bytes
 from hpcai.ops import native
-from tests import device
-from tests.laws import SIZES
+from tests.support import device
+from tests.support.laws import SIZES
 
 CODECS = {
     "bf16": cast.bf16(),

@@ -15,7 +15,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests import command, device
+from tests.support import command, device
 
 pytestmark = [
     pytest.mark.slow,

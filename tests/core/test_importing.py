@@ -9,7 +9,7 @@ import pytest
 
 from hpcai.core import importing
 from hpcai.core.version import PACKAGE_DIR
-from tests.command import environment
+from tests.support.command import environment
 
 
 def summary(spec):

@@ -9,7 +9,7 @@ import pytest
 
 import hpcai
 from hpcai.core import log
-from tests.command import environment
+from tests.support.command import environment
 
 WARN = "from hpcai.core import log; log.warn('5% are left', 'hpcai.torch')"
 PLAIN = "hpcai.torch: warning: 5% are left\n"

@@ -8,7 +8,7 @@ import time
 import pytest
 
 from hpcai.core.output import ignoring_write_errors
-from tests.command import environment
+from tests.support.command import environment
 
 PROGRAM = """
 import sys

@@ -9,17 +9,13 @@ from pathlib import Path
 import pytest
 
 from hpcai import coupling
-from tests import command
+from tests.support import command
 
 PROGRAMS = Path(__file__).parent / "programs"
 INCLUDE = Path(coupling.__file__).parent
 MPICC = command.MPIRUN.with_name("mpicc")
 STRICT = ("-Wall", "-Wextra", "-Werror", "-pedantic")
 ULFM = ("--with-ft", "ulfm", "--prtemca", "state_base_recoverable", "1")
-
-needs_ulfm = pytest.mark.skipif(
-    not command.MPIRUN.with_name("ompi_info").exists(), reason="needs Open MPI"
-)
 
 
 @pytest.fixture(scope="session")

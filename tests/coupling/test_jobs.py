@@ -7,8 +7,9 @@ import sys
 
 import pytest
 
-from tests import command, pages
-from tests.coupling.conftest import INCLUDE, MPICC, PROGRAMS, STRICT, ULFM, job, needs_ulfm
+from tests.coupling.conftest import INCLUDE, MPICC, PROGRAMS, STRICT, ULFM, job
+from tests.support import command, pages
+from tests.support.command import ulfm
 
 pytestmark = [command.needs_mpirun, pytest.mark.slow]
 BURGERS = pages.ROOT / "examples/burgers"
@@ -162,7 +163,7 @@ def test_a_solver_without_a_learner_says_how_to_start(solver):
     assert "expected a learner in the job" in done.stderr
 
 
-@needs_ulfm
+@ulfm
 @pytest.mark.parametrize(
     ("language", "failures"), [("c", "DIE FREEZE LEAVE EXIT"), ("python", "DIE EXIT")]
 )
@@ -174,7 +175,7 @@ def test_failed_groups_are_replaced_by_a_spare_and_then_by_new_ones(solver, lang
     assert (code, out.split()) == (0, ["passed"]), err
 
 
-@needs_ulfm
+@ulfm
 @pytest.mark.parametrize(
     ("scenario", "arguments", "expected", "message"),
     [

@@ -3,8 +3,8 @@
 import pytest
 
 from hpcai.ops.gpu import launches
-from tests import device as devices
 from tests.cuda import launched
+from tests.support import device as devices
 
 
 @pytest.fixture(autouse=True)

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import numpy as np
 import pytest
 
-from tests import device as devices
 from tests.cuda import emulator, pages
+from tests.support import device as devices
 
 needs_compiler = pytest.mark.skipif(
     emulator.COMPILER is None, reason="the emulator needs a C++ compiler"

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from hpcai.ops.gpu import compiled
-from tests import device as devices
 from tests.cuda.launched import needs_compiler
+from tests.support import device as devices
 
 pytestmark = needs_compiler
 FILE = "sequence.cu"

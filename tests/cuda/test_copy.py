@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from hpcai.ops.gpu.copy_launches import TYPES, copy_arrays
-from tests import device
+from tests.support import device
 
 pytestmark = pytest.mark.filterwarnings("ignore::RuntimeWarning")
 CONVERSIONS = list(itertools.product(TYPES, repeat=2))

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from hpcai import ops
-from tests import device as devices
 from tests.cuda.launched import assert_same, needs_compiler, on_device
+from tests.support import device as devices
 
 pytestmark = [needs_compiler, pytest.mark.filterwarnings("ignore::RuntimeWarning")]
 

@@ -7,8 +7,8 @@ import pytest
 
 from hpcai.compress import dynamiq
 from hpcai.reduce import by_node
-from tests import device
 from tests.ops.test_blocks import values
+from tests.support import device
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::RuntimeWarning")]
 

@@ -6,7 +6,7 @@ import pytest
 from hpcai.data import dataset
 from hpcai.data.dataset import Dataset, batch_into, take, windows
 from hpcai.errors import DataError
-from tests.guarded import assert_checked
+from tests.support.guarded import assert_checked
 
 X = np.arange(40, dtype=np.uint8).reshape(10, 4)
 Y = np.arange(10) % 3

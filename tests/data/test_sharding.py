@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 
 from hpcai.data import sharding
-from tests.laws import RANKS
+from tests.support.laws import RANKS
 
 
 @pytest.mark.parametrize("size", RANKS)

@@ -19,8 +19,8 @@ from hpcai.data.loading.storage import Storage
 from hpcai.data.loading.survey import find_broken
 from hpcai.errors import DataError, StallError, UsageError
 from hpcai.train.setup.data import broadcast_dataset
-from tests import command
 from tests.data.loading import files as written
+from tests.support import command
 
 LIMIT_S = 60
 

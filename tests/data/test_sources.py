@@ -6,7 +6,7 @@ import pytest
 
 from hpcai.data import dataset, sources
 from hpcai.errors import DataError, UsageError
-from tests import structure
+from tests.support import structure
 
 
 def test_digits_are_whole():

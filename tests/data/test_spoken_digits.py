@@ -5,8 +5,8 @@ speakers at several sample rates.
 import numpy as np
 import pytest
 
-from tests import pages
-from tests.command import needs_mpirun, run
+from tests.support import pages
+from tests.support.command import needs_mpirun, run
 
 PROGRAM = pages.ROOT / "examples/spoken_digits/train.py"
 pytestmark = [

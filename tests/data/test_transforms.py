@@ -12,7 +12,7 @@ import pytest
 
 from hpcai.data import transforms as t
 from hpcai.errors import DataError, UsageError
-from tests import pages
+from tests.support import pages
 
 MEMBERS = {
     "crop": lambda: t.crop(padding=2),

@@ -17,7 +17,7 @@ from hpcai.doctor import __main__ as doctor
 from hpcai.doctor import fabric, site, tuning, verdicts
 from hpcai.doctor.fabric import MpiOnHost
 from hpcai.doctor.site import NodeCores
-from tests.nodes import on_nodes
+from tests.support.nodes import on_nodes
 
 INFINIBAND = [FabricAdapter("InfiniBand", "mlx5_0")]
 

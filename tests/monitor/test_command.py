@@ -16,7 +16,7 @@ import pytest
 
 from hpcai.errors import UsageError
 from hpcai.monitor.__main__ import OPS, copy_files
-from tests.command import children, end, environment, needs_mpirun, start, wait_for
+from tests.support.command import children, end, environment, needs_mpirun, start, wait_for
 
 RANK = re.compile(rb"\0(?:PMI_RANK|OMPI_COMM_WORLD_RANK)=(\d+)\0")
 

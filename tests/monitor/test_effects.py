@@ -11,8 +11,8 @@ from hpcai.monitor.event import Event, Wait
 
 pytest.importorskip("prometheus_client")
 from hpcai.monitor.prometheus import Prometheus
-from tests.command import wait_for
 from tests.monitor.test_prometheus import ABOUT, numbers
+from tests.support.command import wait_for
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

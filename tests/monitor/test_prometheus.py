@@ -17,7 +17,7 @@ from hpcai.monitor.event import Event, Wait
 from hpcai.train import step_functions
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
-from tests.command import wait_for
+from tests.support.command import wait_for
 
 pytest.importorskip("prometheus_client")
 from hpcai.monitor import prometheus

@@ -16,8 +16,9 @@ import pytest
 
 from hpcai.monitor.__main__ import OPS
 from hpcai.monitor.event import Event, Wait
-from tests.command import end_with_this_process, wait_for
-from tests.ports import free_ports
+from tests.support.command import wait_for
+from tests.support.ports import free_ports
+from tests.support.tied import tied
 
 PROGRAMS = ("prometheus", "prometheus-node-exporter", "prometheus-alertmanager")
 pytestmark = [
@@ -49,9 +50,7 @@ RANKS = {
 def started(log, *command):
     """A program that ends with the test."""
     with log.open("w") as file:
-        process = subprocess.Popen(
-            command, stdout=file, stderr=file, preexec_fn=end_with_this_process
-        )
+        process = subprocess.Popen(tied(command), stdout=file, stderr=file)
     try:
         yield
     finally:

@@ -17,7 +17,7 @@ from hpcai.strategies.strategy import StepReport
 from hpcai.train.history import Progress
 from hpcai.train.loop import fit
 from hpcai.train.reporting.reporter import Reporter
-from tests import owned
+from tests.support import owned
 from tests.train import planned
 from tests.train.planned import load, new_replica
 from tests.train.test_loop import options, train

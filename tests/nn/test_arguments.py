@@ -10,7 +10,7 @@ import pytest
 from hpcai.nn import images, layers, losses, sequence
 from hpcai.nn.layers import Parameter
 from hpcai.nn.sequence import BatchPosition
-from tests.guarded import FORMS, assert_checked
+from tests.support.guarded import FORMS, assert_checked
 
 ROWS = 6
 WIDTH = 4

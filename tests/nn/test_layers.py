@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from hpcai.nn import images, layers, losses
-from tests import device
+from tests.support import device
 
 LAYERS = {
     "linear": (layers.linear("l", 6, 4), (3, 6)),

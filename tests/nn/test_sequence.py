@@ -8,7 +8,7 @@ import pytest
 from hpcai.errors import UsageError
 from hpcai.nn import gpt, losses, memory, models, sequence
 from hpcai.nn.layers import Parameter, matmul
-from tests import device
+from tests.support import device
 
 TINY = gpt.Shape(layers=2, width=8, heads=2, context=6, tokens=11)
 X = np.random.default_rng(0).integers(0, 11, (3, 6))

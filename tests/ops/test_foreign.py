@@ -11,7 +11,7 @@ from hpcai.errors import RankMismatch
 from hpcai.ops import foreign
 from hpcai.reduce.named import by_name
 from hpcai.reduce.policy import by_parts, policy
-from tests import device
+from tests.support import device
 
 
 class WithInterface:

@@ -7,8 +7,8 @@ import pytest
 
 from hpcai.compress.dynamiq import dynamiq
 from hpcai.ops import groups, native
-from tests import device
 from tests.ops.test_lossless import KINDS, SIZES, values
+from tests.support import device
 
 
 def results(codec, x):

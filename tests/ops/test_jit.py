@@ -15,7 +15,7 @@ from numba.core import caching
 
 from hpcai.core import node_disk
 from hpcai.ops import jit
-from tests.command import environment
+from tests.support.command import environment
 
 PROGRAM = """
 import sys

@@ -8,7 +8,7 @@ import pytest
 from hpcai.core.xp import DTYPES
 from hpcai.ops.lossless import decode_lossless_into, encode_lossless_into, longest_payload
 from hpcai.ops.reference import lossless as reference
-from tests import device
+from tests.support import device
 
 SIZES = (0, 1, 2, 7, 9, 17, 63, 64, 65, 255, 256, 257, 300, 1023, 2821)
 SPECIAL = np.uint32(

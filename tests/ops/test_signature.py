@@ -15,8 +15,8 @@ from hpcai.core.xp import bfloat16
 from hpcai.ops import integers, products
 from hpcai.ops.reference.sparse import packed
 from hpcai.ops.signature import takes
-from tests import device as devices
-from tests.guarded import assert_checked
+from tests.support import device as devices
+from tests.support.guarded import assert_checked
 
 RNG = np.random.default_rng(0)
 

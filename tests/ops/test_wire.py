@@ -6,7 +6,7 @@ import pytest
 from hpcai.ops import wire
 from hpcai.ops.gpu.collective_launches import code_wire
 from hpcai.ops.reference import wire as reference
-from tests import device
+from tests.support import device
 
 PIECES = np.array([[0, 3, 900, 1], [1, 5, 0, 257], [3, 300, 1000, 5120], [23, 5500, 300, 100]])
 BLOCKS = 24

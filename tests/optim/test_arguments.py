@@ -9,7 +9,7 @@ import pytest
 
 from hpcai.core import arena
 from hpcai.optim import clip, optimizers, schedules
-from tests.guarded import FORMS, assert_checked
+from tests.support.guarded import FORMS, assert_checked
 
 LAYOUT = arena.layout({"a": (5, 3), "b": (4,)})
 MAKERS = {

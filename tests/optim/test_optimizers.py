@@ -5,7 +5,7 @@ import pytest
 
 from hpcai.core import arena
 from hpcai.optim import optimizers
-from tests import device
+from tests.support import device
 
 LAYOUT = arena.layout({"a": (5, 3), "b": (4,)})
 

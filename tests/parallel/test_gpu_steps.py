@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from hpcai.train import loop
-from tests import device
-from tests.command import needs_mpirun, run
+from tests.support import device
+from tests.support.command import needs_mpirun, run
 from tests.train.golden import TEXT
 from tests.train.test_loop import final, options
 

@@ -18,7 +18,7 @@ from hpcai.errors import CheckpointError, DataError, HpcaiError, UsageError
 from hpcai.recommend import clicks, model
 from hpcai.recommend.__main__ import _recommend
 from hpcai.report import __main__ as report
-from tests.command import children, end, needs_mpirun, run, start, wait_for
+from tests.support.command import children, end, needs_mpirun, run, start, wait_for
 
 PROGRAM = ("-m", "hpcai.recommend")
 SMALL = ("--users=100", "--items=50", "--batch=1001")

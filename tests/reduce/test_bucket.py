@@ -13,7 +13,7 @@ from hpcai.reduce.bucket import BucketPart, BucketReducer
 from hpcai.reduce.combine import ScatterState, exact
 from hpcai.reduce.named import by_name
 from hpcai.reduce.policy import by_parts, policy
-from tests.nodes import on_nodes
+from tests.support.nodes import on_nodes
 
 CHOICES = [
     (slice(0, 600), "int8"),

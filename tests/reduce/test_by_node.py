@@ -27,8 +27,8 @@ from hpcai.reduce.combine import (
 from hpcai.reduce.counting import Counting, bytes_between_nodes
 from hpcai.reduce.named import by_name
 from hpcai.reduce.policy import by_parts, policy
-from tests import device
-from tests.nodes import LAYOUTS, on_nodes
+from tests.support import device
+from tests.support.nodes import LAYOUTS, on_nodes
 
 N = 75_001
 """Enough for all rails of LAYOUTS, and no multiple of a block."""

@@ -29,9 +29,9 @@ from hpcai.reduce.combine import by_gather, by_scatter, error_feedback
 from hpcai.reduce.counting import Counting, SilentRank
 from hpcai.reduce.named import by_name
 from hpcai.reduce.wire import flat_call
-from tests import device
-from tests.nodes import on_nodes
 from tests.ops.test_blocks import KINDS, values
+from tests.support import device
+from tests.support.nodes import on_nodes
 
 pytestmark = pytest.mark.filterwarnings("ignore::RuntimeWarning")
 

@@ -17,9 +17,9 @@ from hpcai.errors import CheckpointError, UsageError
 from hpcai.ops import native
 from hpcai.reduce import gradient_means
 from hpcai.reduce.gradients import GradientReducer
-from tests import device
-from tests.nodes import on_nodes
 from tests.ops.test_foreign import WithDlpack
+from tests.support import device
+from tests.support.nodes import on_nodes
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*sends more bytes")
 
@@ -509,3 +509,14 @@ def test_the_benchmark_agrees_with_mpi4py(comm):
     # which compares the results
     for call in gradient_reducer.sides(comm, count=6, elements=5).values():
         call()
+
+
+@pytest.mark.parametrize("compress", ["none", "int8"])
+@pytest.mark.parametrize("dtype", [np.float16, bfloat16])
+def test_half_gradients_without_axes_or_elements(dtype, compress):
+    def program(comm):
+        grads = [np.full(shape, 2 * comm.rank + 1, dtype) for shape in [(), (0,), (2, 0), (1, 2)]]
+        means = GradientReducer(comm, compress).mean(grads)
+        return [mean.tolist() for mean in means]
+
+    assert threads.run(2, program) == [[2, [], [[], []], [[2, 2]]]] * 2

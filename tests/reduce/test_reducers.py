@@ -29,7 +29,7 @@ from hpcai.reduce.policy import by_parts, policy
 from hpcai.reduce.power_sgd import power_sgd
 from hpcai.reduce.reducer import Reduced, Reducer
 from hpcai.reduce.reproducible import reproducible
-from tests import device
+from tests.support import device
 
 OWN = Codec("own", lambda x, state: ((np.round(x, 1),), state), lambda payload, n: payload[0])
 REDUCERS = {

@@ -9,7 +9,7 @@ from hpcai.core.xp import namespace
 from hpcai.reduce.combine import by_sum, error_feedback
 from hpcai.reduce.counting import Counting
 from hpcai.reduce.verify import Verified
-from tests import device
+from tests.support import device
 
 
 def rounding(dtype, scale, zero_point=0):

@@ -9,8 +9,8 @@ import pytest
 from hpcai import GradientReducer
 from hpcai.comm import threads
 from hpcai.reduce.named import by_name
-from tests import device
-from tests.nodes import on_nodes
+from tests.support import device
+from tests.support.nodes import on_nodes
 
 SHAPES = [(3,), (301, 233), (0,), (9001,), (17, 5), (70_000,)]
 

@@ -9,10 +9,10 @@ import pytest
 
 from hpcai.registry import changes, verifying
 from hpcai.registry.folder import Registry
-from tests.command import needs_mpirun, wait_for
 from tests.registry.checkpoints import checkpoint
 from tests.registry.signing.test_bundle import pair
 from tests.serve.served import serving
+from tests.support.command import needs_mpirun, wait_for
 
 pytest.importorskip("fastapi")
 pytestmark = needs_mpirun

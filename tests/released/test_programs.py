@@ -18,8 +18,8 @@ from hpcai.core import arena
 from hpcai.data import dataset
 from hpcai.nn import layers, losses, models, sequence
 from hpcai.optim import optimizers, schedules
-from tests.command import needs_mpirun, run
 from tests.released import reference
+from tests.support.command import needs_mpirun, run
 
 NAMES = Path(__file__).with_name("names.txt")
 """Modules, and what programs call in them: arguments by position or name, and behind * by name

@@ -4,8 +4,9 @@ import json
 
 import pytest
 
-from tests import command
-from tests.coupling.conftest import ULFM, needs_ulfm
+from tests.coupling.conftest import ULFM
+from tests.support import command
+from tests.support.command import ulfm
 
 pytestmark = [command.needs_mpirun, pytest.mark.slow]
 
@@ -47,7 +48,7 @@ def test_a_signal_to_one_rank_leaves_a_checkpoint_to_resume(tmp_path):
     assert out.splitlines()[-1].startswith("3 [1, 2, 3, 4, 5, 6] ")
 
 
-@needs_ulfm
+@ulfm
 @pytest.mark.parametrize("algorithm", ["ppo", "evolution_strategies"])
 def test_the_survivors_go_on(algorithm, tmp_path):
     code, out, err = run(4, algorithm, tmp_path / "a", "shrink", 9, {2: 0, 4: 2}, launcher=ULFM)
@@ -62,7 +63,7 @@ def test_the_survivors_go_on(algorithm, tmp_path):
         assert out.split()[-1] == run(1, algorithm, tmp_path / "b")[1].split()[-1]
 
 
-@needs_ulfm
+@ulfm
 @pytest.mark.parametrize("last", ["_commit", "_write_summary"])
 def test_ranks_may_fail_in_a_recovery_and_after_the_last_step(last, tmp_path):
     victims = {1: (1, "spread_over"), 2: 3, 6: (0, last)}

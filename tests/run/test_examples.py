@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from hpcai.core import nests
-from tests import command, pages
-from tests.command import needs_mpirun
+from tests.support import command, pages
+from tests.support.command import needs_mpirun
 
 pytestmark = pytest.mark.skipif(not pages.DOCS.exists(), reason="installed without docs")
 LIBRARIES = ("numpy", "torch", "jax")

@@ -6,7 +6,7 @@ import pytest
 
 from hpcai.checkpoint import naming
 from hpcai.checkpoint.local import LocalStore
-from tests import command
+from tests.support import command
 
 PROGRAM = """
 import os, signal, sys, time

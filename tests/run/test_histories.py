@@ -19,10 +19,10 @@ from hpcai.checkpoint.local import LocalStore
 from hpcai.comm import threads
 from hpcai.errors import CheckpointError, Preempted
 from hpcai.run import signals
-from tests import command
 from tests.run import ledger_program
 from tests.run.ledger_program import ROWS, make_step, new_state, outcome, undisturbed
-from tests.train.elastic.runs import ulfm
+from tests.support import command
+from tests.support.command import ulfm
 
 PROGRAM = Path(ledger_program.__file__)
 TOTAL = 24

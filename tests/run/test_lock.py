@@ -18,8 +18,7 @@ from hpcai.run.saving import Saver
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
 from hpcai.train.planning import from_options
-from tests.command import children, end, start, trains, wait_for
-from tests.train.elastic.runs import ulfm
+from tests.support.command import children, end, start, trains, ulfm, wait_for
 from tests.train.pairs import attempt_pairs
 
 pytestmark = pytest.mark.usefixtures("clean_environment")

@@ -10,8 +10,15 @@ import time
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
-from tests.command import children, command_line, descendants, end, start, wait_for
-from tests.train.elastic.runs import without_ulfm
+from tests.support.command import (
+    HAS_ULFM,
+    children,
+    command_line,
+    descendants,
+    end,
+    start,
+    wait_for,
+)
 
 STANDIN = ("-m", "tests.serve.standin")
 LISTENS = re.compile(r" on (https?://\S+),")
@@ -103,5 +110,5 @@ def ask_to_end(server):
     below = [
         pid for pid in descendants(server.process.pid) if b"mpiexec.hydra" in command_line(pid)
     ]
-    os.kill([*below, server.process.pid][0], signal.SIGTERM if without_ulfm() else signal.SIGUSR1)
+    os.kill([*below, server.process.pid][0], signal.SIGUSR1 if HAS_ULFM else signal.SIGTERM)
     return time.monotonic()

@@ -16,11 +16,11 @@ from hpcai.registry.folder import Registry
 from hpcai.serve import access
 from hpcai.serve.errors import HttpError
 from hpcai.serve.settings import Settings, read
-from tests.command import needs_mpirun, wait_for
 from tests.registry import test_policy
 from tests.registry.test_policy import MAY, as_user, entries, write_policy
 from tests.registry.test_serving import ROW
 from tests.serve.served import ask_to_end, ended, serving
+from tests.support.command import needs_mpirun, wait_for
 
 original = test_policy.original
 site = test_policy.site

@@ -7,7 +7,7 @@ import resource
 
 import numpy as np
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from hpcai.inference import row_engine
@@ -18,7 +18,6 @@ tensors = pytest.importorskip("hpcai.serve.tensors", exc_type=ImportError)
 LETTERS = st.text("ab", max_size=12)
 
 
-@settings(deadline=None, derandomize=True, database=None)
 @given(st.lists(LETTERS, max_size=12), st.lists(LETTERS.filter(bool), max_size=3))
 def test_a_text_ends_before_its_first_stop_sequence_however_it_is_cut(pieces, stops):
     stopping = StopChecker(stops)

@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from tests import command
 from tests.serve.trained import points, trained
+from tests.support import command
 
 pytestmark = command.needs_mpirun
 PROGRAM = ("-m", "hpcai.shrink")

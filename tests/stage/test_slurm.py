@@ -6,17 +6,16 @@ Each of its nodes has its own /dev/shm, which stands for the node's disk.
 import os
 import shlex
 import shutil
-import subprocess
 import sys
 import sysconfig
 
 import pytest
 
 from hpcai.core.version import PACKAGE_DIR
-from tests.command import MPIRUN, environment, needs_mpirun, pretend
-from tests.file_calls import STRACE, calls_below, require_strace
 from tests.stage import small_environment
 from tests.submit.slurm_cluster import Cluster, refused
+from tests.support.command import OPEN_MPI, environment, needs_mpirun, pretend
+from tests.support.file_calls import STRACE, calls_below, require_strace
 
 pytestmark = [pytest.mark.slow, needs_mpirun]
 
@@ -53,12 +52,9 @@ def test_ranks_import_from_their_nodes_and_the_copy_serves_again(slurm, tmp_path
     recorder = f'#!/bin/sh\n{shutil.which("sbcast")} "$@"\necho $? >> {tmp_path}/broadcasts'
     pretend(monkeypatch, tmp_path / "bin", sbcast=recorder)
     python = small_environment.create(tmp_path / "venv")
-    is_open_mpi = (
-        "Open MPI" in subprocess.run([MPIRUN, "--version"], capture_output=True, text=True).stdout
-    )
     script = JOB.format(
         python=python,
-        plugin="pmix" if is_open_mpi else "pmi2",
+        plugin="pmix" if OPEN_MPI else "pmi2",
         strace=shlex.join(STRACE),
         folder=tmp_path,
         copies=COPIES,

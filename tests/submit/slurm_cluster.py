@@ -17,8 +17,8 @@ import subprocess
 import time
 from pathlib import Path
 
-from tests import owned
-from tests.ports import free_ports
+from tests.support import owned
+from tests.support.ports import free_ports
 
 PROGRAMS = ("slurmctld", "slurmd", "munged", "sbatch", "unshare", "setpriv")
 

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from hpcai.submit import script
-from tests.command import pretend
 from tests.submit.slurm_cluster import wait_for
+from tests.support.command import pretend
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

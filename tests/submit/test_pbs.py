@@ -11,11 +11,11 @@ import pytest
 
 from hpcai.submit import logs, schedulers
 from hpcai.train.checkpoints import resume
-from tests.command import MPIRUN, environment, needs_mpirun, pretend, trains
 from tests.submit.fake_pbs import Server
 from tests.submit.slurm_cluster import wait_for
-from tests.submit.test_slurm import OPEN_MPI, TINY
+from tests.submit.test_slurm import TINY
 from tests.submit.test_submit import run
+from tests.support.command import MPIRUN, OPEN_MPI, environment, needs_mpirun, pretend, trains
 
 ROOT = Path(__file__).parents[2]
 

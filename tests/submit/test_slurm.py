@@ -7,7 +7,6 @@ import json
 import os
 import re
 import signal
-import subprocess
 import sys
 import time
 from pathlib import Path
@@ -17,15 +16,11 @@ import pytest
 
 from hpcai.submit import allocation
 from hpcai.train.checkpoints import resume
-from tests.command import MPIRUN, console_script, environment
 from tests.submit.slurm_cluster import Cluster, refused, wait_for
+from tests.support.command import MPIRUN, OPEN_MPI, console_script, environment
 from tests.test_main import MODEL, add_checkout
 
 ROOT = Path(__file__).parents[2]
-OPEN_MPI = (
-    MPIRUN.exists()
-    and "Open MPI" in subprocess.run([MPIRUN, "--version"], capture_output=True, text=True).stdout
-)
 LAUNCHERS = (
     {"srun-pmix": "srun --mpi=pmix", "mpirun": "mpirun"}
     if OPEN_MPI

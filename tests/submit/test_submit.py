@@ -15,8 +15,8 @@ from hpcai.errors import HpcaiError, UsageError
 from hpcai.submit import __main__ as submit
 from hpcai.submit import checks, finished, logs, script, slurm, sweep, walltime
 from hpcai.train.options import parser
-from tests.command import pretend
 from tests.submit.test_batch_script import OPEN_MPI, script_run
+from tests.support.command import pretend
 
 ROOT = Path(__file__).parents[2]
 

@@ -23,7 +23,7 @@ from datetime import timedelta
 from pathlib import Path
 
 from hpcai.comm.launch.launcher import launch
-from tests import command
+from tests.support import command
 
 TESTS = "torch.testing._internal.distributed.distributed_test"
 LIMIT_S = 120

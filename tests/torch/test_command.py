@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests import command, pages
+from tests.support import command, pages
 
 pytest.importorskip("torch")
 pytestmark = [command.needs_mpirun, pytest.mark.slow]

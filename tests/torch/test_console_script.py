@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.command import environment
+from tests.support.command import environment
 from tests.test_main import PACKAGE, WAYS, add_checkout, start
 
 pytest.importorskip("torch")

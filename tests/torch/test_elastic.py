@@ -9,8 +9,9 @@ import sys
 
 import pytest
 
-from tests import command, pages
-from tests.train.elastic.runs import ulfm
+from tests.support import command, pages
+from tests.support.command import ulfm
+from tests.support.tied import tied
 
 pytest.importorskip("torch", reason="needs PyTorch, which `make torch-test` installs")
 PROGRAM = pages.ROOT / "examples" / "torch_elastic.py"
@@ -40,7 +41,7 @@ def test_it_goes_on_after_a_kill(tmp_path):
         "env": command.environment(),
         "cwd": tmp_path,
     }
-    shell = subprocess.Popen(["bash", "-c", loop], **how, preexec_fn=command.end_with_this_process)
+    shell = subprocess.Popen(tied(["bash", "-c", loop]), **how)
     try:
         command.wait_for((tmp_path / "checkpoint.pt").exists)
         os.kill(command.children(shell, b"torch_elastic.py")[-1], signal.SIGKILL)

@@ -14,7 +14,7 @@ from hpcai.comm import threads  # noqa: E402
 from hpcai.errors import CheckpointError, UsageError  # noqa: E402
 from hpcai.reduce import named  # noqa: E402
 from hpcai.torch import compressed, symmetric  # noqa: E402
-from tests.nodes import on_nodes  # noqa: E402
+from tests.support.nodes import on_nodes  # noqa: E402
 from tests.torch.test_training import data_parallel, parameters, train  # noqa: E402
 
 CODECS = (

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests import command
+from tests.support import command
 
 MISSING = [
     name

@@ -9,7 +9,7 @@ import zipapp
 
 import pytest
 
-from tests import command
+from tests.support import command
 
 pytest.importorskip("torch")
 pytestmark = [command.needs_mpirun, pytest.mark.slow]
@@ -25,13 +25,6 @@ def run_source(ranks, source, tmp_path, *arguments, program=COMMAND, **more):
     return command.run(
         ranks, tmp_path / "train.py", *arguments, program=program, GLOO_SOCKET_IFNAME="lo", **more
     )
-
-
-def some(table, *most):
-    """Return a table's names with HPCAI_ALL=1, else only these: each case takes seconds to import
-    PyTorch on its ranks.
-    """
-    return list(table) if os.environ.get("HPCAI_ALL") else list(most)
 
 
 OBSERVER = """
@@ -168,7 +161,8 @@ FAILURES = {
 }
 
 
-@pytest.mark.parametrize("how", some(FAILURES, "exit(3) while a rank computes", "exception"))
+@pytest.mark.long_except("exit(3) while a rank computes", "exception")
+@pytest.mark.parametrize("how", FAILURES)
 def test_a_rank_that_ends_early_cleans_up_and_ends_the_job(how, tmp_path):
     end, wait, expected_code, phrase = FAILURES[how]
     code, out, err = run_source(2, ENDING.format(end=end, wait=wait), tmp_path)

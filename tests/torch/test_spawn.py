@@ -2,7 +2,6 @@
 
 import gzip
 import json
-import os
 import re
 import subprocess
 import sys
@@ -10,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests import command
+from tests.support import command
 
 pytest.importorskip("torch")
 pytestmark = [command.needs_mpirun, pytest.mark.slow]
@@ -90,9 +89,7 @@ def test_parent_and_workers_observe_what_they_do_under_python(tmp_path):
     assert "rank 0 starts the program's processes, and they use Gloo" in err
 
 
-@pytest.mark.skipif(
-    not os.environ.get("HPCAI_ALL"), reason="each of its 30 processes imports PyTorch"
-)
+@pytest.mark.long
 def test_the_table_is_what_python_gives(tmp_path):
     line = [sys.executable, SPAWNING, tmp_path]
     done = subprocess.run(

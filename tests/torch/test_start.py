@@ -2,7 +2,6 @@
 nothing hangs.
 """
 
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -12,9 +11,9 @@ import pytest
 
 from hpcai.comm import threads
 from hpcai.errors import LaunchError
-from tests import command
 from tests.comm import test_two_hosts as two_hosts
-from tests.command import needs_mpirun
+from tests.support import command
+from tests.support.command import needs_mpirun
 
 pytest.importorskip("torch")
 pytestmark = needs_mpirun
@@ -105,12 +104,8 @@ WRONG = {
 }
 
 
-MOST = ("other shapes", "a rank that does not come", "an error on one rank")
-"""Each case takes seconds to import PyTorch on two ranks, so the others run with HPCAI_ALL=1 alone.
-"""
-
-
-@pytest.mark.parametrize("mistake", WRONG if os.environ.get("HPCAI_ALL") else MOST)
+@pytest.mark.long_except("other shapes", "a rank that does not come", "an error on one rank")
+@pytest.mark.parametrize("mistake", WRONG)
 def test_mistakes_in_calls_end_the_job_with_an_error(mistake):
     call, *phrases = WRONG[mistake]
     code, _, err = run(2, START + call)

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests import command
+from tests.support import command
 
 pytest.importorskip("torch")
 pytest.importorskip("expecttest", reason="PyTorch's tests need it")

@@ -11,7 +11,7 @@ import hpcai
 from hpcai.comm.gpu import streams
 from hpcai.train import loop
 from hpcai.train.options import parser
-from tests import device
+from tests.support import device
 
 device.library("cupy")
 step = loop._step

@@ -25,7 +25,7 @@ from hpcai.errors import CheckpointError
 from hpcai.parallel import stages
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
-from tests.nodes import on_nodes
+from tests.support.nodes import on_nodes
 
 LARGEST_BYTES = 100 << 20
 LONGEST_S = 1.0

@@ -25,7 +25,7 @@ from hpcai.comm import threads
 from hpcai.train.checkpoints import resume
 from hpcai.train.loop import fit
 from hpcai.train.options.parser import parse
-from tests.command import MPIRUN, children, environment
+from tests.support.command import MPIRUN, children, environment
 
 LIMIT_S = 150
 LONGEST_OFFSET_S = 1.0

@@ -32,7 +32,7 @@ from hpcai.train.state import transfer
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 from hpcai.run.saving import Saver
-from tests import ledger, marks
+from tests.support import ledger, marks
 
 SLOW_S = 10.0
 

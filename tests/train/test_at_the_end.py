@@ -9,7 +9,7 @@ import pytest
 
 import hpcai
 from hpcai.errors import NonFiniteError
-from tests.command import environment
+from tests.support.command import environment
 from tests.train.test_effects import SAMPLES, STEPS, Nearest, X
 
 pytestmark = pytest.mark.usefixtures("clean_environment")

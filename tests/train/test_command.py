@@ -12,7 +12,7 @@ import pytest
 
 from hpcai.checkpoint import format
 from hpcai.train.checkpoints import resume
-from tests.command import (
+from tests.support.command import (
     children,
     descendants,
     end,

@@ -18,8 +18,8 @@ from hpcai.train.builders import device as placement
 from hpcai.train.builders.user_objects import require_supported
 from hpcai.train.loop import fit
 from hpcai.train.planning import from_options
-from tests import device
-from tests.command import environment
+from tests.support import device
+from tests.support.command import environment
 from tests.train.golden import TEXT
 from tests.train.test_loop import final, options, train
 

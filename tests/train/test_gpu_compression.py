@@ -13,9 +13,9 @@ import hpcai
 from hpcai.reduce import by_node
 from hpcai.reduce.named import by_name
 from hpcai.train import loop
-from tests import device
-from tests.command import needs_mpirun, run
 from tests.reduce.test_gpu import NAMES, arrays_in
+from tests.support import device
+from tests.support.command import needs_mpirun, run
 from tests.train.test_loop import options
 
 STEPS = 5

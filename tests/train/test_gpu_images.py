@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from hpcai.train import loop
-from tests import device
+from tests.support import device
 from tests.train.test_loop import options, train
 
 pytestmark = [pytest.mark.usefixtures("clean_environment"), pytest.mark.slow]

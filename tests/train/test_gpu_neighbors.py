@@ -16,7 +16,7 @@ from hpcai.reduce.verify import Verified
 from hpcai.registry import changes
 from hpcai.registry.folder import Registry
 from hpcai.registry.reproducing import reproduce, require_same
-from tests import device
+from tests.support import device
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

@@ -20,8 +20,8 @@ from hpcai.train.options import parser
 from hpcai.train.queued import QueuedSteps
 from hpcai.train.rehearsal import dry_run
 from hpcai.train.setup import memory_check
-from tests import device
 from tests.nn.test_llama import EVERYTHING
+from tests.support import device
 from tests.train.test_loop import train
 from tests.train.test_new_tokens import fit, write_base
 

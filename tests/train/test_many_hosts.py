@@ -12,8 +12,8 @@ import pytest
 
 from hpcai.checkpoint import finding, naming
 from hpcai.train.options import parser
-from tests.command import wait_for
-from tests.hosts import HOSTS, PER_HOST, job, prefix  # noqa: F401
+from tests.support.command import wait_for
+from tests.support.hosts import HOSTS, PER_HOST, job, prefix  # noqa: F401
 from tests.train.test_loop import train
 
 pytestmark = [

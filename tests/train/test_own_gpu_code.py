@@ -13,8 +13,8 @@ from hpcai.errors import DataError, UsageError
 from hpcai.optim import Optimizer
 from hpcai.train.options import compatibility, parser
 from hpcai.train.rehearsal.dry_run import layer_summaries
-from tests import device, pages
 from tests.ops.test_foreign import WithDlpack
+from tests.support import device, pages
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

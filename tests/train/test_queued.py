@@ -18,7 +18,7 @@ from hpcai.strategies.wrappers import mixed
 from hpcai.train import loop, prefetch, queued
 from hpcai.train import step as steps
 from hpcai.train.builders import device as placement
-from tests import command, device
+from tests.support import command, device
 from tests.train.golden import TEXT
 from tests.train.test_loop import final, options, train
 

@@ -12,8 +12,7 @@ import pytest
 import hpcai
 from hpcai.comm.transport.mpi.ulfm import RECOVERABLE
 from hpcai.train.checkpoints import resume
-from tests.command import children, end, needs_mpirun, run, start, trains, wait_for
-from tests.train.elastic.runs import ulfm
+from tests.support.command import children, end, needs_mpirun, run, start, trains, ulfm, wait_for
 
 SCRIPT = Path(__file__).parents[2] / "examples" / "own_model.py"
 pytestmark = [

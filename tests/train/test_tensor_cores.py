@@ -12,7 +12,7 @@ from hpcai import nn, ops
 from hpcai.comm import threads
 from hpcai.core.xp import DTYPES, namespace
 from hpcai.train import loop
-from tests import device
+from tests.support import device
 from tests.train.test_device import GPT, MLP, run
 from tests.train.test_loop import final
 

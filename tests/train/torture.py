@@ -23,7 +23,7 @@ from hpcai.run.saving import Saver
 from hpcai.train.history import Progress
 from hpcai.train.options import parser
 from hpcai.train.state import arrays
-from tests.command import end_with_this_process
+from tests.support.tied import end_with_parent
 from tests.train import planned
 from tests.train.planned import new_replica
 
@@ -108,7 +108,7 @@ def main(folder, kills, seed):
         pid = os.fork()
         if pid == 0:
             try:
-                end_with_this_process(signal.SIGKILL)
+                end_with_parent(signal.SIGKILL)
                 child(folder, rng.choice(options), rng.random(), to_say)
             finally:
                 os._exit(1)

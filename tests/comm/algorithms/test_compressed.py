@@ -19,8 +19,8 @@ from hpcai.ops import wire
 from hpcai.reduce.combine import by_gather
 from hpcai.reduce.verify import Verified
 from hpcai.reduce.wire import flat_call, residual_slices
-from tests import device
-from tests.nodes import on_nodes
+from tests.support import device
+from tests.support.nodes import on_nodes
 
 HOSTS = ["a", "aa", "ab", "aaa", "abcde", "abab", "abbab", "abcabcc", "aab"]
 BUCKET = flat_call("int8", (), 25 << 18)

@@ -17,10 +17,10 @@ from hpcai.core.xp import DTYPES
 from hpcai.errors import RankMismatch
 from hpcai.ops import native
 from hpcai.train.loop import fit
-from tests import device
 from tests.comm.pacing import cut_finely
 from tests.comm.ways import made_up_trials
 from tests.ops.test_lossless import values
+from tests.support import device
 from tests.train.test_loop import final, options
 
 pytestmark = pytest.mark.skipif(not native.is_native(), reason="only the kernels code collectives")

@@ -10,8 +10,8 @@ from hpcai.comm.gpu import peers, pinned
 from hpcai.core.xp import DTYPES
 from hpcai.errors import RankMismatch, UsageError
 from hpcai.ops import native
-from tests import device
-from tests.laws import OPS, SIZES, assert_reduced, shares
+from tests.support import device
+from tests.support.laws import OPS, SIZES, assert_reduced, shares
 
 pytestmark = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
 WAYS = ("symmetric arrays", "segments", "many segments", "hosts", "hosts in many pieces")

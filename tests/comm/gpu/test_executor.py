@@ -21,9 +21,9 @@ from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.core.xp import bfloat16
 from hpcai.errors import RankFailed, RankMismatch
 from hpcai.ops import native
-from tests import device
-from tests.command import needs_mpirun, run
-from tests.device import only_standin
+from tests.support import device
+from tests.support.command import needs_mpirun, run
+from tests.support.device import only_standin
 
 pytestmark = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
 KINDS = ("allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall")

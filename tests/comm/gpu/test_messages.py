@@ -11,8 +11,8 @@ from hpcai.comm import message, threads
 from hpcai.comm.gpu import messages, slots
 from hpcai.core.xp import bfloat16, to_host
 from hpcai.errors import RankFailed, RankMismatch, StallError
-from tests import device
-from tests.command import needs_mpirun, run
+from tests.support import device
+from tests.support.command import needs_mpirun, run
 
 LENGTHS = (0, 1, 2048, 2049, 9000)
 """Of f32 arrays: empty, short, the longest that travels with a header, and several pieces."""
@@ -238,7 +238,7 @@ def test_between_processes(way, tmp_path):
 
 WITHOUT_GPU = """
 import sys, numpy as np, hpcai
-from tests import device
+from tests.support import device
 comm = hpcai.init()
 if comm.rank == 1:
     sys.modules["cupy"] = None

@@ -15,7 +15,7 @@ from hpcai.comm.launch import host, launcher, mismatch
 from hpcai.comm.launch.launcher import Launch
 from hpcai.comm.transport.mpi import library
 from hpcai.errors import LaunchError
-from tests.command import environment, needs_mpirun, run
+from tests.support.command import environment, needs_mpirun, run
 
 CRAY = (
     "MPI VERSION    : CRAY MPICH version 8.1.25.17 (ANL base 3.4a2)\n"

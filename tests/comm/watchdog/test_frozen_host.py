@@ -5,8 +5,8 @@ import signal
 
 import pytest
 
-from tests.command import wait_for
-from tests.hosts import HOSTS, PER_HOST, job, prefix, signal_all  # noqa: F401
+from tests.support.command import wait_for
+from tests.support.hosts import HOSTS, PER_HOST, job, prefix, signal_all  # noqa: F401
 
 FROZEN = 5
 
@@ -24,7 +24,7 @@ comm.allreduce(np.ones(3))
 """
 
 
-@pytest.mark.slow
+@pytest.mark.open_mpi
 def test_one_frozen_host_of_8_is_named_and_no_other(prefix, tmp_path):  # noqa: F811
     program = tmp_path / "program.py"
     log = tmp_path / "errors"

@@ -16,7 +16,7 @@ from hpcai.comm.layout import NodeLayout
 from hpcai.comm.watchdog import timeouts
 from hpcai.comm.watchdog.watch import RankAnswer
 from hpcai.errors import RankFailed
-from tests.command import needs_mpirun, start, wait_for
+from tests.support.command import needs_mpirun, start, wait_for
 
 pytestmark = needs_mpirun
 LIMIT_S = 150

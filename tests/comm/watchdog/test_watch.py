@@ -20,8 +20,8 @@ from hpcai.comm import threads
 from hpcai.comm.launch import host, keyed
 from hpcai.comm.watchdog import askers, findings, stacks, watch
 from hpcai.comm.watchdog.answers import SILENT_HOST, UNASKED
-from tests.command import environment, wait_for
-from tests.nodes import on_nodes
+from tests.support.command import environment, wait_for
+from tests.support.nodes import on_nodes
 
 
 def watching(size, program):

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from tests.command import needs_mpirun, run
 from tests.data.loading import files
+from tests.support.command import needs_mpirun, run
 
 PROGRAM = """
 import json, os, pathlib, signal, sys

@@ -20,7 +20,7 @@ from hpcai.data.loading.formats.npy import Npy
 from hpcai.data.loading.storage import FoundFile, Storage
 from hpcai.errors import DataError
 from tests.data.loading import files
-from tests.nodes import on_nodes
+from tests.support.nodes import on_nodes
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ import pytest
 from hpcai.ops import signature
 from hpcai.ops.gpu import cached_checks
 from hpcai.ops.signature import U32, takes
-from tests import device
+from tests.support import device
 
 
 @pytest.fixture

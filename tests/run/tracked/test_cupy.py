@@ -3,8 +3,8 @@
 import pytest
 
 import hpcai
-from tests.device import library
 from tests.run.tracked.helpers import after_failure, no_step, train
+from tests.support.device import library
 
 pytestmark = pytest.mark.slow
 

@@ -1,4 +1,4 @@
-"""The record of the calls that reach the simulated GPU; tests read it through tests/device.py."""
+"""The record of the calls that reach the simulated GPU; tests read it through tests/support/device.py."""
 
 from __future__ import annotations
 

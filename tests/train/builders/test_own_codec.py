@@ -11,7 +11,7 @@ from hpcai.compress import cast, dynamiq, quantize, random_k
 from hpcai.compress.codec import Codec
 from hpcai.core.xp import namespace
 from hpcai.errors import UsageError
-from tests import device
+from tests.support import device
 from tests.train.test_loop import final, options, train
 
 pytestmark = pytest.mark.usefixtures("clean_environment")

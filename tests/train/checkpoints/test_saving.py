@@ -21,7 +21,7 @@ from hpcai.train import loop
 from hpcai.train.history import Progress
 from hpcai.train.loop import fit
 from tests.checkpoint.test_format import SMALL, failing, flipped
-from tests.command import wait_for
+from tests.support.command import wait_for
 from tests.train import planned
 from tests.train.planned import load, new_replica
 from tests.train.test_loop import options, train

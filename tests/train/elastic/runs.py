@@ -4,12 +4,10 @@ import re
 import subprocess
 from pathlib import Path
 
-import pytest
-
 from hpcai.checkpoint import format
 from hpcai.comm.transport.mpi.ulfm import RECOVERABLE
 from hpcai.train.checkpoints import resume
-from tests.command import MPIRUN, end, start
+from tests.support.command import end, start
 
 FLAGS = [
     "--steps",
@@ -24,26 +22,6 @@ FLAGS = [
     "20",
 ]
 PROGRAM = Path(__file__).parents[1] / "striking.py"
-
-
-def without_ulfm():
-    """Why ranks cannot go on here when one dies; nothing if they can."""
-    if not MPIRUN.exists():
-        return "there is no mpirun beside this Python"
-    version = subprocess.run([MPIRUN, "--version"], capture_output=True, text=True).stdout
-    release = re.search(r"\(Open MPI\) (\d+)", version)
-    return (
-        ""
-        if release and int(release[1]) >= 5
-        else "needs the ULFM of Open MPI 5: make MPI=openmpi ..."
-    )
-
-
-def ulfm(test):
-    """Mark a test whose job outlives ranks. Each of them starts launchers."""
-    return pytest.mark.slow(
-        pytest.mark.skipif(bool(without_ulfm()), reason=without_ulfm() or "ranks can go on")(test)
-    )
 
 
 def struck(tmp_path, strikes, *flags, ranks=4, elastic="shrink", run="run", **variables):

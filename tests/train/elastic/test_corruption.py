@@ -9,8 +9,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests.command import run
-from tests.train.elastic.runs import FLAGS, parameters, struck, ulfm
+from tests.support.command import run, ulfm
+from tests.train.elastic.runs import FLAGS, parameters, struck
 
 FLIPPING = Path(__file__).parents[1] / "flipping.py"
 

@@ -15,10 +15,10 @@ from hpcai.checkpoint import format
 from hpcai.comm import threads
 from hpcai.errors import UsageError
 from hpcai.train.checkpoints import resume
-from tests import ledger
-from tests.command import environment
 from tests.strategies.decentralized.test_local_sgd import of_softmax
-from tests.train.elastic.runs import parameters, struck, ulfm
+from tests.support import ledger
+from tests.support.command import environment, ulfm
+from tests.train.elastic.runs import parameters, struck
 from tests.train.planned import load, new_replica
 from tests.train.test_loop import options, train
 
@@ -117,7 +117,7 @@ def test_replicas_that_are_killed_at_random_cost_their_own_steps_alone():
     command = [
         sys.executable,
         "-m",
-        "tests.torture",
+        "tests.support.torture",
         "--replicas",
         "--kills",
         "2",

@@ -10,12 +10,12 @@ import hpcai
 from hpcai.comm import threads
 from hpcai.comm.transport.mpi.ulfm import RECOVERABLE
 from hpcai.data import transforms
-from tests import ledger
-from tests.command import end, start
 from tests.data.loading.test_training import byte_tokenizer
 from tests.data.test_source import write_splits
+from tests.support import ledger
+from tests.support.command import end, start, ulfm
 from tests.train.elastic import runs
-from tests.train.elastic.runs import parameters, struck, ulfm
+from tests.train.elastic.runs import parameters, struck
 from tests.train.test_loop import options, train
 
 STREAMED = "--data-memory 100kB"

@@ -14,9 +14,9 @@ import numpy as np
 import pytest
 
 from hpcai.comm.launch import host
-from tests import strikes as blows
-from tests.command import children, environment, start, trains, wait_for
-from tests.train.elastic.runs import parameters, struck, ulfm
+from tests.support import strikes as blows
+from tests.support.command import children, environment, start, trains, ulfm, wait_for
+from tests.train.elastic.runs import parameters, struck
 
 
 @ulfm
@@ -124,7 +124,7 @@ def test_ranks_end_with_their_launcher_frozen_ones_too(tmp_path):
 @pytest.mark.parametrize("how", [("--freeze", "2", "--upon", "1"), ("--kills", "2", "--first")])
 def test_ranks_that_are_struck_at_random_cost_neither_results_nor_metrics(how):
     """make MPI=openmpi torture strikes many."""
-    command = [sys.executable, "-m", "tests.torture", "--seed", "3", *how]
+    command = [sys.executable, "-m", "tests.support.torture", "--seed", "3", *how]
     done = subprocess.run(
         command,
         capture_output=True,

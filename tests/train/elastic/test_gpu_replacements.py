@@ -12,8 +12,9 @@ import pytest
 from hpcai.comm import threads
 from hpcai.train.builders.device import gpu_after_failure
 from hpcai.train.planning import from_options
-from tests import device
-from tests.train.elastic.runs import FLAGS, parameters, struck, ulfm
+from tests.support import device
+from tests.support.command import ulfm
+from tests.train.elastic.runs import FLAGS, parameters, struck
 from tests.train.planned import load_local, new_replica, rebuild_replica
 from tests.train.test_loop import options, train
 

@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 
 import hpcai
-from tests.train.elastic.runs import parameters, struck, ulfm
+from tests.support.command import ulfm
+from tests.train.elastic.runs import parameters, struck
 
 
 @ulfm

@@ -8,8 +8,9 @@ import json
 
 import pytest
 
-from tests import marks
-from tests.train.elastic.runs import struck, ulfm
+from tests.support import marks
+from tests.support.command import ulfm
+from tests.train.elastic.runs import struck
 
 
 @ulfm

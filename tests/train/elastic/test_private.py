@@ -10,8 +10,7 @@ import pytest
 
 from hpcai.comm.transport.mpi.ulfm import RECOVERABLE
 from hpcai.train.private import ledger
-from tests.command import end, start
-from tests.train.elastic.runs import ulfm
+from tests.support.command import end, start, ulfm
 
 PROGRAM = """
 import os, sys

@@ -15,9 +15,9 @@ import pytest
 
 from hpcai.comm.transport.mpi.ulfm import RECOVERABLE, why_not
 from hpcai.errors import UsageError
-from tests import device
-from tests.command import start
-from tests.train.elastic.runs import FLAGS, parameters, struck, ulfm
+from tests.support import device
+from tests.support.command import start, ulfm
+from tests.train.elastic.runs import FLAGS, parameters, struck
 from tests.train.test_loop import options, train
 
 

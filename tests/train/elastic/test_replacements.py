@@ -15,9 +15,9 @@ from hpcai.comm.transport.mpi.ulfm import RECOVERABLE
 from hpcai.ops import native
 from hpcai.train.checkpoints import resume
 from hpcai.train.elastic import join
-from tests.command import children, console_script, end, start, trains, wait_for
+from tests.support.command import children, console_script, end, start, trains, ulfm, wait_for
 from tests.test_main import MODEL, PACKAGE, add_checkout
-from tests.train.elastic.runs import FLAGS, PROGRAM, parameters, struck, ulfm
+from tests.train.elastic.runs import FLAGS, PROGRAM, parameters, struck
 
 
 @ulfm

@@ -7,7 +7,7 @@ import pytest
 
 from hpcai.train.elastic import spares
 from hpcai.train.setup import memory_check
-from tests.command import environment
+from tests.support.command import environment
 from tests.train import planned
 from tests.train.test_loop import options
 

@@ -19,7 +19,7 @@ from hpcai.train.options import parser, privacy
 from hpcai.train.options.options import Options
 from hpcai.train.planning.files import read_options
 from hpcai.train.private import accounting, budget, ledger, step
-from tests.pages import with_this_python
+from tests.support.pages import with_this_python
 from tests.train.elastic.test_hand_over import train_and_lose
 
 pytest.importorskip("dp_accounting")

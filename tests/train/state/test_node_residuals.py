@@ -19,8 +19,8 @@ from hpcai.train.loop import fit
 from hpcai.train.options import parser
 from hpcai.train.state import transfer
 from hpcai.train.step import train_step
-from tests.nodes import on_nodes
 from tests.released import runs as released
+from tests.support.nodes import on_nodes
 from tests.train import planned
 from tests.train.planned import load, new_replica
 from tests.train.state.test_transfer import part_of_the_mean

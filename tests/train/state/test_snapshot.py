@@ -16,8 +16,9 @@ from hpcai.train.history import Progress
 from hpcai.train.state import arrays
 from hpcai.train.state.snapshot import Snapshot
 from hpcai.train.step import train_step
-from tests import device
-from tests.command import end_with_this_process, environment
+from tests.support import device
+from tests.support.command import environment
+from tests.support.tied import tied
 from tests.train import planned
 from tests.train.planned import load, new_replica
 from tests.train.test_loop import options
@@ -121,9 +122,8 @@ def test_copies_that_do_not_end_end_the_run_with_a_line(tmp_path):
         "capture_output": True,
         "text": True,
         "timeout": 200,
-        "preexec_fn": end_with_this_process,
     }
-    done = subprocess.run(command, env=environment(**more), **how)
+    done = subprocess.run(tied(command), env=environment(**more), **how)
     assert done.returncode == 1
     # The update of step 3 is late too, but only waits for the copies.
     assert done.stderr.startswith(

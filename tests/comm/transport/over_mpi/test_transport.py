@@ -10,7 +10,7 @@ import pytest
 from hpcai.comm.algorithms.schedule import FABRIC
 from hpcai.core.xp import DTYPES
 from hpcai.errors import RankMismatch
-from tests.laws import OPS, SIZES, assert_reduced, shares
+from tests.support.laws import OPS, SIZES, assert_reduced, shares
 
 pytestmark = pytest.mark.mpi
 
@@ -103,6 +103,7 @@ def test_split_and_node(comm):
     assert comm.split_by_node().size == comm.size
 
 
+@pytest.mark.long
 @pytest.mark.big
 @pytest.mark.timeout(600)
 def test_more_than_2_to_the_31_elements(comm):

@@ -17,7 +17,7 @@ from hpcai.comm.transport.shared_memory import node
 from hpcai.errors import HpcaiError, RankMismatch, StallError, UsageError
 from hpcai.ops import native
 from tests.comm.histories import KINDS, is_right, values
-from tests.command import needs_mpirun, run, wait_for
+from tests.support.command import needs_mpirun, run, wait_for
 
 pytestmark = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
 

@@ -17,8 +17,15 @@ import pytest
 from tests.comm.test_two_hosts import SCRIPT
 from tests.comm.transport.tls import programs
 from tests.comm.transport.tls.relay import STRIKES
-from tests.command import MPIRUN, end_with_this_process, environment, needs_mpirun, run
-from tests.train.elastic.runs import FLAGS, parameters, struck, ulfm
+from tests.support.command import (
+    MPIRUN,
+    environment,
+    needs_mpirun,
+    run,
+    ulfm,
+)
+from tests.support.tied import tied
+from tests.train.elastic.runs import FLAGS, parameters, struck
 from tests.train.test_loop import options, train
 
 pytest.importorskip("cryptography")
@@ -221,20 +228,21 @@ def test_a_capture_of_a_whole_run_holds_no_known_plaintext(encrypts, tmp_path, k
     ]
     variables += ["HPCAI_TIMEOUT_S=60", *["HPCAI_CONNECTIONS=0"] * (not encrypts)]
     ended = subprocess.run(
-        [
-            "bash",
-            SCRIPT,
-            "1gbit",
-            "1",
-            "env",
-            *variables,
-            sys.executable,
-            *PROGRAM,
-            "capture",
-            tmp_path,
-        ],
+        tied(
+            [
+                "bash",
+                SCRIPT,
+                "1gbit",
+                "1",
+                "env",
+                *variables,
+                sys.executable,
+                *PROGRAM,
+                "capture",
+                tmp_path,
+            ]
+        ),
         env=environment(MPI=mpi, LIMIT_S="200", PATH=f"{MPIRUN.parent}:{os.environ['PATH']}"),
-        preexec_fn=end_with_this_process,
         capture_output=True,
         text=True,
     )

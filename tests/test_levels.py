@@ -1,0 +1,65 @@
+"""Which cases each level of the tests runs."""
+
+import re
+import subprocess
+import sys
+
+import pytest
+
+from tests.support import levels
+from tests.support.command import environment
+
+MARKED = """
+import pytest
+
+def test_quick(): ...
+
+@pytest.mark.slow
+def test_slow(): ...
+
+@pytest.mark.long
+def test_long(): ...
+
+@pytest.mark.long_except("2")
+@pytest.mark.parametrize("n", [1, 2])
+def test_list(n): ...
+
+@pytest.mark.each_value
+@pytest.mark.parametrize("n", [1, 2, 3])
+@pytest.mark.parametrize("letter", "ab")
+def test_product(n, letter): ...
+"""
+QUICK = {"quick", "list[2]", "product[a-1]", "product[b-2]", "product[a-3]"}
+LONG = {"long", "list[1]", "product[b-1]", "product[a-2]", "product[b-3]"}
+
+
+def collect(folder, source, *options):
+    (folder / "test_marked.py").write_text(source)
+    command = [sys.executable, "-m", "pytest", "-c", "pyproject.toml", "-p", "tests.conftest"]
+    command += ["--collect-only", "-q", *options, folder / "test_marked.py"]
+    how = {"cwd": levels.TESTS.parent, "env": environment()}
+    return subprocess.run(command, capture_output=True, text=True, **how)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "options, expected",
+    [(["-m", "not slow"], QUICK), ([], QUICK | {"slow"}), (["-m", "long"], LONG)],
+)
+def test_a_level_has_its_cases(options, expected, tmp_path):
+    done = collect(tmp_path, MARKED, *options)
+    assert set(re.findall(r"::test_(\S+)", done.stdout)) == expected
+
+
+@pytest.mark.slow
+def test_an_unknown_case_is_refused(tmp_path):
+    done = collect(tmp_path, MARKED.replace('except("2")', 'except("3")'))
+    assert done.returncode != 0
+    assert "long_except expected some of ['1', '2'], got ['3']" in done.stdout
+
+
+def test_each_tool_has_a_quick_test():
+    for folder in levels.TESTS.iterdir():
+        tools_files = [path for path in folder.rglob("test_*.py") if not levels.is_in_depth(path)]
+        if tools_files and folder.name != "torch":  # `make test` does not install PyTorch
+            assert any("mark.smoke" in path.read_text() for path in tools_files), folder
