@@ -18,11 +18,15 @@ LAYOUTS = {
 def on_nodes(hosts, program):
     """Return program(comm) of each rank of a communicator whose ranks are on the nodes that the
     letters of `hosts` name.
+
+    The nodes, and the ranks of each, have the opposite order in the world. So code fails that takes
+    a rank's position for its number there.
     """
-    names = list(dict.fromkeys(hosts))
+    names = list(dict.fromkeys(hosts))[::-1]
     per_node = max(map(hosts.count, names))
     world_ranks = [
-        names.index(host) * per_node + hosts[:rank].count(host) for rank, host in enumerate(hosts)
+        names.index(host) * per_node + hosts[rank + 1 :].count(host)
+        for rank, host in enumerate(hosts)
     ]
 
     def member(world):

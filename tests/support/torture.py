@@ -310,6 +310,7 @@ def main():
     parser.add_argument(
         "--nodes", action="store_true", help="every run has several simulated nodes"
     )
+    parser.add_argument("--int8", action="store_true", help="every run compresses with int8")
     parser.add_argument("--first", action="store_true", help="rank 0 is always among them")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument(
@@ -350,6 +351,8 @@ def main():
         REPLACEMENTS[:] = [arguments.replacement]
     if arguments.nodes:
         PER_NODE[:] = filter(None, PER_NODE)
+    if arguments.int8:
+        KINDS[:] = [flags for flags in KINDS if "int8" in flags]
     if arguments.replicas:
         KINDS[:] = REPLICAS
     rng = random.Random(arguments.seed)

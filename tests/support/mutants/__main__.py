@@ -32,6 +32,7 @@ def main() -> int:
     if not records.exists():
         selection.record(free[0], probes, options.tests, records)
     cases = selection.read(records)
+    (ROOT / "build/unreached.txt").write_text("\n".join(selection.unreached(cases, probes)))
     shares = selection.branch_coverage(cases, probes)
     print("Branches:", ", ".join(f"{name} {share:.1%}" for name, share in shares.items()))
 
@@ -59,7 +60,7 @@ def _options() -> argparse.Namespace:
     add("--seed", type=int, default=0)
     add("--only", default="", help="only faults whose text contains this")
     add("--workers", type=int, default=1)
-    add("--tests", default="make -i ci-tests", help="the shell command that runs the tests")
+    add("--tests", default="make -i test ci-tests", help="the shell command that runs the tests")
     add("--records", type=Path, help="keep that run in this folder, or reuse it for the same code")
     add("--budget", type=float, default=100, help="seconds of tests for each fault")
     add("--at-least", type=float, default=90, help="per cent that the tests must catch")

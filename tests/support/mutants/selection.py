@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import functools
+import operator
 import os
 import pickle
 import subprocess
 import zlib
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -67,9 +69,7 @@ def read(folder: Path) -> list[Case]:
 
 def branch_coverage(cases: list[Case], probes: Probes) -> dict[str, float]:
     """Return the share of each package's branches that some case reaches."""
-    reached = 0
-    for case in cases:
-        reached |= case.reached
+    reached = _reached(cases)
     branches = defaultdict(int)
     for file, numbers in probes.branches.items():
         branches["/".join(Path(file).parent.parts[:2])] |= _bits(numbers)
@@ -77,6 +77,15 @@ def branch_coverage(cases: list[Case], probes: Probes) -> dict[str, float]:
         package: (bits & reached).bit_count() / bits.bit_count()
         for package, bits in branches.items()
     }
+
+
+def unreached(cases: list[Case], probes: Probes) -> Iterator[str]:
+    """Yield the file and first line of each block of statements that no case reaches."""
+    reached = _reached(cases)
+    for file, lines in probes.of_lines.items():
+        for line, probe in sorted(lines.items()):
+            if not reached >> probe & 1 and lines.get(line - 1) != probe:
+                yield f"{file}:{line}"
 
 
 def executing(cases: list[Case], probes: Probes, file: str, line: int) -> list[Case]:
@@ -99,6 +108,10 @@ def executing(cases: list[Case], probes: Probes, file: str, line: int) -> list[C
             nearness = 1 + 3 * function.startswith(package) + 12 * (Path(file).stem in function)
             costs[case] = (case.seconds + IMPORT_S) * earlier[function] ** 0.5 / nearness
     return sorted(costs, key=costs.get)
+
+
+def _reached(cases: list[Case]) -> int:
+    return functools.reduce(operator.or_, (case.reached for case in cases), 0)
 
 
 def _bits(numbers: Iterable[int]) -> int:

@@ -1,0 +1,189 @@
+# The parts of `make release-check`, each of which also runs alone. They need root, micromamba and the packages of .ci/run.
+GCC_9 := $(abspath build/gcc-9)/bin/x86_64-conda-linux-gnu-g++
+MINUTES ?= 30
+SEED ?= 0
+TORCH ?= 2.6.0 2.14.1
+COMPILERS ?= $(GCC_9) clang++
+FUZZ ?= 1:1000 2:9500 3:6500 4:4800 5:3900 6:3200 7:2700 8:2400  # ranks and collectives, each way
+KILLS ?= 1000
+TORTURE = python -m tests.support.torture --seed $(SEED)
+
+PARTS := long-test intel-test ucx-test lowest-test compilers asan tsan volta-test numba-cuda-test gpu-histories \
+    torch-versions torch-suite oracle-test big fuzz fuzz-inputs dist
+OPEN_MPI_PARTS := openmpi-long-test many-hosts torture serve-torture
+
+# Tests of the kernels' callers, for `make asan`. Collectives run in shared memory on 3 threads, and by the native executor on 3 processes.
+CHECKED := tests/ops tests/data/test_svmlight.py tests/compress tests/reduce tests/optim tests/nn/test_arguments.py tests/nn/test_sequence.py \
+    tests/comm/transport/shared_memory/test_node.py tests/comm/test_collectives.py
+SANITIZED = LD_PRELOAD="$$($(CXX) -print-file-name=libasan.so) $$($(CXX) -print-file-name=libstdc++.so)" \
+    ASAN_OPTIONS=detect_leaks=0 UBSAN_OPTIONS=print_stacktrace=1 HPCAI_KERNELS=required
+
+.PHONY: release-check $(PARTS) $(OPEN_MPI_PARTS) coverage mutants mutants-kernels mutants-cuda
+
+release-check: $(PARTS)  ## all that .ci/run leaves out; hours (parts: CONTRIBUTING.md)
+	$(OPEN_MPI) $(OPEN_MPI_PARTS)
+
+# The long tests, and the MPI tests on other numbers of ranks.
+long-test: $(VENV)/frameworks
+	$(PYTEST) -m "long and not open_mpi"
+	for n in 2 3; do mpirun -n $$n pytest -q -m "not big" || exit 1; done
+	mpirun -n 4 pytest -q -m "long and not big"
+
+# The long tests for Open MPI, and those that depend most on the launcher (MPI=openmpi).
+LAUNCHING := tests/comm/test_shared_jobs.py tests/comm/watchdog/test_stall.py tests/train/test_command.py
+openmpi-long-test: $(VENV)/dev-$(MPI)
+	$(PYTEST) -m "long and open_mpi"
+	$(PYTEST) $(LAUNCHING) tests/train/test_script.py tests/submit tests/stage tests/doctor tests/coupling tests/comm/transport/tls
+
+# Intel MPI, in an environment of its own.
+intel-test:
+ifeq ($(MPI),intel)
+	$(MAKE) MPI_RANKS="2 4" mpi-test
+	$(PYTEST) tests/comm/test_shared_jobs.py
+else
+	$(MAKE) MPI=intel VENV=.venv-intel EXTRAS=test intel-test
+endif
+
+# Open MPI 4.1 with UCX, as many sites have it, under the lowest versions that pyproject.toml allows.
+SITE_MPI := $(abspath build/openmpi-4.1)
+LOWEST := $(abspath build/lowest)
+AT_SITE := PATH=$(LOWEST)/bin:$(SITE_MPI)/bin:$$PATH OMPI_MCA_rmaps_base_oversubscribe=1
+OVER_UCX := $(AT_SITE) OMPI_MCA_pml=ucx OMPI_MCA_pml_ucx_tls=any OMPI_MCA_pml_ucx_devices=any
+
+ucx-test: $(LOWEST)/installed
+	$(OVER_UCX) mpirun -n 4 pytest -q
+	$(OVER_UCX) $(PYTEST) $(LAUNCHING)
+
+lowest-test: $(LOWEST)/installed
+	$(AT_SITE) $(PYTEST) -m "not slow"
+	$(AT_SITE) mpirun -n 2 pytest -q -m "not slow"
+
+$(LOWEST)/installed: $(SOURCES)
+	test -d $(SITE_MPI) || micromamba create -qy -p $(SITE_MPI) -c conda-forge 'openmpi=4.1.6=h*' ucx
+	$(PYTHON) -m venv $(LOWEST)
+	ln -sf $(SITE_MPI)/bin/mpirun $(LOWEST)/bin
+	$(PYTHON) -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["project"]["dependencies"], sep="\n")' \
+	    | sed 's/>=/==/' > $(LOWEST)/versions.txt
+	$(AT_SITE) OMPI_CC=gcc CFLAGS=-O0 MPICC=mpicc pip install -q --no-cache-dir --no-binary mpi4py -c $(LOWEST)/versions.txt mpi4py
+	$(AT_SITE) pip install -q -c $(LOWEST)/versions.txt -e '.[test]'
+	touch $@
+
+# Wheels from several compilers, and the kernels' tests on each (COMPILERS="g++-9 clang++ aarch64").
+compilers: $(VENV)/dev-$(MPI) $(filter $(GCC_9),$(COMPILERS))
+	tests/support/compilers.sh $(COMPILERS)
+
+$(GCC_9):
+	micromamba create -qy -p $(abspath build/gcc-9) -c conda-forge gxx_impl_linux-64=9.4.0 sysroot_linux-64=2.17
+
+# Tests of the kernels' callers with AddressSanitizer and UBSan, in a copy of the tree.
+asan: $(VENV)/dev-$(MPI)
+	pip install -q 'nanobind>=2.4' 'cmake>=3.18' ninja
+	cmake -G Ninja -S . -B build/asan/kernels -DHPCAI_SANITIZE=ON -DCMAKE_BUILD_TYPE=Release -DPython_EXECUTABLE="$$(command -v python)"
+	cmake --build build/asan/kernels
+	rm -rf build/asan/tree && mkdir build/asan/tree && cp -rp hpcai tests bench pyproject.toml build/asan/tree
+	rm -f build/asan/tree/hpcai/_native*.so && cp build/asan/kernels/_native*.so build/asan/tree/hpcai
+	cd build/asan/tree && $(SANITIZED) pytest -n 2 --timeout 600 -k "not test_collectives or (node and -3])" $(CHECKED)
+	cd build/asan/tree && mpirun -n 3 env $(SANITIZED) pytest -q tests/comm/executors tests/comm/test_fuzz.py
+
+# The node's collectives with ThreadSanitizer, on ranks that are threads.
+tsan:
+	cmake -S . -B build/tsan -DHPCAI_HARNESS=ON -DCMAKE_CXX_FLAGS="-fsanitize=thread -Wno-tsan -g"
+	cmake --build build/tsan -j 2
+	setarch -R build/tsan/harness 200
+
+# The CUDA kernels compiled for V100, by the NVRTC of CUDA 12.
+volta-test: $(VENV)/dev-$(MPI)
+	pip install -q --upgrade --no-deps --target build/nvrtc12 nvidia-cuda-nvrtc-cu12
+	PYTHONPATH=build/nvrtc12 pytest -m "" -q tests/cuda/test_nvidia.py -k volta
+
+# The example of a codec in Numba CUDA: compiled by numba-cuda, and run by its simulator.
+numba-cuda-test: $(VENV)/dev-$(MPI)
+	pip install -q --upgrade --no-deps --no-compile --target build/numba-cuda 'numba-cuda==0.30.*' 'cuda-bindings==13.5.*' \
+	    'cuda-core==1.3.*' cuda-pathfinder 'nvidia-nvvm==13.0.*' 'nvidia-nvjitlink==13.0.*' 'nvidia-cuda-runtime==13.0.*'
+	PYTHONPATH=$(abspath build/numba-cuda) pytest -m "" -q tests/compress/test_numba_cuda.py
+
+# Missing waits between streams: 1,000 random histories, 100 on processes, then each wait dropped (SEED).
+gpu-histories: $(VENV)/dev-$(MPI)
+	python -m tests.support.histories --first $(SEED) --count 1000 --plant
+	mpirun -n 4 python -m tests.support.histories --first $(SEED) --count 100
+
+# The backend under other versions of PyTorch (TORCH="2.6.0 2.14.1"), each installed into build/.
+torch-versions: $(VENV)/dev-$(MPI)
+	for version in $(TORCH); do \
+	    folder=$(abspath build)/torch-$$version && packages=$$folder/lib/python$$(python -c 'import sys; print("%d.%d" % sys.version_info[:2])'); \
+	    test -d $$packages/site-packages/torch || \
+	        micromamba create -qy --no-pyc -p $$folder -c conda-forge "pytorch=$$version=cpu_generic*" python=$${packages##*python} 2>/dev/null || \
+	        pip install -q --no-compile --target $$packages/site-packages torch==$$version || exit 1; \
+	    PYTHONPATH=$$packages/site-packages mpirun -n 2 pytest tests/torch/test_group.py tests/torch/test_training.py tests/torch/test_hooks.py tests/torch/test_like_gloo.py || exit 1; \
+	done
+
+# PyTorch's own tests of torch.distributed, on this backend and RANKS ranks (installs torch).
+torch-suite: $(VENV)/dev-$(MPI)
+	pip install -q torch==2.13.0 expecttest
+	python -m tests.torch.suite --ranks $(RANKS)
+
+# Comparisons with scikit-learn, librosa, Opacus, ByzFL, datasets, webdataset and published models.
+oracle-test: $(VENV)/frameworks
+	pip install -q scikit-learn librosa opacus langchain-openai
+	pip install -q datasets webdataset s3fs  # datasets may need an older fsspec, and s3fs must match that
+	pip install -q --no-deps byzfl==0.0.11
+	HPCAI_PRETRAINED=1 $(PYTEST) -m "not big" \
+	    $$(grep -rlE --include='test_*.py' 'sklearn|librosa|opacus|langchain|byzfl|"datasets"|webdataset|HPCAI_PRETRAINED' tests)
+
+# More than 2**31 elements; needs 20 GiB of memory.
+big: $(VENV)/dev-$(MPI)
+	mpirun -n 2 pytest -m big --timeout 600
+
+# 64 ranks on 8 network namespaces: train, stop, resume on 30, freeze a host (MPI=openmpi, root).
+many-hosts: $(VENV)/dev-$(MPI)
+	RANKS_PER_HOST=8 pytest -m "" -rP --timeout 1800 tests/train/test_many_hosts.py tests/comm/watchdog/test_frozen_host.py
+
+# Random collectives on 1 to 8 ranks, on one node and on several: with cross-memory attach, without it, and by messages alone.
+fuzz: $(VENV)/dev-$(MPI)
+	for pair in $(FUZZ); do for way in HPCAI_REACH=1 HPCAI_REACH=0 HPCAI_NODE=0; do \
+	    env $$way HPCAI_FUZZ=$${pair#*:} HPCAI_FUZZ_SEED=$(SEED) mpirun -n $${pair%:*} pytest -m "" -q -rP tests/comm/test_fuzz.py tests/comm/executors -k 'numpy or same_bytes' || exit 1; \
+	done; done
+
+# 20,000 damaged and odd files of data, options and checkpoints, and batch scripts (MINUTES, SEED).
+fuzz-inputs: $(VENV)/dev-$(MPI)
+	python -m tests.support.fuzz_inputs --minutes $(MINUTES) --seed $(SEED)
+
+# Ranks killed and frozen in runs and collectives (MPI=openmpi), and while checkpoints are written.
+torture: $(VENV)/dev-$(MPI)
+ifeq ($(MPI),openmpi)
+	$(TORTURE) --kills $(KILLS)
+	$(TORTURE) --kills $$(($(KILLS) / 3)) --nodes --int8
+	$(TORTURE) --freeze $$(($(KILLS) / 5))
+	$(TORTURE) --kills $$(($(KILLS) / 10)) --replicas
+	$(TORTURE) --kills $$(($(KILLS) / 3)) --servers async --upon 0.3
+	HPCAI_TORTURE=$(KILLS) pytest -m "" tests/comm/test_killed.py --timeout 7200
+endif
+	HPCAI_TORTURE=$(KILLS) pytest -m "" tests/comm/transport/shared_memory/test_node_failures.py -k histories
+	HPCAI_TORTURE=$(KILLS) pytest -m "" tests/checkpoint/test_format.py -k kill --timeout 1800
+	HPCAI_TORTURE=$$(($(KILLS) / 5)) $(PYTEST) -m "" tests/run/test_histories.py --timeout 7200
+
+# Servers: 100 ranks killed, 100 frozen, 1,000 clients that hang up, ten minutes of overload.
+serve-torture: $(VENV)/dev-$(MPI)
+	python -m tests.serve.torture
+	HPCAI_TORTURE=1000 pytest -m "" tests/serve/test_server.py -k hang_up --timeout 600
+
+# Sdist and wheels into dist/, each tried in an empty environment (PYTHONS="python3.12 ..."; default: all installed).
+dist:
+	$(PYTHON) -m tests.support.dist $(PYTHONS)
+
+# The tests of the tests.
+
+coverage: ci-install  ## the branch coverage of .ci/run, by package
+	python -m tests.support.mutants --sample 0
+
+mutants: ci-install  ## how many of 60 faults in the core its tests catch (SEED)
+	python -m tests.support.mutants --workers 2 --seed $(SEED)
+
+# Faults planted by hand in the C++ kernels; half an hour.
+mutants-kernels: $(VENV)/dev-$(MPI)
+	pip install -q nanobind cmake
+	python -m tests.support.mutants.kernels
+
+# The same for the CUDA kernels, on their emulator: each barrier, each mask, and more.
+mutants-cuda: $(VENV)/dev-$(MPI)
+	python -m tests.support.mutants.cuda
