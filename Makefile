@@ -36,7 +36,7 @@ OPEN_MPI = $(MAKE) MPI=openmpi VENV=.venv-openmpi EXTRAS=test,serve,encrypt
 PYTEST = pytest -q -n $(JOBS) --dist worksteal
 
 .PHONY: train doctor test test-all ci-install ci-tests lint types slow-test mpi-test openmpi-test torch-test cupy-test cupy-wheel \
-    docs slurm-scripts bench bench-mpis gpu-check gpu-wheels clean help
+    openmpi-install docs slurm-scripts bench bench-mpis gpu-check gpu-wheels clean help
 
 train: $(VENV)/run-$(MPI)  ## train the digits on 2 ranks
 	mpirun -n $(RANKS) python -m hpcai.train
@@ -68,7 +68,9 @@ cupy-test: $(VENV)/dev-$(MPI)  ## all GPU tests, with cupy on the simulated GPU
 	$(PYTEST) -m "not big" $(GPU_TESTS)
 	for n in 2 4; do mpirun -n $$n pytest -q -m "not big" $$(grep -l mark.mpi $(GPU_TESTS)) || exit 1; done
 
-ci-install: $(VENV)/frameworks $(VENV)/docs-$(MPI)
+ci-install: $(VENV)/frameworks openmpi-install
+
+openmpi-install:
 	$(OPEN_MPI) .venv-openmpi/dev-openmpi
 
 # What .ci/run tests after `make test`.

@@ -69,6 +69,7 @@ def test_an_unknown_command_is_an_error_with_advice(word, advice, capsys):
     assert advice in output.err
 
 
+@pytest.mark.long_except("hpcai.report")
 @pytest.mark.parametrize(
     "command", [["hpcai"], ["hpcai.report", "--help"]], ids=lambda command: command[0]
 )
@@ -127,7 +128,7 @@ def test_the_installed_script_runs_a_command(tmp_path):
     assert (Path(done.stdout.strip()) / "hpcai.h").is_file()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @needs_mpirun
 def test_all_ways_train_a_model_from_the_working_folder_alike(tmp_path):
     (tmp_path / "mine.py").write_text(MODEL)
@@ -175,6 +176,7 @@ def test_help_before_a_command_shows_its_help(name, tmp_path):
     assert f" hpcai {name} " in done.stdout.splitlines()[0]
 
 
+@pytest.mark.long_except("trian-2-expected a command")
 @pytest.mark.slow
 @needs_mpirun
 @pytest.mark.parametrize(

@@ -48,6 +48,15 @@ def test_a_page_runs(path, tmp_path):
     assert not (failed := pages.run_page(path, tmp_path)), failed
 
 
+@pytest.mark.long_except(
+    "allreduce",
+    "mpi4py_host",
+    "own_model",
+    "own_codec",
+    "own_gradients",
+    "torch_ddp",
+    "language_model",
+)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RUN)
 def test_an_example_runs_on_two_ranks(name, tmp_path, monkeypatch):
@@ -64,7 +73,7 @@ def test_an_example_runs_on_two_ranks(name, tmp_path, monkeypatch):
     assert expected in out.splitlines()[-1]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_example_of_predictions_says_what_the_model_says(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     code, _, err = run(2, program=(EXAMPLES / "own_model.py",))

@@ -14,7 +14,7 @@ from tests.cuda import emulator, launched
 from tests.standin.simulated import machine, memory, wheel
 from tests.support import device
 
-pytestmark = device.only_standin
+pytestmark = [pytest.mark.slow, device.only_standin]
 
 KERNELS = """
 extern "C" __global__ void read_at(float* out, const float* x, long at) { *out = x[at]; }
@@ -206,7 +206,6 @@ def test_a_kernel_follows_pointers_but_not_to_another_gpu_without_peer_access(
     assert out.get()[0] == 7
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("faults, code", [("", -signal.SIGSEGV), ("aware", 0)])
 def test_the_host_reads_a_device_address_only_with_a_cuda_aware_mpi(
     faults, code, monkeypatch, tmp_path

@@ -133,6 +133,7 @@ def test_planted_faults_are_counted_named_and_fail_the_run(tmp_path):
     )
 
 
+@pytest.mark.long_except("staged")
 @launches
 @device.only_standin
 @pytest.mark.parametrize("is_aware", [False, True], ids=["staged", "cuda-aware"])
@@ -193,6 +194,7 @@ def test_memory_is_divided_among_the_ranks_of_a_host(tmp_path):
     assert "Sizes from 16 KiB on were left out for lack of memory." in out
 
 
+@pytest.mark.long
 @launches
 def test_a_refusal_is_one_line_before_any_measurement(tmp_path):
     code, out, err = command.run(2, "--json", tmp_path, program=("-m", "hpcai.bench"))

@@ -108,6 +108,7 @@ def real_step(options, shape, monkeypatch):
     return calls, sent, overlaps
 
 
+@pytest.mark.long_except("2-2---compress powersgd:2", "2-2---zero 1 --compress int8")
 @pytest.mark.parametrize(
     ("nodes", "per_node", "flags"),
     [
@@ -215,6 +216,7 @@ def test_overlap_follows_the_cores_of_the_job_and_accumulation_shortens_it(run):
     assert 0 < hidden_s[2] < 1e-3 < hidden_s[1] < 4e-3
 
 
+@pytest.mark.smoke
 def test_the_link_comes_from_the_flags_then_the_file_then_the_tuning(run, tmp_path):
     def link(flags=""):
         found = run(f"--nodes 2 --compute-ms 1 {flags}")["link"]
@@ -305,7 +307,6 @@ def test_a_refusal_is_one_line_that_names_the_cause(
     assert not (tmp_path / "out.json").exists()
 
 
-@pytest.mark.slow
 @command.needs_mpirun
 def test_under_a_launcher_the_link_and_the_node_are_measured(tmp_path):
     path = tmp_path / "forecast.json"

@@ -29,7 +29,7 @@ ROWS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.long_except("threads")
 @pytest.mark.parametrize("name", gpu_parts.PARTS)
 def test_a_part_gives_its_rows(name, monkeypatch):
     monkeypatch.setenv("OMP_NUM_THREADS", "1")  # else bench.step sets it for all later tests
@@ -55,7 +55,7 @@ def test_laws_hold_without_what_only_the_stand_in_has(tmp_path):
     assert " passed" in table
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @needs_mpirun
 def test_processes_meet(tmp_path, monkeypatch):
     """With NVIDIA's MPS, which is started and ended."""

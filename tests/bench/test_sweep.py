@@ -137,6 +137,7 @@ def test_nothing_begins_after_the_budget_or_beyond_memory():
     assert (sweep.largest().nbytes, sweep.left_out) == (1024, LeftOut(4096, "memory"))
 
 
+@pytest.mark.smoke
 def test_wrong_values_at_a_size_that_is_not_reported_are_not_lost():
     sweep, _ = sweep_of(SIZES[:5], wrong_at=64)
     assert sweep.largest().wrong == {"a": 5}

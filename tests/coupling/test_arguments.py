@@ -49,6 +49,7 @@ def invited(mpi, version=VERSION):
     return Solver()
 
 
+@pytest.mark.smoke
 def test_a_channel_refuses_groups_that_the_job_does_not_have():
     for options, message in (
         ({"solvers": [0, 1]}, "distinct ranks of MPI_COMM_WORLD outside the learner"),

@@ -27,6 +27,7 @@ def hello(start, count, shape=(4, 6), name=b"u", role=protocol.OBSERVATION, fort
     return message
 
 
+@pytest.mark.smoke
 def test_equal_blocks_are_sent_by_the_first_rank_that_has_them():
     left = hello((0, 0), (4, 2))
     right = hello((0, 2), (4, 4))
@@ -87,7 +88,6 @@ def header(tmp_path_factory):
     return ctypes.CDLL(str(library))
 
 
-@pytest.mark.slow
 def test_streaming_copies_exactly_its_bytes_at_any_alignment(header):
     header.stream.argtypes = (ctypes.c_void_p, ctypes.c_void_p, ctypes.c_long)
     source = np.arange(1, 200, dtype=np.int32)
@@ -99,7 +99,6 @@ def test_streaming_copies_exactly_its_bytes_at_any_alignment(header):
         )
 
 
-@pytest.mark.slow
 def test_c_and_python_find_a_float_beyond_the_limit_at_any_position(header):
     beyond = header.beyond
     beyond.argtypes = (ctypes.c_void_p, ctypes.c_long, ctypes.c_long, ctypes.c_double)

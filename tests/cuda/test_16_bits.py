@@ -53,6 +53,7 @@ def assert_rounded(xp, operation, arguments, written):
             )
 
 
+@pytest.mark.each_value
 @halves
 @shapes
 def test_rows(xp, shape, half):

@@ -23,7 +23,6 @@ def kernels():
     return compiled([CUDA / "codecs.cu"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("key", [None, 12345])
 @pytest.mark.parametrize("with_memory", [False, True])
 @pytest.mark.parametrize("form", blocks.FORMATS)
@@ -78,7 +77,6 @@ extern "C" __global__ void warp_max(unsigned* x) { x[threadIdx.x] = hpcai::Warp:
 """
 
 
-@pytest.mark.slow
 def test_before_sm_80_every_lane_gets_the_maximum_from_any_lane():
     x = np.random.default_rng(0).integers(0, 2**31, (32, 32), np.uint32)
     # warp i has its maximum in lane i; a signed comparison would miss it

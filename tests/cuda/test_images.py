@@ -252,6 +252,7 @@ def check_norm(xp, x, groups, tolerance=1e-5):
     checked("group_norm_backward_into", x, dy, x, mean, inverse, weight, groups)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize(
     ("shape", "groups"),
     [
@@ -287,6 +288,7 @@ def test_the_norm_of_an_image_has_the_same_bits_in_any_batch(xp):
     np.testing.assert_array_equal(normalized(x[2:], "unaligned"), normalized(x, "end")[2:])
 
 
+@pytest.mark.smoke
 @HALVES
 def test_16_bit_images_are_rounded_once(xp, dtype):
     check_convolution(xp, (2, 6, 5, 8), 4, 3, 1, 2, 1, dtype=dtype)

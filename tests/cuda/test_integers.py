@@ -13,7 +13,7 @@ from tests.ops.test_blocks import KINDS, values
 pytestmark = [needs_compiler, pytest.mark.filterwarnings("ignore::RuntimeWarning")]
 
 
-@pytest.mark.slow
+@pytest.mark.each_value
 @pytest.mark.parametrize("kind", KINDS)
 def test_lanes(xp, kind):
     for n in (1, 255, 1000, 2305):

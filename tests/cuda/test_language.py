@@ -113,6 +113,7 @@ def test_attention(xp, context, heads, width, length):
     assert_same(xp, ops.attention_backward_into, [x * 0, dy, y, norms, x, heads, spans], [0])
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize(
     ("windows", "context", "kv_heads", "group", "width", "length", "window", "cap"),
     [

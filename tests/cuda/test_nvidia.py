@@ -81,7 +81,6 @@ def test_each_kernel_compiles_for_each_architecture_and_spills_nothing(file):
         assert_compiles(file, architectures)
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(
     nvidia.nvrtc_library(volta=True) is None, reason="nvidia-cuda-nvrtc-cu12 is not installed"
 )

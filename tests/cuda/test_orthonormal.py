@@ -12,7 +12,7 @@ from tests.support import device as devices
 pytestmark = [needs_compiler, pytest.mark.filterwarnings("ignore::RuntimeWarning")]
 
 
-@pytest.mark.slow
+@pytest.mark.each_value
 @pytest.mark.parametrize("columns", [1, 2, 4, 7, 8, 9])
 def test_columns_of_all_matrices_become_orthonormal(xp, columns):
     lengths = 9, 300, 0, 1001

@@ -119,7 +119,6 @@ def test_parts_that_are_cut_at_any_byte_have_each_word_once(piece_bytes, tmp_pat
         )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("ranks, min_frequency", [(1, 1), (2, 2), (3, 1), (4, 3), (7, 1)])
 def test_merges_equal_those_of_counting_anew(ranks, min_frequency, tmp_path):
     for length in (1, 5, 1500):
@@ -135,7 +134,6 @@ def test_merges_equal_those_of_counting_anew(ranks, min_frequency, tmp_path):
 
 
 @pytest.mark.mpi
-@pytest.mark.slow
 def test_mpi_ranks_learn_the_same_merges(comm, tmp_path):
     folder = comm.on_root(lambda: tmp_path)
     text = random_text(0, 1500)
@@ -146,7 +144,6 @@ def test_mpi_ranks_learn_the_same_merges(comm, tmp_path):
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "ranks, size, min_frequency, special",
     [(1, 512, 1, []), (3, 4096, 2, ["<s>", "</s>"]), (4, 32768, 1, [])],
@@ -175,7 +172,6 @@ def test_vocabulary_merges_and_tokens_equal_those_of_hugging_face(
     assert ours.decode(ours.encode(sample).ids, skip_special_tokens=False) == sample
 
 
-@pytest.mark.slow
 def test_every_assigned_character_is_of_the_kind_that_hugging_face_knows():
     tokenizers = pytest.importorskip("tokenizers")
     characters = [
@@ -233,7 +229,6 @@ def test_bad_input_is_an_error_on_all_ranks_and_writes_nothing(
     assert [(path.name, path.read_bytes()) for path in tmp_path.iterdir()] == [("a.txt", content)]
 
 
-@pytest.mark.slow
 def test_a_language_model_trains_and_writes_with_the_file(tmp_path):
     pytest.importorskip("tokenizers")
     (tmp_path / "a.txt").write_text("to be, or not to be: that is the question. " * 300)

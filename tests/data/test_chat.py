@@ -179,7 +179,6 @@ def test_a_template_without_the_answers_has_no_mask():
         chat.ChatTemplate("{{ messages[0].content }}").with_answer_mask(BYTES, TALK)
 
 
-@pytest.mark.slow
 def test_texts_and_tokens_equal_those_of_transformers():
     transformers = pytest.importorskip("transformers")
     hub = pytest.importorskip("huggingface_hub")

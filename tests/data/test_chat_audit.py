@@ -202,6 +202,7 @@ def test_arguments_that_are_no_json_are_named(tmp_path):
     assert "'tool_calls' of assistant messages" in warning
 
 
+@pytest.mark.smoke
 def test_calls_never_become_empty_answers(tmp_path):
     with pytest.raises(
         DataError, match=r"line 1: expected a template that writes the tool calls of message 2"

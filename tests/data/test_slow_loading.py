@@ -204,7 +204,7 @@ def frozen():
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @command.needs_mpirun
 @pytest.mark.parametrize(
     "function, timeout_s, code, words",

@@ -150,6 +150,7 @@ def fit(ranks, data, run, **options):
     return threads.run(ranks, lambda comm: hpcai.fit("mlp", data, comm, **options))[0]
 
 
+@pytest.mark.long_except("4-{'mesh': 'dp=2,pp=2'}")
 @pytest.mark.parametrize(
     "ranks, options",
     [

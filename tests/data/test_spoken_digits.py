@@ -37,6 +37,7 @@ def recordings(tmp_path, monkeypatch):
     return folder
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("split", "name", "tested"), [("takes", "takes", 45), ("speakers", "all speakers", 108)]
 )

@@ -212,7 +212,6 @@ def drawn_angles(count, degrees):
     return np.degrees(np.arctan2(row, column))
 
 
-@pytest.mark.slow
 def test_rotate_agrees_with_pillow_inside_the_image():
     pillow = pytest.importorskip("PIL.Image")
     angles = drawn_angles(200, 40)
@@ -226,7 +225,6 @@ def test_rotate_agrees_with_pillow_inside_the_image():
         np.testing.assert_allclose(result[4:-4, 6:-6], expected[4:-4, 6:-6], atol=0.501)
 
 
-@pytest.mark.slow
 def test_rotate_agrees_with_scipy_at_the_edges_too():
     ndimage = pytest.importorskip("scipy.ndimage")
     x = images(20, dtype=np.float64)
@@ -252,7 +250,6 @@ def test_resize_agrees_with_pillow_on_each_channel(channels, size, shape):
     )
 
 
-@pytest.mark.slow
 def test_resize_agrees_with_pytorch():
     torch = pytest.importorskip("torch")
     x = images(2, dtype=np.float32)
@@ -301,7 +298,6 @@ def test_normalize_works_by_channel(dtype, top):
     np.testing.assert_allclose(out, (x / top - mean) / std, rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "dtype", [np.bool_, np.uint16, np.int64, np.float16, ml_dtypes.bfloat16, np.float64]
 )

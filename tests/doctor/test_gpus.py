@@ -45,7 +45,6 @@ def gpu_findings():
     )[0]
 
 
-@pytest.mark.slow
 def test_a_trial_on_one_node_does_not_count_between_nodes(monkeypatch, tmp_path):
     monkeypatch.setenv("STANDIN_FAULTS", "aware")
     findings = gpu_findings()
@@ -60,7 +59,6 @@ def test_a_trial_on_one_node_does_not_count_between_nodes(monkeypatch, tmp_path)
     assert cached(tmp_path) == {"on one node": {"messages": True, "collectives": True}}
 
 
-@pytest.mark.slow
 def test_a_trial_that_crashes_is_a_finding(monkeypatch, tmp_path):
     """In both: one GPU cannot be opened by another process, and the MPI library knows nothing of
     GPUs.
@@ -166,7 +164,6 @@ def test_without_a_launcher_the_finding_tells_how_to_start_the_trial(monkeypatch
     assert text == f"not tried (no launcher here is known to start a trial); {gpus.BY_HAND}"
 
 
-@pytest.mark.slow
 def test_a_result_that_cannot_be_cached_is_still_reported(monkeypatch, tmp_path):
     (tmp_path / "file").touch()
     monkeypatch.setenv("HPCAI_CACHE", str(tmp_path / "file" / "cache"))
@@ -221,7 +218,7 @@ def slurm():
     cluster.close()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("launcher", STARTS)
 @pytest.mark.parametrize("is_aware", [True, False])
 def test_the_trial_runs_between_nodes_of_slurm_and_other_nodes_find_its_result(
@@ -257,7 +254,6 @@ def test_the_trial_runs_between_nodes_of_slurm_and_other_nodes_find_its_result(
     assert f"node3 {is_aware}" in run("node3", "later.py")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_aware", [True, False])
 def test_the_trial_runs_between_hosts_without_a_scheduler(
     prefix,  # noqa: F811

@@ -113,6 +113,7 @@ def test_what_a_rank_sees_of_its_mpi(monkeypatch, tmp_path):
     assert seen(of_wheel)[0] == "conda remove --force mpich mpi4py"
 
 
+@pytest.mark.smoke
 def test_a_host_whose_port_is_down_is_named(monkeypatch):
     here = threading.local()
     monkeypatch.setattr(verdicts, "socket", SimpleNamespace(gethostname=lambda: here.host))

@@ -93,6 +93,7 @@ def train_in_run(comm, folder, steps, **options):
     return whole(tables)
 
 
+@pytest.mark.smoke
 def test_tracked_tables_resume_on_other_ranks_with_the_same_bits(tmp_path):
     for ranks, steps in ((2, 4), (3, 8), (1, 12), (4, 16)):
         tables = threads.run(ranks, train_in_run, tmp_path / "many", steps)[0]
@@ -150,7 +151,6 @@ def test_reproducible_tables_have_the_same_bits_in_f32(ranks, monkeypatch):
     assert distance(threads.run(ranks, program)[-1], program(threads.alone())) == 0
 
 
-@pytest.mark.slow
 def test_pytorch_trains_the_same_rows_with_sparse_adam():
     torch = pytest.importorskip("torch")
     tables = new_tables(threads.alone(), optimizer=optim.adam(eps=1e-30))
@@ -199,6 +199,7 @@ def test_only_distinct_rows_of_other_ranks_travel(monkeypatch):
     assert sum(sent) == 2 * 3 * (8 + 16 * 4)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("ranks", [(1, 3, 2), (4, 1, 5), (3, 3, 8)], ids=str)
 def test_a_run_resumes_on_other_ranks(ranks, tmp_path, monkeypatch):
     monkeypatch.setattr(shards, "MAX_RUN_BYTES", 512)

@@ -65,6 +65,7 @@ def folder_of(path, arrays=(), generation=None, **config):
     return path
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     "config, generation, ends",
     [

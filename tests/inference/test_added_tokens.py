@@ -64,7 +64,6 @@ def test_the_added_tokens_of_the_tokenizers_config_count(tmp_path):
         load_tokenizer(str(folder), 260)
 
 
-@pytest.mark.slow
 def test_an_added_token_that_the_model_lacks_is_ordinary_text(tmp_path):
     folder, data = model_of(tmp_path, 257, ["<end>", "<image>"])
     assert load_tokenizer(str(folder), 257).encode("<image><end>") == (*b"<image>", 256)
@@ -129,7 +128,6 @@ def test_bytes_do_not_replace_a_missing_tokenizer(tmp_path):
     }
 
 
-@pytest.mark.slow
 def test_each_stage_of_shrinking_is_evaluated_with_the_models_tokenizer(tmp_path):
     folder, data = model_of(tmp_path, 257, ["<end>"])
     stages = smaller(

@@ -81,7 +81,6 @@ def runner_scores(restored, quantize):
     return runner.score(runner.run(runner.embed(rows), rows), rows)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("model", MODELS)
 @pytest.mark.parametrize("mesh", ["tp=1", "tp=2"])
 def test_scores_differ_from_the_model_by_the_error_of_the_format(model, mesh):
@@ -105,7 +104,6 @@ def test_numpy_gives_the_scores_of_the_kernels(quantize, monkeypatch):
     ) * np.linalg.norm(expected)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mesh", ["tp=1", "tp=2", "pp=2"])
 @pytest.mark.parametrize("quantize", ["", "bf16", "int8", "int4"])
 def test_other_requests_and_guesses_change_no_bit(quantize, mesh):
@@ -170,7 +168,7 @@ def test_invalid_options_are_refused_by_name():
         )
 
 
-@pytest.mark.slow
+@pytest.mark.smoke
 def test_more_ranks_than_key_value_heads_form_a_pipeline(tmp_path, clean_environment):
     (tmp_path / "a.txt").write_text("to be or not to be " * 100)
     shape = {"layers": 2, "width": 16, "heads": 4, "kv_heads": 2, "context": 16}

@@ -74,7 +74,6 @@ def test_a_tp_that_does_not_fit_is_refused_with_those_that_do():
         splitting.require_tp(described(SMOLLM2).transformer, 4)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["gpt2", "llama"])
 def test_any_number_of_ranks_writes_the_same_text(tmp_path, kind):
     config = {
@@ -101,7 +100,6 @@ def test_any_number_of_ranks_writes_the_same_text(tmp_path, kind):
     assert texts != {""}
 
 
-@pytest.mark.slow
 def test_a_run_whose_context_tp_does_not_divide_generates_but_keeps_its_windows(
     tmp_path, clean_environment
 ):

@@ -103,6 +103,7 @@ def test_every_metric_has_its_own_number(tmp_path, monkeypatch):
     }
 
 
+@pytest.mark.smoke
 def test_energy_is_shared_out_to_steps_samples_and_carbon(tmp_path, monkeypatch):
     """Each rank reads a counter that has 0 J at first and 7.2 J ever after; both ranks are on one
     machine.

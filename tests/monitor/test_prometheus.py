@@ -121,6 +121,7 @@ def test_the_file_has_the_numbers_of_events(tmp_path):
     assert not path.exists()
 
 
+@pytest.mark.smoke
 def test_a_run_that_ends_well_leaves_no_file_and_no_port(tmp_path, capsys, monkeypatch):
     path = tmp_path / "a.prom"
     seen = []

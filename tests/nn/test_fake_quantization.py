@@ -47,6 +47,7 @@ def learned(model, flat, x, dy):
     return y, grads
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["int8", "int4:32"])
 def test_outputs_and_gradients_are_those_of_pytorch(name):
     """torch rounds weights by channel (int4: by group) and inputs as a whole; a quarter of the

@@ -49,6 +49,7 @@ RUN = SIZES | {
 }
 
 
+@pytest.mark.long_except("settings1")
 @pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, EVERYTHING | {"gelu": True, "score_cap": 0.5}])
 def test_gradients_are_differences_of_the_loss(settings):

@@ -8,6 +8,7 @@ from hpcai.errors import UsageError
 from hpcai.nn import pruning
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("left, among", [(2, 4), (1, 4), (4, 8)])
 def test_the_kept_weights_match_pytorch(left, among):
     torch = pytest.importorskip("torch")

@@ -31,6 +31,7 @@ def wide_kernel(inputs, outputs, loss, split, seed, channels, image_channels, hi
     return nn.sequential("wide", *features, *head, loss=loss)
 
 
+@pytest.mark.slow
 def test_export_and_shrink_work_for_any_row(tmp_path, monkeypatch):
     pytest.importorskip("onnx")
     # --model has read its names already, so the new model takes an existing name

@@ -8,6 +8,8 @@ import pytest
 from hpcai.nn import losses
 from hpcai.nn.teacher import distillation_loss
 
+pytestmark = pytest.mark.slow
+
 torch = pytest.importorskip("torch")
 
 

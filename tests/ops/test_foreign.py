@@ -286,6 +286,7 @@ def test_a_symmetric_array_of_another_library_is_refused_and_the_communicator_go
     assert threads.run(2, program) == [[2]] * 2
 
 
+@pytest.mark.slow
 def test_a_tensor_of_pytorch():
     torch = pytest.importorskip("torch", minversion="2.9")
 

@@ -83,6 +83,7 @@ def test_ties_are_rounded_to_even_as_onnx_does(implementation):
     assert actual[:, 0].tolist() == [-2, -2, -2, -2, -1, 0, 0, 0, 1, 2, 2, 2, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("implementation", IMPLEMENTATIONS)
 def test_quantize_linear_of_onnx_gives_the_same_levels(implementation):
     reference = pytest.importorskip("onnx.reference")

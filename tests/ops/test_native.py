@@ -135,6 +135,7 @@ def test_without_the_kernels_the_reference_serves(monkeypatch):
     assert native.divide_into(np.array([-7, 7]), 2).tolist() == [-3, 3]
 
 
+@pytest.mark.long_except("v3")
 @pytest.mark.slow
 @pytest.mark.skipif(
     not native.is_native() or "HPCAI_LANES" in os.environ, reason="once, with native kernels"

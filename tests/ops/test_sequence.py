@@ -207,6 +207,7 @@ def test_bias_with_gelu_and_sums_of_columns(dtype, shape):
     close(rows.column_sums_into(sums, dy), dy.sum(0, dtype=np.float64), dtype, 20)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", F)
 @pytest.mark.parametrize("kernel", [True, False])
 def test_gelu_by_tanh(dtype, kernel, monkeypatch):

@@ -118,6 +118,7 @@ def test_gaps_between_arrays_stay_zero(name):
         assert (params[slot.stop : following.start if following else LAYOUT.size] == 0).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", [(24, 8), (8, 24), (16, 16)])
 def test_muon_is_that_of_torch(shape, monkeypatch):
     """torch orthogonalizes in bfloat16, with which 1e-6 has no meaning; here it does so in f64."""

@@ -15,7 +15,7 @@ import pytest
 from hpcai.parallel import schedules
 from tests.train.test_loop import final, options, train
 
-pytestmark = pytest.mark.usefixtures("clean_environment")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
 STEPS = "20" if os.environ.get("HPCAI_ALL") else "6"
 MESHES = [
@@ -113,6 +113,16 @@ CASES = [(*case, "f64") for case in cases()]
 CASES += [(*case, "f32") for case in list(cases())[:: 1 if os.environ.get("HPCAI_ALL") else 3]]
 
 
+@pytest.mark.long_except(
+    "dp=1,tp=1,pp=2-zb-h1-0-f64",
+    "dp=1,tp=1,pp=4-gpipe-0-f64",
+    "dp=2,tp=1,pp=2-gpipe-3-f64",
+    "dp=2,tp=1,pp=2-interleaved-3-f64",
+    "dp=1,tp=2,pp=2-zb-h1-0-f64",
+    "dp=1,tp=1,pp=1-1f1b-0-f32",
+    "dp=4,tp=1,pp=1-1f1b-2-f32",
+    "dp=2,tp=2,pp=1-1f1b-3-f32",
+)
 @pytest.mark.parametrize("mesh, schedule, zero, dtype", CASES)
 def test_any_split_trains_the_model_of_one_process(
     tmp_path, text, alone, mesh, schedule, zero, dtype
@@ -149,6 +159,7 @@ SPLITS = {
 }
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("variant", VARIANTS)
 @pytest.mark.parametrize("split", SPLITS)
 def test_variants_of_the_model_do_not_depend_on_the_split(tmp_path, text, alone, variant, split):

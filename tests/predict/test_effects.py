@@ -150,6 +150,7 @@ def test_a_regression_target_is_in_the_unit_of_the_data(ready):
     )
 
 
+@pytest.mark.smoke
 def test_rows_for_testing_have_the_numbers_that_they_have_in_the_table(ready, tmp_path):
     runs, new, table = training_table(ready)
     for label, expected in (
@@ -309,6 +310,7 @@ def test_the_folder_of_data_is_where_a_name_is_looked_for(ready, tmp_path, monke
     ).all()
 
 
+@pytest.mark.smoke
 def test_the_picture_has_a_row_for_each_class_and_a_column_for_what_was_predicted(
     ready, tmp_path, monkeypatch
 ):

@@ -61,7 +61,7 @@ def test_auc_counts_pairs():
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_training_comes_within_two_thousandths_of_the_best_auc(recommend):
     output = recommend(1, *SMALL, "--steps=2000", "--checkpoint-steps=2000")
     reached, best = map(
@@ -71,7 +71,6 @@ def test_training_comes_within_two_thousandths_of_the_best_auc(recommend):
     assert best - 0.002 < reached <= best
 
 
-@pytest.mark.slow
 @needs_mpirun
 def test_a_signalled_run_resumes_on_other_ranks_with_the_bits_of_one_process(recommend, tmp_path):
     options = (*SMALL, "--steps=300", "--checkpoint-steps=100", "--resume=auto", "--user=7")
@@ -120,6 +119,7 @@ def write_ratings(path, separator, header=""):
     )
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     "name, separator, header",
     [
@@ -170,6 +170,7 @@ def test_wrong_ratings_are_refused(content, text, recommend, tmp_path):
     assert not (tmp_path / "runs").exists()
 
 
+@pytest.mark.smoke
 def test_a_resumed_run_refuses_other_settings(recommend, monkeypatch):
     monkeypatch.setattr(clicks, "TEST_SAMPLES", 1000)
     recommend(1, *SMALL, "--steps=2")

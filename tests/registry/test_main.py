@@ -125,6 +125,7 @@ def test_a_bundle_of_another_kind_is_refused(command, signed):
         assert message in command("verify", "ash", "--public-key", public, code=1)
 
 
+@pytest.mark.smoke
 def test_reproduce_takes_overrides_and_names_a_parent_and_code_that_changed(command, monkeypatch):
     def set_commit(commit):
         monkeypatch.setattr(

@@ -144,6 +144,7 @@ def test_functions_are_denied_like_commands(user, site):
     assert str(verifying.verified(as_user("viewer"), "ash/1")[0]) == "ash/1"
 
 
+@pytest.mark.smoke
 def test_a_key_in_pem_and_the_variable_name_a_user_too(site, monkeypatch):
     private, public = pair(site)
     changes.set_policy(
@@ -308,7 +309,6 @@ def damaged(raws, kind, rng):
     return {number: raw for number, raw in enumerate(raws, 1) if raw is not None}
 
 
-@pytest.mark.slow
 def test_1000_edits_cuts_and_reorderings_of_the_log_are_found(site):
     for user in ("viewer", "stranger", "trainer", "publisher"):
         main(["--folder", "models", "--identity", f"{user}.token", "rollback", "ash"])

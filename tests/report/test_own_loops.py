@@ -133,6 +133,7 @@ def test_any_numbers_have_a_report_with_few_ticks_inside_its_charts(tmp_path, ca
     assert all(0 <= height <= 230 for height in heights)
 
 
+@pytest.mark.smoke
 def test_names_stay_text(tmp_path, capsys):
     name = f"{HOSTILE}\x1b[2J\n"
     folders = [
@@ -196,7 +197,6 @@ def test_a_name_for_each_step_is_refused(tmp_path, capsys):
     assert "expected at most 1,000 names" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 def test_memory_does_not_grow_with_the_steps_and_peaks_stay(tmp_path, monkeypatch):
     monkeypatch.setattr(curve, "MAX_BINS", 500)
     monkeypatch.setattr(reading, "CHUNK_BYTES", 5000)

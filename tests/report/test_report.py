@@ -110,6 +110,7 @@ def test_figures_are_those_of_the_run(runs):
     assert figures.changed(run).keys() == {"model", "optimizer", "hidden", "lr", "epochs"}
 
 
+@pytest.mark.smoke
 def test_a_run_that_goes_on_or_failed_has_a_report(runs, tmp_path, capsys):
     folder = tmp_path / "run"
     shutil.copytree(runs / "lr=0.1", folder)

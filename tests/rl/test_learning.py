@@ -45,6 +45,7 @@ def same(agent, other):
     return agent.flat.tobytes() == other.flat.tobytes() and agent.history == other.history
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("name", ["CartPole-v1", "Pendulum-v1", "Blackjack-v1"])
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_results_have_the_same_bits_on_any_number_of_ranks(algorithm, name):
@@ -153,7 +154,7 @@ def mean_return(name, agent):
     return total / 10
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("learn", "name", "steps", "settings", "least"),
     [
@@ -171,7 +172,6 @@ def test_a_task_is_learnt(learn, name, steps, settings, least):
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["ppo", "evolution"])
 def test_a_module_trains_as_the_same_layers_do(algorithm, tmp_path):
     torch = pytest.importorskip("torch")
@@ -230,6 +230,7 @@ def test_ppo_resumes_with_all_its_state(tmp_path, monkeypatch):
     assert same(train("ppo", iterations=4), resumed)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("algorithm", ["ppo", "evolution"])
 def test_a_checkpoint_acts_as_its_agent(algorithm, tmp_path):
     agent = train(algorithm, policy=(7, 5), run_dir=tmp_path)

@@ -38,6 +38,7 @@ def run(ranks, algorithm, folder, elastic="never", signal=0, victims=None, **mor
     )
 
 
+@pytest.mark.long
 def test_a_signal_to_one_rank_leaves_a_checkpoint_to_resume(tmp_path):
     code, _, err = run(2, "ppo", tmp_path, signal=10, victims={2: 1})
     assert code == 85, err

@@ -154,7 +154,7 @@ def test_a_checkpoint_without_spaces_loads_and_resumes(algorithm, tmp_path, monk
     assert train(algorithm, spaces, 2, run_dir=tmp_path, resume="auto").iterations == 2
 
 
-@pytest.mark.slow
+@pytest.mark.smoke
 def test_buffers_and_frozen_parameters_are_state(algorithm, tmp_path):
     torch = pytest.importorskip("torch")
 
@@ -196,7 +196,6 @@ def test_buffers_and_frozen_parameters_are_state(algorithm, tmp_path):
         rl.load(tmp_path / "one", Anything(spaces), **others)
 
 
-@pytest.mark.slow
 def test_fixed_arrays_have_each_tensor_once_in_f32_and_other_state_is_named(algorithm, capsys):
     torch = pytest.importorskip("torch")
 

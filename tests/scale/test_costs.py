@@ -36,6 +36,7 @@ def of_trainer(by_package):
     return sum(count for package, count in by_package.items() if package not in OUTSIDE_THE_TRAINER)
 
 
+@pytest.mark.long_except("plain-4")
 @pytest.mark.parametrize(
     "training, per_node", [("plain", 128), ("plain", 4), ("ZeRO", 128), ("int8", 128)]
 )
@@ -69,6 +70,7 @@ def test_int8_takes_the_same_python_work_on_any_number_of_nodes():
     assert on_256.lines["reduce"] <= on_16.lines["reduce"]
 
 
+@pytest.mark.smoke
 def test_a_rank_that_is_not_the_first_of_its_node_sends_nothing_in_a_short_call():
     among_16("plain")
     tiny = costs.measure(256, 128, {"hidden": (4,)}, others=[255])

@@ -59,8 +59,8 @@ def decisions(folder):
     return counts
 
 
+@pytest.mark.smoke
 @needs_mpirun
-@pytest.mark.slow
 def test_each_role_with_each_request_to_a_server_that_encrypts(site):
     options = (
         "--model",

@@ -349,7 +349,7 @@ def test_overload_is_refused_at_once_and_slow_requests_time_out(tmp_path):
         wait_for(lambda: server.metric("hpcai_cache_pages_used") == 0)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_after_a_signal_open_requests_finish_and_new_ones_are_refused(tmp_path):
     with serving(tmp_path, 2, "--grace-s", 300) as server:
         responses = []
@@ -402,6 +402,7 @@ def test_a_lost_rank_fails_open_requests_and_the_exit_code_requests_a_restart(tm
         assert ended(server)[0] == RanksLost.exit_code
 
 
+@pytest.mark.long
 def test_a_newer_checkpoint_is_taken_in_without_a_failure(tmp_path):
     folder = tmp_path / "run"
     folder.mkdir()
@@ -471,6 +472,7 @@ def test_keys_are_asked_for_but_not_for_health(tmp_path):
         assert server.ask("POST", "/v1/completions", b" " * (1 << 26))[0] == 401
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "options, code, words",
     [

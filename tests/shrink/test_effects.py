@@ -245,6 +245,7 @@ def test_teaching_is_training_with_the_same_options(tmp_path, ready):
     assert not np.array_equal(after["linear3.bias"], ready[1]["linear3.bias"])
 
 
+@pytest.mark.smoke
 def test_the_command_prints_the_figures_of_the_test_rows_before_and_after(tmp_path, ready, capsys):
     run, arrays, data, (x, y) = ready
     chosen = [

@@ -47,7 +47,6 @@ def test_a_model_of_8_bits_predicts_nearly_as_before(tmp_path, digits, calibrati
     assert weights.read(done.path).identity["quantized"] == "int8"
 
 
-@pytest.mark.slow
 def test_ranks_that_share_the_samples_find_the_same_levels(tmp_path, digits):
     alone = weights.read(
         smaller(digits, tmp_path / "one", {"quantize": "int8"}, data="digits").path

@@ -161,6 +161,7 @@ def test_any_number_of_ranks_removes_the_same_units(tmp_path, importance):
     assert all((single[name] == three[name]).all() for name in single)
 
 
+@pytest.mark.smoke
 def test_the_units_without_effect_go_first(tmp_path):
     """Half of the units are read by nobody; whatever tells importance, the function stays."""
     path, _ = trained(tmp_path, "mlp", "digits", hidden=(32, 16), steps=20)

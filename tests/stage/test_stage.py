@@ -96,6 +96,7 @@ def test_two_jobs_share_a_copy_and_a_later_one_needs_no_archive(tiny, tmp_path):
     assert not tar.exists()
 
 
+@pytest.mark.smoke
 def test_a_change_gives_another_copy_and_old_ones_are_removed(tiny, tmp_path):
     disk = tmp_path / "disk"
     source = tiny.package / "__init__.py"
@@ -147,6 +148,7 @@ def test_a_broadcast_that_was_cut_off_is_replaced_by_the_shared_archive(tiny, tm
     assert not cut.exists()
 
 
+@pytest.mark.smoke
 def test_a_full_disk_is_named_and_left_empty(tiny, tmp_path, monkeypatch):
     (tiny.site_packages / "large").write_bytes(bytes(3 << 20))
     with owned.disk(tmp_path, "1m") as disk:
@@ -229,7 +231,6 @@ def test_a_real_mpirun_brings_the_answers(tiny, tmp_path, monkeypatch):
     assert (Path(python).parents[1] / "lib/site/mine.py").is_file()
 
 
-@pytest.mark.slow
 def test_a_running_python_keeps_its_copy(tmp_path):
     python = small_environment.create(tmp_path / "venv")
     disk = tmp_path / "a disk's ü"

@@ -19,7 +19,7 @@ from tests.strategies.decentralized.test_replicas import assert_refused
 from tests.train.planned import load, new_replica
 from tests.train.test_loop import final, options, train
 
-pytestmark = pytest.mark.usefixtures("clean_environment")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
 FEATURES = 300
 

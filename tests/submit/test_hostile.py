@@ -129,6 +129,7 @@ def test_a_log_lies_in_the_folder_that_was_named():
         bash.log_pattern("/a\\b", "slurm-%j.log")
 
 
+@pytest.mark.long_except("SLURM_NNODES")
 @pytest.mark.parametrize(
     "name",
     [

@@ -172,7 +172,7 @@ def test_a_job_that_pbs_refuses_leaves_nothing(pbs, submit, tmp_path):
     assert (tmp_path / "logs/program.pbs").read_text() == "of an earlier job"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_tasks_of_a_sweep_go_on_in_new_jobs_and_are_followed_to_their_ends(
     pbs, submit, tmp_path, monkeypatch
 ):
@@ -215,7 +215,7 @@ def test_tasks_of_a_sweep_go_on_in_new_jobs_and_are_followed_to_their_ends(
     assert second == {name: value for name, value in first.items() if name not in ("-J", "depend")}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_template_warns_itself_and_keeps_the_options_of_qsub_until_the_limit_of_restarts(
     pbs, submit, tmp_path
 ):
@@ -242,7 +242,6 @@ def test_the_template_warns_itself_and_keeps_the_options_of_qsub_until_the_limit
     assert "restarted 1 times, which is the most allowed" in (tmp_path / "pbs-1.log").read_text()
 
 
-@pytest.mark.slow
 def test_preemption_leaves_the_rerun_to_pbs_and_qdel_ends_the_run(pbs, submit, tmp_path):
     """A sweep of one task is no array."""
     log = tmp_path / "logs/pbs-1_0.log"
@@ -260,7 +259,6 @@ def test_preemption_leaves_the_rerun_to_pbs_and_qdel_ends_the_run(pbs, submit, t
     assert re.search(r"mpiexec -n 6 --ppn 3 --no-transfer .*\(restarts: 1\)", log.read_text())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("history, code", [(True, 137), (False, 1)])
 def test_following_a_job_that_was_killed(pbs, submit, tmp_path, history, code):
     if history:
@@ -269,7 +267,6 @@ def test_following_a_job_that_was_killed(pbs, submit, tmp_path, history, code):
     assert submit("--follow", "--", "./work")[0] == code
 
 
-@pytest.mark.slow
 def test_a_full_queue_ends_the_run_with_85(pbs, submit, tmp_path):
     with (tmp_path / "site.sh").open("a") as site:
         site.write(f"\ntouch {pbs.folder}/full; kill -USR1 $$; sleep() {{ :; }}")
@@ -279,7 +276,7 @@ def test_a_full_queue_ends_the_run_with_85(pbs, submit, tmp_path):
     assert "could not be requeued" in out
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @needs_mpirun
 @pytest.mark.parametrize("launcher", ["mpirun"] if OPEN_MPI else ["mpirun", "mpiexec"])
 def test_training_goes_on_after_the_warning_and_leaves_a_checkpoint_at_qdel(
@@ -310,7 +307,6 @@ def test_training_goes_on_after_the_warning_and_leaves_a_checkpoint_at_qdel(
     assert log.read_text().count("continuing after step") == 1  # by rank 0 of one world
 
 
-@pytest.mark.slow
 @needs_mpirun
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_mpirun_gives_each_rank_its_own_cores(pbs, tmp_path, capsys, ranks):
@@ -330,7 +326,7 @@ def test_mpirun_gives_each_rank_its_own_cores(pbs, tmp_path, capsys, ranks):
     assert len({cpu for rank in bound for cpu in rank}) == sum(map(len, bound)) > len(cpus) // 2
 
 
-@pytest.mark.slow
+@pytest.mark.smoke
 def test_training_goes_on_if_mpirun_ends_with_0_before_the_run_is_finished(
     pbs, tmp_path, capsys, monkeypatch
 ):

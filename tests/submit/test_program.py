@@ -142,7 +142,6 @@ with hpcai.Run("runs/mine", MPI.COMM_WORLD) as run:
 """
 
 
-@pytest.mark.slow
 @needs_mpirun
 def test_a_loop_in_a_run_is_requeued_and_goes_on_in_the_folder_of_its_log(monkeypatch, tmp_path):
     (tmp_path / "mine.py").write_text(OWN_LOOP)
@@ -240,7 +239,6 @@ exit $code
 """
 
 
-@pytest.mark.slow
 def test_the_exit_code_of_a_launcher_that_ends_just_as_the_job_is_signalled_is_kept():
     functions = Path(script.__file__).with_name("job.sh").read_text()
     for attempt in range(20):

@@ -168,6 +168,7 @@ def short(slurm, tmp_path_factory):
     return jobs
 
 
+@pytest.mark.long
 def test_a_run_is_followed_to_its_end(slurm, short, tmp_path):
     """In a folder and by a name that need quotes in bash, in Slurm's header, and in its pattern for
     logs.
@@ -236,6 +237,7 @@ def test_usr1_leaves_a_checkpoint_and_the_requeued_job_goes_on(slurm, tmp_path):
         assert json.loads((run.folder / "summary.json").read_text())["ranks"] == 2 * ranks[launcher]
 
 
+@pytest.mark.long
 def test_a_job_of_higher_priority_preempts_the_run(slurm, tmp_path):
     run = Run(
         slurm,
@@ -277,6 +279,7 @@ def kill_orphans(folder):
                 os.kill(int(process.name), signal.SIGKILL)
 
 
+@pytest.mark.long
 def test_a_job_whose_node_dies_goes_on_elsewhere(slurm, tmp_path):
     """Under Open MPI by mpirun, which ends with 0 when it loses a node."""
     launcher = "mpirun" if OPEN_MPI else "srun-pmi2"
@@ -314,6 +317,7 @@ def cancelled(slurm, tmp_path_factory):
     return Run(slurm, tmp_path_factory.mktemp("cancelled"), training=("--checkpoint-steps", "0"))
 
 
+@pytest.mark.long
 def test_a_sweep_is_an_array_whose_tasks_are_requeued_one_by_one(slurm, cancelled, tmp_path):
     run = Run(slurm, tmp_path, "--sweep", "lr=0.1,0.01", training=("--checkpoint-steps", "0"))
     folders = [run.folder / "lr=0.1", run.folder / "lr=0.01"]
@@ -359,6 +363,7 @@ os.write(1, f"{sys.argv[1]} {comm.allreduce(numpy.ones(1))[0]:g} {[[*ranks] for 
 """
 
 
+@pytest.mark.long_except("by name")
 @pytest.mark.parametrize("way", ["by name", "by sizes", "mpirun"])
 def test_programs_of_a_job_on_two_nodes_find_their_ranks(slurm, tmp_path, way):
     """Under srun all programs give names, or a variable gives the sizes.
@@ -392,6 +397,7 @@ def test_programs_of_a_job_on_two_nodes_find_their_ranks(slurm, tmp_path, way):
     assert log.read_text().count("learner 3 [[0], [1, 2, 3]]") == 3
 
 
+@pytest.mark.long
 def test_ranks_are_bound_to_their_share_of_the_cores(tmp_path):
     """On a node of its own, with Slurm's plugin for affinity."""
     seen = allocation.processors()
@@ -430,6 +436,7 @@ def test_ranks_are_bound_to_their_share_of_the_cores(tmp_path):
         cluster.close()
 
 
+@pytest.mark.long
 def test_srun_starts_the_console_script_in_a_folder_with_a_checkout(slurm, tmp_path):
     add_checkout(tmp_path)
     (tmp_path / "mine.py").write_text(MODEL)

@@ -115,6 +115,7 @@ def test_follow_waits_through_every_state_that_is_not_final(controller, tmp_path
     assert slurm.follow("7", [tmp_path / "0", tmp_path / "1"]) == 5
 
 
+@pytest.mark.smoke
 def test_follow_asks_the_cluster_that_took_the_job(controller, capsys, tmp_path):
     controller(MISSED, {"0": DONE}, "far")
     assert (

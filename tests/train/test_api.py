@@ -44,6 +44,7 @@ def test_all_ranks_get_the_same_result(tmp_path):
     assert repr(first) == f"Trained(checkpoint={first.checkpoint!r})"
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize(
     "options",
     [

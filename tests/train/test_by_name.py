@@ -19,6 +19,8 @@ from hpcai.export.__main__ import main as export
 from hpcai.inference import columns, scores
 from hpcai.inference.model import restore
 
+pytestmark = pytest.mark.slow
+
 pd = pytest.importorskip("pandas")
 
 NAMED = ("frame", "dataset", "table", "csv", "loaded", "files")
@@ -79,6 +81,16 @@ def earlier(tmp_path_factory):
     return train
 
 
+@pytest.mark.long_except(
+    "frame-dataset-number",
+    "frame-loaded-number",
+    "frame-files-number",
+    "frame-npz-classes",
+    "csv-arrays-classes",
+    "files-arrays-classes",
+    "arrays-csv-classes",
+    "arrays-csv-number",
+)
 @pytest.mark.parametrize("task", ["classes", "number"])
 @pytest.mark.parametrize(
     ("first", "second"), [*itertools.product(("frame", "csv", "files", "arrays"), NAMED + UNNAMED)]

@@ -54,7 +54,7 @@ def test_help_is_printed_once_and_starts_no_mpi():
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_reproducible_training_gives_the_same_bits_on_any_number_of_processes(tmp_path):
     flags = [
         "--compress",
@@ -126,6 +126,7 @@ BAD = {
 }
 
 
+@pytest.mark.long_except("unwritable metrics")
 @pytest.mark.parametrize("case", BAD)
 def test_bad_input_is_one_clear_line_and_a_code_on_all_ranks(tmp_path, case):
     make, expected_code, words = BAD[case]
@@ -168,6 +169,7 @@ def names_in_memory():
     return set(Path("/dev/shm").glob("hpcai-*"))
 
 
+@pytest.mark.long_except("0-more0")
 @pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc").is_dir(), reason="looks for the ranks in /proc")
 @pytest.mark.parametrize(
@@ -194,6 +196,7 @@ def test_a_killed_rank_ends_the_job_and_the_run_goes_on_bitwise(tmp_path, victim
     assert all(resumed[name].tobytes() == whole[name].tobytes() for name in whole)
 
 
+@pytest.mark.long_except("10-flags0-85")
 @pytest.mark.parametrize(
     "number, flags, expected_code",
     [
@@ -226,6 +229,7 @@ def press_ctrl_c(process):
                 os.kill(pid, signal.SIGINT)
 
 
+@pytest.mark.long_except("flags1")
 @pytest.mark.slow
 @pytest.mark.parametrize("flags", [[], ["--overlap", "always", "--bucket-bytes", "2000"]])
 def test_ctrl_c_ends_the_job_without_tracebacks(tmp_path, flags):
@@ -245,6 +249,7 @@ comm.allreduce(np.ones(3))
 """
 
 
+@pytest.mark.long_except("sys.exit(3)-words1")
 @pytest.mark.parametrize(
     "action, words",
     [

@@ -16,6 +16,7 @@ pytestmark = pytest.mark.usefixtures("clean_environment")
 FLAGS = ["--hidden", "96,96", "--optimizer", "sgd", "--batch", "48", "--checkpoint-steps", "100"]
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("hosts", ["aa", "abc", "aabb"])
 @pytest.mark.parametrize("dtype", ["f32", "bf16", "f16"])
 @pytest.mark.parametrize("zero", "0123")

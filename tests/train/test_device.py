@@ -23,7 +23,7 @@ from tests.support.command import environment
 from tests.train.golden import TEXT
 from tests.train.test_loop import final, options, train
 
-pytestmark = pytest.mark.usefixtures("clean_environment")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
 MLP = "--model mlp --hidden 16"
 GPT = "--data text:t.txt --layers 1 --width 16 --heads 2 --context 8 --batch 8"
@@ -278,6 +278,7 @@ MACHINES = {
 }
 
 
+@pytest.mark.long_except("has little memory")
 @device.only_standin
 @pytest.mark.parametrize("machine", MACHINES)
 def test_a_machine_on_which_a_run_is_not_possible_is_one_line_and_exit_code_2(tmp_path, machine):
@@ -331,7 +332,6 @@ def test_a_cupy_that_cannot_be_imported_is_one_line_and_training_on_the_cpu_work
     assert "hpcai.ops.gpu.dispatch" not in sys.modules
 
 
-@pytest.mark.slow
 def test_auto_times_the_codecs_on_the_gpu(tmp_path, cupy, monkeypatch, capsys):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "1")
     monkeypatch.setattr("hpcai.reduce.advice.TIMED_ELEMENTS", (1000, 1000))

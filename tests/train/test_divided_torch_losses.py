@@ -21,7 +21,7 @@ from torch.nn import functional  # noqa: E402
 
 import hpcai.torch  # noqa: E402
 
-pytestmark = pytest.mark.usefixtures("clean_environment")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
 torch.manual_seed(0)
 torch.set_num_threads(1)

@@ -13,7 +13,7 @@ import pytest
 import hpcai
 from hpcai import optim
 
-pytestmark = pytest.mark.usefixtures("clean_environment")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
 SAMPLES = 24
 STEPS = 7

@@ -63,6 +63,7 @@ def alone(request, base, tmp_path_factory):
     return options, fit(tmp_path_factory.mktemp("alone"), options)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize(
     "ranks, more",
     [
@@ -86,6 +87,7 @@ def test_ranks_do_not_change_the_result(tmp_path, alone, ranks, more):
         assert run.summary[key] == pytest.approx(expected.summary[key], rel=1e-9)
 
 
+@pytest.mark.long_except("lora-llama")
 def test_a_run_resumes_on_other_ranks(tmp_path, alone):
     options = alone[0] | {"lr_schedule": "constant", "resume": "auto"}
     fit(tmp_path / "parts", options | {"steps": 2, "mesh": "tp=2"}, 2)
@@ -95,6 +97,7 @@ def test_a_run_resumes_on_other_ranks(tmp_path, alone):
     assert parts.summary["initial_test_loss"] == pytest.approx(whole.summary["initial_test_loss"])
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize(
     "more",
     [{"strategy": name} for name in ("local:2", "diloco:2", "gossip:ring", "ps:async", "ps:ssp:1")]
@@ -146,6 +149,7 @@ def test_only_the_targets_change_and_by_a_low_rank(tmp_path, base):
     )
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize(
     "more", [{}, {"strategy": "local:2"}, {"mesh": "tp=2"}, {"lora_rank": 1}], ids=str
 )

@@ -34,6 +34,7 @@ def arrays(tmp_path, run):
     return {name: array.tobytes() for name, array in final(tmp_path, run).items()}
 
 
+@pytest.mark.long_except("cnn")
 @pytest.mark.slow
 @pytest.mark.parametrize("setup", SETUPS)
 def test_any_number_of_ranks_gives_the_same_bits(tmp_path, setup):

@@ -10,7 +10,7 @@ from hpcai.nn import models
 from tests.train import mine
 from tests.train.test_api import trained
 
-pytestmark = pytest.mark.usefixtures("clean_environment")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
 WIDTH = 16
 
@@ -84,6 +84,7 @@ class Jax:
         )
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize(
     "options", [{}, {"zero": 1, "micro_batches": 2, "clip": 0.5}, {"zero": 3}], ids=str
 )

@@ -83,9 +83,9 @@ def with_every_codec(folder):
                 assert waits in ([], [threading.get_ident()]), (name, calls)
 
 
+@pytest.mark.long
 @needs_mpirun
 @device.only_standin
-@pytest.mark.slow
 def test_no_codec_copies_a_gradient_to_the_host_and_all_agree_with_the_cpu(tmp_path):
     program = (
         "from tests.train.test_gpu_compression import with_every_codec; "

@@ -18,7 +18,7 @@ from hpcai.registry.folder import Registry
 from hpcai.registry.reproducing import reproduce, require_same
 from tests.support import device
 
-pytestmark = pytest.mark.usefixtures("clean_environment")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from hpcai.run import signals
 from hpcai.train import replay_random
 from hpcai.train.checkpoints import resume
 
-pytestmark = pytest.mark.usefixtures("clean_environment")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
 GPT = {
     "model": "gpt",
@@ -56,7 +56,7 @@ def found(flip, ranks=4, **options):
     return raised.value
 
 
-@pytest.mark.slow
+@pytest.mark.long_except("optimizer")
 @pytest.mark.parametrize("kind", bench.PROMISED)
 def test_random_flips_are_found_in_time_and_their_rank_is_named(clean, kind):
     rng = np.random.default_rng(40)
@@ -163,6 +163,7 @@ def test_a_dropped_rank_that_fails_again_ends_the_run():
         assert found(Flip("weights", 2, 8, 9), guard_action="drop").ranks == (2,)
 
 
+@pytest.mark.long_except("{'dtype': 'bf16'}", "{'compress': 'randomk:0.5', 'compress_smallest': 1}")
 @pytest.mark.parametrize(
     "options",
     [
@@ -194,7 +195,7 @@ def test_with_other_options_a_clean_run_is_unchanged_and_a_fault_is_found(option
     assert found(Flip("gradient", 1, 5, 12, call=1), 3, **options).ranks == (1,)
 
 
-@pytest.mark.slow
+@pytest.mark.long_except("dp=3,pp=2-replica1")
 @pytest.mark.parametrize("mesh, replica", [("dp=3,tp=2", {2, 3}), ("dp=3,pp=2", {1, 4})])
 def test_on_a_mesh_the_ranks_of_the_faulty_replica_are_named(gpt, mesh, replica):
     options = gpt | {"mesh": mesh, "tied": True, "batch": 12, "micro_batches": 2, "recompute": True}

@@ -13,7 +13,7 @@ import pytest
 import hpcai
 from hpcai.train.options.options import Options
 
-pytestmark = pytest.mark.usefixtures("clean_environment")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
 MLP = {
     "model": "mlp",

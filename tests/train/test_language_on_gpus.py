@@ -70,6 +70,7 @@ def trained(ranks, flags, folder):
     return weights.read(folder).arrays
 
 
+@pytest.mark.long_except("conversations")
 @pytest.mark.parametrize("name", RUNS)
 def test_parameters_and_test_loss_are_those_of_the_cpu(tmp_path, name):
     ranks, flags = RUNS[name]
@@ -163,6 +164,7 @@ def assert_same_run(actual, expected):
 LORA = {"steps": 3, "batch": 2, "optimizer": "sgd", "lr": 0.3, "lr_schedule": "constant"}
 
 
+@pytest.mark.long_except("gpt2-True-2-tp=2")
 @pytest.mark.parametrize(
     ("kind", "tied", "ranks", "mesh"), [("llama", False, 2, "dp=2"), ("gpt2", True, 2, "tp=2")]
 )

@@ -14,7 +14,7 @@ import hpcai
 from hpcai.train.options.options import Options
 from tests.train.test_ignored import CODED, GPT, MLP, PRUNED, ROUNDS, data_files  # noqa: F401
 
-pytestmark = pytest.mark.usefixtures("clean_environment")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
 CNN = {"model": "cnn", "data": "digits", "channels": (4,), "steps": 3, "batch": 50}
 
@@ -140,6 +140,7 @@ def trained(data_files, folder, options):  # noqa: F811
     ].parameters
 
 
+@pytest.mark.long_except("local", "pruning every few steps", "epochs")
 @pytest.mark.parametrize("case", LEFT_OUT)
 def test_an_omitted_option_has_its_documented_default(tmp_path, data_files, case):  # noqa: F811
     options, documented = LEFT_OUT[case]

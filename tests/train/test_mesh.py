@@ -166,6 +166,7 @@ def test_a_model_of_few_layers_has_few_stages(tmp_path):
         train(4, options(tmp_path, "--model", "softmax", "--mesh", "pp=4"))
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize(
     "model",
     [
@@ -223,6 +224,7 @@ def test_a_checkpoint_fits_any_mesh(tmp_path, text, before, after):
         )
 
 
+@pytest.mark.long_except("dp=4,tp=1,pp=1 --zero 3")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "mesh",
@@ -357,6 +359,7 @@ HALVES = {
 }
 
 
+@pytest.mark.long_except("dp-f16")
 @pytest.mark.parametrize("dtype", ["bf16", "f16"])
 @pytest.mark.parametrize("split", HALVES)
 def test_16_bits_with_a_master_copy_learn_what_f32_learns_on_any_split(

@@ -123,6 +123,7 @@ def test_only_untrained_rows_in_the_data_change(alone):
             assert np.flatnonzero((run.parameters[name] != before).any(1)).tolist() == [TURN, STOP]
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize(
     "ranks, more",
     [

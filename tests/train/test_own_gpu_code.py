@@ -16,7 +16,7 @@ from hpcai.train.rehearsal.dry_run import layer_summaries
 from tests.ops.test_foreign import WithDlpack
 from tests.support import device, pages
 
-pytestmark = pytest.mark.usefixtures("clean_environment")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
 X = np.random.default_rng(0).random((40, 4), np.float32)
 Y = (X[:, 0] > 0.5).astype(np.int64)

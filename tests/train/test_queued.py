@@ -139,6 +139,7 @@ def test_the_computing_thread_waits_once_for_the_step_before_and_nothing_is_allo
         assert [call.nbytes for call in calls if call.kind == "to host"] == [24] * 2 * ranks
 
 
+@pytest.mark.long
 @device.only_standin
 @command.needs_mpirun
 @pytest.mark.parametrize("aware", [True, False])
@@ -273,6 +274,7 @@ SAME = {
 }
 
 
+@pytest.mark.long_except("muon, clipped", "sample weights")
 @pytest.mark.parametrize("name", SAME)
 def test_steps_epochs_and_parameters_are_those_of_the_cpu(tmp_path, name):
     ranks, flags = SAME[name]

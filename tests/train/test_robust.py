@@ -10,7 +10,7 @@ from hpcai.errors import NonFiniteError, UsageError
 from hpcai.train import step_functions
 from tests.train.test_guard import distance
 
-pytestmark = pytest.mark.usefixtures("clean_environment")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
 RULES = ["clip", "centered", "median", "trimmed:1"]
 STATEFUL = {"robust": "centered", "robust_momentum": 0.9}

@@ -27,7 +27,7 @@ def script(ranks, folder, **options):
     return run(ranks, *words, program=(SCRIPT,))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_result_is_the_same_on_any_number_of_ranks(tmp_path):
     losses = []
     for ranks in (1, 2, 4):
@@ -50,7 +50,7 @@ def undisturbed(tmp_path_factory):
     return folder
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("then", [2, 1, 4])
 def test_a_killed_script_resumes(tmp_path, then, undisturbed):
     """On as many ranks to the same bits."""
@@ -78,7 +78,7 @@ def test_a_killed_script_resumes(tmp_path, then, undisturbed):
     assert losses[1] == pytest.approx(losses[0], rel=1e-12 if then == 2 else 0.2)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_model_named_on_the_command_line_gives_the_same_result(tmp_path):
     own = ["--model", f"{SCRIPT}:model", "--data", f"{SCRIPT}:data"]
     flags = ["--lr", "0.01", "--epochs", "2", "--zero", "1", "--run-dir", str(tmp_path / "command")]

@@ -16,7 +16,7 @@ from tests.support import device
 from tests.train.test_device import GPT, MLP, run
 from tests.train.test_loop import final
 
-pytestmark = pytest.mark.usefixtures("clean_environment")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
 LLAMA = f"{GPT} --model llama"
 GEMMA = (
@@ -42,6 +42,7 @@ def cupy():
     return device.library("cupy")
 
 
+@pytest.mark.long_except("a pipeline-bf16")
 @pytest.mark.parametrize(
     ("name", "dtype"), [*((name, "bf16") for name in RUNS), ("mlp", "f16"), ("gpt", "f16")]
 )
@@ -53,7 +54,7 @@ def test_losses_follow_those_of_the_cpu(tmp_path, name, dtype):
         np.testing.assert_allclose(on_gpu[:, column], on_cpu[:, column], rtol=tolerance)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("flags", [GPT, MLP])
 def test_losses_in_bf16_still_follow_after_100_steps(tmp_path, flags):
     flags = f"{flags} --dtype bf16 --steps 100"

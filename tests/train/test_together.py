@@ -10,7 +10,7 @@ import pytest
 import hpcai
 from hpcai.errors import UsageError
 
-pytestmark = pytest.mark.usefixtures("clean_environment")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
 MLP = {
     "model": "mlp",
@@ -115,6 +115,16 @@ def trained(tmp_path_factory):
     return trained
 
 
+@pytest.mark.long_except(
+    "training+class_weights+lr_schedule",
+    "training+clip_norm+quantize",
+    "training+compress+weight_decay",
+    "training+lr_schedule+strategy",
+    "training+lr_warmup_steps+weight_decay",
+    "training+prune+validation",
+    "rounds+alpha+compress",
+    "compression+compress_warmup_steps+no_error_feedback",
+)
 @pytest.mark.parametrize(
     ("world", "names"),
     [

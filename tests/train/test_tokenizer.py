@@ -13,6 +13,8 @@ from hpcai.errors import CheckpointError, UsageError
 from hpcai.inference.tokens import load_tokenizer
 from hpcai.train.setup import data
 
+pytestmark = pytest.mark.slow
+
 tokenizers = pytest.importorskip("tokenizers")
 SMALL = {
     "model": "gpt",

@@ -30,8 +30,8 @@ if comm.rank == 0:
 """
 
 
+@pytest.mark.long
 @needs_mpirun
-@pytest.mark.slow
 def test_killed_ranks_lose_and_repeat_no_sample(tmp_path):
     source = files.parquet(tmp_path / "parts", [50, 0, 7, 44], 6)
     for ranks, dies_at in ((3, 5), (2, 4), (1, 0)):

@@ -176,7 +176,6 @@ def with_draw(sample, rng):
     return sample | {"draw": rng.random()}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", SHARDED | FOLDERS)
 def test_samples_are_those_of_the_library_in_batches_of_1_and_64(tmp_path, name):
     expected = laws.plain(write(name, tmp_path))
@@ -194,7 +193,6 @@ def test_samples_are_those_of_the_library_in_batches_of_1_and_64(tmp_path, name)
         assert sorted(samples, key=repr) == sorted(expected, key=repr)
 
 
-@pytest.mark.slow
 def test_random_crops_of_images_of_several_sizes_do_not_depend_on_the_batch(tmp_path):
     write("png", tmp_path)
     steps = [transforms.resized_crop(4), transforms.flip(), transforms.normalize()]
@@ -259,7 +257,6 @@ def test_a_changed_image_or_sound_is_noticed(tmp_path, capsys, name, check):
     check(samples, tmp_path, capsys)
 
 
-@pytest.mark.slow
 def test_sounds_in_tar_files_and_of_datasets_are_those_of_soundfile(tmp_path):
     datasets = pytest.importorskip("datasets")
     library = pytest.importorskip("webdataset")

@@ -41,7 +41,6 @@ def epochs(loader):
     return [files.check(share) for _ in range(2) for share in loader]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "hosts, options",
     [
@@ -67,7 +66,6 @@ def test_a_shared_index_and_order_give_the_batches_of_one_rank(source, request, 
     assert [index.starts[0] == -1 for index in indexes] == [host == hosts[0] for host in hosts]
 
 
-@pytest.mark.slow
 def test_a_rank_gets_values_of_its_node_only_and_asks_one_rank_of_each_other_node(
     source, monkeypatch, shares_everything
 ):
@@ -95,7 +93,6 @@ def test_a_rank_gets_values_of_its_node_only_and_asks_one_rank_of_each_other_nod
     assert peers == {rank: set(range(rank % 3, 9, 3)) - {rank} for rank in range(9)}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("lacking", [{0}, {2, 5}, set(range(6))])
 def test_ranks_that_cannot_share_get_copies_and_one_warning(
     source, monkeypatch, capfd, shares_everything, lacking
@@ -155,7 +152,6 @@ def test_each_file_is_listed_and_scanned_once(tmp_path, monkeypatch):
     assert sorted(calls) == sorted(map(str, [tmp_path, *tmp_path.iterdir()]))
 
 
-@pytest.mark.slow
 def test_a_rank_holds_no_memory_for_each_file(tmp_path, monkeypatch, shares_everything):
     count = 8000
     listing = [FoundFile(f"{tmp_path}/class-{i % 10}/{i:07d}.png", 1000) for i in range(count)]
@@ -224,7 +220,6 @@ print(*sorted({"pyarrow", "pandas", "numba"} & set(sys.modules)), end="")
 """
 
 
-@pytest.mark.slow
 def test_arrays_and_tokens_load_without_arrow_pandas_and_numba(tmp_path):
     command = [sys.executable, "-c", WITHOUT_LIBRARIES, str(tmp_path)]
     done = subprocess.run(

@@ -72,7 +72,7 @@ def test_between_inverts_a_permutation(monkeypatch, n, table_limit, stream):
     ).tolist() == sorted(expected)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "ranks, per_node, shuffle, group, taken",
     [
@@ -126,6 +126,7 @@ def test_sizes_do_not_depend_on_the_first_row_group(tmp_path):
     assert not lists.cached
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("options", [{}, {"cache": False}, {"shuffle": False}])
 @pytest.mark.parametrize("cell", [str, lambda text: [text]])
 def test_samples_that_are_larger_than_stated_stream(tmp_path, held, options, cell):
@@ -227,7 +228,6 @@ def test_loaders_share_the_default_limit(tmp_path, monkeypatch):
     assert files.alone(tmp_path).feed.memory == 250_000
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("clean_environment")
 def test_a_training_run_resumes_with_less_memory(tmp_path, said):
     (tmp_path / "set").mkdir()

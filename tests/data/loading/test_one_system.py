@@ -60,6 +60,7 @@ def predictions(trained, data, ranks=1, **options):
     )[-1]
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("task", ["classes", "number"])
 @pytest.mark.parametrize("categories", [False, True])
 @pytest.mark.parametrize("suffix", ["parquet", "feather", "jsonl"])
@@ -492,6 +493,7 @@ def test_predictions_are_not_written_among_their_samples(tmp_path, data, name):
     assert pq.read_table(tmp_path / "set") == rows
 
 
+@pytest.mark.smoke
 def test_a_model_of_vectors_predicts_one_of_its_files(tmp_path):
     rows = pa.table({"vector": [[number % 4 / 4, 1.0] for number in range(40)], "label": NUMBERS})
     folder = write(tmp_path / "set", rows=rows)

@@ -61,6 +61,7 @@ def assert_same(first, second):
     assert second.summary["test_loss"] == pytest.approx(first.summary["test_loss"], abs=1e-10)
 
 
+@pytest.mark.long_except("options4")
 @pytest.mark.parametrize(
     "options",
     [
@@ -257,6 +258,7 @@ def test_shard_keeps_every_sample_and_writes_the_same_files_on_any_ranks(tmp_pat
     assert "expected a new or empty folder" in capsys.readouterr().err
 
 
+@pytest.mark.smoke
 def test_inspect_verify_and_shard_a_folder_of_images(tmp_path, capsys):
     pytest.importorskip("PIL")
     source = files.photos(tmp_path / "photos")
@@ -310,7 +312,7 @@ def test_a_shard_that_parquet_refuses_leaves_no_folder(tmp_path, capsys, monkeyp
     assert [path.name for path in tmp_path.iterdir()] == ["a.jsonl"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_texts_become_token_files_that_a_language_model_learns(tmp_path):
     tokenizers = pytest.importorskip("tokenizers")
     texts = [f"the number {i} is {'odd' if i % 2 else 'even'}" for i in range(400)]

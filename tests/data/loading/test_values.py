@@ -91,6 +91,7 @@ def saved(array):
     return content.getvalue()
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("rows", [1, 3])
 @pytest.mark.parametrize(
     "suffix, options", [("parquet", {}), ("parquet", {"write_statistics": False}), ("arrow", {})]
@@ -151,6 +152,7 @@ def test_ids_are_not_rounded_to_the_floats_of_another_file(tmp_path):
         files.whole(tmp_path, skip_broken=True)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("rows", [1, 3])
 @pytest.mark.parametrize("name", JSON)
 def test_json_values(tmp_path, name, rows):
@@ -159,6 +161,7 @@ def test_json_values(tmp_path, name, rows):
     laws.check(tmp_path / "in", {name: JSON[name]}, tmp_path)
 
 
+@pytest.mark.smoke
 def test_shards_have_arrow_types_where_these_are_exact(tmp_path):
     rows = [
         {"meta": {"a": i}, "words": ["x"] * i, "year": i or None, "matrix": [[i]]} for i in range(3)

@@ -265,6 +265,7 @@ def test_the_order_of_day_and_month_is_never_guessed(load):
     assert "line 61, column 'when': expected a date, got '2024-02-30'" in message
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("mark", ["", "NA", "..", ".", "\\N", "#N/A", "None", "?", "-", "unknown"])
 @pytest.mark.parametrize("row", [0, 41])
 def test_a_missing_number_is_answered_with_imputation(load, mark, row):
@@ -361,6 +362,7 @@ AROUND = {
 }
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("name", AROUND)
 def test_what_stands_around_a_table_changes_nothing(load, monkeypatch, name):
     if "total" in name:

@@ -704,7 +704,7 @@ def test_memory_for_one_hot_columns_is_checked(load, monkeypatch):
         load(csv("a,c,y", lambda i: f"{2 * i},n{i % 100},{i % 2}", 200), categorical=["c"])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_wide_table_is_read(load):
     names = ",".join(f"c{i}" for i in range(21_000))
     content = csv(

@@ -121,6 +121,7 @@ def test_a_gpt_goes_on_token_by_token_from_keys_and_values(tmp_path):
 TABLE = "size,kind,huge,tiny,same,{}\n"
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("label, impute", [("price", None), ("tree", None), ("tree", "mean")])
 def test_a_table_is_scaled_and_encoded_in_the_graph(tmp_path, label, impute):
     rng = np.random.default_rng(0)

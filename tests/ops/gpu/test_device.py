@@ -13,6 +13,8 @@ from hpcai.ops.gpu import device
 from tests.ops.test_signature import CASES, operation
 from tests.support import device as devices
 
+pytestmark = pytest.mark.slow
+
 LOOSE = {
     "orthonormalise",
     "col2im",

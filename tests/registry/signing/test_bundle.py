@@ -151,7 +151,6 @@ def test_statements_that_contradict_themselves_are_refused(tmp_path, change):
         bundle.statement(json.dumps(text).encode())
 
 
-@pytest.mark.slow
 def test_keys_of_the_wrong_kind_are_refused_in_one_line(tmp_path):
     (private, public), (other, _) = pair(tmp_path), pair(tmp_path, "ed25519", "other")
     (tmp_path / "text").write_text("no key")

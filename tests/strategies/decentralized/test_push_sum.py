@@ -130,7 +130,7 @@ def test_gossip_works_without_a_background_thread(tmp_path, monkeypatch):
     assert train(3, options(tmp_path, *flags.split()))["test_accuracy"] > 0.85
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_push_sum_learns_the_digits_as_well_as_sync(tmp_path):
     flags = [
         "--hidden",

@@ -46,6 +46,7 @@ def own(folder, name):
     ]
 
 
+@pytest.mark.long_except("diloco:6 --compress powersgd:2 --compress-smallest 1 --fragments 3")
 @pytest.mark.parametrize("strategy", KINDS)
 def test_a_resumed_run_equals_the_undisturbed_run_bitwise(tmp_path, strategy, monkeypatch):
     """17 steps end within a round, and with a delay while fragments are in flight.

@@ -24,7 +24,7 @@ from tests.strategies.parameter_server.test_synchronous import way
 from tests.train.planned import load, new_replica
 from tests.train.test_loop import final, options, train
 
-pytestmark = pytest.mark.usefixtures("clean_environment")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 __all__ = ["way"]  # a fixture
 
 

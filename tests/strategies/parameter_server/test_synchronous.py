@@ -29,6 +29,7 @@ def way(request, monkeypatch):
     return request.param
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize(
     "ranks, servers, more",
     [
@@ -76,6 +77,7 @@ def test_buckets_are_divided_without_gap_or_overlap(servers):
 CODECS = ["int8", "topk:0.1", "randomk:0.2", "bf16 --no-error-feedback"]
 
 
+@pytest.mark.long_except("int8")
 @pytest.mark.parametrize("compress", ["none", *CODECS])
 def test_a_resumed_run_equals_the_undisturbed_run_bitwise(tmp_path, compress):
     flags = f"--hidden 16 --checkpoint-steps 10 --compress-smallest 100 --strategy ps --servers 2 --compress {compress}".split()

@@ -17,7 +17,7 @@ from tests.strategies.wrappers.test_pruned import text  # noqa: F401  a fixture
 from tests.train.planned import new_replica
 from tests.train.test_loop import options, train
 
-pytestmark = pytest.mark.usefixtures("clean_environment")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
 MLP = ["--hidden", "16", "--quantize", "int8"]
 

@@ -11,7 +11,7 @@ from hpcai.strategies.wrappers.pruned import PruningPlan
 from hpcai.train.api import fit, load
 from tests.train.test_loop import options, train
 
-pytestmark = pytest.mark.usefixtures("clean_environment")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
 LEG = 250 if os.environ.get("HPCAI_ALL") else 6
 GPT = [
@@ -79,6 +79,7 @@ def alone(tmp_path_factory, text):
     return flags, {ranking: final(folder, ranking) for ranking in ("global", "layer")}
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("ranking", ["global", "layer"])
 @pytest.mark.parametrize(
     "ranks, mesh",

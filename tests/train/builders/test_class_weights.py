@@ -116,6 +116,7 @@ def test_equal_weights_of_any_size_change_nothing(tmp_path):
     assert weighed.history[-1]["test_loss"] == pytest.approx(plain.history[-1]["test_loss"])
 
 
+@pytest.mark.slow
 def test_losses_and_gradients_are_those_of_torch():
     torch = pytest.importorskip("torch")
     rng = np.random.default_rng(0)
@@ -168,6 +169,7 @@ def test_labels_that_are_numbers_are_names_too(tmp_path):
     assert all(history == runs[0] for history in runs)
 
 
+@pytest.mark.slow
 def test_balanced_weights_are_those_of_sklearn():
     sklearn = pytest.importorskip("sklearn.utils.class_weight")
     labels = np.random.default_rng(0).choice(5, 200, p=[0.6, 0.2, 0.1, 0.06, 0.04])

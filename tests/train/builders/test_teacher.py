@@ -13,7 +13,7 @@ from hpcai.train.loop import fit
 from hpcai.train.options import parser
 from tests.serve.trained import GPT, text, trained
 
-pytestmark = pytest.mark.usefixtures("clean_environment")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
 
 def train(folder, *flags, ranks=1):

@@ -48,6 +48,7 @@ def layers(tmp_path):
     return flat(tmp_path, "layers")
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize(
     "flags, ranks",
     [

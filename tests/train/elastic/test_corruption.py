@@ -22,7 +22,7 @@ assert trained.summary["guard"] == {{"checked_steps": 6, "corruptions": []}}
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_command_ends_with_85_and_one_line_that_names_the_host(tmp_path):
     code, _, err = run(
         3, "core", 1, 7, 12, *FLAGS, "--guard", "--run-dir", tmp_path, program=(FLIPPING,)
@@ -34,7 +34,7 @@ def test_the_command_ends_with_85_and_one_line_that_names_the_host(tmp_path):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_dropout_of_a_torch_module_is_replayed(tmp_path):
     pytest.importorskip("torch")
     code, _, err = run(2, program=("-c", DROPOUT.format(tmp_path)))

@@ -18,6 +18,8 @@ from tests.train.elastic.runs import FLAGS, parameters, struck
 from tests.train.planned import load_local, new_replica, rebuild_replica
 from tests.train.test_loop import options, train
 
+pytestmark = pytest.mark.slow
+
 
 @device.only_standin
 @pytest.mark.parametrize(

@@ -17,6 +17,7 @@ def of_the_library(steps, delta, **settings):
     return accountant.get_epsilon(delta)
 
 
+@pytest.mark.long_except("steps3")
 @pytest.mark.parametrize(
     "steps",
     [

@@ -141,7 +141,7 @@ def mean_by_the_actual_batch(monkeypatch):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_twenty_audits_find_no_more_leakage_than_epsilon(seeded):
     assert max(attack() for _ in range(20) for attack in (canary_attack, size_attack)) <= 0
 

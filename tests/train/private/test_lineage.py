@@ -46,6 +46,7 @@ def runs(tmp_path_factory):
     return folder
 
 
+@pytest.mark.long_except("checkpoint")
 @pytest.mark.parametrize("form", FORMATS)
 def test_an_export_has_the_steps_or_warns(runs, tmp_path, capsys, form):
     pytest.importorskip("onnx" if "onnx" in form else "torch" if "torch" in form else "safetensors")

@@ -24,7 +24,7 @@ from tests.train.elastic.test_hand_over import train_and_lose
 
 pytest.importorskip("dp_accounting")
 
-pytestmark = pytest.mark.usefixtures("clean_environment")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
 BUDGET = "epsilon=1,delta=1e-5"
 NOISE = "noise_multiplier=3,delta=1e-5"
@@ -64,7 +64,6 @@ def points(rows, seed=0, scale=1.0):
     return scale * x, np.where(x[:, 0] > 0, "yes", "no")
 
 
-@pytest.mark.slow
 def test_a_private_run_learns_within_its_budget(tmp_path, seeded, capsys):
     run = fit(
         tmp_path, 2, private={"epsilon": 3, "delta": 1e-5}, steps=40, lr=0.05, mesh="dp=2", zero=1
@@ -113,7 +112,6 @@ def contents(path):
     return [fields for text in texts if (fields := json.loads(text, object_hook=timeless))]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["classes", "bytes", "regression", "text"])
 def test_nothing_but_the_clipped_gradients_depends_on_the_training_samples(
     tmp_path, monkeypatch, seeded, capsys, kind
@@ -183,7 +181,6 @@ def test_a_model_s_function_sees_no_training_sample(tmp_path):
     assert seen == {(20, 20)}
 
 
-@pytest.mark.slow
 def test_lost_steps_count_and_shorten_the_run(tmp_path, capsys):
     crash(tmp_path, 6, checkpoint_steps=0)
     assert listed(tmp_path) == [8]
@@ -209,7 +206,7 @@ def test_steps_before_the_first_checkpoint_count(tmp_path):
     ) == [20]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_killed_process_has_listed_every_step_that_it_showed(tmp_path):
     program = (
         "import os, hpcai\n"
@@ -262,7 +259,6 @@ def test_weights_bring_their_steps(tmp_path, folder):
     )
 
 
-@pytest.mark.slow
 def test_more_steps_need_more_budget(tmp_path):
     first = fit(tmp_path)
     assert fit(tmp_path, resume="auto").summary["privacy"] == first.summary["privacy"]
@@ -280,7 +276,6 @@ def test_more_steps_need_more_budget(tmp_path):
     assert 1.49 < longer["epsilon"] == accounting.epsilon(both, 1e-5) <= 1.5
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("private, steps, counted", [(NOISE, 12, 13), (BUDGET, 11, 12)])
 @pytest.mark.parametrize("victim", [0, 2])
 def test_a_repeated_step_counts_and_has_another_batch(

@@ -22,7 +22,7 @@ from hpcai.train.setup import memory_check
 from tests.train import mine, planned
 from tests.train.test_loop import options, train
 
-pytestmark = pytest.mark.usefixtures("clean_environment")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
 HERE = "tests.train.mine"
 

@@ -31,6 +31,7 @@ def conversations(*lengths):
     )
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize(
     "kind, content, given, context",
     [

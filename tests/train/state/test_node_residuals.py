@@ -60,6 +60,7 @@ def saved_again(hosts, chosen, step, folder):
     return format.read(folder / naming.name_of(step))[1].arrays
 
 
+@pytest.mark.long_except("aabbc-int4 --compress-layers linear1.*=topk:0.1,linear2.*=powersgd:2")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "hosts, choice",
@@ -135,6 +136,7 @@ def test_a_checkpoint_of_format_4_keeps_its_residuals(tmp_path, hosts):
         np.testing.assert_array_equal(after[name], before[name])
 
 
+@pytest.mark.long_except("aabb-int4")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "before, choice", [("aabb", "int4"), ("aabbcc", "int4"), ("aaaa", "int4"), ("aabbc", MIXED)]
@@ -162,7 +164,7 @@ def test_another_layout_or_codec_keeps_the_total_residual(tmp_path, before, choi
         )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_tensor_parallel_ranks_have_residuals_of_their_own_that_another_mesh_keeps(tmp_path):
     (tmp_path / "text.txt").write_text("".join(f"{i} squared is {i * i}. " for i in range(300)))
     flags = f"--data text:{tmp_path / 'text.txt'} --layers 1 --width 16 --heads 2 --context 8 --compress int4 --steps 2".split()

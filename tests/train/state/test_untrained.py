@@ -20,7 +20,7 @@ from hpcai.train import guard, loop, step_functions
 from hpcai.train.options import parser, remarks
 from hpcai.train.state.untrained import UntrainedRules, UntrainedState
 
-pytestmark = pytest.mark.usefixtures("clean_environment")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
 
 def flip_before_step_3(monkeypatch, rank, name):
