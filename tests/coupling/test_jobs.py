@@ -170,6 +170,7 @@ def test_a_solver_without_a_learner_says_how_to_start(solver):
     assert "expected a learner in the job" in done.stderr
 
 
+@pytest.mark.long_except("python-DIE EXIT")
 @ulfm
 @pytest.mark.parametrize(
     ("language", "failures"), [("c", "DIE FREEZE LEAVE EXIT"), ("python", "DIE EXIT")]
@@ -182,6 +183,7 @@ def test_failed_groups_are_replaced_by_a_spare_and_then_by_new_ones(solver, lang
     assert (code, out.split()) == (0, ["passed"]), err
 
 
+@pytest.mark.long_except("failures DIE-2-85-there is no spare group left")
 @ulfm
 @pytest.mark.parametrize(
     ("scenario", "arguments", "expected", "message"),

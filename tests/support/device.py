@@ -9,9 +9,10 @@ from __future__ import annotations
 import importlib
 import os
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -21,7 +22,7 @@ import pytest
 from hpcai.core.xp import to_host as to_host
 from hpcai.core.xp import to_library
 from tests.standin.simulated import calls as simulated_calls
-from tests.standin.simulated import wheel
+from tests.standin.simulated import install, wheel
 
 STANDIN = str(Path(__file__).parents[1] / "standin")
 REAL = os.environ.get("HPCAI_CUPY") == "real"
@@ -47,7 +48,15 @@ def library(name: str) -> Any:
             pytest.skip(PROBLEM, allow_module_level=True)
         if not REAL and STANDIN not in sys.path:
             sys.path.insert(0, STANDIN)
+        if not REAL and threading.current_thread() is threading.main_thread():
+            _prepare_main_thread()
     return importlib.import_module(name)
+
+
+@cache
+def _prepare_main_thread() -> None:
+    """The import prepares only its own thread, which may have been a rank's."""
+    install.make_room_for_devices(importlib.import_module("cupy"))
 
 
 @contextmanager

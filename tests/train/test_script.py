@@ -197,6 +197,7 @@ def elastic_script(tmp_path, ranks, *words, grow, text=ELASTIC, victims=(1,)):
         raise
 
 
+@pytest.mark.long_except("True")
 @ulfm
 @pytest.mark.parametrize("grow", [False, True])
 def test_a_script_survives_a_rank_and_code_after_fit_runs_on_the_original_ranks(tmp_path, grow):
@@ -214,6 +215,7 @@ def test_a_script_survives_a_rank_and_code_after_fit_runs_on_the_original_ranks(
     )
 
 
+@pytest.mark.long_except("False")
 @ulfm
 @pytest.mark.parametrize("grow", [False, True])
 def test_a_script_that_is_asked_to_leave_ends_with_85(tmp_path, grow):
@@ -242,6 +244,7 @@ def test_the_communicator_from_before_a_failure_names_its_successor(tmp_path):
     assert "went on without this communicator: take Trained.comm, or hpcai.init()" in err
 
 
+@pytest.mark.long
 @ulfm
 def test_a_failure_after_fit_is_an_error_even_after_a_recovery(tmp_path):
     text = (
@@ -254,6 +257,7 @@ def test_a_failure_after_fit_is_an_error_even_after_a_recovery(tmp_path):
     assert code == 1
 
 
+@pytest.mark.long
 @ulfm
 def test_a_script_whose_ranks_have_all_failed_asks_to_be_started_again(tmp_path):
     code, err = ended(*elastic_script(tmp_path, 2, "epochs=150", grow=True, victims=(0, 1)))
@@ -289,6 +293,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.long
 @ulfm
 @pytest.mark.parametrize("how", ["asked to leave", "a loss that is none"])
 def test_a_script_that_catches_how_its_run_ended_goes_on_and_has_its_own_exit_code(tmp_path, how):

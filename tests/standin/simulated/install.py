@@ -68,7 +68,7 @@ def _complete(cupy: ModuleType) -> None:
         cupy.RawModule = arguments.checking(cupy.RawModule)
     cupy.copies = SimpleNamespace(made=calls.copies)
     cupy.cuda.machine = machine
-    _make_room_for_devices(cupy)
+    make_room_for_devices(cupy)
     _show_headers(cupy)
 
 
@@ -89,7 +89,7 @@ def _show_headers(cupy: ModuleType) -> None:
         pathfinder.find_nvidia_header_directory = find
 
 
-def _make_room_for_devices(cupy: ModuleType) -> None:
+def make_room_for_devices(cupy: ModuleType) -> None:
     """cupy's pool, and each thread's table of streams, count the devices at their first use; but
     tests add devices later.
     """

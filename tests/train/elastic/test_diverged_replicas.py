@@ -59,6 +59,7 @@ def reference(chosen, lost, after):
     return anchor
 
 
+@pytest.mark.long_except("2! exchanging 15-None")
 @ulfm
 @pytest.mark.parametrize(
     "strikes, after", [("1 exchanging 15", 16), ("0 exchanging 23", 24), ("2! exchanging 15", None)]
@@ -75,6 +76,10 @@ def test_the_survivors_make_the_exchange_without_the_failed_replica(tmp_path, st
     np.testing.assert_allclose(parameters(tmp_path / "run"), expected, rtol=1e-9, atol=1e-12)
 
 
+@pytest.mark.long_except(
+    "1 exchanging 9 3 recovering 9-diloco:8 --fragments 4-4-2",
+    "1 backward 3 2 exchanging 23-diloco:8 --spare-ranks 1-5-3",
+)
 @ulfm
 @pytest.mark.parametrize(
     "strikes, flags, ranks, left",
@@ -97,6 +102,7 @@ def test_no_sample_of_the_others_is_lost_or_counted_twice(tmp_path, strikes, fla
     assert "Traceback" not in err
 
 
+@pytest.mark.long
 @ulfm
 @pytest.mark.parametrize(
     "strikes, elastic, left", [("1- exchanging 15", "grow", 4), ("2- agreeing 15", "shrink", 3)]
@@ -110,6 +116,7 @@ def test_a_frozen_replica_is_left_out(tmp_path, strikes, elastic, left):
     assert json.loads((tmp_path / "run" / "summary.json").read_text())["ranks"] == left
 
 
+@pytest.mark.long
 @ulfm
 @pytest.mark.timeout(400)
 def test_replicas_that_are_killed_at_random_cost_their_own_steps_alone():
@@ -137,6 +144,7 @@ def test_replicas_that_are_killed_at_random_cost_their_own_steps_alone():
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.long
 @ulfm
 def test_all_replicas_are_killed_and_go_on_bit_for_bit(tmp_path):
     flags = ("--strategy", "diloco:8")

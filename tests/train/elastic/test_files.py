@@ -36,6 +36,7 @@ def assert_undisturbed(folder):
     )
 
 
+@pytest.mark.long_except("0 backward 7 2 fetching 24-grow---data-memory 100kB-ranks2")
 @ulfm
 @pytest.mark.parametrize(
     "strikes, elastic, flags, ranks",
@@ -54,6 +55,7 @@ def test_a_failure_changes_no_sample(tmp_path, strikes, elastic, flags, ranks):
     assert_undisturbed(tmp_path)
 
 
+@pytest.mark.long
 @ulfm
 def test_a_spare_and_a_new_rank_read_token_files(tmp_path, monkeypatch):
     folder = tmp_path / "tokens"
@@ -77,6 +79,7 @@ def test_a_spare_and_a_new_rank_read_token_files(tmp_path, monkeypatch):
     assert_undisturbed(tmp_path)
 
 
+@pytest.mark.long
 @ulfm
 def test_diverged_replicas_survive_a_failure_in_a_fetch(tmp_path):
     flags = (
@@ -108,6 +111,7 @@ hpcai.fit("mlp", loaders, hidden=(8,), epochs=2, dtype="f64", elastic="grow", ru
 """
 
 
+@pytest.mark.long
 @ulfm
 def test_a_new_rank_gets_the_loaders_and_their_transforms(tmp_path):
     folder = write_splits(tmp_path / "set")

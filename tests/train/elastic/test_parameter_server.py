@@ -13,6 +13,9 @@ from tests.support.command import ulfm
 from tests.train.elastic.runs import struck
 
 
+@pytest.mark.long_except(
+    "3 taking 7 2 taking 20-ps:async-5-3-0", "3 evaluating 39-ps:async --spare-ranks 1-5-4-1"
+)
 @ulfm
 @pytest.mark.parametrize(
     "strikes, strategy, ranks, left, node",

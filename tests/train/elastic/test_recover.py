@@ -21,6 +21,11 @@ from tests.train.elastic.runs import FLAGS, parameters, struck
 from tests.train.test_loop import options, train
 
 
+@pytest.mark.long_except(
+    "0 backward 7-",
+    "1 decided 7 2! deciding 7---zero 1",
+    "2 updated 7 0! deciding 7---zero 2 --bucket-bytes 4000",
+)
 @ulfm
 @pytest.mark.parametrize(
     "strikes, split",
@@ -50,6 +55,7 @@ def test_a_rank_that_dies_anywhere_costs_nothing(tmp_path, undisturbed, strikes,
     assert "Traceback" not in err
 
 
+@pytest.mark.long_except("1 backward 7 3 recovering 7---zero 1-0")
 @ulfm
 @pytest.mark.parametrize(
     "strikes, split, more",
@@ -72,6 +78,7 @@ def test_where_ranks_share_no_memory_it_costs_nothing_either(
     assert "Traceback" not in err
 
 
+@pytest.mark.long
 @ulfm
 @device.only_standin
 @pytest.mark.parametrize("per_node", ["3", "2"])
@@ -88,6 +95,7 @@ def test_a_rank_dies_while_its_gpu_still_has_work(tmp_path, per_node):
     )
 
 
+@pytest.mark.long
 @ulfm
 @pytest.mark.parametrize(
     "strikes, split", [("1 decided 7 2! deciding 7", ""), ("2 updated 7 3 deciding 12", "--zero 1")]
@@ -131,6 +139,7 @@ def test_a_new_rank_0_continues_to_report(tmp_path):
     assert events[-1]["kind"] == "end"
 
 
+@pytest.mark.long
 @ulfm
 @pytest.mark.parametrize(
     "strikes, more",
@@ -144,6 +153,7 @@ def test_reproducible_training_comes_to_the_same_bits(tmp_path, strikes, more):
     assert parameters(tmp_path / "run").tobytes() == parameters(tmp_path / "undisturbed").tobytes()
 
 
+@pytest.mark.long_except("int8", "powersgd:2")
 @ulfm
 @pytest.mark.parametrize(
     "compress", ["int8", "sign", "powersgd:2", "topk:0.1", "int8sum", "bf16", "dynamiq"]
@@ -168,6 +178,7 @@ def test_compression_continues_with_its_residuals(tmp_path, compress):
     assert summary["test_loss"] == pytest.approx(plain["test_loss"], rel=0.03)
 
 
+@pytest.mark.long
 @ulfm
 def test_the_lossless_codec_continues_with_the_same_bits(tmp_path):
     flags = ["--dtype", "f32", "--hidden", "768,512", "--steps", "10", "--zero", "1"]
@@ -253,6 +264,7 @@ def test_errors_without_a_class_are_failures_only_where_ranks_may_fail(
         assert ulfm.is_failure(classes, error) == (number in counts)
 
 
+@pytest.mark.long_except("3 updated 7 2 backward 21-1-shrink")
 @ulfm
 @pytest.mark.parametrize(
     "strikes, servers, elastic",
@@ -281,6 +293,7 @@ def test_a_parameter_server_that_dies_costs_nothing(
     assert "Traceback" not in err
 
 
+@pytest.mark.long_except("3 reducing 7")
 @ulfm
 @pytest.mark.parametrize("strikes", ["3 reducing 7", "1 decided 7 2! deciding 7"])
 def test_a_rank_that_dies_between_nodes_costs_nothing(tmp_path, undisturbed, strikes):
@@ -289,6 +302,7 @@ def test_a_rank_that_dies_between_nodes_costs_nothing(tmp_path, undisturbed, str
     np.testing.assert_allclose(parameters(tmp_path / "run"), undisturbed, rtol=1e-9, atol=1e-11)
 
 
+@pytest.mark.long_except("2 reducing 7")
 @ulfm
 @pytest.mark.parametrize("strikes", ["1 backward 7", "2 reducing 7"])
 def test_compression_by_node_goes_on_with_uneven_nodes(tmp_path, strikes):

@@ -20,6 +20,7 @@ from tests.test_main import MODEL, PACKAGE, add_checkout
 from tests.train.elastic.runs import FLAGS, PROGRAM, parameters, struck
 
 
+@pytest.mark.long_except("--compress int8 --dtype f32 --compress-smallest 1")
 @ulfm
 @pytest.mark.parametrize(
     "split", ["", "--zero 1", "--compress int8 --dtype f32 --compress-smallest 1"]
@@ -40,6 +41,7 @@ def test_new_ranks_replace_failed_ranks(tmp_path, undisturbed, split):
         np.testing.assert_allclose(parameters(tmp_path / "run"), undisturbed, rtol=1e-9, atol=1e-11)
 
 
+@pytest.mark.long
 @ulfm
 @pytest.mark.parametrize("phase", ["starting", "welcomed"])
 def test_ranks_that_fail_while_new_ones_come_cost_nothing_either(tmp_path, undisturbed, phase):
@@ -59,6 +61,9 @@ def test_ranks_that_fail_while_new_ones_come_cost_nothing_either(tmp_path, undis
     assert "Traceback" not in err
 
 
+@pytest.mark.long_except(
+    "0 decided 7 3 deciding 14---zero 1-ranks1", "2 backward 7 5 shrunk 0 1 backward 14--ranks5"
+)
 @ulfm
 @pytest.mark.parametrize(
     "strikes, split, ranks",
@@ -92,6 +97,7 @@ def test_spare_ranks_replace_failed_ranks(tmp_path, undisturbed, strikes, split,
         np.testing.assert_allclose(parameters(tmp_path / "run"), undisturbed, rtol=1e-9, atol=1e-11)
 
 
+@pytest.mark.long
 @ulfm
 @pytest.mark.parametrize("then", ["4 decided 14", "3 starting 7"])
 def test_where_spare_ranks_do_not_suffice_new_ones_are_started(tmp_path, undisturbed, then):
@@ -104,6 +110,7 @@ def test_where_spare_ranks_do_not_suffice_new_ones_are_started(tmp_path, undistu
     np.testing.assert_allclose(parameters(tmp_path / "run"), undisturbed, rtol=1e-9, atol=1e-11)
 
 
+@pytest.mark.long
 @ulfm
 def test_spare_ranks_end_with_the_others(tmp_path):
     """By the signal to leave, which the launcher gives to all; and when all that trained were
@@ -140,6 +147,10 @@ def test_spare_ranks_end_with_the_others(tmp_path):
         assert ("spare ranks end too" in err) == (strike is not None)
 
 
+@pytest.mark.long_except(
+    "flags0---spare-ranks 2 of 2 ranks: 2 at least must train",
+    "flags1-can copy the state of another; start 1 more",
+)
 @ulfm
 @pytest.mark.parametrize(
     "flags, words",
@@ -205,6 +216,7 @@ def test_a_signal_to_leave_survives_a_failure_and_reaches_new_ranks(tmp_path):
     assert resume.newest(tmp_path / "run")
 
 
+@pytest.mark.long
 @ulfm
 def test_a_new_rank_of_the_script_finds_the_model_and_not_the_checkout_beside_it(
     tmp_path, monkeypatch
