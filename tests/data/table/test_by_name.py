@@ -3,7 +3,6 @@
 import json
 
 import numpy as np
-import pandas as pd
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
@@ -13,6 +12,8 @@ from hpcai.data.options import DataOptions
 from hpcai.data.table import apply, columns, formats, reader
 from hpcai.data.validation import Validation
 from hpcai.errors import DataError
+
+pd = pytest.importorskip("pandas")
 
 ROWS = 200
 VALIDATION = Validation(0.15, 3)
