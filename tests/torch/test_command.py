@@ -20,6 +20,7 @@ from hpcai.torch import __main__ as runner  # noqa: E402
 from hpcai.torch.program import UserProgram  # noqa: E402
 
 FOR_TORCHRUN = Path(__file__).parent / "programs" / "for_torchrun.py"
+FORKED = ("--workers", "fork", "fork")
 BEGIN = "import os, sys, torch, torch.distributed as dist\n"
 
 
@@ -40,48 +41,36 @@ def seen_by(ranks, *arguments, **more):
     return json.loads(out.splitlines()[-1]), err
 
 
-def test_a_program_for_torchrun_runs_as_over_gloo(tmp_path):
-    folder = tmp_path / "checkpoint"
-    expected, _ = seen_by(
-        2, "--backend", "gloo", FOR_TORCHRUN, tmp_path / "other", "--workers", "fork", "fork"
-    )
+def test_a_program_for_torchrun_runs_as_a_module_on_uneven_nodes_with_compression(tmp_path):
     stale = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "1", "RANK": "5", "WORLD_SIZE": "9"}
-    seen, err = seen_by(
-        2, "--threads", "1", FOR_TORCHRUN, folder, "--workers", "fork", "spawn", **stale
-    )
-    assert seen["losses"] == expected["losses"]
-    assert expected["groups"]["gloo"] == ["gloo", "ProcessGroup", "ProcessGroup"]
+    options = ("--threads", "1", "--compress", "int8", "--symmetric")
+    program = ("-m", "tests.torch.programs.for_torchrun", tmp_path / "checkpoint", *FORKED)
+    seen, err = seen_by(3, *options, *program, HPCAI_RANKS_PER_NODE="2", **stale)
     for asked, (heard, *classes) in seen["groups"].items():
         assert (heard, classes) == (asked.replace("None", "undefined"), ["ProcessGroupHpcai"] * 2)
-    assert (seen["threads"], seen["views"]) == ([1, "1"], False)
-    assert [names[:5] for names in seen["variables"]] == [list("02020"), list("12120")]
-    assert seen["variables"][0][5:] == seen["variables"][1][5:] != ["127.0.0.1", "1"]
-    assert err.count("hpcai.torch: 2 ranks on 1 node, 1 thread a rank\n") == 1
+    assert (seen["threads"], seen["views"]) == ([1, "1"], True)
+    assert ["".join(names[:5]) for names in seen["variables"]] == ["03020", "13120", "23011"]
+    assert seen["variables"][0][5:] == seen["variables"][2][5:] != ["127.0.0.1", "1"]
+    assert sum(seen["losses"][4:]) < sum(seen["losses"][:4])
+    assert err.count("hpcai.torch: 3 ranks on 2 nodes, 1 thread a rank\n") == 1
     assert err.count('asks for "gloo"; hpcai is used') == 1
     assert "a logger's thread fails" in err
-
-    # On two pretended nodes, as a module, with compression; the checkpoint of 2 ranks loads on 3.
-    options = (
-        "--compress",
-        "int8",
-        "--symmetric",
-        "-m",
-        "tests.torch.programs.for_torchrun",
-        folder,
-        "--workers",
-        "fork",
-        "fork",
-    )
-    resumed, err = seen_by(3, *options, HPCAI_RANKS_PER_NODE="2")
-    assert (resumed["weights"], resumed["views"]) == (pytest.approx(seen["weights"]), True)
-    assert [names[:5] for names in resumed["variables"]] == [
-        list("03020"),
-        list("13120"),
-        list("23011"),
-    ]
-    assert sum(resumed["losses"][4:]) < sum(resumed["losses"][:4])
     assert "compress gradients with int8" in err
     assert "had no effect" not in err
+
+
+@pytest.mark.long
+def test_a_program_for_torchrun_runs_as_over_gloo_and_resumes_on_other_ranks(tmp_path):
+    folder = tmp_path / "checkpoint"
+    expected, _ = seen_by(2, "--backend", "gloo", FOR_TORCHRUN, tmp_path / "other", *FORKED)
+    seen, _ = seen_by(2, "--threads", "1", FOR_TORCHRUN, folder, "--workers", "fork", "spawn")
+    assert seen["losses"] == expected["losses"]
+    assert expected["groups"]["gloo"] == ["gloo", "ProcessGroup", "ProcessGroup"]
+    assert not seen["views"]
+    assert ["".join(names[:5]) for names in seen["variables"]] == ["02020", "12120"]
+
+    resumed, _ = seen_by(3, FOR_TORCHRUN, folder, *FORKED, HPCAI_RANKS_PER_NODE="2")
+    assert resumed["weights"] == pytest.approx(seen["weights"])
 
 
 def test_the_first_program_of_the_page_prints_what_the_page_shows(tmp_path):
@@ -108,6 +97,7 @@ def worker(rank, size):
 parser = argparse.ArgumentParser()
 parser.add_argument("--local_rank", type=int, default=-1)
 arguments = parser.parse_args()
+torch.optim.SGD([torch.ones(1, requires_grad=True)], 1).step()
 mp.spawn(worker, args=(2,), nprocs=2)
 """
 
@@ -120,9 +110,11 @@ def test_an_old_program_gets_its_local_rank_and_the_ranks_replace_its_processes(
     ], err
     assert "each rank's program gets --local_rank" in err
     assert "share their parent's global variables" in err  # it has no `if __name__ == "__main__"`
+    assert err.count("each of the 2 ranks trains alone") == 1  # in its step before the spawn
     assert code == 0
 
 
+@pytest.mark.long
 def test_ranks_that_train_alone_are_warned_and_nccl_without_a_gpu_is_one_line(tmp_path):
     source = (
         "torch.optim.SGD([torch.ones(1, requires_grad=True)], 1).step()\n"
@@ -154,21 +146,27 @@ assert (dist.get_backend(), type(dist.new_group()).__name__) == ("nccl", "Proces
 """
 
 
-def test_a_program_for_gpus_runs_on_cpus_on_request(tmp_path):
-    code, _, err = run_source(2, FOR_GPUS, tmp_path, "--cuda-as-cpu", CUDA_VISIBLE_DEVICES="")
+def test_pretended_gpus_copy_count_and_train_as_real_ones(tmp_path):
+    source = FOR_TORCHRUN.with_name("pretended_gpus.py").read_text() + FOR_GPUS
+    code, _, err = run_source(2, source, tmp_path, "--cuda-as-cpu", CUDA_VISIBLE_DEVICES="")
     assert code == 0, err
-    code, _, err = run_source(1, FOR_GPUS, tmp_path, CUDA_VISIBLE_DEVICES="")
+
+
+def test_a_program_that_asks_for_a_missing_gpu_is_told_of_cuda_as_cpu(tmp_path):
+    source = """
+try:
+    dist.init_process_group("nccl")
+except RuntimeError as error:
+    print(error)
+torch.cuda.set_device(0)
+"""
+    code, out, err = run_source(1, source, tmp_path, CUDA_VISIBLE_DEVICES="")
     assert code == 1
+    assert "To train on CPUs, run mpirun -n 1 python -m hpcai.torch --cuda-as-cpu" in out
     assert err.endswith("put --cuda-as-cpu before the program.\n")
 
 
-def test_pretended_gpus_copy_and_count_as_real_ones():
-    code, _, err = run(
-        2, "--cuda-as-cpu", FOR_TORCHRUN.with_name("pretended_gpus.py"), CUDA_VISIBLE_DEVICES=""
-    )
-    assert code == 0, err
-
-
+@pytest.mark.long
 def test_two_versions_of_pytorch_are_one_line():
     source = (
         BEGIN
@@ -182,8 +180,9 @@ def test_two_versions_of_pytorch_are_one_line():
 
 
 def test_a_program_without_a_process_group_is_told_so(tmp_path):
-    code, _, err = run_source(1, "", tmp_path)
+    code, _, err = run_source(1, "", tmp_path, "--symmetric")
     assert (code, err.count("never used the hpcai backend")) == (0, 1), err
+    assert "--symmetric had no effect" in err
 
 
 IMPORTED = """
@@ -208,6 +207,7 @@ def test_after_the_import_only_gloo_by_name_runs_over_gloo_and_is_warned_of(tmp_
         program=("-c", BEGIN + IMPORTED),
         GLOO_SOCKET_IFNAME="lo",
         CUDA_VISIBLE_DEVICES="",
+        HPCAI_RANKS_PER_NODE="1",
     )
     assert code == 0, err
     ours = [f"{name} ProcessGroupHpcai" for name in ("undefined", "mpi", "cpu:hpcai,cuda:nccl")]
@@ -219,13 +219,19 @@ def test_after_the_import_only_gloo_by_name_runs_over_gloo_and_is_warned_of(tmp_
     assert err.count("runs over Gloo. For hpcai: mpirun -n 2 python -m hpcai.torch") == 1
 
 
+@pytest.mark.long
 def test_the_comparison_prints_a_table():
     quick = (
         "import sys; from hpcai.torch import __main__, compare as c; c.ROW_S = c.BLOCK_S = 0; "
-        "c.WIDTHS = 8, 8; sys.exit(__main__.main())"
+        "c.WIDTHS = 8, 8; c.SIZES = dict.fromkeys(c.SIZES, 1024); sys.exit(__main__.main())"
     )
     code, out, err = command.run(
-        2, "--compare", "gloo", program=("-c", quick), GLOO_SOCKET_IFNAME="lo"
+        2,
+        "--compare",
+        "gloo",
+        program=("-c", quick),
+        GLOO_SOCKET_IFNAME="lo",
+        HPCAI_RANKS_PER_NODE="1",
     )
     assert code == 0, err
     assert re.search(r"your nodes +gloo +hpcai +gloo / hpcai\n", out)

@@ -23,7 +23,11 @@ sys.exit(7)
 
 
 @pytest.mark.parametrize(
-    "way, command, has_checkout", [(WAYS[0], "torch", True), (WAYS[1], "torch.horovod", False)]
+    "way, command, has_checkout",
+    [
+        (WAYS[0], "torch", True),
+        pytest.param(WAYS[1], "torch.horovod", False, marks=pytest.mark.long),
+    ],
 )
 def test_a_program_finds_what_it_finds_under_python(way, command, has_checkout, tmp_path):
     (tmp_path / "work").mkdir()

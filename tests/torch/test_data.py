@@ -23,8 +23,10 @@ KEPT_GROUPS = []
 
 @pytest.mark.mpi
 @pytest.mark.parametrize("backend", ["hpcai", "gloo"])
+@pytest.mark.parametrize("seed", range(int(os.environ.get("HPCAI_FUZZ", 3))))
+@pytest.mark.long_except("0-hpcai", "0-gloo")
 def test_any_history_gives_the_order_of_an_undisturbed_run(
-    comm, world, tmp_path, monkeypatch, backend
+    comm, world, tmp_path, monkeypatch, backend, seed
 ):
     """Each life runs on the first few ranks. HPCAI_FUZZ=N runs N histories."""
     files.divide_finely(monkeypatch)
@@ -33,35 +35,34 @@ def test_any_history_gives_the_order_of_an_undisturbed_run(
         for size in range(1, comm.size + 1)
     ]
     KEPT_GROUPS.extend(groups)
-    for seed in range(int(os.environ.get("HPCAI_FUZZ", 3))):
-        rng = np.random.default_rng(seed)
-        lengths = rng.integers(1, 30, rng.integers(1, 5)).tolist()
-        shuffle = int(rng.integers(1, 80))
-        source = comm.on_root(functools.partial(files.parquet, tmp_path / str(seed), lengths, 6))
-        ledger = []
-        state = None
-        while not state or state["epoch"] < 2:
-            size, batch, steps, cache, per_node = (
-                int(rng.integers(1, most + 1)) for most in (comm.size, 30, 6, 2, 4)
+    rng = np.random.default_rng(seed)
+    lengths = rng.integers(1, 30, rng.integers(1, 5)).tolist()
+    shuffle = int(rng.integers(1, 80))
+    source = comm.on_root(functools.partial(files.parquet, tmp_path / str(seed), lengths, 6))
+    ledger = []
+    state = None
+    while not state or state["epoch"] < 2:
+        size, batch, steps, cache, per_node = (
+            int(rng.integers(1, most + 1)) for most in (comm.size, 30, 6, 2, 4)
+        )
+        shares = []
+        new_state = None
+        if comm.rank < size:
+            ranks = data.ranks(groups[size - 1])
+            ranks.layout = NodeLayout(rank // per_node for rank in range(size))
+            loader = data.StatefulDataLoader(
+                hpcai.data.loader(source, batch, ranks, seed, shuffle=shuffle, cache=cache == 1)
             )
-            shares = []
-            new_state = None
-            if comm.rank < size:
-                ranks = data.ranks(groups[size - 1])
-                ranks.layout = NodeLayout(rank // per_node for rank in range(size))
-                loader = data.StatefulDataLoader(
-                    hpcai.data.loader(source, batch, ranks, seed, shuffle=shuffle, cache=cache == 1)
-                )
-                if state:
-                    loader.load_state_dict(state)
-                batches = (share["id"].tolist() for _ in range(loader.epoch, 2) for share in loader)
-                shares = [*itertools.islice(batches, steps)]
-                new_state = loader.state_dict()
-            by_rank, states = zip(*comm.allgather_object((shares, new_state))[:size], strict=True)
-            ledger = ledger + [i for ids in files.merged(by_rank) for i in ids]
-            state = states[0]
-        single = files.alone(source, seed=seed, shuffle=shuffle)
-        assert ledger == [i for _ in range(2) for batch in single for i in batch["id"].tolist()]
+            if state:
+                loader.load_state_dict(state)
+            batches = (share["id"].tolist() for _ in range(loader.epoch, 2) for share in loader)
+            shares = [*itertools.islice(batches, steps)]
+            new_state = loader.state_dict()
+        by_rank, states = zip(*comm.allgather_object((shares, new_state))[:size], strict=True)
+        ledger = ledger + [i for ids in files.merged(by_rank) for i in ids]
+        state = states[0]
+    single = files.alone(source, seed=seed, shuffle=shuffle)
+    assert ledger == [i for _ in range(2) for batch in single for i in batch["id"].tolist()]
     comm.barrier()
 
 

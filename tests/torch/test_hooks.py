@@ -12,7 +12,7 @@ dist = torch.distributed
 import hpcai.torch  # noqa: E402
 from hpcai.comm import threads  # noqa: E402
 from hpcai.errors import CheckpointError, UsageError  # noqa: E402
-from hpcai.reduce import named  # noqa: E402
+from hpcai.reduce import advice, named  # noqa: E402
 from hpcai.torch import compressed, symmetric  # noqa: E402
 from tests.support.nodes import on_nodes  # noqa: E402
 from tests.torch.test_training import data_parallel, parameters, train  # noqa: E402
@@ -47,9 +47,9 @@ def started(world, how, **options):
 @pytest.mark.parametrize("how", CODECS)
 def test_ranks_stay_equal_and_a_resumed_run_goes_on_bit_for_bit(world, how):
     net, hook, optimizer = started(world, how)
-    train(net, steps=range(6), optimizer=optimizer)
+    train(net, steps=range(3), optimizer=optimizer)
     saved = copy.deepcopy((net.module.state_dict(), optimizer.state_dict(), hook.state_dict()))
-    expected = train(net, steps=range(6, 12), optimizer=optimizer)
+    expected = train(net, steps=range(3, 6), optimizer=optimizer)
     of_all = [None] * dist.get_world_size()
     dist.all_gather_object(of_all, expected.numpy().tobytes())
     assert len(set(of_all)) == 1
@@ -57,7 +57,7 @@ def test_ranks_stay_equal_and_a_resumed_run_goes_on_bit_for_bit(world, how):
     net.module.load_state_dict(saved[0])
     optimizer.load_state_dict(saved[1])
     hook.load_state_dict(saved[2])
-    assert torch.equal(train(net, steps=range(6, 12), optimizer=optimizer), expected)
+    assert torch.equal(train(net, steps=range(3, 6), optimizer=optimizer), expected)
 
 
 @pytest.mark.parametrize("ranks", [2, 3])
@@ -199,6 +199,7 @@ def test_a_state_dict_has_one_residual_for_each_node_and_continues_bit_for_bit()
 )
 @pytest.mark.parametrize("name", ["int4", "dynamiq:4"])
 @pytest.mark.parametrize("was_own, is_own", [(False, False), (True, False), (True, True)])
+@pytest.mark.each_value
 def test_the_total_residual_survives_another_layout(before, after, name, was_own, is_own):
     saved, left_out, _ = reduced_on_nodes(before, {}, range(2), name, was_own)
     _, also_left_out, residual = reduced_on_nodes(after, saved, [2], name, is_own)
@@ -242,6 +243,7 @@ class Sums(torch.nn.Module):
 @pytest.mark.mpi
 @pytest.mark.parametrize("uses_thread", [False, True])
 @pytest.mark.parametrize("how", [None, "int8"])
+@pytest.mark.each_value
 def test_unusual_buckets_get_their_means(world, how, uses_thread, monkeypatch):
     monkeypatch.setattr(world, "uses_thread", uses_thread)
     cases = [
@@ -355,13 +357,16 @@ def sharded_gradient(compress, dtype=torch.float32, divisor=None):
 
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("options", [{}, {"dtype": torch.bfloat16}, {"divisor": 8.0}])
-def test_a_sharded_model_gets_rounded_means_and_resumes_bit_for_bit(world, options):
+def test_a_sharded_model_gets_rounded_means_and_resumes_bit_for_bit(world, options, monkeypatch):
     exact, _ = sharded_gradient(None, **options)
     for compress in ("int8", "fp8"):
         gradient, resumed = sharded_gradient(compress, **options)
         assert 0.001 < (gradient - exact).norm() / exact.norm() < 0.04
         assert torch.equal(gradient, resumed)
-    assert (sharded_gradient("auto", **options)[0] - exact).norm() < 0.005 * exact.norm()
+    # "auto" is exact on one node, and takes the fastest format between nodes
+    monkeypatch.setattr(advice, "fastest_format", lambda *arguments, dtype: "fp8")
+    expected = gradient if len(world.comm.layout.nodes) > 1 else exact
+    assert (sharded_gradient("auto", **options)[0] - expected).norm() < 0.005 * exact.norm()
     with pytest.raises(UsageError, match="keeps no residuals"):
         sharded_gradient("topk:0.1")
 

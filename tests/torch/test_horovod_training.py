@@ -296,6 +296,7 @@ def equal_on_all_ranks(model):
     return len(set(by_rank)) == 1
 
 
+@pytest.mark.long
 def test_the_program_of_digits():
     for arguments in ((), ("--fp16-allreduce", "--gradient-predivide-factor", "2")):
         accuracy, model = digits.main(*arguments)

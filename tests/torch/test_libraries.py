@@ -23,16 +23,31 @@ pytestmark = [
 PROGRAM = Path(__file__).parent / "programs" / "libraries.py"
 
 
-def run(ranks, folder, steps, before=(), after=()):
+def run(ranks, folder, steps, before=(), after=(), **variables):
     program = (*before, PROGRAM)
     code, _, err = command.run(
-        ranks, folder, steps, *after, program=program, limit=400, GLOO_SOCKET_IFNAME="lo"
+        ranks,
+        folder,
+        steps,
+        *after,
+        program=program,
+        limit=400,
+        GLOO_SOCKET_IFNAME="lo",
+        **variables,
     )
     assert code == 0, err
     assert "runs over Gloo" not in err
     return json.loads((folder / f"{steps}.json").read_text())
 
 
+def test_each_library_trains_over_hpcai_on_two_nodes(tmp_path):
+    seen = run(2, tmp_path, 4, before=("-m", "hpcai.torch"), HPCAI_RANKS_PER_NODE="1")
+    for library in ("accelerate", "trainer", "lightning"):
+        assert (seen[library]["group"], seen[library]["ranks"]) == ("ProcessGroupHpcai", 2)
+        assert len(seen[library]["losses"]) == 4
+
+
+@pytest.mark.long
 def test_each_library_trains_and_resumes_on_other_ranks_as_over_gloo(tmp_path_factory):
     """One test for all three libraries, since each rank takes seconds to import them.
 

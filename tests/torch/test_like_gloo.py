@@ -356,6 +356,7 @@ def test_a_failed_background_call_is_raised_once_and_later_calls_end(world):
 
 @pytest.mark.parametrize("memory", ["staged", "attached", "symmetric"])
 @pytest.mark.parametrize("op", ["SUM", "AVG", "MAX", "PRODUCT"])
+@pytest.mark.each_value
 def test_reduce_scatter_only_reads_on_each_path(world, memory, op):
     length = 100003
     op = getattr(dist.ReduceOp, op)
@@ -484,11 +485,12 @@ def check_message_moves(wait, waiting_side):
     wait()
     if work:
         work.wait()
-    assert dist.get_rank() > 1 or x.unique().tolist() == [waiting_side == "receiver"]
+    assert dist.get_rank() > 1 or (x == (waiting_side == "receiver")).all()
 
 
 @pytest.mark.parametrize("waiting_side", ["receiver", "sender"])
 @pytest.mark.parametrize("wait", WAITS)
+@pytest.mark.each_value
 def test_messages_move_in_every_wait(world, gloo, wait, waiting_side):
     neighbors()
     check_message_moves(partial(WAITS[wait], gloo), waiting_side)
@@ -547,6 +549,7 @@ def gradients_under_join(group, hook, by_initial_size):
 
 @pytest.mark.parametrize("by_initial_size", [True, False])
 @pytest.mark.parametrize("hook", HOOKS)
+@pytest.mark.long_except("no hook-True", "built-in-False", "none-False", "fp16-True", "int8-False")
 def test_gradients_of_uneven_inputs(world, gloo, hook, by_initial_size):
     """hpcai's hooks stand in for no hook."""
     expected = gradients_under_join(
@@ -572,8 +575,10 @@ def test_the_hook_shows_in_the_profiler(world):
 # Horovod's calls.
 
 
+@pytest.mark.each_value
+@pytest.mark.parametrize("length", LENGTHS[1:])
 @pytest.mark.parametrize("kind", KINDS)
-def test_horovods_calls_take_each_kind_of_tensor(horovod, kind):
+def test_horovods_calls_take_each_kind_of_tensor(horovod, kind, length):
     import hpcai.torch.horovod as hvd
 
     def broadcast_fused(x):
@@ -596,11 +601,10 @@ def test_horovods_calls_take_each_kind_of_tensor(horovod, kind):
         partial(hvd.allreduce_, prescale_factor=2),
         partial(hvd.allreduce_, op=hvd.Adasum),
     ]
-    for length in LENGTHS[1:]:
-        plain = torch.arange(1.0 * length * hvd.size()) + hvd.rank()
-        for call in reading + ([] if kind == "read-only" else writing):
-            x = KINDS[kind](plain.clone())
-            before = versions([x])
-            assert values(call(x)) == values(call(plain.clone()))
-            assert versions([x]) == before
-            assert call in writing or values(x) == values(plain)
+    plain = torch.arange(1.0 * length * hvd.size()) + hvd.rank()
+    for call in reading + ([] if kind == "read-only" else writing):
+        x = KINDS[kind](plain.clone())
+        before = versions([x])
+        assert values(call(x)) == values(call(plain.clone()))
+        assert versions([x]) == before
+        assert call in writing or values(x) == values(plain)

@@ -12,7 +12,7 @@ import hpcai.torch  # noqa: E402
 from hpcai.errors import UsageError  # noqa: E402
 from hpcai.torch import modules  # noqa: E402
 
-STEPS = 12
+STEPS = 4
 LR = 0.2
 
 

@@ -161,17 +161,20 @@ FAILURES = {
 }
 
 
-@pytest.mark.long_except("exit(3) while a rank computes", "exception")
+@pytest.mark.long_except("exception")
 @pytest.mark.parametrize("how", FAILURES)
 def test_a_rank_that_ends_early_cleans_up_and_ends_the_job(how, tmp_path):
     end, wait, expected_code, phrase = FAILURES[how]
-    code, out, err = run_source(2, ENDING.format(end=end, wait=wait), tmp_path)
+    code, out, err = run_source(
+        2, ENDING.format(end=end, wait=wait), tmp_path, HPCAI_RANKS_PER_NODE="1"
+    )
     assert (code, out.splitlines()) == (expected_code, ["thread", "exit function"]), err
     assert phrase in err
 
 
 def test_after_the_import_alone_no_rank_waits_for_one_that_has_ended(tmp_path):
     source = """import hpcai.torch
+hpcai.torch.ended_peers.ASK_AFTER_S = 0.5
 dist.init_process_group()
 group = dist.new_group([0, 2])
 if dist.get_rank() == 2:
@@ -179,19 +182,27 @@ if dist.get_rank() == 2:
 if dist.get_rank() == 0:
     dist.all_reduce(torch.zeros(1), group=group)
 """
-    code, _, err = run_source(3, source, tmp_path, program=())
+    code, _, err = run_source(3, source, tmp_path, program=(), HPCAI_RANKS_PER_NODE="2")
     assert code != 0
     assert "its program ended" in err
 
 
 def test_horovods_command_ends_the_job_too_and_takes_a_module(tmp_path, monkeypatch):
-    source = (
-        "import horovod.torch as hvd\nhvd.init()\nsys.exit(3) if hvd.rank() else time.sleep(1000)"
-    )
+    source = """import horovod.torch as hvd
+from hpcai.torch import ending
+ending.OTHER_RANKS_GRACE_S = 0.1
+hvd.init()
+if hvd.rank() == 0:
+    time.sleep(1000)
+atexit.register(print, "exit function")
+threading.Thread(target=lambda: (time.sleep(0.5), print("thread"))).start()
+sys.exit(3)
+"""
     (tmp_path / "training.py").write_text(BEGIN + source)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
-    code, _, err = command.run(2, "-m", "training", program=("-m", "hpcai.torch.horovod"))
-    assert code == 3, err
+    code, out, err = command.run(2, "-m", "training", program=("-m", "hpcai.torch.horovod"))
+    assert (code, out.splitlines()) == (3, ["thread", "exit function"]), err
+    assert "rank 1 has ended with exit code 3" in err
 
 
 OWN_MPI = """
@@ -226,7 +237,7 @@ os._exit(0)
 
 
 def test_a_program_may_start_mpi_number_its_ranks_and_exit_at_once(tmp_path):
-    code, out, err = run_source(3, OWN_MPI, tmp_path)
+    code, out, err = run_source(3, OWN_MPI, tmp_path, HPCAI_RANKS_PER_NODE="2")
     assert (code, out) == (3, "saved\n"), err
 
 

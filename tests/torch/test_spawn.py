@@ -163,8 +163,9 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.long
 def test_a_failed_worker_ends_the_job_if_the_others_go_on(tmp_path):
-    code, _, err = run_source(2, STUCK, tmp_path)
+    code, _, err = run_source(2, STUCK, tmp_path, HPCAI_RANKS_PER_NODE="1")
     assert code == 1
     assert "Process 1 terminated with the following error" in err
     assert "ZeroDivisionError" in err

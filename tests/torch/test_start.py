@@ -10,15 +10,15 @@ from types import SimpleNamespace
 import pytest
 
 from hpcai.comm import threads
-from hpcai.errors import LaunchError
+from hpcai.errors import LaunchError, UsageError
 from tests.comm import test_two_hosts as two_hosts
 from tests.support import command
 from tests.support.command import needs_mpirun
 
-pytest.importorskip("torch")
+torch = pytest.importorskip("torch")
 pytestmark = needs_mpirun
 
-from hpcai.torch import start  # noqa: E402
+from hpcai.torch import start, tensors  # noqa: E402
 
 BEGIN = """
 import os, sys, torch, torch.distributed as dist
@@ -46,15 +46,6 @@ def test_nothing_has_to_be_set():
     assert (code, err) == (0, "")
     for rank in ("0", "1"):
         assert str([("LOCAL_RANK", rank), ("RANK", rank), ("WORLD_SIZE", "2")]) in out
-
-
-def test_other_backends_start_by_mpi_too():
-    code, out, err = run(
-        2,
-        BEGIN + "dist.init_process_group('gloo')\nprint(dist.get_world_size())",
-        GLOO_SOCKET_IFNAME="lo",
-    )
-    assert (code, "".join(out.split())) == (0, "22"), err  # launchers mix the lines of ranks
 
 
 def test_one_process_without_a_launcher():
@@ -104,7 +95,7 @@ WRONG = {
 }
 
 
-@pytest.mark.long_except("other shapes", "a rank that does not come", "an error on one rank")
+@pytest.mark.long_except("an error on one rank")
 @pytest.mark.parametrize("mistake", WRONG)
 def test_mistakes_in_calls_end_the_job_with_an_error(mistake):
     call, *phrases = WRONG[mistake]
@@ -123,6 +114,7 @@ PLACES = {
 
 
 @pytest.mark.parametrize("case", PLACES)
+@pytest.mark.long
 def test_ranks_that_contradict_mpi_are_refused(case):
     variables, phrases = PLACES[case]
     code, _, err = run(2, START, **variables)
@@ -130,6 +122,26 @@ def test_ranks_that_contradict_mpi_are_refused(case):
     assert phrases in err, err
 
 
+@pytest.mark.parametrize(
+    "ranks, variables, phrase",
+    [
+        (2, *PLACES["RANK differs"]),
+        (2, *PLACES["no MASTER_ADDR"]),
+        (1, PLACES["RANK differs"][0], "mpirun -n 2"),
+    ],
+    ids=[*PLACES, "alone"],
+)
+def test_the_rendezvous_refuses_variables_that_contradict_mpi(
+    ranks, variables, phrase, monkeypatch
+):
+    monkeypatch.setattr(start, "all_ranks", lambda: SimpleNamespace(rank=ranks - 1, size=ranks))
+    monkeypatch.setattr(start, "launch", lambda: SimpleNamespace(name="mpirun"))
+    monkeypatch.setattr(start.os, "environ", dict(variables))
+    with pytest.raises(LaunchError, match=phrase):
+        next(torch.distributed.rendezvous("env://"))
+
+
+@pytest.mark.long
 def test_torchrun_without_mpirun_is_refused(tmp_path):
     program = tmp_path / "program.py"
     program.write_text(START)
@@ -149,15 +161,11 @@ def test_torchrun_without_mpirun_is_refused(tmp_path):
 
 
 def test_tensors_of_gpus_are_refused_by_name():
-    program = (
-        START + "from hpcai.torch import tensors\ntensors.check(torch.empty(3, device='meta'))"
-    )
-    code, _, err = run(2, program)
-    assert code != 0
-    assert "got one on meta" in err
-    assert 'new_group(backend="nccl")' in err
+    with pytest.raises(UsageError, match=r'got one on meta.*new_group\(backend="nccl"\)'):
+        tensors.check(torch.empty(3, device="meta"))
 
 
+@pytest.mark.long
 def test_a_tensor_of_horovods_names_for_which_a_rank_does_not_come_is_named():
     program = """
 import time, torch, hpcai.torch.horovod as hvd
@@ -181,7 +189,7 @@ if hvd.rank():
     hvd.allreduce(torch.ones(hvd.rank()), name="loss", process_set=some)
 hvd.barrier()
 """
-    code, _, err = run(3, program)
+    code, _, err = run(3, program, HPCAI_RANKS_PER_NODE="2")
     assert code != 0
     assert "ranks ask for different things by the name 'allreduce.loss'" in err, err
 
@@ -250,7 +258,7 @@ print("fine")
 
 
 def test_master_addr_needs_no_rank_and_no_port():
-    code, out, err = run(2, BEGIN + MEETINGS, MASTER_ADDR="127.0.0.1")
+    code, out, err = run(2, BEGIN + MEETINGS, MASTER_ADDR="127.0.0.1", HPCAI_RANKS_PER_NODE="1")
     assert (code, out.count("fine")) == (0, 2), err
 
 

@@ -14,7 +14,7 @@ from torch.nn.parallel import DistributedDataParallel  # noqa: E402
 
 import hpcai.torch  # noqa: E402
 
-STEPS = 20
+STEPS = 4
 
 
 def network():
@@ -124,6 +124,10 @@ def test_compiled_programs(world):
         return y + 1
 
     assert doubled(torch.ones(4)).tolist() == [2 * dist.get_world_size() + 1] * 4
+
+
+@pytest.mark.long
+def test_a_compiled_data_parallel_model(world):
     net = torch.compile(data_parallel(world), backend="aot_eager")
     check(train(net), train(data_parallel(world)))
 

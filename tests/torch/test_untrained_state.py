@@ -124,6 +124,7 @@ def before_step(monkeypatch, number, action):
 
 
 @pytest.mark.parametrize("options", [{}, {"zero": 1}, {"strategy": "local:2"}], ids=str)
+@pytest.mark.long_except("{'strategy': 'local:2'}")
 def test_all_ranks_train_the_model_of_rank_0(comm, fit, options):
     net = Stateful(comm.rank)
     trained = fit(net, **options)
@@ -303,6 +304,7 @@ def test_a_private_run_stores_nothing_that_its_passes_write(comm, fit):
 
 
 @pytest.mark.parametrize("every", [1, 5])
+@pytest.mark.long_except("5")
 def test_the_guard_takes_no_write_for_damage(comm, fit, three, every):
     guarded = Stateful(comm.rank)
     plain = Stateful(comm.rank)
@@ -319,6 +321,7 @@ def flip(tensor):
 @pytest.mark.parametrize(
     "name, rank", list(zip([*CONSTANT, *WRITTEN[:3]], itertools.cycle([0, 2])))
 )
+@pytest.mark.long_except("frozen-0", "narrow-2", "through_data-2")
 def test_the_guard_names_the_rank_and_the_value_of_a_flipped_bit(
     comm, fit, three, monkeypatch, name, rank
 ):
@@ -363,11 +366,6 @@ class Skips(torch.nn.Linear):
         return super().forward(x) * (2 if self.training and self.coin() else 1)
 
 
-GLOBAL = {
-    "python": random.random,
-    "numpy": np.random.random,
-    "torch": lambda: float(torch.rand(())),
-}
 OWN = {
     "python": lambda: random.Random(0).random,
     "numpy": lambda: np.random.default_rng(0).random,
@@ -379,9 +377,11 @@ OWN = {
 }
 
 
-@pytest.mark.parametrize("library", GLOBAL)
-def test_the_guard_replays_global_generators(comm, fit, three, library):
-    trained = fit(Skips(lambda: GLOBAL[library]() < 0.3), guard=True, guard_every=1)
+def test_the_guard_replays_global_generators(comm, fit, three):
+    def coin():
+        return (random.random() + np.random.random() + float(torch.rand(()))) % 1 < 0.3  # noqa: NPY002
+
+    trained = fit(Skips(coin), guard=True, guard_every=1)
     assert trained.summary["guard"] == {"checked_steps": 8, "corruptions": []}
 
 
@@ -392,6 +392,7 @@ def once(comm, draw):
 
 
 @pytest.mark.parametrize("kind", OWN)
+@pytest.mark.long_except("numpy")
 def test_a_rare_draw_from_another_generator_is_no_corruption(comm, fit, three, monkeypatch, kind):
     monkeypatch.setattr(guard, "REPETITIONS", 2)
     with pytest.raises(UsageError, match="in step 3; the model or the data draw random numbers"):
@@ -409,6 +410,7 @@ def test_without_random_numbers_one_wrong_gradient_names_its_rank(comm, fit, thr
     [lambda call, rank: call > 4, lambda call, rank: call % 7 == 5 and rank < 2],
     ids=["all", "two"],
 )
+@pytest.mark.long_except("all")
 def test_a_counter_outside_the_buffers_is_no_corruption(comm, fit, three, wins):
     calls = itertools.count()
     with pytest.raises(UsageError, match="keep other state than buffers"):

@@ -1,6 +1,6 @@
 """Gives the same gradients to every adapter of the gradient engine, and asserts that they agree.
 
-Arguments: a folder, and the number of this job. A job resumes from the one before.
+Arguments: a folder, and the numbers of the runs to make. A run resumes from the one before.
 """
 
 import pickle
@@ -21,7 +21,6 @@ from hpcai.train.options import parser
 from tests.train import planned
 
 FOLDER = Path(sys.argv[1])
-JOB = int(sys.argv[2])
 hvd.optimizer.SMALLEST = 0
 hvd.init()
 torch.distributed.init_process_group("hpcai")
@@ -42,9 +41,10 @@ def record(method, bytes_of):
 
 
 class Trainer:
-    def __init__(self, path, hidden):
+    def __init__(self, path, hidden, step):
         flags = f"--hidden {hidden} --compress int8 --bucket-bytes 25000000 --resume auto"
         self.path = path
+        self.step = step
         self.options = parser.parse([*flags.split(), "--run-dir", str(path)])
         self.replica = planned.new_replica(self.options, planned.load(self.options, comm), comm)
         self.grads = list(
@@ -60,7 +60,9 @@ class Trainer:
 
     def save(self):
         saver = Saver(comm, storage.open_store(self.path / "checkpoints"), 1, self.replica.votes)
-        saver.save(planned.replica_state(self.options, self.replica, Progress(JOB + 1)), JOB + 1)
+        saver.save(
+            planned.replica_state(self.options, self.replica, Progress(self.step)), self.step
+        )
         saver.close()
 
     def load(self, saved):
@@ -137,9 +139,9 @@ def flat(arrays):
     return np.concatenate(arrays, axis=None)
 
 
-def check(hidden, is_packed):
+def check(run, hidden, is_packed):
     """is_packed: whether all arrays are so short that they travel in the trainer's order."""
-    trainer = Trainer(FOLDER / hidden, hidden)
+    trainer = Trainer(FOLDER / hidden, hidden, step=run + 1)
     shapes = [x.shape for x in trainer.grads]
     loops = [kind(shapes) for kind in (OwnLoop, Overlapped, Ddp, Horovod)]
 
@@ -152,7 +154,7 @@ def check(hidden, is_packed):
     for adapter in [*loops, trainer]:
         name = type(adapter).__name__
         file = FOLDER / f"{name} {hidden}"
-        if JOB:  # the total residual survives: means of zeros deliver it
+        if run:  # the total residual survives: means of zeros deliver it
             saved, left_out = pickle.loads(file.read_bytes())
             adapter.load(saved)
             delivered = sum(flat(adapter.mean(draw(0, scale=0))) for _ in range(12))
@@ -178,6 +180,7 @@ def check(hidden, is_packed):
 
 record("allreduce", lambda x: np.asarray(x).nbytes)
 record("compressed_mean", lambda call: payload_bytes(comm.layout, call))
-check("64,64,64,64,64,64", is_packed=True)
-check("300,300", is_packed=False)
+for run in map(int, sys.argv[2:]):
+    check(run, "64,64,64,64,64,64", is_packed=True)
+    check(run, "300,300", is_packed=False)
 print("fine")
