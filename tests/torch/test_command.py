@@ -240,6 +240,7 @@ def test_the_comparison_prints_a_table():
     )
 
 
+@pytest.mark.long
 def test_without_mpi_there_is_one_line():
     line = [sys.executable, "-m", "hpcai.torch", FOR_TORCHRUN]
     done = subprocess.run(

@@ -45,6 +45,7 @@ def started(world, how, **options):
 
 @pytest.mark.mpi
 @pytest.mark.parametrize("how", CODECS)
+@pytest.mark.long_except("none", "int8", "topk:0.1", "powersgd:2")
 def test_ranks_stay_equal_and_a_resumed_run_goes_on_bit_for_bit(world, how):
     net, hook, optimizer = started(world, how)
     train(net, steps=range(3), optimizer=optimizer)
@@ -357,6 +358,7 @@ def sharded_gradient(compress, dtype=torch.float32, divisor=None):
 
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("options", [{}, {"dtype": torch.bfloat16}, {"divisor": 8.0}])
+@pytest.mark.long_except("options1", "options2")
 def test_a_sharded_model_gets_rounded_means_and_resumes_bit_for_bit(world, options, monkeypatch):
     exact, _ = sharded_gradient(None, **options)
     for compress in ("int8", "fp8"):

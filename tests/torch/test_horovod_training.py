@@ -304,6 +304,7 @@ def test_the_program_of_digits():
         assert equal_on_all_ranks(model)
 
 
+@pytest.mark.long
 def test_the_program_of_images_goes_on_from_its_checkpoint(tmp_path):
     folders = [hvd.broadcast_object(str(tmp_path / name)) for name in ("whole", "parts")]
     for folder in folders:

@@ -17,7 +17,7 @@ MISSING = [
 ]
 pytestmark = [
     command.needs_mpirun,
-    pytest.mark.slow,
+    pytest.mark.long,
     pytest.mark.skipif(bool(MISSING), reason=f"not installed: {MISSING}"),
 ]
 PROGRAM = Path(__file__).parent / "programs" / "libraries.py"
@@ -47,7 +47,6 @@ def test_each_library_trains_over_hpcai_on_two_nodes(tmp_path):
         assert len(seen[library]["losses"]) == 4
 
 
-@pytest.mark.long
 def test_each_library_trains_and_resumes_on_other_ranks_as_over_gloo(tmp_path_factory):
     """One test for all three libraries, since each rank takes seconds to import them.
 

@@ -14,6 +14,7 @@ from tests.support import command
 pytest.importorskip("torch")
 pytestmark = [command.needs_mpirun, pytest.mark.slow]
 
+from hpcai.torch.backends import has_gpu  # noqa: E402
 from hpcai.torch.program import UserProgram  # noqa: E402
 
 BEGIN = "import atexit, json, os, sys, threading, time, torch, torch.distributed as dist\n"
@@ -84,6 +85,10 @@ def test_a_program_observes_what_it_does_under_torchrun(tmp_path):
     expected = json.loads(done.stdout)
 
     variables = seen.pop("variables")
+    # without these, each rank of accelerate and of Lightning would train alone
+    if not has_gpu():
+        assert variables["ACCELERATE_USE_CPU"] == "true"
+        assert (variables["PL_TRAINER_DEVICES"], variables["PL_TRAINER_NUM_NODES"]) == ("2", "1")
     for name, setting in expected.pop("variables").items():
         if name not in environment:
             assert name in variables

@@ -162,7 +162,7 @@ def test_torchrun_without_mpirun_is_refused(tmp_path):
 
 def test_tensors_of_gpus_are_refused_by_name():
     with pytest.raises(UsageError, match=r'got one on meta.*new_group\(backend="nccl"\)'):
-        tensors.check(torch.empty(3, device="meta"))
+        tensors.require_cpu(torch.empty(3, device="meta"))
 
 
 @pytest.mark.long

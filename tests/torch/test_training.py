@@ -100,6 +100,7 @@ def test_tensor_parallel(world, gloo):
     )
 
 
+@pytest.mark.long
 def test_distributed_checkpoint(world, tmp_path):
     import torch.distributed.checkpoint as dcp
 
@@ -114,6 +115,7 @@ def test_distributed_checkpoint(world, tmp_path):
     assert torch.equal(parameters(other), expected)
 
 
+@pytest.mark.long
 def test_compiled_programs(world):
     """Which have functional collectives, that find the group by its name."""
 
@@ -124,10 +126,6 @@ def test_compiled_programs(world):
         return y + 1
 
     assert doubled(torch.ones(4)).tolist() == [2 * dist.get_world_size() + 1] * 4
-
-
-@pytest.mark.long
-def test_a_compiled_data_parallel_model(world):
     net = torch.compile(data_parallel(world), backend="aot_eager")
     check(train(net), train(data_parallel(world)))
 

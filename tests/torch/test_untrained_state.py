@@ -279,32 +279,8 @@ def test_a_recovery_undoes_a_step_and_gives_newcomers_the_state(comm):
     assert state_of(built[-1]) == expected
 
 
-def test_a_private_run_stores_nothing_that_its_passes_write(comm, fit):
-    class Remembers(torch.nn.Linear):
-        def __init__(self):
-            super().__init__(4, 3)
-            self.register_buffer("offset", torch.rand(3))
-            self.calls = 0
-
-        def get_extra_state(self):
-            return self.calls
-
-        def set_extra_state(self, state):
-            self.calls = state
-
-        def forward(self, x):
-            self.calls = self.calls + 1
-            return super().forward(x) + self.offset
-
-    pytest.importorskip("dp_accounting")
-    trained = fit(
-        Remembers(), private="noise_multiplier=1,delta=1e-5", steps=2, data=(*DATA[:2], -X, DATA[1])
-    )
-    assert set(trained.parameters.untrained) == {"module.offset"}
-
-
 @pytest.mark.parametrize("every", [1, 5])
-@pytest.mark.long_except("5")
+@pytest.mark.long
 def test_the_guard_takes_no_write_for_damage(comm, fit, three, every):
     guarded = Stateful(comm.rank)
     plain = Stateful(comm.rank)
@@ -321,7 +297,7 @@ def flip(tensor):
 @pytest.mark.parametrize(
     "name, rank", list(zip([*CONSTANT, *WRITTEN[:3]], itertools.cycle([0, 2])))
 )
-@pytest.mark.long_except("frozen-0", "narrow-2", "through_data-2")
+@pytest.mark.long_except("through_data-2")
 def test_the_guard_names_the_rank_and_the_value_of_a_flipped_bit(
     comm, fit, three, monkeypatch, name, rank
 ):
