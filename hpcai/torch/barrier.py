@@ -46,11 +46,16 @@ def monitored_barrier(
             store.set(verdict_key, verdict)
             raise BarrierTimeout(verdict)
         store.set(verdict_key, "fine")
+        # Rank 0 serves the store, and may close it next, so the others must have read the verdict.
+        deadline = time.monotonic() + VERDICT_GRACE_S
+        for other in range(1, size):
+            _wait_for(store, f"barrier/{generation}/{other}/left", deadline)
         return
     store.set(f"barrier/{generation}/{rank}", "here")
     verdict = f"it did not come within {limit_s:g} s"
     if _wait_for(store, verdict_key, deadline + VERDICT_GRACE_S):
         verdict = store.get(verdict_key).decode()
+    store.set(f"barrier/{generation}/{rank}/left", "left")
     if verdict != "fine":
         raise BarrierTimeout(
             f"Rank {rank} successfully reached monitoredBarrier, but received errors while "
