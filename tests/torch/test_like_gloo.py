@@ -549,7 +549,7 @@ def gradients_under_join(group, hook, by_initial_size):
 
 @pytest.mark.parametrize("by_initial_size", [True, False])
 @pytest.mark.parametrize("hook", HOOKS)
-@pytest.mark.long_except("built-in-True", "none-False", "int8-False")
+@pytest.mark.long_except("built-in-True", "built-in FP16-False", "none-False", "int8-False")
 def test_gradients_of_uneven_inputs(world, gloo, hook, by_initial_size):
     """hpcai's hooks stand in for no hook."""
     expected = gradients_under_join(
