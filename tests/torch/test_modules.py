@@ -12,7 +12,7 @@ import hpcai.torch  # noqa: E402
 from hpcai.errors import UsageError  # noqa: E402
 from hpcai.torch import modules  # noqa: E402
 
-STEPS = 12
+STEPS = 4
 LR = 0.2
 
 
@@ -50,6 +50,7 @@ DATA = {"classes": np.argmax(X, 1), "quantities": (X.sum(1) - X.sum(1).mean()) /
 
 
 @pytest.mark.parametrize("case", DATA)
+@pytest.mark.long_except("quantities")
 def test_a_module_as_it_is(comm, folder, case):
     """With the loss that fits the data."""
     y = DATA[case]

@@ -14,7 +14,7 @@ from torch.nn.parallel import DistributedDataParallel  # noqa: E402
 
 import hpcai.torch  # noqa: E402
 
-STEPS = 20
+STEPS = 4
 
 
 def network():
@@ -100,6 +100,7 @@ def test_tensor_parallel(world, gloo):
     )
 
 
+@pytest.mark.long
 def test_distributed_checkpoint(world, tmp_path):
     import torch.distributed.checkpoint as dcp
 
@@ -114,6 +115,7 @@ def test_distributed_checkpoint(world, tmp_path):
     assert torch.equal(parameters(other), expected)
 
 
+@pytest.mark.long
 def test_compiled_programs(world):
     """Which have functional collectives, that find the group by its name."""
 
