@@ -59,6 +59,7 @@ def test_an_example_adds_six_lines_and_is_on_the_page(library):
 @pytest.mark.slow
 @pytest.mark.parametrize("compress", ["none", "int8"])
 @pytest.mark.parametrize("library", LIBRARIES)
+@pytest.mark.long_except("numpy-int8")
 def test_an_example_is_preempted_killed_and_resumed_on_other_ranks(
     tmp_path, monkeypatch, library, compress
 ):
@@ -76,7 +77,7 @@ def test_an_example_is_preempted_killed_and_resumed_on_other_ranks(
     assert code not in (0, 85)
     assert np.array_equal(np.load("owed-start.npy"), owed)
 
-    code, _, err = command.run(3, "preempt", 70, program=program)
+    code, _, err = command.run(3, "preempt", 70, program=program, HPCAI_RANKS_PER_NODE="2")
     assert code == 85, err
     assert "continuing after step 20 of 100" in err
     np.testing.assert_allclose(np.load("owed-start.npy"), owed, atol=1e-5 * np.abs(owed).max())
@@ -85,6 +86,22 @@ def test_an_example_is_preempted_killed_and_resumed_on_other_ranks(
     code, _, err = command.run(1, "none", 0, program=program)
     assert code == 0, err
     np.testing.assert_allclose(np.load("owed-start.npy"), owed, atol=1e-5 * np.abs(owed).max())
+    assert_ends_undisturbed(library, compress)
+
+
+@needs_mpirun
+@pytest.mark.slow
+@pytest.mark.parametrize("library", ["torch", "jax"])
+def test_an_example_runs_on_two_nodes(tmp_path, monkeypatch, library):
+    pytest.importorskip(library)
+    monkeypatch.chdir(tmp_path)
+    program = (Path(__file__).with_name("disturbed_example.py"), example(library), "int8")
+    code, _, err = command.run(2, "none", 0, program=program, HPCAI_RANKS_PER_NODE="1")
+    assert code == 0, err
+    assert_ends_undisturbed(library, "int8")
+
+
+def assert_ends_undisturbed(library, compress):
     expected = undisturbed(library)
     rounding = 1e-12 if expected.dtype == np.float64 else 1e-5
     error = np.linalg.norm(np.load("params.npy") - expected) / np.linalg.norm(expected)

@@ -31,9 +31,11 @@ with hpcai.Run(f"{folder}/{group}", comm) as run:
 
 @command.needs_mpirun
 @pytest.mark.slow
-@pytest.mark.parametrize("kind, groups", [("split", 2), ("host", 1)])
-def test_every_run_writes_its_checkpoint_and_says_one_line(tmp_path, kind, groups):
-    code, _, err = command.run(2, kind, tmp_path, program=("-c", PROGRAM))
+@pytest.mark.parametrize("kind, groups, per_node", [("split", 2, "2"), ("host", 1, "1")])
+def test_every_run_writes_its_checkpoint_and_says_one_line(tmp_path, kind, groups, per_node):
+    code, _, err = command.run(
+        2, kind, tmp_path, program=("-c", PROGRAM), HPCAI_RANKS_PER_NODE=per_node
+    )
     assert code == 85, err
     assert err.count("left after step 1 with a checkpoint") == groups
     assert "Abort" not in err

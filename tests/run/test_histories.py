@@ -100,7 +100,7 @@ def test_histories_on_threads(tmp_path, monkeypatch):
                 monkeypatch.context() as patch,
                 contextlib.suppress(*[CheckpointError] * (ending == "failed commit")),
             ):
-                patch.setenv("HPCAI_RANKS_PER_NODE", str(rng.choice([1, 2, 4])))
+                patch.setenv("HPCAI_RANKS_PER_NODE", str(rng.choice([1, 2, 3, 4])))
                 if ending == "failed commit":
                     patch.setattr(LocalStore, "commit", refuse_commit)
                 states = start_on_threads(
@@ -123,14 +123,14 @@ def last_saved(folder):
 @pytest.mark.slow
 @command.needs_mpirun
 @pytest.mark.parametrize("seed", range(HISTORIES))
+@pytest.mark.long_except("0")
 def test_histories_of_signals_and_kills_at_any_instant(tmp_path, seed):
     rng = random.Random(seed)
     total = 120
+    job = {"program": (PROGRAM,), "HPCAI_RANKS_PER_NODE": "2"}
     for _ in range(2):
         before = last_saved(tmp_path)
-        process = command.start(
-            rng.randint(1, 3), tmp_path, total, program=(PROGRAM,), PAUSE_S="0.002"
-        )
+        process = command.start(rng.randint(1, 3), tmp_path, total, PAUSE_S="0.002", **job)
         try:
             command.wait_for(lambda: last_saved(tmp_path) > before or process.poll() is not None)  # noqa: B023
             time.sleep(rng.uniform(0, 0.03))
@@ -143,7 +143,7 @@ def test_histories_of_signals_and_kills_at_any_instant(tmp_path, seed):
         assert (
             number == signal.SIGKILL or process.returncode == 85 or last_saved(tmp_path) == total
         ), err
-    code, out, err = command.run(rng.randint(1, 3), tmp_path, total, program=(PROGRAM,))
+    code, out, err = command.run(3, tmp_path, total, **job)
     assert code == 0, err
     assert out.startswith("right")
     assert logged_steps(tmp_path) == [*range(1, total + 1)]
@@ -170,6 +170,7 @@ def survives(folder, ranks, strikes, **variables):
 
 
 @ulfm
+@pytest.mark.parametrize("per_node", ["3", "4"])
 @pytest.mark.parametrize(
     "strikes",
     [
@@ -185,12 +186,15 @@ def survives(folder, ranks, strikes, **variables):
         "0:after:3 1:after:7 2:before:12",
     ],
 )
-def test_a_step_function_survives_failed_ranks(tmp_path, strikes):
-    assert sorted(survives(tmp_path, 4, strikes.split())) == sorted(strikes.split())
+@pytest.mark.long_except("0:write:8-3", "0:commit:24-4", "0:before:6 1:recovery:0-3")
+def test_a_step_function_survives_failed_ranks(tmp_path, strikes, per_node):
+    made = survives(tmp_path, 4, strikes.split(), HPCAI_RANKS_PER_NODE=per_node)
+    assert sorted(made) == sorted(strikes.split())
 
 
 @ulfm
 @pytest.mark.parametrize("seed", range(HISTORIES))
+@pytest.mark.long
 def test_histories_of_failed_ranks(tmp_path, seed):
     rng = random.Random(seed)
     first, second = rng.sample(range(4), 2)
@@ -200,4 +204,4 @@ def test_histories_of_failed_ranks(tmp_path, seed):
         f"{first}:{rng.choice(places)}",
         f"{second}:{rng.choice([*places, *later, 'recovery:0'])}",
     ]
-    survives(tmp_path, 4, strikes, HPCAI_RANKS_PER_NODE=str(rng.choice([1, 2, 4])))
+    survives(tmp_path, 4, strikes, HPCAI_RANKS_PER_NODE=str(rng.choice([1, 2, 3, 4])))

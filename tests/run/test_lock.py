@@ -10,7 +10,6 @@ import threading
 
 import pytest
 
-from hpcai.comm import threads
 from hpcai.errors import FolderTaken, UsageError
 from hpcai.run import lock
 from hpcai.run.lock import Locks
@@ -18,6 +17,7 @@ from hpcai.run.saving import Saver
 from hpcai.train.loop import fit
 from hpcai.train.options import parser
 from hpcai.train.planning import from_options
+from tests.run.ranks import on_ranks
 from tests.support.command import children, end, start, trains, ulfm, wait_for
 from tests.train.pairs import attempt_pairs
 
@@ -103,7 +103,7 @@ def test_a_run_that_writes_nothing_leaves_nothing(tmp_path):
 @pytest.mark.parametrize("more", [(), ("fork",)], ids=["alone", "with a child that lives on"])
 def test_any_death_of_the_holder_releases_the_lock_to_a_waiting_run(tmp_path, holder, more):
     process = holder(tmp_path, *more)
-    threading.Timer(0.3, process.kill).start()
+    threading.Timer(0.05, process.kill).start()
     locks = Locks([tmp_path])
     locks.take(100.0)
     locks.close()
@@ -113,7 +113,7 @@ def test_a_stopped_process_keeps_the_lock(tmp_path, holder):
     process = holder(tmp_path)
     process.send_signal(signal.SIGSTOP)
     with pytest.raises(FolderTaken):
-        Locks([tmp_path]).take(0.2)
+        Locks([tmp_path]).take(0.0)
 
 
 def test_a_folder_is_the_same_by_any_name(tmp_path, holder):
@@ -196,10 +196,11 @@ def test_a_lock_file_that_is_deleted_just_before_it_is_locked_counts_for_nothing
 
 @pytest.mark.parametrize(
     "make",
-    [os.mkfifo, os.mkdir, lambda path: os.symlink("/etc/passwd", path)],
+    [os.mkfifo, os.mkdir, lambda path: os.symlink("target", path)],
     ids=["FIFO", "folder", "link"],
 )
 def test_a_lock_path_that_is_no_regular_file_is_refused(tmp_path, make):
+    (tmp_path / "target").touch()
     make(tmp_path / lock.NAME)
     with pytest.raises((UsageError, OSError), match=r"\.lock"):
         Locks([tmp_path]).take(0.0)
@@ -240,7 +241,8 @@ def test_without_locks_a_run_is_warned_and_goes_on(tmp_path, monkeypatch, capsys
     assert "cannot be locked (No locks available)" in capsys.readouterr().err
 
 
-def test_take_over_waits_for_the_lock_in_the_background(tmp_path, holder, capsys):
+def test_take_over_waits_for_the_lock_in_the_background(tmp_path, holder, capsys, monkeypatch):
+    monkeypatch.setattr(lock, "BACKGROUND_PAUSE_S", 0.01)
     process = holder(tmp_path)
     locks = Locks([tmp_path], lock.token_of(tmp_path))
     locks.take_over()
@@ -295,12 +297,13 @@ def options(tmp_path, *flags):
         ("run/checkpoints", ["--checkpoint-dir", "run/checkpoints", "--run-dir", "other"]),
     ],
 )
+@pytest.mark.slow
 def test_a_run_is_refused_on_all_ranks_and_touches_nothing(
     tmp_path, holder, held, flags, monkeypatch
 ):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(lock, "PATIENCE_S", 0.0)
-    threads.run(1, lambda comm: fit(options(tmp_path), comm))
+    on_ranks(1, lambda comm: fit(options(tmp_path), comm))
     holder(tmp_path / held)
     before = contents(tmp_path / "run")
 
@@ -308,7 +311,7 @@ def test_a_run_is_refused_on_all_ranks_and_touches_nothing(
         with pytest.raises(FolderTaken, match="is in use by another run"):
             fit(options(tmp_path, *flags), comm)
 
-    threads.run(3, program)
+    on_ranks(3, program)
     assert contents(tmp_path / "run") == before
 
 
@@ -333,7 +336,7 @@ def test_the_lock_is_held_while_steps_are_made_and_given_back(tmp_path, monkeypa
 
     monkeypatch.setattr(Saver, "save", saved)
     for _ in range(2):  # the second moves the first one's files aside, and not the locks
-        threads.run(1, lambda comm: fit(options(tmp_path), comm))
+        on_ranks(1, lambda comm: fit(options(tmp_path), comm))
     assert len(seen) == 4
     for folder in ("run", "run/checkpoints"):
         locks = Locks([tmp_path / folder])

@@ -5,7 +5,6 @@ now and then.
 import fcntl
 import os
 import re
-import select
 import struct
 import subprocess
 import termios
@@ -47,13 +46,14 @@ def resize(handle, width):
     fcntl.ioctl(handle, termios.TIOCSWINSZ, struct.pack("HHHH", 24, width, 0, 0))
 
 
-def seen(far):
-    """All that was written until nothing more comes."""
-    assert select.select([far], [], [], 10)[0], "nothing was drawn"
+def seen(screen):
+    """All that was written since the last call."""
+    far, near = screen
+    os.write(near, b"$")
     output = b""
-    while select.select([far], [], [], 0.2)[0]:
+    while not output.endswith(b"$"):
         output += os.read(far, 1 << 16)
-    return output.decode()
+    return output.decode().removesuffix("$")
 
 
 def rate():
@@ -64,7 +64,7 @@ def test_on_a_terminal_one_line_is_drawn_again_and_never_deleted_first(screen):
     line = ProgressLine(100, 50, 0, "samples")
     line.show(1, {"loss": 0.5}, rate)
     line.show(26, {"loss": 0.25}, rate)
-    drawn = seen(screen[0]).split("\r")[1:]
+    drawn = seen(screen).split("\r")[1:]
     assert len(drawn) == 2
     assert all(
         frame.endswith("\x1b[K") and frame.count("\x1b") == 1 and "\n" not in frame
@@ -82,7 +82,7 @@ def test_it_is_as_wide_as_the_terminal_is_now(screen):
     for width in (200, 80, 40, 10, 1):
         resize(screen[1], width)
         line.show(50, {"loss": 0.5}, rate)
-        assert len(seen(screen[0]).strip("\r").removesuffix("\x1b[K")) < width
+        assert len(seen(screen).strip("\r").removesuffix("\x1b[K")) < width
 
 
 @pytest.mark.parametrize("done", [0.0, 0.5, 1.0])
@@ -100,11 +100,11 @@ def test_a_permanent_line_replaces_the_progress_line_and_closing_erases_it(scree
     line.show(1, {"loss": 0.5}, rate)
     line.print("epoch 1")
     line.close()
-    assert seen(screen[0]).endswith("\repoch 1\x1b[K\r\n")
+    assert seen(screen).endswith("\repoch 1\x1b[K\r\n")
     line.show(2, {"loss": 0.5}, rate)
     line.close()
     line.close()
-    assert seen(screen[0]).endswith("\x1b[K\r\x1b[K")
+    assert seen(screen).endswith("\x1b[K\r\x1b[K")
 
 
 @pytest.mark.parametrize(
@@ -117,9 +117,7 @@ def test_a_dumb_terminal_and_a_batch_job_get_plain_lines(screen, monkeypatch, na
     line = ProgressLine(100, 50, 0, "samples")
     line.show(1, {"loss": 0.5}, rate)
     line.close()
-    assert (
-        seen(screen[0]) == "epoch 1/2  step   1/100  loss 0.5000  --:-- left  12,345 samples/s\r\n"
-    )
+    assert seen(screen) == "epoch 1/2  step   1/100  loss 0.5000  --:-- left  12,345 samples/s\r\n"
 
 
 def test_a_pipe_gets_a_plain_line_now_and_then(monkeypatch, capsys):
@@ -164,7 +162,7 @@ def test_the_time_that_is_left_is_that_of_steps_since_the_start(screen, monkeypa
     line = ProgressLine(1100, 100, 1000, "samples")  # a run that was resumed after step 1,000
     line.show(1001, {"loss": 0.5}, rate)
     line.show(1011, {"loss": 0.5}, rate)  # 10 steps in 5 s, so the other 89 take 44 s
-    assert "44 s left" in seen(screen[0])
+    assert "44 s left" in seen(screen)
 
 
 def test_a_terminal_that_is_gone_has_80_columns(tmp_path):

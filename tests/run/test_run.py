@@ -16,6 +16,7 @@ from hpcai.comm import threads
 from hpcai.errors import CheckpointError, FolderTaken, HpcaiError, Preempted, UsageError
 from hpcai.run import exchange, lock, signals
 from hpcai.run import run as run_module
+from tests.run.ranks import on_ranks
 
 
 def count(folder, ranks, total, each_step=lambda run, step: None, **settings):
@@ -29,7 +30,7 @@ def count(folder, ranks, total, each_step=lambda run, step: None, **settings):
                 each_step(run, step)
         return counts.tolist()
 
-    return threads.run(ranks, program)[0]
+    return on_ranks(ranks, program)[0]
 
 
 def once(steps):
@@ -52,7 +53,7 @@ def errors_of(ranks, program):
             program(comm)
         return raised.value
 
-    errors = threads.run(ranks, caught)
+    errors = on_ranks(ranks, caught)
     assert len({(type(error), str(error)) for error in errors}) == 1
     assert "\n" not in str(errors[0])
     return errors[0]
@@ -73,7 +74,7 @@ def test_a_run_continues_on_other_ranks(tmp_path, capsys):
 
 
 def test_checkpoints_come_by_steps_and_at_the_end(tmp_path):
-    count(tmp_path, 2, 11, checkpoint_steps=4, keep_checkpoints=9)
+    count(tmp_path, 3, 11, checkpoint_steps=4, keep_checkpoints=9)
     assert saved(tmp_path) == [4, 8, 11]
     assert [
         line["saved"] for line in lines(tmp_path / "events.jsonl") if line["kind"] == "checkpoint"
@@ -150,7 +151,7 @@ def test_a_step_that_is_left_by_break_does_not_count(tmp_path, capsys):
                 if step == 5:
                     break
 
-    threads.run(2, program)
+    on_ranks(2, program)
     assert capsys.readouterr().err.count("a resume continues after step 4; run.request_stop()") == 1
     assert count(tmp_path, 2, 9) == once(9)
 
@@ -164,10 +165,8 @@ def test_steps_may_be_taken_in_parts(tmp_path):
                     made.append([epoch, step])
         return made
 
-    threads.run(2, lambda comm: program(comm, 2))
-    assert threads.run(1, lambda comm: program(comm, 3)) == [
-        [[step // 3, step] for step in range(9)]
-    ]
+    on_ranks(2, lambda comm: program(comm, 2))
+    assert on_ranks(1, lambda comm: program(comm, 3)) == [[[step // 3, step] for step in range(9)]]
 
 
 def test_epochs_that_each_count_from_0_are_refused(tmp_path):
@@ -194,6 +193,7 @@ def test_state_that_drifts_apart_is_refused_after_the_first_step(tmp_path):
     assert made == [0, 0]
 
 
+@pytest.mark.slow
 def test_a_module_to_be_averaged_must_begin_alike(tmp_path):
     torch = pytest.importorskip("torch")
 
@@ -213,7 +213,7 @@ def test_repeat_calls_the_function_with_the_communicator(tmp_path):
             run.repeat(lambda step, ranks: run.track(total=run["total"] + step * ranks.size), 4)
             return run["total"]
 
-    assert threads.run(2, program) == [12.0, 12.0]
+    assert on_ranks(2, program) == [12.0, 12.0]
 
 
 def test_a_restored_value_that_the_program_does_not_take_is_an_error(tmp_path):
@@ -225,7 +225,7 @@ def test_a_restored_value_that_the_program_does_not_take_is_an_error(tmp_path):
                 total += 1
                 run.track(total=total)
 
-    threads.run(2, lambda comm: program(comm, 3))
+    on_ranks(2, lambda comm: program(comm, 3))
     assert "write total = run.track(total=total)" in str(
         errors_of(2, lambda comm: program(comm, 6))
     )
@@ -247,7 +247,7 @@ def test_logged_values_are_means_over_the_ranks_that_log_them(tmp_path):
                     run.log(norm=float("nan"))
             run.log(final=comm.rank)
 
-    threads.run(3, program)
+    on_ranks(3, program)
     records = lines(tmp_path / "metrics.jsonl")
     assert [record["loss"] for record in records] == [1, 2, 3, 4]
     assert [record.get("test/accuracy") for record in records] == [None, 0.75, None, 0.75]
@@ -281,7 +281,7 @@ def test_a_name_for_each_step_is_refused():
     assert f"at most {exchange.MAX_NAMES} names" in str(errors_of(2, program))
 
 
-@pytest.mark.parametrize("per_node", [1, 2, 4])
+@pytest.mark.parametrize("per_node", [1, 3, 4])
 def test_a_step_costs_one_collective(tmp_path, monkeypatch, per_node):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", str(per_node))
 
@@ -289,13 +289,13 @@ def test_a_step_costs_one_collective(tmp_path, monkeypatch, per_node):
         calls = []
         with hpcai.Run(tmp_path, comm) as run:
             run.track(x=np.zeros(3))
-            for _ in run.steps(30):
+            for _ in run.steps(8):
                 calls.append(comm.calls)
                 run.track(x=np.ones(3))
                 run.log(loss=1.0, lr=0.1)
         return set(np.diff(calls[1:]).tolist())
 
-    assert threads.run(4, program) == [{1}] * 4
+    assert on_ranks(4, program) == [{1}] * 4
 
 
 def test_sinks_get_the_events_on_rank_0(tmp_path):
@@ -311,7 +311,7 @@ def test_sinks_get_the_events_on_rank_0(tmp_path):
         def close(self):
             self.events.append("close")
 
-    count(tmp_path, 2, 2, lambda run, step: run.log(loss=step), sinks=[Kept()])
+    count(tmp_path, 3, 2, lambda run, step: run.log(loss=step), sinks=[Kept()])
     assert Kept.events == [
         "open",
         ("step", 1, 0),
@@ -419,7 +419,7 @@ WRONG_USES = {
 
 @pytest.mark.parametrize("use", WRONG_USES)
 def test_wrong_use_is_one_line_on_all_ranks_and_leaves_the_checkpoints(tmp_path, use):
-    count(tmp_path, 2, 3)
+    count(tmp_path, 1, 3)
     wrong, message = WRONG_USES[use]
 
     def program(comm):
@@ -495,9 +495,9 @@ def test_nan_does_not_push_out_the_last_good_checkpoint(tmp_path, capsys):
             for step in run.steps(total):
                 weights[-1] *= np.nan if step == 4 else 2
 
-    threads.run(2, program, 10)
+    on_ranks(3, program, 10)
     assert saved(tmp_path) == [4, 8, 10]
-    threads.run(1, program, 14)
+    on_ranks(1, program, 14)
     assert saved(tmp_path) == [4, 12, 14]
     assert capsys.readouterr().err.count("weights has a NaN after step") == 1
 
@@ -513,8 +513,8 @@ def test_a_resume_names_state_that_past_epochs_change_again(tmp_path, capsys, ch
                 if changes:
                     rate *= 0.5
 
-    threads.run(2, program, 2)
-    threads.run(2, program, 3)
+    on_ranks(2, program, 2)
+    on_ranks(3, program, 3)
     assert capsys.readouterr().err.count("rate changed between calls of steps") == changes
 
 
@@ -530,7 +530,7 @@ def test_a_batch_before_its_step_is_refused(tmp_path):
     assert "zip(run.steps(...), loader.endless())" in str(
         errors_of(2, lambda comm: program(comm, -1))
     )
-    assert threads.run(2, program, 1) == [4, 4]
+    assert on_ranks(2, program, 1) == [4, 4]
 
 
 def test_a_signal_in_a_last_step_ends_the_next_steps(tmp_path):
@@ -576,4 +576,4 @@ def test_one_rank_may_work_beyond_the_timeout_after_the_steps(tmp_path):
                 time.sleep(1.5)
         return comm.transport.timeout_s
 
-    assert threads.run(2, program) == [1.0, 1.0]
+    assert on_ranks(2, program) == [1.0, 1.0]

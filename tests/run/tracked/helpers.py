@@ -6,11 +6,9 @@ import dataclasses
 import numpy as np
 
 import hpcai
-from hpcai.comm import threads
 from hpcai.errors import HpcaiError
 from hpcai.run.tracked.state import TrackedState
-
-RANK_PAIRS = [(before, after) for before in range(1, 5) for after in range(1, 5)]
+from tests.run.ranks import on_ranks
 
 
 def opened(folder, comm, **settings):
@@ -34,7 +32,7 @@ def train(folder, ranks, make, step, total, **settings):
                     state |= replaced
         return state
 
-    return threads.run(ranks, program)
+    return on_ranks(ranks, program)
 
 
 def no_step(state, number, comm):
@@ -51,7 +49,7 @@ def refusal(ranks, program):
             return str(error)
         return None
 
-    (line,) = set(threads.run(ranks, failing))
+    (line,) = set(on_ranks(ranks, failing))
     assert line is not None
     assert "\n" not in line
     return line
@@ -90,7 +88,7 @@ def after_failure(ranks, lost, make, attempt, then):
             state.recover(left, survivors)
         return then(state.values, left)
 
-    return [result for rank, result in enumerate(threads.run(ranks, program)) if rank not in lost]
+    return [result for rank, result in enumerate(on_ranks(ranks, program)) if rank not in lost]
 
 
 def assert_same(got, expected):

@@ -56,6 +56,7 @@ def test_a_loader_of_other_files_is_refused(tmp_path, source):
 @pytest.mark.parametrize("settings", [{}, {"drop_last": True}, {"cache": False, "shuffle": False}])
 @pytest.mark.parametrize("done", [1, 2, 3])
 @pytest.mark.parametrize("iterator", ["endless", "generator"])
+@pytest.mark.each_value
 def test_an_iterator_goes_on_among_the_survivors(source, settings, done, iterator):
     held = {}
 

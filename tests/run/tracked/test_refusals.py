@@ -218,6 +218,7 @@ def test_values_that_a_rule_cannot_merge_are_refused(tmp_path):
     assert "x['hosts'][0]: merge='mean' expected numbers" in refusal(2, tracking(tmp_path, make))
 
 
+@pytest.mark.slow
 def test_readers_of_models_refuse_tracked_state_by_name(tmp_path):
     train(tmp_path / "run", 1, saved, no_step, 1)
     x = np.arange(80, dtype=np.float32).reshape(40, 2)

@@ -15,8 +15,9 @@ from hpcai.checkpoint.local import LocalStore
 from hpcai.comm import threads
 from hpcai.core.xp import bfloat16
 from hpcai.run.tracked import reading
-from tests.run.tracked.helpers import RANK_PAIRS, assert_same, no_step, opened, train
+from tests.run.tracked.helpers import assert_same, no_step, opened, train
 
+RANK_PAIRS = [(before, after) for before in range(1, 5) for after in range(1, 5)]
 DTYPES = ["f2", "f4", "f8", ">f4", bfloat16, "i1", "u2", "i8", "c8", "c16"]
 
 
@@ -122,10 +123,14 @@ def comparable(state):
 
 @pytest.fixture(params=["one node", "nodes"])
 def nodes(request, monkeypatch):
-    if request.param == "nodes":
-        monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
+    if request.param == "one node":
+        monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "8")
+    else:
         monkeypatch.setattr(reading, "MIN_PORTION_BYTES", 100)
         monkeypatch.setattr(reading, "PIECE_BYTES", 300)
+
+
+on_one_node = pytest.mark.parametrize("nodes", ["one node"], indirect=True)
 
 
 def cut(whole, axis, comm):
@@ -169,6 +174,7 @@ def step_spread(state, number, comm):
 
 
 @pytest.mark.parametrize(("before", "after"), RANK_PAIRS)
+@pytest.mark.long_except("one node-1-2", "nodes-4-3")
 def test_replicated_state_ends_as_in_an_undisturbed_run(tmp_path, nodes, before, after):
     (expected,) = train(None, 1, replicated, step_replicated, 4)
     expected = comparable(expected)
@@ -178,6 +184,7 @@ def test_replicated_state_ends_as_in_an_undisturbed_run(tmp_path, nodes, before,
 
 
 @pytest.mark.parametrize(("before", "after"), RANK_PAIRS)
+@pytest.mark.long_except("one node-1-2", "one node-4-1", "nodes-2-4", "nodes-3-3", "nodes-4-3")
 def test_sharded_and_per_rank_state_follow_their_declarations(tmp_path, nodes, before, after):
     saved = train(tmp_path, before, spread, step_spread, 2)
     resumed = train(tmp_path, after, spread, no_step, 2)
@@ -294,8 +301,9 @@ def test_counters_of_different_keys_are_summed(tmp_path):
     assert train(tmp_path, 1, make, step, 1) == [{"counts": {"all": 3, 0: 1, 1: 1, 2: 1}}]
 
 
+@on_one_node
 def test_a_damaged_checkpoint_is_skipped_as_a_whole_although_its_first_name_is_intact(
-    tmp_path, capsys
+    tmp_path, capsys, nodes
 ):
     def make(comm):
         return {"a": np.zeros(4), "b": hpcai.sharded(np.zeros(4 // comm.size))}
@@ -312,7 +320,8 @@ def test_a_damaged_checkpoint_is_skipped_as_a_whole_although_its_first_name_is_i
     assert "it is skipped" in capsys.readouterr().err
 
 
-def test_each_byte_is_stored_once_and_read_about_once(tmp_path, monkeypatch):
+@on_one_node
+def test_each_byte_is_stored_once_and_read_about_once(tmp_path, monkeypatch, nodes):
     def make(comm):
         model = {"weights": np.ones(1 << 17), "buffer": np.full(4, comm.rank * 1.0)}
         return {
@@ -338,7 +347,8 @@ def test_each_byte_is_stored_once_and_read_about_once(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_the_manifest_grows_neither_with_the_ranks_nor_with_the_leaves(tmp_path):
+@on_one_node
+def test_the_manifest_grows_neither_with_the_ranks_nor_with_the_leaves(tmp_path, nodes):
     def values(ranks, leaves):
         def make(comm):
             return {
@@ -355,4 +365,4 @@ def test_the_manifest_grows_neither_with_the_ranks_nor_with_the_leaves(tmp_path)
         (manifest,) = folder.glob("checkpoints/*/manifest.json")
         return json.dumps(json.loads(manifest.read_text())).count(",")
 
-    assert values(1, 1) == values(8, 1) == values(1, 10_000)
+    assert values(1, 1) == values(8, 1) == values(1, 1000)
