@@ -83,8 +83,6 @@ def _split_dict(value: dict[Hashable, Any]) -> Parts:
 
 
 def _join_dict(source: Any, content: None, members: Members) -> Any:
-    if source is None:
-        return dict(members)
     source.clear()
     for key, member in members.items():  # a Counter's `update` would add
         source[key] = member
