@@ -120,10 +120,9 @@ def last_saved(folder):
     return int(names[-1].removeprefix("step-")) if names else 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @command.needs_mpirun
 @pytest.mark.parametrize("seed", range(HISTORIES))
-@pytest.mark.long_except("0")
 def test_histories_of_signals_and_kills_at_any_instant(tmp_path, seed):
     rng = random.Random(seed)
     total = 120

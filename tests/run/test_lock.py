@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import threading
+from pathlib import Path
 
 import pytest
 
@@ -423,3 +424,35 @@ def test_a_waiting_run_prints_one_notice_after_a_delay(tmp_path, monkeypatch, ca
 def test_a_folder_that_no_run_has_held_has_no_token(tmp_path):
     assert lock.token_of(tmp_path) == ""
     assert list(tmp_path.iterdir()) == []
+
+
+def test_a_lock_replaces_a_longer_text_and_leaves_no_descriptor(tmp_path, holder):
+    holder(tmp_path / "held")
+    (tmp_path / "odd").mkdir()
+    os.mkfifo(tmp_path / "odd" / lock.NAME)
+    (tmp_path / lock.NAME).write_text("x" * 1000)
+    with contextlib.closing(Locks([tmp_path], "mine")) as locks:
+        locks.take(0.0)
+    assert lock.token_of(tmp_path) == "mine"
+    for name in ("held", "odd"):
+        with pytest.raises((FolderTaken, UsageError)):
+            Locks([tmp_path / name]).take(0.0)
+    assert not (tmp_path / "held" / lock.NAME).stat().st_mode & 0o111
+    targets = [os.path.realpath(link) for link in Path("/proc/self/fd").iterdir()]
+    assert not [target for target in targets if target.startswith(str(tmp_path))]
+
+
+def test_closed_locks_take_nothing(tmp_path):
+    locks = Locks([tmp_path])
+    locks.close()
+    locks.take_over()
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_folder_or_file_that_vanishes_is_not_locked(tmp_path, monkeypatch):
+    monkeypatch.setattr(lock.fcntl, "lockf", lambda *_: (tmp_path / lock.NAME).unlink())
+    with pytest.raises(FolderTaken, match="was replaced"):
+        Locks([tmp_path]).take(0.0)
+    monkeypatch.setattr(lock, "_make_folder", lambda folder: [])
+    with pytest.raises(FolderTaken, match="was removed"):
+        Locks([tmp_path / "gone"]).take(0.0)

@@ -9,6 +9,7 @@ import struct
 import subprocess
 import termios
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -167,3 +168,59 @@ def test_the_time_that_is_left_is_that_of_steps_since_the_start(screen, monkeypa
 
 def test_a_terminal_that_is_gone_has_80_columns(tmp_path):
     assert progress_line.columns(str(tmp_path / "gone")) == 80
+
+
+def test_a_terminal_without_a_width_has_80_columns_and_is_closed_again(screen):
+    resize(screen[1], 0)
+    with mock.patch.object(os, "close", wraps=os.close) as close:
+        assert columns(screen[1]) == columns(os.ttyname(screen[1])) == 80
+    close.assert_called()
+
+
+@pytest.mark.parametrize(
+    "width, done, line",
+    [
+        (0, 0.5, ""),
+        (2, 0.5, "a"),
+        (6, 0.5, "ab"),
+        (7, 0.5, "ab  cd"),
+        (18, 0.5, "ab  cd"),
+        (19, 0.25, "[##......]  ab  cd"),
+        (99, 1.0, f"[{'#' * 40}]  ab  cd"),
+        (99, None, "ab  cd"),
+    ],
+)
+def test_the_bar_takes_what_the_text_and_the_last_column_leave(width, done, line):
+    assert fit_line(["ab", "cd"], done, width) == line
+
+
+@pytest.mark.parametrize(
+    "steps, per_epoch, step, values, per_s, text",
+    [
+        (None, 5, 1234, [], 9.5, "step 1,234  9.5"),
+        (None, 0, 1, [99, -100, 100.5, 0, 7], 1, "a 99.0000  b -100  c 100.5000  d 0.0000  1"),
+        (None, 0, 1, [1e-3, 9e-4, 1e6 + 0.5], 1, "a 0.0010  b 9.000e-04  c 1.000e+06  1"),
+        (None, 0, 1, [1e15, float("nan")], 1, "a 1.000e+15  b nan  1"),
+        (11, 5, 5, [], 150, "epoch 1/3  step  5/11  --:-- left  150"),
+        (11, 5, 6, [], 150, "epoch 2/3  step  6/11  --:-- left  150"),
+    ],
+)
+def test_the_fields_of_a_line(monkeypatch, capsys, steps, per_epoch, step, values, per_s, text):
+    monkeypatch.setattr(progress_line, "LINE_S", 0.0)
+    named = dict(zip("abcde", values, strict=False))
+    ProgressLine(steps, per_epoch, 0, "rows").show(step, named, lambda: per_s)
+    assert capsys.readouterr().err.endswith(f"{text} rows/s\n")
+
+
+@pytest.mark.parametrize(
+    "names, launcher", [(["srun", "a) b", "mpiexec.hydra"], 2), (["sh", "mpirun"], 3), (["sh"], 0)]
+)
+def test_the_launcher_is_the_topmost_among_the_ancestors(tmp_path, monkeypatch, names, launcher):
+    for pid, name in enumerate(names, 2):
+        folder = tmp_path / f"proc/{pid}"
+        folder.mkdir(parents=True)
+        (folder / "comm").write_text(f"{name}\n")
+        (folder / "stat").write_text(f"{pid} ({name}) S {pid - 1} 0 0\n")
+    monkeypatch.setattr(progress_line, "Path", lambda path: tmp_path / path.lstrip("/"))
+    monkeypatch.setattr(os, "getppid", lambda: pid)
+    assert progress_line._launcher_pid() == launcher

@@ -5,6 +5,7 @@ import os
 import signal
 import sys
 import time
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -12,11 +13,14 @@ import pytest
 import hpcai
 from hpcai.checkpoint import format, naming
 from hpcai.checkpoint.local import LocalStore
+from hpcai.checkpoint.worker import WriteTask
+from hpcai.checkpoint.writer import CheckpointWriter
 from hpcai.comm import threads
 from hpcai.errors import CheckpointError, FolderTaken, HpcaiError, Preempted, UsageError
-from hpcai.run import exchange, lock, signals
+from hpcai.run import lock, signals
 from hpcai.run import run as run_module
 from tests.run.ranks import on_ranks
+from tests.support.command import wait_for
 
 
 def count(folder, ranks, total, each_step=lambda run, step: None, **settings):
@@ -81,15 +85,23 @@ def test_checkpoints_come_by_steps_and_at_the_end(tmp_path):
     ][-1] == 11
 
 
-def test_checkpoints_come_by_minutes(tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    "settings, steps",
+    [
+        ({"checkpoint_minutes": 2.5}, [3, 6, 9, 11]),
+        ({"checkpoint_minutes": None}, [11]),
+        ({}, [10, 11]),
+    ],
+)
+def test_checkpoints_come_by_minutes(tmp_path, monkeypatch, settings, steps):
     clock = [0.0]
     monkeypatch.setattr(run_module, "monotonic", lambda: clock[0])
 
     def a_minute_passes(run, step):
         clock[0] += 60
 
-    count(tmp_path, 1, 10, a_minute_passes, checkpoint_minutes=2.5, keep_checkpoints=9)
-    assert saved(tmp_path) == [3, 6, 9, 10]
+    count(tmp_path, 1, 11, a_minute_passes, keep_checkpoints=9, **settings)
+    assert saved(tmp_path) == steps
 
 
 def test_any_rank_may_ask_for_a_checkpoint_or_the_end(tmp_path):
@@ -116,6 +128,7 @@ def test_one_ranks_signal_ends_all_with_a_checkpoint(tmp_path, vote, code):
     assert (type(error), error.exit_code) == (Preempted, code)
     assert "after step 4 with a checkpoint" in str(error)
     assert "resume='auto'" in str(error)
+    assert lines(tmp_path / "events.jsonl")[-1]["saved"] == 4
     assert count(tmp_path, 2, 9) == once(9)
 
 
@@ -142,16 +155,18 @@ def test_a_real_signal_counts_and_handlers_are_restored(tmp_path, when):
         assert list(run.steps(3)) == [1, 2], "the next run of the process does not see the signal"
 
 
-def test_a_step_that_is_left_by_break_does_not_count(tmp_path, capsys):
+@pytest.mark.parametrize("last", [4, 5])
+def test_a_step_that_is_left_by_break_does_not_count(tmp_path, capsys, last):
     def program(comm):
         with hpcai.Run(tmp_path, comm, checkpoint_steps=4) as run:
             counts = run.track(counts=np.zeros(20, np.int64))
             for step in run.steps(9):
                 counts[step] += 1
-                if step == 5:
+                if step == last:
                     break
 
-    on_ranks(2, program)
+    on_ranks(3, program)
+    assert lines(tmp_path / "events.jsonl")[-2]["saved"] == 4
     assert capsys.readouterr().err.count("a resume continues after step 4; run.request_stop()") == 1
     assert count(tmp_path, 2, 9) == once(9)
 
@@ -201,7 +216,7 @@ def test_a_module_to_be_averaged_must_begin_alike(tmp_path):
         model = torch.nn.BatchNorm1d(2)
         model.bias.data += comm.rank
         with hpcai.Run(tmp_path, comm) as run:
-            run.track(model=hpcai.per_rank(model, merge="mean"))
+            run.track(count=0, model=hpcai.per_rank(model, merge="mean"))
 
     assert str(errors_of(2, program)).startswith("model.bias: expected the same")
 
@@ -275,10 +290,10 @@ def test_log_refuses_what_is_no_number_or_no_name(values, message):
 def test_a_name_for_each_step_is_refused():
     def program(comm):
         with hpcai.Run(None, comm) as run:
-            for step in run.steps(10**6):
+            for step in run.steps(200):
                 run.log(**{f"loss_{step}": 1.0})
 
-    assert f"at most {exchange.MAX_NAMES} names" in str(errors_of(2, program))
+    assert "at most 100 names in a run, got 101" in str(errors_of(2, program))
 
 
 @pytest.mark.parametrize("per_node", [1, 3, 4])
@@ -343,7 +358,7 @@ def test_never_moves_an_earlier_run_aside_and_leaves_other_files(tmp_path, capsy
     assert "take resume='auto' to continue" in capsys.readouterr().err
 
 
-def test_an_older_checkpoint_is_resumed_by_its_path(tmp_path):
+def test_an_older_checkpoint_is_resumed_by_its_path(tmp_path, capsys):
     count(tmp_path, 1, 6, checkpoint_steps=3)
     made = []
     count(
@@ -354,16 +369,18 @@ def test_an_older_checkpoint_is_resumed_by_its_path(tmp_path):
         resume=tmp_path / "checkpoints" / naming.name_of(3),
     )
     assert made == [3, 4]
+    assert "1 later checkpoint was moved" in capsys.readouterr().err
     assert saved(tmp_path) == [3, 5]
 
 
-def test_a_url_gets_only_checkpoints(tmp_path, monkeypatch):
+def test_a_url_gets_only_checkpoints(tmp_path, monkeypatch, capsys):
     pytest.importorskip("fsspec")
     monkeypatch.chdir(tmp_path)
     url = f"memory://{tmp_path.name}/run"
     count(url, 2, 3)
     assert count(url, 3, 5) == once(5)
     assert count(url, 1, 2, resume="never") == once(2)
+    assert capsys.readouterr().err.count(" moved ") == 1
     assert not list(tmp_path.iterdir())
 
 
@@ -413,6 +430,10 @@ WRONG_USES = {
     ),
     "no function": (lambda run: run.repeat(9), "expected a function"),
     "elastic without ULFM": (lambda run: run.repeat(print, 9, elastic=True), "elastic: "),
+    "elastic on one rank": (
+        lambda run: run.repeat(print, 9, elastic=False if run.comm.rank else None),
+        "elastic: expected the same",
+    ),
     "steps within steps": (steps_within_steps, "within a step"),
 }
 
@@ -456,6 +477,13 @@ def test_a_run_of_the_trainer_is_not_taken_for_ones_own(tmp_path):
         ({"run_dir": ""}, "run_dir: expected a folder"),
         ({"run_dir": 3}, "run_dir: expected a folder"),
         ({"run_dir": "a/checkpoints/step-000000003"}, "the folder above"),
+        ({"run_dir": "a\0"}, "run_dir: expected a folder"),
+        ({"run_dir": None, "checkpoint_dir": "a"}, "run_dir: expected a folder"),
+        ({"run_dir": None, "resume": "a"}, "run_dir: expected a folder"),
+        ({"checkpoint_dir": 3}, "checkpoint_dir: expected a path"),
+        ({"metrics_file": ""}, "metrics_file: expected a path"),
+        ({"quiet": "no"}, "quiet: expected"),
+        ({"signals": ["TERM", "NONE"]}, "signals: expected a list"),
         ({"resume": True}, "resume: expected 'auto'"),
         ({"checkpoint_steps": 0}, "checkpoint_steps: expected an integer from 1"),
         ({"checkpoint_minutes": float("nan")}, "checkpoint_minutes: expected a number above 0"),
@@ -560,10 +588,15 @@ def test_a_late_signal_ends_the_next_run(tmp_path, when):
         list(run.steps(9))
 
 
-def test_an_exit_in_a_step_warns_as_a_break_does(tmp_path, capsys):
+@pytest.mark.parametrize("code, warnings", [(None, 1), (3, 0)])
+def test_a_clean_exit_in_a_step_warns_as_a_break_does(tmp_path, capsys, code, warnings):
     with pytest.raises(SystemExit):
-        count(tmp_path, 1, 9, lambda run, step: step == 5 and sys.exit())
-    assert "left in step 5, which has no checkpoint" in capsys.readouterr().err
+        count(tmp_path, 1, 9, lambda run, step: step == 5 and sys.exit(code))
+    warning = "left in step 5, which has no checkpoint, so a resume continues after step 0"
+    assert capsys.readouterr().err.count(warning) == warnings
+    with pytest.raises(SystemExit), hpcai.Run(tmp_path, threads.alone(), quiet=True) as run:
+        sys.exit(sum(run.steps(1)))
+    assert capsys.readouterr().err == "", "an exit after the steps loses nothing"
 
 
 @pytest.mark.slow
@@ -577,3 +610,72 @@ def test_one_rank_may_work_beyond_the_timeout_after_the_steps(tmp_path):
         return comm.transport.timeout_s
 
     assert on_ranks(2, program) == [1.0, 1.0]
+
+
+def test_only_rank_0_prints(capsys):
+    count(None, 3, 1, lambda run, step: run.print("rank", run.comm.rank))
+    assert capsys.readouterr().out == "rank 0\n"
+
+
+def test_the_least_settings_and_signals_in_any_spelling_are_taken():
+    least = {"checkpoint_steps": 1, "checkpoint_minutes": 0.01, "keep_checkpoints": 1}
+    run = hpcai.Run(None, threads.alone(), signals=[signal.SIGHUP, "sigusr2", "TERM"], **least)
+    assert run.settings.signals == ("HUP", "USR2", "TERM")
+
+
+def test_a_commands_errors_name_flags_and_are_those_of_all_ranks():
+    with pytest.raises(UsageError, match="^--metrics-port") as caught:
+        hpcai.Run(None, threads.alone(), metrics_port=-1, as_command=True)
+    assert caught.value.everywhere
+
+
+def test_a_known_name_gets_a_new_value_before_the_steps():
+    with hpcai.Run(None, threads.alone()) as run:
+        assert [run.track(a=1), run.track(a=2), run.track(b=3, a=4)] == [1, 2, (3, 4)]
+
+
+def test_stopped_steps_go_on_to_the_same_total(tmp_path):
+    with hpcai.Run(tmp_path, threads.alone(), keep_checkpoints=9) as run:
+        assert list(run.steps(0)) == []
+        run.request_stop()
+        assert [list(run.steps(total)) for total in (3, 3, 4)] == [[0], [1, 2], [3]]
+        assert len(lines(tmp_path / "metrics.jsonl")) == 4
+    events = lines(tmp_path / "events.jsonl")
+    assert [line["saved"] for line in events if "saved" in line] == saved(tmp_path) == [1, 3, 4]
+
+
+def test_a_checkpoint_is_completed_and_reported_while_the_steps_go_on(tmp_path):
+    sink = mock.Mock(["open", "event", "close"])
+    with hpcai.Run(tmp_path, threads.alone(), sinks=[sink]) as run:
+        run.request_checkpoint()
+        for step in run.steps(4):
+            if step in (1, 2):  # the shard is written, and then the manifest
+                wait_for(run.votes.any)
+    events = [call.args[0] for call in sink.event.call_args_list]
+    reports = [(event.step, event.values) for event in events if event.kind == "checkpoint"]
+    assert reports == [(3, {"saved": 1}), (4, {"saved": 4})]
+
+
+def test_room_for_one_checkpoint_is_required_once_and_only_if_steps_are_left(tmp_path):
+    with mock.patch.object(CheckpointWriter, "require_possible") as require:
+        for _ in ("fresh", "resumed"):
+            with hpcai.Run(tmp_path, threads.alone()) as run:
+                list(run.steps(1))
+                list(run.steps(2))
+    require.assert_called_once_with(mock.ANY, 1)
+
+
+def test_a_failing_run_waits_for_its_writer_and_restores_the_handlers(tmp_path, monkeypatch):
+    before = signal.getsignal(signal.SIGINT)
+    ends_within = mock.Mock()
+
+    def fails(step):
+        if step == 1:
+            monkeypatch.setattr(WriteTask, "ends_within", ends_within)
+            raise ZeroDivisionError
+
+    run = hpcai.Run(tmp_path, threads.alone(), checkpoint_steps=1)
+    with pytest.raises(ZeroDivisionError), run:
+        list(map(fails, run.steps()))
+    ends_within.assert_called_once()
+    assert signal.getsignal(signal.SIGINT) is before

@@ -7,6 +7,7 @@ import numpy as np
 
 import hpcai
 from hpcai.errors import HpcaiError
+from hpcai.run.tracked import kinds
 from hpcai.run.tracked.state import TrackedState
 from tests.run.ranks import on_ranks
 
@@ -89,6 +90,10 @@ def after_failure(ranks, lost, make, attempt, then):
         return then(state.values, left)
 
     return [result for rank, result in enumerate(on_ranks(ranks, program)) if rank not in lost]
+
+
+def restored(current, saved):
+    return kinds.restore(kinds.describe(current, "x"), kinds.describe(saved, "x"))
 
 
 def assert_same(got, expected):

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import hpcai
-from tests.run.tracked.helpers import after_failure, no_step, opened, refusal, train
+from tests.run.tracked.helpers import after_failure, no_step, opened, refusal, restored, train
 
 library = "jax"  # by this name `make oracle-test` finds the file
 jax = pytest.importorskip(library)
@@ -158,3 +158,17 @@ def test_keys_and_parts_go_to_other_ranks(tmp_path):
     resumed = train(tmp_path, 3, spread, no_step, 1)
     assert len({int(jax.random.bits(values["key"])) for values in saved + resumed}) == 5
     assert [values["part"].tolist() for values in resumed] == [[0, 1], [2, 10], [11, 12]]
+
+
+def test_an_array_stays_committed_to_its_device():
+    free = jnp.zeros(2)
+    committed = jax.device_put(free, jax.devices()[0])
+    results = [restored(x, jnp.ones(2)) for x in (None, free, committed)]
+    assert [x.committed for x in results] == [False, False, True]
+
+
+def test_a_deleted_array_or_key_is_refused():
+    for x in (jnp.zeros(2), jax.random.key(0)):
+        x.delete()
+        with pytest.raises(hpcai.errors.UsageError, match="JAX has deleted"):
+            restored(None, x)

@@ -173,3 +173,13 @@ def test_a_reducer_goes_on_among_the_survivors():
 )
 def test_a_reducer_that_cannot_be_tracked_is_refused(make, words):
     assert words in refusal(2, tracking(None, lambda comm: {"x": make(comm)}))
+
+
+def test_a_loader_of_one_rank_keeps_its_whole_batches(source):
+    def make(comm):
+        return {"loader": loader_of(source, threads.alone())}
+
+    def then(values, comm):
+        return global_batch(iter(values["loader"]), threads.alone())
+
+    assert after_failure(3, [1], make, lambda *_: None, then) == undisturbed(source, 1) * 2

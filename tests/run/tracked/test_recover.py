@@ -61,7 +61,7 @@ def test_per_rank_state_is_merged_from_the_survivors(capsys):
         expected = {"sum": rank, "mean": 2, "max": 3, "min": 1, "first": 1, "reset": rank}
         for merge, (x, same, rng) in values.items():
             assert (x[0], same[0], rng.random()) == (expected[merge], 0.1, draw)
-    assert "the sum of sum over the ranks lacks" in capsys.readouterr().err
+    assert capsys.readouterr().err.count("the sum of sum over the ranks lacks") == 2  # recoveries
 
 
 @pytest.mark.parametrize("declare", [hpcai.sharded, hpcai.per_rank])
@@ -72,7 +72,8 @@ def test_state_that_only_failed_ranks_had_is_lost_but_not_after_a_stall(declare)
     def attempt(values, comm):
         values["x"] += 1
 
-    with pytest.raises(RanksLost, match=r"the ranks that failed had .* x\b"):
+    words = "their part of x" if declare is hpcai.sharded else "their own x"
+    with pytest.raises(RanksLost, match=words):
         after_failure(3, [2], make, attempt, values_of)
     assert [values["x"][0] for values in after_failure(3, [], make, attempt, values_of)] == [
         0,

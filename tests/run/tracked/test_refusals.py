@@ -10,8 +10,11 @@ import pytest
 import hpcai
 from hpcai.checkpoint import format
 from hpcai.comm import threads
+from hpcai.core.xp import bfloat16
 from hpcai.errors import CheckpointError, UsageError
+from tests.run.ranks import on_ranks
 from tests.run.tracked.helpers import no_step, opened, refusal, tracking, train
+from tests.run.tracked.test_resume import ReplayBuffer
 
 
 def files_of(folder):
@@ -37,6 +40,8 @@ def cyclic():
         (np.zeros(1, "i4,f4"), "an array for each field"),
         (np.ma.zeros(2), "got a MaskedArray"),
         ({frozenset(): 1}, "got a key of type frozenset"),
+        ({(1, frozenset())}, "got a key of type frozenset"),
+        (type("Half", (), {"state_dict": dict})(), "got a value of type Half"),
         (random.SystemRandom(), "x: expected state that can be saved"),
         (cyclic(), "does it contain itself?"),
         (
@@ -66,6 +71,7 @@ def test_state_that_one_rank_cannot_save_is_refused_by_its_path(tmp_path, value,
             lambda comm: hpcai.sharded(np.zeros(2), axis=1),
             "x: sharded expected an array with an axis 1, got float64 (2)",
         ),
+        (lambda comm: hpcai.sharded(np.zeros(())), "got a single value"),
         (lambda comm: hpcai.sharded(3), "got a single value"),
         (
             lambda comm: hpcai.sharded([random.Random(0)]),
@@ -84,8 +90,11 @@ def test_state_that_contradicts_its_declaration_is_refused(tmp_path, make, words
 def test_an_unknown_rule_or_axis_is_refused():
     with pytest.raises(UsageError, match="merge"):
         hpcai.per_rank(1, "median")
-    with pytest.raises(UsageError, match="axis"):
-        hpcai.sharded(np.zeros(1), 0.5)
+    for axis in (0.5, -65, 64):  # numpy's arrays have up to 64 axes
+        with pytest.raises(UsageError, match="axis"):
+            hpcai.sharded(np.zeros(1), axis)
+    for axis in (-64, 63):
+        assert repr(hpcai.sharded([], axis)) == "<list, sharded, for Run.track>"
 
 
 @dataclasses.dataclass
@@ -246,6 +255,7 @@ def test_state_that_never_changes_gets_one_warning(tmp_path, capsys):
                 params=[np.zeros(2)], count=0, live=np.zeros(2), same=1, rng=random.Random(0)
             )
             own, part = run.track(own=hpcai.per_rank(np.zeros(1)), part=hpcai.sharded(np.zeros(1)))
+            run.track(count=0, unused=np.random.RandomState(0), reducer=hpcai.GradientReducer(comm))
             for _ in run.steps(6):
                 params = [params[0] + 1]
                 count += 1
@@ -254,7 +264,7 @@ def test_state_that_never_changes_gets_one_warning(tmp_path, capsys):
                 part += comm.rank
                 run.track(same=1)
 
-    threads.run(2, program)
+    on_ranks(3, program)
     (warning,) = capsys.readouterr().err.splitlines()
     assert warning.startswith("hpcai: warning: count, params did not change in 2 steps")
 
@@ -270,3 +280,49 @@ def test_a_replaced_value_keeps_its_declaration(tmp_path):
     ]
     with pytest.raises(UsageError, match="x: expected the declaration that track got first"):
         train(None, 1, lambda comm: {"x": 0}, step, 2)
+
+
+@pytest.mark.parametrize(
+    "count, more", [(1, ""), (2, " (as 1 more member)"), (3, " (as 2 more members)")]
+)
+def test_the_members_that_differ_are_counted(count, more):
+    program = tracking(None, lambda comm: {"x": dict.fromkeys(range(count), comm.rank)})
+    assert f"than on rank 0{more}; use the same seed" in refusal(2, program)
+
+
+def test_an_objects_error_in_loading_names_it(tmp_path, monkeypatch):
+    program = tracking(tmp_path, lambda comm: {"x": ReplayBuffer()})
+    on_ranks(1, program)
+    monkeypatch.setattr(ReplayBuffer, "load_state_dict", lambda self, state: state["other"])
+    assert refusal(3, program).startswith("x does not take its state from the checkpoint")
+
+
+def test_a_sharded_object_must_have_the_runs_ranks(tmp_path):
+    def make(comm):
+        table = ReplayBuffer()
+        table.items["rows"] = np.full(2 // comm.size, comm.rank)
+        table.comm = comm
+        table.sharded_axis = -1
+        return {"x": table}
+
+    train(tmp_path, 2, make, no_step, 1)
+    assert train(tmp_path, 1, make, no_step, 1)[0]["x"].items["rows"].tolist() == [0, 1]
+    reversed_ranks = tracking(None, lambda comm: make(comm.split(0, 1 - comm.rank)))
+    assert "got state of other ranks" in refusal(2, reversed_ranks)
+
+
+def test_a_resume_needs_the_length_of_each_sharded_array(tmp_path):
+    def make(comm):
+        return {"x": hpcai.sharded({})}
+
+    train(tmp_path, 1, make, lambda state, number, comm: state["x"].update(late=np.ones(2)), 1)
+    assert "got no such array" in refusal(1, tracking(tmp_path, make))
+
+
+@pytest.mark.parametrize("dtype", ["f2", "c8", bfloat16])
+def test_a_nan_anywhere_in_one_ranks_array_is_reported(tmp_path, capsys, dtype):
+    def step(state, number, comm):
+        state["x"][0] = np.nan if comm.rank == 2 else 1
+
+    train(tmp_path, 3, lambda comm: {"x": hpcai.per_rank(np.zeros(3, dtype))}, step, 1)
+    assert capsys.readouterr().err.count("x has a NaN after step 1") == 1

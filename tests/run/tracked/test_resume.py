@@ -15,7 +15,7 @@ from hpcai.checkpoint.local import LocalStore
 from hpcai.comm import threads
 from hpcai.core.xp import bfloat16
 from hpcai.run.tracked import reading
-from tests.run.tracked.helpers import assert_same, no_step, opened, train
+from tests.run.tracked.helpers import assert_same, no_step, opened, refusal, tracking, train
 
 RANK_PAIRS = [(before, after) for before in range(1, 5) for after in range(1, 5)]
 DTYPES = ["f2", "f4", "f8", ">f4", bfloat16, "i1", "u2", "i8", "c8", "c16"]
@@ -366,3 +366,23 @@ def test_the_manifest_grows_neither_with_the_ranks_nor_with_the_leaves(tmp_path,
         return json.dumps(json.loads(manifest.read_text())).count(",")
 
     assert values(1, 1) == values(8, 1) == values(1, 1000)
+
+
+def test_state_that_is_reset_may_have_another_shape_on_other_ranks(tmp_path):
+    def make(comm):
+        return {"x": hpcai.per_rank([0] * comm.size, "reset")}
+
+    train(tmp_path, 2, make, no_step, 1)
+    assert train(tmp_path, 1, make, no_step, 1) == [{"x": [0]}]
+    longer = tracking(tmp_path, lambda comm: {"x": hpcai.per_rank([0] * 3, "reset")})
+    assert "x: expected 2 plain values" in refusal(2, longer)
+
+
+def test_tied_weights_stay_tied(tmp_path):
+    def make(comm):
+        return {"x": [np.zeros(1)] * 2}
+
+    train(tmp_path, 1, make, lambda state, number, comm: state["x"][0].fill(3), 1)
+    first, second = train(tmp_path, 1, make, no_step, 1)[0]["x"]
+    assert first is second
+    assert first == 3

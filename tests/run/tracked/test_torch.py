@@ -1,12 +1,15 @@
 """PyTorch's tensors, modules, optimizers and schedulers end as they do without a run."""
 
 import copy
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 import hpcai
-from tests.run.tracked.helpers import after_failure, no_step, refusal, tracking, train
+from hpcai.run.tracked import arrays, kinds
+from hpcai.run.tracked.structure import RestoreCheck
+from tests.run.tracked.helpers import after_failure, no_step, refusal, restored, tracking, train
 
 torch = pytest.importorskip("torch")
 
@@ -179,7 +182,13 @@ def test_generators_of_ranks_get_streams_of_their_own_on_other_ranks(tmp_path):
 
 
 def test_tensors_without_dense_values_are_refused():
-    for x in (torch.eye(2).to_sparse(), torch.zeros(1, device="meta"), torch.nn.LazyLinear(2)):
+    bits = torch.zeros(1, dtype=torch.uint8).view(torch.bits8)
+    for x in (
+        bits,
+        torch.eye(2).to_sparse(),
+        torch.zeros(1, device="meta"),
+        torch.nn.LazyLinear(2),
+    ):
         assert "expected state that can be saved" in refusal(
             1, tracking(None, lambda comm, x=x: {"x": x})
         )
@@ -208,3 +217,40 @@ def test_a_data_set_around_a_loader_goes_on_among_the_survivors(tmp_path):
         after_failure(
             2, [1], lambda comm: {"data": StatefulDataLoader(range(4))}, lambda *_: None, None
         )
+
+
+def test_only_expanded_and_inference_tensors_are_replaced():
+    with torch.inference_mode():
+        frozen = torch.zeros(2)
+    zero = torch.zeros(1)
+    replaced = [frozen, zero.expand(1, 2)]
+    kept = [zero.as_strided([1], [0]), zero.expand(0, 2)]
+    for tensors, is_kept in ((replaced, False), (kept, True)):
+        for x in tensors:
+            values = torch.arange(1.0, x.numel() + 1).reshape(x.shape)
+            result = restored(x, values)
+            assert_equal(result, values)
+            assert (result is x) == is_kept
+
+
+def test_gradients_are_zeroed_in_place():
+    model = torch.nn.Linear(2, 1)
+    for tracked in (model, model.bias, torch.optim.SGD([model.bias])):
+        model.bias.grad = torch.ones(1)
+        restored(tracked, tracked)
+        assert model.bias.grad.tolist() == [0]
+
+
+def test_a_copy_of_a_tensor_reuses_a_spare_one():
+    spare = torch.zeros(2)
+    assert arrays.copy_array(torch.ones(2), spare) is spare
+    assert spare.tolist() == [1, 1]
+
+
+def test_a_saved_tensor_needs_torch_only_where_the_program_has_no_array(monkeypatch):
+    saved = kinds.describe(torch.ones(1), "x")
+    monkeypatch.setattr(arrays, "sys", SimpleNamespace(modules={"numpy": np}))
+    RestoreCheck("run").target(kinds.describe(np.ones(1), "x"), saved, "x")
+    for current in (None, kinds.describe(0, "x")):
+        with pytest.raises(hpcai.errors.CheckpointError, match="expected torch to be imported"):
+            RestoreCheck("run").target(current, saved, "x")
