@@ -5,11 +5,11 @@ now and then.
 import fcntl
 import os
 import re
-import select
 import struct
 import subprocess
 import termios
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -47,13 +47,14 @@ def resize(handle, width):
     fcntl.ioctl(handle, termios.TIOCSWINSZ, struct.pack("HHHH", 24, width, 0, 0))
 
 
-def seen(far):
-    """All that was written until nothing more comes."""
-    assert select.select([far], [], [], 10)[0], "nothing was drawn"
+def seen(screen):
+    """All that was written since the last call."""
+    far, near = screen
+    os.write(near, b"$")
     output = b""
-    while select.select([far], [], [], 0.2)[0]:
+    while not output.endswith(b"$"):
         output += os.read(far, 1 << 16)
-    return output.decode()
+    return output.decode().removesuffix("$")
 
 
 def rate():
@@ -64,7 +65,7 @@ def test_on_a_terminal_one_line_is_drawn_again_and_never_deleted_first(screen):
     line = ProgressLine(100, 50, 0, "samples")
     line.show(1, {"loss": 0.5}, rate)
     line.show(26, {"loss": 0.25}, rate)
-    drawn = seen(screen[0]).split("\r")[1:]
+    drawn = seen(screen).split("\r")[1:]
     assert len(drawn) == 2
     assert all(
         frame.endswith("\x1b[K") and frame.count("\x1b") == 1 and "\n" not in frame
@@ -82,7 +83,7 @@ def test_it_is_as_wide_as_the_terminal_is_now(screen):
     for width in (200, 80, 40, 10, 1):
         resize(screen[1], width)
         line.show(50, {"loss": 0.5}, rate)
-        assert len(seen(screen[0]).strip("\r").removesuffix("\x1b[K")) < width
+        assert len(seen(screen).strip("\r").removesuffix("\x1b[K")) < width
 
 
 @pytest.mark.parametrize("done", [0.0, 0.5, 1.0])
@@ -100,11 +101,11 @@ def test_a_permanent_line_replaces_the_progress_line_and_closing_erases_it(scree
     line.show(1, {"loss": 0.5}, rate)
     line.print("epoch 1")
     line.close()
-    assert seen(screen[0]).endswith("\repoch 1\x1b[K\r\n")
+    assert seen(screen).endswith("\repoch 1\x1b[K\r\n")
     line.show(2, {"loss": 0.5}, rate)
     line.close()
     line.close()
-    assert seen(screen[0]).endswith("\x1b[K\r\x1b[K")
+    assert seen(screen).endswith("\x1b[K\r\x1b[K")
 
 
 @pytest.mark.parametrize(
@@ -117,9 +118,7 @@ def test_a_dumb_terminal_and_a_batch_job_get_plain_lines(screen, monkeypatch, na
     line = ProgressLine(100, 50, 0, "samples")
     line.show(1, {"loss": 0.5}, rate)
     line.close()
-    assert (
-        seen(screen[0]) == "epoch 1/2  step   1/100  loss 0.5000  --:-- left  12,345 samples/s\r\n"
-    )
+    assert seen(screen) == "epoch 1/2  step   1/100  loss 0.5000  --:-- left  12,345 samples/s\r\n"
 
 
 def test_a_pipe_gets_a_plain_line_now_and_then(monkeypatch, capsys):
@@ -164,8 +163,64 @@ def test_the_time_that_is_left_is_that_of_steps_since_the_start(screen, monkeypa
     line = ProgressLine(1100, 100, 1000, "samples")  # a run that was resumed after step 1,000
     line.show(1001, {"loss": 0.5}, rate)
     line.show(1011, {"loss": 0.5}, rate)  # 10 steps in 5 s, so the other 89 take 44 s
-    assert "44 s left" in seen(screen[0])
+    assert "44 s left" in seen(screen)
 
 
 def test_a_terminal_that_is_gone_has_80_columns(tmp_path):
     assert progress_line.columns(str(tmp_path / "gone")) == 80
+
+
+def test_a_terminal_without_a_width_has_80_columns_and_is_closed_again(screen):
+    resize(screen[1], 0)
+    with mock.patch.object(os, "close", wraps=os.close) as close:
+        assert columns(screen[1]) == columns(os.ttyname(screen[1])) == 80
+    close.assert_called()
+
+
+@pytest.mark.parametrize(
+    "width, done, line",
+    [
+        (0, 0.5, ""),
+        (2, 0.5, "a"),
+        (6, 0.5, "ab"),
+        (7, 0.5, "ab  cd"),
+        (18, 0.5, "ab  cd"),
+        (19, 0.25, "[##......]  ab  cd"),
+        (99, 1.0, f"[{'#' * 40}]  ab  cd"),
+        (99, None, "ab  cd"),
+    ],
+)
+def test_the_bar_takes_what_the_text_and_the_last_column_leave(width, done, line):
+    assert fit_line(["ab", "cd"], done, width) == line
+
+
+@pytest.mark.parametrize(
+    "steps, per_epoch, step, values, per_s, text",
+    [
+        (None, 5, 1234, [], 9.5, "step 1,234  9.5"),
+        (None, 0, 1, [99, -100, 100.5, 0, 7], 1, "a 99.0000  b -100  c 100.5000  d 0.0000  1"),
+        (None, 0, 1, [1e-3, 9e-4, 1e6 + 0.5], 1, "a 0.0010  b 9.000e-04  c 1.000e+06  1"),
+        (None, 0, 1, [1e15, float("nan")], 1, "a 1.000e+15  b nan  1"),
+        (11, 5, 5, [], 150, "epoch 1/3  step  5/11  --:-- left  150"),
+        (11, 5, 6, [], 150, "epoch 2/3  step  6/11  --:-- left  150"),
+    ],
+)
+def test_the_fields_of_a_line(monkeypatch, capsys, steps, per_epoch, step, values, per_s, text):
+    monkeypatch.setattr(progress_line, "LINE_S", 0.0)
+    named = dict(zip("abcde", values, strict=False))
+    ProgressLine(steps, per_epoch, 0, "rows").show(step, named, lambda: per_s)
+    assert capsys.readouterr().err.endswith(f"{text} rows/s\n")
+
+
+@pytest.mark.parametrize(
+    "names, launcher", [(["srun", "a) b", "mpiexec.hydra"], 2), (["sh", "mpirun"], 3), (["sh"], 0)]
+)
+def test_the_launcher_is_the_topmost_among_the_ancestors(tmp_path, monkeypatch, names, launcher):
+    for pid, name in enumerate(names, 2):
+        folder = tmp_path / f"proc/{pid}"
+        folder.mkdir(parents=True)
+        (folder / "comm").write_text(f"{name}\n")
+        (folder / "stat").write_text(f"{pid} ({name}) S {pid - 1} 0 0\n")
+    monkeypatch.setattr(progress_line, "Path", lambda path: tmp_path / path.lstrip("/"))
+    monkeypatch.setattr(os, "getppid", lambda: pid)
+    assert progress_line._launcher_pid() == launcher
