@@ -53,12 +53,15 @@ def draws_unseeded(compute: Callable[[], object]) -> bool:
         )
         asked_system |= is_unseeded or (event == "c_call" and function is os.urandom)
 
-    profiler = sys.getprofile()
+    profiler: Any = sys.getprofile()
     sys.setprofile(watch)
     try:
         compute()
     finally:
-        sys.setprofile(profiler)
+        if profiler is None or callable(profiler):
+            sys.setprofile(profiler)
+        else:  # cProfile's
+            profiler.enable()
     return asked_system or before != [_state(generator) for generator in generators]
 
 
@@ -74,7 +77,11 @@ def _generators() -> list[Any]:
     if "torch" in sys.modules:
         base_types += (sys.modules["torch"].Generator,)
         global_generators.append(sys.modules["torch"].default_generator)
+    was_frozen = gc.get_freeze_count()
+    gc.unfreeze()  # gc.freeze() hides objects
     contents = gc.get_referents(*gc.get_objects())
+    if was_frozen:
+        gc.freeze()
     # The collector does not track dicts and tuples that hold only atoms, so look into those too.
     untracked = [
         value for value in contents if type(value) in (dict, tuple) and not gc.is_tracked(value)
