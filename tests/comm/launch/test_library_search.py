@@ -48,6 +48,7 @@ def test_debians_mpich_is_linked_to(monkeypatch):
     assert f"LD_LIBRARY_PATH={sys.prefix}/lib`" in message
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("cc"), reason="there is no compiler")
 def test_a_library_is_found_where_programs_look(tmp_path):
     subprocess.run(

@@ -121,6 +121,7 @@ def test_one_frozen_host():
     assert job.bytes_between_nodes < 1500 * NODES
 
 
+@pytest.mark.slow
 def test_a_tenth_of_the_hosts_frozen():
     nodes = range(3, NODES, 10)
     lines = StandInJob(
@@ -135,6 +136,7 @@ def test_a_tenth_of_the_hosts_frozen():
     assert len(lines) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "rank", [640, 700, 767], ids=["the first contact", "no contact", "the second contact"]
 )
@@ -148,6 +150,7 @@ def test_one_frozen_rank(rank):
     ]
 
 
+@pytest.mark.slow
 def test_all_ranks_of_a_node_but_the_last_contact_frozen():
     lines = StandInJob(BLOCKS, stopped=set(range(640, 768)) - {704}).report()
     assert (
@@ -166,6 +169,7 @@ def test_a_dead_node_of_a_cyclic_layout():
     assert lines[2].endswith(f"on 127 hosts (n[000-008,010-127]): {WAITING}")
 
 
+@pytest.mark.slow
 def test_the_node_of_rank_0_frozen():
     lines = StandInJob(BLOCKS, stopped=BLOCKS.nodes[0]).report()
     assert lines[:2] == [
@@ -181,6 +185,7 @@ def test_a_reporter_that_reaches_no_other_host_says_so():
     )
 
 
+@pytest.mark.slow
 def test_a_frozen_host_is_shown_however_many_communicators_wait():
     job = StandInJob(BLOCKS, stopped=BLOCKS.nodes[127])
     answers = StandInWatch(job, 0).ask(range(SIZE))
@@ -193,6 +198,7 @@ def test_a_frozen_host_is_shown_however_many_communicators_wait():
 
 
 @pytest.mark.slow
+@pytest.mark.long_except("layout1-frozen1")
 @pytest.mark.parametrize(
     "layout, frozen", [(BLOCKS, range(0, NODES, 10)), (BLOCKS, range(20)), (CYCLIC, [0, 1])]
 )

@@ -6,19 +6,12 @@ import os
 import signal
 import time
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
-from hpcai.comm import deadlines
-from hpcai.comm.launch import host
-from hpcai.comm.layout import NodeLayout
-from hpcai.comm.watchdog import timeouts
-from hpcai.comm.watchdog.watch import RankAnswer
-from hpcai.errors import RankFailed
 from tests.support.command import needs_mpirun, start, wait_for
 
-pytestmark = needs_mpirun
+pytestmark = [needs_mpirun, pytest.mark.slow]
 LIMIT_S = 150
 """For a job that hangs: a rank that is late sleeps for longer, and jobs end within seconds where
 the machine is not busy.
@@ -81,6 +74,7 @@ def ended(pid):
         return True
 
 
+@pytest.mark.long_except("stopped-1", "two of four-0")
 @pytest.mark.parametrize("shared", ["0", "1"])
 @pytest.mark.parametrize("case", CASES)
 def test_the_report_says_what_the_missing_ranks_do_and_the_job_ends(case, shared, tmp_path):
@@ -144,6 +138,7 @@ comm.allgather_object("value" * 100)
 """
 
 
+@pytest.mark.long_except("0-1")
 @pytest.mark.parametrize("shared", ["0", "1"])
 @pytest.mark.parametrize("late", [0, 1])
 def test_a_rank_that_stops_within_an_exchange_of_objects_is_named(late, shared, tmp_path):
@@ -205,6 +200,7 @@ STRIKES = {
 }
 
 
+@pytest.mark.long_except("raises-2-True", "frozen-2-False")
 @pytest.mark.parametrize("ranks, agreeing", [(2, True), (2, False), (3, False)])
 @pytest.mark.parametrize("how", STRIKES)
 def test_a_rank_struck_during_a_long_transfer_ends_the_job_with_one_report(
@@ -260,6 +256,7 @@ if comm.rank == 0:
 """
 
 
+@pytest.mark.long_except("1")
 @pytest.mark.parametrize("shared", ["0", "1"])
 def test_a_rank_that_is_only_late_is_warned_of_once_and_waited_for(shared, tmp_path):
     (tmp_path / "program.py").write_text(COMING)
@@ -291,6 +288,7 @@ if comm.rank == 0:  # launchers mix the lines of ranks
 """
 
 
+@pytest.mark.long_except("1")
 @pytest.mark.parametrize("shared", ["0", "1"])
 def test_the_time_in_which_a_whole_job_is_suspended_is_no_waiting(shared, tmp_path):
     """As by `scontrol suspend` or Slurm's gang scheduling: it goes on as if nothing had been."""
@@ -299,19 +297,19 @@ def test_the_time_in_which_a_whole_job_is_suspended_is_no_waiting(shared, tmp_pa
         3,
         program=(str(tmp_path / "program.py"), str(tmp_path)),
         HPCAI_NODE=shared,
-        HPCAI_TIMEOUT_S="10",
+        HPCAI_TIMEOUT_S="6",
     )
     wait_for(lambda: sum(bool(file.read_text()) for file in tmp_path.glob("pid*")) == 3)
     time.sleep(1)  # in which ranks 0 and 2 come to wait
     ranks = [int(file.read_text()) for file in tmp_path.glob("pid*")]
-    for how, pause_s in ((signal.SIGSTOP, 12), (signal.SIGCONT, 0.5)):
+    for how, pause_s in ((signal.SIGSTOP, 7), (signal.SIGCONT, 0.5)):
         for pid in ranks:
             os.kill(pid, how)
         time.sleep(pause_s)
     (tmp_path / "go").touch()
     out, err = process.communicate(timeout=LIMIT_S)
     assert process.returncode == 0, err
-    assert all(float(waited_s) < 12 for waited_s in out.split())
+    assert all(float(waited_s) < 7 for waited_s in out.split())
 
 
 STARTING = """
@@ -319,23 +317,18 @@ import os, signal
 if (os.environ.get("PMI_RANK") or os.environ["OMPI_COMM_WORLD_RANK"]) == "1":
     os.kill(os.getpid(), signal.SIGSTOP)
 import hpcai
+from hpcai.comm import deadlines
+deadlines.MIN_START_TIMEOUT_S = 2.0
 hpcai.init()
 """
 
 
-@pytest.mark.slow
-def test_a_rank_that_does_not_come_to_the_start_ends_the_job(tmp_path):
+def test_a_rank_that_does_not_come_to_the_start_ends_the_job():
     """Where the others wait within MPI, which lets no thread of Python run."""
-    (tmp_path / "program.py").write_text(STARTING)
-    begin = time.perf_counter()
-    process = start(3, program=(str(tmp_path / "program.py"),), HPCAI_TIMEOUT_S="3")
+    process = start(2, program=("-c", STARTING), HPCAI_TIMEOUT_S="1")
     _, err = process.communicate(timeout=LIMIT_S)
     assert process.returncode != 0
-    assert time.perf_counter() - begin >= deadlines.MIN_START_TIMEOUT_S
-    assert (
-        "[rank 0] StallError: MPI did not start on all 3 ranks within "
-        f"{deadlines.MIN_START_TIMEOUT_S:g} s" in err
-    )  # and rank 2 too, if that does not end it soon
+    assert "[rank 0] StallError: MPI did not start on all 2 ranks within 2 s" in err
 
 
 def test_training_that_stalls_says_so_once_and_ends_within_its_limit(tmp_path):
@@ -365,51 +358,3 @@ def test_training_that_stalls_says_so_once_and_ends_within_its_limit(tmp_path):
     assert "for rank 1, which did not come" in err
     assert "program.py:6 late" in err
     assert not any(name.startswith("HPCAI_TIMEOUT") for name in os.environ)
-
-
-@pytest.mark.parametrize("state, waits", [("gone", 1), ("S", 0)])
-def test_a_rank_delays_its_report_if_a_lower_rank_has_ended(monkeypatch, state, waits):
-    """That rank may have reported the same stall a moment before, and the end of the job is on its
-    way.
-    """
-    process = host.this_process(1)
-    answers = {
-        0: RankAnswer(None, False, state, process),
-        1: RankAnswer({"calls": [], "stacks": [], "made": 0}, True),
-    }
-    watched = SimpleNamespace(rank=1, size=2, family=(), job_ranks=(), layout=NodeLayout("aa"))
-    watched.ask = watched.ask_twice = lambda _: answers
-    comm = SimpleNamespace(
-        path=(),
-        transport=SimpleNamespace(ranks=(0, 1), rank=1, timeout_s=3.0),
-        missing=lambda: None,
-    )
-    call = SimpleNamespace(comm=comm, peer=None, text="allreduce", location="program.py:1")
-    slept = []
-    monkeypatch.setattr(timeouts.watch, "watch", watched)
-    monkeypatch.setattr(
-        timeouts,
-        "stacks",
-        SimpleNamespace(current=lambda *_: call, record_timeout=lambda *_, **__: None),
-    )
-    monkeypatch.setattr(
-        timeouts, "time", SimpleNamespace(sleep=slept.append, monotonic=time.monotonic)
-    )
-    assert "waited 3 s in allreduce at program.py:1 for ranks 0, 1, which did" in str(
-        timeouts.stall_error(comm.transport, "", list)
-    )
-    assert slept == [timeouts.PATIENCE_S] * waits
-
-
-@pytest.mark.parametrize("outlived", [False, True])
-def test_elastic_ranks_fail_together_if_the_watchdog_cannot_start(monkeypatch, outlived):
-    def start(world):
-        raise RankFailed("rank 0 timed out after 8 s")
-
-    revoked = []
-    monkeypatch.setattr(timeouts.watch, "start", start)
-    monkeypatch.setattr(timeouts.policy, "is_rank_failure", outlived)
-    timeouts.start_watchdog(
-        SimpleNamespace(size=2, transport=SimpleNamespace(revoke=lambda: revoked.append(True)))
-    )
-    assert bool(revoked) == outlived

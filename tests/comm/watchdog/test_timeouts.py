@@ -416,3 +416,11 @@ def test_elastic_ranks_fail_together_if_the_watchdog_cannot_start(monkeypatch, o
         SimpleNamespace(size=2, transport=SimpleNamespace(revoke=lambda: revoked.append(True)))
     )
     assert bool(revoked) == outlived
+
+
+@pytest.mark.parametrize("ended, naps", [(0, [10]), (4, [])])
+def test_a_rank_delays_its_report_if_a_lower_rank_has_ended(at_limit, ended, naps):
+    """That rank may have reported the same stall, and the job may be about to end."""
+    comm = member(2)
+    _, slept = at_limit(comm, Watched(2, comm, {0: WORKS, 1: WORKS} | {ended: DEAD}))
+    assert slept == naps

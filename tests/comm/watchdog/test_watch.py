@@ -85,6 +85,7 @@ def test_a_caller_that_says_nothing_holds_nobody_up():
     assert watching(2, program)[0] == 1
 
 
+@pytest.mark.slow
 def test_a_rank_that_answers_too_late_is_asked_once_more(monkeypatch):
     tell = stacks.snapshot
     questions = []
@@ -430,6 +431,7 @@ threads.run(1, program)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="there is no fork")
 def test_a_forked_child_has_no_watch_and_takes_none_away():
     subprocess.run(

@@ -19,15 +19,19 @@ pytestmark = pytest.mark.skipif(not os.path.isdir(mapping.FOLDER), reason="there
 BYTES = 8192
 
 
+@pytest.fixture(autouse=True, scope="module")
+def earlier_files_are_closed():
+    gc.collect()
+
+
 @pytest.fixture(autouse=True)
 def nothing_is_left(monkeypatch, tmp_path):
     """No descriptor, and no name."""
     monkeypatch.setattr(mapping, "FOLDER", str(tmp_path))
     monkeypatch.setattr(mapping, "_warned", set())
-    gc.collect()  # what earlier tests left open is not to end meanwhile
-    before = sorted(os.listdir("/proc/self/fd"))
+    before = set(os.listdir("/proc/self/fd"))
     yield
-    assert sorted(os.listdir("/proc/self/fd")) == before
+    assert set(os.listdir("/proc/self/fd")) == before
     assert list(tmp_path.iterdir()) == []
 
 

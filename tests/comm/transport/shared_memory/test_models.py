@@ -24,7 +24,7 @@ CASES = [
 ]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.skipif(not shutil.which("spin"), reason="spin is not installed")
 @pytest.mark.parametrize("case", CASES)
 def test_a_model_holds_only_with_its_whole_protocol(case, tmp_path):

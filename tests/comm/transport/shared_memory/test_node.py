@@ -1,4 +1,3 @@
-import gc
 import itertools
 import os
 import queue
@@ -77,12 +76,10 @@ def test_memory_returns_to_the_pool_only_when_all_ranks_and_views_let_go():
         first = comm.addresses(kept[0])
         if comm.rank == 0:
             kept.clear()
-        gc.collect()
         comm.barrier()
         second = comm.addresses(comm.symmetric_empty(100, np.float64))
         kept.clear()
         del view
-        gc.collect()
         comm.barrier()
         third = comm.addresses(comm.symmetric_empty(100, np.float64))
         return first != second, third in (first, second)
@@ -93,7 +90,6 @@ def test_memory_returns_to_the_pool_only_when_all_ranks_and_views_let_go():
 def test_the_parts_of_an_array_keep_its_memory_too():
     def program(comm):
         first = comm.parts(comm.symmetric_empty(100, np.float64))[0]
-        gc.collect()
         comm.barrier()
         second = comm.symmetric_empty(100, np.float64)
         return np.shares_memory(first, comm.parts(second)[0])
@@ -101,14 +97,12 @@ def test_the_parts_of_an_array_keep_its_memory_too():
     assert threads.run(2, program) == [False] * 2
 
 
-@pytest.mark.slow
 def test_the_pool_gives_back_what_it_cannot_keep(monkeypatch):
     monkeypatch.setattr(pool, "POOL_BYTES", 5 * pool.PAGE)
 
     def program(comm):
         for size in range(1, 9):
             comm.symmetric_empty(size * pool.PAGE, np.uint8)
-            gc.collect()
             comm.barrier()
         return len(comm._memory.blocks)
 
@@ -125,7 +119,6 @@ def test_the_pool_keeps_at_least_128_MiB():
         first = [comm.symmetric_empty(n, np.uint8) for n in (10 << 21, 20 << 21)]
         at = [comm.addresses(x)[0] for x in first]
         del first
-        gc.collect()
         comm.barrier()
         assert comm.addresses(comm.symmetric_empty((20 << 21) + 1, np.uint8))[0] not in at
         assert comm.addresses(comm.symmetric_empty(4 << 21, np.uint8))[0] != at[0]
@@ -210,6 +203,7 @@ def test_empty_is_collective():
     threads.run(2, program)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("late", [0, 2])
 def test_a_rank_that_never_comes_is_named_within_the_time_limit(late, monkeypatch):
     monkeypatch.setenv("HPCAI_TIMEOUT_S", "1")  # the others come within it on a busy machine too
@@ -305,6 +299,7 @@ def test_an_adopted_array_is_a_symmetric_copy():
         threads.run(2, lambda comm: comm.adopt(np.array([None])))
 
 
+@pytest.mark.slow
 def test_a_torch_tensor_may_be_a_symmetric_array():
     torch = pytest.importorskip("torch")
 

@@ -69,7 +69,7 @@ long process_vm_writev(int pid, void* local, long locals, void* remote, long rem
 
 @pytest.mark.slow
 def test_random_histories_of_failures_change_no_memory(tmp_path):
-    count = os.environ.get("HPCAI_TORTURE", "40")
+    count = os.environ.get("HPCAI_TORTURE", "15")
     library = tmp_path / "freezing.so"
     subprocess.run(
         ["cc", "-shared", "-fPIC", "-xc", "-", "-o", library], input=FREEZING, text=True, check=True

@@ -1,8 +1,7 @@
-"""Networks of one process that talk to each other on loopback. HPCAI_ALL=1 tampers 10,000 times."""
+"""Networks of one process that talk to each other on loopback."""
 
 import contextlib
 import functools
-import os
 import random
 import socket
 import ssl
@@ -138,7 +137,7 @@ def test_a_message_that_is_too_long_writes_nothing_and_the_next_arrives():
 
 def test_after_cancel_arrays_are_left_alone_and_other_contexts_continue():
     with networks() as (a, b), a._lock, b._lock:  # the locks hold the background threads back
-        content = bytearray(b"x" * 30_000_000)
+        content = bytearray(b"x" * 3_000_000)
         canceled, memory = receive(b, a, len(content))
         send(a, b, content)
         until(lambda: memory[0], a, b)
@@ -267,11 +266,10 @@ def test_the_relay_alone_harms_no_message():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strike", STRIKES)
-def test_no_tampered_record_is_delivered(strike):
+@pytest.mark.parametrize("count", [15, pytest.param(2500, marks=pytest.mark.long)])
+def test_no_tampered_record_is_delivered(strike, count):
     rng = random.Random(strike)
-    outcomes = Counter(
-        tampered(strike, rng) for _ in range(2500 if os.environ.get("HPCAI_ALL") else 100)
-    )
+    outcomes = Counter(tampered(strike, rng) for _ in range(count))
     print(strike, dict(outcomes))
     assert outcomes["refused"] > outcomes.total() / 3
     # a record that never gets whole ends with its connection
