@@ -69,3 +69,5 @@ def test_the_share_respects_quota_cpuset_and_binding(monkeypatch, tmp_path, case
     if ranks is None:
         monkeypatch.delenv("OMPI_COMM_WORLD_LOCAL_SIZE")
     assert host.cores_per_rank() == share
+    assert host.has_spare_core.__wrapped__() == (share >= 2)
+    assert host.node_cores() >= share

@@ -6,6 +6,7 @@ import io
 import os
 import socket
 import subprocess
+from unittest.mock import Mock
 
 import pytest
 
@@ -138,3 +139,9 @@ def test_without_network_namespaces_a_machine_is_one_network(monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(host.os, "readlink", refuse)
         assert host.network_id() == host.boot_id()
+
+
+def test_the_age_of_a_process_counts_from_its_start(monkeypatch):
+    monkeypatch.setattr(host, "started", Mock(side_effect=[str(7 * os.sysconf("SC_CLK_TCK")), ""]))
+    monkeypatch.setattr(host, "time", Mock(clock_gettime=lambda clock: 10))
+    assert [host.age_s(), host.age_s()] == [3, None]

@@ -2,6 +2,7 @@
 
 import os
 import sys
+from unittest.mock import Mock
 
 import pytest
 
@@ -118,3 +119,25 @@ def test_without_the_package_cryptography_the_refusal_names_it(monkeypatch):
     monkeypatch.setitem(sys.modules, "cryptography", None)
     with pytest.raises(UsageError, match="pip install cryptography"):
         identity.issue(b"k" * 32)
+
+
+def test_a_new_key_is_whole_on_disk_before_it_has_its_name(monkeypatch, tmp_path):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "new"))
+    path = identity.key_file()
+    synced = []
+    monkeypatch.setattr(
+        os, "fsync", lambda fd: synced.append((os.fstat(fd).st_size, path.exists()))
+    )
+    for _ in range(2):
+        identity.make_default_key()
+        path.unlink()
+    assert synced == [(65, False)] * 2
+    assert path.parent.stat().st_mode & 0o777 == 0o700
+
+
+def test_an_open_channel_of_another_library_refuses_the_request(monkeypatch):
+    check = Mock(side_effect=identity.refusal("gloo", "close it"))
+    monkeypatch.setattr(identity, "clear_channel_checks", [check])
+    with pytest.raises(UsageError, match="gloo would send data unencrypted"):
+        identity.ask()
+    assert not identity.encrypts()

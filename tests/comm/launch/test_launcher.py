@@ -210,3 +210,44 @@ def test_once_mpi_runs_its_numbers_count(started, text, node, expected):
     launcher.adopt_node(*node)
     assert launch() == Launch(*expected)
     assert launcher.knows_local_size()
+
+
+@pytest.mark.parametrize(
+    "text, expected",
+    [
+        ("", (0, 1, 1, 0, True, True)),
+        ("PALS_RANKID=0", (0, 1, 1, 0, False, False)),
+        ("PALS_RANKID=0 PMI_RANK=0", (0, 1, 1, 0, False, False)),
+        ("PALS_RANKID=0 PMI_RANK=0 PMI_SIZE=1", (0, 1, 1, 0, True, False)),
+        (f"{FLUX} FLUX_JOB_NNODES=3", (5, 8, 3, 1, True, False)),
+        (f"{FLUX} FLUX_TASK_LOCAL_ID=5", (5, 8, 6, 5, True, False)),
+    ],
+)
+def test_sizes_that_the_launcher_does_not_state_are_estimated(text, expected):
+    assert launch(variables(text))[1:] == expected
+    assert not launcher.knows_local_size(variables(text))
+
+
+def test_each_node_of_an_uneven_step_has_its_own_count():
+    assert [launcher._tasks_on_node("4(x2),3", node) for node in [*"0123", ""]] == [
+        4,
+        4,
+        3,
+        None,
+        4,
+    ]
+    assert launcher._tasks_on_node("4", "2") == 4
+
+
+@pytest.mark.parametrize("size, name", [(1, ""), (2, launcher.UNKNOWN)])
+def test_two_ranks_show_that_there_is_a_launcher(started, size, name):
+    started("")
+    launcher.adopt_world(0, size)
+    launcher.adopt_node(0, size)
+    assert launch()[:4] == (name, 0, size, size)
+
+
+@pytest.mark.parametrize("per_node, node", [("", None), ("0", None), ("1", 7), ("3", 2)])
+def test_simulated_nodes(monkeypatch, per_node, node):
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", per_node)
+    assert launcher.pretended_node(7) == node

@@ -4,6 +4,7 @@ PALS, Flux and Cray's MPI are stood in for by their documented variables and nam
 """
 
 import functools
+import os
 import subprocess
 import sys
 import time
@@ -167,3 +168,23 @@ assert launcher.launch() == launcher.Launch("PALS's mpiexec", comm.rank, 3, 3, c
 def test_mpi_tells_what_the_launcher_does_not():
     code, _, err = run(3, program=("-c", AS_PALS))
     assert code == 0, err
+
+
+@pytest.mark.parametrize("knows_size, started, count", [(True, "8", "8"), (False, "several", "N")])
+def test_the_mpirun_beside_python_is_recommended(monkeypatch, tmp_path, knows_size, started, count):
+    (tmp_path / "mpirun").touch()
+    monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
+    message = mismatch.wrong_launcher(Launch("x", 0, 8, 4, 0, knows_size), "MPICH", "")
+    assert message.startswith(f"x started {started} processes")
+    assert f"here {tmp_path}/mpirun -n {count} ..." in message
+    assert "MPICC=mpicc" in message
+
+
+@pytest.mark.parametrize("age_s, offset, counts", [(89, 0, True), (90, 0, False), (0, 1, False)])
+def test_an_earlier_jobs_error_silences_no_rank(monkeypatch, tmp_path, age_s, offset, counts):
+    mark = tmp_path / "mark"
+    mark.write_text(str(os.getppid() + offset))
+    os.utime(mark, (1000, 1000))
+    monkeypatch.setattr(mismatch, "_printed_mark", lambda: mark)
+    monkeypatch.setattr(mismatch, "time", SimpleNamespace(time=lambda: 1000 + age_s))
+    assert mismatch._has_node_printed() is counts

@@ -12,6 +12,7 @@ from hpcai.comm.launch.naming import host_list, rank_ranges
         ([2, 3, 5], "ranks 2, 3, 5"),
         ([2, 4, 6, 8], "ranks 2, 4, 6, 8"),
         ([0, 2, 3, 4, 9], "ranks 0, 2-4, 9"),
+        ([2, 4, 6, 8, 10], "ranks 2, 4, ..., 10"),
         (range(70), "ranks 0-69"),
         (range(3, 16384, 128), "ranks 3, 131, ..., 16259"),
         (range(99, -1, -1), "ranks 99, 98, ..., 0"),

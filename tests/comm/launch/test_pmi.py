@@ -107,3 +107,9 @@ def test_a_ranks_child_process_is_refused_as_a_rank(monkeypatch, slurm):
     monkeypatch.setenv("PMI_FD", "987654")  # which is not open here
     with pytest.raises(LaunchError, match="a rank started this process, not mpirun"):
         pmi.require_launcher()
+
+
+def test_only_a_connection_that_is_not_slurms_leads_to_hydra(slurm, monkeypatch):
+    assert pmi.hydra_connection() == -1
+    monkeypatch.delenv("SLURM_PROCID")
+    assert pmi.hydra_connection() == int(os.environ["PMI_FD"])

@@ -1,10 +1,12 @@
 """The programs of a job, from the launcher's variables and command line."""
 
+import os
 from pathlib import Path
 
 import pytest
 
 from hpcai.comm.launch import programs
+from hpcai.comm.launch.launcher import HYDRA, Launch
 from hpcai.errors import UsageError
 
 
@@ -13,6 +15,9 @@ from hpcai.errors import UsageError
     [
         ("-n 4 python train.py -n 8", [(4, "train")]),
         ("python train.py", [(0, "train")]),
+        ("-n all ./a -n 2", [(0, "a")]),
+        ("-n 2 -l -x Y ./a : -n 1 -l /bin/sh : -n 3 -l", [(2, "a"), (1, "sh"), (3, "")]),
+        ("-n 2 python a.py -c 3 : -n 1 python -i", [(2, "a"), (1, "python")]),
         (
             "--bind-to none -np 1 python3.11 -u a/learner.py : -np 10 ./solver -n 3",
             [(1, "learner"), (10, "solver")],
@@ -71,3 +76,32 @@ def test_no_programs_are_known_if_the_launcher_or_its_file_is_gone(monkeypatch, 
     if arguments:
         monkeypatch.setattr(programs, "_words", lambda pid, name: ["mpiexec", *arguments])
     assert programs.launched(5, {}) is None
+
+
+@pytest.mark.parametrize(
+    "launcher, lines, expected",
+    [
+        (HYDRA.name, ["7 mpiexec -n 5 a", "8 mpiexec -n 5 b", "7 sh -n 5 c"], [(5, "a")]),
+        (HYDRA.name, ["7 mpiexec a", "7 mpiexec -n 4 b"], [(0, "a")]),
+        (HYDRA.name, ["7 mpiexec a", "7 mpiexec b"], []),
+        ("srun", ["7 mpiexec a"], []),
+    ],
+)
+def test_under_slurm_the_jobs_only_fitting_launcher_counts(monkeypatch, launcher, lines, expected):
+    """Each line has a process's Slurm job and its command."""
+    files = [
+        {"environ": [f"SLURM_JOB_ID={job}"], "cmdline": words}
+        for job, *words in map(str.split, lines)
+    ]
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setattr(programs, "launch", lambda: Launch(launcher, 0, 5, 5))
+    monkeypatch.setattr(programs, "_words", lambda pid, name: files[pid][name])
+    monkeypatch.setattr(programs.host, "ancestors", lambda pid: [])
+    monkeypatch.setattr(programs.host, "name", lambda pid: files[pid]["cmdline"][0])
+    monkeypatch.setattr(os, "listdir", lambda path: ["self", *map(str, range(len(files)))])
+    assert programs._launcher_commands(5) == expected
+
+
+def test_ranks_with_the_same_name_are_a_range_if_they_can_be():
+    found = programs.by_name(programs.Program("", range(2, 8)), "abbbac")
+    assert found == [("a", (2, 6)), ("b", range(3, 6)), ("c", range(7, 8))]

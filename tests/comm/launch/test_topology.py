@@ -39,6 +39,8 @@ def two_sockets(tmp_path, monkeypatch):
 def test_a_rank_has_the_cache_and_numa_node_that_hold_all_its_cores(two_sockets):
     assert topology.location([0]) == Location(0, 0)
     assert topology.location([5, 21]) == Location(4, 0)
+    assert topology.location([*range(4), *range(16, 20)]) == Location(0, 0)
+    assert topology.location([*range(8), *range(16, 24)]) == Location(None, 0)
     assert topology.location([31]) == Location(12, 1)
     assert topology.location(range(8, 16)) == Location(None, 1)
     assert topology.location([7, 8]) == Location(None, None)
@@ -64,3 +66,11 @@ def test_the_fastest_link_is_no_bridge_and_no_port_that_is_down(tmp_path, monkey
     }
     describe(tmp_path / "sys/class/infiniband/mlx5_0/ports", ports)
     assert host.fastest_link() == (100e9, "mlx5_0")
+
+
+def test_the_threads_of_the_first_bound_core_are_counted(tmp_path, monkeypatch):
+    monkeypatch.setattr(topology, "_SYSTEM", tmp_path)
+    monkeypatch.setattr(topology.os, "sched_getaffinity", {0: {3, 9}}.get)
+    assert topology.threads_per_core() == 1
+    describe(tmp_path, {"cpu/cpu3/topology/thread_siblings_list": "3,19"})
+    assert topology.threads_per_core() == 2

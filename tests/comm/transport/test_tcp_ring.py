@@ -7,6 +7,8 @@ import select
 import signal
 import socket
 import threading
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -17,6 +19,7 @@ from hpcai.comm.algorithms.schedule import ARRAY, FABRIC, Builder, Span
 from hpcai.comm.executors import native as native_executor
 from hpcai.comm.executors.python import LinkKind, Routine
 from hpcai.comm.launch import keyed
+from hpcai.comm.launch.host import Process
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.transport import tcp_ring
 from hpcai.comm.transport.shared_memory.node import ABANDONED, DONE, LINK_FAILED, STALLED
@@ -228,13 +231,13 @@ def test_no_rank_has_connections_if_one_may_not_listen(monkeypatch):
     monkeypatch.setattr(
         keyed, "listener", lambda backlog: inner(backlog) if next(listens) else None
     )
-    connected("abc", fallen_back)
+    assert not connected("abc", fallen_back)[0].closed
 
 
 def test_an_interface_that_does_not_exist_is_named(monkeypatch, capfd):
     monkeypatch.setenv("HPCAI_INTERFACE", "nonsense0")
     monkeypatch.setattr(keyed, "listener", None)
-    connected("abc", fallen_back)
+    assert connected("abc", fallen_back)[0].closed
     assert (
         capfd.readouterr().err.count(
             f"for $HPCAI_INTERFACE on every host, got none on {socket.gethostname()}"
@@ -345,3 +348,52 @@ def test_unauthenticated_peers_do_not_disturb_the_handshake(monkeypatch):
 def test_no_connections_if_disabled_or_under_ulfm(variable, value, monkeypatch):
     monkeypatch.setenv(variable, value)
     assert not tcp_ring.may_connect()
+
+
+def assert_prompt_and_kept_alive(connection):
+    assert not os.get_blocking(connection.fileno())
+    assert connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
+    assert connection.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+    assert connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 60
+
+
+@pytest.mark.parametrize("setting", ["0", "1"])
+def test_connections_send_at_once_and_know_their_interface(monkeypatch, setting):
+    def program(comm, connections):
+        right, left = (socket.socket(fileno=os.dup(fd)) for fd in connections.descriptors)
+        with right, left:
+            assert_prompt_and_kept_alive(right)
+            assert left.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
+        return connections.interface, connections.has_zero_copy, connections.close.atexit
+
+    monkeypatch.setenv("HPCAI_ZERO_COPY", setting)
+    monkeypatch.setattr(tcp_ring.host, "ipv4_interfaces", lambda: {"ib0": "127.0.0.1"})
+    has_zero_copy = setting == "1" and native.kernels().Executor.has_zero_copy()
+    assert connected("ab", program) == [("ib0", has_zero_copy, False)] * 2
+
+
+def test_common_terms_are_those_that_all_ranks_meet():
+    able = tcp_ring.Terms(b"a", True, True, "")
+    unable = tcp_ring.Terms(b"b", False, False, "n7")
+    assert able.merged(unable) == (b"a", False, False, "n7")
+
+
+def test_two_addresses_of_a_neighbor_are_tried():
+    local = Process("a", "a", "", 1, "", 4, ())
+    remote = Process("b", "b", "", 1, "", 5, ("192.0.2.1", "192.0.2.2", "192.0.2.3"))
+    assert tcp_ring._endpoints(tcp_ring.Offer(remote, "b"), local) == [
+        ("192.0.2.1", 5),
+        ("192.0.2.2", 5),
+    ]
+
+
+def test_a_broken_connection_proves_no_key():
+    assert tcp_ring._verify_reply(Mock(recv=lambda count: b""), b"key", b"hello") is False
+
+
+@pytest.mark.parametrize("position, lines", [(0, 0), (1, 1)])
+def test_rank_0_of_the_world_announces_the_connections_once(capfd, position, lines):
+    transport = SimpleNamespace(ranks=[1, 0], rank=position)
+    for _ in range(2):
+        tcp_ring.announce(transport, SimpleNamespace(interface="ib0"), 1.5)
+    assert capfd.readouterr().err.count("on ib0, 1.50x as fast") == lines

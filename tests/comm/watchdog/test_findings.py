@@ -6,7 +6,7 @@ import pytest
 
 from hpcai.comm.launch.host import Process
 from hpcai.comm.watchdog import findings
-from hpcai.comm.watchdog.answers import SILENT_HOST, UNASKED, RankAnswer
+from hpcai.comm.watchdog.answers import SILENT_HOST, UNASKED, RankAnswer, packed
 
 REMOTE = Process("node7", "boot", "pids", 4711, "99", 5000, ("10.0.0.7",))
 SILENT = REMOTE._replace(port=0)
@@ -239,3 +239,39 @@ def test_only_so_many_different_answers_are_shown(more):
 )
 def test_which_ranks_seem_to_have_ended(answer, ended):
     assert findings.seems_ended(answer) == ended
+
+
+def test_a_contact_relays_equal_answers_once_with_the_longest_wait():
+    waiting = [answered(doing(waited_s=seconds), count=seconds) for seconds in (1, 3)]
+    working = [answered(), answered(count=1), answered()]
+    others = [RankAnswer(None), RankAnswer(None), answered(doing("barrier", waited_s=2))]
+    entries = packed(dict(enumerate([*waiting, *working, *others])))
+    assert [entry["ranks"] for entry in entries] == [[1, 0], [7], [2, 4], [3], [5], [6]]
+    assert entries[0]["snapshot"] == waiting[1].snapshot
+
+
+@pytest.mark.parametrize(
+    "reached, unreached, state, is_cut_off",
+    [
+        ("a", "bc", "", True),
+        ("a", "ab", "", False),
+        ("ad", "bc", "", False),
+        ("a", "bc", "gone", False),
+    ],
+)
+def test_a_firewall_is_suspected_if_several_hosts_and_all_others_are_unreached(
+    reached, unreached, state, is_cut_off
+):
+    answers = [RankAnswer(None, True, "", REMOTE._replace(host=name)) for name in reached]
+    answers += [RankAnswer(None, False, state, REMOTE._replace(host=name)) for name in unreached]
+    assert ("firewall" in findings.report(dict(enumerate(answers)), [], 1)[-1]) == is_cut_off
+
+
+def test_two_silent_hosts_share_a_line():
+    answers = {
+        rank: RankAnswer(None, True, "", REMOTE._replace(host=f"n{rank}")) for rank in (0, 1)
+    }
+    assert findings.report(answers, [], 1) == [
+        "ranks 0, 1 on 2 hosts (n[0-1]): frozen or overloaded: each host takes calls, but each "
+        "rank's process does not answer"
+    ]

@@ -5,6 +5,7 @@ import sys
 import threading
 import time
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -201,6 +202,7 @@ def running(monkeypatch):
         )
 
     monkeypatch.setattr(stacks, "timed_out", {})
+    monkeypatch.setattr(stacks, "SETTLING_PAUSE_S", 0)
     return those
 
 
@@ -300,3 +302,30 @@ def test_a_rank_between_the_end_of_its_wait_and_its_timeout_is_not_taken_for_lat
     pauses.clear()
     assert stacks.snapshot([alone])["calls"] == []
     assert not pauses
+
+
+@pytest.mark.parametrize(
+    "file, name, is_calling",
+    [
+        ("message.py", "wait", True),
+        ("threads.py", "body", False),
+        ("communicator.py", "on_all", False),
+    ],
+)
+def test_frames_that_run_the_programs_own_code_are_no_call(running, file, name, is_calling):
+    running(worker=standing(MAIN, (stacks.COMM + file, name, None), MAIN))
+    assert stacks.is_calling(Mock(ident=1)) is is_calling
+
+
+@pytest.mark.parametrize("module, is_blocked", [("concurrent.futures", True), ("program", False)])
+def test_a_thread_is_blocked_if_it_waits_for_threads_or_has_ended(running, module, is_blocked):
+    running(worker=standing(MAIN, __name__=module))
+    assert stacks.is_blocked(Mock(ident=1)) is is_blocked
+    assert stacks.is_blocked(Mock(ident=1, is_alive=lambda: False))
+
+
+def test_a_thread_that_starts_another_is_not_blocked(running):
+    names = vars(threading)
+    starting = Mock(f_code=threading.Thread.start.__code__, f_globals=names, f_back=None)
+    running(worker=Mock(f_globals=names, f_back=starting))
+    assert not stacks.is_blocked(Mock(ident=1))

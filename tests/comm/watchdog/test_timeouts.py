@@ -5,6 +5,7 @@ uses real processes.
 import socket
 import threading
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -12,6 +13,7 @@ import pytest
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.watchdog import election, stacks, timeouts, watch
 from hpcai.errors import RankFailed, StallError, UsageError
+from tests.comm.transport.clock import Clock
 
 
 @pytest.fixture(autouse=True)
@@ -206,20 +208,6 @@ def test_a_suspension_counts_as_one_second_of_waiting(monkeypatch):
         assert wait.seconds() == 0.25
     assert seen == [0.25, 1.25, 2.25, 2.75, 3.75]
     assert (transport.waiting_since, transport.waited_s) == (0.0, 3.0 + 4.5)
-
-
-def test_no_one_is_warned_of_a_wait_when_a_suspended_job_goes_on(monkeypatch):
-    """Its wait, on another thread, may not have looked at the clock yet."""
-    clock = SimpleNamespace(s=1000.0)
-    monkeypatch.setattr(timeouts, "time", SimpleNamespace(monotonic=lambda: clock.s))
-    monkeypatch.setattr(timeouts, "threading", SimpleNamespace(Thread=None))
-    comm = member(2, waiting_since=999.0)
-    warnings = timeouts._Warnings(SimpleNamespace(family=[comm]))
-    clock.s += 500
-    pause_s = warnings.look()
-    comm.waiting_since += 499
-    clock.s += pause_s
-    warnings.look()
 
 
 def warn(monkeypatch, capsys, comm, watched, in_call=True):
@@ -424,3 +412,91 @@ def test_a_rank_delays_its_report_if_a_lower_rank_has_ended(at_limit, ended, nap
     comm = member(2)
     _, slept = at_limit(comm, Watched(2, comm, {0: WORKS, 1: WORKS} | {ended: DEAD}))
     assert slept == naps
+
+
+@pytest.mark.parametrize(
+    "hosts, rank, rounds",
+    [
+        ("aaa", 2, [[1], [0]]),
+        ("abababa", 3, [[1], [0, 2]]),
+        ("aab", 1, [[0]]),
+        (range(12), 11, [[10], [*range(2, 10)], [0, 1]]),
+    ],
+)
+def test_lower_ranks_are_asked_nearest_first_and_in_growing_rounds(hosts, rank, rounds):
+    assert list(election._lower_ranks(NodeLayout(hosts), rank)) == rounds
+
+
+@pytest.mark.parametrize("size, takes_over, waited_s", [(32, True, 10), (33, False, 90)])
+def test_up_to_32_ranks_each_make_their_own_report(monkeypatch, size, takes_over, waited_s):
+    clock = Clock(monkeypatch, timeouts)
+    watched = Watched(2, member(2))
+    watched.size = size
+    assert (timeouts._takes_over(watched), sum(clock.naps)) == (takes_over, waited_s)
+
+
+@pytest.mark.parametrize(
+    "path, waited_s, timeout_s, warns",
+    [
+        ([1, 0], 1, 300, True),
+        ([1, 0], 99, timeouts.ENDLESS_S, False),
+        ([], 15, 300, False),
+        ([], 16, 300, True),
+    ],
+)
+def test_a_lower_rank_warns_of_the_same_wait_or_of_one_half_as_long(
+    path, waited_s, timeout_s, warns
+):
+    call = {"path": path, "waited_s": waited_s, "timeout_s": timeout_s}
+    assert timeouts._would_warn(member(2), call) is warns
+
+
+def test_a_guests_wait_for_an_ended_rank_times_out_within_a_second(monkeypatch):
+    Clock(monkeypatch, timeouts)
+    limits = []
+    family = [member(2, waiting_since=since) for since in (97.5, 50)]
+    for comm in family:
+        comm.limit_waits = limits.append
+    monkeypatch.setattr(watch, "guests", [Mock(family=family)])
+    timeouts._Warnings(watch.guests[0]).look()
+    assert limits == [3, 8]
+
+
+@pytest.mark.parametrize(
+    "paused_s, timeout_s, warns",
+    [(6, 300, True), (6.5, 300, False), (0, timeouts.ENDLESS_S, False)],
+)
+def test_neither_a_suspension_nor_an_endless_wait_is_warned_of(
+    monkeypatch, paused_s, timeout_s, warns
+):
+    clock = Clock(monkeypatch, timeouts)
+    monkeypatch.setattr(timeouts, "threading", Mock())
+    comm = member(2, waiting_since=1.0)
+    comm.transport.timeout_s = timeout_s
+    warnings = timeouts._Warnings(Mock(family=[comm]))
+    clock.sleep(paused_s)
+    assert (warnings.look(), timeouts.threading.Thread.called) == (5, warns)
+
+
+def test_the_warning_names_hosts_if_there_are_two(monkeypatch, capsys):
+    comm = member(0, waiting_since=100.0)
+    watched = Watched(0, comm, {4: WORKS._replace(process=Mock(host="n7"))})
+    assert "rank 4 on n7: alive" in warn(monkeypatch, capsys, comm, watched)
+
+
+def test_a_rank_counts_as_waiting_for_as_long_as_it_reports(at_limit, monkeypatch):
+    def since(*arguments):
+        return stacks.timed_out[threading.get_ident()][0]
+
+    clock = Clock(monkeypatch, stacks)
+    monkeypatch.setattr(timeouts, "_report", since)
+    error, _ = at_limit(member(0), Watched(0, member(0)))
+    assert (str(error), since()) == ("inf", clock.now)
+
+
+@pytest.mark.parametrize("job_ranks, noted", [([3], None), ([0, 1], ()), ([1, 0], [1, 0])])
+def test_a_guest_notes_its_ranks_in_the_job_if_they_differ(monkeypatch, job_ranks, noted):
+    watcher = Mock(job_ranks=None)
+    monkeypatch.setattr(watch, "start_guest", lambda world: watcher)
+    timeouts.start_guest_watchdog(Mock(size=len(job_ranks)), job_ranks)
+    assert watcher.job_ranks == noted

@@ -12,14 +12,17 @@ import sys
 import threading
 import time
 from types import SimpleNamespace
+from unittest.mock import MagicMock, Mock
 
 import numpy as np
 import pytest
 
 from hpcai.comm import threads
 from hpcai.comm.launch import host, keyed
+from hpcai.comm.layout import NodeLayout
 from hpcai.comm.watchdog import askers, findings, stacks, watch
-from hpcai.comm.watchdog.answers import SILENT_HOST, UNASKED
+from hpcai.comm.watchdog.answers import LEFT, SILENT_HOST, UNASKED, RankAnswer
+from tests.comm.transport.clock import Clock
 from tests.support.command import environment, wait_for
 from tests.support.nodes import on_nodes
 
@@ -445,19 +448,117 @@ def test_a_closed_watch_leaves_no_thread():
     wait_for(lambda: threading.active_count() <= before)
 
 
-def test_a_rank_in_a_collective_that_does_not_wait_is_said_to_be_in_it():
-    doing = {
-        "text": "allgather of float64[6] (call 1)",
-        "place": "program.py:11 <module>",
-        "ranks": "ranks 0, 1",
-        "waited_s": 0.0,
-    }
-    snapshot = {
-        "calls": [doing],
-        "stacks": [["MainThread", ["hpcai/comm/communicator.py:287 _collective"]]],
-        "made": 1,
-    }
-    groups = findings.grouped({1: watch.RankAnswer(snapshot, True)}, [1], short=True)
-    assert groups == [
-        ("alive, in allgather of float64[6] (call 1) of ranks 0, 1 at program.py:11 <module>", [1])
+@pytest.fixture
+def dial(monkeypatch):
+    """Stands in for socket.create_connection."""
+    fake = MagicMock()
+    fake.return_value.__enter__.return_value = fake.return_value
+    monkeypatch.setattr(socket, "create_connection", fake)
+    return fake
+
+
+@pytest.fixture
+def asking(dial):
+    """The watch of rank 0, without a thread. Ranks 1 to 5 are on a host with 6 addresses."""
+    watcher = watch.Watch.__new__(watch.Watch)
+    vars(watcher).update(rank=0, size=6, layout=NodeLayout("abbbbb"), left={}, key=b"", family=[])
+    remote = host.Process("b", "b", "", 1, "", 0, ("127.0.0.1",) * 6)
+    watcher.processes = {rank: remote._replace(port=rank) for rank in range(6)}
+    return watcher
+
+
+def test_addresses_are_dialed_for_two_thirds_of_the_limit(asking, dial, monkeypatch):
+    def time_out(endpoint, limit_s):
+        clock.sleep(limit_s)
+        raise TimeoutError
+
+    clock = Clock(monkeypatch, watch)
+    dial.side_effect = time_out
+    assert asking._question(1, watch.REPORT_S)[:3] == (None, False, "")
+    assert clock.naps == [0.5] * 5
+
+
+@pytest.mark.parametrize(
+    "first, snapshot", [(TimeoutError, None), (ValueError, {"rank": 1}), ({"rank": 2}, {"rank": 1})]
+)
+def test_the_next_address_is_tried_unless_the_rank_is_too_slow(asking, first, snapshot):
+    asking._converse = Mock(side_effect=[first, {"rank": 1}])
+    assert asking._question(1, 300)[:2] == (snapshot, True)
+
+
+@pytest.mark.parametrize("relayed, reply_s", [(0, 20), (128, 120), (129, 180)])
+def test_a_contact_gets_time_for_each_round_of_its_questions(
+    asking, dial, monkeypatch, relayed, reply_s
+):
+    monkeypatch.setattr(keyed, "receive", Mock(return_value=b'{"rank": 1}'))
+    asking._question(1, 60, range(relayed))
+    assert [call.args[2] for call in keyed.receive.call_args_list] == [20, reply_s]
+    dial.return_value.settimeout.assert_called_with(reply_s)
+
+
+@pytest.mark.parametrize("state", ["T", "gone", ""])
+def test_a_rank_that_is_stopped_or_has_left_is_not_dialed(asking, monkeypatch, state):
+    monkeypatch.setattr(watch, "process_state", lambda process: state)
+    asking.left[1] = {}
+    assert asking._question(1, 3)[:3] == (None, False, state or LEFT)
+
+
+def test_silent_contacts_stand_for_their_host_only_if_further_ranks_are_asked(asking):
+    asking._question = lambda rank, *more: RankAnswer(None, False, "T" if rank == 3 else "")
+    assert [answer.state for answer in asking.ask([1, 3, 5]).values()] == ["", "T", ""]
+    assert asking.ask([2]) == {2: (None, True, SILENT_HOST, asking.processes[1])}
+
+
+@pytest.mark.parametrize("ranks, room", [([0], []), ([0, 2], [4])])
+def test_several_questions_get_two_descriptors_each(asking, monkeypatch, ranks, room):
+    made = []
+    monkeypatch.setattr(watch.descriptors, "make_room", made.append)
+    monkeypatch.setattr(askers, "run", lambda *arguments: [])
+    expected = [(None, False, UNASKED, asking.processes[node]) for node in range(len(ranks))]
+    assert (list(asking.ask(ranks).values()), made) == (expected, room)
+
+
+@pytest.mark.parametrize(
+    "first, second, kept",
+    [("R", "T", "T"), ("R", UNASKED, "R"), (UNASKED, SILENT_HOST, SILENT_HOST)],
+)
+def test_of_two_empty_answers_the_one_that_says_more_is_kept(asking, first, second, kept):
+    answers = [
+        {1: RankAnswer(None, False, state, asking.processes[1])} for state in (first, second)
     ]
+    asking.ask = Mock(side_effect=answers)
+    assert asking.ask_twice([1])[1].state == kept
+
+
+@pytest.mark.parametrize("error, left, ports", [(None, [], [1, 5]), (OSError, [1], [5, 5])])
+def test_an_ending_rank_tries_two_addresses_of_each_neighbor(asking, dial, error, left, ports):
+    dial.side_effect = error
+    dial.return_value.recv = bytes
+    asking.left = dict.fromkeys(left)
+    asking.tell_end()
+    assert sorted(call.args[0][1] for call in dial.call_args_list) == ports
+
+
+@pytest.mark.parametrize(
+    "ranks, calls, is_hopeless", [([0, 1, 5], 4, True), ([0, 1, 5], 3, False), ([0, 5], 4, False)]
+)
+def test_a_wait_is_hopeless_if_a_member_ended_before_that_call(asking, ranks, calls, is_hopeless):
+    asking.left = {1: {(): 3}, 5: {}}
+    comm = Mock(path=(), calls=calls, transport=Mock(ranks=ranks))
+    assert asking.waits_for_ended(comm) is is_hopeless
+
+
+def test_watches_are_closed_when_they_are_replaced_or_without_communicators(monkeypatch):
+    monkeypatch.setattr(watch, "Watch", lambda world, layout: Mock(family=[Mock(), world]))
+    monkeypatch.setattr(watch, "atexit", Mock())
+    monkeypatch.setattr(watch, "watch", None)
+    monkeypatch.setattr(watch, "guests", [unused := Mock(family=[])])
+    replaced, current = watch.start(Mock()), watch.start(Mock())
+    watch.atexit.unregister.assert_called_once_with(replaced.close)
+    watch.atexit.register.assert_called_with(current.close)
+    guests = [watch.start_guest(Mock(transport=name)) for name in "ab"]
+    assert [watch.of(name) for name in "abc"] == [*guests, current]
+    watch.end_guests()
+    watches = [unused, replaced, current, *guests]
+    assert [each.close.call_count for each in watches] == [1, 1, 0, 1, 1]
+    assert [each.tell_end.call_count for each in watches] == [0, 0, 0, 1, 1]

@@ -5,6 +5,7 @@ import pickle
 import sys
 import weakref
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -598,3 +599,84 @@ def test_the_librarys_allreduce_gets_pieces_of_numbers_that_it_can_reduce(monkey
     )
     assert [nbytes for _, nbytes, _ in sent] == [64] * (33 * wide // 64) + [33 * wide % 64]
     assert {mpi_op for _, _, mpi_op in sent} == {"sum" if op == "mean" else op}
+
+
+def mocked(rank=0, size=1):
+    """Return a communicator that takes every call, and whose splits have one rank."""
+    return Mock(rank=rank, size=size, Split=lambda *_: mocked(), Create_group=lambda *_: mocked())
+
+
+@pytest.mark.parametrize("by", ["split", "among", "family", "itself"])
+def test_a_dropped_group_is_freed_once_with_its_idle_requests(by):
+    transport = MpiTransport(mocked())
+    part = transport.split(0, 0)
+    comm = part.comm
+    part.send(np.zeros(1), 0).wait()
+    if by == "itself":
+        part.free()
+        assert (list(transport.family.transports), part.idle) == ([transport], {})
+    del part
+    if by == "family":
+        transport.freeing_family()()
+    elif by == "among":
+        transport.among([0], 3)
+    else:
+        transport.split(0, 0)
+    assert comm.Free.call_count == comm.Send_init().Free.call_count == 1
+    assert transport.comm.Free.called == (by == "family")
+
+
+def test_messages_in_flight_are_counted_and_a_host_counts_as_one():
+    transport, _ = beginning()
+    sent = transport.send(np.zeros(1), 1)
+    for _ in range(2):
+        transport.family.serve_host()
+        assert transport.in_flight[0] == 2
+    sent.wait()
+    assert transport.in_flight[0] == 1
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_progress_moves_all_kinds_of_messages_while_mpi_runs(monkeypatch, has_ended):
+    monkeypatch.setattr(FAKE, "Is_finalized", lambda: has_ended, raising=False)
+    monkeypatch.setattr(mpi_transport, "start_expected", Mock())
+    transport = MpiTransport(mocked(), route=Mock())
+    transport.progress()
+    movers = transport.comm.Iprobe, transport.route.network.poll, mpi_transport.start_expected
+    assert [mover.called for mover in movers] == [not has_ended] * 3
+
+
+def test_a_recovery_closes_the_route_and_derives_that_of_the_survivors():
+    transport = MpiTransport(mocked(2, 3), route=Mock())
+    assert transport.advice == ""
+    transport.revoke()
+    assert "went on without this communicator" in transport.advice
+    transport.route.close.assert_called_once()
+    transport.comm.Shrink.return_value = mocked(1, 2)
+    assert transport.shrink().route is transport.route.among()
+    transport.route.among().require_position.assert_called_once_with(1, 2)
+
+
+@pytest.mark.parametrize(
+    "survives, everywhere, revokes", [("1", False, True), ("1", True, False), ("0", False, False)]
+)
+def test_a_rank_that_alone_gets_no_route_releases_the_others(
+    monkeypatch, survives, everywhere, revokes
+):
+    error = LaunchError("no route")
+    error.everywhere = everywhere
+    monkeypatch.setenv(ulfm.ENABLED, survives)
+    monkeypatch.setattr(mpi_transport, "meet", Mock(side_effect=error))
+    transport = MpiTransport(mocked())
+    with pytest.raises(LaunchError, match="no route"):
+        transport._make_route()
+    assert transport.comm.Revoke.called == revokes
+
+
+@pytest.mark.parametrize("size, targets, sources", [(4, [2, 3], [0, 3]), (5, [2, 3, 0], [0, 4, 2])])
+def test_a_maximum_by_messages_doubles_its_distance(size, targets, sources):
+    transport, requests_made = beginning(1, size)
+    transport._maximum_by_messages(np.zeros(1, int), np.zeros(1, int))
+    for kind, peers in (("send", targets), ("receive", sources)):
+        assert [call[1] for made, call, _ in requests_made if made == kind] == peers
+    assert transport.in_flight[0] == 0

@@ -72,3 +72,8 @@ def test_groups_of_several_threads_may_be_made_in_any_order():
         return freed
 
     assert threads.run(2, program) == [[1], [1]]
+
+
+def test_different_groups_have_different_digests():
+    groups = [range(1), range(2), range(1, 2), range(0, 3, 2), range(1, 3), range(3), [0, 2, 3]]
+    assert len({digest_of(ranks) for ranks in groups} | {digest_of(range(1), 1)}) == 8

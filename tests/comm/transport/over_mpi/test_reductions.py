@@ -20,3 +20,28 @@ def test_the_order_of_floats_is_kept_and_a_NaN_wins(dtype, op):
         back = reductions.floats_into(np.empty_like(mixed), order)
         assert np.isnan(back[-1])
         assert not np.isnan(back[:-1]).any()
+
+
+@pytest.mark.parametrize(
+    "dtype, sent_dtype", [("u1", "i4"), ("u2", "i4"), ("u4", "i4"), ("u8", "i8")]
+)
+@pytest.mark.parametrize("op", ["max", "min"])
+def test_unsigned_integers_go_as_signed_ones_of_the_same_order(dtype, sent_dtype, op):
+    largest = np.iinfo(dtype).max
+    values = [largest, 0, largest // 2 + 1, largest // 2, 1]
+    x = np.array(values, dtype)
+
+    def sort(sent):
+        assert sent.dtype == sent_dtype
+        sent.sort()
+
+    reductions.reduce_by(sort, x, op, 2)
+    assert x.tolist() == sorted(values)
+
+
+@pytest.mark.parametrize("dtype", ["u1", "u4", "i2", "c8"])
+@pytest.mark.parametrize("op, expected", [("sum", 12), ("mean", 6)])
+def test_the_library_sums_and_a_mean_is_divided_once(dtype, op, expected):
+    x = np.array([6], dtype)
+    reductions.reduce_by(lambda sent: np.add(sent, sent, out=sent), x, op, 2)
+    assert x[0] == expected

@@ -1,6 +1,8 @@
 """Waiting for an MPI request, with a fake clock and a fake core."""
 
+import threading
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -8,6 +10,7 @@ from hpcai.comm.transport.mpi import requests, ulfm
 from hpcai.comm.transport.mpi.requests import NAP_S, OVERLAP_NAP_S, POLLS, YIELD_S, MpiRequest
 from hpcai.comm.watchdog import timeouts
 from hpcai.errors import RankFailed
+from tests.support.command import wait_for
 
 
 class Failure(Exception):
@@ -172,3 +175,20 @@ def test_rank_failures_are_distinguished_from_other_errors(monkeypatch, failed):
         RankFailed if failed else Failure, match="rank 3 waited in a send" if failed else "from MPI"
     ):
         MpiRequest(SimpleNamespace(Test=Test), Transport(), "a send").done()
+
+
+def test_a_thread_advances_messages_in_turn_until_the_program_ends(monkeypatch, did):
+    at_exit = []
+    monkeypatch.setattr(requests, "atexit", SimpleNamespace(register=at_exit.append))
+    MPI = Mock(Exception=Failure, THREAD_MULTIPLE=3, Query_thread=Mock(side_effect=[2, 3, 3]))
+    statuses = [Mock(), Mock(side_effect=[False, False, True]), Mock(return_value=False)]
+    before = set(threading.enumerate())
+    for status in statuses:
+        requests.progress_in_background(
+            MpiRequest(Mock(Get_status=status), Mock(MPI=MPI), "a send")
+        )
+    [thread] = set(threading.enumerate()) - before
+    wait_for(lambda: statuses[2].called, limit=20)
+    at_exit[0]()
+    assert [status.call_count for status in statuses[:2]] == [0, 3]
+    assert (thread.daemon, thread.is_alive(), set(did)) == (True, False, {NAP_S})

@@ -1,6 +1,7 @@
 """Transports among surviving ranks, for which no communicator is made."""
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -9,7 +10,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.transport.mpi import library, survivors, tagged, ulfm
 from hpcai.comm.transport.mpi.survivors import SurvivorTransport
 from hpcai.comm.transport.mpi.transport import MpiTransport
-from tests.comm.transport.over_mpi.test_calls import FAKE, Comm, Failure
+from tests.comm.transport.over_mpi.test_calls import FAKE, Comm, Failure, mocked
 
 
 @pytest.mark.mpi(min_size=4)
@@ -77,6 +78,7 @@ class Many(Comm):
         return None
 
     def Agree(self, votes):
+        assert votes < 2**31  # a C int
         self.votes.append(votes)
         if len(self.asked) < 1 and len(self.votes) == 2:
             self.asked.append("a failure that not all had noted")
@@ -126,3 +128,22 @@ def test_a_recovery_makes_no_communicator(fake):
     shrunk.reserves.clear()
     shrunk.comm.Shrink = lambda: Comm(0, 30)
     assert survivors.shrink(shrunk).size == 30
+
+
+def test_each_group_of_survivors_takes_the_next_range_of_tags(fake):
+    comm = mocked(2, 3)
+    first = SurvivorTransport(comm, [2])
+    groups = [first, first.split(0, 0), first.among([0], 5), first.split(0, 0)]
+    for number, group in enumerate(groups):
+        group.send(np.zeros(1), 0, 3).wait()
+        assert comm.Send_init.call_args.args[1:] == (2, number * 2**17 + 3)
+        assert tagged.max_tag(group) == 32767  # the least that MPI promises
+        group.free()
+    assert (comm.Send_init().Free.call_count, comm.Free.called) == (4, False)
+
+
+def test_a_spare_rank_prepares_for_each_failure_and_votes_only_once_it_trains(fake):
+    transport = MpiTransport(Comm(2, 4, Dup=Mock, Split=lambda color: color))
+    survivors.prepare(transport, 2)
+    assert (len(transport.reserves), transport.prefix_comms) == (3, {2: FAKE.UNDEFINED, 3: 0})
+    survivors.prepare(SurvivorTransport(Comm(2, 4), [0, 2]), 1)  # makes no communicator

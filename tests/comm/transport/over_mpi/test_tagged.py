@@ -5,6 +5,7 @@ import pytest
 
 from hpcai.comm.transport.mpi import tagged
 from hpcai.errors import RankMismatch, UsageError
+from tests.support.command import wait_for
 
 pytestmark = pytest.mark.mpi(min_size=2)
 
@@ -55,3 +56,41 @@ def test_groups_and_splits_have_tags_too(comm):
             tagged.receive(group.transport, x := np.zeros(2), 0, 7).wait()
             assert x.tolist() == [1.0, 1.0]
     comm.barrier()
+
+
+@pytest.mark.parametrize("nbytes, fits", [(8, True), (9, False)])
+def test_only_a_message_of_one_piece_may_be_shorter_or_from_any_rank(
+    comm, monkeypatch, nbytes, fits
+):
+    monkeypatch.setattr(tagged, "MESSAGE_BYTES", 8)
+    x = np.zeros(nbytes, np.uint8)
+    receiving = tagged.receive(comm.transport, x, comm.rank, 0, exact=False)
+    for _ in range(1 if fits else 2):
+        tagged.send(comm.transport, np.zeros(0), comm.rank, 0).wait()
+    if fits:
+        receiving.wait()
+        return
+    with pytest.raises(RankMismatch, match="which sent 0 bytes"):
+        receiving.wait()
+    with pytest.raises(UsageError, match="name the source"):
+        tagged.receive(comm.transport, x, None, 0)
+
+
+def test_a_message_is_done_with_its_last_piece_and_canceled_only_before_its_first(
+    comm, monkeypatch
+):
+    monkeypatch.setattr(tagged, "MESSAGE_BYTES", 8)
+    transport = comm.transport
+    tag = tagged.max_tag(transport)
+    x = np.zeros(3)
+    withdrawn = tagged.receive(transport, x, comm.rank, tag)
+    assert (withdrawn.cancel(), withdrawn.done()) == (True, True)
+    receiving = tagged.receive(transport, x, comm.rank, tag)
+    for part in ([1.0, 2.0], [3.0]):
+        assert not receiving.done()
+        tagged.send(transport, np.array(part), comm.rank, tag).wait()
+    wait_for(receiving.done, limit=20)
+    assert (receiving.cancel(), x.tolist()) == (False, [1, 2, 3])
+    assert transport.in_flight[0] == transport.family.has_host
+    with pytest.raises(UsageError, match=f"from 0 to {tag} here"):
+        tagged.send(transport, x, comm.rank, tag + 1)

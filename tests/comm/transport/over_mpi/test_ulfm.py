@@ -2,11 +2,13 @@
 
 import signal
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.errors import RanksLost
+from tests.comm.transport.clock import Clock
 
 
 @pytest.fixture(autouse=True)
@@ -150,3 +152,12 @@ def test_without_prctl_nothing_is_done(monkeypatch):
     monkeypatch.setattr(ulfm.ctypes, "CDLL", lambda name: SimpleNamespace())
     monkeypatch.setattr(ulfm.os, "_exit", None)
     END_WITH_LAUNCHER()
+
+
+@pytest.mark.parametrize("failed, is_last, waited_s", [(2, False, 0.3), (3, True, 0.02)])
+def test_a_rank_waits_a_moment_to_learn_that_it_is_the_last(monkeypatch, failed, is_last, waited_s):
+    clock = Clock(monkeypatch, ulfm)
+    comm = Mock(size=4)
+    comm.Get_failed().Get_size = lambda: min(failed, comm.Iprobe.call_count)
+    assert ulfm.is_last(Mock(comm=comm)) is is_last
+    assert sum(clock.naps) == pytest.approx(waited_s)

@@ -146,3 +146,10 @@ def test_processes_meet_in_groups(comm, here):
     group._memory.follow(BarrierPlan("cache", 64))
     assert results(group, symmetric) == expected
     assert group._memory.numa_node() in (-1, *topology.numa_nodes())
+
+
+def test_plans_at_both_limits_are_saved_beside_each_other(tmp_path):
+    plans = {4: BarrierPlan("one", 0), 8: BarrierPlan("numa", 8192)}
+    for ranks, plan in plans.items():
+        assert barriers.save(plan, ranks) == str(tmp_path / "barrier.json")
+    assert {ranks: barriers.plan(ranks)[0] for ranks in plans} == plans

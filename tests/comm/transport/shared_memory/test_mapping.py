@@ -233,7 +233,9 @@ def test_a_rank_that_cannot_map_the_file_makes_all_do_without(monkeypatch, capsy
 
     monkeypatch.setattr(mapping, "_map", mapped)
     assert threads.run(3, written) == [None] * 3
-    assert capsys.readouterr().err.endswith("check ulimit -n\n")
+    warning = capsys.readouterr().err
+    assert "kB: Too many open files." in warning
+    assert warning.endswith("check ulimit -n\n")
 
 
 @pytest.mark.parametrize("open_file", [mapping._in_memory, mapping._with_name])
@@ -253,3 +255,26 @@ def test_a_descriptor_says_which_file_it_is(tmp_path):
     assert mapping._file_id(-1) == (0, 0)
     for name in "ab":
         (tmp_path / name).unlink()
+
+
+@pytest.mark.parametrize(
+    "nbytes, free, fits",
+    [(2**24, 0, True), (2**24 + 1, 2**24, False), (2**30, 2**30, True), (2**30, None, True)],
+)
+def test_more_than_16_mib_must_fit_into_the_free_memory(monkeypatch, nbytes, free, fits):
+    monkeypatch.setattr(mapping.free_memory, "machine", lambda: free)
+    assert (mapping._lack_of_memory(threads.alone().transport, nbytes) is None) == fits
+
+
+def test_only_shared_memory_has_a_descriptor():
+    memory = mapping.shared(threads.alone().transport, BYTES)
+    memory[:3] = list(b"abc")
+    assert os.pread(mapping.descriptor(memory), 3, 0) == b"abc"
+    assert mapping.descriptor(memory.copy()) == -1
+
+
+def test_a_file_in_the_folder_is_private_and_the_same_on_all_ranks():
+    first, second = threads.run(2, lambda comm: mapping.open_without_name(comm.transport))
+    with open(first), open(second):
+        assert os.path.sameopenfile(first, second)
+        assert os.fstat(first).st_mode & 0o777 == 0o600

@@ -7,12 +7,13 @@ import sys
 import threading
 import time
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.comm.transport.shared_memory import pool
+from hpcai.comm.transport.shared_memory import node, pool
 from hpcai.errors import RankFailed, RankMismatch, StallError
 from hpcai.ops import native
 
@@ -312,3 +313,60 @@ def test_a_torch_tensor_may_be_a_symmetric_array():
         return float(tensor.sum())
 
     assert threads.run(2, program) == [12000.0] * 2
+
+
+@pytest.mark.parametrize(
+    "probes, is_granted, attaches",
+    [
+        ([True], None, True),
+        ([False, True], True, True),
+        ([False, False], True, False),
+        ([False], False, False),
+    ],
+)
+def test_rights_are_granted_only_if_the_first_attach_fails(
+    monkeypatch, probes, is_granted, attaches
+):
+    monkeypatch.setattr(node, "grant_attach_rights", Mock(return_value=is_granted))
+    kernels = Mock(probe_attach=Mock(side_effect=probes), watch=bool, register_membarrier=bool)
+    node.Node._probe_abilities(Mock(transport=threads.alone().transport, native=kernels))
+    assert (kernels.attaches, node.grant_attach_rights.called) == (attaches, not probes[0])
+
+
+@pytest.mark.parametrize("unable", [None, 1])
+def test_an_ability_counts_only_if_all_ranks_have_it(monkeypatch, unable):
+    def program(comm):
+        probe = Mock(return_value=comm.rank != unable)
+        kernels = Mock(probe_attach=probe, watch=probe, register_membarrier=probe)
+        memory = Mock(transport=comm.transport, native=kernels)
+        node.Node._probe_abilities(memory)
+        return kernels.attaches, memory.notices_ends, *kernels.use_membarrier.call_args.args
+
+    monkeypatch.setattr(node, "grant_attach_rights", lambda transport: False)
+    assert threads.run(2, program) == [(unable is None,) * 3] * 2
+
+
+@pytest.mark.parametrize("size, rank, warns", [(2048, 0, False), (2049, 0, True), (2049, 1, False)])
+def test_more_than_2048_ranks_share_no_memory(monkeypatch, size, rank, warns):
+    monkeypatch.setattr(node.mapping, "warn", Mock())
+    transport = Mock(size=size, rank=rank, shared=Mock(return_value=None))
+    assert node.attach(transport) is None
+    assert (transport.shared.called, node.mapping.warn.called) == (size == 2048, warns)
+
+
+def test_a_ranks_numa_node_is_that_of_the_middle_of_its_slot(monkeypatch):
+    kernels = Mock(numa_node_of=lambda address: address)
+    monkeypatch.setattr(node, "native", Mock(slot_bytes=lambda: 100, kernels=lambda: kernels))
+    assert node.Node.numa_node(Mock(**{"transport.rank": 3, "slots.ctypes.data": 7000})) == 7350
+
+
+@pytest.mark.parametrize("in_flight, rounds", [(None, 1), ([1], 1), ([0], node.IDLE_ROUNDS)])
+def test_a_wait_without_own_messages_makes_many_rounds_of_progress(in_flight, rounds):
+    calls = []
+    transport = type("Transport", (), {"progress": lambda self: calls.append(1)})()
+    transport.in_flight = in_flight
+    progress = node._progress_of(transport)
+    progress()
+    del transport
+    progress()
+    assert len(calls) == rounds

@@ -8,15 +8,17 @@ import subprocess
 import sys
 import threading
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
 from hpcai.comm import threads
 from hpcai.comm.transport.shared_memory import node
-from hpcai.errors import HpcaiError, RankMismatch, StallError, UsageError
+from hpcai.errors import HpcaiError, RankFailed, RankMismatch, StallError, UsageError
 from hpcai.ops import native
 from tests.comm.histories import KINDS, is_right, values
+from tests.comm.transport.clock import Clock
 from tests.support.command import needs_mpirun, run, wait_for
 
 pytestmark = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
@@ -276,3 +278,27 @@ def test_ranks_allow_their_nearest_common_ancestor_to_attach_and_never_narrow_it
         False,
     ]
     assert named == [20, 10, 10]
+
+
+@pytest.mark.parametrize(
+    "status, ends_s, error, words",
+    [
+        (node.STALLED, 0, RankFailed, "rank 2 ended while rank 0 waited in barrier$"),
+        (node.ABANDONED, 0, RankFailed, "rank 1 ended"),
+        (node.UNREACHED, 0.9, RankFailed, "rank 1 ended"),
+        (node.UNREACHED, 1.1, HpcaiError, "denied access"),
+    ],
+)
+def test_a_failed_call_names_a_rank_that_ends_within_a_second(
+    monkeypatch, status, ends_s, error, words
+):
+    memory = threads.run(3, lambda comm: comm._memory)[0]
+    clock = Clock(monkeypatch, node)
+    memory.native = Mock(revoked=False, missing=lambda: [2])
+    memory.native.ended = lambda: [1, 2] if clock.now >= 100 + ends_s else []
+    with pytest.raises(error, match=words):
+        memory.raise_failure(status, "barrier")
+    memory.revoke()
+    memory.native.revoked = True
+    with pytest.raises(RankFailed, match="another rank failed .* went on without"):
+        memory.raise_if_lost("barrier", [])

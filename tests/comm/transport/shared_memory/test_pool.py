@@ -23,3 +23,15 @@ def test_a_block_is_used_again_or_given_back_only_after_the_last_rank_dropped_it
         return results
 
     assert threads.run(2, program) == [[(3, []), (1, [2]), (4, [2])]] * 2
+
+
+def test_the_pool_keeps_256_mib_and_hands_out_the_smallest_block_that_fits():
+    given_back = []
+    transport = SimpleNamespace(size=2, allreduce_object=lambda own, combine: own)
+    pool = BlockPool(
+        transport, lambda number, stride: SimpleNamespace(stride=stride), given_back.extend
+    )
+    assert [pool.take(mib << 20)[1].stride >> 20 for mib in (80, 47, 0)] == [80, 48, 2]
+    pool.dropped.update([1, 2, 3])
+    assert [pool.take(mib << 20)[0] for mib in (22, 40, 40)] == [4, 2, 1]
+    assert (given_back, pool.dropped) == ([3], set())

@@ -8,6 +8,7 @@ import pytest
 
 from hpcai.comm import threads, tuning_cache
 from hpcai.comm.transport.shared_memory import staging
+from hpcai.comm.transport.shared_memory.staging import DEFAULT_LIMITS, VENDOR_LIMITS
 from hpcai.ops import native
 
 
@@ -91,3 +92,16 @@ def test_staged_up_to_sets_a_limit_temporarily(monkeypatch):
     assert threads.run(2, program) == [(staging.uniform_limits(99), staging.uniform_limits(5))] * 2
     with pytest.raises(ValueError, match="for ranks that share memory"):
         threads.run(1, lambda comm: comm.staged_up_to(3).__enter__())
+
+
+def test_untuned_limits_are_powers_of_two_within_a_cache():
+    for few, many in (*VENDOR_LIMITS.values(), DEFAULT_LIMITS):
+        assert {*few, *many} <= {2**bits for bits in range(15, 24)}
+
+
+def test_an_unknown_vendor_has_limits_between_those_of_the_known_ones():
+    for column, limits in enumerate(DEFAULT_LIMITS):
+        for limit, *known in zip(
+            limits, *(row[column] for row in VENDOR_LIMITS.values()), strict=True
+        ):
+            assert min(known) <= limit <= max(known)

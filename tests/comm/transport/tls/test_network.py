@@ -1,12 +1,14 @@
 """Networks of one process that talk to each other on loopback."""
 
 import contextlib
+import errno
 import functools
 import random
 import socket
 import ssl
 import time
 from collections import Counter
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,7 +16,9 @@ from hpcai.comm.launch import identity
 from hpcai.comm.transport.tls import connections, network
 from hpcai.comm.transport.tls.matching import Transfer
 from hpcai.comm.transport.tls.network import PeerAddress, TlsNetwork
-from hpcai.errors import HpcaiError, IntegrityError
+from hpcai.errors import HpcaiError, IntegrityError, UsageError
+from tests.comm.transport.clock import Clock
+from tests.comm.transport.test_tcp_ring import assert_prompt_and_kept_alive
 from tests.comm.transport.tls.relay import STRIKES, Relay, split_records, struck
 
 pytest.importorskip("cryptography")
@@ -274,3 +278,94 @@ def test_no_tampered_record_is_delivered(strike, count):
     assert outcomes["refused"] > outcomes.total() / 3
     # a record that never gets whole ends with its connection
     assert not outcomes["ended"] or strike in ("changed", "cut")
+
+
+@pytest.fixture
+def pair(monkeypatch):
+    """Two networks that move bytes only when the test polls them."""
+    monkeypatch.setattr(TlsNetwork, "_serve", lambda self: None)
+    with networks() as made:
+        yield made
+
+
+def test_a_canceled_context_keeps_no_message_and_others_keep_theirs(pair):
+    a, b = pair
+    canceled, _ = receive(b, a, 1, 1)
+    last, _ = receive(b, a, 1, 1, OTHER)
+    send(a, b, b"x"), send(a, b, b"x", 0, OTHER)
+    until(lambda: len(b.matcher.early) == 2, a, b)
+    b.cancel(CONTEXT)
+    send(a, b, b"x", 1), send(a, b, b"x", 1, OTHER)
+    until(lambda: last.complete, a, b)
+    assert (canceled.complete, list(b.matcher.early), b.matcher.posted) == (False, [(OTHER, 0)], {})
+    assert_prompt_and_kept_alive(a.outgoing[b.own.name].socket)
+    assert_prompt_and_kept_alive(b.incoming[a.own.name].socket)
+
+
+@pytest.mark.parametrize("is_canceled, waited_s", [(False, 5), (True, 0)])
+def test_the_end_waits_some_seconds_for_unsent_messages(pair, monkeypatch, is_canceled, waited_s):
+    a, b = pair
+    clock = Clock(monkeypatch, network)
+    a.poll = lambda wait_s: clock.sleep(1)
+    send(a, b, b"x")
+    if is_canceled:
+        a.cancel(CONTEXT)
+    a.end()
+    assert (sum(clock.naps), a.failure[0]) == (waited_s, UsageError)
+    assert not a.listener.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
+
+
+def test_a_forked_child_closes_all_descriptors_and_sends_nothing(pair):
+    a, b = pair
+    send(a, b, b"x")
+    a.abandon()
+    send(a, a, b"x")
+    a.poll(1)
+    [link] = a.outgoing.values()
+    assert (link.socket.fileno(), a.listener.fileno(), a._poller.closed) == (-1, -1, True)
+
+
+def test_a_message_within_another_is_refused(pair):
+    a, b = pair
+    with pytest.raises(UsageError, match="within another one"):
+        a._locked(send, a, b, b"x")
+
+
+def test_an_idle_network_checks_its_dials_ten_times_a_second(pair, monkeypatch):
+    a, _ = pair
+    clock = Clock(monkeypatch, network)
+    checks = []
+    a.outgoing["peer"] = Mock(expire=checks.append)
+    for clock.now in (0.5, 0.6, 0.65):
+        a.poll()
+    assert checks == [0.5, 0.65]
+
+
+def test_only_known_peers_count_as_progress(pair):
+    a, _ = pair
+    a._poller.close()
+    a._poller = Mock(poll=lambda *limits: [(1, 1), (2, 1), (3, 1)])
+    a._watched = {1: Mock(peer=""), 2: Mock(peer=""), 3: Mock(peer="known")}
+    a.poll()
+    assert a.moved == 1
+
+
+def test_without_descriptors_the_oldest_stranger_goes_and_at_last_the_network_fails(pair):
+    a, _ = pair
+    a.listener.close()
+    a.listener = Mock(accept=Mock(side_effect=OSError(errno.EMFILE, "")))
+    a._strangers = links = [Mock(peer="known"), Mock(peer=""), Mock(peer="")]
+    for closed in ([0, 1, 0], [0, 1, 1]):
+        a._accept()
+        assert ([link.close.call_count for link in links], a.failure) == (closed, None)
+    a._accept()
+    assert "ulimit -n" in a.failure[1]
+
+
+@pytest.mark.parametrize("polled_ago_s, naps", [(0.001, 1), (0.003, 0)])
+def test_the_background_thread_gives_way_to_a_thread_that_polls(monkeypatch, polled_ago_s, naps):
+    clock = Clock(monkeypatch, network)
+    served = Mock(failure=None, _polled_at=clock.now - polled_ago_s)
+    served._locked.side_effect = HpcaiError("ends the thread")
+    TlsNetwork._serve(served)
+    assert (len(clock.naps), served._poller.poll.call_count) == (naps, 1)

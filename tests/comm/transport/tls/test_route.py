@@ -1,15 +1,27 @@
 """Requests over a route between two networks of this process, and the checks when a route is made."""
 
+import contextlib
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
+from hpcai.comm.launch import identity
+from hpcai.comm.launch.host import Process
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.transport.tls import route
 from hpcai.comm.transport.tls.route import Route, TlsRequest
-from hpcai.errors import IntegrityError, LaunchError, RankFailed, RankMismatch
-from tests.comm.transport.tls.test_network import CONTEXT, networks, until
+from hpcai.errors import (
+    IntegrityError,
+    LaunchError,
+    RankFailed,
+    RankMismatch,
+    StallError,
+    UsageError,
+)
+from tests.comm.transport.clock import Clock
+from tests.comm.transport.tls.test_network import CONTEXT, issued, networks, until
 
 
 def transport(rank, pair):
@@ -94,3 +106,108 @@ def test_a_rank_that_may_not_listen_says_so(monkeypatch):
     monkeypatch.setattr(route.keyed, "listener", lambda backlog: None)
     with pytest.raises(LaunchError, match="encryption needs a TCP port on each rank"):
         route._network.__wrapped__()
+
+
+def test_derived_routes_have_contexts_of_their_own_that_all_ranks_agree_on():
+    groups = [([2, 0], "split"), ([2, 0], "split"), ([2, 0], 5), ([0, 2], 5)]
+    first, second = Route(None, "abc", CONTEXT), Route(None, "abc", CONTEXT)
+    assert first.among([2, 1], "split").names == ["c", "b"]
+    contexts = [first.among(*group).context for group in groups]
+    assert contexts == [second.among(*group).context for group in groups]
+    assert [len(context) for context in set(contexts)] == [len(CONTEXT)] * 4
+
+
+@pytest.mark.parametrize("survives, grace_s, error", [(0, 1, RankFailed), (1, 20, IntegrityError)])
+def test_a_lost_peer_is_an_error_after_a_grace_period(ranks, monkeypatch, survives, grace_s, error):
+    first, second = ranks
+    clock = Clock(monkeypatch, route)
+    monkeypatch.setenv(ulfm.ENABLED, str(survives))
+    first.comm = Mock()
+    first.failing = contextlib.nullcontext
+    first.MPI.Is_finalized = lambda: False
+    first.route.network.lost[second.route.network.own.name] = clock.now, "it has ended"
+    request = TlsRequest(first, np.zeros(1), 1, 0, "a receive", True)
+    clock.sleep(grace_s)
+    assert (request.done(), first.comm.Iprobe.call_count) == (False, survives)
+    clock.sleep(0.5)
+    with pytest.raises(error, match="rank 4 waited in a receive for rank 1, but it has ended"):
+        request.done()
+
+
+@pytest.mark.parametrize(
+    "message, pieces, waited_s", [(None, [], 2.5), ("begun", [], 4), (None, [b"x"], 4)]
+)
+def test_only_bytes_of_the_peer_put_off_the_timeout(monkeypatch, message, pieces, waited_s):
+    """Bytes move for the first 1.5 s of the wait."""
+    clock = Clock(monkeypatch, route.timeouts)
+    monkeypatch.setattr(route, "start_expected", Mock())
+    sleeps = []
+
+    def poll(wait_s):
+        sleeps.append(wait_s)
+        clock.sleep(0.5)
+        network.moved += len(sleeps) <= 4
+
+    network = Mock(failure=None, moved=0, lost={}, poll=poll, matcher=Mock(closed=()))
+    network.incoming = {network.own.name: Mock(message=message)}
+    network.outgoing = {network.own.name: Mock(pieces=pieces)}
+    waiting = transport(0, [network, network])
+    vars(waiting).update(timeout_s=2, waited_s=0, expected=["header"], missing=lambda: [1])
+    with pytest.raises(StallError, match="for rank 7"):
+        TlsRequest(waiting, np.zeros(1), 1, 0, route.AGREEMENT, True).wait()
+    assert waiting.waited_s == waited_s
+    assert sleeps == [0] * (2 if waited_s < 4 else 5) + [0.001] * 4  # it spins after progress
+    route.start_expected.assert_called_with(["header"])
+
+
+HERE = Process("a", "boot", "", 1, "", 5, ("192.0.2.1",))
+
+
+@pytest.mark.parametrize(
+    "boot, addresses, tried",
+    [
+        ("boot", HERE.addresses, ["127.0.0.1"]),
+        ("other", HERE.addresses, []),
+        ("boot", ("192.0.2.1", "192.0.2.2"), ["192.0.2.2"]),
+    ],
+)
+def test_no_address_is_tried_that_would_lead_back_to_this_host(boot, addresses, tried):
+    remote = HERE._replace(boot=boot, addresses=addresses, port=6)
+    assert route._endpoints(remote, HERE) == [(address, 6) for address in tried]
+
+
+def second_of_two(first):
+    """Return a communicator whose rank 0 gives `first` to an allgather; None: the same bytes."""
+
+    def allgather(own, table):
+        memoryview(table)[:] = (first or own) + own
+
+    return SimpleNamespace(rank=1, size=2, Allgather=allgather)
+
+
+def test_ranks_meet_only_if_all_have_the_same_key(monkeypatch):
+    network = SimpleNamespace(own=issued(1), port=5, peers={})
+    monkeypatch.setattr(route, "_network", Mock(return_value=network))
+    monkeypatch.setattr(identity, "own", lambda: network.own)
+    monkeypatch.setattr(route.descriptors, "make_room", Mock())
+    friend = route._signed_record(Mock(own=issued(0)), HERE)
+    assert route.meet(second_of_two(friend)).names == [issued(0).name, issued(1).name]
+    route.descriptors.make_room.assert_called_once_with(4 + route.STRANGERS)
+    stranger = route._signed_record(Mock(own=issued(2, b"x" * 32)), HERE)
+    with pytest.raises(UsageError, match="got another key on rank 0,"):
+        route.meet(second_of_two(stranger))
+    route._network.side_effect = UsageError("no key")
+    for first, text in ((friend, "rank 1: no key"), (None, "no key")):
+        with pytest.raises(UsageError) as caught:
+            route.meet(second_of_two(first))
+        assert (str(caught.value), caught.value.everywhere) == (text, True)
+
+
+@pytest.mark.parametrize("encrypts", [0, 1])
+def test_the_rank_that_does_not_encrypt_is_named(monkeypatch, encrypts):
+    monkeypatch.setattr(identity, "choice", identity._Choice())
+    monkeypatch.setattr(identity, "make_default_key", None)  # only rank 0 makes it
+    monkeypatch.setenv("HPCAI_ENCRYPT", str(encrypts))
+    with pytest.raises(UsageError, match=f"got none on rank {1 - encrypts};"):
+        route.require_same_choice(second_of_two(bytes([1 - encrypts])))
+    assert identity.choice.plain == (not encrypts)
