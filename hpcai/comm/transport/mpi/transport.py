@@ -204,6 +204,8 @@ class MpiTransport:
     def keep(self, request: Any, key: tuple[Any, ...]) -> None:
         """Keep a completed persistent request for reuse; beyond IDLE_REQUESTS free the oldest."""
         self.in_flight[0] -= 1
+        if (twin := self.idle.pop(key, None)) is not None:  # equal messages were in flight together
+            twin.Free()
         self.idle[key] = request
         if len(self.idle) > IDLE_REQUESTS:
             self.idle.pop(next(iter(self.idle))).Free()

@@ -139,7 +139,7 @@ def test_a_message_with_the_same_buffer_and_peer_reuses_its_request():
     assert (transport.waiting_since, transport.waited_s) == (0, 0)
 
 
-def test_a_request_in_flight_is_not_reused():
+def test_a_request_in_flight_is_not_reused_and_of_two_equal_ones_one_is_freed():
     transport, requests_made = beginning()
     x = np.zeros(3)
     first = transport.send(x, 1)
@@ -148,7 +148,7 @@ def test_a_request_in_flight_is_not_reused():
     first.wait()
     second.wait()
     transport.send(x, 1).wait()
-    assert len(requests_made) == 2
+    assert [(request.started, request.freed) for *_, request in requests_made] == [(1, 1), (2, 0)]
 
 
 def test_an_array_is_kept_until_its_message_has_ended_and_for_good_if_nobody_waits_for_that():
