@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
+from hpcai.comm.transport import threads as thread_transport
 from hpcai.comm.transport import tree
 from hpcai.comm.transport.threads import ThreadGroup, ThreadTransport, World
 from hpcai.errors import RankFailed, StallError, UsageError
@@ -74,3 +75,17 @@ def test_the_tree_sends_a_kib_in_one_message_and_the_rest_in_pieces(
     tree._send(ranks[2], raw, 1)
     assert sent.wait.call_count == messages
     assert tree._receive(ranks[1], 2) == raw
+
+
+@pytest.mark.parametrize(
+    "waited_s, error, words", [(8, StallError, "for ranks 5, 4,"), (7, RankFailed, "another rank")]
+)
+def test_a_broken_barrier_is_a_stall_only_at_the_timeout(
+    ranks, monkeypatch, waited_s, error, words
+):
+    monkeypatch.setattr(thread_transport, "time", Mock(monotonic=[100 + waited_s, 100].pop))
+    ranks[0].timeout_s = 8
+    ranks[0].group.barrier_counts[2] = 1
+    ranks[0].group.barrier.abort()
+    with pytest.raises(error, match=words):
+        ranks[0].agree([1])

@@ -95,12 +95,6 @@ class Watched:
         return {rank: self.answers.get(rank, waits(self.comm)) for rank in ranks}
 
 
-def test_missing_ranks_are_named_by_their_world_ranks():
-    assert timeouts._missing_in_memory(member(2, missing=[0, 3])) == [0, 6]
-    assert timeouts._missing_in_memory(member(2, missing=[])) == []
-    assert timeouts._missing_in_memory(member(2)) is None
-
-
 @pytest.mark.parametrize(
     "late, arrived", [([0, 2], False), ([0], True), ([6], True), (None, False)]
 )

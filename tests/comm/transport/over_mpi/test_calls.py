@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from hpcai.comm import rank_lists
-from hpcai.comm.transport.mpi import library, requests, ulfm
+from hpcai.comm.transport.mpi import library, requests, tagged, ulfm
 from hpcai.comm.transport.mpi import transport as mpi_transport
 from hpcai.comm.transport.mpi.transport import MpiTransport
 from hpcai.comm.transport.threads import LANES
@@ -680,3 +680,10 @@ def test_a_maximum_by_messages_doubles_its_distance(size, targets, sources):
     for kind, peers in (("send", targets), ("receive", sources)):
         assert [call[1] for made, call, _ in requests_made if made == kind] == peers
     assert transport.in_flight[0] == 0
+
+
+def test_a_message_with_a_matched_piece_is_not_canceled():
+    transport = MpiTransport(Comm())
+    pieces = [tagged._TlsPiece(None), Mock(cancel=lambda: True)]
+    assert not tagged.Tagged(transport, pieces, 2, 0, 2).cancel()
+    assert transport.in_flight[0] == 1

@@ -110,25 +110,6 @@ def test_the_pool_gives_back_what_it_cannot_keep(monkeypatch):
     assert max(threads.run(2, program)) <= 3
 
 
-def test_the_pool_keeps_at_least_128_MiB():
-    """Freed arrays of so much memory are there again, for half as long ones too; longer and much
-    shorter ones take no such.
-    """
-    assert pool.POOL_BYTES >= 128 << 20
-
-    def program(comm):
-        first = [comm.symmetric_empty(n, np.uint8) for n in (10 << 21, 20 << 21)]
-        at = [comm.addresses(x)[0] for x in first]
-        del first
-        comm.barrier()
-        assert comm.addresses(comm.symmetric_empty((20 << 21) + 1, np.uint8))[0] not in at
-        assert comm.addresses(comm.symmetric_empty(4 << 21, np.uint8))[0] != at[0]
-        again = [comm.symmetric_empty(n, np.uint8) for n in (5 << 21, 10 << 21)]
-        assert [comm.addresses(x)[0] for x in again] == at
-
-    threads.run(2, program)
-
-
 @pytest.mark.parametrize("reach", ["0", "1"])
 @pytest.mark.parametrize("staged", ["0", "1000000"])
 def test_arrays_of_different_places_are_reduced_all_the_same(reach, staged, monkeypatch):

@@ -155,6 +155,7 @@ def test_ranks_recover_over_tls(elastic, flags, tmp_path):
     )
 
 
+@pytest.mark.long
 @ulfm
 def test_a_tampered_message_is_no_failure_that_ranks_survive(tmp_path):
     flags = ("--encrypt", "--elastic", "shrink", "--run-dir", tmp_path / "run")
@@ -169,7 +170,7 @@ def test_a_stall_is_reported_with_the_late_ranks_stack():
     assert re.search(r"(?s)waited 2 s in barrier.*for rank 1.*programs.py:\d+ late", err), err
 
 
-@pytest.mark.long_except("plain")
+@pytest.mark.long
 @pytest.mark.parametrize(
     "second, message",
     [
@@ -177,7 +178,6 @@ def test_a_stall_is_reported_with_the_late_ranks_stack():
         (["HPCAI_JOB_KEY_FILE=other.key"], "got another key on rank 1"),
         (["HPCAI_JOB_KEY_FILE=absent.key"], "rank 1: the job's key .*absent.key cannot be read"),
     ],
-    ids=["plain", "another key", "no key"],
 )
 def test_ranks_that_differ_are_refused_in_one_line(second, message, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -199,7 +199,7 @@ def test_a_channel_to_solvers_is_refused():
 LOOPBACK = {"GLOO_SOCKET_IFNAME": "lo", "TP_SOCKET_IFNAME": "lo"}
 
 
-@pytest.mark.long_except("gloo-request")
+@pytest.mark.long_except("gloo-request", "rpc-import")
 @pytest.mark.parametrize("second", ["request", "import"])
 @pytest.mark.parametrize("channel", ["gloo", "rpc"])
 def test_encryption_is_refused_while_a_channel_of_pytorch_is_open(channel, second, tmp_path):

@@ -341,13 +341,15 @@ def test_an_idle_network_checks_its_dials_ten_times_a_second(pair, monkeypatch):
     assert checks == [0.5, 0.65]
 
 
-def test_only_known_peers_count_as_progress(pair):
+def test_a_poll_sleeps_if_asked_to_and_counts_only_known_peers_as_progress(pair):
     a, _ = pair
     a._poller.close()
-    a._poller = Mock(poll=lambda *limits: [(1, 1), (2, 1), (3, 1)])
+    a._poller = Mock(poll=Mock(return_value=[(1, 1), (2, 1), (3, 1)]))
     a._watched = {1: Mock(peer=""), 2: Mock(peer=""), 3: Mock(peer="known")}
     a.poll()
     assert a.moved == 1
+    a.poll(0.5)
+    assert [call.args[0] for call in a._poller.poll.call_args_list] == [0, 0.5, 0]
 
 
 def test_without_descriptors_the_oldest_stranger_goes_and_at_last_the_network_fails(pair):
@@ -369,3 +371,11 @@ def test_the_background_thread_gives_way_to_a_thread_that_polls(monkeypatch, pol
     served._locked.side_effect = HpcaiError("ends the thread")
     TlsNetwork._serve(served)
     assert (len(clock.naps), served._poller.poll.call_count) == (naps, 1)
+
+
+def test_a_receive_passes_over_messages_of_other_senders(pair):
+    a, b = pair
+    (own, _), (other, _) = receive(b, b, 1), receive(b, a, 1)
+    send(a, b, b"x")
+    until(lambda: other.complete or own.complete, a, b)
+    assert not own.complete
