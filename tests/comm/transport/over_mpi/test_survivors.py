@@ -147,3 +147,11 @@ def test_a_spare_rank_prepares_for_each_failure_and_votes_only_once_it_trains(fa
     survivors.prepare(transport, 2)
     assert (len(transport.reserves), transport.prefix_comms) == (3, {2: FAKE.UNDEFINED, 3: 0})
     survivors.prepare(SurvivorTransport(Comm(2, 4), [0, 2]), 1)  # makes no communicator
+
+
+def test_a_group_agrees_on_its_number_above_the_tags_of_messages(fake):
+    comm = Mock(rank=1, size=2, Send_init=Mock(side_effect=InterruptedError))
+    transport = SurvivorTransport(comm, [0, 1], number=3)
+    with pytest.raises(InterruptedError):
+        transport.among([0, 1], 5)
+    assert comm.Send_init.call_args.args[2] == transport.first_tag + transport.last_tag + 1 + 5
