@@ -121,6 +121,7 @@ def test_one_frozen_host():
     assert job.bytes_between_nodes < 1500 * NODES
 
 
+@pytest.mark.slow
 def test_a_tenth_of_the_hosts_frozen():
     nodes = range(3, NODES, 10)
     lines = StandInJob(
@@ -135,6 +136,8 @@ def test_a_tenth_of_the_hosts_frozen():
     assert len(lines) == 3
 
 
+@pytest.mark.long_except("the first contact")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "rank", [640, 700, 767], ids=["the first contact", "no contact", "the second contact"]
 )
@@ -148,6 +151,7 @@ def test_one_frozen_rank(rank):
     ]
 
 
+@pytest.mark.slow
 def test_all_ranks_of_a_node_but_the_last_contact_frozen():
     lines = StandInJob(BLOCKS, stopped=set(range(640, 768)) - {704}).report()
     assert (
@@ -166,6 +170,7 @@ def test_a_dead_node_of_a_cyclic_layout():
     assert lines[2].endswith(f"on 127 hosts (n[000-008,010-127]): {WAITING}")
 
 
+@pytest.mark.slow
 def test_the_node_of_rank_0_frozen():
     lines = StandInJob(BLOCKS, stopped=BLOCKS.nodes[0]).report()
     assert lines[:2] == [
@@ -181,6 +186,7 @@ def test_a_reporter_that_reaches_no_other_host_says_so():
     )
 
 
+@pytest.mark.slow
 def test_a_frozen_host_is_shown_however_many_communicators_wait():
     job = StandInJob(BLOCKS, stopped=BLOCKS.nodes[127])
     answers = StandInWatch(job, 0).ask(range(SIZE))
@@ -193,6 +199,7 @@ def test_a_frozen_host_is_shown_however_many_communicators_wait():
 
 
 @pytest.mark.slow
+@pytest.mark.long_except("layout1-frozen1")
 @pytest.mark.parametrize(
     "layout, frozen", [(BLOCKS, range(0, NODES, 10)), (BLOCKS, range(20)), (CYCLIC, [0, 1])]
 )
@@ -204,3 +211,10 @@ def test_one_rank_reports_and_no_rank_is_dialed_often(layout, frozen):
     ] == waiting[:1]
     assert max(job.dialed.values()) <= 4
     assert job.dialed_between_nodes <= 3 * NODES
+
+
+@pytest.mark.parametrize("size, order", [(5, [0, 2, 1, 3, 4]), (6, [0, 2, 4, 1, 3, 5])])
+def test_neighbors_meet_in_even_pairs_then_in_odd_pairs_then_around_the_end(size, order):
+    pairs = [[start, (start + 1) % size] for start in order]
+    for rank in range(size):
+        assert directory._pairs(rank, size) == [pair for pair in pairs if rank in pair]

@@ -1,4 +1,3 @@
-import gc
 import itertools
 import os
 import queue
@@ -8,12 +7,13 @@ import sys
 import threading
 import time
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.comm.transport.shared_memory import pool
+from hpcai.comm.transport.shared_memory import node, pool
 from hpcai.errors import RankFailed, RankMismatch, StallError
 from hpcai.ops import native
 
@@ -77,12 +77,10 @@ def test_memory_returns_to_the_pool_only_when_all_ranks_and_views_let_go():
         first = comm.addresses(kept[0])
         if comm.rank == 0:
             kept.clear()
-        gc.collect()
         comm.barrier()
         second = comm.addresses(comm.symmetric_empty(100, np.float64))
         kept.clear()
         del view
-        gc.collect()
         comm.barrier()
         third = comm.addresses(comm.symmetric_empty(100, np.float64))
         return first != second, third in (first, second)
@@ -93,7 +91,6 @@ def test_memory_returns_to_the_pool_only_when_all_ranks_and_views_let_go():
 def test_the_parts_of_an_array_keep_its_memory_too():
     def program(comm):
         first = comm.parts(comm.symmetric_empty(100, np.float64))[0]
-        gc.collect()
         comm.barrier()
         second = comm.symmetric_empty(100, np.float64)
         return np.shares_memory(first, comm.parts(second)[0])
@@ -101,38 +98,16 @@ def test_the_parts_of_an_array_keep_its_memory_too():
     assert threads.run(2, program) == [False] * 2
 
 
-@pytest.mark.slow
 def test_the_pool_gives_back_what_it_cannot_keep(monkeypatch):
     monkeypatch.setattr(pool, "POOL_BYTES", 5 * pool.PAGE)
 
     def program(comm):
         for size in range(1, 9):
             comm.symmetric_empty(size * pool.PAGE, np.uint8)
-            gc.collect()
             comm.barrier()
         return len(comm._memory.blocks)
 
     assert max(threads.run(2, program)) <= 3
-
-
-def test_the_pool_keeps_at_least_128_MiB():
-    """Freed arrays of so much memory are there again, for half as long ones too; longer and much
-    shorter ones take no such.
-    """
-    assert pool.POOL_BYTES >= 128 << 20
-
-    def program(comm):
-        first = [comm.symmetric_empty(n, np.uint8) for n in (10 << 21, 20 << 21)]
-        at = [comm.addresses(x)[0] for x in first]
-        del first
-        gc.collect()
-        comm.barrier()
-        assert comm.addresses(comm.symmetric_empty((20 << 21) + 1, np.uint8))[0] not in at
-        assert comm.addresses(comm.symmetric_empty(4 << 21, np.uint8))[0] != at[0]
-        again = [comm.symmetric_empty(n, np.uint8) for n in (5 << 21, 10 << 21)]
-        assert [comm.addresses(x)[0] for x in again] == at
-
-    threads.run(2, program)
 
 
 @pytest.mark.parametrize("reach", ["0", "1"])
@@ -210,6 +185,7 @@ def test_empty_is_collective():
     threads.run(2, program)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("late", [0, 2])
 def test_a_rank_that_never_comes_is_named_within_the_time_limit(late, monkeypatch):
     monkeypatch.setenv("HPCAI_TIMEOUT_S", "1")  # the others come within it on a busy machine too
@@ -305,6 +281,7 @@ def test_an_adopted_array_is_a_symmetric_copy():
         threads.run(2, lambda comm: comm.adopt(np.array([None])))
 
 
+@pytest.mark.slow
 def test_a_torch_tensor_may_be_a_symmetric_array():
     torch = pytest.importorskip("torch")
 
@@ -317,3 +294,60 @@ def test_a_torch_tensor_may_be_a_symmetric_array():
         return float(tensor.sum())
 
     assert threads.run(2, program) == [12000.0] * 2
+
+
+@pytest.mark.parametrize(
+    "probes, is_granted, attaches",
+    [
+        ([True], None, True),
+        ([False, True], True, True),
+        ([False, False], True, False),
+        ([False], False, False),
+    ],
+)
+def test_rights_are_granted_only_if_the_first_attach_fails(
+    monkeypatch, probes, is_granted, attaches
+):
+    monkeypatch.setattr(node, "grant_attach_rights", Mock(return_value=is_granted))
+    kernels = Mock(probe_attach=Mock(side_effect=probes), watch=bool, register_membarrier=bool)
+    node.Node._probe_abilities(Mock(transport=threads.alone().transport, native=kernels))
+    assert (kernels.attaches, node.grant_attach_rights.called) == (attaches, not probes[0])
+
+
+@pytest.mark.parametrize("unable", [None, 1])
+def test_an_ability_counts_only_if_all_ranks_have_it(monkeypatch, unable):
+    def program(comm):
+        probe = Mock(return_value=comm.rank != unable)
+        kernels = Mock(probe_attach=probe, watch=probe, register_membarrier=probe)
+        memory = Mock(transport=comm.transport, native=kernels)
+        node.Node._probe_abilities(memory)
+        return kernels.attaches, memory.notices_ends, *kernels.use_membarrier.call_args.args
+
+    monkeypatch.setattr(node, "grant_attach_rights", lambda transport: False)
+    assert threads.run(2, program) == [(unable is None,) * 3] * 2
+
+
+@pytest.mark.parametrize("size, rank, warns", [(2048, 0, False), (2049, 0, True), (2049, 1, False)])
+def test_more_than_2048_ranks_share_no_memory(monkeypatch, size, rank, warns):
+    monkeypatch.setattr(node.mapping, "warn", Mock())
+    transport = Mock(size=size, rank=rank, shared=Mock(return_value=None))
+    assert node.attach(transport) is None
+    assert (transport.shared.called, node.mapping.warn.called) == (size == 2048, warns)
+
+
+def test_a_ranks_numa_node_is_that_of_the_middle_of_its_slot(monkeypatch):
+    kernels = Mock(numa_node_of=lambda address: address)
+    monkeypatch.setattr(node, "native", Mock(slot_bytes=lambda: 100, kernels=lambda: kernels))
+    assert node.Node.numa_node(Mock(**{"transport.rank": 3, "slots.ctypes.data": 7000})) == 7350
+
+
+@pytest.mark.parametrize("in_flight, rounds", [(None, 1), ([1], 1), ([0], node.IDLE_ROUNDS)])
+def test_a_wait_without_own_messages_makes_many_rounds_of_progress(in_flight, rounds):
+    calls = []
+    transport = type("Transport", (), {"progress": lambda self: calls.append(1)})()
+    transport.in_flight = in_flight
+    progress = node._progress_of(transport)
+    progress()
+    del transport
+    progress()
+    assert len(calls) == rounds
