@@ -10,7 +10,7 @@ import pytest
 from hpcai.comm import threads
 from hpcai.comm.algorithms import compressed, counter
 from hpcai.comm.algorithms.compressed import CompressedCall
-from hpcai.comm.algorithms.schedule import Await, Code, OnNode, Pacing, Receive, Send
+from hpcai.comm.algorithms.schedule import FABRIC, Await, Code, OnNode, Pacing, Receive, Send
 from hpcai.comm.executors.gpu import DEVICE_PACING
 from hpcai.comm.layout import NodeLayout
 from hpcai.compress import quantize
@@ -19,6 +19,7 @@ from hpcai.ops import wire
 from hpcai.reduce.combine import by_gather
 from hpcai.reduce.verify import Verified
 from hpcai.reduce.wire import flat_call, residual_slices
+from tests.comm.algorithms.steps import initials, lengths_of
 from tests.support import device
 from tests.support.nodes import on_nodes
 
@@ -66,6 +67,7 @@ def steps_of(comm, call, xp=np, steps=2):
     return given, delivered, np.array(residual.tolist())
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("form", wire.BITS)
 @pytest.mark.parametrize("hosts", HOSTS)
 def test_all_ranks_get_the_same_bytes_and_nothing_is_lost(on_hosts, hosts, form):
@@ -195,6 +197,7 @@ def test_the_node_works_while_messages_travel(nodes):
     assert all(overlapped[1:-1])
 
 
+@pytest.mark.long_except("16", "100")
 @pytest.mark.slow
 @pytest.mark.parametrize("nodes", [16, 100, 1000])
 def test_large_clusters_send_a_quarter_and_code_on_all_cores(nodes):
@@ -255,6 +258,76 @@ def simulated_error(form, nodes, n=2048):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("form, nodes, limit", [("int8", 1024, 0.02), ("int4", 1000, 0.25)])
+@pytest.mark.long_except("int8-70-0.02")
+@pytest.mark.parametrize(
+    "form, nodes, limit", [("int8", 70, 0.02), ("int8", 1024, 0.02), ("int4", 1000, 0.25)]
+)
 def test_the_error_stays_small_on_many_nodes(form, nodes, limit):
     assert simulated_error(form, nodes) < limit
+
+
+def built_steps(hosts, n, form="int8", pacing=FABRIC, kind="allreduce", rank=0):
+    call = CompressedCall(form, (((0, n),),), kind)
+    return compressed.build(NodeLayout(hosts), rank, call, pacing, opens=False).steps
+
+
+@pytest.mark.parametrize(
+    "kind, nodes, share",
+    [("allreduce", 9, 1 << 14), ("reduce_scatter", 2, 1 << 14), ("reduce_scatter", 9, 9 * 8 * 256)],
+)
+def test_each_rail_needs_its_share_and_a_rank_on_each_node(kind, nodes, share):
+    layout = NodeLayout.of_sizes([3] * nodes)
+    lengths = 1, 2 * share - 1, 2 * share, 9 * share
+    calls = [CompressedCall("int8", (((0, n),),), kind) for n in lengths]
+    assert [compressed.place_of(layout, 0, call).rails for call in calls] == [1, 1, 2, 3]
+
+
+@pytest.mark.parametrize(
+    "hosts, longest, stages",
+    [
+        ("aab", (2 << 14) - 1, 1),
+        ("aabb", 8 << 19, 4),
+        ("aabcdefghi", 4 << 21, 4),
+        ([0, *range(1024)], 2 * 32 * 1024 - 1, 1),
+    ],
+)
+def test_the_longest_bucket_of_so_many_stages(hosts, longest, stages):
+    for more in (0, 1):
+        on_node = lengths_of(built_steps(hosts, longest + more, rank=1), OnNode)
+        assert len(on_node) == 2 * (stages + more)
+        assert on_node[0] == pytest.approx(4 * longest / (stages + more), rel=0.1)
+
+
+@pytest.mark.parametrize(
+    "hosts, blocks, named, order",
+    [
+        ("ab", 720, {}, "RCS C"),
+        ("ab", 721, {}, "RCS RCS C C"),
+        ("ab", 2100, {}, "RCS RCS RCS C RCS C C C"),
+        ("ab", 7 << 12, {"pacing": DEVICE_PACING}, "RCS C"),
+        ("ab", (7 << 12) + 1, {"pacing": DEVICE_PACING}, "RCS RCS C C"),
+        ("ab", 2, {"pacing": Pacing(259, 1)}, "RCS RCS C C"),
+        ("abc", 900, {}, "RCS RCS C RS RS C C"),
+        ("abc", 900, {"pacing": DEVICE_PACING}, "C RS RS C RS RS C"),
+        ("aab", 192, {}, "ORCS ORCS CO ORCS CO CO"),
+        ("aabb", 4096, {"kind": "reduce_scatter"}, "O RCS CC"),
+        ("aabb", 4097, {"kind": "reduce_scatter"}, "O RCS RCS CC CC"),
+        ("aab", 3, {"kind": "reduce_scatter"}, "O RCS CC O"),
+    ],
+)
+def test_stages_take_turns_and_code_each_block_when_it_is_due(hosts, blocks, named, order):
+    assert initials(built_steps(hosts, 256 * blocks, **named)) == order.replace(" ", "")
+
+
+@pytest.mark.parametrize("form, radix", [("int8", 4), ("int4", 32)])
+def test_up_to_the_radix_each_block_goes_straight_to_its_owner(form, radix):
+    for nodes in (radix, radix + 1):
+        steps = built_steps(range(nodes), 256 * nodes, form, kind="reduce_scatter")
+        assert (len(lengths_of(steps)) == nodes - 1) == (nodes == radix)
+
+
+def test_an_array_ends_with_a_whole_record_and_adjacent_blocks_are_one_piece():
+    call = flat_call("int8", (513,), 769)
+    assert compressed.payload_bytes(NodeLayout("aab"), call) == 4 * 260
+    decoding = compressed.build(NodeLayout("ab"), 0, call).steps[-2]
+    assert decoding.pieces.tolist() == [[0, 0, 0, 513], [3, 513, 513, 256]]

@@ -20,14 +20,26 @@ from bench.counts import (
 )
 from hpcai.comm import threads
 from hpcai.comm.algorithms import counter, table
-from hpcai.comm.algorithms.schedule import Call, OnNode
+from hpcai.comm.algorithms.schedule import (
+    FABRIC,
+    Builder,
+    Call,
+    ChunkPieces,
+    Code,
+    Fetch,
+    OnNode,
+    Slots,
+    Span,
+    piece_table,
+)
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.transport.threads import ThreadTransport
 
 SIZES = [
     (2, 6),
     (12, 8),
-    *(pytest.param(nodes, 128, marks=pytest.mark.slow) for nodes in (100, 1000)),
+    pytest.param(100, 128, marks=pytest.mark.slow),
+    pytest.param(1000, 128, marks=pytest.mark.long),
 ]
 
 
@@ -147,3 +159,28 @@ def test_a_rank_on_no_rail_waits_for_one_block_at_a_time(kind):
     """Else its timeout would have to cover the whole transfer."""
     steps = schedule_of(NodeLayout.of_sizes([1, 2]), Call(kind, 15 << 20, 4), 2).steps
     assert max(step.span.nbytes for step in steps if isinstance(step, OnNode)) <= 2 << 20
+
+
+def test_each_kind_of_step_counts_its_bytes():
+    span = Span(0, 0, 100)
+    builder = Builder(FABRIC)
+    builder.send(1, span.at(0, 8))
+    builder.check()
+    builder.send(1, span)
+    builder.fold(span, span, span)
+    builder.copy(span.at(0, 20), span.at(50, 10))
+    builder.pack(ChunkPieces(span, 2, 5, range(3), 0, 7), Slots(span, 4, 7, 7))
+    builder.on_node("allreduce", span, 1, 2, 0)
+    builder.on_node("broadcast", span.at(0, 30), 1, 2, 0)
+    builder.fetch(Fetch(span, piece_table(0, 0, 0, 50, [1, 0, 4]), 100, True))
+    for out in (span, None):
+        builder.code(Code(span, np.array([[0, 0, 0, 9]]), [], out, 1))
+    assert counter.work_of(builder.finish(widens=False)) == counter.Work(
+        rounds=0,
+        sent_bytes=108,
+        folded_bytes=100 + 20 + 3 * 7 * 4,
+        node_calls=3,
+        node_bytes=2 * 100 + 30 + 5,
+        opening_bytes=8,
+        encoded_bytes=36,
+    )

@@ -61,6 +61,7 @@ def on_and_off(monkeypatch, size, program):
     assert runs[0] == runs[1]
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("dtype", ["f32", "bf16"])
 @pytest.mark.parametrize(
     "algorithm, size, per_node",
@@ -138,6 +139,7 @@ def test_nodes_of_different_sizes_give_the_same_bits_with_a_trial_and_with_the_c
     )
 
 
+@pytest.mark.slow
 def test_arrays_on_a_gpu_are_sent_plain_beside_coded_host_arrays(short, monkeypatch):
     cupy = device.library("cupy")
 
@@ -176,6 +178,7 @@ def test_fewer_bytes_are_sent(size, dtype, least, monkeypatch):
     assert totals[0] == totals[1] if least == 1 else totals[0] / totals[1] > least
 
 
+@pytest.mark.long_except("3---zero 2", "3---dtype bf16")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "size, flags",

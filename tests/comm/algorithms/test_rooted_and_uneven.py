@@ -10,6 +10,7 @@ import pytest
 from hpcai.comm.algorithms import counter, rooted, schedule, uneven
 from hpcai.comm.algorithms.schedule import FABRIC, Builder, Call, Pacing, Receive, Send
 from hpcai.comm.layout import NodeLayout
+from tests.comm.algorithms.steps import KIB, MIB
 from tests.comm.algorithms.symbolic import Simulation, divided, symbols
 
 LAYOUTS = ["ab", "aab", "abb", "abcde", "aabbcc", "abcabca", "abbacab", "aaaaaaaaab", "abcdefghijk"]
@@ -175,3 +176,69 @@ def test_an_uneven_alltoall_of_1000_nodes_has_a_message_for_each_node():
     assert len(messages(built, Receive)) == NODES - 1
     assert counter.work_of(built).sent_bytes == lengths.sum() - lengths[:, 7].sum()
     assert len(built.steps) < 4 * NODES
+
+
+def sent(algorithm, hosts, rank, *arguments):
+    """Return the peer and the bytes of each message that a rank sends after the opening."""
+    built = build(algorithm, NodeLayout(hosts), rank, *arguments)
+    return [(step.peer, step.span.nbytes) for step in messages(built, Send)]
+
+
+@pytest.mark.parametrize(
+    "hosts, part_bytes, expected",
+    [
+        ("abcd", 128 * KIB, [(2, 256 * KIB), (1, 128 * KIB)]),
+        ("abcd", 128 * KIB + 1, [(peer, 128 * KIB + 1) for peer in (3, 2, 1)]),
+        ("abb", 4 * MIB, [(1, 8 * MIB)]),
+        ("abb", 4 * MIB + 1, [(1, 4 * MIB + 1)] * 2),
+    ],
+)
+def test_the_root_joins_short_parts_and_cuts_long_ones(hosts, part_bytes, expected):
+    assert sent(rooted.scatter, hosts, 0, part_bytes, 0) == expected
+
+
+@pytest.mark.parametrize("algorithm", [rooted.gather, rooted.scatter])
+def test_only_a_leader_of_other_ranks_holds_parts_in_scratch_memory(algorithm):
+    layout = NodeLayout("abbc")
+    builders = [Builder(FABRIC, opens=False) for _ in range(4)]
+    for rank, builder in enumerate(builders):
+        algorithm(builder, layout, rank, MIB, 0)
+    held = [
+        builder.finish(widens=False).scratch_bytes - schedule.DIGEST.stop for builder in builders
+    ]
+    assert held == [0, 2 * MIB, 0, 0]
+
+
+@pytest.mark.parametrize("nbytes, expected", [(8 * KIB - 1, []), (8 * KIB, [(2, 4 * KIB)])])
+def test_a_reduction_takes_a_second_rail_for_long_arrays(nbytes, expected):
+    assert sent(rooted.reduce, "abab", 3, Call("reduce", nbytes)) == expected
+
+
+@pytest.mark.parametrize(
+    "hosts, nbytes, expected",
+    [
+        ("aa", MIB, [("reduce_scatter", 1)]),
+        ("aaa", 3, [("reduce_scatter", 3)]),
+        ("aaa", 3 * MIB + 1, [("reduce_scatter", 3)] * 2),
+        ("a" * 16 + "bb", MIB, [("reduce_scatter", 2)]),
+        ("a" * 17 + "bb", MIB, [("allreduce", 17)]),
+    ],
+)
+def test_how_many_ranks_of_a_node_fold_each_block_of_a_reduction(hosts, nbytes, expected):
+    steps = build(rooted.reduce, NodeLayout(hosts), 0, Call("reduce", nbytes)).steps
+    on_node = [step for step in steps if isinstance(step, schedule.OnNode)]
+    assert [(step.kind, step.owners) for step in on_node if "reduce" in step.kind] == expected
+    assert steps.count(schedule.Check()) == 1
+
+
+@pytest.mark.parametrize("nbytes, peers", [(160 * KIB - 1, [3, 2]), (160 * KIB, [1, 1, 1])])
+def test_an_uneven_allgather_takes_the_ring_for_long_parts(nbytes, peers):
+    assert [peer for peer, _ in sent(uneven.allgatherv, "abcd", 0, np.full(4, nbytes))] == peers
+
+
+def test_an_uneven_alltoall_reads_its_own_rank_first_and_receives_in_place():
+    layout = NodeLayout("aaab")
+    built = build(uneven.alltoallv, layout, 2, 4, counts_of(layout, 2, np.ones((4, 4), int)))
+    (fetch,) = messages(built, schedule.Fetch)
+    assert fetch.pieces[:, 0].tolist() == [2, 0, 1]
+    assert built.scratch_bytes == schedule.DIGEST.stop

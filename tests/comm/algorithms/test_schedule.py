@@ -3,6 +3,7 @@ early (see symbolic.py).
 """
 
 import itertools
+import math
 import random
 
 import numpy as np
@@ -10,8 +11,25 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hpcai.comm.algorithms import hierarchical, opening, pairwise, table
-from hpcai.comm.algorithms.schedule import FABRIC, Await, Call, Fold, Pacing, Send, pieces, split
+from hpcai.comm.algorithms import hierarchical, node_messages, opening, pairwise, table
+from hpcai.comm.algorithms.schedule import (
+    DIGEST,
+    FABRIC,
+    Await,
+    Builder,
+    Call,
+    Check,
+    ChunkPieces,
+    Code,
+    Fold,
+    Pacing,
+    Rail,
+    Send,
+    Slots,
+    Span,
+    pieces,
+    split,
+)
 from hpcai.comm.layout import NodeLayout
 from tests.comm.algorithms import symbolic
 
@@ -78,6 +96,7 @@ def check_all(monkeypatch, layout, draw):
         symbolic.check(layout, call, schedules_of(layout, call, algorithm, pacing))
 
 
+@pytest.mark.long_except(*map(str, range(2, 14)), "17")
 @pytest.mark.parametrize(
     "size",
     [size if size < 9 else pytest.param(size, marks=pytest.mark.slow) for size in range(2, 65)],
@@ -92,7 +111,32 @@ def test_every_schedule_gives_its_result(monkeypatch, size):
         check_all(monkeypatch, layout, draw)
 
 
-@pytest.mark.slow
+@pytest.mark.parametrize("hosts", ["aaa", "abc", "abab", "abbab", "abcabcc"])
+@pytest.mark.parametrize("kind", KINDS)
+def test_schedules_for_gpus_without_peer_access_give_their_results(monkeypatch, hosts, kind):
+    monkeypatch.setattr(opening, "SHORT_BYTES", 1 << 14)
+    layout = NodeLayout(hosts)
+    draw = random.Random(hosts + kind)
+    pacing = Pacing(segment_bytes=30, depth=2, block_bytes=300)
+
+    def schedule_of(rank, call, algorithm):
+        node, local_rank = layout.locate(rank)
+        ranks = Rail(layout.nodes[node], local_rank)
+        if len(layout.nodes) == 1:
+            built = node_messages.build(ranks, call, Builder(pacing))
+        else:
+            built = table.build(layout, rank, call, algorithm, pacing, opens=False)
+            built = node_messages.replace_steps(built, ranks, Builder(pacing))
+        return built._replace(steps=[Check(), *built.steps])
+
+    for algorithm in ALGORITHMS:
+        call = draw_call(draw, kind, layout.size)
+        call = call._replace(length=call.length + 20 * layout.size)
+        schedules = [schedule_of(rank, call, algorithm) for rank in range(layout.size)]
+        symbolic.check(layout, call, schedules)
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("name", LARGER)
 def test_larger_layouts(monkeypatch, name):
     check_all(monkeypatch, LARGER[name], random.Random(name))
@@ -182,6 +226,7 @@ def test_parts_cover_the_array_and_are_even(n, parts):
 @given(st.integers(0, 300), st.integers(1, 9), st.integers(1, 50))
 def test_pieces_cover_each_part_in_order(n, parts, max_elements):
     found = list(pieces(n, parts, max_elements))
+    assert len(found) == math.ceil(math.ceil(n / parts) / max(1, max_elements // parts))
     for part in range(parts):
         assert [i for piece in found for i in range(n)[piece[part]]] == list(
             range(n)[split(n, parts, part)]
@@ -189,3 +234,52 @@ def test_pieces_cover_each_part_in_order(n, parts, max_elements):
     assert all(
         sum(part.stop - part.start for part in piece) <= max(parts, max_elements) for piece in found
     )
+
+
+FIRST, SECOND, THIRD = Span(0, 0, 24).cut(3, 1)
+PACKED = ChunkPieces(FIRST, 1, 1, range(1), 0, 8), Slots(SECOND, 1, 8, 8)
+EVERYTHING = [FIRST, SECOND, THIRD, DIGEST]
+
+
+@pytest.mark.parametrize(
+    "method, arguments, reads, writes",
+    [
+        ("send", (1, SECOND), [SECOND], []),
+        ("receive", (1, SECOND), [], [SECOND]),
+        ("fold", (FIRST, SECOND, THIRD), [SECOND, THIRD], [FIRST]),
+        ("copy", (FIRST, SECOND), [SECOND], [FIRST]),
+        ("copy", (FIRST, FIRST), [], []),
+        ("code", [Code(FIRST, None, [SECOND], THIRD, 1)], [SECOND], [THIRD]),
+        ("pack", PACKED, [FIRST], [SECOND]),
+        ("pack", (*PACKED, True), [SECOND], [FIRST]),
+        ("pack", (PACKED[0]._replace(length=0), PACKED[1]), [], []),
+        ("compare", [FIRST], [FIRST], [DIGEST]),
+        ("on_node", ("allreduce", SECOND, 1, 2, 0), [], [SECOND]),
+        ("on_node", ("reduce_scatter", SECOND, 1, 2, 0, FIRST), [], EVERYTHING),
+    ],
+)
+def test_a_step_waits_only_for_the_messages_in_its_way(method, arguments, reads, writes):
+    for start, in_the_way in ((Builder.send, writes), (Builder.receive, reads + writes)):
+        builder = Builder(Pacing(8, 1, overlaps=True))
+        for span in EVERYTHING:
+            start(builder, 1, span)
+        getattr(builder, method)(*arguments)
+        later = builder.take_steps()[len(EVERYTHING) :]
+        waits = list(itertools.takewhile(lambda step: isinstance(step, Await), later))
+        if reads or writes:
+            assert {EVERYTHING[wait.slot] for wait in waits} == set(in_the_way)
+        assert (waits == later) == (not reads + writes)  # a step without work is dropped
+
+
+def test_the_65th_message_waits_for_the_oldest():
+    builder = Builder(FABRIC)
+    for _ in range(65):
+        builder.send(1, FIRST)
+    assert builder.take_steps()[63:66] == [Send(63, 1, FIRST), Await(0), Send(0, 1, FIRST)]
+
+
+def test_scratch_memory_of_one_name_is_shared_while_it_fits():
+    builder = Builder(FABRIC)
+    requests = [("a", 65), ("b", 1), ("a", 65), ("a", 3), ("a", 66)]
+    assert [builder.scratch(*request).start for request in requests] == [64, 192, 64, 64, 256]
+    assert builder.finish(widens=False).scratch_bytes == 384

@@ -1,0 +1,127 @@
+"""The shape of each algorithm, which no result shows: rails, blocks, segments and their order."""
+
+import pytest
+
+from hpcai.comm.algorithms import opening, table
+from hpcai.comm.algorithms.hierarchical import Place
+from hpcai.comm.algorithms.schedule import FABRIC, NO_PIECES, Builder, Call, OnNode, Pacing, Span
+from hpcai.comm.executors.gpu import DEVICE_PACING, STAGED_PACING
+from hpcai.comm.layout import NodeLayout
+from tests.comm.algorithms.steps import KIB, MIB, initials, lengths_of, steps_of
+
+HALVING = "halving_doubling"
+FINE = Pacing(segment_bytes=10, depth=2, copy_bytes=20)
+
+
+@pytest.mark.parametrize("algorithm, rail_bytes", [("hierarchical", 48 * KIB), (HALVING, 64 * KIB)])
+def test_each_rail_needs_its_bytes_and_a_rank_on_each_node(algorithm, rail_bytes):
+    layout = NodeLayout.of_sizes([4, 3, 5])
+    two = 2 * rail_bytes // 4
+    calls = [Call("allreduce", n, 2, widens=True) for n in (1, two - 1, two, 9 * two)]
+    assert [table.rails(layout, call, algorithm) for call in calls] == [1, 1, 2, 3]
+
+
+@pytest.mark.parametrize("sizes, evened", [([3, 3], [3, 3]), ([2, 7, 3, 3], [5, 4, 4, 2])])
+def test_the_layout_of_a_shape_keeps_the_smallest_node(sizes, evened):
+    shape = table.WorldShape.of(NodeLayout.of_sizes(sizes))
+    assert list(map(len, shape.layout().nodes)) == evened
+    assert shape.per_node == (3 if sizes == evened else 0)
+
+
+@pytest.mark.parametrize(
+    "hosts, rank, call, algorithm, order",
+    [
+        ("ab", 0, Call("reduce_scatter", 60), "ring", "RS RS F RS F F"),
+        ("ab", 0, Call("reduce_scatter", 60), HALVING, "RS RS F RS F F"),
+        ("abc", 0, Call("allreduce", 30), "ring", "RS F RS F RS RS"),
+        ("ab", 0, Call("allgather", 40), "ring", "RS"),
+        ("abc", 0, Call("allgather", 60), "ring", "RS RS RS RS"),
+        ("ab", 0, Call("broadcast", 20), "ring", "S"),
+        ("abc", 1, Call("broadcast", 30), "ring", "R RS RS S"),
+        ("abcd", 0, Call("broadcast", 4), HALVING, "SS SS"),
+        ("ab", 0, Call("alltoall", 60), "ring", "RS RS C RS C C"),
+        ("abcd", 0, Call("alltoall", 20), "ring", "RS RS RS CCC"),
+        (range(34), 0, Call("alltoall", 34), "ring", "RS" * 20 + "CRS" * 13 + "C" * 20),
+        ("abcd", 0, Call("alltoall", 4), HALVING, "PPPP PPPP PRSP PRSP PPPP"),
+        ("aabb", 0, Call("alltoall", 4), "hierarchical", "PP O PP RS PP"),
+        ("aabb", 0, Call("broadcast", 4), "hierarchical", "O S"),
+        ("aabb", 2, Call("broadcast", 4), table.SHORT, "R C O C"),
+    ],
+)
+def test_messages_run_ahead_of_folds_and_nothing_is_done_twice(hosts, rank, call, algorithm, order):
+    assert initials(steps_of(hosts, rank, call, algorithm, FINE)) == order.replace(" ", "")
+
+
+def test_a_round_of_doubling_begins_when_the_shorter_one_has_ended():
+    steps = steps_of("abcd", 0, Call("allgather", 4), HALVING)
+    assert initials(steps, without=()) == "RSAA" * 2
+
+
+@pytest.mark.parametrize(
+    "kind, pacing, longest",
+    [
+        ("reduce_scatter", FABRIC, 512 * KIB),
+        ("allgather", FABRIC, 32 * MIB),
+        ("reduce_scatter", DEVICE_PACING, 8 * MIB),
+        ("allgather", DEVICE_PACING, 64 * MIB),
+        ("allgather", STAGED_PACING, 2 * MIB),
+    ],
+)
+def test_a_message_is_cut_in_two_above_its_limit(kind, pacing, longest):
+    for chunk, expected in ((longest, [longest]), (longest + 2, [longest // 2 + 1] * 2)):
+        assert lengths_of(steps_of("ab", 0, Call(kind, 2 * chunk), "ring", pacing)) == expected
+
+
+@pytest.mark.parametrize(
+    "hosts, call, pacing",
+    [
+        ("aab", Call("allreduce", MIB // 2), FABRIC),
+        ("aabbcc", Call("allreduce", 6 * MIB), FABRIC),
+        ("abc" * 12, Call("allreduce", 8 * MIB, 2, widens=True), FABRIC),
+        ("aab", Call("allreduce", 128 * MIB), DEVICE_PACING),
+        ("aabb", Call("broadcast", 4 * MIB), FABRIC),
+        ("aabb", Call("broadcast", 128 * MIB), STAGED_PACING),
+        ("aabb", Call("allgather", 8 * MIB, 4), FABRIC),
+        ("aabb", Call("reduce_scatter", 128 * MIB), DEVICE_PACING),
+        ("aabb", Call("alltoall", 8 * MIB), FABRIC),
+        ("aabb", Call("alltoall", 32 * MIB), DEVICE_PACING),
+    ],
+)
+def test_the_longest_array_of_one_block(hosts, call, pacing):
+    per_block = 2 if call.kind == "allreduce" else 1
+    for more, blocks in ((0, 1), (4, 2)):
+        steps = steps_of(hosts, 0, call._replace(length=call.length + more), pacing=pacing)
+        assert len(lengths_of(steps, OnNode)) == blocks * per_block
+
+
+def test_only_several_blocks_of_a_gpu_are_sorted_into_aligned_slots():
+    one, two = (
+        steps_of("aab", 0, Call("allreduce", n), pacing=DEVICE_PACING)
+        for n in (2 * MIB, 2 * MIB + 1)
+    )
+    assert initials(one) == "ORSFRSO"
+    assert lengths_of(two) == [2 * (MIB // 2 + 8)] * 2
+
+
+@pytest.mark.parametrize("ranks, kind", [(16, "reduce_scatter"), (17, "allreduce")])
+def test_all_ranks_share_the_folds_where_a_rail_would_fold_for_more_than_8(ranks, kind):
+    assert steps_of("a" * ranks + "bb", 0, Call("allreduce", MIB))[0].kind == kind
+
+
+@pytest.mark.parametrize("parts, limit", [((), 32 * KIB), ((3,), 96 * KIB), ((999,), 8 * MIB)])
+def test_only_short_offers_pass_through_segments(parts, limit):
+    builder = Builder(FABRIC)
+    for longest in (limit, limit + 1):
+        Place(NodeLayout("aa"), 0).fetch(builder, Span(0, 0, 1), NO_PIECES, longest, *parts)
+    assert [step.is_short for step in builder.take_steps()] == [True, False]
+
+
+@pytest.mark.parametrize("kind, nbytes", [("alltoall", 60), ("allgather", 24), ("broadcast", 20)])
+def test_the_payload_of_an_opening(kind, nbytes):
+    assert opening.payload_bytes(Call(kind, 10, 2), ranks=3) == nbytes
+
+
+def test_joined_means_compare_their_calls_once():
+    joined = table.build_joined(NodeLayout("ab"), 0, [6, 10], lambda length: "ring", FABRIC)
+    assert lengths_of(joined.steps) == [8, 12, 12, 20, 20]
+    assert not joined.widens
