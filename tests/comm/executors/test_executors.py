@@ -2,23 +2,30 @@
 calls, and what waits must do.
 """
 
+import errno
 import itertools
 import os
 import signal
 import threading
 import time
 from types import SimpleNamespace
+from unittest.mock import MagicMock
 
 import numpy as np
 import pytest
 
 from hpcai.comm import threads
+from hpcai.comm.algorithms import compressed
 from hpcai.comm.executors import native as native_executor
+from hpcai.comm.executors import python
+from hpcai.comm.layout import NodeLayout
 from hpcai.comm.transport.mpi import abi
+from hpcai.comm.transport.shared_memory import node
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.core.xp import CPU_DTYPES, DTYPES
-from hpcai.errors import RankMismatch, UsageError
+from hpcai.errors import RankFailed, RankMismatch, UsageError
 from hpcai.ops import native, wire
+from hpcai.reduce.wire import flat_call
 from tests.comm.algorithms import test_compressed
 from tests.comm.pacing import cut_finely
 
@@ -123,6 +130,7 @@ def test_a_node_without_shared_memory_gives_the_same_bytes(monkeypatch, size):
 
     in_memory = threads.run(size, program)
     monkeypatch.setenv("HPCAI_NODE", "0")
+    monkeypatch.setattr("hpcai.comm.executors.on_node.MESSAGE_BYTES", 10_000)
     assert threads.run(size, program) == in_memory
 
 
@@ -298,3 +306,51 @@ def test_calls_whose_routines_were_dropped_are_planned_again(monkeypatch):
             assert 1 <= len(comm.plans) <= 2
 
     threads.run(2, program)
+
+
+def test_the_python_executor_sums_its_seconds_in_openings_and_in_coding(monkeypatch):
+    monkeypatch.setattr(python, "time", SimpleNamespace(monotonic=itertools.count(50).__next__))
+    call = flat_call("int8", (), 9)
+    routine = python.Routine(compressed.build(NodeLayout("a"), 0, call))
+    executor = python.PythonExecutor(None, None)
+    for _ in range(2):
+        executor.run(routine, 1, (None, np.ones(9, np.float32)), "a mean")
+    assert (executor.waited_s, executor.coding_s, executor.waiting_since) == (2, 4, 0)
+
+
+@pytest.mark.parametrize(
+    "op, dtype, divisor, expected",
+    [("sum", "f2", (), 9), ("sum", "c8", (2,), 4.5), ("max", "i8", (), 6), ("bxor", "u1", (), 5)],
+)
+def test_a_fold_without_kernels(monkeypatch, op, dtype, divisor, expected):
+    monkeypatch.setattr(python, "native", SimpleNamespace(is_native=lambda: False))
+    out, left, right = np.array([[0], [6], [3]], dtype)
+    python.fold(out, left, right, op, *divisor)
+    assert (out, left, right) == (expected, 6, 3)
+
+
+@pytest.mark.parametrize(
+    "status, place, text",
+    [
+        (node.STALLED, "node", "lost on the node"),
+        (node.ABANDONED, "node", "failed on the node"),
+        (node.ABANDONED, "MPI", "rank 7 cannot call gather: another rank failed"),
+        (node.LINK_FAILED, "TCP", "rank 7 waited in gather, on a connection .*: Broken pipe"),
+        (node.LINK_FAILED, "MPI", f"^{errno.EPIPE}$"),
+    ],
+)
+def test_a_failure_of_the_kernels_is_reported_by_its_place(monkeypatch, status, place, text):
+    monkeypatch.setattr(native_executor.tcp_ring, "ENDING_S", 0)
+    executor = object.__new__(native_executor.NativeExecutor)
+    executor.transport = MagicMock(ranks=[4, 7], rank=1, MPI=SimpleNamespace(Exception=RankFailed))
+    executor.node = MagicMock()
+    executor.node.raise_failure.side_effect = RankFailed("failed on the node")
+    executor.node.raise_if_lost.side_effect = RankFailed("lost on the node")
+    executor.native = SimpleNamespace(
+        run=lambda *arguments: status,
+        failed_on_node=place == "node",
+        is_on_connections=place == "TCP",
+        link_error=errno.EPIPE,
+    )
+    with pytest.raises(RankFailed, match=text):
+        executor.run(None, 1, (), "gather")

@@ -6,14 +6,17 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
-from hpcai.comm.gpu import peers, pinned
+from hpcai.comm.gpu import memory, peers, pinned
 from hpcai.core.xp import DTYPES
 from hpcai.errors import RankMismatch, UsageError
 from hpcai.ops import native
 from tests.support import device
 from tests.support.laws import OPS, SIZES, assert_reduced, shares
 
-pytestmark = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not native.is_native(), reason="native kernels are not built"),
+]
 WAYS = ("symmetric arrays", "segments", "many segments", "hosts", "hosts in many pieces")
 
 
@@ -237,3 +240,39 @@ def test_a_background_thread_follows_its_caller_to_another_gpu(monkeypatch):
         return comm.iallreduce(xp.asarray(np.ones(3))).wait().get().tolist()
 
     assert threads.run(2, program) == [[2, 2, 2]] * 2
+
+
+@device.only_standin
+@pytest.mark.parametrize("dtype", ["f4", "i4"])
+def test_symmetric_arrays_are_reduced_without_a_copy(dtype):
+    xp = device.library("cupy")
+
+    def program(comm):
+        x = comm.symmetric_empty(8, dtype, xp)
+        comm.allreduce(x[2:])
+
+    with device.calls() as calls:
+        threads.run(2, program)
+    assert "on device" not in {call.kind for call in calls}
+
+
+@pytest.mark.parametrize("per_node", ["2", "3"])
+def test_an_unaligned_array_is_reduced_on_a_gpu_without_free_memory(monkeypatch, capfd, per_node):
+    xp = device.library("cupy")
+    allocate = memory.allocate
+
+    def only_a_page(xp, nbytes):
+        if nbytes > 2 << 20:
+            raise MemoryError(f"full with {per_node} ranks")
+        return allocate(xp, nbytes)
+
+    def program(comm):
+        room = comm.symmetric_empty(3 << 20, np.uint8, xp)
+        x = xp.ndarray(2, np.float32, room.data + 1)
+        x.set(np.float32([1, comm.rank]))
+        return comm.allreduce(x).get().tolist()
+
+    monkeypatch.setenv("HPCAI_RANKS_PER_NODE", per_node)
+    monkeypatch.setattr(memory, "allocate", only_a_page)
+    assert threads.run(3, program) == [[3, 3]] * 3
+    assert capfd.readouterr().err.count("ranks): arrays go through the hosts") == 1

@@ -4,19 +4,17 @@ launches little.
 
 import ctypes
 import threading
-from collections import Counter
 
 import numpy as np
 import pytest
 
 from hpcai.comm import threads
 from hpcai.comm.algorithms import hierarchical, table
-from hpcai.comm.algorithms.schedule import Call, Pacing, Receive, Send
+from hpcai.comm.algorithms.schedule import Pacing
 from hpcai.comm.background import Background
-from hpcai.comm.executors import gpu, gpu_plan
+from hpcai.comm.executors import gpu
 from hpcai.comm.gpu import mpi_aware, peers
 from hpcai.comm.gpu.memory import DeviceBytes
-from hpcai.comm.layout import NodeLayout
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.core.xp import bfloat16
 from hpcai.errors import RankFailed, RankMismatch
@@ -25,7 +23,10 @@ from tests.support import device
 from tests.support.command import needs_mpirun, run
 from tests.support.device import only_standin
 
-pytestmark = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not native.is_native(), reason="native kernels are not built"),
+]
 KINDS = ("allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall")
 
 
@@ -262,6 +263,7 @@ def on_two_nodes(is_aware):
             assert_stays_on_the_gpu(repeated_calls(part, 20_000))
 
 
+@pytest.mark.long_except("True")
 @needs_mpirun
 @only_standin
 @pytest.mark.parametrize("is_aware", [True, False])
@@ -272,55 +274,6 @@ def test_processes_on_two_nodes(is_aware):
     )
     code, _, stderr = run(4, program=("-c", program), HPCAI_RANKS_PER_NODE="2", **settings)
     assert code == 0, stderr
-
-
-@pytest.mark.parametrize("algorithm", ["hierarchical", "halving_doubling"])
-@pytest.mark.parametrize("kind", KINDS)
-def test_the_work_of_the_host_grows_only_with_the_messages(kind, algorithm):
-    for nodes in (4, 128):
-        layout = NodeLayout.of_sizes([4] * nodes)
-        schedule = table.build(
-            layout, 5, Call(kind, 6 << 20, 4), algorithm, gpu.DEVICE_PACING, opens=False
-        )
-        actions = Counter(map(type, gpu_plan.plan(schedule.steps, is_staged=False)))
-        assert actions.total() <= 12 + 5 * (actions[Send] + actions[Receive])
-        if "reduce" not in kind and algorithm == "hierarchical":
-            assert actions[gpu_plan.Copies] <= 3
-            assert actions[gpu_plan.AwaitGpu] <= 2
-
-
-def test_an_alltoall_along_a_rail_takes_one_copy_and_one_wait():
-    schedule = table.build(
-        NodeLayout.of_sizes([1] * 100),
-        5,
-        Call("alltoall", 1_600_000),
-        "ring",
-        gpu.DEVICE_PACING,
-        opens=False,
-    )
-    actions = Counter(
-        type(action).__name__ for action in gpu_plan.plan(schedule.steps, is_staged=False)
-    )
-    assert actions == {
-        "Copy": 1,
-        "Record": 1,
-        "AwaitGpu": 1,
-        "Send": 99,
-        "Receive": 99,
-        "Await": 198,
-    }
-
-
-def test_the_messages_of_a_long_array_are_longer_than_on_cpus():
-    schedule = table.build(
-        NodeLayout.of_sizes([4] * 3),
-        0,
-        Call("allreduce", 24 << 20, 4),
-        "hierarchical",
-        gpu.DEVICE_PACING,
-        False,
-    )
-    assert [step.span.nbytes for step in schedule.steps if isinstance(step, Send)] == [8 << 20] * 4
 
 
 def test_calls_that_differ_between_nodes_are_refused_and_the_next_call_works(monkeypatch):

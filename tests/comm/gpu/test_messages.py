@@ -3,12 +3,15 @@
 import itertools
 import sys
 import threading
+from types import SimpleNamespace
+from unittest.mock import MagicMock
 
 import numpy as np
 import pytest
 
 from hpcai.comm import message, threads
 from hpcai.comm.gpu import messages, slots
+from hpcai.comm.layout import NodeLayout
 from hpcai.core.xp import bfloat16, to_host
 from hpcai.errors import RankFailed, RankMismatch, StallError
 from tests.support import device
@@ -156,6 +159,7 @@ def xp(monkeypatch):
     return device.library("cupy")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ranks_per_node", ["2", "1"])
 @pytest.mark.parametrize("law", LAWS)
 def test_between_threads(xp, monkeypatch, law, ranks_per_node):
@@ -163,11 +167,13 @@ def test_between_threads(xp, monkeypatch, law, ranks_per_node):
     threads.run(2, lambda comm: law(comm, xp))
 
 
+@pytest.mark.slow
 @device.only_standin
 def test_threads_copy_on_the_gpu_and_neither_wait_nor_allocate(xp):
     assert threads.run(2, lambda comm: calls_of_repeated_messages(comm, xp)) == [{"on device"}] * 2
 
 
+@pytest.mark.slow
 def test_a_receive_ends_with_the_timeout_or_the_failure_of_the_sender(xp):
     def waits_in_vain(comm):
         comm.limit_waits(0.05)
@@ -255,3 +261,93 @@ for n in (3, 5000, 3):
 def test_a_process_without_a_gpu_receives_from_a_gpu_whose_program_has_ended():
     code, _, errors = run(2, program=("-c", WITHOUT_GPU), HPCAI_TIMEOUT_S="60")
     assert code == 0, errors
+
+
+@pytest.mark.parametrize(
+    "nbytes, size", [(1, 1 << 14), (1 << 19, 1 << 19), (1 + (1 << 19), 1 << 20)]
+)
+def test_slots_are_powers_of_two_that_share_a_page_and_are_reused(gpu, nbytes, size):
+    taken = [slots.take(gpu, nbytes) for _ in range((2 << 20) // size)]
+    assert [slot.address % (1 << 30) for slot in taken] == list(range(0, 2 << 20, size))
+    taken[1].release(None)
+    assert slots.take(gpu, nbytes) is taken[1]
+    gpu.runtime.malloc.assert_called_once_with(2 << 20)
+
+
+def mock_array(nbytes):
+    return MagicMock(nbytes=nbytes, data=SimpleNamespace(ptr=4096))
+
+
+def test_pieces_leave_when_they_are_copied_and_count_as_messages(gpu, transport, monkeypatch):
+    moved = []
+    monkeypatch.setattr(messages, "progress_in_background", moved.append)
+    request = transport.send.return_value
+    request.done.return_value = False
+    request.wait = lambda: request.done.configure_mock(return_value=True)
+    gpu.work()
+    gpu.is_busy = True
+    ways = messages.GpuMessages(transport, NodeLayout("abb"))
+    transfer = messages.GpuTransfer(ways, mock_array((4 << 20) + 1), 0, 1, copies=False)
+    transfer.move()
+    assert (transfer.done(), transport.in_flight, transport.send.called) == (False, [2], False)
+    gpu.is_busy = False
+    transfer.flush()
+    assert [send.args[0].size for send in transport.send.call_args_list] == [4 << 20, 1]
+    assert (transfer.done(), transport.in_flight, gpu.follows[1]) == (False, [0], {0})
+    transfer.move()
+    transfer.wait()
+    transfer.move()
+    assert moved == [request]
+
+
+@pytest.mark.parametrize(
+    "refused, opened, pieces, offers_again, is_free",
+    [
+        ("", 1, 0, True, True),
+        ("", 0, 1, False, True),
+        ("malloc", 1, 1, True, False),
+        ("ipcGetMemHandle", 1, 1, False, True),
+        ("ipcOpenEventHandle", 1, 0, False, False),
+    ],
+)
+def test_a_message_survives_each_refusal(
+    gpu, transport, capfd, refused, opened, pieces, offers_again, is_free
+):
+    setattr(gpu.runtime, refused, MagicMock(side_effect=RuntimeError("refused")))
+    transport.receive = lambda answer, *_: answer.fill(opened) or MagicMock()
+    ways = messages.GpuMessages(transport, NodeLayout("abb"))
+    messages.GpuTransfer(ways, mock_array(2 << 20), 2, 0, copies=False).wait()
+    assert transport.send.call_count == pieces
+    assert ways.way_to(2) == (messages.OFFERED if offers_again else messages.PIECES)
+    assert any(slots._free.values()) == is_free
+    messages.GpuTransfer(ways, mock_array(2 << 20), 2, 0, copies=False).wait()
+    assert capfd.readouterr().err.count("more slowly (") == bool(refused)
+
+
+def test_a_lent_slot_orders_the_streams_and_no_host_waits(gpu, transport):
+    gpu.is_busy = True
+    x = mock_array(2 << 20)
+    ways = messages.GpuMessages(transport, NodeLayout("abb"))
+    target = messages.GpuDestination(ways, x, 1, 0)
+    for _ in range(2):
+        ticket = messages.GpuTransfer(ways, x, 1, 0, copies=False).ticket
+        assert messages.receive(ways, target, ticket, 1, 0).done()
+    target.join()
+    gpu.work()
+    assert gpu.follows == [set(range(copy)) for copy in range(5)]
+
+
+def test_mpi_receives_into_an_array_only_after_the_work_on_it(gpu, transport, monkeypatch):
+    monkeypatch.setattr(messages.mpi_aware, "is_allowed", lambda transport: True)
+    ways = messages.GpuMessages(transport, NodeLayout("abb"))
+    assert not ways.takes_addresses(2)
+    gpu.work()
+    target = messages.GpuDestination(ways, mock_array(8), 0, 0)
+    header = MagicMock()
+    gpu.is_busy = True
+    assert not target.ready(header).done()
+    gpu.is_busy = False
+    target.ready(header).wait()
+    assert (header.wait.called, gpu.awaited) == (True, {0})
+    part = target.bytes_for_mpi(slice(3, 8))
+    assert (part.__array_interface__["data"], part.nbytes) == ((4099, False), 5)
