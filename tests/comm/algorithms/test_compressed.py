@@ -84,6 +84,7 @@ def test_all_ranks_get_the_same_bytes_and_nothing_is_lost(on_hosts, hosts, form)
         assert not residual.any()
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("n", [3, 70_001])
 @pytest.mark.parametrize("hosts", HOSTS)
 def test_a_reduce_scatter_leaves_each_rank_its_chunk(on_hosts, hosts, n):

@@ -43,6 +43,7 @@ SIZES = [
 ]
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("placement", PLACEMENTS)
 @pytest.mark.parametrize(("nodes", "per_node"), SIZES)
 @pytest.mark.parametrize(("itemsize", "limit"), [(4, 2.1), (2, 3.1)])

@@ -125,3 +125,7 @@ def test_joined_means_compare_their_calls_once():
     joined = table.build_joined(NodeLayout("ab"), 0, [6, 10], lambda length: "ring", FABRIC)
     assert lengths_of(joined.steps) == [8, 12, 12, 20, 20]
     assert not joined.widens
+
+
+def test_groups_of_nodes_merge_with_their_neighbors_in_the_opening():
+    assert opening.rounds(5, 4) == [(3, range(4, 5), range(3, 4)), (2, range(3, 5), range(3))]

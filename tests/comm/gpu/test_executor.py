@@ -121,6 +121,15 @@ def choose(monkeypatch, algorithm):
     monkeypatch.setattr("hpcai.comm.cost_model.choose_for", lambda *arguments: algorithm)
 
 
+@pytest.mark.long_except(
+    "aware-6-2-hierarchical",
+    "aware-3-1-ring",
+    "pinned-5-3-hierarchical",
+    "pinned-5-2-short",
+    "aware without IPC-6-2-halving_doubling",
+    "aware without IPC-3-3-ring",
+    "pinned without IPC-5-3-hierarchical",
+)
 @pytest.mark.parametrize(
     "size, per_node, algorithm",
     [
