@@ -99,6 +99,7 @@ def test_a_reduce_scatter_leaves_each_rank_its_chunk(on_hosts, hosts, n):
     on_hosts(hosts, program)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hosts", ["ab", "abcde", "abbab", "abcabc"])
 def test_neither_pacing_nor_verification_changes_a_bit(on_hosts, hosts):
     call = random_call(np.random.default_rng(1), "int8sr")

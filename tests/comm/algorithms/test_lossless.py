@@ -61,6 +61,7 @@ def on_and_off(monkeypatch, size, program):
     assert runs[0] == runs[1]
 
 
+@pytest.mark.slow
 @pytest.mark.each_value
 @pytest.mark.parametrize("dtype", ["f32", "bf16"])
 @pytest.mark.parametrize(

@@ -59,6 +59,7 @@ def test_the_kernels_make_the_copies_that_the_step_lists():
         assert np.array_equal(memory, expected), step
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["reduce_scatter", "allgather", "alltoall"])
 @pytest.mark.parametrize("algorithm", ["hierarchical", "halving_doubling"])
 @pytest.mark.parametrize(
