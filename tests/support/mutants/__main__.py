@@ -42,7 +42,7 @@ def main() -> int:
         copy = free.pop()
         name = catcher(fault, copy, executing, options.budget)
         free.append(copy)
-        verdict = f"caught by {name}" if name else f"NOT CAUGHT by {len(executing)} cases"
+        verdict = f"caught by {name}" if name else f"NOT CAUGHT; {len(executing)} cases execute it"
         print(f"{fault}\n    {verdict} ({time.monotonic() - began:.0f} s)", flush=True)
         return bool(name)
 
