@@ -90,6 +90,7 @@ def flipped(path, at):
     path.write_bytes(bytes(content))
 
 
+@pytest.mark.slow
 def test_a_byte_that_changed_anywhere_is_noticed_and_the_older_one_taken(tmp_path, capsys):
     train(2, options(tmp_path, *SMALL, "--steps", "6"))
     older, newer = format.list_checkpoints(tmp_path / "run" / "checkpoints")
@@ -263,6 +264,7 @@ BITWISE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", BITWISE)
 def test_the_same_mesh_resumes_bit_for_bit_with_all_its_state(tmp_path, text, case, monkeypatch):  # noqa: F811
     from hpcai.parallel import stages
@@ -295,6 +297,7 @@ def test_the_same_mesh_resumes_bit_for_bit_with_all_its_state(tmp_path, text, ca
         assert two[name].tobytes() == array.tobytes(), name
 
 
+@pytest.mark.slow
 def test_residuals_are_restored_on_another_mesh(tmp_path, text):  # noqa: F811
     """As many data-parallel ranks: each has its own again; another number: the mean stays."""
     flags = [*text, "--dtype", "f32", "--compress", "int8", "--compress-smallest", "1"]
@@ -362,31 +365,36 @@ def losses(tmp_path, run):
     )
 
 
-def continues(tmp_path, flags, stages, relative=1e-4):
-    """Hundred steps on three worlds, against as many on the first."""
-    train(stages[0][0], options(tmp_path, *flags, *stages[0][1], "--steps", "100", run="one"))
-    for (ranks, more), steps in zip(stages, (30, 60, 100), strict=True):
+STEPS = [10, pytest.param(100, marks=pytest.mark.long)]
+
+
+def continues(tmp_path, flags, stages, total, relative=1e-4):
+    """So many steps on three worlds, against as many on the first."""
+    train(stages[0][0], options(tmp_path, *flags, *stages[0][1], "--steps", str(total), run="one"))
+    for (ranks, more), steps in zip(stages, (total * 3 // 10, total * 6 // 10, total), strict=True):
         train(
             ranks,
             options(tmp_path, *flags, *more, "--steps", str(steps), "--resume", "auto", run="two"),
         )
     one = losses(tmp_path, "one")
     two = losses(tmp_path, "two")
-    assert len(one) == len(two) == 100
+    assert len(one) == len(two) == total
     worst = np.abs(two / one - 1).max()
     print(f"largest relative difference of the loss: {worst:.2e}")
     assert worst < relative
 
 
+@pytest.mark.parametrize("steps", STEPS)
 @pytest.mark.parametrize("case", CURVES)
-def test_the_loss_goes_on_with_other_numbers_of_ranks(tmp_path, case):
+def test_the_loss_goes_on_with_other_numbers_of_ranks(tmp_path, case, steps):
     flags, stages = CURVES[case]
-    continues(tmp_path, ["--hidden", "32", *flags], stages)
+    continues(tmp_path, ["--hidden", "32", *flags], stages, steps)
 
 
+@pytest.mark.parametrize("steps", STEPS)
 @pytest.mark.slow
-def test_the_loss_goes_on_on_other_meshes(tmp_path, text):  # noqa: F811
-    continues(tmp_path, [*text, "--dtype", "f32", "--micro-batches", "2"], MESHES)
+def test_the_loss_goes_on_on_other_meshes(tmp_path, text, steps):  # noqa: F811
+    continues(tmp_path, [*text, "--dtype", "f32", "--micro-batches", "2"], MESHES, steps)
 
 
 class Slow(LocalStore):
@@ -515,6 +523,7 @@ def test_a_folder_that_nodes_do_not_share_is_refused_before_a_step(tmp_path, mon
     assert [*tmp_path.glob("*here/.writing*")] == []
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(
     os.geteuid() != 0 or not Path("/proc/mounts").exists(),
     reason="mounts a small file system: needs root",

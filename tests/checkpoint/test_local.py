@@ -77,6 +77,7 @@ def damage(kind):
     }[kind]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind",
     [
@@ -417,6 +418,7 @@ def test_a_folder_that_cannot_be_read_is_one_line(tmp_path):
         train(2, options(tmp_path, *SMALL, "--steps", "3", "--resume", "auto"))
 
 
+@pytest.mark.slow
 def test_the_command_ends_in_one_line_for_a_manifest_that_is_a_fifo(twice, tmp_path):
     shutil.copytree(twice / "run", tmp_path / "run")
     newer = tmp_path / "run" / "checkpoints" / naming.name_of(6)

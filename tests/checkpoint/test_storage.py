@@ -30,7 +30,7 @@ safetensors = pytest.importorskip("safetensors.numpy")
 SHARD = "shard-00000-of-00001.safetensors"
 
 
-@pytest.fixture(params=["folder", "file", "memory", "s3"])
+@pytest.fixture(params=["folder", "file", "memory", pytest.param("s3", marks=pytest.mark.slow)])
 def where(request, tmp_path):
     """The name of an empty place of each kind."""
     if request.param == "s3":
@@ -351,6 +351,7 @@ def test_a_fresh_run_does_not_mix_with_what_a_url_has(tmp_path):
         train(2, options(tmp_path, "--steps", "2", "--checkpoint-dir", url))
 
 
+@pytest.mark.slow
 def test_an_unwritable_store_is_one_error_before_training(tmp_path, bucket, monkeypatch):
     (tmp_path / "file").touch()
     places = [

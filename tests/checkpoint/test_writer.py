@@ -155,11 +155,11 @@ def test_a_store_that_is_slower_than_ranks_wait_for_each_other_is_waited_for(
     tmp_path, slow, monkeypatch
 ):
     real = getattr(LocalStore, slow)
-    monkeypatch.setattr(LocalStore, slow, lambda *arguments: time.sleep(3) or real(*arguments))
+    monkeypatch.setattr(LocalStore, slow, lambda *arguments: time.sleep(2) or real(*arguments))
 
     def program(comm):
         comm.barrier()
-        comm.limit_waits(2.0)
+        comm.limit_waits(1.5)
         return save(comm, tmp_path)
 
     assert format.read(threads.run(3, program)[0])[1].arrays["params"].tobytes() == BITS.tobytes()
@@ -193,6 +193,7 @@ class Reads:
         monkeypatch.setattr(LocalStore, "names", noting(names))
 
 
+@pytest.mark.long_except("--zero 3", "--compress int8")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "flags",
@@ -333,6 +334,7 @@ def test_a_resumed_run_needs_room_for_one_more_checkpoint_and_none_if_no_step_is
     assert train(1, options(tmp_path, *flags, "--steps", "9"))["steps"] == 9
 
 
+@pytest.mark.slow
 def test_each_kind_stores_only_its_own_fields_and_is_refused_by_name_where_another_is_expected(
     tmp_path, capsys
 ):

@@ -287,6 +287,7 @@ def test_a_new_saver_keeps_only_the_threads_of_the_old_one(tmp_path):
     assert LocalStore(tmp_path / "there").names() == steps(6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slow", ["write", "commit", "discard"])
 def test_a_disk_that_is_slower_than_ranks_wait_for_each_other_is_waited_for(
     tmp_path, slow, monkeypatch
@@ -295,7 +296,7 @@ def test_a_disk_that_is_slower_than_ranks_wait_for_each_other_is_waited_for(
 
     def slowly(self, name=None, *more):
         if slow != "write" or "shard-00000" in more[0]:
-            time.sleep(2.5)
+            time.sleep(1.5)
         return real(self, name, *more)
 
     chosen = options(tmp_path, "--hidden", "16", "--zero", "1")

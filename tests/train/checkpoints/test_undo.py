@@ -73,6 +73,7 @@ def test_a_late_refusal_leaves_the_earlier_run_in_place(earlier, tmp_path, monke
     assert fit(folder, weights=str(folder)).summary["steps"] == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "layout", ["new folder", "linked checkpoints", "tensorboard", "first tensorboard", "private"]
 )
@@ -99,6 +100,7 @@ def test_any_folder_is_restored(tmp_path, monkeypatch, layout):
     assert contents(tmp_path) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options, message",
     [
