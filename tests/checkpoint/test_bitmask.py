@@ -44,9 +44,9 @@ def test_elements_come_back_bit_for_bit(dtype, size):
 
 def test_runs_with_few_zeros_stay_as_they_are():
     values = np.ones(6400, np.float32)
-    values[:400] = 0
+    values[:599] = 0  # the bitmask takes 200 elements, and a sixteenth must be saved
     assert shards.pack_sparse(values) is None
-    values[:1000] = 0
+    values[:600] = 0
     assert shards.pack_sparse(values) is not None
 
 

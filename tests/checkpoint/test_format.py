@@ -248,6 +248,17 @@ def test_only_the_intersection_of_two_layouts_is_copied(seed):
         assert not (written & ~stored).any()
 
 
+def test_a_slice_needs_only_the_rows_that_it_touches():
+    part = boxes.part("w", (9, 5), [(2, 6), (1, 4)], 10)
+    slices = [slice(0, 10), slice(9, 13), slice(15, 17), slice(21, 30), slice(22, 30)]
+    assert [rows for rows, _ in part.rows(slices)] == [(2, 3), (3, 5), (5, 6)]
+    assert part.run(((3, 5), (2, 3))) == slice(14, 18)
+    scalar = boxes.part("s", (), [], 10)
+    assert [*scalar.rows([slice(0, 10), slice(11, 12)])] == []
+    assert [*scalar.rows([slice(0, 1), slice(10, 11)])] == [()]
+    assert boxes.merge_slices([slice(0, 5), slice(1, 2), slice(7, 7)]) == [slice(0, 5)]
+
+
 BITWISE = {
     "tp, int4": (4, "--mesh dp=2,tp=2 --compress int4 --compress-smallest 1"),
     "tp, pp, powersgd": (

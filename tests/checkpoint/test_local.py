@@ -3,16 +3,18 @@
 None is followed, none hangs, none is lost.
 """
 
+import fcntl
 import json
 import os
 import shutil
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
-from hpcai.checkpoint import format, manifest, naming, storage
+from hpcai.checkpoint import finding, format, local, manifest, naming, storage
 from hpcai.checkpoint.local import LocalStore
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.train.checkpoints import resume
@@ -442,3 +444,90 @@ def test_the_command_ends_in_one_line_for_a_manifest_that_is_a_fifo(twice, tmp_p
     assert "manifest.json is not a regular file" in done.stderr
     assert "Traceback" not in done.stderr
     assert resume.newest(tmp_path / "run") == newer
+
+
+def test_every_change_is_synced_and_leaves_nothing_open_or_hidden(tmp_path, monkeypatch):
+    system = mock.Mock(wraps=os)
+    for name in (name for name in dir(os) if name.startswith("O_")):
+        setattr(system, name, getattr(os, name))
+    monkeypatch.setattr(local, "os", system)
+    store = LocalStore(tmp_path)
+    write(store, 1)
+    write(store, 1)
+    store.replace_manifest(naming.name_of(1), b"")
+    assert os.listdir(tmp_path) == [naming.name_of(1)]
+    assert (tmp_path / naming.name_of(1) / SHARD).stat().st_mode & 0o111 == 0
+    store.remove(naming.name_of(1))
+    assert system.fdatasync.call_count == 2 + 2 + 1  # files
+    assert system.fsync.call_count == 2 + 2 + 1 + 1  # folders
+    assert system.open.call_count == system.close.call_count
+    assert store.read(".spare", "manifest.json") == b""
+
+
+@pytest.mark.parametrize(
+    "size, at_once, expected",
+    [
+        (4095, 9999, [4095]),
+        (4096, 9999, ["direct", 4096, "cached"]),
+        (8200, 4096, ["direct", 8192, 4096, "cached", 8]),
+        (8200, 5000, ["direct", 8192, "cached", 3200]),
+    ],
+)
+def test_only_whole_pages_bypass_the_page_cache(tmp_path, size, at_once, expected):
+    calls = []
+
+    def set_flags(handle, command, flags):
+        calls.append({os.O_DIRECT: "direct", 0: "cached"}[flags])
+
+    def write_some(handle, content):
+        calls.append(len(content))
+        return min(len(content), at_once)
+
+    with mock.patch.object(fcntl, "fcntl", set_flags), mock.patch.object(os, "write", write_some):
+        LocalStore(tmp_path).write("step", SHARD, memoryview(bytes(size)))
+    assert calls == expected
+
+
+def test_a_store_refuses_links_in_place_of_its_files_and_folders(tmp_path):
+    folder, untouched = theirs(tmp_path)
+    store = LocalStore(tmp_path)
+    (tmp_path / "linked").symlink_to(folder)
+    (tmp_path / ".writing-step").mkdir()
+    (tmp_path / ".writing-step" / SHARD).symlink_to(folder / SHARD)
+    assert store.files(".writing-step") == {SHARD: -1}
+    for name in ("linked", ".writing-step"):
+        with pytest.raises(OSError):
+            store.read(name, SHARD)
+    with pytest.raises(OSError):
+        store.write("step", SHARD, memoryview(b"ours"))
+    assert untouched()
+
+
+@pytest.mark.parametrize("blocks, free", [(9, 3 * 512), (0, None)])
+def test_a_new_store_is_probed_without_a_trace(tmp_path, monkeypatch, blocks, free):
+    status = mock.Mock(f_bavail=3, f_frsize=512, f_blocks=blocks)
+    monkeypatch.setattr(os, "statvfs", {tmp_path: status}.get)
+    store = LocalStore(tmp_path / "run" / "checkpoints")
+    assert store.free_bytes() == free
+    store.probe()
+    assert not store.folder.exists()
+
+
+@pytest.mark.parametrize("where", ["folder", "memory"])
+def test_the_checkpoints_beside_an_absent_one_are_named(tmp_path, where):
+    store = LocalStore(tmp_path) if where == "folder" else in_memory(tmp_path)
+    write(store, 1)
+    assert finding.why_absent(store, naming.name_of(1)) == ""
+    with pytest.raises(CheckpointError, match="beside it there is the checkpoint step-000000001;"):
+        finding.newest(store.path(naming.name_of(2)))
+
+
+def test_a_folder_without_a_manifest_is_a_checkpoint_only_by_its_name_and_files(tmp_path):
+    folder = tmp_path / naming.name_of(1)
+    folder.mkdir()
+    assert finding.why_absent(LocalStore(tmp_path), folder.name).endswith("it has nothing")
+    for name in "abcde":
+        (folder / name).touch()
+    assert finding.why_absent(LocalStore(tmp_path), folder.name) == ""
+    folder.rename(tmp_path / "other")
+    assert finding.why_absent(LocalStore(tmp_path), "other").endswith("'d', 'e'")

@@ -548,6 +548,7 @@ def test_bytes_that_are_no_manifest_are_refused(text):
         raw[:-1]: "does not end with a checksum",
         raw + b"\n": "does not end with a checksum",
         raw.replace(b'"step": 2', b'"step": 3'): "differs from its checksum",
+        raw.replace(b'"format": 2', b'"format": 7'): "differs from its checksum",
         sealed("[1"): "is not JSON",
         sealed('{"format": 2' + "," * 10): "is not JSON",
         sealed(text + ', "more": ' + "9" * 5000): "has a number of thousands of digits",
@@ -715,3 +716,16 @@ def test_levels_that_the_shards_lack_are_refused(text):
         schema.SchemaError, match=r"have 0 bytes of levels, where meta\.levels has 6"
     ):
         manifest.decode(sealed(json.dumps(fields)[:-1]), NAME)
+
+
+@pytest.mark.parametrize("limit", ["MAX_BYTES", "MAX_VALUES"])
+def test_a_manifest_at_a_limit_is_written_and_read(text, limit, monkeypatch):
+    raw = sealed(text)
+    fields = json.loads(text + "}")
+    size = len(raw) if limit == "MAX_BYTES" else len(re.findall(rb"[,:{\[]", raw))
+    monkeypatch.setattr(manifest, limit, size)
+    assert said(manifest.write(fields)) == ""
+    monkeypatch.setattr(manifest, limit, size - 1)
+    assert said(raw).startswith(f"has more than {size - 1:,}")
+    with pytest.raises(CheckpointError, match="would have"):
+        manifest.write(fields)

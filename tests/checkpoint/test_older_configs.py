@@ -7,6 +7,8 @@ import json
 import numpy as np
 import pytest
 
+from hpcai.checkpoint.pretrained import llama, reader
+from hpcai.checkpoint.pretrained.config import ModelConfig
 from hpcai.inference.model import restore
 from hpcai.inference.scores import scores
 from tests.export import tiny
@@ -60,6 +62,8 @@ CONFIGS = {
         "qwen2",
         {"use_sliding_window": False, "sliding_window": 6, "max_window_layers": 1},
     ),
+    "biases": ("llama", {"attention_bias": True, "mlp_bias": True}),
+    "qwen3": ("qwen3", {"head_dim": 16}),
     "mistral no window": ("mistral", {"sliding_window": None, "rope_theta": 50.0}),
     "gemma gelu": (
         "gemma",
@@ -91,3 +95,13 @@ def test_an_older_config_gives_the_scores_of_transformers(tmp_path, name):
     theirs.save_pretrained(tmp_path)
     (tmp_path / "config.json").write_text(older)
     np.testing.assert_allclose(scores(restore(str(tmp_path)), X), expected, atol=2e-4)
+
+
+@pytest.mark.parametrize("kind", ["gpt2", *llama.FAMILIES])
+def test_fields_that_are_left_out_have_the_defaults_of_transformers(kind):
+    sizes = {"hidden_size": 256, "num_attention_heads": 64, "num_hidden_layers": 30}
+    sizes |= {"vocab_size": 60000, "intermediate_size": 8, "use_sliding_window": True}
+    complete = transformers.AutoConfig.for_model(kind, **sizes).to_dict()
+    model = reader.translate(ModelConfig(sizes | {"model_type": kind}, ""))
+    assert model.options == reader.translate(ModelConfig(complete, "")).options
+    assert model.eos == complete["eos_token_id"]

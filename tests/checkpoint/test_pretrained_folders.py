@@ -15,13 +15,15 @@ from urllib.request import urlopen
 
 import numpy as np
 import pytest
-from safetensors.numpy import save_file
+from safetensors.numpy import load_file, save_file
 
 from hpcai import fit, run_threads
 from hpcai.checkpoint import boxes, finding, weights
+from hpcai.checkpoint.described import ModelInputs
 from hpcai.checkpoint.format import FlatLayout
 from hpcai.checkpoint.pretrained import hub, reader, safetensors
 from hpcai.checkpoint.pretrained.config import ModelConfig
+from hpcai.checkpoint.shards import checksum
 from hpcai.comm import patience, votes
 from hpcai.core import memory
 from hpcai.errors import CheckpointError, HpcaiError, UsageError
@@ -107,6 +109,10 @@ def test_an_unsupported_model_is_refused_by_name(tmp_path, changed, fields, word
         (SHARDS[1], lambda raw: raw[:-1], "is damaged: .* lies outside"),
         (SHARDS[1], lambda raw: b"version https://git-lfs", "is damaged: it has no header"),
         (hub.INDEX, lambda raw: raw.replace(b"model-", b"../model-"), "files in its folder"),
+        (SHARDS[1], lambda raw: b"\3" + bytes(7) + b"{}", "it has no header"),
+        (SHARDS[0], lambda raw: raw.replace(b"[256,16]", b"[-56,16]"), "lies outside"),
+        (hub.INDEX, lambda raw: raw.replace(b"model-", b"/model-", 1), "files in its folder"),
+        (hub.CONFIG, lambda raw: b"[]", "expected a JSON object"),
         (hub.CONFIG, lambda raw: b"[" * 10**5, "cannot be read"),
     ],
 )
@@ -142,10 +148,6 @@ def test_a_rank_reads_only_its_part(tmp_path):
         flat.reshape(-1), "params", FlatLayout(flat.size, (second_head,)), [slice(0, flat.size)]
     )
     assert (flat[2] == 7).all()
-
-
-def test_a_head_that_differs_from_the_embedding_is_kept(tmp_path):
-    assert "head.token" in weights.read(folder_of(tmp_path, tie_word_embeddings=True)).arrays
 
 
 @pytest.mark.parametrize("settled_s", [0, 1e9], ids=["cached", "just written"])
@@ -393,10 +395,6 @@ def test_the_first_name_of_longrope_means_the_same():
     )
 
 
-def test_the_first_gemmas_mean_the_approximation_by_gelu():
-    assert architecture_of(model_type="gemma", hidden_act="gelu")["gelu"] is True
-
-
 def test_flags_and_types_of_layers_are_checked():
     with pytest.raises(CheckpointError, match=r"tie_word_embeddings .*; expected true or false"):
         architecture_of(tie_word_embeddings="yes")
@@ -478,16 +476,6 @@ def test_the_stored_bytes_of_adapters_are_those_of_their_base_model(tmp_path, cl
     assert weights.stored_bytes(run.checkpoint) == 2 * 9392  # f16
 
 
-def test_a_revision_that_the_hub_lacks_is_named(monkeypatch):
-    library = pytest.importorskip("huggingface_hub")
-    missing = pytest.importorskip("huggingface_hub.errors").RevisionNotFoundError(
-        "404", response=mock.Mock(status_code=404, headers={})
-    )
-    monkeypatch.setattr(library, "hf_hub_download", mock.Mock(side_effect=missing))
-    with pytest.raises(CheckpointError, match="the hub has no revision v9 of owner/tiny"):
-        hub.download("owner/tiny@v9", hub.CONFIG, "v9")
-
-
 def test_too_little_memory_for_full_fine_tuning_suggests_adapters(
     tmp_path, monkeypatch, clean_environment
 ):
@@ -520,3 +508,78 @@ def test_adapters_whose_model_has_left_the_hub_say_so(tmp_path, monkeypatch, cle
         CheckpointError, match="has only LoRA adapters, and their model owner/tiny is gone"
     ):
         weights.read("lora")
+
+
+@pytest.mark.parametrize("head, untied", [(np.float32(1), False), (2.0, True), (np.int8(2), False)])
+def test_a_head_is_kept_only_if_its_floats_differ_from_the_embedding(tmp_path, head, untied):
+    tensors = {
+        "model.embed_tokens.weight": np.ones((256, 16)),
+        reader.HEAD: np.full((256, 16), head),
+    }
+    source = finding.newest(folder_of(tmp_path, tensors, tie_word_embeddings=True))
+    assert source.was_untied == ("head.token" in weights.arrays_of(source)) == untied
+
+
+def test_a_folder_is_a_model_of_step_0_that_takes_tokens(tmp_path):
+    source = finding.newest(folder_of(tmp_path))
+    assert (source.kind, source.step, source.described.spec.seed) == ("model", 0, 0)
+    expected = ModelInputs((1024,), 256, context=1024, eos_token_ids=(2, 5), config=CONFIG)
+    assert source.described.inputs == expected
+
+
+def test_digests_that_earlier_runs_have_stored_are_recognized(tmp_path):
+    source = finding.newest(folder_of(tmp_path))
+    tensors = load_file(tmp_path / SHARDS[0]) | load_file(tmp_path / SHARDS[1])
+    sampled = json.dumps(CONFIG, sort_keys=True).encode()
+    for name in dict.fromkeys(piece.theirs for piece in source.model.pieces):
+        raw = tensors[name].tobytes()
+        sampled += raw[:2048] + raw[-2048:]
+    assert source.has_digest(checksum(sampled))
+    assert not source.has_digest(checksum(b"another"))
+    digest = source.digest
+    (tmp_path / hub.CONFIG).write_text(json.dumps(CONFIG, sort_keys=True))
+    assert finding.newest(str(tmp_path)).has_digest(digest)
+
+
+@pytest.mark.parametrize("age_s, reads", [(4, 2), (5, 1)])
+def test_a_checksum_is_remembered_once_its_file_has_settled(tmp_path, monkeypatch, age_s, reads):
+    folder_of(tmp_path)
+    tensor = safetensors.stored_tensors(tmp_path)[KEYS]
+    now = tensor.path.stat().st_ctime + age_s
+    monkeypatch.setattr(safetensors, "time", mock.Mock(time=lambda: now))
+    with mock.patch.object(safetensors.shards, "checksum", wraps=checksum) as summed:
+        assert tensor.checksum() == tensor.checksum()
+    assert summed.call_count == reads
+
+
+@pytest.mark.parametrize("own", ["manifest.json", "step-000000001", "checkpoints/step-000000001"])
+def test_a_folder_of_hpcai_may_have_a_config_too(tmp_path, own):
+    assert hub.folder_of(folder_of(tmp_path)) == tmp_path
+    (tmp_path / own).mkdir(parents=True)
+    assert hub.folder_of(str(tmp_path)) is None
+
+
+def test_a_cached_model_opens_after_one_failed_download(tmp_path, monkeypatch):
+    folder_of(tmp_path)
+    download = mock.Mock(side_effect=[tmp_path / hub.CONFIG, CheckpointError("out of reach")])
+    monkeypatch.setattr(hub, "download", download)
+    assert finding.newest("owner/cached@v1").folder == tmp_path
+    assert [call.args[2] for call in download.mock_calls] == ["v1", tmp_path.name]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "error, status, file, words",
+    [
+        ("RevisionNotFoundError", 404, hub.CONFIG, "the hub has no revision v9 of owner/tiny$"),
+        ("HfHubHTTPError", 404, hub.CONFIG, "no access"),
+        ("HfHubHTTPError", 401, hub.INDEX, "no access"),
+        ("HfHubHTTPError", 500, hub.INDEX, "the download failed"),
+    ],
+)
+def test_an_error_of_the_hub_is_explained(monkeypatch, error, status, file, words):
+    errors = pytest.importorskip("huggingface_hub.errors")
+    failure = getattr(errors, error)("", response=mock.Mock(status_code=status, headers={}))
+    monkeypatch.setattr("huggingface_hub.hf_hub_download", mock.Mock(side_effect=failure))
+    with pytest.raises(CheckpointError, match=words):
+        hub.download("owner/tiny@v9", file, "v9")

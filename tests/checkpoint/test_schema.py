@@ -43,6 +43,9 @@ SCHEMAS = [
     {"type": "string", "pattern": "^a?$"},
     {"type": "string", "minLength": 1, "maxLength": 1},
     {"const": 1},
+    {"enum": ["a"]},
+    {"type": "integer", "enum": [1, 5]},
+    {"if": {"type": "integer"}, "then": {"minimum": 5}, "else": {"type": "string"}},
     {"enum": ["a", "ab"]},
     {"enum": [1, 3]},
     {"type": "array", "minItems": 1, "maxItems": 1, "items": {"type": "integer"}},
@@ -95,7 +98,7 @@ def test_the_validator_is_at_least_as_strict_as_jsonschema(rules):
         ({"type": "number"}, float("inf")),
         ({"type": "number"}, float("nan")),
         ({"type": "integer"}, 1.0),
-        (SCHEMAS[5], "a\n"),
+        (SCHEMAS[6], "a\n"),
     ],
     ids=str,
 )
@@ -139,3 +142,14 @@ def test_a_schema_with_a_keyword_that_is_not_known_is_no_schema():
 @pytest.mark.parametrize("value, deep", [(1, 0), ([], 1), ({"a": [[], 1]}, 3), ([[[[[[[]]]]]]], 4)])
 def test_how_deep_lists_and_objects_lie_within_each_other(value, deep):
     assert schema.depth(value, limit=3) == deep
+
+
+def test_only_long_values_are_abridged():
+    values = [{"a": 1}, 2**100 - 1, 2**100, "x" * 58, "x" * 59]
+    assert [*map(schema.describe_json, values)] == [
+        "an object of 1",
+        str(2**100 - 1),
+        "a number of 101 bits",
+        repr("x" * 58),
+        f"'{'x' * 49}... (61 characters)",
+    ]

@@ -392,3 +392,24 @@ def test_any_failure_of_a_remote_file_system_is_an_os_error():
 def test_a_store_that_does_not_answer_is_not_taken_for_an_empty_one():
     store = mock.Mock(**{"files.side_effect": OSError("no answer")})
     assert finding.why_absent(store, "step-000000001") == ""
+
+
+def test_a_remote_manifest_is_deleted_first_and_copied_last(tmp_path):
+    store = storage.open_store(f"memory://{tmp_path}")
+    name = naming.name_of(1)
+    for _ in range(2):
+        store.write(name, SHARD, memoryview(b"x"))
+        assert store.names() == []
+        store.commit(name, b"old")
+    store.replace_manifest(name, b"new")
+    store.system = mock.Mock(wraps=store.system, protocol="memory")
+    store.probe()
+    assert store.read(name, naming.MANIFEST) == b"new"
+    store.set_aside([name])
+
+    def paths(method):
+        return [os.path.basename(call.args[0]) for call in method.mock_calls]
+
+    assert paths(store.system.makedirs) == [tmp_path.name, name]
+    assert paths(store.system.cp_file) == [SHARD, naming.MANIFEST]
+    assert paths(store.system.rm_file) == [".writable", naming.MANIFEST, SHARD]

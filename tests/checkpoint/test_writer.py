@@ -6,6 +6,7 @@ import json
 import threading
 import time
 from types import SimpleNamespace
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -316,8 +317,9 @@ def test_a_run_that_could_not_save_is_refused_before_a_step_and_leaves_the_earli
 )
 def test_room_is_needed_for_the_checkpoints_that_exist_at_once(tmp_path, flags, count, monkeypatch):
     monkeypatch.setattr(LocalStore, "free_bytes", lambda store: 0)
-    with pytest.raises(CheckpointError, match=f"expected room for {count} checkpoint"):
+    with pytest.raises(CheckpointError, match=f"expected room for {count} checkpoint") as refusal:
         train(1, options(tmp_path, "--hidden", "16", *flags.split()))
+    assert ("lower --keep-checkpoints" in str(refusal.value)) == (count >= 3)
 
 
 def test_a_resumed_run_needs_room_for_one_more_checkpoint_and_none_if_no_step_is_left(
@@ -391,3 +393,64 @@ def test_each_kind_stores_only_its_own_fields_and_is_refused_by_name_where_anoth
                     run_dir=tmp_path / "x",
                     **{option: str(folder)},
                 )
+
+
+def test_a_reader_requests_only_the_runs_that_it_needs_and_neighbors_together(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(image, "RUN_BYTES", 400)
+    monkeypatch.setattr(format, "REQUEST_BYTES", 800)
+    reader = finding.newest(save(threads.alone(), tmp_path))
+    reader.check_headers()
+    reads = Reads(monkeypatch)
+    into = np.zeros(600, np.uint32)
+    slices = [slice(150, 400), slice(500, 601)]
+    reader.read_into(into.view(np.float32), "params", 0, slices, offset=100)
+    assert reads.bytes == [800, 400, 800]
+    assert into[into > 0].tolist() == [*BITS[150:400], *BITS[500:601]]
+    assert into[50] == BITS[150]
+
+
+def test_elements_that_no_shard_has_are_an_error_unless_the_array_is_partial(tmp_path):
+    reader = finding.newest(on_nodes("aba", lambda comm: save(comm, tmp_path))[0])
+    assert reader.read_full("params", 0).tobytes() == BITS.tobytes()
+    assert reader.copies("params", 0) == 0
+    into = np.zeros(SIZE + 1, np.float32)
+    slices = [slice(0, 1), slice(9, SIZE + 1)]
+    reader.fill(into, "params", LAYOUT, slices, partial=True, like=1)
+    for read in (
+        lambda: reader.read_into(into, "params", 0, slices),
+        lambda: reader.fill(into, "params", LAYOUT, slices),
+        lambda: format.fill(into, "params", LAYOUT, slices, reader),
+    ):
+        with pytest.raises(CheckpointError, match="lack a part of params"):
+            read()
+
+
+def test_a_node_or_a_rank_without_runs_writes_no_file(tmp_path):
+    def program(comm):
+        runs = [ArrayRun("params", 0, np.zeros(SIZE, np.float32))] if comm.rank == 3 else []
+        writer = CheckpointWriter(comm, Retention(LocalStore(tmp_path), 1))
+        writer.prepare(runs)
+        writer.require_possible(Manifest("embeddings", 1, META, [LAYOUT]), 1)
+        assert (writer.memory is None) == (comm.rank in (0, 2))
+        return writer.save(Manifest("embeddings", 1, META, [LAYOUT]), runs)
+
+    assert weights.stored_bytes(on_nodes("abab", program)[0]) == 4 * SIZE
+    names = {path.name for path in tmp_path.rglob("*")}
+    assert names == {naming.name_of(1), "manifest.json", naming.shard(1, 2)}
+
+
+def test_a_shard_may_be_as_long_as_the_limit_of_file_size(tmp_path, monkeypatch):
+    planned = CheckpointWriter(threads.alone(), Retention(LocalStore(tmp_path), 1))
+    planned.prepare([ArrayRun("params", 0, BITS.view(np.float32))])
+
+    def require(limit, count):
+        monkeypatch.setattr(writer, "resource", mock.Mock(getrlimit=lambda kind: (limit, -1)))
+        planned.require_possible(Manifest("embeddings", 1, META, [LAYOUT]), count)
+
+    require(4 * 4096, count=1)
+    require(0, count=0)
+    for limit in (0, 4 * 4096 - 1):
+        with pytest.raises(CheckpointError, match="ulimit -f"):
+            require(limit, count=1)

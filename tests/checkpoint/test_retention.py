@@ -1,0 +1,63 @@
+"""Which checkpoints stay, and what is said when one cannot be completed."""
+
+from unittest import mock
+
+import numpy as np
+import pytest
+
+from hpcai.checkpoint import format, naming
+from hpcai.checkpoint.contents import Manifest
+from hpcai.checkpoint.local import LocalStore
+from hpcai.checkpoint.retention import Retention
+from hpcai.checkpoint.shards import ArrayRun
+from hpcai.checkpoint.writer import CheckpointWriter
+from hpcai.comm import threads
+from hpcai.errors import CheckpointError
+from tests.checkpoint.test_writer import LAYOUT, META
+
+
+def save(retention, step, best):
+    """Save a step of a private run that keeps its best checkpoint; return the steps that stay."""
+    privacy = {"privacy": {"steps": step}}
+    progress = {"step": step, "history": [], "loss_sum": 0, "samples": 0} | privacy
+    progress["best"] = best and {"metric": "loss", "step": best, "value": 1}
+    meta = META | privacy | {"keeps_best": True, "progress": progress}
+    runs = [ArrayRun("params", 0, np.ones(LAYOUT.size, np.float32))]
+    writer = CheckpointWriter(threads.alone(), retention)
+    writer.save(Manifest("embeddings", step, meta, [LAYOUT]), runs)
+    return [*map(naming.step_of, retention.store.names())]
+
+
+def test_the_best_stays_beside_the_newest_until_a_better_one_is_durable(tmp_path, capsys):
+    store = mock.Mock(wraps=LocalStore(tmp_path))
+    retention = Retention(store, 2)
+    assert (save(retention, 1, None), retention.best) == ([1], "")
+    assert save(retention, 2, best=2) == [1, 2]
+    assert save(retention, 3, best=2) == [1, 2, 3]
+    assert save(retention, 4, best=2) == [2, 3, 4]
+    assert not retention.has(naming.name_of(1))
+    retention = Retention(store, 2)
+    retention.scan()
+    assert retention.last.endswith(naming.name_of(4))
+    assert save(retention, 6, best=5) == [2, 4, 6], "step 5 was never written"
+    step, best = format.read(retention.best)
+    assert step == best.meta["best_kept"] == 2
+    assert best.meta["privacy"] == best.meta["progress"]["privacy"] == {"steps": 6}
+    assert save(retention, 7, best=7) == [6, 7]
+    store.remove.assert_called_once_with(naming.name_of(2))  # the others went with a commit
+    assert not [*tmp_path.glob(".writing*")]
+    assert capsys.readouterr().err == ""
+    store.replace_manifest.side_effect = OSError("no room")
+    assert save(retention, 8, best=7) == [6, 7, 8]
+    assert "states too small an epsilon" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("ranks, more", [([3], ""), ([3, 5], " (and 1 more rank)")])
+def test_a_failure_names_the_first_rank_and_deletes_the_shards(tmp_path, capsys, ranks, more):
+    store = LocalStore(tmp_path)
+    store.write(naming.name_of(1), "shard", memoryview(b"x"))
+    failed = [(rank, "no room") for rank in ranks]
+    with pytest.raises(CheckpointError):
+        Retention(store, 1).commit_and_prune(Manifest("model", 1, {}, []), failed)
+    assert f"written: rank 3: no room{more}; the run goes on" in capsys.readouterr().err
+    assert not [*tmp_path.iterdir()]
