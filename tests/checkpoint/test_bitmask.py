@@ -107,6 +107,7 @@ def test_the_file_is_one_of_safetensors(both):
     np.testing.assert_array_equal(tensors["params/0.compressed"], expected[nonzero])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mesh", [["--zero", "3"], ["--mesh", "pp=2"]], ids=" ".join)
 def test_a_run_goes_on_from_either_to_the_same_bits(both, tmp_path, mesh):
     ends = []

@@ -395,6 +395,7 @@ def continues(tmp_path, flags, stages, total, relative=1e-4):
     assert worst < relative
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", STEPS)
 @pytest.mark.parametrize("case", CURVES)
 def test_the_loss_goes_on_with_other_numbers_of_ranks(tmp_path, case, steps):

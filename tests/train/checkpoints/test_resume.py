@@ -43,6 +43,7 @@ def train(tmp_path, data, steps, *flags, ranks=2):
     return threads.run(ranks, lambda comm: fit(chosen, comm))[-1]
 
 
+@pytest.mark.slow
 def test_the_same_data_resume_under_another_name_and_format(tmp_path):
     (tmp_path / "there").mkdir()
     train(tmp_path, table(tmp_path / "one.csv", ROWS), 3)
@@ -207,6 +208,7 @@ def test_an_epochs_record_is_of_its_own_samples():
     assert (progress.step, progress.loss_sum, progress.samples) == (4, 0.0, 0)
 
 
+@pytest.mark.slow
 def test_a_run_counts_its_epochs_on_when_a_checkpoint_omits_the_first_records(
     tmp_path, monkeypatch, capsys
 ):

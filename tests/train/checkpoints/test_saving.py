@@ -257,6 +257,7 @@ class Slow(LocalStore):
         super().write(name, file, content)
 
 
+@pytest.mark.slow
 def test_a_new_saver_keeps_only_the_threads_of_the_old_one(tmp_path):
     chosen = options(tmp_path, "--hidden", "16")
     Slow.go.clear()

@@ -61,6 +61,7 @@ part can refuse.
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stage", STAGES)
 def test_a_late_refusal_leaves_the_earlier_run_in_place(earlier, tmp_path, monkeypatch, stage):
     folder = shutil.copytree(earlier, tmp_path / "run")
