@@ -454,3 +454,13 @@ def test_a_shard_may_be_as_long_as_the_limit_of_file_size(tmp_path, monkeypatch)
     for limit in (0, 4 * 4096 - 1):
         with pytest.raises(CheckpointError, match="ulimit -f"):
             require(limit, count=1)
+
+
+@pytest.mark.parametrize(
+    "place, name, words",
+    [(writer.local, "buffer", "which is not free"), (LocalStore, "write", "rank 0: no room")],
+)
+def test_a_lack_of_memory_or_room_is_a_checkpoint_error(tmp_path, monkeypatch, place, name, words):
+    monkeypatch.setattr(place, name, mock.Mock(side_effect=OSError("no room")))
+    with pytest.raises(CheckpointError, match=words):
+        save(threads.alone(), tmp_path)
