@@ -61,6 +61,7 @@ part can refuse.
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stage", STAGES)
 def test_a_late_refusal_leaves_the_earlier_run_in_place(earlier, tmp_path, monkeypatch, stage):
     folder = shutil.copytree(earlier, tmp_path / "run")
@@ -73,6 +74,7 @@ def test_a_late_refusal_leaves_the_earlier_run_in_place(earlier, tmp_path, monke
     assert fit(folder, weights=str(folder)).summary["steps"] == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "layout", ["new folder", "linked checkpoints", "tensorboard", "first tensorboard", "private"]
 )
@@ -99,6 +101,7 @@ def test_any_folder_is_restored(tmp_path, monkeypatch, layout):
     assert contents(tmp_path) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options, message",
     [
