@@ -195,7 +195,7 @@ class CountsHeader:
             return
         layout = self._place.layout
         sent = _checked_counts(listed, rows, layout.size)
-        self.sent = sent
+        self.sent = tuple(sent)  # the caller may change its list
         self._arguments = arguments
         bounds_and_counts = np.array((0, *itertools.accumulate(sent), *sent, 0), np.int64)
         self._written = bounds_and_counts[self._order]

@@ -14,6 +14,7 @@ from hpcai.core.xp import bfloat16
 from hpcai.errors import RankMismatch
 from hpcai.ops import native
 from tests.support import device
+from tests.support.nodes import on_nodes
 
 UFUNCS = {
     "sum": np.add,
@@ -446,3 +447,14 @@ def test_arrays_of_cupy():
         )
 
     assert threads.run(2, program) == [[3]] * 2
+
+
+def test_a_list_of_counts_may_be_changed_after_its_call():
+    def program(comm):
+        x = np.array([1, 2]) + 10 * comm.rank
+        counts = [2, 0]
+        comm.alltoallv(x, counts)
+        counts.reverse()
+        return comm.alltoallv(x, [1, 1] if comm.rank else [2, 0]).tolist()
+
+    assert on_nodes("ab", program) == [[1, 2, 11], [12]]
