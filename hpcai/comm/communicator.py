@@ -1150,6 +1150,8 @@ class Communicator:
             # Wait for the work with a heartbeat; `.result` then returns its value, or raises.
             local_work = work if self.rank == 0 else lambda: cast(T, None)
             work = patience.run(self, local_work).result
+        if self.size > 1:
+            self.guard.admit("on_root")  # an error of earlier calls is not sent as that of `work`
         result: Any = None
         if self.rank == 0:
             guard = self.guard.closed_for("on_root") if self.size > 1 else contextlib.nullcontext()

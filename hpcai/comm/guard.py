@@ -143,7 +143,6 @@ class CallGuard:
     @contextlib.contextmanager
     def closed_for(self, call_name: str) -> Iterator[None]:
         """Refuse calls within the body, during which the other ranks make no calls."""
-        background.settle_submitted(threading.current_thread())
         if getattr(self.native, "in_call", False):  # the fast path does not enter the guard
             raise nested_error(call_name, "a collective")
         self.enter(call_name)

@@ -321,3 +321,23 @@ def test_the_background_thread_takes_the_fast_path_instead_of_its_caller(comm):
     if counts[0] > 1:
         pytest.skip("this communicator has no fast path")
     assert counts == [1, 1, 1]
+
+
+@pytest.mark.parametrize(
+    "call", [lambda c: c.barrier(), lambda c: c.iallreduce(1).wait(), lambda c: c.on_root(int)]
+)
+def test_the_next_call_waits_for_submitted_calls_and_raises_their_first_error(call):
+    def program(comm):
+        runner = Background()
+        runner.submit(lambda: runner.unreported.extend([KeyError(), OSError()]))
+        with pytest.raises(KeyError):
+            call(comm)
+        runner.submit(comm.barrier)
+        call(comm)
+        runner.start(comm.barrier)
+        with pytest.raises(UsageError, match="Background runs calls of this thread"):
+            call(comm)
+        runner.abandon(KeyError())
+
+    threads.run(2, program)
+    assert not background.computing
