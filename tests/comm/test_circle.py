@@ -20,6 +20,7 @@ OVER_TCP = {
 
 @needs_mpirun
 @pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
+@pytest.mark.slow
 def test_a_circle_of_waits_through_shared_memory_and_messages_ends():
     code, out, err = run(4, program=(str(Path(__file__).with_name("circle.py")),), **OVER_TCP)
     assert code == 0, err

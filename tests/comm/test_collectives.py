@@ -14,6 +14,9 @@ from hpcai.ops import native
 from tests.comm.pacing import cut_finely
 from tests.support.laws import OPS, RANKS, SIZES, assert_reduced, shares
 
+ONE_LAST = (*RANKS[1:], 1)
+"""A single rank sends nothing. In this order `each_value` tries each way on several ranks."""
+
 
 @pytest.fixture(
     params=["ring", "ring in many segments", "node", "node by reach", "node on symmetric arrays"]
@@ -37,8 +40,9 @@ def way(request, monkeypatch):
     return ("node" if "node" in request.param else "ring"), array
 
 
-@pytest.mark.parametrize("size", RANKS)
+@pytest.mark.parametrize("size", ONE_LAST)
 @pytest.mark.parametrize("name", DTYPES)
+@pytest.mark.each_value
 def test_allreduce_equals_the_plain_reduction_with_the_same_bytes_on_all_ranks(name, size, way):
     algorithm, array = way
 
@@ -60,8 +64,9 @@ def test_allreduce_equals_the_plain_reduction_with_the_same_bytes_on_all_ranks(n
             assert first.tobytes() == other[n, op].tobytes()
 
 
-@pytest.mark.parametrize("size", RANKS)
+@pytest.mark.parametrize("size", ONE_LAST)
 @pytest.mark.parametrize("name", ["bf16", "f32", "i64"])
+@pytest.mark.each_value
 def test_reduce_scatter_then_allgather_is_allreduce(name, size, way):
     algorithm, array = way
 
@@ -79,8 +84,9 @@ def test_reduce_scatter_then_allgather_is_allreduce(name, size, way):
     threads.run(size, program)
 
 
-@pytest.mark.parametrize("size", RANKS)
+@pytest.mark.parametrize("size", ONE_LAST)
 @pytest.mark.parametrize("name", DTYPES)
+@pytest.mark.each_value
 def test_halving_and_doubling(name, size, monkeypatch):
     """In messages so short that the longest array is hundreds; there with one operation, unless
     HPCAI_ALL=1.
@@ -107,7 +113,8 @@ def test_halving_and_doubling(name, size, monkeypatch):
         assert len({r[n, op].tobytes() for r in results}) == 1
 
 
-@pytest.mark.parametrize("size", RANKS)
+@pytest.mark.parametrize("size", ONE_LAST)
+@pytest.mark.each_value
 def test_allgather_takes_any_dtype(size, way):
     algorithm, array = way
 
@@ -226,7 +233,8 @@ def test_streams_of_two_communicators_may_run_beside_each_other(monkeypatch):
     )
 
 
-@pytest.mark.parametrize("size", RANKS)
+@pytest.mark.parametrize("size", ONE_LAST)
+@pytest.mark.each_value
 def test_alltoall_is_a_transposition(size, way, monkeypatch):
     algorithm, array = way
     if algorithm == "ring":
@@ -249,6 +257,7 @@ def test_alltoall_is_a_transposition(size, way, monkeypatch):
 
 
 @pytest.mark.parametrize("size", [2, 3])
+@pytest.mark.slow
 def test_elements_longer_than_a_segment_are_moved(size, way):
     algorithm, array = way
 
@@ -267,7 +276,8 @@ def test_elements_longer_than_a_segment_are_moved(size, way):
     threads.run(size, program)
 
 
-@pytest.mark.parametrize("size", RANKS)
+@pytest.mark.parametrize("size", ONE_LAST)
+@pytest.mark.each_value
 def test_broadcast_from_every_root(size, way):
     algorithm, array = way
 
@@ -343,6 +353,7 @@ def test_nan_and_infinity_reach_every_rank():
 @pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
 @pytest.mark.parametrize("name", DTYPES)
 @pytest.mark.parametrize("size", [2, 3, 5])
+@pytest.mark.each_value
 def test_every_path_on_a_node_gives_the_same_bytes(name, size, monkeypatch):
     """Short messages, symmetric arrays, and ordinary ones by reach and through segments, cut
     anywhere: values are folded in the order of ranks.
@@ -380,6 +391,7 @@ def test_every_path_on_a_node_gives_the_same_bytes(name, size, monkeypatch):
 
 @pytest.mark.parametrize("name", DTYPES)
 @pytest.mark.parametrize("size, per_node", [(4, 2), (6, 2), (6, 3), (3, 1), (5, 2), (5, 3)])
+@pytest.mark.each_value
 def test_across_nodes(name, size, per_node, monkeypatch):
     """Nodes have two levels, also nodes of different sizes."""
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", str(per_node))
@@ -427,6 +439,7 @@ def test_an_array_that_is_not_aligned_on_one_rank_is_reduced_as_others_are(algor
 
 @pytest.mark.parametrize("kind", ["allgather", "broadcast"])
 @pytest.mark.parametrize("begin", [0, 5, 63])
+@pytest.mark.each_value
 def test_long_symmetric_arrays_are_copied_whole_wherever_they_begin(kind, begin):
     """Parts of more than 8 MiB, which some processors copy past their cache; what lies beside the
     array stays.

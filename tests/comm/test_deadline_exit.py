@@ -25,6 +25,7 @@ def run(how, limit_s, takes_us):
 
 
 @pytest.mark.parametrize("how", ["native", "numpy"])
+@pytest.mark.slow
 def test_a_body_that_meets_its_deadline_continues(how):
     assert run(how, 2, 1000) == (0, "in time\n", "")
 

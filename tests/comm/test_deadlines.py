@@ -38,7 +38,7 @@ def test_a_collective_deadline_kills_frozen_ranks_and_then_exits(
 
 
 def test_the_restart_exit_code_comes_with_advice(ends, monkeypatch, capsys):
-    running_out(ends, 0.2, RanksLost.exit_code, monkeypatch)
+    running_out(ends, 0.01, RanksLost.exit_code, monkeypatch, start_s=0)
     assert "start again with --resume auto" in capsys.readouterr().err
 
 

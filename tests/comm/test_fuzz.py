@@ -160,6 +160,7 @@ def test_random_collectives_equal_numpy(comm, monkeypatch, per_node):
 
 
 @pytest.mark.parametrize("size", [2, 3, 5])
+@pytest.mark.slow
 def test_arrays_in_flight_are_not_written(size, monkeypatch):
     monkeypatch.setenv("HPCAI_NODE", "0")
     monkeypatch.setattr(threads, "ThreadTransport", LateTransport)

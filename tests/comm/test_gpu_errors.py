@@ -21,7 +21,7 @@ from hpcai.errors import UsageError
 from tests.comm.test_gpu_ranks import all_are_right, needs_kernels
 from tests.support import device
 
-pytestmark = device.only_standin
+pytestmark = [device.only_standin, pytest.mark.slow]
 
 
 @pytest.fixture
@@ -80,7 +80,6 @@ def test_the_watchdog_raises_an_error_before_the_limit_and_polls_only_pending_wo
 
 
 @needs_kernels
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["", "no_peer"])
 def test_threads_on_several_gpus(xp, monkeypatch, fault):
     """Ranks 0 and 2 share a GPU, so one of them finds peer access already enabled."""

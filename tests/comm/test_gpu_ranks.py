@@ -18,6 +18,7 @@ from tests.support.command import needs_mpirun, run
 from tests.support.device import only_standin
 from tests.support.laws import OPS, shares
 
+pytestmark = pytest.mark.slow
 needs_kernels = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
 
 

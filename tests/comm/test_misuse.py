@@ -23,6 +23,7 @@ def test_on_threads(cell, shared, monkeypatch):
 @pytest.mark.slow
 @needs_mpirun
 @pytest.mark.parametrize("shared", ["1", "0"])
+@pytest.mark.long_except("1")
 def test_under_mpi(shared):
     code, out, err = run(2, program=("-m", "tests.comm.misuse"), limit=250, HPCAI_NODE=shared)
     print(out)
@@ -52,6 +53,7 @@ def test_init_from_threads_is_one_start():
 
 
 @needs_mpirun
+@pytest.mark.slow
 def test_a_program_that_does_not_wait_for_its_calls_ends_with_a_message():
     code, _, err = run(2, program=("-c", NOT_WAITED_FOR))
     assert code == 2

@@ -87,6 +87,7 @@ def test_what_cannot_be_compared_is_refused_on_all_ranks():
 
 
 @pytest.mark.parametrize("library", ["torch", "jax.numpy"])
+@pytest.mark.slow
 def test_arrays_of_other_libraries_are_compared_by_their_bits(library):
     xp = pytest.importorskip(library)
     assert problems({"x": xp.ones(3)}, {"x": xp.ones(3)}) == [""] * 3
@@ -102,7 +103,9 @@ def test_arrays_of_other_libraries_are_compared_by_their_bits(library):
         assert problems({"x": xp.nn.Parameter(xp.ones(3))}, {"x": xp.ones(3)}) == [""] * 3
 
 
-def test_slow_work_runs_while_the_ranks_keep_calling():
+def test_slow_work_runs_while_the_ranks_keep_calling(monkeypatch):
+    monkeypatch.setattr("hpcai.comm.patience.HEARTBEAT_S", 0.001)
+
     def program(comm):
         def work():
             calls = comm.calls

@@ -253,9 +253,10 @@ def test_under_ulfm_the_program_that_stays_is_told_and_goes_on(job, victim):
             "The job has 2 programs (rank 0: learner; rank 1: solver); for this program's ranks "
             "alone call",
         ),
-        (
+        pytest.param(
             "hpcai.init(MPI.COMM_WORLD)",
             "hpcai.init(comm) waited 6 s for the 2 ranks of the communicator",
+            marks=pytest.mark.long,
         ),
     ],
 )
@@ -370,7 +371,13 @@ def test_a_wait_of_the_whole_job_moves_the_programs_own_messages(job):
     assert job(host=(2, source))[:2] == (0, "2.0\n")
 
 
-@pytest.mark.parametrize("start", ["os.environ['HPCAI_PROGRAM'] = 'learner'", "hpcai.init(team)"])
+@pytest.mark.parametrize(
+    "start",
+    [
+        "os.environ['HPCAI_PROGRAM'] = 'learner'",
+        pytest.param("hpcai.init(team)", marks=pytest.mark.long),
+    ],
+)
 def test_pytorch_takes_the_programs_ranks(job, start):
     pytest.importorskip("torch")
     split = (

@@ -11,6 +11,7 @@ from hpcai.core.xp import bfloat16, to_host
 from hpcai.ops import foreign
 from tests.support import command, device
 
+LIBRARIES = ("torch", "jax", "cupy")
 DTYPES = ("f4", "f2", bfloat16, "?", "c8", "i1", "u2", "i4")
 
 FORMATS = {
@@ -60,7 +61,9 @@ WITH_OUT = {
 }
 
 
-@pytest.fixture(params=["numpy", "torch", "jax", "cupy"])
+@pytest.fixture(
+    params=["numpy", *(pytest.param(name, marks=pytest.mark.slow) for name in LIBRARIES)]
+)
 def move(request):
     """A function that copies a numpy array to a library."""
     if request.param == "cupy":
@@ -78,11 +81,20 @@ def is_same(x, expected):
     return plain(x).dtype == expected.dtype and np.array_equal(plain(x), expected)
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:reduce_scatter returns a copy")
-@pytest.mark.parametrize("per_node", ["2", "1"])
+@pytest.mark.parametrize(
+    "per_node, dtypes",
+    [
+        pytest.param("2", ["f4"], id="f32"),
+        pytest.param("1", [bfloat16], id="bf16 on two nodes"),
+        pytest.param("2", DTYPES, id="all", marks=pytest.mark.long),
+        pytest.param("1", DTYPES, id="all on two nodes", marks=pytest.mark.long),
+    ],
+)
 @pytest.mark.parametrize("form", FORMATS)
-def test_calls_agree_with_those_on_contiguous_numpy_arrays(monkeypatch, move, form, per_node):
+def test_calls_agree_with_those_on_contiguous_numpy_arrays(
+    monkeypatch, move, form, per_node, dtypes
+):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", per_node)
 
     def program(comm):
@@ -92,7 +104,7 @@ def test_calls_agree_with_those_on_contiguous_numpy_arrays(monkeypatch, move, fo
             *((*item, 0) for item in CALLS.items()),
             *((*item, 1) for item in WITH_OUT.items()),
         ]
-        for dtype, (name, call, has_out) in itertools.product(DTYPES, calls):
+        for dtype, (name, call, has_out) in itertools.product(dtypes, calls):
             x, out = (FORMATS[form](v.astype(dtype), move) for v in (values, values + 1))
             before = plain(x)
             if has_out and foreign.is_jax(x):
@@ -123,6 +135,12 @@ def test_calls_agree_with_those_on_contiguous_numpy_arrays(monkeypatch, move, fo
     threads.run(2, program)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("move", ["numpy", "torch", "jax"], indirect=True)
+def test_calls_take_every_dtype(monkeypatch, move):
+    test_calls_agree_with_those_on_contiguous_numpy_arrays(monkeypatch, move, "column", "2", DTYPES)
+
+
 @pytest.mark.parametrize("size", [1, 3])
 def test_a_value_without_axes_is_gathered_as_a_number_is(move, size):
     def program(comm):
@@ -139,6 +157,7 @@ def test_a_value_without_axes_is_gathered_as_a_number_is(move, size):
     threads.run(size, program)
 
 
+@pytest.mark.slow
 def test_changes_of_a_chunk_reach_allgather_or_there_is_a_warning():
     torch = pytest.importorskip("torch")
 
@@ -165,6 +184,7 @@ def test_a_strided_receive_is_written_once():
     assert grid.tolist() == [[2, 1]] * 3
 
 
+@pytest.mark.slow
 def test_an_adopted_tensor_is_symmetric():
     torch = pytest.importorskip("torch")
 
@@ -178,6 +198,7 @@ def test_an_adopted_tensor_is_symmetric():
     threads.run(2, program)
 
 
+@pytest.mark.slow
 def test_a_call_that_cuts_the_graph_warns_at_the_line_of_the_program():
     torch = pytest.importorskip("torch")
     calls = [
@@ -203,6 +224,7 @@ def test_a_call_that_cuts_the_graph_warns_at_the_line_of_the_program():
         threads.run(2, program)
 
 
+@pytest.mark.slow
 def test_the_advice_for_a_tensor_that_cannot_be_written_keeps_the_result():
     torch = pytest.importorskip("torch")
 

@@ -105,6 +105,7 @@ def namespaces(process):
 
 @pytest.mark.parametrize("speedup", ["0", "inf"], ids=["connections", "messages"])
 @pytest.mark.parametrize("per_host", [1, 2])
+@pytest.mark.long_except("1-connections", "2-messages")
 def test_every_algorithm_across_a_link(per_host, speedup, tmp_path):
     if why := refused():
         pytest.skip(why)
@@ -135,6 +136,7 @@ sys.stdout.write(f"sent {comm.layout.node_of(comm.rank)} {sent() - before}\\n")
 
 
 @pytest.mark.parametrize("speedup", ["0", "inf"], ids=["connections", "messages"])
+@pytest.mark.long_except("connections")
 def test_the_interfaces_count_the_bytes_that_the_counter_predicts(speedup, tmp_path):
     """Headers and acknowledgments add up to 7 % if packets are cut at the interface's MTU."""
     if why := refused():
@@ -155,6 +157,7 @@ def test_the_interfaces_count_the_bytes_that_the_counter_predicts(speedup, tmp_p
         assert counted <= int(sent) <= 1.07 * counted
 
 
+@pytest.mark.long
 def test_reproducible_training_gives_the_same_bits_across_a_link_as_on_one_rank(tmp_path):
     if why := refused():
         pytest.skip(why)
@@ -178,6 +181,7 @@ def test_reproducible_training_gives_the_same_bits_across_a_link_as_on_one_rank(
         assert all(array.tobytes() == other[name].tobytes() for name, array in first.items())
 
 
+@pytest.mark.long
 def test_the_lossless_codec_changes_no_bit_of_a_training_across_a_link(tmp_path):
     if why := refused():
         pytest.skip(why)
@@ -220,6 +224,7 @@ def struck(tmp_path, epochs, stall_s=4, **how):
     return process.returncode, err
 
 
+@pytest.mark.long
 def test_a_link_that_comes_back_costs_the_time_it_was_away(tmp_path):
     code, err = struck(tmp_path, 20, stall_s=60, CUT_S="2")
     assert code == 0, err
@@ -264,6 +269,7 @@ time.sleep(1000)
 
 @pytest.mark.parametrize("name", ["TERM", "INT", "HUP", "KILL"])
 @pytest.mark.parametrize("early", [True, False])
+@pytest.mark.long_except("True-INT", "False-TERM")
 def test_a_signal_at_any_time_leaves_nothing_behind(tmp_path, name, early):
     """While namespaces are made, or while ranks are at work.
 
