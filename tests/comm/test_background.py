@@ -3,6 +3,7 @@
 import sys
 import threading
 import time
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -261,16 +262,6 @@ def test_a_thread_ends_with_its_background():
     assert not thread.is_alive()
 
 
-def test_messages_may_be_waited_for_at_once():
-    def program(comm):
-        if comm.rank:
-            return comm.recv(np.zeros(3), 0).tolist()
-        comm.send(np.arange(3.0), 1)
-        return None
-
-    assert threads.run(2, program)[1] == [0.0, 1.0, 2.0]
-
-
 def test_the_earlier_name_of_symmetric_arrays_warns():
     def program(comm):
         with pytest.warns(DeprecationWarning, match="comm.symmetric_empty"):
@@ -341,3 +332,23 @@ def test_the_next_call_waits_for_submitted_calls_and_raises_their_first_error(ca
 
     threads.run(2, program)
     assert not background.computing
+
+
+def test_the_kernels_know_who_calls_and_computes_until_a_wait_or_a_fork(monkeypatch):
+    known = {}
+    kernels = SimpleNamespace(
+        set_acts_as=lambda idents: known.update(acts_as=dict(idents)),
+        set_computing=lambda computing: known.update(computing=computing),
+    )
+    monkeypatch.setattr(background.native, "kernels", lambda: kernels)
+    for name in ("acts_as", "outstanding", "_workers"):
+        monkeypatch.setattr(background, name, {})
+    runner = Background()
+    caller = threading.get_ident()
+    for end in (runner.wait, background._reset_after_fork):
+        runner.start(int)
+        assert known == {"acts_as": {caller: 0, runner._thread.ident: caller}, "computing": True}
+        end()
+        assert known == {"acts_as": {}, "computing": False}
+        assert not background.outstanding
+    runner.wait()

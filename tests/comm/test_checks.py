@@ -4,6 +4,7 @@ tests/comm/misuse.py makes such calls on ranks.
 """
 
 import pickle
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -225,3 +226,84 @@ def test_an_error_that_pickle_does_not_restore_is_sent_as_its_name_and_text(erro
     received = pickle.loads(pickle.dumps(pickles.picklable_error(error)))
     assert type(received) is HpcaiError
     assert str(received) == f"{type(error).__name__}: no"
+
+
+@pytest.mark.parametrize(
+    "shape, strides, overlaps",
+    [
+        ((2,), (3,), True),
+        ((2,), (-4,), False),
+        ((1, 2), (0, 8), False),
+        ((2, 3), (20, 8), False),
+        ((2, 3), (19, 8), True),
+    ],
+)
+def test_elements_overlap_if_a_stride_is_shorter_than_what_it_steps_over(shape, strides, overlaps):
+    x = np.ndarray(shape, np.float32, bytearray(64), 8, strides)
+    assert checks.may_overlap_itself(x) is overlaps
+    assert checks.needs_c_order("allreduce", x) is not overlaps
+
+
+def test_integer_sums_that_may_overflow():
+    for values in ([], [-42, 42]):
+        assert not checks.may_overflow(np.array(values, np.int8), 3)
+    for values in ([43], [-43, 0]):
+        assert checks.may_overflow(np.array(values, np.int8), 3)
+    for dtype, op, wide in [("i2", "mean", "i8"), ("i2", "sum", "i2"), ("i4", "mean", "i4")]:
+        assert checks.reducible_copy(np.ones(1, dtype), op).dtype == wide
+
+
+def test_members_and_tags_of_groups():
+    assert checks.group_problem([3, 0], 32767, 3, 4) is None
+    for ranks in ((), 3, (3, 3), (3, 4), (3, -1), (3, True)):
+        assert "different ranks from 0 to 3" in str(checks.group_problem(ranks, 0, 3, 4))
+    for tag in (-1, 32768, 1.0):
+        assert "a tag from 0 to 32767" in str(checks.group_problem([3], tag, 3, 4))
+
+
+def test_a_bucket_has_plain_f32_arrays_of_its_lengths_and_a_residual_that_covers_it():
+    call = SimpleNamespace(lengths=[2], extent=3, form="int8")
+    x = np.zeros(4, np.float32)
+    for residual in (None, x[:3], x):
+        assert checks.bucket_problem(call, [x[:2]], residual) is None
+    assert "lengths [2, 3], got [2, 2]" in str(checks.bucket_problem(call, [x[:2]], x[:2]))
+    for run in (x[::2], np.zeros(2), np.broadcast_to(x[:2], 2)):
+        assert "contiguous, writeable f32" in str(checks.bucket_problem(call, [run], None))
+
+
+@pytest.mark.parametrize(
+    "kind, x, ending",
+    [
+        ("alltoall", [FIXED], "got builtins.list"),
+        ("alltoall", [FIXED, 3, FIXED], "got builtins.list"),
+        ("alltoall", [1, 2], "got builtins.list"),
+        ("alltoall", (FIXED, 3), "pass the array itself, and any counts as an argument"),
+        ("gather", None, "NoneType; for Python values, use gather_object"),
+        ("gather", np.float32(1), "float32; pass y = np.array(x), which then holds the result"),
+        ("allreduce", np.zeros(1, "S4"), "got |S4"),
+        ("allreduce", np.zeros(1, ">M8[s]"), "got >M8[s]"),
+        ("allgather", np.zeros((2, 3)).T, "x = x.clone()"),
+    ],
+)
+def test_advice_is_given_only_where_it_helps(kind, x, ending):
+    assert str(checks.array_problem(kind, x, "sum")).endswith(ending)
+
+
+def test_gpu_arrays_have_keys_of_their_own_and_need_c_order_for_a_chunk(monkeypatch):
+    def keys():
+        return [
+            checks.key(0, "gather", GAPS, "", 0, name, None, thread)
+            for name in ALGORITHMS
+            for thread in range(70)
+        ]
+
+    on_host = keys()
+    assert checks.chunk_problem("reduce_scatter", GAPS) is None
+    monkeypatch.setattr(checks, "namespace", lambda x: "cupy")
+    assert not set(on_host) & set(keys())
+    assert list(map(checks.without_device, keys() + on_host)) == 2 * on_host
+    assert checks.describe("mean", FIXED, "", "int8", 1).endswith("on a GPU int8 (call 1)")
+    assert "with strides (32, 16)" in str(checks.chunk_problem("reduce_scatter", GAPS))
+    assert checks.chunk_problem("allreduce", GAPS) is None
+    for x in (GAPS[0], GAPS.copy()):
+        assert checks.chunk_problem("reduce_scatter", x) is None

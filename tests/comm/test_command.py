@@ -2,10 +2,23 @@
 ranks is raised.
 """
 
+import signal
+import sys
+from unittest.mock import Mock
+
 import pytest
 
 from hpcai.comm import command, job, threads
-from hpcai.errors import DataError, HpcaiError, RankFailed, RankMismatch, StallError
+from hpcai.comm.launch.launcher import Launch
+from hpcai.errors import (
+    DataError,
+    HpcaiError,
+    Preempted,
+    RankFailed,
+    RankMismatch,
+    StallError,
+    UsageError,
+)
 
 
 def raising(error):
@@ -58,3 +71,25 @@ def test_ranks_that_survive_failures_are_not_asked_before_the_end(monkeypatch, c
     monkeypatch.setattr(type(comm), "leave", lambda self: pytest.fail("the other ranks were asked"))
     assert command.run_command("tool", raising(OSError("no space")), comm) == 1
     assert capsys.readouterr().err == "tool: error: no space\n"
+
+
+@pytest.mark.parametrize(
+    "error, code, failed", [(None, 0, False), (Preempted("", 85), 85, False), (OSError(), 1, True)]
+)
+def test_a_command_ends_its_job_and_ignores_late_signals(monkeypatch, error, code, failed):
+    monkeypatch.setattr(job, "init", threads.alone)
+    monkeypatch.setattr(job, "end", lambda *ending: ending)
+    assert command.run_command("tool", Mock(side_effect=error)) == (code, failed)
+    assert signal.getsignal(signal.SIGTERM) == signal.getsignal(signal.SIGUSR1) == signal.SIG_IGN
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_one_rank_prints_the_help_or_the_error_of_the_start(monkeypatch, capsys, rank):
+    monkeypatch.setattr(command, "launch", lambda: Launch("srun", rank, 2, 2))
+    monkeypatch.setattr(
+        command.mismatch, "takes_turn", lambda _, everywhere: everywhere or not rank
+    )
+    monkeypatch.setattr(job, "default", Mock(side_effect=UsageError("no")))
+    monkeypatch.setattr(sys, "argv", ["tool", "-h"])
+    assert [command.run_main("tool", argv, None, print) for argv in (None, [])] == [0, 2]
+    assert capsys.readouterr() == (("", "") if rank else ("['-h']\n", "tool: error: no\n"))

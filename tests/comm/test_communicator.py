@@ -1,12 +1,16 @@
 import threading
 from types import SimpleNamespace
+from unittest.mock import Mock, patch
 
 import numpy as np
 import pytest
 
 from hpcai.comm import threads
+from hpcai.comm.transport.shared_memory import node, staging
 from hpcai.comm.watchdog import stacks
-from hpcai.errors import DataError, RankFailed, RankMismatch
+from hpcai.errors import DataError, RankFailed, RankMismatch, StallError, UsageError
+from hpcai.ops import native
+from tests.support.nodes import on_nodes
 
 
 def everywhere(size, program):
@@ -109,17 +113,6 @@ def test_disagreement_in_a_part_of_the_ranks_names_them_by_their_numbers_in_the_
             assert part in text
 
 
-@CALLS
-def test_disagreement_is_an_error_on_all_ranks_that_shows_both_sides(call, parts):
-    errors = everywhere(2, call)
-    for error in errors:
-        assert isinstance(error, RankMismatch)
-        assert "rank 0" in str(error)
-        assert "rank 1" in str(error)
-        for part in parts:
-            assert part in str(error)
-
-
 def test_a_different_number_of_calls_is_noticed():
     def program(comm):
         for _ in range(2 + comm.rank):
@@ -158,15 +151,6 @@ def test_bad_arguments_are_refused_on_a_single_rank_too():
         threads.run(3, lambda comm: comm.broadcast(np.ones(3), 3))
     with pytest.raises(TypeError, match="objects"):
         threads.run(1, lambda comm: comm.broadcast(np.array([None])))
-
-
-def test_any_shape_is_reduced_in_place():
-    def program(comm):
-        x = np.full((2, 3, 4), 1.5)
-        assert comm.allreduce(x) is x
-        return x
-
-    assert (threads.run(3, program)[1] == 4.5).all()
 
 
 def test_split_groups_and_orders():
@@ -362,18 +346,6 @@ def test_equal_keys_keep_the_order_and_others_change_it():
         assert results == [order] * 3
 
 
-@pytest.mark.parametrize("n", [-1, 2.0, "3", None])
-def test_a_chunk_needs_a_number_of_elements(n):
-    with pytest.raises(ValueError, match=f"chunk expected a number of elements from 0, got {n!r}"):
-        threads.alone().chunk(n)
-
-
-@pytest.mark.parametrize("rank", [-1, 2, 0.0])
-def test_a_chunk_needs_a_rank_of_the_communicator(rank):
-    with pytest.raises(ValueError, match=f"chunk expected a rank from 0 to 1, got {rank}"):
-        threads.run(2, lambda comm: comm.chunk(4, rank))
-
-
 def test_without_shared_memory_its_options_are_refused_and_the_ranks_go_on(monkeypatch):
     monkeypatch.setenv("HPCAI_NODE", "0")
 
@@ -397,3 +369,122 @@ def test_the_chunk_of_a_fortran_array_follows_c_order_and_is_read_only():
     )
     assert [chunk.tolist() for chunk in chunks] == [[0, 3, 6], [9, 12, 15]]
     assert not any(chunk.flags.writeable for chunk in chunks)
+
+
+needs_kernels = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
+
+IN_PLACE = ["allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall"]
+COLLECTIVES = {
+    **{
+        kind: lambda c, kind=kind: getattr(c, kind)(np.ones(c.size))
+        for kind in [*IN_PLACE, "reduce", "gather", "scatter", "allgatherv", "gather_object"]
+    },
+    "alltoallv": lambda c: c.alltoallv(np.ones(c.size), [1] * c.size),
+    "number": lambda c: c.allreduce(1.5),
+    "short integers": lambda c: c.allreduce(np.ones(2, np.int16), "mean"),
+    "out": lambda c: c.reduce_scatter(np.ones(c.size << 13), out=np.ones(1 << 13)),
+}
+
+
+@pytest.mark.parametrize("hosts", ["a", "aa", "aba"])
+def test_a_repeated_collective_counts_once_and_keeps_its_plan(hosts):
+    def program(comm):
+        assert comm.calls == 0
+        for name, call in COLLECTIVES.items():
+            call(comm)
+            call(comm)
+            calls = comm.calls
+            with patch.object(comm.plans, "keep", None):
+                call(comm)
+            assert comm.calls == calls + 1, name
+
+    on_nodes(hosts, program)
+
+
+@pytest.mark.parametrize("name", COLLECTIVES)
+def test_a_mismatch_names_no_root_that_the_call_lacks(name):
+    for error in everywhere(2, lambda c: c.barrier() if c.rank else COLLECTIVES[name](c)):
+        assert "(call 1); rank 1: barrier (call 1)." in str(error)
+        assert "root" not in str(error)
+        assert str(error).endswith("in the same order.")
+
+
+@pytest.mark.parametrize("kind", IN_PLACE)
+def test_the_fast_path_meets_the_checked_path(kind, tmp_path):
+    def program(comm):
+        for shape, dtype in [((2,), "f4"), ((2, 3), "u1"), ((2, 1, 3, 1, 5, 7), "c8")]:
+            x = (
+                np.memmap(tmp_path / "x", dtype, "w+", shape=shape)
+                if comm.rank
+                else np.zeros(shape, dtype)
+            )
+            assert not getattr(comm, kind)(x).any()
+
+    threads.run(2, program)
+
+
+@pytest.mark.parametrize("name", COLLECTIVES)
+def test_an_interrupted_collective_is_the_last(name):
+    comm, _ = threads.run(2, lambda comm: comm)
+    interrupt = Mock(side_effect=TimeoutError("late\nby far"))
+    comm._fast_path = comm._execute = comm.runner.executor.run = interrupt
+    comm._native = SimpleNamespace(interrupted=True)
+    with pytest.raises(TimeoutError):
+        COLLECTIVES[name](comm)
+    with pytest.raises(UsageError, match="group after TimeoutError: late; that ended"):
+        comm.group([0])
+
+
+@pytest.mark.parametrize(
+    "reason, vote, have_ended",
+    [
+        (node.DONE, True, False),
+        (node.INTERRUPTED, True, True),
+        (node.INTERRUPTED, StallError, False),
+    ],
+)
+def test_after_an_interruption_in_shared_memory_ranks_end_by_messages(reason, vote, have_ended):
+    comm = threads.alone()
+    comm._memory = None
+    assert comm._leave_after_interruption() is False
+    comm._memory = Mock(native=Mock(first_to_leave=lambda: (1, reason)))
+    comm.transport.agree = Mock(side_effect=[vote])
+    comm.limit_waits(1e7)
+    assert comm._leave_after_interruption() is have_ended
+    assert (comm.transport.timeout_s < 1e7) == comm.transport.agree.called
+
+
+def test_each_child_has_a_path_of_its_own_that_its_ranks_share():
+    def program(comm):
+        children = [
+            comm.split(0, -comm.rank),
+            comm.split(0),
+            comm.group([1, 0]),
+            comm.group([1, 0], 2),
+        ]
+        return [child.path for child in children]
+
+    assert threads.run(2, program) == [[(1, 1), (2, 0), (-1, 1), (-3, 1)]] * 2
+
+
+@needs_kernels
+def test_a_limit_of_staging_ends_with_its_context():
+    def program(comm):
+        before = comm.staged_bytes
+        with comm.staged_up_to(77):
+            assert comm.staged_bytes == staging.uniform_limits(77)
+        assert comm.staged_bytes == before
+
+    threads.run(2, program)
+    assert on_nodes("ab", lambda comm: comm.staged_bytes) == [staging.uniform_limits(0)] * 2
+
+
+@pytest.mark.parametrize("hosts", ["aab", "ababa", "abbacc", "abb"])
+def test_a_rank_whose_local_rank_some_node_lacks_is_alone_on_its_rail(hosts):
+    rails = min(map(hosts.count, hosts))
+    nodes = len(set(hosts))
+    for rank, levels in enumerate(on_nodes(hosts, lambda comm: comm.levels())):
+        assert levels.node.rank == hosts[:rank].count(hosts[rank])
+        on_rail = ("abc".index(hosts[rank]), nodes) if levels.node.rank < rails else (0, 1)
+        assert (levels.rail.rank, levels.rail.size) == on_rail
+        assert (levels.rails, levels.nodes, levels.ranks) == (rails, nodes, len(hosts))

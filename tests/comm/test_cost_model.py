@@ -248,3 +248,54 @@ def test_all_ranks_choose_the_same_algorithm_and_a_variable_overrides_it(monkeyp
     monkeypatch.setenv("HPCAI_ALGORITHM", "fast")
     with pytest.raises(ValueError, match="unknown algorithm 'fast'"):
         threads.run(2, program)
+
+
+IN_UNITS = Constants(message_s=6000, network_byte_s=2, fold_byte_s=4)
+ONLY_NETWORK = IN_UNITS._replace(fold_byte_s=0)
+
+
+@pytest.mark.parametrize(
+    "kind, nodes, constants, algorithm, most_bytes",
+    [
+        # In R rounds a byte costs 2 (R - 1) + 4 (R + 1) more, and a lap's R latencies are saved.
+        ("allreduce", 2, IN_UNITS, "short", 2 * 6000 / 8),
+        ("allreduce", 8, IN_UNITS, "short", 2 * 18000 / 20),
+        ("reduce_scatter", 8, IN_UNITS, "short", 18000 / 4 / 20),
+        ("broadcast", 3, IN_UNITS, "short", 12000 / 4 / 14),
+        ("broadcast", 4, IN_UNITS, "short", 2 * 12000 / 14),
+        ("allreduce", 2, ONLY_NETWORK, "short", 256 * 1024),
+        # A node's step takes less than four latencies.
+        ("allreduce", 4, IN_UNITS, "halving_doubling", 4 * 24000 / 2 - 1),
+        # On 64 nodes a bundled byte of each of 3 rails crosses 2 more links.
+        ("alltoall", 64, IN_UNITS, "halving_doubling", 64 * 1500 / (3 * 2 * 2) - 1),
+    ],
+)
+def test_the_longest_array_of_an_algorithm(kind, nodes, constants, algorithm, most_bytes):
+    shape = WorldShape(nodes, 3, 3 * nodes)
+    length = int(most_bytes // 2)
+    assert cost_model.choose_for(Call(kind, length, 2), shape, constants) == algorithm
+    assert cost_model.choose_for(Call(kind, length + 1, 2), shape, constants) != algorithm
+
+
+@pytest.mark.parametrize("kind, nodes", [("allreduce", 1), ("allreduce", 3), ("alltoall", 4)])
+def test_few_nodes_gain_nothing_by_halving(kind, nodes):
+    shape = WorldShape(nodes, 1, nodes)
+    assert cost_model.choose_for(Call(kind, 500, 4), shape, IN_UNITS) == "hierarchical"
+
+
+@pytest.mark.parametrize("fold_s, algorithm", [(10, "hierarchical"), (10.01, "halving_doubling")])
+def test_the_ring_may_be_25_percent_slower_than_halving(fold_s, algorithm):
+    """A chunk is a segment, which takes 8 s to send and 10 s to fold. On 16 nodes of 2 rails the
+    ring takes 480 + 30 + 150 = 660 s, and halving 480 + 8 + 40 = 528 s.
+    """
+    segment = 2**19
+    constants = Constants(1, 8 / segment, fold_s / segment)
+    assert cost_model.choose(32 * segment, WorldShape(16, 2, 32), constants) == algorithm
+
+
+@pytest.mark.parametrize("factor, algorithm", [(0.99, "mpi"), (1, "short")])
+def test_the_library_must_be_faster_and_only_all_reduces(factor, algorithm):
+    byte_s = factor * cost_model.predict("short", 64, SHAPE, IN_UNITS) / 64
+    constants = IN_UNITS._replace(library_byte_s=byte_s)
+    assert cost_model.choose(64, SHAPE, constants) == algorithm
+    assert cost_model.choose_for(Call("broadcast", 16, 4), SHAPE, constants) == "short"

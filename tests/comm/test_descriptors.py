@@ -1,7 +1,9 @@
 """Open files: what a communicator takes, and what happens at the limit."""
 
+import errno
 import os
 import resource
+from unittest.mock import Mock
 
 import pytest
 
@@ -55,3 +57,17 @@ def test_a_communicator_keeps_at_most_one_descriptor_and_none_for_a_peer(comm):
     before = own_kinds()
     kept = [comm.split(0) for _ in range(5)]
     assert own_kinds() - before <= len(kept)
+
+
+@pytest.mark.parametrize(
+    "listing, raised_to",
+    [(["fd"] * 11, 2 * 266), (OSError(errno.EMFILE, ""), 2 * 356), (FileNotFoundError(), 2 * 256)],
+)
+def test_a_communicator_makes_room_for_256_files_beside_the_open_ones(
+    monkeypatch, listing, raised_to
+):
+    monkeypatch.setattr(descriptors, "os", Mock(listdir=Mock(side_effect=[listing] * 2)))
+    monkeypatch.setattr(resource, "getrlimit", lambda kind: (100, 4096))
+    monkeypatch.setattr(resource, "setrlimit", Mock())
+    descriptors.shortage(0)
+    resource.setrlimit.assert_called_once_with(resource.RLIMIT_NOFILE, (raised_to, 4096))

@@ -1,18 +1,21 @@
 """The call guard's internal state, which the misuse matrix (misuse.py) cannot see."""
 
 import _thread
+import contextlib
 import gc
 import threading
 import time
 import weakref
 from concurrent.futures import Future, ThreadPoolExecutor
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
-from hpcai.comm import background, threads
+from hpcai.comm import background, guard, threads
 from hpcai.comm.background import Background
-from hpcai.errors import RankMismatch, UsageError
+from hpcai.errors import RankMismatch, StallError, UsageError
+from tests.comm.clock import Clock
 
 
 def test_the_next_thread_takes_the_place_of_one_that_has_ended():
@@ -231,3 +234,79 @@ def test_a_native_thread_is_compared_as_the_owner_but_must_not_overlap():
             comm.on_root(lambda: on_a_native_thread(other.barrier).result(60))
 
     threads.run(2, program)
+
+
+@pytest.fixture
+def owned():
+    """A guard of this thread, whose `native.caller` may take the fast path."""
+    return guard.CallGuard(SimpleNamespace())
+
+
+def test_the_fast_path_is_open_only_between_calls(owned):
+    for context in (owned.lent(), owned.closed_for("on_root")):
+        assert owned.native.caller == threading.get_ident()
+        with context:
+            assert owned.native.caller == 0
+            for begin in (owned.enter, owned.admit):
+                with pytest.raises(UsageError, match="is under way"):
+                    begin("barrier")
+    owned.enter("reduce")
+    with owned.nested():
+        owned.enter("allreduce")
+        owned.leave()
+    assert (owned.inside, owned.native.caller) == ("reduce", 0)
+
+
+@pytest.mark.parametrize(
+    "error, interrupted", [(StallError("first"), False), (UsageError("first"), True)]
+)
+def test_the_first_stall_or_interruption_shuts_the_guard(owned, error, interrupted):
+    owned.native.interrupted = interrupted
+    owned.failed(error)
+    owned.failed(Late("second"))
+    assert owned.native.caller == 0
+    with pytest.raises(UsageError, match="first; that ended a call half-way"):
+        owned.admit("barrier")
+
+
+def test_all_guards_of_an_owner_check_its_calls_after_another_thread_has_called(owned):
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(owned.admit, "barrier").result()
+        later = guard.CallGuard(SimpleNamespace())
+        assert owned.native.caller == later.native.caller == 0 < owned.thread
+        later.admit("barrier")
+        assert owned.native.caller == later.native.caller == threading.get_ident()
+        assert owned.thread == later.thread == 0
+        with later.closed_for("on_root"):
+            pool.submit(later.take_over).result()
+        pool.submit(owned.take_over).result()
+        assert later.owner is threading.current_thread()
+        assert (owned.native.caller, owned.thread) == (pool.submit(threading.get_ident).result(), 0)
+
+
+@pytest.mark.parametrize(
+    "state, waited_s", [("is_calling", 0), ("is_blocked", 0), ("computes", 0.25)]
+)
+def test_another_thread_watches_an_owner_that_computes(monkeypatch, owned, state, waited_s):
+    monkeypatch.setattr(guard, "time", clock := Clock())
+    for name in ("is_calling", "is_blocked"):
+        monkeypatch.setattr(guard.stacks, name, lambda thread, name=name: name == state)
+    with ThreadPoolExecutor(1) as pool:
+        errors = [pool.submit(owned.admit, "barrier").exception() for _ in range(2)]
+    assert [bool(error) for error in errors] == [state == "is_calling"] * 2
+    assert sum(clock.naps) == pytest.approx(waited_s)
+    owned.admit("barrier")
+
+
+def test_threads_are_told_apart_by_their_names_without_digits_and_by_living_namesakes(owned):
+    def number(pool):
+        return pool.submit(lambda: owned.admit("barrier") or owned.thread).result()
+
+    def numbers(*names):
+        with contextlib.ExitStack() as pools:
+            return [number(pools.enter_context(ThreadPoolExecutor(1, name))) for name in names]
+
+    first, second, other = numbers("load1", "load2", "save")
+    assert len({0, first, second, other}) == 4
+    assert numbers("save7", "load8", "load3") == [other, first, second]
+    owned.admit("barrier")

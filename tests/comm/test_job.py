@@ -1,19 +1,22 @@
 """The start and the end of a job, by fakes of MPI, the launcher and the end of a process."""
 
 import contextlib
+import io
 import sys
 import threading
 from types import SimpleNamespace
+from unittest.mock import Mock, call
 
 import pytest
 
-from hpcai.comm import deadlines, job
+from hpcai.comm import deadlines, job, threads
 from hpcai.comm.launch.launcher import Launch
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.watchdog import timeouts
 from hpcai.errors import (
     CheckpointError,
     LaunchError,
+    Preempted,
     RankFailed,
     RankMismatch,
     RanksLost,
@@ -21,6 +24,11 @@ from hpcai.errors import (
     UsageError,
 )
 from tests.comm.ending import Ended
+
+
+@pytest.fixture(autouse=True)
+def new_job(monkeypatch):
+    monkeypatch.setattr(job, "_job", job._Job())
 
 
 @pytest.mark.parametrize("enabled", ["0", "1"])
@@ -70,8 +78,6 @@ def test_a_rank_ends_without_a_vote_if_the_others_are_in_a_recovery(ends, monkey
 
 
 def test_an_adopted_communicator_is_the_world(monkeypatch):
-    monkeypatch.setattr(job._job, "world", None)
-    monkeypatch.setattr(job._job, "replaced", False)
     job.adopt("those that live")
     assert job.init() == "those that live"
     assert job._job.replaced is True
@@ -221,7 +227,6 @@ def hooks(monkeypatch):
     )
     done.closed = []
     monkeypatch.setattr(job, "init", lambda: done.world)
-    monkeypatch.setattr(job._job, "aborts", False)
     monkeypatch.setattr(
         job.library,
         "load",
@@ -399,7 +404,6 @@ def test_a_start_gives_the_world_and_rank_0_says_what_is_slow(
         job.library, "load", lambda: SimpleNamespace(COMM_WORLD=SimpleNamespace(Dup=lambda: "dup"))
     )
     monkeypatch.setattr(job.arrival, "of_job", contextlib.nullcontext)
-    monkeypatch.setattr(job._job, "prepared", False)
     monkeypatch.setattr(job, "_adopt_world", lambda MPI: did.append("singletons"))
     monkeypatch.setattr(job, "_adopt_node", lambda MPI, world: did.append("node"))
     monkeypatch.setattr(job, "first_transport", lambda comm: {"dup": transport}[comm])
@@ -409,7 +413,6 @@ def test_a_start_gives_the_world_and_rank_0_says_what_is_slow(
     monkeypatch.setattr(job.blas, "default_threads", lambda count: did.append("cores"))
     monkeypatch.setattr(job.ops, "is_native", lambda: native)
     monkeypatch.setattr(job.environment, "warn_unknown", lambda who: did.append("unknown"))
-    monkeypatch.setattr(job._job, "world", None)
     assert job.init() is transport
     assert job.init() is transport
     assert did == [
@@ -423,7 +426,6 @@ def test_a_start_gives_the_world_and_rank_0_says_what_is_slow(
     ]
     assert ("native kernels are not built" in capsys.readouterr().err) is words
     hooked = []
-    monkeypatch.setattr(job._job, "replaced", False)
     monkeypatch.setattr(job, "_install_hooks", hooked.append)
     other = SimpleNamespace(rank=1)
     assert job.join(other) is job.init() is other
@@ -438,7 +440,6 @@ def test_an_error_of_all_ranks_is_one_line_and_its_code(hooks, capsys, monkeypat
         if alone:
             raise RankMismatch("others wait")
 
-    monkeypatch.setattr(job._job, "replaced", False)
     hooks.world.leave = leave
     hooks.world.rank = 0
     job._install_hooks(hooks.world)
@@ -459,3 +460,175 @@ def test_an_error_of_all_ranks_is_one_line_and_its_code(hooks, capsys, monkeypat
 def test_the_name_of_a_program_is_a_text_that_is_not_empty(program):
     with pytest.raises(UsageError, match=f"program is {program!r}; expected a name"):
         job.init(program=program)
+
+
+def test_the_default_is_the_only_guest_until_there_is_a_world(monkeypatch):
+    guests = {1: threads.alone(), 2: threads.alone()}
+    monkeypatch.setattr(job.handles, "intracommunicator", int)
+    monkeypatch.setattr(job.guest, "known", guests.get)
+    monkeypatch.setattr(job, "first_guest_listeners", [listener := Mock()])
+    assert job.init(guests[2]) is guests[2]
+    assert job.is_part() is False
+    assert job.init(1) is job.default() is guests[1]
+    assert (job.is_part(), listener.call_count) == (True, 1)
+    assert job.init(2) is guests[2]
+    assert (job.is_part(), listener.call_count) == (False, 1)
+    with pytest.raises(UsageError, match="with several communicators"):
+        job.default()
+    monkeypatch.setenv("HPCAI_PROGRAM", "learner")
+    monkeypatch.setattr(job, "_start", str.upper)
+    assert job.is_part() is True
+    assert job.default() == "LEARNER"
+    assert job.is_part() is False
+    with pytest.raises(UsageError, match=r"after hpcai.init\(\) for all ranks"):
+        job.init(program="solver")
+
+
+def test_a_communicator_has_all_ranks_if_it_is_as_large_as_the_world():
+    comm = threads.alone()
+    assert (job.has_all(comm), job.has_all(None)) == (True, False)
+    for size in (1, 2):
+        job.adopt(SimpleNamespace(size=size))
+        assert job.has_all(comm) is (size == 1)
+
+
+@pytest.mark.parametrize(
+    "came_later, size, stays", [(False, 2, True), (True, 1, False), (True, 3, True)]
+)
+def test_newcomers_end_with_0_unless_only_they_are_left(ends, came_later, size, stays):
+    group = Mock(size=size)
+    world = Mock(size=3, split={int(came_later): group}.get, transport=Mock(all_agree=bool))
+    assert job.release_newcomers(world, came_later) is (group if stays else None)
+    with pytest.raises(Ended):
+        job.end(4)
+    assert ends == [("exit", 4 if stays else 0)]
+
+
+@pytest.mark.parametrize("under_ulfm", [False, True])
+def test_a_failed_program_ends_the_other_programs(ends, hooks, monkeypatch, under_ulfm):
+    assert job.end(4, failed=True) == 4
+    job._job.has_other_programs = True
+    assert job.end(4) == 4
+    monkeypatch.setenv(ulfm.ENABLED, str(int(under_ulfm)))
+    with pytest.raises(Ended, match="4"):
+        job.end(4, failed=True)
+    assert hooks.order == (["last resort"] if under_ulfm else ["last resort", "abort"])
+    assert hooks.naps == ([1.2] if under_ulfm else [1.2, deadlines.LAUNCHER_GRACE_S])
+
+
+@pytest.mark.parametrize("is_last", [False, True])
+def test_survivors_abort_their_own_communicator_and_the_last_exits(
+    ends, hooks, monkeypatch, is_last
+):
+    monkeypatch.setattr(ulfm, "is_last", lambda transport: is_last)
+    job.adopt(hooks.world)
+    hooks.world.transport = transport = Mock()
+    job._install_hooks(hooks.world)
+    with contextlib.suppress(Ended):
+        sys.excepthook(*raised(preempted(0, 3)))
+    assert ends + transport.mock_calls == [("exit", 85) if is_last else call.comm.Abort(85)]
+
+
+@pytest.mark.parametrize(
+    "state, error, calls",
+    [
+        ("", None, [call.limit_waits(timeouts.ENDLESS_S), call.leave()]),
+        ("ending", None, [call.leave()]),
+        ("ending", RankFailed, [call.leave(), call._leave_after_interruption()]),
+        ("replaced", None, [call.leave(), call.transport.all_agree(True)]),
+        ("replaced", RankFailed, [call.leave()]),
+    ],
+)
+def test_how_a_rank_waits_for_the_others_at_its_exit(hooks, state, error, calls):
+    hooks.world = world = Mock(size=2)
+    world.leave.side_effect = error
+    job._install_hooks(world)
+    job._job.replaced = state == "replaced"
+    if state == "ending":
+        job.end(0)
+    hooks.left[0]()
+    assert world.mock_calls == [call.guard.take_over(), *calls]
+    assert hooks.aborted == []
+
+
+def preempted(run_rank, run_size):
+    error = Preempted("as asked", 85)
+    error.run_rank = run_rank
+    error.run_size = run_size
+    return error
+
+
+@pytest.fixture
+def start_guest(ends, hooks, monkeypatch):
+    """A function that starts hpcai on one rank of a host program that has `size` ranks."""
+    monkeypatch.setattr(job.handles, "intracommunicator", lambda handle: threads.alone())
+    monkeypatch.setattr(job, "guest", Mock(known=lambda comm: None, make=lambda comm: comm))
+    for name in ("launcher", "blas", "environment"):
+        monkeypatch.setattr(job, name, Mock())
+
+    def start(size):
+        vars(job.library.load().COMM_WORLD).update(rank=size - 1, size=size)
+        job.default(1)
+
+    return start
+
+
+def test_guests_prepare_their_process_once_and_hook_it_only_among_other_ranks(start_guest):
+    excepthooks = [sys.excepthook]
+    for size in (1, 2, 2):
+        start_guest(size)
+        excepthooks.append(sys.excepthook)
+    assert excepthooks[0] is excepthooks[1] is not excepthooks[2] is excepthooks[3]
+    assert job.blas.default_threads.call_count == 1
+    assert job.environment.check.called
+    job.launcher.adopt_world.assert_called_with(1, 2)
+
+
+def test_a_guest_calls_the_hosts_hooks_and_aborts_while_mpi_runs(start_guest, hooks, capsys):
+    sys.excepthook = host_hook = Mock(side_effect=OSError)
+    threading.excepthook = thread_hook = Mock()
+    start_guest(2)
+    threading.excepthook(threading.ExceptHookArgs([*raised(KeyError()), None]))
+    with pytest.raises(Ended):
+        threading.excepthook(threading.ExceptHookArgs([*raised(preempted(0, 1)), None]))
+    hooks.finalized = True
+    sys.excepthook(*raised(preempted(0, 2)))
+    assert (host_hook.call_count, thread_hook.call_count, hooks.aborted) == (2, 1, [85])
+    assert capsys.readouterr().err == "[rank 1] Preempted: as asked\n"
+
+
+@pytest.mark.parametrize("is_guest", [False, True])
+def test_a_preempted_run_exits_without_an_abort(start_guest, hooks, capsys, is_guest):
+    sys.excepthook = sys.__excepthook__
+    start_guest(3) if is_guest else job._install_hooks(hooks.world)
+    for rank, printed in enumerate(["Preempted: as asked\n", ""]):
+        with pytest.raises(SystemExit, match="85"):
+            sys.excepthook(*raised(preempted(rank, 3)))
+        assert capsys.readouterr().err == printed
+    with contextlib.suppress(Ended):
+        sys.excepthook(*raised(preempted(0, 0)))
+    assert hooks.aborted == [85]
+
+
+@pytest.mark.parametrize("has_turn", [False, True])
+def test_a_failed_start_is_one_line_of_the_rank_whose_turn_it_is(
+    hooks, monkeypatch, capfd, has_turn
+):
+    monkeypatch.setattr(job.library, "load", Mock(side_effect=LaunchError("no MPI")))
+    monkeypatch.setattr(job.mismatch, "takes_turn", lambda launched: has_turn)
+    monkeypatch.setattr(job.host, "age_s", lambda: 2.5)
+    sys.excepthook = sys.__excepthook__
+    assert job.position().size == 1
+    monkeypatch.setattr(job, "launch", lambda: Launch("PALS", 0, 1, 1, knows_size=False))
+    with pytest.raises(LaunchError) as caught:
+        job.position()
+    with pytest.raises(SystemExit, match="1"), contextlib.redirect_stderr(io.StringIO()):
+        sys.excepthook(*raised(caught.value))
+    assert capfd.readouterr().err == "LaunchError: no MPI\n" * has_turn
+    assert job.loading_s() == 2.5
+
+
+def test_a_stall_on_a_thread_ends_a_world_of_one(ends, hooks):
+    job._install_hooks(threads.alone())
+    with pytest.raises(Ended, match="1"):
+        threading.excepthook(threading.ExceptHookArgs([*raised(StallError("the GPU")), None]))

@@ -1,6 +1,7 @@
 """The choice between MPI, connections and the codec, and that no bit depends on it."""
 
 import threading
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -10,6 +11,7 @@ from hpcai.comm.algorithms import hierarchical, table
 from hpcai.comm.algorithms.schedule import Call, Check, Pacing, Receive, Send
 from hpcai.comm.executors.python import LinkKind
 from hpcai.comm.layout import NodeLayout
+from hpcai.comm.links import Way
 from hpcai.comm.transport import tcp_ring
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.core.xp import DTYPES
@@ -128,6 +130,7 @@ def test_a_turn_takes_the_median_of_the_ranks_means_without_the_first(monkeypatc
     "kind", ["allreduce", "reduce_scatter", "allgather", "broadcast", "alltoall"]
 )
 @pytest.mark.parametrize("algorithm", ["hierarchical", "halving_doubling"])
+@pytest.mark.each_value
 def test_each_depth_gives_right_schedules_with_more_segments_than_slots(depth, kind, algorithm):
     layout = NodeLayout(range(3))
     call = Call(kind, 1500, 4)
@@ -283,3 +286,102 @@ def test_communicators_their_parts_and_a_second_thread(comm, monkeypatch):
     connections = [member.runner.links.connections for member in groups if member.size > 1]
     assert None not in connections
     assert len(set(connections)) == len(connections)
+
+
+F32 = np.dtype(np.float32)
+
+
+def links_of(hosts):
+    """Return rank 0's links in a job whose other ranks agree with it."""
+    transport = Mock(rank=0, route=None, allreduce_object=lambda value, combine: value)
+    return links.Links(transport, NodeLayout(hosts), Mock(links.NativeExecutor), Mock())
+
+
+@pytest.mark.parametrize(
+    "hosts, kind, algorithm, nbytes, link",
+    [
+        ("ab", "allreduce", "ring", 2**23 - 1, LinkKind.CONNECTIONS),
+        ("ab", "allreduce", "ring", 2**23, LinkKind.ZERO_COPY),
+        ("aba", "allreduce", "hierarchical", 2**30, LinkKind.CONNECTIONS),
+        ("aba", "allreduce", "ring", 2**23, LinkKind.MESSAGES),
+        ("ab", "allreduce", "halving_doubling", 2**23, LinkKind.MESSAGES),
+        ("ab", "alltoall", "hierarchical", 2**23, LinkKind.MESSAGES),
+    ],
+)
+def test_only_rings_along_rails_use_the_connections(hosts, kind, algorithm, nbytes, link):
+    chosen = links_of(hosts)
+    chosen.connections = Mock(has_zero_copy=True)
+    way = chosen.way(Call(kind, nbytes, 1), F32, algorithm)
+    assert (way.link, way.has_fast_path) == (link, link != LinkKind.ZERO_COPY)
+
+
+@needs_kernels
+def test_the_codec_takes_floats_of_256_kib_a_node_and_never_the_fast_path(monkeypatch):
+    monkeypatch.setenv("HPCAI_LOSSLESS", "1")
+    chosen = links_of("aba")
+    call = Call("allreduce", 2**17, 4)
+    chosen.choose(call, F32)
+    assert not chosen.is_due(call, F32)
+    assert chosen.way(call, F32, "ring") == Way(LinkKind.CODED, links.EAGER_PACING, False)
+    assert chosen.way(call._replace(length=2**17 - 1), F32, "ring") == Way()
+    assert chosen.way(call._replace(kind="broadcast"), F32, "ring") == Way()
+    assert chosen.way(call, np.dtype(np.int32), "ring") == Way()
+
+
+@needs_kernels
+@pytest.mark.parametrize(
+    "rails, gbit, is_slow",
+    [(1, 4.9, True), (1, 5, False), (2, 9.9, True), (16, 39.9, True), (16, 40, False)],
+)
+def test_a_link_is_slow_below_5_gbit_a_rail_and_fast_from_40(monkeypatch, rails, gbit, is_slow):
+    monkeypatch.setattr(links, "_is_one_machine", lambda facts: False)
+    monkeypatch.setattr(tcp_ring, "connect", lambda transport, rail: None)
+    chosen = links_of("ab" * rails)
+    chosen._time_transfer = Mock(side_effect=lambda way, n, repeats: 8 * n * rails / (gbit * 1e9))
+    chosen.choose(Call("broadcast"), F32)
+    assert (chosen.coding is not None, chosen.message_way) == (is_slow, Way())
+    long = (max(2**20 // rails, 2**17), 3)
+    transfers = [timed.args[1:] for timed in chosen._time_transfer.mock_calls]
+    assert transfers == ([long] if gbit == 40 else [long, (2**17, 7)] * 2)
+
+
+@pytest.mark.parametrize(
+    "long, short, is_kept",
+    [(1.1, 0.5, True), (1.09, 1.09, False), (0.95, 2, True), (0.94, 9, False)],
+)
+def test_connections_without_enough_speedup_are_closed(monkeypatch, long, short, is_kept):
+    monkeypatch.setattr(links, "tcp_ring", tcp := Mock())
+    chosen = links_of("ab")
+    chosen._time = lambda way: links.Timing(2, 4)
+    over_mpi = links.Timing(2 * long, 4 * short)
+    assert chosen._try_connections(over_mpi) == ((2, 4) if is_kept else over_mpi)
+    assert (tcp.announce.called, tcp.connect().close.called) == (is_kept, not is_kept)
+    chosen._executor.use.assert_called_with(tcp.connect() if is_kept else None)
+
+
+def test_only_the_first_trial_of_the_codec_reuses_the_probe():
+    chosen = links_of("ab")
+    chosen.bytes_per_s = 2**20 / 8
+    chosen._time_long_transfer = lambda way: 3 if way.link == LinkKind.CODED else 4
+    assert chosen._try_codec(is_first=True) == (2**20, 8, 3)
+    assert chosen._try_codec(is_first=False) == (2**20, 4, 3)
+
+
+@pytest.mark.parametrize(
+    "pacing, segment_kib",
+    [(links.EAGER_PACING, 60), (links.CONNECTIONS_PACING, 256), (links.TLS_PACING, 512)],
+)
+def test_a_trial_sends_its_array_once_to_the_right_in_segments(pacing, segment_kib):
+    place = hierarchical.Place(NodeLayout("abcd"), 0, 1)
+    for more, count in [(0, 4), (2, 6)]:
+        call = Call("allreduce", 1024 * segment_kib + more, 4)
+        steps = links._trial_schedule(place, call, pacing).steps
+        for kind, peer in [(Send, 1), (Receive, 3)]:
+            peers = [step.peer for step in steps[steps.index(Check()) :] if type(step) is kind]
+            assert peers == [peer] * count
+
+
+def test_calls_above_60_kib_are_long_unless_the_opening_or_the_library_carries_them():
+    assert not links.is_long(Call("allreduce", 61440, 1), "ring")
+    for algorithm in ("ring", "short", "mpi"):
+        assert links.is_long(Call("allreduce", 61441, 1), algorithm) == (algorithm == "ring")

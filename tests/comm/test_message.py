@@ -1,13 +1,16 @@
 import threading
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
 from hpcai.comm import message, threads
+from hpcai.comm.borrowed import BorrowedRequest, BufferedReceive
 from hpcai.comm.message import INLINE_BYTES
 from hpcai.comm.transport.threads import _Receive
 from hpcai.core.xp import bfloat16
-from hpcai.errors import RankMismatch, UsageError
+from hpcai.errors import RankMismatch, StallError, UsageError
+from tests.comm.clock import Clock
 
 
 @pytest.mark.parametrize(
@@ -258,3 +261,75 @@ def test_done_raises_the_mismatch_that_wait_would_raise():
                 comm.irecv(np.zeros(4), 0).done()
 
     threads.run(2, program)
+
+
+def test_a_mismatch_names_world_ranks_and_both_arrays():
+    def program(comm):
+        reverse = comm.split(0, -comm.rank)
+        reverse.send(np.ones((2, 3)), 1 - reverse.rank)
+        with pytest.raises(RankMismatch) as caught:
+            reverse.receive(np.ones((2, 2)).T, 1 - reverse.rank).wait()
+        return str(caught.value)
+
+    assert threads.run(2, program)[0] == (
+        "rank 0 receives 32 bytes, Fortran-ordered float64[2, 2], from rank 1, which sent "
+        "48 bytes, float64[2, 3]: dtype and shape must be the same, and the order"
+    )
+
+
+def test_receive_takes_any_dtype_and_send_any_strides():
+    comm = threads.alone()
+    x = np.zeros(8200, np.uint8)
+    requests = [comm.send(np.broadcast_to(np.int16(257), 4100), 0, 1), comm.receive(x, 0, 1)]
+    for request in requests:
+        with comm.guard.closed_for("on_root"), pytest.raises(UsageError, match="done while"):
+            request.done()
+        assert request.done()
+    assert (x == 1).all()
+    with pytest.raises(ValueError, match="elements do not overlap"):
+        comm.receive(np.lib.stride_tricks.as_strided(x, (2,), (0,)), 0)
+
+
+@pytest.mark.parametrize("is_done", [False, True])
+def test_a_send_that_does_not_end_at_once_is_left_to_a_thread(monkeypatch, is_done):
+    monkeypatch.setattr(message.requests, "progress_in_background", (moved := []).append)
+    comm = threads.alone()
+    parts = [Mock(), Mock(done=lambda: is_done)]
+    comm.transport.send = Mock(side_effect=parts)
+    request = comm.send(np.ones(INLINE_BYTES), 0)
+    assert request.done() is is_done
+    assert moved == ([] if is_done else parts[1:])
+    request.wait()
+    assert all(part.wait.called for part in parts)
+
+
+@pytest.mark.parametrize("is_done", [False, True])
+def test_a_borrowed_array_is_given_back_when_its_request_has_ended(is_done):
+    array = Mock()
+    inner = Mock(done=lambda: is_done)
+    for request in (BorrowedRequest(inner, array), BufferedReceive(inner, array.give_back)):
+        array.reset_mock()
+        assert request.done() is array.give_back.called is is_done
+        request.wait()
+        assert array.give_back.called
+    assert inner.wait.call_count == 2
+
+
+def test_an_inbox_returns_the_ranks_whose_messages_came_and_names_the_others(monkeypatch):
+    server, _, client = threads.run(3, lambda comm: comm)
+    clock = Clock()
+    for module in (message, message.timeouts):
+        monkeypatch.setattr(module, "time", clock)
+    monkeypatch.setattr(message, "os", Mock(sched_yield=lambda: clock.sleep(message.YIELD_S)))
+    monkeypatch.setattr(message.timeouts, "stall_error", lambda _, name, late: StallError(late()))
+    inbox = message.Inbox(server, "a push", 1)
+    x = np.zeros((3, 1))
+    for rank in (1, 2):
+        inbox.expect(x[rank], rank)
+    message.send_bare(client, np.ones(1), 0, 1).wait()
+    assert (inbox.wait(), x.tolist()) == ([2], [[0], [0], [1]])
+    server.limit_waits(message.YIELD_S + 1.5 * message.NAP_S)
+    with pytest.raises(StallError, match=r"\[1\]"):
+        inbox.wait()
+    assert clock.naps[0] == message.YIELD_S
+    assert clock.naps[-1] == message.NAP_S

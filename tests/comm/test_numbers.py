@@ -117,3 +117,31 @@ def test_on_all_passes_any_error_on():
         assert comm.allreduce(1) == 3
 
     threads.run(3, program)
+
+
+@pytest.mark.parametrize(
+    "numbers, op, expected, calls",
+    [
+        ((2**52, -(2**52)), "sum", 0, 1),
+        ((2**52 + 1, 2**52), "sum", 2**53 + 1, 2),
+        ((True, True), "sum", 2, 1),
+        ((1, 2), "mean", 1.5, 1),
+        ((1, 2), "max", 2, 1),
+        ((1, 2.5), "min", 1.0, 1),
+        ((0.5, 3.0), "prod", 1.5, 1),
+        ((np.float32(0.5), 3), "max", np.float32(3), 1),
+        ((True, 1), "max", True, 2),
+        ((True, 1), "min", True, 2),
+        ((6, np.int8(3)), "bxor", 5, 2),
+        ((2, 0.5), "land", True, 2),
+    ],
+)
+def test_numbers_that_f64_holds_take_one_call(numbers, op, expected, calls):
+    results = threads.run(2, lambda comm: (repr(comm.reduce(numbers[comm.rank], op)), comm.calls))
+    assert results == [(repr(expected), calls), ("None", calls)]
+
+
+@pytest.mark.parametrize("wrong", [{"op": "bor"}, {"op": "median"}, {"algorithm": "tree"}])
+def test_arguments_are_checked_for_numbers_too(wrong):
+    with pytest.raises((TypeError, ValueError), match="expected an integer|unknown"):
+        threads.alone().allreduce(0.5, **wrong)

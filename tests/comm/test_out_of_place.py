@@ -4,12 +4,14 @@ threads, and against mpi4py.
 
 import functools
 import math
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
-from hpcai.comm import threads
+from hpcai.comm import operands, out_of_place, padded, threads
 from hpcai.comm.algorithms import rooted, uneven
+from hpcai.comm.layout import NodeLayout
 from hpcai.core.xp import bfloat16
 from hpcai.errors import RankMismatch
 from hpcai.ops import native
@@ -146,7 +148,8 @@ LAYOUTS = {
 
 
 @pytest.mark.parametrize("name", LAYOUTS)
-def test_threads_equal_numpy(monkeypatch, name):
+@pytest.mark.parametrize("seeds", [range(5), pytest.param(range(5, 14), marks=pytest.mark.slow)])
+def test_threads_equal_numpy(monkeypatch, name, seeds):
     ranks, variables = LAYOUTS[name]
     for variable, value in variables.items():
         monkeypatch.setenv(variable, value)
@@ -161,7 +164,7 @@ def test_threads_equal_numpy(monkeypatch, name):
         if name == "cyclic":
             comm = comm.split(0, comm.rank % 2)
             assert not comm.layout.is_in_blocks
-        check_cases(comm, range(14), [2, 30, 30_000], functools.partial(by_numpy, comm.rank))
+        check_cases(comm, seeds, [2, 30, 30_000], functools.partial(by_numpy, comm.rank))
 
     threads.run(ranks, program)
 
@@ -447,6 +450,99 @@ def test_arrays_of_cupy():
         )
 
     assert threads.run(2, program) == [[3]] * 2
+
+
+@pytest.mark.parametrize("nodes, limit_bytes", [(2, 2**19), (128, 2**24)])
+def test_changed_parts_are_padded_up_to_a_limit(nodes, limit_bytes):
+    comm = SimpleNamespace(size=nodes, runner=SimpleNamespace(layout=NodeLayout(range(nodes))))
+    tagged = [7 + padded.tag(7, has_changed=False), padded.tag(0, has_changed=True)]
+    row_bytes = limit_bytes // nodes // 8
+    assert padded.capacity(comm, tagged, row_bytes) == 8
+    assert padded.capacity(comm, tagged, row_bytes + 1) == 0
+    assert padded.capacity(comm, tagged[:1], 1) == 0
+
+
+def test_repeated_counts_get_an_exact_schedule():
+    def program(comm):
+        plans = []
+        for call in (
+            lambda: comm.allgatherv(ONES[:1]),
+            lambda: comm.alltoallv(ONES, [np.int8(2), 0]),
+        ):
+            comm.plans.clear()
+            for _ in range(3):
+                call()
+                plans.append(len(comm.plans))
+        return plans
+
+    assert on_nodes("ab", program) == [[2, 3, 3] * 2] * 2
+
+
+def test_out_is_written_directly_only_if_it_is_contiguous_and_apart_from_the_input():
+    grid = np.zeros((3, 3))
+    x = np.zeros(3)
+    for out, source, is_direct in [
+        (x.copy(), x, True),
+        (grid[0], grid[1], True),
+        (x, x, False),
+        (x[:], x, False),
+        (x, x[:], False),
+        (grid[:, 0], x, False),
+    ]:
+        assert (out_of_place.result_for(None, "reduce", (3,), source, out) is out) == is_direct
+        assert operands.is_plain_pair(out, source) is is_direct
+        assert operands.is_plain_pair(source, out) is is_direct
+    for other in (grid, [0.0] * 3, np.zeros(25, np.uint8)[1:].view(float)):
+        assert not operands.is_plain_pair(x, other)
+        assert not operands.is_plain_pair(other, x)
+
+
+@pytest.mark.parametrize(
+    "kind", ["allreduce", "reduce_scatter", "allgather", "reduce", "gather", "allgatherv"]
+)
+def test_an_unfit_out_on_one_rank_is_an_error_on_all(kind):
+    shape = {"allreduce": 4, "reduce": 4, "reduce_scatter": 2, "allgatherv": 8}.get(kind, (2, 4))
+    fit = np.zeros(shape)
+    unfit = {
+        r"got float32\[": fit.astype(np.float32),
+        r"got float64\[3, 4\]": np.zeros((3, 4)),
+        "out that it can write to": np.broadcast_to(fit, shape),
+        f"out of {kind} expected a numpy array": fit.tolist(),
+    }
+
+    def program(comm):
+        for words, out in unfit.items():
+            with pytest.raises(RankMismatch if comm.rank else (TypeError, ValueError), match=words):
+                getattr(comm, kind)(np.ones(4), out=fit if comm.rank else out)
+
+    threads.run(2, program)
+
+
+@pytest.mark.parametrize("hosts", ["aaa", "aba"])
+@pytest.mark.parametrize("length", [7, 2**14])
+def test_reduce_scatter_with_out_only_reads_its_input(hosts, length):
+    def program(comm):
+        for dtype, op in [("f4", "mean"), ("i4", "mean"), ("f8", "max"), ("i4", "lor")]:
+            x = (2**30 + 1024 * np.arange(length)).astype(dtype)
+            x.flags.writeable = False
+            own = x[comm.chunk(length)]
+            out = np.zeros_like(own)
+            assert comm.reduce_scatter(x, op, out=out) is out
+            assert (out == (1 if op == "lor" else own)).all()
+
+    on_nodes(hosts, program)
+
+
+@pytest.mark.parametrize("kind", ["reduce", "gather", "scatter"])
+def test_roots_and_inputs_are_checked_on_all_ranks(kind):
+    def program(comm):
+        call = getattr(comm, kind)
+        assert_same(call(ONES, root=np.int8(1)), call(ONES, root=1))
+        for x, root in [(ONES, 2), (ONES, 1.0), (1.0, 2), (ONES.astype(object), 1), ("text", 1)]:
+            with pytest.raises((TypeError, ValueError) if comm.rank else RankMismatch, match=kind):
+                call(x, root=root) if comm.rank else call(ONES, root=1)
+
+    threads.run(2, program)
 
 
 def test_a_list_of_counts_may_be_changed_after_its_call():

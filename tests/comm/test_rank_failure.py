@@ -1,18 +1,21 @@
 """The surviving ranks after a rank failure: the arrays that they keep, and their votes."""
 
+import contextlib
 import weakref
 from types import SimpleNamespace
+from unittest.mock import Mock, call
 
 import numpy as np
 import pytest
 
-from hpcai.comm import job, threads
+from hpcai.comm import job, rank_failure, threads
 from hpcai.comm.rank_failure import Membership, training_ranks
-from hpcai.comm.watchdog import timeouts
+from hpcai.comm.watchdog import timeouts, watch
 from hpcai.errors import RankFailed, UsageError
 from hpcai.run.run import Run
 from hpcai.run.signals import no_votes
 from hpcai.train import loop
+from tests.comm.clock import Clock
 
 
 class Waited(np.ndarray):
@@ -84,3 +87,61 @@ def test_spares_must_leave_two_ranks_to_train(ranks, spares, more):
         match=f"--spare-ranks {spares} of {ranks} rank.*2 at least must train.*start {more} more",
     ):
         training_ranks(ranks, spares)
+
+
+@pytest.mark.parametrize("target_size, needed", [(3, 0), (4, 1), (7, 2)])
+def test_the_lowest_spares_fill_up_the_training_ranks(monkeypatch, target_size, needed):
+    monkeypatch.setattr(watch, "spare_processes", [])
+
+    def program(comm):
+        world = comm.split(0, -comm.rank).transport
+        world.all_agree = bool
+        assert Membership(world, 5).training() is world
+        membership = Membership(world, target_size, initial_spares=3)
+        training = membership.training(spare=True) if world.rank > 2 else membership.training()
+        assert (membership.spares, membership.spares_needed) == (2, needed)
+        filled = membership.with_spares()
+        assert (filled is world) == (needed == 2)
+        if training:
+            membership.close()
+        else:
+            assert membership.run_ended() is True
+        return training and training.rank, filled and filled.rank
+
+    training, filled = zip(*reversed(threads.run(5, program)), strict=True)
+    assert training == (0, 1, 2, None, None)
+    assert filled == (*range(3 + needed), *[None] * (2 - needed))
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_after_a_failure_a_spare_knows_whether_the_run_had_ended(has_ended):
+    world = Mock(receive=lambda flag, source: flag.fill(has_ended) or Mock())
+    world.send.return_value.wait.side_effect = RankFailed
+    assert Membership(world, 2).run_ended() is has_ended
+    assert world.send.call_args.args[1] == 0
+
+
+@pytest.mark.parametrize(
+    "rank, done, waited_s", [(0, [False, True], 0), (0, RankFailed, 0), (0, bool, 5), (1, bool, 0)]
+)
+def test_rank_0_kills_spares_that_do_not_answer(ends, monkeypatch, rank, done, waited_s):
+    monkeypatch.setattr(rank_failure, "time", clock := Clock())
+    world = Mock(rank=rank, size=3)
+    world.receive.return_value.done.side_effect = done
+    Membership(world, 2, spares=1).close()
+    assert sum(clock.naps) == pytest.approx(waited_s, abs=0.011)
+    assert ends == ([("end frozen", "the end")] if waited_s else [])
+
+
+@pytest.mark.parametrize("fails", ["here", "elsewhere", ""])
+def test_a_failure_on_any_rank_is_raised_after_a_vote(ends, fails):
+    world = Mock(rank=0, size=3, split=lambda color, key: body())
+    world.all_agree.return_value = not fails
+    body = Mock(side_effect=RankFailed if fails == "here" else None)
+    membership = Membership(world, 2, spares=1)
+    for work in (membership.with_spares, rank_failure.all_or_none(world)(body)):
+        with pytest.raises(RankFailed) if fails else contextlib.nullcontext():
+            work()
+    vote = [call.revoke(), call.all_agree(False)] if fails == "here" else [call.all_agree(True)]
+    assert world.mock_calls == 2 * vote
+    assert len(membership.given_up) == (fails == "here")

@@ -1,5 +1,7 @@
 """Released names that hpcai itself no longer uses."""
 
+import threading
+
 import numpy as np
 
 from hpcai.comm import retired, threads
@@ -25,3 +27,16 @@ def test_through_host_applies_own_between_the_exchange_and_the_gather():
         ]
 
     assert threads.run(2, program) == [[[3, 6], [30, 60]]] * 2
+
+
+def test_staged_messages_and_work_on_ranks():
+    comm = threads.alone()
+    x = np.zeros(2)
+    received = retired.StagedReceive(lambda copy: comm.receive(copy, 0), x)
+    assert (received.done(), received.advance()) == (False, False)
+    sent = retired.StagedSend(lambda copy: comm.send(copy, 0), np.array([3.5, 7]))
+    sent.wait()
+    received.wait()
+    assert (sent.done(), x.tolist()) == (True, [3.5, 7])
+    assert retired.alike(comm, threading.get_ident) == threading.get_ident()
+    assert retired.on_root_in_thread(comm, lambda: threading.current_thread().daemon) is True
