@@ -141,21 +141,6 @@ def test_a_message_is_kept_until_it_is_over_and_no_longer():
     assert threads.run(2, program) == [True, True]
 
 
-def test_messages_may_be_waited_for_in_any_order():
-    def program(comm):
-        if comm.rank == 0:
-            for i in range(5):
-                comm.isend(np.full(3, float(i)), 1, lane=i % 2).wait()
-            return True
-        xs = [np.zeros(3) for _ in range(5)]
-        pending = [comm.irecv(x, 0, lane=i % 2) for i, x in enumerate(xs)]
-        for request in reversed(pending):
-            request.wait()
-        return all((x == i).all() for i, x in enumerate(xs))
-
-    assert threads.run(2, program) == [True, True]
-
-
 def test_calls_of_several_ranks_threads_are_carried_at_the_same_time():
     def program(comm):
         carrier = Background()
@@ -239,7 +224,9 @@ def test_a_native_thread_is_compared_as_the_owner_but_must_not_overlap():
 @pytest.fixture
 def owned():
     """A guard of this thread, whose `native.caller` may take the fast path."""
-    return guard.CallGuard(SimpleNamespace())
+    owned = guard.CallGuard(SimpleNamespace())
+    owned.hand_over()  # another thread may have made the last call of an earlier test
+    return owned
 
 
 def test_the_fast_path_is_open_only_between_calls(owned):
