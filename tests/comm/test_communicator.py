@@ -424,8 +424,11 @@ def test_the_fast_path_meets_the_checked_path(kind, tmp_path):
 
 
 @pytest.mark.parametrize("name", COLLECTIVES)
-def test_an_interrupted_collective_is_the_last(name):
+def test_a_collective_begins_within_no_other_and_is_the_last_if_interrupted(name):
     comm, _ = threads.run(2, lambda comm: comm)
+    comm.limit_waits(0.01)
+    with comm.guard.closed_for("on_root"), pytest.raises(UsageError, match="while on_root"):
+        COLLECTIVES[name](comm)
     interrupt = Mock(side_effect=TimeoutError("late\nby far"))
     comm._fast_path = comm._execute = comm.runner.executor.run = interrupt
     comm._native = SimpleNamespace(interrupted=True)

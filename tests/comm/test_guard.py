@@ -27,6 +27,7 @@ def test_the_next_thread_takes_the_place_of_one_that_has_ended():
     results = [None, None]
 
     def use(rank):
+        comms[rank].guard.check("allreduce")  # which a reused thread identifier would skip
         results[rank] = comms[rank].allreduce(np.ones(3))[0]
 
     started = [threading.Thread(target=use, args=(rank,)) for rank in range(2)]
@@ -35,6 +36,7 @@ def test_the_next_thread_takes_the_place_of_one_that_has_ended():
     for thread in started:
         thread.join()
     assert results == [2, 2]
+    assert [comm.guard.owner for comm in comms] == started
 
 
 def test_within_a_call_no_other_begins_and_the_fast_path_is_shut():
