@@ -7,7 +7,7 @@ import pytest
 from hpcai.comm.watchdog import liveness, timeouts
 from hpcai.comm.watchdog.answers import RankAnswer
 from hpcai.errors import StallError
-from tests.comm.transport.clock import Clock
+from tests.support.clock import Clock
 
 
 def test_the_next_rank_is_reported_only_once_the_wait_is_overdue_and_it_is_not_alive(monkeypatch):

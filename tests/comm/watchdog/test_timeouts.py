@@ -13,7 +13,7 @@ import pytest
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.watchdog import election, stacks, timeouts, watch
 from hpcai.errors import RankFailed, StallError, UsageError
-from tests.comm.transport.clock import Clock
+from tests.support.clock import Clock
 
 
 @pytest.fixture(autouse=True)

@@ -22,7 +22,7 @@ from hpcai.comm.launch import host, keyed
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.watchdog import askers, findings, stacks, watch
 from hpcai.comm.watchdog.answers import LEFT, SILENT_HOST, UNASKED, RankAnswer
-from tests.comm.transport.clock import Clock
+from tests.support.clock import Clock
 from tests.support.command import environment, wait_for
 from tests.support.nodes import on_nodes
 

@@ -42,6 +42,8 @@ def catcher(fault: Fault, copy: Path, cases: list[Case], budget_s: float) -> str
     for start, some in _rounds(cases, budget_s):
         _write(path, fault.planted(source))
         failed = _first_failure(copy, start, some)
+        if failed and len(some) > 1:  # another case may have been the cause
+            failed = _first_failure(copy, start, [failed])
         _write(path, source)
         if failed and not _first_failure(copy, start, [failed]):
             return failed.name

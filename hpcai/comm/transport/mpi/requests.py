@@ -131,8 +131,9 @@ class MpiRequest:
         except self.transport.MPI.Exception as error:
             if not ulfm.is_failure(self.transport.MPI, error):
                 raise
+            rank = self.transport.ranks[self.transport.rank]
             raise RankFailed(
-                f"another rank failed while rank {self.transport.rank} waited in "
+                f"another rank failed while rank {rank} waited in "
                 f"{self.activity}{self.transport.advice}"
             ) from None
         self.complete = True

@@ -193,7 +193,8 @@ class MpiTransport:
             if not ulfm.is_failure(self.MPI, error):
                 raise
             raise RankFailed(
-                f"another rank failed while rank {self.rank} waited in {activity}{self.advice}"
+                f"another rank failed while rank {self.ranks[self.rank]} waited in "
+                f"{activity}{self.advice}"
             ) from None
 
     @property
@@ -350,7 +351,8 @@ class MpiTransport:
             return None
         if self.MPI.Group.Compare(new_comm.Get_group(), group) != self.MPI.IDENT:
             raise RankFailed(
-                f"another rank failed in a split, which came out wrong on rank {self.rank}"
+                "another rank failed in a split, which came out wrong on "
+                f"rank {self.ranks[self.rank]}"
             )
         return self._child(new_comm, members, "split")
 

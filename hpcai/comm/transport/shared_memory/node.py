@@ -239,10 +239,11 @@ class Node:
         """Raise RankFailed if one of these ranks has ended, or a rank has reported a failure."""
         ended = [rank for rank in self.native.ended() if rank in missing]
         if ended or self.native.revoked:
-            cause = f"rank {ended[0]} ended" if ended else "another rank failed"
+            ranks = self.transport.ranks
+            cause = f"rank {ranks[ended[0]]} ended" if ended else "another rank failed"
             advice = ulfm.GIVEN_UP if self.given_up else ""
             raise RankFailed(
-                f"{cause} while rank {self.transport.rank} waited in {call_name}{advice}"
+                f"{cause} while rank {ranks[self.transport.rank]} waited in {call_name}{advice}"
             )
 
     def _allocate(self, number: int, stride: int) -> _SharedBlock | None:

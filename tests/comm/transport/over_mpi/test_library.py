@@ -9,7 +9,7 @@ import pytest
 from hpcai.comm.launch.launcher import Launch
 from hpcai.comm.transport.mpi import library
 from hpcai.errors import LaunchError
-from tests.comm.transport.clock import Clock
+from tests.support.clock import Clock
 
 
 @pytest.fixture

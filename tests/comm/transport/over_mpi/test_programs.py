@@ -6,7 +6,7 @@ import pytest
 
 from hpcai.comm.launch.launcher import HYDRA, OPEN_MPI, Launch
 from hpcai.comm.transport.mpi import programs, ulfm
-from tests.comm.transport.clock import Clock
+from tests.support.clock import Clock
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import pytest
 
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.errors import RanksLost
-from tests.comm.transport.clock import Clock
+from tests.support.clock import Clock
 
 
 @pytest.fixture(autouse=True)

@@ -18,7 +18,7 @@ from hpcai.comm.transport.shared_memory import node
 from hpcai.errors import HpcaiError, RankFailed, RankMismatch, StallError, UsageError
 from hpcai.ops import native
 from tests.comm.histories import KINDS, is_right, values
-from tests.comm.transport.clock import Clock
+from tests.support.clock import Clock
 from tests.support.command import needs_mpirun, run, wait_for
 
 pytestmark = pytest.mark.skipif(not native.is_native(), reason="native kernels are not built")
@@ -283,7 +283,7 @@ def test_ranks_allow_their_nearest_common_ancestor_to_attach_and_never_narrow_it
 @pytest.mark.parametrize(
     "status, ends_s, error, words",
     [
-        (node.STALLED, 0, RankFailed, "rank 2 ended while rank 0 waited in barrier$"),
+        (node.STALLED, 0, RankFailed, "rank 0 ended while rank 2 waited in barrier$"),
         (node.ABANDONED, 0, RankFailed, "rank 1 ended"),
         (node.UNREACHED, 0.9, RankFailed, "rank 1 ended"),
         (node.UNREACHED, 1.1, HpcaiError, "denied access"),
@@ -292,7 +292,8 @@ def test_ranks_allow_their_nearest_common_ancestor_to_attach_and_never_narrow_it
 def test_a_failed_call_names_a_rank_that_ends_within_a_second(
     monkeypatch, status, ends_s, error, words
 ):
-    memory = threads.run(3, lambda comm: comm._memory)[0]
+    """By its number in the world, as the launcher knows it."""
+    memory = threads.run(3, lambda comm: comm.split(0, -comm.rank)._memory)[2]
     clock = Clock(monkeypatch, node)
     memory.native = Mock(revoked=False, missing=lambda: [2])
     memory.native.ended = lambda: [1, 2] if clock.now >= 100 + ends_s else []

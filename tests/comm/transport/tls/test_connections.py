@@ -12,7 +12,7 @@ import pytest
 from hpcai.comm.transport.tls import connections
 from hpcai.comm.transport.tls.connections import ANSWER, HEADER, RENEW, WELCOME, Incoming, Outgoing
 from hpcai.comm.transport.tls.matching import Matcher, Transfer
-from tests.comm.transport.clock import Clock
+from tests.support.clock import Clock
 
 LABEL = (b"c" * 16, 7)
 KIB = 1024

@@ -17,9 +17,9 @@ from hpcai.comm.transport.tls import connections, network
 from hpcai.comm.transport.tls.matching import Transfer
 from hpcai.comm.transport.tls.network import PeerAddress, TlsNetwork
 from hpcai.errors import HpcaiError, IntegrityError, UsageError
-from tests.comm.transport.clock import Clock
 from tests.comm.transport.test_tcp_ring import assert_prompt_and_kept_alive
 from tests.comm.transport.tls.relay import STRIKES, Relay, split_records, struck
+from tests.support.clock import Clock
 
 pytest.importorskip("cryptography")
 
