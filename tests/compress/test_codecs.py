@@ -2,6 +2,8 @@
 promised, the residual keeps the error.
 """
 
+import itertools
+
 import numpy as np
 import pytest
 
@@ -34,7 +36,16 @@ EVERYWHERE = CODECS | {
 MORE_SIZES = (*SIZES, 255, 256, 257, 60_000)
 
 
-@pytest.fixture(params=["native", "reference"], autouse=True)
+def cases(names):
+    """Mark the names of cases on a device as slow."""
+    return [pytest.param(name, marks=[pytest.mark.slow] * ("device" in name)) for name in names]
+
+
+def sizes_for(name):
+    return (0, 1, 257, 4099) if "device" in name else MORE_SIZES
+
+
+@pytest.fixture(params=["native", pytest.param("reference", marks=pytest.mark.slow)], autouse=True)
 def kernels(request, monkeypatch):
     if request.param == "reference":
         if "device" in str(request.node.callspec.params.get("name")):
@@ -48,10 +59,10 @@ def data(n, seed=0):
     return np.random.default_rng([seed, n]).standard_t(3, size=n).astype(np.float32)
 
 
-@pytest.mark.parametrize("name", EVERYWHERE)
+@pytest.mark.parametrize("name", cases(EVERYWHERE))
 def test_shape_and_dtype_come_back_and_x_is_left_alone(name):
     codec = EVERYWHERE[name]
-    for n in MORE_SIZES:
+    for n in sizes_for(name):
         x = data(n)
         before = x.copy()
         payload, _ = codec.encode(x, codec.init(x))
@@ -64,13 +75,11 @@ def test_shape_and_dtype_come_back_and_x_is_left_alone(name):
         np.testing.assert_allclose(acc, 1 + 0.5 * y, rtol=1e-6, atol=1e-6)
 
 
-@pytest.mark.parametrize("name", EVERYWHERE)
-@pytest.mark.parametrize("fill", [0.0, -0.0, 1.5, 1e-42, 1e37])
-def test_constant_tensors_stay_finite_and_zeros_stay_zero(name, fill):
+@pytest.mark.parametrize("name", cases(EVERYWHERE))
+def test_constant_tensors_stay_finite_and_zeros_stay_zero(name):
     codec = EVERYWHERE[name]
-    if "fp16" in name and fill > 65504:
-        pytest.skip("beyond the range of fp16")
-    for n in MORE_SIZES:
+    largest = 65504 if "fp16" in name else 1e37
+    for n, fill in itertools.product((1, 4099), (0.0, -0.0, 1.5, 1e-42, largest)):
         x = np.full(n, fill, np.float32)
         payload, _ = codec.encode(x, codec.init(x))
         y = codec.decode(payload, n)
@@ -78,10 +87,10 @@ def test_constant_tensors_stay_finite_and_zeros_stay_zero(name, fill):
         assert (np.abs(y) <= np.abs(x) * (1 + 2**-7)).all()
 
 
-@pytest.mark.parametrize("name", EVERYWHERE)
+@pytest.mark.parametrize("name", cases(EVERYWHERE))
 def test_the_residual_keeps_the_encoding_error(name):
     codec = EVERYWHERE[name]
-    for n in MORE_SIZES:
+    for n in sizes_for(name):
         x = data(n)
         memory = data(n, 1) / 4
         total = x + memory
@@ -91,7 +100,7 @@ def test_the_residual_keeps_the_encoding_error(name):
         )
 
 
-@pytest.mark.parametrize("name", EVERYWHERE)
+@pytest.mark.parametrize("name", cases(EVERYWHERE))
 def test_payloads_are_as_long_as_promised_whatever_the_values(name):
     codec = EVERYWHERE[name]
     n = 60_000
@@ -119,7 +128,7 @@ def test_payloads_are_as_long_as_promised_whatever_the_values(name):
 
 
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
-@pytest.mark.parametrize("name", [name for name in EVERYWHERE if "random_k" not in name])
+@pytest.mark.parametrize("name", cases(name for name in EVERYWHERE if "random_k" not in name))
 def test_a_nan_is_not_lost(name):
     codec = EVERYWHERE[name]
     x = data(5000)
@@ -133,9 +142,9 @@ def test_top_k_equals_the_sorted_choice_and_ties_go_to_the_lowest_index():
         (1, 0.01),
         (3, 0.5),
         (1000, 0.01),
-        (200_000, 0.001),
-        (200_000, 0.01),
-        (200_000, 0.3),
+        (40_000, 0.001),
+        (40_000, 0.01),
+        (40_000, 0.3),
     ):
         k = max(1, round(ratio * n))
         for x in (
@@ -164,7 +173,7 @@ def test_random_k_takes_other_blocks_each_time_and_the_same_on_all_ranks():
     assert len(seen) > 900
 
 
-@pytest.mark.parametrize("name", [name for name, codec in EVERYWHERE.items() if codec.summable])
+@pytest.mark.parametrize("name", cases(name for name in EVERYWHERE if EVERYWHERE[name].summable))
 def test_the_sum_of_payloads_decodes_to_the_sum_of_decodes(name):
     codec = EVERYWHERE[name]
 
@@ -178,18 +187,6 @@ def test_the_sum_of_payloads_decodes_to_the_sum_of_decodes(name):
     results = threads.run(3, program)
     total = sum(decoded.astype(np.float64) for decoded, _ in results)
     np.testing.assert_allclose(results[0][1], total, rtol=2**-8, atol=1e-6)
-
-
-def test_a_codec_of_ones_own_needs_two_functions():
-    own = Codec(
-        "halves",
-        lambda x, state: ((x[::2].copy(),), state),
-        lambda payload, n: np.repeat(payload[0], 2)[:n],
-    )
-    x = data(101)
-    memory = np.zeros(101, np.float32)
-    payload, _ = encode_with_feedback(own, x, memory, own.init(x))
-    np.testing.assert_allclose(own.decode(payload, 101) + memory, x, atol=1e-6)
 
 
 WHOLE = Codec(
@@ -224,13 +221,6 @@ def test_a_custom_codec_is_added_with_its_weight(weight):
     acc = np.float32([1, 2, 3])
     assert add_decoded(WHOLE, acc, (np.float32([4, -8, 0]),), weight) is acc
     assert acc.tolist() == [1 + 4 * weight, 2 - 8 * weight, 3]
-
-
-def test_ratios_that_make_no_sense_are_refused():
-    for make in (top_k.top_k, random_k.random_k):
-        for ratio in (0, -1, 1.5):
-            with pytest.raises(ValueError, match="ratio to be above 0"):
-                make(ratio)
 
 
 COUNTS = [

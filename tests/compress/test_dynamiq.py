@@ -76,6 +76,7 @@ def test_a_value_that_is_not_finite_spoils_only_its_block(value):
     )
 
 
+@pytest.mark.slow
 def test_the_error_of_a_mean_does_not_grow_with_the_ranks():
     def mean_error(size):
         reducer = by_name("dynamiq", size, feedback=False)

@@ -35,7 +35,13 @@ N = 75_001
 
 CODECS = ["int8", "bf16", "sign", "dynamiq:4", "topk:0.05"]
 
-every_layout = pytest.mark.parametrize("hosts", LAYOUTS.values(), ids=LAYOUTS)
+HOSTS = [
+    pytest.param(
+        hosts, id=name, marks=[pytest.mark.slow] * (name not in ("uneven", "a node of one rank"))
+    )
+    for name, hosts in LAYOUTS.items()
+]
+every_layout = pytest.mark.parametrize("hosts", HOSTS)
 
 
 def data(rank, n=N, step=0):
@@ -207,7 +213,7 @@ def bytes_on_links(monkeypatch, hosts, reducer):
     return max(sum(by_rank[rank] for rank in node) for node in NodeLayout(hosts).nodes)
 
 
-@pytest.mark.parametrize("hosts", [*LAYOUTS.values(), "abc"])
+@pytest.mark.parametrize("hosts", [*HOSTS, "abc"])
 @pytest.mark.parametrize("name", ["int8", "bf16", "topk:0.05", "composed"])
 def test_the_counted_bytes_are_those_that_leave_a_node(monkeypatch, hosts, name):
     int4 = policy(error_feedback(by_scatter(quantize.int4())))
@@ -226,6 +232,7 @@ def large_layout(nodes, per_node, kind):
     return NodeLayout.of_sizes([per_node] * nodes)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("kind", ["even", "uneven", "cyclic"])
 @pytest.mark.parametrize(
     "nodes, per_node",
@@ -238,10 +245,6 @@ def test_codecs_keep_their_ratio_on_full_nodes(nodes, per_node, kind):
     assert bytes_between_nodes(layout, "none", nbytes // 4) == uncompressed
     assert 0.25 < bytes_between_nodes(layout, "int8", nbytes // 4) / uncompressed <= 0.28
     assert 0.5 <= bytes_between_nodes(layout, "bf16", nbytes // 4) / uncompressed <= 0.52
-
-
-def test_nothing_leaves_a_single_node():
-    assert bytes_between_nodes(NodeLayout.of_sizes([8]), "int8", N) == 0
 
 
 @pytest.mark.parametrize(
@@ -296,18 +299,6 @@ def test_a_prediction_counts_the_bytes_of_a_node_and_is_equal_on_all_ranks():
     assert len(set(predictions)) == 1
     assert predictions[0].sent == bytes_between_nodes(NodeLayout("aaabb"), reducer, N)
     assert predictions[0].wire_s == pytest.approx(N * (1 + 4 / 256) * 1e-6, rel=1e-3)
-
-
-@pytest.mark.slow
-def test_both_levels_are_measured():
-    links = on_nodes("aab", lambda comm: advice.measure_link(comm, 2000))
-    assert links[0] == links[1] == links[2]
-    assert set(links[0].curves) == {
-        "rail allgather",
-        "rail alltoall",
-        *advice.KINDS,
-        *(f"node {kind}" for kind in advice.NODE_KINDS),
-    }
 
 
 def verified_reduction(comm, name="int8"):

@@ -33,7 +33,7 @@ from tests.ops.test_blocks import KINDS, values
 from tests.support import device
 from tests.support.nodes import on_nodes
 
-pytestmark = pytest.mark.filterwarnings("ignore::RuntimeWarning")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::RuntimeWarning")]
 
 ARGUMENTS = {"BITS": "4", "RATIO": "0.1", "RANK": "2"}
 NAMES = [
@@ -93,7 +93,17 @@ def steps_of(n, *kinds):
     return lambda rank: [values(kind, n, 10 * rank + step) for step, kind in enumerate(kinds)]
 
 
-@pytest.mark.slow
+@pytest.mark.long_except(
+    "bf16-2 ranks",
+    "fp16-uneven",
+    "fp8-2 x 2",
+    "int8-3 x 2",
+    "int4-5 ranks",
+    "sign-uneven",
+    "dynamiq:4-3 x 2",
+    "dynamiq:4-2 ranks",
+    "topk:0.1-uneven",
+)
 @pytest.mark.parametrize("hosts", HOSTS.values(), ids=HOSTS)
 @pytest.mark.parametrize("name", EXCHANGED)
 def test_means_residuals_and_states_have_the_bits_of_the_cpu(cupy, name, hosts):
@@ -107,7 +117,6 @@ def test_means_residuals_and_states_have_the_bits_of_the_cpu(cupy, name, hosts):
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", [*EXCHANGED, "int8sum", "reproducible"])
 def test_hard_values_without_feedback_have_the_bits_of_the_cpu(cupy, name):
     # the sign of a residual's zero may differ
@@ -115,14 +124,13 @@ def test_hard_values_without_feedback_have_the_bits_of_the_cpu(cupy, name):
     assert_bits_of_the_cpu("aa", by_name(name, 2, feedback=False), cupy, steps_of(515, *kinds))
 
 
-@pytest.mark.slow
+@pytest.mark.long_except("int4-1", "dynamiq:3-0", "dynamiq:3-300", "topk:0.1-0")
 @pytest.mark.parametrize("n", [0, 1, 300, 1024])
 @pytest.mark.parametrize("name", ["int4", "dynamiq:3", "topk:0.1"])
 def test_short_arrays_leave_ranks_and_rails_without_a_chunk(cupy, name, n):
     assert_bits_of_the_cpu("aabbcc", by_name(name, 6), cupy, steps_of(n, "normal"))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["int8sum", "randomk:0.1", "reproducible"])
 def test_sums_have_the_bits_of_the_cpu(cupy, name):
     assert_bits_of_the_cpu(
@@ -130,7 +138,6 @@ def test_sums_have_the_bits_of_the_cpu(cupy, name):
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("rank", [1, 3])
 @pytest.mark.parametrize("shape", [(131, 9), (131, 1, 3, 3)], ids=str)
 def test_power_sgd_agrees_with_the_cpu(cupy, rank, shape):
@@ -148,7 +155,6 @@ def test_power_sgd_agrees_with_the_cpu(cupy, rank, shape):
         np.testing.assert_allclose(a, b, atol=1e-4)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("places", [[], [(0, (23, 41))]], ids=["no matrix", "only a matrix"])
 def test_power_sgd_with_more_columns_than_a_thread_holds_stays_within_its_arrays(cupy, places):
     reducer = by_name("powersgd:9", 1, places)
@@ -162,7 +168,6 @@ def test_power_sgd_with_more_columns_than_a_thread_holds_stays_within_its_arrays
 
 
 @device.only_standin
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["int8", "topk:0.1", "randomk:0.1", "powersgd:2", "stochastic"])
 def test_reductions_on_two_streams_share_no_scratch(cupy, name):
     """Nothing orders the streams, and the host is far ahead of both."""
@@ -198,7 +203,6 @@ def test_power_sgd_refuses_matrices_outside_of_the_array(cupy):
         reducer.reduce(x, SilentRank(0, 1), reducer.init(x))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("combined", [by_gather, by_scatter])
 def test_a_codec_that_counts_its_pieces_gets_those_of_the_cpu(cupy, combined, monkeypatch):
     monkeypatch.setattr(combine, "PART", 256)
@@ -207,7 +211,6 @@ def test_a_codec_that_counts_its_pieces_gets_those_of_the_cpu(cupy, combined, mo
     assert_bits_of_the_cpu("aa", reducer, cupy, steps_of(1_100, "normal", "normal"))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("combined", "hosts"), [(by_gather, "aabb"), (by_scatter, "aaa")])
 def test_a_codec_of_two_functions_gets_aligned_gpu_arrays_in_one_piece(
     cupy, combined, hosts, monkeypatch
@@ -229,7 +232,6 @@ def test_a_codec_of_two_functions_gets_aligned_gpu_arrays_in_one_piece(
     assert max(lengths[np]) == 256 < min(lengths[cupy])
 
 
-@pytest.mark.slow
 def test_residuals_of_another_layout_are_delivered_as_on_the_cpu(cupy):
     reducer = by_name("int8", 6)
 
@@ -241,7 +243,6 @@ def test_residuals_of_another_layout_are_delivered_as_on_the_cpu(cupy):
     assert_bits_of_the_cpu("aabbcc", reducer._replace(init=init), cupy, steps_of(2_051, "normal"))
 
 
-@pytest.mark.slow
 def test_ranks_on_cpus_and_on_gpus_agree_unless_they_cut_differently(cupy):
     def mean(comm, n):
         reducer = by_gather(cast.bf16())
@@ -305,7 +306,6 @@ MAX_KERNELS = {name: 6 for name in NAMES if name not in (*PER_PAYLOAD, *wire.BIT
 
 
 @device.only_standin
-@pytest.mark.slow
 @pytest.mark.parametrize("name", PER_PAYLOAD)
 @pytest.mark.parametrize("sizes", [[2], [3], [2, 2], [4, 3, 4]], ids=str)
 def test_payloads_stay_on_the_gpu_and_the_host_never_waits(cupy, name, sizes):
@@ -316,7 +316,6 @@ def test_payloads_stay_on_the_gpu_and_the_host_never_waits(cupy, name, sizes):
 
 
 @device.only_standin
-@pytest.mark.slow
 @pytest.mark.parametrize("name", MAX_KERNELS)
 def test_a_bucket_takes_few_kernels_and_no_wait_on_any_number_of_ranks(cupy, name):
     x = cupy.empty(BUCKET + 3, np.float32)
@@ -334,7 +333,6 @@ def test_a_bucket_takes_few_kernels_and_no_wait_on_any_number_of_ranks(cupy, nam
 
 
 @device.only_standin
-@pytest.mark.slow
 @pytest.mark.parametrize("hosts", ["aa", "aaa", "aaaaaaaa", "abc", "aabb", "aaabbbccc"])
 def test_an_int8_bucket_takes_few_kernels_and_one_call(cupy, hosts):
     def program(comm):
@@ -377,7 +375,6 @@ def python_calls(name, sizes, x):
 
 
 @device.only_standin
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["int8sum", "reproducible"])
 def test_the_calls_of_python_do_not_grow_with_ranks_or_nodes(cupy, name):
     x = cupy.empty(BUCKET + 3, np.float32)

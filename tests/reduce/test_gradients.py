@@ -24,7 +24,7 @@ from tests.support.nodes import on_nodes
 pytestmark = pytest.mark.filterwarnings("ignore:.*sends more bytes")
 
 Pair = collections.namedtuple("Pair", "first second")
-CODECS = ["bf16", "int8", "sign", "int8sum", "topk:0.1", "randomk:0.1", "powersgd:2"]
+CODECS = ["bf16", "int8", "sign", "int8sum", "dynamiq", "topk:0.1", "randomk:0.1", "powersgd:2"]
 
 
 @pytest.fixture(params=["kernels", "python"])
@@ -93,6 +93,7 @@ def errors_of(ranks, program):
     return text
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("weights", [None, (3, 0.5, 70_000), (0, 2, 1)])
 @pytest.mark.parametrize("hosts", ["aaa", "aab"])
 def test_leaves_of_any_type_and_strides_meet_by_name_and_change_in_place(
@@ -193,7 +194,7 @@ MISTAKES = {
 }
 
 
-@pytest.mark.parametrize("compress", ["none", "int8"])
+@pytest.mark.parametrize("compress", ["none", pytest.param("int8", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("good_calls", [0, 1])
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_one_ranks_other_nest_is_one_error_on_all_and_changes_nothing(
@@ -271,7 +272,18 @@ def run_steps(hosts, compress, steps, saved=None, **settings):
     return delivered[0], owed[0], states
 
 
-@pytest.mark.parametrize("hosts", ["aa", "aaa", "aabbcc"])
+@pytest.mark.long_except(
+    "bf16-aa",
+    "int8-aaa",
+    "sign-aabbcc",
+    "int8sum-aa",
+    "dynamiq-aaa",
+    "dynamiq-aabbcc",
+    "topk:0.1-aabbcc",
+    "randomk:0.1-aa",
+    "powersgd:2-aa",
+)
+@pytest.mark.parametrize("hosts", ["aa", "aaa", pytest.param("aabbcc", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("compress", CODECS)
 def test_the_same_ranks_resume_bit_for_bit_and_nothing_is_lost(compress, hosts):
     first, _, saved = run_steps(hosts, compress, range(2), warmup_steps=1)
@@ -284,6 +296,7 @@ def test_the_same_ranks_resume_bit_for_bit_and_nothing_is_lost(compress, hosts):
     np.testing.assert_allclose(undisturbed + owed, true_sum(len(hosts), range(3)), atol=2e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_what_is_owed_survives_other_ranks_and_codecs(seed):
     rng = np.random.default_rng(seed)
@@ -370,6 +383,7 @@ def mean_in_parts(reducer, parts, weight=None):
     return reducer.wait()
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("hosts", ["aa", "ab", "aabb"])
 @pytest.mark.parametrize("compress", [None, "int8", "topk:0.1", "powersgd:2"])
 def test_started_parts_equal_reducers_of_their_own_through_a_nan_and_a_resume(compress, hosts):

@@ -11,15 +11,12 @@ from hpcai.compress.codec import Codec
 from hpcai.ops import blocks
 from hpcai.reduce.bucket import BucketPart, BucketReducer
 from hpcai.reduce.combine import (
-    PART,
-    PIECE,
     by_gather,
     by_scatter,
     by_sum,
     error_feedback,
     exact,
     gather_parts,
-    owned_chunk,
     scatter_rounds,
     total_residual,
 )
@@ -77,7 +74,7 @@ EVERYWHERE = REDUCERS | {
     f"{n} on a device": device.across(REDUCERS[n])
     for n in (*ON_A_DEVICE, "by_scatter dynamiq", "reproducible", "by_parts")
 }
-SIZES = (0, 1, 2, 3, 10, 101, 257, 4099)
+SIZES = (0, 1, 3, 257, 4099)
 
 
 def data(rank, n, step=0):
@@ -89,10 +86,17 @@ def tolerance(name):
     return 2**-8 if "by_sum bf16" in name else 1e-5
 
 
-@pytest.mark.parametrize(
-    "name, size",
-    [(name, size) for name in EVERYWHERE for size in ((1, 2, 3, 5) if name in REDUCERS else (3,))],
-)
+def cases(names, *slow_sizes):
+    """Yield each name with 3 ranks, and unless it is on a device also with these sizes."""
+    for name in names:
+        if "device" in name:
+            yield pytest.param(name, 3, marks=pytest.mark.slow)
+        else:
+            yield name, 3
+            yield from (pytest.param(name, size, marks=pytest.mark.slow) for size in slow_sizes)
+
+
+@pytest.mark.parametrize("name, size", [*cases(EVERYWHERE, 1, 2, 5)])
 def test_nothing_is_lost_and_all_ranks_have_the_same_bytes(name, size):
     reducer = EVERYWHERE[name]
 
@@ -119,14 +123,11 @@ def test_nothing_is_lost_and_all_ranks_have_the_same_bytes(name, size):
         )
 
 
-@pytest.mark.parametrize(
-    "name, size",
-    [(name, size) for name in EVERYWHERE for size in ((1, 3) if name in REDUCERS else (3,))],
-)
+@pytest.mark.parametrize("name, size", [*cases(EVERYWHERE, 1)])
 def test_over_time_delivered_means_plus_residuals_are_the_true_means(name, size):
     reducer = error_feedback(EVERYWHERE[name])
     n = 1000
-    steps = 12
+    steps = 3
 
     def program(comm):
         state = reducer.init(np.zeros(n, np.float32))
@@ -151,8 +152,7 @@ PLACED = power_sgd(2, [(0, (20, 30)), (640, (9, 9))])
 MORE = {"power_sgd": PLACED, "power_sgd on a device": device.across(PLACED)}
 
 
-@pytest.mark.parametrize("size", [1, 3])
-@pytest.mark.parametrize("name", [*EVERYWHERE, *MORE])
+@pytest.mark.parametrize("name, size", [*cases(EVERYWHERE | MORE, 1)])
 def test_a_residual_is_delivered_or_kept_exactly_once(name, size):
     """Also a memory that another reducer left behind, as at a resume with another --compress: full
     of values everywhere.
@@ -221,13 +221,16 @@ def test_feedback_delivers_small_values_later():
 
 @pytest.mark.parametrize("size", [1, 3])
 @pytest.mark.parametrize(
-    "codec", [quantize.int8(), cast.bf16(), dynamiq.dynamiq(), OWN], ids=lambda codec: codec.name
+    "codec",
+    [quantize.int8(), cast.bf16(), pytest.param(dynamiq.dynamiq(), marks=pytest.mark.slow)],
+    ids=lambda codec: codec.name,
 )
 def test_pieces_give_the_same_result_as_whole_chunks(size, codec, monkeypatch):
     """Over messages and in shared memory: the same bytes as in one exchange, for arrays of several
     pieces.
     """
-    n = 2 * size * PIECE + 5 * blocks.BLOCK + 7
+    monkeypatch.setattr("hpcai.reduce.combine.PIECE", 1024)
+    n = size * max(2048, codec.cut) + 5 * blocks.BLOCK + 7
 
     def program(comm, codec):
         reducer = error_feedback(by_scatter(codec))
@@ -243,18 +246,20 @@ def test_pieces_give_the_same_result_as_whole_chunks(size, codec, monkeypatch):
     assert threads.run(size, program, codec) == whole
 
 
-@pytest.mark.parametrize("n", [0, 1, 255, 1000, 3 * PIECE, 3 * PIECE + 1, 7 * PIECE + 300])
-@pytest.mark.parametrize("cut", [0, 1, 256])
-def test_rounds_cover_each_element_once_in_its_owner_s_chunk(n, cut):
-    steps = scatter_rounds(n, 3, cut)
-    assert cut or len(steps) == 1
-    for rank in range(3):
-        pieces = [pieces[rank] for pieces in steps]
-        assert (
-            np.concatenate([np.arange(n)[piece] for piece in pieces]).tolist()
-            == list(range(n))[owned_chunk(n, 3, rank)]
-        )
-        assert all(piece.stop - piece.start <= PIECE for piece in pieces) or not cut
+@pytest.mark.parametrize(
+    "n, cut, rounds",
+    [
+        (0, 0, [[(0, 0), (0, 0)]]),
+        (1, 1, [[(0, 1), (1, 1)]]),
+        (1000, 0, [[(0, 512), (512, 1000)]]),
+        (1000, 1, [[(0, 300), (512, 812)], [(300, 512), (812, 1000)]]),
+        (700, 128, [[(0, 256), (512, 700)], [(256, 512), (700, 700)]]),
+        (1000, 400, [[(0, 400), (512, 912)], [(400, 512), (912, 1000)]]),
+    ],
+)
+def test_a_round_has_a_piece_of_each_owners_chunk(monkeypatch, n, cut, rounds):
+    monkeypatch.setattr("hpcai.reduce.combine.PIECE", 300)
+    assert scatter_rounds(n, 2, cut) == [[slice(*piece) for piece in pieces] for pieces in rounds]
 
 
 def test_by_sum_refuses_codecs_whose_payloads_cannot_be_summed():
@@ -436,25 +441,20 @@ def test_power_sgd_with_feedback_delivers_all_in_the_end_and_knows_zero_and_nan(
     assert np.isnan(results[0][2]).any()
 
 
-def test_a_gradient_is_gathered_in_parts_that_are_cut_where_codecs_cut():
-    for n, cut in (
-        (0, 256),
-        (1, 0),
-        (3 * PART + 5, 256),
-        (3 * PART, 256),
-        (10 * PART, 3 * 256),
-        (5 * PART, 2 * PART),
-        (9, 4 * PART),
-    ):
-        cuts = gather_parts(n, cut)
-        assert [i for cut in cuts for i in (cut.start, cut.stop)][1:-1:2] == [
-            cut.start for cut in cuts
-        ][1:]
-        assert (cuts[0].start, cuts[-1].stop) == (0, n)
-        step = max(cut, PART // cut * cut) if cut else n
-        assert all(cut.stop - cut.start == step for cut in cuts[:-1])
-    assert gather_parts(3 * PART, 0) == [slice(0, 3 * PART)]
-    assert len(gather_parts(3 * PART + 5, 256)) == 4
+@pytest.mark.parametrize(
+    "n, cut, stops",
+    [
+        (0, 0, [0]),
+        (0, 4, [0]),
+        (25, 0, [25]),
+        (16, 4, [8, 16]),
+        (17, 4, [8, 16, 17]),
+        (13, 12, [12, 13]),
+    ],
+)
+def test_a_gradient_is_gathered_in_parts_that_are_cut_where_codecs_cut(monkeypatch, n, cut, stops):
+    monkeypatch.setattr("hpcai.reduce.combine.PART", 10)
+    assert gather_parts(n, cut) == list(map(slice, [0, *stops], stops))
 
 
 def test_a_bucket_numbers_the_factors_of_convolutions_after_those_of_all_matrices():

@@ -140,6 +140,7 @@ def test_a_rule_equals_byzfl(name, ranks, dtype, tolerance):
     )
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.usefixtures("_byzfl", "clean_environment")
 @pytest.mark.parametrize(

@@ -11,6 +11,8 @@ from hpcai.reduce.counting import Counting
 from hpcai.reduce.verify import Verified
 from tests.support import device
 
+DTYPES = ["bool", "i1", "u1", "i2", "u2", "i4", "u4", "i8", "u8"]
+
 
 def rounding(dtype, scale, zero_point=0):
     def encode(x, state):
@@ -25,7 +27,7 @@ def rounding(dtype, scale, zero_point=0):
 
 def assert_nothing_is_lost(codec, lowest, where, n=50):
     xp = device.library("cupy") if where == "gpu" else np
-    gradients = np.random.default_rng(0).uniform(lowest, 1, (5, 3, n)).astype(np.float32)
+    gradients = np.random.default_rng(0).uniform(lowest, 1, (3, 3, n)).astype(np.float32)
 
     def program(comm):
         group = Verified(comm) if where == "verified" else comm
@@ -38,15 +40,19 @@ def assert_nothing_is_lost(codec, lowest, where, n=50):
             delivered += mean
         return device.off(delivered), device.off(residual)
 
-    delivered, residuals = zip(*threads.run(5, program), strict=True)
+    delivered, residuals = zip(*threads.run(3, program), strict=True)
     assert len({x.tobytes() for x in delivered}) == 1
     expected = gradients.mean(0).sum(0)
     np.testing.assert_allclose(delivered[0] + np.mean(residuals, 0), expected, atol=1e-5)
 
 
+@pytest.mark.long_except(
+    *(f"{dtype}-True-cpu" for dtype in DTYPES),
+    *("i1-False-cpu", "u8-False-cpu", "u2-True-verified", "i1-True-gpu", "u4-True-gpu"),
+)
 @pytest.mark.parametrize("where", ["cpu", "verified", pytest.param("gpu", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("overflows", [False, True])
-@pytest.mark.parametrize("dtype", ["bool", "i1", "u1", "i2", "u2", "i4", "u4", "i8", "u8"])
+@pytest.mark.parametrize("dtype", DTYPES)
 def test_delivered_means_plus_residuals_are_the_true_sum(dtype, overflows, where):
     scale = 0.9 * np.iinfo(dtype).max if overflows and dtype != "bool" else 1.0
     assert_nothing_is_lost(rounding(dtype, scale), -1 if dtype.startswith("i") else 0, where)

@@ -95,6 +95,7 @@ def test_a_rank_that_adds_wrongly_is_named(monkeypatch):
     assert named(4, lambda comm: verify.Verified(comm).allreduce(np.ones(100))) == ((2,), True)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("codec", ["none", "dynamiq:4", "topk:0.1", "powersgd:2"])
 @pytest.mark.parametrize(
     "senders, expected", [((), None), ((0,), ((0, 2), False)), ((0, 3), ((2,), True))]

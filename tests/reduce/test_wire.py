@@ -24,6 +24,7 @@ def flat(arrays):
     return np.concatenate([np.asarray(x).ravel() for x in arrays], dtype=np.float64)
 
 
+@pytest.mark.long_except("0", "1", "2")
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_nothing_is_lost_over_resumes_on_random_layouts(seed):
@@ -49,6 +50,7 @@ def test_nothing_is_lost_over_resumes_on_random_layouts(seed):
         np.testing.assert_allclose(owed[0], missing, atol=1e-5)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("hosts", ["aa", "abab"])
 @pytest.mark.parametrize("value", [np.nan, np.inf, 1e35])
 def test_a_bad_value_in_a_long_array_makes_the_step_exact(hosts, value):
