@@ -91,8 +91,8 @@ def test_payloads_of_another_form_are_refused(name):
 def test_invalid_payloads_are_refused(name):
     under_test = CODECS[name]
     parts = gathered(payload_of(under_test))
-    for bad in (None, list(parts), parts[:-1], (*parts, parts[0]), b"bytes"):
-        with pytest.raises(TypeError, match="a payload of .* got"):
+    for bad, got in [(None, "NoneType"), (list(parts), "list"), ((), 0), (parts[:1] * 3, 3)]:
+        with pytest.raises(TypeError, match=f"a payload of {under_test.name} .* got {got}$"):
             under_test.decode(bad, N)
     for n in (N * 10, 0):
         with pytest.raises((TypeError, ValueError)):
@@ -129,6 +129,8 @@ def test_hyper_parameters_have_names_and_ranges():
         for seed in (-1, 0.5, None):
             with pytest.raises((TypeError, ValueError), match="a seed is .* got"):
                 make(stochastic=True, seed=seed)
+    with pytest.raises(ValueError, match="a seed is .* got"):
+        random_k.random_k(0.5, seed=-1)
     for make in (top_k.top_k, random_k.random_k):
         for ratio in (0, -1, 1.5, np.nan, np.inf, "0.1", None, True):
             with pytest.raises(ValueError, match="expected ratio to be above 0 and up to 1, got"):

@@ -73,6 +73,8 @@ def test_shape_and_dtype_come_back_and_x_is_left_alone(name):
         acc = np.ones(n, np.float32)
         add_decoded(codec, acc, payload, 0.5)
         np.testing.assert_allclose(acc, 1 + 0.5 * y, rtol=1e-6, atol=1e-6)
+        if codec.put:
+            np.testing.assert_allclose(codec.put(acc, payload, 2.0), 2 * y, rtol=1e-6)
 
 
 @pytest.mark.parametrize("name", cases(EVERYWHERE))

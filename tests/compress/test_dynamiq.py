@@ -100,3 +100,15 @@ def test_the_name_takes_the_bits():
     for bits in (2, 9, 5.0, "5", True, None):
         with pytest.raises(ValueError, match="expected bits to be an integer from 3 to 8, got"):
             dynamiq.dynamiq(bits)
+
+
+def test_each_further_bit_goes_to_the_largest_gain_and_then_to_the_first_block():
+    rng = np.random.default_rng(0)
+    tops = np.tile(rng.lognormal(size=6).astype(np.float32), 2)
+    scales = np.tile(rng.integers(1, 256, (6, 16), np.uint8), (2, 1))
+    squares = np.square(tops[:, None] * scales.astype(float)).sum(1)
+    widths = np.full(12, 2)
+    for planes in range(2 * 12, 8 * 12 + 1):
+        assert dynamiq._widths(tops, scales, planes).tolist() == widths.tolist()
+        gains = squares / (2 ** (widths - 1) - 1) ** 2 - squares / (2**widths - 1) ** 2
+        widths[np.argmax(gains * (widths < 8))] += 1

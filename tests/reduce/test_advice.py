@@ -1,7 +1,7 @@
 """Predictions: time curves of collectives, coding with nothing sent, and the choice between codecs."""
 
-import itertools
 from types import SimpleNamespace
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -13,16 +13,76 @@ from hpcai.reduce.advice import LinkModel, Prediction, TimeCurve
 from hpcai.reduce.combine import by_gather, error_feedback, exact
 from hpcai.reduce.counting import Sent, SilentRank
 from hpcai.reduce.named import by_name
+from hpcai.reduce.reducer import Reduced, Reducer
+from tests.reduce.test_counting import Clock
+from tests.support.nodes import on_nodes
 
 
-def test_curves_grow_and_are_the_same_on_all_ranks():
-    links = threads.run(3, lambda comm: advice.measure_link(comm, 100_000))
-    assert links[0] == links[1] == links[2]
-    assert set(links[0].curves) == set(advice.KINDS)
-    for curve in links[0].curves.values():
-        assert curve.sizes == tuple(sorted(set(curve.sizes)))
-        assert 100_000 <= curve.sizes[-1] < 100_012
-        assert min(curve.seconds) > 0
+@pytest.fixture
+def clock(monkeypatch):
+    clock = Clock()
+    monkeypatch.setattr(advice, "perf_counter", clock)
+    monkeypatch.setattr("hpcai.reduce.counting.perf_counter", clock)
+    return clock
+
+
+@pytest.mark.parametrize("hosts, curves", [("aaa", 4), ("aba", 10)])
+def test_each_collective_of_each_level_gets_a_curve(monkeypatch, hosts, curves):
+    def seconds(comm, call):
+        assert 0.5 < call.args[0].std() < 2  # zeros would be sent in no time
+        assert call() is not None
+        return (100 + call.args[0].nbytes) / 1e6
+
+    monkeypatch.setattr(advice, "measure_seconds", seconds)
+    for link in on_nodes(hosts, lambda comm: advice.measure_link(comm, 1190)):
+        assert list(link.curves.values()) == [((192, 768, 1200), (292e-6, 868e-6, 13e-4))] * curves
+        assert link[1:] == (292e-6, 13e-4 / 1200, 0)
+
+
+@pytest.mark.parametrize(
+    "milliseconds, expected",
+    [([1, 35, 34, 33, 32, 31], 32), ([1, 900, 700, 800], 700), ([1, 50, 60, 70, 40], 50)],
+)
+def test_a_time_is_the_lower_quartile_of_5_calls_or_fewer_slow_ones(clock, milliseconds, expected):
+    left = iter(milliseconds)
+    comm = mock.Mock(wraps=threads.alone())
+    seconds = advice.measure_seconds(comm, lambda: clock.passes(next(left) / 1000, None))
+    assert seconds == pytest.approx(expected / 1000)
+    assert comm.barrier.call_count == len(milliseconds)
+
+
+def test_coding_takes_the_median_after_a_warm_up_without_the_collectives(clock):
+    def reduce(x, comm, left):
+        comm.calls.append(Sent("allreduce", 0, 100))
+        return Reduced(clock.passes(100 + next(left), x), None, left)
+
+    reducer = Reducer("scripted", lambda x: iter([50, 1, 2, 4, 8, 16]), reduce)
+    link = LinkModel({"allreduce": TimeCurve((0,), (3.0,))})
+    assert advice.predict([(1, reducer)], threads.alone(), link) == ("scripted", 4, 3, 0, 3, 0)
+
+
+@pytest.mark.parametrize(
+    "dtype, seconds, name",
+    [("f4", [1, 0.97, 2], "none"), ("f4", [0.1, 0.09, 2], "bf16"), ("f2", [2, 1], "fp8")],
+)
+def test_the_fastest_format_among_those_that_save_bytes(monkeypatch, dtype, seconds, name):
+    left = iter(seconds)
+    monkeypatch.setattr(advice, "measure_seconds", lambda comm, call: call() or next(left))
+    monkeypatch.setattr(advice, "TIMED_ELEMENTS", (100, 200))
+    comm = mock.Mock()
+    assert advice.fastest_format(comm, 1000, np, dtype) == name
+    ((x, _),) = (call.args for call in comm.allreduce.call_args_list)
+    assert (x.size, x.dtype, round(x.std())) == (200, dtype, 1)
+    assert comm.compressed_mean.call_count == len(seconds) - 1
+
+
+def test_one_busy_rail_of_two_has_the_whole_link():
+    """Top-k gathers 2 x 80 bytes on one rail. Ranks compare 16 bytes, and nodes sum 400."""
+    kinds = ["allreduce", "node allreduce", "node broadcast", "rail allgather"]
+    link = LinkModel(dict.fromkeys(kinds, TimeCurve((0, 1), (0, 1))))
+    buckets = [(100, by_name("topk:0.1", 4))]
+    for prediction in on_nodes("abab", lambda comm: advice.predict(buckets, comm, link)):
+        assert (prediction.wire_s, prediction.sent) == (16 + 400 + 400 + 160 / 2, 16 + 80)
 
 
 @pytest.mark.parametrize("size", [2, 4])
@@ -47,17 +107,6 @@ def test_a_prediction_adds_the_link_s_time_for_the_bytes_sent(size):
     assert plain.sent == pytest.approx(2 * (size - 1) / size * 4 * (n + other))
 
 
-def test_the_best_choice_must_beat_the_first_by_a_margin():
-    stay = Prediction("none", 0.0, 1.0, 0.0)
-    assert advice.best([stay, Prediction("int8", 0.5, 0.48, 0.0)]).name == "none"
-    assert (
-        advice.best(
-            [stay, Prediction("int8", 0.5, 0.4, 0.0), Prediction("int4", 0.5, 0.3, 0.0)]
-        ).name
-        == "int4"
-    )
-
-
 def test_backward_hides_a_fraction_of_the_shorter_time_but_not_the_last_bucket():
     slow = Prediction("none", 0.25, 1.0, 0.0, last_s=0.25)
     short = Prediction("int8", 0.5, 0.25, 0.0, last_s=0.125)
@@ -78,10 +127,17 @@ def test_the_last_bucket_s_communication_time_is_predicted():
     assert (plain.wire_s, plain.last_s) == pytest.approx((4200e-6, 200e-6))
 
 
-def test_measured_overlap_is_a_fraction_that_all_ranks_agree_on():
-    shares = threads.run(2, lambda comm: advice.measure_overlap(comm, 1 << 16))
-    assert shares[0] == shares[1]
-    assert 0 <= shares[0] <= 1
+@pytest.mark.parametrize("both_s, share", [(11, 0), (9, 0.25), (5, 1)])
+def test_overlap_is_the_saved_fraction_of_the_shorter_time(monkeypatch, both_s, share):
+    """An all-reduce takes 6 s, a matmul 2 s, and three matmuls 4 s."""
+    left = iter([6, 2, 4, both_s])
+    monkeypatch.setattr(advice, "measure_seconds", lambda comm, call: (call(), next(left))[1])
+    matrix = mock.MagicMock()
+    comm = mock.Mock(symmetric_empty=lambda n: np.zeros(n, np.float32))
+    monkeypatch.setattr(advice, "np", SimpleNamespace(**vars(np) | {"zeros": lambda *_: matrix}))
+    assert advice.measure_overlap(comm, 400) == share
+    assert matrix.__matmul__.call_count == 1 + 3 + 3
+    assert [np.count_nonzero(call.args[0]) for call in comm.allreduce.call_args_list] == [100, 100]
 
 
 def test_reducers_get_finite_gradients_of_every_length():
@@ -93,20 +149,12 @@ def test_reducers_get_finite_gradients_of_every_length():
 
 
 @pytest.mark.parametrize(
-    "largest, last", [(1, 1024), (5000, 5000), (100_000, 100_000), (1 << 20, 1 << 20)]
+    "largest, seconds, sizes",
+    [(1, 0.1, (128, 512, 1024)), (2049, 0, (128, 512, 2048, 2056)), (2049, 0.11, (128,))],
 )
-def test_a_curve_is_measured_at_few_sizes_up_to_the_largest(monkeypatch, largest, last):
-    monkeypatch.setattr(advice, "measure_seconds", lambda comm, call: 0.0)
-    sizes = advice._measure_curve(SimpleNamespace(size=2), len, np.empty, largest).sizes
-    assert sizes[0] == 2 * 16 * 4
-    assert all(a < b <= 4 * a for a, b in itertools.pairwise(sizes))
-    assert last <= sizes[-1] < last + 2 * 4
-    assert len(sizes) <= 3 + np.log(last / 128) / np.log(4)
-
-
-def test_a_curve_ends_where_calls_take_long(monkeypatch):
-    monkeypatch.setattr(advice, "measure_seconds", lambda comm, call: 2 * advice.MAX_MEASUREMENT_S)
-    assert advice._measure_curve(SimpleNamespace(size=2), len, np.empty, 1 << 30).sizes == (128,)
+def test_a_curve_ends_at_the_largest_size_or_a_slow_call(monkeypatch, largest, seconds, sizes):
+    monkeypatch.setattr(advice, "measure_seconds", lambda comm, call: seconds)
+    assert advice._measure_curve(SimpleNamespace(size=2), len, np.empty, largest).sizes == sizes
 
 
 def test_a_curve_has_straight_lines_and_does_not_fall_beyond_its_end():
@@ -143,18 +191,26 @@ def test_each_call_takes_the_time_of_its_own_curve(monkeypatch):
     assert prediction.sent == pytest.approx(2 * (500 + 1000 + 125 + 1500))
 
 
-def test_a_wire_format_is_timed_as_a_whole_so_that_coding_counts_once(monkeypatch):
-    def second_per_element(comm, call):
-        call()
-        return float(call.args[0].size)
+@pytest.mark.parametrize("form", ["int8", "int8sr"])
+def test_a_wire_format_is_timed_once_and_with_its_coding(monkeypatch, form):
+    """A mean takes 1 us an element, and coding 2 ms a bucket."""
 
-    monkeypatch.setattr(advice, "measure_seconds", second_per_element)
-    monkeypatch.setattr(advice, "MAX_MEASUREMENT_S", 500)
-    buckets = [(10_240, by_name("int8", 2))]
-    for prediction in threads.run(2, lambda comm: advice.predict(buckets, comm, LinkModel({}))):
-        assert prediction.coding_s > 0
-        assert prediction.seconds == pytest.approx(10_240, abs=1e-7, rel=0)
-        assert prediction.sent == 40 * 260
+    def coding(reducer, gradient, comm, counting):
+        counting.calls.append(Sent(form, gradient.size // 256 * 260))
+        return 2e-3
+
+    monkeypatch.setattr(advice, "_measure_coding", coding)
+    monkeypatch.setattr(
+        advice, "measure_seconds", lambda _, call: call() or call.args[0].size / 1e6
+    )
+    comm = SilentRank(0, 2)
+    comm.symmetric_empty = np.empty
+    comm.compressed_mean = mock.Mock()
+    prediction = advice.predict([(2560, exact()), (256, exact())], comm, LinkModel({}))
+    assert prediction[1:] == pytest.approx((4e-3, 560e-6, 11 * 260, 0, 0))
+    means = [call.args for call in comm.compressed_mean.call_args_list]
+    assert [x.size for _, (x,), _ in means] == [32, 128, 512, 2048, 2560]
+    assert {residual is None for _, _, residual in means} == {form == "int8sr"}
 
 
 @pytest.mark.parametrize(

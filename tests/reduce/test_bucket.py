@@ -8,11 +8,15 @@ import numpy as np
 import pytest
 
 from hpcai.comm import threads
+from hpcai.comm.layout import NodeLayout
+from hpcai.compress import cast
 from hpcai.reduce import bucket
 from hpcai.reduce.bucket import BucketPart, BucketReducer
-from hpcai.reduce.combine import ScatterState, exact
+from hpcai.reduce.combine import ScatterState, by_gather, exact
+from hpcai.reduce.counting import SilentRank
 from hpcai.reduce.named import by_name
 from hpcai.reduce.policy import by_parts, policy
+from tests.support import device
 from tests.support.nodes import on_nodes
 
 CHOICES = [
@@ -123,3 +127,63 @@ def test_a_wire_format_takes_the_step_of_released_counters(name, codec_state):
     reducer = new_reducer([(slice(0, 200), name)], 3, True)
     reducer.load_counters([7, [None, [codec_state, codec_state, None]]])
     assert reducer.counters() == [7, [None, codec_state]]
+
+
+@pytest.mark.parametrize("is_wire, valid, invalid", [(True, 9e29, 1e30), (False, 3e38, np.inf)])
+@pytest.mark.parametrize("library", ["numpy", pytest.param("cupy", marks=pytest.mark.slow)])
+def test_only_a_wire_format_refuses_huge_values(library, is_wire, valid, invalid):
+    xp = device.library(library)
+    runs = [xp.full(1, -value, np.float32) for value in (valid, invalid)]
+    assert bucket.can_compress(runs[:1], xp, is_wire)
+    assert not bucket.can_compress(runs, xp, is_wire)
+
+
+@pytest.mark.parametrize(
+    "name, hosts, rank, expected",
+    [
+        ("dynamiq", "aaa", 2, [("memory", 1010, 1522, 3), ("owed", 1266, 1522, 1)]),
+        ("dynamiq", "aaa", 0, [("memory", 1010, 1522, 3)]),
+        ("dynamiq", "abab", 2, [("residual", 1266, 1522, 4)]),
+        ("topk:0.1", "aba", 2, [("residual", 1010, 1010, 3)]),
+        ("int8", "aba", 2, [("residual", 1010, 1010, 3)]),
+        ("int8sum", "abab", 2, [("memory", 1010, 1522, 4)]),
+    ],
+)
+def test_the_residuals_of_a_part_at_1010_of_the_gradient(monkeypatch, name, hosts, rank, expected):
+    monkeypatch.setattr("hpcai.reduce.by_node.MIN_ELEMENTS_PER_NODE", 1)
+    reducer = new_reducer([(slice(0, 10), name), (slice(10, 522), name)], len(hosts))
+    comm = SilentRank(rank, len(hosts), NodeLayout(hosts))
+    spans = reducer.residuals(1000, comm.layout, rank)
+    assert [(kind, x.start, x.where.stop, x.divisor) for kind, x in spans] == expected
+    _, start, stop, _ = expected[0]
+    assert reducer.encoded_norm(np.ones(522), comm) ** 2 == pytest.approx(10 + stop - start)
+    assert reducer.residual_norm(comm) == 0
+
+
+def test_parts_from_the_smallest_length_on_are_compressed_after_the_warm_up():
+    reducer = new_reducer([(slice(0, 99), "topk:0.01"), (slice(99, 199), "topk:0.01")], 1)
+    for nbytes in (0, 4 * 199, 4 * 199, 4 * 99 + 8):
+        assert reducer.bytes_between_nodes(NodeLayout("ab")) == nbytes
+        x = np.ones(199, np.float32)
+        reducer.reduce_and_record(x, threads.alone(), "auto")
+    assert x.sum() == 99 + 2  # the one element that is sent has a residual of 1
+
+
+def test_each_rank_and_repetition_of_a_step_has_its_own_random_key():
+    keys = set()
+    for rank, repeat in np.ndindex(3, 3):
+        comm = SilentRank(rank, 3)
+        comm.compressed_mean = lambda call, runs, residual, key: keys.add(key)
+        reducer = BucketReducer([BucketPart(slice(0, 1), by_name("int8sr", 3))])
+        reducer.repeat = repeat
+        reducer.reduce(np.ones(1, np.float32), comm)
+    assert len(keys) == 9
+    assert (reducer.name, reducer.scatters) == ("int8sr", False)
+
+
+@pytest.mark.parametrize("rank, is_finite, count", [(0, True, 1), (1, True, 0), (0, None, 0)])
+def test_rank_0_warns_once_if_finite_gradients_overflow(capsys, rank, is_finite, count):
+    reducer = BucketReducer([BucketPart(slice(0, 1), by_gather(cast.fp16()))])
+    for _ in range(2):
+        reducer.reduce(np.float32([1e5]), SilentRank(rank, 2), is_finite=is_finite)
+    assert capsys.readouterr().err.count("overflowed in fp16") == count

@@ -11,7 +11,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.levels import is_level
 from hpcai.comm.transport.threads import ThreadTransport
-from hpcai.compress import quantize
+from hpcai.compress import quantize, top_k
 from hpcai.compress.codec import Codec
 from hpcai.errors import RankMismatch, SilentCorruption
 from hpcai.reduce import advice, by_node, combine, verify
@@ -24,7 +24,7 @@ from hpcai.reduce.combine import (
     owner_chunk,
     total_residual,
 )
-from hpcai.reduce.counting import Counting, bytes_between_nodes
+from hpcai.reduce.counting import Counting, SilentRank, bytes_between_nodes
 from hpcai.reduce.named import by_name
 from hpcai.reduce.policy import by_parts, policy
 from tests.support import device
@@ -349,3 +349,33 @@ def test_a_payload_damaged_on_either_level_is_named_on_all_ranks(
 
     monkeypatch.setattr(Communicator, call, damaging)
     assert on_nodes(hosts, program) == [ends] * len(hosts)
+
+
+@pytest.mark.parametrize("n, stops", [(32_767, [32_767]), (32_768, [16_384, 32_768])])
+def test_a_rail_takes_8192_elements_for_each_node(n, stops):
+    assert [chunk.stop for chunk in by_node.rail_chunks(NodeLayout("aaabbb"), n)] == stops
+
+
+@pytest.mark.parametrize("hosts, kinds", [("aabb", ["reduce_scatter", "allgather"]), ("abb", [])])
+def test_a_node_makes_no_empty_calls(hosts, kinds):
+    counting = Counting(SilentRank(0, len(hosts), NodeLayout(hosts)))
+    by_gather(quantize.int8()).reduce(data(0, 32_768), counting, 0)
+    assert [call.kind for call in counting.calls if call.level == "node"] == kinds
+
+
+@pytest.mark.parametrize("scale, inside", [(1, 3), (2, 6)])
+def test_a_residual_is_scaled_only_within_the_context(scale, inside):
+    x, residual = np.float32([[3], [3]])
+    with by_node.scaled(x, residual, scale):
+        assert x == residual == inside
+    assert (x, residual) == (inside, 3)
+
+
+@pytest.mark.parametrize("combined", [by_gather, by_scatter])
+@pytest.mark.parametrize("rank, n, warns", [(0, 512, False), (0, 513, True), (1, 513, False)])
+def test_rank_0_warns_of_more_than_4096_surplus_bytes(capsys, combined, rank, n, warns):
+    """Sending all elements with their indices moves 16 bytes for each, and an all-reduce 8."""
+    combine._warn_of_surplus.cache_clear()
+    reducer = combined(top_k.top_k(1.0))
+    reducer.reduce(data(0, n), SilentRank(rank, 2, NodeLayout("ab")), reducer.init(data(0, n)))
+    assert ("between 2 nodes" in capsys.readouterr().err) == warns

@@ -1,42 +1,41 @@
-import time
-
 import numpy as np
 import pytest
 
-from hpcai.comm import threads
 from hpcai.comm.layout import NodeLayout
 from hpcai.reduce import counting
 from hpcai.reduce.counting import CostRecord, Sent, SilentRank
 from hpcai.reduce.named import by_name
 from hpcai.reduce.wire import flat_call
+from tests.support.nodes import on_nodes
 
 
-def test_calls_and_the_time_of_coding_are_counted():
+def test_calls_on_a_node_are_made_and_recorded():
     def program(comm):
-        cost = CostRecord()
-        for _ in range(2):
-            with cost.of(comm, "auto") as counting:
-                time.sleep(0.02)
-                counting.allreduce(np.ones(6, np.float32))
-                assert (
-                    len(
-                        list(
-                            counting.allgather_each(np.zeros((2, 3), np.float32) for _ in range(2))
-                        )
-                    )
-                    == 2
-                )
-        return cost
+        counted = counting.Counting(comm)
+        node = counted.levels().node
+        assert node.broadcast(np.array([comm.rank])).tolist() == [comm.rank % 2]
+        assert node.reduce_scatter(np.ones(2)).tolist() == [2]
+        assert node.allreduce(np.ones(3)).tolist() == [2] * 3
+        assert node.alltoall(np.full((2, 2), node.rank)).tolist() == [[0, 0], [1, 1]]
+        assert next(node.allgather_each([np.full((2, 1), node.rank)])).tolist() == [[0], [1]]
+        assert {(call.beside, call.level) for call in counted.calls} == {(False, "node")}
+        return [call.nbytes for call in counted.calls]
 
-    for cost in threads.run(2, program):
-        assert cost.count == 2
-        assert cost.coding_s >= 0.04
-        assert [(call.kind, call.nbytes, call.beside) for call in cost.calls] == [
-            ("allreduce", 24, False),
-            ("allgather", 24, False),
-            ("allgather", 24, False),
-        ]
-        assert all(call.seconds >= 0 for call in cost.calls)
+    assert on_nodes("abab", program) == [[8, 16, 24, 32, 16]] * 4
+
+
+def test_only_all_reduces_within_the_gradient_count_as_such():
+    x = np.ones(4)
+    counted = counting.Counting(SilentRank(0, 2), gradient=x)
+    counted.allreduce(x[1:])
+    counted.allreduce(x.copy())
+    assert [call.kind for call in counted.calls] == ["gradient", "allreduce"]
+
+
+def test_a_silent_rank_codes_a_wire_format():
+    x, residual = np.float32([[1025], [0]])
+    SilentRank(0, 2).compressed_mean(flat_call("bf16", (), 1), [x], residual)
+    assert residual == 1
 
 
 def test_a_silent_rank_receives_its_own_data_from_all_ranks():
@@ -52,6 +51,8 @@ def test_a_silent_rank_receives_its_own_data_from_all_ranks():
     assert silent.allgather(rows).tolist() == [[0.0, 1.0], [3.0, 4.0], [4.0, 5.0]]
     whole = np.arange(3.0)
     assert silent.allreduce(whole) is whole
+    assert silent.broadcast(whole) is silent.allgather(whole) is whole
+    assert silent.reduce_scatter(whole).tolist() == [1.0]
     assert whole.tolist() == [0.0, 1.0, 2.0]
 
 
@@ -101,6 +102,11 @@ def test_the_busiest_of_unequal_nodes_counts(kind, expected):
     node needs their three rows.
     """
     assert counting.node_bytes(Sent(kind, 500), NodeLayout.of_sizes([3, 2])) == expected
+
+
+def test_the_largest_of_three_nodes_sends_most_in_an_all_to_all():
+    assert counting.node_bytes(Sent("alltoall", 600), NodeLayout.of_sizes([1, 3, 2])) == 3 * 300
+    assert counting.node_bytes(Sent("alltoall", 600, level="node"), NodeLayout("aab")) == 0
 
 
 def test_nothing_leaves_a_single_node():

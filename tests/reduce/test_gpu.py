@@ -381,3 +381,12 @@ def test_the_calls_of_python_do_not_grow_with_ranks_or_nodes(cupy, name):
     with device.calls(dry=True):
         for few, many in (([40], [1] * 1000), ([4] * 8, [4] * 200)):
             assert 0 < python_calls(name, many, x) <= python_calls(name, few, x)
+
+
+def test_power_sgd_changes_its_own_factors_in_place_and_refuses_others(cupy):
+    reducer = by_name("powersgd:1", 1, [(0, (8, 8)), (64, (8, 8))], feedback=False)
+    x = cupy.ones(128, np.float32)
+    state = reducer.init(x)
+    assert reducer.reduce(x, SilentRank(0, 1), state).state[1] is state[1]
+    with pytest.raises(ValueError, match="use the reducer's init"):
+        reducer.reduce(x, SilentRank(0, 1), state[:1])

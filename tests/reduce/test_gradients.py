@@ -236,7 +236,9 @@ def test_wrong_settings():
     assert errors_of(1, lambda comm: GradientReducer(comm, "int9")).startswith(
         "compress: expected one of"
     )
-    assert "warmup_steps" in errors_of(1, lambda comm: GradientReducer(comm, warmup_steps=-1))
+    for wrong in ({"warmup_steps": -1}, {"seed": True}, {"min_elements": 1.0}, {"compress": 8}):
+        with pytest.raises(UsageError, match=f"{min(wrong)}: expected"):
+            GradientReducer(threads.alone(), **wrong)
     assert "compress=" in errors_of(1, lambda comm: GradientReducer("int8"))
     stateful = Codec(
         "stateful",
@@ -534,3 +536,66 @@ def test_half_gradients_without_axes_or_elements(dtype, compress):
         return [mean.tolist() for mean in means]
 
     assert threads.run(2, program) == [[2, [], [[], []], [[2, 2]]]] * 2
+
+
+def test_weights_from_1e_minus_15_to_1e15_are_valid():
+    reducer = GradientReducer(threads.alone())
+    for valid, invalid in [(1e-15, 0.9e-15), (1e15, 1.1e15)]:
+        assert reducer.mean(np.float32([2]), valid) == 2
+        with pytest.raises(UsageError, match="weight: expected"):
+            reducer.mean(np.float32([2]), invalid)
+
+
+@pytest.mark.parametrize(
+    "change, text",
+    [
+        (lambda x, y: [x, x, y[1:]], r"expected f32\[70000\], as in .* got f32\[69999\];"),
+        (lambda x, y: [x, x.copy(), y], r"the same array as grads\[0\], as in"),
+        (lambda x, y: [x], r"grads\[1\]: expected an array, .* got nothing"),
+        (lambda x, y: [x, x, y, y], r"grads\[3\]: expected nothing, .* got a value"),
+        (lambda x, y: [x, x, read_only(y)], "read-only"),
+        (lambda x, y: [x, x, "text"], "got str: pass arrays in dicts"),
+    ],
+)
+def test_long_arrays_are_checked_in_each_call(change, text):
+    x, y = np.ones((2, 70_000), np.float32)
+    reducer = GradientReducer(threads.alone())
+    reducer.mean([x, x, y])
+    with pytest.raises(UsageError, match=text):
+        reducer.mean(change(x, y))
+
+
+def test_an_array_that_occurs_twice_gets_an_old_residual_once():
+    x = np.float32([1025])
+    before = GradientReducer(threads.alone(), "bf16", min_elements=0)
+    assert before.mean([x, x]) == [1024, 1024]
+    reducer = GradientReducer(threads.alone())
+    reducer.load_state_dict(before.state_dict())
+    with pytest.raises(UsageError, match="pass like="):
+        reducer.owed()
+    with pytest.raises(UsageError, match="the shape in the reducer's restored state"):
+        reducer.owed(like=[x])
+    assert reducer.mean([x, x]) == [1025, 1025]
+
+
+def test_an_empty_state_fits_any_rank():
+    reducer = GradientReducer(threads.alone(), "int8")
+    reducer.load_state_dict(reducer.state_dict() | {"rank": 5})
+    assert repr(reducer).endswith(", compress='int8')")
+
+
+@pytest.mark.parametrize("n, mean", [(4080, 1025), (4081, 1024)])
+def test_by_default_4096_padded_elements_are_compressed_from_the_first_step(n, mean):
+    assert GradientReducer(threads.alone(), "bf16").mean(np.full(n, 1025.0))[0] == mean
+
+
+@pytest.mark.slow
+def test_started_parts_may_be_another_librarys_gpu_arrays():
+    cupy = device.library("cupy")
+
+    def program(comm):
+        x = cupy.full(2, comm.rank, np.float32)
+        mean_in_parts(GradientReducer(comm), [WithDlpack(x)])
+        return x.tolist()
+
+    assert threads.run(2, program) == [[0.5, 0.5]] * 2

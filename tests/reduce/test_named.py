@@ -1,9 +1,11 @@
 import pytest
 
 from hpcai.compress import dynamiq, random_k, top_k
+from hpcai.errors import UsageError
+from hpcai.reduce.codec_table import is_builtin
 from hpcai.reduce.combine import by_gather, by_scatter, by_sum, error_feedback, exact
 from hpcai.reduce.integer_sum import integer_sum
-from hpcai.reduce.named import by_name
+from hpcai.reduce.named import by_name, codec_by_name
 from hpcai.reduce.reproducible import reproducible
 
 
@@ -28,3 +30,17 @@ def test_a_name_is_the_reducer_that_is_cheapest_for_so_many_ranks(name, ranks, l
     assert reducer.reduce.__qualname__ == like.reduce.__qualname__
     if name not in ("none", "reproducible"):
         assert by_name(name, ranks).name == error_feedback(like).name
+
+
+@pytest.mark.parametrize("base", ["topk", "randomk", "powersgd", "dynamiq", "int8", "int9"])
+def test_a_wrong_argument_is_refused(base):
+    assert is_builtin(f"{base}:1") == (base != "int9")
+    for argument in ("0", "1.5", "x"):
+        with pytest.raises(UsageError, match=f"--compress.*expected .*got '{base}:{argument}'"):
+            by_name(f"{base}:{argument}", 2)
+
+
+def test_only_choices_that_encode_on_one_rank_have_a_codec():
+    for name in ("fp16", "topk:0.5", "randomk:0.5", "dynamiq:5"):
+        assert codec_by_name(name.removesuffix(":5")).name == name
+    assert [codec_by_name(name) for name in ("none", "int8sr", "powersgd:2")] == [None] * 3

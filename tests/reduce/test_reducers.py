@@ -26,6 +26,7 @@ from hpcai.reduce.policy import by_parts, policy
 from hpcai.reduce.power_sgd import power_sgd
 from hpcai.reduce.reducer import Reduced, Reducer
 from hpcai.reduce.reproducible import reproducible
+from tests.ops.test_foreign import WithDlpack
 from tests.support import device
 
 OWN = Codec("own", lambda x, state: ((np.round(x, 1),), state), lambda payload, n: payload[0])
@@ -250,10 +251,10 @@ def test_pieces_give_the_same_result_as_whole_chunks(size, codec, monkeypatch):
     "n, cut, rounds",
     [
         (0, 0, [[(0, 0), (0, 0)]]),
-        (1, 1, [[(0, 1), (1, 1)]]),
+        (1, 1, [[(0, 0), (0, 1)]]),
         (1000, 0, [[(0, 512), (512, 1000)]]),
         (1000, 1, [[(0, 300), (512, 812)], [(300, 512), (812, 1000)]]),
-        (700, 128, [[(0, 256), (512, 700)], [(256, 512), (700, 700)]]),
+        (700, 128, [[(0, 256), (256, 512)], [(256, 256), (512, 700)]]),
         (1000, 400, [[(0, 400), (512, 912)], [(400, 512), (912, 1000)]]),
     ],
 )
@@ -467,3 +468,35 @@ def test_a_bucket_numbers_the_factors_of_convolutions_after_those_of_all_matrice
 @pytest.mark.parametrize("name", ["by_scatter dynamiq", "by_scatter top_k"])
 def test_a_silent_rank_stands_in_for_owners_of_other_lengths(name):
     assert sent(REDUCERS[name], data(0, 1100), 3) > 0
+
+
+@pytest.mark.parametrize("shape, elements", [((4, 4), [0, 20]), ((4, 5), [8, 10])])
+def test_power_sgd_factors_only_matrices_that_are_larger_than_their_factors(shape, elements):
+    reducer = power_sgd(2, [(0, shape)])
+    counting = Counting(SilentRank(0, 2))
+    reducer.reduce(data(0, 20), counting, reducer.init(data(0, 20)))
+    assert [call.nbytes // 4 for call in counting.calls] == elements
+
+
+@pytest.mark.parametrize("block", [1, 90])
+def test_power_sgd_is_a_step_of_subspace_iteration_in_blocks_of_any_size(monkeypatch, block):
+    monkeypatch.setattr("hpcai.reduce.power_sgd.BLOCK_ELEMENTS", block)
+    matrix = data(0, 600).reshape(20, 30)
+    q = data(1, 60).reshape(30, 2)
+    p, _ = np.linalg.qr(matrix @ q)
+    mean, _, (q,) = power_sgd(2, [(0, (20, 30))]).reduce(matrix.flatten(), threads.alone(), (q,))
+    np.testing.assert_allclose(mean.reshape(20, 30), p @ p.T @ matrix, atol=1e-4)
+    np.testing.assert_allclose(abs(q), abs(matrix.T @ p), atol=1e-4)
+
+
+def test_a_new_mean_is_written_into_another_librarys_array():
+    x = np.float32([1025])
+    foreign = WithDlpack(x)
+    assert by_sum(cast.bf16()).reduce(foreign, threads.alone(), None).mean is foreign
+    assert x == 1024
+
+
+def test_by_default_a_policy_compresses_at_once():
+    reducer = policy(by_sum(cast.bf16()))
+    x = np.float32([1025])
+    assert reducer.reduce(x, threads.alone(), reducer.init(x)) == (1024, 1, (1, None))

@@ -104,6 +104,7 @@ def test_too_few_ranks_for_trimming_give_the_median():
         "clip:0",
         "clip:-1",
         "centered:nan",
+        pytest.param("clip:" + "9" * 400, id="infinite"),
     ],
 )
 def test_a_wrong_name_is_refused(name):
@@ -151,3 +152,18 @@ def test_training_under_attack_is_as_accurate_as_with_byzfl(rule, attack):
     ours, theirs = (side(digits, rule, attack, 60) for side in (bench.ours, bench.theirs))
     assert ours > 0.4
     assert abs(ours - theirs) <= 0.01
+
+
+def test_an_array_that_is_not_finite_counts_as_zeros():
+    assert reduced("clip", np.float32([[[3], [np.nan], [6]]])) == 3
+
+
+def test_trimming_nothing_gives_the_mean():
+    def program(comm):
+        return robust.trimmed(0).reduce(np.float32([3 * comm.rank**2]), comm, None).mean
+
+    assert threads.run(3, program) == [5] * 3
+
+
+def test_the_correct_ranks_must_be_a_majority():
+    assert list(map(robust.min_ranks, ["median", "clip:4", "trimmed:3"])) == [3, 3, 7]

@@ -4,6 +4,7 @@ import itertools
 import pickle
 import socket
 import threading
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -15,6 +16,10 @@ from hpcai.core.xp import bfloat16
 from hpcai.errors import RankMismatch, SilentCorruption
 from hpcai.reduce import verify
 from hpcai.reduce.named import by_name
+from hpcai.reduce.verify import Fault
+from hpcai.reduce.wire import flat_call
+from tests.support import device
+from tests.support.nodes import on_nodes
 
 
 def named(size, program):
@@ -120,6 +125,15 @@ def test_a_damaged_payload_names_its_ends_and_two_name_their_common_rank(
     assert named(4, program) == expected
 
 
+def verified_mean(comm, announced, n):
+    x = np.full(n, comm.rank, np.float32)
+    residual = np.zeros_like(x)
+    assert (
+        verify.Verified(comm).compressed_mean(flat_call("bf16", (), announced), [x], residual) >= 0
+    )
+    return x
+
+
 @pytest.mark.parametrize(
     "call, error",
     [
@@ -129,6 +143,10 @@ def test_a_damaged_payload_names_its_ends_and_two_name_their_common_rank(
         (lambda comm: verify.Verified(comm).allreduce(np.ones(8)[::2]), ValueError),
         (lambda comm: verify.Verified(comm).allreduce(np.ones(8), "prod"), ValueError),
         (lambda comm: verify.Verified(comm).allreduce(np.ones(7 + comm.rank)), RankMismatch),
+        (lambda comm: verify.Verified(comm).allreduce([1.0]), ValueError),
+        (lambda comm: verify.Verified(comm).allreduce(np.frombuffer(bytes(8))), ValueError),
+        (lambda comm: verified_mean(comm, 7 + comm.rank, 7 + comm.rank), RankMismatch),
+        (lambda comm: verified_mean(comm, 7, 7 + comm.rank), ValueError),
     ],
 )
 def test_a_wrong_call_is_no_corruption(call, error):
@@ -175,3 +193,124 @@ def test_damaged_records_of_a_wire_format_name_their_ends(monkeypatch, per_node,
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", str(per_node))
     monkeypatch.setattr(ThreadTransport, "send", damaging)
     assert named(4, program) == expected
+
+
+def backward(size, program):
+    """Return the set of results on ranks whose order is the reverse of the job's."""
+    return set(threads.run(size, lambda world: program(world.split(0, size - world.rank))))
+
+
+def test_a_fault_names_three_differing_arrays_and_the_rank_in_the_job():
+    def program(comm):
+        return verify.majority_fault(comm, {"same": 1} | dict.fromkeys("abcd", comm.rank == 0))
+
+    assert backward(3, program) == {("the copies of a, b, c differ", (2,), True, False)}
+
+
+@pytest.mark.parametrize(
+    "error_of, expected",
+    [
+        (lambda rank, call: rank == 1, None),
+        (lambda rank, call: rank == 3, ((0,), True, False)),
+        (lambda rank, call: rank, ((0, 1, 3), False, False)),
+        (lambda rank, call: (rank, call), ((0, 1, 3), False, True)),
+    ],
+    ids=["no member", "one member", "each member", "random"],
+)
+def test_a_cross_check_among_some_ranks(error_of, expected):
+    def program(comm):
+        calls = itertools.count()
+        part = max(0, comm.rank - 1)
+
+        def digest_at(shift):
+            return (part - shift) % 3, error_of(comm.rank, next(calls))
+
+        if not expected:
+            comm.allgather_object = None  # equal results are not gathered
+        fault = verify.cross_check(comm, digest_at(0), digest_at(1), digest_at, "x", [0, 2, 3])
+        assert next(calls) == (5 if expected else 2)
+        return fault and fault[1:]
+
+    assert backward(4, program) == {expected}
+
+
+def test_a_sound_group_repeats_its_computation_with_a_faulty_one():
+    def program(world):
+        shifts = []
+        pair = world.split(world.rank % 2)
+        own = "wrong" if world.rank == 3 else None
+        fault = verify.cross_check(pair, own, None, shifts.append, "x", world=world)
+        assert shifts == [2, 0, 1]
+        return fault and fault.ranks
+
+    assert threads.run(4, program) == [None, (3,), None, (3,)]
+
+
+@pytest.mark.parametrize(
+    "last, merged", [(None, ((5,), True)), (Fault("b", (2,), True), ((2, 5), False))]
+)
+def test_faults_of_several_groups_are_not_certain(last, merged):
+    faults = [None, Fault("a", (5,), True), last]
+    assert backward(3, lambda comm: verify.merge_faults(comm, faults[comm.rank])) == {
+        Fault("a", *merged)
+    }
+
+
+@pytest.mark.parametrize(
+    "ranks, certain, cores, who",
+    [
+        ((2,), False, {7}, "rank 2 (host 2, core 7)"),
+        ((0,), True, {6, 7}, "rank 0 (host 0)"),
+        ((0, 1), True, {7}, "ranks 0, 1 (hosts 0, 1)"),
+        ((0, 1, 2), False, {7}, "one of ranks 0, 1, 2 (hosts 0, 1 and more)"),
+    ],
+)
+def test_an_error_says_where_the_ranks_run(monkeypatch, ranks, certain, cores, who):
+    def program(comm):
+        return str(verify.as_error(comm, Fault("x", ranks, certain)))
+
+    host = SimpleNamespace(gethostname=lambda: threading.current_thread().name[-1])
+    monkeypatch.setattr(verify, "socket", host)
+    monkeypatch.setattr(verify, "os", SimpleNamespace(sched_getaffinity={0: cores}.get))
+    monkeypatch.setattr(verify, "MAX_NAMED_HOSTS", 2)
+    assert backward(3, program) == {f"silent corruption on {who}: x"}
+
+
+@pytest.mark.parametrize(
+    "senders, ranks, more", [({0: 1}, (2, 3), ""), ({0: 1, 2: 3}, (0, 1, 2, 3), ", and 1 more")]
+)
+def test_the_first_damaged_link_is_named_and_the_others_are_counted(senders, ranks, more):
+    def program(comm):
+        rows = np.zeros((4, 1))
+
+        def damaging(x):
+            Communicator.alltoall(comm, x)
+            if x is rows and comm.rank in senders:
+                x[senders[comm.rank]] = 1
+            return x
+
+        comm.alltoall = damaging
+        with pytest.raises(SilentCorruption, match=f"rank 2 to rank 3 .* digest{more}$") as error:
+            verify.Verified(comm).alltoall(rows)
+        return error.value.ranks
+
+    assert backward(4, program) == {ranks}
+
+
+@pytest.mark.parametrize("library", ["numpy", pytest.param("cupy", marks=pytest.mark.slow)])
+def test_verified_collectives_return_their_results(library):
+    xp = device.library(library)
+
+    def program(comm):
+        verified = verify.Verified(comm)
+        assert verified.reduce_scatter(xp.asarray([1.0, 2.0])).tolist() == [2 + 2 * comm.rank]
+        assert verified.broadcast(np.array([comm.rank])).tolist() == [0]
+        for collective in (verified.alltoall, verified.allgather):
+            assert collective(np.full((2, 1), comm.rank)).tolist() == [[0], [1]]
+
+    threads.run(2, program)
+
+
+@pytest.mark.parametrize("n", [5, 40_001])
+def test_a_verified_wire_format_reaches_all_ranks_of_a_node(n):
+    np.testing.assert_array_equal(on_nodes("abab", lambda comm: verified_mean(comm, n, n)), 1.5)

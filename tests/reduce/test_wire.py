@@ -8,6 +8,8 @@ import pytest
 
 from hpcai import GradientReducer
 from hpcai.comm import threads
+from hpcai.comm.layout import NodeLayout
+from hpcai.reduce import wire
 from hpcai.reduce.named import by_name
 from tests.support import device
 from tests.support.nodes import on_nodes
@@ -81,7 +83,9 @@ def test_long_arrays_may_share_memory_and_have_any_strides_and_dtype(form, toler
     on_nodes("ab", program)
 
 
-@pytest.mark.parametrize("hosts", ["ab", "abab", "abcde", "abcabca"])
+@pytest.mark.parametrize(
+    "hosts", ["ab", "abab", "abcde", pytest.param("abcabca", marks=pytest.mark.slow)]
+)
 def test_uncompressed_long_arrays_share_one_call_with_the_bits_of_their_own(hosts):
     def program(comm):
         rng = np.random.default_rng(comm.rank)
@@ -171,3 +175,18 @@ def test_padding_that_outweighs_the_saving_gets_one_warning(monkeypatch, length,
 
     on_nodes("ab", program)
     assert len(warnings) == count
+
+
+@pytest.mark.parametrize(
+    "hosts, n, warns", [("ab", 81, False), ("ab", 80, True), ("aa", 80, False)]
+)
+def test_a_surplus_of_4096_bytes_is_negligible(capsys, hosts, n, warns):
+    """17 records of 260 bytes exceed 81 elements by that much."""
+    wire.warn_of_padding(NodeLayout(hosts), wire.flat_call("int8", [*range(17), 500], n))
+    assert ("pads each array" in capsys.readouterr().err) == warns
+
+
+def test_stochastic_rounding_counts_its_calls_also_with_a_programs_own_collectives():
+    reducer = by_name("int8sr", 1)
+    for comm in (threads.alone(), SimpleNamespace(rank=0, size=1, allgather=lambda x: x)):
+        assert reducer.reduce(np.float32([127]), comm, 5).state == 6
