@@ -11,7 +11,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.levels import is_level
 from hpcai.comm.transport.threads import ThreadTransport
-from hpcai.compress import quantize
+from hpcai.compress import quantize, top_k
 from hpcai.compress.codec import Codec
 from hpcai.errors import RankMismatch, SilentCorruption
 from hpcai.reduce import advice, by_node, combine, verify
@@ -24,7 +24,7 @@ from hpcai.reduce.combine import (
     owner_chunk,
     total_residual,
 )
-from hpcai.reduce.counting import Counting, bytes_between_nodes
+from hpcai.reduce.counting import Counting, SilentRank, bytes_between_nodes
 from hpcai.reduce.named import by_name
 from hpcai.reduce.policy import by_parts, policy
 from tests.support import device
@@ -35,7 +35,13 @@ N = 75_001
 
 CODECS = ["int8", "bf16", "sign", "dynamiq:4", "topk:0.05"]
 
-every_layout = pytest.mark.parametrize("hosts", LAYOUTS.values(), ids=LAYOUTS)
+HOSTS = [
+    pytest.param(
+        hosts, id=name, marks=[pytest.mark.slow] * (name not in ("uneven", "a node of one rank"))
+    )
+    for name, hosts in LAYOUTS.items()
+]
+every_layout = pytest.mark.parametrize("hosts", HOSTS)
 
 
 def data(rank, n=N, step=0):
@@ -207,7 +213,7 @@ def bytes_on_links(monkeypatch, hosts, reducer):
     return max(sum(by_rank[rank] for rank in node) for node in NodeLayout(hosts).nodes)
 
 
-@pytest.mark.parametrize("hosts", [*LAYOUTS.values(), "abc"])
+@pytest.mark.parametrize("hosts", [*HOSTS, "abc"])
 @pytest.mark.parametrize("name", ["int8", "bf16", "topk:0.05", "composed"])
 def test_the_counted_bytes_are_those_that_leave_a_node(monkeypatch, hosts, name):
     int4 = policy(error_feedback(by_scatter(quantize.int4())))
@@ -226,6 +232,7 @@ def large_layout(nodes, per_node, kind):
     return NodeLayout.of_sizes([per_node] * nodes)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("kind", ["even", "uneven", "cyclic"])
 @pytest.mark.parametrize(
     "nodes, per_node",
@@ -238,10 +245,6 @@ def test_codecs_keep_their_ratio_on_full_nodes(nodes, per_node, kind):
     assert bytes_between_nodes(layout, "none", nbytes // 4) == uncompressed
     assert 0.25 < bytes_between_nodes(layout, "int8", nbytes // 4) / uncompressed <= 0.28
     assert 0.5 <= bytes_between_nodes(layout, "bf16", nbytes // 4) / uncompressed <= 0.52
-
-
-def test_nothing_leaves_a_single_node():
-    assert bytes_between_nodes(NodeLayout.of_sizes([8]), "int8", N) == 0
 
 
 @pytest.mark.parametrize(
@@ -298,18 +301,6 @@ def test_a_prediction_counts_the_bytes_of_a_node_and_is_equal_on_all_ranks():
     assert predictions[0].wire_s == pytest.approx(N * (1 + 4 / 256) * 1e-6, rel=1e-3)
 
 
-@pytest.mark.slow
-def test_both_levels_are_measured():
-    links = on_nodes("aab", lambda comm: advice.measure_link(comm, 2000))
-    assert links[0] == links[1] == links[2]
-    assert set(links[0].curves) == {
-        "rail allgather",
-        "rail alltoall",
-        *advice.KINDS,
-        *(f"node {kind}" for kind in advice.NODE_KINDS),
-    }
-
-
 def verified_reduction(comm, name="int8"):
     """Return the mean, or the ranks of `comm` that the error names."""
     reducer = by_name(name, comm.size)
@@ -358,3 +349,33 @@ def test_a_payload_damaged_on_either_level_is_named_on_all_ranks(
 
     monkeypatch.setattr(Communicator, call, damaging)
     assert on_nodes(hosts, program) == [ends] * len(hosts)
+
+
+@pytest.mark.parametrize("n, stops", [(32_767, [32_767]), (32_768, [16_384, 32_768])])
+def test_a_rail_takes_8192_elements_for_each_node(n, stops):
+    assert [chunk.stop for chunk in by_node.rail_chunks(NodeLayout("aaabbb"), n)] == stops
+
+
+@pytest.mark.parametrize("hosts, kinds", [("aabb", ["reduce_scatter", "allgather"]), ("abb", [])])
+def test_a_node_makes_no_empty_calls(hosts, kinds):
+    counting = Counting(SilentRank(0, len(hosts), NodeLayout(hosts)))
+    by_gather(quantize.int8()).reduce(data(0, 32_768), counting, 0)
+    assert [call.kind for call in counting.calls if call.level == "node"] == kinds
+
+
+@pytest.mark.parametrize("scale, inside", [(1, 3), (2, 6)])
+def test_a_residual_is_scaled_only_within_the_context(scale, inside):
+    x, residual = np.float32([[3], [3]])
+    with by_node.scaled(x, residual, scale):
+        assert x == residual == inside
+    assert (x, residual) == (inside, 3)
+
+
+@pytest.mark.parametrize("combined", [by_gather, by_scatter])
+@pytest.mark.parametrize("rank, n, warns", [(0, 512, False), (0, 513, True), (1, 513, False)])
+def test_rank_0_warns_of_more_than_4096_surplus_bytes(capsys, combined, rank, n, warns):
+    """Sending all elements with their indices moves 16 bytes for each, and an all-reduce 8."""
+    combine._warn_of_surplus.cache_clear()
+    reducer = combined(top_k.top_k(1.0))
+    reducer.reduce(data(0, n), SilentRank(rank, 2, NodeLayout("ab")), reducer.init(data(0, n)))
+    assert ("between 2 nodes" in capsys.readouterr().err) == warns

@@ -8,6 +8,8 @@ import pytest
 
 from hpcai import GradientReducer
 from hpcai.comm import threads
+from hpcai.comm.layout import NodeLayout
+from hpcai.reduce import wire
 from hpcai.reduce.named import by_name
 from tests.support import device
 from tests.support.nodes import on_nodes
@@ -24,6 +26,7 @@ def flat(arrays):
     return np.concatenate([np.asarray(x).ravel() for x in arrays], dtype=np.float64)
 
 
+@pytest.mark.long_except("0", "1", "2")
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_nothing_is_lost_over_resumes_on_random_layouts(seed):
@@ -49,6 +52,7 @@ def test_nothing_is_lost_over_resumes_on_random_layouts(seed):
         np.testing.assert_allclose(owed[0], missing, atol=1e-5)
 
 
+@pytest.mark.each_value
 @pytest.mark.parametrize("hosts", ["aa", "abab"])
 @pytest.mark.parametrize("value", [np.nan, np.inf, 1e35])
 def test_a_bad_value_in_a_long_array_makes_the_step_exact(hosts, value):
@@ -79,7 +83,9 @@ def test_long_arrays_may_share_memory_and_have_any_strides_and_dtype(form, toler
     on_nodes("ab", program)
 
 
-@pytest.mark.parametrize("hosts", ["ab", "abab", "abcde", "abcabca"])
+@pytest.mark.parametrize(
+    "hosts", ["ab", "abab", "abcde", pytest.param("abcabca", marks=pytest.mark.slow)]
+)
 def test_uncompressed_long_arrays_share_one_call_with_the_bits_of_their_own(hosts):
     def program(comm):
         rng = np.random.default_rng(comm.rank)
@@ -169,3 +175,18 @@ def test_padding_that_outweighs_the_saving_gets_one_warning(monkeypatch, length,
 
     on_nodes("ab", program)
     assert len(warnings) == count
+
+
+@pytest.mark.parametrize(
+    "hosts, n, warns", [("ab", 81, False), ("ab", 80, True), ("aa", 80, False)]
+)
+def test_a_surplus_of_4096_bytes_is_negligible(capsys, hosts, n, warns):
+    """17 records of 260 bytes exceed 81 elements by that much."""
+    wire.warn_of_padding(NodeLayout(hosts), wire.flat_call("int8", [*range(17), 500], n))
+    assert ("pads each array" in capsys.readouterr().err) == warns
+
+
+def test_stochastic_rounding_counts_its_calls_also_with_a_programs_own_collectives():
+    reducer = by_name("int8sr", 1)
+    for comm in (threads.alone(), SimpleNamespace(rank=0, size=1, allgather=lambda x: x)):
+        assert reducer.reduce(np.float32([127]), comm, 5).state == 6
