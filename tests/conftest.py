@@ -7,6 +7,7 @@ their next collective. pytest-timeout ends the job if a test is stuck.
 
 from __future__ import annotations
 
+import functools
 import gc
 import logging
 import os
@@ -28,6 +29,8 @@ UNDER_LAUNCHER = bool(LAUNCHED.name)
 # A test that opens an s3:// URL without a server of its own must reach neither a cloud nor a
 # machine's metadata service.
 os.environ |= {"AWS_EC2_METADATA_DISABLED": "true", "AWS_ENDPOINT_URL": "http://127.0.0.1:9"}
+
+gc.set_threshold(10_000)  # else syntax trees and schedules spend most of their time in collections
 
 hypothesis.settings.register_profile("seeded", derandomize=True, database=None, deadline=None)
 hypothesis.settings.load_profile("seeded")
@@ -131,10 +134,16 @@ def pytest_runtest_makereport(item, call):
 
 @pytest.fixture
 def comm():
-    """All ranks of the launcher."""
+    """All ranks of the launcher, in the opposite order: a rank's number is not the world's."""
+    return reversed_world()
+
+
+@functools.cache
+def reversed_world():
     import hpcai
 
-    return hpcai.init()
+    world = hpcai.init()
+    return world.split(0, -world.rank)
 
 
 @pytest.fixture(autouse=True)

@@ -43,6 +43,7 @@ NOUNS = (
 )
 
 
+@pytest.mark.slow
 def test_a_count_that_may_be_one_is_written_by_the_function_that_knows_the_singular():
     """`{n} ranks` in a message is "1 ranks" some day.
 

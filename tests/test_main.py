@@ -69,6 +69,7 @@ def test_an_unknown_command_is_an_error_with_advice(word, advice, capsys):
     assert advice in output.err
 
 
+@pytest.mark.slow
 @pytest.mark.long_except("hpcai.report")
 @pytest.mark.parametrize(
     "command", [["hpcai"], ["hpcai.report", "--help"]], ids=lambda command: command[0]

@@ -38,6 +38,7 @@ RUN_ELSEWHERE = ("numba_cuda_codec", "own_loop_numpy", "own_loop_torch", "own_lo
 README, *PAGES = [path for path in pages.pages() if pages.programs(path)] or [None]
 
 
+@pytest.mark.slow
 def test_readme_runs(tmp_path):
     assert not (failed := pages.run_page(README, tmp_path)), failed
 

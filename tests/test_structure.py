@@ -12,6 +12,8 @@ import pytest
 import hpcai
 from tests.support import structure
 
+pytestmark = pytest.mark.slow
+
 PACKAGE = Path(hpcai.__file__).parent
 
 RECOVERY_IS_FOR = {"train/loop.py", "train/elastic/join.py"}

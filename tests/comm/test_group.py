@@ -13,7 +13,7 @@ def sums(comm):
         if comm.rank in members:
             group = comm.group(members, tag)
             assert group.rank == members.index(comm.rank)
-            assert list(group.transport.ranks) == list(members)
+            assert list(group.transport.ranks) == [comm.transport.ranks[rank] for rank in members]
             results.append(group.allreduce(np.array([comm.rank + 1.0])).item())
     return results
 

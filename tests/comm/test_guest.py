@@ -104,7 +104,8 @@ def test_an_intercommunicator_is_refused_and_its_merge_is_taken(MPI, half):
 
 
 @pytest.mark.mpi
-def test_messages_on_comm_mpi_never_meet_hpcais(MPI, comm):
+def test_messages_on_comm_mpi_never_meet_hpcais(MPI):
+    comm = hpcai.init()
     assert comm.mpi is MPI.COMM_WORLD
     reverse = comm.split(0, -comm.rank)
     mpi = reverse.mpi
@@ -120,7 +121,7 @@ def test_messages_on_comm_mpi_never_meet_hpcais(MPI, comm):
 @pytest.mark.mpi(min_size=2)
 def test_the_first_use_of_comm_mpi_on_one_rank_is_an_error_and_no_hang(comm):
     group = comm.split(0)
-    with pytest.raises(RankMismatch, match=r"rank 0: the first use of comm\.mpi"):
+    with pytest.raises(RankMismatch, match=rf"rank {comm.size - 1}: the first use of comm\.mpi"):
         group.barrier() if group.rank else group.mpi
 
 

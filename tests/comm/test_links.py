@@ -178,7 +178,7 @@ def test_connections_must_be_faster_by_a_tenth(
         chosen = after_a_long_call(across_nodes(comm, monkeypatch))
         assert (chosen.connections is not None) == is_chosen
     assert capfd.readouterr().err.count("travel over hpcai's own TCP connections on lo") == (
-        is_chosen and comm.rank == 0
+        is_chosen and comm.transport.ranks[comm.rank] == 0
     )
 
 

@@ -170,6 +170,7 @@ def test_threads_equal_numpy(monkeypatch, name, seeds):
 
 
 @pytest.mark.mpi
+@pytest.mark.long_except("-auto", "2-auto")
 @pytest.mark.parametrize(
     "per_node, executor", [("", "auto"), ("1", "auto"), ("2", "auto"), ("2", "python")]
 )

@@ -124,6 +124,7 @@ def test_an_invalid_switch_is_named(clean_environment, monkeypatch):
         parser.parse([])
 
 
+@pytest.mark.slow
 def test_programs_refuse_invalid_variables_and_name_unknown_ones(
     clean_environment, monkeypatch, capsys
 ):

@@ -70,6 +70,7 @@ SETUPS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SETUPS)
 def test_a_warning_follows_the_programs_configuration(tmp_path, name):
     setup, printed, logged = SETUPS[name]

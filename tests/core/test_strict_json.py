@@ -62,6 +62,7 @@ def test_a_line_of_metrics(tmp_path):
     assert json.loads(line, **STRICT) == {"step": 1, "loss": None, "not_finite": {"loss": "inf"}}
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("clean_environment")
 @pytest.mark.parametrize("regression", [False, True])
 def test_a_run_whose_test_loss_is_not_finite(tmp_path, monkeypatch, capsys, regression):

@@ -49,6 +49,7 @@ def module():
     return compiled_text(TEXT)
 
 
+@pytest.mark.smoke
 def test_a_missing_barrier_shows(module):
     x = np.arange(64, dtype=np.int32)
     out = np.zeros(64, np.int32)

@@ -288,7 +288,6 @@ def test_the_norm_of_an_image_has_the_same_bits_in_any_batch(xp):
     np.testing.assert_array_equal(normalized(x[2:], "unaligned"), normalized(x, "end")[2:])
 
 
-@pytest.mark.smoke
 @HALVES
 def test_16_bit_images_are_rounded_once(xp, dtype):
     check_convolution(xp, (2, 6, 5, 8), 4, 3, 1, 2, 1, dtype=dtype)

@@ -75,7 +75,6 @@ def outputs_of(engine, requests, cancelled=None):
     return outputs
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("model", "axes", "options", "schema"),
     [

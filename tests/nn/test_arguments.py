@@ -98,6 +98,7 @@ def test_every_layer_has_a_case():
     assert builders - VIEWS - {"supports_16_bits"} == {name.split()[0] for name in LAYERS}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LAYERS)
 def test_forward(name):
     layer, x, params, cache = prepared(name)

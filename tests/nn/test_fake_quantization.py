@@ -18,6 +18,7 @@ from tests.support import device
 INT8 = np.dtype(np.int8)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("library", ["numpy", "cupy"])
 @pytest.mark.parametrize(
     "form", [Form(INT8, 0), Form(INT8, 1), Form(int4, 0, 32), Form(int4, 1, 64)]

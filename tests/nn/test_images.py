@@ -61,6 +61,7 @@ def evaluate(model, flat, x, labels, moment=None, defer=False):
     return loss, grads
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("defer", [False, True])
 @pytest.mark.parametrize(
     "build", [own, lambda: nn.resnet((8, 8), 10, LOSS, (4, 8), 2, 0.25)], ids=["own", "resnet"]

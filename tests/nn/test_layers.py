@@ -67,6 +67,7 @@ def test_backward_equals_finite_differences(name):
         np.testing.assert_allclose(gradient, numeric, atol=1e-7)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LAYERS)
 def test_on_a_device_a_layer_gives_the_same(name):
     layer, shape = LAYERS[name]
@@ -85,6 +86,7 @@ def test_on_a_device_a_layer_gives_the_same(name):
         np.testing.assert_allclose(on_device, here, rtol=1e-9, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", EVERYWHERE)
 def test_smaller_batches_reuse_the_cache_without_trace(name):
     layer, shape = EVERYWHERE[name]
@@ -107,6 +109,7 @@ def test_smaller_batches_reuse_the_cache_without_trace(name):
             assert np.isfinite(grads[0][key]).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "loss, target",
     [

@@ -123,6 +123,7 @@ def from_factors(model, flat, x, target, limit):
     return total
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype, tolerance", [(np.float64, 1e-12), (np.float32, 1e-6)])
 @pytest.mark.parametrize("name", MODELS)
 def test_the_clipped_sum_is_that_of_one_backward_pass_a_sample(monkeypatch, name, dtype, tolerance):

@@ -46,6 +46,7 @@ def test_the_whole_gradient_equals_finite_differences(kind, moment):
             ), slot.name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["layer", "rms"])
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 def test_on_a_device_loss_and_gradient_are_the_same(kind, dtype):

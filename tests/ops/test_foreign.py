@@ -75,6 +75,7 @@ CALLS = {
 }
 
 
+@pytest.mark.slow
 def test_calls_work_in_place_and_return_the_array(make):
     def program(comm):
         for name, call in CALLS.items():
@@ -85,6 +86,7 @@ def test_calls_work_in_place_and_return_the_array(make):
     threads.run(2, program)
 
 
+@pytest.mark.slow
 def test_a_change_of_the_chunk_reaches_the_array(make):
     def program(comm):
         x = make(np.ones(4, np.float32))
@@ -108,6 +110,7 @@ REDUCERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", REDUCERS)
 def test_reducers_leave_the_mean_in_the_array(make, name):
     def program(comm):
@@ -125,6 +128,7 @@ def test_reducers_leave_the_mean_in_the_array(make, name):
     threads.run(2, program)
 
 
+@pytest.mark.slow
 def test_bf16_comes_by_dlpack():
     xp = device.library("cupy")
 
@@ -134,6 +138,7 @@ def test_bf16_comes_by_dlpack():
     assert threads.run(2, program) == [[2] * 4] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["allreduce", "iallreduce", "isend"])
 @pytest.mark.parametrize("wrap", [WithInterface, WithDlpack])
 def test_a_call_follows_and_precedes_the_work_of_the_arrays_own_stream(wrap, name):

@@ -25,6 +25,7 @@ def results(codec, x):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 @pytest.mark.parametrize("bits", [3, 5, 8])
 @pytest.mark.parametrize("kind", KINDS)
@@ -34,6 +35,7 @@ def test_kernels_give_the_bytes_of_the_reference(kind, bits, monkeypatch):
     assert computed == [results(dynamiq(bits), values(kind, n)) for n in SIZES]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 @pytest.mark.parametrize("kind", ["heavy tails", "rows of zeros", "constant", "some special"])
 def test_a_device_gives_the_same_bytes(kind):

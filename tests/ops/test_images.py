@@ -33,6 +33,7 @@ def draw(rng, *shape):
     return rng.standard_normal(shape, np.float32)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_convolutions_agree(seed):
     rng = np.random.default_rng(seed)

@@ -64,6 +64,7 @@ def test_fold(name, op):
         assert_same(acc, expected)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 @pytest.mark.parametrize("op", ["sum", "max", "min", "prod"])
 @pytest.mark.parametrize("name", DTYPES)

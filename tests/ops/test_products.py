@@ -48,6 +48,7 @@ def factor(rows, columns, lies, seed):
     return x if lies == "rows" else x.T.copy().T
 
 
+@pytest.mark.slow
 @needs_kernels
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("left", ["rows", "columns", "apart"])

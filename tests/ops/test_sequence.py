@@ -22,6 +22,7 @@ def close(actual, expected, dtype, scale=1.0):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", F)
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("centred", [True, False])
@@ -154,6 +155,7 @@ def test_dropout_depends_only_on_key_and_index(dtype):
     assert (sequence.dropout_into(np.empty_like(x), x, 8, 0, 0.3) != whole).any()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", F)
 @pytest.mark.parametrize("implementation", [rows, sequence], ids=["kernels", "numba"])
 def test_cross_entropy_of_cut_columns(dtype, implementation):

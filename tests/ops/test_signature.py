@@ -581,6 +581,7 @@ def test_the_last_arguments_may_be_left_out_if_they_have_defaults():
         ops.embed_into(f(3, 4), tokens)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_invalid_arguments_are_refused(name):
     arrays, scalars, right = CASES[name]

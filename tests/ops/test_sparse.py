@@ -58,6 +58,7 @@ def steps(module, matrix, parameters, work, kept=NONE, ranks=1, share=64):
     return [weight, shared[:1, 0], *([] if factors is None else [factors]), losses]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype, close", [(np.float64, 1e-12), (np.float32, 1e-4)])
 @pytest.mark.parametrize("count", [2, 3], ids=["logistic", "fm"])
 @pytest.mark.parametrize(

@@ -102,6 +102,7 @@ CASES |= {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scale", [1.0, 0.25])
 @pytest.mark.parametrize("dtype, tolerance", [(np.float64, 1e-12), (np.float32, 3e-5)])
 @pytest.mark.parametrize("name", CASES)
@@ -111,6 +112,7 @@ def test_twenty_steps_equal_the_textbook(name, dtype, tolerance, scale):
     np.testing.assert_allclose(params, textbook(start, gradients), atol=tolerance)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_gaps_between_arrays_stay_zero(name):
     _, _, params = run(CASES[name][0], np.float64)

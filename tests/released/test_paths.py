@@ -75,6 +75,7 @@ def test_the_table_has_only_released_names():
         assert released.renamed(path).keys() <= {*names}, path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("statement", "warning"),
     [
@@ -118,6 +119,7 @@ def test_names_that_never_existed_are_errors():
             importlib.import_module(path).nonsense  # noqa: B018
 
 
+@pytest.mark.slow
 def test_a_command_runs_by_its_old_path():
     old, new = (
         subprocess.run(

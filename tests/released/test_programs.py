@@ -252,6 +252,7 @@ def test_on_threads(shared, monkeypatch):
     to_itself(hpcai.run_threads(1, lambda comm: comm)[0])
 
 
+@pytest.mark.slow
 @needs_mpirun
 def test_under_mpi():
     code, out, err = run(2, program=("-m", "tests.released.test_programs"), limit=100)

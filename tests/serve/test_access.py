@@ -59,7 +59,6 @@ def decisions(folder):
     return counts
 
 
-@pytest.mark.smoke
 @needs_mpirun
 def test_each_role_with_each_request_to_a_server_that_encrypts(site):
     options = (

@@ -60,6 +60,7 @@ def test_the_gossip_rate_sets_how_far_a_replica_moves(tmp_path, rate):
     assert np.allclose(mixed, unmixed + rate * (mean - unmixed), atol=0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "weights"),
     [
@@ -81,6 +82,7 @@ def test_the_topology_sets_the_mixing_weights(tmp_path, options, weights):
     assert np.allclose(mixed, expected, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compress", ["randomk:0.3", "powersgd:2", "int8"])
 def test_compression_of_several_buckets_resumes_its_counters(tmp_path, compress):
     """Each bucket has counters of its own: of its random choices and of its warm-up."""

@@ -12,6 +12,7 @@ from tests.train.test_mesh import TINY
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "ranks, flags",
     [

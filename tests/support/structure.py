@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import functools
 import graphlib
 import re
 from collections import Counter
@@ -36,7 +35,6 @@ LAYERS = {
 """A package imports only packages of lower layers."""
 
 
-@functools.cache
 def parse(package: Path) -> Modules:
     """Return the syntax trees of all modules in the package's folder."""
     modules = {}

@@ -5,6 +5,8 @@ import gc
 
 import pytest
 
+import hpcai
+
 RECENT_GLOO_GROUPS = collections.deque(maxlen=3)
 """Freeing Gloo's group right after a call can hang: its destructor holds the GIL, which its threads
 need.
@@ -16,6 +18,12 @@ def frozen_imports():
     """Spare garbage collections the objects of all that PyTorch has imported on first use."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture
+def comm():
+    """The world itself, whose numbers are PyTorch's."""
+    return hpcai.init()
 
 
 @pytest.fixture

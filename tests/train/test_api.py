@@ -44,6 +44,7 @@ def test_all_ranks_get_the_same_result(tmp_path):
     assert repr(first) == f"Trained(checkpoint={first.checkpoint!r})"
 
 
+@pytest.mark.slow
 @pytest.mark.each_value
 @pytest.mark.parametrize(
     "options",
@@ -548,6 +549,7 @@ def test_options_may_be_numpys_and_paths(tmp_path):
         trained(tmp_path, 1, data=f"csv:{tmp_path}/absent.csv")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path_kind", ["run", "checkpoints", "checkpoint"])
 def test_a_checkpoint_is_read_on_one_rank_whatever_mesh_wrote_it(tmp_path, path_kind):
     text = tmp_path / "t.txt"
@@ -579,6 +581,7 @@ def test_a_checkpoint_is_read_on_one_rank_whatever_mesh_wrote_it(tmp_path, path_
     np.testing.assert_allclose(split.scores(window), one_rank.scores(window), rtol=1e-6, atol=1e-9)
 
 
+@pytest.mark.slow
 def test_load_starts_no_mpi(tmp_path):
     finished = trained(tmp_path, 2)[0]
     check = (

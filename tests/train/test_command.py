@@ -39,6 +39,7 @@ def test_a_run_shows_its_result_and_writes_its_files(tmp_path):
     assert summary["test_accuracy"] > 0.9
 
 
+@pytest.mark.slow
 def test_help_is_printed_once_and_starts_no_mpi():
     code, out, _ = run(3, "--help")
     assert code == 0
@@ -126,6 +127,7 @@ BAD = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.long_except("unwritable metrics")
 @pytest.mark.parametrize("case", BAD)
 def test_bad_input_is_one_clear_line_and_a_code_on_all_ranks(tmp_path, case):
@@ -287,6 +289,7 @@ comm.allreduce(np.ones(100_000))
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shared", ["0", "1"])
 def test_a_rank_that_never_comes_is_named_and_the_job_ends(shared, tmp_path):
     (tmp_path / "program.py").write_text(STALLING)
@@ -299,6 +302,7 @@ def test_a_rank_that_never_comes_is_named_and_the_job_ends(shared, tmp_path):
     assert "for rank 1, which did not come" in err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "variables",
     [

@@ -16,6 +16,7 @@ pytestmark = pytest.mark.usefixtures("clean_environment")
 FLAGS = ["--hidden", "96,96", "--optimizer", "sgd", "--batch", "48", "--checkpoint-steps", "100"]
 
 
+@pytest.mark.slow
 @pytest.mark.each_value
 @pytest.mark.parametrize("hosts", ["aa", "abc", "aabb"])
 @pytest.mark.parametrize("dtype", ["f32", "bf16", "f16"])
@@ -33,6 +34,7 @@ def test_a_run_follows_the_exact_one_and_resumes_bit_for_bit(tmp_path, hosts, dt
     assert 0.001 < np.linalg.norm(whole - exact) / np.linalg.norm(early - exact) < 0.1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hosts", ["ab", "aabb"])
 @pytest.mark.parametrize("zero", "123")
 def test_the_summary_counts_a_quarter_of_the_gradients_and_all_parameters(tmp_path, hosts, zero):
@@ -44,6 +46,7 @@ def test_the_summary_counts_a_quarter_of_the_gradients_and_all_parameters(tmp_pa
     assert 0.25 < (report["sent_bytes"] - report["exact_bytes"]) / half_bytes < 0.3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("zero", "12")
 def test_a_few_exact_arrays_leave_the_others_their_reduce_scatter(tmp_path, zero):
     flags = [*FLAGS, "--zero", zero, "--steps", "1"]

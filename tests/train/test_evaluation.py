@@ -42,6 +42,7 @@ def peak(call):
         gc.enable()
 
 
+@pytest.mark.slow
 def test_scores_are_held_for_one_batch(tmp_path, monkeypatch):
     monkeypatch.setattr(epoch, "MAX_ELEMENTS", CLASSES * BATCH)
     monkeypatch.setattr(work, "MAX_ELEMENTS", CLASSES * BATCH)

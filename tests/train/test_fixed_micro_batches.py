@@ -110,6 +110,7 @@ def test_dropout_drops_the_same_elements_on_any_number_of_ranks_and_without_grai
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "how",
     [{"HPCAI_NODE": "0"}, {"HPCAI_RANKS_PER_NODE": "2"}, {"HPCAI_ALGORITHM": "halving_doubling"}],

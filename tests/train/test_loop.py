@@ -73,6 +73,7 @@ def test_any_number_of_ranks_gives_the_parameters_of_one(tmp_path, flags):
             np.testing.assert_allclose(array, single[name], rtol=1e-10, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", ["--model mlp --hidden 16,16", "--model cnn --channels 4,4"])
 def test_overlap_changes_no_bit(tmp_path, model, monkeypatch):
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")  # several nodes: auto means to overlap
@@ -151,6 +152,7 @@ def test_reduction_sum_is_the_mean_times_the_batch(tmp_path):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", ["sgd", "momentum", "adam", "lamb"])
 @pytest.mark.parametrize("cut", [7, 23, 30])
 def test_a_resumed_run_equals_the_undisturbed_run_bitwise(tmp_path, cut, optimizer):
@@ -185,6 +187,7 @@ COMPRESSIONS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compress", COMPRESSIONS)
 def test_a_resumed_run_with_compression_equals_the_undisturbed_run_bitwise(tmp_path, compress):
     flags = [
@@ -211,6 +214,7 @@ def test_a_resumed_run_with_compression_equals_the_undisturbed_run_bitwise(tmp_p
         assert array.tobytes() == cut[name].tobytes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ranks_before", [2, 3])
 @pytest.mark.parametrize("codec", ["int4", "dynamiq:4"])
 def test_another_number_of_ranks_keeps_the_mean_of_residuals(tmp_path, ranks_before, codec):
@@ -291,6 +295,7 @@ def test_until_the_warmup_is_over_nothing_is_compressed(tmp_path):
     assert not np.allclose(cold, plain, atol=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 @pytest.mark.parametrize("compress", COMPRESSIONS)
 def test_a_gradient_that_is_not_finite_is_named_through_any_codec(tmp_path, compress, monkeypatch):
@@ -497,6 +502,7 @@ SPOILS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spoil", SPOILS)
 def test_a_corrupt_checkpoint_is_named(tmp_path, spoil):
     train(1, options(tmp_path, "--steps", "3"))

@@ -24,7 +24,7 @@ from hpcai.train.step import train_step
 from tests.train.planned import load, new_replica
 from tests.train.test_loop import final, options, train
 
-pytestmark = pytest.mark.usefixtures("clean_environment")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
 TINY = [
     "--layers",
@@ -225,7 +225,6 @@ def test_a_checkpoint_fits_any_mesh(tmp_path, text, before, after):
 
 
 @pytest.mark.long_except("dp=4,tp=1,pp=1 --zero 3")
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "mesh",
     [

@@ -67,6 +67,7 @@ def steps(comm, chosen):
     return seen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "ranks, flags",
     [

@@ -22,7 +22,7 @@ pd = pytest.importorskip("pandas")
 pytest.importorskip("python_calamine")
 pytest.importorskip("xlsxwriter")
 
-pytestmark = pytest.mark.usefixtures("clean_environment")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
 ROWS = 120
 
@@ -186,7 +186,6 @@ def test_fine_tuning_keeps_the_scales_and_the_marks_of_the_checkpoint(homes, cap
     assert "the checkpoint's run had --group-column id" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 def test_an_exported_model_knows_the_numbers_that_are_missing(homes):
     runtime = pytest.importorskip("onnxruntime")
     from hpcai.export.__main__ import main as export
@@ -237,7 +236,6 @@ def test_the_server_and_onnx_read_cells_as_a_file_does(homes):
         read(request | {"sold": np.full(ROWS, "01/02/2020", object)})
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["dates", "targets", "arrays"])
 def test_new_encodings_are_exported(homes, kind):
     pytest.importorskip("onnxruntime")
@@ -355,7 +353,6 @@ def test_arrays_far_from_1_are_standardized_in_training_and_in_predictions():
     assert tuned.data.encoding["scales"] == trained.data.encoding["scales"]
 
 
-@pytest.mark.slow
 def test_a_small_table_gets_other_defaults_and_resumes_with_them(homes, capsys):
     homes["price"] = np.random.default_rng(1).normal(size=ROWS)
     homes.to_csv("t.csv", index=False)

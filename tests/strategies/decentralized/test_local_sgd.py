@@ -29,6 +29,7 @@ def assert_alike(tmp_path, run, other):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "ranks, strategy, more",
     [
@@ -47,6 +48,7 @@ def test_agreeing_after_each_step_equals_synchronous_training(tmp_path, ranks, s
     assert_alike(tmp_path, "other", "sync")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy",
     [
@@ -64,6 +66,7 @@ def test_a_single_replica_is_its_inner_optimizer(tmp_path, strategy, optimizer):
     assert_alike(tmp_path, "other", "sync")
 
 
+@pytest.mark.slow
 def test_replicas_split_by_tensor_and_pipeline_agree_too(tmp_path):
     text = tmp_path / "text.txt"
     text.write_bytes(b"abcd efgh\n" * 300)

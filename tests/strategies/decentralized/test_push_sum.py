@@ -76,6 +76,7 @@ def slow_rank_0(monkeypatch, factor, parts):
         monkeypatch.setattr(module, "perf_counter", lambda: float(clocks[threading.get_ident()]))
 
 
+@pytest.mark.slow
 def test_each_part_is_made_once_and_counts_alike_and_a_slow_rank_makes_fewer(tmp_path, monkeypatch):
     """The optimizer adds the learning rate, so that parameters say how much all parts have changed
     them.
@@ -152,6 +153,7 @@ def test_push_sum_learns_the_digits_as_well_as_sync(tmp_path):
     assert gossip["test_accuracy"] > sync["test_accuracy"] - 0.02
 
 
+@pytest.mark.slow
 def test_a_run_resumes_on_any_ranks_with_each_replicas_own_moments(tmp_path):
     flags = ["--hidden", "16", "--optimizer", "momentum", "--lr", "0.1", "--resume", "auto"]
     for i, (ranks, name) in enumerate(
@@ -185,6 +187,7 @@ def test_losses_of_all_steps_are_those_of_the_global_batch(tmp_path):
     np.testing.assert_allclose(sync["epoch_losses"], gossip["epoch_losses"], rtol=1e-9)
 
 
+@pytest.mark.slow
 def test_all_ranks_raise_one_replicas_error_and_can_start_again(tmp_path, monkeypatch):
     """No message of the first run may be left for the second."""
     inner = FullGradients.filled

@@ -17,7 +17,7 @@ from hpcai.train.checkpoints import resume
 from hpcai.train.options import compatibility, parser
 from tests.train.test_loop import final, options, train
 
-pytestmark = pytest.mark.usefixtures("clean_environment")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 
 STREAMING = "diloco:8 --fragments 2 --delay 6 --compress int8 --compress-smallest 100"
 KINDS = [

@@ -12,7 +12,7 @@ from tests.strategies.parameter_server.test_synchronous import way
 from tests.strategies.test_hogwild import clicks
 from tests.train.test_loop import options, train
 
-pytestmark = pytest.mark.usefixtures("clean_environment")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 __all__ = ["clicks", "way"]  # fixtures
 
 

@@ -29,6 +29,7 @@ def way(request, monkeypatch):
     return request.param
 
 
+@pytest.mark.slow
 @pytest.mark.each_value
 @pytest.mark.parametrize(
     "ranks, servers, more",
@@ -77,6 +78,7 @@ def test_buckets_are_divided_without_gap_or_overlap(servers):
 CODECS = ["int8", "topk:0.1", "randomk:0.2", "bf16 --no-error-feedback"]
 
 
+@pytest.mark.slow
 @pytest.mark.long_except("int8")
 @pytest.mark.parametrize("compress", ["none", *CODECS])
 def test_a_resumed_run_equals_the_undisturbed_run_bitwise(tmp_path, compress):
@@ -92,6 +94,7 @@ def test_a_resumed_run_equals_the_undisturbed_run_bitwise(tmp_path, compress):
         assert resumed.read_full(name, 0).tobytes() == expected.read_full(name, 0).tobytes(), name
 
 
+@pytest.mark.slow
 def test_a_run_resumes_with_other_servers_or_without(tmp_path):
     """Each run continues the one before, and all do what one rank does."""
     flags = [

@@ -107,6 +107,7 @@ def test_the_strategy_equals_the_public_optimizer(tmp_path):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "more",
     ["--compress reproducible", "--dtype bf16", "--dtype f16 --zero 2", "--compress int8 --zero 1"],

@@ -71,6 +71,7 @@ def test_the_mean_is_divided_by_the_weight_of_the_global_batch(tmp_path, clip):
         np.testing.assert_allclose(parameters[f"linear1.{key}"], value, rtol=1e-12, atol=1e-15)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "ranks, options",
     [

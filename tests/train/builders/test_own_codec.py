@@ -147,6 +147,7 @@ def test_a_codec_for_cupy_gets_no_numpy_array_on_two_nodes(tmp_path, monkeypatch
     assert sent == [pytest.approx(0.5, abs=0.02)] * 2
 
 
+@pytest.mark.slow
 def test_device_auto_takes_the_cpu_for_a_codec_for_numpy(tmp_path, capsys):
     device.library("cupy")
     run(tmp_path, 1, "run", f"{HERE}:for_numpy", "--device", "auto")

@@ -48,6 +48,7 @@ def layers(tmp_path):
     return flat(tmp_path, "layers")
 
 
+@pytest.mark.slow
 @pytest.mark.each_value
 @pytest.mark.parametrize(
     "flags, ranks",
@@ -102,6 +103,7 @@ def test_sample_objects_train_like_arrays(tmp_path, layers, ranks):
     assert summary["test_accuracy"] > 0.7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", ["optimizer", "signed"])
 @pytest.mark.parametrize("flags", ["", "--zero 1", "--zero 2 --redundancy 1"])
 def test_a_user_optimizer_trains_like_a_builtin_one(tmp_path, optimizer, flags):

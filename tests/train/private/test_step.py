@@ -91,6 +91,7 @@ def noisy_mean(ranks, options, dataset, batch, mechanism):
     return whole, slots.values()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("samples", [11, 1])
 @pytest.mark.parametrize("name", MESHES)
 def test_the_clipped_sum_is_numpy_s_on_any_mesh(name, samples):
@@ -108,6 +109,7 @@ def test_the_clipped_sum_is_numpy_s_on_any_mesh(name, samples):
     assert np.linalg.norm(got * 24 - clipped(rows, limit)) < 1e-12 * limit
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MESHES)
 def test_an_empty_batch_gives_each_element_its_noise_once(seeded, name):
     ranks = MESHES[name][0]

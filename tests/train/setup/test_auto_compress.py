@@ -38,6 +38,7 @@ def set_link(monkeypatch):
     return pretend
 
 
+@pytest.mark.slow
 def test_auto_compresses_only_on_a_slow_link(tmp_path, set_link, capsys):
     flags = ["--compress", "auto", "--steps", "3", "--hidden", "64,64", "--compress-smallest", "1"]
     set_link(1e-5)

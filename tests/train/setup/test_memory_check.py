@@ -78,6 +78,7 @@ def test_a_language_model_on_any_mesh(tmp_path, text, mesh):
     assert "a --mesh with more tp or pp" in message
 
 
+@pytest.mark.slow
 def test_the_prediction_matches_the_buffers_of_a_rank(tmp_path, text):
     """On one or more ranks, with and without shards; one pipeline stage may have more than its
     part.

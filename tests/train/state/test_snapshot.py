@@ -37,6 +37,7 @@ def xp():
     return device.library("cupy")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CHANGED)
 def test_a_step_beside_the_copies_changes_nothing_of_the_checkpoint(tmp_path, xp, case):
     """The copies begin when the step has been given to the GPU, as far as it does not wait for
@@ -80,6 +81,7 @@ def test_a_step_beside_the_copies_changes_nothing_of_the_checkpoint(tmp_path, xp
     assert not any(np.isin(part, second.arrays["params"]).all() for part in after)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["", "host_register"])
 def test_memory_that_cannot_be_pinned_works_too(xp, monkeypatch, fault):
     monkeypatch.setenv("STANDIN_FAULTS", fault)

@@ -333,7 +333,7 @@ def test_under_ulfm_a_split_is_checked_against_colors_and_keys(monkeypatch, rank
     assert part is None or part.family is transport.family
     members = ["others"]
     if color is not None:
-        with pytest.raises(RankFailed, match=f"came out wrong on rank {rank}"):
+        with pytest.raises(RankFailed, match=f"came out wrong on rank {10 + rank}"):
             transport.split(color, key)
 
 

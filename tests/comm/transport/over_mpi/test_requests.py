@@ -23,6 +23,7 @@ class Transport:
     def __init__(self):
         self.MPI = SimpleNamespace(Exception=Failure)
         self.rank = 3
+        self.ranks = range(10, 14)
         self.expected = {}
         self.timeout_s = 10.0
         self.waiting_since = 0.0
@@ -172,7 +173,8 @@ def test_rank_failures_are_distinguished_from_other_errors(monkeypatch, failed):
 
     monkeypatch.setattr(ulfm, "is_failure", lambda MPI, error: failed)
     with pytest.raises(
-        RankFailed if failed else Failure, match="rank 3 waited in a send" if failed else "from MPI"
+        RankFailed if failed else Failure,
+        match="rank 13 waited in a send" if failed else "from MPI",
     ):
         MpiRequest(SimpleNamespace(Test=Test), Transport(), "a send").done()
 

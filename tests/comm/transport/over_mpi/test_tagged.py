@@ -35,7 +35,7 @@ def test_messages_are_received_by_tag_and_from_any_rank(comm):
 def test_a_shorter_message_and_a_strange_tag_are_errors(comm):
     if comm.rank == 0:
         with pytest.raises(
-            RankMismatch, match="receives 80 bytes from rank 1, which sent 16 bytes"
+            RankMismatch, match=f"receives 80 bytes from rank {comm.size - 2}, which sent 16 bytes"
         ):
             tagged.receive(comm.transport, np.zeros(10), 1, 0).wait()
     elif comm.rank == 1:

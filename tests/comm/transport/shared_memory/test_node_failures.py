@@ -175,9 +175,10 @@ def test_a_handler_that_raises_ends_the_wait_and_closes_the_communicator(
         with pytest.raises(error, match="by the handler"):
             CALLS[call](group)
     comm.barrier()
+    stopped = f"rank {comm.size - 1} has stopped waiting, since a signal"
     with pytest.raises(
         StallError if comm.rank else UsageError,
-        match="rank 0 has stopped waiting, since a signal" if comm.rank else "half-way",
+        match=stopped if comm.rank else "half-way",
     ):
         CALLS[call](group)
 
