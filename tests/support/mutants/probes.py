@@ -21,9 +21,9 @@ PRELUDE = f"""
 import builtins, mmap, os
 try:
     with open(os.environ["{FILE_VARIABLE}"], "r+b") as file:
-        builtins._probes = mmap.mmap(file.fileno(), 0)
+        builtins._REACHED_ = mmap.mmap(file.fileno(), 0)
 except (KeyError, OSError):
-    builtins._probes = bytearray({MAX_PROBES})
+    builtins._REACHED_ = bytearray({MAX_PROBES})
 """
 
 NUMBA_DECORATORS = {"compiled", "native_or_compiled", "inlined"}
@@ -101,7 +101,7 @@ class Probes:
                 block.append(self._probe(statement))
 
     def _probe(self, place: ast.AST) -> ast.stmt:
-        statement = ast.parse(f"_probes[{self._count}] = 1").body[0]
+        statement = ast.parse(f"_REACHED_[{self._count}] = 1").body[0]
         self._count += 1
         return ast.increment_lineno(statement, place.lineno - 1)
 

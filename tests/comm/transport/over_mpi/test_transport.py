@@ -72,7 +72,7 @@ def test_mismatch_is_an_error_on_all_ranks(comm):
 @pytest.mark.mpi(min_size=3)
 def test_mismatch_among_some_ranks_names_them_by_their_numbers_in_the_world(comm):
     part = comm.split(comm.rank > 0)
-    assert part.path[-1] == min(comm.rank, 1)
+    assert part.path[-1] == comm.size - 1 - min(comm.rank, 1)
     if comm.rank == 0:
         return
     with pytest.raises(RankMismatch, match="rank 0: barrier") as caught:
