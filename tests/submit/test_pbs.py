@@ -326,7 +326,6 @@ def test_mpirun_gives_each_rank_its_own_cores(pbs, tmp_path, capsys, ranks):
     assert len({cpu for rank in bound for cpu in rank}) == sum(map(len, bound)) > len(cpus) // 2
 
 
-@pytest.mark.smoke
 def test_training_goes_on_if_mpirun_ends_with_0_before_the_run_is_finished(
     pbs, tmp_path, capsys, monkeypatch
 ):

@@ -108,6 +108,7 @@ def test_models_may_be_values_functions_and_names(tmp_path):
     assert all(history == histories[0] for history in histories)
 
 
+@pytest.mark.slow
 def test_optimizers_may_be_values_functions_and_names(tmp_path):
     ways = [optim.adam(), lambda: optim.adam(), lambda model: optim.adam(), "adam"]
     histories = [
@@ -118,6 +119,7 @@ def test_optimizers_may_be_values_functions_and_names(tmp_path):
     assert other.history != histories[0]
 
 
+@pytest.mark.slow
 def test_data_may_be_values_functions_and_names(tmp_path):
     x, y = mine.points()
     ways = [(x, y), lambda: (x, y), hpcai.data.from_arrays(x, y), "tests.train.mine:points"]
@@ -390,6 +392,7 @@ def test_ranks_that_give_other_kinds_of_things_are_refused(tmp_path):
         threads.run(2, program)
 
 
+@pytest.mark.slow
 def test_a_resumed_run_goes_on_also_on_other_ranks(tmp_path):
     whole = trained(tmp_path, 2, mine.Program, run="whole", dtype="f64")[0]
     trained(tmp_path, 2, mine.Program(), steps=13, dtype="f64")

@@ -87,6 +87,7 @@ def test_ranks_and_a_resume_within_an_epoch_do_not_change_the_result(tmp_path, o
     np.testing.assert_allclose(resumed.scores(X), expected, atol=1e-10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "now", "message"),
     [

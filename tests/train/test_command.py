@@ -251,6 +251,7 @@ comm.allreduce(np.ones(3))
 """
 
 
+@pytest.mark.slow
 @pytest.mark.long_except("sys.exit(3)-words1")
 @pytest.mark.parametrize(
     "action, words",

@@ -70,6 +70,7 @@ def weight(target):
     return CLASS_WEIGHTS[target].sum()
 
 
+@pytest.mark.slow
 def test_programs_report_the_weight_of_their_targets(tmp_path):
     mean = check_same_on_any_ranks(tmp_path, program(weight=weight))
     total = check_same_on_any_ranks(tmp_path, program("sum", weight=weight))

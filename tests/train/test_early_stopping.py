@@ -65,6 +65,7 @@ def judged(folder):
     return records[-1]["step"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ranks", [1, 3])
 def test_the_best_checkpoint_stays_and_the_run_ends_early(tmp_path, ranks, capsys):
     flags = [
@@ -115,6 +116,7 @@ def test_the_result_is_the_same_on_any_number_of_ranks(tmp_path):
     np.testing.assert_allclose(histories[2], histories[0], rtol=1e-9)
 
 
+@pytest.mark.slow
 def test_a_resumed_run_stops_where_an_uninterrupted_run_does(tmp_path, capsys):
     flags = [
         *FLAGS,

@@ -53,6 +53,7 @@ def test_any_number_of_ranks_gives_the_same_bits(tmp_path, setup):
     assert plain["test_loss"] == pytest.approx(single["test_loss"], rel=0.05)
 
 
+@pytest.mark.slow
 def test_dropout_drops_the_same_elements_on_any_number_of_ranks_and_without_grains(tmp_path):
     """Masks follow a sample's number in the global batch, whichever micro-batch or rank has it."""
     (tmp_path / "text.txt").write_bytes(
@@ -124,6 +125,7 @@ def test_topology_and_algorithm_change_no_bit(tmp_path, how, monkeypatch):
     assert arrays(tmp_path, "other") == arrays(tmp_path, "plain")
 
 
+@pytest.mark.slow
 def test_a_resume_on_other_ranks_equals_the_undisturbed_run_bitwise(tmp_path):
     flags = [*FLAGS, "--hidden", "16"]
     train(2, options(tmp_path, *flags, "--steps", "30", run="whole"))

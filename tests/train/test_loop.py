@@ -363,6 +363,7 @@ def test_an_error_within_backward_is_what_is_seen_and_the_step_can_be_made_again
     assert threads.run(2, program) == [True, True]
 
 
+@pytest.mark.slow
 def test_metrics_and_summary_have_their_keys(tmp_path):
     pytest.importorskip("matplotlib")
     summary = train(

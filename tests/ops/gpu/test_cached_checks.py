@@ -12,6 +12,8 @@ from hpcai.ops.gpu import cached_checks
 from hpcai.ops.signature import U32, takes
 from tests.support import device
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def xp():

@@ -125,6 +125,7 @@ def of_softmax(dataset, where, params, step, rank, ranks):
     return flat
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "every, count, delay, alpha",
     [(5, 1, 0, 0.0), (6, 3, 0, 0.0), (8, 2, 3, 0.5), (7, 3, 6, 0.25), (4, 4, 1, 0.0)],

@@ -29,6 +29,7 @@ from tests.train.test_loop import final, options, train
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ranks", [1, 2, 3, 4, 7])
 def test_the_weighted_sum_is_conserved_however_often_each_rank_sends(ranks):
     def program(comm):

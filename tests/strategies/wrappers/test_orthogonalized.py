@@ -69,6 +69,7 @@ def test_any_mesh_gives_the_parameters_of_one_process_and_works_on_each_matrix_o
         assert_alike(tmp_path, more)
 
 
+@pytest.mark.slow
 def test_muon_resumes_on_another_mesh(tmp_path, text):
     train(1, options(tmp_path, *text, run="one"))
     for steps, ranks, more in (
@@ -85,6 +86,7 @@ def by_hand(model):
     return optimizers.muon(model.layout, model.layout.slots[2:6:2])
 
 
+@pytest.mark.slow
 def test_the_strategy_equals_the_public_optimizer(tmp_path):
     flags = [
         "--hidden",

@@ -99,6 +99,7 @@ def test_ranks_micro_batches_shards_and_stages_change_nothing(tmp_path, ranks, o
     )
 
 
+@pytest.mark.slow
 def test_reproducible_sums_stay_the_same_bit_for_bit(tmp_path):
     common = {"class_weights": [0.1, 0.7, 1 / 3], "compress": "reproducible", "dtype": "f32"}
     single = trained(tmp_path, 1, run="one", **common)
@@ -145,6 +146,7 @@ def test_the_test_loss_is_weighed_too(tmp_path):
     assert run.history[-1]["test_loss"] == pytest.approx((weights * losses).sum() / weights.sum())
 
 
+@pytest.mark.slow
 def test_names_lists_and_mappings_give_the_same_weights(tmp_path):
     data = labeled(["red", "green", "a=b,c"])  # in order: a=b,c, green, red
     ways = [
@@ -160,6 +162,7 @@ def test_names_lists_and_mappings_give_the_same_weights(tmp_path):
     assert all(history == runs[0] for history in runs)
 
 
+@pytest.mark.slow
 def test_labels_that_are_numbers_are_names_too(tmp_path):
     data = labeled([30, 10, 20])
     ways = ["20=5", {20: 5}, [1, 5, 1]]
@@ -198,6 +201,7 @@ def test_a_batch_of_weight_0_changes_no_parameter(tmp_path):
     assert np.isfinite(run.history[-1]["loss"])
 
 
+@pytest.mark.slow
 def test_user_models_need_the_builtin_loss(tmp_path):
     named = trained(tmp_path, class_weights=WEIGHTS, run="a")
     option = trained(tmp_path, model=mine.model, class_weights=WEIGHTS, run="b")

@@ -81,6 +81,7 @@ def assert_same(actual, expected):
         np.testing.assert_array_equal(actual[key], expected[key], key)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ranks", "own", "builtin"),
     [(2, "five_bits", "dynamiq:5"), (3, "five_bits", "dynamiq:5"), (2, "summable", "randomk:0.5")],
@@ -96,6 +97,7 @@ def test_some_layers_may_take_a_named_codec(tmp_path):
     assert_same(own, run(tmp_path, 2, "builtin", "sign", "--compress-layers", "linear1.*=int8"))
 
 
+@pytest.mark.slow
 def test_a_resumed_run_continues_the_counter_and_the_residuals_but_takes_no_code_from_its_checkpoint(
     tmp_path,
 ):

@@ -73,6 +73,7 @@ def test_a_program_that_gives_gradients_trains_as_its_layers_do(tmp_path, flags,
     assert (summary["test_accuracy"] is None) == (program == "Silent")
 
 
+@pytest.mark.slow
 def test_a_user_model_is_reproducible(tmp_path):
     flags = [
         "--steps",
@@ -93,6 +94,7 @@ def test_a_user_model_is_reproducible(tmp_path):
     assert len(set(runs)) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ranks", [1, 3])
 def test_sample_objects_train_like_arrays(tmp_path, layers, ranks):
     summary = train(
@@ -270,6 +272,7 @@ def test_a_data_error_on_one_rank_is_raised_on_all(tmp_path):
         train(2, chosen)
 
 
+@pytest.mark.slow
 def test_a_user_model_trains_on_text(tmp_path):
     (tmp_path / "t.txt").write_text("the quick brown fox " * 200)
 

@@ -68,6 +68,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES)
 def test_changed_data_are_refused_with_the_difference(tmp_path, change):
     train(tmp_path, table(tmp_path / "t.csv", ROWS), 3, ranks=1)
@@ -147,6 +148,7 @@ ABSENT = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", ABSENT, ids=lambda where: where.__name__)
 def test_a_path_without_a_checkpoint_is_refused_before_anything_is_written(tmp_path, where):
     threads.run(

@@ -84,6 +84,7 @@ def test_the_survivors_make_the_exchange_that_the_failure_prevented(tmp_path, mo
     np.testing.assert_allclose(final(tmp_path)["params"], expected, rtol=1e-9, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", [0, 2, 3])
 def test_gradients_that_servers_have_applied_are_not_computed_again(tmp_path, monkeypatch, victim):
     """Ranks 2 and 3 are the servers.

@@ -266,6 +266,7 @@ job.merge_with_parents()
 """
 
 
+@pytest.mark.slow
 def test_a_new_rank_exits_quietly_if_its_parents_fail_while_mpi_starts():
     ended = subprocess.run([sys.executable, "-c", STUCK], timeout=150)
     assert ended.returncode == (0 if native.is_native() else -signal.SIGALRM)

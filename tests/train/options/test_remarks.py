@@ -72,6 +72,7 @@ def test_every_option_is_classified_by_whether_it_may_change_on_resume():
     assert set(remarks.AFFECT_COSINE) <= names
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "flags, line",
     [
@@ -113,6 +114,7 @@ def test_a_surprising_option_gets_a_remark(tmp_path, capsys, flags, line):
     assert line in remark
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "flags",
     [
@@ -284,6 +286,7 @@ IDLE = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flags, line", IDLE)
 def test_an_option_without_effect_is_named_with_its_conditions(flags, line):
     (remark,) = remarks.without_effect(read_options(flags.split()), ALONE)
@@ -359,6 +362,7 @@ def test_a_run_says_which_options_do_nothing(tmp_path, capsys):
     ]
 
 
+@pytest.mark.slow
 def test_a_resumed_run_lists_changed_options(tmp_path, capsys):
     remarks_of_run(capsys, tmp_path, "--steps", 6)
     flags = [
@@ -405,6 +409,7 @@ def test_a_resumed_run_lists_changed_options(tmp_path, capsys):
     assert "--no-error-feedback True (was False)" in line
 
 
+@pytest.mark.slow
 def test_more_steps_are_a_change_only_with_a_cosine_schedule(tmp_path, capsys):
     remarks_of_run(capsys, tmp_path, "--steps", 6)
     assert remarks_of_run(capsys, tmp_path, "--steps", 8, "--resume", "auto") == [

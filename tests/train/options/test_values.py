@@ -77,6 +77,7 @@ NO_NUMBER = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", of_type(int))
 def test_whole_numbers(name):
     expected = f"--{name.replace('_', '-')}: expected an integer from "
@@ -174,6 +175,7 @@ def test_readers_convert_any_value_or_raise_value_error(value):
             assert not isinstance(converted, (int, float)) or math.isfinite(converted)
 
 
+@pytest.mark.slow
 def test_an_empty_variable_is_named(monkeypatch):
     for name in [*NAMES, "config"]:
         if name != "data":
@@ -210,6 +212,7 @@ def test_flags_win_over_variables_and_those_over_files(tmp_path, monkeypatch):
     assert (options.lr, options.batch, options.keep_checkpoints, options.seed) == (0.5, 8, 6, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", VALID)
 def test_valid_config_files_are_accepted(tmp_path, text):
     options = parser.parse(written(tmp_path, text))
@@ -302,6 +305,7 @@ BAD_FILES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", BAD_FILES)
 def test_a_bad_file_of_options_is_one_line_at_once(tmp_path, case):
     text, words = BAD_FILES[case]
@@ -469,6 +473,7 @@ NO_PATHS = {
 }
 
 
+@pytest.mark.slow
 def test_paths_may_begin_in_the_home_folder(tmp_path, monkeypatch):
     """All options that are texts and have no choices are paths, but NO_PATHS."""
     monkeypatch.setenv("HOME", "/home/somebody")

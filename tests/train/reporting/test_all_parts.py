@@ -14,6 +14,7 @@ from hpcai.checkpoint import format
 pytestmark = pytest.mark.usefixtures("clean_environment")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_compression_is_reported_for_all_buckets_and_ranks(tmp_path, ranks):
     options = {
@@ -42,6 +43,7 @@ def test_compression_is_reported_for_all_buckets_and_ranks(tmp_path, ranks):
     ] == pytest.approx(np.linalg.norm(residuals, axis=1).max(), rel=1e-4)
 
 
+@pytest.mark.slow
 def test_text_is_reported_in_bytes_and_sampled_by_the_seed(tmp_path, capsys):
     """Tokens of two bytes have half as many bits a byte."""
     rng = np.random.default_rng(0)

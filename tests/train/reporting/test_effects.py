@@ -161,6 +161,7 @@ def test_the_summary_is_that_of_the_steps(ended):
     )
 
 
+@pytest.mark.slow
 def test_the_picture_has_the_losses_of_steps_and_epochs(ended, tmp_path, monkeypatch):
     pytest.importorskip("matplotlib").use("Agg")
     from matplotlib import pyplot

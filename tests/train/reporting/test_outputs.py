@@ -100,6 +100,7 @@ def contents(root):
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", PLACES)
 def test_unwritable_outputs_are_refused_before_the_first_step(tmp_path, monkeypatch, case):
     flags, name, make, words = PLACES[case]

@@ -40,6 +40,7 @@ def late(monkeypatch):
     monkeypatch.setattr(step_functions, "train_step", train_step)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flags", ["", "--mesh dp=3", "--zero 1"])
 def test_a_late_rank_is_named_with_its_cost(tmp_path, late, flags):
     chosen = parser.parse(

@@ -95,6 +95,7 @@ def test_the_table_has_a_row_for_every_choice(tmp_path):
     assert text.splitlines()[-1].startswith("advice: ")
 
 
+@pytest.mark.slow
 def test_time_hidden_by_overlap_counts(tmp_path, set_link, monkeypatch, capsys):
     """A wire that backward hides wholly costs its last bucket only, and to compress costs the core."""
     flags = [
@@ -122,6 +123,7 @@ def test_time_hidden_by_overlap_counts(tmp_path, set_link, monkeypatch, capsys):
     assert always < never / 2
 
 
+@pytest.mark.slow
 def test_layers_can_have_their_own_choice(tmp_path):
     flags = [
         "--compress",

@@ -146,6 +146,7 @@ def test_ranks_of_a_pool_are_counted_together(tmp_path, monkeypatch):
         where(1)
 
 
+@pytest.mark.slow
 def test_a_process_has_its_own_limit():
     check = (
         "from hpcai.train.setup import memory_check; print(min(pool.free for pool in "

@@ -31,6 +31,7 @@ def part_of_the_mean(replica):
     return flat
 
 
+@pytest.mark.slow
 @pytest.mark.each_value
 @pytest.mark.parametrize("compress", CODECS)
 @pytest.mark.parametrize("before, live, after", [(3, 2, 2), (4, 1, 1), (3, 2, 5), (3, 3, 3)])
