@@ -23,7 +23,7 @@ pytestmark = [
 HISTORIES = int(os.environ.get("HPCAI_TORTURE", "60"))
 
 
-@pytest.mark.long_except("2", "8", "21", "30", "35", "40", "42", "57")
+@pytest.mark.long_except("42")
 @pytest.mark.parametrize("seed", range(HISTORIES))
 def test_gpus_give_the_results_of_the_cpu(seed):
     history.check(seed)

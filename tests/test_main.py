@@ -158,6 +158,7 @@ def test_all_ways_train_a_model_from_the_working_folder_alike(tmp_path):
     assert results[0][1] == 2
 
 
+@pytest.mark.long_except("hpcai {}")
 @pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 def test_advice_repeats_the_command_as_it_was_typed(way, tmp_path):
@@ -169,6 +170,7 @@ def test_advice_repeats_the_command_as_it_was_typed(way, tmp_path):
     )
 
 
+@pytest.mark.long_except("train")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["train", "data inspect", "registry", "coupling"])
 def test_help_before_a_command_shows_its_help(name, tmp_path):
@@ -196,7 +198,7 @@ def test_text_is_printed_once_under_a_launcher(words, code, text):
     assert (result[1] + result[2]).count(text) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_checkout_in_the_working_folder_shadows_nothing(tmp_path):
     add_checkout(tmp_path)
     children = """

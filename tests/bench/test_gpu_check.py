@@ -81,6 +81,7 @@ FAILING = {
 }
 
 
+@pytest.mark.long_except("import os; os.abort()")
 @pytest.mark.parametrize("program", FAILING)
 def test_a_part_that_fails_is_a_row_and_the_next_one_runs(program, tmp_path):
     parts = [

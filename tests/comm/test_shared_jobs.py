@@ -235,7 +235,8 @@ def test_under_ulfm_the_program_that_stays_is_told_and_goes_on(job, victim):
     learner = (
         f"import hpcai\nfrom mpi4py import MPI\ncomm = hpcai.init(program='learner')\n{meeting}"
     )
-    learner += "say('sum', comm.allreduce(np.ones(1))[0])"
+    # Open MPI's MPI_Finalize may hang after a failure.
+    learner += "say('sum', comm.allreduce(np.ones(1))[0]); comm.barrier(); os._exit(0)"
     options = ["--with-ft", "ulfm", "--mca", "coll", "^han", "--mca", "btl", "^sm"]
     _, out, err = job(
         options,

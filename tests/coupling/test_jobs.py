@@ -115,7 +115,7 @@ SCATTERED = (
 )
 
 
-@pytest.mark.long_except("single", "element")
+@pytest.mark.long_except("element")
 @pytest.mark.parametrize("way", [*SCATTERED, "unallocated"])
 def test_fortran_refuses_memory_that_is_no_whole_array(solver, way):
     code, _, err = job(1, "declared", "1", (1, [*solver(str(PROGRAMS / "declared.f90")), way]))
@@ -151,6 +151,7 @@ def test_a_loaded_agent_keeps_its_bounds():
     assert (code, out.split()) == (0, ["passed"]), err
 
 
+@pytest.mark.long
 def test_ranks_that_never_connect_are_named():
     code, _, err = job(
         1, "values", "timeout_s=1", (1, [sys.executable, "-c", "from mpi4py import MPI"])
@@ -199,6 +200,7 @@ def test_solvers_end_with_their_learner(solver, scenario, arguments, expected, m
     assert message in err
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not BURGERS.exists(), reason="installed without examples")
 def test_the_example_learns_to_calm_the_flow_alike_on_any_number_of_ranks(
     solver, tmp_path, monkeypatch

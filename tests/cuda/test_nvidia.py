@@ -70,6 +70,9 @@ that are alone.
 """
 
 
+@pytest.mark.long_except(
+    "codecs.cu", "collectives.cu", "fold.cu", "rails.cu", "select.cu", "wire.cu"
+)
 @pytest.mark.skipif(
     # as in .ci/run, where it would not be seen
     nvidia.nvrtc_library() is None and os.environ.get("HPCAI_KERNELS") != "required",

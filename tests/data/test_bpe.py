@@ -94,6 +94,7 @@ def test_words_are_the_matches_of_the_pattern():
         assert words.split(text) == plain_words(text), text
 
 
+@pytest.mark.long_except("262144")
 @pytest.mark.parametrize("piece_bytes", [1, 7, 1 << 18])
 def test_parts_that_are_cut_at_any_byte_have_each_word_once(piece_bytes, tmp_path, monkeypatch):
     monkeypatch.setattr(words, "PIECE_BYTES", piece_bytes)
@@ -144,6 +145,7 @@ def test_mpi_ranks_learn_the_same_merges(comm, tmp_path):
     )
 
 
+@pytest.mark.long_except("3-4096-2-special1")
 @pytest.mark.parametrize(
     "ranks, size, min_frequency, special",
     [(1, 512, 1, []), (3, 4096, 2, ["<s>", "</s>"]), (4, 32768, 1, [])],

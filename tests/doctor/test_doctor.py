@@ -217,6 +217,7 @@ def test_on_one_node_it_tunes_up_to_which_size_arrays_pass_through_segments(tmp_
     )
 
 
+@pytest.mark.long
 @needs_mpirun
 def test_it_predicts_step_times_and_refuses_bad_options_once():
     code, out, err = doctors(2, "--compress", "--strategy", "--hidden", "32,16", "--batch", "32")

@@ -45,6 +45,7 @@ def gpu_findings():
     )[0]
 
 
+@pytest.mark.long
 def test_a_trial_on_one_node_does_not_count_between_nodes(monkeypatch, tmp_path):
     monkeypatch.setenv("STANDIN_FAULTS", "aware")
     findings = gpu_findings()

@@ -76,6 +76,7 @@ def distance(first, second):
     return max(np.abs(first[name] - second[name]).max() for name in SHAPES)
 
 
+@pytest.mark.long_except("2")
 @pytest.mark.parametrize("ranks", [1, 2, 3, 4, 5, 8])
 def test_tables_on_any_ranks_equal_whole_tables(ranks):
     expected = plain_adam(20)

@@ -86,7 +86,7 @@ def steps_of(folder, name):
     return [[list(map(device.Call._make, calls)) for calls in steps] for steps in by_rank]
 
 
-@pytest.mark.long_except("ZeRO-3")
+@pytest.mark.long
 @pytest.mark.parametrize("name", RUNS)
 def test_no_array_is_copied_to_the_host_and_nothing_is_allocated(trained, name):
     for steps in steps_of(trained, name):

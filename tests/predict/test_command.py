@@ -49,6 +49,7 @@ def test_killed_and_started_again_every_row_comes_once(tmp_path, ready):
     assert sorted(entry.name for entry in tmp_path.iterdir()) == ["errors", "some.csv", "whole.csv"]
 
 
+@pytest.mark.long
 def test_metrics_are_printed_and_written(tmp_path, ready):
     pytest.importorskip("matplotlib")
     figures = tmp_path / "figures.json"

@@ -45,7 +45,7 @@ def same(agent, other):
     return agent.flat.tobytes() == other.flat.tobytes() and agent.history == other.history
 
 
-@pytest.mark.each_value
+@pytest.mark.long_except("evolution-Blackjack-v1")
 @pytest.mark.parametrize("name", ["CartPole-v1", "Pendulum-v1", "Blackjack-v1"])
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_results_have_the_same_bits_on_any_number_of_ranks(algorithm, name):

@@ -89,6 +89,7 @@ def test_an_example_is_preempted_killed_and_resumed_on_other_ranks(
     assert_ends_undisturbed(library, compress)
 
 
+@pytest.mark.long_except("torch")
 @needs_mpirun
 @pytest.mark.slow
 @pytest.mark.parametrize("library", ["torch", "jax"])

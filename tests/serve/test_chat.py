@@ -50,6 +50,7 @@ def continued(server, prompt="u:hi\na:", **fields):
     )[1]["choices"][0]
 
 
+@pytest.mark.long
 def test_an_answer_continues_the_rendered_conversation(server):
     parts = [{"type": "text", "text": "a"}, {"type": "text", "text": "b"}]
     sent_back = {

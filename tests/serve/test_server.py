@@ -295,6 +295,7 @@ def hang_up_at_random(server, seed, wrong):
         wrong.append((seed, answer.status, raw[:500]))
 
 
+@pytest.mark.long
 def test_clients_that_hang_up_leave_nothing_behind_and_harm_nobody(server):
     wrong = []
     for first in range(0, CLIENTS, 25):
@@ -312,6 +313,7 @@ def test_clients_that_hang_up_leave_nothing_behind_and_harm_nobody(server):
     )
 
 
+@pytest.mark.long
 def test_a_frozen_rank_makes_it_unready_and_not_dead(server):
     frozen = server.ranks()[1]
     for _ in range(2):
@@ -330,6 +332,7 @@ def test_a_frozen_rank_makes_it_unready_and_not_dead(server):
     assert server.complete(max_tokens=5)[1]["choices"][0]["text"] == expected("hello", 1, 5)
 
 
+@pytest.mark.long
 def test_overload_is_refused_at_once_and_slow_requests_time_out(tmp_path):
     with serving(tmp_path, 1, "--most-requests", 2, "--answer-s", 4) as server:
         assert server.complete("a", n=3)[0] == 400  # which never fit

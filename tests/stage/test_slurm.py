@@ -48,6 +48,7 @@ def slurm():
     cluster.close()
 
 
+@pytest.mark.long
 def test_ranks_import_from_their_nodes_and_the_copy_serves_again(slurm, tmp_path, monkeypatch):
     recorder = f'#!/bin/sh\n{shutil.which("sbcast")} "$@"\necho $? >> {tmp_path}/broadcasts'
     pretend(monkeypatch, tmp_path / "bin", sbcast=recorder)

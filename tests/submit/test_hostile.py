@@ -38,6 +38,7 @@ def outcome(capsys, monkeypatch, folder, argv, env, cwd):
     return code, out
 
 
+@pytest.mark.long_except("1")
 @pytest.mark.parametrize("block", range(4))
 def test_random_submissions(capsys, monkeypatch, tmp_path, block):
     """`make fuzz-inputs` makes more of them."""

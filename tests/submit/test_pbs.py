@@ -307,6 +307,7 @@ def test_training_goes_on_after_the_warning_and_leaves_a_checkpoint_at_qdel(
     assert log.read_text().count("continuing after step") == 1  # by rank 0 of one world
 
 
+@pytest.mark.long_except("1")
 @needs_mpirun
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_mpirun_gives_each_rank_its_own_cores(pbs, tmp_path, capsys, ranks):

@@ -226,6 +226,7 @@ RESERVING = [
 ]
 
 
+@pytest.mark.long_except("--sbatch=--ntasks-per-gpu=2", "SBATCH_GRES=gpu:4")
 @pytest.mark.parametrize("reserving", RESERVING)
 def test_reserved_gpus_are_used(capsys, monkeypatch, tmp_path, reserving):
     assert (
@@ -237,6 +238,9 @@ def test_reserved_gpus_are_used(capsys, monkeypatch, tmp_path, reserving):
     assert "reserves GPUs, got cpu" in err
 
 
+@pytest.mark.long_except(
+    "--sbatch=--gres=nvme:10 -- -m hpcai.bench --device=cuda---gpus-per-task=1"
+)
 @pytest.mark.parametrize(
     "line, words",
     [

@@ -196,12 +196,14 @@ def test_a_run_is_followed_to_its_end(slurm, short, tmp_path):
     assert slurm.state(run.job) == "COMPLETED"
 
 
+@pytest.mark.long_except("bench-busbw")
 @pytest.mark.parametrize("script, words", [("train", "ranks          2"), ("bench", "busbw")])
 def test_the_scripts_by_hand_choose_the_launcher(slurm, short, script, words):
     assert slurm.ends(short[script].job) == "COMPLETED", short[script].log.read_text()
     assert words in short[script].log.read_text()
 
 
+@pytest.mark.long_except("srun")
 @pytest.mark.parametrize("launch", WRONG)
 def test_a_wrong_launcher_is_refused(slurm, short, launch):
     assert slurm.ends(short[launch].job) == "FAILED"
@@ -343,6 +345,7 @@ def test_a_sweep_is_an_array_whose_tasks_are_requeued_one_by_one(slurm, cancelle
     assert [entry["steps"] for entry in summaries] == [steps] * 2
 
 
+@pytest.mark.long
 def test_scancel_leaves_a_checkpoint_and_does_not_requeue(slurm, cancelled):
     run = cancelled
     run.wait_for_training()
@@ -363,7 +366,7 @@ os.write(1, f"{sys.argv[1]} {comm.allreduce(numpy.ones(1))[0]:g} {[[*ranks] for 
 """
 
 
-@pytest.mark.long_except("by name")
+@pytest.mark.long
 @pytest.mark.parametrize("way", ["by name", "by sizes", "mpirun"])
 def test_programs_of_a_job_on_two_nodes_find_their_ranks(slurm, tmp_path, way):
     """Under srun all programs give names, or a variable gives the sizes.

@@ -1,6 +1,7 @@
 """Thread ranks on simulated nodes, in any layout."""
 
 import os
+import threading
 from unittest import mock
 
 from hpcai.comm import threads
@@ -32,7 +33,10 @@ def on_nodes(hosts, program):
     def member(world):
         is_member = world.rank in world_ranks
         comm = world.split(0, world_ranks.index(world.rank)) if is_member else world.split(None)
-        return program(comm) if is_member else None
+        if not is_member:
+            return None
+        threading.current_thread().name = f"rank {comm.rank}"
+        return program(comm)
 
     with mock.patch.dict(os.environ, HPCAI_RANKS_PER_NODE=str(per_node), HPCAI_LOSSLESS="0"):
         results = threads.run(len(names) * per_node, member)

@@ -44,8 +44,8 @@ def test_all_ranks_get_the_same_result(tmp_path):
     assert repr(first) == f"Trained(checkpoint={first.checkpoint!r})"
 
 
+@pytest.mark.long_except("mlp-options3")
 @pytest.mark.slow
-@pytest.mark.each_value
 @pytest.mark.parametrize(
     "options",
     [

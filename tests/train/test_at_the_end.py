@@ -29,6 +29,7 @@ WAYS = {
 }
 
 
+@pytest.mark.long_except("ZeRO-vector")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("case", "array"), [*((case, "vector") for case in WAYS), ("buckets", "matrix")]

@@ -81,16 +81,7 @@ def earlier(tmp_path_factory):
     return train
 
 
-@pytest.mark.long_except(
-    "frame-dataset-number",
-    "frame-loaded-number",
-    "frame-files-number",
-    "frame-npz-classes",
-    "csv-arrays-classes",
-    "files-arrays-classes",
-    "arrays-csv-classes",
-    "arrays-csv-number",
-)
+@pytest.mark.long_except("arrays-csv-number", "frame-files-number", "csv-arrays-classes")
 @pytest.mark.parametrize("task", ["classes", "number"])
 @pytest.mark.parametrize(
     ("first", "second"), [*itertools.product(("frame", "csv", "files", "arrays"), NAMED + UNNAMED)]

@@ -39,7 +39,7 @@ def test_a_run_shows_its_result_and_writes_its_files(tmp_path):
     assert summary["test_accuracy"] > 0.9
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_help_is_printed_once_and_starts_no_mpi():
     code, out, _ = run(3, "--help")
     assert code == 0
@@ -290,7 +290,7 @@ comm.allreduce(np.ones(100_000))
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("shared", ["0", "1"])
 def test_a_rank_that_never_comes_is_named_and_the_job_ends(shared, tmp_path):
     (tmp_path / "program.py").write_text(STALLING)

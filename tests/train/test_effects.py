@@ -138,6 +138,7 @@ OPTIMIZERS = {
 """Options, what they are in numpy, and the default learning rate."""
 
 
+@pytest.mark.long_except("lamb")
 @pytest.mark.parametrize("case", OPTIMIZERS)
 def test_optimizers_do_as_documented_with_their_options(tmp_path, case):
     options, update, lr, more = OPTIMIZERS[case]
@@ -166,6 +167,7 @@ SCHEDULES = {
 }
 
 
+@pytest.mark.long_except("warm-up")
 @pytest.mark.parametrize("case", SCHEDULES)
 def test_each_step_has_the_rate_of_its_schedule(tmp_path, case):
     options, shares = SCHEDULES[case]
@@ -202,6 +204,7 @@ NO_MATTER = {
 }
 
 
+@pytest.mark.long_except("clipped-ring")
 @pytest.mark.parametrize("case", NO_MATTER)
 @pytest.mark.parametrize(
     ("options", "more"),
@@ -326,6 +329,7 @@ GPTS = {
 }
 
 
+@pytest.mark.long_except("tied")
 @pytest.mark.parametrize("case", GPTS)
 def test_a_gpt_is_what_its_options_describe(tmp_path, case):
     options = GPTS[case]

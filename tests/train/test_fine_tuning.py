@@ -63,7 +63,7 @@ def alone(request, base, tmp_path_factory):
     return options, fit(tmp_path_factory.mktemp("alone"), options)
 
 
-@pytest.mark.each_value
+@pytest.mark.long_except("lora-llama-4-{'mesh': 'tp=2,pp=2', 'recompute': True}")
 @pytest.mark.parametrize(
     "ranks, more",
     [
@@ -97,7 +97,7 @@ def test_a_run_resumes_on_other_ranks(tmp_path, alone):
     assert parts.summary["initial_test_loss"] == pytest.approx(whole.summary["initial_test_loss"])
 
 
-@pytest.mark.each_value
+@pytest.mark.long_except("llama-{'optimizer': 'lamb'}", "gpt-{'balance': 'auto'}")
 @pytest.mark.parametrize(
     "more",
     [{"strategy": name} for name in ("local:2", "diloco:2", "gossip:ring", "ps:async", "ps:ssp:1")]
@@ -266,6 +266,7 @@ def test_adapters_that_do_not_fit_are_refused(tmp_path, base, ranks, more, words
         fit(tmp_path, base | {"lora_rank": 2} | more, ranks)
 
 
+@pytest.mark.long_except("llama")
 def test_adapters_need_their_own_base_model(tmp_path, base):
     shutil.copytree(base["weights"], tmp_path / "base")
     options = base | SHORT | {"weights": str(tmp_path / "base"), "lora_rank": 2}
@@ -287,6 +288,7 @@ def test_adapters_need_their_own_base_model(tmp_path, base):
         restore(run.checkpoint)
 
 
+@pytest.mark.long_except("llama-{'compress': 'topk:0.1'}")
 @pytest.mark.parametrize(
     "more",
     [{"strategy": "diloco:2"}, {"strategy": "gossip:ring"}, {"compress": "topk:0.1"}],
@@ -308,6 +310,7 @@ def test_the_first_evaluation_changes_no_bit(tmp_path, base, monkeypatch, more):
     assert_close(evaluated.parameters, fit(tmp_path / "b", options, 3).parameters, 0)
 
 
+@pytest.mark.long_except("llama")
 def test_a_run_keeps_the_template_of_its_tokenizer_and_of_weights_in_its_own_folder(tmp_path, base):
     pytest.importorskip("tokenizers")
     (tmp_path / "tokenizer.json").write_bytes(bytes_tokenizer())

@@ -84,7 +84,7 @@ class Jax:
         )
 
 
-@pytest.mark.each_value
+@pytest.mark.long_except("Torch-{}")
 @pytest.mark.parametrize(
     "options", [{}, {"zero": 1, "micro_batches": 2, "clip": 0.5}, {"zero": 3}], ids=str
 )
@@ -102,6 +102,7 @@ def test_gradients_of_another_library_train_as_layers_do(tmp_path, library, opti
             np.testing.assert_allclose(turned, array, rtol=1e-8, atol=1e-12)
 
 
+@pytest.mark.long_except("Torch")
 @pytest.mark.parametrize("library", [Torch, Jax])
 def test_external_gradients_work_with_compression_and_resume(tmp_path, library):
     pytest.importorskip(library.__name__.lower())

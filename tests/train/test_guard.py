@@ -195,7 +195,7 @@ def test_with_other_options_a_clean_run_is_unchanged_and_a_fault_is_found(option
     assert found(Flip("gradient", 1, 5, 12, call=1), 3, **options).ranks == (1,)
 
 
-@pytest.mark.long_except("dp=3,pp=2-replica1")
+@pytest.mark.long
 @pytest.mark.parametrize("mesh, replica", [("dp=3,tp=2", {2, 3}), ("dp=3,pp=2", {1, 4})])
 def test_on_a_mesh_the_ranks_of_the_faulty_replica_are_named(gpt, mesh, replica):
     options = gpt | {"mesh": mesh, "tied": True, "batch": 12, "micro_batches": 2, "recompute": True}
@@ -276,6 +276,7 @@ def test_other_combinations_are_refused_by_name(ranks, options, message):
         train(ranks, **options)
 
 
+@pytest.mark.long
 def test_a_replay_notices_generators_that_it_cannot_seed():
     own = [random.Random(0), np.random.default_rng(0)]
     assert replay_random.draws_unseeded(own[0].random)

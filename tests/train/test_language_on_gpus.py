@@ -122,6 +122,7 @@ UPLOADS_OF_PACKING = Counter({"to device": 2})
 """The spans of a batch's sequences and the number of its targets."""
 
 
+@pytest.mark.long_except("f32")
 @device.only_standin
 @pytest.mark.parametrize("dtype", ["f32", "bf16"])
 def test_the_default_llama_takes_at_most_200_kernels_and_windows_and_conversations_add_none(
@@ -164,7 +165,7 @@ def assert_same_run(actual, expected):
 LORA = {"steps": 3, "batch": 2, "optimizer": "sgd", "lr": 0.3, "lr_schedule": "constant"}
 
 
-@pytest.mark.long_except("gpt2-True-2-tp=2")
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "tied", "ranks", "mesh"), [("llama", False, 2, "dp=2"), ("gpt2", True, 2, "tp=2")]
 )
@@ -177,6 +178,7 @@ def test_lora_with_token_rows_gives_the_results_of_the_cpu(tmp_path, kind, tied,
         assert np.abs(here.parameters[name] - base[name]).max() > 1e-4, name
 
 
+@pytest.mark.long
 def test_lora_resumes_between_cpu_and_gpu_and_exports_its_adapters(tmp_path):
     options = write_base(tmp_path) | LORA
     whole = fit(tmp_path / "whole", options)

@@ -196,6 +196,7 @@ def test_other_models_take_pipelines_and_shards(tmp_path, model, split):
         )
 
 
+@pytest.mark.long_except("before4-after4")
 @pytest.mark.parametrize(
     "before, after",
     [
@@ -319,6 +320,7 @@ def test_text_is_reported_in_bits_per_byte(tmp_path, text):
     assert summary["memory"]["parameters"] > 0
 
 
+@pytest.mark.long_except("dp=2,pp=2-4")
 @pytest.mark.parametrize("mesh, ranks", [("dp=2,tp=2", 4), ("dp=2,pp=2", 4), ("dp=2 --zero 1", 2)])
 def test_compression_acts_on_the_data_parallel_axis(tmp_path, text, mesh, ranks):
     """int8 with feedback on a mesh stays near the uncompressed run, and sends less."""

@@ -31,6 +31,7 @@ def spoil(monkeypatch, ranks, factor):
     monkeypatch.setattr(step_functions, "load_batch", spoiled)
 
 
+@pytest.mark.long_except("clip:1e9-{'class_weights': 'balanced'}")
 @pytest.mark.parametrize(
     "options", [{}, {"class_weights": "balanced"}, {"loss_reduction": "sum", "lr": 0.01}], ids=str
 )
@@ -41,6 +42,7 @@ def test_a_rule_that_clips_nothing_gives_the_mean(rule, options):
     )
 
 
+@pytest.mark.long_except("trimmed:1-nan")
 @pytest.mark.parametrize("factor", [1e6, np.nan])
 @pytest.mark.parametrize("rule", RULES)
 def test_a_run_learns_despite_a_rank_with_wrong_samples(monkeypatch, rule, factor):
@@ -57,6 +59,7 @@ def test_too_many_wrong_ranks_end_the_run(monkeypatch, rule, ranks):
         train(robust=rule)
 
 
+@pytest.mark.long_except("centered-{'overlap': 'always', 'bucket_bytes': 64}")
 @pytest.mark.parametrize(
     "options",
     [

@@ -197,7 +197,7 @@ def elastic_script(tmp_path, ranks, *words, grow, text=ELASTIC, victims=(1,)):
         raise
 
 
-@pytest.mark.long_except("True")
+@pytest.mark.long
 @ulfm
 @pytest.mark.parametrize("grow", [False, True])
 def test_a_script_survives_a_rank_and_code_after_fit_runs_on_the_original_ranks(tmp_path, grow):

@@ -163,6 +163,10 @@ F32 = "a=0 b=0 c=0 compute=68"
 TF32 = "a=0 b=0 c=0 compute=77"
 
 
+@pytest.mark.long_except(
+    "--model mlp --hidden 16 --dtype f16-products2",
+    "--data text:t.txt --layers 1 --width 16 --heads 2 --context 8 --batch 8 --model llama --dtype bf16-products1",
+)
 @device.only_standin
 @pytest.mark.parametrize(
     ("flags", "products"),
@@ -201,6 +205,7 @@ def test_tf32_does_not_reach_the_program_that_calls_fit(tmp_path, cupy):
     assert products == [F32, F32]
 
 
+@pytest.mark.long
 @device.only_standin
 def test_a_gpt_has_no_more_kernels_in_bf16_than_in_f32(tmp_path, steps):
     kernels = {}

@@ -115,16 +115,7 @@ def trained(tmp_path_factory):
     return trained
 
 
-@pytest.mark.long_except(
-    "training+class_weights+lr_schedule",
-    "training+clip_norm+quantize",
-    "training+compress+weight_decay",
-    "training+lr_schedule+strategy",
-    "training+lr_warmup_steps+weight_decay",
-    "training+prune+validation",
-    "rounds+alpha+compress",
-    "compression+compress_warmup_steps+no_error_feedback",
-)
+@pytest.mark.long_except("rounds+alpha+compress")
 @pytest.mark.parametrize(
     ("world", "names"),
     [

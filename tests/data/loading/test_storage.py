@@ -104,6 +104,7 @@ def test_five_per_cent_each_of_503s_cut_bodies_and_slow_answers_change_no_sample
     assert all(map(int, server[0].stdout.readline().split()))
 
 
+@pytest.mark.long_except("cut")
 @pytest.mark.parametrize("fault", ["503", "cut", "slow"])
 def test_an_object_that_never_arrives_is_named_on_all_ranks_and_not_skipped(
     s3, tmp_path, monkeypatch, fault

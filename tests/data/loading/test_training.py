@@ -122,6 +122,7 @@ def test_loaders_with_transforms_train_alike_on_any_ranks_and_skip_broken_images
         fit(1, lambda comm: files.alone(tmp_path / "train"), tmp_path / "c")
 
 
+@pytest.mark.long
 def test_columns_of_numbers_and_a_label_of_floats_are_regression(tmp_path):
     for side, seed in (("train", 0), ("val", 1)):
         a, b = np.random.default_rng(seed).normal(size=(2, 300))

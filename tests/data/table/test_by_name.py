@@ -102,7 +102,7 @@ def disguised(frame):
     return frame.iloc[:, ::-1].rename(columns=str.upper)
 
 
-@pytest.mark.each_value
+@pytest.mark.long_except(".csv-0")
 @pytest.mark.parametrize("hash_bits", [0, 12])
 @pytest.mark.parametrize("suffix", WRITERS)
 def test_format_order_and_case_change_nothing(frame, tmp_path, suffix, hash_bits):

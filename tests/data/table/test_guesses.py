@@ -384,6 +384,7 @@ def test_a_last_row_of_data_is_no_total(load):
         assert len(data.x_train) + len(data.x_test) == ROWS
 
 
+@pytest.mark.long_except("in blocks-[mg/l]")
 @pytest.mark.parametrize(
     "name", ["Depth [m]", "City, state", "a=b", "[mg/l]", "two\nlines", "it's"]
 )

@@ -644,6 +644,14 @@ FILES = {
 }
 
 
+@pytest.mark.long_except(
+    "empty",
+    "a name of 200,000 characters",
+    "UTF-16 cut off",
+    "npy",
+    "two encodings",
+    "two million cells",
+)
 @pytest.mark.parametrize("name", FILES)
 def test_files_that_are_no_table_are_refused_in_a_line(load, name):
     content, words = FILES[name]

@@ -57,6 +57,7 @@ def colours(folder, shape):
     return f"npz:{folder / 'images.npz'}"
 
 
+@pytest.mark.long_except("resnet-shape7-more7")
 @pytest.mark.parametrize(
     "model, shape, more",
     [

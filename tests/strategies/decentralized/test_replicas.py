@@ -84,6 +84,7 @@ CHAINS = [
 ]
 
 
+@pytest.mark.long_except("chain1", "chain2")
 @pytest.mark.parametrize("chain", CHAINS)
 def test_a_run_resumes_with_other_ranks_or_another_strategy(tmp_path, chain):
     for i, (ranks, strategy) in enumerate(chain, start=1):
@@ -225,6 +226,7 @@ def test_delays_are_refused_where_parts_of_a_replica_communicate():
     compatibility.check_mesh(chosen, 2, 1, 1)
 
 
+@pytest.mark.long
 def test_every_topology_trains(tmp_path):
     for name in TOPOLOGIES:
         flags = f"--hidden 16 --lr 0.01 --epochs 3 --strategy gossip:{name}".split()

@@ -28,6 +28,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("clean_environment")]
 __all__ = ["way"]  # a fixture
 
 
+@pytest.mark.long_except(
+    "messages---optimizer adamw --class-weights balanced-3-2-ssp:1 --overlap always"
+)
 @pytest.mark.parametrize(
     "ranks, servers, mode", [(2, 1, "async"), (3, 2, "ssp:1 --overlap always")]
 )
@@ -160,6 +163,7 @@ def test_each_part_counts_once_and_the_bound_is_reached_but_never_exceeded(
     assert parts[0] < min(parts[1], parts[2])
 
 
+@pytest.mark.long_except("ps:async --compress int8 --compress-smallest 100")
 @pytest.mark.parametrize(
     "more", ["ps:async", "ps:ssp:2 --servers 2", "ps:async --compress int8 --compress-smallest 100"]
 )
@@ -232,6 +236,7 @@ def unreadable(monkeypatch):
     monkeypatch.setattr(training, "load_batch", load_batch)
 
 
+@pytest.mark.long_except("messages-unreadable-OSError-the disk is gone")
 @pytest.mark.parametrize(
     "fault, kind, words",
     [

@@ -29,8 +29,8 @@ def way(request, monkeypatch):
     return request.param
 
 
+@pytest.mark.long_except("messages-4-3---optimizer momentum --class-weights balanced")
 @pytest.mark.slow
-@pytest.mark.each_value
 @pytest.mark.parametrize(
     "ranks, servers, more",
     [
@@ -94,7 +94,7 @@ def test_a_resumed_run_equals_the_undisturbed_run_bitwise(tmp_path, compress):
         assert resumed.read_full(name, 0).tobytes() == expected.read_full(name, 0).tobytes(), name
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_run_resumes_with_other_servers_or_without(tmp_path):
     """Each run continues the one before, and all do what one rank does."""
     flags = [

@@ -44,7 +44,7 @@ def assert_alike(tmp_path, run, other="one"):
             )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_any_mesh_gives_the_parameters_of_one_process_and_works_on_each_matrix_once(
     tmp_path, text, monkeypatch
 ):

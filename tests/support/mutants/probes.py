@@ -1,7 +1,8 @@
 """Bytecode that notes which blocks of statements run, in all processes of a test.
 
 A probe sets one byte of a mapped file. That costs almost no time and outlives a killed rank,
-whereas coverage.py needs hours and gigabytes to tell thousands of cases apart.
+whereas coverage.py needs hours and gigabytes to tell thousands of cases apart. torch.compile
+cannot trace a probe, so its few tests fail here and catch no fault.
 """
 
 from __future__ import annotations

@@ -56,7 +56,7 @@ def test_a_slow_rank_costs_a_step_that_is_made_again_and_nobody_is_lost(tmp_path
     np.testing.assert_allclose(parameters(tmp_path / "run"), undisturbed, rtol=1e-9, atol=1e-11)
 
 
-@pytest.mark.long_except("1* backward 7-ranks stalled twice after step 7-variables0")
+@pytest.mark.long
 @ulfm
 @pytest.mark.parametrize(
     "strikes, words, variables",

@@ -146,6 +146,7 @@ def test_twenty_audits_find_no_more_leakage_than_epsilon(seeded):
     assert max(attack() for _ in range(20) for attack in (canary_attack, size_attack)) <= 0
 
 
+@pytest.mark.long_except("shuffling_sold_as_poisson-canary_attack")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "plant, attack",

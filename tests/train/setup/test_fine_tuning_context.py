@@ -31,7 +31,7 @@ def conversations(*lengths):
     )
 
 
-@pytest.mark.each_value
+@pytest.mark.long_except("llama-one longer")
 @pytest.mark.parametrize(
     "kind, content, given, context",
     [

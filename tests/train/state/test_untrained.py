@@ -130,6 +130,7 @@ ROBUST = {
 }
 
 
+@pytest.mark.long_except("10000.0-True")
 @pytest.mark.parametrize(
     "factor, guarded", [(1e4, False), (np.nan, False), (np.inf, False), (1e4, True)]
 )

@@ -199,7 +199,7 @@ def test_a_channel_to_solvers_is_refused():
 LOOPBACK = {"GLOO_SOCKET_IFNAME": "lo", "TP_SOCKET_IFNAME": "lo"}
 
 
-@pytest.mark.long_except("gloo-request", "rpc-import")
+@pytest.mark.long_except("gloo-request")
 @pytest.mark.parametrize("second", ["request", "import"])
 @pytest.mark.parametrize("channel", ["gloo", "rpc"])
 def test_encryption_is_refused_while_a_channel_of_pytorch_is_open(channel, second, tmp_path):
