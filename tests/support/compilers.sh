@@ -47,7 +47,7 @@ for compiler in "$@"; do
     fi
     "$python" -c 'import os, numpy, hpcai._native as kernels; assert kernels.__file__.startswith(os.getcwd()); print(kernels.lanes())'
     "$python" -m pytest -q -rf --tb=short tests/comm/test_same_bytes.py
-    "$python" -m pytest -q -rf --tb=short -m "not slow" -k "not numba and not the_text_for" "${TESTS[@]}"
+    "$python" -m pytest -q -rf --tb=short -k "not numba and not device and not older_instruction and not the_text_for" "${TESTS[@]}"
     popd > /dev/null
     rm -rf "$tree"
 done

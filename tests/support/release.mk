@@ -12,7 +12,7 @@ PARTS := long-test intel-test ucx-test lowest-test compilers asan tsan volta-tes
     torch-versions torch-suite oracle-test big fuzz fuzz-inputs dist
 OPEN_MPI_PARTS := openmpi-long-test many-hosts torture serve-torture
 
-# Tests of the kernels' callers, for `make asan`. Collectives run in shared memory on 3 threads, and by the native executor on 3 processes.
+# Tests of the kernels' callers, for `make asan`. Collectives run in shared memory on threads, and by the native executor on 3 processes.
 CHECKED := tests/ops tests/data/test_svmlight.py tests/compress tests/reduce tests/optim tests/nn/test_arguments.py tests/nn/test_sequence.py \
     tests/comm/transport/shared_memory/test_node.py tests/comm/test_collectives.py
 SANITIZED = LD_PRELOAD="$$($(CXX) -print-file-name=libasan.so) $$($(CXX) -print-file-name=libstdc++.so)" \
@@ -82,7 +82,7 @@ asan: $(VENV)/dev-$(MPI)
 	cmake --build build/asan/kernels
 	rm -rf build/asan/tree && mkdir build/asan/tree && cp -rp hpcai tests bench pyproject.toml build/asan/tree
 	rm -f build/asan/tree/hpcai/_native*.so && cp build/asan/kernels/_native*.so build/asan/tree/hpcai
-	cd build/asan/tree && $(SANITIZED) pytest -n 2 --timeout 600 -k "not test_collectives or (node and -3])" $(CHECKED)
+	cd build/asan/tree && $(SANITIZED) pytest -n 2 --timeout 600 -k "not test_collectives or node" $(CHECKED)
 	cd build/asan/tree && mpirun -n 3 env $(SANITIZED) pytest -q tests/comm/executors tests/comm/test_fuzz.py
 
 # The node's collectives with ThreadSanitizer, on ranks that are threads.
@@ -114,7 +114,7 @@ torch-versions: $(VENV)/dev-$(MPI)
 	    test -d $$packages/site-packages/torch || \
 	        micromamba create -qy --no-pyc -p $$folder -c conda-forge "pytorch=$$version=cpu_generic*" python=$${packages##*python} 2>/dev/null || \
 	        pip install -q --no-compile --target $$packages/site-packages torch==$$version || exit 1; \
-	    PYTHONPATH=$$packages/site-packages mpirun -n 2 pytest tests/torch/test_group.py tests/torch/test_training.py tests/torch/test_hooks.py tests/torch/test_like_gloo.py || exit 1; \
+	    PYTHONPATH=$$packages/site-packages mpirun -n 2 pytest -q -m "" $(patsubst %,tests/torch/test_%.py,group training hooks like_gloo) || exit 1; \
 	done
 
 # PyTorch's own tests of torch.distributed, on this backend and RANKS ranks (installs torch).

@@ -10,8 +10,7 @@ import pytest
 import hpcai
 from tests.run.tracked.helpers import after_failure, no_step, opened, refusal, restored, train
 
-library = "jax"  # by this name `make oracle-test` finds the file
-jax = pytest.importorskip(library)
+jax = pytest.importorskip("jax")
 jnp = jax.numpy
 
 pytestmark = pytest.mark.slow

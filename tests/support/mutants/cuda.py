@@ -237,7 +237,7 @@ def _try(copy: Path, tests: Sequence[str], log: Path) -> None:
     import pytest
 
     code = pytest.main(
-        ["-x", "-q", "-p", "no:cacheprovider", "--timeout", "0", "--tb", "line", *tests]
+        ["-xq", "-m", "", "-p", "no:cacheprovider", "--timeout", "0", "--tb", "line", *tests]
     )
     sys.stdout.flush()
     os._exit(code)
