@@ -71,12 +71,12 @@ cupy-test: $(VENV)/dev-$(MPI)  ## all GPU tests, with cupy on the simulated GPU
 ci-install: $(VENV)/frameworks openmpi-install
 
 openmpi-install:
-	$(OPEN_MPI) .venv-openmpi/dev-openmpi
+	+$(OPEN_MPI) .venv-openmpi/dev-openmpi
 
 # What .ci/run tests after `make test`.
 ci-tests: $(VENV)/frameworks slow-test mpi-test
 	HPCAI_RANKS_PER_NODE=2 mpirun -n 3 pytest -q tests/torch
-	$(OPEN_MPI) mpi-test openmpi-test
+	+$(OPEN_MPI) mpi-test openmpi-test
 
 include tests/support/release.mk
 

@@ -21,7 +21,7 @@ SANITIZED = LD_PRELOAD="$$($(CXX) -print-file-name=libasan.so) $$($(CXX) -print-
 .PHONY: release-check $(PARTS) $(OPEN_MPI_PARTS) coverage mutants mutants-kernels mutants-cuda
 
 release-check: $(PARTS)  ## all that .ci/run leaves out; hours (parts: CONTRIBUTING.md)
-	$(OPEN_MPI) $(OPEN_MPI_PARTS)
+	+$(OPEN_MPI) $(OPEN_MPI_PARTS)
 
 # The long tests, and the MPI tests on other numbers of ranks.
 long-test: $(VENV)/frameworks
