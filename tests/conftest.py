@@ -58,9 +58,11 @@ def pytest_ignore_collect(collection_path, config):
         needed = "mark.mpi"
     elif config.getoption("-m") == "not slow" and not levels.is_in_depth(collection_path):
         needed = "mark.smoke"
+    elif config.getoption("-m") == "open_mpi and not long":
+        needed = "mark.open_mpi|ulfm"
     else:
         return None
-    return None if needed in collection_path.read_text() else True
+    return None if re.search(needed, collection_path.read_text()) else True
 
 
 @pytest.hookimpl(wrapper=True)

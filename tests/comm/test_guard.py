@@ -15,7 +15,7 @@ import pytest
 from hpcai.comm import background, guard, threads
 from hpcai.comm.background import Background
 from hpcai.errors import RankMismatch, StallError, UsageError
-from tests.comm.clock import Clock
+from tests.support.clock import Clock
 
 
 def test_the_next_thread_takes_the_place_of_one_that_has_ended():
@@ -277,7 +277,7 @@ def test_all_guards_of_an_owner_check_its_calls_after_another_thread_has_called(
     "state, waited_s", [("is_calling", 0), ("is_blocked", 0), ("computes", 0.25)]
 )
 def test_another_thread_watches_an_owner_that_computes(monkeypatch, owned, state, waited_s):
-    monkeypatch.setattr(guard, "time", clock := Clock())
+    clock = Clock(monkeypatch, guard)
     for name in ("is_calling", "is_blocked"):
         monkeypatch.setattr(guard.stacks, name, lambda thread, name=name: name == state)
     with ThreadPoolExecutor(1) as pool:

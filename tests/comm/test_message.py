@@ -10,7 +10,7 @@ from hpcai.comm.message import INLINE_BYTES
 from hpcai.comm.transport.threads import _Receive
 from hpcai.core.xp import bfloat16
 from hpcai.errors import RankMismatch, StallError, UsageError
-from tests.comm.clock import Clock
+from tests.support.clock import Clock
 
 
 @pytest.mark.parametrize(
@@ -317,9 +317,7 @@ def test_a_borrowed_array_is_given_back_when_its_request_has_ended(is_done):
 
 def test_an_inbox_returns_the_ranks_whose_messages_came_and_names_the_others(monkeypatch):
     server, _, client = threads.run(3, lambda comm: comm)
-    clock = Clock()
-    for module in (message, message.timeouts):
-        monkeypatch.setattr(module, "time", clock)
+    clock = Clock(monkeypatch, message, message.timeouts)
     monkeypatch.setattr(message, "os", Mock(sched_yield=lambda: clock.sleep(message.YIELD_S)))
     monkeypatch.setattr(message.timeouts, "stall_error", lambda _, name, late: StallError(late()))
     inbox = message.Inbox(server, "a push", 1)

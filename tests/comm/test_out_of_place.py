@@ -342,6 +342,7 @@ INVALID = {
         ONES.astype(object if is_wrong else float)
     ),
     "root True": lambda comm, is_wrong: comm.gather(ONES, True if is_wrong else 1),
+    "unknown op 'add'": lambda comm, is_wrong: comm.reduce(ONES, "add" if is_wrong else "sum"),
     "integers or bools": lambda comm, is_wrong: comm.reduce(
         ONES.astype(float if is_wrong else int), "bor"
     ),

@@ -12,17 +12,15 @@ from hpcai.comm import patience, threads
 from hpcai.comm.patience import SlowWork
 from hpcai.core import progress
 from hpcai.errors import RankFailed, StallError
-from tests.comm.clock import Clock
+from tests.support.clock import Clock
 
 
 @pytest.fixture
 def clock(monkeypatch):
     """A clock by which no thread uses the processor."""
-    clock = Clock()
+    clock = Clock(monkeypatch, patience, progress)
     clock.pthread_getcpuclockid = time.pthread_getcpuclockid
     clock.clock_gettime_ns = lambda clock_id: 7
-    for module in (patience, progress):
-        monkeypatch.setattr(module, "time", clock)
     return clock
 
 

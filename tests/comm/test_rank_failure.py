@@ -15,7 +15,7 @@ from hpcai.errors import RankFailed, UsageError
 from hpcai.run.run import Run
 from hpcai.run.signals import no_votes
 from hpcai.train import loop
-from tests.comm.clock import Clock
+from tests.support.clock import Clock
 
 
 class Waited(np.ndarray):
@@ -125,7 +125,7 @@ def test_after_a_failure_a_spare_knows_whether_the_run_had_ended(has_ended):
     "rank, done, waited_s", [(0, [False, True], 0), (0, RankFailed, 0), (0, bool, 5), (1, bool, 0)]
 )
 def test_rank_0_kills_spares_that_do_not_answer(ends, monkeypatch, rank, done, waited_s):
-    monkeypatch.setattr(rank_failure, "time", clock := Clock())
+    clock = Clock(monkeypatch, rank_failure)
     world = Mock(rank=rank, size=3)
     world.receive.return_value.done.side_effect = done
     Membership(world, 2, spares=1).close()

@@ -134,7 +134,8 @@ def test_overlap_is_the_saved_fraction_of_the_shorter_time(monkeypatch, both_s, 
     monkeypatch.setattr(advice, "measure_seconds", lambda comm, call: (call(), next(left))[1])
     matrix = mock.MagicMock()
     comm = mock.Mock(symmetric_empty=lambda n: np.zeros(n, np.float32))
-    monkeypatch.setattr(advice, "np", SimpleNamespace(**vars(np) | {"zeros": lambda *_: matrix}))
+    names = vars(np) | {"random": np.random, "zeros": lambda *_: matrix}
+    monkeypatch.setattr(advice, "np", SimpleNamespace(**names))
     assert advice.measure_overlap(comm, 400) == share
     assert matrix.__matmul__.call_count == 1 + 3 + 3
     assert [np.count_nonzero(call.args[0]) for call in comm.allreduce.call_args_list] == [100, 100]

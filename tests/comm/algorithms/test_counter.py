@@ -67,6 +67,13 @@ def test_the_other_collectives_send_no_more_from_full_nodes(
     assert sent <= limit * BUCKET_BYTES
 
 
+@pytest.mark.parametrize("kind", ["reduce_scatter", "allgather"])
+def test_a_short_last_block_is_sent_without_padding(kind):
+    nbytes = 33 << 20
+    sent = most_bytes_leaving(layout_of(2, 4, next(iter(PLACEMENTS))), Call(kind, nbytes // 4, 4))
+    assert sent == pytest.approx(nbytes / 2, rel=0.001)
+
+
 @pytest.mark.parametrize("placement", PLACEMENTS)
 @pytest.mark.parametrize(("nodes", "per_node"), SIZES)
 @pytest.mark.parametrize(

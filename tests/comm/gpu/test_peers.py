@@ -39,6 +39,11 @@ def test_arrays_are_symmetric_only_at_one_offset_within_a_block(xp, transport):
     assert not board[1].any()
 
 
+def test_a_view_spans_the_bytes_of_its_elements(xp, transport):
+    peers.Peers(transport, xp, np.zeros((2, 3), np.int64)).view(300, (2, 5), np.float32)
+    assert xp.cuda.UnownedMemory.call_args.args[:2] == (300, 40)
+
+
 @pytest.mark.parametrize("end", ["refused", "given back", "dropped"])
 def test_a_block_is_unmapped_and_freed_once(xp, transport, end):
     cuda = xp.cuda.runtime
