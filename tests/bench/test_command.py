@@ -160,6 +160,7 @@ def test_gpu_arrays_on_the_standin(is_aware, tmp_path):
     assert "hpcai uses CUDA IPC on a node" in out
 
 
+@pytest.mark.long
 @launches
 def test_one_rank_without_kernels(tmp_path):
     program = (

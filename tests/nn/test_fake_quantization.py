@@ -18,6 +18,7 @@ from tests.support import device
 INT8 = np.dtype(np.int8)
 
 
+@pytest.mark.long_except("shape4-form1-numpy")
 @pytest.mark.slow
 @pytest.mark.parametrize("library", ["numpy", "cupy"])
 @pytest.mark.parametrize(

@@ -82,6 +82,7 @@ def trained(folder, data, ranks=1, **options):
     return np.concatenate([x.reshape(-1) for x in weights.read(str(folder)).arrays.values()])
 
 
+@pytest.mark.long_except("2-options1")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "ranks, options",

@@ -136,29 +136,24 @@ def test_without_the_kernels_the_reference_serves(monkeypatch):
     assert native.divide_into(np.array([-7, 7]), 2).tolist() == [-3, 3]
 
 
-@pytest.mark.long_except("v3")
+FILES_OF_KERNELS = {
+    "core": ("native", "blocks", "integers", "lossless"),
+    "layers": ("products", "sequence", "images", "generation"),
+    "weights": ("levels", "pruned", "packed", "groups"),
+}
+
+
+@pytest.mark.long_except("core-v3")
 @pytest.mark.slow
 @pytest.mark.skipif(
     not native.is_native() or "HPCAI_LANES" in os.environ, reason="once, with native kernels"
 )
 @pytest.mark.parametrize("lanes", ["v3", "none"])
-def test_older_instruction_sets_obey_the_same_laws(lanes):
-    names = (
-        "native",
-        "blocks",
-        "integers",
-        "products",
-        "sequence",
-        "levels",
-        "pruned",
-        "images",
-        "packed",
-        "generation",
-    )
-    files = [
-        str(Path(__file__).with_name(f"test_{name}.py")) for name in (*names, "lossless", "groups")
-    ]
-    files.append(str(Path(__file__).parents[1] / "comm/test_same_bytes.py"))
+@pytest.mark.parametrize("kernels", FILES_OF_KERNELS)
+def test_older_instruction_sets_obey_the_same_laws(kernels, lanes):
+    files = [Path(__file__).with_name(f"test_{name}.py") for name in FILES_OF_KERNELS[kernels]]
+    if kernels == "core":
+        files.append(Path(__file__).parents[1] / "comm/test_same_bytes.py")
     command = [
         sys.executable,
         "-m",

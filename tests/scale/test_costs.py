@@ -36,7 +36,7 @@ def of_trainer(by_package):
     return sum(count for package, count in by_package.items() if package not in OUTSIDE_THE_TRAINER)
 
 
-@pytest.mark.long_except("plain-4")
+@pytest.mark.long
 @pytest.mark.parametrize(
     "training, per_node", [("plain", 128), ("plain", 4), ("ZeRO", 128), ("int8", 128)]
 )

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from hpcai.core import node_disk
 from tests.support import owned
 from tests.support.tied import tied
 
@@ -25,6 +26,10 @@ needs_mpirun = pytest.mark.skipif(
 LAUNCHER_VERSION = subprocess.getoutput(shlex.join([str(MPIRUN), "--version"]))
 OPEN_MPI = "Open MPI" in LAUNCHER_VERSION
 HAS_ULFM = OPEN_MPI and not re.search(r"\(Open MPI\) [1-4]\.", LAUNCHER_VERSION)
+
+
+FOLDER_OF_NUMBA = {"NUMBA_CACHE_DIR": f"{node_disk.scratch_folder()}/numba"}
+"""Launched programs share this process's cache, so that each kernel is compiled once."""
 
 
 def ulfm(test):
@@ -41,7 +46,7 @@ def environment(**more):
         "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
         "PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe",
     }
-    return kept | allow | {"TMPDIR": str(folder_of_launchers())} | more
+    return kept | allow | FOLDER_OF_NUMBA | {"TMPDIR": str(folder_of_launchers())} | more
 
 
 @functools.cache

@@ -111,6 +111,7 @@ def test_dropout_drops_the_same_elements_on_any_number_of_ranks_and_without_grai
         )
 
 
+@pytest.mark.long_except("how0")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "how",

@@ -70,7 +70,7 @@ def trained(ranks, flags, folder):
     return weights.read(folder).arrays
 
 
-@pytest.mark.long_except("conversations")
+@pytest.mark.long
 @pytest.mark.parametrize("name", RUNS)
 def test_parameters_and_test_loss_are_those_of_the_cpu(tmp_path, name):
     ranks, flags = RUNS[name]

@@ -42,7 +42,7 @@ def cupy():
     return device.library("cupy")
 
 
-@pytest.mark.long_except("a pipeline-bf16")
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "dtype"), [*((name, "bf16") for name in RUNS), ("mlp", "f16"), ("gpt", "f16")]
 )
