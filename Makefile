@@ -151,7 +151,7 @@ $(VENV)/dev-$(MPI): $(VENV)/bin/python $(SOURCES) | $(CUPY)
 	touch $@ $(VENV)/run-$(MPI)
 
 $(VENV)/frameworks: $(VENV)/dev-$(MPI)
-	pip install -q --no-compile torch==2.13.0 expecttest transformers accelerate lightning torchdata peft jax
+	pip install -q --no-compile torch==2.13.0 expecttest transformers accelerate lightning torchdata peft jax flax equinox
 	touch $@
 
 $(VENV)/docs-$(MPI): $(VENV)/run-$(MPI) docs/requirements.txt

@@ -31,8 +31,14 @@ RUN = {
 }
 """Each example's arguments, and a part of its last line of output."""
 
-RUN_ELSEWHERE = ("numba_cuda_codec", "own_loop_numpy", "own_loop_torch", "own_loop_jax")
-"""tests/compress/test_numba_cuda.py and tests/run/test_examples.py run these."""
+RUN_ELSEWHERE = (
+    "numba_cuda_codec",
+    "own_loop_epochs",
+    "own_loop_numpy",
+    "own_loop_torch",
+    "own_loop_jax",
+)
+"""tests/compress/test_numba_cuda.py and tests/run/ run these."""
 
 
 README, *PAGES = [path for path in pages.pages() if pages.programs(path)] or [None]

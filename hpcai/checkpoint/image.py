@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.checkpoint import local, shards
+from hpcai.checkpoint import local, naming, shards
 from hpcai.checkpoint.contents import Shard, spans_of
 from hpcai.checkpoint.shards import NO_CHECKSUM, ArrayRun, StoredRun, checksum, itemsize
 from hpcai.checkpoint.storage import Store
@@ -151,3 +151,22 @@ class ShardImage(NamedTuple):
         return ShardImage(
             self.file, ShardPlan(shards.with_offsets(runs, header_bytes), nbytes), memory
         )
+
+
+def written_shards(store: Store, name: str, count: int) -> list[Shard]:
+    """Read the entries of a checkpoint under way; none until `count` files are whole."""
+    found = []
+    try:
+        sizes = store.sizes(name)
+        files = sorted(filter(naming.OWN_FILES.fullmatch, sizes))
+        for file in files if len(files) == count else ():
+            length = store.read(store.staged(name), file, 0, 8)
+            header = store.read(store.staged(name), file, 0, 8 + int.from_bytes(length, "little"))
+            runs = shards.read_header(header)
+            if runs[-1].at + runs[-1].nbytes == sizes[file]:
+                found.append(
+                    Shard(file, sizes[file], len(header), checksum(header), spans_of(runs))
+                )
+    except (OSError, ValueError):
+        return []
+    return found if len(found) == count else []

@@ -79,9 +79,18 @@ class LocalStore:
             return opened.read(max(0, end - start))
 
     def write(self, name: str, file: str, content: memoryview) -> None:
-        """Write a file of the checkpoint under way, in a hidden folder, and sync it."""
+        """Write a file of the checkpoint under way, in a hidden folder, and sync it.
+
+        It gets its name only then, so that other nodes can tell that it is durable.
+        """
         self._staging(name).mkdir(parents=True, exist_ok=True)
-        self._write_over_spare(name, file, content)
+        partial = self._staging(name) / f".{file}"
+        self._write_over_spare(partial, file, content)
+        partial.rename(partial.with_name(file))
+
+    def staged(self, name: str) -> str:
+        """Return the name under which `read` finds the checkpoint under way."""
+        return self._staging(name).name
 
     def sizes(self, name: str) -> dict[str, int]:
         """List the files of the checkpoint under way with their sizes in bytes."""
@@ -98,7 +107,7 @@ class LocalStore:
         """
         staging = self._staging(name)
         path = self.folder / name
-        self._write_over_spare(name, MANIFEST, memoryview(manifest))
+        self._write_over_spare(staging / MANIFEST, MANIFEST, memoryview(manifest))
         _sync_folder(staging)
         replaced = self.folder / f".replaced-{name}" if os.path.lexists(path) else None
         if replaced:
@@ -184,9 +193,8 @@ class LocalStore:
         if is_new:
             self.folder.rmdir()
 
-    def _write_over_spare(self, name: str, file: str, content: memoryview) -> None:
+    def _write_over_spare(self, path: Path, file: str, content: memoryview) -> None:
         """Write a file of the checkpoint under way, over the spare file of that name if any."""
-        path = self._staging(name) / file
         spare = self._spare / file
         with contextlib.suppress(OSError):
             status = spare.lstat()

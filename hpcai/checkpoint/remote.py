@@ -71,6 +71,10 @@ class RemoteStore:
         self._make_folder(self._key(name))
         self._call("pipe_file", self._key(name, file), bytes(content))
 
+    def staged(self, name: str) -> str:
+        """Return the name under which `read` finds the checkpoint under way."""
+        return name
+
     def sizes(self, name: str) -> dict[str, int]:
         """List the objects of the checkpoint under way with their sizes in bytes."""
         return self.files(name)

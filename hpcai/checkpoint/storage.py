@@ -42,6 +42,9 @@ class Store(Readable, Protocol):
     def write(self, name: str, file: str, content: memoryview) -> None:
         """Write a file of a checkpoint that is not complete yet. The file is durable on return."""
 
+    def staged(self, name: str) -> str:
+        """Return the name under which `read` finds a checkpoint that is not complete yet."""
+
     def sizes(self, name: str) -> dict[str, int]:
         """List the files of a checkpoint that is not complete yet, with their sizes in bytes."""
 

@@ -1,4 +1,4 @@
-"""Detects whether a program uses the result of a call.
+"""What a program's frame tells: where a loop is, and whether a call's result is used.
 
 `Run.track` returns the restored values that it cannot change in place, so they must not be dropped.
 """
@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import dis
+import zlib
 from types import FrameType
 
 
@@ -26,3 +27,11 @@ def discards_result(caller: FrameType) -> bool:
         if instruction.offset > caller.f_lasti:  # the first instruction after the call
             return instruction.opname == "POP_TOP"
     return False
+
+
+def of_loop(caller: FrameType) -> tuple[int, int, int | None]:
+    """Return the fields `code`, `line` and `outer` of a LoopRecord."""
+    code = caller.f_code
+    epoch = caller.f_locals.get("epoch")
+    line = caller.f_lineno - code.co_firstlineno
+    return zlib.crc32(code.co_code + code.co_linetable), line, epoch if type(epoch) is int else None

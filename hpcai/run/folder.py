@@ -14,7 +14,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.core import log
 from hpcai.core.text import counted
 from hpcai.errors import CheckpointError
-from hpcai.run import lock
+from hpcai.run import lock, step_log
 
 T = TypeVar("T")
 
@@ -80,6 +80,34 @@ class RunFolder(NamedTuple):
             return finding.search(store, name, lambda reader: reader, warns=False)
         except BrokenCheckpoint:  # `read` reports it later
             return None
+
+    @property
+    def origin(self) -> str:
+        """The absolute path or the URL that `resume` names; "" if it names none."""
+        if self.resume in ("auto", "never"):
+            return ""
+        path = storage.local(self.resume)
+        return self.resume if path is None else str(path.absolute())
+
+    def after_restart(self) -> RunFolder:
+        """Return this folder, with resume="auto" if its run began at `origin` and is under way.
+
+        A requeued job has the same arguments. After its end or a NaN a run does go back. On rank 0.
+        """
+        continuing = self._replace(resume="auto")
+        newest = continuing.newest() if self.origin else None
+        if newest is None:
+            return self
+        about = newest.meta.get("state", {})
+        summary = {} if self.path is None else step_log.read_summary(self.path / "summary.json")
+        is_over = about.get("has_nan") or summary.get("steps") == newest.step
+        if is_over or about.get("origin") != self.origin:
+            return self
+        log.notice(
+            f"the run that began at {self.resume} goes on from {newest.path}; to go back again, "
+            "give another run_dir"
+        )
+        return continuing
 
     def prepare(self, comm: Communicator) -> Store:
         """Check that checkpoints can be written, remove incomplete ones, and return the store.

@@ -7,7 +7,7 @@ import math
 import os
 import re
 import sys
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from functools import cached_property, partial
 from pathlib import Path
 from time import monotonic, perf_counter, time
@@ -25,13 +25,21 @@ from hpcai.core.arguments import integer, require
 from hpcai.core.output import ignoring_write_errors
 from hpcai.core.text import name_list, short_repr
 from hpcai.core.xp import Array
-from hpcai.errors import HpcaiError, RankFailed, StallError, UsageError
+from hpcai.errors import (
+    CheckpointError,
+    HpcaiError,
+    RankFailed,
+    RankMismatch,
+    StallError,
+    UsageError,
+)
 from hpcai.monitor import Sink
 from hpcai.run import call_site, exchange, recovery, settings, signals, step_log
 from hpcai.run.events import Events
 from hpcai.run.exchange import StepExchange, StepOutcome
-from hpcai.run.folder import leave_branch
+from hpcai.run.folder import RunFolder, leave_branch
 from hpcai.run.lock import Locks
+from hpcai.run.loops import CHANGED_LOOPS, LoopHistory, LoopRecord
 from hpcai.run.progress_line import ProgressLine
 from hpcai.run.recovery import StepRecovery
 from hpcai.run.saving import Saver
@@ -42,6 +50,8 @@ from hpcai.run.state import RecoverableState, RunState
 from hpcai.run.step_log import StepLog
 
 if TYPE_CHECKING:
+    from hpcai.run.feeds import BatchFeed
+    from hpcai.run.tracked.forgotten import ForgottenState
     from hpcai.run.tracked.state import TrackedState
 
 T = TypeVar("T")
@@ -55,20 +65,26 @@ _FLAG = re.compile(
 )
 """Flags in error messages, which are respelled as keywords unless the run is a command's."""
 
+_SAME_DECISIONS = (
+    "\nIf a step decides by a number, as L-BFGS does by the loss of its closure, average it first: "
+    'run.comm.allreduce(loss.item(), "mean")'
+)
+
 
 class Run:
     """Gives your own training loop checkpoints, preemption and metrics.
 
     The checkpoints resume on any number of ranks. A `Run` is a context manager. All ranks enter it,
-    and make the same calls of `track`, `steps` and `repeat`.
+    and make the same calls of `track`, `batches`, `steps` and `repeat`.
 
     Args:
         run_dir: the folder of checkpoints, metrics.jsonl, events.jsonl and summary.json; one run at
             a time may use it. A URL gets only the checkpoints. None: nothing is written, and
-            signals keep their meaning.
+            signals keep their meaning; with `resume`, that reads a checkpoint for evaluation.
         comm: the ranks, as for `hpcai.fit`; by default those of `hpcai.init()`.
         resume: "auto" continues from the newest intact checkpoint, if there is one; "never" moves
-            an earlier run's files to previous-N; or the path or URL of a checkpoint.
+            an earlier run's files to previous-N; or the path or URL of a checkpoint. A restart
+            with the same path continues this run, unless that has ended or has a NaN.
         checkpoint_steps, checkpoint_minutes: the longest distance between checkpoints; None: no
             limit. The end of the steps and a signal write one too.
         checkpoint_dir: a folder or URL for the checkpoints, in place of run_dir/checkpoints.
@@ -115,6 +131,10 @@ class Run:
         """The ranks; after a failure, those that go on."""
         self.step = 0
         """The number of steps that are done, in earlier starts too."""
+        self.epoch = 0
+        """In a loop over `batches`, the epoch of the batch, from 0."""
+        self.ends_epoch = False
+        """In a loop over `batches`, whether the batch is the last of its epoch."""
         self._as_command = as_command
         with self._errors_of_all_ranks():
             monitoring = Monitoring(
@@ -126,6 +146,8 @@ class Run:
             self.settings = settings.validate(requested)
             self.folder = settings.folder_of(run_dir, checkpoint_dir, resume)
         self.path = None if self.folder is None else self.folder.path
+        self._source = self.folder or RunFolder("", resume=os.fspath(resume))
+        self._origin = self._source.origin
 
         self.votes = no_votes()
         self.locks = Locks([] if self.folder is None else self.folder.local_folders())
@@ -136,7 +158,8 @@ class Run:
         self.recoveries: list[dict[str, Any]] = []
         self.options: dict[str, Any] = {}
         self.new_line: Callable[[int], ProgressLine] = partial(ProgressLine, None, 0, unit="steps")
-        self._unread: set[str] = set()  # restored names whose values the program has not taken
+        # Restored names whose values the program has not taken, and whether their arrays differ.
+        self._unread: dict[str, bool] = {}
         self.state: RunState | None = None  # a client's own state, in place of the tracked one
 
         self._exchange = StepExchange(self.votes)
@@ -145,10 +168,14 @@ class Run:
         self._recovery: StepRecovery | None = None
         self._log: StepLog | None = None
         self._loop: Generator[int, None, None] | None = None
+        self._loops = LoopHistory()
+        self._feed: BatchFeed | None = None  # of the latest loop over batches
+        self._feeding: LoopRecord | None = None  # that loop
+        self._forgotten: ForgottenState | None = None
         self._stack: contextlib.ExitStack | None = None
         self._checkpoint_due_time = math.inf  # in seconds of time.monotonic
-        self._total: int | None = None
         self._first_step = -1  # the first step of this start; -1 before it
+        self._first_step_of_loop = -1
         self._next_due_step: float = 0  # after this step, work is due even without a vote
         self._reported_step = 0  # the step of the last checkpoint that was reported as complete
         self._was_entered = False
@@ -171,8 +198,12 @@ class Run:
             if self.folder is not None:
                 stack.enter_context(signals.recording(self.settings.signals))
                 self.locks.token = self.comm.on_root(self._lock, slow=True)
-                store = self.folder.prepare(self.comm)
+                if self._origin:
+                    self._source = self.comm.on_root(self.folder.after_restart)
+                store = self._source.prepare(self.comm)
                 self.saver = Saver(self.comm, store, self.settings.keep_checkpoints, self.votes)
+            elif self._origin:
+                self.comm.on_root(self._source.require_checkpoint)
             self.comm.on_root(partial(self.settings.monitoring.require_possible, self.path))
             stack.enter_context(self.events.closing(lambda: self.step))
             self._stack = stack.pop_all()  # on success the cleanups wait for __exit__
@@ -193,6 +224,9 @@ class Run:
         assert stack is not None
         if self._loop is not None:
             self._loop.close()
+        self._feed = None  # ends a DataLoader's workers
+        if isinstance(error, RankMismatch) and self.state is None and not self._is_advanced:
+            error.args = (f"{error}{_SAME_DECISIONS}", *error.args[1:])
         if error is not None:
             if self.saver is not None:
                 self.saver.abandon()
@@ -215,7 +249,7 @@ class Run:
 
         Collective for a new name.
 
-        Call it before the steps. A loop that makes new values in place of changing them, as with
+        Call it before a loop. A loop that makes new values in place of changing them, as with
         JAX, calls it again in every step with the new values; that costs nothing.
 
         Args:
@@ -230,7 +264,7 @@ class Run:
         """
         tracked = self._tracked
         # The fast path, for a loop that passes new values of known names in every step.
-        if self._log is not None and state and state.keys() <= tracked.values.keys():
+        if not self._is_advanced and state and state.keys() <= tracked.values.keys():
             if self._unread:
                 self._require_read(state)
             for name, value in state.items():
@@ -242,7 +276,7 @@ class Run:
 
     def __getitem__(self, name: str) -> Any:
         """Return the present value of a tracked name. Raises: KeyError."""
-        self._unread.discard(name)
+        self._unread.pop(name, None)
         return self._tracked.values[name]
 
     def steps(self, total: int | None = None) -> Iterator[int]:
@@ -259,11 +293,39 @@ class Run:
         Cost: one short all-reduce in each step.
         """
         with self._errors_of_all_ranks():
-            self._begin_steps("steps", total)
-        if self._loop is not None:
-            self._loop.close()
+            total = self._begin_steps("steps", total, sys._getframe(1))
         self._loop = self._steps_with_signals(total, self._loader_positions())
         return self._loop
+
+    def batches(
+        self, loader: Any, epochs: int | None = None, *, steps: int | None = None
+    ) -> Iterator[Any]:
+        """Yield this rank's share of each batch that is left, one in each step. Collective.
+
+        It is `steps` for data in epochs: checkpoints hold the position, so that each sample comes
+        once an epoch, on any number of ranks. `epoch` and `ends_epoch` tell where the batch is.
+
+        Args:
+            loader: a DataLoader of PyTorch, or an `hpcai.data.loader`. The ranks divide each batch
+                among them; with a DistributedSampler, `batch_size` is that of one rank. Other
+                iterables get a warning, since they can only be read again up to their position.
+            epochs, steps: how many this loop makes, whichever ends first; by default one epoch.
+        Raises: as `steps`; DataError if the data have changed within an epoch.
+        """
+        if epochs is None and steps is None:
+            epochs = 1
+        with self._errors_of_all_ranks():
+            total = self._begin_steps("batches", steps, sys._getframe(1), loader, epochs)
+        self._loop = self._steps_with_signals(total, {})
+        return self._with_batches(self._loop, epochs)
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether a resumed program has yet to reach the loop of its checkpoint.
+
+        So it is true in code between loops that an earlier start has run already.
+        """
+        return self._loops.is_catching_up
 
     def repeat(
         self, step: StepFunction, total: int | None = None, *, elastic: bool | None = None
@@ -290,7 +352,7 @@ class Run:
                     f"{short_repr(step)}"
                 )
             is_elastic = self._is_elastic(elastic)
-            self._begin_steps("repeat", total)
+            total = self._begin_steps("repeat", total, sys._getframe(1))
         with self.voting():
             if is_elastic:
                 self._repeat_elastic(step, total)
@@ -330,9 +392,9 @@ class Run:
         self._exchange.request(exchange.CHECKPOINT)
 
     def request_stop(self) -> None:
-        """End this call of `steps` or `repeat` after this step, with a checkpoint.
+        """End this loop after this step, with a checkpoint. Any rank may call it.
 
-        Any rank may call it.
+        A restart passes the loop, unless it is the last one and is given another total.
         """
         self._exchange.request(exchange.STOP)
 
@@ -344,12 +406,15 @@ class Run:
 
         Returns None if there is no checkpoint. See RunFolder.read.
         """
-        if self.folder is None:
+        if self.folder is None and not self._origin:
             return None
-        found = self.folder.read(self.comm, lambda reader: (reader.step, read(reader)))
+        found = self._source.read(self.comm, lambda reader: (reader, read(reader)))
         if found is None:
             return None
-        step, result = found
+        reader, result = found
+        step = reader.step
+        if reader.kind == "state":
+            self._loops.resume(reader.meta["state"].get("loops", []))
         self._has_resumed = True
         self.step = self.saved_step = self._reported_step = step
         return result
@@ -537,7 +602,16 @@ class Run:
         # Imported here: it brings 40 modules that clients with their own state do not need.
         from hpcai.run.tracked.state import TrackedState
 
-        return TrackedState(self.comm, self.resume)
+        return TrackedState(self.comm, self.resume, self._about)
+
+    def _about(self) -> dict[str, Any]:
+        """Return what a checkpoint of tracked state says about the run."""
+        if self._feed is not None and self._feeding is self._loops.records[-1]:
+            self._feeding.data = self._feed.state()
+        return {
+            "origin": self._origin,
+            "loops": [vars(loop).copy() for loop in self._loops.records],
+        }
 
     def _saved_state(self) -> RunState:
         return self._tracked if self.state is None else self.state
@@ -561,7 +635,7 @@ class Run:
         `caller` is the frame that called `track`; it tells whether the program takes the result.
         """
         tracked = self._tracked
-        new = {name: value for name, value in state.items() if name not in tracked.values}
+        new = {name: value for name, value in state.items() if tracked.is_new(name, value)}
         with self._errors_of_all_ranks():
             if self._stack is None:
                 raise _not_open_error("track")
@@ -569,9 +643,9 @@ class Run:
                 raise UsageError(
                     "track expected state by name, as in run.track(params=params), got none"
                 )
-            if new and self._log is not None:
+            if new and not self._is_advanced:
                 raise UsageError(
-                    f"track expected all names before the first step, got {name_list(list(new))} "
+                    f"track expected new names before a loop, got {name_list(list(new))} "
                     f"in step {self.step:,}"
                 )
             if new:
@@ -579,16 +653,18 @@ class Run:
                 replaced = tracked.add(new)
                 if replaced and call_site.discards_result(caller):
                     self._unread |= replaced
+            if self._log is not None:
+                self._require_read(state.keys() - new.keys())
             for name in state.keys() - new.keys():
                 tracked.replace(name, state[name])
 
-    def _require_read(self, state: dict[str, Any]) -> None:
-        """Raise UsageError if a new value replaces a restored one that the program never took.
+    def _require_read(self, names: Iterable[str]) -> None:
+        """Raise UsageError if the program never took the restored value of one of these names.
 
         Such a program has started from scratch instead of resuming.
         """
         with self._errors_of_all_ranks():
-            unread = self._unread & state.keys()
+            unread = self._unread.keys() & names
             if unread:
                 name = min(unread)
                 raise UsageError(
@@ -596,40 +672,57 @@ class Run:
                     f"restored value; before the steps, write {name} = run.track({name}={name})"
                 )
 
-    def _check_steps_call(self, call: str, total: int | None) -> None:
-        """Raise UsageError unless `steps` or `repeat` may begin with this total. Collective."""
+    def _check_steps_call(self, call: str, total: int | None, epochs: int | None) -> None:
+        """Raise UsageError unless a loop may begin with these limits. Collective."""
         if self._stack is None:
             raise _not_open_error(call)
-        self._require_same_call(f"{call}({total})")
-        if total is not None:
-            require(total=(total, integer()))
+        self._require_same_call(
+            f"{call}({total})", **({"epochs": epochs} if call == "batches" else {})
+        )
+        limits = {"steps" if call == "batches" else "total": total, "epochs": epochs}
+        require(**{name: (limit, integer()) for name, limit in limits.items() if limit is not None})
         if not self._is_advanced:
             raise UsageError(
                 f"{call} expected the steps before to have ended, got a call within a step, or "
                 f"after a break from step {self.step:,}; run.request_stop() ends a loop early"
             )
-        if total is not None and self._total is not None and total <= min(self._total, self.step):
+        if call != "batches" and total is not None and total <= self._loops.last_end():
             raise UsageError(
-                f"{call} expected the steps of the whole run, more than the {self._total:,} of "
-                f"the call before, got {total:,}; for epochs write run.steps((epoch + 1) * "
-                "steps_per_epoch)"
+                f"{call} expected the steps of the whole run, more than the "
+                f"{self._loops.last_end():,} of the call before, got {total:,}; add them up, or "
+                "for epochs use run.batches(loader, epochs)"
             )
 
-    def _begin_steps(self, call: str, total: int | None) -> None:
-        """Check the call and the state, and open the run's files. Collective.
+    def _begin_steps(
+        self,
+        call: str,
+        total: int | None,
+        caller: FrameType,
+        loader: Any = None,
+        epochs: int | None = None,
+    ) -> int | None:
+        """Check a loop's call and the state, and open the run's files. Collective.
 
-        `call` is "steps" or "repeat", for messages.
+        `call` is "steps", "repeat" or "batches". Returns the step before which the loop ends.
         """
-        self._check_steps_call(call, total)
-        self._total = total
-        self.new_line = partial(ProgressLine, total, 0, unit="steps")
+        self._check_steps_call(call, total, epochs)
+        if self._loop is not None:
+            self._loop.close()
+        total, epochs = (None if limit is None else int(limit) for limit in (total, epochs))
+        site = self.comm.broadcast_object(call_site.of_loop(caller))
+        loop = LoopRecord(call == "batches", total, epochs, *site)
+        if self.state is None:
+            self._begin_tracked(loop, caller, loader)
+        else:
+            self._loops.begin(loop, self.step)
+        if call == "repeat":  # its function may read a name in any step
+            self._unread = dict.fromkeys(self._unread, False)
+        total, expected = self._end_of(loop)
+        self.new_line = partial(ProgressLine, expected, 0, unit="steps")
+        self._first_step_of_loop = self.step
         self._is_concluded = False
         self._outcome = None
         self._recovery = None
-        if self._log is None and self.state is None:
-            self._tracked.seal()
-        if self.state is None and self._first_step < 0:
-            self._tracked.watch_past_steps(is_past=total is not None and total < self.step)
         makes_first_step = self._first_step < 0 and (total is None or self.step < total)
         if makes_first_step:
             self.prepare_checkpoints(1)
@@ -637,11 +730,82 @@ class Run:
             self.comm.on_root(self._open_files)
             self._log = StepLog(self.events)
         elif self.events.line is not None:
-            self.events.line.steps = total
+            self.events.line.steps = expected
         if makes_first_step:
             self._first_step = self.step
             self.leave_branch()
             self._schedule_checkpoint()
+        return total
+
+    def _begin_tracked(self, loop: LoopRecord, caller: FrameType, loader: Any) -> None:
+        """Record a loop, and end a resume if it is the checkpoint's loop. Collective."""
+        from hpcai.run.tracked.forgotten import ForgottenState
+
+        tracked = self._tracked
+        resumption = tracked.resumption()
+        if resumption is not None and not self._loops.calls:
+            lengths = resumption.saved.about.get("batches", {})
+            self._loops.require_same_epochs(loop, lengths, tracked.loader_lengths())
+        saved = self._loops.begin(loop, self.step)
+        kept = tracked.begin_loop()
+        if loop.has_batches:
+            self._open_feed(loop, loader, saved is None, any(loader is other for other in kept))
+        if self.is_catching_up or (resumption is None and loop.number):
+            return
+        tracked.seal(is_branch=bool(self._source.origin))
+        if loop.number:  # drop what the code between finished loops has logged and requested
+            self._exchange = StepExchange(self.votes)
+        if self.comm.rank == 0 and self.folder is not None:
+            self._forgotten = ForgottenState(caller.f_locals, kept, loop.has_batches)
+            if saved is not None and (warning := loop.warning_after(saved, self.step)):
+                self.events.warn(warning)
+
+    def _open_feed(self, loop: LoopRecord, loader: Any, is_new: bool, is_tracked: bool) -> None:
+        """Give a loop over batches its feed, at its position. Collective."""
+        from hpcai.run.data_loaders import feed_of
+
+        if self._feed is not None and self._feeding is not None and self._feed.loader is loader:
+            self._feeding.data = None  # this loop goes on from there
+        else:
+            self._feed = feed_of(loader, self.comm, loop.first_step, is_tracked)
+        self._feeding = loop
+        state = self._feed.state()
+        if is_new:
+            loop.first_epoch = state["epoch"]
+        elif loop.data is not None:
+            if loop.data.keys() != state.keys():
+                raise CheckpointError(
+                    "batches expected the kind of loader that the checkpoint's loop had, got "
+                    f"another {type(loader).__name__}; give that one, on as many ranks as then"
+                )
+            self._feed.from_state(loop.data)
+        self.epoch = self._feed.state()["epoch"] - loop.first_epoch
+
+    def _end_of(self, loop: LoopRecord) -> tuple[int | None, int | None]:
+        """Return the step before which a loop ends at the latest, and the one that is expected."""
+        if self.is_catching_up or loop.end is not None:
+            return self.step, None
+        if not loop.has_batches:
+            return loop.total, loop.total
+        assert self._feed is not None
+        total = None if loop.total is None else loop.first_step + loop.total
+        if loop.is_complete(self.step, self.epoch):
+            loop.end = total = self.step
+        if total is None and loop.epochs is not None:
+            left = self._feed.steps_until(loop.first_epoch + loop.epochs)
+            return None, left and self.step + left
+        return total, total
+
+    def _with_batches(self, steps: Iterator[int], epochs: int | None) -> Iterator[Any]:
+        """Yield a batch in each step, and stop the steps after the last epoch."""
+        self.ends_epoch = False
+        for _ in steps:
+            assert self._feed is not None
+            self.epoch += self.ends_epoch
+            batch, self.ends_epoch = self._feed.take()
+            if self.ends_epoch and self.epoch + 1 == epochs:
+                self.request_stop()
+            yield batch
 
     def _open_files(self) -> None:
         """Open the run's outputs on rank 0; a fresh run first moves earlier files aside."""
@@ -660,7 +824,7 @@ class Run:
         """
         with self._errors_of_all_ranks():
             for name, position in self._loader_positions().items():
-                if position != positions[name]:
+                if position != positions.get(name, position):
                     raise UsageError(
                         f"{name}: expected a batch to be taken within its step, got one before "
                         "it, which a resume would skip; write zip(run.steps(...), "
@@ -698,18 +862,32 @@ class Run:
         assert self._log is not None
         summed_votes = self._summed_votes
         interval_steps = self.settings.checkpoint_steps
-        if self.step == self._first_step + 1 and self.saver is not None and self.state is None:
-            self._tracked.require_savable()  # now, and not minutes later
+        if self.step == self._first_step_of_loop + 1 and self.state is None:
+            self._check_first_step()
+        is_last = self.step >= total or bool(summed_votes[exchange.STOP])
+        loop = self._loops.records[-1]
+        if is_last and (loop.has_batches or self.step < total):
+            loop.end = self.step
         ends_interval = interval_steps is not None and self.step % interval_steps == 0
         is_due = bool(summed_votes[exchange.CHECKPOINT]) or ends_interval
         self.process_votes()
-        self.conclude_step(is_due, last=self.step >= total or bool(summed_votes[exchange.STOP]))
+        self.conclude_step(is_due, is_last)
         if interval_steps is None:
             self._next_due_step = total
         else:
             next_checkpoint_step = (self.step // interval_steps + 1) * interval_steps
             self._next_due_step = min(total, next_checkpoint_step)
         self._log.start_clock()
+
+    def _check_first_step(self) -> None:
+        """Find faults of the program's state now, and not minutes later. Collective."""
+        self._require_read(name for name, differs in self._unread.items() if differs)
+        if self.saver is not None:
+            self._tracked.after_first_step(of_start=self.step == self._first_step + 1)
+        if self._forgotten is not None:
+            for warning in self._forgotten.warnings():
+                self.events.warn(warning)
+            self._forgotten = None
 
     def _schedule_checkpoint(self) -> None:
         minutes = self.settings.checkpoint_minutes
@@ -776,6 +954,11 @@ class Run:
         self._wait_at_end()
         if self._log is None:
             return
+        if self.is_catching_up:
+            self.events.warn(
+                f"the program has ended before the loop in which it made step {self.step:,}, so it "
+                f"has made no step; {CHANGED_LOOPS}"
+            )
         _, final_means = self._exchange.sum(self.comm)
         self._log.latest.update(final_means)
         if self.saver is not None and not self._is_concluded:

@@ -3,21 +3,24 @@
 Each rank copies its arrays, a thread on each node writes the node's shard, and training continues.
 
 The votes of a step tell all ranks when every shard is written. Rank 0 then gathers the shards'
-entries for the manifest, and its thread commits the checkpoint. At most one checkpoint is in
-progress. The threads make no collective calls and hold neither state nor communicator, so that both
-are freed after a failure.
+entries for the manifest, and its thread commits the checkpoint. If the step is long, that thread
+finds the shards in the store, and does not wait for the votes.
+
+At most one checkpoint is in progress. The threads make no collective calls and hold neither state
+nor communicator, so that both are freed after a failure.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from hpcai.checkpoint import format, naming
 from hpcai.checkpoint.contents import Manifest, Shard
-from hpcai.checkpoint.image import ShardImage
+from hpcai.checkpoint.image import ShardImage, written_shards
 from hpcai.checkpoint.retention import Retention, try_or_warn
 from hpcai.checkpoint.storage import Store
 from hpcai.checkpoint.worker import WriterThread, WriteTask
@@ -34,6 +37,10 @@ NOT_ON_DISK = "checkpoints are still not on disk"
 
 ABANDON_S = 2.0
 """How long a run that ends with an error waits for its thread, before it releases its folder."""
+
+FIRST_LOOK_S = 0.25
+LONGEST_LOOK_S = 8.0
+"""The pauses after which rank 0's thread looks for other nodes' shards. They double."""
 
 
 class _HostCopier:
@@ -110,6 +117,8 @@ class Saver:
         self._writing: WriteTask | None = None
         self._committing: WriteTask | None = None
         self._cleaning: WriteTask | None = None
+        self._looking = WriteTask.none()  # commits without the votes
+        self._stop_looking = threading.Event()
         self._failure = ""
         self.durable = 0
         """The step of the last complete checkpoint, as far as this rank knows."""
@@ -160,8 +169,12 @@ class Saver:
         if self._votes_on_copies:
             self._copying = self._begin_task(copier.waiter())
         else:
-            self.comm.barrier()
+            files = self.comm.allreduce(int(self._writer.image is not None))  # also a barrier
             self._write(copier.waiter())
+            self._stop_looking = threading.Event()
+            arguments = (self.retention, self._manifest, files, self._stop_looking)
+            look = functools.partial(_commit_when_written, *arguments)
+            self._looking = self._begin_on_root(WriteTask(look))
 
     def process_votes(self, votes: Sequence[float] | Array) -> None:
         """Process a step's votes.
@@ -185,6 +198,7 @@ class Saver:
 
         Return the reason on all ranks if that failed, else "". Collective.
         """
+        self._stop_looking.set()
         if self._copying is not None:
             _wait_for_tasks(self.comm, [self._copying])
             self._write_copies()
@@ -215,21 +229,24 @@ class Saver:
 
         Not collective.
         """
-        for task in (self._writing, self._committing):
+        for task in (self._writing, self._looking, self._committing):
             if task is not None:
                 task.ends_within(ABANDON_S)
+        self._stop_looking.set()
 
     def for_new_group(self, comm: Communicator) -> Saver:
         """Return a saver for the new group of ranks after a failure. Not collective.
 
         Only the next save waits for a checkpoint in progress, and may remove it.
         """
+        self._stop_looking.set()
         saver = Saver(comm, self.store, self.retention.keep, self._votes)
         saver._writer.retention = self.retention
         tasks = (
             *(self._inherited_tasks or []),
             self._copying,
             self._writing,
+            self._looking,
             self._committing,
             self._cleaning,
         )
@@ -308,12 +325,20 @@ class Saver:
         Rank 0's thread then commits the checkpoint, or removes it after a failure. Collective.
         """
         assert self._writing is not None
+        self._stop_looking.set()
         failure = self._writing.wait()
         outcome = self._writer.gather(self._writing.result, failure)
         self._writing = None
         self._votes[signals.CHECKPOINT_VOTES] = 0
         manifest = self._manifest._replace(shards=outcome.shards)
-        commit = functools.partial(self.retention.commit_and_prune, manifest, outcome.failed)
+        retention = self.retention
+        looking = self._looking
+
+        def commit() -> None:
+            _raise_if(looking.failure)
+            if not looking.result:
+                retention.commit_and_prune(manifest, outcome.failed)
+
         vote = functools.partial(_vote, self._votes, signals.COMMITTED)
         self._committing = self._begin_on_root(WriteTask(commit, then=vote))
 
@@ -340,6 +365,19 @@ def _write_shard(
     if image is None:
         return None
     return (image.sparse() if is_sparse else image).write(store, name)
+
+
+def _commit_when_written(
+    retention: Retention, manifest: Manifest, files: int, stop: threading.Event
+) -> bool:
+    """Commit a checkpoint once the store has all its files; return False if `stop` comes first."""
+    pause_s = FIRST_LOOK_S if files > 1 else 0.0
+    while not stop.wait(pause_s):
+        if shards := written_shards(retention.store, naming.name_of(manifest.step), files):
+            retention.commit_and_prune(manifest._replace(shards=shards))
+            return True
+        pause_s = min(max(2 * pause_s, FIRST_LOOK_S), LONGEST_LOOK_S)
+    return False
 
 
 def _raise_if(failure: str) -> None:

@@ -43,7 +43,7 @@ def folder_of(run_dir: Any, checkpoint_dir: Any, resume: Any) -> RunFolder | Non
             "resume: expected 'auto', 'never' or the path of a checkpoint, got "
             f"{short_repr(resume)}"
         )
-    if run_dir is None and checkpoint_dir is None and resume in ("auto", "never"):
+    if run_dir is None and checkpoint_dir is None:
         return None
     if not _is_path(run_dir):
         raise UsageError(f"run_dir: expected a folder or a URL, got {short_repr(run_dir)}")

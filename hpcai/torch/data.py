@@ -27,6 +27,7 @@ from hpcai.data.loading import order
 from hpcai.data.loading.loader import MAX_BATCH, MAX_SEED, STATE_FORMAT, Loader
 from hpcai.data.loading.ranks import LoaderRanks
 from hpcai.errors import DataError, UsageError
+from hpcai.run.data_loaders import empty_batch
 from hpcai.torch import samplers
 
 T = TypeVar("T")
@@ -242,6 +243,11 @@ class _ResumableBatches:
                 numbers = indices.tolist() or [0]
                 yield numbers if is_identity else [self.indices[number] for number in numbers]
 
+    def whole_epoch(self) -> list[int]:
+        """Return the indices of all ranks in this epoch's order, for `Run.batches`."""
+        permute = order.permutation(self.samples, self.seed, self.epoch if self.window else None)
+        return [self.indices[number] for number in permute(np.arange(self.samples)).tolist()]
+
     def has_local_samples(self, batch_size: int) -> bool:
         """Return whether this rank gets any sample of a global batch of this size."""
         return batch_size * self.rank // self.size < batch_size * (self.rank + 1) // self.size
@@ -422,7 +428,7 @@ class StatefulDataLoader(torch_data.DataLoader):
                     )
                 batches.position += global_size
                 batches.last_batch = global_size
-                yield batch if batches.has_local_samples(global_size) else _empty_batch(batch)
+                yield batch if batches.has_local_samples(global_size) else empty_batch(batch)
         finally:
             if batches.version == version and batches.position == epoch_end:
                 batches.set_epoch(batches.epoch + 1)
@@ -516,15 +522,3 @@ def _refuse_with_loader(**arguments: Any) -> None:
 
 def _identity(batch: T) -> T:
     return batch
-
-
-def _empty_batch(batch: Any) -> Any:
-    """Return an empty batch, from the result of default_collate for one sample."""
-    if isinstance(batch, (torch.Tensor, np.ndarray)):
-        return batch[:0] if batch.ndim else batch
-    if isinstance(batch, Mapping):
-        return {name: _empty_batch(values) for name, values in batch.items()}
-    if not batch or isinstance(batch[0], (str, bytes)):
-        return batch[:0]
-    parts = [_empty_batch(part) for part in batch]
-    return type(batch)(*parts) if hasattr(batch, "_fields") else type(batch)(parts)

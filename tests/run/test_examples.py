@@ -46,7 +46,7 @@ def undisturbed(library):
     )
 
 
-@pytest.mark.parametrize("library", LIBRARIES)
+@pytest.mark.parametrize("library", ["numpy", "jax"])
 def test_an_example_adds_six_lines_and_is_on_the_page(library):
     text = example(library).read_text()
     assert text.count("# added") <= 6

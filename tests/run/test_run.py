@@ -421,7 +421,7 @@ WRONG_USES = {
         lambda run: run.track(**{f"x{run.comm.rank}": np.zeros(1)}),
         "'track(x0)' on rank 0 and 'track(x1)'",
     ),
-    "a late name": (track_in_a_step, "all names before the first step, got late"),
+    "a late name": (track_in_a_step, "new names before a loop, got late"),
     "no name": (lambda run: run.track(), "state by name"),
     "a total that is no integer": (lambda run: run.steps(1e4), "total: expected an integer"),
     "a bad total on one rank": (
@@ -479,7 +479,6 @@ def test_a_run_of_the_trainer_is_not_taken_for_ones_own(tmp_path):
         ({"run_dir": "a/checkpoints/step-000000003"}, "the folder above"),
         ({"run_dir": "a\0"}, "run_dir: expected a folder"),
         ({"run_dir": None, "checkpoint_dir": "a"}, "run_dir: expected a folder"),
-        ({"run_dir": None, "resume": "a"}, "run_dir: expected a folder"),
         ({"checkpoint_dir": 3}, "checkpoint_dir: expected a path"),
         ({"metrics_file": ""}, "metrics_file: expected a path"),
         ({"quiet": "no"}, "quiet: expected"),
@@ -528,22 +527,6 @@ def test_nan_does_not_push_out_the_last_good_checkpoint(tmp_path, capsys):
     on_ranks(1, program, 14)
     assert saved(tmp_path) == [4, 12, 14]
     assert capsys.readouterr().err.count("weights has a NaN after step") == 1
-
-
-@pytest.mark.parametrize("changes", [True, False])
-def test_a_resume_names_state_that_past_epochs_change_again(tmp_path, capsys, changes):
-    def program(comm, epochs):
-        with hpcai.Run(tmp_path, comm) as run:
-            rate = run.track(rate=np.ones(1))
-            for epoch in range(epochs):
-                for _ in run.steps(2 * (epoch + 1)):
-                    rate *= 0.9
-                if changes:
-                    rate *= 0.5
-
-    on_ranks(2, program, 2)
-    on_ranks(3, program, 3)
-    assert capsys.readouterr().err.count("rate changed between calls of steps") == changes
 
 
 def test_a_batch_before_its_step_is_refused(tmp_path):
@@ -677,5 +660,5 @@ def test_a_failing_run_waits_for_its_writer_and_restores_the_handlers(tmp_path, 
     run = hpcai.Run(tmp_path, threads.alone(), checkpoint_steps=1)
     with pytest.raises(ZeroDivisionError), run:
         list(map(fails, run.steps()))
-    ends_within.assert_called_once()
+    assert ends_within.call_count == 2  # for the shard and the manifest
     assert signal.getsignal(signal.SIGINT) is before

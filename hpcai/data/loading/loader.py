@@ -352,7 +352,7 @@ class Loader:
             self._seek(self.epoch + 1, 0)
         epoch = self.epoch
         try:
-            while self.epoch == epoch and self._remaining():
+            while self.epoch == epoch and self.remaining():
                 yield self._next()
             if self.epoch == epoch:
                 self._seek(epoch + 1, 0)
@@ -370,14 +370,14 @@ class Loader:
         return iter(self._next_of_any_epoch, None)  # a batch is never None, so this never ends
 
     def _next_of_any_epoch(self) -> dict[str, Array]:
-        if not self._remaining():
+        if not self.remaining():
             self._seek(self.epoch + 1, 0)
         batch = self._next()
         if self._yielded_last:
             self._seek(self.epoch + 1, 0)
         return batch
 
-    def _remaining(self) -> int:
+    def remaining(self) -> int:
         """Return the number of samples that this epoch has yet to yield."""
         rest = self.samples - self.position
         if self.drop_last:
@@ -395,7 +395,7 @@ class Loader:
         self.position += decoded.total
         self.last_batch = decoded.total
         self._broken_samples.update(decoded.broken)
-        if not self._remaining():
+        if not self.remaining():
             self._yielded_last = True
             self._report_broken()
         return decoded.values
@@ -408,7 +408,7 @@ class Loader:
 
     def _from_position(self, share_bounds: ShareBounds) -> Generator[Decoded]:
         """Return the decoded batches from the present position to the end of the epoch."""
-        stop = self.position + self._remaining()
+        stop = self.position + self.remaining()
         shares = self.feed.shares(
             self.seed,
             self.epoch,

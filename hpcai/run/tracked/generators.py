@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import contextlib
+import random
+import sys
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
 import numpy as np
+
+from hpcai.checkpoint.shards import checksum
+from hpcai.run.tracked import arrays
 
 
 class GeneratorType(NamedTuple):
@@ -71,3 +77,50 @@ GENERATORS = (
         seed=lambda generator, seed: generator.manual_seed(seed),
     ),
 )
+
+
+def type_of(value: Any) -> GeneratorType | None:
+    """Return the type of a generator that has a state; None for any other value."""
+    cls = type(value)
+    types = (known for known in GENERATORS if arrays.is_subclass(cls, known.module, known.name))
+    return None if cls is random.SystemRandom else next(types, None)
+
+
+def global_ones(on_gpu: bool = False) -> dict[str, Any]:
+    """Return the generators behind the functions of `random`, numpy and, if imported, PyTorch."""
+    found = {"random": vars(random)["_inst"], "numpy": np.random.mtrand._rand}
+    if torch := sys.modules.get("torch"):
+        found["torch"] = torch.default_generator
+        if on_gpu and torch.cuda.default_generators:  # empty until CUDA is used
+            found["torch.cuda"] = torch.cuda.default_generators[torch.cuda.current_device()]
+    return found
+
+
+def keep(generators: Iterable[Any]) -> Callable[[], None]:
+    """Return a function that puts generators back into their present state."""
+    kept = [(known, one, known.get_state(one)) for one in generators if (known := type_of(one))]
+
+    def put_back() -> None:
+        for known, generator, state in kept:
+            known.set_state(generator, state)
+
+    return put_back
+
+
+def mixed(*numbers: int) -> int:
+    """Return a seed of 52 bits that depends on all these numbers."""
+    return int(checksum(" ".join(map(str, numbers)).encode())[:13], 16)
+
+
+@contextlib.contextmanager
+def seeded(*numbers: int, others: Iterable[Any] = ()) -> Iterator[None]:
+    """Within this context the global generators and `others` have streams of these numbers."""
+    generators = [*global_ones().values(), *others]
+    put_back = keep(generators)
+    try:
+        for index, generator in enumerate(generators):
+            if known := type_of(generator):
+                known.seed(generator, mixed(index, *numbers))
+        yield
+    finally:
+        put_back()

@@ -8,6 +8,7 @@ import dataclasses
 import functools
 import sys
 from collections.abc import Callable, Hashable, Iterable, Mapping
+from types import ModuleType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -32,6 +33,7 @@ _DICT_TYPES: dict[str, type] = {
     "Counter": collections.Counter,
 }
 
+FUNCTION = "function"
 KEY = "key"
 LOADER = "loader"
 OBJECT = "object"
@@ -193,7 +195,15 @@ def _split_pytree(value: Any) -> Parts:
 
 def _join_pytree(source: Any, content: str, members: Members) -> Any:
     children, definition = _children(source)
-    return definition.unflatten(members[key] for key in children)
+    joined = definition.unflatten(members[key] for key in children)
+    # Programs change the objects of Flax NNX in place.
+    if arrays.is_subclass(type(source), "flax.nnx", "Variable"):
+        source.update_from_state(joined)
+    elif any(arrays.is_subclass(type(source), "flax.nnx", name) for name in ("Pytree", "Object")):
+        vars(source).update(vars(joined))
+    else:
+        return joined
+    return source
 
 
 def _split_prng_key(key: Any) -> Parts:
@@ -238,6 +248,16 @@ def _join_loader(source: Loader, content: None, members: Members) -> Loader:
     return source
 
 
+def is_module(value: Any) -> bool:
+    """Return whether a value is a module of PyTorch."""
+    return arrays.is_subclass(type(value), "torch.nn", "Module")
+
+
+def is_optimizer(value: Any) -> bool:
+    """Return whether a value is an optimizer of PyTorch."""
+    return arrays.is_subclass(type(value), "torch.optim", "Optimizer")
+
+
 def _has_state_dict(cls: type) -> bool:
     return hasattr(cls, "state_dict") and hasattr(cls, "load_state_dict")
 
@@ -252,7 +272,7 @@ def _split_object(value: Any) -> Parts:
             "a GradientReducer inside of other state; track it under a name of its own, as it is"
         )
     members: dict[Hashable, Any] = {"state_dict": value.state_dict()}
-    if arrays.is_subclass(type(value), "torch.optim", "Optimizer"):
+    if is_optimizer(value):
         # load_state_dict matches an optimizer's state to the parameters by position, unchecked.
         members[PARAMETERS] = [
             str(tuple(x.shape)) for group in value.param_groups for x in group["params"]
@@ -263,8 +283,7 @@ def _split_object(value: Any) -> Parts:
 def _join_object(source: Any, content: None, members: Members) -> Any:
     """Load the saved state dict into `source`, zero a PyTorch object's gradients, and return it."""
     source.load_state_dict(members["state_dict"])
-    is_module = arrays.is_subclass(type(source), "torch.nn", "Module")
-    if is_module or arrays.is_subclass(type(source), "torch.optim", "Optimizer"):
+    if is_module(source) or is_optimizer(source):
         # A repeated step must not add to the gradients of its first attempt.
         source.zero_grad(set_to_none=False)
     return source
@@ -311,6 +330,12 @@ KINDS: dict[str, StateKind] = {
     "dataclass": StateKind(
         dataclasses.is_dataclass, _split_dataclass, _join_dataclass, needs_source=True
     ),
+    FUNCTION: StateKind(  # a leaf of a pytree, such as an activation in Equinox
+        lambda cls: any("__call__" in vars(base) for base in cls.__mro__),
+        lambda value: (None, NO_MEMBERS),
+        lambda source, content, members: source,
+        needs_source=True,
+    ),
 }
 """A value has the first kind that matches. Checkpoints hold these names."""
 
@@ -318,7 +343,7 @@ DICTS = frozenset({"dict", *_DICT_TYPES})
 
 
 @functools.lru_cache(1024)
-def _kind_of(cls: type) -> str:
+def _kind_of(cls: type, is_in_pytree: bool) -> str:
     """Return the kind of a class's values. Raises: TypeError if they have none."""
     if _is_plain_type(cls):
         return PLAIN
@@ -330,15 +355,17 @@ def _kind_of(cls: type) -> str:
     if not KINDS[KEY].matches(cls) and arrays.library_of(cls) is not None:
         return ARRAY
     for name, kind in KINDS.items():
-        if kind.matches(cls):
+        if kind.matches(cls) and (is_in_pytree or name != FUNCTION):
             return name
+    if cls is ModuleType:
+        raise TypeError("a module; leave it out, since its global generator is saved anyway")
     raise TypeError(
         f"a value of type {cls.__name__}; track arrays, numbers, texts, nests of these, or "
         "objects with state_dict and load_state_dict"
     )
 
 
-def describe(value: Any, name: str, keys: KeyPath = ()) -> StateNode:
+def describe(value: Any, name: str, keys: KeyPath = (), is_in_pytree: bool = False) -> StateNode:
     """Return the tree of a value, which shares its arrays.
 
     Raises: UsageError, which names the member that cannot be saved.
@@ -350,7 +377,7 @@ def describe(value: Any, name: str, keys: KeyPath = ()) -> StateNode:
         )
     cls: type = type(value)
     try:
-        kind = _kind_of(cls)
+        kind = _kind_of(cls, is_in_pytree)
         if kind == PLAIN:
             return StateNode(PLAIN, value)
         if kind == ARRAY:
@@ -363,7 +390,10 @@ def describe(value: Any, name: str, keys: KeyPath = ()) -> StateNode:
         raise UsageError(
             f"{format_path(name, keys)}: expected state that can be saved, got {one_line(error)}"
         ) from None
-    children = {key: describe(member, name, (*keys, key)) for key, member in members.items()}
+    is_in_pytree |= kind == "pytree"
+    children = {
+        key: describe(member, name, (*keys, key), is_in_pytree) for key, member in members.items()
+    }
     return StateNode(kind, content, children, source=value)
 
 

@@ -150,6 +150,7 @@ class SavedState:
     """A checkpoint in the memory of the ranks. All methods are collective, and raise on all ranks.
 
     Attributes:
+        about: the manifest's `meta.state`.
         ranks: the number of ranks that wrote it.
         index: for each name, its "spread", its "axis", and where it is stored.
     """
@@ -162,14 +163,15 @@ class SavedState:
         reader.require_kind("state")
         self.path = reader.path
         self.step = reader.step
-        self.ranks: int = reader.meta["state"]["ranks"]
+        self.about: dict[str, Any] = reader.meta["state"]
+        self.ranks: int = self.about["ranks"]
         self._group = ranks
 
         def read_portions() -> tuple[DistributedBytes, DistributedBytes]:
             return DistributedBytes(reader, SHARED, ranks), DistributedBytes(reader, PARTS, ranks)
 
         self._shared, self._parts = ranks.comm.on_all(read_portions, slow=True)
-        index_offset = reader.meta["state"]["index"]  # the index is the JSON that ends SHARED
+        index_offset = self.about["index"]  # the index is the JSON that ends SHARED
         text = self._shared.broadcast(index_offset, self._shared.nbytes)
         with self._decoding():
             self.index: dict[str, dict[str, Any]] = json.loads(text.tobytes())

@@ -9,7 +9,7 @@ from hpcai.comm import votes
 from hpcai.core import log
 from hpcai.data.loading.loader import Loader
 from hpcai.errors import CheckpointError, DataError, RanksLost
-from hpcai.run.tracked import arrays, kinds, merging
+from hpcai.run.tracked import arrays, generators, kinds, merging
 from hpcai.run.tracked.declarations import Declaration
 from hpcai.run.tracked.group import StateRanks
 from hpcai.run.tracked.tree import ARRAY, StateNode, digests, nodes, with_arrays
@@ -37,6 +37,7 @@ class StateCopy:
         self._reducers: dict[str, Any] = {}
         self._loaders: list[Loader] | None = None
         self._unbindable_path = ""  # the path of a loader that cannot be bound to other ranks
+        self._put_back_generators = generators.keep(generators.global_ones(on_gpu=True).values())
         spares = {} if before is None else before._trees
         for name, value in values.items():
             if declarations[name].spread == "a reducer":
@@ -66,6 +67,7 @@ class StateCopy:
             raise RanksLost(f"the ranks that are left cannot go on: {error}") from None
         for reducer in self._reducers.values():
             reducer.recover(ranks.comm)
+        self._put_back_generators()
         restored = {name: kinds.restore(self._trees[name], tree) for name, tree in trees.items()}
         return self._reducers | restored
 
@@ -78,12 +80,9 @@ class StateCopy:
         found = []
         for name, tree in self._trees.items():
             for path, node in nodes(tree, name):
-                if node.kind == kinds.LOADER:
-                    loader = node.source
-                elif node.kind == kinds.OBJECT:
-                    loader = loader_within(node.source)
-                else:
+                if node.kind not in (kinds.LOADER, kinds.OBJECT):
                     continue
+                loader = loader_within(node.source)
                 if loader is None:
                     if arrays.is_subclass(type(node.source), "torch.utils.data", "DataLoader"):
                         self._unbindable_path = path
@@ -124,9 +123,9 @@ class StateCopy:
 
 
 def loader_within(value: Any) -> Loader | None:
-    """Return the loader that an object wraps, as the classes of hpcai.torch.data do."""
+    """Return the loader that an object is, or wraps as the classes of hpcai.torch.data do."""
     for holder in (value, getattr(value, "dataset", None)):
-        loader = getattr(holder, "loader", None)
+        loader = getattr(holder, "loader", holder)
         if isinstance(loader, Loader):
             return loader
     return None

@@ -12,9 +12,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.core import log
 from hpcai.core.text import counted, name_list
 from hpcai.errors import CheckpointError
-from hpcai.run.tracked import kinds, merging, reducers
+from hpcai.run.tracked import implicit, kinds, merging, reducers, structure
 from hpcai.run.tracked.declarations import Declaration
 from hpcai.run.tracked.encoding import ArrayAddress
 from hpcai.run.tracked.group import StateRanks
@@ -29,6 +30,9 @@ from hpcai.run.tracked.tree import (
     nodes,
     with_arrays,
 )
+
+MAX_NAMED = 8
+"""How many overwritten settings of a name a warning lists."""
 
 
 class Restoration(NamedTuple):
@@ -50,6 +54,7 @@ class Resumption:
         self.saved = saved
         self._ranks = ranks
         self._check = RestoreCheck(saved.path)
+        self._compared: set[str] = set()
 
     def prepare(
         self, name: str, declaration: Declaration, value: Any, current: StateNode
@@ -58,16 +63,21 @@ class Resumption:
 
         Raises: CheckpointError, DataError.
         """
-        self._require_declared_alike(name, declaration)
+        saved_spread = self.saved.index.get(name, {}).get("spread")
+        has_own_buffers = (declaration.spread, saved_spread) == ("replicated", "per rank")
+        if not (has_own_buffers and structure.buffer_paths(current, name)):
+            self._require_declared_alike(name, declaration)
         if declaration.spread == "a reducer":
             return self._prepare_reducer(name, value)
-        if declaration.spread == "per rank":
+        if declaration.spread == "per rank" or has_own_buffers:
             fitted = self._read_per_rank(name, declaration, current)
         elif declaration.axis is not None:
             fitted = self._read_sharded(name, declaration.axis, current)
         else:
             fitted = self.saved.tree(name)
             self._require_fitting(name, current, fitted)
+        if declaration.spread == "replicated" and self._ranks.rank == 0:
+            self._warn_of_new_settings(name, current, fitted.tree)
         # A program that makes a new pytree in each step may still use its first one, as a reference
         # model.
         in_place = not (self.was_rebound(name) and _is_of_jax(current, name))
@@ -82,13 +92,37 @@ class Resumption:
         """Return whether the run has given a name another object. Not collective."""
         return bool(self.saved.index[name].get("rebound"))
 
+    def is_of_later_object(self, name: str, current: StateNode) -> bool:
+        """Return whether a later phase gave the name, say, another optimizer. Not collective."""
+        entry = self.saved.index.get(name, {})
+        objects = structure.objects_of(current)
+        return bool(entry.get("rebound")) and entry.get("objects", objects) != objects
+
     def require_all_tracked(self, names: Collection[str]) -> None:
         """Raise CheckpointError if the checkpoint has a name that is not among these."""
-        if untracked := [name for name in self.saved.index if name not in names]:
+        if untracked := [name for name in self.saved.index if name not in (*names, implicit.NAME)]:
             raise CheckpointError(
                 f"expected all state of checkpoint {self.saved.path} to be tracked before the "
                 f"steps, got no {name_list(untracked)}; track what that run tracked, or start "
                 "afresh with --resume never"
+            )
+
+    def _warn_of_new_settings(self, name: str, current: StateNode, saved: StateNode) -> None:
+        """Name the plain values that the program gives anew, and that the checkpoint overwrites."""
+        first = self.saved.index[name].get("settings")
+        if first is None or self.was_rebound(name) or name in self._compared:
+            return
+        self._compared.add(name)
+        stored = structure.settings_of(saved, name)
+        changes = [
+            f"{path} = {value} by {stored.get(path, 'nothing')}"
+            for path, value in structure.settings_of(current, name).items()
+            if value not in (first.get(path), stored.get(path))
+        ]
+        if changes:
+            log.warn(
+                f"the checkpoint replaces new settings: {', '.join(changes[:MAX_NAMED])}; set them "
+                "after run.track"
             )
 
     def _require_declared_alike(self, name: str, declaration: Declaration) -> None:
@@ -98,7 +132,9 @@ class Resumption:
         """
         entry = self.saved.index.get(name)
         if entry is None:
-            names = name_list(list(self.saved.index)) or "none"
+            names = (
+                name_list([name for name in self.saved.index if name != implicit.NAME]) or "none"
+            )
             raise mismatch_error(
                 name, f"one of the saved names ({names})", "a new name", self.saved.path
             )
@@ -194,7 +230,7 @@ class Resumption:
     def _read_per_rank(self, name: str, declaration: Declaration, current: StateNode) -> SavedTree:
         """Return this rank's saved tree; on another number of ranks, what the rule makes of all."""
         ranks = self._ranks
-        rule = declaration.merge
+        rule = declaration.merge if declaration.is_own else "mean"
         if self.saved.index[name]["spread"] == "replicated":
             # Every saved rank had the same value, so its mean, max and min are that value.
             reference = self.saved.tree(name)
@@ -231,9 +267,10 @@ class Resumption:
                 f"{self.saved.path}, got {ranks.size:,}; give hpcai.per_rank a rule, such as "
                 "merge='mean'"
             )
-        occasion = f"step {self.saved.step} on {ranks.size}"
-        reseeded = merging.reseed(merged, name, occasion, ranks.rank)
-        return SavedTree(reseeded, reference.initial_digests)
+        if declaration.is_own:
+            occasion = f"step {self.saved.step} on {ranks.size}"
+            merged = merging.reseed(merged, name, occasion, ranks.rank)
+        return SavedTree(merged, reference.initial_digests)
 
 
 def _is_of_jax(tree: StateNode, name: str) -> bool:

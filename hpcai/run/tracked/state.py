@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -18,7 +19,7 @@ from hpcai.data.loading.loader import Loader
 from hpcai.errors import CheckpointError, HpcaiError, UsageError
 from hpcai.reduce.gradients import GradientReducer
 from hpcai.run.state import Capture
-from hpcai.run.tracked import arrays, kinds, reducers, structure
+from hpcai.run.tracked import arrays, implicit, kinds, reducers, structure
 from hpcai.run.tracked.declarations import Declaration, Declared, ShardedObject, sharded
 from hpcai.run.tracked.group import StateRanks
 from hpcai.run.tracked.reading import SavedState
@@ -44,28 +45,45 @@ _ADVICE_AT_TRACK = (
     "hpcai.sharded(...)"
 )
 _ADVICE_AT_CHECKPOINT = (
-    "no checkpoint was written; reduce it in each step, or, if ranks may differ in it as in "
-    "BatchNorm's buffers, track hpcai.per_rank({name}, merge='mean')"
+    "no checkpoint was written; average all that changes it over the ranks, such as gradients or "
+    "a scheduler's metric, or, if ranks may differ in it, track hpcai.per_rank({name}, "
+    "merge='mean')"
 )
 
 
 class InitialStructure(NamedTuple):
     """A name's structure at `track`, and the digests of those with which its run began.
 
-    See structure.py.
+    It also has the objects at `track`, and the settings of the first start. See structure.py.
     """
 
     structure: structure.Structure
     digests: list[str]
+    objects: str
+    settings: dict[str, str]
+
+
+class _Restored(NamedTuple):
+    """A name's tree before the resume, and its digests after it and at the next loop."""
+
+    tree: StateNode
+    digests: list[str]
 
 
 class TrackedState:
-    """The RecoverableState of `Run.track`. `values` has the present value of each name."""
+    """The RecoverableState of `Run.track`. `values` has the present value of each name.
 
-    def __init__(self, comm: Communicator, resume: Resume):
+    `about_run` returns more fields for the manifest's `meta.state`.
+    """
+
+    def __init__(
+        self, comm: Communicator, resume: Resume, about_run: Callable[[], dict[str, Any]] = dict
+    ):
         self.values: dict[str, Any] = {}
         self._ranks = StateRanks(comm)
         self._resume = resume
+        self._about_run = about_run
+        self._implicit = implicit.ImplicitState()
         self._declarations: dict[str, Declaration] = {}
         self._initial: dict[str, InitialStructure] = {}
         self._has_read_checkpoint = False
@@ -75,17 +93,20 @@ class TrackedState:
         self._rebound: set[str] = set()  # the names that got another object, in earlier starts too
         self._first_step: int | None = None
         self._first_digests: dict[str, str] = {}
-        self._restored_digests: dict[str, str] | None = None
+        self._restored: dict[str, _Restored] = {}  # until the loop of the checkpoint
+        self._warned: set[str] = set()
         self._had_nan: bool | None = None
 
-    def add(self, values: dict[str, Any]) -> set[str]:
+    def add(self, values: dict[str, Any]) -> dict[str, bool]:
         """Track new names, and restore them from the checkpoint that the run resumes. Collective.
 
-        Returns: the names whose restored value is another object than the given one.
+        Returns: the names whose restored value is another object than the given one, each with
+            whether the given one lacks restored arrays.
         Raises: on all ranks.
         """
         ranks = self._ranks
-        new_state = {name: _as_declared(values[name]) for name in sorted(values)}
+        known = self._declarations
+        new_state = {name: _as_declared(values[name], known.get(name)) for name in sorted(values)}
         declarations = {name: declared.declaration for name, declared in new_state.items()}
         ranks.comm.require_same("all ranks must declare state in the same way", **declarations)
 
@@ -98,7 +119,7 @@ class TrackedState:
         trees = ranks.on_all(describe_all)
 
         # A fresh run must start with equal replicas; a resumed one must fit its checkpoint.
-        resumption = self._get_resumption()
+        resumption = self.resumption()
         restorations: dict[str, Restoration] = {}
         if resumption is None:
             compared = [name for name in new_state if not declarations[name].is_own]
@@ -109,26 +130,48 @@ class TrackedState:
             self._require_same_start(new_state)
         else:
             for name, declared in new_state.items():
-                restorations[name] = resumption.prepare(
-                    name, declared.declaration, declared.value, trees[name]
-                )
+                if not votes.any_true(ranks.comm, resumption.is_of_later_object(name, trees[name])):
+                    restorations[name] = resumption.prepare(
+                        name, declared.declaration, declared.value, trees[name]
+                    )
 
         # Checkpoints record the structures of the run's first start and of this one.
         for name, declaration in declarations.items():
             current = structure.structure_of(trees[name], name, declaration.axis)
-            of_first_start = restorations[name].initial_digests[:1] if restorations else []
+            of_first_start = restorations[name].initial_digests[:1] if name in restorations else []
             distinct = dict.fromkeys([*of_first_start, digest_of_all(current)])
-            self._initial[name] = InitialStructure(current, list(distinct))
+            settings = structure.settings_of(trees[name], name)
+            if resumption is not None:
+                settings = resumption.saved.index[name].get("settings", settings)
+            objects = structure.objects_of(trees[name])
+            self._initial[name] = InitialStructure(current, list(distinct), objects, settings)
 
         def restore_all() -> dict[str, Any]:
             return {name: _apply(name, restoration) for name, restoration in restorations.items()}
 
         restored = ranks.comm.on_all(restore_all)
+        self._rebound.update(self.values.keys() & values.keys())
         self.values.update(
             {name: declared.value for name, declared in new_state.items()} | restored
         )
         self._declarations.update(declarations)
-        return {name for name, value in restored.items() if value is not new_state[name].value}
+        for name in values:
+            self._restored.pop(name, None)
+        for name, digest in self._digests_of(restored).items():
+            self._restored[name] = _Restored(trees[name], [digest])
+        return {
+            name: bool(array_leaves(trees[name], name))
+            and _digest(trees[name]) != self._restored[name].digests[0]
+            for name, value in restored.items()
+            if value is not new_state[name].value
+        }
+
+    def is_new(self, name: str, value: Any) -> bool:
+        """Return whether `add` takes this value: for a new name, or as a new optimizer."""
+        if name not in self.values:
+            return True
+        is_loaded = hasattr(value, "load_state_dict") and not kinds.is_module(value)
+        return is_loaded and value is not self.values[name]
 
     def replace(self, name: str, value: Any) -> None:
         """Give a tracked name its new value. Not collective; loops call it in every step."""
@@ -144,50 +187,93 @@ class TrackedState:
         self.values[name] = value
         self._replaced.add(name)
 
-    def seal(self) -> None:
-        """Before the first step, check that all of the resumed checkpoint is tracked. Collective.
+    def begin_loop(self) -> list[Any]:
+        """Note the state at the start of a loop, and return all objects within it. Collective."""
+        unseen = [name for name, restored in self._restored.items() if len(restored.digests) == 1]
+        for name, digest in self._digests_of(unseen).items():
+            self._restored[name].digests.append(digest)
+        names = [name for name in self.values if self._declarations[name].spread != "a reducer"]
+        trees = self._ranks.on_all(lambda: {name: self._tree(name) for name in sorted(names)})
+        self._implicit.watch(trees)
+        return [node.source for tree in trees.values() for _, node in nodes(tree, "")]
 
-        Raises: on all ranks.
+    def seal(self, is_branch: bool = False) -> None:
+        """End the resume, if there is one, at the loop of its checkpoint. Collective.
+
+        Raises: on all ranks, unless all of the checkpoint is tracked.
         """
-        resumption = self._get_resumption()
+        resumption = self.resumption()
         if resumption is not None:
             resumption.require_all_tracked(self.values)
+            for name in sorted(self.values.keys() - self._restored.keys()):
+                raise structure.mismatch_error(
+                    name,
+                    resumption.saved.index[name]["objects"],
+                    self._initial[name].objects,
+                    resumption.saved.path,
+                )
+            self._undo_repeated_changes(resumption)
+            self._implicit.restore(resumption.saved, self._ranks, is_branch)
             self._rebound.update(filter(resumption.was_rebound, self.values))
         self._resumption = None
+        self._restored.clear()
         self._replaced.clear()
 
-    def require_savable(self) -> None:
-        """Raise UsageError, on all ranks, if `capture` would. Collective."""
-        self._checked_trees()  # only its checks matter here
+    def after_first_step(self, of_start: bool) -> None:
+        """End a loop's first step. In a start's, raise as `capture` would. Collective."""
+        self._implicit.after_first_step()
+        if of_start:
+            self._checked_trees()  # only its checks matter here
 
     def loader_positions(self) -> dict[str, Any]:
         """Return the position of each name that is a loader, or wraps one. Not collective."""
-        positions = {}
-        for name, value in self.values.items():
-            loader = value if isinstance(value, Loader) else loader_within(value)
-            if loader is not None:
-                positions[name] = loader.state()
-        return positions
+        loaders = {name: loader_within(value) for name, value in self.values.items()}
+        return {name: loader.state() for name, loader in loaders.items() if loader is not None}
 
-    def watch_past_steps(self, is_past: bool) -> None:
-        """Warn of state that changes while a resumed program passes the epochs that are done.
+    def loader_lengths(self) -> dict[str, int]:
+        """Return the batches in an epoch of each name that is a loader. Not collective."""
+        return {
+            name: len(value)
+            for name, value in self.values.items()
+            if isinstance(value, Loader) or hasattr(type(value), "last_batch")
+        }
 
-        Collective. `is_past` says whether this call of `steps` ends before the checkpoint's step.
+    def _undo_repeated_changes(self, resumption: Resumption) -> None:
+        """Restore the names again that the code between finished loops has changed. Collective.
+
+        A change before a name's first loop stays, since it may be meant, as a new rate is.
         """
-        restored = self._restored_digests
-        if is_past and restored is None:
-            self._restored_digests = self._digests_by_name()
-        elif not is_past and restored is not None:
-            self._restored_digests = None
-            present = self._digests_by_name()
-            changed_here = {name for name in present if present[name] != restored[name]}
-            changed = sorted(self._ranks.comm.allreduce_object(changed_here, operator.or_))
-            if changed and self._ranks.rank == 0:
-                log.warn(
-                    f"{name_list(changed)} changed between calls of steps that the checkpoint has "
-                    "behind it, so the resumed run has made these changes twice; change tracked "
-                    "state only within a step, as in the last one of an epoch"
+        comm = self._ranks.comm
+        for name, present in self._digests_of(self._restored).items():
+            tree, (restored, at_first_loop) = self._restored[name]
+            value = self.values[name]
+            if not votes.any_true(comm, present != restored):
+                continue
+            if votes.any_true(comm, present != at_first_loop):
+                restoration = resumption.prepare(name, self._declarations[name], value, tree)
+                comm.on_all(partial(_apply, name, restoration))
+                if votes.any_true(comm, self._digests_of([name])[name] != restored):
+                    self._warn_once(
+                        f"{name} changed between loops that the checkpoint has behind it, and "
+                        "cannot be restored in place, so these changes were made twice; make them "
+                        "within a step, or only `if not run.is_catching_up`"
+                    )
+                elif at_first_loop != restored:
+                    self._warn_once(
+                        f"{name} is as in the checkpoint again, since it changed between loops "
+                        "that have ended; that also undoes its change after run.track"
+                    )
+            elif not kinds.is_optimizer(value):
+                self._warn_once(
+                    f"{name} changed between run.track and its first loop, and the resumed run "
+                    "keeps that change; if only the first start should make it, write "
+                    "`if not run.is_catching_up`"
                 )
+
+    def _warn_once(self, message: str) -> None:
+        if message not in self._warned and self._ranks.rank == 0:
+            log.warn(message)
+        self._warned.add(message)
 
     def capture(self, step: int) -> Capture:
         """Return this rank's part of the checkpoint after `step` steps. Collective.
@@ -200,14 +286,37 @@ class TrackedState:
         trees, path_digests = self._checked_trees()
         self._warn_of_stale(step, trees, path_digests)
         layout = StateLayout(ranks)
+        about_names = {}
         for name in names:
-            initial_digests = self._initial[name].digests
-            if declarations[name].is_own:
+            tree = trees[name]
+            declaration = declarations[name]
+            initial = self._initial[name]
+            if declaration.is_own or structure.buffer_paths(tree, name):
                 common = ranks.common(path_digests[name])
-                layout.add_records(name, declarations[name], trees[name], initial_digests, common)
+                self._warn_of_drift(name, tree, path_digests[name].keys() - common)
+                if not declaration.is_own and len(common) < len(path_digests[name]):
+                    declaration = Declaration("per rank")
+            if declaration.is_own:
+                layout.add_records(name, declaration, tree, initial.digests, common)
             else:
-                layout.add_tree(name, declarations[name], trees[name], initial_digests)
-        return layout.capture(step, self._rebound, self._find_nan(step, trees))
+                layout.add_tree(name, declaration, tree, initial.digests)
+            objects = structure.objects_of(tree)
+            if objects != initial.objects:
+                self._warn_once(
+                    f"{name} was tracked as {initial.objects} and is now {objects}, which a resume "
+                    "cannot make; track a new optimizer between two loops, or give it all "
+                    "parameters from the start and freeze some by requires_grad_(False)"
+                )
+            about_names[name] = {
+                "rebound": name in self._rebound,
+                "objects": objects,
+                "settings": initial.settings,
+            }
+        if own := self._implicit.tree(ranks):
+            common = ranks.common(digests(own, implicit.NAME))
+            layout.add_records(implicit.NAME, Declaration("per rank"), own, [], common)
+        about = {"has_nan": self._find_nan(step, trees), "batches": self.loader_lengths()}
+        return layout.capture(step, about_names, about | self._about_run())
 
     def remember(self) -> None:
         """Keep a copy of the present values for `recover`. Not collective."""
@@ -231,9 +340,22 @@ class TrackedState:
         declarations = self._declarations
         trees = self._ranks.on_all(lambda: {name: self._on_host(name) for name in names})
         path_digests = {name: digests(trees[name], name, declarations[name].axis) for name in names}
-        compared = {name: path_digests[name] for name in names if not declarations[name].is_own}
+        compared = {
+            name: path_digests[name] | dict.fromkeys(structure.buffer_paths(trees[name], name), "")
+            for name in names
+            if not declarations[name].is_own
+        }
         self._require_replicated(compared, declarations, _ADVICE_AT_CHECKPOINT)
         return trees, path_digests
+
+    def _warn_of_drift(self, name: str, tree: StateNode, differing: set[str]) -> None:
+        """Warn if the parameters of a module that a resume would average differ between ranks."""
+        paths = differing & structure.module_paths(tree, name, "parameters")
+        if paths and self._declarations[name].merge == "mean":
+            self._warn_once(
+                f"the parameter {min(paths)} differs between the ranks; unless they are meant to "
+                "train different models, average all gradients"
+            )
 
     def _require_same_start(self, new_state: dict[str, Declared]) -> None:
         """Raise UsageError if modules that a resume would average start unequal. Collective."""
@@ -248,8 +370,8 @@ class TrackedState:
                 "use the same seed on all ranks, or comm.broadcast", **parameters
             )
 
-    def _get_resumption(self) -> Resumption | None:
-        """Return the resume of this run; None if it starts afresh.
+    def resumption(self) -> Resumption | None:
+        """Return the resume of this run; None if it starts afresh, or has caught up.
 
         The first call reads the checkpoint. Collective.
         """
@@ -286,17 +408,18 @@ class TrackedState:
 
     def _on_host(self, name: str) -> StateNode:
         """Return the checked tree of a name's present value, with numpy arrays."""
-        tree = self._describe(name, self.values[name], self._declarations[name])
+        tree = self._tree(name)
         structure.require_restorable(tree, name, self._initial[name].structure)
         return with_arrays(tree, name, lambda _, x: arrays.host(x))
 
-    def _digests_by_name(self) -> dict[str, str]:
-        """Return a digest of this rank's value of each name. Collective."""
+    def _tree(self, name: str) -> StateNode:
+        return self._describe(name, self.values[name], self._declarations[name])
 
-        def digest_of(name: str) -> str:
-            return digest_of_all(digests(self._on_host(name), name))
-
-        return self._ranks.on_all(lambda: {name: digest_of(name) for name in self.values})
+    def _digests_of(self, names: Collection[str]) -> dict[str, str]:
+        """Return a digest of this rank's value of each of these names. Collective."""
+        return self._ranks.on_all(
+            lambda: {name: _digest(self._tree(name)) for name in sorted(names)}
+        )
 
     def _find_nan(self, step: int, trees: dict[str, StateNode]) -> bool:
         """Return whether an array has a NaN on any rank, and warn if that is new. Collective."""
@@ -374,7 +497,7 @@ class TrackedState:
         unchanged = {
             name
             for name, digest in present_digests.items()
-            if digest and digest == self._first_digests[name]
+            if digest and digest == self._first_digests.get(name)
         }
         stale = sorted(self._ranks.comm.allreduce_object(unchanged - self._replaced, operator.and_))
         self._first_digests = {}
@@ -397,6 +520,10 @@ class TrackedState:
         return digest_of_all({path: by_path[path] for path in paths}) if paths else ""
 
 
+def _digest(tree: StateNode) -> str:
+    return digest_of_all(digests(tree, ""))
+
+
 def _has_same_ranks(a: Communicator, b: Communicator) -> bool:
     return a.rank == b.rank and a.size == b.size
 
@@ -408,7 +535,7 @@ def _has_nan(x: Array) -> bool:
         return bool(np.isnan(x).any())
 
 
-def _as_declared(value: Any) -> Declared:
+def _as_declared(value: Any, known: Declaration | None) -> Declared:
     """Return a value with its declaration: the program's, else the one that its type implies."""
     if isinstance(value, Declared):
         return value
@@ -416,7 +543,7 @@ def _as_declared(value: Any) -> Declared:
         return sharded(value, value.sharded_axis)
     if isinstance(value, GradientReducer):
         return Declared(value, Declaration("a reducer"))
-    return Declared(value, Declaration("replicated"))
+    return Declared(value, known or Declaration("replicated"))
 
 
 def _apply(name: str, restoration: Restoration) -> Any:

@@ -12,15 +12,16 @@ import copy
 import itertools
 from collections.abc import Iterator, Sequence
 
-from hpcai.core.text import counted
+from hpcai.core.text import counted, short_repr
 from hpcai.errors import CheckpointError, UsageError
-from hpcai.run.tracked import arrays
+from hpcai.run.tracked import arrays, kinds, merging
 from hpcai.run.tracked.declarations import ShardedObject
 from hpcai.run.tracked.kinds import KEY, KINDS, LOADER, OBJECT, PARAMETERS
 from hpcai.run.tracked.tree import (
     ARRAY,
     PLAIN,
     StateNode,
+    array_leaves,
     describe_array,
     digest_of_all,
     digests,
@@ -31,6 +32,9 @@ from hpcai.run.tracked.tree import (
 
 Structure = dict[str, str]
 """Path -> a description, for a tree's leaves and the objects that only the program can make."""
+
+MAX_SETTINGS = 500
+"""How many plain values of a name are compared with those of the run's first start."""
 
 
 def structure_of(tree: StateNode, name: str, axis: int | None = None) -> Structure:
@@ -69,6 +73,51 @@ def _describe_object(node: StateNode) -> str:
     if node.content is None:
         return f"{article} {node.kind}"
     return f"{article} {node.kind} ({node.content})"
+
+
+def settings_of(tree: StateNode, name: str) -> dict[str, str]:
+    """Return a tree's first plain values as texts, by path; those of random generators left out."""
+
+    def walk(node: StateNode, path: str) -> Iterator[tuple[str, str]]:
+        if node.kind == PLAIN or isinstance(node.content, list):
+            yield path.replace("['state_dict']", ""), short_repr(node.content)
+        elif not merging.is_random(node):
+            for key, member in node.members.items():
+                yield from walk(member, path_of(path, key))
+
+    return dict(itertools.islice(walk(tree, name), MAX_SETTINGS))
+
+
+def objects_of(tree: StateNode) -> str:
+    """Return the classes of a tree's optimizers, schedulers and the like, with their sizes."""
+    found = []
+    for _, node in nodes(tree, ""):
+        if node.kind == OBJECT and not kinds.is_module(node.source):
+            found.append(type(node.source).__name__)
+            if PARAMETERS in node.members:
+                found[-1] += f" of {counted(len(node.members[PARAMETERS].content), 'parameter')}"
+    return ", ".join(found)
+
+
+def module_paths(tree: StateNode, name: str, members: str) -> set[str]:
+    """Return the paths of the "parameters" or the "buffers" of a tree's PyTorch modules."""
+    paths = set()
+    for path, node in nodes(tree, name):
+        if kinds.is_module(node.source):
+            named = getattr(node.source, f"named_{members}")(remove_duplicate=False)
+            paths |= {path_of(path_of(path, "state_dict"), key) for key, _ in named}
+    return paths
+
+
+def buffer_paths(tree: StateNode, name: str) -> set[str]:
+    """Return the paths of the arrays in which models keep statistics of their rank's batches."""
+    paths = module_paths(tree, name, "buffers")
+    for path, node in nodes(tree, name):
+        is_of_nnx = arrays.is_subclass(type(node.source), "flax.nnx", "BatchStat")
+        is_of_equinox = arrays.is_subclass(type(node.source), "equinox.nn", "State")
+        if is_of_nnx or is_of_equinox or path.endswith(("batch_stats", "['batch_stats']")):
+            paths.update(array_leaves(node, path))
+    return paths
 
 
 def require_matching(

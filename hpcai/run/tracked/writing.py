@@ -89,18 +89,18 @@ class StateLayout:
         self._parts.append(ArrayRun(PARTS, self._parts_bytes + self._ranks.rank * row.nbytes, row))
         self._parts_bytes += self._ranks.size * row.nbytes
 
-    def capture(self, step: int, rebound: Collection[str], has_nan: bool) -> Capture:
+    def capture(self, step: int, about_names: Mapping[str, Any], about: dict[str, Any]) -> Capture:
         """Return this rank's runs: a chunk of the shared bytes, and its own parts.
 
         Rank 0 adds the index.
 
         Args:
             step: the number of steps done.
-            rebound: the names that the program has given another object.
-            has_nan: whether an array of any rank has a NaN.
+            about_names: more fields of the index, by name.
+            about: more fields of the manifest's `meta.state`.
         """
-        for name in rebound:
-            self._index[name]["rebound"] = True
+        for name, fields in about_names.items():
+            self._index[name] |= fields
         chunk = self._ranks.comm.chunk(self._shared_bytes)
         runs = []
         offset = 0
@@ -116,7 +116,7 @@ class StateLayout:
             runs.append(ArrayRun(SHARED, index_offset, encoding.json_bytes(self._index)))
         meta = {
             "identity": {"model": "state", "dtype": "int8", "parameters": []},
-            "state": {"ranks": self._ranks.size, "index": index_offset, "has_nan": has_nan},
+            "state": {"ranks": self._ranks.size, "index": index_offset, **about},
         }
         return Capture(Manifest("state", step, meta, [FlatLayout(0, ())]), runs + self._parts)
 

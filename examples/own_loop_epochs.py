@@ -1,0 +1,53 @@
+"""Epochs over a DataLoader that survive preemption: mpirun -n 2 python examples/own_loop_epochs.py"""
+
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, Dataset
+
+import hpcai  # added
+
+
+class Points(Dataset):
+    """Points of four classes, with new noise whenever one is read."""
+
+    def __init__(self, count):
+        self.x = torch.randn(count, 8)
+        self.y = self.x[:, :4].argmax(1)
+
+    def __len__(self):
+        return len(self.x)
+
+    def __getitem__(self, index):
+        return self.x[index] + 0.1 * torch.randn(8), self.y[index]
+
+
+@torch.no_grad()
+def accuracy(model, points):
+    """Return the share of the points that the model classifies rightly."""
+    model.eval()
+    return (model(points.x).argmax(1) == points.y).float().mean().item()
+
+
+if __name__ == "__main__":
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(8, 32), nn.BatchNorm1d(32), nn.Dropout(0.1), nn.Linear(32, 4))
+    training = Points(500)
+    validation = Points(200)
+
+    loader = DataLoader(training, batch_size=192, shuffle=True, num_workers=2)
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.05)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, gamma=0.7)
+    reducer = hpcai.GradientReducer(compress="int8")  # added
+    with hpcai.Run("runs/epochs") as run:  # added
+        run.track(model=model, optimizer=optimizer)  # added
+        run.track(scheduler=scheduler, reducer=reducer)  # added
+        for x, y in run.batches(loader, epochs=3):  # changed
+            model.train()
+            loss = nn.functional.cross_entropy(model(x), y)
+            optimizer.zero_grad()
+            loss.backward()
+            reducer.mean([p.grad for p in model.parameters()])  # added
+            optimizer.step()
+            if run.ends_epoch:  # added
+                scheduler.step()
+                run.print(run.epoch, accuracy(model, validation))  # changed

@@ -1,0 +1,55 @@
+"""Finds variables of a loop's function that hold state which no checkpoint has."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping, Sequence
+from types import GeneratorType
+from typing import Any
+
+from hpcai.run.tracked import arrays, generators
+from hpcai.run.tracked.implicit import digest_of
+
+TRACK_IT = "give it to run.track"
+LOOP_OVER_IT = "loop over run.batches({name})"
+
+_SCHEDULER = ("torch.optim.lr_scheduler", "LRScheduler")
+_LOADERS = [("torch.utils.data", "DataLoader"), ("hpcai.data.loading.loader", "Loader")]
+
+
+class ForgottenState:
+    """Made before the first step, from the function's variables and the objects that are kept."""
+
+    def __init__(self, variables: Mapping[str, Any], kept: Sequence[Any], has_batches: bool):
+        kept_ids = set(map(id, [*kept, *generators.global_ones().values()]))
+        has_data = has_batches or any(_is_one_of(value, *_LOADERS) for value in kept)
+        has_scheduler = any(_is_one_of(value, _SCHEDULER) for value in kept)
+        self._advice: dict[str, str] = {}
+        self._streams: dict[str, tuple[Any, str]] = {}
+        for name, value in variables.items():
+            is_iterator = type(value) is GeneratorType and not has_data
+            if _is_one_of(value, _SCHEDULER) and not has_scheduler:
+                self._advice[name] = TRACK_IT
+            elif _is_one_of(value, *_LOADERS) and not has_data:
+                self._advice[name] = LOOP_OVER_IT
+                has_data = True
+            elif id(value) not in kept_ids and (generators.type_of(value) or is_iterator):
+                self._streams[name] = (value, _progress(value))
+
+    def warnings(self) -> list[str]:
+        """Return a line for each such variable. Call it after the first step."""
+        for name, (stream, before) in self._streams.items():
+            if _progress(stream) != before:
+                self._advice[name] = LOOP_OVER_IT if inspect.isgenerator(stream) else TRACK_IT
+        return [
+            f"no checkpoint holds {name}, so a resume starts it again; {advice.format(name=name)}"
+            for name, advice in self._advice.items()
+        ]
+
+
+def _is_one_of(value: Any, *classes: tuple[str, str]) -> bool:
+    return any(arrays.is_subclass(type(value), *cls) for cls in classes)
+
+
+def _progress(stream: Any) -> str:
+    return inspect.getgeneratorstate(stream) if inspect.isgenerator(stream) else digest_of(stream)

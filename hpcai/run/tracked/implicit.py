@@ -1,0 +1,157 @@
+"""State that checkpoints hold although no program names it, as far as the steps change it.
+
+That is the libraries' global generators, the flags `requires_grad` and `training` of tracked
+PyTorch objects, and gradients that accumulate over several steps. Each rank has its own.
+"""
+
+from __future__ import annotations
+
+import operator
+import sys
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from hpcai.comm import votes
+from hpcai.core import log
+from hpcai.run.tracked import arrays, generators, kinds, merging
+from hpcai.run.tracked.group import StateRanks
+from hpcai.run.tracked.reading import SavedState
+from hpcai.run.tracked.tree import StateNode, digest_of_all, digests, nodes, with_arrays
+
+NAME = "(implicit)"
+"""Its name in a checkpoint."""
+
+
+class ImplicitState:
+    """Watches this state from the first loop on."""
+
+    def __init__(self) -> None:
+        self._seeds: dict[str, str] = {}  # a digest of each generator, as the program seeded it
+        self._tracked_ids: set[int] = set()  # generators that the program tracks itself
+        self._first_flags: dict[str, bool] = {}
+        self._changed_flags: set[str] = set()
+        self._holders: dict[str, Any] = {}  # PyTorch's modules and leaf tensors, by path
+        self._versions: list[tuple[Any, int]] = []
+        self._accumulates = False
+
+    def watch(self, trees: Mapping[str, StateNode]) -> None:
+        """Note the state at the start of a loop. `trees` has the tracked names."""
+        sources = {path: node.source for name in trees for path, node in nodes(trees[name], name)}
+        self._tracked_ids = set(map(id, filter(generators.type_of, sources.values())))
+        self._holders = dict(_holders(sources))
+        self._flags()
+        self._versions = [(x, x._version) for x in self._tensors().values() if x.requires_grad]
+        for name, generator in self._generators().items():
+            self._seeds.setdefault(name, digest_of(generator))
+
+    def after_first_step(self) -> None:
+        """Note if the step has left gradients, but has changed none of their parameters."""
+        unchanged = [x._version == version for x, version in self._versions if x.grad is not None]
+        self._accumulates |= bool(unchanged) and all(unchanged)
+
+    def tree(self, ranks: StateRanks) -> StateNode | None:
+        """Return what a checkpoint holds, on the host; None if nothing has changed. Collective."""
+        present = self._generators()
+        used = {name for name in present if digest_of(present[name]) != self._seeds.get(name)}
+        used = ranks.comm.allreduce_object(used, operator.or_)
+        tensors = self._tensors() if self._accumulates else {}
+        state = {
+            "generators": {name: present[name] for name in present if name in used},
+            "flags": self._flags(),
+            "accumulates": self._accumulates,
+            "gradients": {
+                path: x.grad for path, x in tensors.items() if not getattr(x.grad, "is_sparse", 1)
+            },
+        }
+        if not votes.any_true(ranks.comm, any(state.values())):
+            return None
+        tree = kinds.describe(state | {"seeds": self._seeds}, NAME)
+        return with_arrays(tree, NAME, lambda _, x: arrays.host(x))
+
+    def restore(self, saved: SavedState, ranks: StateRanks, is_branch: bool) -> None:
+        """Continue from a checkpoint. Collective.
+
+        A branch keeps the generators that it has seeded anew, as the members of an ensemble do.
+        """
+        cupy_generators = getattr(sys.modules.get("cupy.random._generator"), "_random_states", {})
+        if cupy_generators and ranks.rank == 0:
+            log.warn(
+                "cupy's global generator cannot be saved; seed it in each step with its number"
+            )
+        if NAME not in saved.index:
+            return
+        reference, records = saved.records(NAME)
+        members = dict(reference.tree.members)
+        if saved.ranks != ranks.size:
+            former = [record.tree.members for record in records]
+            differing = self._differing([own["generators"] for own in former], saved.ranks, ranks)
+            streams = dict(members["generators"].members)
+            for name in differing & streams.keys():
+                occasion = f"step {saved.step} on {ranks.size}"
+                streams[name] = merging.reseed(streams[name], name, occasion, ranks.rank)
+            members["generators"] = StateNode("dict", members=streams)
+            gradients = [own["gradients"] for own in former]
+            like = members["gradients"]
+            members["gradients"] = merging.allreduce_trees(ranks, "mean", gradients, like, NAME, ())
+
+        streams = dict(members.pop("generators").members)
+        state = kinds.restore(None, StateNode("dict", members=members))
+        for name, generator in self._generators().items():
+            is_reseeded = is_branch and state["seeds"].get(name) != self._seeds[name]
+            if name in streams and not is_reseeded:
+                kinds.restore(kinds.describe(generator, name), streams[name])
+        self._accumulates = state["accumulates"]
+        for path, holder in self._holders.items():
+            if path in state["flags"]:
+                setattr(holder, _flag_of(holder), state["flags"][path])
+                self._changed_flags.add(path)
+            if path in state["gradients"]:
+                holder.grad = state["gradients"][path].to(holder.device)
+
+    def _differing(self, former: list[StateNode], size: int, ranks: StateRanks) -> set[str]:
+        """Return the generators that differed between the `size` former ranks. Collective.
+
+        One rank cannot tell, so then the program's seeds decide.
+        """
+        pairs = set(self._seeds.items())
+        if size > 1:
+            streams = [pair for tree in former for pair in tree.members.items()]
+            pairs = {(str(name), digest_of_all(digests(tree, ""))) for name, tree in streams}
+        on_root = ranks.comm.broadcast_object(dict(pairs))
+        differing = {name for name, digest in pairs if digest != on_root.get(name)}
+        return ranks.comm.allreduce_object(differing, operator.or_)
+
+    def _generators(self) -> dict[str, Any]:
+        found = generators.global_ones(on_gpu=True)
+        return {name: found[name] for name in found if id(found[name]) not in self._tracked_ids}
+
+    def _tensors(self) -> dict[str, Any]:
+        return {path: x for path, x in self._holders.items() if not kinds.is_module(x)}
+
+    def _flags(self) -> dict[str, bool]:
+        """Return the flags that have changed since they were first seen."""
+        flags = {path: getattr(x, _flag_of(x)) for path, x in self._holders.items()}
+        for path, flag in flags.items():
+            if self._first_flags.setdefault(path, flag) != flag:
+                self._changed_flags.add(path)
+        return {path: flag for path, flag in flags.items() if path in self._changed_flags}
+
+
+def digest_of(generator: Any) -> str:
+    """Return a digest of a random generator's state."""
+    return digest_of_all(digests(kinds.describe(generator, ""), ""))
+
+
+def _flag_of(holder: Any) -> str:
+    return "training" if kinds.is_module(holder) else "requires_grad"
+
+
+def _holders(sources: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    """Yield the modules and leaf tensors within tracked objects, with their paths."""
+    for path, source in sources.items():
+        if kinds.is_module(source):
+            for key, member in (*source.named_modules(), *source.named_parameters()):
+                yield f"{path}.{key}", member
+        is_tensor = arrays.is_subclass(type(source), "torch", "Tensor")
+        if is_tensor and source.is_leaf and "['state_dict']" not in path:
+            yield path, source

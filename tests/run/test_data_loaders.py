@@ -1,0 +1,173 @@
+"""`Run.batches` over PyTorch's DataLoaders, and PyTorch's state that nobody tracks."""
+
+import contextlib
+import random
+
+import numpy as np
+import pytest
+
+import hpcai
+from hpcai.errors import DataError, Preempted, UsageError
+from hpcai.run import signals
+from tests.run.test_loops import start
+
+torch = pytest.importorskip("torch")
+data = torch.utils.data
+stateful = pytest.importorskip("hpcai.torch.data").StatefulDataLoader
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
+
+SAMPLES = range(14)
+
+
+def spread(comm):
+    return data.DistributedSampler(SAMPLES, comm.size, comm.rank)
+
+
+LOADERS = {
+    "shuffled": lambda comm: data.DataLoader(SAMPLES, 4, shuffle=True),
+    "single samples": lambda comm: data.DataLoader(SAMPLES, shuffle=True),
+    "own generator": lambda comm: data.DataLoader(SAMPLES, 4, True, generator=torch.Generator()),
+    "weighted": lambda comm: data.DataLoader(
+        SAMPLES, 4, sampler=data.WeightedRandomSampler(range(1, 15), 14, replacement=False)
+    ),
+    "distributed": lambda comm: data.DataLoader(SAMPLES, 2, sampler=spread(comm)),
+    "stateful": lambda comm: stateful(SAMPLES, 4, shuffle=True),
+    "stateful and distributed": lambda comm: stateful(SAMPLES, 2, sampler=spread(comm)),
+}
+
+
+@pytest.mark.mpi(min_size=3)
+@pytest.mark.parametrize("kind", LOADERS)
+def test_each_sample_comes_once_an_epoch_on_any_ranks(comm, tmp_path, kind):
+    folder = comm.broadcast_object(tmp_path)
+    seen = [[], []]
+    ends = []
+    for size, leave_at in ((2, 0), (1, 1), (2, 2), (3, 4), (1, None)):
+        torch.manual_seed(size + comm.rank)
+        if (ranks := comm.split(0 if comm.rank < size else None)) is None:
+            continue
+        with contextlib.suppress(Preempted), hpcai.Run(folder, ranks, quiet=True) as run:
+            for batch in run.batches(LOADERS[kind](ranks), epochs=2):
+                seen[run.epoch] += ranks.allgatherv(batch).tolist()
+                ends += [len(seen[run.epoch])] * run.ends_epoch
+                run.votes[signals.LEAVE] = run.step == leave_at
+    if comm.rank == 0:
+        assert sorted(seen[0]) == sorted(seen[1]) == [*SAMPLES]
+        assert seen[0] != seen[1]
+        assert ends == [14, 14]
+
+
+class Noise(data.Dataset):
+    is_open = False
+
+    def __len__(self):
+        return 5
+
+    def __getitem__(self, index):
+        assert self.is_open or data.get_worker_info() is None
+        return torch.tensor([random.random(), np.random.rand(), torch.rand(())])
+
+
+def open_dataset(number):
+    data.get_worker_info().dataset.is_open = True
+
+
+def test_random_transforms_depend_neither_on_workers_nor_on_restarts(tmp_path):
+    def with_loader(**options):
+        def body(run, make):
+            torch.manual_seed(0)
+            loader = data.DataLoader(Noise(), 2, worker_init_fn=open_dataset, **options)
+            for batch in run.batches(loader, epochs=2):
+                make([*batch.flatten().tolist(), torch.rand(()).item()])
+
+        return body
+
+    start(tmp_path, with_loader(num_workers=1), leave_at=0)
+    made = start(tmp_path, with_loader(num_workers=2, persistent_workers=True))
+    assert made == start(None, with_loader())
+    assert len(set(sum(made, []))) == 2 * (5 * 3 + 3)
+
+
+def over(make_loader):
+    def body(run, make):
+        for batch in run.batches(make_loader(run.comm)):
+            make(sorted(run.comm.allgatherv(batch).tolist()))
+
+    return body
+
+
+def test_data_that_the_program_has_divided_are_not_divided_again(tmp_path, capsys):
+    body = over(lambda comm: data.DataLoader(data.Subset(SAMPLES, range(comm.rank, 8, 2)), 2))
+    start(tmp_path, body, 2, leave_at=0)
+    assert start(tmp_path, body, 2) == [[0, 1, 2, 3], [4, 5, 6, 7]]
+    assert "whose samples or order differ" in capsys.readouterr().err
+
+
+def test_drop_last_drops_the_rest_of_the_global_batches():
+    body = over(lambda comm: data.DataLoader(SAMPLES, 3, sampler=spread(comm), drop_last=True))
+    assert [len(batch) for batch in start(None, body, 2)] == [6, 6]
+
+
+def test_other_data_within_an_epoch_are_refused(tmp_path):
+    start(tmp_path, over(lambda comm: data.DataLoader(range(4))), leave_at=0)
+    with pytest.raises(DataError, match="the 4 samples with which the epoch began, got 5"):
+        start(tmp_path, over(lambda comm: data.DataLoader(range(5))))
+
+
+def test_totals_that_follow_a_tracked_loader_are_refused_on_other_ranks(tmp_path):
+    def body(run, make):
+        loader = run.track(loader=stateful(SAMPLES, 1, sampler=spread(run.comm)))
+        for epoch in range(2):
+            for step, _ in zip(run.steps((epoch + 1) * len(loader)), loader, strict=False):
+                make(step)
+
+    start(tmp_path, body, leave_at=16)
+    with pytest.raises(UsageError, match=r"expected len\(loader\) to be 14 .* got 7"):
+        start(tmp_path, body, 2)
+    assert start(tmp_path, body) == [*range(28)]
+
+
+def test_settings_that_the_checkpoint_replaces_are_named(tmp_path, capsys):
+    for lr, total in ((0.1, 2), (0.1, 2), (0.5, 4)):
+
+        def body(run, make, lr=lr, total=total):
+            optimizer = torch.optim.SGD([torch.zeros(1)], lr)
+            scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, total)
+            run.track(optimizer=optimizer, scheduler=scheduler)
+            run.repeat(lambda *_: scheduler.step(), total)
+
+        assert not capsys.readouterr().err
+        start(tmp_path, body)
+    warnings = capsys.readouterr().err
+    assert "['initial_lr'] = 0.5 by 0.1" in warnings
+    assert "scheduler['T_max'] = 4 by 2" in warnings
+
+
+def test_the_first_start_warns_of_what_a_resume_would_lose(tmp_path, capsys):
+    def body(run, make):
+        model = torch.nn.BatchNorm1d(1)
+        optimizer = torch.optim.SGD([model.bias])
+        scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
+        loader = data.DataLoader(SAMPLES)
+        run.track(model=hpcai.per_rank(model, merge="mean"), optimizer=optimizer)
+        for _ in zip(run.steps(1), loader, strict=False):
+            scheduler.step()
+            optimizer.add_param_group({"params": [model.weight]})
+            model.bias.data += run.comm.rank
+
+    start(tmp_path, body, 2)
+    expected = ("holds scheduler", "run.batches(loader)", "['bias'] differs", "now SGD of 2 param")
+    for words, line in zip(expected, capsys.readouterr().err.splitlines(), strict=True):
+        assert words in line
+
+
+def test_accumulated_gradients_and_buffers_are_averaged_on_other_ranks(tmp_path):
+    def body(run, make):
+        model = run.track(model=torch.nn.BatchNorm1d(1))
+        for step in run.steps(2):
+            make((model.bias.grad.item(), model.running_mean.item()) if step else None)
+            (run.comm.rank * model.bias).backward()
+            model.running_mean += 2 * run.comm.rank
+
+    start(tmp_path, body, 2, leave_at=0)
+    assert start(tmp_path, body, 3) == [None, (0.5, 1.0)]

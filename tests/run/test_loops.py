@@ -1,0 +1,330 @@
+"""A resumed program passes the loops that have ended, and continues the one of its checkpoint."""
+
+import contextlib
+import random
+
+import numpy as np
+import pytest
+
+import hpcai
+from hpcai.checkpoint import naming
+from hpcai.comm import threads
+from hpcai.errors import CheckpointError, Preempted, RankMismatch, UsageError
+from hpcai.run import signals
+from tests.run.ranks import on_ranks
+from tests.run.test_run import count, once, saved
+from tests.support.command import wait_for
+
+
+def start(folder, body, ranks=1, leave_at=None, **settings):
+    """Return rank 0's list `made` after body(run, make); make(item) adds to it in a step."""
+
+    def program(comm):
+        made = []
+
+        def make(item):
+            made.append(item)
+            run.votes[signals.LEAVE] = run.step == leave_at
+
+        with contextlib.suppress(Preempted), hpcai.Run(folder, comm, quiet=True, **settings) as run:
+            run.track(made=made)
+            body(run, make)
+        signals._unanswered.clear()
+        return made
+
+    return on_ranks(ranks, program)[0]
+
+
+def phases(run, make):
+    for _ in run.steps(12):
+        make("a")
+        if run.step == 1:
+            run.request_stop()
+    for _ in run.steps(4):
+        make("b")
+
+
+def endless_phases(run, make):
+    for name in "ab":
+        for step in run.steps():
+            make(name)
+            if step % 2:
+                run.request_stop()
+
+
+def guarded_phases(run, make):
+    if run.step < 2:
+        for step in run.steps():
+            make("a")
+            if step == 1:
+                run.request_stop()
+    for step in run.steps():
+        make("b")
+        if step == 3:
+            run.request_stop()
+
+
+def changes_between_epochs(run, make):
+    letters = run.track(letters=list("abc"))
+    for epoch in range(2):
+        for _ in run.steps(2 * (epoch + 1)):
+            make(letters[0])
+        letters.pop(0)
+
+
+def skips_its_epochs(run, make):
+    for epoch in range(run.step // 2, 2):
+        for _ in run.steps(2 * (epoch + 1)):
+            make("ab"[epoch])
+
+
+def skips_its_epochs_of_batches(run, make):
+    for epoch in range(run.step // 2, 2):
+        for letter in run.batches(["ab"[epoch]] * 2):
+            make(letter)
+
+
+def tracks_between_loops(run, make):
+    for letter in run.batches(["a"], epochs=2):
+        make(letter)
+    letters = run.track(letters=list("cbb"))
+    for _ in run.steps(4):
+        make(letters.pop())
+
+
+def shares_an_iterator(run, make):
+    letters = iter("aabbcc")
+    for _ in range(2):
+        for letter in run.batches(letters, steps=2):
+            make(letter)
+
+
+BODIES = (
+    *(phases, endless_phases, guarded_phases, changes_between_epochs),
+    *(skips_its_epochs, skips_its_epochs_of_batches, tracks_between_loops, shares_an_iterator),
+)
+
+
+@pytest.mark.parametrize("body", BODIES)
+def test_loops_resume_from_every_step_on_other_ranks(tmp_path, body):
+    for step, ranks in enumerate((2, 1, 3, 1, 2)):
+        assert start(tmp_path, body, ranks, leave_at=step) == list("aabb")[: step + 1]
+
+
+def test_a_stopped_run_goes_on_only_with_another_total(tmp_path, capsys):
+    def stops(run, step):
+        if step == 2:
+            run.request_stop()
+
+    assert [count(tmp_path, 2, total, stops) for total in (9, 9, 10)] == [*map(once, (3, 3, 10))]
+    assert capsys.readouterr().err.count("has ended this loop after step 3") == 1
+
+
+def test_finished_batches_go_on_with_more_epochs(tmp_path, capsys):
+    for epochs in (1, 1, 2, 1):
+
+        def body(run, make, epochs=epochs):
+            for number in run.batches(range(2), epochs):
+                make((number, run.epoch, run.ends_epoch))
+
+        made = start(tmp_path, body)
+    assert made == [(0, 0, False), (1, 0, True), (0, 1, False), (1, 1, True)]
+    assert not capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "ranks, step, words",
+    [
+        ((1, 2), 6, "ended before the loop"),
+        ((1, 2), 2, "by loop 2 with 4"),
+        ((2, 1), 2, "of loop 2"),
+    ],
+)
+def test_totals_that_follow_the_ranks_get_a_warning(tmp_path, capsys, ranks, step, words):
+    def body(run, make):
+        for epoch in range(2):
+            for _ in run.steps((epoch + 1) * 4 // run.comm.size):
+                make(epoch)
+
+    for size in ranks:
+        start(tmp_path, body, size, step)
+    assert capsys.readouterr().err.count(words) == 1
+
+
+def test_changes_that_a_resume_cannot_undo_are_named(tmp_path, capsys):
+    seen = []
+
+    def body(run, make):
+        rate, total = run.track(rate=1.0, total=np.zeros(1))
+        for epoch in range(2):
+            total[:] = 0
+            for _ in run.steps(2 * (epoch + 1)):
+                total += 1
+                make(epoch)
+            rate = run.track(rate=rate / 2)
+            seen.append(run.is_catching_up)
+
+    start(tmp_path, body, leave_at=2)
+    start(tmp_path, body)
+    warnings = capsys.readouterr().err
+    assert "rate changed between loops" in warnings
+    assert "total changed between run.track and its first loop" in warnings
+    assert seen == [False, True, False]
+
+
+def test_a_restart_returns_to_the_given_path_only_after_the_end(tmp_path):
+    first_steps = []
+
+    def body(run, make):
+        first_steps.append(run.step)
+        for step in run.steps(8):
+            make(step)
+
+    start(tmp_path / "base", body, leave_at=1)
+    for step in (3, 5, None, None):
+        made = start(tmp_path / "branch", body, 2, step, resume=tmp_path / "base")
+    assert (first_steps[1::2], made) == ([2, 4, 6, 2], [*range(8)])
+
+
+def test_a_restart_needs_no_path_that_was_pruned(tmp_path):
+    path = tmp_path / "checkpoints" / naming.name_of(1)
+    start(tmp_path, phases, leave_at=0)
+    start(tmp_path, phases, leave_at=2, resume=path)
+    assert not path.exists()
+    assert start(tmp_path, phases, resume=path) == list("aabb")
+
+
+@pytest.mark.parametrize("ranks", [1, 2, 3])
+@pytest.mark.parametrize("scheme", ["", "memory:/"])
+def test_a_checkpoint_counts_before_the_next_step_ends(tmp_path, ranks, scheme):
+    pytest.importorskip("fsspec")
+
+    def body(run, make):
+        run.track(weights=np.zeros(9))
+        run.request_checkpoint()
+        for step in run.steps(9):
+            if step == 1:
+                wait_for(run.saver.store.names)
+                raise MemoryError
+            make(step)
+
+    with pytest.raises(MemoryError):
+        start(f"{scheme}{tmp_path}", body, ranks)
+    assert start(None, lambda run, make: None, resume=f"{scheme}{tmp_path}") == [0]
+
+
+def test_a_checkpoint_is_read_while_its_run_goes_on(tmp_path):
+    count(tmp_path, 2, 3)
+    with (
+        hpcai.Run(tmp_path, threads.alone()),
+        hpcai.Run(None, threads.alone(), resume=tmp_path) as run,
+    ):
+        assert run.track(counts=np.zeros(20, np.int64)).tolist() == once(3)
+    assert saved(tmp_path) == [3]
+    with pytest.raises(CheckpointError, match="does not exist"):
+        start(None, phases, resume=tmp_path / "absent")
+
+
+def draws(run, make, seed=0):
+    random.seed(seed)
+    np.random.seed(seed)
+    for _ in run.steps(3):
+        make((random.gauss(), np.random.randn()))
+
+
+def test_global_generators_continue_unless_a_branch_seeds_them_anew(tmp_path):
+    expected = start(None, draws)
+    start(tmp_path, draws, leave_at=0)
+    assert start(tmp_path / "same", draws, resume=tmp_path) == expected
+    reseeded = start(tmp_path / "other", lambda *both: draws(*both, seed=1), resume=tmp_path)
+    assert reseeded[1][0] == random.Random(1).gauss()
+    assert start(tmp_path, draws) == expected
+
+
+@pytest.mark.mpi
+@pytest.mark.parametrize("former", [1, 2])
+def test_on_more_ranks_streams_stay_equal_or_different(comm, tmp_path, former):
+    folder = comm.broadcast_object(tmp_path)
+    drawn = []
+    for total, ranks in enumerate((comm.split(0 if comm.rank < former else None), comm), 1):
+        random.seed(0)
+        np.random.seed(comm.rank)
+        if ranks is not None:
+            with hpcai.Run(folder, ranks, quiet=True) as run:
+                drawn += [(random.random(), np.random.rand()) for _ in run.steps(total)]
+    equal, different = zip(*sum(comm.allgather_object(drawn), []), strict=True)
+    random.seed(0)
+    assert set(equal) == {random.random(), random.random()}
+    assert len(set(different)) == len(different)
+
+
+def test_state_that_no_checkpoint_holds_is_named(tmp_path, capsys):
+    def body(run, make):
+        lost, kept, idle = map(np.random.default_rng, range(3))
+        batches = (number for number in range(9))
+        run.track(kept=kept, weights=[idle.random()])
+        steps = run.steps(2)
+        for _, batch in zip(steps, batches, strict=False):
+            make(batch + lost.random() + kept.random())
+
+    start(tmp_path, body, 2)
+    assert [line.partition("holds ")[2] for line in capsys.readouterr().err.splitlines()] == [
+        "lost, so a resume starts it again; give it to run.track",
+        "batches, so a resume starts it again; loop over run.batches(batches)",
+    ]
+
+
+def test_training_on_without_the_restored_arrays_is_refused(tmp_path):
+    def body(run, make):
+        weights = np.zeros(2)
+        run.track(view=np.broadcast_to(weights, 2), constant=np.broadcast_to(1, 2))
+        for step in run.steps(4):
+            weights += 1
+            make(step)
+
+    start(tmp_path, body, leave_at=1)
+    with pytest.raises(UsageError, match=r"write view = run.track\(view=view\)"):
+        start(tmp_path, body, checkpoint_steps=1)
+    assert saved(tmp_path) == [2]
+
+
+def test_ranks_that_decide_differently_are_told_to_average():
+    def body(run, make):
+        for _ in run.steps(1):
+            if run.comm.rank:
+                run.comm.allreduce(np.zeros(1, np.float32))
+
+    with pytest.raises(RankMismatch, match="L-BFGS"):
+        start(None, body, 2)
+
+
+@pytest.mark.parametrize(
+    "arguments, words",
+    [
+        ((3,), "iterable of batches, got int"),
+        (("data.csv",), "got str"),
+        (([],), "got none from this list"),
+        ((iter([1]), 2), "for several epochs no iterator"),
+        (([1], -1), "epochs: expected an integer"),
+        (([1], 1.5), "epochs: expected an integer"),
+    ],
+)
+def test_batches_refuses(arguments, words):
+    with pytest.raises(UsageError, match=words):
+        start(None, lambda run, make: list(run.batches(*arguments)))
+
+
+def test_hpcais_loader_gives_each_sample_once_an_epoch(tmp_path):
+    np.save(tmp_path / "x.npy", np.arange(10))
+
+    def body(run, make):
+        loader = hpcai.data.loader(tmp_path / "x.npy", 4, run.comm, workers=0)
+        for batch in run.batches(loader, epochs=2):
+            make((run.epoch, run.ends_epoch, run.comm.allgatherv(batch["x"]).tolist()))
+
+    for step in range(7):
+        made = start(tmp_path / "run", body, 1 + step % 3, step)
+    assert made == start(None, body)
+    epochs, ends, batches = zip(*made, strict=True)
+    assert (epochs, ends) == ((0, 0, 0, 1, 1, 1), (False, False, True) * 2)
+    assert sorted(sum(batches[3:], [])) == [*range(10)]
