@@ -1,4 +1,4 @@
-"""Epochs over a DataLoader that survive preemption: mpirun -n 2 python examples/own_loop_epochs.py"""
+"""Epochs that survive preemption: mpirun -n 2 python examples/own_loop_epochs.py"""
 
 import torch
 from torch import nn

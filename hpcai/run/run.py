@@ -22,6 +22,7 @@ from hpcai.comm.tuning_cache import machine
 from hpcai.comm.watchdog import timeouts
 from hpcai.core import eager
 from hpcai.core.arguments import integer, require
+from hpcai.core.log import warn
 from hpcai.core.output import ignoring_write_errors
 from hpcai.core.text import name_list, short_repr
 from hpcai.core.xp import Array
@@ -758,7 +759,7 @@ class Run:
         if self.comm.rank == 0 and self.folder is not None:
             self._forgotten = ForgottenState(caller.f_locals, kept, loop.has_batches)
             if saved is not None and (warning := loop.warning_after(saved, self.step)):
-                self.events.warn(warning)
+                warn(warning)
 
     def _open_feed(self, loop: LoopRecord, loader: Any, is_new: bool, is_tracked: bool) -> None:
         """Give a loop over batches its feed, at its position. Collective."""

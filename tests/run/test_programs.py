@@ -54,12 +54,13 @@ def folders(tmp_path_factory):
     return [tmp_path_factory.mktemp(name) for name in ("undisturbed", "disturbed")]
 
 
+@pytest.mark.long_except("language", "physics", "with_nnx", "with_equinox")
 def test_a_process_is_preempted_in_every_step(program, folders, monkeypatch, capsys):
     check_preemptions(program, folders, monkeypatch, capsys)
 
 
 @pytest.mark.mpi
-@pytest.mark.long_except("language", "nested")
+@pytest.mark.long_except("nested")
 def test_ranks_are_preempted_in_every_step(program, folders, monkeypatch, capsys):
     check_preemptions(program, hpcai.init().broadcast_object(folders), monkeypatch, capsys)
 

@@ -499,7 +499,8 @@ class TrackedState:
             for name, digest in present_digests.items()
             if digest and digest == self._first_digests.get(name)
         }
-        stale = sorted(self._ranks.comm.allreduce_object(unchanged - self._replaced, operator.and_))
+        unchanged -= self._replaced | self._rebound
+        stale = sorted(self._ranks.comm.allreduce_object(unchanged, operator.and_))
         self._first_digests = {}
         if stale and self._ranks.rank == 0:
             log.warn(

@@ -22,12 +22,11 @@ def train():
             model[1].eval()
         nn.functional.cross_entropy(model(x), y).backward()
         if run.step % 2:  # changed
-            reducer.mean([p.grad for p in model.parameters()])  # added
+            hpcai.GradientReducer().mean([p.grad for p in model.parameters()])  # added
             optimizer.step()
             optimizer.zero_grad()
 
 
-reducer = hpcai.GradientReducer()  # added
 with hpcai.Run("run") as run:  # added
     run.track(model=model, optimizer=optimizer, scheduler=scheduler)  # added
     for _ in range(3):

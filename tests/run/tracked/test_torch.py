@@ -1,6 +1,7 @@
 """PyTorch's tensors, modules, optimizers and schedulers end as they do without a run."""
 
 import copy
+from functools import partial
 from types import SimpleNamespace
 
 import numpy as np
@@ -135,28 +136,19 @@ def test_a_step_that_is_made_again_counts_once(whole_step):
     assert_equal(after_failure(2, [0], make, attempt, then)[0], plain_loop(make, 2))
 
 
-def test_batch_norm_is_refused_with_advice_that_works(tmp_path):
+@pytest.mark.parametrize("declare", [lambda model: model, partial(hpcai.per_rank, merge="mean")])
+def test_other_ranks_get_the_mean_of_batch_norms_buffers(tmp_path, declare):
     make = trainer()
 
     def forward(state, number, comm):
         state["model"](torch.arange(6.0).reshape(2, 3) * comm.rank)
 
-    def program(comm):
-        with hpcai.Run(tmp_path / "refused", comm, quiet=True) as run:
-            state = {"model": run.track(model=make(comm)["model"])}
-            for number in run.steps(1):
-                forward(state, number, comm)
+    def declared(comm):
+        return {"model": declare(make(comm)["model"])}
 
-    line = refusal(2, program)
-    assert line.startswith("model['state_dict']['1.running_mean']: expected the same on all ranks")
-    assert "hpcai.per_rank(model, merge='mean')" in line
-
-    def advised(comm):
-        return {"model": hpcai.per_rank(make(comm)["model"], merge="mean")}
-
-    saved = [state["model"].state_dict() for state in train(tmp_path, 2, advised, forward, 1)]
+    saved = [state["model"].state_dict() for state in train(tmp_path, 2, declared, forward, 1)]
     expected = {key: ((x.double() + saved[1][key]) / 2).to(x.dtype) for key, x in saved[0].items()}
-    for state in train(tmp_path, 3, advised, forward, 1):
+    for state in train(tmp_path, 3, declared, forward, 1):
         assert_equal(dict(state["model"].state_dict()), expected)
 
 
