@@ -44,9 +44,9 @@ def feed_of(loader: Any, comm: Communicator, first_step: int, is_tracked: bool) 
     if _is_map_style(loader):
         feed = SampledFeed(loader, comm, first_step)
         if len(votes.distinct(comm, feed.fingerprint())) == 1:
-            if comm.rank == 0 and _has_state(loader.dataset):
+            if comm.rank == 0 and _has_state(dataset := feed.loader.dataset):
                 log.warn(
-                    f"the loader's {type(loader.dataset).__name__} has a state or a generator of "
+                    f"the loader's {type(dataset).__name__} has a state or a generator of "
                     "its own, which batches does not resume; draw from the global generators"
                 )
             return feed
@@ -71,7 +71,7 @@ class SampledFeed(BatchFeed):
     def __init__(self, loader: Any, comm: Communicator, first_step: int):
         super().__init__(loader)
         torch = sys.modules["torch"]
-        self._sampler: Any = getattr(loader.batch_sampler, "sampler", None)
+        self._sampler: Any = getattr(loader.batch_sampler, "sampler", loader.batch_sampler)
         # hpcai's StatefulDataLoader has an order and a position, which its users read.
         self._is_stateful = hasattr(loader.batch_sampler, "whole_epoch")
         cuts_evenly = self._is_stateful or (
@@ -132,7 +132,7 @@ class SampledFeed(BatchFeed):
                 np.random.default_rng([seed, abs(self._sampler.seed)]).shuffle(order)
             batch = batch_sampler.batch_size * self._size
             return _cut(order[position:].tolist(), batch, batch_sampler.drop_last)
-        own = []
+        own: list[Any] = []
         for sampler in (batch_sampler, self._sampler):
             own += filter(generators.type_of, _attributes(sampler))
             if hasattr(sampler, "set_epoch"):
@@ -230,7 +230,7 @@ def _beginning(value: Any, depth: int = 3) -> Any:
     """Return the first few numbers of an array or a sequence, in a form that can be compared."""
     if isinstance(value, (list, tuple, range)) and depth:
         return [item if type(item) is int else _beginning(item, depth - 1) for item in value[:4]]
-    if arrays.library_of(type(value)) and value.ndim and value.dtype != object:
+    if arrays.library_of(value.__class__) and value.ndim and value.dtype != object:
         return str(value[0]) if len(value) else ""
     return None
 

@@ -67,14 +67,7 @@ class LoopRecord:
 
     def warning_after(self, saved: LoopRecord, step: int) -> str:
         """Return what may surprise if this loop continues the checkpoint's, or ""."""
-        epochs = saved.data["epoch"] - saved.first_epoch if saved.data else 0
-        is_complete = saved.is_complete(step, epochs)
-        if self.end is not None and not is_complete:
-            return (
-                f"run.request_stop() has ended this loop after step {step:,}, so it makes no more "
-                "steps; give it another total to continue"
-            )
-        is_cut_off = saved.end is None and not is_complete
+        is_cut_off = saved.end is None and not saved.is_complete(step, 0)
         is_same_round = self.number == saved.number or (
             not self.number and self.outer == saved.outer
         )
@@ -124,6 +117,20 @@ class LoopHistory:
         self.records.append(loop)
         return saved
 
+    def why_no_step(self, step: int, epochs: int) -> str:
+        """Return why a program has made no step since this one; "" if it had made them all."""
+        if self.is_catching_up:
+            return (
+                f"the program has ended before the loop in which it made step {step:,}; "
+                f"{CHANGED_LOOPS}"
+            )
+        if self.records[-1].is_complete(step, epochs) or self.records[-1].end is None:
+            return ""
+        return (
+            f"run.request_stop() has ended the last loop after step {step:,}; give it another "
+            "total to continue"
+        )
+
     def last_end(self) -> int:
         """Return the step that the next total must exceed; -1 after no loop, or an endless one."""
         if not self.records or self.records[-1].limits == (None, None):
@@ -149,9 +156,11 @@ class LoopHistory:
         candidates = [saved for saved in self.ahead if loop.may_be(saved)]
         if not loop.has_batches:
             alike = [saved for saved in candidates if saved.limits == loop.limits]
-            if loop.total is not None and loop.total < step and not alike:
+            is_behind = loop.total is not None and loop.total < step
+            if is_behind and not alike:
                 return None
-            candidates = alike + candidates[::-1]  # a changed total is most likely the latest
+            # A changed total is most likely that of the latest loop.
+            candidates = alike if is_behind else alike + candidates[::-1]
         saved = max(candidates, key=loop.likeness, default=None)
         index = len(self.ahead) if saved is None else self.ahead.index(saved)
         self.records += self.ahead[:index]

@@ -40,7 +40,7 @@ from hpcai.run.events import Events
 from hpcai.run.exchange import StepExchange, StepOutcome
 from hpcai.run.folder import RunFolder, leave_branch
 from hpcai.run.lock import Locks
-from hpcai.run.loops import CHANGED_LOOPS, LoopHistory, LoopRecord
+from hpcai.run.loops import LoopHistory, LoopRecord
 from hpcai.run.progress_line import ProgressLine
 from hpcai.run.recovery import StepRecovery
 from hpcai.run.saving import Saver
@@ -955,11 +955,8 @@ class Run:
         self._wait_at_end()
         if self._log is None:
             return
-        if self.is_catching_up:
-            self.events.warn(
-                f"the program has ended before the loop in which it made step {self.step:,}, so it "
-                f"has made no step; {CHANGED_LOOPS}"
-            )
+        if self._first_step < 0 and (reason := self._loops.why_no_step(self.step, self.epoch)):
+            self.events.warn(f"no step was made: {reason}")
         _, final_means = self._exchange.sum(self.comm)
         self._log.latest.update(final_means)
         if self.saver is not None and not self._is_concluded:

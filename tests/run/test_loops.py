@@ -117,7 +117,7 @@ def test_a_stopped_run_goes_on_only_with_another_total(tmp_path, capsys):
             run.request_stop()
 
     assert [count(tmp_path, 2, total, stops) for total in (9, 9, 10)] == [*map(once, (3, 3, 10))]
-    assert capsys.readouterr().err.count("has ended this loop after step 3") == 1
+    assert capsys.readouterr().err.count("has ended the last loop after step 3") == 1
 
 
 def test_finished_batches_go_on_with_more_epochs(tmp_path, capsys):

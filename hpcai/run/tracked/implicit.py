@@ -32,7 +32,7 @@ class ImplicitState:
         self._changed_flags: set[str] = set()
         self._holders: dict[str, Any] = {}  # PyTorch's modules and leaf tensors, by path
         self._versions: list[tuple[Any, int]] = []
-        self._accumulates = False
+        self.accumulates = False
 
     def watch(self, trees: Mapping[str, StateNode]) -> None:
         """Note the state at the start of a loop. `trees` has the tracked names."""
@@ -47,18 +47,18 @@ class ImplicitState:
     def after_first_step(self) -> None:
         """Note if the step has left gradients, but has changed none of their parameters."""
         unchanged = [x._version == version for x, version in self._versions if x.grad is not None]
-        self._accumulates |= bool(unchanged) and all(unchanged)
+        self.accumulates |= bool(unchanged) and all(unchanged)
 
     def tree(self, ranks: StateRanks) -> StateNode | None:
         """Return what a checkpoint holds, on the host; None if nothing has changed. Collective."""
         present = self._generators()
         used = {name for name in present if digest_of(present[name]) != self._seeds.get(name)}
         used = ranks.comm.allreduce_object(used, operator.or_)
-        tensors = self._tensors() if self._accumulates else {}
+        tensors = self._tensors() if self.accumulates else {}
         state = {
             "generators": {name: present[name] for name in present if name in used},
             "flags": self._flags(),
-            "accumulates": self._accumulates,
+            "accumulates": self.accumulates,
             "gradients": {
                 path: x.grad for path, x in tensors.items() if not getattr(x.grad, "is_sparse", 1)
             },
@@ -100,7 +100,7 @@ class ImplicitState:
             is_reseeded = is_branch and state["seeds"].get(name) != self._seeds[name]
             if name in streams and not is_reseeded:
                 kinds.restore(kinds.describe(generator, name), streams[name])
-        self._accumulates = state["accumulates"]
+        self.accumulates = state["accumulates"]
         for path, holder in self._holders.items():
             if path in state["flags"]:
                 setattr(holder, _flag_of(holder), state["flags"][path])

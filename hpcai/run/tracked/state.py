@@ -502,7 +502,7 @@ class TrackedState:
         unchanged -= self._replaced | self._rebound
         stale = sorted(self._ranks.comm.allreduce_object(unchanged, operator.and_))
         self._first_digests = {}
-        if stale and self._ranks.rank == 0:
+        if stale and self._ranks.rank == 0 and not self._implicit.accumulates:
             log.warn(
                 f"{name_list(stale)} did not change in "
                 f"{counted(step - self._first_step, 'step')}, so checkpoints hold the first "
