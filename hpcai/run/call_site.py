@@ -6,8 +6,14 @@
 from __future__ import annotations
 
 import dis
+import functools
+import itertools
+import traceback
 import zlib
-from types import FrameType
+from types import CodeType, FrameType
+
+CallStack = dict[tuple[int, CodeType], int]
+"""The offset of the present instruction in each frame, by its id and its code."""
 
 
 def discards_result(caller: FrameType) -> bool:
@@ -29,9 +35,36 @@ def discards_result(caller: FrameType) -> bool:
     return False
 
 
-def of_loop(caller: FrameType) -> tuple[int, int, int | None]:
-    """Return the fields `code`, `line` and `outer` of a LoopRecord."""
-    code = caller.f_code
-    epoch = caller.f_locals.get("epoch")
-    line = caller.f_lineno - code.co_firstlineno
-    return zlib.crc32(code.co_code + code.co_linetable), line, epoch if type(epoch) is int else None
+def stack_of(caller: FrameType) -> CallStack:
+    """Return where a frame and its callers are."""
+    return {(id(frame), frame.f_code): frame.f_lasti for frame, _ in traceback.walk_stack(caller)}
+
+
+def of_loop(caller: FrameType, entered: CallStack) -> tuple[int, list[int], list[int]]:
+    """Return a LoopRecord's `code`, `lines` and `outer`. `entered` is the stack of `with run`."""
+    checksum = 0
+    lines = []
+    values = []
+    for frame, _ in traceback.walk_stack(caller):
+        code = frame.f_code
+        checksum = zlib.crc32(code.co_code + code.co_linetable, checksum)
+        lines.append(frame.f_lineno - code.co_firstlineno)
+        start = entered.get((id(frame), code), -1)
+        for body, name in _for_statements(code):
+            if body.start > start and frame.f_lasti in body:
+                values.append(frame.f_locals.get(name))
+        if start >= 0:
+            break
+    return checksum, lines, [value for value in values if type(value) is int]
+
+
+@functools.lru_cache(64)
+def _for_statements(code: CodeType) -> list[tuple[range, str]]:
+    """Return the offsets and the first variable of each `for` in a function."""
+    skipped = ("UNPACK_SEQUENCE", "EXTENDED_ARG")
+    instructions = [one for one in dis.get_instructions(code) if one.opname not in skipped]
+    return [
+        (range(head.offset, head.argval), store.argrepr.partition(",")[0])
+        for head, store in itertools.pairwise(instructions)
+        if head.opname == "FOR_ITER"
+    ]

@@ -6,9 +6,13 @@ under a seed of its own, so random transforms depend neither on the workers nor 
 
 from __future__ import annotations
 
+import collections
+import copy
 import itertools
+import os
 import sys
-from collections.abc import Iterable, Mapping, Sequence, Sized
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -23,8 +27,15 @@ from hpcai.run.feeds import BatchFeed, EpochBatches, LoaderFeed, ReplayFeed
 from hpcai.run.tracked import arrays, generators
 from hpcai.run.tracked.recovering import loader_within
 
+ShareTask = tuple[tuple[int, ...], list[Any]]
+"""The seeds and the indices of a rank's share of a batch."""
+
+DRAWN_AT_ONCE = 256
+"""The batches that a sampler draws under one seed. Its epoch may be too long to list."""
+
 TORCH_DATA = "torch.utils.data"
 
+_ITEMS = (int, float, str, os.PathLike, np.generic)
 _PLAIN_LOOPS = ("DataLoader.__iter__", "StatefulDataLoader.__iter__")
 _DISTRIBUTED_LOOPS = ("DistributedSampler.__iter__", "StatefulDistributedSampler.__iter__")
 _WORKER_OPTIONS = (
@@ -33,16 +44,20 @@ _WORKER_OPTIONS = (
 )
 
 
-def feed_of(loader: Any, comm: Communicator, first_step: int, is_tracked: bool) -> BatchFeed:
-    """Return a loader's feed, with a warning if it cannot resume exactly. Collective."""
+def feed_of(loader: Any, comm: Communicator, start: tuple[int, int], is_tracked: bool) -> BatchFeed:
+    """Return a loader's feed, with a warning if it cannot resume exactly. Collective.
+
+    `start` has the steps and the epochs of the run so far.
+    """
     name = type(loader).__name__
-    if (inner := loader_within(loader)) is not None:
+    is_known = type(loader).__module__.startswith(("hpcai.", "torch."))  # others may read ahead
+    if is_known and (inner := loader_within(loader)) is not None:
         return LoaderFeed(loader, inner)
     if not isinstance(loader, Iterable) or isinstance(loader, (str, bytes, Mapping)):
         raise UsageError(f"batches expected a loader or another iterable of batches, got {name}")
     reason = "which is no plain DataLoader with batches of a map-style data set"
     if _is_map_style(loader):
-        feed = SampledFeed(loader, comm, first_step)
+        feed = SampledFeed(loader, comm, start)
         if len(votes.distinct(comm, feed.fingerprint())) == 1:
             if comm.rank == 0 and _has_state(dataset := feed.loader.dataset):
                 log.warn(
@@ -62,13 +77,20 @@ def feed_of(loader: Any, comm: Communicator, first_step: int, is_tracked: bool) 
             "its batches, and a resume skips those that are done, which is exact only on as many "
             "ranks and if the same batches come again"
         )
-    return ReplayFeed(loader, comm, first_step)
+    return ReplayFeed(loader, comm, start)
+
+
+def samples_of(loader: Any) -> int | None:
+    """Return the number of a loader's samples, if that is known."""
+    if _is_map_style(loader):
+        return len(loader.dataset)
+    return getattr(loader_within(loader), "samples", None)
 
 
 class SampledFeed(BatchFeed):
     """A DataLoader of a map-style data set. The position counts the samples of all ranks."""
 
-    def __init__(self, loader: Any, comm: Communicator, first_step: int):
+    def __init__(self, loader: Any, comm: Communicator, start: tuple[int, int]):
         super().__init__(loader)
         torch = sys.modules["torch"]
         self._sampler: Any = getattr(loader.batch_sampler, "sampler", loader.batch_sampler)
@@ -82,10 +104,16 @@ class SampledFeed(BatchFeed):
         self._rank = self._sampler.rank if self._is_distributed else comm.rank
         self._size = self._sampler.num_replicas if self._is_distributed else comm.size
         seed = (loader.generator or torch.default_generator).initial_seed()
-        seed = generators.mixed(seed, first_step)
-        self._at = loader.batch_sampler if self._is_stateful else _Position(seed)
+        seed = generators.mixed(seed, start[0])
+        self._at: Any = (
+            loader.batch_sampler
+            if self._is_stateful
+            else SimpleNamespace(seed=seed, epoch=start[1], position=0)
+        )
         self._at.seed = comm.broadcast_object(self._at.seed)
-        self._tasks: list[tuple[tuple[int, ...], list[Any]]] = []
+        self._first_batches, again = (list(itertools.islice(self._drawn(0), 100)) for _ in range(2))
+        self._depends_on_past = self._first_batches != again  # as if it shuffles in place
+        self._tasks = _Tasks()
         shares = _Shares(loader)
         self._loading = torch.utils.data.DataLoader(
             shares,
@@ -109,18 +137,21 @@ class SampledFeed(BatchFeed):
                 f"expected the {counted(state['samples'], 'sample')} with which the epoch began, "
                 f"got {len(self.loader.dataset):,}; resume with the same data"
             )
-        for name in ("seed", "epoch", "position"):
-            setattr(self._at, name, state[name])
+        self._at.seed = state["seed"]
+        while self._depends_on_past and self._at.epoch < state["epoch"]:
+            collections.deque(self._drawn(0), maxlen=0)
+            self._at.epoch += 1
+        self._at.epoch = state["epoch"]
+        self._at.position = state["position"]
 
     def fingerprint(self) -> str:
         """Return a text that differs between ranks which have divided the data themselves."""
         dataset = self.loader.dataset
-        parts = (dataset if isinstance(dataset, Sequence) else None, *_attributes(dataset))
-        beginnings = [_beginning(part) for part in parts]
-        return checksum(repr((len(dataset), beginnings, self._batches_from(0)[:100])).encode())
+        return checksum(repr((len(dataset), _beginning(dataset), self._first_batches)).encode())
 
-    def _batches_from(self, position: int) -> list[list[Any]]:
+    def _drawn(self, position: int) -> Iterator[list[Any]]:
         """Return the indices of this epoch's global batches, from a position on."""
+        self._set_epoch(self._at.epoch)
         batch_sampler = self.loader.batch_sampler
         if self._is_stateful:
             order = batch_sampler.whole_epoch()
@@ -131,39 +162,40 @@ class SampledFeed(BatchFeed):
             if self._sampler.shuffle:
                 np.random.default_rng([seed, abs(self._sampler.seed)]).shuffle(order)
             batch = batch_sampler.batch_size * self._size
-            return _cut(order[position:].tolist(), batch, batch_sampler.drop_last)
-        own: list[Any] = []
-        for sampler in (batch_sampler, self._sampler):
-            own += filter(generators.type_of, _attributes(sampler))
-            if hasattr(sampler, "set_epoch"):
-                sampler.set_epoch(self._at.epoch)
-        with generators.seeded(seed, others=own):
-            batches = [list(batch) for batch in batch_sampler]
-        ends = itertools.accumulate(map(len, batches))
-        pairs = zip(batches, ends, strict=True)
-        return [batch[position - end :] for batch, end in pairs if end > position]
+            return _cut(order[position:], batch, batch_sampler.drop_last)
+        attributes = [*_attributes(batch_sampler), *_attributes(self._sampler)]
+        return _sampled(batch_sampler, list(filter(generators.type_of, attributes)), seed, position)
 
     def _rest_of_epoch(self) -> EpochBatches:
         at = self._at
-        batches = _at_least(self._size, self._batches_from(at.position))
-        self._tasks.clear()
-        position = at.position
-        for batch in batches:
-            start, stop = (len(batch) * (self._rank + i) // self._size for i in (0, 1))
-            self._tasks.append(((at.seed, at.epoch, position + start), batch[start:stop]))
-            position += len(batch)
-        for batch, share in zip(batches, self._loading, strict=True):
-            is_last = batch is batches[-1]
-            at.last_batch = len(batch)
-            at.position = 0 if is_last else at.position + len(batch)
-            at.epoch += is_last
-            yield share, is_last
+        batches, ahead = itertools.tee(_at_least(self._size, self._drawn(at.position)))
+        self._tasks.pending = _share_tasks(ahead, self._rank, self._size, copy.copy(at))
+        sizes = itertools.pairwise(itertools.chain(map(len, batches), [0]))
+        for (size, following), share in zip(sizes, self._loading, strict=True):
+            at.last_batch = size
+            at.position = at.position + size if following else 0
+            at.epoch += not following
+            yield share, not following
 
 
-class _Position:
-    def __init__(self, seed: int):
-        self.seed = seed
-        self.epoch = self.position = self.last_batch = 0
+class _Tasks:
+    """A sampler that gets new tasks for each epoch, so that workers can stay."""
+
+    pending: Iterator[ShareTask]
+
+    def __iter__(self) -> Iterator[ShareTask]:
+        return self.pending
+
+
+def _share_tasks(
+    batches: Iterable[list[Any]], rank: int, size: int, at: Any
+) -> Iterator[ShareTask]:
+    position = at.position
+    for batch in batches:
+        start = len(batch) * rank // size
+        stop = len(batch) * (rank + 1) // size
+        yield (at.seed, at.epoch, position + start), batch[start:stop]
+        position += len(batch)
 
 
 class _Shares:
@@ -180,7 +212,7 @@ class _Shares:
         if self._worker_init is not None:
             self._worker_init(number)
 
-    def __getitem__(self, task: tuple[tuple[int, ...], list[Any]]) -> Any:
+    def __getitem__(self, task: ShareTask) -> Any:
         seeds, indices = task
         with generators.seeded(*seeds):
             if not indices:
@@ -226,32 +258,58 @@ def _has_state(dataset: Any) -> bool:
     return hasattr(dataset, "state_dict") or any(map(generators.type_of, _attributes(dataset)))
 
 
-def _beginning(value: Any, depth: int = 3) -> Any:
-    """Return the first few numbers of an array or a sequence, in a form that can be compared."""
-    if isinstance(value, (list, tuple, range)) and depth:
-        return [item if type(item) is int else _beginning(item, depth - 1) for item in value[:4]]
-    if arrays.library_of(value.__class__) and value.ndim and value.dtype != object:
-        return str(value[0]) if len(value) else ""
-    return None
+def _beginning(value: Any, depth: int = 5) -> Any:
+    """Return the first few items of a data set's lists and arrays, without loading a sample."""
+    if isinstance(value, _ITEMS):
+        return value
+    if arrays.library_of(value.__class__):
+        items = value[:1].reshape(-1)[:1000].tolist() if value.ndim else []
+        return [item for item in items if isinstance(item, _ITEMS)]
+    if isinstance(value, (list, tuple, range, dict)):
+        members = [*itertools.islice(value.values() if isinstance(value, dict) else value, 4)]
+    elif arrays.is_subclass(type(value), "pandas", "DataFrame"):
+        members = [value.head(1).to_numpy()]
+    elif hasattr(type(value), "__getitem__"):  # a data set, whose plain settings may differ
+        members = [member for member in _attributes(value) if not isinstance(member, _ITEMS)]
+    else:
+        return None
+    return [_beginning(member, depth - 1) for member in members] if depth else None
 
 
-def _cut(order: list[Any], size: int, drop_last: bool) -> list[list[Any]]:
+def _sampled(batch_sampler: Any, own: list[Any], seed: int, skipped: int) -> Iterator[list[Any]]:
+    """Yield a sampler's batches after `skipped` samples. `own` has its generators."""
+    batches = itertools.chain(batch_sampler)  # starts the sampler only under the seed
+    for number in itertools.count():
+        with generators.seeded(seed, number, others=own):
+            drawn = [list(batch) for batch in itertools.islice(batches, DRAWN_AT_ONCE)]
+        if not drawn:
+            return
+        for batch in drawn:
+            if skipped < len(batch):
+                yield batch[max(0, skipped) :]
+            skipped -= len(batch)
+
+
+def _cut(order: Any, size: int, drop_last: bool) -> Iterator[list[Any]]:
     """Cut indices into batches. A short one stays if it is the only one, so that the epoch ends."""
     stop = len(order) - len(order) % size if drop_last and len(order) > size else len(order)
-    return [order[start : start + size] for start in range(0, stop, size)]
+    return (np.asarray(order[start : start + size]).tolist() for start in range(0, stop, size))
 
 
-def _at_least(size: int, batches: list[list[Any]]) -> list[list[Any]]:
+def _at_least(size: int, batches: Iterable[list[Any]]) -> Iterator[list[Any]]:
     """Join batches until each has `size` samples.
 
-    >>> _at_least(2, [[0], [1], [2, 3], [4]])
+    >>> list(_at_least(2, [[0], [1], [2, 3], [4]]))
     [[0, 1], [2, 3, 4]]
     """
-    joined: list[list[Any]] = []
-    left = sum(map(len, batches))
+    full: list[Any] = []
+    growing: list[Any] = []
     for batch in batches:
-        if not joined or min(len(joined[-1]), left) >= size:
-            joined.append([])
-        joined[-1] += batch
-        left -= len(batch)
-    return joined
+        growing += batch
+        if len(growing) >= size:
+            if full:
+                yield full
+            full = growing
+            growing = []
+    if full or growing:
+        yield full + growing

@@ -59,6 +59,14 @@ class BatchFeed(ABC):
         share_done = state["position"] / max(1, state.get("samples", len(self.loader)))
         return max(0, round((epoch - state["epoch"] - share_done) * len(self.loader)))
 
+    def _set_epoch(self, epoch: int) -> None:
+        """Tell the epoch to the loader's data set and samplers, if they take it."""
+        batch_sampler = getattr(self.loader, "batch_sampler", None)
+        sampler = getattr(self.loader if batch_sampler is None else batch_sampler, "sampler", None)
+        for part in (getattr(self.loader, "dataset", None), batch_sampler, sampler):
+            if set_epoch := getattr(part, "set_epoch", None):
+                set_epoch(epoch)
+
 
 class LoaderFeed(BatchFeed):
     """An `hpcai.data.loader`, or an object that wraps the loader `inner`."""
@@ -95,11 +103,11 @@ class ReplayFeed(BatchFeed):
     It reads one batch ahead, and the epoch ends when any rank has no more.
     """
 
-    def __init__(self, loader: Any, comm: Communicator, first_step: int):
+    def __init__(self, loader: Any, comm: Communicator, start: tuple[int, int]):
         super().__init__(loader)
         self._comm = comm
-        self._first_step = first_step
-        self._epoch = self._position = 0
+        self._first_step, self._epoch = start
+        self._position = 0
 
     def state(self) -> dict[str, Any]:
         """Return the epoch, and the number of its batches that each rank has taken."""
@@ -116,9 +124,7 @@ class ReplayFeed(BatchFeed):
         if arrays.is_subclass(type(self.loader), "torch.utils.data", "DataLoader"):
             seed = generators.global_ones()["torch"].initial_seed()
             seeding = generators.seeded(seed, self._first_step, self._epoch)
-        for part in (getattr(self.loader, name, None) for name in ("sampler", "dataset")):
-            if part is not None and hasattr(part, "set_epoch"):
-                part.set_epoch(self._epoch)
+        self._set_epoch(self._epoch)
         with seeding:
             batches = itertools.chain(self.loader, [_END])
             batch = next(batches)

@@ -100,7 +100,7 @@ class RunFolder(NamedTuple):
             return self
         about = newest.meta.get("state", {})
         summary = {} if self.path is None else step_log.read_summary(self.path / "summary.json")
-        is_over = about.get("has_nan") or summary.get("steps") == newest.step
+        is_over = about.get("has_new_nan") or summary.get("steps") == newest.step
         if is_over or about.get("origin") != self.origin:
             return self
         log.notice(

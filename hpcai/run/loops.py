@@ -12,6 +12,9 @@ from typing import Any
 
 from hpcai.errors import UsageError
 
+MAX_LEFT_OUT = 10_000
+"""The rounds that a resume skips after an early stop. The outer loop may be endless."""
+
 CHANGED_LOOPS = (
     "a program's loops must depend neither on the number of ranks nor on run.step, and "
     "run.batches(loader, epochs) counts epochs on any number of ranks"
@@ -24,8 +27,8 @@ class LoopRecord:
 
     Attributes:
         total: the steps of the whole run; for `batches`, those of this loop.
-        code, line: a checksum of the calling function, and the line within it.
-        outer: the caller's variable `epoch`, for an outer loop that leaves out its first rounds.
+        code, lines: a checksum of the calling functions, and the line within each.
+        outer: the integer variables of the `for` statements around it, such as the epoch.
         number: how many loops the program has called before, in this start.
         end: the step after which a request or the end of its data has stopped it.
         first_step, first_epoch, data: where `batches` began, and its position in the data.
@@ -35,8 +38,8 @@ class LoopRecord:
     total: int | None
     epochs: int | None
     code: int
-    line: int
-    outer: int | None
+    lines: list[int]
+    outer: list[int]
     number: int = 0
     end: int | None = None
     first_step: int = 0
@@ -48,16 +51,26 @@ class LoopRecord:
         """Its steps and its epochs."""
         return self.total, self.epochs
 
+    @property
+    def place(self) -> tuple[int, ...]:
+        """Where the program calls it."""
+        return self.code, *self.lines
+
     def may_be(self, other: LoopRecord) -> bool:
         """Return whether these may be the same loop, perhaps before and after an edit."""
-        is_elsewhere = self.code == other.code and self.line != other.line
-        if self.has_batches and self.outer is not None and other.outer is not None:
-            is_elsewhere |= not self.number and self.outer > other.outer
+        is_elsewhere = self.code == other.code and self.lines != other.lines
+        if other.end is not None and len(self.outer) == len(other.outer):
+            is_elsewhere |= self.outer != other.outer
         return self.has_batches == other.has_batches and not is_elsewhere
 
-    def likeness(self, other: LoopRecord) -> tuple[bool, bool, bool]:
+    def likeness(self, other: LoopRecord) -> tuple[bool, ...]:
         """Return a key that is larger the more these look like the same loop."""
-        return self.line == other.line, self.outer == other.outer, self.limits == other.limits
+        return (
+            self.code == other.code,
+            self.outer == other.outer,
+            self.limits == other.limits,
+            self.number == other.number,
+        )
 
     def is_complete(self, step: int, epochs: int) -> bool:
         """Return whether the loop has made all its steps or epochs, after this step of the run."""
@@ -84,7 +97,7 @@ class LoopHistory:
     """The loops so far, the same on all ranks.
 
     Attributes:
-        records: the first loop, the latest, and those whose totals do not tell where they ended.
+        records: the first loop at each place, the latest, and those that have an `end`.
         ahead: the checkpoint's records that the program has not reached; the last is its own loop.
         calls: the number of loops that the program has called in this start.
     """
@@ -94,10 +107,12 @@ class LoopHistory:
         self.ahead: list[LoopRecord] = []
         self.calls = 0
         self.is_catching_up = False
+        self._saved_places: set[tuple[int, ...]] = set()
 
     def resume(self, saved: Sequence[dict[str, Any]]) -> None:
         """Begin to catch up with a checkpoint. Those of version 0.2 have no records."""
         self.ahead = [LoopRecord(**fields) for fields in saved]
+        self._saved_places = {loop.place for loop in self.ahead}
         self.is_catching_up = True
 
     def begin(self, loop: LoopRecord, step: int) -> LoopRecord | None:
@@ -112,10 +127,16 @@ class LoopHistory:
             loop.data = saved.data
             if self.is_catching_up or loop.limits == saved.limits:
                 loop.end = saved.end
-        if len(self.records) > 1 and self.records[-1].end is None:
+        is_repeated = len(self.records) > 1 and self.records[-1].place == self.records[-2].place
+        if is_repeated and self.records[-1].end is None:
             self.records.pop()
         self.records.append(loop)
         return saved
+
+    def forget_batches(self, samples: int | None) -> None:
+        """Let the first loop begin anew, unless the checkpoint has one over as many samples."""
+        if all(not saved.data or saved.data.get("samples") != samples for saved in self.ahead):
+            self.ahead.clear()
 
     def why_no_step(self, step: int, epochs: int) -> str:
         """Return why a program has made no step since this one; "" if it had made them all."""
@@ -132,8 +153,8 @@ class LoopHistory:
         )
 
     def last_end(self) -> int:
-        """Return the step that the next total must exceed; -1 after no loop, or an endless one."""
-        if not self.records or self.records[-1].limits == (None, None):
+        """Return the step that the next total must exceed; -1 if any total will do."""
+        if self.is_catching_up or not self.records or self.records[-1].limits == (None, None):
             return -1
         return self.records[-1].end or self.records[-1].total or 0
 
@@ -151,8 +172,20 @@ class LoopHistory:
                     f"and in new runs loop over run.batches({name}, epochs)"
                 )
 
+    def _was_left_out(self, loop: LoopRecord) -> bool:
+        """Return whether this is a round of an outer loop that the run has left before it."""
+        if not self.ahead or loop.place not in self._saved_places:
+            return False
+        is_next_round = loop.number and self.records[-1].place == loop.place
+        if not is_next_round or loop.number > self.ahead[-1].number + MAX_LEFT_OUT:
+            return False
+        here = (saved for saved in self.ahead if saved.place == loop.place)
+        return not any(saved.outer == loop.outer or not loop.has_batches for saved in here)
+
     def _catch_up(self, loop: LoopRecord, step: int) -> LoopRecord | None:
         """Move past the record that is most like this loop, and return it."""
+        if self._was_left_out(loop):
+            return None
         candidates = [saved for saved in self.ahead if loop.may_be(saved)]
         if not loop.has_batches:
             alike = [saved for saved in candidates if saved.limits == loop.limits]

@@ -179,7 +179,7 @@ class Run:
         self._first_step_of_loop = -1
         self._next_due_step: float = 0  # after this step, work is due even without a vote
         self._reported_step = 0  # the step of the last checkpoint that was reported as complete
-        self._was_entered = False
+        self._entered: call_site.CallStack = {}
         self._has_resumed = False
         self._is_advanced = True  # False while a step is under way
         self._is_concluded = False  # whether the last step is done, with its checkpoint
@@ -187,12 +187,12 @@ class Run:
     def __enter__(self) -> Run:
         """Lock the run's folder, record signals, and check that it can be written. Collective."""
         with contextlib.ExitStack() as stack, self._errors_of_all_ranks():
-            if self._was_entered:
+            if self._entered:
                 raise UsageError(
                     "expected a new Run, got one that was entered before; a new Run resumes from "
                     "its checkpoint"
                 )
-            self._was_entered = True
+            self._entered = call_site.stack_of(sys._getframe(1))
             stack.callback(self.locks.close)
             locations = {} if self.folder is None else self.folder._asdict()
             self._require_same_call("with Run(...)", **locations, **self.settings.shared())
@@ -395,7 +395,7 @@ class Run:
     def request_stop(self) -> None:
         """End this loop after this step, with a checkpoint. Any rank may call it.
 
-        A restart passes the loop, unless it is the last one and is given another total.
+        A restart skips the loop, unless it is the last one and is given another total.
         """
         self._exchange.request(exchange.STOP)
 
@@ -656,8 +656,12 @@ class Run:
                     self._unread |= replaced
             if self._log is not None:
                 self._require_read(state.keys() - new.keys())
+            # Between finished loops the program gets the checkpoint's values, but for its counters.
+            is_repeated = self.is_catching_up and self._loops.calls
+            takes_saved = is_repeated and not call_site.discards_result(caller)
             for name in state.keys() - new.keys():
-                tracked.replace(name, state[name])
+                if not takes_saved or type(state[name]) is int:
+                    tracked.replace(name, state[name])
 
     def _require_read(self, names: Iterable[str]) -> None:
         """Raise UsageError if the program never took the restored value of one of these names.
@@ -710,7 +714,7 @@ class Run:
         if self._loop is not None:
             self._loop.close()
         total, epochs = (None if limit is None else int(limit) for limit in (total, epochs))
-        site = self.comm.broadcast_object(call_site.of_loop(caller))
+        site = self.comm.broadcast_object(call_site.of_loop(caller, self._entered))
         loop = LoopRecord(call == "batches", total, epochs, *site)
         if self.state is None:
             self._begin_tracked(loop, caller, loader)
@@ -747,19 +751,36 @@ class Run:
         if resumption is not None and not self._loops.calls:
             lengths = resumption.saved.about.get("batches", {})
             self._loops.require_same_epochs(loop, lengths, tracked.loader_lengths())
+            if loop.has_batches:
+                self._check_first_batches(loader)
         saved = self._loops.begin(loop, self.step)
-        kept = tracked.begin_loop()
+        variables = dict(caller.f_locals)
+        kept = tracked.begin_loop(variables, is_finished=self.is_catching_up)
         if loop.has_batches:
             self._open_feed(loop, loader, saved is None, any(loader is other for other in kept))
         if self.is_catching_up or (resumption is None and loop.number):
             return
-        tracked.seal(is_branch=bool(self._source.origin))
+        tracked.seal(variables, is_branch=bool(self._source.origin))
         if loop.number:  # drop what the code between finished loops has logged and requested
             self._exchange = StepExchange(self.votes)
         if self.comm.rank == 0 and self.folder is not None:
-            self._forgotten = ForgottenState(caller.f_locals, kept, loop.has_batches)
+            self._forgotten = ForgottenState(caller, kept, loop.has_batches)
             if saved is not None and (warning := loop.warning_after(saved, self.step)):
                 warn(warning)
+
+    def _check_first_batches(self, loader: Any) -> None:
+        """Handle a resumed program whose first loop has batches that the checkpoint's had not."""
+        from hpcai.run.data_loaders import samples_of
+
+        if self.folder is None:  # an evaluation
+            self._loops.ahead.clear()
+        elif self._source.origin:  # perhaps a fine-tuning
+            self._loops.forget_batches(self.comm.broadcast_object(samples_of(loader)))
+        elif self.comm.rank == 0 and not any(saved.has_batches for saved in self._loops.ahead):
+            warn(
+                f"the checkpoint's {self.step:,} steps were not made by run.batches, which "
+                "therefore makes all its epochs; give it only those that are left"
+            )
 
     def _open_feed(self, loop: LoopRecord, loader: Any, is_new: bool, is_tracked: bool) -> None:
         """Give a loop over batches its feed, at its position. Collective."""
@@ -768,7 +789,8 @@ class Run:
         if self._feed is not None and self._feeding is not None and self._feed.loader is loader:
             self._feeding.data = None  # this loop goes on from there
         else:
-            self._feed = feed_of(loader, self.comm, loop.first_step, is_tracked)
+            epoch = 0 if self._feed is None else self._feed.state()["epoch"]
+            self._feed = feed_of(loader, self.comm, (loop.first_step, epoch), is_tracked)
         self._feeding = loop
         state = self._feed.state()
         if is_new:
@@ -863,8 +885,8 @@ class Run:
         assert self._log is not None
         summed_votes = self._summed_votes
         interval_steps = self.settings.checkpoint_steps
-        if self.step == self._first_step_of_loop + 1 and self.state is None:
-            self._check_first_step()
+        if self.step <= self._first_step_of_loop + 2 and self.state is None:
+            self._check_early_step()
         is_last = self.step >= total or bool(summed_votes[exchange.STOP])
         loop = self._loops.records[-1]
         if is_last and (loop.has_batches or self.step < total):
@@ -873,20 +895,22 @@ class Run:
         is_due = bool(summed_votes[exchange.CHECKPOINT]) or ends_interval
         self.process_votes()
         self.conclude_step(is_due, is_last)
-        if interval_steps is None:
+        if self.step == self._first_step_of_loop + 1:
+            self._next_due_step = 0
+        elif interval_steps is None:
             self._next_due_step = total
         else:
             next_checkpoint_step = (self.step // interval_steps + 1) * interval_steps
             self._next_due_step = min(total, next_checkpoint_step)
         self._log.start_clock()
 
-    def _check_first_step(self) -> None:
+    def _check_early_step(self) -> None:
         """Find faults of the program's state now, and not minutes later. Collective."""
         self._require_read(name for name, differs in self._unread.items() if differs)
         if self.saver is not None:
-            self._tracked.after_first_step(of_start=self.step == self._first_step + 1)
+            self._tracked.after_early_step(is_first=self.step == self._first_step + 1)
         if self._forgotten is not None:
-            for warning in self._forgotten.warnings():
+            for warning in self._forgotten.warnings(self._tracked.values):
                 self.events.warn(warning)
             self._forgotten = None
 
@@ -957,6 +981,8 @@ class Run:
             return
         if self._first_step < 0 and (reason := self._loops.why_no_step(self.step, self.epoch)):
             self.events.warn(f"no step was made: {reason}")
+        elif self._first_step < 0 and self._source.origin and self.state is None:
+            self.events.warn(f"no step was made: {self._origin} has them all; give a larger total")
         _, final_means = self._exchange.sum(self.comm)
         self._log.latest.update(final_means)
         if self.saver is not None and not self._is_concluded:

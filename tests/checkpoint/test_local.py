@@ -493,8 +493,9 @@ def test_a_store_refuses_links_in_place_of_its_files_and_folders(tmp_path):
     store = LocalStore(tmp_path)
     (tmp_path / "linked").symlink_to(folder)
     (tmp_path / ".writing-step").mkdir()
-    (tmp_path / ".writing-step" / SHARD).symlink_to(folder / SHARD)
-    assert store.files(".writing-step") == {SHARD: -1}
+    for file in (SHARD, f".{SHARD}"):
+        (tmp_path / ".writing-step" / file).symlink_to(folder / SHARD)
+    assert store.files(".writing-step")[SHARD] == -1
     for name in ("linked", ".writing-step"):
         with pytest.raises(OSError):
             store.read(name, SHARD)

@@ -171,3 +171,80 @@ def test_accumulated_gradients_and_buffers_are_averaged_on_other_ranks(tmp_path)
 
     start(tmp_path, body, 2, leave_at=0)
     assert start(tmp_path, body, 3) == [None, (0.5, 1.0)]
+
+
+class InPlace:
+    def __init__(self):
+        self.indices = [*range(6)]
+
+    def __len__(self):
+        return 6
+
+    def __iter__(self):
+        random.shuffle(self.indices)
+        return iter(self.indices)
+
+
+def shuffles_in_place(run, make):
+    for batch in run.batches(data.DataLoader(SAMPLES, 3, sampler=InPlace()), 3):
+        make(batch.tolist())
+
+
+def has_a_huge_epoch(run, make):
+    sampler = data.RandomSampler(SAMPLES, True, 10**10)
+    for batch in run.batches(data.DataLoader(SAMPLES, 3, sampler=sampler), steps=6):
+        make(batch.tolist())
+
+
+def has_new_objects_in_each_fold(run, make):
+    for layer in range(2):
+        model = torch.nn.Sequential(torch.nn.Linear(1, 2), torch.nn.Linear(2, 1))
+        optimizer = torch.optim.Adam(model[layer].parameters(), 0.1)
+        run.track(model=model, optimizer=optimizer)
+        scheduler = run.track(scheduler=torch.optim.lr_scheduler.LinearLR(optimizer))
+        for _ in run.batches(range(3)):
+            model(torch.ones(1)).backward()
+            if run.step % 3 != 1:
+                optimizer.step()
+                model.zero_grad()
+            scheduler.step()
+            make(model(torch.ones(1)).item())
+
+
+@pytest.mark.parametrize(
+    "body", [shuffles_in_place, has_a_huge_epoch, has_new_objects_in_each_fold]
+)
+def test_a_program_resumes_from_every_step(tmp_path, body):
+    def seeded(run, make):
+        torch.manual_seed(0)
+        body(run, make)
+
+    assert [start(tmp_path, seeded, leave_at=step) for step in range(6)][-1] == start(None, seeded)
+
+
+def test_files_that_the_program_has_divided_are_not_divided_again():
+    def files(comm):
+        names = data.ConcatDataset([list("0123")[comm.rank :: 2]])
+        return data.DataLoader(names, 2, collate_fn=np.int64)
+
+    assert start(None, over(files), 2) == [[0, 1, 2, 3]]
+
+
+def test_new_loaders_are_told_the_epochs_of_the_run():
+    class Epochs(list):
+        def set_epoch(self, epoch):
+            self[0] = epoch
+
+    def body(run, make):
+        for _ in range(3):
+            over(lambda comm: data.DataLoader(Epochs([9])))(run, make)
+
+    assert start(None, body) == [[0], [1], [2]]
+
+
+def test_an_evaluation_and_a_branch_with_other_data_get_all_batches(tmp_path):
+    two, three = (over(lambda comm, n=n: data.DataLoader(range(n), 3)) for n in (2, 3))
+    start(tmp_path, two)
+    assert start(None, two, resume=tmp_path) == [[0, 1], [0, 1]]
+    assert start(tmp_path / "tuned", three, resume=tmp_path) == [[0, 1], [0, 1, 2]]
+    assert start(tmp_path / "same", two, resume=tmp_path) == [[0, 1]]

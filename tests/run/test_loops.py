@@ -79,9 +79,37 @@ def skips_its_epochs(run, make):
 
 
 def skips_its_epochs_of_batches(run, make):
-    for epoch in range(run.step // 2, 2):
-        for letter in run.batches(["ab"[epoch]] * 2):
+    def train(letters):
+        for letter in run.batches(letters):
             make(letter)
+
+    for number in range(run.step // 2, 2):
+        train(["ab"[number]] * 2)
+
+
+def skips_its_stages(run, make):
+    for stage in range(run.step // 2, 2):
+        for step in run.steps():
+            make("ab"[stage])
+            if step % 2:
+                run.request_stop()
+
+
+def stops_early_between_loops(run, make):
+    for letter in "ab":
+        for epoch in range(5):
+            for _ in run.batches([0]):
+                make(letter)
+            if not run.is_catching_up and epoch == 1:
+                break
+
+
+def replaces_between_loops(run, make):
+    letters = run.track(letters="abc")
+    for total in (2, 4):
+        for _ in run.steps(total):
+            make(letters[0])
+        letters = run.track(letters=letters[1:])
 
 
 def tracks_between_loops(run, make):
@@ -100,6 +128,7 @@ def shares_an_iterator(run, make):
 
 
 BODIES = (
+    *(stops_early_between_loops, skips_its_stages, replaces_between_loops),
     *(phases, endless_phases, guarded_phases, changes_between_epochs),
     *(skips_its_epochs, skips_its_epochs_of_batches, tracks_between_loops, shares_an_iterator),
 )
@@ -159,9 +188,9 @@ def test_changes_that_a_resume_cannot_undo_are_named(tmp_path, capsys):
         for epoch in range(2):
             total[:] = 0
             for _ in run.steps(2 * (epoch + 1)):
-                total += 1
+                total += run.track(rate=rate)
                 make(epoch)
-            rate = run.track(rate=rate / 2)
+            rate /= 2
             seen.append(run.is_catching_up)
 
     start(tmp_path, body, leave_at=2)
@@ -177,6 +206,7 @@ def test_a_restart_returns_to_the_given_path_only_after_the_end(tmp_path):
 
     def body(run, make):
         first_steps.append(run.step)
+        run.track(placeholders=np.full(2, np.nan))
         for step in run.steps(8):
             make(step)
 
@@ -263,14 +293,17 @@ def test_state_that_no_checkpoint_holds_is_named(tmp_path, capsys):
         lost, kept, idle = map(np.random.default_rng, range(3))
         batches = (number for number in range(9))
         run.track(kept=kept, weights=[idle.random()])
+        total = 0
         steps = run.steps(2)
         for _, batch in zip(steps, batches, strict=False):
-            make(batch + lost.random() + kept.random())
+            total += 2
+            make(batch + total + lost.random() + kept.random())
 
     start(tmp_path, body, 2)
     assert [line.partition("holds ")[2] for line in capsys.readouterr().err.splitlines()] == [
         "lost, so a resume starts it again; give it to run.track",
         "batches, so a resume starts it again; loop over run.batches(batches)",
+        "total, so a resume starts it again; count by run.step, and keep sums in a tracked dict",
     ]
 
 
@@ -328,3 +361,27 @@ def test_hpcais_loader_gives_each_sample_once_an_epoch(tmp_path):
     epochs, ends, batches = zip(*made, strict=True)
     assert (epochs, ends) == ((0, 0, 0, 1, 1, 1), (False, False, True) * 2)
     assert sorted(sum(batches[3:], [])) == [*range(10)]
+
+
+def test_an_epochs_shuffle_comes_again(tmp_path):
+    def body(run, make):
+        np.random.seed(0)
+        for epoch in range(3):
+            order = np.random.permutation(100).tolist()
+            for step in run.steps(2 * (epoch + 1)):
+                make(order[step] + np.random.rand())
+
+    assert [start(tmp_path, body, leave_at=step) for step in range(6)][-1] == start(None, body)
+
+
+def test_an_edit_that_moves_one_loop_to_the_line_of_another_repeats_nothing(tmp_path):
+    text = "for x in run.batches(['a'], 2): make(x)\nfor x in run.batches(['b'], 2): make(x)"
+    start(tmp_path, lambda run, make: exec(text), leave_at=2)
+    edited = f"\n{text}"
+    assert start(tmp_path, lambda run, make: exec(edited)) == list("aabb")
+
+
+def test_batches_in_place_of_steps_get_a_warning(tmp_path, capsys):
+    start(tmp_path, phases)
+    start(tmp_path, lambda run, make: list(run.batches([1])))
+    assert "4 steps were not made by run.batches" in capsys.readouterr().err

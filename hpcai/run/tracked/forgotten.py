@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping, Sequence
-from types import GeneratorType
+from collections.abc import Container, Sequence
+from types import FrameType, GeneratorType
 from typing import Any
 
 from hpcai.run.tracked import arrays, generators
@@ -20,27 +20,36 @@ _LOADERS = [("torch.utils.data", "DataLoader"), ("hpcai.data.loading.loader", "L
 class ForgottenState:
     """Made before the first step, from the function's variables and the objects that are kept."""
 
-    def __init__(self, variables: Mapping[str, Any], kept: Sequence[Any], has_batches: bool):
+    def __init__(self, caller: FrameType, kept: Sequence[Any], has_batches: bool):
+        self._caller = caller
+        self._zeros: list[str] = []  # a counter or a sum, if the step changes it
         kept_ids = set(map(id, [*kept, *generators.global_ones().values()]))
         has_data = has_batches or any(_is_one_of(value, *_LOADERS) for value in kept)
         has_scheduler = any(_is_one_of(value, _SCHEDULER) for value in kept)
         self._advice: dict[str, str] = {}
         self._streams: dict[str, tuple[Any, str]] = {}
-        for name, value in variables.items():
+        for name, value in dict(caller.f_locals).items():
             is_iterator = type(value) is GeneratorType and not has_data
             if _is_one_of(value, _SCHEDULER) and not has_scheduler:
                 self._advice[name] = TRACK_IT
             elif _is_one_of(value, *_LOADERS) and not has_data:
                 self._advice[name] = LOOP_OVER_IT
                 has_data = True
+            elif type(value) in (int, float) and value == 0:
+                self._zeros.append(name)
             elif id(value) not in kept_ids and (generators.type_of(value) or is_iterator):
                 self._streams[name] = (value, _progress(value))
 
-    def warnings(self) -> list[str]:
+    def warnings(self, tracked: Container[str]) -> list[str]:
         """Return a line for each such variable. Call it after the first step."""
         for name, (stream, before) in self._streams.items():
             if _progress(stream) != before:
                 self._advice[name] = LOOP_OVER_IT if inspect.isgenerator(stream) else TRACK_IT
+        variables = self._caller.f_locals
+        for name in self._zeros:
+            value = variables.get(name)
+            if name not in tracked and type(value) in (int, float) and value:
+                self._advice[name] = "count by run.step, and keep sums in a tracked dict"
         return [
             f"no checkpoint holds {name}, so a resume starts it again; {advice.format(name=name)}"
             for name, advice in self._advice.items()

@@ -21,12 +21,16 @@ from hpcai.run.tracked.tree import StateNode, digest_of_all, digests, nodes, wit
 NAME = "(implicit)"
 """Its name in a checkpoint."""
 
+_NOTHING = StateNode("dict")
+
 
 class ImplicitState:
     """Watches this state from the first loop on."""
 
     def __init__(self) -> None:
         self._seeds: dict[str, str] = {}  # a digest of each generator, as the program seeded it
+        self._latest_streams = _NOTHING  # the generators in the latest checkpoint
+        self._streams_before = _NOTHING  # and at the end of the loop before this one
         self._tracked_ids: set[int] = set()  # generators that the program tracks itself
         self._first_flags: dict[str, bool] = {}
         self._changed_flags: set[str] = set()
@@ -40,14 +44,16 @@ class ImplicitState:
         self._tracked_ids = set(map(id, filter(generators.type_of, sources.values())))
         self._holders = dict(_holders(sources))
         self._flags()
+        self._streams_before = self._latest_streams
         self._versions = [(x, x._version) for x in self._tensors().values() if x.requires_grad]
         for name, generator in self._generators().items():
             self._seeds.setdefault(name, digest_of(generator))
 
-    def after_first_step(self) -> None:
+    def after_early_step(self) -> None:
         """Note if the step has left gradients, but has changed none of their parameters."""
         unchanged = [x._version == version for x, version in self._versions if x.grad is not None]
         self.accumulates |= bool(unchanged) and all(unchanged)
+        self._versions = [(x, x._version) for x, _ in self._versions]
 
     def tree(self, ranks: StateRanks) -> StateNode | None:
         """Return what a checkpoint holds, on the host; None if nothing has changed. Collective."""
@@ -66,7 +72,19 @@ class ImplicitState:
         if not votes.any_true(ranks.comm, any(state.values())):
             return None
         tree = kinds.describe(state | {"seeds": self._seeds}, NAME)
+        self._latest_streams = tree.members["generators"]
+        tree = tree._replace(members={**tree.members, "before": self._streams_before})
         return with_arrays(tree, NAME, lambda _, x: arrays.host(x))
+
+    def pass_loop(self, saved: SavedState) -> None:
+        """Let the code after a finished loop draw as it did before the checkpoint's. Collective.
+
+        So an epoch's shuffle comes again.
+        """
+        if NAME in saved.index:
+            if self._latest_streams is _NOTHING:
+                self._latest_streams = saved.records(NAME)[0].tree.members["before"]
+            self._set_generators(self._latest_streams.members)
 
     def restore(self, saved: SavedState, ranks: StateRanks, is_branch: bool) -> None:
         """Continue from a checkpoint. Collective.
@@ -95,11 +113,13 @@ class ImplicitState:
             members["gradients"] = merging.allreduce_trees(ranks, "mean", gradients, like, NAME, ())
 
         streams = dict(members.pop("generators").members)
+        self._latest_streams = reference.tree.members["generators"]
+        self._streams_before = members.pop("before")
         state = kinds.restore(None, StateNode("dict", members=members))
-        for name, generator in self._generators().items():
-            is_reseeded = is_branch and state["seeds"].get(name) != self._seeds[name]
-            if name in streams and not is_reseeded:
-                kinds.restore(kinds.describe(generator, name), streams[name])
+        for name, seed in self._seeds.items() if is_branch else ():
+            if state["seeds"].get(name) != seed:
+                streams.pop(name, None)
+        self._set_generators(streams)
         self.accumulates = state["accumulates"]
         for path, holder in self._holders.items():
             if path in state["flags"]:
@@ -107,6 +127,11 @@ class ImplicitState:
                 self._changed_flags.add(path)
             if path in state["gradients"]:
                 holder.grad = state["gradients"][path].to(holder.device)
+
+    def _set_generators(self, streams: Mapping[Any, StateNode]) -> None:
+        for name, generator in self._generators().items():
+            if name in streams:
+                kinds.restore(kinds.describe(generator, name), streams[name])
 
     def _differing(self, former: list[StateNode], size: int, ranks: StateRanks) -> set[str]:
         """Return the generators that differed between the `size` former ranks. Collective.

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import operator
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -19,7 +20,7 @@ from hpcai.data.loading.loader import Loader
 from hpcai.errors import CheckpointError, HpcaiError, UsageError
 from hpcai.reduce.gradients import GradientReducer
 from hpcai.run.state import Capture
-from hpcai.run.tracked import arrays, implicit, kinds, reducers, structure
+from hpcai.run.tracked import arrays, implicit, kinds, merging, reducers, structure
 from hpcai.run.tracked.declarations import Declaration, Declared, ShardedObject, sharded
 from hpcai.run.tracked.group import StateRanks
 from hpcai.run.tracked.reading import SavedState
@@ -95,6 +96,8 @@ class TrackedState:
         self._first_digests: dict[str, str] = {}
         self._restored: dict[str, _Restored] = {}  # until the loop of the checkpoint
         self._warned: set[str] = set()
+        self._has_looped = False
+        self._began_with_nan = False
         self._had_nan: bool | None = None
 
     def add(self, values: dict[str, Any]) -> dict[str, bool]:
@@ -126,6 +129,8 @@ class TrackedState:
             path_digests = {
                 name: digests(trees[name], name, declarations[name].axis) for name in compared
             }
+            for name in compared if self._has_looped else ():
+                path_digests[name] |= dict.fromkeys(structure.buffer_paths(trees[name], name), "")
             self._require_replicated(path_digests, declarations, _ADVICE_AT_TRACK)
             self._require_same_start(new_state)
         else:
@@ -157,6 +162,11 @@ class TrackedState:
         self._declarations.update(declarations)
         for name in values:
             self._restored.pop(name, None)
+        # Making a scheduler has changed its optimizer.
+        scheduled = [getattr(value, "optimizer", None) for value in restored.values()]
+        for name in sorted(self._restored):
+            if any(self.values[name] is other for other in filter(kinds.is_optimizer, scheduled)):
+                self._restore_again(name)
         for name, digest in self._digests_of(restored).items():
             self._restored[name] = _Restored(trees[name], [digest])
         return {
@@ -167,11 +177,10 @@ class TrackedState:
         }
 
     def is_new(self, name: str, value: Any) -> bool:
-        """Return whether `add` takes this value: for a new name, or as a new optimizer."""
+        """Return whether `add` takes this value: for a new name, or as an object to load."""
         if name not in self.values:
             return True
-        is_loaded = hasattr(value, "load_state_dict") and not kinds.is_module(value)
-        return is_loaded and value is not self.values[name]
+        return hasattr(value, "load_state_dict") and value is not self.values[name]
 
     def replace(self, name: str, value: Any) -> None:
         """Give a tracked name its new value. Not collective; loops call it in every step."""
@@ -187,17 +196,23 @@ class TrackedState:
         self.values[name] = value
         self._replaced.add(name)
 
-    def begin_loop(self) -> list[Any]:
-        """Note the state at the start of a loop, and return all objects within it. Collective."""
+    def begin_loop(self, variables: Mapping[str, Any], is_finished: bool) -> list[Any]:
+        """Note the state at the start of a loop, and return all objects within it. Collective.
+
+        `variables` are those of the loop's function. `is_finished`: a resume passes this loop.
+        """
+        self._has_looped = True
         unseen = [name for name, restored in self._restored.items() if len(restored.digests) == 1]
-        for name, digest in self._digests_of(unseen).items():
+        for name, digest in self._digests_of(unseen, variables).items():
             self._restored[name].digests.append(digest)
         names = [name for name in self.values if self._declarations[name].spread != "a reducer"]
         trees = self._ranks.on_all(lambda: {name: self._tree(name) for name in sorted(names)})
         self._implicit.watch(trees)
+        if is_finished and self._resumption is not None:
+            self._implicit.pass_loop(self._resumption.saved)
         return [node.source for tree in trees.values() for _, node in nodes(tree, "")]
 
-    def seal(self, is_branch: bool = False) -> None:
+    def seal(self, variables: Mapping[str, Any] = {}, is_branch: bool = False) -> None:
         """End the resume, if there is one, at the loop of its checkpoint. Collective.
 
         Raises: on all ranks, unless all of the checkpoint is tracked.
@@ -212,17 +227,17 @@ class TrackedState:
                     self._initial[name].objects,
                     resumption.saved.path,
                 )
-            self._undo_repeated_changes(resumption)
+            self._undo_repeated_changes(variables)
             self._implicit.restore(resumption.saved, self._ranks, is_branch)
             self._rebound.update(filter(resumption.was_rebound, self.values))
         self._resumption = None
         self._restored.clear()
         self._replaced.clear()
 
-    def after_first_step(self, of_start: bool) -> None:
-        """End a loop's first step. In a start's, raise as `capture` would. Collective."""
-        self._implicit.after_first_step()
-        if of_start:
+    def after_early_step(self, is_first: bool) -> None:
+        """End a loop's first or second step. In a start's first, check as `capture`. Collective."""
+        self._implicit.after_early_step()
+        if is_first:
             self._checked_trees()  # only its checks matter here
 
     def loader_positions(self) -> dict[str, Any]:
@@ -238,21 +253,25 @@ class TrackedState:
             if isinstance(value, Loader) or hasattr(type(value), "last_batch")
         }
 
-    def _undo_repeated_changes(self, resumption: Resumption) -> None:
+    def _undo_repeated_changes(self, variables: Mapping[str, Any]) -> None:
         """Restore the names again that the code between finished loops has changed. Collective.
 
         A change before a name's first loop stays, since it may be meant, as a new rate is.
         """
         comm = self._ranks.comm
-        for name, present in self._digests_of(self._restored).items():
+        for name, present in self._digests_of(self._restored, variables).items():
             tree, (restored, at_first_loop) = self._restored[name]
             value = self.values[name]
             if not votes.any_true(comm, present != restored):
                 continue
-            if votes.any_true(comm, present != at_first_loop):
-                restoration = resumption.prepare(name, self._declarations[name], value, tree)
-                comm.on_all(partial(_apply, name, restoration))
-                if votes.any_true(comm, self._digests_of([name])[name] != restored):
+            if merging.is_random(tree):
+                self._warn_once(
+                    f"{name} is drawn from outside of the steps, where a resumed run gets other "
+                    "numbers; seed an epoch's shuffle with its number, as in default_rng(epoch)"
+                )
+            elif votes.any_true(comm, present != at_first_loop):
+                self._restore_again(name)
+                if votes.any_true(comm, self._digests_of([name], variables)[name] != restored):
                     self._warn_once(
                         f"{name} changed between loops that the checkpoint has behind it, and "
                         "cannot be restored in place, so these changes were made twice; make them "
@@ -269,6 +288,11 @@ class TrackedState:
                     "keeps that change; if only the first start should make it, write "
                     "`if not run.is_catching_up`"
                 )
+
+    def _restore_again(self, name: str) -> None:
+        assert self._resumption is not None
+        arguments = (self._declarations[name], self.values[name], self._restored[name].tree)
+        self._ranks.comm.on_all(partial(_apply, name, self._resumption.prepare(name, *arguments)))
 
     def _warn_once(self, message: str) -> None:
         if message not in self._warned and self._ranks.rank == 0:
@@ -316,6 +340,7 @@ class TrackedState:
             common = ranks.common(digests(own, implicit.NAME))
             layout.add_records(implicit.NAME, Declaration("per rank"), own, [], common)
         about = {"has_nan": self._find_nan(step, trees), "batches": self.loader_lengths()}
+        about["has_new_nan"] = self._had_nan and not self._began_with_nan
         return layout.capture(step, about_names, about | self._about_run())
 
     def remember(self) -> None:
@@ -415,11 +440,25 @@ class TrackedState:
     def _tree(self, name: str) -> StateNode:
         return self._describe(name, self.values[name], self._declarations[name])
 
-    def _digests_of(self, names: Collection[str]) -> dict[str, str]:
-        """Return a digest of this rank's value of each of these names. Collective."""
-        return self._ranks.on_all(
-            lambda: {name: _digest(self._tree(name)) for name in sorted(names)}
-        )
+    def _digests_of(
+        self, names: Collection[str], variables: Mapping[str, Any] = {}
+    ) -> dict[str, str]:
+        """Return a digest of this rank's value of each of these names. Collective.
+
+        A variable of the same name counts instead, if the program has given it a new value.
+        """
+
+        def digest_of(name: str) -> str:
+            value = self.values[name]
+            variable = variables.get(name, value)
+            if variable is not value and type(variable) is type(value):
+                with contextlib.suppress(UsageError):
+                    digest = _digest(kinds.describe(variable, name))
+                    if digest != _digest(self._restored[name].tree):
+                        return digest
+            return _digest(self._tree(name))
+
+        return self._ranks.on_all(lambda: {name: digest_of(name) for name in sorted(names)})
 
     def _find_nan(self, step: int, trees: dict[str, StateNode]) -> bool:
         """Return whether an array has a NaN on any rank, and warn if that is new. Collective."""
@@ -430,6 +469,7 @@ class TrackedState:
                 f"{path} has a NaN after step {step:,}; the newest checkpoint without one, if "
                 "there is any, is kept too"
             )
+        self._began_with_nan |= bool(path) and self._had_nan is None
         self._had_nan = bool(path)
         return self._had_nan
 
@@ -480,7 +520,7 @@ class TrackedState:
         """Warn of names that have neither changed nor been replaced up to the first checkpoint.
 
         The first call, the run's trial before the first step, records the digests. The first call
-        after a step compares them. Collective.
+        after a step compares them. A resumed run may have finished phases. Collective.
         """
         if self._first_step is not None:
             was_compared = not self._first_digests
@@ -492,7 +532,7 @@ class TrackedState:
         }
         if self._first_step is None:
             self._first_step = step
-            self._first_digests = present_digests
+            self._first_digests = {} if step else present_digests
             return
         unchanged = {
             name

@@ -95,7 +95,8 @@ def objects_of(tree: StateNode) -> str:
         if node.kind == OBJECT and not kinds.is_module(node.source):
             found.append(type(node.source).__name__)
             if PARAMETERS in node.members:
-                found[-1] += f" of {counted(len(node.members[PARAMETERS].content), 'parameter')}"
+                shapes = node.members[PARAMETERS].content
+                found[-1] += f" of {counted(len(shapes), 'parameter')} {short_repr(shapes)}"
     return ", ".join(found)
 
 
