@@ -205,7 +205,9 @@ def _nonnegative_lstsq(rows: Array) -> Array:
     scale = np.abs(rows).max(0)
     active = np.arange(rows.shape[1])
     while len(active):
-        solved, *_ = np.linalg.lstsq(rows[:, active] / scale[active], np.ones(len(rows)))
+        solved, *_ = np.linalg.lstsq(
+            rows[:, active] / scale[active], np.ones(len(rows)), rcond=None
+        )
         if (solved >= 0).all():
             break
         active = np.delete(active, solved.argmin())

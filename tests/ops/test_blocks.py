@@ -141,7 +141,7 @@ def test_random_rounding_of_a_blocks_largest_value_stays_within_the_levels(sign)
     x = np.full(1 << 21, sign * tops[over][0], np.float32)
     _, scales, packed, _ = encoded(blocks, x, "int8", None, 12345)
     y = blocks.decode_blocks_into(np.empty_like(x), scales, packed, "int8")
-    assert np.unique(y).tolist() == [sign * scales[0] * np.float32(127)]
+    assert np.unique(y).tolist() == [scales[0] * np.float32(sign * 127)]
 
 
 def test_only_non_finite_values_decode_to_nan():

@@ -26,6 +26,11 @@ class WithInterface:
         }
 
 
+writable_dlpack = pytest.mark.skipif(
+    not np.from_dlpack(np.zeros(1)).flags.writeable, reason="this numpy only reads DLPack"
+)
+
+
 class WithDlpack:
     """An array that offers DLPack only, and so does not name its stream."""
 

@@ -17,7 +17,7 @@ from hpcai.errors import CheckpointError, UsageError
 from hpcai.ops import native
 from hpcai.reduce import gradient_means
 from hpcai.reduce.gradients import GradientReducer
-from tests.ops.test_foreign import WithDlpack
+from tests.ops.test_foreign import WithDlpack, writable_dlpack
 from tests.support import device
 from tests.support.nodes import on_nodes
 
@@ -121,6 +121,7 @@ def test_leaves_of_any_type_and_strides_meet_by_name_and_change_in_place(
         assert all(np.array_equal(flat(result[step]), flat(results[0][step])) for result in results)
 
 
+@writable_dlpack
 def test_an_array_a_generator_and_another_librarys_array():
     def program(comm):
         arrays = [np.full(2, comm.rank + 1.0) for _ in range(3)]

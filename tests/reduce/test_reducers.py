@@ -26,7 +26,7 @@ from hpcai.reduce.policy import by_parts, policy
 from hpcai.reduce.power_sgd import power_sgd
 from hpcai.reduce.reducer import Reduced, Reducer
 from hpcai.reduce.reproducible import reproducible
-from tests.ops.test_foreign import WithDlpack
+from tests.ops.test_foreign import WithDlpack, writable_dlpack
 from tests.support import device
 
 OWN = Codec("own", lambda x, state: ((np.round(x, 1),), state), lambda payload, n: payload[0])
@@ -489,6 +489,7 @@ def test_power_sgd_is_a_step_of_subspace_iteration_in_blocks_of_any_size(monkeyp
     np.testing.assert_allclose(abs(q), abs(matrix.T @ p), atol=1e-4)
 
 
+@writable_dlpack
 def test_a_new_mean_is_written_into_another_librarys_array():
     x = np.float32([1025])
     foreign = WithDlpack(x)
