@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.command import (
+    HAS_ULFM,
     MPIRUN,
     OPEN_MPI,
     end,
@@ -128,6 +129,7 @@ def test_ranks_of_one_program_that_give_different_names_are_different_programs(j
     ]
 
 
+@pytest.mark.skipif(OPEN_MPI and not HAS_ULFM, reason="Open MPI 4 makes groups by plain messages")
 def test_a_pending_receive_of_the_program_takes_no_message_of_the_start(job):
     source = """
         from mpi4py import MPI
@@ -320,7 +322,7 @@ def test_mpi_finalize_is_the_hosts(job):
     """
     source = f"""
         import atexit, ctypes, glob
-        library = ctypes.CDLL(sorted(glob.glob(sys.prefix + "/lib/libmpi.so.[0-9][0-9]"))[0], ctypes.RTLD_GLOBAL)
+        library = ctypes.CDLL(sorted(glob.glob("{MPIRUN.resolve().parents[1]}/lib/libmpi.so.[0-9][0-9]"))[0], ctypes.RTLD_GLOBAL)
         library.MPI_Init(None, None)
         def finalize():
             library.MPI_Finalized(ctypes.byref(ended := ctypes.c_int()))
