@@ -29,10 +29,11 @@ long-test: $(VENV)/frameworks
 	for n in 2 3; do mpirun -n $$n pytest -q -m "not big" || exit 1; done
 	mpirun -n 4 pytest -q -m "long and not big"
 
-# The long tests for Open MPI, and those that depend most on the launcher (MPI=openmpi).
+# All tests for Open MPI, with the libraries that some need, and those that depend most on the launcher (MPI=openmpi).
 LAUNCHING := tests/comm/test_shared_jobs.py tests/comm/watchdog/test_stall.py tests/train/test_command.py
 openmpi-long-test: $(VENV)/dev-$(MPI)
-	$(PYTEST) -m "long and open_mpi"
+	pip install -q --no-compile torch==2.13.0 dp-accounting
+	$(PYTEST) -m open_mpi
 	$(PYTEST) $(LAUNCHING) tests/train/test_script.py tests/submit tests/stage tests/doctor tests/coupling tests/comm/transport/tls
 
 # Intel MPI, in an environment of its own.
