@@ -81,6 +81,9 @@ from hpcai.core import importing as _importing  # noqa: E402
 _importing.install()
 
 from hpcai import released  # noqa: E402
+from hpcai.core import handlers as _handlers  # noqa: E402
+
+_handlers.watch_children()
 
 if not TYPE_CHECKING:  # type checkers would accept any name of a module with __getattr__
 

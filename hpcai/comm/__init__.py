@@ -21,6 +21,5 @@ rank_failure.py    what a rank does when a peer dies: RankFailed, votes, survivo
 watchdog/          the timeout of every wait (HPCAI_TIMEOUT_S), and reports of which rank is late
 deadlines.py       hard deadlines that end the process, for MPI calls that no timeout can interrupt
 launch/            the launcher, the host, its cores and caches, before MPI starts
-handlers.py        signal handlers and fork
 threads.py         ranks as threads of one process, for tests and debugging
 """

@@ -19,7 +19,7 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
-from hpcai.comm.handlers import handling
+from hpcai.core.handlers import handling, sparing_children
 from hpcai.core.xp import Array
 from hpcai.errors import Preempted
 
@@ -74,7 +74,7 @@ def recording(names: Sequence[str]) -> Iterator[None]:
         _early.add(number)
 
     try:
-        with handling(dict.fromkeys(_signal_numbers(names), record)):
+        with handling(dict.fromkeys(_signal_numbers(names), record)), sparing_children():
             yield
     finally:
         _recorders.pop()
@@ -102,7 +102,8 @@ def voting(votes: Array, names: Sequence[str], speaks: bool) -> Iterator[None]:
                 flush=True,
             )
 
-    with handling(dict.fromkeys(_signal_numbers(names), leave) | {signal.SIGINT: interrupt}):
+    handlers = dict.fromkeys(_signal_numbers(names), leave) | {signal.SIGINT: interrupt}
+    with handling(handlers), sparing_children():
         if _recorders and _early:
             leave(0, None)  # a signal came while the run was starting
         yield

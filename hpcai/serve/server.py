@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.handlers import handling
 from hpcai.comm.launch import identity
 from hpcai.core import log
+from hpcai.core.handlers import handling
 from hpcai.core.text import counted, one_line
 from hpcai.errors import HpcaiError, RankFailed, RanksLost, StallError
 from hpcai.parallel import mesh as meshes

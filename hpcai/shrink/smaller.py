@@ -17,7 +17,7 @@ from hpcai.checkpoint import finding, privacy, weights
 from hpcai.checkpoint.weights import Weights
 from hpcai.comm import job
 from hpcai.comm.communicator import Communicator
-from hpcai.comm.handlers import handling
+from hpcai.core.handlers import handling
 from hpcai.core.text import did_you_mean
 from hpcai.data import old_checkpoints
 from hpcai.errors import UsageError

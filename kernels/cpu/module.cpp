@@ -32,6 +32,7 @@
 #include "network/python.hpp"
 #include "node/node.hpp"
 #include "node/python.hpp"
+#include "signal_filter.hpp"
 #include "simd.hpp"
 #include "sparse.hpp"
 #include "wire.hpp"
@@ -195,6 +196,8 @@ NB_MODULE(_native, m) {
     // objects that a program still holds at exit are freed with its process
     nb::set_leak_warnings(false);
     if (!hpcai::cpu::add_checked_operation(m.ptr())) throw nb::python_error();
+    m.def("make_signal_table", &signal_filter::make_table);
+    m.def("filter_signals", &signal_filter::install);
     m.def("address", [](nb::handle x) {
         void* found = address_of(x.ptr());
         if (PyErr_Occurred()) throw nb::python_error();

@@ -8,12 +8,12 @@ from __future__ import annotations
 import signal
 import sys
 
-from hpcai.comm import deadlines, handlers, job
+from hpcai.comm import deadlines, job
 from hpcai.comm.command import run_command
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.rank_failure import Membership, run_and_agree
 from hpcai.comm.watchdog import timeouts
-from hpcai.core import commands
+from hpcai.core import commands, handlers
 from hpcai.data.dataset import Dataset
 from hpcai.errors import RankFailed, RanksLost
 from hpcai.train.elastic import newcomers

@@ -17,10 +17,11 @@ from typing import NamedTuple
 
 import numpy as np
 
-from hpcai.comm import deadlines, handlers, job, threads
+from hpcai.comm import deadlines, job, threads
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.rank_failure import Membership, run_and_agree
 from hpcai.comm.watchdog import timeouts
+from hpcai.core import handlers
 from hpcai.data.dataset import Dataset
 from hpcai.data.loading.ranks import CommunicatorRanks
 from hpcai.errors import RanksLost

@@ -10,8 +10,8 @@ import time
 import numpy as np
 import pytest
 
-from hpcai.comm import handlers
 from hpcai.comm.transport.mpi.ulfm import RECOVERABLE
+from hpcai.core import handlers
 from hpcai.ops import native
 from hpcai.train.checkpoints import resume
 from hpcai.train.elastic import join

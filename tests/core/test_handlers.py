@@ -5,11 +5,11 @@ import subprocess
 import sys
 import threading
 
-from hpcai.comm.handlers import handling
+from hpcai.core.handlers import handling
 
 PROGRAM = """
 import os, signal, time
-from hpcai.comm.handlers import handling, ignore
+from hpcai.core.handlers import handling, ignore
 
 def ended_by(number):
     child = os.fork()

@@ -1,0 +1,211 @@
+"""A rank's signal handlers, and what becomes of signals in its children.
+
+Launchers and schedulers signal a rank's workers too, which the rank needs to finish its step. But a
+`multiprocessing.Pool` or a DataLoader ends them by TERM. So children do not inherit hpcai's
+handlers, and get a filter instead (kernels/cpu/signal_filter.hpp). It drops a signal if the rank's
+table lists it and the sender is not the parent. Outside a run the table is empty.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import functools
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any
+
+from hpcai.errors import Preempted
+
+Handler = Callable[[int, Any], object]
+
+_installed = list[tuple[int, Handler, Any]]()
+"""The handlers that hpcai has set, in order: the signal, the handler, and the previous handler."""
+
+_filtered: set[int] = {
+    signal.Signals[f"SIG{name}"] for name in ("HUP", "INT", "USR1", "USR2", "ALRM", "TERM", "XCPU")
+}
+"""The signals that new children filter. They may start before a run names its own."""
+
+_inherited_table = ""
+"""In a rank's descendants, the path of its table."""
+
+_forking = threading.local()
+
+
+@contextlib.contextmanager
+def handling(handlers: Mapping[int, Handler]) -> Iterator[None]:
+    """Within this context, have these functions handle signals.
+
+    Only the main thread can set handlers, so on another thread the context does nothing.
+    """
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    count = len(_installed)
+    try:
+        for number, handler in handlers.items():
+            _handle(number, handler)
+        yield
+    finally:
+        while len(_installed) > count:
+            number, _, previous = _installed.pop()
+            signal.signal(number, previous)
+
+
+def ignore(numbers: Iterable[int]) -> None:
+    """Ignore these signals from now on.
+
+    With signal.SIG_IGN other programs that this process starts would ignore them too.
+    """
+    for number in numbers:
+        _handle(number, lambda number, frame: None)
+
+
+def _handle(number: int, handler: Handler) -> None:
+    previous = signal.signal(number, handler)
+    _installed.append((number, handler, previous))
+    _filtered.add(number)
+    # At the time limit Flux sends ALRM in place of TERM. A program's own handler for it stays.
+    is_time_limit = number == signal.SIGTERM and "FLUX_JOB_ID" in os.environ
+    if is_time_limit and signal.getsignal(signal.SIGALRM) in (signal.SIG_DFL, previous):
+        _handle(signal.SIGALRM, handler)
+
+
+@contextlib.contextmanager
+def sparing_children() -> Iterator[None]:
+    """Within this context, have children survive the signals that hpcai handles at its start."""
+    table = _table(os.getpid())
+    if table < 0 or threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    handled = {number for number, _, _ in _installed}
+    before = os.pread(table, signal.NSIG, 0).ljust(signal.NSIG, b"\0")
+    os.pwrite(table, bytes(number in handled for number in range(signal.NSIG)), 0)
+    try:
+        yield
+    except Preempted:
+        before = b""  # a child that is still starting has the signal pending
+        atexit.register(_end_children)
+        raise
+    finally:
+        os.pwrite(table, before, 0)
+
+
+def _end_children() -> None:
+    """End the children that were spared, since multiprocessing would wait for them at exit."""
+    if multiprocessing := sys.modules.get("multiprocessing"):
+        for child in multiprocessing.active_children():
+            if not child.daemon:
+                child.terminate()
+
+
+def _kernels() -> Any:
+    try:
+        import hpcai._native as kernels
+    except ImportError:
+        return None
+    return kernels
+
+
+@functools.cache
+def _table(pid: int) -> int:
+    """Return the descriptor of the table of this process, whose ID is `pid`; -1 if it has none."""
+    return _kernels().make_signal_table() if _kernels() else -1
+
+
+class _ChildFilter:
+    """The arguments of `_filter` for a new child. A child that unpickles them calls it."""
+
+    def __init__(self) -> None:
+        pid = os.getpid()
+        is_worker = _inherited_table and not _installed
+        table = _inherited_table if is_worker else f"/proc/{pid}/fd/{_table(pid)}"
+        self.arguments = list(_filtered), pid, table
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _filter, self.arguments
+
+
+def _filter(numbers: list[int], parent: int, table: str, mask: Iterable[int] = ()) -> None:
+    """In a new child, filter these blocked signals, and then block only those of `mask`."""
+    global _inherited_table
+    _inherited_table = table
+    if kernels := _kernels():
+        install = functools.partial(kernels.filter_signals, numbers, parent, table)
+        install()
+        # A DataLoader's worker sets a handler for TERM, in place of the filter.
+        of_torch: Any = sys.modules.get("torch.utils.data._utils.signal_handling")
+        if set_handlers := getattr(of_torch, "_set_worker_signal_handlers", None):
+            of_torch._set_worker_signal_handlers = _blocking()(lambda: (set_handlers(), install()))
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+@contextlib.contextmanager
+def _blocking() -> Iterator[None]:
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, _filtered)
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+def _before_fork() -> None:
+    _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _filtered)
+    _forking.arguments = _ChildFilter().arguments
+
+
+def _in_forked_child() -> None:
+    """Restore the handlers from before hpcai's, unless the program has set its own since."""
+    while _installed:
+        number, handler, previous = _installed.pop()
+        if signal.getsignal(number) is handler:
+            signal.signal(number, previous)
+    numbers, parent, table = _forking.arguments
+    _filter(numbers, parent, table, _forking.mask)
+
+
+def _extend_multiprocessing() -> None:
+    """Give the children of spawn and forkserver the filter, and block signals until they have it.
+
+    The fork server and the resource tracker keep them blocked; they end with their parent.
+    """
+    from multiprocessing import process, util
+
+    start = process.BaseProcess.start
+
+    @functools.wraps(start)
+    def start_with_filter(child: Any) -> None:
+        child._hpcai_filter = _ChildFilter()
+        start(child)
+
+    process.BaseProcess.start = start_with_filter  # type: ignore[assignment]
+    util.spawnv_passfds = _blocking()(util.spawnv_passfds)
+    # Ranks under PBS may have inherited a blocked TERM (job.sh), which `terminate` sends.
+    util.register_after_fork(
+        util, lambda _: signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+    )
+
+
+class _MultiprocessingWatcher:
+    """An import finder that finds nothing, but sees when multiprocessing has defined Process."""
+
+    def find_spec(self, name: str, path: Any, target: Any = None) -> None:
+        if name == "multiprocessing.reduction":
+            _extend_multiprocessing()
+
+
+def watch_children() -> None:
+    """Give all later children of fork and of multiprocessing the filter."""
+    os.register_at_fork(
+        before=_before_fork,
+        after_in_parent=lambda: signal.pthread_sigmask(signal.SIG_SETMASK, _forking.mask),
+        after_in_child=_in_forked_child,
+    )
+    if "multiprocessing" in sys.modules:
+        _extend_multiprocessing()
+    else:
+        sys.meta_path.insert(0, _MultiprocessingWatcher())
