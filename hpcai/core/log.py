@@ -8,6 +8,7 @@ or after `import hpcai`.
 from __future__ import annotations
 
 import contextlib
+import functools
 import sys
 from typing import TYPE_CHECKING
 
@@ -33,6 +34,10 @@ def notice(message: str, program: str = ROOT) -> None:
     As `warn`, but on stderr the line lacks the word "warning".
     """
     _log(message, program, f"{program}: {message}\n")
+
+
+notice_once = functools.cache(notice)
+"""As `notice`, but a process gives each message only once."""
 
 
 def _log(message: str, program: str, line: str) -> None:

@@ -64,11 +64,7 @@ class BackgroundWork(Work):
 def should_overlap(comm: Communicator) -> bool:
     """Return whether to use the background thread: across nodes, with MPI_THREAD_MULTIPLE."""
     transport: Any = comm.transport
-    return (
-        comm.size > 1
-        and not comm.shares_memory
-        and transport.MPI.Query_thread() == transport.MPI.THREAD_MULTIPLE
-    )
+    return comm.size > 1 and not comm.shares_memory and transport.serves_threads(concurrently=True)
 
 
 def start(call: Callable[[], Any], tensors: Any) -> Work:

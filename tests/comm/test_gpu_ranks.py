@@ -129,7 +129,7 @@ def test_if_a_driver_refuses_arrays_go_through_the_host_with_one_warning(
     monkeypatch.setattr(peers, "PROOF_S", 0.3)
     from hpcai.comm.gpu import device as gpu_device
 
-    gpu_device._warn_once.cache_clear()
+    gpu_device.log.notice_once.cache_clear()
     part = comm.split(0)
     all_are_right(part)
     all_are_right(part.split(0))

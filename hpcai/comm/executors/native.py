@@ -47,6 +47,7 @@ from hpcai.comm.transport.shared_memory.node import (
     Node,
 )
 from hpcai.comm.watchdog import timeouts
+from hpcai.core import log
 from hpcai.core.xp import FOLD_CODES
 from hpcai.errors import RankFailed
 from hpcai.ops import native, wire
@@ -126,7 +127,12 @@ def why_not(transport: Transport) -> str:
         return "the ranks are threads"
     if is_encrypted(transport):
         return "messages travel over TLS"
-    return "" if abi.functions(transport.MPI) else "the binary interface of this MPI is unknown"
+    if abi.functions(transport.MPI):
+        return ""
+    reason = "the binary interface of this MPI is unknown"
+    if transport.ranks[transport.rank] == 0:
+        log.notice_once(f"collectives between nodes run in Python, which is slower: {reason}")
+    return reason
 
 
 class NativeExecutor:

@@ -123,7 +123,7 @@ class Device:
     def _warn_no_peer_access(self, why: str) -> None:
         if why and self.comm.rank == 0:
             way = "MPI" if self.mpi_takes_gpus else "the hosts"
-            _warn_once(
+            log.notice_once(
                 f"GPUs of a node do not reach each other's memory ({why}): arrays go through "
                 f"{way}, more slowly"
             )
@@ -383,9 +383,3 @@ def symmetric_empty(comm: DeviceComm, xp: Any, shape: tuple[int, ...], dtype: An
             if symmetric is not None:
                 return symmetric
     return xp.empty(shape, dtype)
-
-
-@functools.cache
-def _warn_once(text: str) -> None:
-    """Log a line once per process."""
-    log.notice(text)

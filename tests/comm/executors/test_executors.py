@@ -255,11 +255,27 @@ def test_schedules_that_were_dropped_are_built_again(comm, monkeypatch):
 
 @needs_kernels
 @pytest.mark.mpi(min_size=2)
-def test_an_unknown_mpi_gets_the_python_executor(comm, monkeypatch):
-    monkeypatch.setattr(abi, "VENDORS", ())
+@pytest.mark.parametrize("vendor", ["Cray MPICH", "unknown"])
+def test_an_mpi_of_any_name_gets_the_native_executor(comm, monkeypatch, vendor):
     monkeypatch.setattr(abi, "functions", abi.functions.__wrapped__)
-    monkeypatch.setattr(comm.transport.MPI, "Get_abi_version", lambda: (-1, -1), raising=False)
+    monkeypatch.setattr(comm.transport.MPI, "get_vendor", lambda: (vendor, (8, 1, 0)))
     nodes = across_nodes(comm, monkeypatch)
+    assert nodes.runner.why_python == ""
+    assert nodes.allreduce(np.ones(1))[0] == nodes.size
+
+
+@needs_kernels
+@pytest.mark.mpi(min_size=2)
+def test_a_job_says_once_that_it_has_left_a_fast_path(comm, monkeypatch, capsys):
+    MPI = comm.transport.MPI
+    native_executor.log.notice_once.cache_clear()
+    monkeypatch.setattr(abi, "functions", lambda MPI: None)
+    monkeypatch.setattr(MPI, "Query_thread", lambda: MPI.THREAD_SINGLE)
+    for _ in range(2):
+        nodes = across_nodes(comm, monkeypatch)
+        nodes.iallreduce(np.ones(1)).wait()
+    said = capsys.readouterr().err
+    assert said.count("run in Python") == said.count("without MPI_THREAD_") == (comm.rank == 0)
     assert "unknown" in nodes.runner.why_python
     assert nodes.allreduce(np.ones(1))[0] == nodes.size
 

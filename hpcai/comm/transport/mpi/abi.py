@@ -1,7 +1,8 @@
 """The ABI of the MPI library that mpi4py has loaded, for kernels built without mpi.h.
 
 A handle is an int in MPICH's ABI, which Intel MPI, Cray MPICH and MVAPICH share. It is a pointer in
-Open MPI's ABI and in the standard ABI of MPI 5.
+Open MPI's ABI and in the standard ABI of MPI 5. The kernels need to know nothing else about a
+library, since mpi4py gives them the handles' values.
 """
 
 from __future__ import annotations
@@ -9,9 +10,6 @@ from __future__ import annotations
 import ctypes
 import functools
 from typing import Any
-
-VENDORS = ("MPICH", "Intel MPI", "MVAPICH", "MVAPICH2", "Open MPI")
-"""The names that mpi4py gives to libraries of the first two ABIs."""
 
 NAMES = ("MPI_Isend", "MPI_Irecv", "MPI_Test")
 
@@ -24,13 +22,8 @@ def handle_bytes(MPI: Any) -> int:
 @functools.cache
 def functions(MPI: Any) -> list[int] | None:
     """Return the addresses of the functions of NAMES; None if the library's ABI is unknown."""
-    try:
-        has_standard_abi = hasattr(MPI, "Get_abi_version") and MPI.Get_abi_version()[0] == 1
-    except NotImplementedError:
-        has_standard_abi = False
-    if MPI.get_vendor()[0] not in VENDORS and not has_standard_abi:
-        return None
-    if not handle_bytes(MPI) == MPI._sizeof(MPI.Request) == MPI._sizeof(MPI.Datatype):
+    sizes = {MPI._sizeof(kind) for kind in (MPI.Comm, MPI.Request, MPI.Datatype)}
+    if sizes not in ({4}, {8}):
         return None
     # As the dynamic linker does for mpi4py: a profiler or a host program comes first, then the
     # module's own libraries.

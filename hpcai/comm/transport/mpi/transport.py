@@ -30,6 +30,7 @@ from hpcai.comm.transport.mpi.requests import AGREEMENT, MpiRequest
 from hpcai.comm.transport.shared_memory import mapping
 from hpcai.comm.transport.tls.route import Route, TlsRequest, meet, require_same_choice
 from hpcai.comm.watchdog import timeouts
+from hpcai.core import log
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.errors import HpcaiError, LaunchError, RankFailed
@@ -509,13 +510,17 @@ class MpiTransport:
         except self.MPI.Exception:
             return False
 
-    def serves_threads(self) -> bool:
+    def serves_threads(self, concurrently: bool = False) -> bool:
         """Return whether MPI's thread level lets any thread call, one at a time.
 
-        That takes MPI_THREAD_SERIALIZED, or MPI_THREAD_MULTIPLE beside a host's own calls.
+        That takes MPI_THREAD_SERIALIZED; `concurrently`, or beside a host's own calls, it takes
+        MPI_THREAD_MULTIPLE.
         """
-        required = self.MPI.THREAD_MULTIPLE if self.family.has_host else self.MPI.THREAD_SERIALIZED
-        return self.MPI.Query_thread() >= required
+        level = "THREAD_MULTIPLE" if concurrently or self.family.has_host else "THREAD_SERIALIZED"
+        serves = self.MPI.Query_thread() >= getattr(self.MPI, level)
+        if not serves and self.size > 1 and self.ranks[self.rank] == 0:
+            log.notice_once(f"MPI runs without MPI_{level}, so no collective overlaps other work")
+        return serves
 
     def describe(self) -> str:
         """Return the MPI library's name and version, and whether messages are encrypted."""

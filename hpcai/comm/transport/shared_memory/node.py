@@ -29,6 +29,7 @@ from hpcai.comm.transport.mpi import ulfm
 from hpcai.comm.transport.shared_memory import barriers, mapping, staging
 from hpcai.comm.transport.shared_memory.pool import BlockPool
 from hpcai.comm.watchdog import timeouts
+from hpcai.core import log
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.errors import HpcaiError, RankFailed, StallError
@@ -126,6 +127,11 @@ class Node:
             and grant_attach_rights(transport)
         ):
             self.has_cross_memory_attach = votes.all_true(transport, self.native.probe_attach())
+        if may_attach and not self.has_cross_memory_attach and launch().rank == 0:
+            log.notice_once(
+                "ptrace_scope or a container forbids cross-memory attach, so a node's ranks copy "
+                "long arrays twice; HPCAI_REACH=0 saves the attempt"
+            )
         self.native.use_membarrier(all(has_membarrier))
         self.native.attaches = self.has_cross_memory_attach
 

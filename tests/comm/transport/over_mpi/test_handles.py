@@ -27,21 +27,10 @@ def test_fortran_handles_are_signed_and_c_handles_are_pointers():
 
 
 @pytest.mark.parametrize(
-    "vendor, version, request_bytes, is_known",
-    [
-        ("MPICH", NotImplementedError, 4, True),
-        ("MPICH", (0, 0), 8, False),
-        ("other", (1, 0), 4, True),
-        ("other", (2, 1), 4, False),
-        ("other", NotImplementedError, 4, False),
-    ],
+    "size, request_size, is_known", [(4, 4, True), (8, 8, True), (4, 8, False), (16, 16, False)]
 )
-def test_only_functions_of_a_known_abi_are_used(
-    monkeypatch, vendor, version, request_bytes, is_known
-):
-    MPI = Mock(_sizeof=int, Comm=4, Datatype=4, Request=request_bytes, __file__="module")
-    MPI.get_vendor.return_value = vendor, ()
-    MPI.Get_abi_version.side_effect = [version]
+def test_the_sizes_of_handles_tell_the_abi(monkeypatch, size, request_size, is_known):
+    MPI = Mock(_sizeof=int, Comm=size, Datatype=size, Request=request_size, __file__="module")
     profiler = SimpleNamespace(MPI_Test=9)
     module = SimpleNamespace(MPI_Isend=1, MPI_Irecv=2, MPI_Test=3)
     monkeypatch.setattr(ctypes, "CDLL", {None: profiler, "module": module}.get)
