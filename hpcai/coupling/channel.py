@@ -505,7 +505,7 @@ class Channel:
         if not ulfm.enabled():
             self._abort_code = RankFailed.exit_code
             raise RankFailed(
-                f"{link.name} has failed: {failure}; under Open MPI's mpirun --with-ft ulfm it "
+                f"{link.name} has failed: {failure}; under Open MPI 5's mpirun --with-ft ulfm it "
                 "would be replaced"
             )
         link.abandon()

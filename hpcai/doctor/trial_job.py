@@ -14,18 +14,8 @@ from pathlib import Path
 from hpcai.comm.gpu.mpi_aware import SETTINGS
 from hpcai.comm.launch import launcher
 
-LAUNCHER_PREFIXES = (
-    *("PMI", "MPI_LOCAL", "HYDI_", "SLURM_", "SRUN_", "PALS_", "FLUX_", "PRTE_LAUNCHED"),
-    *("OMPI_COMM_", "OMPI_UNIVERSE_", "OMPI_FIRST_", "OMPI_APP_", "OMPI_NUM_"),
-    *("OMPI_MCA_orte_", "OMPI_MCA_ess"),
-)
-"""Prefixes of the variables that describe the running job and this rank.
-
-The new job must not inherit them.
-"""
-
 ALLOCATION_VARIABLES = (
-    *("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_CLUSTER_NAME", "SLURM_NETWORK", "SLURM_MPI_TYPE"),
+    *("SLURM_CLUSTER_NAME", "SLURM_NETWORK"),
     *("SLURM_JOB_ID", "SLURM_JOBID", "SLURM_JOB_NODELIST", "SLURM_NODELIST"),
     *("SLURM_NNODES", "SLURM_JOB_CPUS_PER_NODE", "SLURM_TASKS_PER_NODE"),
 )
@@ -115,9 +105,7 @@ def environment(
 
     An mpirun for one host gets no allocation, so that it stays on this node.
     """
-    kept = {
-        name: value for name, value in variables.items() if not name.startswith(LAUNCHER_PREFIXES)
-    }
+    kept = launcher.without(launcher.JOB_VARIABLES, variables)
     if launched_by == launcher.SRUN.name or len(hosts) > 1:
         kept |= {name: variables[name] for name in ALLOCATION_VARIABLES if name in variables}
         kept["SLURM_OVERLAP"] = "1"  # the running job holds all resources

@@ -177,6 +177,27 @@ Daemons beyond them are outer ones.
 UNKNOWN = "an unknown launcher"
 """The name of a launcher that is not in the table, once MPI has shown several ranks."""
 
+RANK_VARIABLES = (
+    *("PMI_FD", "PMI_PORT", "PMI_ID", "PMI_JOBID", "PMI_RANK", "PMI_SIZE", "PMI_LOCAL_", "PMIX_"),
+    *("PMI_CONTROL_", "PMI_SHARED_", "PMI_UNIVERSE_", "PMI_HOSTNAME", "SLURM_STEP"),
+    *("MPI_LOCAL", "HYDI_", "HYDRA_BSTRAP_", "I_MPI_INFO_", "I_MPI_PIN_INFO", "I_MPI_PIN_MAPPING"),
+    *("OMPI_COMM_", "OMPI_UNIVERSE_", "OMPI_FIRST_", "OMPI_APP_", "OMPI_NUM_", "PRTE_LAUNCHED"),
+)
+"""Prefixes of the variables that tie a process to its launcher."""
+
+JOB_VARIABLES = (
+    *RANK_VARIABLES,
+    *("SLURM_", "SRUN_", "PALS_", "FLUX_", "OMPI_MCA_orte_", "OMPI_MCA_ess"),
+)
+"""Those, and the prefixes of the variables that describe its job."""
+
+SITE_SETTINGS = (
+    *("SLURM_CONF", "SLURM_CLUSTERS", "SLURM_JWT", "SLURM_MPI_TYPE", "SLURM_HINT", "SLURM_EXIT_"),
+    *("PBS_CONF_FILE", "PBS_DEFAULT", "PBS_EXEC", "PBS_SERVER", "PALS_PMI", "PALS_CPU_BIND"),
+    *("PMIX_MCA_", "PMIX_PREFIX", "PMIX_INSTALL_", "PMIX_ROOT", "PMIX_HOME"),
+)
+"""Variables with such prefixes that a site or a user sets."""
+
 _by_mpi: dict[Launch, Launch] = {}
 """Maps what the variables say to what MPI has found since."""
 
@@ -218,6 +239,40 @@ def adopt_node(local_rank: int, local_size: int) -> None:
         )
 
 
+def without(prefixes: tuple[str, ...], variables: Variables) -> dict[str, str]:
+    """Return the variables that have none of these prefixes, and the site's settings."""
+    return {
+        name: value
+        for name, value in variables.items()
+        if name.startswith(SITE_SETTINGS) or not name.startswith(prefixes)
+    }
+
+
+def leave_shell_step() -> None:
+    """In the shell of `srun --pty`, hide the step from MPI, which would wait for its tasks."""
+    is_cray = "PALS_APID" in os.environ  # whose MPI may not start outside a step
+    if not launch().name and _is_typed() and not is_cray:
+        for name in os.environ.keys() - without(RANK_VARIABLES, os.environ).keys():
+            del os.environ[name]
+
+
+def _is_typed() -> bool:
+    """Return whether this process was started in the shell of `srun --pty`, and not as a task."""
+    if "SLURM_PTY_PORT" not in os.environ:
+        return False
+    has_pmi = "PMI_RANK" in os.environ or "PMIX_RANK" in os.environ
+    for pid in processes.ancestors(os.getppid()):
+        name = processes.name(pid)
+        if name.startswith(SRUN.daemons + OTHER_STARTERS):
+            break
+        if name.endswith("sh"):
+            # All tasks run a shell's script, and with PMI they can reach each other.
+            has_script = any(word[:1] != "-" for word in processes.words(pid, "cmdline")[1:])
+            if not has_script or (os.isatty(0) and not has_pmi):
+                return True
+    return False
+
+
 def row_of(name: str) -> LauncherRow | None:
     """Return the launcher of this `Launch.name`; None if the table has none."""
     return next((launcher for launcher in LAUNCHERS if launcher.name == name), None)
@@ -226,7 +281,7 @@ def row_of(name: str) -> LauncherRow | None:
 def _from_variables(variables: Variables) -> Launch:
     """Return what the variables say."""
     launcher = _innermost(variables, _ancestor_names if variables is os.environ else tuple)
-    if launcher is None:
+    if launcher is None or (launcher is SRUN and variables is os.environ and _is_typed()):
         return Launch("", 0, 1, 1)
     rank = int(variables[launcher.rank])
     size = _number(variables, launcher.size)

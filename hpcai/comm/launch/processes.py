@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 
@@ -12,6 +13,14 @@ def name(pid: int) -> str:
             return file.read().strip()
     except OSError:
         return ""
+
+
+def words(pid: int, file: str) -> list[str]:
+    """Return the words of a process's file in /proc; none if this process may not read it."""
+    try:
+        return os.fsdecode(Path(f"/proc/{pid}/{file}").read_bytes()).split("\0")[:-1]
+    except OSError:
+        return []
 
 
 def ancestors(pid: int) -> list[int]:

@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from hpcai.comm.launch import host
+from hpcai.comm.launch import host, processes
 from hpcai.comm.launch.launcher import launch
 from hpcai.core import environment
 from hpcai.core.commands import module_of
@@ -116,7 +116,7 @@ def _launcher_commands(size: int) -> list[tuple[int, str]]:
     pids = [int(entry) for entry in os.listdir("/proc") if entry.isdecimal()]
     for pid in pids:
         is_launcher = host.name(pid).startswith(LAUNCHERS)
-        if is_launcher and f"SLURM_JOB_ID={slurm_job}" in _words(pid, "environ"):
+        if is_launcher and f"SLURM_JOB_ID={slurm_job}" in processes.words(pid, "environ"):
             commands = _commands_of(pid)
             counts = [count for count, _ in commands]
             if sum(counts) == size or counts == [0]:
@@ -127,16 +127,8 @@ def _launcher_commands(size: int) -> list[tuple[int, str]]:
 def _commands_of(pid: int) -> list[tuple[int, str]]:
     """Return `parse` of the command line of the launcher `pid`; nothing if it is unreadable."""
     try:
-        return parse(_words(pid, "cmdline")[1:], Path(f"/proc/{pid}/cwd"))
+        return parse(processes.words(pid, "cmdline")[1:], Path(f"/proc/{pid}/cwd"))
     except (OSError, ValueError):
-        return []
-
-
-def _words(pid: int, name: str) -> list[str]:
-    """Return the words of a process's file in /proc; none if this process may not read it."""
-    try:
-        return os.fsdecode(Path(f"/proc/{pid}/{name}").read_bytes()).split("\0")[:-1]
-    except OSError:
         return []
 
 

@@ -782,7 +782,7 @@ class Options:
     elastic: Literal["never", "shrink", "grow"] = _failures(
         "never",
         "when ranks fail, continue from the state in memory, without them (shrink) or with new "
-        "ranks (grow); needs mpirun --with-ft ulfm",
+        "ranks (grow); needs Open MPI 5's mpirun --with-ft ulfm",
     )
     spare_ranks: int = _failures(
         0,

@@ -91,7 +91,6 @@ def test_one_process_is_started_however_often_mpi_is_asked_for(slurm, monkeypatc
     monkeypatch.setitem(
         sys.modules, "mpi4py", SimpleNamespace(MPI=MPI, rc=SimpleNamespace(finalize=True))
     )
-    monkeypatch.setenv("OMPI_MCA_osc", "^ucx")
     library.load.cache_clear()
     try:
         assert [library.load(), library.load()] == [MPI, MPI]

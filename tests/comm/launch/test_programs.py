@@ -74,7 +74,7 @@ def test_no_programs_are_known_if_the_launcher_or_its_file_is_gone(monkeypatch, 
     monkeypatch.setattr(programs.host, "ancestors", lambda pid: [beyond_pid_max])
     monkeypatch.setattr(programs.host, "name", lambda pid: "mpiexec")
     if arguments:
-        monkeypatch.setattr(programs, "_words", lambda pid, name: ["mpiexec", *arguments])
+        monkeypatch.setattr(programs.processes, "words", lambda pid, name: ["mpiexec", *arguments])
     assert programs.launched(5, {}) is None
 
 
@@ -95,7 +95,7 @@ def test_under_slurm_the_jobs_only_fitting_launcher_counts(monkeypatch, launcher
     ]
     monkeypatch.setenv("SLURM_JOB_ID", "7")
     monkeypatch.setattr(programs, "launch", lambda: Launch(launcher, 0, 5, 5))
-    monkeypatch.setattr(programs, "_words", lambda pid, name: files[pid][name])
+    monkeypatch.setattr(programs.processes, "words", lambda pid, name: files[pid][name])
     monkeypatch.setattr(programs.host, "ancestors", lambda pid: [])
     monkeypatch.setattr(programs.host, "name", lambda pid: files[pid]["cmdline"][0])
     monkeypatch.setattr(os, "listdir", lambda path: ["self", *map(str, range(len(files)))])

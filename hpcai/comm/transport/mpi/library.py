@@ -11,7 +11,7 @@ import time
 import warnings
 from typing import Any, NoReturn
 
-from hpcai.comm.launch import library_search, mismatch, pmi
+from hpcai.comm.launch import launcher, library_search, mismatch, pmi
 from hpcai.comm.launch.launcher import launch
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.errors import LaunchError
@@ -38,12 +38,9 @@ def load() -> Any:
 
     Raises: LaunchError if MPI cannot be loaded, or has already ended.
     """
-    # Open MPI's one-sided component over UCX prints errors on machines without its devices; hpcai
-    # does not use it. Programs that share a window must have the same components.
-    if os.environ.get("OMPI_NUM_APP_CTX", "1") == "1":
-        os.environ.setdefault("OMPI_MCA_osc", "^ucx")
     ulfm.prepare()
     if "mpi4py.MPI" not in sys.modules:
+        launcher.leave_shell_step()
         pmi.require_launcher()
     try:
         with pmi.short_lines():

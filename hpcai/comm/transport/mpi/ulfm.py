@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import os
+import re
 import signal
 import time
 from pathlib import Path
@@ -47,6 +48,11 @@ def enabled() -> bool:
     return os.environ.get(ENABLED) == "1"
 
 
+def is_offered_by(library: str) -> bool:
+    """Return whether a library of this version text has ULFM: Open MPI 5 or later."""
+    return re.search(r"Open MPI(?! v[1-4]\.)", library) is not None
+
+
 def prepare() -> None:
     """Configure Open MPI for ULFM, if that is enabled. Call it before MPI starts.
 
@@ -58,12 +64,30 @@ def prepare() -> None:
     if not enabled():
         return
     chosen = os.environ.get(COLLECTIVES, "")
-    if not chosen:
-        os.environ[COLLECTIVES] = "^han"
-    elif chosen.startswith("^") and not _without_han(chosen):
-        os.environ[COLLECTIVES] = f"{chosen},han"
-    os.environ.setdefault(TRANSPORTS, "^sm")
+    if not chosen or (chosen.startswith("^") and not _without_han(chosen)):
+        os.environ[COLLECTIVES] = _excluding("han", chosen or _site_choice("coll"))
+    os.environ.setdefault(TRANSPORTS, _excluding("sm", _site_choice("btl")))
     _end_with_launcher()
+
+
+def _site_choice(framework: str) -> str:
+    """Return the components that the site's file of parameters lists, which a variable would hide.
+
+    mpirun turns the user's own file into variables.
+    """
+    folder = os.environ.get("OPAL_SYSCONFDIR") or f"{os.environ.get('OMPI_LIBDIR_LOC')}/../etc"
+    with contextlib.suppress(OSError, IndexError):
+        text = Path(folder, "openmpi-mca-params.conf").read_text(errors="replace")
+        return re.findall(rf"^ *{framework} *= *([\w^,]*)", text, re.MULTILINE)[-1]
+    return ""
+
+
+def _excluding(component: str, chosen: str) -> str:
+    """Return a list of components without this one. A leading ^ negates a list."""
+    others = [name for name in chosen.lstrip("^").split(",") if name not in ("", component)]
+    if chosen and not chosen.startswith("^"):
+        return ",".join(others)
+    return "^" + ",".join([*others, component])
 
 
 def _end_with_launcher() -> None:
@@ -82,7 +106,7 @@ def _end_with_launcher() -> None:
 
 def why_not(library: str, growing: bool = False) -> str:
     """Return why ranks cannot survive a failure here, or (`growing`) be spawned; else empty."""
-    if "Open MPI" not in library:
+    if not is_offered_by(library):
         return (
             f"{library} cannot go on without a failed rank; use Open MPI 5, or go on from "
             "checkpoints with --resume auto"

@@ -535,13 +535,13 @@ def test_hpcai_finalizes_mpi_unless_the_program_imported_mpi4py_first(
     monkeypatch.delitem(sys.modules, "mpi4py.MPI", raising=False)
     if loaded:
         monkeypatch.setitem(sys.modules, "mpi4py.MPI", MPI)
-    monkeypatch.setenv("OMPI_MCA_osc", "^ucx,other")
+    variables = dict(library.os.environ)
     prepared = []
     monkeypatch.setattr(ulfm, "prepare", lambda: prepared.append(True))
     monkeypatch.setattr(library.atexit, "register", registered.append)
     monkeypatch.setattr(library, "load", lambda: MPI)
     assert LOAD.__wrapped__() is MPI
-    assert library.os.environ["OMPI_MCA_osc"] == "^ucx,other"
+    assert library.os.environ == variables
     assert prepared == [True]
     assert len(registered) == ours
     assert rc.finalize is (False if ours else finalize)
@@ -562,12 +562,9 @@ def test_hpcai_finalizes_mpi_unless_the_program_imported_mpi4py_first(
 
 
 def test_where_mpi_cannot_be_loaded_it_is_an_error_of_the_start(monkeypatch):
-    monkeypatch.setenv("OMPI_MCA_osc", "")
-    monkeypatch.delenv("OMPI_MCA_osc")
     monkeypatch.setitem(sys.modules, "mpi4py", None)
     with pytest.raises(LaunchError):
         LOAD.__wrapped__()
-    assert library.os.environ["OMPI_MCA_osc"] == "^ucx"
 
 
 @pytest.mark.parametrize(

@@ -161,3 +161,18 @@ def test_a_rank_waits_a_moment_to_learn_that_it_is_the_last(monkeypatch, failed,
     comm.Get_failed().Get_size = lambda: min(failed, comm.Iprobe.call_count)
     assert ulfm.is_last(Mock(comm=comm)) is is_last
     assert sum(clock.naps) == pytest.approx(waited_s)
+
+
+@pytest.mark.parametrize("of_site, transports", [("^uct", "^uct,sm"), ("self,sm,ofi", "self,ofi")])
+def test_the_components_of_the_sites_file_count(monkeypatch, tmp_path, of_site, transports):
+    text = f"btl = {of_site}\n# btl = tcp\nbtl_base_verbose = 0\ncoll=^hcoll\n"
+    (tmp_path / "openmpi-mca-params.conf").write_text(text)
+    monkeypatch.setenv("OPAL_SYSCONFDIR", str(tmp_path))
+    monkeypatch.setenv(ulfm.ENABLED, "1")
+    ulfm.prepare()
+    assert ulfm.os.environ[ulfm.TRANSPORTS] == transports
+    assert ulfm.os.environ[ulfm.COLLECTIVES] == "^hcoll,han"
+
+
+def test_open_mpi_4_is_not_advised_an_option_that_it_lacks():
+    assert "cannot go on without a failed rank; use Open MPI 5" in ulfm.why_not("Open MPI v4.1.6")
