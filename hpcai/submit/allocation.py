@@ -8,11 +8,18 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from hpcai.comm.launch import host
+from hpcai.comm.launch import host, launcher
 from hpcai.submit import gpus
 
 WHOLE_NODE = 0.75
 """A job with a larger share of a node's processors has the whole node: sites reserve a few."""
+
+OF_OUTER_JOB = (
+    *launcher.JOB_VARIABLES,
+    *("PBS_", "NCPUS", "HPCAI_FIRST_JOB", "HPCAI_RESTARTS", "HPCAI_SWEEP_INDEX"),
+    *("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL", "ZE_AFFINITY_MASK"),
+)
+"""Prefixes of the variables that a job must not inherit from the job in which it is submitted."""
 
 
 class Processors(NamedTuple):
@@ -49,6 +56,15 @@ def processors() -> Processors:
     except OSError:
         cores = len(cpus)
     return Processors(len(cpus), cores, host.node_cores(), os.cpu_count() or 1)
+
+
+def variables_for_new_job() -> dict[str, str]:
+    """Return this process's environment without what belongs to the job in which it runs."""
+    job = os.environ.get("SLURM_JOB_ID") or os.environ.get("PBS_JOBID")
+    variables = launcher.without(OF_OUTER_JOB if job else launcher.RANK_VARIABLES, os.environ)
+    if job and job in variables.get("TMPDIR", ""):  # the folder ends with that job
+        del variables["TMPDIR"]
+    return variables
 
 
 def count(text: str | None) -> int:

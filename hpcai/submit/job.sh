@@ -37,7 +37,7 @@ retry() { # COMMAND: try up to five times, since a busy or restarting server doe
 slurm_begin() {
     scheduler_name=Slurm
     job=$SLURM_JOB_ID
-    if [[ -n $job && -n $SLURM_ARRAY_JOB_ID ]]; then # a bare number may mean the whole array
+    if [[ -n $job && $job == "$SLURM_ARRAY_JOB_ID" ]]; then # this number means the whole array
         job=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID
     fi
     if is_count "$SLURM_RESTART_COUNT"; then restarts=$SLURM_RESTART_COUNT; fi
@@ -70,6 +70,7 @@ pbs_begin() {
     scheduler_name=PBS
     job=$PBS_JOBID
     if [[ -z $job ]]; then return; fi
+    trap 'signals+=USR1,' URG # for qsig, whose USR1 would kill the shell that PBS puts around the script
     pbs_query
     local runs
     runs=$(pbs_attribute run_count) # above 1 if PBS has preempted the job and run it again
@@ -204,6 +205,7 @@ prepare() { # WORK COMMAND: set launch, the launcher with its options, and what 
     child= timer= next_job= record=
     if [[ $launcher == auto && $elastic != never ]]; then launcher=mpirun; fi # others end all ranks when one fails
     if [[ $launcher == auto ]]; then launcher=${HPCAI_LAUNCHER:-auto}; fi
+    unset PMIX_NAMESPACE PMIX_RANK PMI_FD PMI_RANK PMI_SIZE # of a step that has submitted this job by hand
     "${scheduler}_begin"
 
     library=$(shielded "${python[@]}" -c 'import mpi4py
@@ -230,19 +232,29 @@ print(MPI.Get_library_version().strip("\0"))' 2>&1) || refuse 1 "${python[*]} ha
     eval "$plan"
 }
 
-# Ranks get TERM as USR1 too, since launchers take TERM as an order to kill. The trap uses nothing
-# but builtins: a signal is lost while a trap waits for a command.
-forward_signal() {
-    signals+=$1,
-    if [[ -n $child ]]; then kill -USR1 "$child" 2>/dev/null; fi
+# Intel's mpirun and sites' wrappers are scripts, which USR1 would kill.
+signal_launcher() { # PID: signal it, or the first processes below it, that take USR1 and are no shell
+    local field mask pid children missed=1 usr1=0x200
+    if [[ ! /proc/$1/exe -ef /bin/sh && ! /proc/$1/exe -ef $BASH ]]; then
+        while read -r field mask; do
+            [[ $field =~ ^Sig(Blk|Cgt) ]] && ((0x$mask & usr1)) && kill -USR1 "$1" && return 0
+        done <"/proc/$1/status"
+    fi
+    read -r -a children <"/proc/$1/task/$1/children"
+    for pid in "${children[@]}"; do signal_launcher "$pid" && missed=0; done
+    return "$missed"
 }
 
 # Bash's wait loses the exit code of a child that ends just as a signal arrives, and then waits for
 # any other child. So look for the end first, and pause by a builtin, which lets traps run.
-await_child() { # set code to the exit code of child
-    local silent
+await_child() { # pass signals on to child, and set code to its exit code
+    local silent forwarded=
     exec {silent}<> <(:)
     while kill -0 "$child" 2>/dev/null; do
+        if [[ $signals != "$forwarded" ]]; then # TERM as USR1 too: launchers take TERM as an order to kill
+            forwarded=$signals
+            signal_launcher "$child" || kill -USR1 "$child"
+        fi 2>/dev/null
         read -r -t 0.1 -u "$silent"
     done
     exec {silent}<&-
@@ -259,15 +271,14 @@ run_ranks() { # COMMAND: run it on all ranks, and set code
     local logged first shield=()
     # PBS sends TERM to all processes of the job, and mpirun would kill the ranks before their checkpoint.
     if [[ $scheduler == pbs && $launcher == mpirun ]] && env --block-signal=TERM true 2>/dev/null; then
-        shield=(env --block-signal=TERM)
+        shield=(env --block-signal=TERM --ignore-signal=TERM) # a script under dash unblocks it
     fi
     say "${launch[*]} $*  (restarts: $restarts)"
     logged=$(stat -Lc %s /proc/$$/fd/2 2>/dev/null) # bytes in the log before this launch
-    trap 'forward_signal USR1' USR1
-    trap 'forward_signal TERM' TERM
+    trap 'signals+=USR1,' USR1 # site.sh may have replaced the script's traps
+    trap 'signals+=TERM,' TERM
     "${shield[@]}" "${launch[@]}" "$@" &
     child=$!
-    if [[ -n $signals ]]; then kill -USR1 "$child"; fi
     await_child
 
     # When a rank exits with 85 or an error, srun and PALS terminate the slower ones and return

@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
+from hpcai.comm.transport.mpi import ulfm
 from hpcai.core import environment
 from hpcai.errors import UsageError
 from hpcai.submit.allocation import Allocation, Processors, count
@@ -203,10 +204,10 @@ def _open_mpi_options(facts: JobFacts, cores: int) -> list[str]:
         options += ["--map-by", f"{mapping}:PE={cores}" if cores else mapping]
         if not ranks_per_node:
             options += ["-n", str(sum(tasks))]
-    if facts.elastic != "never":
+    if facts.elastic != "never" and ulfm.is_offered_by(facts.library):  # else training says why not
         options += ["--with-ft", "ulfm"]
-    if facts.elastic == "grow":
-        options += ["--prtemca", "state_base_recoverable", "1"]
+        if facts.elastic == "grow":
+            options += ["--prtemca", ulfm.RECOVERABLE, "1"]
     return options
 
 
@@ -232,8 +233,9 @@ def _gpus_of_daemons(facts: JobFacts) -> dict[str, str | None]:
         variables.get("HYDRA_BOOTSTRAP", ""),
         *facts.options,
     ]
-    if facts.library.startswith("MPICH") and not re.search("[sr]sh", " ".join(agents)):
-        changes["CUDA_VISIBLE_DEVICES"] = None  # MPICH would copy this node's list to the others
+    is_hydra = "Open MPI" not in facts.library
+    if is_hydra and not re.search("[sr]sh", " ".join(agents)):
+        changes["CUDA_VISIBLE_DEVICES"] = None  # Hydra would copy this node's list to the others
 
     # Before 23.11 the daemons get the GPUs of one task each, unless they ask for more.
     gpus_per_task = count(variables.get("SLURM_GPUS_PER_TASK", "").rpartition(":")[2])
@@ -242,10 +244,8 @@ def _gpus_of_daemons(facts: JobFacts) -> dict[str, str | None]:
     if gpus_per_task and len(set(facts.allocation.tasks)) <= 1:
         changes["SLURM_GPUS_PER_NODE"] = str(gpus_on_node)
     elif gpus_per_job:
-        has_no_local_daemon = "Open MPI" in facts.library
-        changes["SLURM_GPUS"] = str(
-            gpus_per_job - gpus_on_node if has_no_local_daemon else gpus_per_job
-        )
+        # Open MPI has no daemon on this node.
+        changes["SLURM_GPUS"] = str(gpus_per_job if is_hydra else gpus_per_job - gpus_on_node)
     return changes
 
 

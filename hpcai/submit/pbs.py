@@ -6,7 +6,6 @@ log. Beside it, a file with the suffix .status names the newest job, and in the 
 
 from __future__ import annotations
 
-import os
 import re
 import shutil
 import subprocess
@@ -17,7 +16,7 @@ from shlex import quote
 
 from hpcai.core.text import short_repr
 from hpcai.errors import HpcaiError, UsageError
-from hpcai.submit import gpus, walltime
+from hpcai.submit import allocation, gpus, walltime
 from hpcai.submit.logs import LogPrinter
 from hpcai.submit.request import Job
 
@@ -41,7 +40,6 @@ RESERVED_RESOURCES = {
     "max_run_subjobs": "give --max-parallel instead",
 }
 
-_OF_EARLIER_JOBS = ("HPCAI_FIRST_JOB", "HPCAI_RESTARTS", "HPCAI_SWEEP_INDEX", "PBS_ARRAY_INDEX")
 _JOB_ID = re.compile(r"[0-9]+(\[[0-9]*\])?(\.[\w.@-]+)?")
 
 
@@ -218,10 +216,9 @@ def enqueue(path: Path) -> tuple[str, str]:
 
     Raises: UsageError if PBS refuses it.
     """
-    variables = {name: value for name, value in os.environ.items() if name not in _OF_EARLIER_JOBS}
     process = subprocess.run(
         ["qsub", str(path.absolute())],
-        env=variables,
+        env=allocation.variables_for_new_job(),
         capture_output=True,
         encoding="utf-8",
         errors="replace",

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from hpcai.core.text import counted
 from hpcai.errors import HpcaiError, UsageError
-from hpcai.submit import bash, checks, gpus, launchers
+from hpcai.submit import allocation, bash, checks, gpus, launchers
 from hpcai.submit.logs import LogPrinter
 from hpcai.submit.request import Job
 
@@ -218,6 +218,7 @@ def _sbatch(*words: str, stdin: str | None = None) -> subprocess.CompletedProces
     return subprocess.run(
         ["sbatch", *words],
         input=stdin,
+        env=allocation.variables_for_new_job(),
         capture_output=True,
         encoding="utf-8",
         errors="replace",

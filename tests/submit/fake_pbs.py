@@ -7,6 +7,8 @@ ranks:
 
 - qsub reads #PBS lines up to the first command; its command line wins. Only -V passes variables on.
 - A job starts in the home folder, in a session of its own, with OMP_NUM_THREADS set to ncpus.
+- A shell without traps reads the script's path from a pipe. When that shell ends, the session is
+  killed, unless PBS has sent TERM. qsig signals the whole session.
 - qdel, the walltime and preemption send TERM to all processes of that session, and KILL later.
 - qstat -f breaks long lines, and shows a finished job only with -x and job history.
 - mpiexec passes signals on to its ranks, which MPICH's launcher starts on this machine.
@@ -67,7 +69,7 @@ class Server:
         path.with_suffix(".new").replace(path)
 
     def order(self, job, what):
-        """Tell a job's MoM to delete, preempt, kill, or send USR1."""
+        """Tell a job's MoM to delete, preempt, kill, or send USR1 or URG."""
         (self.path(job) / what).touch()
 
     def close(self):
@@ -131,6 +133,7 @@ def queue_job(server, job, index, text, options):
     folder = server.path(job)
     folder.mkdir()
     (folder / "script").write_text(text)
+    (folder / "script").chmod(0o700)
     count, *resources = options["select"].split(":")
     chunk = dict(resource.split("=") for resource in resources)
     hosts = ["localhost"] if count == "1" else [f"node{node}" for node in range(int(count))]
@@ -171,10 +174,14 @@ def queue_job(server, job, index, text, options):
 
 
 def signal_session(session, number):
+    """Return whether the session had a living process."""
+    is_alive = False
     for entry in filter(str.isdigit, os.listdir("/proc")):
         with contextlib.suppress(OSError):
             if os.getsid(int(entry)) == session:
+                is_alive |= os.path.exists(f"/proc/{entry}/exe")
                 os.kill(int(entry), number)
+    return is_alive
 
 
 def mom(server, words):
@@ -195,21 +202,29 @@ def run_once(server, job):
     hours, minutes, seconds = map(int, attributes["Resource_List.walltime"].split(":"))
     deadline = time.monotonic() + 3600 * hours + 60 * minutes + seconds
     shell = subprocess.Popen(
-        ["bash", folder / "script"], env=attributes["variables"], cwd="/", start_new_session=True
+        ["bash"],
+        stdin=subprocess.PIPE,
+        env=attributes["variables"],
+        cwd="/",
+        start_new_session=True,
     )
+    with shell.stdin:
+        shell.stdin.write(f"{shlex.quote(str(folder / 'script'))}\n".encode())
     ending = None
-    while shell.poll() is None:
+    while shell.poll() is None or (ending and signal_session(shell.pid, 0)):
         time.sleep(0.05)
         orders = [
-            name for name in ("USR1", "delete", "preempt", "kill") if (folder / name).exists()
+            name
+            for name in ("USR1", "URG", "delete", "preempt", "kill")
+            if (folder / name).exists()
         ]
         for name in orders:
             (folder / name).unlink()
         is_late = time.monotonic() > deadline
         if "kill" in orders or (server.folder / "closed").exists() or (ending and is_late):
             signal_session(shell.pid, signal.SIGKILL)
-        elif orders == ["USR1"]:
-            signal_session(shell.pid, signal.SIGUSR1)
+        elif orders in (["USR1"], ["URG"]):
+            signal_session(shell.pid, signal.Signals[f"SIG{orders[0]}"])
         elif orders or is_late:
             ending = orders[0] if orders else "walltime"
             deadline = time.monotonic() + KILL_DELAY_S

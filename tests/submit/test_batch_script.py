@@ -124,6 +124,13 @@ ENDS = {
         "requeue 41_2\n",
         "requeued",
     ),
+    "submitted by a task of an array": (
+        "exit 85",
+        {"SLURM_ARRAY_JOB_ID": "30", "SLURM_ARRAY_TASK_ID": "2"},
+        0,
+        "requeue 41\n",
+        "requeued",
+    ),
     "cancelled": ("exit 85", {"state": "COMPLETING"}, 85, "", "Slurm is ending the job"),
     "too often": ("exit 85", {"SLURM_RESTART_COUNT": "3"}, 85, "", "restarted 3 times"),
     "not too often": ("exit 85", {"SLURM_RESTART_COUNT": "2"}, 0, "requeue 41\n", "restarts: 2"),
@@ -253,6 +260,36 @@ def test_signals_reach_training_as_usr1(monkeypatch, tmp_path, strike, does, wor
     assert (code, requeued) == (0, "requeue 41\n"), out
     assert words in out
     assert ("got USR1" in out) == ("got USR1" in does)
+
+
+def test_the_signal_passes_a_launcher_that_is_a_script(monkeypatch, tmp_path):
+    (tmp_path / "launcher.py").write_text(
+        "import signal; signal.signal(signal.SIGUSR1, lambda *_: exit(85))\n"
+        "open('bin/ready', 'w'); signal.pause()"
+    )
+    wrapper = f"set -o pipefail; trap : EXIT; {PYTHON_PATH} launcher.py | cat"
+    code, out, requeued = script_run(monkeypatch, tmp_path, wrapper, strike=signal.SIGUSR1)
+    assert (code, requeued) == (0, "requeue 41\n"), out
+    assert "a checkpoint is written" in out
+
+
+@pytest.mark.parametrize(
+    "scheduler, outer",
+    [
+        ("slurm", "SLURM_JOB_ID SLURM_ARRAY_JOB_ID SLURM_MEM_PER_CPU SRUN_CPUS_PER_TASK PMI_FD"),
+        ("slurm", "SLURM_JOB_ID SLURM_RESTART_COUNT SLURM_TRES_PER_TASK PMIX_NAMESPACE"),
+        ("slurm", "OMPI_COMM_WORLD_RANK"),
+        ("pbs", "PBS_JOBID PBS_ARRAY_INDEX PALS_RANKID HPCAI_RESTARTS CUDA_VISIBLE_DEVICES TMPDIR"),
+    ],
+)
+def test_a_job_inherits_settings_but_no_outer_job(monkeypatch, tmp_path, scheduler, outer):
+    settings = {"SLURM_CONF", "SBATCH_QOS", "PBS_SERVER", "PMIX_MCA_psec", "PMI_NO_FORK"}
+    command = f"#!/bin/bash\ncompgen -e > {tmp_path}/names; echo 8"
+    pretend(monkeypatch, tmp_path / "bin", sbatch=command, qsub=command)
+    for name in (*settings, *outer.split()):
+        monkeypatch.setenv(name, "7")
+    script.SCHEDULERS[scheduler].enqueue(tmp_path / "script")
+    assert {*settings, *outer.split()} & {*(tmp_path / "names").read_text().split()} == settings
 
 
 @pytest.mark.parametrize("probe", [":", "exit 1"])

@@ -15,7 +15,15 @@ from tests.submit.fake_pbs import Server
 from tests.submit.slurm_cluster import wait_for
 from tests.submit.test_slurm import TINY
 from tests.submit.test_submit import run
-from tests.support.command import MPIRUN, OPEN_MPI, environment, needs_mpirun, pretend, trains
+from tests.support.command import (
+    INTEL_MPI,
+    MPIRUN,
+    OPEN_MPI,
+    environment,
+    needs_mpirun,
+    pretend,
+    trains,
+)
 
 ROOT = Path(__file__).parents[2]
 
@@ -29,6 +37,9 @@ echo >> "rounds$PBS_ARRAY_INDEX"
 (($(wc -l < "rounds$PBS_ARRAY_INDEX") > ${1#--rounds=})) && exit 7
 while :; do sleep 0.05; done
 """
+
+TERMINATED = 256 + 15
+"""The exit status after qdel, which is that of the shell around the script."""
 
 ONE_PROCESS = '#!/bin/bash\nwhile [[ $1 != ./* ]]; do shift; done\nexec "$@"\n'
 """An mpiexec that runs ./PROGRAM once, for tests that need no MPI."""
@@ -199,7 +210,7 @@ def test_tasks_of_a_sweep_go_on_in_new_jobs_and_are_followed_to_their_ends(
     ) as following:
         try:
             wait_in(tmp_path / "a $b/pbs-1_1.log", "working")
-            subprocess.run(["qsig", "-s", "USR1", "1[1]"], check=True)
+            subprocess.run(["qsig", "-s", "URG", "1[1]"], check=True)
             out = following.communicate(timeout=120)[0]
         finally:
             following.kill()
@@ -253,10 +264,17 @@ def test_preemption_leaves_the_rerun_to_pbs_and_qdel_ends_the_run(pbs, submit, t
     pbs.order("1", "preempt")
     wait_in(log, "working", times=2)
     subprocess.run(["qdel", "1"], check=True)
-    assert exit_status(pbs, "1") == 85
+    assert exit_status(pbs, "1") == TERMINATED
     assert pbs.jobs() == ["1"]
     assert log.read_text().count("PBS is ending the job") == 2
     assert re.search(r"mpiexec -n 6 --ppn 3 --no-transfer .*\(restarts: 1\)", log.read_text())
+
+
+def test_qsig_requeues_the_run(pbs, submit, tmp_path):
+    submit("--", "./work", "--rounds=1")
+    wait_in(tmp_path / "logs/pbs-1.log", "working")
+    subprocess.run(["qsig", "-s", "URG", "1"], check=True)
+    assert [exit_status(pbs, job) for job in "12"] == [85, 7]
 
 
 @pytest.mark.parametrize("history, code", [(True, 137), (False, 1)])
@@ -278,7 +296,7 @@ def test_a_full_queue_ends_the_run_with_85(pbs, submit, tmp_path):
 
 @pytest.mark.long
 @needs_mpirun
-@pytest.mark.parametrize("launcher", ["mpirun"] if OPEN_MPI else ["mpirun", "mpiexec"])
+@pytest.mark.parametrize("launcher", ["mpirun"] if OPEN_MPI or INTEL_MPI else ["mpirun", "mpiexec"])
 def test_training_goes_on_after_the_warning_and_leaves_a_checkpoint_at_qdel(
     pbs, tmp_path, capsys, launcher
 ):
@@ -294,13 +312,14 @@ def test_training_goes_on_after_the_warning_and_leaves_a_checkpoint_at_qdel(
     )
     log = folder / "pbs-1.log"
     wait_for(lambda: trains(folder), lambda: log.read_text())
-    subprocess.run(["qsig", "-s", "USR1", "1"], check=True)
+    subprocess.run(["qsig", "-s", "URG", "1"], check=True)
     assert exit_status(pbs, "1") == 85, log.read_text()
     first = int(resume.newest(folder).name.split("-")[1])
     wait_in(log, f"continuing after step {first:,}")
     wait_for(lambda: (folder / "metrics.jsonl").read_text().count("\n") > first + 5, "more steps")
     subprocess.run(["qdel", "2"], check=True)
-    assert exit_status(pbs, "2") == 85, log.read_text()
+    assert exit_status(pbs, "2") == TERMINATED
+    assert log.with_suffix(".status").read_text().endswith(" 85\n"), log.read_text()
     assert int(resume.newest(folder).name.split("-")[1]) > first
     assert pbs.jobs() == ["1", "2"]
     assert log.read_text().count(f"hpcai: {launcher} ") == 2

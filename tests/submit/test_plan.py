@@ -123,6 +123,7 @@ FOUR = slurm_job("4", "64", NTASKS_PER_NODE="4")
         ),
         (PLAIN, slurm_job("4", "4"), {}, "", "other jobs may use the same cores"),
         (THREADED, slurm_job("256", "256"), {}, "", "more ranks than cores"),
+        (PLAIN, {}, {"library": "Open MPI v4.1.6", "elastic": "grow"}, "--bind-to none", ""),
         (PLAIN, FOUR, {"elastic": "grow"}, "", "new ranks need free cores"),
     ],
 )

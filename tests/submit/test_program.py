@@ -230,7 +230,7 @@ def test_a_named_site_file_that_is_missing_ends_the_job(monkeypatch, tmp_path):
 
 ENDS_ON_A_SIGNAL = """
 eval "$1"
-trap 'forward_signal USR1' USR1
+trap 'signals+=USR1,' USR1
 sleep 60 >/dev/null & # as the timer under PBS
 timer=$!
 sleep 60 >/dev/null &

@@ -25,6 +25,7 @@ needs_mpirun = pytest.mark.skipif(
 )
 LAUNCHER_VERSION = subprocess.getoutput(shlex.join([str(MPIRUN), "--version"]))
 OPEN_MPI = "Open MPI" in LAUNCHER_VERSION
+INTEL_MPI = "Intel" in LAUNCHER_VERSION
 HAS_ULFM = OPEN_MPI and not re.search(r"\(Open MPI\) [1-4]\.", LAUNCHER_VERSION)
 
 

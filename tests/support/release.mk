@@ -40,6 +40,7 @@ intel-test:
 ifeq ($(MPI),intel)
 	$(MAKE) MPI_RANKS="2 4" mpi-test
 	$(PYTEST) tests/comm/test_shared_jobs.py
+	pytest -q -m "" tests/submit/test_pbs.py -k after_the_warning
 else
 	$(MAKE) MPI=intel VENV=.venv-intel EXTRAS=test intel-test
 endif
@@ -52,7 +53,7 @@ OVER_UCX := $(AT_SITE) OMPI_MCA_pml=ucx OMPI_MCA_pml_ucx_tls=any OMPI_MCA_pml_uc
 
 ucx-test: $(LOWEST)/installed
 	$(OVER_UCX) mpirun -n 4 pytest -q
-	$(OVER_UCX) $(PYTEST) $(LAUNCHING)
+	$(OVER_UCX) $(PYTEST) $(LAUNCHING) tests/comm/launch/test_sites.py
 
 lowest-test: $(LOWEST)/installed
 	$(AT_SITE) $(PYTEST) -m "not slow"
