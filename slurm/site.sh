@@ -9,6 +9,7 @@
 # The environment with hpcai, if it is not active where you submit. `python` may be several words, as for a container.
 # source /path/to/venv/bin/activate
 # python=(apptainer exec /path/to/hpcai.sif python3)
+# export MPIR_CVAR_CH4_CMA_ENABLE=0             # MPICH 5 in rootless containers
 
 # How ranks are started: auto, srun (the site's default plugin), srun-PLUGIN (as srun-pmix, srun-pmi2, srun-cray_shasta), mpirun, or
 # pals (HPE's mpiexec). auto asks Python's MPI library and the scheduler. --launcher of a job wins.

@@ -52,7 +52,8 @@ MAX_BYTES = 4096
 MAX_DESCRIPTION_CHARACTERS = 300
 
 LOCK_HELD_ERRORS = (errno.EACCES, errno.EAGAIN)
-LOCKS_UNSUPPORTED_ERRORS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)
+LOCKS_UNSUPPORTED_ERRORS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL, 524)
+"""524 is the kernel's own ENOTSUPP, with which Cray's DVS answers."""
 
 Key = tuple[int, int]
 """A file's device and inode."""
@@ -177,7 +178,9 @@ class Locks:
                 return f"{folder} is in use by another run ({holder}); {advice}"
             if error.errno not in LOCKS_UNSUPPORTED_ERRORS:
                 os.close(handle)
-                raise
+                raise UsageError(
+                    f"{folder} cannot be locked: {error.strerror}; give another --run-dir"
+                ) from None
             log.warn(
                 f"{folder} cannot be locked ({error.strerror or error}): make sure that no other "
                 "run uses it"

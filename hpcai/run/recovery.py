@@ -134,7 +134,7 @@ class StepRecovery:
         if self._stalled_after == step:
             raise StallError(
                 f"ranks stalled twice after step {step:,} although none has failed; see "
-                "HPCAI_TIMEOUT"
+                "HPCAI_TIMEOUT_S"
             )
         self._stalled_after = step
 

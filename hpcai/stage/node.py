@@ -137,7 +137,7 @@ def _is_in_use(copy: Path) -> bool:
     descriptor = os.open(copy, os.O_RDONLY)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
+    except OSError:  # without locks on this file system, any copy may be in use
         return True
     finally:
         os.close(descriptor)

@@ -39,7 +39,9 @@ def activate(moved: dict[str, str], checkout: str | None) -> None:
         finder = StagedCheckout(os.path.join(ROOT, checkout))
         sys.meta_path.insert(0, finder)  # type: ignore[arg-type]
 
+    import contextlib
     import fcntl
 
     # The descriptor stays open on purpose: the lock lasts until the process ends.
-    fcntl.flock(os.open(ROOT, os.O_RDONLY), fcntl.LOCK_SH)
+    with contextlib.suppress(OSError):  # a file system without locks
+        fcntl.flock(os.open(ROOT, os.O_RDONLY), fcntl.LOCK_SH)

@@ -231,9 +231,10 @@ def test_a_lock_file_with_any_content_is_read_safely(tmp_path):
         assert description.isprintable()
 
 
-def test_without_locks_a_run_is_warned_and_goes_on(tmp_path, monkeypatch, capsys):
+@pytest.mark.parametrize("number", [lock.errno.ENOLCK, 524])
+def test_without_locks_a_run_is_warned_and_goes_on(tmp_path, monkeypatch, capsys, number):
     def none(handle, how):
-        raise OSError(lock.errno.ENOLCK, "No locks available")
+        raise OSError(number, "No locks available")
 
     monkeypatch.setattr(lock.fcntl, "lockf", none)
     locks = Locks([tmp_path])

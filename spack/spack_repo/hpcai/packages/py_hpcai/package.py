@@ -21,7 +21,7 @@ class PyHpcai(PythonPackage):
 
     with default_args(type="build"):
         depends_on("cxx")
-        depends_on("cmake@3.18:")
+        depends_on("cmake@3.19:")
         depends_on("ninja")
         depends_on("py-scikit-build-core@0.11:")
         depends_on("py-setuptools@77:")
