@@ -5,8 +5,10 @@ MPI that lies beside this Python.
 import contextlib
 import json
 import os
+import pty
 import re
 import signal
+import subprocess
 import sys
 import time
 from pathlib import Path
@@ -463,3 +465,54 @@ def test_srun_starts_the_console_script_in_a_folder_with_a_checkout(slurm, tmp_p
     )
     assert done.returncode == 0, done.stderr
     assert json.loads((tmp_path / "runs/digits-make/summary.json").read_text())["ranks"] == 2
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("launcher", ["auto", "mpirun"])
+def test_a_pytorch_loop_with_workers_goes_through_three_allocations(slurm, tmp_path, launcher):
+    pytest.importorskip("torch")
+
+    def result(name, *stops):
+        command = [sys.executable, "-m", "hpcai.submit", "--nodes=2", f"--launcher={launcher}"]
+        command += ["--log-dir=.", "--", Path(__file__).with_name("loop_with_workers.py")]
+        said = slurm.say(*command, name, *stops, env=environment(), cwd=tmp_path)
+        job = re.match(r"job (\d+)", said)[1]
+        log = tmp_path / f"slurm-{job}.log"
+        for count, stop in enumerate(stops, 1):
+            wait_for(
+                lambda count=count: (
+                    slurm.state(job) == "FAILED"
+                    or f"Restarts={count}" in slurm.say("scontrol", "show", "job", job)
+                ),
+                lambda: slurm.about(job),
+                pause=0.5,
+            )
+            assert f"left after step {stop + 1} with a checkpoint" in log.read_text(), slurm.about(
+                job
+            )
+            slurm.starts_again(job)
+        assert slurm.ends(job) == "COMPLETED", slurm.about(job)
+        (weights,) = re.findall(r"result 2 30 (.*)", log.read_text())
+        return weights
+
+    assert result("stopped", 3, 14) == result("undisturbed")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("plugin", ["none", "pmi2", "pmix"])
+def test_programs_in_an_interactive_shell(slurm, tmp_path, plugin):
+    """A typed program has one rank, and a step that is started there has all of its own."""
+    program = f"{sys.executable} -c 'import hpcai; print(hpcai.init().size)' >>sizes 2>>errors"
+    step = f"{next(iter(LAUNCHERS.values()))} --overlap -n2"
+    leader, terminal = pty.openpty()
+    with open(leader, "wb", buffering=0) as keyboard, open(terminal, "r+b", buffering=0) as tty:
+        command = ["srun", "-n2", f"--mpi={plugin}", "--pty", "sh"]
+        variables = environment(**slurm.environment)
+        shell = subprocess.Popen(command, stdin=tty, stdout=tty, env=variables, cwd=tmp_path)
+        try:
+            os.read(leader, 1)  # the prompt
+            keyboard.write(f"{program}; unset PMIX_NAMESPACE; {step} {program}; exit\n".encode())
+            shell.wait(60)
+        finally:
+            shell.kill()
+    assert (tmp_path / "sizes").read_text() == "1\n2\n2\n", (tmp_path / "errors").read_text()
