@@ -275,7 +275,8 @@ def test_a_job_says_once_that_it_has_left_a_fast_path(comm, monkeypatch, capsys)
         nodes = across_nodes(comm, monkeypatch)
         nodes.iallreduce(np.ones(1)).wait()
     said = capsys.readouterr().err
-    assert said.count("run in Python") == said.count("without MPI_THREAD_") == (comm.rank == 0)
+    counts = np.array([said.count("run in Python"), said.count("without MPI_THREAD_")])
+    assert comm.allreduce(counts).tolist() == [1, 1]
     assert "unknown" in nodes.runner.why_python
     assert nodes.allreduce(np.ones(1))[0] == nodes.size
 
