@@ -264,7 +264,7 @@ OTHERS = {
     "pip": "force-reinstall no-binary no-cache-dir no-deps no-index find-links",
     "mpi4py": "mpi-lib-version",
     "mpirun": "with-ft mca prtemca bind-to",
-    "Slurm": "cpu-bind multi-prog mpi ntasks-per-node exclude qos signal",
+    "Slurm": "cpu-bind multi-prog mpi ntasks-per-node exclude pty qos signal",
 }
 """The options that the pages name besides those of training, by program."""
 
