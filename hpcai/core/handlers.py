@@ -108,7 +108,7 @@ def _kernels() -> Any:
         import hpcai._native as kernels
     except ImportError:
         return None
-    return kernels
+    return kernels if hasattr(kernels, "filter_signals") else None  # not in an older build
 
 
 @functools.cache

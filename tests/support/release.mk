@@ -79,7 +79,7 @@ $(GCC_9):
 
 # Tests of the kernels' callers with AddressSanitizer and UBSan, in a copy of the tree.
 asan: $(VENV)/dev-$(MPI)
-	pip install -q 'nanobind>=2.4' 'cmake>=3.18' ninja
+	pip install -q 'nanobind>=2.4' 'cmake>=3.19' ninja
 	cmake -G Ninja -S . -B build/asan/kernels -DHPCAI_SANITIZE=ON -DCMAKE_BUILD_TYPE=Release -DPython_EXECUTABLE="$$(command -v python)"
 	cmake --build build/asan/kernels
 	rm -rf build/asan/tree && mkdir build/asan/tree && cp -rp hpcai tests bench pyproject.toml build/asan/tree
