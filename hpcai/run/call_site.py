@@ -7,10 +7,13 @@ from __future__ import annotations
 
 import dis
 import functools
+import inspect
 import itertools
+import sys
 import traceback
 import zlib
 from types import CodeType, FrameType
+from typing import Any
 
 CallStack = dict[tuple[int, CodeType], int]
 """The offset of the present instruction in each frame, by its id and its code."""
@@ -35,6 +38,17 @@ def discards_result(caller: FrameType) -> bool:
     return False
 
 
+def variables_of(frame: FrameType) -> dict[str, Any]:
+    """Return a frame's variables, without keeping their present values alive."""
+    snapshot = frame.f_locals
+    variables = dict(snapshot)
+    # Before Python 3.13 a function keeps this dict. A fourth reference is the program's `locals()`.
+    is_kept = type(snapshot) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED
+    if is_kept and sys.getrefcount(snapshot) <= 3:
+        snapshot.clear()
+    return variables
+
+
 def stack_of(caller: FrameType) -> CallStack:
     """Return where a frame and its callers are."""
     return {(id(frame), frame.f_code): frame.f_lasti for frame, _ in traceback.walk_stack(caller)}
@@ -52,7 +66,7 @@ def of_loop(caller: FrameType, entered: CallStack) -> tuple[int, list[int], list
         start = entered.get((id(frame), code), -1)
         for body, name in _for_statements(code):
             if body.start > start and frame.f_lasti in body:
-                values.append(frame.f_locals.get(name))
+                values.append(variables_of(frame).get(name))
         if start >= 0:
             break
     return checksum, lines, [value for value in values if type(value) is int]

@@ -754,7 +754,7 @@ class Run:
             if loop.has_batches:
                 self._check_first_batches(loader)
         saved = self._loops.begin(loop, self.step)
-        variables = dict(caller.f_locals)
+        variables = call_site.variables_of(caller)
         kept = tracked.begin_loop(variables, is_finished=self.is_catching_up)
         if loop.has_batches:
             self._open_feed(loop, loader, saved is None, any(loader is other for other in kept))

@@ -2,6 +2,7 @@
 
 import contextlib
 import random
+import weakref
 
 import numpy as np
 import pytest
@@ -385,3 +386,15 @@ def test_batches_in_place_of_steps_get_a_warning(tmp_path, capsys):
     start(tmp_path, phases)
     start(tmp_path, lambda run, make: list(run.batches([1])))
     assert "4 steps were not made by run.batches" in capsys.readouterr().err
+
+
+def test_a_run_keeps_no_earlier_value_of_a_variable_alive(tmp_path):
+    def body(run, make):
+        weights = run.track(weights=np.zeros(1))
+        references = []
+        for _ in run.steps(3):
+            references.append(weakref.ref(weights))
+            weights = run.track(weights=weights + 1)
+            make(sum(reference() is not None for reference in references))
+
+    assert start(tmp_path, body) == [0, 0, 0]

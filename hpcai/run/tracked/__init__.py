@@ -2,5 +2,6 @@
 
 kinds.py takes a value apart into a tree (tree.py), and puts it together again. writing.py and
 reading.py store trees in a checkpoint, resuming.py and recovering.py fit them to other ranks, and
-state.py joins these parts.
+state.py joins these parts. implicit.py adds what no program names, and forgotten.py warns of the
+rest.
 """

@@ -7,6 +7,7 @@ from collections.abc import Container, Sequence
 from types import FrameType, GeneratorType
 from typing import Any
 
+from hpcai.run.call_site import variables_of
 from hpcai.run.tracked import arrays, generators
 from hpcai.run.tracked.implicit import digest_of
 
@@ -28,7 +29,7 @@ class ForgottenState:
         has_scheduler = any(_is_one_of(value, _SCHEDULER) for value in kept)
         self._advice: dict[str, str] = {}
         self._streams: dict[str, tuple[Any, str]] = {}
-        for name, value in dict(caller.f_locals).items():
+        for name, value in variables_of(caller).items():
             is_iterator = type(value) is GeneratorType and not has_data
             if _is_one_of(value, _SCHEDULER) and not has_scheduler:
                 self._advice[name] = TRACK_IT
@@ -45,7 +46,7 @@ class ForgottenState:
         for name, (stream, before) in self._streams.items():
             if _progress(stream) != before:
                 self._advice[name] = LOOP_OVER_IT if inspect.isgenerator(stream) else TRACK_IT
-        variables = self._caller.f_locals
+        variables = variables_of(self._caller)
         for name in self._zeros:
             value = variables.get(name)
             if name not in tracked and type(value) in (int, float) and value:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import operator
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence, Sized
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -16,7 +16,6 @@ from hpcai.comm.communicator import Communicator
 from hpcai.core import log
 from hpcai.core.text import counted, name_list, one_line
 from hpcai.core.xp import Array, bfloat16
-from hpcai.data.loading.loader import Loader
 from hpcai.errors import CheckpointError, HpcaiError, UsageError
 from hpcai.reduce.gradients import GradientReducer
 from hpcai.run.state import Capture
@@ -250,7 +249,7 @@ class TrackedState:
         return {
             name: len(value)
             for name, value in self.values.items()
-            if isinstance(value, Loader) or hasattr(type(value), "last_batch")
+            if isinstance(value, Sized) and "last_batch" in dir(value)
         }
 
     def _undo_repeated_changes(self, variables: Mapping[str, Any]) -> None:
