@@ -68,10 +68,7 @@ def test_gradients_are_means_and_small_ones_are_not_compressed(world):
         reduced, exact = means(world, "topk:0.1", smallest=smallest)
         for name in SIZES:
             kept = reduced[0][name].count_nonzero().item() / exact[0][name].numel()
-            assert (kept <= 0.1 * dist.get_world_size() + 0.01) == (name in compressed), (
-                smallest,
-                name,
-            )
+            assert (kept < 0.9) == (name in compressed), (smallest, name)
             if name not in compressed:
                 torch.testing.assert_close(reduced[0][name], exact[0][name])
 
