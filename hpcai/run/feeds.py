@@ -43,13 +43,17 @@ class BatchFeed(ABC):
         self._batches = self._batches or self._rest_of_epoch()
         for batch, is_last in self._batches:
             if is_last:
-                self._batches = None
+                self.close()
             return batch, is_last
         raise UsageError(
             "batches expected a batch on each rank, got none from this "
             f"{type(self.loader).__name__}; give data for at least one batch, and for several "
             "epochs no iterator"
         )
+
+    def close(self) -> None:
+        """Drop the epoch's iterator. If the collector did, each worker would take 5 s to end."""
+        self._batches = None
 
     def steps_until(self, epoch: int) -> int | None:
         """Return about how many batches come before an epoch; None if that is unknown."""

@@ -225,7 +225,7 @@ class Run:
         assert stack is not None
         if self._loop is not None:
             self._loop.close()
-        self._feed = None  # ends a DataLoader's workers
+        self._close_feed()
         if isinstance(error, RankMismatch) and self.state is None and not self._is_advanced:
             error.args = (f"{error}{_SAME_DECISIONS}", *error.args[1:])
         if error is not None:
@@ -790,6 +790,7 @@ class Run:
             self._feeding.data = None  # this loop goes on from there
         else:
             epoch = 0 if self._feed is None else self._feed.state()["epoch"]
+            self._close_feed()
             self._feed = feed_of(loader, self.comm, (loop.first_step, epoch), is_tracked)
         self._feeding = loop
         state = self._feed.state()
@@ -803,6 +804,11 @@ class Run:
                 )
             self._feed.from_state(loop.data)
         self.epoch = self._feed.state()["epoch"] - loop.first_epoch
+
+    def _close_feed(self) -> None:
+        if self._feed is not None:
+            self._feed.close()
+        self._feed = None
 
     def _end_of(self, loop: LoopRecord) -> tuple[int | None, int | None]:
         """Return the step before which a loop ends at the latest, and the one that is expected."""

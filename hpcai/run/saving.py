@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import operator
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -169,7 +170,8 @@ class Saver:
         if self._votes_on_copies:
             self._copying = self._begin_task(copier.waiter())
         else:
-            files = self.comm.allreduce(int(self._writer.image is not None))  # also a barrier
+            # This also waits until all ranks have copied.
+            files = self.comm.allreduce_object(int(self._writer.image is not None), operator.add)
             self._write(copier.waiter())
             self._stop_looking = threading.Event()
             arguments = (self.retention, self._manifest, files, self._stop_looking)

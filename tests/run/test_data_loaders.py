@@ -1,6 +1,7 @@
 """`Run.batches` over PyTorch's DataLoaders, and PyTorch's state that nobody tracks."""
 
 import contextlib
+import multiprocessing
 import random
 
 import numpy as np
@@ -82,7 +83,9 @@ def test_random_transforms_depend_neither_on_workers_nor_on_restarts(tmp_path):
 
         return body
 
+    others = multiprocessing.active_children()
     start(tmp_path, with_loader(num_workers=1), leave_at=0)
+    assert set(multiprocessing.active_children()) <= set(others)
     made = start(tmp_path, with_loader(num_workers=2, persistent_workers=True))
     assert made == start(None, with_loader())
     assert len(set(sum(made, []))) == 2 * (5 * 3 + 3)
