@@ -778,7 +778,7 @@ class Run:
             self._loops.forget_batches(self.comm.broadcast_object(samples_of(loader)))
         elif self.comm.rank == 0 and not any(saved.has_batches for saved in self._loops.ahead):
             warn(
-                f"the checkpoint's {self.step:,} steps were not made by run.batches, which "
+                "the checkpoint's steps were not made by run.batches, which "
                 "therefore makes all its epochs; give it only those that are left"
             )
 

@@ -385,7 +385,7 @@ def test_an_edit_that_moves_one_loop_to_the_line_of_another_repeats_nothing(tmp_
 def test_batches_in_place_of_steps_get_a_warning(tmp_path, capsys):
     start(tmp_path, phases)
     start(tmp_path, lambda run, make: list(run.batches([1])))
-    assert "4 steps were not made by run.batches" in capsys.readouterr().err
+    assert "steps were not made by run.batches" in capsys.readouterr().err
 
 
 def test_a_run_keeps_no_earlier_value_of_a_variable_alive(tmp_path):

@@ -362,7 +362,7 @@ class _StubTransport(MpiTransport):
     def shared(self, bytes_per_rank: int) -> Array:
         return np.frombuffer(mmap.mmap(-1, self.size * bytes_per_rank), np.uint8)
 
-    def serves_threads(self) -> bool:
+    def serves_threads(self, concurrently: bool = False) -> bool:
         return True
 
     def describe(self) -> str:
