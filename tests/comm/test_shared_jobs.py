@@ -333,7 +333,8 @@ def test_mpi_finalize_is_the_hosts(job):
         say(comm.iallreduce(np.ones(1)).wait()[0])
     """
     code, out, err = job(host=(2, source))
-    assert (code, err) == (0, "")
+    notice = "hpcai: MPI runs without MPI_THREAD_MULTIPLE, so no collective overlaps other work\n"
+    assert (code, err) == (0, notice)
     assert sorted(out.splitlines()) == ["2.0"] * 2 + ["ended by hpcai: 0 by the host: True"] * 2
 
 
