@@ -54,7 +54,8 @@ def start_on_threads(folder, ranks, every, ending, at):
                 by_row=hpcai.sharded(np.zeros((len(rows), 2), np.int64)),
                 samples=hpcai.per_rank(np.zeros(1), merge="sum"),
             )
-            for step in run.steps(TOTAL):
+            # A stopped loop continues only with another total.
+            for step in run.steps(TOTAL + 1 + at if ending == "stop" else TOTAL):
                 make_step(state, step, comm)
                 by_row += rows[:, None]
                 samples += len(rows)
