@@ -744,7 +744,7 @@ class Run:
 
     def _begin_tracked(self, loop: LoopRecord, caller: FrameType, loader: Any) -> None:
         """Record a loop, and end a resume if it is the checkpoint's loop. Collective."""
-        from hpcai.run.tracked.forgotten import ForgottenState
+        from hpcai.run.tracked.forgotten import ForgottenState, keep_shuffle
 
         tracked = self._tracked
         resumption = tracked.resumption()
@@ -760,7 +760,11 @@ class Run:
             self._open_feed(loop, loader, saved is None, any(loader is other for other in kept))
         if self.is_catching_up or (resumption is None and loop.number):
             return
+        total = loop.total or 0
+        is_in_epoch = loop.outer and not loop.has_batches and self.step < total
+        put_back = keep_shuffle(variables.values(), kept, total if is_in_epoch else 0)
         tracked.seal(variables, is_branch=bool(self._source.origin))
+        put_back()
         if loop.number:  # drop what the code between finished loops has logged and requested
             self._exchange = StepExchange(self.votes)
         if self.comm.rank == 0 and self.folder is not None:

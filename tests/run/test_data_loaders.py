@@ -1,6 +1,7 @@
 """`Run.batches` over PyTorch's DataLoaders, and PyTorch's state that nobody tracks."""
 
 import contextlib
+import itertools
 import multiprocessing
 import random
 
@@ -214,8 +215,30 @@ def has_new_objects_in_each_fold(run, make):
             make(model(torch.ones(1)).item())
 
 
+def skips_to_its_place(run, make):
+    loader = data.DataLoader(SAMPLES, 5, shuffle=True)
+    for epoch in range(run.step // 3, 2):
+        torch.manual_seed(epoch)
+        rest = itertools.islice(loader, run.step % 3, None)
+        for _, batch in zip(run.steps(3 * (epoch + 1)), rest, strict=False):
+            make(batch.tolist())
+
+
+def makes_an_epoch_in_each_step(run, make):
+    loader = data.DataLoader(SAMPLES, 5, shuffle=True)
+    for _ in run.steps(6):
+        make([batch.tolist() for batch in loader])
+
+
 @pytest.mark.parametrize(
-    "body", [shuffles_in_place, has_a_huge_epoch, has_new_objects_in_each_fold]
+    "body",
+    [
+        shuffles_in_place,
+        has_a_huge_epoch,
+        has_new_objects_in_each_fold,
+        skips_to_its_place,
+        makes_an_epoch_in_each_step,
+    ],
 )
 def test_a_program_resumes_from_every_step(tmp_path, body):
     def seeded(run, make):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from types import FrameType, GeneratorType
 from typing import Any
 
@@ -15,7 +15,8 @@ TRACK_IT = "give it to run.track"
 LOOP_OVER_IT = "loop over run.batches({name})"
 
 _SCHEDULER = ("torch.optim.lr_scheduler", "LRScheduler")
-_LOADERS = [("torch.utils.data", "DataLoader"), ("hpcai.data.loading.loader", "Loader")]
+_DATA_LOADER = ("torch.utils.data", "DataLoader")
+_LOADERS = [_DATA_LOADER, ("hpcai.data.loading.loader", "Loader")]
 
 
 class ForgottenState:
@@ -55,6 +56,23 @@ class ForgottenState:
             f"no checkpoint holds {name}, so a resume starts it again; {advice.format(name=name)}"
             for name, advice in self._advice.items()
         ]
+
+
+def keep_shuffle(variables: Iterable[Any], kept: Sequence[Any], total: int) -> Callable[[], None]:
+    """Return a function that undoes a resume of PyTorch's generator, if that shuffles this loop.
+
+    A program that skips to its place in an untracked DataLoader needs the epoch's order again.
+    `total` is that of an epoch's unfinished loop, or 0.
+    """
+    shuffles = not any(_is_one_of(value, *_LOADERS) for value in kept) and any(
+        _is_one_of(value, _DATA_LOADER)
+        and _is_one_of(value.sampler, ("torch.utils.data", "RandomSampler"))
+        and value.sampler.generator is None
+        and 1 < len(value) <= total
+        and total % len(value) == 0
+        for value in variables
+    )
+    return generators.keep([generators.global_ones()["torch"]] if shuffles else [])
 
 
 def _is_one_of(value: Any, *classes: tuple[str, str]) -> bool:
