@@ -60,7 +60,7 @@ def main() -> None:
         kinds = Counter(call.kind for call in calls)
         to_host = sum(call.nbytes for call in calls if call.kind == "to host")
         on_device = kinds["on device"] + kinds["memset"]
-        waits = kinds["wait"] + kinds["poll"]  # without kernels, the first poll succeeds
+        waits = kinds["wait"]
         cells = name, kinds["kernel"], kinds["gemm"], on_device, to_host, waits, kinds["allocation"]
         print_row(*cells)
 

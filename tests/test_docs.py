@@ -48,7 +48,7 @@ INNER = {
     "comm.algorithms.table.build_joined",
     "reduce.wire.by_wire",
     "comm.algorithms.table.build",
-    *("comm.algorithms.node_messages.build", "comm.algorithms.node_messages.replace_steps"),
+    "comm.algorithms.node_messages.replace_steps",
     *(
         "nn.lora.adapted",
         "nn.lora.numbered_like",

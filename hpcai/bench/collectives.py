@@ -19,6 +19,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.core.xp import DTYPES, Array, to_library
 
 HPCAI = "hpcai"
+NCCL = "NCCL"
 IN_PLACE = "MPI, in place"
 OUT_OF_PLACE = "MPI, out of place"
 
@@ -69,6 +70,7 @@ def measure(
             bus_factor=kind.bus_factor(ranks),
             calls=measured.calls,
             mpi_in_place=is_in_place,
+            nccl=side_time(measured, NCCL) if NCCL in measured.samples else None,
         )
         report(row)
     return sweep.left_out
@@ -90,6 +92,8 @@ def contest(
     x = xp.zeros(n, dtype)
     hpcai_x = comm.adopt(x) if symmetric else x
     entries = {HPCAI: Entry(hpcai_x, *hpcai_call(comm, kind, hpcai_x)), **mpi_entries(mpi, kind, x)}
+    if kind.name == "allreduce" and not isinstance(mpi.nccl, str):
+        entries[NCCL] = Entry(x, partial(mpi.nccl.allreduce, x, "sum"), x)
 
     prepare = {}
     if x.nbytes >= REWRITTEN_BYTES:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterable
 from functools import lru_cache
 from typing import NamedTuple
@@ -17,6 +16,7 @@ from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.algorithms.schedule import Call
 from hpcai.comm.algorithms.table import WorldShape
 from hpcai.comm.cost_model import Constants
+from hpcai.core.environment import host_algorithm
 from hpcai.errors import UsageError
 from hpcai.train.buckets import CORE_BYTE_S, HANDOVER_S
 
@@ -57,7 +57,7 @@ def algorithm_of(recorded: RecordedCall, chosen_by: Constants) -> str:
         return recorded.call.form
     name = recorded.algorithm
     if name == "auto" and recorded.call.kind == "allreduce":
-        name = os.environ.get("HPCAI_ALGORITHM") or "auto"
+        name = host_algorithm()
     if name in ("auto", "node") and recorded.shape.nodes == 1:
         return "node"
     if name == "auto":

@@ -16,7 +16,6 @@ import numpy as np
 
 from hpcai import ops
 from hpcai.bench.site_mpi import SiteMpi
-from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.gpu.device import device_of
 from hpcai.comm.launch import host
@@ -168,20 +167,7 @@ class HostSurvey:
         xp = self.mpi.xp
         if xp is np or comm.size == 1:
             return ""
-        transfers = device_of(comm, xp)
-        messages = "CUDA-aware MPI" if transfers.mpi_takes_gpus else "pinned host memory"
-        paths = []
-        if comm.layout.largest > 1:
-            has_neighbors = len(comm.layout.nodes[comm.layout.node_of(comm.rank)]) > 1
-            lacks_ipc = has_neighbors and transfers.peers is None
-            why = votes.first(comm, transfers.why if lacks_ipc else "")
-            if why:
-                paths.append(f"{messages} on a node, since CUDA IPC is not used ({why})")
-            else:
-                paths.append("CUDA IPC on a node")
-        if len(comm.layout.nodes) > 1:
-            paths.append(messages + " between nodes")
-        return ", ".join(paths)
+        return device_of(comm, xp).paths
 
     def rank_bytes(self) -> int:
         """Return the memory that each rank may take, on its host and on its GPU."""

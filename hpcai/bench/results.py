@@ -78,7 +78,7 @@ class Duel:
     def as_json(self) -> dict[str, Any]:
         """Return all fields, and the figures that follow from them."""
         fields = {name: value for name, value in vars(self).items() if name != "nbytes"}
-        sides = {"hpcai": self._side_json(self.hpcai), "mpi": self._side_json(self.mpi)}
+        sides = {name: self._side_json(x) for name, x in fields.items() if isinstance(x, SideTime)}
         return {"size": self.nbytes, "speedup": self.speedup} | fields | sides
 
     def _side_json(self, side: SideTime) -> dict[str, Any]:
@@ -101,6 +101,7 @@ class CollectiveDuel(Duel):
     bus_factor: float
     calls: int
     mpi_in_place: bool
+    nccl: SideTime | None = None
 
     def busbw(self, side: SideTime) -> float:
         """Return the bus bandwidth in GB/s."""
@@ -173,11 +174,14 @@ class BenchResults:
         return duels
 
     def wrong(self) -> dict[str, int]:
-        """Return the wrong values of "hpcai" and "mpi"."""
+        """Return the wrong values of "hpcai", "mpi" and, if it has run, "nccl"."""
         hpcai_wrong = sum(duel.hpcai.wrong for duel in self.duels())
         # All codecs' rows share one measurement of MPI, so only the first counts.
         mpi_wrong = sum(duel.mpi.wrong for duel in [*self.collectives, *self.compression[:1]])
-        return {"hpcai": hpcai_wrong, "mpi": mpi_wrong}
+        wrong = {"hpcai": hpcai_wrong, "mpi": mpi_wrong}
+        if of_nccl := [duel.nccl.wrong for duel in self.collectives if duel.nccl]:
+            wrong["nccl"] = sum(of_nccl)
+        return wrong
 
     def as_json(self, verdict: dict[str, Any]) -> dict[str, Any]:
         """Return what --json writes."""

@@ -58,6 +58,8 @@ def compare(comm: Communicator, options: BenchOptions) -> BenchResults:
     results = BenchResults(survey.describe(), options)
     run = BenchRun(BenchSetting(comm, mpi, options, survey.rank_bytes()), results)
     run.show(text.header(results))
+    if mpi.nccl and isinstance(mpi.nccl, str):
+        run.show(f"  NCCL      not measured: {mpi.nccl}")
     run.measure(Budget(mpi, options.seconds))
 
     results.warnings = [

@@ -11,6 +11,8 @@ from hpcai.bench.kinds import CollectiveKind
 from hpcai.bench.timing import Work
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.gpu import mpi_aware
+from hpcai.comm.gpu.device import device_of
+from hpcai.comm.gpu.nccl import Nccl
 from hpcai.comm.gpu.pinned import Pinned
 from hpcai.comm.transport.mpi import library
 from hpcai.core.xp import Array, namespace
@@ -28,7 +30,8 @@ class SiteMpi:
     Attributes:
         world: mpi4py's communicator.
         stages: whether GPU arrays are staged through pinned host memory, because MPI is not known
-            to be CUDA-aware.
+            to be CUDA-aware, or would need the CUDA IPC that has failed.
+        nccl: a second rival in all-reduces on GPUs, or why it is absent.
     """
 
     def __init__(self, comm: Communicator, xp: Any = np):
@@ -39,6 +42,12 @@ class SiteMpi:
         self.stages = xp is not np and not mpi_aware.collectives_take_gpus(
             comm.transport, len(comm.layout.nodes)
         )
+        self.nccl: Nccl | str = ""
+        if xp is not np and comm.size > 1:
+            transfers = device_of(comm, xp)
+            transfers.winners = {}  # hpcai's side is its own kernels, even if a rival is tuned
+            self.stages |= bool(transfers.why)
+            self.nccl = transfers.nccl
         self._host: dict[str, tuple[Array, Pinned]] = {}
 
     def barrier(self) -> None:

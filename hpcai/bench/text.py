@@ -45,8 +45,8 @@ def header(results: BenchResults) -> str:
     facts["MPI"] = f"called through mpi4py, with MPI_THREAD_{machine.mpi.thread_level}"
     if machine.mpi.staged_through_host:
         facts["MPI"] += (
-            ". It is not known to be CUDA-aware, so its arrays are staged through pinned host "
-            "memory, and its times include the copies. python -m hpcai.doctor tries whether it is."
+            ". It is not known to take GPU addresses here, so its arrays are staged through pinned "
+            "host memory, and its times include the copies. hpcai doctor tries whether it does."
         )
     elif machine.gpu:
         facts["MPI"] += "; CUDA-aware: it gets the GPU's addresses"
@@ -94,16 +94,18 @@ def collective_head(kind: CollectiveKind) -> str:
 
 
 def collective_row(row: CollectiveDuel) -> str:
-    """Return a row of a collective's table."""
-    line = COLLECTIVE_SIZE.format(sizes.label(row.nbytes), row.count, row.type)
-    for side in (row.hpcai, row.mpi):
-        line += COLLECTIVE_SIDE.format(
-            _number(1e6 * side.time_s),
-            _bandwidth(row.algbw(side)),
-            _bandwidth(row.busbw(side)),
-            _wrong(side),
-        )
-    return f"{line}  {_speedup(row)}"
+    """Return a row of a collective's table. NCCL has a line below MPI."""
+
+    def cells(side: SideTime) -> str:
+        rates = _bandwidth(row.algbw(side)), _bandwidth(row.busbw(side))
+        return COLLECTIVE_SIDE.format(_number(1e6 * side.time_s), *rates, _wrong(side))
+
+    left = COLLECTIVE_SIZE.format(sizes.label(row.nbytes), row.count, row.type) + cells(row.hpcai)
+    lines = [f"{left}{cells(row.mpi)}  {_speedup(row)}"]
+    if row.nccl:
+        speedup = _speedup(Duel(row.nbytes, row.hpcai, row.nccl))
+        lines.append(f"{'NCCL:':>{len(left)}}{cells(row.nccl)}  {speedup}")
+    return "\n".join(lines)
 
 
 def no_sizes(kind: CollectiveKind) -> str:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from hpcai.bench import sizes
 from hpcai.bench.kinds import KINDS
-from hpcai.bench.results import BenchResults, CodecDuel, CollectiveDuel
+from hpcai.bench.results import BenchResults, CodecDuel, CollectiveDuel, Duel
 from hpcai.bench.sweep import MIN_ROUNDS
 from hpcai.core.text import counted
 from hpcai.reduce.codec_table import UNCOMPRESSED
@@ -85,6 +85,11 @@ def judge(results: BenchResults) -> BenchVerdict:
         *_describe_step(results),
         *_describe_omissions(results),
     ]
+    if duels := [Duel(row.nbytes, row.hpcai, row.nccl) for row in results.collectives if row.nccl]:
+        details.append(
+            f"The all-reduce has {_mean_speedup(duels):.2f} times NCCL's speed; after "
+            "hpcai doctor --tune, each size takes the faster one."
+        )
     if results.warnings:
         details.append(
             "Do not rely on these figures before you have dealt with the warnings above."
@@ -130,7 +135,7 @@ def _overall(outcomes: set[str]) -> str:
     return decided.pop() if decided else "tie"
 
 
-def _mean_speedup(rows: Sequence[CollectiveDuel]) -> float:
+def _mean_speedup(rows: Sequence[Duel]) -> float:
     return statistics.geometric_mean(row.speedup for row in rows)
 
 
@@ -236,6 +241,8 @@ def _describe_wrong_values(results: BenchResults) -> Iterator[str]:
             places.append("the gradient's all-reduce")
         if places:
             yield f"{name} gave wrong values in {', '.join(places)}."
+    if results.wrong().get("nccl"):
+        yield "NCCL gave wrong values in the all-reduce."
     if results.step is not None and results.step.hpcai.wrong:
         yield "The training steps of hpcai and MPI gave different parameters."
     yield "Do not train with this setup. python -m hpcai.doctor checks it."

@@ -109,7 +109,7 @@ class Background:
             if thread is self._caller:
                 self._waits_implicitly = False
             self._pending += 1
-        self._calls.put((call, arguments, streams.mark()))
+        self._calls.put((call, arguments, streams.mark(arguments)))
 
     def submit(self, call: Callable[[], Any]) -> None:
         """As `start`, but the caller's next call on a communicator waits instead of being refused.
@@ -307,9 +307,9 @@ class Request:
         # When the call has ended, one of these two lists has one item.
         self._result = list[Any]()
         self._error = list[BaseException]()
-        carrier.start(self._run_call, call, arguments)
+        carrier.start(self._run_call, call, *arguments)
 
-    def _run_call(self, call: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
+    def _run_call(self, call: Callable[..., Any], *arguments: Any) -> None:
         try:
             self._result.append(call(*arguments))
         except BaseException as error:

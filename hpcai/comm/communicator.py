@@ -10,7 +10,6 @@ or return garbage.
 from __future__ import annotations
 
 import contextlib
-import os
 import threading
 import warnings
 import weakref
@@ -59,8 +58,8 @@ from hpcai.comm.transport.shared_memory import node, staging
 from hpcai.comm.transport.threads import ThreadTransport
 from hpcai.comm.watchdog import stacks, timeouts
 from hpcai.core import eager
-from hpcai.core.environment import ALGORITHMS
-from hpcai.core.xp import FOLD_CODES, Array, namespace
+from hpcai.core.environment import ALGORITHMS, host_algorithm
+from hpcai.core.xp import FOLD_CODES, Array, gpu_of, namespace
 from hpcai.errors import HpcaiError, LaunchError, RankFailed, RankMismatch, StallError, UsageError
 from hpcai.ops import foreign
 
@@ -176,7 +175,7 @@ class Communicator:
         self._device: device.Device | None = None
         self._mpi: Any = None
         self._mixes_gpu_and_host = False  # some ranks pass GPU arrays, and others host arrays
-        self._preferred = os.environ.get("HPCAI_ALGORITHM") or "auto"
+        self._preferred = host_algorithm()
         self._fast_path = _no_fast_path if self._native is None else self._native.try_fast_path
 
     def __repr__(self) -> str:
@@ -348,8 +347,9 @@ class Communicator:
         xp = namespace(x)
         if not isinstance(x, xp.ndarray):
             raise TypeError(f"adopt expected a numpy array, got {type(x).__name__}")
-        symmetric = self.symmetric_empty(x.shape, x.dtype, xp)
-        symmetric[...] = x
+        with gpu_of(x):
+            symmetric = self.symmetric_empty(x.shape, x.dtype, xp)
+            symmetric[...] = x
         return symmetric
 
     @property
@@ -670,7 +670,8 @@ class Communicator:
             self._reduce_scatter_into(target, source, op)
             return out
 
-        copy = source.copy()
+        with gpu_of(source):
+            copy = source.copy()
         operands.release(x)
         reduced = self.reduce_scatter(copy, op, algorithm=algorithm)
         operands.store(out, reduced.reshape(shape))
@@ -1001,7 +1002,11 @@ class Communicator:
                 return on_copy
         self.guard.admit(start.__name__)
         message.drop_ended(self._messages)
-        started = start(self, x, peer, lane)
+        if type(x) is np.ndarray:
+            started = start(self, x, peer, lane)
+        else:
+            with gpu_of(x):
+                started = start(self, x, peer, lane)
         self._messages.append(started)
         return started
 
@@ -1326,7 +1331,8 @@ class Communicator:
             with borrowed.using() as view:
                 self._collective(kind, view, op, root, algorithm)
         else:
-            self._on_array(kind, result, op, root, algorithm)
+            with gpu_of(x):
+                self._on_array(kind, result, op, root, algorithm)
         return cast(T, result)
 
     def _on_number(self, kind: str, x: Any, op: Any, root: int, algorithm: str = "auto") -> Any:

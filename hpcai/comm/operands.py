@@ -13,7 +13,7 @@ import numpy as np
 
 from hpcai.comm import checks, scalars
 from hpcai.core.text import one_line
-from hpcai.core.xp import Array, copy_into, namespace, to_host
+from hpcai.core.xp import Array, copy_into, gpu_of, namespace, to_host
 from hpcai.ops import foreign
 
 PROBLEMS = (TypeError, ValueError, UserWarning)
@@ -173,10 +173,10 @@ def copy_to_chunk(out: Any, x: Any, rank: int, size: int) -> None:
             f"allgather expected out of {source.dtype}{[size, *source.shape]} or of as many "
             f"elements, got {view.dtype}{list(view.shape)}; for uneven parts, call allgatherv(x)"
         )
-    in_c_order = view if view.flags.c_contiguous else view.copy()
-    copy_into(in_c_order.reshape(size, source.size)[rank], source.reshape(-1))
-    if in_c_order is not view:
-        view[...] = in_c_order
+    with gpu_of(view):
+        in_c_order = view if view.flags.c_contiguous else view.copy()
+        copy_into(in_c_order.reshape(size, *source.shape)[rank, ...], source)
+        copy_into(view, in_c_order)
     release(x)
 
 

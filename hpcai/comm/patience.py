@@ -20,6 +20,7 @@ from collections.abc import Callable
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from hpcai.comm import background, pickles, votes
+from hpcai.comm.gpu import streams
 from hpcai.comm.watchdog import stacks, timeouts
 from hpcai.core import log, progress
 from hpcai.core.text import counted, duration, format_bytes
@@ -141,7 +142,17 @@ class SlowWork(Generic[T]):
 
         That needs no thread support of MPI, and errors come at once.
         """
-        self._worker = threading.Thread(target=self._execute, daemon=True, name="hpcai slow work")
+        gpu = None
+        with contextlib.suppress(KeyError, AttributeError, RuntimeError):  # no cupy, or no GPU
+            gpu = sys.modules["cupy"].cuda.Device()
+
+        def work() -> None:
+            if gpu is not None and gpu.id:  # a new thread starts on GPU 0
+                with contextlib.suppress(RuntimeError):
+                    gpu.use()
+            self._execute()
+
+        self._worker = threading.Thread(target=work, daemon=True, name="hpcai slow work")
         self._worker.start()
         try:
             self._done.wait(self._interval_s)
@@ -199,6 +210,7 @@ class SlowWork(Generic[T]):
 
     def _beat(self) -> None:
         """Run the heartbeat. If it fails, cancel the work, and raise unless that ends in time."""
+        streams.use_latest_gpu()
         try:
             self._meet_until_done()
         except Exception as error:

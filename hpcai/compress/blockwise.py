@@ -8,7 +8,7 @@ from __future__ import annotations
 import numpy as np
 
 from hpcai import ops
-from hpcai.compress.codec import Codec, Payload, State, check_payload, payload_library
+from hpcai.compress.codec import Codec, Payload, State, check_payload, on_any_gpu, payload_library
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import random
 from hpcai.ops.signature import takes
@@ -55,4 +55,6 @@ def blockwise(form: str, stochastic: bool, seed: int) -> Codec:
     def add(acc: Array, payload: Payload, weight: float) -> Array:
         return ops.add_blocks_into.trusted(acc, *payload_views(payload, acc), form, weight)
 
-    return Codec(form, encode, decode, init=lambda x: 0, keep=keep, add=add, put=put, cut=ops.BLOCK)
+    return on_any_gpu(
+        Codec(form, encode, decode, init=lambda x: 0, keep=keep, add=add, put=put, cut=ops.BLOCK)
+    )

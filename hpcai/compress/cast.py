@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from hpcai import ops
-from hpcai.compress.codec import Codec, Payload, State, check_payload, payload_library
+from hpcai.compress.codec import Codec, Payload, State, check_payload, on_any_gpu, payload_library
 from hpcai.core.xp import DTYPES, Array, namespace
 from hpcai.ops.signature import takes
 
@@ -56,4 +56,6 @@ def _cast(short_name: str) -> Codec:
     def add(acc: Array, payload: Payload, weight: float) -> Array:
         return ops.widen_scaled_into.trusted(acc, values(payload, acc), weight, True)
 
-    return Codec(name, encode, decode, summable=True, keep=keep, add=add, put=put, cut=1)
+    return on_any_gpu(
+        Codec(name, encode, decode, summable=True, keep=keep, add=add, put=put, cut=1)
+    )

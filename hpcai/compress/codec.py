@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.core.text import counted
-from hpcai.core.xp import Array, namespace
+from hpcai.core.xp import Array, gpu_of, namespace, on_its_gpu
 from hpcai.ops import signature
 from hpcai.ops.gpu import device
 from hpcai.ops.shapes import describe_argument
@@ -69,6 +69,11 @@ class Codec(NamedTuple):
     cut: int = 0
 
 
+def on_any_gpu(codec: Codec) -> Codec:
+    """Return a codec whose functions run on the GPU of their arrays."""
+    return codec._make(on_its_gpu(field) if callable(field) else field for field in codec)
+
+
 def encode_with_feedback(
     codec: Codec, x: Array, memory: Array, state: State
 ) -> tuple[Payload, State]:
@@ -78,9 +83,10 @@ def encode_with_feedback(
     """
     if codec.keep is not None:
         return codec.keep(x, memory, state)
-    memory += x
-    payload, state = codec.encode(memory, state)
-    memory -= codec.decode(payload, x.size)
+    with gpu_of(x):
+        memory += x
+        payload, state = codec.encode(memory, state)
+        memory -= codec.decode(payload, x.size)
     return payload, state
 
 
@@ -88,7 +94,8 @@ def add_decoded(codec: Codec, acc: Array, payload: Payload, weight: float) -> Ar
     """Add weight * the decoded payload to `acc` in place, and return `acc`."""
     if codec.add is not None:
         return codec.add(acc, payload, weight)
-    acc += np.float32(weight) * codec.decode(payload, acc.size)
+    with gpu_of(acc):
+        acc += np.float32(weight) * codec.decode(payload, acc.size)
     return acc
 
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcai.compress.codec import Codec, Payload, State, check_payload, payload_library
+from hpcai.compress.codec import Codec, Payload, State, check_payload, on_any_gpu, payload_library
 from hpcai.core.xp import Array, namespace
 from hpcai.ops import groups
 from hpcai.ops.blocks import BLOCK, block_count
@@ -116,7 +116,7 @@ def dynamiq(bits: int = DEFAULT_BITS) -> Codec:
     def add(acc: Array, payload: Payload, weight: float) -> Array:
         return decode_into(acc, payload, weight, add=True)
 
-    return Codec(name, encode, decode, keep=keep, add=add, put=put, cut=SPAN)
+    return on_any_gpu(Codec(name, encode, decode, keep=keep, add=add, put=put, cut=SPAN))
 
 
 def _widths(absmax: Array, group_scales: Array, plane_budget: int) -> Array:

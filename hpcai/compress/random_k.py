@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from hpcai import ops
-from hpcai.compress.codec import Codec, Payload, State, check_payload, payload_library
+from hpcai.compress.codec import Codec, Payload, State, check_payload, on_any_gpu, payload_library
 from hpcai.core.integers import ceil_div
 from hpcai.core.xp import Array, namespace, to_library
 from hpcai.ops import random, signature
@@ -69,4 +69,6 @@ def random_k(ratio: float, seed: int = 0) -> Codec:
         signature.require_indices(name, "block", indices, blocks)
         return ops.scatter_add_rows_into.trusted(acc, values, indices, weight)
 
-    return Codec(name, encode, decode, init=lambda x: 0, summable=True, keep=keep, add=add)
+    return on_any_gpu(
+        Codec(name, encode, decode, init=lambda x: 0, summable=True, keep=keep, add=add)
+    )

@@ -11,7 +11,7 @@ import math
 import numpy as np
 
 from hpcai import ops
-from hpcai.compress.codec import Codec, Payload, State, check_payload, payload_library
+from hpcai.compress.codec import Codec, Payload, State, check_payload, on_any_gpu, payload_library
 from hpcai.core.xp import Array
 from hpcai.ops import signature
 from hpcai.ops.signature import takes
@@ -59,7 +59,7 @@ def top_k(ratio: float) -> Codec:
     def kept_count(n: int) -> int:
         return min(n, max(1, round(ratio * n)))
 
-    return Codec(name, encode, decode, keep=keep, add=add)
+    return on_any_gpu(Codec(name, encode, decode, keep=keep, add=add))
 
 
 @takes(x="f32 n", memory="f32 n", writes="memory")

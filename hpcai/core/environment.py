@@ -22,10 +22,7 @@ MAX_TIMEOUT_S = 1e7
 """The longest time limit: a third of a year."""
 
 ALGORITHMS = ("auto", "node", "hierarchical", "ring", "halving_doubling", "mpi", "nccl")
-"""The all-reduce algorithms.
-
-nccl is only for arrays on GPUs, so HPCAI_ALGORITHM, which applies to all arrays, cannot name it.
-"""
+"""The all-reduce algorithms. nccl is only for arrays on GPUs."""
 
 BARRIERS = ("flat", "cache", "numa", "one")
 """The values of HPCAI_BARRIER, which selects the leaders at the barrier of a node.
@@ -77,7 +74,7 @@ VALID_TIMEOUTS = f"a number of seconds above 0, {MAX_TIMEOUT_S:.0f} at most"
 _TEXT = Variable(lambda text: "\0" not in text, "a text")
 
 VARIABLES: dict[str, Variable] = {
-    "ALGORITHM": _one_of(*ALGORITHMS[:-1]),  # all but nccl
+    "ALGORITHM": _one_of(*ALGORITHMS),
     "BARRIER": _one_of(*BARRIERS),
     "CACHE": _TEXT,
     "CONNECTIONS": _one_of("0", "1"),
@@ -204,3 +201,9 @@ def warn_unknown(program: str) -> None:
     """Log the line of `unknown()`, if any, once per process."""
     if text := unknown():
         log.notice(text, program)
+
+
+def host_algorithm() -> str:
+    """Return the all-reduce algorithm that $HPCAI_ALGORITHM chooses for host arrays."""
+    name = os.environ.get("HPCAI_ALGORITHM") or "auto"
+    return "auto" if name == "nccl" else name

@@ -6,12 +6,15 @@ Code asks an array for its library, instead of testing for a GPU.
 from __future__ import annotations
 
 import contextlib
+import functools
 import sys
-from collections.abc import Iterator, Sequence
-from typing import Any, TypeAlias
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, TypeAlias, TypeVar
 
 import ml_dtypes
 import numpy as np
+
+T = TypeVar("T")
 
 Array: TypeAlias = np.ndarray[Any, np.dtype[Any]]
 """An array of numpy, or of cupy, which has the same methods; type checkers see numpy's."""
@@ -66,9 +69,36 @@ def namespace(x: Any) -> Any:
     return cupy
 
 
+def gpu_of(x: Any) -> Any:
+    """Return a context in which the GPU of `x` is the current one, if `x` is an array of cupy.
+
+    cupy queues work on the current GPU, and does not order it with the work on the array's GPU.
+    """
+    return contextlib.nullcontext() if namespace(x) is np else x.device
+
+
+def on_its_gpu(function: Callable[..., T]) -> Callable[..., T]:
+    """Let a function run on the GPU of its first argument: an array, or a sequence of arrays."""
+
+    @functools.wraps(function)
+    def call(*arguments: Any, **named: Any) -> T:
+        x = arguments or tuple(named.values())
+        while type(x) in (tuple, list) and x:
+            x = x[0]
+        if namespace(x) is np:
+            return function(*arguments, **named)
+        with gpu_of(x):
+            return function(*arguments, **named)
+
+    return call
+
+
 def to_host(x: Array) -> Array:
     """Return `x` itself if it is a numpy array, else a host copy, which waits for the device."""
-    return x if namespace(x) is np else x.get()  # type: ignore[attr-defined]
+    if namespace(x) is np:
+        return x
+    with gpu_of(x):
+        return x.get()  # type: ignore[attr-defined]
 
 
 def to_library(x: Array, xp: Any) -> Array:
@@ -82,11 +112,15 @@ def to_library(x: Array, xp: Any) -> Array:
 
 def copy_into(out: Array, x: Array) -> None:
     """Copy `x` into `out`, of the same shape and dtype. Each may be on a device or on the host."""
-    if namespace(out) is np and namespace(x) is not np and out.flags.c_contiguous:
-        # Without a temporary array. cupy's `get` takes only a contiguous `out`.
-        x.get(out=out)  # type: ignore[attr-defined]
-    else:
-        out[...] = to_library(x, namespace(out))
+    xp = namespace(out)
+    if namespace(x) is not np and (xp is np or x.device != out.device):
+        # Without a temporary array if possible. cupy's `get` takes only a contiguous `out`.
+        is_direct = xp is np and out.flags.c_contiguous
+        with gpu_of(x):
+            x = x.get(out=out if is_direct else None)  # type: ignore[attr-defined]
+    if x is not out:
+        with gpu_of(out):
+            out[...] = to_library(x, xp)
 
 
 def accumulation_dtype(dtype: np.dtype) -> np.dtype:

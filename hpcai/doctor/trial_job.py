@@ -21,6 +21,15 @@ ALLOCATION_VARIABLES = (
 )
 """The variables by which srun, also as mpirun's agent, finds the allocation."""
 
+GPU_BINDING = (
+    "SLURM_GPUS_PER_TASK",
+    "SLURM_TRES_PER_TASK",
+    "SLURM_GPU_BIND",
+    "SLURM_TRES_BIND",
+    "SLURM_GRES_FLAGS",
+)
+"""Those by which srun binds ranks to GPUs, which decides whether CUDA IPC works."""
+
 OPEN_MPI_SETTINGS = {
     "OMPI_ALLOW_RUN_AS_ROOT": "1",
     "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
@@ -109,6 +118,8 @@ def environment(
     if launched_by == launcher.SRUN.name or len(hosts) > 1:
         kept |= {name: variables[name] for name in ALLOCATION_VARIABLES if name in variables}
         kept["SLURM_OVERLAP"] = "1"  # the running job holds all resources
+    if launched_by == launcher.SRUN.name:
+        kept |= {name: variables[name] for name in GPU_BINDING if name in variables}
     return kept | OPEN_MPI_SETTINGS
 
 

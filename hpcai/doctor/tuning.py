@@ -4,17 +4,23 @@ from __future__ import annotations
 
 import statistics
 import sys
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from time import perf_counter
+from typing import Any
 
 import numpy as np
 
 from hpcai.comm import cost_model
 from hpcai.comm.algorithms.table import SHORT, WorldShape
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.gpu import winners
+from hpcai.comm.gpu.device import device_of
 from hpcai.comm.levels import has_two_levels
 from hpcai.comm.protocols import is_encrypted
 from hpcai.comm.transport.shared_memory import staging
+from hpcai.errors import UsageError
+from hpcai.ops.gpu import device
 
 SIZES = tuple(8**k for k in range(1, 10))
 """Bytes of the arrays that --tune reduces: 8 B to 128 MiB."""
@@ -71,6 +77,36 @@ def tune(comm: Communicator, largest: int) -> int:
         lambda: str(cost_model.save(constants, library, shape)),
         cost_model.key(library, shape),
     )
+
+
+def tune_gpus(comm: Communicator, largest: int) -> int:
+    """If all ranks have GPUs, time the all-reduces there, and cache the fastest for each size.
+
+    Return the number of failures. Collective.
+    """
+    local_rank = comm.split_by_node().rank
+    try:
+        xp = comm.on_all(lambda: device.gpu(local_rank))
+    except UsageError:
+        return 0
+    names = runnable(comm)
+    if not names:
+        return 0
+    transfers = device_of(comm, xp)
+    nccl = "the job encrypts its messages" if is_encrypted(comm.transport) else transfers.nccl
+    if not isinstance(nccl, str):
+        names.append("nccl")
+    times = defaultdict[int, dict[str, float]](dict)
+    for nbytes, name, seconds in measure(comm, names, largest, xp):
+        times[nbytes][name] = seconds
+    fastest = {nbytes: min(row, key=row.__getitem__) for nbytes, row in times.items()}
+    if comm.rank == 0:
+        print(f"\nmicroseconds on GPUs{'' if 'nccl' in names else f' (without NCCL: {nccl})'}\n")
+        print(f"| bytes | {' | '.join(names)} | choice |\n|{'---|' * (len(names) + 2)}")
+        for nbytes, row in times.items():
+            cells = " | ".join(f"{1e6 * seconds:,.0f}" for seconds in row.values())
+            print(f"| {format_size(nbytes)} | {cells} | {fastest[nbytes]} |")
+    return save_to_cache(comm, lambda: str(winners.save(transfers.key, fastest)), transfers.key)
 
 
 def checking_s(comm: Communicator) -> float:
@@ -170,7 +206,9 @@ def runnable(comm: Communicator) -> list[str]:
     return names
 
 
-def measure(comm: Communicator, names: list[str], largest: int) -> Iterator[tuple[int, str, float]]:
+def measure(
+    comm: Communicator, names: list[str], largest: int, xp: Any = np
+) -> Iterator[tuple[int, str, float]]:
     """Yield (bytes, algorithm, seconds a call). Collective.
 
     The algorithms take turns at each size. The seconds are the median over all rounds of the
@@ -178,9 +216,9 @@ def measure(comm: Communicator, names: list[str], largest: int) -> Iterator[tupl
     reduces a long array first.
     """
     for name in names:
-        comm.allreduce(np.zeros(LONG_BYTES // 4, np.float32), algorithm=name)
+        _reduction(comm, xp.zeros(LONG_BYTES // 4, np.float32), name)()
     for nbytes in [size for size in SIZES if size <= max(largest, SIZES[0])]:
-        x = np.zeros(max(1, nbytes // 4), np.float32)
+        x = xp.zeros(max(1, nbytes // 4), np.float32)
         calls = {name: _reduction(comm, x, name) for name in names}
         first_call_s = {name: seconds_of(comm, call, 1) for name, call in calls.items()}
         affordable_rounds = np.array([TURN_S / max(first_call_s.values())])
@@ -199,7 +237,7 @@ def measure(comm: Communicator, names: list[str], largest: int) -> Iterator[tupl
 
 
 def _reduction(comm: Communicator, x: np.ndarray, name: str) -> Callable[[], object]:
-    return lambda: comm.allreduce(x, algorithm=name)
+    return lambda: device.synchronize(comm.allreduce(x, algorithm=name))
 
 
 def seconds_of(comm: Communicator, call: Callable[[], object], count: int) -> float:

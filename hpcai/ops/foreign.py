@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 
 from hpcai.core.text import one_line
-from hpcai.core.xp import Array, bfloat16, namespace, to_host
+from hpcai.core.xp import Array, bfloat16, gpu_of, namespace, to_host
 from hpcai.errors import UsageError
 from hpcai.ops.gpu.device import import_cupy
 
@@ -83,7 +83,7 @@ class Borrowed:
         view = cupy.asarray(
             SimpleNamespace(__cuda_array_interface__=interface | {"stream": None}, owner=x)
         )
-        with _device_of(view):
+        with gpu_of(view):
             _order_streams(cupy, self._stream, cupy.cuda.get_current_stream().ptr)
         return view
 
@@ -92,7 +92,7 @@ class Borrowed:
         cupy = namespace(self.view)
         if cupy is np:
             return
-        with _device_of(self.view):
+        with gpu_of(self.view):
             current = cupy.cuda.get_current_stream()
             if self._stream is None:
                 current.synchronize()
@@ -102,7 +102,7 @@ class Borrowed:
     @contextlib.contextmanager
     def using(self) -> Iterator[Array]:
         """Yield the view, with its GPU as the current device, and give it back afterwards."""
-        with _device_of(self.view):
+        with gpu_of(self.view):
             yield self.view
         self.give_back()
 
@@ -188,7 +188,7 @@ def in_library(values: Array, library: str, like: Any = None) -> Any:
     if library == "numpy":
         return values
     if library == "cupy":
-        with _device_of(like):
+        with gpu_of(like):
             return import_cupy().asarray(values)
     if library == "jax":
         jax = importlib.import_module("jax")
@@ -213,11 +213,6 @@ def _interface_of(x: Any) -> dict[str, Any] | None:
         return getattr(x, "__cuda_array_interface__", None)
     except KeyError:  # PyTorch's error for a dtype that the interface has no name for
         return None
-
-
-def _device_of(view: Array) -> Any:
-    """Return a context in which the view's GPU, if it has one, is the current device."""
-    return contextlib.nullcontext() if namespace(view) is np else view.device
 
 
 def _has_no_memory(tensor: Any) -> bool:

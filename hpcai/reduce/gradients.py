@@ -156,7 +156,8 @@ class GradientReducer:
         call = self._checked(f"{ROOT}[{len(self._started)}]", grads, weight)
         has_thread = self.comm.transport.serves_threads()
         executor = background.of_this_thread() if has_thread else background.Deferred()
-        self._started.append((call, background.Request(executor, self._reduce, call)))
+        with contextlib.nullcontext() if call.problem else call.gradients.device:
+            self._started.append((call, background.Request(executor, self._reduce, call)))
 
     def wait(self) -> list[Any]:
         """Wait for the started parts, and return for each what `mean` would. Collective.

@@ -11,7 +11,7 @@ import numpy as np
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.protocols import Collectives
 from hpcai.core import eager
-from hpcai.core.xp import Array
+from hpcai.core.xp import Array, on_its_gpu
 from hpcai.ops import foreign, native
 
 State = Any
@@ -82,6 +82,7 @@ def with_foreign_arrays(reducer: Reducer) -> Reducer:
     """
 
     @eager.function
+    @on_its_gpu
     def init(x: Array) -> State:
         if type(x) is np.ndarray or not foreign.is_foreign(x):
             return reducer.init(x)
@@ -89,6 +90,7 @@ def with_foreign_arrays(reducer: Reducer) -> Reducer:
             return reducer.init(view)
 
     @eager.function
+    @on_its_gpu
     @wraps(reducer.reduce)
     def reduce(x: Array, comm: Collectives, state: State) -> Reduced:
         if type(x) is np.ndarray or not foreign.is_foreign(x):
@@ -108,7 +110,8 @@ def with_foreign_arrays(reducer: Reducer) -> Reducer:
                 f"{error}"
             ) from None
 
-    return reducer._replace(init=init, reduce=reduce)
+    keep = on_its_gpu(reducer.keep) if reducer.keep else None
+    return reducer._replace(init=init, reduce=reduce, keep=keep)
 
 
 def in_default_float_mode(reducer: Reducer) -> Reducer:

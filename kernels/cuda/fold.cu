@@ -25,6 +25,15 @@ namespace hpcai {
 template <class A, class B = A>
 constexpr int kPieceElements = 16 / int(sizeof(A) > sizeof(B) ? sizeof(A) : sizeof(B));
 
+// A thread loads from so many ranks before it folds, since another GPU answers late.
+constexpr int kRanksInFlight = 4;
+
+template <int V, class Acc, class X>
+HPCAI_TILE void fold_rank(Acc* acc, const X* x, int rank, RuntimeOp op) {
+    if (rank > 0) return fold(acc, x, V, op);
+    for (int j = 0; j < V; ++j) acc[j] = widen(x[j]);
+}
+
 // fold_ranks of hpcai/fold_ranks.hpp for V elements at a time. All ranks' elements are read before
 // any is written.
 template <class Acc, class X>
@@ -39,13 +48,32 @@ HPCAI_TILE void fold_pieces(X* const* outs, int n_outs, const X* const* xs, int 
     const long step = long(gridDim.x) * blockDim.x * V;
     for (long at = (long(blockIdx.x) * blockDim.x + threadIdx.x) * V - (aligned ? first : 0);
          at < n; at += step) {
-        Acc acc[V];
+        Acc acc[V] = {};
         X x[V];
-        load<V>(x, global(xs[0]) + from, at, n, aligned);
-        for (int j = 0; j < V; ++j) acc[j] = widen(x[j]);
-        for (int r = 1; r < ranks; ++r) {
-            load<V>(x, global(xs[r]) + from, at, n, aligned);
-            fold(acc, x, V, op);
+        if (aligned && at >= 0 && at + V <= n) {
+#pragma unroll 1
+            for (int r = 0; r < ranks; r += kRanksInFlight) {
+                const X* sources[kRanksInFlight];
+                Vector<std::uint32_t, 4> words[kRanksInFlight] = {};
+#pragma unroll
+                for (int k = 0; k < kRanksInFlight; ++k)
+                    sources[k] = global(xs[r + k < ranks ? r + k : r]) + from + at;
+#pragma unroll
+                for (int k = 0; k < kRanksInFlight; ++k)
+                    if (r + k < ranks)
+                        words[k] = *reinterpret_cast<const Vector<std::uint32_t, 4>*>(sources[k]);
+#pragma unroll
+                for (int k = 0; k < kRanksInFlight; ++k) {
+                    memcpy(x, &words[k], sizeof x);
+                    if (r + k < ranks) fold_rank<V>(acc, x, r + k, op);
+                }
+            }
+        } else {
+#pragma unroll 1
+            for (int r = 0; r < ranks; ++r) {
+                load<V>(x, global(xs[r]) + from, at, n, false);
+                fold_rank<V>(acc, x, r, op);
+            }
         }
         if (divisor != Acc(1)) divide(acc, divisor, V);
         for (int j = 0; j < V; ++j) narrow(acc[j], x[j]);

@@ -133,21 +133,25 @@ def test_planted_faults_are_counted_named_and_fail_the_run(tmp_path):
     )
 
 
-@pytest.mark.long_except("staged")
+@pytest.mark.long_except("ipc_open")
 @launches
 @device.only_standin
-@pytest.mark.parametrize("is_aware", [False, True], ids=["staged", "cuda-aware"])
-def test_gpu_arrays_on_the_standin(is_aware, tmp_path):
+@pytest.mark.parametrize("way", ["staged", "aware", "ipc_open"])
+def test_gpu_arrays_on_the_standin(way, tmp_path):
     """Unless it is told to be aware, the stand-in crashes a rank whose MPI reads a GPU's address."""
-    variables = {"STANDIN_FAULTS": "aware", "HPCAI_GPU_MPI": "1"} if is_aware else {}
+    is_aware = way == "aware"
+    variables = {} if way == "staged" else {"STANDIN_FAULTS": way, "HPCAI_GPU_MPI": "1"}
     variables |= {
+        "STANDIN_DEVICES": "1" if is_aware else "2",
         "PYTHONPATH": os.pathsep.join([device.STANDIN, ROOT]),
         "HPCAI_CACHE": str(tmp_path),
     }
     arguments = ("--device", "cuda", "-b", "16K", "--compress", "int8")
     code, out, err, results = bench(2, tmp_path / "out.json", *arguments, **variables)
     assert code == 0, err
-    assert results["wrong"] == {"hpcai": 0, "mpi": 0}
+    assert results["wrong"] == {"hpcai": 0, "mpi": 0} | ({} if is_aware else {"nccl": 0})
+    assert ("NCCL not measured: rank 0" if is_aware else "times NCCL's speed") in out
+    assert is_aware or results["collectives"][0]["nccl"]["time_s"] > 0
     assert (len(results["collectives"]), len(results["compression"]), results["step"]["batch"]) == (
         5,
         1,
@@ -156,8 +160,8 @@ def test_gpu_arrays_on_the_standin(is_aware, tmp_path):
     assert results["mpi"]["staged_through_host"] != is_aware
     assert ("staged through pinned host memory" in out) != is_aware
     assert "driver for CUDA" in results["machine"]["gpu"]
-    assert results["machine"]["gpu_paths"] == "CUDA IPC on a node"
-    assert "hpcai uses CUDA IPC on a node" in out
+    assert (results["machine"]["gpu_paths"] == "CUDA IPC on a node") == (way != "ipc_open")
+    assert f"hpcai uses {results['machine']['gpu_paths']}" in out
 
 
 @pytest.mark.long

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import os
+import re
 import shutil
-import threading
-from concurrent.futures import ThreadPoolExecutor
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 from hpcai.ops.gpu import compiled
 from tests.cuda.launched import needs_compiler
+from tests.cuda.test_nvidia import FILES
+from tests.standin.simulated import wheel
 from tests.support import device as devices
 
 pytestmark = needs_compiler
@@ -22,7 +26,7 @@ def module(monkeypatch):
     """Loads the kernels of FILE as a new process does."""
     xp = devices.library("cupy")
     monkeypatch.setattr(compiled, "_module", compiled._module.__wrapped__)
-    return lambda: compiled._module(xp, FILE, "90").get_function("embed")
+    return lambda: compiled._module(xp, 0, FILE).get_function("embed")
 
 
 def test_a_cached_binary_is_reused_until_a_header_changes(module, monkeypatch, tmp_path):
@@ -42,25 +46,62 @@ def test_a_cached_binary_is_reused_until_a_header_changes(module, monkeypatch, t
     assert len([*(tmp_path / "kept").iterdir()]) == 2
 
 
-def test_threads_that_keep_the_same_binary_do_not_disturb_each_other(monkeypatch, tmp_path):
-    write = Path.write_bytes
-    both = threading.Barrier(2, timeout=60)
-
-    def together(path, binary):
-        write(path, binary)
-        both.wait()
-
-    monkeypatch.setattr(Path, "write_bytes", together)
-    kept = tmp_path / "kept.cubin"
-    with ThreadPoolExecutor(2) as threads:
-        list(threads.map(compiled._write, [kept] * 2, [b"binary"] * 2))
-    assert [*tmp_path.iterdir()] == [kept]
-    assert kept.read_bytes() == b"binary"
+def test_a_damaged_binary_is_compiled_again(module, monkeypatch, tmp_path):
+    monkeypatch.setenv("CUPY_CACHE_DIR", str(tmp_path))
+    module()
+    (kept,) = tmp_path.iterdir()
+    whole = kept.read_bytes()
+    kept.write_bytes(whole[:-1])
+    module()
+    assert kept.read_bytes() == whole
 
 
-def test_where_nothing_can_be_written_kernels_work_all_the_same(module, monkeypatch):
-    monkeypatch.setenv("CUPY_CACHE_DIR", "/proc/nowhere")
-    assert module()
+@pytest.mark.parametrize("folder", ["/proc/nowhere", "/proc"])
+def test_where_the_cache_cannot_be_written_kernels_are_kept_on_the_node(
+    module, monkeypatch, tmp_path, folder
+):
+    monkeypatch.setenv("CUPY_CACHE_DIR", folder)
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    module()
+    assert len(list(tmp_path.glob("*/*.cubin.z"))) == 1
+
+
+def with_real_cupy(program, *arguments, **variables):
+    variables = os.environ | {"PYTHONPATH": str(wheel.folder()), "CUPY_CACHE_DIR": ""} | variables
+    command = [sys.executable, "-c", program, *arguments]
+    return subprocess.run(command, env=variables, stdout=subprocess.PIPE, check=True).stdout
+
+
+@devices.only_standin
+def test_cupy_is_imported_although_the_home_cannot_be_written():
+    program = "from hpcai.ops.gpu import device; print(device.import_cupy().__name__)"
+    assert with_real_cupy(program, HOME="/proc/nowhere") == b"cupy\n"
+
+
+TO_THE_DRIVER = """
+import sys, unittest.mock, cupy
+from hpcai.ops.gpu import compiled
+cupy.cuda.compiler._get_arch_for_options_for_nvrtc = lambda arch: ("-arch=sm_90", "cubin")
+cupy.cuda.Device = lambda number: unittest.mock.Mock(compute_capability="90")
+cupy.cuda.Module = lambda: unittest.mock.Mock(load=sys.stdout.buffer.write)
+compiled.kernel(cupy, 0, sys.argv[1], "any")
+"""
+
+
+@devices.only_standin
+@pytest.mark.long_except("rails.cu")
+@pytest.mark.parametrize("file", FILES)
+def test_nvidias_tools_read_the_bytes_that_the_driver_gets(file, tmp_path):
+    tools = Path(pytest.importorskip("nvidia.cu13").__path__[0], "bin")
+    cubin = tmp_path / "cubin"
+    cubin.write_bytes(with_real_cupy(TO_THE_DRIVER, file, CUPY_CACHE_DIR=str(tmp_path)))
+    command = [tools / "cuobjdump", "--dump-sass", cubin]
+    code = subprocess.check_output(command, env={"NVDISASM_PATH": tools}, text=True)
+    assert "Function : " in code
+    if file == "fold.cu":
+        for kernel in re.findall(r"Function : fold_ranks_.*?\.{10}", code, re.S):
+            straight_runs = re.split(r"BRA|FADD|DADD|PRMT", kernel)
+            assert max(run.count("LDG.E.128") for run in straight_runs) == 4, "loads in flight"
 
 
 def test_only_attention_is_compiled_with_fused_multiply_add():

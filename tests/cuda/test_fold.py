@@ -43,7 +43,7 @@ def test_fold_ranks(kernels, name):
     where the arrays begin at different places.
     """
     for (code, op), ranks, (n, offset, grid, block, seed) in itertools.product(
-        enumerate(OPS), (2, 3), shapes()
+        enumerate(OPS), (2, 5), shapes()
     ):
         xs = [placed(hard(name, n, rank), offset * (1 + rank % 2)) for rank in range(ranks)]
         start = n // 5

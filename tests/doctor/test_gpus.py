@@ -126,17 +126,6 @@ def test_a_numpy_that_is_too_old_for_bf16_is_a_finding(monkeypatch, version, too
     assert ("bf16 on GPUs" in gpu_findings()) == too_old
 
 
-@pytest.mark.parametrize(("setting", "trusted"), [("auto", False), ("1", True)])
-def test_the_trial_between_nodes_does_not_count_where_cuda_ipc_has_failed(
-    monkeypatch, setting, trusted
-):
-    monkeypatch.setenv("HPCAI_GPU_MPI", setting)
-    monkeypatch.setattr(mpi_aware, "is_allowed", lambda transport: True)
-    transport = threads.alone().transport
-    assert mpi_aware.takes_gpus(transport)
-    assert mpi_aware.takes_gpus(transport, ipc_has_failed=True) == trusted
-
-
 def test_a_trial_that_hangs_keeps_what_it_has_reported(monkeypatch):
     hanging = [
         "sh",

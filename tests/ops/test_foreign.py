@@ -2,6 +2,8 @@
 their own streams.
 """
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 
@@ -306,3 +308,27 @@ def test_a_tensor_of_pytorch():
         return comm.allreduce(torch.ones(3)).tolist()
 
     assert threads.run(2, program) == [[2, 2, 2]] * 2
+
+
+def test_a_cuda_parameter_of_pytorch_is_written_under_no_grad(monkeypatch):
+    """PyTorch's own methods run, and refuse a parameter. Only the memory is the simulated GPU's."""
+    torch = pytest.importorskip("torch")
+    memory = device.library("cupy").zeros(3, np.float32)
+
+    class OnGpu(torch.Tensor):
+        is_cuda = True
+        __dlpack_device__ = memory.__dlpack_device__
+
+        def __dlpack__(self, **named):
+            super().__dlpack__()
+            return memory.__dlpack__(**named)
+
+    monkeypatch.setattr(torch.cuda, "current_stream", lambda _: SimpleNamespace(cuda_stream=0))
+
+    def program(comm):
+        parameter = torch.nn.Parameter(torch.zeros(3).as_subclass(OnGpu))
+        with torch.no_grad():
+            comm.broadcast(parameter if comm.rank else np.ones(3, np.float32))
+
+    threads.run(2, program)
+    assert memory.get().tolist() == [1, 1, 1]

@@ -170,8 +170,8 @@ class Call(NamedTuple):
         "kernel", with its name;
         "gemm", with the types as cuBLAS numbers them, such as "a=14 b=14 c=0 compute=68";
         "memset", or a copy "to host", "to device" or "on device";
-        "wait" for a "stream", an "event", the "device" or a "copy"; "poll" of a "stream" or an
-        "event";
+        "wait" for a "stream", an "event", the "device" or a "copy", or by "polling";
+        "poll" of a "stream" or an "event";
         "allocation" of "device" or "pinned" memory.
     """
 

@@ -9,7 +9,6 @@ from collections.abc import Sequence
 
 from hpcai.comm.algorithms.schedule import (
     Builder,
-    Call,
     OnNode,
     Rail,
     Schedule,
@@ -30,21 +29,14 @@ def replace_steps(schedule: Schedule, node: Rail, builder: Builder) -> Schedule:
     steps: list[Step] = []
     for step in schedule.steps:
         if isinstance(step, OnNode):
-            _add(builder, node, step, widens=False, divisor=1)
+            _add(builder, node, step)
             steps += builder.take_steps()
         else:
             steps.append(step)
     return builder.finish(schedule.widens)._replace(steps=steps, form=schedule.form)
 
 
-def build(node: Rail, call: Call, builder: Builder) -> Schedule:
-    """Return the schedule of a call whose ranks are all on one node. builder: an empty one."""
-    step = OnNode(call.kind, call.array, call.itemsize, node.size, call.root)
-    _add(builder, node, step, call.widens, call.divisor)
-    return builder.finish(call.widens)
-
-
-def _add(builder: Builder, node: Rail, step: OnNode, widens: bool, divisor: int) -> None:
+def _add(builder: Builder, node: Rail, step: OnNode) -> None:
     """Add the messages of a step, in rounds that each move one segment of every owner's chunk."""
     chunks = step.span.cut(step.owners, step.itemsize)
     longest = max(chunk.nbytes for chunk in chunks)
@@ -67,7 +59,7 @@ def _add(builder: Builder, node: Rail, step: OnNode, widens: bool, divisor: int)
                 for segment, row in zip(segments, arrived, strict=True):
                     builder.copy(segment, row)
             else:
-                _fold(builder, local, arrived, widens, divisor)
+                _fold(builder, local, arrived)
         if step.kind in ("allreduce", "allgather"):
             _exchange(builder, node, [local] * node.size, segments)
 
@@ -98,14 +90,9 @@ def _exchange(
         builder.send(node.peer(distance), outgoing[(node.position + distance) % node.size])
 
 
-def _fold(
-    builder: Builder, out: Span, operands: Sequence[Span], widens: bool, divisor: int
-) -> None:
-    """Fold the operands in their order. `out` is one of them, and the first may be overwritten."""
-    total = builder.scratch("total", 2 * out.nbytes) if widens else operands[0]
-    builder.copy(total, operands[0])
-    for folded_count, operand in enumerate(operands[1:], 2):
-        wide = builder.scratch("operand", 2 * out.nbytes) if widens else operand
-        builder.copy(wide, operand)
-        builder.fold(total, total, wide, divisor if folded_count == len(operands) else 1)
+def _fold(builder: Builder, out: Span, operands: Sequence[Span]) -> None:
+    """Fold the operands in their order. `out` is one of them, and the first is overwritten."""
+    total = operands[0]
+    for operand in operands[1:]:
+        builder.fold(total, total, operand, 1)
     builder.copy(out, total)

@@ -8,7 +8,7 @@ fold in the CPU's order, and give the same bytes.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -65,14 +65,14 @@ class GpuExecutor:
         transport: Transport,
         xp: Any,
         node: NodeGpus | None,
-        takes_gpus: bool,
+        staged: Collection[int],
         last_event: Any,
     ):
         """Make an executor.
 
         Args:
             node: runs the `OnNode` steps.
-            takes_gpus: whether the transport accepts device addresses.
+            staged: the ranks whose messages pass through pinned memory.
             last_event: the caller records it after each call, and makes the stream of the next
                 call wait for it.
         """
@@ -80,8 +80,9 @@ class GpuExecutor:
         self._xp = xp
         self._node = node
         self._last_event = last_event
-        self._staging = None if takes_gpus else pinned.Staging(transport, xp)
-        self.pacing = DEVICE_PACING if takes_gpus else STAGED_PACING
+        self._staged = staged
+        self._staging = pinned.Staging(transport, xp)
+        self.pacing = STAGED_PACING if len(staged) == transport.size else DEVICE_PACING
         self._scratch: list[Array] = []  # at most one array; a list, which outlives this object
         self._idle_events: list[Any] = []
         streams.keep_after(self, last_event, self._scratch)
@@ -89,7 +90,7 @@ class GpuExecutor:
     def compile(self, routine: Routine) -> GpuProgram:
         """Return what `run` takes, and grow the scratch memory if necessary."""
         schedule = routine.schedule
-        actions = gpu_plan.plan(schedule.steps, is_staged=self._staging is not None)
+        actions = gpu_plan.plan(schedule.steps, self._staged)
         for i, action in enumerate(actions):
             if isinstance(action, Copies):
                 actions[i] = action._replace(spans=self._xp.asarray(action.spans))
@@ -129,18 +130,17 @@ class GpuExecutor:
         def on_device(span: Span) -> Any:
             return memory.DeviceBytes(at(span), span.nbytes, buffers[span.buffer])
 
-        if staging is not None:
-            staging.release(activity)
+        staging.release(activity)
         for action in program.actions:
             match action:
                 case Send(slot, peer, span):
-                    if staging is None:
+                    if peer not in self._staged:
                         sent = on_device(span)
                     else:
                         sent = staging.download(at(span), span.nbytes, activity)
                     in_flight[slot] = transport.send(sent, peer, LANE)
                 case Receive(slot, peer, span):
-                    if staging is None:
+                    if peer not in self._staged:
                         buffer = on_device(span)
                     else:
                         buffer = staging.receive_buffer(slot, span.nbytes)
@@ -171,7 +171,6 @@ class GpuExecutor:
                             "encode", *operands, bases[ARRAY], at(records), np.uint32(key)
                         )
                 case Upload(slot, span):
-                    assert staging is not None
                     staging.upload(slot, at(span), activity)
                 case Copy(out, source) if out.nbytes == source.nbytes:
                     memory.copy(xp, at(out), at(source), out.nbytes)

@@ -7,7 +7,7 @@ and for nothing later.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -74,19 +74,18 @@ EARLIER_WORK = _Access(0, (), ())
 """The work before the call, which may have touched anything."""
 
 
-def plan(steps: Iterable[Step], is_staged: bool) -> list[Action]:
+def plan(steps: Iterable[Step], staged: Container[int]) -> list[Action]:
     """Return the actions for the steps of a schedule without an opening.
 
-    is_staged: messages pass through pinned memory.
+    staged: the peers whose messages pass through pinned memory.
 
     >>> first, second = Span(0, 0, 8), Span(0, 8, 16)
     >>> steps = [Fold(first, first, first, 1), Fold(second, second, second, 1)]
     >>> steps += [Send(0, 1, first), Await(0)]
-    >>> [type(action).__name__ for action in plan(steps, is_staged=False)]
+    >>> [type(action).__name__ for action in plan(steps, staged=())]
     ['Fold', 'Record', 'Fold', 'AwaitGpu', 'Send', 'Await']
     """
-    actions = _join_packs(steps)
-    return _with_waits(_with_uploads(actions) if is_staged else actions, is_staged)
+    return _with_waits(_with_uploads(_join_packs(steps), staged), staged)
 
 
 def cast_of(copy: Copy) -> str:
@@ -164,24 +163,24 @@ def _join_packs(steps: Iterable[Step]) -> Iterator[Action]:
         yield batch.action()
 
 
-def _with_uploads(actions: Iterable[Action]) -> Iterator[Action]:
-    """Yield the actions, with an `Upload` after the `Await` of each receive."""
+def _with_uploads(actions: Iterable[Action], staged: Container[int]) -> Iterator[Action]:
+    """Yield the actions, with an `Upload` after the `Await` of each staged receive."""
     received: dict[int, Span] = {}
     for action in actions:
         yield action
-        if isinstance(action, Receive):
+        if isinstance(action, Receive) and action.peer in staged:
             received[action.slot] = action.span
         elif isinstance(action, Await) and action.slot in received:
             yield Upload(action.slot, received.pop(action.slot))
 
 
-def _with_waits(unordered: Iterable[Action], is_staged: bool) -> list[Action]:
+def _with_waits(unordered: Iterable[Action], staged: Container[int]) -> list[Action]:
     """Insert an `AwaitGpu` before each message that needs queued work, and a `Record` after it."""
     actions: list[Action] = []
     queued = [EARLIER_WORK]  # the work that the host has not waited for
     record_positions = set()
     for action in unordered:
-        if isinstance(action, Send) or (isinstance(action, Receive) and not is_staged):
+        if isinstance(action, Send) or (isinstance(action, Receive) and action.peer not in staged):
             needed_count = _needed_by(action, queued)
             if needed_count:
                 record_positions.add(queued[needed_count - 1].after)

@@ -9,9 +9,10 @@ memory (node.py), and ranks on several nodes run the CPU's schedules on the GPU 
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, Protocol
 
 import numpy as np
@@ -22,8 +23,9 @@ from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.algorithms.schedule import Builder, Call, Rail, Schedule
 from hpcai.comm.executors.gpu import GpuExecutor
 from hpcai.comm.executors.python import Buffers, Routine
-from hpcai.comm.gpu import memory, mpi_aware, nccl, peers, pinned, streams
+from hpcai.comm.gpu import memory, mpi_aware, peers, pinned, streams, winners
 from hpcai.comm.gpu.direct import NodeCall
+from hpcai.comm.gpu.nccl import Nccl
 from hpcai.comm.gpu.node import ELEMENTWISE, NodeGpus
 from hpcai.comm.guard import CallGuard
 from hpcai.comm.plan_cache import Plan, PlanCache
@@ -31,7 +33,7 @@ from hpcai.comm.protocols import SplittableComm
 from hpcai.comm.runner import Runner, call_of
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.core import log
-from hpcai.core.xp import Array, namespace, on_host
+from hpcai.core.xp import Array, copy_into, namespace, on_host, to_host
 from hpcai.errors import UsageError
 from hpcai.ops.gpu.device import address
 
@@ -43,6 +45,7 @@ NOT_SHARED = "the hosts share no memory"
 class DeviceComm(SplittableComm, Protocol):
     """The part of a communicator that a Device uses."""
 
+    family: Any
     guard: CallGuard
     plans: PlanCache
     _device: Device | None
@@ -82,27 +85,68 @@ class Device:
     """Exchanges GPU arrays between the ranks of one communicator.
 
     Attributes:
+        gpu: the GPU on which it works: that of the communicator's first GPU array.
         peers: the GPUs of this rank's node; None if it is alone there or cannot address them.
-        why: the reason why `peers` is None; else empty.
-        mpi_takes_gpus: whether messages are sent from GPU memory; equal on all ranks.
+        why: why the ranks of some node cannot address each other's GPUs; else empty.
+        mpi_takes_gpus: whether messages between nodes are sent from GPU memory.
+        winners: the all-reduce algorithms that "auto" takes, by size (winners.py).
     """
 
     def __init__(self, comm: DeviceComm, xp: Any):
         """Collective. xp: the arrays' library."""
         self.comm = comm
         self.xp = xp
-        self.peers, self.why = self._attach()
-        is_expected = self.why in (TURNED_OFF, NOT_SHARED)
-        refusal = votes.first(comm.transport, None if is_expected else self.why)
-        self.mpi_takes_gpus = mpi_aware.takes_gpus(comm.transport, ipc_has_failed=bool(refusal))
-        self._warn_no_peer_access(refusal or "")
+        self.gpu = xp.cuda.Device()
+        # Of many small groups, only that of the job's first rank gives notices.
+        is_majority = 2 * comm.size > max(other.size for other in comm.family)
+        self._speaks = comm.rank == 0 if is_majority else comm.transport.ranks[comm.rank] == 0
+        neighbors = comm.layout.nodes[comm.layout.node_of(comm.rank)]
+        self.peers, why = self._attach() if len(neighbors) > 1 else (None, "")
+        self.why = votes.first(comm.transport, why) or ""
+        self._warn_no_peer_access(self.why)
+        self._warn_of_idle_gpus()
+        self.mpi_takes_gpus = mpi_aware.takes_gpus(comm.transport)
+        staged: Sequence[int] = neighbors if self.peers is None else ()  # MPI would need IPC too
+        if not self.mpi_takes_gpus:
+            staged = range(comm.size)
         self._node = None if self.peers is None else NodeGpus(self.peers, comm._meet)
         self._last_work = streams.WatchedWork(comm.transport, xp.cuda.Event(disable_timing=True))
-        self._executor = GpuExecutor(
-            comm.transport, xp, self._node, self.mpi_takes_gpus, self._last_work.event
-        )
+        self._executor = GpuExecutor(comm.transport, xp, self._node, staged, self._last_work.event)
         self._bounce: pinned.BounceBuffer | None = None
-        self._nccl: nccl.Nccl | None = None
+        self._nccl: Nccl | str | None = None
+        loaded = None if comm.rank else winners.load(self.key, comm.transport, comm.shares_memory)
+        self.winners: dict[int, str] = comm.transport.broadcast_object(loaded) or {}
+
+    @property
+    def paths(self) -> str:
+        """How arrays travel between the ranks, in words."""
+        paths = []
+        if self.why:
+            paths.append(f"pinned host memory on a node, since CUDA IPC is not used ({self.why})")
+        elif self.comm.layout.largest > 1:
+            paths.append("CUDA IPC on a node")
+        if len(self.comm.layout.nodes) > 1:
+            way = "CUDA-aware MPI" if self.mpi_takes_gpus else "pinned host memory"
+            paths.append(f"{way} between nodes")
+        return ", ".join(paths)
+
+    @property
+    def key(self) -> str:
+        """What the times of its algorithms depend on."""
+        comm = self.comm
+        name = self.xp.cuda.runtime.getDeviceProperties(self.gpu.id)["name"].decode()
+        shape = f"{comm.size} ranks, {len(comm.layout.nodes)} nodes"
+        return f"{shape} with {name}; {self.paths}; {comm.transport.describe()}"
+
+    @property
+    def nccl(self) -> Nccl | str:
+        """NCCL's communicator of these ranks, or why there is none. The first use is collective."""
+        if self._nccl is None:
+            try:
+                self._nccl = Nccl(self.comm.transport, self.xp)
+            except peers.GpuSetupError as error:
+                self._nccl = str(error)
+        return self._nccl
 
     def _attach(self) -> tuple[peers.Peers | None, str]:
         """Return the node's peers, or None and the reason why there is no peer access."""
@@ -120,13 +164,47 @@ class Device:
             return None, node_peers.refusal
         return node_peers, why
 
+    def _notice(self, message: str) -> None:
+        if self._speaks:
+            log.notice_once(message)
+
     def _warn_no_peer_access(self, why: str) -> None:
-        if why and self.comm.rank == 0:
-            way = "MPI" if self.mpi_takes_gpus else "the hosts"
-            log.notice_once(
-                f"GPUs of a node do not reach each other's memory ({why}): arrays go through "
-                f"{way}, more slowly"
+        if why not in ("", TURNED_OFF, NOT_SHARED):
+            remedy = "; under Slurm, give srun --gpus-per-node or --gres-flags=allow-task-sharing"
+            self._notice(
+                f"GPUs of a node do not reach each other's memory ({why}): arrays go through the "
+                f"hosts, more slowly{'' if ulfm.enabled() or 'memory' in why else remedy}"
             )
+
+    def _warn_of_idle_gpus(self) -> None:
+        """Tell if the ranks of a node share a GPU although they see more. Collective."""
+        comm = self.comm
+        node = comm.transport if len(comm.layout.nodes) == 1 else comm.runner.node_transport
+        if node is not None:
+            used = set(node.exchange(self.gpu.pci_bus_id))
+            visible = self.xp.cuda.runtime.getDeviceCount()
+            if len(used) < min(node.size, visible):
+                self._notice(
+                    f"the ranks of a node use {len(used)} of its {visible} GPUs; before the first "
+                    f"array, call cupy.cuda.Device(comm.split_by_node().rank % {visible}).use()"
+                )
+
+    @contextlib.contextmanager
+    def holding(self, arrays: Sequence[Any]) -> Iterator[list[Any]]:
+        """Yield the arrays on `gpu`, which is current meanwhile. Copies are written back."""
+        with self.gpu:
+            streams.latest_gpu = self.gpu.use()  # a new thread has no context, which MPI needs
+            here = list(arrays)
+            moved = [i for i, x in enumerate(arrays) if x is not None and x.device != self.gpu]
+            for i in moved:
+                log.notice_once(
+                    f"a communicator works on the GPU of its first array, {self.gpu.id}, so arrays "
+                    "on others go through the host, more slowly; give each GPU a comm.split(0)"
+                )
+                here[i] = self.xp.asarray(to_host(arrays[i]))
+            yield here
+            for i in moved:
+                copy_into(arrays[i], here[i])
 
     def begin(self, x: Array) -> None:
         """Begin a collective on `x`, before the ranks compare their calls."""
@@ -142,6 +220,11 @@ class Device:
 
         is_published: whether `begin` got this array with these values; equal on all ranks.
         """
+        if algorithm == "auto" and kind == "allreduce" and self.winners:
+            algorithm = winners.nearest(self.winners, flat.nbytes)
+            if algorithm == "nccl" and isinstance(self.nccl, str):
+                self._notice(f"NCCL is not used: {self.nccl}")
+                algorithm = "auto"
         is_on_node = self.comm.shares_memory and algorithm in ("auto", "node")
         if algorithm == "nccl":
             self._by_nccl(flat, op)
@@ -150,10 +233,7 @@ class Device:
         elif not is_on_node:
             self._by_schedule(kind, flat, op, root, algorithm)
         elif not self._run_on_node(kind, flat, op, root, is_published):
-            if self.mpi_takes_gpus:
-                self._by_schedule(kind, flat, op, root, "node")
-            else:
-                self._by_hosts(kind, flat, op, root, algorithm)
+            self._by_hosts(kind, flat, op, root, algorithm)
         self._last_work.watch(kind)
 
     def _by_schedule(self, kind: str, flat: Array, op: str, root: int, algorithm: str) -> None:
@@ -177,6 +257,8 @@ class Device:
         key = ("gpu", call, algorithm, dtype, op)
         plan = self.comm.plans.get(key)
         if plan is None:
+            if self._speaks and len(self.comm.layout.nodes) > 1 and not self.mpi_takes_gpus:
+                mpi_aware.announce_staging(self.comm.transport)
             routine = Routine(self._schedule(call, algorithm), dtype, op)
             plan = self.comm.plans.keep(key, Plan.of(self._executor, routine))
         return plan.routine
@@ -207,8 +289,6 @@ class Device:
         """Return this rank's schedule, by the algorithm that a host array would take."""
         rank = self.comm.rank
         pacing = self._executor.pacing
-        if isinstance(call, Call) and algorithm == "node":
-            return node_messages.build(Rail(range(self.comm.size), rank), call, Builder(pacing))
         runner = self.comm.runner
         built = runner.schedule(call, algorithm, pacing, opens=False)
         if self._node is not None:
@@ -219,14 +299,9 @@ class Device:
 
     def _by_nccl(self, flat: Array, op: str) -> None:
         """All-reduce by NCCL, whose communicator the first call makes. Raises: UsageError."""
-        if self._nccl is None:
-            try:
-                self._nccl = nccl.Nccl(self.comm.transport, self.xp)
-            except peers.GpuSetupError as error:
-                raise UsageError(
-                    f'algorithm="nccl" is not possible here: {error}; use "auto"'
-                ) from None
-        self._nccl.allreduce(flat.view(_real_dtype(flat.dtype)), op)
+        if isinstance(self.nccl, str):
+            raise UsageError(f'algorithm="nccl" is not possible here: {self.nccl}; use "auto"')
+        self.nccl.allreduce(flat.view(_real_dtype(flat.dtype)), op)
 
     def _by_hosts(self, kind: str, flat: Array, op: str, root: int, algorithm: str) -> None:
         """Run the host collective on pinned pieces: in shared memory, or by MPI_Allreduce."""
@@ -265,7 +340,7 @@ def collective(
 ) -> None:
     """Compare a call, whose arguments are valid on this rank, with the others', and run it.
 
-    op: the reduction; empty for a collective that only moves data.
+    The GPU of `x` is current. op: the reduction; empty for a collective that only moves data.
     """
     if comm.size == 1:
         return
@@ -279,21 +354,20 @@ def collective(
         comm._agree(kind, x, op, root, None, algorithm)
     if not comm._mixes_gpu_and_host:
         device = device_of(comm, xp)
-        flat = _aligned(xp, checks.flat(x)) if op else checks.flat(x)
-        device.begin(flat)  # publishes the array, so the node's ranks see it after the comparison
-        comm._agree(kind, x, op, root, None, algorithm)
+        aligned = _aligned(xp, checks.flat(x))
+        with device.holding([aligned]) as (flat,):
+            device.begin(flat)  # so that the node's ranks see the array after the comparison
+            comm._agree(kind, x, op, root, None, algorithm)
+            if flat.size and not comm._mixes_gpu_and_host:
+                with comm.guard.nested():  # the device makes further calls on `comm`
+                    if op and flat.dtype.kind in "biu":  # only two integer types have kernels
+                        _reduce_integers(device, kind, flat, op, algorithm)
+                    else:
+                        device.run(kind, flat, op, int(root), algorithm, is_published=True)
+        if address(aligned) != address(x):
+            memory.copy(xp, address(x), address(aligned), x.nbytes)
     if comm._mixes_gpu_and_host:
         _on_host_copy(comm, xp, kind, x, op, root, algorithm)
-        return
-    if not flat.size:
-        return
-    with comm.guard.nested():  # the device makes further calls on `comm`
-        if op and flat.dtype.kind in "biu":  # kernels exist only for two integer types
-            _reduce_integers(device, kind, flat, op, algorithm)
-        else:
-            device.run(kind, flat, op, int(root), algorithm, is_published=True)
-    if address(flat) != address(x):  # `flat` is an aligned copy
-        memory.copy(xp, address(x), address(flat), x.nbytes)
 
 
 def compressed_mean(
@@ -307,8 +381,8 @@ def compressed_mean(
             comm.compressed_mean(call, host_runs, host_residual, key)
         return
     device = device_of(comm, namespace(runs[0]))
-    with comm.guard.nested():
-        device.run_compressed(call, (residual, *runs), key)
+    with comm.guard.nested(), device.holding([residual, *runs]) as arrays:
+        device.run_compressed(call, tuple(arrays), key)
 
 
 def _aligned(xp: Any, flat: Array) -> Array:
@@ -377,9 +451,10 @@ def symmetric_empty(comm: DeviceComm, xp: Any, shape: tuple[int, ...], dtype: An
         comm._agree("symmetric_empty", template)
         if comm._mixes_gpu_and_host:
             return None
-        node_peers = device_of(comm, xp).peers
-        if node_peers is not None and comm.shares_memory:
-            symmetric = node_peers.empty(shape, dtype)
-            if symmetric is not None:
+        device = device_of(comm, xp)
+        if device.peers is not None and comm.shares_memory:
+            with device.gpu:
+                symmetric = device.peers.empty(shape, dtype)
+            if symmetric is not None and device.gpu == element.device:
                 return symmetric
     return xp.empty(shape, dtype)

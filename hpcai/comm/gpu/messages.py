@@ -22,7 +22,7 @@ import struct
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from functools import cached_property, partial
 from typing import Any, NamedTuple
 
@@ -83,7 +83,7 @@ class GpuMessages:
 
         On a node it would need CUDA IPC, as slots do.
         """
-        return not self._is_on_node(peer) and self._is_cuda_aware
+        return len(self._layout.nodes) > 1 and self._is_cuda_aware and not self._is_on_node(peer)
 
     def stream(self, xp: Any, lane: int, receives: bool) -> CopyStream:
         """Return the current GPU's stream for the copies of a lane and direction."""
@@ -98,7 +98,10 @@ class GpuMessages:
 
     @cached_property
     def _is_cuda_aware(self) -> bool:
-        return mpi_aware.is_allowed(self.transport)
+        is_allowed = mpi_aware.is_allowed(self.transport)
+        if not is_allowed and self.transport.ranks[self.transport.rank] == 0:
+            mpi_aware.announce_staging(self.transport)
+        return is_allowed
 
 
 class CopyStream:
@@ -158,7 +161,9 @@ class _InOrder:
     Each may have an action, which runs once when the message has ended.
     """
 
-    def __init__(self, *parts: Pending):
+    def __init__(self, *parts: Pending, gpu: Any = None):
+        """gpu: the one whose addresses MPI may have."""
+        self._gpu = gpu
         self._parts: deque[tuple[Pending, Callable[[], object] | None]] = deque(
             (part, None) for part in parts
         )
@@ -171,8 +176,9 @@ class _InOrder:
         """Run the actions that are due, and return whether all messages have ended."""
         while self._parts:
             part, action = self._parts[0]
-            if not part.done():
-                break
+            with _in_context(self._gpu):
+                if not part.done():
+                    break
             _, action = self._parts.popleft()
             if action is not None:
                 action()
@@ -182,7 +188,8 @@ class _InOrder:
         """Wait for all messages, and run their actions."""
         while not self.done():
             oldest, _ = self._parts[0]
-            oldest.wait()
+            with _in_context(self._gpu):
+                oldest.wait()
 
 
 class _Step:
@@ -242,12 +249,12 @@ class GpuTransfer:
         self._messages = messages
         self._transport = messages.transport
         self._xp = namespace(x)
-        self._device = x.device
+        self._device = streams.latest_gpu = x.device
         self._nbytes = x.nbytes
         self._to = to
         self._lane = lane
         self._steps = _InOrder()
-        self._requests = _InOrder()
+        self._requests = _InOrder(gpu=x.device)
         self._last_from_host: Pending | None = None
         start_expected(self._transport.expected)  # answers release slots
         with self._device:
@@ -264,10 +271,7 @@ class GpuTransfer:
             self._steps.wait()
 
     def move(self) -> None:
-        """Have a thread move the pieces in host memory.
-
-        That thread has no GPU, so it is not given a GPU's addresses.
-        """
+        """Have a thread move the pieces in host memory."""
         if self._last_from_host is not None and not self.done():
             progress_in_background(self._last_from_host)
 
@@ -366,7 +370,8 @@ class GpuTransfer:
 
     def _send(self, piece: Any, first_lane: int, owner: object = None) -> None:
         """Give a piece to the transport. owner: only kept alive by the step that calls this."""
-        request = self._transport.send(piece, self._to, first_lane + self._lane)
+        with _in_context(self._device):
+            request = self._transport.send(piece, self._to, first_lane + self._lane)
         self._requests.append(request)
         if type(piece) is np.ndarray:
             self._last_from_host = request
@@ -380,7 +385,7 @@ class GpuDestination:
 
     def __init__(self, messages: GpuMessages, x: Any, source: int, lane: int):
         self.xp = namespace(x)
-        self.device = x.device
+        self.device = streams.latest_gpu = x.device
         self.size = x.nbytes
         self.mpi_takes_address = messages.takes_addresses(source)
         self._transport = messages.transport
@@ -489,9 +494,11 @@ def receive_pieces(
     if not isinstance(target, GpuDestination):
         return _InOrder(*(transport.receive(target[part], source, lane) for part in parts))
     if target.mpi_takes_address:
-        return _InOrder(
-            *(transport.receive(target.bytes_for_mpi(part), source, lane) for part in parts)
-        )
+        with _in_context(target.device):
+            requests = [
+                transport.receive(target.bytes_for_mpi(part), source, lane) for part in parts
+            ]
+        return _InOrder(*requests, gpu=target.device)
     staged = _pinned_bytes(target.xp, target.size)
     pending = _InOrder()
     for part in parts:
@@ -511,6 +518,15 @@ def _open(target: Target, offer: bytes) -> slots.OpenedSlot | None:
     except xp.cuda.runtime.CUDARuntimeError as error:
         _warn_through_host(error)
         return None
+
+
+@contextlib.contextmanager
+def _in_context(gpu: Any) -> Iterator[None]:
+    """Make a GPU's context current, which MPI needs for its addresses. gpu: may be None."""
+    with contextlib.nullcontext() if gpu is None else gpu:
+        if gpu is not None:
+            gpu.use()  # `with` alone gives a new thread no context on GPU 0
+        yield
 
 
 def _device_of(target: Target) -> Any:

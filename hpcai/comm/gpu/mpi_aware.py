@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from hpcai.comm import tuning_cache, votes
 from hpcai.comm.launch import host
 from hpcai.comm.protocols import Transport, is_encrypted
+from hpcai.core import log
 
 FILE = "gpu_mpi"
 """The name of the cache file with the results."""
@@ -58,14 +59,23 @@ class Support(NamedTuple):
     collectives: bool = False
 
 
-def takes_gpus(transport: Transport, ipc_has_failed: bool = False) -> bool:
-    """Return whether `is_allowed` on all ranks. Collective.
+def takes_gpus(transport: Transport) -> bool:
+    """Return whether `is_allowed` on all ranks. Collective."""
+    return votes.all_true(transport, is_allowed(transport))
 
-    ipc_has_failed: whether CUDA IPC has failed on a node. MPI would try it too, and the trial
-    between nodes says nothing of that.
-    """
-    is_trusted = not ipc_has_failed or os.environ.get("HPCAI_GPU_MPI") == "1"
-    return votes.all_true(transport, is_trusted and is_allowed(transport))
+
+def announce_staging(transport: Transport) -> None:
+    """Say once that GPU arrays go through the hosts, unless the user has chosen that."""
+    if not _is_plain_mpi(transport) or os.environ.get("HPCAI_GPU_MPI") == "0":
+        return
+    remedy = "to try CUDA-aware MPI and NCCL, start `hpcai doctor --tune` as you start this job"
+    if known(transport.describe()) is not None:
+        remedy = "load an MPI that passes the trial of `hpcai doctor`, or set HPCAI_ALGORITHM=nccl"
+    log.notice_once(f"between nodes GPU arrays go through host memory, more slowly; {remedy}")
+
+
+def _is_plain_mpi(transport: Transport) -> bool:
+    return hasattr(transport, "library_allreduce") and not is_encrypted(transport)
 
 
 def is_allowed(transport: Transport) -> bool:
@@ -80,7 +90,7 @@ def collectives_take_gpus(transport: Transport, nodes: int) -> bool:
 
 def _support(transport: Transport, between_nodes: bool) -> Support:
     """Return which calls take GPU addresses, by $HPCAI_GPU_MPI or else by the cached trial."""
-    if not hasattr(transport, "library_allreduce") or is_encrypted(transport):
+    if not _is_plain_mpi(transport):
         return Support()
     setting = os.environ.get("HPCAI_GPU_MPI") or "auto"
     if setting != "auto":

@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import importlib
+import warnings
 from typing import Any
 
 from hpcai.comm.gpu.peers import run_on_all
 from hpcai.comm.protocols import Transport
 from hpcai.comm.transport.mpi import reductions
-from hpcai.core.xp import Array
+from hpcai.core.xp import Array, bfloat16
 
-TYPES = {"int32": 2, "int64": 4, "float32": 7, "float64": 8}
+TYPES = {"int32": 2, "int64": 4, "float32": 7, "float64": 8, "bfloat16": 9}
 """The library's numbers of element types (ncclDataType_t)."""
 
 OPERATIONS = {"sum": 0, "mean": 0, "prod": 1, "max": 2, "min": 3}
+AVERAGE = 4
 """The library's numbers of operations (ncclRedOp_t)."""
+
+_communicators: list[Any] = []
+"""Kept to the end: ranks must destroy one together, but collect it at different times."""
 
 
 class Nccl:
@@ -33,10 +38,15 @@ class Nccl:
         self._comm = run_on_all(
             transport, lambda: library.NcclCommunicator(transport.size, unique_id, transport.rank)
         )
+        _communicators.append(self._comm)
 
     def allreduce(self, x: Array, op: str) -> None:
-        """Reduce a flat array in place. The library decides in which order it sums."""
+        """Reduce a flat array in place. The library decides in which order it sums.
+
+        It rounds the partial sums of bf16. Those of f16 could overflow, so that travels as f32.
+        """
         stream = self._xp.cuda.get_current_stream().ptr
+        is_direct = x.dtype == bfloat16 and op in ("sum", "mean")
 
         def reduce(sent: Any) -> None:
             """Queue ncclAllReduce in place: the same address is its input and its output."""
@@ -45,14 +55,18 @@ class Nccl:
                 sent.data.ptr,
                 sent.size,
                 TYPES[sent.dtype.name],
-                OPERATIONS[op],
+                AVERAGE if is_direct and op == "mean" else OPERATIONS[op],
                 stream,
             )
 
-        reductions.reduce_by(reduce, x, op, self._size)
+        if is_direct:
+            reduce(x)
+        else:
+            reductions.reduce_by(reduce, x, op, self._size)
 
 
 def _library(xp: Any) -> Any:
+    warnings.filterwarnings("ignore", r"\s*nccl library could not")  # a page on each rank
     module = importlib.import_module(f"{xp.__name__}.cuda.nccl")
     if not module.available:
         raise RuntimeError("cupy finds no NCCL; pip install nvidia-nccl-cu13, or -cu12")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from hpcai.comm.algorithms import schedule
 from hpcai.comm.gpu import direct, memory, peers
@@ -48,6 +48,7 @@ class NodeGpus:
         self.peers = node_peers
         self._meet = meet
         self._rank = node_peers.transport.rank
+        self._copy_stream = node_peers.xp.cuda.Stream(non_blocking=True)
 
     def in_place(
         self, block: peers.GpuBlock, offset: int, n: int, itemsize: int, call: NodeCall
@@ -64,19 +65,41 @@ class NodeGpus:
         self.peers.finished.wait_on_stream()
 
     def through_segments(self, address: int, n: int, itemsize: int, call: NodeCall) -> None:
-        """Run a collective on n elements at any address. The ranks must have segments."""
+        """Run a collective on n elements at any address. The ranks must have segments.
+
+        While a piece is worked on in one half of the segments, another stream empties and fills the
+        other half.
+        """
         segments = self.peers.segments()
         assert segments is not None
-        segment = segments.addresses[self._rank]
         xp = self.peers.xp
-        for piece in _pieces(call, self._rank, n, itemsize, peers.SEGMENT_BYTES):
-            for in_array, in_segment, nbytes in piece.inputs:
-                memory.copy(xp, segment + in_segment, address + in_array, nbytes)
+        current = xp.cuda.get_current_stream()
+        half_bytes = peers.SEGMENT_BYTES // 2
+        halves = [segments.addresses[self._rank] + offset for offset in (0, half_bytes)]
+        pieces = _pieces(call, self._rank, n, itemsize, half_bytes)
+
+        def copy_around(index: int, stream: Any) -> None:
+            """Copy out the piece before this one, and copy in the next."""
+            half = halves[(index + 1) % 2]
+            for in_array, in_segment, nbytes in pieces[index - 1].results if index > 0 else ():
+                memory.copy(xp, address + in_array, half + in_segment, nbytes, stream)
+            if index + 1 < len(pieces):
+                for in_array, in_segment, nbytes in pieces[index + 1].inputs:
+                    memory.copy(xp, half + in_segment, address + in_array, nbytes, stream)
+
+        copy_around(-1, current)
+        for index, piece in enumerate(pieces):
             self.peers.ready.record()
-            self._meet(call.kind)
-            self.in_place(segments, 0, piece.n, itemsize, call)
-            for in_array, in_segment, nbytes in piece.results:
-                memory.copy(xp, address + in_array, segment + in_segment, nbytes)
+            if len(pieces) > 1:
+                self._copy_stream.wait_event(current.record())
+                copy_around(index, self._copy_stream)
+            try:
+                self._meet(call.kind)
+                self.in_place(segments, index % 2 * half_bytes, piece.n, itemsize, call)
+            finally:
+                if len(pieces) > 1:
+                    current.wait_event(self._copy_stream.record())
+        copy_around(len(pieces), current)
 
 
 @functools.lru_cache(maxsize=1024)

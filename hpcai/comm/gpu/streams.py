@@ -14,12 +14,13 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 from hpcai.comm.protocols import Transport
 from hpcai.comm.watchdog import timeouts
+from hpcai.core.xp import namespace
 from hpcai.errors import StallError
 
 # A host polls a GPU POLLS times, and then sleeps NAP_S seconds between polls.
@@ -114,14 +115,30 @@ class Mark(NamedTuple):
     event: Any
 
 
-def mark() -> Mark | None:
-    """Return the present position of this thread's stream; None if no GPU is in use."""
+def mark(arguments: Sequence[Any] = ()) -> Mark | None:
+    """Return the present position of this thread's stream; None if no GPU is in use.
+
+    It is on the GPU of the first cupy array among `arguments`, or else on the current one.
+    """
     xp = sys.modules.get("cupy")
     if xp is None or not xp.cuda.is_available():
         return None
-    event = xp.cuda.Event(disable_timing=True)
-    event.record()
-    return Mark(xp.cuda.Device(), event)
+    gpus = (x.device for x in arguments if namespace(x) is xp)
+    with next(gpus, xp.cuda.Device()) as gpu:
+        event = xp.cuda.Event(disable_timing=True)
+        event.record()
+    return Mark(gpu, event)
+
+
+latest_gpu: Any = None
+"""The GPU of this process's latest message or collective."""
+
+
+def use_latest_gpu() -> None:
+    """Give a helper thread that GPU's context, since any MPI call may advance a GPU request."""
+    if latest_gpu is not None:
+        with contextlib.suppress(RuntimeError):  # the request's own wait reports a broken GPU
+            latest_gpu.use()
 
 
 class SideStream:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import numpy as np
 
 from hpcai.core.xp import Array
-from hpcai.ops.gpu.launches import SHORT_NAMES, WARP, launch
+from hpcai.ops.gpu.launches import SHORT_NAMES, THREADS, WARP, launch
 from hpcai.ops.gpu.memory import address
 from hpcai.ops.reference.layers import FOLD_OPERATIONS
 
@@ -21,10 +21,13 @@ WORD_BYTES = 16
 LANE_BYTES = 64
 """The bytes that a thread moves of a span or row: enough to amortize its index arithmetic."""
 
+MAX_THREADS = 64 * THREADS
+"""Links limit a collective's kernels, so few blocks suffice. The backward pass gets the others."""
+
 
 def _threads(nbytes: int) -> int:
-    """Return a thread for each word, and one for bytes that are not aligned."""
-    return nbytes // WORD_BYTES + 1 if nbytes else 0
+    """Return a thread for each word, and one for bytes that are not aligned, up to the limit."""
+    return min(MAX_THREADS, nbytes // WORD_BYTES + 1) if nbytes else 0
 
 
 def _lanes(nbytes: int) -> int:
@@ -91,7 +94,7 @@ def copy_spans(
 
 def cast(like: Array, out: int, source: int, n: int, way: str, dtype: np.dtype) -> None:
     """Convert n elements. way: "widen" from `dtype` to f32, or "narrow" back."""
-    launch(like, "fold.cu", f"{way}_{SHORT_NAMES[dtype]}", _threads(4 * n), out, source, n)
+    launch(like, "fold.cu", f"{way}_{SHORT_NAMES[dtype]}", n // 4 + 1, out, source, n)
 
 
 def spread(bases: Array, source: int, offset: int, nbytes: int) -> None:

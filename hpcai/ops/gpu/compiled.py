@@ -1,8 +1,7 @@
 """Compiles the CUDA kernels with NVRTC where they run, once per node, and caches them on disk.
 
-cupy.RawModule can compile source too. But it always flushes subnormal numbers to zero
-(cupy/cupy#9576), so a GPU would not give the CPU's bits, and its cache does not notice a changed
-header.
+They are compiled and loaded as cupy's own kernels are. But cupy's cache and its RawModule
+always flush subnormal numbers to zero (cupy/cupy#9576), so a GPU would not give the CPU's bits.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ import functools
 import hashlib
 import os
 import tempfile
-from collections.abc import Callable
+import zlib
 from pathlib import Path
 from typing import Any
 
@@ -46,13 +45,18 @@ def kernel(xp: Any, device: int, file: str, name: str) -> Any:
 
     Cost: seconds at the first use of a file on a machine.
     """
-    capability = xp.cuda.Device(device).compute_capability
-    return _module(xp, file, capability).get_function(name).kernel
+    return _module(xp, device, file).get_function(name)
 
 
 @functools.cache
-def _module(xp: Any, file: str, capability: str) -> Any:
-    """Load the compiled code of a file, and compile it first if it is not cached."""
+def _module(xp: Any, device: int, file: str) -> Any:
+    module = xp.cuda.Module()
+    module.load(_binary(xp, file, xp.cuda.Device(device).compute_capability))
+    return module
+
+
+def _binary(xp: Any, file: str, capability: str) -> bytes:
+    """Return the compiled code of a file, from the cache if it is there and intact."""
     folder = source_folder()
     flags = options(file)
     headers = [
@@ -64,48 +68,25 @@ def _module(xp: Any, file: str, capability: str) -> Any:
     cache_key = repr((capability, xp.cuda.nvrtc.getVersion(), flags, source, headers)).encode()
     digest = hashlib.sha256(cache_key).hexdigest()[:24]
     stem = Path(file).stem
-    cache_folder = Path(os.environ.get("CUPY_CACHE_DIR") or "~/.cupy/kernel_cache").expanduser()
-    cubin = cache_folder / f"hpcai-{stem}-{digest}.cubin"
-
-    def compile_source() -> bytes:
-        # cupy returns (binary, mapping of mangled names).
-        return xp.cuda.compiler.compile_using_nvrtc(source, flags, filename=file)[0]
-
-    if not cubin.exists():
-        with node_disk.compile_lock(f"nvrtc-{stem}"):
-            cubin = _find_or_compile(cubin, compile_source)
-    return xp.RawModule(path=str(cubin))
+    path = cache_folder() / f"hpcai-{stem}-{digest}.cubin.z"
+    with node_disk.compile_lock(f"nvrtc-{stem}"):
+        with contextlib.suppress(OSError, zlib.error):
+            return zlib.decompress(path.read_bytes())
+        shortened, _ = xp.cuda.compiler.compile_using_nvrtc(source, flags, filename=file)
+        binary: bytes = shortened + b"\0"  # cupy takes the ELF file's last byte for a string's end
+        with contextlib.suppress(OSError), files.atomic_write(path) as temporary:
+            temporary.write_bytes(zlib.compress(binary))
+        return binary
 
 
-def _find_or_compile(preferred: Path, compile_source: Callable[[], bytes]) -> Path:
-    """Return the file of the compiled code.
-
-    That is `preferred`, or a file on the node's disk if the home folder is read-only or full.
-    """
-    candidates = [preferred]
-    if scratch := node_disk.scratch_folder():
-        candidates.append(scratch / "nvrtc" / preferred.name)
-    for cubin in candidates:
-        if cubin.exists():  # another rank of the node has compiled it meanwhile
-            return cubin
-    binary = compile_source()
-    for cubin in candidates:
+def cache_folder() -> Path:
+    """Return cupy's folder for compiled kernels; one on the node if that is read-only or full."""
+    folder = Path(os.path.expanduser(os.environ.get("CUPY_CACHE_DIR") or "~/.cupy/kernel_cache"))
+    # A process on another node may have passed on its own choice.
+    if folder != node_disk.private_path(folder.parent):
         with contextlib.suppress(OSError):
-            _write(cubin, binary)
-            return cubin
-    cubin = Path(_folder_of_process().name) / preferred.name
-    _write(cubin, binary)
-    return cubin
-
-
-@functools.cache
-def _folder_of_process() -> tempfile.TemporaryDirectory[str]:
-    """Return a temporary folder, which the cache keeps alive until the process ends."""
-    return tempfile.TemporaryDirectory(prefix="hpcai-kernels-")
-
-
-def _write(path: Path, binary: bytes) -> None:
-    """Write a file atomically, since other ranks may write it at the same time."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    with files.atomic_write(path) as temporary:
-        temporary.write_bytes(binary)
+            folder.mkdir(parents=True, exist_ok=True)
+            with tempfile.TemporaryFile(dir=folder) as probe:
+                probe.write(bytes(4096))
+            return folder
+    return node_disk.scratch_folder() or folder

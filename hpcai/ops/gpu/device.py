@@ -5,13 +5,16 @@ This module works without cupy; it imports dispatch.py only when a GPU is used.
 
 from __future__ import annotations
 
+import importlib.util
+import os
+import sys
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
 
 from hpcai.core.text import counted, one_line
-from hpcai.core.xp import Array, namespace
+from hpcai.core.xp import Array, gpu_of, namespace
 from hpcai.errors import UsageError
 from hpcai.ops.gpu.memory import address as address
 from hpcai.ops.gpu.memory import enable_peer_access as enable_peer_access
@@ -78,9 +81,13 @@ def overlap(x: Array, y: Array) -> bool:
 
 def import_cupy() -> Any:
     """Return cupy. Raises: UsageError if it cannot be imported."""
+    if "cupy" not in sys.modules and importlib.util.find_spec("cupy"):
+        from hpcai.ops.gpu.compiled import cache_folder
+
+        os.environ["CUPY_CACHE_DIR"] = str(cache_folder())  # cupy fails unless it can write there
     try:
         from hpcai.ops.gpu.dispatch import library
-    except ImportError as error:
+    except (ImportError, OSError) as error:
         raise UsageError(
             f"cupy cannot be imported ({one_line(error)}); pip install 'cupy-cuda13x[ctk]', or "
             "cupy-cuda12x for older drivers"
@@ -199,4 +206,5 @@ def fold_ranks_into(
     """
     from hpcai.ops.gpu.dispatch import KERNELS
 
-    KERNELS["fold_ranks_into"](targets, sources, op, divisor)
+    with gpu_of(sources[0]):
+        KERNELS["fold_ranks_into"](targets, sources, op, divisor)

@@ -12,6 +12,7 @@ import cupy
 import numpy as np
 from cupyx.scipy import special
 
+from hpcai.core.xp import on_its_gpu
 from hpcai.ops.gpu import (  # noqa: F401  (they register their kernels)
     image_launches,
     language_launches,
@@ -39,5 +40,5 @@ def implementation(operation: Callable[..., Any], dtype: np.dtype) -> Callable[.
     references = (getattr(module, name) for module in REFERENCES if hasattr(module, name))
     reference = next(references, operation)
     if name in layer_launches.F32_ONLY and dtype == np.float64:
-        return reference
-    return KERNELS.get(name, reference)
+        return on_its_gpu(reference)
+    return on_its_gpu(KERNELS.get(name, reference))

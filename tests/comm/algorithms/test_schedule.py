@@ -111,7 +111,7 @@ def test_every_schedule_gives_its_result(monkeypatch, size):
         check_all(monkeypatch, layout, draw)
 
 
-@pytest.mark.parametrize("hosts", ["aaa", "abc", "abab", "abbab", "abcabcc"])
+@pytest.mark.parametrize("hosts", ["abc", "abab", "abbab", "abcabcc"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_schedules_for_gpus_without_peer_access_give_their_results(monkeypatch, hosts, kind):
     monkeypatch.setattr(opening, "SHORT_BYTES", 1 << 14)
@@ -122,11 +122,8 @@ def test_schedules_for_gpus_without_peer_access_give_their_results(monkeypatch, 
     def schedule_of(rank, call, algorithm):
         node, local_rank = layout.locate(rank)
         ranks = Rail(layout.nodes[node], local_rank)
-        if len(layout.nodes) == 1:
-            built = node_messages.build(ranks, call, Builder(pacing))
-        else:
-            built = table.build(layout, rank, call, algorithm, pacing, opens=False)
-            built = node_messages.replace_steps(built, ranks, Builder(pacing))
+        built = table.build(layout, rank, call, algorithm, pacing, opens=False)
+        built = node_messages.replace_steps(built, ranks, Builder(pacing))
         return built._replace(steps=[Check(), *built.steps])
 
     for algorithm in ALGORITHMS:

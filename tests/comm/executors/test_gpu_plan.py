@@ -25,8 +25,8 @@ from tests.comm.algorithms.steps import lengths_of, steps_of
 FIRST, SECOND, THIRD = Span(0, 0, 24).cut(3, 1)
 
 
-def names(steps, is_staged=False):
-    return " ".join(type(action).__name__ for action in plan(steps, is_staged))
+def names(steps, staged=()):
+    return " ".join(type(action).__name__ for action in plan(steps, staged))
 
 
 def pack(out, source):
@@ -50,7 +50,7 @@ def test_packs_of_other_buffers_or_casts_and_dependent_ones_stay_apart(out, sour
 
 def test_packs_are_joined_across_waits():
     steps = [pack(Span(1, 40, 56), FIRST), Await(3), pack(Span(1, 8, 16), THIRD.at(0, 4))]
-    wait, copies = plan(steps, is_staged=False)
+    wait, copies = plan(steps, staged=())
     assert wait == Await(3)
     assert copies.spans.tolist() == [[40, 0, 8], [8, 16, 4]]
     assert copies._replace(spans=None) == Copies(Span(1, 8, 56), Span(0, 0, 20), None, 8, "widen")
@@ -77,7 +77,7 @@ def test_a_message_waits_for_the_last_work_in_its_way(work, reads):
 
 def test_a_staged_receive_waits_for_nothing_and_is_uploaded_before_it_is_forwarded():
     steps = [Receive(0, 1, FIRST), Await(0), Send(0, 2, FIRST), Await(0)]
-    assert names(steps, is_staged=True) == "Receive Await Upload Record AwaitGpu Send Await"
+    assert names(steps, staged=range(9)) == "Receive Await Upload Record AwaitGpu Send Await"
 
 
 @pytest.mark.parametrize("algorithm", ["hierarchical", "halving_doubling"])

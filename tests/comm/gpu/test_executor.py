@@ -65,7 +65,7 @@ def let_threads_take_gpus(monkeypatch):
         return started
 
     monkeypatch.setenv("STANDIN_FAULTS", "aware")
-    monkeypatch.setattr(mpi_aware, "takes_gpus", lambda transport, ipc_has_failed: True)
+    monkeypatch.setattr(mpi_aware, "takes_gpus", lambda transport: True)
     for name in ("send", "receive"):
         monkeypatch.setattr(ThreadTransport, name, taking_gpus(getattr(ThreadTransport, name)))
 
@@ -234,7 +234,8 @@ def repeated_calls(comm, n):
 
 
 def assert_stays_on_the_gpu(calls):
-    assert {call.kind for call in calls} <= {"kernel", "on device", "poll"}
+    assert {call.kind for call in calls} <= {"kernel", "on device", "poll", "wait"}
+    assert {call.name for call in calls if call.kind == "wait"} <= {"polling"}
     assert {call.name for call in calls if call.kind == "poll"} <= {"event"}
 
 
@@ -255,7 +256,9 @@ def test_without_aware_mpi_copies_are_asynchronous_and_nothing_is_allocated(monk
             "to host",
             "to device",
             "poll",
+            "wait",
         }
+        assert {call.name for call in calls if call.kind == "wait"} == {"polling"}
 
 
 def on_two_nodes(is_aware):

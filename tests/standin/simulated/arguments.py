@@ -41,14 +41,14 @@ class _Kernel:
             _launch.arguments = None
 
 
-def checking(raw_module: type) -> type:
-    """Return a subclass of cupy.RawModule whose kernels are checked."""
+def checking(module: type) -> type:
+    """Return a subclass of cupy's RawModule or Module whose kernels are checked."""
 
-    class RawModule(raw_module):
+    class Module(module):
         def get_function(self, name: str) -> _Kernel:
             return _Kernel(super().get_function(name))
 
-    return RawModule
+    return Module
 
 
 def check(name: str, parameters: Sequence[tuple[str, int]]) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+import inspect
 import os
 import threading
 from collections.abc import Iterator
@@ -45,10 +47,26 @@ def note(kind: str, name: str = "", nbytes: int = 0) -> None:
             record.append((threading.get_ident(), kind, name, nbytes))
 
 
+@functools.cache
+def _count_polling_waits() -> None:
+    """hpcai waits by polling, so that it has a timeout. CUDA sees only the polls."""
+    from hpcai.comm.gpu import streams
+
+    synchronize = inspect.unwrap(streams.synchronize)
+
+    @functools.wraps(synchronize)
+    def counted(*arguments, **named):
+        note("wait", "polling")
+        synchronize(*arguments, **named)
+
+    streams.synchronize = counted
+
+
 @contextmanager
 def recording(only_count: bool) -> Iterator[list[tuple[int, str, str, int]]]:
     """Yield a list to which the calls of all threads are added: thread, kind, name, bytes."""
     global dry
+    _count_polling_waits()
     record: list[tuple[int, str, str, int]] = []
     makes_dry = only_count and not dry
     _records[id(record)] = record

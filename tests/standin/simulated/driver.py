@@ -13,8 +13,8 @@ MAX_GRID = (1 << 31) - 1, 65535, 65535
 
 _handles = itertools.count(0x5000, 16)
 _seeds = itertools.count()
-_binaries: dict[int, bytes] = {}
-_functions: dict[int, tuple[bytes, str]] = {}
+_binaries: dict[int, tuple[bytes, int]] = {}
+_functions: dict[int, tuple[bytes, int, str]] = {}
 
 
 def ctxGetCurrent() -> int:
@@ -31,7 +31,7 @@ def moduleLoad(filename: str) -> int:
 
 def moduleLoadData(image: bytes) -> int:
     handle = next(_handles)
-    _binaries[handle] = image
+    _binaries[handle] = image, machine.device()
     return handle
 
 
@@ -41,7 +41,7 @@ def moduleUnload(module: int) -> None:
 
 def moduleGetFunction(module: int, funcname: str) -> int:
     handle = next(_handles)
-    _functions[handle] = _binaries[module], funcname
+    _functions[handle] = *_binaries[module], funcname
     return handle
 
 
@@ -63,7 +63,9 @@ def launchKernel(
     addresses_of_arguments: int,
     extra: int,
 ) -> None:
-    binary, name = _functions[function]
+    binary, device, name = _functions[function]
+    if device != machine.device():
+        raise RuntimeError(f"CUDA_ERROR_INVALID_HANDLE: {name} was loaded on GPU {device}")
     calls.note("kernel", name)
     if machine.DRY:
         return

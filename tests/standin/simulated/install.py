@@ -66,6 +66,7 @@ def _complete(cupy: ModuleType) -> None:
     cupy.cuda.thrust.argsort = thrust.argsort
     if not machine.DRY:
         cupy.RawModule = arguments.checking(cupy.RawModule)
+        cupy.cuda.Module = arguments.checking(cupy.cuda.Module)
     cupy.copies = SimpleNamespace(made=calls.copies)
     cupy.cuda.machine = machine
     make_room_for_devices(cupy)

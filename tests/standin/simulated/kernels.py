@@ -55,7 +55,7 @@ class Program(NamedTuple):
 
     @classmethod
     def from_binary(cls, binary: bytes) -> Program:
-        return cls(*json.loads(binary))
+        return cls(*json.loads(binary.removesuffix(b"\0")))
 
     def binary(self) -> bytes:
         return json.dumps(self).encode()

@@ -12,6 +12,7 @@ import time
 from typing import Any, Protocol
 
 from hpcai.comm import background
+from hpcai.comm.gpu import streams
 from hpcai.comm.launch import host
 from hpcai.comm.protocols import Pending, Transport, start_expected
 from hpcai.comm.transport.mpi import ulfm
@@ -57,7 +58,10 @@ def _progress_queue(MPI: Any) -> queue.SimpleQueue[Any]:
     def body() -> None:
         while (request := requests.get()) is not None:
             with contextlib.suppress(MPI.Exception):  # the message's own wait raises it
-                while not request.Get_status() and not ending.is_set():
+                while not ending.is_set():
+                    streams.use_latest_gpu()
+                    if request.Get_status():
+                        break
                     time.sleep(NAP_S)
 
     def end() -> None:
