@@ -27,7 +27,7 @@ SOURCES := setup.py pyproject.toml CMakeLists.txt $(wildcard kernels/cpu/*.?pp k
 # The cupy that runs on the simulated GPU of tests/standin, and the files of the tests that use it.
 CUPY_VERSION := 14.2
 CUPY := build/cupy/installed-$(CUPY_VERSION)-$(shell $(PYTHON) -c 'import sys; print(sys.implementation.cache_tag)')
-GPU_TESTS = $(sort $(wildcard tests/cuda/test_*.py) $(shell grep -rlE --include='test_*.py' 'tests(\.device| import .*\bdevice)' tests))
+GPU_TESTS = $(sort $(wildcard tests/cuda/test_*.py) $(shell grep -rlE --include='test_*.py' 'tests\.support(\.device| import .*\bdevice)' tests))
 
 # A quick test that hangs prints its stacks and fails. pytest-timeout cannot end one that holds the GIL.
 END_HANGS := -o faulthandler_timeout=400 -o faulthandler_exit_on_timeout=true

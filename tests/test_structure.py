@@ -187,6 +187,7 @@ def test_no_test_file_is_skipped_from_its_middle():
 def test_doctests():
     import doctest
     import importlib.util
+    import linecache
 
     count = 0
     for path in FILES:
@@ -201,6 +202,7 @@ def test_doctests():
             if error.name in LIBRARIES:
                 continue
             raise
+        linecache.clearcache()  # doctest checks each file in it, for each docstring
         result = doctest.testmod(module, optionflags=doctest.ELLIPSIS)
         assert result.failed == 0, name
         count += result.attempted

@@ -71,7 +71,7 @@ class Codec(NamedTuple):
 
 def on_any_gpu(codec: Codec) -> Codec:
     """Return a codec whose functions run on the GPU of their arrays."""
-    return codec._make(on_its_gpu(field) if callable(field) else field for field in codec)
+    return Codec._make(on_its_gpu(field) if callable(field) else field for field in codec)
 
 
 def encode_with_feedback(

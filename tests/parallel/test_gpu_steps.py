@@ -101,9 +101,8 @@ def test_no_array_is_copied_to_the_host_and_nothing_is_allocated(trained, name):
 def test_the_host_waits_only_on_events(trained, name):
     for steps in steps_of(trained, name):
         for calls in steps[WARM_STEPS:]:
-            assert not [
-                call for call in calls if call.kind in ("wait", "poll") and call.name != "event"
-            ]
+            waits = {call.name for call in calls if call.kind in ("wait", "poll")}
+            assert waits <= {"event", "polling"}
 
 
 @pytest.mark.parametrize("name", RUNS)

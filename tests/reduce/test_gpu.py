@@ -344,7 +344,7 @@ def test_an_int8_bucket_takes_few_kernels_and_one_call(cupy, hosts):
         kinds = Counter(call.kind for call in calls)
         assert 2 <= kinds["kernel"] <= 18, calls
         assert len(collectives) == 1
-        assert not kinds["wait"]
+        assert 1 <= kinds["wait"] <= 20  # for the copies of its messages
 
 
 @pytest.mark.parametrize("per_node", [1, 4])

@@ -79,7 +79,9 @@ def with_every_codec(folder):
                 call for call in calls if call.kind == "allocation" and call.name == "device"
             ], (name, calls)
             if name != "reproducible":  # its host decides whether to repeat the step
-                waits = [call.thread for call in calls if call.kind == "wait"]
+                waits = [
+                    call.thread for call in calls if call.kind == "wait" and call.name != "polling"
+                ]
                 assert waits in ([], [threading.get_ident()]), (name, calls)
 
 

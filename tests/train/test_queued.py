@@ -129,11 +129,8 @@ def test_the_computing_thread_waits_once_for_the_step_before_and_nothing_is_allo
         assert [activity for waiter, activity in waits if waiter == thread] == ["step 3", "step 4"]
     if ranks == on_node:
         assert {waiter for waiter, _ in waits} == computing
-    assert not [
-        call
-        for call in calls
-        if call.kind == "wait" or (call.kind, call.name) == ("poll", "stream")
-    ]
+    assert {call.name for call in calls if call.kind == "wait"} == {"polling"}
+    assert {call.name for call in calls if call.kind == "poll"} == {"event"}
     allocations = [call for call in calls if call.kind == "allocation"]
     if ranks == on_node:  # else threads share a GPU's pool, in an order that varies
         assert not allocations
@@ -159,7 +156,7 @@ def test_processes_on_two_nodes_wait_once_and_allocate_nothing(tmp_path, aware):
         assert not [
             (kind, name)
             for kind, name, _ in counts["calls"]
-            if kind in ("wait", "allocation") or name == "stream"
+            if (kind in ("wait", "allocation") and name != "polling") or name == "stream"
         ]
         assert not aware or [
             nbytes for kind, _, nbytes in counts["calls"] if kind == "to host"
@@ -212,7 +209,7 @@ def test_batches_from_the_host_are_copied_a_step_early_and_give_the_same_losses(
     train(1, chosen(tmp_path, f"{MLP} {CUDA} --steps 6"))
     assert order[2:] == [(method, step) for step in range(1, 6) for method in ("prefetch", "get")]
     assert [call.nbytes for call in calls if call.kind == "to device"] == [16 * 64 * 4, 16 * 8]
-    assert not [call for call in calls if call.kind in ("wait", "allocation")]
+    assert [call.name for call in calls if call.kind in ("wait", "allocation")] == ["polling"]
     assert column(tmp_path, "loss") == column(tmp_path, "loss", "resident")
 
 

@@ -246,6 +246,11 @@ class Device:
         """Run a call in a wire format, after all ranks have compared their calls."""
         # the last call may have used another stream
         self.xp.cuda.get_current_stream().wait_event(self._last_work.event)
+        if self.peers is not None and self.comm.shares_memory and not self.mpi_takes_gpus:
+            self._notice(
+                "on one node compressed gradients go through host memory, while those of "
+                '--compress none (compress="none") stay on the GPUs'
+            )
         program = self._program(call, "", np.dtype(np.float32), "sum")
         self._executor.run(program, arrays, checks.COMPRESSED, key)
         self._last_work.watch(checks.COMPRESSED)

@@ -107,6 +107,11 @@ def test_traffic_through_the_hosts_is_told_once(
     assert capfd.readouterr().err.count("start `hpcai doctor --tune`") == notices
 
 
+def test_compression_on_one_node_says_that_it_leaves_the_gpus(xp, capfd):
+    run_on_gpus(2, lambda comm: hpcai.GradientReducer(comm, "int8").mean(xp.ones(5000, "f4")))
+    assert capfd.readouterr().err.count("compressed gradients go through host memory") == 1
+
+
 def test_a_variable_gives_nccl_the_gpu_arrays_and_bf16_in_two_bytes(xp, monkeypatch, capfd):
     def program(comm):
         assert comm.allreduce(np.ones(3)).tolist() == [2] * 3

@@ -206,7 +206,11 @@ def test_nccl_is_an_algorithm_like_any_other(monkeypatch):
         for n, op in ((1, "sum"), (1001, "mean"), (1001, "max"), (1001, "min")):
             values = shares(comm.size, n, name)
             x = comm.allreduce(xp.asarray(values[comm.rank]), op, algorithm="nccl")
-            assert_reduced(x.get(), values, op, name)
+            if name == "bf16" and op in ("sum", "mean"):  # each partial sum is rounded
+                wide = np.float64(values) / (comm.size if op == "mean" else 1)
+                assert (abs(np.float64(x.get()) - wide.sum(0)) <= abs(wide).sum(0) / 64).all()
+            else:
+                assert_reduced(x.get(), values, op, name)
 
     with pytest.raises(
         UsageError, match='algorithm="nccl" is not possible here: rank 0: NCCL_ERROR_INVALID_USAGE'

@@ -139,7 +139,8 @@ def calls_of_repeated_messages(comm, xp):
         with device.calls() as calls:
             for request in (comm.irecv(y, other), comm.isend(x, other)):
                 request.wait()
-    return {call.kind for call in calls if call.thread == threading.get_ident()} - {"poll"}
+    own = [call for call in calls if call.thread == threading.get_ident()]
+    return {call.kind for call in own if call.name != "polling"} - {"poll"}
 
 
 LAWS = (

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import functools
-import inspect
+import itertools
 import os
+import sys
 import threading
+import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
@@ -47,26 +48,19 @@ def note(kind: str, name: str = "", nbytes: int = 0) -> None:
             record.append((threading.get_ident(), kind, name, nbytes))
 
 
-@functools.cache
-def _count_polling_waits() -> None:
-    """hpcai waits by polling, so that it has a timeout. CUDA sees only the polls."""
-    from hpcai.comm.gpu import streams
-
-    synchronize = inspect.unwrap(streams.synchronize)
-
-    @functools.wraps(synchronize)
-    def counted(*arguments, **named):
-        note("wait", "polling")
-        synchronize(*arguments, **named)
-
-    streams.synchronize = counted
+def note_poll(name: str) -> None:
+    """Count a query. The first of a `streams.synchronize`, which waits by polling, is also a wait."""
+    for frame, _ in itertools.islice(traceback.walk_stack(sys._getframe()), 7 if _records else 0):
+        if frame.f_code.co_name == "synchronize" and frame.f_locals.get("_") == 0:
+            note("wait", "polling")
+            break
+    note("poll", name)
 
 
 @contextmanager
 def recording(only_count: bool) -> Iterator[list[tuple[int, str, str, int]]]:
     """Yield a list to which the calls of all threads are added: thread, kind, name, bytes."""
     global dry
-    _count_polling_waits()
     record: list[tuple[int, str, str, int]] = []
     makes_dry = only_count and not dry
     _records[id(record)] = record

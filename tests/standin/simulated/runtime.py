@@ -269,7 +269,7 @@ def streamSynchronize(stream: int) -> None:
 
 
 def streamQuery(stream: int) -> int:
-    calls.note("poll", "stream")
+    calls.note_poll("stream")
     return _status(lambda: machine.queue_of(stream).end())
 
 
@@ -360,7 +360,7 @@ def eventRecord(event: int, stream: int) -> None:
 
 
 def eventQuery(event: int) -> int:
-    calls.note("poll", "event")
+    calls.note_poll("event")
     return _status(lambda: _event(event).latest())
 
 

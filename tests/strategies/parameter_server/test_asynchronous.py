@@ -21,6 +21,7 @@ from hpcai.train.builders import parts as build
 from hpcai.train.loop import fit
 from tests.strategies.decentralized.test_local_sgd import EXACT, assert_alike
 from tests.strategies.parameter_server.test_synchronous import way
+from tests.support.command import wait_for
 from tests.train.planned import load, new_replica
 from tests.train.test_loop import final, options, train
 
@@ -107,10 +108,11 @@ def checked(log, workers, steps, lr):
     return ahead
 
 
-def slowed(monkeypatch, seconds, seen=None):
+def slowed(monkeypatch, seconds, seen=None, until=None):
     """Rank 0 takes so much longer for each part.
 
     seen: gets (step, parameters) of each part as it begins.
+    until: for rank 0's step, the step that another rank must begin meanwhile.
     """
     inner = training.load_batch
 
@@ -118,6 +120,8 @@ def slowed(monkeypatch, seconds, seen=None):
         if seen is not None:
             seen.append((at, replica.params.copy()))
         if replica.mesh.world.rank == 0:
+            if until:
+                wait_for(lambda: max(step for step, _ in seen) >= until(at))
             time.sleep(seconds)
         return inner(dataset, chosen, replica, at, rows)
 
@@ -139,7 +143,8 @@ def test_each_part_counts_once_and_the_bound_is_reached_but_never_exceeded(
     seen = []
     steps = 30
     workers = 3
-    slowed(monkeypatch, 0.03, seen)
+    monkeypatch.setattr(training.RunTrainer, "next_steps", lambda trainer: range(steps))
+    slowed(monkeypatch, 0.03, seen, until=lambda step: min(steps - 1, step + (bound or 6)))
     flags = f"--model softmax --dtype f64 --steps {steps} --lr 0.5 --strategy ps:{mode} --servers 2".split()
     chosen = options(tmp_path, *flags)
     initial = threads.run(
