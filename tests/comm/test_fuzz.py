@@ -118,6 +118,7 @@ def parts_of(drawn, ranks):
 @pytest.mark.mpi
 @pytest.mark.timeout(3000)
 @pytest.mark.parametrize("per_node", [None, 1, 2])
+@pytest.mark.long_except("None", "2")
 def test_random_collectives_equal_numpy(comm, monkeypatch, per_node):
     if per_node is not None:
         monkeypatch.setenv("HPCAI_RANKS_PER_NODE", str(per_node))

@@ -70,15 +70,13 @@ that are alone.
 """
 
 
-@pytest.mark.long_except(
-    "codecs.cu", "collectives.cu", "fold.cu", "rails.cu", "select.cu", "wire.cu"
-)
 @pytest.mark.skipif(
     # as in .ci/run, where it would not be seen
     nvidia.nvrtc_library() is None and os.environ.get("HPCAI_KERNELS") != "required",
     reason="nvidia-cuda-nvrtc is not installed",
 )
 @pytest.mark.parametrize("file", FILES)
+@pytest.mark.long_except("collectives.cu", "fold.cu")
 def test_each_kernel_compiles_for_each_architecture_and_spills_nothing(file):
     for architectures in [(75,), (80, 90, 100)] if file in WITH_FALLBACK else [(75, 90, 100)]:
         assert_compiles(file, architectures)

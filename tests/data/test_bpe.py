@@ -135,6 +135,7 @@ def test_merges_equal_those_of_counting_anew(ranks, min_frequency, tmp_path):
 
 
 @pytest.mark.mpi
+@pytest.mark.long
 def test_mpi_ranks_learn_the_same_merges(comm, tmp_path):
     folder = comm.on_root(lambda: tmp_path)
     text = random_text(0, 1500)

@@ -132,6 +132,7 @@ def test_a_state_dict_of_other_rows_changes_nothing():
 
 
 @pytest.mark.mpi
+@pytest.mark.long
 def test_mpi_ranks_train_save_and_restore(comm, tmp_path):
     folder = comm.on_root(lambda: tmp_path)
     tables = new_tables(comm)

@@ -96,8 +96,8 @@ def test_no_array_is_copied_to_the_host_and_nothing_is_allocated(trained, name):
             assert not [call for call in calls if call.kind == "allocation"]
 
 
-@pytest.mark.long_except("tp")
 @pytest.mark.parametrize("name", RUNS)
+@pytest.mark.long
 def test_the_host_waits_only_on_events(trained, name):
     for steps in steps_of(trained, name):
         for calls in steps[WARM_STEPS:]:

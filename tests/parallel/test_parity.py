@@ -159,9 +159,11 @@ SPLITS = {
 }
 
 
-@pytest.mark.each_value
 @pytest.mark.parametrize("variant", VARIANTS)
 @pytest.mark.parametrize("split", SPLITS)
+@pytest.mark.long_except(
+    "pp-rms", "all-dropout", "zero 2-recompute", "zero 3-sum", "interleaved-uneven"
+)
 def test_variants_of_the_model_do_not_depend_on_the_split(tmp_path, text, alone, variant, split):
     flags = VARIANTS[variant]
     ranks = 8 if split == "all" else 4 if "tp=2" in SPLITS[split] and "dp=2" in SPLITS[split] else 2
@@ -176,6 +178,14 @@ def test_variants_of_the_model_do_not_depend_on_the_split(tmp_path, text, alone,
 @pytest.mark.parametrize("more", ["--tied", "--zero 1", "--zero 2"])
 @pytest.mark.parametrize(
     "mesh", ["dp=2", "dp=1,tp=2", "dp=1,pp=2", "dp=2,tp=2", "dp=2,pp=2", "dp=2,tp=2,pp=2"]
+)
+@pytest.mark.long_except(
+    "dp=2---zero 1",
+    "dp=1,tp=2---tied",
+    "dp=1,pp=2---zero 2",
+    "dp=2,tp=2---zero 2",
+    "dp=2,pp=2---tied",
+    "dp=2,tp=2,pp=2---zero 1",
 )
 def test_any_mesh_has_the_norm_of_one_process_and_clips_alike(tmp_path, text, mesh, more):
     """By sgd, as Adam's steps are the same for gradients of any length; the limit is below each

@@ -56,6 +56,7 @@ def test_results_have_the_same_bits_on_any_number_of_ranks(algorithm, name):
 
 @pytest.mark.mpi
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
+@pytest.mark.long_except("evolution")
 def test_processes_give_the_result_of_one_rank(comm, algorithm):
     if comm.size <= 5:
         assert same(

@@ -186,7 +186,7 @@ def survives(folder, ranks, strikes, **variables):
         "0:after:3 1:after:7 2:before:12",
     ],
 )
-@pytest.mark.long_except("0:write:8-3", "0:commit:24-4", "0:before:6 1:recovery:0-3")
+@pytest.mark.long_except("0:write:8-3", "0:commit:24-4")
 def test_a_step_function_survives_failed_ranks(tmp_path, strikes, per_node):
     made = survives(tmp_path, 4, strikes.split(), HPCAI_RANKS_PER_NODE=per_node)
     assert sorted(made) == sorted(strikes.split())

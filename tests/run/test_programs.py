@@ -54,7 +54,7 @@ def folders(tmp_path_factory):
     return [tmp_path_factory.mktemp(name) for name in ("undisturbed", "disturbed")]
 
 
-@pytest.mark.long_except("language", "physics", "with_nnx", "with_equinox")
+@pytest.mark.long_except("language", "physics", "with_nnx")
 def test_a_process_is_preempted_in_every_step(program, folders, monkeypatch, capsys):
     check_preemptions(program, folders, monkeypatch, capsys)
 

@@ -41,6 +41,7 @@ def seen_by(ranks, *arguments, **more):
     return json.loads(out.splitlines()[-1]), err
 
 
+@pytest.mark.long
 def test_a_program_for_torchrun_runs_as_a_module_on_uneven_nodes_with_compression(tmp_path):
     stale = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "1", "RANK": "5", "WORLD_SIZE": "9"}
     options = ("--threads", "1", "--compress", "int8", "--symmetric")

@@ -230,6 +230,7 @@ def test_each_call_with_each_kind_of_tensor(world, gloo, name):
 
 
 @pytest.mark.parametrize("name", [name for name, call in CALLS.items() if call.inputs])
+@pytest.mark.long_except("reduce_scatter_tensor", "all_to_all_single")
 def test_inputs_may_be_expanded_or_conjugate_views(world, gloo, name):
     call = CALLS[name]
     for length in LENGTHS[1:]:

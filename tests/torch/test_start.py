@@ -48,6 +48,7 @@ def test_nothing_has_to_be_set():
         assert str([("LOCAL_RANK", rank), ("RANK", rank), ("WORLD_SIZE", "2")]) in out
 
 
+@pytest.mark.long
 def test_one_process_without_a_launcher():
     program = START + "dist.all_reduce(x)\nprint(x.sum().item(), dist.get_world_size())"
     done = subprocess.run(
@@ -95,8 +96,8 @@ WRONG = {
 }
 
 
-@pytest.mark.long_except("an error on one rank")
 @pytest.mark.parametrize("mistake", WRONG)
+@pytest.mark.long
 def test_mistakes_in_calls_end_the_job_with_an_error(mistake):
     call, *phrases = WRONG[mistake]
     code, _, err = run(2, START + call)
@@ -180,6 +181,7 @@ hvd.allreduce(torch.ones(3), name="gradient") if hvd.rank() == 0 else time.sleep
     assert "in need of 'allreduce.gradient'" in err
 
 
+@pytest.mark.long
 def test_an_error_of_some_ranks_is_shown_and_not_the_mismatch_that_follows():
     program = """
 import torch, hpcai.torch.horovod as hvd
@@ -257,6 +259,7 @@ print("fine")
 """
 
 
+@pytest.mark.long
 def test_master_addr_needs_no_rank_and_no_port():
     code, out, err = run(2, BEGIN + MEETINGS, MASTER_ADDR="127.0.0.1", HPCAI_RANKS_PER_NODE="1")
     assert (code, out.count("fine")) == (0, 2), err

@@ -142,6 +142,7 @@ def test_written_buffers_are_those_of_rank_0_before_each_step(comm, fit, monkeyp
     assert seen == [seen[0]] * comm.size
 
 
+@pytest.mark.long
 def test_a_checkpoint_brings_the_state_to_a_new_module_and_other_ranks(comm, fit):
     whole = Stateful(0)
     first = Stateful(0)
@@ -368,7 +369,7 @@ def once(comm, draw):
 
 
 @pytest.mark.parametrize("kind", OWN)
-@pytest.mark.long_except("numpy")
+@pytest.mark.long
 def test_a_rare_draw_from_another_generator_is_no_corruption(comm, fit, three, monkeypatch, kind):
     monkeypatch.setattr(guard, "REPETITIONS", 2)
     with pytest.raises(UsageError, match="in step 3; the model or the data draw random numbers"):

@@ -311,6 +311,7 @@ def test_a_rank_that_never_comes_is_named_and_the_job_ends(shared, tmp_path):
         {"SLURM_PROCID": "0", "SLURM_STEP_NUM_TASKS": "4"},
     ],
 )
+@pytest.mark.long_except("variables1")
 def test_singleton_ranks_of_a_foreign_launcher_are_refused(variables):
     """Each variable set as the other launcher would set it: this process is started by nobody."""
     done = subprocess.run(

@@ -17,10 +17,10 @@ FLAGS = ["--hidden", "96,96", "--optimizer", "sgd", "--batch", "48", "--checkpoi
 
 
 @pytest.mark.slow
-@pytest.mark.each_value
 @pytest.mark.parametrize("hosts", ["aa", "abc", "aabb"])
 @pytest.mark.parametrize("dtype", ["f32", "bf16", "f16"])
 @pytest.mark.parametrize("zero", "0123")
+@pytest.mark.long_except("1-bf16-abc", "3-f32-aa")
 def test_a_run_follows_the_exact_one_and_resumes_bit_for_bit(tmp_path, hosts, dtype, zero):
     def parameters(run, steps, codec):
         flags = f"--zero {zero} --dtype {dtype} --compress {codec} --steps {steps} --resume auto"
@@ -37,6 +37,7 @@ def test_a_run_follows_the_exact_one_and_resumes_bit_for_bit(tmp_path, hosts, dt
 @pytest.mark.slow
 @pytest.mark.parametrize("hosts", ["ab", "aabb"])
 @pytest.mark.parametrize("zero", "123")
+@pytest.mark.long_except("1-ab", "3-ab")
 def test_the_summary_counts_a_quarter_of_the_gradients_and_all_parameters(tmp_path, hosts, zero):
     flags = f"--zero {zero} --compress int8 --steps 2".split()
     report = train(hosts, options(tmp_path, *flags))["compression"]

@@ -149,10 +149,10 @@ def test_only_the_targets_change_and_by_a_low_rank(tmp_path, base):
     )
 
 
-@pytest.mark.each_value
 @pytest.mark.parametrize(
     "more", [{}, {"strategy": "local:2"}, {"mesh": "tp=2"}, {"lora_rank": 1}], ids=str
 )
+@pytest.mark.long_except("lora-llama-{'strategy': 'local:2'}")
 def test_the_merged_model_is_the_trained_one(tmp_path, alone, more):
     options, first = alone
     second = fit(

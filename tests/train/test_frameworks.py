@@ -102,8 +102,8 @@ def test_gradients_of_another_library_train_as_layers_do(tmp_path, library, opti
             np.testing.assert_allclose(turned, array, rtol=1e-8, atol=1e-12)
 
 
-@pytest.mark.long_except("Torch")
 @pytest.mark.parametrize("library", [Torch, Jax])
+@pytest.mark.long
 def test_external_gradients_work_with_compression_and_resume(tmp_path, library):
     pytest.importorskip(library.__name__.lower())
     options = {"compress": "int8", "compress_smallest": 1, "zero": 1}

@@ -56,8 +56,8 @@ def found(flip, ranks=4, **options):
     return raised.value
 
 
-@pytest.mark.long_except("optimizer")
 @pytest.mark.parametrize("kind", bench.PROMISED)
+@pytest.mark.long
 def test_random_flips_are_found_in_time_and_their_rank_is_named(clean, kind):
     rng = np.random.default_rng(40)
     for flip in (bench.draw(kind, rng) for _ in range(6)):
@@ -129,6 +129,7 @@ def test_a_small_flip_in_a_step_that_is_not_checked_is_missed_unless_all_steps_a
     [{}, {"compress": "topk:0.5", "compress_smallest": 1}, {"robust": "centered:1e9"}],
     ids=str,
 )
+@pytest.mark.long_except("{'robust': 'centered:1e9'}")
 def test_a_spike_is_repeated_and_leaves_no_trace(options):
     with planted(Flip("gradient", 1, 3, 30)):
         trained = train(**options)

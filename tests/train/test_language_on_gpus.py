@@ -147,6 +147,7 @@ def test_conversations_add_no_kernel_or_wait_for_a_layer_or_a_micro_batch(model)
 
 
 @device.only_standin
+@pytest.mark.long
 def test_lora_takes_no_more_waits_and_copies_than_full_training(tmp_path):
     options = write_base(tmp_path)
     flags = f"--weights {options['weights']} --data {options['data']} --context 32 --batch 2"

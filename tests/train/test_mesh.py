@@ -280,6 +280,7 @@ def test_memory_is_what_the_formula_says(tmp_path, text, stage, optimizer, state
 @pytest.mark.parametrize(
     "mesh, ranks", [("dp=1", 1), ("tp=2,dp=1", 2), ("dp=1,tp=2,pp=2", 4), ("dp=2 --zero 3", 2)]
 )
+@pytest.mark.long_except("dp=2 --zero 3-2")
 def test_any_mesh_writes_the_same_sample(tmp_path, text, mesh, ranks, capsys):
     train(
         ranks,
@@ -290,6 +291,7 @@ def test_any_mesh_writes_the_same_sample(tmp_path, text, mesh, ranks, capsys):
     assert written == capsys.readouterr().out.split("\n\n", 1)[1]
 
 
+@pytest.mark.long
 def test_the_timeline_is_chromes_and_idle_time_is_reported(tmp_path, text):
     pytest.importorskip("matplotlib")
     trace = tmp_path / "trace" / "t.json"
@@ -501,6 +503,7 @@ def test_a_step_at_which_f16s_scale_grows_is_no_shorter(tmp_path, text, monkeypa
     assert growing[:2] == usual[:2]
 
 
+@pytest.mark.long
 def test_steps_of_warm_up_are_counted_on_across_checkpoints_of_a_mesh(tmp_path, text):
     flags = [
         *text,

@@ -91,6 +91,7 @@ def test_a_model_named_on_the_command_line_gives_the_same_result(tmp_path):
 
 
 @ulfm
+@pytest.mark.long
 def test_ranks_that_are_started_later_build_the_model_too(tmp_path):
     """By the functions' names."""
     launcher = ["--with-ft", "ulfm", "--prtemca", RECOVERABLE, "1"]
@@ -237,6 +238,7 @@ def ended(process, stderr):
 
 
 @ulfm
+@pytest.mark.long
 def test_the_communicator_from_before_a_failure_names_its_successor(tmp_path):
     text = ELASTIC + "    before.allgather_object(1)\n"
     code, err = ended(*elastic_script(tmp_path, 3, "epochs=60", grow=False, text=text))

@@ -41,9 +41,9 @@ def test_dropout_of_a_torch_module_is_replayed(tmp_path):
     assert code == 0, err
 
 
-@pytest.mark.long_except("core 0 7 50")
 @ulfm
 @pytest.mark.parametrize("flip", ["core 0 7 50", "optimizer 2 7 50"])
+@pytest.mark.long
 def test_with_elastic_a_dropped_rank_leaves(tmp_path, undisturbed, flip):
     flags = [
         *FLAGS,
@@ -78,11 +78,11 @@ def test_a_death_in_a_checked_step_is_no_corruption(tmp_path, undisturbed, strik
     np.testing.assert_allclose(parameters(tmp_path / "run"), undisturbed, atol=1e-9)
 
 
-@pytest.mark.long_except("0 decided 9-more1")
 @ulfm
 @pytest.mark.parametrize(
     "strikes, more", [("1 reducing 9", []), ("0 decided 9", ["--spare-ranks", 1, "--guard"])]
 )
+@pytest.mark.long
 def test_the_state_of_a_robust_rule_survives_a_death(tmp_path, strikes, more):
     code, err = struck(tmp_path, strikes, "--robust", "centered", "--robust-momentum", 0.5, *more)
     assert code == 0, err

@@ -76,10 +76,6 @@ def test_the_survivors_make_the_exchange_without_the_failed_replica(tmp_path, st
     np.testing.assert_allclose(parameters(tmp_path / "run"), expected, rtol=1e-9, atol=1e-12)
 
 
-@pytest.mark.long_except(
-    "1 exchanging 9 3 recovering 9-diloco:8 --fragments 4-4-2",
-    "1 backward 3 2 exchanging 23-diloco:8 --spare-ranks 1-5-3",
-)
 @ulfm
 @pytest.mark.parametrize(
     "strikes, flags, ranks, left",
@@ -94,6 +90,7 @@ def test_the_survivors_make_the_exchange_without_the_failed_replica(tmp_path, st
         ("0 exchanging 7", "diloco:8", 2, 1),
     ],
 )
+@pytest.mark.long_except("1 exchanging 9 3 recovering 9-diloco:8 --fragments 4-4-2")
 def test_no_sample_of_the_others_is_lost_or_counted_twice(tmp_path, strikes, flags, ranks, left):
     code, err = struck(tmp_path, strikes, "--strategy", *flags.split(), ranks=ranks)
     assert code == 0, err

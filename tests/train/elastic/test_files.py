@@ -36,7 +36,6 @@ def assert_undisturbed(folder):
     )
 
 
-@pytest.mark.long_except("0 backward 7 2 fetching 24-grow---data-memory 100kB-ranks2")
 @ulfm
 @pytest.mark.parametrize(
     "strikes, elastic, flags, ranks",
@@ -46,6 +45,7 @@ def assert_undisturbed(folder):
         ("0 backward 7 2 fetching 24", "grow", STREAMED, [4, 4]),
     ],
 )
+@pytest.mark.long
 def test_a_failure_changes_no_sample(tmp_path, strikes, elastic, flags, ranks):
     flags = ["--data", f"data-files:{write_splits(tmp_path / 'set', SAMPLES)}", *flags.split()]
     train(1, options(tmp_path / "calm", *runs.FLAGS, *flags))

@@ -47,6 +47,7 @@ def test_the_others_continue_without_a_frozen_rank(tmp_path, undisturbed, strike
 
 
 @ulfm
+@pytest.mark.long
 def test_a_slow_rank_costs_a_step_that_is_made_again_and_nobody_is_lost(tmp_path, undisturbed):
     """As where a frozen one is thawed just then, or the whole job was stopped."""
     code, err = struck(tmp_path, "1+ backward 7", "--stall-timeout", "6")

@@ -13,9 +13,6 @@ from tests.support.command import ulfm
 from tests.train.elastic.runs import struck
 
 
-@pytest.mark.long_except(
-    "3 taking 7 2 taking 20-ps:async-5-3-0", "3 evaluating 39-ps:async --spare-ranks 1-5-4-1"
-)
 @ulfm
 @pytest.mark.parametrize(
     "strikes, strategy, ranks, left, node",
@@ -27,6 +24,7 @@ from tests.train.elastic.runs import struck
         ("3 evaluating 39", "ps:async --spare-ranks 1", 5, 4, "1"),
     ],
 )
+@pytest.mark.long_except("3 evaluating 39-ps:async --spare-ranks 1-5-4-1")
 def test_every_part_counts_once(tmp_path, strikes, strategy, ranks, left, node):
     flags = [*marks.FLAGS, "--servers", "2", "--strategy", *strategy.split()]
     code, err = struck(tmp_path, strikes, *flags, ranks=ranks, HPCAI_NODE=node)

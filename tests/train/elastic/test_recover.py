@@ -21,11 +21,6 @@ from tests.train.elastic.runs import FLAGS, parameters, struck
 from tests.train.test_loop import options, train
 
 
-@pytest.mark.long_except(
-    "0 backward 7-",
-    "1 decided 7 2! deciding 7---zero 1",
-    "2 updated 7 0! deciding 7---zero 2 --bucket-bytes 4000",
-)
 @ulfm
 @pytest.mark.parametrize(
     "strikes, split",
@@ -44,6 +39,7 @@ from tests.train.test_loop import options, train
         ("1 backward 7", "--micro-batches 2"),
     ],
 )
+@pytest.mark.long_except("0 backward 7-", "2 updated 7 0! deciding 7---zero 2 --bucket-bytes 4000")
 def test_a_rank_that_dies_anywhere_costs_nothing(tmp_path, undisturbed, strikes, split):
     code, err = struck(tmp_path, strikes, *split.split())
     assert code == 0, err
@@ -55,7 +51,6 @@ def test_a_rank_that_dies_anywhere_costs_nothing(tmp_path, undisturbed, strikes,
     assert "Traceback" not in err
 
 
-@pytest.mark.long_except("1 backward 7 3 recovering 7---zero 1-0")
 @ulfm
 @pytest.mark.parametrize(
     "strikes, split, more",
@@ -66,6 +61,7 @@ def test_a_rank_that_dies_anywhere_costs_nothing(tmp_path, undisturbed, strikes,
         ("1 decided 7 3 updated 14", "--zero 2 --bucket-bytes 4000 --spare-ranks 1", 1),
     ],
 )
+@pytest.mark.long
 def test_where_ranks_share_no_memory_it_costs_nothing_either(
     tmp_path, undisturbed, strikes, split, more
 ):
@@ -114,6 +110,7 @@ def test_the_same_weights_are_pruned(tmp_path, strikes, split):
 
 
 @ulfm
+@pytest.mark.long
 def test_a_new_rank_0_continues_to_report(tmp_path):
     flags = [
         "--metrics-textfile",
@@ -153,11 +150,11 @@ def test_reproducible_training_comes_to_the_same_bits(tmp_path, strikes, more):
     assert parameters(tmp_path / "run").tobytes() == parameters(tmp_path / "undisturbed").tobytes()
 
 
-@pytest.mark.long_except("int8", "powersgd:2")
 @ulfm
 @pytest.mark.parametrize(
     "compress", ["int8", "sign", "powersgd:2", "topk:0.1", "int8sum", "bf16", "dynamiq"]
 )
+@pytest.mark.long_except("int8")
 def test_compression_continues_with_its_residuals(tmp_path, compress):
     flags = [
         "--compress",
@@ -195,6 +192,7 @@ def test_the_lossless_codec_continues_with_the_same_bits(tmp_path):
 
 
 @ulfm
+@pytest.mark.long
 def test_losing_both_copies_of_a_shard_ends_the_run_with_advice(tmp_path):
     code, err = struck(tmp_path, "1 backward 27 2 backward 27", "--zero", "1")
     assert code == 85
@@ -211,6 +209,7 @@ def test_losing_both_copies_of_a_shard_ends_the_run_with_advice(tmp_path):
         ("grow", ["--with-ft", "ulfm"], f"--with-ft ulfm --prtemca {RECOVERABLE} 1"),
     ],
 )
+@pytest.mark.long_except("shrink-launcher0-mpirun --with-ft ulfm")
 def test_without_the_launchers_consent_it_is_refused(tmp_path, elastic, launcher, words):
     process = start(
         2, *FLAGS, "--elastic", elastic, "--run-dir", tmp_path / "run", launcher=launcher
@@ -264,7 +263,6 @@ def test_errors_without_a_class_are_failures_only_where_ranks_may_fail(
         assert ulfm.is_failure(classes, error) == (number in counts)
 
 
-@pytest.mark.long_except("3 updated 7 2 backward 21-1-shrink")
 @ulfm
 @pytest.mark.parametrize(
     "strikes, servers, elastic",
@@ -281,6 +279,7 @@ def test_errors_without_a_class_are_failures_only_where_ranks_may_fail(
         ("1 deciding 7", 1, "grow"),
     ],
 )
+@pytest.mark.long
 def test_a_parameter_server_that_dies_costs_nothing(
     tmp_path, undisturbed, strikes, servers, elastic
 ):

@@ -61,9 +61,6 @@ def test_ranks_that_fail_while_new_ones_come_cost_nothing_either(tmp_path, undis
     assert "Traceback" not in err
 
 
-@pytest.mark.long_except(
-    "0 decided 7 3 deciding 14---zero 1-ranks1", "2 backward 7 5 shrunk 0 1 backward 14--ranks5"
-)
 @ulfm
 @pytest.mark.parametrize(
     "strikes, split, ranks",
@@ -83,6 +80,7 @@ def test_ranks_that_fail_while_new_ones_come_cost_nothing_either(tmp_path, undis
         ("5- waiting 0", "", []),
     ],
 )
+@pytest.mark.long_except("0 decided 7 3 deciding 14---zero 1-ranks1")
 def test_spare_ranks_replace_failed_ranks(tmp_path, undisturbed, strikes, split, ranks):
     """Also when a spare one fails in that, or while it waits, or is frozen, or one whose place it
     gets is frozen and ended.
@@ -147,10 +145,6 @@ def test_spare_ranks_end_with_the_others(tmp_path):
         assert ("spare ranks end too" in err) == (strike is not None)
 
 
-@pytest.mark.long_except(
-    "flags0---spare-ranks 2 of 2 ranks: 2 at least must train",
-    "flags1-can copy the state of another; start 1 more",
-)
 @ulfm
 @pytest.mark.parametrize(
     "flags, words",
@@ -170,6 +164,7 @@ def test_spare_ranks_end_with_the_others(tmp_path):
         ),
     ],
 )
+@pytest.mark.long_except("flags0---spare-ranks 2 of 2 ranks: 2 at least must train")
 def test_invalid_spare_ranks_are_refused(tmp_path, flags, words):
     process = start(
         2, *FLAGS, *flags, "--run-dir", tmp_path / "run", launcher=["--with-ft", "ulfm"]

@@ -146,8 +146,6 @@ def test_twenty_audits_find_no_more_leakage_than_epsilon(seeded):
     assert max(attack() for _ in range(20) for attack in (canary_attack, size_attack)) <= 0
 
 
-@pytest.mark.long_except("shuffling_sold_as_poisson-canary_attack")
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "plant, attack",
     [
@@ -157,6 +155,7 @@ def test_twenty_audits_find_no_more_leakage_than_epsilon(seeded):
         (mean_by_the_actual_batch, size_attack),
     ],
 )
+@pytest.mark.long
 def test_the_audit_finds_a_planted_bug(seeded, monkeypatch, plant, attack):
     plant(monkeypatch)
     assert attack() > 0
