@@ -2,6 +2,7 @@
 
     mpirun -n 4 hpcai doctor           # a table of checks, with advice for each that fails
     mpirun -n 4 hpcai doctor --tune    # also measure algorithms and barriers, and cache the result
+    hpcai doctor --kernels             # compare all kernels, collectives and codecs with numpy
     mpirun -n 4 hpcai doctor --compress --data digits --model mlp    # predict each codec's step
     mpirun -n 4 hpcai doctor --strategy --data digits --model mlp    # the same for each strategy
 
@@ -51,6 +52,7 @@ EXACT_IN_F32 = 1 << 24
 class DoctorOptions:
     """The options of hpcai.doctor."""
 
+    kernels: bool = option(False, "check all kernels and transports instead, and write a report")
     tune: bool = option(False, "measure the all-reduce algorithms and keep the fitted constants")
     largest: int | None = option(
         None,
@@ -71,7 +73,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
             print(f"hpcai.doctor: error: {one_line(error)}", file=sys.stderr, flush=True)
         return error.exit_code
     with lossless_choice.switched_off():  # measurements of links send zeros
-        failures = report(comm)
+        if args.kernels:
+            from hpcai.doctor.selfcheck.report import check
+
+            failures = check(comm, versions())
+        else:
+            failures = report(comm)
         if args.tune:
             failures += tuning.tune(comm, args.largest or tuning.SIZES[-1]) or cores.tune(comm)
     if args.compress or args.strategy:

@@ -22,7 +22,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from functools import partial
+from functools import partial, reduce
 from pathlib import Path
 from typing import Any
 
@@ -59,7 +59,7 @@ TRIALS = {
 }
 """The environment variables of each trial, which force its arrays onto the path under test."""
 
-CAUSE = re.compile(r"Segmentation fault|Bus error|\w+Error: ")
+CAUSE = re.compile(r"Segmentation fault|Bus error|Fatal Python error|^Timeout \(|\w+Error: ")
 """Finds the line that tells why a trial has ended. The launcher's own lines follow it."""
 
 BY_HAND = "start `python -m hpcai.doctor.gpus mpi` yourself, on 2 nodes with one rank each"
@@ -91,8 +91,7 @@ def findings(comm: Communicator) -> Iterator[Finding]:
             "or use one container a node",
             False,
         )
-    node_name = trial_job.node_name(launch().name, os.environ)
-    node_names = comm.allreduce_object([node_name], _first_two)
+    node_names = first_two_nodes(comm)
     yield "  between ranks", *comm.on_root(lambda: _node(trial("node", node_names[:1])))
     if is_encrypted(comm.transport):
         text = "the job encrypts its messages, so between nodes arrays go through pinned memory"
@@ -100,6 +99,11 @@ def findings(comm: Communicator) -> Iterator[Finding]:
     else:
         text, ok = comm.on_root(lambda: _mpi(trial("mpi", node_names), comm.transport.describe()))
     yield "  GPUs and MPI", text, ok
+
+
+def first_two_nodes(comm: Communicator) -> list[str]:
+    """Return the launcher's names of the job's first two nodes, or of its only one. Collective."""
+    return comm.allreduce_object([trial_job.node_name(launch().name, os.environ)], _first_two)
 
 
 def _first_two(a: list[str], b: list[str]) -> list[str]:
@@ -179,13 +183,25 @@ def trial(path: str, hosts: Sequence[str]) -> dict[str, Any]:
 
     Returns: all that the job has reported before it ended. The key "why" explains a failure.
     """
-    launched_by = launch().name
-    launcher = trial_job.command(launched_by, hosts, os.environ)
+    records, why, _ = run_job(["hpcai.doctor.gpus", path], hosts, TRIAL_S)
+    return reduce(operator.or_, records, {"why": why})
+
+
+def run_job(
+    arguments: Sequence[str], hosts: Sequence[str], limit_s: int
+) -> tuple[list[dict[str, Any]], str, str]:
+    """Run a module with its arguments on 2 ranks of these hosts; without hosts, in one process.
+
+    Returns: the lines of JSON that it has printed, how it has ended, and its stderr.
+    """
+    launched_by = launch().name if hosts else ""
+    launcher = trial_job.command(launched_by, hosts, os.environ) if hosts else []
     if launcher is None:
-        return {"why": "no launcher here is known to start a trial"}
+        return [], "no launcher here is known to start a trial", ""
+    command = [*launcher, *commands.python(), "-m", *arguments]
     try:
         process = subprocess.Popen(
-            [*launcher, *commands.python(), "-m", "hpcai.doctor.gpus", path],
+            command,
             env=trial_job.environment(launched_by, hosts, os.environ),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -194,32 +210,32 @@ def trial(path: str, hosts: Sequence[str]) -> dict[str, Any]:
             errors="replace",
         )
     except OSError as error:
-        return {"why": f"{launcher[0]} cannot be started: {error.strerror}"}
+        return [], f"{command[0]} cannot be started: {error.strerror}", ""
     with process:
-        printed, why = _await_end(process)
-    outcome = {"why": why}
+        printed, why, stderr = _await_end(process, limit_s)
+    records = []
     for line in printed.splitlines():
         if line.startswith('{"'):
             with contextlib.suppress(ValueError):  # cut short by a crash
-                outcome |= json.loads(line)
-    return outcome
+                records.append(json.loads(line))
+    return records, why, stderr
 
 
-def _await_end(process: subprocess.Popen[str]) -> tuple[str, str]:
-    """Return what a trial has printed, and how it has ended."""
+def _await_end(process: subprocess.Popen[str], limit_s: int) -> tuple[str, str, str]:
+    """Return what a trial has printed, how it has ended, and its stderr."""
     try:
-        stdout, stderr = process.communicate(timeout=TRIAL_S + trial_job.STEP_WAIT_S)
+        stdout, stderr = process.communicate(timeout=limit_s + trial_job.STEP_WAIT_S)
     except subprocess.TimeoutExpired as error:
         process.terminate()  # unlike SIGKILL, this lets the launcher end its ranks
         with contextlib.suppress(subprocess.TimeoutExpired):
             process.wait(END_S)
         process.kill()
         stdout = (error.stdout or b"").decode(errors="replace")
-        return stdout, f"a trial did not end within {TRIAL_S} s"
+        return stdout, f"a trial did not end within {limit_s} s", ""
     lines = [line for line in stderr.splitlines() if line.strip()] or ["no message"]
     cause = next(filter(CAUSE.search, lines), lines[-1])
     message = one_line(RuntimeError(cause))
-    return stdout, f"a trial ended with exit code {process.returncode}: {message}"
+    return stdout, f"a trial ended with exit code {process.returncode}: {message}", stderr
 
 
 def main(path: str) -> int:

@@ -1,0 +1,182 @@
+"""Runs the cases of one part of the check, and prints what happens as lines of JSON.
+
+    python -m hpcai.doctor.selfcheck.worker "CUDA kernels"    # as under compute-sanitizer
+
+Further arguments: the number of the first case, a case's seconds, and files that do not compile.
+An exception ends the process, since the CUDA context or the communicator may be broken for good.
+"""
+
+from __future__ import annotations
+
+import faulthandler
+import json
+import os
+import sys
+import traceback
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from hpcai import ops
+from hpcai.comm import job, threads
+from hpcai.comm.communicator import Communicator
+from hpcai.comm.gpu.device import device_of
+from hpcai.comm.launch.launcher import launch
+from hpcai.core.text import one_line
+from hpcai.doctor import gpus
+from hpcai.doctor.selfcheck import collectives, operations
+from hpcai.doctor.selfcheck.comparison import Case
+from hpcai.errors import UsageError
+from hpcai.ops.gpu import compiled, device, launches
+
+CASE_S = 180
+"""After this time a case counts as hanging. It may have to compile kernels."""
+
+
+class CheckPart(NamedTuple):
+    """Cases that run in one process, or in one job.
+
+    Attributes:
+        variables: force the arrays onto the transport.
+        nodes: the most nodes of the job of 2 ranks; 0 for a process whose ranks are `threads`.
+        algorithms: of the all-reduces.
+    """
+
+    on_gpu: bool
+    variables: dict[str, str]
+    nodes: int = 0
+    threads: int = 1
+    algorithms: str = "auto ring"
+
+
+APART = {"HPCAI_RANKS_PER_NODE": "1"}
+SCHEDULES = "ring halving_doubling"
+PARTS = {
+    "C++ kernels": CheckPart(False, {}),
+    "shared memory": CheckPart(False, {}, nodes=1, algorithms="auto"),
+    "messages": CheckPart(False, APART, nodes=2, algorithms=SCHEDULES),
+    "CUDA kernels": CheckPart(True, {}),
+    "threads on a GPU": CheckPart(True, {}, threads=3),
+    "CUDA IPC": CheckPart(True, {}, nodes=1, algorithms="auto"),
+    "pinned memory": CheckPart(True, {"HPCAI_REACH": "0"}, nodes=1, algorithms="auto"),
+    "staged messages": CheckPart(True, APART, nodes=2, algorithms=SCHEDULES),
+    "CUDA-aware MPI": CheckPart(True, gpus.TRIALS["mpi"], nodes=2, algorithms=SCHEDULES),
+    "NCCL": CheckPart(True, {}, nodes=2, algorithms="nccl"),
+}
+
+NEUTRAL = gpus.TRIALS["node"] | {"HPCAI_ALGORITHM": "", "HPCAI_TIMEOUT_S": "", "CUPY_TF32": "0"}
+"""Replaces the user's settings that would change a case's path or its rounding."""
+
+_current = {"number": -1}
+"""The running case. Each record has it, since a launcher may reorder the lines of two ranks."""
+
+
+class BrokenFile(Exception):
+    """A case needs a file of kernels whose failure has been reported."""
+
+
+def say(**record: Any) -> None:
+    """Print a record in one write, so that those of two ranks do not mix."""
+    os.write(1, f"\n{json.dumps(_current | record)}\n".encode())
+
+
+def announce_launches(broken_files: Iterable[str]) -> None:
+    """Print each kernel's name before its launch, and each file that cannot be loaded."""
+    find = compiled.kernel
+    loaded = set()
+
+    def kernel(xp: Any, number: int, file: str, name: str) -> Any:
+        if file in broken_files:
+            raise BrokenFile(file)
+        say(kernel=f"{file}:{name}")
+
+        def first_launch(*arguments: Any, **named: Any) -> None:
+            xp.cuda.Device(number).synchronize()  # an earlier kernel's error is not this file's
+            try:
+                find(xp, number, file, name)(*arguments, **named)  # CUDA may load only now
+            except Exception:
+                say(broken_file=file)
+                raise
+            loaded.add(file)
+
+        return find(xp, number, file, name) if file in loaded else first_launch
+
+    vars(compiled)["kernel"] = kernel
+
+
+def cases_of(comm: Communicator, name: str) -> list[Case]:
+    """Return the cases of a part. Collective. Raises: UsageError if it is not available here."""
+    part = PARTS[name]
+    xp: Any = np
+    many = 1 << 14
+    if part.on_gpu:
+        xp = comm.on_all(lambda: device.gpu(launch().local_rank))
+        say(gpu=f"{gpus.describe(xp)}; compute capability {xp.cuda.Device().compute_capability}")
+        multiprocessors = xp.cuda.Device().attributes["MultiProcessorCount"]
+        many = multiprocessors * launches.BLOCKS * launches.THREADS
+    if name == "C++ kernels" and not ops.is_native():
+        raise RuntimeError(f"the kernels are not built; {ops.remedy()}")
+    if name == "shared memory" and not comm.shares_memory:
+        raise UsageError("the ranks share no memory; `hpcai doctor` tells why")
+    if name == "CUDA IPC" and (why := device_of(comm, xp).why):
+        raise UsageError(why)
+    if name == "NCCL":
+        comm.allreduce(xp.zeros(1), algorithm="nccl")
+    if comm.size == 1:
+        cases = operations.cases(xp, many)
+    else:
+        cases = collectives.cases(comm, xp, comm.broadcast_object(many), part.algorithms)
+    lacks_bf16 = part.on_gpu and device.bf16_problem()
+    return [case for case in cases if not (lacks_bf16 and "bf16" in case[0])]
+
+
+def run(comm: Communicator, name: str, first: int, limit_s: float) -> bool:
+    """Run a part's cases from number `first` on, and return whether one failed. Collective."""
+    np.seterr(all="ignore")
+    say(started=True)
+    try:
+        cases = cases_of(comm, name)
+    except UsageError as error:
+        say(unavailable=one_line(error))
+        return False
+    has_failed = False
+    for number, (title, case) in list(enumerate(cases))[first:]:
+        _current["number"] = number
+        say(case=title, of=len(cases))
+        if comm.rank == 0:
+            faulthandler.dump_traceback_later(limit_s, exit=True)
+        try:
+            if errors := list(case()):
+                say(error="\n".join(errors[:3]))
+                has_failed = True
+            comm.barrier()
+        except Exception as error:
+            if isinstance(error, BrokenFile):
+                say(skipped=True)
+                if comm.size == 1:
+                    continue
+            else:
+                say(error=f"{type(error).__name__}: {one_line(error)}")
+                traceback.print_exc()
+            os._exit(1)
+    say(finished=True)
+    return has_failed
+
+
+def main(name: str, first: str = "0", limit_s: str = str(CASE_S), *broken_files: str) -> int:
+    """Run a part on this process's ranks, and return the exit code."""
+    part = PARTS[name]
+    os.environ.update(NEUTRAL | part.variables)
+    faulthandler.enable()
+    announce_launches(broken_files)
+    arguments = name, int(first), float(limit_s)
+    if launch().rank == 0:  # its end makes the launcher end the other rank
+        faulthandler.dump_traceback_later(CASE_S, exit=True)
+    if part.nodes:
+        return run(job.init(), *arguments)
+    return any(threads.run(part.threads, run, *arguments))
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))
