@@ -1,4 +1,4 @@
-"""`make gpu-check`: tests, bandwidths, collectives and training on this GPU, within 9 minutes.
+"""`make gpu-check`: tests, bandwidths, collectives and training on this GPU, within 15 minutes.
 
     python -m bench.gpu_check                         # writes bench/results/gpu.md and gpu.json
     python -m bench.gpu_check --rehearse --to /tmp    # on a simulated GPU: finds typos, not speeds
@@ -33,7 +33,7 @@ from bench.harness.processes import MPIRUN
 from hpcai.core import strict_json
 
 ROOT = Path(__file__).parents[1]
-WHOLE_S = 9 * 60 - 20
+WHOLE_S = 15 * 60 - 20
 """The total time budget, including the build that make did before (--since)."""
 
 RANKS = "tests/comm/test_gpu_ranks.py"
@@ -65,7 +65,7 @@ MORE_LAWS = (
     "tests/optim",
 )
 PYTEST = "-m", "pytest", "-q", "--timeout", "100", "-m", "not big"
-SMALL = "-m", "bench.gpu_parts", "kernels", "--small"
+SMALL = "-m", "hpcai.doctor.selfcheck.worker", "CUDA kernels", "--small"
 MPS = "nvidia-cuda-mps-control"
 
 
@@ -89,6 +89,7 @@ class Part(NamedTuple):
 
 
 PARTS = (
+    Part("doctor", ("-m", "hpcai.doctor", "--kernels"), 360, law=True),
     Part("kernels", ("-m", "bench.gpu_parts", "kernels"), 90),
     Part("laws", (*PYTEST, "-n", "4", *LAWS), 150, law=True),
     Part("laws on 2 processes", (*PYTEST, RANKS), 40, 2, law=True),
@@ -103,14 +104,14 @@ PARTS = (
     Part(
         "memcheck",
         SMALL,
-        40,
+        90,
         tool=("compute-sanitizer", "--tool", "memcheck", "--error-exitcode", "9"),
         law=True,
     ),
     Part(
         "racecheck",
         SMALL,
-        40,
+        90,
         tool=("compute-sanitizer", "--tool", "racecheck", "--error-exitcode", "9"),
         law=True,
     ),
@@ -268,14 +269,16 @@ def note_row(text: str) -> dict[str, Any]:
 def rows(text: str) -> Iterator[dict[str, Any]]:
     """Yield the rows in a part's output.
 
-    These are the rows of bench.gpu_parts, pytest's failures and last line, and compute-sanitizer's
-    summary.
+    These are the rows of bench.gpu_parts, the doctor's results, pytest's failures and last line,
+    and compute-sanitizer's summary.
     """
     for line in text.splitlines():
         if line.startswith('{"what"'):
             yield json.loads(line)
-        elif re.match(r"(FAILED|ERROR) tests/", line):
+        elif re.match(r"(FAILED|ERROR) tests/|  FAILED ", line):
             yield note_row(line[:300]) | {"good": False}
+        elif re.search(r"\d cases pass|  not available: ", line):
+            yield note_row(line)
         elif re.match(
             r"=* ?\d+ (passed|failed|skipped|error).* in |=+ (ERROR SUMMARY|RACECHECK SUMMARY)",
             line,

@@ -28,11 +28,3 @@ def test_lanes(xp, kind):
                 xp, integers.encode_lanes_into, [lanes, scales, memory, 63], [0, 2], exact=True
             )
             assert_same(xp, integers.decode_lanes_into, [x, lanes, scales, 63, 2], [0], exact=True)
-
-
-def test_fixed_point(xp):
-    for n in (1, 33, 2305):
-        x = values("normal", n)
-        sums = np.random.default_rng(n).integers(-(2**60), 2**60, n)
-        assert_same(xp, integers.add_fixed_into, [sums, x, -40], [0], exact=True)
-        assert_same(xp, integers.from_fixed_into, [x, sums, -40], [0], exact=True)

@@ -191,18 +191,6 @@ def test_rotations_have_the_same_bits(xp, kv_heads, members, width, half):
     np.testing.assert_array_equal(devices.off(in_place), ops.rotate_into(x * 0, x, cos, sin))
 
 
-@pytest.mark.parametrize("shape", [(1, 1, 3, 1), (35, 2, 4, 5), (3, 1, 5, 260), (0, 1, 3, 4)])
-def test_norms_of_heads(xp, shape):
-    x = normal(*shape)
-    dy = normal(*shape, seed=1)
-    query = normal(shape[3], seed=2)
-    key = normal(shape[3], seed=3)
-    inverse = abs(normal(*shape[:3], seed=4))
-    assert_same(xp, ops.head_norm_into, [dy, inverse, x, query, key, 1.0, 1e-3], [0, 1])
-    assert_same(xp, ops.head_norm_backward_into, [x * 0, dy, x, inverse, query, key, 1.0], [0])
-    assert_same(xp, ops.head_norm_gradients_into, [query, key, dy, x, inverse], [0, 1])
-
-
 def assert_rounded(operation, arguments, written, dtype, loose):
     """Compare an operation on a device's 16-bit arrays with the one in f32.
 

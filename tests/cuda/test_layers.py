@@ -11,7 +11,6 @@ import numpy as np
 import pytest
 
 from hpcai import ops
-from hpcai.data.dataset import windows
 from hpcai.ops.gpu import launches
 from tests.cuda.launched import assert_same, needs_compiler, on_device
 
@@ -23,30 +22,6 @@ def normal(*shape, seed=0):
     return np.random.default_rng([seed, *shape]).normal(size=shape).astype(np.float32)
 
 
-@pytest.mark.parametrize("n", [0, 1, 1001, 5000])
-def test_optimizers_have_the_same_bits(xp, n):
-    p, g, m, u = (normal(n, seed=seed) for seed in range(4))
-    v = abs(normal(n, seed=5))
-    assert_same(xp, ops.sgd_into, [p, g, 0.1, 0.5, 0.01], [0], exact=True)
-    assert_same(xp, ops.momentum_into, [p, g, m, 0.1, 0.9, 0.5, 0.01], [0, 2], exact=True)
-    assert_same(xp, ops.nesterov_into, [p, g, m, 0.1, 0.9, 0.5, 0.01], [0, 2], exact=True)
-    for decoupled in (False, True):
-        assert_same(
-            xp,
-            ops.adam_into,
-            [p, g, m, v, 0.1, 0.9, 0.99, 1e-8, 0.2, 0.1, 0.5, 0.01, decoupled],
-            [0, 2, 3],
-            exact=True,
-        )
-    assert_same(
-        xp,
-        ops.lamb_direction_into,
-        [u, p, g, m, v, 0.9, 0.99, 1e-8, 0.2, 0.1, 0.5, 0.01],
-        [0, 3, 4],
-    )
-    assert_same(xp, ops.lamb_step_into, [p, u, 0.3], [0], exact=True)
-
-
 @pytest.mark.parametrize("n", [0, 1, 16384, 40001])
 def test_sums_of_squares_do_not_depend_on_blocks_or_alignment(xp, n, monkeypatch):
     for dtype in (np.float32, np.float64):
@@ -55,43 +30,6 @@ def test_sums_of_squares_do_not_depend_on_blocks_or_alignment(xp, n, monkeypatch
         one = float(ops.sum_of_squares(on_device(xp, x, 0)))
         monkeypatch.setattr(launches, "_resident_blocks", lambda *_: 2)
         assert float(ops.sum_of_squares(on_device(xp, x, 3))) == one
-
-
-@pytest.mark.parametrize("shape", SHAPES)
-def test_rows(xp, shape):
-    rows, columns = shape
-    x = normal(*shape)
-    dy = normal(*shape, seed=1)
-    weight = normal(columns, seed=2)
-    bias = normal(columns, seed=3)
-    mean = normal(rows, seed=4)
-    inverse = abs(normal(rows, seed=5))
-    for by_tanh in (False, True):
-        assert_same(xp, ops.bias_gelu_into, [x, dy, bias, by_tanh], [0, 1])
-    assert_same(xp, ops.multiply_and_sum_into, [x, dy, bias], [0, 2])
-    assert_same(xp, ops.column_sums_into, [bias, x], [0])
-    assert_same(xp, ops.row_max_into, [mean, x], [0], exact=True)
-    assert_same(xp, ops.relu_into, [dy, x], [0], exact=True)
-    assert_same(xp, ops.relu_backward_into, [weight, bias, dy[0]], [0], exact=True)
-    assert_same(xp, ops.gelu_into, [dy, x], [0])
-    assert_same(xp, ops.gelu_backward_into, [dy, dy + 1, x], [0])
-    for shift in (bias, None):
-        assert_same(
-            xp, ops.layer_norm_into, [dy, mean, inverse, x, weight, shift], [0, 1, 2], loose=1e-4
-        )
-        middle = mean if shift is not None else mean * 0
-        assert_same(
-            xp,
-            ops.layer_norm_backward_into,
-            [x + 1, dy, x, middle, inverse, weight, shift is not None],
-            [0],
-        )
-        assert_same(
-            xp,
-            ops.layer_norm_gradients_into,
-            [weight, shift, dy, x, middle, inverse],
-            [0] if shift is None else [0, 1],
-        )
 
 
 @pytest.mark.parametrize("shape", SHAPES)
@@ -127,10 +65,3 @@ def test_embeddings_and_dropout_have_the_same_bits(xp, shape):
             xp, ops.embed_gradients_into, [table, places, y, tokens, 3], written, exact=True
         )
     assert_same(xp, ops.dropout_into, [y * 0, y, 2**63 + 5, 2**40 + 3, 0.3], [0], exact=True)
-
-
-@pytest.mark.parametrize("dtype", [np.uint8, np.uint16, np.uint32])
-def test_windows_of_a_text(xp, dtype):
-    text = np.random.default_rng(3).integers(0, np.iinfo(dtype).max, 704, dtype)
-    for index in (np.arange(100)[::-1].copy(), np.arange(0)):
-        assert_same(xp, windows, [text, index, 7, 3], [], exact=True)

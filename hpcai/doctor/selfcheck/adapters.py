@@ -18,6 +18,7 @@ from hpcai.ops.gpu.memory import address
 from hpcai.ops.reference import generation as generation_reference
 from hpcai.ops.reference import layers, packed
 from hpcai.ops.signature import takes
+from hpcai.reduce import by_node
 
 
 @takes(p="f32 n", g="f16|bf16 n", m="f32 n", v="f32 n", rounded="f16|bf16 4 n")
@@ -39,18 +40,21 @@ def mixed_update(p: Array, g: Array, m: Array, v: Array, rounded: Array, referen
 
 
 @takes(out="f64 3", sums="f64 3", g="f16|bf16 n", x="f32 n")
-def decision(out: Array, sums: Array, g: Array, x: Array, limit: float, reference: bool) -> Any:
+def decision(
+    out: Array, sums: Array, g: Array, x: Array, limit: float, weighted: bool, reference: bool
+) -> Any:
     """Round a gradient, sum its squares in two ways, and return the loss, norm and scale."""
     if reference:
         g[:] = x
-        sums[1:] = layers.sum_of_squares(g)
-        norm = np.sqrt(sums[2]) / 2
-        out[:] = sums[0], norm, min(1, limit / norm) / 2
+        sums[::2] = layers.sum_of_squares(g)
+        factor = 3 / sums[1] if weighted else 1
+        norm = factor * np.sqrt(sums[2]) / 2
+        out[:] = factor * sums[0], norm, factor * min(1, limit / norm) / 2
     else:
-        update_launches.narrow_and_sum_squares_into(sums[1:2], g, x)
+        update_launches.narrow_and_sum_squares_into(sums[:1], g, x)
         update_launches.sum_squares_into(sums[2:], [g])
         update_launches.decide_into(
-            out, sums, 1, by_weight=False, is_mean=True, loss_scale=2, limit=limit
+            out, sums, 3, by_weight=weighted, is_mean=True, loss_scale=2, limit=limit
         )
     return tuple(out)
 
@@ -63,6 +67,15 @@ def copies(out: Array, x: Array, reference: bool) -> None:
         out[:] = sources
     else:
         copy_launches.copy_arrays(list(out), sources)
+
+
+@takes(out="f16|bf16 n", x="f16|bf16 n")
+def fold_pair(out: Array, x: Array, op: str, reference: bool) -> None:
+    """Fold in 16 bits, as only a schedule of two ranks does."""
+    if reference:
+        out[:] = layers.fold_into(out.astype(np.float32), x, op)
+    else:
+        collective_launches.fold_pair(x, *map(address, (out, out, x)), x.nbytes, x.dtype, op, 1)
 
 
 @takes(wide="f32 3 n", half="f16|bf16 3 n")
@@ -81,6 +94,12 @@ def span_copies(wide: Array, half: Array, reference: bool) -> None:
             collective_launches.copy_spans(
                 spans, address(out), address(x), nbytes, cast, half.dtype
             )
+
+
+@takes(source="f32 n", target="f32 n")
+def move_outside(source: Array, target: Array) -> None:
+    """Move a residual from outside of a rail's chunk. Its version for CPUs is numpy."""
+    by_node.move_outside(source, slice(3, source.size // 2), target, 3)
 
 
 @takes(x="f32 m k", weight="f32 k n", bias="f32 n")

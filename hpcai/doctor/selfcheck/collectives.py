@@ -44,7 +44,7 @@ def _allreduce(
     for n, op in zip(sizes * 2, ("sum", "max", "mean", "min", "prod", "sum"), strict=True):
         if op == "mean" and dtype.kind == "i":
             continue
-        parts = np.random.default_rng(n).integers(-2, 3, (comm.size, n)) * comm.size
+        parts = np.random.default_rng(n).integers(-2, 3, (comm.size, n), np.int8) * comm.size
         x = xp.asarray(parts[comm.rank].astype(dtype))
         x = comm.allreduce(comm.adopt(x) if op == "sum" else x, op, algorithm=algorithm)
         yield from differences(op, x, getattr(parts, op)(0))
@@ -53,7 +53,7 @@ def _allreduce(
 def _others(comm: Communicator, xp: Any, n: int) -> Iterator[str]:
     """Run the other collectives on arrays with a row for each rank."""
     rank = comm.rank
-    parts = np.random.default_rng(n).integers(9999, size=(comm.size, comm.size, n))
+    parts = np.random.default_rng(n).integers(9999, size=(comm.size, comm.size, n), dtype=np.int16)
     for name, expected in (
         ("broadcast", parts[0]),
         ("reduce_scatter", parts[:, rank].sum(0)),

@@ -103,7 +103,7 @@ def _compare(
     """Yield the differences in all arrays, in their margins, and in the returned values."""
     actual = dict(arguments)
     expected = {name: name == "reference" or x for name, x in arguments.items()}
-    inside = slice(MARGIN + offset, -MARGIN)
+    inside = slice(MARGIN + offset, -MARGIN or None)
     buffers = {}
     for number, rule in enumerate(operation.rules):
         x = arguments[rule.name]

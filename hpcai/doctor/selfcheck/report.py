@@ -69,7 +69,8 @@ class KernelReport:
         first = passed = failed = crashes = 0
         total = 1
         while first < total and not (hosts and crashes == MAX_CRASHES):
-            arguments = worker.__name__, name, str(first), str(worker.CASE_S), *self.broken_files
+            arguments = [worker.__name__, name, "--first", str(first)]
+            arguments += [f"--seconds={worker.CASE_S}", "--broken", *self.broken_files]
             records, why, stderr = gpus.run_job(arguments, hosts, JOB_S)
             start, *cases = self._by_case(records)
             if "unavailable" in start or (hosts and not records):

@@ -34,7 +34,7 @@ class KernelRow(NamedTuple):
     label: str = ""
 
 
-FLAT = "n=1|255|1030|8*many+5"
+FLAT = "n=1|255|1030|8*many+5|0"
 FOLD = f"{FLAT} op='prod'|'max'|'min'|'sum' x=extreme"
 UPDATE = (
     f"{FLAT} lr=0.1 step=0.3 mu=0.9 beta1=0.9 beta2=0.99 eps=1e-3 fix1=0.2 fix2=0.1 scale=0.5 "
@@ -75,7 +75,7 @@ EVERYWHERE = (
     ),
     KernelRow(
         "largest scatter_add scatter_zero gather_rows scatter_add_rows scatter_zero_rows",
-        f"{FLAT} k=n//9+1 width=1|7|4 weight=0.3 memory=None|...",
+        f"{FLAT} k=(n+8)//9 width=1|7|4 weight=0.3 memory=None|...",
         exact=True,
     ),
     KernelRow("orthonormalize", "n=331 columns=1|4|7 lengths=(30,0,301)"),
@@ -141,9 +141,10 @@ ON_GPUS = (
         "spans count_targets", "windows=3 context=1|70|300 n=context target=targets", exact=True
     ),
     KernelRow("mixed_update", f"{FLAT} v=positive", exact=True),
-    KernelRow("decision", f"{FLAT} sums=positive limit=1e9|0.5"),
+    KernelRow("decision", f"{FLAT} sums=positive limit=1e9|0.5 weighted=False|True|True"),
+    KernelRow("fold_pair", FOLD, exact=True),
     KernelRow("copies", "n=1|37|130 k=5|70|33", exact=True),
-    KernelRow("span_copies", "n=9|255|5001", exact=True),
+    KernelRow("span_copies move_outside", "n=9|255|5001", exact=True),
 )
 
 ON_CPUS = (

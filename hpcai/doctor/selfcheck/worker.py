@@ -1,13 +1,13 @@
 """Runs the cases of one part of the check, and prints what happens as lines of JSON.
 
-    python -m hpcai.doctor.selfcheck.worker "CUDA kernels"    # as under compute-sanitizer
+    python -m hpcai.doctor.selfcheck.worker "CUDA kernels" --small    # as under compute-sanitizer
 
-Further arguments: the number of the first case, a case's seconds, and files that do not compile.
 An exception ends the process, since the CUDA context or the communicator may be broken for good.
 """
 
 from __future__ import annotations
 
+import argparse
 import faulthandler
 import json
 import os
@@ -105,7 +105,7 @@ def announce_launches(broken_files: Iterable[str]) -> None:
     vars(compiled)["kernel"] = kernel
 
 
-def cases_of(comm: Communicator, name: str) -> list[Case]:
+def cases_of(comm: Communicator, name: str, small: bool) -> list[Case]:
     """Return the cases of a part. Collective. Raises: UsageError if it is not available here."""
     part = PARTS[name]
     xp: Any = np
@@ -113,7 +113,7 @@ def cases_of(comm: Communicator, name: str) -> list[Case]:
     if part.on_gpu:
         xp = comm.on_all(lambda: device.gpu(launch().local_rank))
         say(gpu=f"{gpus.describe(xp)}; compute capability {xp.cuda.Device().compute_capability}")
-        multiprocessors = xp.cuda.Device().attributes["MultiProcessorCount"]
+        multiprocessors = 1 if small else xp.cuda.Device().attributes["MultiProcessorCount"]
         many = multiprocessors * launches.BLOCKS * launches.THREADS
     if name == "C++ kernels" and not ops.is_native():
         raise RuntimeError(f"the kernels are not built; {ops.remedy()}")
@@ -131,21 +131,21 @@ def cases_of(comm: Communicator, name: str) -> list[Case]:
     return [case for case in cases if not (lacks_bf16 and "bf16" in case[0])]
 
 
-def run(comm: Communicator, name: str, first: int, limit_s: float) -> bool:
-    """Run a part's cases from number `first` on, and return whether one failed. Collective."""
+def run(comm: Communicator, options: argparse.Namespace) -> bool:
+    """Run a part's cases, and return whether one failed. Collective."""
     np.seterr(all="ignore")
     say(started=True)
     try:
-        cases = cases_of(comm, name)
+        cases = cases_of(comm, options.part, options.small)
     except UsageError as error:
         say(unavailable=one_line(error))
         return False
     has_failed = False
-    for number, (title, case) in list(enumerate(cases))[first:]:
+    for number, (title, case) in list(enumerate(cases))[options.first :]:
         _current["number"] = number
         say(case=title, of=len(cases))
         if comm.rank == 0:
-            faulthandler.dump_traceback_later(limit_s, exit=True)
+            faulthandler.dump_traceback_later(options.seconds, exit=True)
         try:
             if errors := list(case()):
                 say(error="\n".join(errors[:3]))
@@ -164,19 +164,25 @@ def run(comm: Communicator, name: str, first: int, limit_s: float) -> bool:
     return has_failed
 
 
-def main(name: str, first: str = "0", limit_s: str = str(CASE_S), *broken_files: str) -> int:
+def main() -> int:
     """Run a part on this process's ranks, and return the exit code."""
-    part = PARTS[name]
+    parser = argparse.ArgumentParser()
+    parser.add_argument("part", choices=PARTS)
+    parser.add_argument("--first", type=int, default=0, help="the number of the first case")
+    parser.add_argument("--seconds", type=float, default=CASE_S, help="the limit of a case")
+    parser.add_argument("--broken", nargs="*", default=(), help="files that do not compile")
+    parser.add_argument("--small", action="store_true", help="no arrays that fill the GPU")
+    options = parser.parse_args()
+    part = PARTS[options.part]
     os.environ.update(NEUTRAL | part.variables)
     faulthandler.enable()
-    announce_launches(broken_files)
-    arguments = name, int(first), float(limit_s)
+    announce_launches(options.broken)
     if launch().rank == 0:  # its end makes the launcher end the other rank
         faulthandler.dump_traceback_later(CASE_S, exit=True)
     if part.nodes:
-        return run(job.init(), *arguments)
-    return any(threads.run(part.threads, run, *arguments))
+        return run(job.init(), options)
+    return any(threads.run(part.threads, run, options))
 
 
 if __name__ == "__main__":
-    sys.exit(main(*sys.argv[1:]))
+    sys.exit(main())
