@@ -6,8 +6,7 @@
     python -m bench.gpu_parts training             # loss curves on GPU and CPU
     python -m bench.gpu_parts mlp                  # steps against PyTorch; gpt too
 
-Each prints rows as lines of JSON. --small is for rehearsals without a GPU, and for
-compute-sanitizer.
+Each prints rows as lines of JSON. --small is for rehearsals without a GPU.
 """
 
 from __future__ import annotations

@@ -44,15 +44,16 @@ RAILS = "cuda/rails.cu"
 SCAN = "cuda/scan.hpp"
 LOW_RANK = "cuda/low_rank.cu"
 
+TABLE = "../doctor/test_selfcheck.py::test_no_kernel_reads_beside_its_arrays"
 TESTS = {
     PIECES: ["test_fold.py"],
     FOLD: ["test_fold.py"],
     WARP: ["test_codecs.py"],
     CODECS: ["test_codecs.py"],
     INTEGERS: ["test_integers.py"],
-    ROWS: ["test_layers.py", "-k", "rows or squares"],
-    OF_ROWS: ["test_layers.py", "-k", "rows or cross"],
-    OPTIMIZERS: ["test_layers.py", "-k", "optimizers or squares"],
+    ROWS: ["test_layers.py", TABLE, "-k", "squares or beside"],
+    OF_ROWS: ["test_layers.py", TABLE, "-k", "cross or beside"],
+    OPTIMIZERS: ["test_layers.py", "-k", "squares"],
     SEQUENCE: ["test_layers.py", "-k", "embeddings"],
     SELECT: ["test_select.py"],
     SCAN: ["test_select.py"],
@@ -60,7 +61,7 @@ TESTS = {
     RAILS: ["test_payloads.py", "-k", "outside"],
     LOW_RANK: ["../reduce/test_gpu.py", "-k", "power_sgd"],
     ATTENTION: ["test_language.py", "-k", "attention"],
-    LLAMA: ["test_language.py", "-k", "not attention"],
+    LLAMA: ["test_language.py", TABLE, "-k", "not attention"],
     ORTHONORMAL: ["test_orthonormal.py"],
     IMAGES: ["test_images.py"],
 }
