@@ -75,7 +75,8 @@ def fold_pair(out: Array, x: Array, op: str, reference: bool) -> None:
     if reference:
         out[:] = layers.fold_into(out.astype(np.float32), x, op)
     else:
-        collective_launches.fold_pair(x, *map(address, (out, out, x)), x.nbytes, x.dtype, op, 1)
+        at = address(out)
+        collective_launches.fold_pair(x, at, at, address(x), x.nbytes, x.dtype, op, 1)
 
 
 @takes(wide="f32 3 n", half="f16|bf16 3 n")

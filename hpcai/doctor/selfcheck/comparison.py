@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
-import ml_dtypes
 import numpy as np
 
 from hpcai.core.xp import to_host
@@ -27,7 +26,7 @@ def differences(name: str, actual: Any, expected: Any, tolerance: float = 0) -> 
     expected = np.ravel(expected).astype(actual.dtype)
     is_right = (actual == expected) | ((actual != actual) & (expected != expected))
     if tolerance and actual.dtype.kind not in "biu":
-        tolerance += 2 * float(ml_dtypes.finfo(actual.dtype).eps)
+        tolerance += 2 * float(np.spacing(actual.dtype.type(1)))
         wide = expected.astype(float)
         is_right |= abs(actual - wide) <= tolerance * abs(wide[np.isfinite(wide)]).max(initial=1)
     wrong = np.flatnonzero(~is_right)
