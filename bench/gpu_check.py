@@ -1,4 +1,4 @@
-"""`make gpu-check`: tests, bandwidths, collectives and training on this GPU, within 15 minutes.
+"""`make gpu-check`: tests, bandwidths, collectives and training on this GPU, within 9 minutes.
 
     python -m bench.gpu_check                         # writes bench/results/gpu.md and gpu.json
     python -m bench.gpu_check --rehearse --to /tmp    # on a simulated GPU: finds typos, not speeds
@@ -33,7 +33,7 @@ from bench.harness.processes import MPIRUN
 from hpcai.core import strict_json
 
 ROOT = Path(__file__).parents[1]
-WHOLE_S = 15 * 60 - 20
+WHOLE_S = 9 * 60 - 20
 """The total time budget, including the build that make did before (--since)."""
 
 RANKS = "tests/comm/test_gpu_ranks.py"
@@ -89,7 +89,7 @@ class Part(NamedTuple):
 
 
 PARTS = (
-    Part("doctor", ("-m", "hpcai.doctor", "--kernels"), 360, law=True),
+    Part("doctor", ("-m", "hpcai.doctor", "--kernels"), 240, law=True),
     Part("kernels", ("-m", "bench.gpu_parts", "kernels"), 90),
     Part("laws", (*PYTEST, "-n", "4", *LAWS), 150, law=True),
     Part("laws on 2 processes", (*PYTEST, RANKS), 40, 2, law=True),

@@ -80,7 +80,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         else:
             failures = report(comm)
         if args.tune:
-            failures += tuning.tune(comm, args.largest or tuning.SIZES[-1]) or cores.tune(comm)
+            largest = args.largest or tuning.SIZES[-1]
+            failures += (
+                tuning.tune(comm, largest) or cores.tune(comm) or tuning.tune_gpus(comm, largest)
+            )
     if args.compress or args.strategy:
         failures += predict(comm, training, args)
     return 1 if failures else 0

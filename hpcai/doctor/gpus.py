@@ -92,13 +92,16 @@ def findings(comm: Communicator) -> Iterator[Finding]:
             False,
         )
     node_names = first_two_nodes(comm)
-    yield "  between ranks", *comm.on_root(lambda: _node(trial("node", node_names[:1])))
+    on_node = comm.on_root(lambda: trial("node", node_names[:1]))
+    yield "  between ranks", *_node(on_node)
     if is_encrypted(comm.transport):
         text = "the job encrypts its messages, so between nodes arrays go through pinned memory"
         ok = True
     else:
         text, ok = comm.on_root(lambda: _mpi(trial("mpi", node_names), comm.transport.describe()))
     yield "  GPUs and MPI", text, ok
+    if "directly" in on_node and comm.size > 1:  # IPC does not crash, so this job may try it too
+        yield "  this job", device_of(comm, xp).paths, True
 
 
 def first_two_nodes(comm: Communicator) -> list[str]:

@@ -183,10 +183,10 @@ def test_all_ranks_wait_beyond_the_timeout_and_fail_together(found):
 def test_the_command_passes_on_each_transport(found, tmp_path):
     variables = {"STANDIN_FAULTS": "aware", "STANDIN_DEVICES": "2", "HPCAI_CACHE": str(tmp_path)}
     code, out, err = command.run(
-        2, "--kernels", program=("-m", "hpcai.doctor"), limit=800, **variables
+        2, "--kernels", program=("-m", "hpcai.doctor"), limit=800, HPCAI_TIMEOUT_S="30", **variables
     )
     assert code == 0, out + err
     text = Path(report.FILE).read_text()
     assert "driver for CUDA" in text
-    for name in worker.PARTS.keys() - {"NCCL"}:
+    for name in worker.PARTS:
         assert re.search(rf"{re.escape(name)} +(\d+) of \1 cases pass", text)

@@ -119,6 +119,8 @@ def cases_of(comm: Communicator, name: str, small: bool) -> list[Case]:
         raise RuntimeError(f"the kernels are not built; {ops.remedy()}")
     if name == "shared memory" and not comm.shares_memory:
         raise UsageError("the ranks share no memory; `hpcai doctor` tells why")
+    if part.on_gpu and comm.size > 1:
+        device_of(comm, xp).winners = {}  # a tuned "auto" may take another transport
     if name == "CUDA IPC" and (why := device_of(comm, xp).why):
         raise UsageError(why)
     if name == "NCCL":

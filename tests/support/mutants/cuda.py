@@ -108,6 +108,7 @@ BARRIER = re.compile(r"__sync(threads|warp)\(\);")
 UNSEEN = (
     # for other blocks: the emulator runs one block after the other
     "if (threadIdx.x == 0) last = atomicAdd(ended",
+    "if (threadIdx.x == 0) {\n        is_last = atomicAdd(ended",
     # without it a number of 1e-12 changes by its 1e-12th
     "if (lane < R) gram.of[lane][lane] += ridge;",
     "for (int half = 8; half; half /= 2) part += __shfl_xor_sync(",  # which waits for all lanes
