@@ -93,6 +93,11 @@ def tune_gpus(comm: Communicator, largest: int) -> int:
     if not names:
         return 0
     transfers = device_of(comm, xp)
+    transfers.winners = {}  # so that "auto" is the untuned choice
+    if not comm.shares_memory:
+        names.insert(0, "auto")
+    elif not transfers.why:
+        names = ["node"]  # the others make the host wait, which costs a step more than shows here
     nccl = "the job encrypts its messages" if is_encrypted(comm.transport) else transfers.nccl
     if not isinstance(nccl, str):
         names.append("nccl")
