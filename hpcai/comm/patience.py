@@ -25,6 +25,7 @@ from hpcai.comm.watchdog import stacks, timeouts
 from hpcai.core import log, progress
 from hpcai.core.text import counted, duration, format_bytes
 from hpcai.errors import StallError
+from hpcai.ops.gpu.device import current_gpu
 
 T = TypeVar("T")
 
@@ -142,14 +143,12 @@ class SlowWork(Generic[T]):
 
         That needs no thread support of MPI, and errors come at once.
         """
-        gpu = None
-        with contextlib.suppress(KeyError, AttributeError, RuntimeError):  # no cupy, or no GPU
-            gpu = sys.modules["cupy"].cuda.Device()
+        gpu = current_gpu()
 
         def work() -> None:
-            if gpu is not None and gpu.id:  # a new thread starts on GPU 0
+            if gpu:  # a new thread starts on GPU 0
                 with contextlib.suppress(RuntimeError):
-                    gpu.use()
+                    sys.modules["cupy"].cuda.Device(gpu).use()
             self._execute()
 
         self._worker = threading.Thread(target=work, daemon=True, name="hpcai slow work")

@@ -6,9 +6,11 @@ An error travels in place of a value, so that all ranks raise it.
 from __future__ import annotations
 
 import pickle
+import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from hpcai.comm.gpu import streams
 from hpcai.errors import HpcaiError, UsageError
 
 
@@ -21,7 +23,13 @@ class Failure(NamedTuple):
 def pickled(value: Any, call: str) -> bytes:
     """Pickle a value that was given to `call`. Raises: UsageError."""
     try:
-        return pickle.dumps(value)
+        raw = pickle.dumps(value)
+        # cupy pickles an array on the current GPU's stream, even if it lies on another GPU.
+        if "cupy" in sys.modules and b"cupy" in raw and (others := streams.chosen_streams()):
+            for stream in others:
+                stream.synchronize()
+            raw = pickle.dumps(value)
+        return raw
     except Exception as error:  # a value's own __reduce__ may raise anything
         name = type(value).__qualname__
         raise UsageError(f"{call} expected a picklable value, got {name}: {error}") from None

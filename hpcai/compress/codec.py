@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hpcai.core.text import counted
-from hpcai.core.xp import Array, gpu_of, namespace, on_its_gpu
+from hpcai.core.xp import Array, gpu_of, namespace
 from hpcai.ops import signature
 from hpcai.ops.gpu import device
 from hpcai.ops.shapes import describe_argument
@@ -67,11 +67,6 @@ class Codec(NamedTuple):
     add: Callable[[Array, Payload, float], Array] | None = None
     put: Callable[[Array, Payload, float], Array] | None = None
     cut: int = 0
-
-
-def on_any_gpu(codec: Codec) -> Codec:
-    """Return a codec whose functions run on the GPU of their arrays."""
-    return Codec._make(on_its_gpu(field) if callable(field) else field for field in codec)
 
 
 def encode_with_feedback(

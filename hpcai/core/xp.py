@@ -93,6 +93,12 @@ def on_its_gpu(function: Callable[..., T]) -> Callable[..., T]:
     return call
 
 
+def on_any_gpu(functions: T) -> T:
+    """Apply `on_its_gpu` to each function of a named tuple, such as a codec or an optimizer."""
+    fields: Any = functions
+    return type(functions)(*(on_its_gpu(field) if callable(field) else field for field in fields))
+
+
 def to_host(x: Array) -> Array:
     """Return `x` itself if it is a numpy array, else a host copy, which waits for the device."""
     if namespace(x) is np:

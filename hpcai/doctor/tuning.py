@@ -94,6 +94,7 @@ def tune_gpus(comm: Communicator, largest: int) -> int:
         return 0
     transfers = device_of(comm, xp)
     transfers.winners = {}  # so that "auto" is the untuned choice
+    transfers.speaks = False  # its advice is to tune
     if not comm.shares_memory:
         names.insert(0, "auto")
     elif not transfers.why:
@@ -111,6 +112,8 @@ def tune_gpus(comm: Communicator, largest: int) -> int:
         for nbytes, row in times.items():
             cells = " | ".join(f"{1e6 * seconds:,.0f}" for seconds in row.values())
             print(f"| {format_size(nbytes)} | {cells} | {fastest[nbytes]} |")
+    if max(fastest) < LONG_BYTES:  # short arrays say nothing about longer ones
+        fastest[8 * max(fastest)] = "auto"
     return save_to_cache(comm, lambda: str(winners.save(transfers.key, fastest)), transfers.key)
 
 

@@ -5,13 +5,14 @@ from __future__ import annotations
 from math import sqrt
 
 from hpcai import ops
-from hpcai.core.xp import Array
+from hpcai.core.xp import Array, gpu_of
 from hpcai.ops.signature import require_limit, require_not_negative
 
 
 def norm(grads: Array) -> float:
     """Return the L2 norm of a flat gradient, summed in f64; not finite if an element is not."""
-    square = float(ops.sum_of_squares(grads))
+    with gpu_of(grads):
+        square = float(ops.sum_of_squares(grads))
     return sqrt(square) if square >= 0 else square
 
 

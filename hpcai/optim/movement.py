@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from hpcai.core.xp import Array, namespace
+from hpcai.core.xp import Array, namespace, on_any_gpu
 from hpcai.optim.optimizers import Optimizer, State
 from hpcai.optim.scale import Scale, as_operand, unless_skipped
 
@@ -36,4 +36,4 @@ def with_movement(inner: Optimizer) -> Optimizer:
     def init(params: Array) -> State:
         return inner.init(params) | {MOVEMENT: np.zeros_like(params)}
 
-    return Optimizer(inner.name, init, update)
+    return on_any_gpu(Optimizer(inner.name, init, update))

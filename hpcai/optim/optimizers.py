@@ -23,7 +23,7 @@ import numpy as np
 from hpcai import ops
 from hpcai.core.arena import Layout, Slot
 from hpcai.core.choices import OFF, Choice, because, other_than
-from hpcai.core.xp import Array, namespace
+from hpcai.core.xp import Array, namespace, on_any_gpu
 from hpcai.ops.signature import (
     call_converting,
     require_below_one,
@@ -75,7 +75,7 @@ def sgd(weight_decay: float = 0.0) -> Optimizer:
         _checked_state("sgd", state, (), step, lr, scale)
         _caller(ops.sgd_into, scale)(params, grads, lr, scale, weight_decay)
 
-    return Optimizer("sgd", lambda params: {}, update)
+    return on_any_gpu(Optimizer("sgd", lambda params: {}, update))
 
 
 def momentum(mu: float = 0.9, weight_decay: float = 0.0) -> Optimizer:
@@ -92,7 +92,9 @@ def momentum(mu: float = 0.9, weight_decay: float = 0.0) -> Optimizer:
         (m,) = _checked_state("momentum", state, ("momentum",), step, lr, scale)
         _caller(ops.momentum_into, scale)(params, grads, m, lr, mu, scale, weight_decay)
 
-    return Optimizer("momentum", lambda params: {"momentum": np.zeros_like(params)}, update)
+    return on_any_gpu(
+        Optimizer("momentum", lambda params: {"momentum": np.zeros_like(params)}, update)
+    )
 
 
 def nesterov(mu: float = 0.9, weight_decay: float = 0.0) -> Optimizer:
@@ -106,7 +108,9 @@ def nesterov(mu: float = 0.9, weight_decay: float = 0.0) -> Optimizer:
         (m,) = _checked_state("nesterov", state, ("momentum",), step, lr, scale)
         _caller(ops.nesterov_into, scale)(params, grads, m, lr, mu, scale, weight_decay)
 
-    return Optimizer("nesterov", lambda params: {"momentum": np.zeros_like(params)}, update)
+    return on_any_gpu(
+        Optimizer("nesterov", lambda params: {"momentum": np.zeros_like(params)}, update)
+    )
 
 
 def adam(
@@ -148,7 +152,7 @@ def adam(
             decoupled,
         )
 
-    return Optimizer(name, _moments, update)
+    return on_any_gpu(Optimizer(name, _moments, update))
 
 
 def adamw(
@@ -227,7 +231,9 @@ def lamb(
             params, grads, m, v, u, layout.size, _update_count(state, step), lr, scale
         )
 
-    return Optimizer("lamb", lambda params: _moments(params, "mean", "square", "direction"), update)
+    return on_any_gpu(
+        Optimizer("lamb", lambda params: _moments(params, "mean", "square", "direction"), update)
+    )
 
 
 def muon(
@@ -292,7 +298,7 @@ def muon(
         step_from_0 = _update_count(state, step) - 1
         call_converting(muon_into, params, grads, mean, square, layout.size, step_from_0, lr, scale)
 
-    return Optimizer("muon", _moments, update)
+    return on_any_gpu(Optimizer("muon", _moments, update))
 
 
 def _caller(operation: Any, scale: Scale) -> Callable[..., Any]:

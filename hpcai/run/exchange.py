@@ -14,7 +14,7 @@ import numpy as np
 
 from hpcai.comm.communicator import Communicator
 from hpcai.core.text import short_repr
-from hpcai.core.xp import Array
+from hpcai.core.xp import Array, to_host
 from hpcai.errors import UsageError
 from hpcai.run import signals
 
@@ -129,7 +129,7 @@ class StepExchange:
 def _as_float(name: str, value: Any) -> float:
     """Return a number, or the one element of an array of any library."""
     try:
-        number = value.item() if hasattr(value, "item") else value
+        number = to_host(value).item() if hasattr(value, "item") else value
         if not isinstance(number, (str, bytes)):
             return float(number)
     except (TypeError, ValueError, RuntimeError, OverflowError):

@@ -90,6 +90,7 @@ class Device:
         why: why the ranks of some node cannot address each other's GPUs; else empty.
         mpi_takes_gpus: whether messages between nodes are sent from GPU memory.
         winners: the all-reduce algorithms that "auto" takes, by size (winners.py).
+        speaks: whether this rank tells the user about slow ways.
     """
 
     def __init__(self, comm: DeviceComm, xp: Any):
@@ -98,8 +99,8 @@ class Device:
         self.xp = xp
         self.gpu = xp.cuda.Device()
         # Of many small groups, only that of the job's first rank gives notices.
-        is_majority = 2 * comm.size > max(other.size for other in comm.family)
-        self._speaks = comm.rank == 0 if is_majority else comm.transport.ranks[comm.rank] == 0
+        is_large = all(2 * comm.size >= other.size and not other._device for other in comm.family)
+        self.speaks = comm.rank == 0 if is_large else comm.transport.ranks[comm.rank] == 0
         neighbors = comm.layout.nodes[comm.layout.node_of(comm.rank)]
         self.peers, why = self._attach() if len(neighbors) > 1 else (None, "")
         self.why = votes.first(comm.transport, why) or ""
@@ -165,7 +166,7 @@ class Device:
         return node_peers, why
 
     def _notice(self, message: str) -> None:
-        if self._speaks:
+        if self.speaks:
             log.notice_once(message)
 
     def _warn_no_peer_access(self, why: str) -> None:
@@ -220,6 +221,7 @@ class Device:
 
         is_published: whether `begin` got this array with these values; equal on all ranks.
         """
+        may_round = algorithm == "nccl" or self.winners == winners.ALL_NCCL  # the user's choice
         if algorithm == "auto" and kind == "allreduce" and self.winners:
             algorithm = winners.nearest(self.winners, flat.nbytes)
             if algorithm == "nccl" and isinstance(self.nccl, str):
@@ -227,7 +229,7 @@ class Device:
                 algorithm = "auto"
         is_on_node = self.comm.shares_memory and algorithm in ("auto", "node")
         if algorithm == "nccl":
-            self._by_nccl(flat, op)
+            self._by_nccl(flat, op, may_round)
         elif algorithm == "mpi":
             self._by_hosts(kind, flat, op, root, algorithm)
         elif not is_on_node:
@@ -262,7 +264,7 @@ class Device:
         key = ("gpu", call, algorithm, dtype, op)
         plan = self.comm.plans.get(key)
         if plan is None:
-            if self._speaks and len(self.comm.layout.nodes) > 1 and not self.mpi_takes_gpus:
+            if self.speaks and len(self.comm.layout.nodes) > 1 and not self.mpi_takes_gpus:
                 mpi_aware.announce_staging(self.comm.transport)
             routine = Routine(self._schedule(call, algorithm), dtype, op)
             plan = self.comm.plans.keep(key, Plan.of(self._executor, routine))
@@ -302,11 +304,11 @@ class Device:
         node_ranks = Rail(runner.layout.nodes[node], local_rank)
         return node_messages.replace_steps(built, node_ranks, Builder(pacing))
 
-    def _by_nccl(self, flat: Array, op: str) -> None:
+    def _by_nccl(self, flat: Array, op: str, may_round: bool) -> None:
         """All-reduce by NCCL, whose communicator the first call makes. Raises: UsageError."""
         if isinstance(self.nccl, str):
             raise UsageError(f'algorithm="nccl" is not possible here: {self.nccl}; use "auto"')
-        self.nccl.allreduce(flat.view(_real_dtype(flat.dtype)), op)
+        self.nccl.allreduce(flat.view(_real_dtype(flat.dtype)), op, may_round)
 
     def _by_hosts(self, kind: str, flat: Array, op: str, root: int, algorithm: str) -> None:
         """Run the host collective on pinned pieces: in shared memory, or by MPI_Allreduce."""

@@ -70,8 +70,11 @@ def announce_staging(transport: Transport) -> None:
         return
     remedy = "to try CUDA-aware MPI and NCCL, start `hpcai doctor --tune` as you start this job"
     if known(transport.describe()) is not None:
-        remedy = "load an MPI that passes the trial of `hpcai doctor`, or set HPCAI_ALGORITHM=nccl"
-    log.notice_once(f"between nodes GPU arrays go through host memory, more slowly; {remedy}")
+        remedy = "load an MPI that passes the trial of `hpcai doctor`"
+    log.notice_once(
+        f"between nodes GPU arrays go through host memory, more slowly; {remedy}. "
+        "HPCAI_ALGORITHM=nccl helps uncompressed all-reduces only"
+    )
 
 
 def _is_plain_mpi(transport: Transport) -> bool:

@@ -109,10 +109,20 @@ def gpu_stalled(transport: Transport, activity: str, limit_s: float = 0.0) -> St
 
 
 class Mark(NamedTuple):
-    """A position in a thread's stream."""
+    """A position in a thread's stream. others: as `chosen_streams` returns them."""
 
     device: Any
     event: Any
+    others: Sequence[Any] = ()
+
+
+def chosen_streams() -> list[Any]:
+    """Return this thread's streams on the GPUs that are not current, except default streams."""
+    with contextlib.suppress(KeyError, AttributeError, RuntimeError):  # no cupy, or no GPU
+        cuda = sys.modules["cupy"].cuda
+        others = set(range(cuda.runtime.getDeviceCount())) - {cuda.get_device_id()}
+        return [stream for stream in map(cuda.get_current_stream, others) if stream.device_id >= 0]
+    return []
 
 
 def mark(arguments: Sequence[Any] = ()) -> Mark | None:
@@ -127,7 +137,7 @@ def mark(arguments: Sequence[Any] = ()) -> Mark | None:
     with next(gpus, xp.cuda.Device()) as gpu:
         event = xp.cuda.Event(disable_timing=True)
         event.record()
-    return Mark(gpu, event)
+        return Mark(gpu, event, chosen_streams())
 
 
 latest_gpu: Any = None
@@ -164,14 +174,22 @@ class SideStream:
             return
         start.device.use()
         device_id = start.device.id
+        cuda = sys.modules["cupy"].cuda
         if device_id not in self._streams:
-            cuda = sys.modules["cupy"].cuda
             self._streams[device_id] = cuda.Stream(non_blocking=True, priority=HIGH_PRIORITY)
         self._streams[device_id].wait_event(start.event)
         self._unjoined[device_id] = start.device
         self._used.append(used)
-        with self._streams[device_id]:
-            yield
+        for stream in start.others:  # work on those GPUs takes the caller's own streams
+            with cuda.Device(stream.device_id):
+                stream.use()
+        try:
+            with self._streams[device_id]:
+                yield
+        finally:
+            for stream in start.others:
+                with cuda.Device(stream.device_id):
+                    cuda.Stream.null.use()
 
     def join(self) -> None:
         """Make this thread's stream wait for all work on the side stream."""

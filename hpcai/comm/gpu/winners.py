@@ -7,19 +7,21 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from hpcai.comm import checks, tuning_cache
-from hpcai.comm.protocols import Transport
+from hpcai.comm.protocols import Transport, is_encrypted
 from hpcai.comm.transport.mpi import ulfm
+from hpcai.core import log
 
 FILE = "gpu_allreduce"
+ALL_NCCL = {1: "nccl"}
 
 
 def load(key: str, transport: Transport, shares_memory: bool) -> dict[int, str]:
     """Return the algorithm by bytes: as tuned, or NCCL if $HPCAI_ALGORITHM says so."""
-    if ulfm.enabled():  # NCCL would wait forever for a failed rank
-        return {}
-    winners = tuning_cache.read(FILE, _parse).get(key, {})
     if os.environ.get("HPCAI_ALGORITHM") == "nccl":
-        winners = {1: "nccl"}
+        if not ulfm.enabled() and not is_encrypted(transport):
+            return ALL_NCCL
+        log.notice_once("NCCL is not used: it neither encrypts nor survives a rank's failure")
+    winners = {} if ulfm.enabled() else tuning_cache.read(FILE, _parse).get(key, {})
     for nbytes, name in winners.items():
         if checks.choice_problem("allreduce", 0, name, transport, shares_memory, on_gpu=True):
             winners[nbytes] = "auto"

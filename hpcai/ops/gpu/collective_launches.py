@@ -107,7 +107,7 @@ def swap_rows(bases: Array, rank: int, offset: int, row_bytes: int) -> None:
     """Do this rank's share of an all-to-all in place."""
     lanes = _lanes(row_bytes // 2)
     arguments = address(bases), np.int32(bases.size), np.int32(rank), offset, row_bytes, lanes
-    launch(bases, FILE, "swap_rows", (bases.size - 1) * lanes, *arguments)
+    launch(bases, FILE, "swap_rows", min(MAX_THREADS, (bases.size - 1) * lanes), *arguments)
 
 
 def code_wire(direction: str, form: str, table: Array, blocks: int, *arguments: object) -> None:

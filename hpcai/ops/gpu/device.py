@@ -153,6 +153,14 @@ def gpu(local_rank: int) -> Any:
     return cupy
 
 
+def current_gpu() -> int:
+    """Return the number of this thread's GPU; 0 also if cupy is not imported, or has no GPU."""
+    try:
+        return int(sys.modules["cupy"].cuda.runtime.getDevice())
+    except (KeyError, AttributeError, RuntimeError):
+        return 0
+
+
 def bf16_problem() -> str:
     """Return why cupy does not support bfloat16 in this environment; empty if it does."""
     if np.lib.NumpyVersion(np.__version__) >= BF16_NUMPY:

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.core.xp import Array, copy_into, to_host
+from hpcai.core.xp import Array, copy_into, on_its_gpu, to_host
 from hpcai.errors import CheckpointError
 
 
@@ -219,7 +219,7 @@ _NUMPY = ArrayLibrary(
     write=_numpy_write,
     make=lambda values, traits, like: np.array(values),
 )
-_CUPY = _NUMPY._replace(module="cupy", host=to_host, make=_cupy_make)
+_CUPY = _NUMPY._replace(module="cupy", host=to_host, copy=on_its_gpu(_numpy_copy), make=_cupy_make)
 _TORCH = ArrayLibrary(
     module="torch",
     array_class="Tensor",

@@ -40,7 +40,8 @@ def library(compute: Compute, comm: Communicator, gpu: int | None = None) -> Any
     differently, so the replicas would drift apart.
 
     Args:
-        gpu: the index of this rank's GPU; None to assign a node's visible GPUs round-robin.
+        gpu: the index of this rank's GPU; None to assign a node's visible GPUs round-robin, unless
+            the program has chosen.
     Raises: UsageError, on all ranks alike, if --device cuda is not possible on some rank.
     """
     if compute.device == "cpu":
@@ -49,8 +50,12 @@ def library(compute: Compute, comm: Communicator, gpu: int | None = None) -> Any
         return _fall_back_to_cpu(comm, f"{compute.cpu_only_options} needs it")
     xp = np
     problem = ""
+    if gpu is None:
+        node = comm.split_by_node()
+        chosen = device.current_gpu()
+        gpu = chosen if votes.any_true(node, chosen) else node.rank
     try:
-        xp = device.gpu(comm.split_by_node().rank if gpu is None else gpu)
+        xp = device.gpu(gpu)
         if compute.uses_bf16:
             problem = device.bf16_problem()
     except UsageError as error:
@@ -80,12 +85,8 @@ def gpu_after_failure(compute: Compute, comm: Communicator, joins: bool) -> int 
     if compute.device == "cpu":
         return None
     node = comm.split_by_node()
-    try:
-        own_gpu = int(device.import_cupy().cuda.runtime.getDevice())
-    except (UsageError, RuntimeError):  # `library` reports it on all ranks
-        own_gpu = 0
     assigned = list[int]()
-    for current_gpu, is_new in node.allgather_object((own_gpu, joins)):
+    for current_gpu, is_new in node.allgather_object((device.current_gpu(), joins)):
         first_free = next(number for number in itertools.count() if number not in assigned)
         assigned.append(first_free if is_new and current_gpu in assigned else current_gpu)
     return assigned[node.rank]

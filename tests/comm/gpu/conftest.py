@@ -72,6 +72,7 @@ class MockGpu:
         self.current = [self.stream]
         self.get_default_memory_pool = MagicMock()
         self.runtime = MagicMock(
+            getDeviceCount=lambda: 0,
             CUDARuntimeError=RuntimeError,
             malloc=MagicMock(side_effect=itertools.count(1 << 30, 1 << 30)),
             memcpyAsync=lambda to, source, nbytes, kind, stream: self.work(stream),

@@ -140,8 +140,16 @@ def test_later_jobs_take_the_algorithm_that_tuning_found_for_each_size(xp, monke
     monkeypatch.setattr(tuning, "TURN_S", 0)
     monkeypatch.setattr(tuning, "LONGEST_S", np.inf)
     assert run_on_gpus(2, tuning.tune_gpus, 512) == [0, 0]
-    assert [run_on_gpus(2, program, n)[1] for n in (45, 46, 1000)] == [0, 184, 4000]
-    assert run_on_gpus(3, program, 1000) == [0] * 3
+    assert [run_on_gpus(2, program, n)[1] for n in (45, 46, 300, 400)] == [0, 184, 1200, 0]
+    assert run_on_gpus(3, program, 300) == [0] * 3
+
+
+def test_nccl_by_tuning_still_rounds_bf16_once(xp):
+    def program(comm):
+        device_of(comm, xp).winners = {8: "nccl"}
+        return comm.allreduce(xp.asarray(np.array([(256, 1, -256)[comm.rank]], bfloat16))).get()
+
+    assert run_on_gpus(3, program) == [1] * 3
 
 
 def test_a_tuned_algorithm_that_is_not_possible_is_left_out(xp, monkeypatch):

@@ -1,6 +1,7 @@
 """Every call of the core is right for an array on a GPU that is not the current one."""
 
 import threading
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -14,7 +15,11 @@ from hpcai.compress import cast, codec
 from hpcai.compress.blockwise import blockwise
 from hpcai.compress.top_k import top_k
 from hpcai.core.xp import gpu_of, namespace
+from hpcai.optim import clip
 from hpcai.reduce.named import by_name
+from hpcai.run import exchange
+from hpcai.run.tracked import arrays
+from hpcai.train.builders.device import library
 from tests.comm.gpu.test_executor import let_threads_take_gpus
 from tests.support import device
 from tests.support.nodes import on_nodes
@@ -24,7 +29,7 @@ pytestmark = [pytest.mark.slow, device.only_standin, pytest.mark.filterwarnings(
 
 def in_background(comm, x, y):
     background = Background()
-    background.start(comm.allreduce, x)
+    background.start(lambda: comm.allreduce(x))
     background.wait()
 
 
@@ -57,7 +62,17 @@ def coded_by(one):
     return call
 
 
+def optimized(comm, x, y):
+    optimizer = hpcai.optim.momentum()
+    optimizer.update(x[0], y[0], optimizer.init(x[0]), 0, 0.5, 1.0)
+
+
 CALLS = {
+    "optimizer": optimized,
+    "norm": lambda comm, x, y: clip.norm(x[0]),
+    "logged": lambda comm, x, y: exchange._as_float("loss", x[0, 0]),
+    "snapshot": lambda comm, x, y: arrays.copy_array(x, None),
+    "object": lambda comm, x, y: device.off(comm.broadcast_object([x])),
     "allreduce": lambda comm, x, y: comm.allreduce(x),
     "strided": lambda comm, x, y: comm.allreduce(x[:, ::2]),
     "out": lambda comm, x, y: comm.allreduce(x, out=y),
@@ -140,6 +155,16 @@ def test_on_processes(comm, faults, monkeypatch):
     monkeypatch.setenv("HPCAI_GPU_MPI", str(int("aware" in faults)))
     monkeypatch.setenv("HPCAI_RANKS_PER_NODE", "2")
     all_calls_are_right(comm.split(0), False)
+
+
+@pytest.mark.parametrize("chosen, used", [([0, 0], [0, 1]), ([3, 0], [3, 0])])
+def test_training_keeps_the_gpus_that_the_program_has_chosen(chosen, used):
+    def program(comm):
+        device.library("cupy").cuda.Device(chosen[comm.rank]).use()
+        compute = SimpleNamespace(device="cuda", cpu_only_options="", uses_bf16=False)
+        return library(compute, comm).cuda.get_device_id()
+
+    assert threads.run(2, program) == used
 
 
 def test_slow_work_stays_on_the_callers_gpu():
