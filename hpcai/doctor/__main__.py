@@ -274,7 +274,7 @@ def plan(comm: Communicator) -> str:
     Collective.
     """
     preferred = os.environ.get("HPCAI_ALGORITHM")
-    if preferred:
+    if preferred and preferred != "nccl":
         return f"{preferred}, as $HPCAI_ALGORITHM says"
     if comm.size == 1:
         return "nothing to do"

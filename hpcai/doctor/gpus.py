@@ -101,7 +101,15 @@ def findings(comm: Communicator) -> Iterator[Finding]:
         text, ok = comm.on_root(lambda: _mpi(trial("mpi", node_names), comm.transport.describe()))
     yield "  GPUs and MPI", text, ok
     if "directly" in on_node and comm.size > 1:  # IPC does not crash, so this job may try it too
-        yield "  this job", device_of(comm, xp).paths, True
+        transfers = device_of(comm, xp)
+        yield "  this job", transfers.paths, True
+        sizes = [nbytes for nbytes, name in transfers.winners.items() if name == "nccl"]
+        if not sizes:
+            yield "  NCCL", "not chosen; see --tune and HPCAI_ALGORITHM=nccl", True
+        elif isinstance(transfers.nccl, str):
+            yield "  NCCL", f"chosen, but not possible: {transfers.nccl}", False
+        else:
+            yield "  NCCL", f"takes all-reduces from {counted(min(sizes), 'byte')}", True
 
 
 def first_two_nodes(comm: Communicator) -> list[str]:

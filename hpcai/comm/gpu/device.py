@@ -146,7 +146,8 @@ class Device:
             try:
                 self._nccl = Nccl(self.comm.transport, self.xp)
             except peers.GpuSetupError as error:
-                self._nccl = str(error)
+                hint = "; it needs a GPU for each rank" if "INVALID_USAGE" in str(error) else ""
+                self._nccl = f"{error}{hint}"
         return self._nccl
 
     def _attach(self) -> tuple[peers.Peers | None, str]:

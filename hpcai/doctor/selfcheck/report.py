@@ -65,7 +65,7 @@ class KernelReport:
         part = worker.PARTS[name]
         hosts = self.hosts[: part.nodes]
         if name == "CUDA-aware MPI" and not (trial := gpus.trial("mpi", hosts)).get("directly"):
-            return f"not available: {trial['why']}"
+            return f"not available: runs take staged messages instead ({trial['why']})"
         first = passed = failed = crashes = 0
         total = 1
         while first < total and not (hosts and crashes == MAX_CRASHES):

@@ -1,5 +1,6 @@
 """Copies through pinned memory overlap, and wait before they reuse it."""
 
+import weakref
 from unittest.mock import MagicMock
 
 import numpy as np
@@ -17,6 +18,16 @@ def test_the_fourth_upload_waits_for_the_first_and_a_download_for_none(gpu, tran
     assert gpu.awaited == {0, 1, 5}
     staging.release("a sum")
     assert gpu.awaited == set(range(6))
+
+
+def test_a_pending_upload_keeps_its_memory_after_the_communicator_is_gone(gpu, transport):
+    staging = pinned.Staging(transport, gpu)
+    received = weakref.ref(staging.receive_buffer(0, 8))
+    staging.upload(0, 4096, "a sum")
+    del staging
+    for gpu.is_busy in (True, False):
+        streams.run_cleanups()
+        assert (received() is not None) == gpu.is_busy
 
 
 def test_the_next_piece_is_downloaded_while_the_host_works(gpu, transport):

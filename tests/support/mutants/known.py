@@ -18,11 +18,6 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
         'return blockwise("sign", stochastic=True, seed=0)',
     ): "signs are not rounded",
     (
-        "hpcai/reduce/combine.py",
-        "row[offset : offset + part.nbytes] = part.reshape(-1).view(np.uint8)",
-        "row[offset : offset + part.nbytes] = part.reshape(-2).view(np.uint8)",
-    ): "numpy takes any negative length for the one that is to be found",
-    (
         "hpcai/compress/quantize.py",
         "def int4(stochastic: bool = False, seed: int = 0) -> Codec:",
         "def int4(stochastic: bool = False, seed: int = 1) -> Codec:",
@@ -187,4 +182,6 @@ CHANGES_NOTHING: dict[tuple[str, str, str], str] = {
 
 def reason(fault: Fault) -> str | None:
     """Why this fault changes nothing; None if it is not known to."""
+    if fault.after.replace("reshape(-2)", "reshape(-1)") == fault.before:
+        return "numpy takes any negative length for the one that is to be found"
     return CHANGES_NOTHING.get((fault.file, fault.before, fault.after))
