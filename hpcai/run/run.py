@@ -66,6 +66,11 @@ _FLAG = re.compile(
 )
 """Flags in error messages, which are respelled as keywords unless the run is a command's."""
 
+_SKIPPED_LOOP = (
+    "hpcai: this resume has skipped a loop that was finished; move code that needs the loop's "
+    "variables into its last step, as under `if run.ends_epoch`"
+)
+
 _SAME_DECISIONS = (
     "\nIf a step decides by a number, as L-BFGS does by the loss of its closure, average it first: "
     'run.comm.allreduce(loss.item(), "mean")'
@@ -228,6 +233,9 @@ class Run:
         self._close_feed()
         if isinstance(error, RankMismatch) and self.state is None and not self._is_advanced:
             error.args = (f"{error}{_SAME_DECISIONS}", *error.args[1:])
+        has_skipped = self._has_resumed and self._loops.calls and self._first_step < 0
+        if has_skipped and isinstance(error, NameError | ZeroDivisionError | IndexError):
+            error.add_note(_SKIPPED_LOOP)
         if error is not None:
             if self.saver is not None:
                 self.saver.abandon()
@@ -381,9 +389,9 @@ class Run:
     def print(self, *values: object) -> None:
         """Print values as a line on rank 0's stdout, without disturbing the progress line.
 
-        Other ranks print nothing.
+        Other ranks print nothing. Nor does a resume between the loops that it passes.
         """
-        if self.comm.rank == 0:
+        if self.comm.rank == 0 and not (self.is_catching_up and self._loops.calls):
             self.events.erase_line()
             with ignoring_write_errors("stdout"):
                 print(*values, flush=True)

@@ -364,6 +364,20 @@ def test_hpcais_loader_gives_each_sample_once_an_epoch(tmp_path):
     assert sorted(sum(batches[3:], [])) == [*range(10)]
 
 
+def test_after_a_skipped_loop_nothing_is_printed_and_its_variables_get_advice(tmp_path, capsys):
+    def body(run, make):
+        for _ in range(2):
+            for last in run.batches(["a", "b"]):
+                make(last)
+            run.print("an epoch has ended")
+            run.print(last)
+
+    start(tmp_path, body, leave_at=2)
+    with pytest.raises(NameError, match="this resume has skipped a loop"):
+        start(tmp_path, body)
+    assert capsys.readouterr().out == "an epoch has ended\nb\n"
+
+
 def test_an_epochs_shuffle_comes_again(tmp_path):
     def body(run, make):
         np.random.seed(0)
