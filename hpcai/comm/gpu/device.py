@@ -99,13 +99,14 @@ class Device:
         self.xp = xp
         self.gpu = xp.cuda.Device()
         # Of many small groups, only that of the job's first rank gives notices.
-        is_large = all(2 * comm.size >= other.size and not other._device for other in comm.family)
+        family = [other for other in list(comm.family) if hasattr(other, "_device")]
+        is_large = all(2 * comm.size >= other.size and not other._device for other in family)
         self.speaks = comm.rank == 0 if is_large else comm.transport.ranks[comm.rank] == 0
         neighbors = comm.layout.nodes[comm.layout.node_of(comm.rank)]
         self.peers, why = self._attach() if len(neighbors) > 1 else (None, "")
         self.why = votes.first(comm.transport, why) or ""
         self._warn_no_peer_access(self.why)
-        self._warn_of_idle_gpus()
+        self._warn_of_idle_gpus(max(other.layout.largest for other in family))
         self.mpi_takes_gpus = mpi_aware.takes_gpus(comm.transport)
         staged: Sequence[int] = neighbors if self.peers is None else ()  # MPI would need IPC too
         if not self.mpi_takes_gpus:
@@ -178,14 +179,15 @@ class Device:
                 f"hosts, more slowly{'' if ulfm.enabled() or 'memory' in why else remedy}"
             )
 
-    def _warn_of_idle_gpus(self) -> None:
+    def _warn_of_idle_gpus(self, job_ranks_per_node: int) -> None:
         """Tell if the ranks of a node share a GPU although they see more. Collective."""
         comm = self.comm
         node = comm.transport if len(comm.layout.nodes) == 1 else comm.runner.node_transport
         if node is not None:
             used = set(node.exchange(self.gpu.pci_bus_id))
             visible = self.xp.cuda.runtime.getDeviceCount()
-            if len(used) < min(node.size, visible):
+            may_be_others = job_ranks_per_node > max(node.size, visible)  # who use the rest
+            if len(used) < min(node.size, visible) and not may_be_others:
                 self._notice(
                     f"the ranks of a node use {len(used)} of its {visible} GPUs; before the first "
                     f"array, call cupy.cuda.Device(comm.split_by_node().rank % {visible}).use()"

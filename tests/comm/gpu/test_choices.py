@@ -74,11 +74,11 @@ def test_a_trial_keeps_the_jobs_binding_to_gpus():
     assert kept.items() >= job.items()
 
 
-@pytest.mark.parametrize("visible, used, notices", [(4, 1, 1), (3, 2, 1), (4, 3, 0), (2, 2, 0)])
+@pytest.mark.parametrize("visible, used, notices", [(4, 1, 1), (2, 1, 1), (4, 3, 0), (2, 2, 0)])
 def test_ranks_that_leave_gpus_idle_are_told_once(xp, monkeypatch, capfd, visible, used, notices):
     def program(comm):
         xp.cuda.Device(comm.rank % used).use()
-        for part in (comm, comm.split(0)):
+        for part in (comm, comm.split(0), comm.split(comm.rank % 2)):
             part.allreduce(xp.ones(1, np.float32))
 
     monkeypatch.setattr(xp.cuda.machine, "devices", visible)
