@@ -241,7 +241,7 @@ def test_pages_name_no_option_that_there_is_not():
 
 OTHERS = {
     "hpcai data": "test vocab-size special-token",
-    "hpcai doctor": "tune",
+    "hpcai doctor": "tune kernels",
     "hpcai submit": (
         "nodes ranks-per-node time account follow sweep launcher max-restarts signal-seconds "
         "cpus-per-rank max-parallel scheduler sbatch qsub select queue partition"
@@ -264,7 +264,7 @@ OTHERS = {
     "pip": "force-reinstall no-binary no-cache-dir no-deps no-index find-links",
     "mpi4py": "mpi-lib-version",
     "mpirun": "with-ft mca prtemca bind-to",
-    "Slurm": "cpu-bind multi-prog mpi ntasks-per-node exclude pty qos signal",
+    "Slurm": "cpu-bind gpus-per-task multi-prog mpi ntasks-per-node exclude pty qos signal",
 }
 """The options that the pages name besides those of training, by program."""
 

@@ -224,7 +224,7 @@ def measure(
     reduces a long array first.
     """
     for name in names:
-        _reduction(comm, xp.zeros(LONG_BYTES // 4, np.float32), name)()
+        seconds_of(comm, _reduction(comm, xp.zeros(LONG_BYTES // 4, np.float32), name), 1)
     for nbytes in [size for size in SIZES if size <= max(largest, SIZES[0])]:
         x = xp.zeros(max(1, nbytes // 4), np.float32)
         calls = {name: _reduction(comm, x, name) for name in names}
