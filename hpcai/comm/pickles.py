@@ -10,8 +10,8 @@ import sys
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from hpcai.comm.gpu import streams
 from hpcai.errors import HpcaiError, UsageError
+from hpcai.ops.gpu.device import chosen_streams
 
 
 class Failure(NamedTuple):
@@ -25,7 +25,7 @@ def pickled(value: Any, call: str) -> bytes:
     try:
         raw = pickle.dumps(value)
         # cupy pickles an array on the current GPU's stream, even if it lies on another GPU.
-        if "cupy" in sys.modules and b"cupy" in raw and (others := streams.chosen_streams()):
+        if "cupy" in sys.modules and b"cupy" in raw and (others := chosen_streams()):
             for stream in others:
                 stream.synchronize()
             raw = pickle.dumps(value)

@@ -33,6 +33,7 @@ from hpcai.comm.protocols import SplittableComm
 from hpcai.comm.runner import Runner, call_of
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.core import log
+from hpcai.core.text import counted
 from hpcai.core.xp import Array, copy_into, namespace, on_host, to_host
 from hpcai.errors import UsageError
 from hpcai.ops.gpu.device import address
@@ -129,7 +130,7 @@ class Device:
             paths.append("CUDA IPC on a node")
         if len(self.comm.layout.nodes) > 1:
             way = "CUDA-aware MPI" if self.mpi_takes_gpus else "pinned host memory"
-            paths.append(f"{way} between nodes")
+            paths.append(way + " between nodes")
         return ", ".join(paths)
 
     @property
@@ -137,7 +138,7 @@ class Device:
         """What the times of its algorithms depend on."""
         comm = self.comm
         name = self.xp.cuda.runtime.getDeviceProperties(self.gpu.id)["name"].decode()
-        shape = f"{comm.size} ranks, {len(comm.layout.nodes)} nodes"
+        shape = f"{counted(comm.size, 'rank')}, {counted(len(comm.layout.nodes), 'node')}"
         return f"{shape} with {name}; {self.paths}; {comm.transport.describe()}"
 
     @property

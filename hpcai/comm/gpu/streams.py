@@ -22,6 +22,7 @@ from hpcai.comm.protocols import Transport
 from hpcai.comm.watchdog import timeouts
 from hpcai.core.xp import namespace
 from hpcai.errors import StallError
+from hpcai.ops.gpu.device import chosen_streams
 
 # A host polls a GPU POLLS times, and then sleeps NAP_S seconds between polls.
 POLLS = 200
@@ -114,15 +115,6 @@ class Mark(NamedTuple):
     device: Any
     event: Any
     others: Sequence[Any] = ()
-
-
-def chosen_streams() -> list[Any]:
-    """Return this thread's streams on the GPUs that are not current, except default streams."""
-    with contextlib.suppress(KeyError, AttributeError, RuntimeError):  # no cupy, or no GPU
-        cuda = sys.modules["cupy"].cuda
-        others = set(range(cuda.runtime.getDeviceCount())) - {cuda.get_device_id()}
-        return [stream for stream in map(cuda.get_current_stream, others) if stream.device_id >= 0]
-    return []
 
 
 def mark(arguments: Sequence[Any] = ()) -> Mark | None:

@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from hpcai.core.text import counted
 from hpcai.core.xp import to_host
 
 Case = tuple[str, Callable[[], Iterator[str]]]
@@ -34,5 +35,5 @@ def differences(name: str, actual: Any, expected: Any, tolerance: float = 0) -> 
         at = wrong[0]
         yield (
             f"{name}: expected {expected[at]} at index {at}, got {actual[at]}; {wrong.size} of "
-            f"{actual.size} elements differ"
+            f"{counted(actual.size, 'element')} differ"
         )

@@ -5,6 +5,7 @@ This module works without cupy; it imports dispatch.py only when a GPU is used.
 
 from __future__ import annotations
 
+import contextlib
 import importlib.util
 import os
 import sys
@@ -159,6 +160,15 @@ def current_gpu() -> int:
         return int(sys.modules["cupy"].cuda.runtime.getDevice())
     except (KeyError, AttributeError, RuntimeError):
         return 0
+
+
+def chosen_streams() -> list[Any]:
+    """Return this thread's streams on the GPUs that are not current, except default streams."""
+    with contextlib.suppress(KeyError, AttributeError, RuntimeError):  # no cupy, or no GPU
+        cuda = sys.modules["cupy"].cuda
+        others = set(range(cuda.runtime.getDeviceCount())) - {cuda.get_device_id()}
+        return [stream for stream in map(cuda.get_current_stream, others) if stream.device_id >= 0]
+    return []
 
 
 def bf16_problem() -> str:

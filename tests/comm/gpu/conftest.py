@@ -72,7 +72,6 @@ class MockGpu:
         self.current = [self.stream]
         self.get_default_memory_pool = MagicMock()
         self.runtime = MagicMock(
-            getDeviceCount=lambda: 0,
             CUDARuntimeError=RuntimeError,
             malloc=MagicMock(side_effect=itertools.count(1 << 30, 1 << 30)),
             memcpyAsync=lambda to, source, nbytes, kind, stream: self.work(stream),
@@ -102,6 +101,7 @@ def gpu(monkeypatch):
     monkeypatch.setattr(streams, "_watched", MagicMock())  # hides all work from the watcher
     for module in (streams, messages):
         monkeypatch.setattr(module, "sys", SimpleNamespace(modules={"cupy": gpu}))
+    monkeypatch.setattr(streams, "chosen_streams", list)
     monkeypatch.setattr(messages, "namespace", lambda x: gpu)
     monkeypatch.setattr(messages, "_has_warned", threading.Event())
     monkeypatch.setattr(slots, "_free", defaultdict(deque))
