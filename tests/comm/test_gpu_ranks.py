@@ -135,7 +135,7 @@ def test_if_a_driver_refuses_arrays_go_through_the_host_with_one_warning(
     all_are_right(part)
     all_are_right(part.split(0))
     lines = capfd.readouterr().err.splitlines()
-    assert len(lines) == (comm.rank == 0 and comm.size > 1)
+    assert len(lines) == (comm.transport.ranks[comm.rank] == 0 and comm.size > 1)
     assert all("arrays go through the hosts" in line and FAULTS[fault] in line for line in lines)
 
 

@@ -102,7 +102,8 @@ class Device:
         # Of many small groups, only that of the job's first rank gives notices.
         family = [other for other in list(comm.family) if hasattr(other, "_device")]
         is_large = all(2 * comm.size >= other.size and not other._device for other in family)
-        self.speaks = comm.rank == 0 if is_large else comm.transport.ranks[comm.rank] == 0
+        job_ranks = comm.transport.ranks
+        self.speaks = job_ranks[comm.rank] == (min(job_ranks) if is_large else 0)
         neighbors = comm.layout.nodes[comm.layout.node_of(comm.rank)]
         self.peers, why = self._attach() if len(neighbors) > 1 else (None, "")
         self.why = votes.first(comm.transport, why) or ""
