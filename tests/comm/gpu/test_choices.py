@@ -179,11 +179,14 @@ def test_only_the_first_and_last_copies_are_on_the_stream_of_the_folds(xp, monke
         if stream is not None and xp.cuda.get_device_id() == 0:
             order.append("copy" if stream == xp.cuda.get_current_stream() else "aside")
         copy(xp, to, source, nbytes, stream)
+        if stream is not None:
+            stream.synchronize()  # so a copy that does not wait for the fold before it is too early
 
     def fold(arrays, call):
         order.extend(["fold"] * (arrays.rank == 0))
         direct.allreduce(arrays, call)
 
+    monkeypatch.setattr(xp.cuda.machine, "LATE_S", 5.0)
     monkeypatch.setattr(memory, "copy", recording)
     monkeypatch.setitem(direct.COLLECTIVES, "allreduce", fold)
     monkeypatch.setattr(peers, "SEGMENT_BYTES", 800)
