@@ -130,8 +130,8 @@ def test_times_are_of_one_call_on_the_slowest_rank(monkeypatch):
 
 
 def test_a_measurement_is_the_median_of_at_least_three(monkeypatch):
-    """The first call only tells how many fit into the time."""
-    times = iter([0.2, 5.0, 1.0, 2.0])
+    """The first call connects the ranks, and the second tells how many fit into the time."""
+    times = iter([9.0, 0.2, 5.0, 1.0, 2.0])
     monkeypatch.setattr(tuning, "seconds_of", lambda comm, call, count: next(times))
     assert threads.run(1, lambda comm: list(tuning.measure(comm, ["ring"], 8))) == [
         [(8, "ring", 2.0)]
