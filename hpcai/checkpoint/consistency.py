@@ -34,6 +34,7 @@ WITHOUT_LAYOUT = ("reducer.", "levels", "untrained", "state.")
 REQUIRED_FIELDS: dict[str, tuple[str, ...]] = {
     "number": ("mean", "deviation"),
     "numbers": ("values", "columns"),
+    "array": ("shape", "scales", "scale_shape"),
     "hashed": (),
 }
 """The fields that describe a column or label of each kind, besides its name.
@@ -60,7 +61,10 @@ def check(fields: dict[str, Any], name: str) -> None:
             f"has {len(layouts)}; expected 1 in a checkpoint of the kind {fields['kind']}",
             "layouts",
         )
-    _check_encoding(meta.get("encoding") or {"label": None})
+    encoding = meta.get("encoding") or {"label": None}
+    _check_encoding(encoding)
+    _check_scales("meta.encoding", meta.get("inputs", {}) | encoding)
+    _check_scales("meta.encoding.label", encoding["label"] or {})
     lora_settings = {"lora_rank", "lora_alpha", "lora_targets"}
     if "base" in meta["identity"] and not lora_settings <= meta["identity"].keys():
         raise SchemaError(
@@ -203,6 +207,20 @@ def _check_encoding(encoding: dict[str, Any]) -> None:
             raise SchemaError(f"is not described by {expected}", f"meta.encoding.{field}")
         if "date" in column and "part" not in column:
             raise SchemaError("is of a date, but does not name its part", f"meta.encoding.{field}")
+
+
+def _check_scales(field: str, fields: dict[str, Any]) -> None:
+    """Check that the scales of an array fill their "scale_shape", which broadcasts to its shape."""
+    dims = fields.get("scale_shape")
+    if dims is None:
+        return
+    shape = fields.get("shape", [])
+    broadcasts = len(dims) == len(shape) and all(
+        a in (1, b) for a, b in zip(dims, shape, strict=True)
+    )
+    fits = broadcasts or prod(dims) in (1, prod(shape))
+    if not fits or prod(dims) != len(fields.get("scales", ())):
+        raise SchemaError("does not fit the scales and the shape", f"{field}.scale_shape")
 
 
 def _parameter_shapes(parameters: list[Any]) -> dict[str, list[int]]:

@@ -11,6 +11,7 @@ import numpy as np
 
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
+from hpcai.data import array_scales
 from hpcai.data.dataset import Dataset, Samples, hold_out, take_samples
 from hpcai.data.options import DataOptions
 from hpcai.data.preprocessing import (
@@ -18,24 +19,17 @@ from hpcai.data.preprocessing import (
     Targets,
     Task,
     class_targets,
-    column_groups,
-    fit_scale,
+    encoded_targets,
     make_targets,
-    scale_of,
+    require_finite,
 )
+from hpcai.data.source import unmasked
 from hpcai.data.spec import DataSpec, match_columns
-from hpcai.data.table.indices import index_reason, is_identifier
+from hpcai.data.table.indices import fill_warning, index_reason, is_identifier
 from hpcai.data.validation import Validation, split_off_validation, validation_split
 from hpcai.errors import DataError
-from hpcai.ops import foreign
 
 NamedArrays = dict[str, Array]
-
-LARGE = 10
-"""A feature is hard to learn from if its mean magnitude is above this."""
-
-SMALL = 0.01
-"""A feature is hard to learn from if its largest magnitude is below this."""
 
 MAX_PIXEL = 255
 
@@ -48,7 +42,8 @@ MAX_SCALED = 10
 SCALED = "bytes are scaled to [-1, 1]"
 """The beginning of the note that bytes are scaled."""
 
-_FAR = "x has features far from 1 in size"
+_UNSCALED = "subtract the mean and divide by the deviation"
+"""Part of each warning that standardizing settles."""
 
 MIN_NEGATIVE_FRACTION = 0.2
 """Samples count as standardized if more of their values are negative.
@@ -56,40 +51,44 @@ MIN_NEGATIVE_FRACTION = 0.2
 Enlarging or rotating an image produces fewer.
 """
 
-INSPECTED_ROWS = 1024
-"""The number of rows on which the warning about unscaled features is based."""
-
 
 def array_dataset(
     name: str, parts: NamedArrays, task: Task | None = None, validation: Validation | None = None
 ) -> Dataset:
-    """Return a data set of named arrays.
+    """Return a data set of named arrays, with x as bytes or f32. See `raw_dataset`."""
+    return as_f32(raw_dataset(name, parts, DataOptions(task=task, validation=validation)))
+
+
+def raw_dataset(name: str, parts: NamedArrays, options: DataOptions) -> Dataset:
+    """Return a data set of named arrays. x keeps all its digits, for `with_scales` or `as_f32`.
 
     Args:
         name: the name of the data set, also used in errors.
-        parts: x_train, x_test: (n, ...) numbers or booleans; y_train, y_test: (n,) numbers,
-            booleans or texts, which are classes; optionally x_validation and y_validation. Bytes
-            (uint8) are scaled to [-1, 1], see `_largest_byte`; other numbers become f32 unscaled,
-            and booleans 0 and 1.
-        task: see `make_targets`.
-        validation: the fraction of the training rows to hold out. No scale is ever fitted on
+        parts: x and y, of which a fifth is for testing; or x_train, y_train, x_test and y_test;
+            optionally x_validation and y_validation. See `from_arrays`.
+        options: the task, the validation split and `impute`. No scale is ever fitted on
             validation rows.
     Raises: DataError that names arrays that do not match, or a value that a model cannot use.
     """
-    check_pair(name, {key: parts[key] for key in ("x_train", "y_train")})
-    require_like_training(name, parts, "test")
-    if "x_validation" in parts:
-        require_like_training(name, parts, "validation")
-    parts, validation_rows = _with_validation(parts, task, validation)
+    if "x" in parts:
+        check_pair(name, {key: parts[key] for key in "xy"}, 10, options.impute)
+        for split, rows in zip(("train", "test"), hold_out(len(parts["x"])), strict=True):
+            parts = parts | {f"{key}_{split}": parts[key][rows] for key in "xy"}
+    check_pair(name, {key: parts[key] for key in ("x_train", "y_train")}, impute=options.impute)
+    for split in ("test", "validation"):
+        if f"x_{split}" in parts:
+            require_like_training(name, parts, split, options.impute)
+    parts = {key: flat_labels(array) if key[0] == "y" else array for key, array in parts.items()}
+    parts, validation_rows = _with_validation(parts, options.task, options.validation)
     x_train = parts["x_train"]
-    y = _encode_labels(name, parts["y_train"].reshape(-1), parts["y_test"].reshape(-1), task)
+    y = _encode_labels(name, parts["y_train"], parts["y_test"], options)
     max_byte = _largest_byte(x_train) if x_train.dtype == np.uint8 else 0
     are_pixels = not max_byte and _are_pixels(x_train)
-    train_rows = flat_rows(name, "x_train", x_train)
-    test_rows = flat_rows(name, "x_test", parts["x_test"])
-    x_warnings = _rounding_warning(x_train, train_rows) or _scale_warning(
-        train_rows, max_byte, are_pixels
+    train_rows, test_rows = (
+        np.ascontiguousarray(x).reshape(len(x), -1) for x in (x_train, parts["x_test"])
     )
+    x_warnings = _rounding_warning(train_rows) or _scale_warning(x_train, max_byte, are_pixels)
+    x_warnings += fill_warning("x", x_train) + fill_warning("y", parts["y_train"])
 
     notes = [f"y: {y.description}"]
     encoding: dict[str, Any] = {"label": y.encoding}
@@ -117,6 +116,21 @@ def array_dataset(
     )
     require_scale(f"{name}: x_test", parts["x_test"], dataset.scale, dataset.encoding or {})
     return split_off_validation(dataset, validation_rows)
+
+
+def flat_labels(y: Array) -> Array:
+    """Return labels of shape (n, 1) as (n,)."""
+    return y.reshape(-1) if prod(y.shape[1:]) == 1 else y
+
+
+def as_f32(dataset: Dataset) -> Dataset:
+    """Finish a data set of `raw_dataset`, and leave any other as it is. Raises: DataError."""
+    if "largest" not in (dataset.encoding or {}):
+        return dataset
+    rows: dict[str, Any] = {
+        key: flat_rows(dataset.name, key, x) for key, x in _inputs(dataset).items()
+    }
+    return dataset._replace(**rows)
 
 
 def _largest_byte(x: Array) -> int:
@@ -200,28 +214,30 @@ def _are_bright_pixels(x: Array) -> bool:
 
 
 def _magnitude(x: Array) -> float:
-    """Return the largest absolute value."""
-    return max(abs(float(x.min())), abs(float(x.max())))
+    """Return the largest absolute value, apart from NaN."""
+    extremes = np.array([np.fmin.reduce(x, None), np.fmax.reduce(x, None)], np.float64)
+    return float(np.abs(np.nan_to_num(extremes)).max())
 
 
-def require_like_training(name: str, parts: NamedArrays, split: str) -> None:
+def require_like_training(name: str, parts: NamedArrays, split: str, impute: Any = None) -> None:
     """Raise DataError unless a split's x and y match each other and the training arrays."""
     pair = {key: parts[key] for key in (f"x_{split}", f"y_{split}")}
-    check_pair(name, pair, min_rows=2 if split == "test" else 1)
+    check_pair(name, pair, min_rows=2 if split == "test" else 1, impute=impute)
     x_train = parts["x_train"]
     x = parts[f"x_{split}"]
-    if x_train.shape[1:] != x.shape[1:]:
-        raise DataError(
-            f"{name}: x_train has rows of shape {x_train.shape[1:]}, x_{split} of {x.shape[1:]}; "
-            "expected one shape"
-        )
+    y_train = flat_labels(parts["y_train"])
+    y = flat_labels(parts[f"y_{split}"])
+    for key, train, other in (("x", x_train, x), ("y", y_train, y)):
+        if train.shape[1:] != other.shape[1:]:
+            raise DataError(
+                f"{name}: {key}_train has rows of shape {train.shape[1:]}, {key}_{split} of "
+                f"{other.shape[1:]}; expected one shape"
+            )
     if (x_train.dtype == np.uint8) != (x.dtype == np.uint8):
         raise DataError(
             f"{name}: x_train is {x_train.dtype}, x_{split} {x.dtype}, but bytes (uint8) are "
             "scaled and others are not; give both the same dtype"
         )
-    y_train = parts["y_train"]
-    y = parts[f"y_{split}"]
     train_text_kind, text_kind = (
         labels.dtype.kind if labels.dtype.kind in "US" else "" for labels in (y_train, y)
     )
@@ -241,8 +257,8 @@ def _with_validation(
         return _append_to_test(parts, x, parts["y_validation"]), len(x)
     if validation is None:
         return parts, 0
-    labels = parts["y_train"].reshape(-1)
-    strata = None if task == "regression" else labels
+    labels = parts["y_train"]
+    strata = None if task == "regression" or labels.ndim > 1 else labels
     train, held = validation_split(len(labels), validation, strata)
     kept = {f"{key}_train": parts[f"{key}_train"][train] for key in "xy"}
     return _append_to_test(parts | kept, parts["x_train"][held], parts["y_train"][held]), len(held)
@@ -253,11 +269,11 @@ def _append_to_test(parts: NamedArrays, x: Array, y: Array) -> NamedArrays:
         "x_train": parts["x_train"],
         "y_train": parts["y_train"],
         "x_test": np.concatenate([parts["x_test"], x]),
-        "y_test": np.concatenate([parts["y_test"].reshape(-1), y.reshape(-1)]),
+        "y_test": np.concatenate([parts["y_test"], y]),
     }
 
 
-def check_pair(name: str, pair: NamedArrays, min_rows: int = 2) -> None:
+def check_pair(name: str, pair: NamedArrays, min_rows: int = 2, impute: Any = None) -> None:
     """Check x and y: enough rows, one y for each row, supported dtypes and finite values.
 
     Raises: DataError.
@@ -269,12 +285,10 @@ def check_pair(name: str, pair: NamedArrays, min_rows: int = 2) -> None:
     ):
         if array.dtype.kind not in kinds:
             raise DataError(f"{name}: {key} is {str(array.dtype)[:60]}; expected {expected}")
-    if x.ndim < 1 or y.ndim < 1 or len(x) != len(y) or y.size != len(y):
-        may_be_one_hot = y.ndim == 2 and y.shape[1] > 1
-        hint = f"; if rows are one-hot, give {y_name}.argmax(1)" if may_be_one_hot else ""
+    if x.ndim < 1 or y.ndim < 1 or len(x) != len(y) or not prod(y.shape[1:]):
         raise DataError(
             f"{name}: {x_name} of shape {x.shape} and {y_name} of shape {y.shape} do not belong "
-            f"together; expected (n, ...) and (n,){hint}"
+            "together; expected (n, ...) and (n, ...)"
         )
     if len(x) < min_rows:
         held_out = ", of which two are for testing" if min_rows > 2 else ""
@@ -286,13 +300,9 @@ def check_pair(name: str, pair: NamedArrays, min_rows: int = 2) -> None:
             f"{name}: {x_name} of shape {x.shape} has no features; expected at least one number "
             "in each row"
         )
-    for key, array in pair.items():
-        if array.dtype.kind == "f" and not np.isfinite(array).all():
-            where = np.argwhere(~np.isfinite(array))[0]
-            raise DataError(
-                f"{name}: {key} has {array[tuple(where)]} in row {where[0]:,} (from 0); expected "
-                "finite numbers: fill it, or leave its row out"
-            )
+    require_finite(f"{name}: {x_name}", x, impute)
+    is_array = y.size > len(y)
+    require_finite(f"{name}: {y_name}", y, is_array and impute, can_impute=is_array)
 
 
 def flat_rows(name: str, key: str, x: Array) -> Array:
@@ -304,7 +314,8 @@ def flat_rows(name: str, key: str, x: Array) -> Array:
         return np.ascontiguousarray(x.reshape(len(x), prod(x.shape[1:])), np.uint8)
     with np.errstate(over="ignore"):
         rows = np.ascontiguousarray(x.reshape(len(x), prod(x.shape[1:])), np.float32)
-    if x.dtype.itemsize > 4 and not np.isfinite(rows).all():
+    if not np.isfinite(rows).all():
+        require_finite(f"{name}: {key}", x, can_impute=False)
         row, column = np.argwhere(~np.isfinite(rows))[0]
         raise DataError(
             f"{name}: {key} has {x.reshape(len(x), -1)[row, column]} in row {row:,} (from 0), "
@@ -313,26 +324,20 @@ def flat_rows(name: str, key: str, x: Array) -> Array:
     return rows
 
 
-def _rounding_warning(x: Array, rows: Array) -> tuple[str, ...]:
+def _rounding_warning(rows: Array) -> tuple[str, ...]:
     """Return a warning if f32 rounds away differences within a feature, as in Unix times."""
-    if rows.dtype != np.float32 or np.can_cast(x.dtype, np.float32):
+    if np.can_cast(rows.dtype, np.float32):
         return ()
-    flat = x.reshape(rows.shape).astype(np.float64, copy=False)
-    rounding_error = np.abs(flat - rows).max(0)
-    varies = flat.max(0) > flat.min(0)
-    coarse_features = int((varies & (rounding_error > flat.std(0) / 100)).sum())
-    if not coarse_features:
+    with np.errstate(all="ignore"):
+        rounding_error = np.abs(rows - rows.astype(np.float32)).max(0)
+        is_coarse = (rows.max(0) > rows.min(0)) & (rounding_error > rows.std(0) / 100)
+    if not is_coarse.any():
         return ()
     features = counted(rows.shape[1], "feature")
     return (
-        f"x reaches {np.abs(rows).max():.3g}, and in {coarse_features:,} of {features} 32 bits "
-        "round differences away: subtract the mean and divide by the deviation first",
+        f"x reaches {_magnitude(rows):.3g}, and in {is_coarse.sum():,} of {features} 32 bits "
+        f"round differences away: {_UNSCALED} first",
     )
-
-
-def _sampled_magnitudes(rows: Array) -> Array:
-    """Return the magnitudes in at most INSPECTED_ROWS evenly spaced rows."""
-    return np.abs(rows[:: ceil(len(rows) / INSPECTED_ROWS)])
 
 
 def are_pixel_values(x: Array) -> bool:
@@ -341,14 +346,7 @@ def are_pixel_values(x: Array) -> bool:
     return bool(are_integers and x.min() > -0.5 and 1 < x.max().round() <= MAX_PIXEL)
 
 
-def far_features(rows: Array) -> Array:
-    """Return for each feature whether it is far from 1 in size."""
-    inspected = _sampled_magnitudes(rows)
-    largest = inspected.max(0)
-    return (inspected.mean(0, np.float64) > LARGE) | ((largest < SMALL) & (largest > 0))
-
-
-def _scale_warning(rows: Array, max_byte: int, pixels: bool) -> tuple[str, ...]:
+def _scale_warning(x: Array, max_byte: int, pixels: bool) -> tuple[str, ...]:
     """Return a warning if features are far from 1 in size, as the raw columns of a table are.
 
     Args:
@@ -357,61 +355,51 @@ def _scale_warning(rows: Array, max_byte: int, pixels: bool) -> tuple[str, ...]:
     """
     if pixels:
         return (
-            f"x are integers up to {rows.max():.0f}, from which models learn badly; as uint8 "
+            f"x are integers up to {x.max():.0f}, from which models learn badly; as uint8 "
             "hpcai scales them",
         )
-    inspected = _sampled_magnitudes(rows)
-    mean = inspected.mean(0, np.float64)
-    largest = inspected.max(0)
     if max_byte:
+        inspected = x[:: ceil(len(x) / array_scales.INSPECTED_ROWS)]
+        mean = inspected.mean(0, np.float64)
+        largest = inspected.max(0)
         faint = (largest < max_byte / 50) & (mean > largest / 10) & (inspected.min(0) < largest)
         warning = (
             f"x has features that hardly differ beside others ({np.count_nonzero(faint):,} of "
-            f"{rows.shape[1]:,}), since all bytes from 0 to {max_byte} are scaled alike; if x is "
+            f"{faint.size:,}), since all bytes from 0 to {max_byte} are scaled alike; if x is "
             "no image, subtract each feature's mean and divide by its deviation"
         )
         return (warning,) if faint.any() else ()
-    if rows.dtype != np.float32:
-        return ()
-    far = far_features(rows)
+    return far_warning(x)
+
+
+def far_warning(x: Array) -> tuple[str, ...]:
+    """Return a warning if samples need the standardizing that they do not get."""
+    far = array_scales.far_features(x)
     if not far.any():
         return ()
     return (
-        f"{_FAR} ({np.count_nonzero(far):,} of {rows.shape[1]:,}; the first is {mean[far][0]:.3g} "
-        "on average), from which models learn badly: subtract the mean and divide by the "
-        "deviation, also of what is predicted later",
+        f"x has features far from 1 in size or spread ({np.count_nonzero(far):,} of {far.size:,}), "
+        f"from which models learn badly: {_UNSCALED}, also of what is predicted later",
     )
 
 
-def standardize_if_needed(dataset: Dataset) -> Dataset:
-    """Standardize a data set of flat rows if some feature is far from 1 in size."""
+def standardize_if_needed(dataset: Dataset, impute: str | None = None) -> Dataset:
+    """Standardize a data set of arrays if a model would learn badly from it, or to `impute`."""
     encoding = dataset.encoding or {}
-    width = dataset.x_train.shape[-1]
-    is_far = any(warning.startswith(_FAR) for warning in dataset.warnings)
-    is_plain = (
-        "largest" in encoding and dataset.shape == (width,) and dataset.x_train.dtype == np.float32
-    )
-    if not is_plain or not is_far or width > MAX_ENCODED_COLUMNS:
+    if "largest" not in encoding or "pixels" in encoding or "scales" in encoding:
         return dataset
-    return with_scales(dataset, fit_scales(dataset.x_train))
+    fields = array_scales.input_scales(dataset.x_train.reshape(-1, *dataset.shape), impute)
+    return with_scales(dataset, fields) if fields else dataset
 
 
-def fit_scales(rows: Array) -> list[dict[str, Any]]:
-    """Return the scale of each feature, as an encoding stores it."""
-    fitted = [fit_scale(rows[:, group]) for group in column_groups(*rows.shape)]
-    return [scale.described(i) for scale in fitted for i in range(len(scale.mean))]
-
-
-def with_scales(dataset: Dataset, scales: list[dict[str, Any]]) -> Dataset:
-    """Standardize the features by these scales, and record them in the encoding."""
-    encoding = (dataset.encoding or {"label": None}) | {"scales": scales}
-    return map_inputs(dataset, lambda x: apply_scales(x, encoding))._replace(
+def with_scales(dataset: Dataset, fields: dict[str, Any]) -> Dataset:
+    """Standardize the features by these fields of an encoding, and record them."""
+    encoding = (dataset.encoding or {"label": None}) | fields
+    scaler = array_scales.Scaler(dataset.inputs | encoding)
+    return map_inputs(dataset, lambda x: scaler.inputs(f"{dataset.name}: x", x))._replace(
         encoding=encoding,
-        warnings=tuple(warning for warning in dataset.warnings if not warning.startswith(_FAR)),
-        notes=(
-            "x: each feature is standardized by the training rows, in predictions too",
-            *dataset.notes,
-        ),
+        warnings=tuple(warning for warning in dataset.warnings if _UNSCALED not in warning),
+        notes=(array_scales.STANDARDIZED, *dataset.notes),
     )
 
 
@@ -428,28 +416,37 @@ def with_flat_labels(dataset: Dataset) -> Dataset:
 
 def map_inputs(dataset: Dataset, convert: Callable[[Array], Array]) -> Dataset:
     """Return a data set with the rows of each split converted."""
-    splits = {split: getattr(dataset, split) for split in ("x_train", "x_test", "x_validation")}
-    converted: dict[str, Any] = {split: convert(x) for split, x in splits.items() if x is not None}
+    converted: dict[str, Any] = {key: convert(x) for key, x in _inputs(dataset).items()}
     return dataset._replace(**converted)
 
 
-def apply_scales(x: Array, encoding: Mapping[str, Any]) -> Array:
-    """Standardize rows, (n, features), by the encoding's scales, if it has any."""
-    if "scales" not in encoding:
-        return x
-    scale = scale_of(encoding["scales"])
-    z = np.empty((len(x), len(encoding["scales"])), np.float32)
-    # training keeps arrays, but not files, as f32
-    dtype = np.float64 if "input_columns" in encoding else np.float32
-    with np.errstate(over="ignore"):
-        for rows in column_groups(z.shape[1], len(z)):
-            z[rows] = scale.apply(x[rows].reshape(-1, z.shape[1]).astype(dtype))
-    return z
+def _inputs(dataset: Dataset) -> NamedArrays:
+    splits = {key: getattr(dataset, key) for key in ("x_train", "x_test", "x_validation")}
+    return {key: x for key, x in splits.items() if x is not None}
 
 
-def _encode_labels(name: str, train: Array, test: Array, task: Task | None) -> Targets:
+def _array_targets(train: Array, test: Array, options: DataOptions) -> Targets:
+    """Encode targets of several numbers each. Raises: DataError if they seem to be classes."""
+    is_one_hot = (
+        train.ndim == 2
+        and ((train == 1).sum(1) == 1).all()
+        and np.count_nonzero(train) == len(train)
+    )
+    task = options.task or ("classification" if is_one_hot else "regression")
+    if task == "classification" or {train.dtype.kind, test.dtype.kind} & {"U", "S"}:
+        raise DataError(
+            f"expected one class for each row, got the shape {train.shape[1:]}; if rows are "
+            "one-hot, give y_train.argmax(1), and for numbers --task regression"
+        )
+    return encoded_targets(train, test, array_scales.array_label(train, options.impute))
+
+
+def _encode_labels(name: str, train: Array, test: Array, options: DataOptions) -> Targets:
     """Return the labels as classes or regression targets, after checking that both splits agree."""
+    task = options.task
     try:
+        if train.ndim > 1:
+            return _array_targets(train, test, options)
         if train.dtype.kind in "US" or test.dtype.kind in "US":
             targets = _text_targets(train, test, task)
         else:
@@ -515,7 +512,8 @@ def from_arrays(
     Args:
         x: (n, ...) numbers or booleans. Bytes (uint8) are scaled to [-1, 1]; other numbers become
             f32 as they are.
-        y: (n,) classes or regression targets: numbers, booleans or texts.
+        y: (n,) classes or regression targets: numbers, booleans or texts; or (n, ...) targets of
+            several numbers, such as a field.
         x_test, y_test: the same for testing. Without them a fixed fifth of the rows is for testing,
             and n must be 10 or more.
         task: "classification" or "regression". By default texts, and integers with few different
@@ -530,25 +528,39 @@ def from_arrays(
     >>> data.x_train.shape, data.x_test.shape, data.classes
     ((16, 2), (4, 2), 2)
     """
+    return as_f32(user_dataset(name, DataOptions(task=task), validation, x, y, x_test, y_test))
+
+
+def user_dataset(
+    name: str,
+    options: DataOptions,
+    validation: Any,
+    x: Any,
+    y: Any,
+    x_test: Any = None,
+    y_test: Any = None,
+) -> Dataset:
+    """Return the `raw_dataset` of the arguments of `from_arrays`."""
     if (x_test is None) != (y_test is None):
         missing = "x_test" if x_test is None else "y_test"
         raise DataError(f"{name}: {missing} is given alone; give both, or neither")
     columns = column_names(x)
-    x = as_array(name, "x", x)
-    y = as_array(name, "y", y)
-    parts = {}
-    if validation is not None and not isinstance(validation, Validation):
-        parts = _validation_arrays(name, validation, columns or ())
-        validation = None
-    if x_test is None:
-        check_pair(name, {"x": x, "y": y}, min_rows=10)
-        train, test = hold_out(len(x))
-        parts |= {"x_train": x[train], "y_train": y[train], "x_test": x[test], "y_test": y[test]}
+    parts = {"x": x, "y": y}
+    if x_test is not None:
+        parts = {"x_train": x, "y_train": y, "x_test": x_test, "y_test": y_test}
+    if isinstance(validation, Validation | None):
+        options = options._replace(validation=validation)
+    elif isinstance(validation, (tuple, list)) and len(validation) == 2:
+        parts["x_validation"], parts["y_validation"] = validation
     else:
-        x_test = as_array(name, "x_test", x_test, columns or ())
-        y_test = as_array(name, "y_test", y_test)
-        parts |= {"x_train": x, "y_train": y, "x_test": x_test, "y_test": y_test}
-    return _with_column_names(array_dataset(name, parts, task, validation), columns)
+        raise DataError(
+            f"{name}: validation must be a pair (x, y), or "
+            f"hpcai.data.validation.Validation(fraction, seed), got {type(validation).__name__}"
+        )
+    for key, value in parts.items():
+        order = (columns or ()) if key in ("x_test", "x_validation") else None
+        parts[key] = as_array(name, key.removesuffix("_train"), value, order)
+    return _with_column_names(raw_dataset(name, parts, options), columns)
 
 
 def _with_column_names(dataset: Dataset, columns: list[str] | None) -> Dataset:
@@ -556,23 +568,6 @@ def _with_column_names(dataset: Dataset, columns: list[str] | None) -> Dataset:
     if columns is None or len(columns) > MAX_ENCODED_COLUMNS:
         return dataset
     return dataset._replace(encoding=(dataset.encoding or {}) | {"names": columns})
-
-
-def _validation_arrays(name: str, validation: Any, columns: Sequence[str]) -> dict[str, Any]:
-    """Return x_validation and y_validation by name.
-
-    Raises: DataError if `validation` is not a pair.
-    """
-    if not isinstance(validation, (tuple, list)) or len(validation) != 2:
-        raise DataError(
-            f"{name}: validation must be a pair (x, y), or "
-            f"hpcai.data.validation.Validation(fraction, seed), got {type(validation).__name__}"
-        )
-    x, y = validation
-    return {
-        "x_validation": as_array(name, "x_validation", x, columns),
-        "y_validation": as_array(name, "y_validation", y),
-    }
 
 
 def as_samples(name: str, x: Any, encoding: dict[str, Any]) -> Array:
@@ -660,6 +655,8 @@ def is_table(data: Any, options: DataOptions) -> bool:
         x = as_array("", "x", frame)
     except DataError:
         return True
+    if np.ndim(y) > 2:
+        return False
     has_several_labels = np.ndim(y) == 2 and np.shape(y)[1] > 1
     if x.dtype.kind not in "buif" or np.isnan(x).any() or has_several_labels:
         return True
@@ -708,7 +705,7 @@ def _default_names(columns: Sequence[Any]) -> list[str]:
 
 
 def as_array(name: str, key: str, value: Any, columns: Sequence[str] | None = None) -> Array:
-    """Return the value as an array.
+    """Return the value as an array, with NaN for masked numbers.
 
     Args:
         name, key: the data set and the argument, for messages.
@@ -716,17 +713,15 @@ def as_array(name: str, key: str, value: Any, columns: Sequence[str] | None = No
         columns: for a DataFrame, the columns to take, in order; () for columns that are only
             numbered; None for all columns as they are.
 
-    Raises: DataError for masked values, rows of different lengths, missing columns, and values that
-        numpy cannot convert.
+    Raises: DataError for rows of different lengths, missing columns, and values that numpy cannot
+        convert.
     """
     if columns:
         value = as_frame(value)
     if columns is not None and is_frame(value):
         value = _select_columns(value, columns, f"{name}: {key}")
-    if isinstance(value, np.ma.MaskedArray) and np.ma.is_masked(value):
-        raise DataError(f"{name}: {key} has masked values; fill them or leave their rows out")
     try:
-        array = foreign.as_numpy(value)
+        array = unmasked(value)
         return array if array.dtype.kind != "O" else _from_objects(array)
     except (TypeError, ValueError, RuntimeError) as error:
         raise DataError(
@@ -764,7 +759,7 @@ def from_samples(
             )
         if not len(samples):
             raise DataError(f"{name}: {split} has no samples; expected at least one")
-    x, _ = take_samples((train, test), np.zeros(1, np.int64), np.float64)
+    x, _ = take_samples((train,), np.zeros(1, np.int64), np.float64, allows_masks=True)
     rows = np.zeros((0, int(np.prod(x.shape[1:]))))
     labels = np.zeros(0, np.int64)
     return Dataset(

@@ -27,10 +27,10 @@ class Dataset(NamedTuple):
         x_train, x_test, x_validation: (n, prod(shape)) u8 or floats; the model sees x * scale +
             shift. For text, the tokens.
         y_train, y_test, y_validation: (n,) i64 labels below `classes`; for regression (classes = 0)
-            (n, 1) f64 targets in units of `target_unit`. Empty for text. A table may have several
-            targets, and then a tuple of units. Packed text has tokens and targets of (n, context)
-            i32 (see core/packing.py). The training text of a private run may be separate windows,
-            x_train (n, context + 1).
+            (n, outputs) f64 targets in units of `target_unit`, which is a tuple for several
+            targets, and for a field an array of its shape. Empty for text. Packed text has tokens
+            and targets of (n, context) i32 (see core/packing.py). The training text of a private
+            run may be separate windows, x_train (n, context + 1).
         context: for text, the number of tokens in a sample; else 0.
         warnings, notes: remarks on the data, which a run prints first.
         encoding: a JSON-able description by which predictions encode new data, such as {"label":
@@ -235,7 +235,7 @@ def constant_score(dataset: Dataset) -> float | None:
         return float((dataset.x_test == _most_common(dataset.x_train)).mean())
     if dataset.classes:
         return float((dataset.y_test == _most_common(dataset.y_train)).mean())
-    return float(((dataset.y_test - dataset.y_train.mean()) ** 2).mean())
+    return float(((dataset.y_test - dataset.y_train.mean(0)) ** 2).mean())
 
 
 def _most_common(values: Array) -> int:

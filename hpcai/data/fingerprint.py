@@ -31,7 +31,8 @@ def contents(dataset: Dataset) -> Contents:
     Cost: one pass of xxh3, about 10 GB/s. The fingerprint reveals changes, but not a forgery.
     """
     input_scale = (dataset.scale, dataset.shift)
-    target_scale = (dataset.classes, dataset.target_unit)
+    unit = dataset.target_unit
+    target_scale = (dataset.classes, _digest(unit) if np.ndim(unit) > 1 else unit)
     if dataset.samples is not None:
         return _describe_objects(dataset)
     fields: Contents = {

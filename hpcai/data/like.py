@@ -12,18 +12,19 @@ import numpy as np
 from hpcai.core.text import name_list
 from hpcai.core.xp import Array
 from hpcai.data import arrays
+from hpcai.data.array_scales import INSPECTED_ROWS
 from hpcai.data.dataset import Dataset
 from hpcai.data.options import DataOptions
-from hpcai.data.preprocessing import Task, decode_labels, scale_of
+from hpcai.data.preprocessing import UNSCALED, Task, decode_labels, encoded, label_unit, scale_of
 from hpcai.data.sparse import SparseRows
 from hpcai.data.spec import (
-    UNSCALED,
     DataSpec,
     class_positions,
     classes_like,
     column_positions,
     has_other_target,
-    scale_fields,
+    label_like,
+    with_scale,
 )
 
 MAX_GROWTH = 10
@@ -42,8 +43,8 @@ def load_like(load: Callable[[DataOptions], Dataset], options: DataOptions) -> D
     before = DataSpec.of(dataset)
     dataset = read_like(dataset, model, options.task)
     after = DataSpec.of(dataset)
-    was_rescaled = before.scales != after.scales or scale_fields(before.label) != scale_fields(
-        after.label
+    was_rescaled = before.scales != after.scales or (
+        not after.classes and before.label != after.label
     )
     if "columns" in after.encoding and was_rescaled:
         # A resumed run scales the table's cells once, and must get the same bits.
@@ -138,8 +139,8 @@ def _has_same_unit(dataset: Dataset, model: DataSpec) -> bool:
     if not has_same_size or model.features or not data.is_numeric or is_other_table:
         return False
     if "scales" in model.encoding:
-        return True
-    x = _unscaled(dataset.x_test[: arrays.INSPECTED_ROWS], data)
+        return len(model.scales) == prod(data.shape) or model.shape == data.shape
+    x = _unscaled(dataset.x_test[:INSPECTED_ROWS], data)
     if model.scales:  # a model of a table also takes arrays of standardized features
         scaled = scale_of(model.scales).apply(x)
         return _distance_from_standard(scaled) <= _distance_from_standard(x) + 1
@@ -157,10 +158,7 @@ def _distance_from_standard(x: Array) -> float:
 
 def _unscaled(x: Array, data: DataSpec) -> Array:
     """Return rows as they were before they were standardized."""
-    if not data.scales:
-        return x
-    mean, std, exponent = scale_of(data.scales)
-    return np.ldexp(x * std + mean, exponent)
+    return scale_of(data.scales).restore(x) if data.scales else x
 
 
 def _scaled_like(dataset: Dataset, model: DataSpec) -> Dataset:
@@ -173,7 +171,7 @@ def _scaled_like(dataset: Dataset, model: DataSpec) -> Dataset:
             return dataset
         # The numeric columns come first, and the categories after them.
         numbers = [column for column in data.columns if column["kind"] == "number"]
-        encoding["columns"] = [*map(_with_scale, numbers, scales), *data.columns[len(numbers) :]]
+        encoding["columns"] = [*map(with_scale, numbers, scales), *data.columns[len(numbers) :]]
         dataset = arrays.map_inputs(
             dataset, lambda x: scale_of(scales).apply(_unscaled(x, data)).astype(np.float32)
         )
@@ -189,13 +187,8 @@ def _scaled_like(dataset: Dataset, model: DataSpec) -> Dataset:
             )
         dataset = dataset._replace(scale=model.scale, shift=model.shift, notes=tuple(notes))
     if model.scales and not data.scales:
-        return arrays.with_scales(dataset, model.scales)
+        return arrays.with_scales(dataset, model.input_scales)
     return dataset
-
-
-def _with_scale(column: dict[str, Any], scale: dict[str, Any]) -> dict[str, Any]:
-    """Return the encoding of a column with another scale, without any old exponent."""
-    return {key: value for key, value in column.items() if key != "exponent"} | scale
 
 
 def _classes_like(dataset: Dataset, model: DataSpec) -> Dataset:
@@ -241,13 +234,16 @@ def _as_classes(dataset: Dataset, model: DataSpec) -> Dataset:
 def _target_like(dataset: Dataset, model: DataSpec) -> Dataset:
     """Scale the regression target as the model does."""
     data = DataSpec.of(dataset)
-    are_numbers = data.label.get("kind") in ("number", "classes") and not any(
-        isinstance(name, str) for name in data.class_names
-    )
-    if model.label.get("kind") != "number" or has_other_target(model, data) or not are_numbers:
+    has_names = any(isinstance(name, str) for name in data.class_names)
+    if not model.label or not data.label or has_names or has_other_target(model, data):
         return dataset
-    scale = scale_fields(model.label)
-    if not data.classes and scale == scale_fields(data.label):
+    label = data.label
+    if data.classes and model.label["kind"] == "number":
+        kept = {key: value for key, value in label.items() if key not in ("values", "boolean")}
+        label = kept | {"kind": "number"}
+    if label["kind"] != "classes":
+        label = label_like(model, label)
+    if label == data.label:
         return dataset
 
     def rescaled(y: Array) -> Array:
@@ -256,10 +252,9 @@ def _target_like(dataset: Dataset, model: DataSpec) -> Dataset:
             values = np.array(data.class_names, np.float64)[y]
         else:
             values = decode_labels(y, classes=0, label=data.label)
-        return scale_of([scale]).apply(values[:, None])
+        return encoded(values, label)
 
-    kept = {key: value for key, value in data.label.items() if key not in ("values", "boolean")}
-    dataset = _with_label(dataset, _with_scale(kept | {"kind": "number"}, scale), rescaled)
+    dataset = _with_label(dataset, label, rescaled)
     if dataset.samples is not None:
         return dataset
     distance = np.median(np.abs(dataset.y_test))
@@ -298,10 +293,7 @@ def _with_label(
             "checkpoint"
         )
     else:
-        fields |= {
-            "classes": 0,
-            "target_unit": float(np.ldexp(label["deviation"], label.get("exponent", 0))),
-        }
+        fields |= {"classes": 0, "target_unit": label_unit(label)}
         note = "y: regression, scaled as in the checkpoint"
     others = filter(None, (re.sub(r"(^|; )y: .*", "", other) for other in dataset.notes))
     return dataset._replace(

@@ -15,7 +15,8 @@ from hpcai.core.memory import available
 from hpcai.core.text import counted, printable
 from hpcai.core.xp import Array
 from hpcai.data import arrays, files
-from hpcai.data.dataset import Dataset, hold_out
+from hpcai.data.dataset import Dataset
+from hpcai.data.options import DataOptions
 from hpcai.data.preprocessing import Task
 from hpcai.data.validation import Validation
 from hpcai.errors import DataError
@@ -39,9 +40,14 @@ _LISTED_NAMES = 10
 
 
 def load(path: Path, task: Task | None = None, validation: Validation | None = None) -> Dataset:
-    """Return the data set in an archive, with the rules of `arrays.array_dataset`.
+    """Return the data set in an archive, with x as bytes or f32. See `load_raw`."""
+    return arrays.as_f32(load_raw(path, DataOptions(task=task, validation=validation)))
 
-    The archive has x (n, ...) and y (n,), of which a fifth is for testing unless it also has x_test
+
+def load_raw(path: Path, options: DataOptions) -> Dataset:
+    """Return the data set in an archive, with the rules of `arrays.raw_dataset`.
+
+    The archive has the arrays x and y, of which a fifth is for testing unless it also has x_test
     and y_test; or it has x_train, y_train, x_test and y_test. x_validation and y_validation are
     optional.
 
@@ -50,15 +56,11 @@ def load(path: Path, task: Task | None = None, validation: Validation | None = N
     """
     try:
         named, unread = _read(path, (UNSPLIT, SPLIT, SPLIT_SHORT), VALIDATION)
-        held = {key: named.pop(key) for key in VALIDATION if key in named}
-        if held and validation is not None:
+        if "x_validation" in named and options.validation is not None:
             raise DataError(
                 f"{path} has x_validation and y_validation; leave --validation out, or these arrays"
             )
-        if "x" in named:
-            arrays.check_pair(f"npz:{path}", named, min_rows=10)
-            named = _split(**named)
-        dataset = arrays.array_dataset(f"npz:{path}", named | held, task, validation)
+        dataset = arrays.raw_dataset(f"npz:{path}", named, options)
         if unread:
             note = f"arrays that are not read: {_list_names(unread)}"
             dataset = dataset._replace(notes=(*dataset.notes, note))
@@ -67,11 +69,6 @@ def load(path: Path, task: Task | None = None, validation: Validation | None = N
         raise DataError(
             f"{path} does not fit into memory, of which {available():,} bytes are available"
         ) from None
-
-
-def _split(x: Array, y: Array) -> dict[str, Array]:
-    train, test = hold_out(len(x))
-    return {"x_train": x[train], "y_train": y[train], "x_test": x[test], "y_test": y[test]}
 
 
 def read(

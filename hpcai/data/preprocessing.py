@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from decimal import Decimal
+from math import prod
 from typing import Any, Literal, NamedTuple
 
 import numpy as np
@@ -48,6 +49,8 @@ _MAX_DIGITS = 1000
 
 _GROUP = 1 << 20
 """How many numbers are scaled at a time."""
+
+UNSCALED = {"mean": 0.0, "deviation": 1.0}
 
 Task = Literal["classification", "regression"]
 
@@ -99,7 +102,7 @@ class Scale(NamedTuple):
     """Standardizes each column: z = (x * 2^-exponent - mean) / deviation.
 
     z is 0 in a column whose deviation is 0, which has no information, and where x is NaN: a missing
-    number counts as the mean.
+    number counts as the mean. For a field the attributes broadcast to the shape of a sample.
 
     Attributes:
         mean: (columns,) f64.
@@ -114,12 +117,27 @@ class Scale(NamedTuple):
     def apply(self, x: Array) -> Array:
         """Return z for x, both (rows, columns), in f64; infinite where z overflows."""
         with np.errstate(over="ignore", invalid="ignore"):
-            z = np.ldexp(x, -self.exponent) if self.exponent.any() else np.array(x, np.float64)
+            z = np.array(x, np.float64)
+            if self.exponent.any():
+                z = np.ldexp(z, -self.exponent)
             z -= self.mean
             z /= np.where(self.deviation > 0, self.deviation, np.inf)
-        z[:, self.deviation == 0] = 0
-        z[np.isnan(x)] = 0  # impute: a missing value becomes the mean of its column
+        z[np.isnan(x) | (self.deviation == 0)] = 0
         return z
+
+    def restore(self, z: Any) -> Array:
+        """Return x for z, in f64."""
+        x: Array = np.ldexp(np.asarray(z, np.float64) * self.deviation + self.mean, self.exponent)
+        return x
+
+    @property
+    def unit(self) -> Array:
+        """The deviation in the unit of x."""
+        return np.asarray(np.ldexp(self.deviation, self.exponent))
+
+    def flat(self, shape: Sequence[int]) -> Scale:
+        """Return the scale of each number in a flattened sample of this shape."""
+        return Scale(*(np.broadcast_to(field, shape).ravel() for field in self))
 
     def described(self, column: int) -> dict[str, Any]:
         """Return one column's scale as a JSON-able dict."""
@@ -136,6 +154,32 @@ def scale_of(columns: Sequence[Mapping[str, Any]]) -> Scale:
         deviation=np.array([column["deviation"] for column in columns], np.float64),
         exponent=np.array([column.get("exponent", 0) for column in columns], np.int64),
     )
+
+
+def array_scale(fields: Mapping[str, Any]) -> Scale:
+    """Return the "scales" of an encoding or a label, in their "scale_shape"."""
+    shape = fields.get("scale_shape", -1)
+    return Scale(*(field.reshape(shape) for field in scale_of(fields["scales"])))
+
+
+def label_shape(label: Mapping[str, Any]) -> tuple[int, ...]:
+    """Return the shape of one sample's regression target."""
+    return (len(label["columns"]),) if "columns" in label else tuple(label.get("shape", ()))
+
+
+def label_scale(label: Mapping[str, Any]) -> Scale:
+    """Return the scale of each output of a regression."""
+    if label["kind"] == "array":
+        return array_scale(label).flat(label["shape"])
+    return scale_of(label_columns(label))
+
+
+def label_unit(label: Mapping[str, Any]) -> Any:
+    """Return Dataset.target_unit for a regression's label."""
+    unit = label_scale(label).unit.reshape(label_shape(label))
+    if not unit.ndim:
+        return float(unit)
+    return unit if unit.ndim > 1 else tuple(unit.tolist())
 
 
 def fit_scale(x: Array) -> Scale:
@@ -181,7 +225,7 @@ class Targets(NamedTuple):
         classes: their number; 0 for regression.
         encoding: a JSON-able dict by which predictions are decoded: {"kind": "classes", "values":
             [...]} in the order of the class numbers, or {"kind": "number", "mean": ...,
-            "deviation": ...}; for several labels see `joined_targets`.
+            "deviation": ...}; for several numbers see `joined_label` and `array_label`.
         description: a phrase for the user.
     """
 
@@ -283,31 +327,27 @@ def class_targets(train: Array, test: Array, values: list[Any], requested: bool 
     )
 
 
-def joined_targets(parts: Sequence[Targets]) -> Targets:
-    """Return several regression targets as one.
+def joined_label(columns: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """Return the encoding of one or several columns of regression targets."""
+    if len(columns) == 1:
+        return columns[0]
+    names = [column["name"] for column in columns]
+    return {"name": ",".join(names), "kind": "numbers", "values": names, "columns": [*columns]}
 
-    Their encoding has their names as "values", and their own as "columns".
-    """
-    names = [part.encoding["name"] for part in parts]
-    encoding = {
-        "name": ",".join(names),
-        "kind": "numbers",
-        "values": names,
-        "columns": [part.encoding for part in parts],
-    }
+
+def joined_targets(parts: Sequence[Targets]) -> Targets:
+    """Return several regression targets as one."""
+    label = joined_label([part.encoding for part in parts])
     train = np.concatenate([part.train for part in parts], 1)
     test = np.concatenate([part.test for part in parts], 1)
     warnings = tuple(warning for part in parts for warning in part.warnings)
-    units = tuple(part.unit for part in parts)
-    return Targets(
-        train,
-        test,
-        classes=0,
-        unit=units,
-        encoding=encoding,
-        description="regression",
-        warnings=warnings,
-    )
+    return Targets(train, test, 0, label_unit(label), label, "regression", warnings)
+
+
+def encoded_targets(train: Array, test: Array, label: dict[str, Any]) -> Targets:
+    """Return regression targets in this encoding."""
+    z_train = encoded(train, label)
+    return Targets(z_train, encoded(test, label), 0, label_unit(label), label, "regression")
 
 
 def label_columns(label: Mapping[str, Any]) -> list[Mapping[str, Any]]:
@@ -332,18 +372,16 @@ def decode_labels(scores: Array, classes: int, label: dict[str, Any] | None) -> 
         label: the label's encoding. Without one, return class numbers, or for regression the
             outputs unchanged.
 
-    Returns: (n,), or (n, labels) for several labels.
+    Returns: (n,), or (n, *shape) for targets of several numbers.
     """
     label = label or {}
-    if label.get("kind") == "number":
-        return np.ldexp(scores[:, 0] * label["deviation"] + label["mean"], label.get("exponent", 0))
-    if label.get("kind") == "numbers":
-        return np.stack(
-            [decode_labels(scores[:, i:], 0, column) for i, column in enumerate(label["columns"])],
-            1,
-        )
     if not classes:
-        return scores
+        shape = label_shape(label)
+        # A user's own loss may compare targets with any number of outputs.
+        if not label or (label["kind"] == "array" and prod(scores.shape[1:]) != prod(shape)):
+            return scores
+        outputs = scores.reshape(len(scores), prod(scores.shape[1:]))[:, : prod(shape)]
+        return label_scale(label).restore(outputs).reshape(len(scores), *shape)
     best = scores.argmax(1)
     if "values" not in label:
         return best
@@ -362,17 +400,15 @@ def class_values(label: Mapping[str, Any]) -> list[Any]:
 
 
 def encoded(values: Array, label: Mapping[str, Any]) -> Array:
-    """Encode labels (n,) as training did: the inverse of `decode_labels`.
+    """Encode labels (n, ...) as training did: the inverse of `decode_labels`.
 
     Raises: DataError for a label that is none of the classes.
     """
-    if label["kind"] in ("number", "numbers"):
-        columns = label_columns(label)
-        if np.size(values) % len(columns):
-            raise DataError(
-                f"expected {len(columns)} labels for each row, got {np.size(values):,} in all"
-            )
-        return scale_of(columns).apply(_exact_floats(np.asarray(values)).reshape(-1, len(columns)))
+    if label["kind"] != "classes":
+        return label_scale(label).apply(flat_targets(values, label))
+    if values.size != len(values):
+        raise DataError(f"expected one class for each row, got the shape {values.shape[1:]}")
+    values = values.reshape(-1)
     known = np.asarray(label["values"])
     if (known.dtype.kind in "US") != (values.dtype.kind in "US"):
         raise DataError(f"labels are {values.dtype}, but those of training were {known.dtype}")
@@ -386,6 +422,32 @@ def encoded(values: Array, label: Mapping[str, Any]) -> Array:
             f"({name_list(list(map(str, known.tolist())))})"
         )
     return classes
+
+
+def flat_targets(values: Array, label: Mapping[str, Any]) -> Array:
+    """Return regression targets as (n, outputs) f64.
+
+    Raises: DataError unless they are flat or have the label's shape, apart from dims of length 1.
+    """
+    shape = label_shape(label)
+    expected, actual = ([n for n in dims if n != 1] for dims in (shape, values.shape[1:]))
+    if actual not in (expected, [prod(shape)]):
+        raise DataError(f"expected targets of the shape {shape}, got {values.shape[1:]}")
+    return _exact_floats(values).reshape(len(values), prod(shape))
+
+
+def require_finite(where: str, x: Array, impute: Any = None, can_impute: bool = True) -> None:
+    """Raise DataError for infinity in an array, and without `impute` for NaN."""
+    if x.dtype.kind != "f" or np.isfinite(x).all():
+        return
+    wrong = np.isinf(x) if impute else ~np.isfinite(x)
+    if wrong.any():
+        place = np.unravel_index(wrong.argmax(), x.shape)
+        row = f" in row {place[0]:,} (from 0)" if len(x) > 1 else ""
+        advice = "fill it, or leave its row out"
+        if can_impute and np.isnan(x[place]):
+            advice += "; training with --impute mean fills missing values, masked ones too"
+        raise DataError(f"{where} has {x[place]}{row}; expected finite numbers: {advice}")
 
 
 def _are_integers(values: Array) -> bool:
@@ -412,34 +474,21 @@ def are_classes(values: Array, labels: int) -> bool:
 
 def _regression_targets(train: Array, test: Array) -> Targets:
     """Standardize numeric labels by the mean and std of the training rows."""
-    train_floats = _exact_floats(train)[:, None]
-    test_floats = _exact_floats(test)[:, None]
-    scale = fit_scale(train_floats)
+    scale = fit_scale(_exact_floats(train)[:, None])
     warnings = []
     if not scale.deviation[0]:
         warnings.append(
             f"all rows for training have the label {train[0]}: there is nothing to learn"
         )
         scale = scale._replace(deviation=np.ones(1))
-    z_train = scale.apply(train_floats)
-    z_test = scale.apply(test_floats)
-    if not (np.abs(z_test) < MAX_DEVIATIONS).all():
-        worst = test[np.abs(z_test[:, 0]).argmax()]
+    targets = encoded_targets(train, test, {"kind": "number"} | scale.described(0))
+    if not (np.abs(targets.test) < MAX_DEVIATIONS).all():
+        worst = test[np.abs(targets.test).argmax()]
         raise DataError(
             f"the label {worst} of a row for testing is too far from the training rows' to be "
             "predicted; leave it out"
         )
-    unit = float(np.ldexp(scale.deviation[0], scale.exponent[0]))
-    encoding = {"kind": "number"} | scale.described(0)
-    return Targets(
-        z_train,
-        z_test,
-        classes=0,
-        unit=unit,
-        encoding=encoding,
-        description="regression",
-        warnings=tuple(warnings),
-    )
+    return targets._replace(warnings=tuple(warnings))
 
 
 def _exact_floats(values: Array) -> Array:
@@ -452,7 +501,7 @@ def _exact_floats(values: Array) -> Array:
     if values.dtype.kind in "iuO":
         suspects = values[np.abs(floats) >= MAX_EXACT]
     else:
-        suspects = values[~np.isfinite(floats)]
+        suspects = values[np.isinf(floats)]
     for value in suspects.tolist():
         if not np.isfinite(np.float64(value)) or int(float(value)) != value:
             raise DataError(

@@ -38,7 +38,7 @@ class Samples(Protocol):
 
         Returns:
             x: (b, ...) floats, which become the run's dtype, or integers.
-            target: (b,) integers below `classes`, (b, context) tokens, or (b, k) regression
+            target: (b,) integers below `classes`, (b, context) tokens, or (b, ...) regression
                 targets.
         """
 
@@ -276,17 +276,39 @@ def batch_into(out: Array, rows: Array, index: Array, dataset: Any) -> Array:
     return out[: len(index)].reshape(len(index), *dataset.shape)
 
 
+def unmasked(value: Any) -> Array:
+    """Return a value as an array, with NaN for masked numbers."""
+    if _is_masked(value):
+        value = value.astype(np.float64).filled(np.nan)
+    return foreign.as_numpy(value)
+
+
+def _is_masked(value: Any) -> bool:
+    return hasattr(value, "recordmask") and bool(np.ma.is_masked(value))
+
+
 def take_samples(
-    samples: tuple[Samples, ...], index: Array, dtype: Any, train: bool = True
+    samples: tuple[Samples, ...],
+    index: Array,
+    dtype: Any,
+    train: bool = True,
+    allows_masks: bool = False,
 ) -> tuple[Array, Array]:
     """Return (x, target) of the samples `index`: x in `dtype` or i64, target in f64 or i64.
+
+    With `allows_masks`, masked numbers become NaN.
 
     Raises: DataError unless the object returns numbers with a row for each sample.
     """
     source = samples[0 if train else 1]
     # a shard may be empty, which few objects expect
     requested = index if len(index) else np.zeros(1, np.int64)
-    x, target = (foreign.as_numpy(array) for array in source.take(requested))
+    x, target = source.take(requested)
+    if not allows_masks and (_is_masked(x) or _is_masked(target)):
+        raise DataError(
+            "take() returned masked values; expected numbers: fill them, or give --impute mean"
+        )
+    x, target = unmasked(x), unmasked(target)
     if len(x) != len(requested) or len(target) != len(requested) or x.ndim < 2:
         raise DataError(
             f"take() returned x of shape {x.shape} and targets of shape {target.shape} for "

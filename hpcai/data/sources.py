@@ -15,7 +15,7 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 
 from hpcai.core.text import did_you_mean
-from hpcai.data import conversations, idx, npz, svmlight, text
+from hpcai.data import arrays, conversations, idx, npz, svmlight, text
 from hpcai.data.dataset import Dataset
 from hpcai.data.files import expand_user, first_existing
 from hpcai.data.options import DataOptions
@@ -159,10 +159,10 @@ SOURCES = {
     "npz:PATH": Source(
         "numpy arrays",
         _one_file,
-        lambda spec, paths, options: npz.load(paths[0], options.task, options.validation),
+        lambda spec, paths, options: npz.load_raw(paths[0], options),
         "arrays",
         suffixes=(".npz",),
-        options=("task",),
+        options=("task", "impute"),
         read_raw=lambda path: npz.read(path, (npz.UNSPLIT, ("x",), npz.SPLIT, npz.SPLIT_SHORT)),
     ),
     "svmlight:PATH": Source(
@@ -334,7 +334,7 @@ def read_environment() -> tuple[str | None, Path | None]:
 
 
 def load_dataset(spec: str, folder: Path | None, options: DataOptions) -> Dataset:
-    """Return the data set `spec`. Raises: as `load`."""
+    """Return the data set `spec`; arrays still need `arrays.as_f32`. Raises: as `load`."""
     return split(require(spec).load(spec, files(spec, folder), options), options.validation)
 
 
@@ -373,7 +373,7 @@ def load(
     options = DataOptions(
         label, ignore, context, categorical, task, validation, tokens, hash_bits, impute, **table
     )
-    return load_dataset(spec, folder, options)
+    return arrays.as_f32(load_dataset(spec, folder, options))
 
 
 def files(spec: str, folder: Path | None = None) -> list[Path]:

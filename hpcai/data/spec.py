@@ -11,9 +11,21 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import prod
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from hpcai.core.text import did_you_mean, name_list, printable
+from hpcai.data.array_scales import unscaled_label
 from hpcai.data.dataset import Dataset
-from hpcai.data.preprocessing import is_number, label_columns, parse_integer
+from hpcai.data.preprocessing import (
+    MAX_ENCODED_COLUMNS,
+    UNSCALED,
+    is_number,
+    joined_label,
+    label_columns,
+    label_scale,
+    label_shape,
+    parse_integer,
+)
 from hpcai.data.table.names import list_columns, match_names, normalize_name, source_name
 from hpcai.errors import DataError, UsageError
 
@@ -22,8 +34,6 @@ LABELS = ("label", "y", "target", "cls", "labels")
 
 FORM_KEYS = ("shape", "classes", "context", "features")
 """The fields of Dataset.inputs that decide a model's sizes."""
-
-UNSCALED = {"mean": 0.0, "deviation": 1.0}
 
 
 class DataSpec(NamedTuple):
@@ -100,6 +110,14 @@ class DataSpec(NamedTuple):
         return scales
 
     @property
+    def input_scales(self) -> dict[str, Any]:
+        """The fields of an encoding that standardize arrays for this model; none without scales."""
+        kept = {
+            key: self.encoding[key] for key in ("scale_shape", "impute") if key in self.encoding
+        }
+        return {"scales": self.scales, **kept} if self.scales else {}
+
+    @property
     def common_scale(self) -> dict[str, Any]:
         """`scale` and `shift`, which bytes have, as the scale of a column."""
         return {
@@ -111,6 +129,13 @@ class DataSpec(NamedTuple):
     def label(self) -> dict[str, Any]:
         """The encoding of the label (see preprocessing.Targets); empty if there is none."""
         return self.encoding.get("label") or {}
+
+    @property
+    def output_label(self) -> dict[str, Any]:
+        """`label`, or if there is none, the encoding that leaves the outputs as they are."""
+        if self.classes:
+            return self.label or {"kind": "classes", "values": [*range(self.classes)]}
+        return self.label or unscaled_label((self.encoding.get("targets", 1),))
 
     @property
     def target(self) -> str:
@@ -132,14 +157,10 @@ class DataSpec(NamedTuple):
             return None
         if "columns" in self.encoding:
             return dict(self.encoding)
-        plain: dict[str, Any] = {"kind": "number", **UNSCALED}
-        if self.classes:
-            plain = {"kind": "classes", "values": [*range(self.classes)]}
-        return {
-            "columns": self.columns,
-            "label": {"name": label, **(self.label or plain)},
-            "missing": [],
-        }
+        fields = self.output_label
+        if fields["kind"] == "array":  # which no cell of a table holds
+            fields = {"kind": "number", **UNSCALED}
+        return {"columns": self.columns, "label": {"name": label, **fields}, "missing": []}
 
 
 def scale_fields(column: Mapping[str, Any]) -> dict[str, Any]:
@@ -484,11 +505,39 @@ def _compare_targets(model: DataSpec, data: DataSpec) -> _Mismatch | None:
             "--label-column"
         )
         return _Mismatch(text, can_be_learned=is_in_place)
-    for before, now in zip(map(scale_fields, expected), map(scale_fields, actual), strict=False):
-        if before != now:
-            text = (
-                f"predicts {_describe([before])}, but this run's targets count as "
-                f"{_describe([now])}"
-            )
-            return _Mismatch(text, can_be_learned=not (model.label and data.label))
-    return None
+    before = label_scale(model.output_label)
+    now = label_scale(data.output_label)
+    shared = min(len(before.mean), len(now.mean))
+    differs = (np.stack(before)[:, :shared] != np.stack(now)[:, :shared]).any(0)
+    if not differs.any():
+        return None
+    first = int(differs.argmax())
+    text = (
+        f"predicts {_describe([before.described(first)])}, but this run's targets count as "
+        f"{_describe([now.described(first)])}"
+    )
+    kinds = (model.output_label["kind"], data.output_label["kind"])
+    return _Mismatch(text, can_be_learned="array" in kinds)
+
+
+def label_like(model: DataSpec, label: dict[str, Any]) -> dict[str, Any]:
+    """Return a regression's label with the scales of a model, if that predicts the same."""
+    shape = label_shape(label)
+    data = DataSpec.parse({"label": label})
+    if not model.shape or model.classes or has_other_target(model, data):
+        return label
+    saved = model.output_label
+    if label["kind"] == saved["kind"] == "array" and shape == label_shape(saved):
+        return label | {key: saved[key] for key in ("scales", "scale_shape")}
+    scale = label_scale(saved)
+    if len(scale.mean) != prod(shape) or prod(shape) > MAX_ENCODED_COLUMNS:
+        return label
+    scales = [scale.described(i) for i in range(prod(shape))]
+    if label["kind"] == "array":
+        return label | {"scales": scales, "scale_shape": [*shape]}
+    return joined_label([*map(with_scale, label_columns(label), scales)])
+
+
+def with_scale(column: Mapping[str, Any], scale: dict[str, Any]) -> dict[str, Any]:
+    """Return the encoding of a column with another scale, without any old exponent."""
+    return {key: value for key, value in column.items() if key != "exponent"} | scale

@@ -67,7 +67,7 @@ def _read_rows(spec: DataSpec, inputs: Mapping[str, Array]) -> Array:
         actual = " x ".join(map(str, x.shape))
         kind = "texts" if x.dtype == object else "numbers"
         raise DataError(f"input: expected numbers, {expected}; got {kind}, {actual}")
-    if not np.isfinite(x).all():
+    if np.isinf(x).any() or ("impute" not in spec.encoding and np.isnan(x).any()):
         raise DataError("input has nan or infinity; expected finite numbers")
     require_scale("input", x, spec.scale, spec.encoding)
     return x

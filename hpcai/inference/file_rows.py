@@ -157,11 +157,6 @@ class FileParts:
         spec = self.spec
         where = self.rows.samples.name
         label = _label_among([*first_sample], spec, where)
-        if spec.label.get("kind") == "numbers" and labeled:
-            raise UsageError(
-                f"{where}: labels of several columns are read only from a table; give csv:PATH, "
-                "or --no-labels"
-            )
         if label and labeled and spec.classes:
             classes = spec.class_names or [*range(spec.classes)]
             has_names = any(isinstance(name, str) for name in classes)
@@ -177,7 +172,7 @@ class FileParts:
                 encoders.without_missing_labels, label, missing_marks, self._targets
             )
         if not spec.inputs:
-            self._inputs = encoders.input_columns(first_sample, label, where)
+            self._inputs = fitting.unnamed_inputs(spec, first_sample, label, where)
             if not self._inputs:
                 raise DataError(
                     f"{where}: expected a column of arrays or columns of numbers, got "
@@ -257,8 +252,8 @@ def _label_among(names: Sequence[str], spec: DataSpec, where: str) -> str | None
     If the model's label has no name, it is the column that training would choose.
     """
     if spec.target:
-        [position] = column_positions([spec.target], names)
-        return names[position] if position >= 0 else None
+        positions = column_positions(encoders.label_names(spec.target, names), names)
+        return None if -1 in positions else ",".join(names[position] for position in positions)
     positions = column_positions(names, spec.inputs)
     others = [name for name, position in zip(names, positions, strict=True) if position < 0]
     if max(column_positions(LABELS, others)) < 0:

@@ -154,14 +154,16 @@ def regression_metrics(
     Args:
         parts: each rank's moments, or None if it has no samples.
         unit: the factor from standardized targets to the target's unit, or a tuple with that of
-            each target.
+            each target. An array of several dims stands for a field. Its cells are not listed, and
+            count in R2 by their variance, since some are constant.
     """
     present = [part for part in parts if part is not None]
     if not present:
         return {}, []
     total = functools.reduce(RegressionMoments.merge, present)
     with np.errstate(over="ignore", invalid="ignore", divide="ignore"):
-        unit = np.asarray(unit)
+        is_field = np.ndim(unit) > 1
+        unit = np.ravel(unit)
         mae = unit * total.absolute / total.n
         rmse = unit * np.sqrt(total.squared / total.n)
         r2_if_constant = np.where(total.squared == 0, 1.0, 0.0)
@@ -170,6 +172,10 @@ def regression_metrics(
     def record(mae: float, rmse: float, r2: float) -> dict[str, float | None]:
         return {"test_mae": mae, "test_rmse": rmse, "test_r2": r2 if total.n > 1 else None}
 
+    if is_field:
+        explained = 1 - total.squared.sum() / total.spread.sum() if total.spread.any() else 0
+        pooled_rmse = np.hypot.reduce(rmse) / math.sqrt(len(rmse))
+        return record(float(mae.mean()), float(pooled_rmse), float(explained)), []
     per_output = np.stack([mae, rmse, r2], 1)
     return record(*per_output.mean(0).tolist()), [record(*row) for row in per_output.tolist()]
 

@@ -15,6 +15,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.core import log
 from hpcai.core.xp import Array
 from hpcai.data import arrays, sources, text
+from hpcai.data.array_scales import Scaler
 from hpcai.data.arrays import as_array, as_frame, as_samples, is_frame
 from hpcai.data.dataset import Chunk, Dataset, ReadChunk, batch_into, hold_out, windows
 from hpcai.data.preprocessing import encoded, label_columns
@@ -22,8 +23,10 @@ from hpcai.data.sparse import CsrMatrix, SparseRows
 from hpcai.data.spec import DataSpec
 from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.inference.model import Restored
+from hpcai.inference.predictor import MAX_ELEMENTS
 from hpcai.inference.tokens import load_tokenizer
 
+MIN_PART_SIZE = 32
 PART_SIZE = 1 << 13
 """The number of samples in a part; for text, the number of tokens.
 
@@ -183,7 +186,8 @@ def _encode_unnamed(restored: Restored, selection: RowSelection, x: Array) -> Ar
 
 def _part_size(restored: Restored) -> int:
     """Return the number of samples in a part; those of a language model are windows."""
-    return max(1, PART_SIZE // (restored.inputs.context or 1))
+    size = min(PART_SIZE, max(MIN_PART_SIZE, MAX_ELEMENTS // max(1, restored.inputs.targets)))
+    return max(1, size // (restored.inputs.context or 1))
 
 
 def _is_listed(place: str, suffixes: tuple[str, ...], path: Path) -> bool:
@@ -446,11 +450,9 @@ def _open_arrays(
     arrays.require_scale(f"{name}: x", x, encoding["scale"], encoding)
     target = None
     if "y" in named and selection.labeled:
-        arrays.check_pair(name, named, min_rows=0)
-        target = _encode_targets(name, named["y"].reshape(-1), encoding)
-    rows = arrays.flat_rows(name, "x", x)
-    if "scales" in encoding:
-        rows = arrays.apply_scales(x.reshape(rows.shape), encoding)
+        arrays.check_pair(name, named, min_rows=0, impute=encoding.get("impute"))
+        target = _encode_targets(name, named["y"], encoding)
+    rows = arrays.flat_rows(name, "x", Scaler(encoding).inputs(f"{name}: x", x))
     # `batch_into` reads only the shape and the scaling of this data set.
     dataset = Dataset(name, rows, rows, rows, rows, shape, 0, encoding["scale"], encoding["shift"])
 
@@ -463,9 +465,8 @@ def _open_arrays(
 
 
 def _encode_targets(name: str, y: Array, encoding: dict[str, Any]) -> Array:
-    label = encoding.get("label") or {"kind": "classes", "values": list(range(encoding["classes"]))}
     try:
-        return encoded(y, label)
+        return encoded(y, DataSpec.parse(encoding).output_label)
     except DataError as error:
         raise DataError(f"{name}: y: {error}") from None
 

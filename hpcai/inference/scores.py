@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from hpcai.core.xp import Array
-from hpcai.data.arrays import apply_scales
+from hpcai.data.array_scales import Scaler
 from hpcai.data.preprocessing import decode_labels, num_outputs, scale_of
 from hpcai.errors import UsageError
 from hpcai.inference.model import Restored
@@ -67,5 +67,5 @@ def _preprocess(restored: Restored, x: Array) -> Array:
         numbers = [column for column in columns if column["kind"] == "number"]
         x = np.array(x, np.float64)
         x[:, : len(numbers)] = scale_of(numbers).apply(x[:, : len(numbers)])
-    scaled = apply_scales(x, encoding) * encoding["scale"] + encoding["shift"]
+    scaled = Scaler(encoding).inputs("x", x) * encoding["scale"] + encoding["shift"]
     return scaled.astype(restored.dtype)

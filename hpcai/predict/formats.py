@@ -27,16 +27,18 @@ class OutputColumn(NamedTuple):
 
     Attributes:
         name: of the column.
-        values: an array.
+        values: an array, (rows, ...).
         names: if the values are class numbers, the names of the classes as in the data.
         is_passthrough: whether the column is copied from the input (--keep-columns). Its values
             are then an Arrow array.
+        is_narrow: whether the values differ only in their last digits.
     """
 
     name: str
     values: Any
     names: Sequence[Any] | None = None
     is_passthrough: bool = False
+    is_narrow: bool = False
 
     @property
     def array(self) -> Array:
@@ -44,6 +46,19 @@ class OutputColumn(NamedTuple):
         if self.is_passthrough:
             return np.asarray(self.values)
         return self.values if self.names is None else np.asarray(self.names)[self.values]
+
+    def cells(self) -> list[OutputColumn]:
+        """Return a column for each number of a row, with names such as prediction_0_3."""
+        if self.is_passthrough:
+            return [self]
+        return [
+            self._replace(name="_".join(map(str, (self.name, *at))), values=self.values[:, *at])
+            for at in np.ndindex(self.values.shape[1:])
+        ]
+
+
+def _cells(columns: Sequence[OutputColumn]) -> list[OutputColumn]:
+    return [cell for column in columns for cell in column.cells()]
 
 
 Stream = Callable[[BinaryIO], object]
@@ -83,7 +98,7 @@ def _format_lines(
     """
     cells_by_column = []
     specs = []
-    for column in columns:
+    for column in _cells(columns):
         spec = "%s"
         if column.is_passthrough:
             cells = [*map(quote, column.values.to_pylist())]
@@ -94,7 +109,7 @@ def _format_lines(
             cells = [quoted[i] for i in classes]
         else:
             type_code = column.values.dtype.str[1:]  # "f4" of "<f4"
-            number_spec = _NUMBER_SPECS.get(type_code, "%s")
+            number_spec = "%r" if column.is_narrow else _NUMBER_SPECS.get(type_code, "%s")
             cells = column.values.tolist()
             if decimal == ".":
                 spec = number_spec
@@ -164,7 +179,9 @@ def _join_csv(
     rows: int,
     streams: Sequence[Stream],
 ) -> None:
-    header = style.delimiter.join(_csv_cell(style.delimiter, column.name) for column in columns)
+    header = style.delimiter.join(
+        _csv_cell(style.delimiter, column.name) for column in _cells(columns)
+    )
     file.write(_byte_order_mark(style.encoding) + _encode(f"{header}\n", style.encoding))
     streams[0](file)
 
@@ -175,7 +192,7 @@ def _json_value(value: Any) -> str:
 
 
 def _json_streams(columns: Sequence[OutputColumn]) -> list[bytes]:
-    keys = [_json_value(column.name).replace("%", "%%") for column in columns]
+    keys = [_json_value(column.name).replace("%", "%%") for column in _cells(columns)]
 
     def line_template(specs: list[str]) -> str:
         members = ", ".join(f"{key}: {spec}" for key, spec in zip(keys, specs, strict=True))
@@ -199,7 +216,8 @@ def _join_npz(
     """
     with zipfile.ZipFile(file, "w") as archive:
         for column, stream in zip(columns, streams, strict=True):
-            header = {"descr": column.array.dtype.str, "fortran_order": False, "shape": (rows,)}
+            shape = (rows, *column.values.shape[1:])
+            header = {"descr": column.array.dtype.str, "fortran_order": False, "shape": shape}
             info = zipfile.ZipInfo(f"{column.name}.npy")
             with archive.open(info, "w", force_zip64=True) as member:
                 np.lib.format.write_array_header_1_0(member, header)

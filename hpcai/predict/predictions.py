@@ -33,9 +33,9 @@ class Predictions(NamedTuple):
 
     Attributes:
         columns: arrays by name, with a value for each row; empty if they were written to a file.
-            `prediction` is a label or regression target as in the data, and several targets give
-            `prediction_NAME`. top=K adds `class_1`, `probability_1` and so on. rows="test" of a
-            table adds `row`, the row's number in the table, from 1.
+            `prediction` is a label or regression target in the data's unit and shape. Several
+            label columns give `prediction_NAME`. top=K adds `class_1`, `probability_1` and so on.
+            rows="test" of a table adds `row`, the row's number in the table, from 1.
         summary: metrics of the predictions, if there were labels, under the names of a run's
             summary.json.
         unseen: by column, the categories that the training data did not have.
@@ -130,6 +130,7 @@ def _open_store(work: PredictionJob, output: str | Path) -> FolderStore:
     mesh = work.restored.mesh
     # The split of the model changes the rounding; the number of replicas does not.
     identity = [work.restored.digest, work.data.identity, work.top, mesh.sizes[1:]]
+    identity += [column.array.shape for column in work.empty_columns if column.array.ndim > 1]
     path = Path(os.path.expanduser(output))
     store = work.comm.on_all(
         lambda: FolderStore(path, identity, work.data.style, mesh.dp.rank, mesh.dp.size)

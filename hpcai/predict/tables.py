@@ -26,6 +26,7 @@ MAX_CELL_CHARS = (1 << 15) - 1
 
 def _batch(columns: Sequence[Any]) -> Any:
     """Return a part's OutputColumns as a batch."""
+    columns = [cell for column in columns for cell in column.cells()]
     arrays = [
         column.values if column.is_passthrough else pa.array(column.array) for column in columns
     ]

@@ -11,7 +11,8 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
-from hpcai.data.preprocessing import label_columns
+from hpcai.data.preprocessing import label_unit
+from hpcai.data.spec import DataSpec
 from hpcai.inference.metrics import RegressionMoments, class_metrics, regression_metrics
 from hpcai.inference.model import Restored
 from hpcai.inference.predictor import Tally
@@ -71,14 +72,10 @@ def summarize(
     loss = sum(tally.loss for tally in tallies) / weight if weight else 0.0
     summary: dict[str, Any] = {"test_loss": loss}
     if names is None:
-        labels = label_columns(encoding.get("label") or {})
-        units = [
-            float(np.ldexp(label.get("deviation", 1.0), label.get("exponent", 0)))
-            for label in labels
-        ]
+        units = label_unit(DataSpec.parse(encoding).output_label)
         errors, outputs = regression_metrics([tally.moments for tally in tallies], units)
         summary |= errors
-        if len(labels) > 1:
+        if len(outputs) > 1:
             summary["outputs"] = outputs
         return summary
     if restored.model.loss.counts:

@@ -9,8 +9,9 @@ from typing import Any
 import numpy as np
 
 from hpcai.core.xp import Array
+from hpcai.data.arrays import flat_labels
 from hpcai.data.dataset import Chunk
-from hpcai.data.preprocessing import class_values, decode_labels, num_outputs
+from hpcai.data.preprocessing import class_values, decode_labels, label_scale, num_outputs
 from hpcai.data.table.names import unique_names
 from hpcai.errors import HpcaiError, NonFiniteError
 from hpcai.inference.metrics import MetricAccumulator
@@ -20,6 +21,9 @@ from hpcai.inference.rows import PartedData
 from hpcai.parallel.mesh import replica_mesh
 from hpcai.predict.formats import OutputColumn
 from hpcai.predict.tally import PartStore, PredictedPart
+
+_NARROW = 1000
+"""A target whose mean is this many deviations from 0 is written with all its digits."""
 
 
 class PredictionJob:
@@ -37,10 +41,20 @@ class PredictionJob:
         self.classes = restored.inputs.classes
         self.context = restored.inputs.context
         self.label = restored.encoding.get("label") or {}
+        self._is_narrow = False
+        if self.label and not self.classes:
+            scale = label_scale(self.label)
+            self._is_narrow = bool((np.abs(scale.mean) > _NARROW * scale.deviation).any())
+        self._empty_outputs = np.zeros((0, self.comm.on_root(self._outputs)), restored.dtype)
 
-    @property
-    def _empty_outputs(self) -> Array:
-        return np.zeros((0, num_outputs(self.restored.encoding)), self.restored.dtype)
+    def _outputs(self) -> int:
+        """Return the number of outputs. A user's own loss allows any, so such a model is asked."""
+        is_open = not self.classes and self.label.get("kind") in (None, "array")
+        if is_open and self.restored.encoding.get("own_model") and self.replica.size == 1:
+            for read in self.data.parts():
+                for x, _ in self._batches(read()):
+                    return next(self.restored.predictor.scores(x[:1])).size
+        return num_outputs(self.restored.encoding)
 
     @property
     def empty_columns(self) -> list[OutputColumn]:
@@ -132,7 +146,7 @@ class PredictionJob:
 
     def _batches(self, part: Chunk) -> Iterator[tuple[Array, Array | None]]:
         """Yield a part's rows in batches, which are smaller if there are many classes."""
-        max_targets = min(BATCH_SIZE, MAX_ELEMENTS // (self.classes or 1))
+        max_targets = min(BATCH_SIZE, MAX_ELEMENTS // num_outputs(self.restored.encoding))
         size = max(1, max_targets // (self.context or 1))
         for begin in range(0, part.rows, size):
             x, target = part.take(np.arange(begin, min(begin + size, part.rows)))
@@ -145,13 +159,12 @@ class PredictionJob:
         return self._class_columns(y) if self.classes else self._regression_columns(y)
 
     def _regression_columns(self, y: Array) -> list[OutputColumn]:
-        values = decode_labels(y.astype(np.float64), 0, self.label)
-        if self.label.get("kind") == "numbers":
-            return [
-                OutputColumn(f"prediction_{name}", values[:, i])
-                for i, name in enumerate(self.label["values"])
-            ]
-        return [OutputColumn("prediction", values if values.ndim == 1 else values[:, 0])]
+        values = flat_labels(decode_labels(y.astype(np.float64), 0, self.label))
+        named = {"prediction": values}
+        if "values" in self.label:
+            names = enumerate(self.label["values"])
+            named = {f"prediction_{name}": values[..., i] for i, name in names}
+        return [OutputColumn(name, part, is_narrow=self._is_narrow) for name, part in named.items()]
 
     def _class_columns(self, logits: Array) -> list[OutputColumn]:
         """Return the predicted class, and with --top the likeliest classes and probabilities."""

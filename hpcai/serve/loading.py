@@ -16,6 +16,8 @@ from hpcai.checkpoint.pretrained import hub
 from hpcai.core.text import one_line
 from hpcai.core.xp import Array
 from hpcai.data import chat
+from hpcai.data.preprocessing import label_shape
+from hpcai.data.spec import DataSpec
 from hpcai.errors import HpcaiError, UsageError
 from hpcai.inference import columns, scores, tokens
 from hpcai.inference.engine import Engine, GenerationRequest
@@ -182,10 +184,9 @@ def _output_metadata(restored: Restored) -> list[dict[str, Any]]:
     Regression has "quantity". Classification has "label" and "probabilities".
     """
     classes = restored.inputs.classes
-    targets = restored.inputs.targets
     if not classes:
-        shape = (-1, targets) if targets > 1 else (-1,)
-        return [tensor_metadata("quantity", "FP64", *shape)]
+        shape = label_shape(DataSpec.parse(restored.encoding).output_label)
+        return [tensor_metadata("quantity", "FP64", -1, *shape)]
     return [
         tensor_metadata("label", "BYTES", -1),
         tensor_metadata("probabilities", "FP32", -1, classes),

@@ -64,7 +64,12 @@ def model(
 
     def build(data: Any) -> Model:
         loss_function = loss or _default_loss(data)
-        return _external(module, loss_function, reduction, weight, predicts=not data.context)
+        field = np.shape(getattr(data, "target_unit", 1))
+
+        def shaped_loss(y: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
+            return loss_function(y, target.reshape(-1, *field) if field[1:] else target)
+
+        return _external(module, shaped_loss, reduction, weight, predicts=not data.context)
 
     return build
 

@@ -23,7 +23,8 @@ from hpcai.comm.transport.mpi import handles
 from hpcai.core import arena, files
 from hpcai.core.options import flag
 from hpcai.core.xp import Array, to_library
-from hpcai.data.arrays import apply_scales, as_frame, as_samples, is_frame, require_scale
+from hpcai.data.array_scales import Scaler
+from hpcai.data.arrays import as_frame, as_samples, is_frame, require_scale
 from hpcai.data.dataset import Dataset, unseen_warnings
 from hpcai.data.preprocessing import decode_labels
 from hpcai.data.rank_rows import require_no_shards
@@ -228,7 +229,7 @@ class Trained:
     def predict(self, x: Any) -> Array:
         """Return each sample's label as in the data set, or its target in the data's unit.
 
-        The shape is (n,), or (n, labels) for several targets. Without an encoding, return class
+        The shape is (n,), or that of the training targets. Without an encoding, return class
         numbers, (n,), or for regression the scores, (n, outputs).
 
         Args:
@@ -265,17 +266,17 @@ class Trained:
         x = as_samples("predict", samples, encoding)
         if self.data.context:
             return np.ascontiguousarray(x, np.int64 if x.dtype.kind in "iu" else dtype)
-        _require_samples(x, self.data.shape)
+        _require_samples(x, self.data.shape, {"impute", "scales"} <= encoding.keys())
         require_scale("x", x, self.data.scale, encoding)
         shape = (len(x), *self.data.shape)
-        if self.data.samples is not None:
+        if self.data.samples is not None and "scales" not in encoding:
             is_integer = x.dtype.kind in "iub"
             return np.ascontiguousarray(x.reshape(shape), np.int64 if is_integer else dtype)
-        x = apply_scales(x, encoding).reshape(shape)
+        x = Scaler(self.data.inputs | encoding).inputs("x", x).reshape(shape)
         return (x * self.data.scale + self.data.shift).astype(dtype)
 
 
-def _require_samples(x: Array, sample_shape: tuple[int, ...]) -> None:
+def _require_samples(x: Array, sample_shape: tuple[int, ...], imputes: bool) -> None:
     """Raise UsageError unless x is a batch of finite samples of this shape, or of flat ones."""
     size = int(np.prod(sample_shape))
     # Images of one channel often lack that dim, so compare without the dims of length 1.
@@ -287,7 +288,7 @@ def _require_samples(x: Array, sample_shape: tuple[int, ...]) -> None:
             f"x has shape {x.shape} and dtype {x.dtype}; expected numbers, (n, "
             f"{', '.join(map(str, sample_shape))})"
         )
-    if not np.isfinite(x).all():
+    if not imputes and not np.isfinite(x).all():
         raise UsageError(
             "x has nan or infinity; expected finite numbers, as in training: fill in values "
             "or leave rows out"

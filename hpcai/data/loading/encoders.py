@@ -13,13 +13,14 @@ from typing import Any
 import numpy as np
 
 from hpcai.core import log
-from hpcai.core.text import counted, name_list, short_repr
+from hpcai.core.text import name_list, short_repr
 from hpcai.core.xp import Array
-from hpcai.data import arrays
+from hpcai.data.array_scales import Scaler
+from hpcai.data.arrays import flat_labels
 from hpcai.data.dataset import unseen_warnings
 from hpcai.data.loading.batches import SAMPLE_RATE
 from hpcai.data.loading.formats.npy import TOKENS
-from hpcai.data.preprocessing import encoded, is_number, num_outputs
+from hpcai.data.preprocessing import is_number, num_outputs
 from hpcai.data.spec import DataSpec, class_positions, match_columns
 from hpcai.errors import DataError, UsageError
 
@@ -36,18 +37,26 @@ ADDED_COLUMNS = (
 
 
 def input_columns(batch: Columns, label: str | None, where: str) -> list[str]:
-    """Return the only column of arrays, or else all columns of single numbers.
+    """Return the array x, else all columns of arrays, else all columns of single numbers.
 
-    Raises: UsageError if there are several arrays.
+    Raises: UsageError if the arrays have several shapes.
     """
-    others = {name: cells for name, cells in batch.items() if name not in (label, *ADDED_COLUMNS)}
+    unused = (*label_names(label or "", [*batch]), *ADDED_COLUMNS)
+    others = {name: cells for name, cells in batch.items() if name not in unused}
     of_arrays = [name for name, cells in others.items() if isinstance(cells[0], np.ndarray)]
-    if len(of_arrays) > 1:
+    if "x" in of_arrays:
+        return ["x"]
+    if len({others[name][0].shape for name in of_arrays}) > 1:
         raise UsageError(
-            f"{where}: expected one column of arrays or columns of numbers beside the label, got "
+            f"{where}: expected arrays of one shape or columns of numbers beside the label, got "
             f"arrays in {name_list(of_arrays)}; leave the others out with --ignore-columns"
         )
     return of_arrays or [name for name, cells in others.items() if cells.dtype.kind in "buif"]
+
+
+def label_names(label: str, columns: Sequence[str]) -> list[str]:
+    """Return the columns that a label's name stands for: itself, or those of a list A,B,..."""
+    return [label] if label in columns else label.split(",")
 
 
 def _column(batch: Columns, name: str) -> Array:
@@ -56,7 +65,7 @@ def _column(batch: Columns, name: str) -> Array:
 
 
 def stacked(batch: Columns, names: Sequence[str]) -> Array:
-    """Return the input columns of at least one sample as one array.
+    """Return columns of at least one sample as one array; several along its last dim.
 
     Raises: DataError unless they are numbers of one shape.
     """
@@ -75,9 +84,12 @@ def stacked(batch: Columns, names: Sequence[str]) -> Array:
         for cell in cells:
             if not isinstance(cell, (int, float, Decimal, np.number, np.bool_)):
                 raise DataError(f"column {name!r}: expected numbers, got {short_repr(cell)}")
-    if columns[0].ndim > 1:
+    if len({cells.shape for cells in columns}) > 1:
+        dims = name_list([str(cells.shape[1:]) for cells in columns])
+        raise DataError(f"expected one shape in {name_list(names)}, got {dims}")
+    if len(columns) == 1 and columns[0].ndim > 1:
         return columns[0]
-    return np.stack(columns, 1, dtype=np.float64, casting="unsafe")
+    return np.stack(columns, -1, dtype=np.float64, casting="unsafe")
 
 
 class ArrayInputs:
@@ -95,6 +107,7 @@ class ArrayInputs:
         self, spec: DataSpec, names: Sequence[str], first_dtype: np.dtype[Any], dtype: Any
     ):
         self.spec = spec
+        self.scaler = Scaler(spec.encoding)
         self.names = names
         self.first_dtype = first_dtype
         self.dtype = dtype
@@ -110,11 +123,7 @@ class ArrayInputs:
                 f"column {self.names[0]!r}: expected samples like the first, {self.first_dtype} of "
                 f"shape {spec.shape}, got {x.dtype} of shape {x.shape[1:]}"
             )
-        if not np.isfinite(x).all():
-            raise DataError(
-                f"expected finite numbers in {name_list(self.names)}, got NaN or infinity"
-            )
-        x = arrays.apply_scales(x, spec.encoding)
+        x = self.scaler.inputs(name_list(self.names), x)
         x = x.astype(self.dtype, order="C", copy=spec.scale != 1)
         if spec.scale != 1:
             x *= spec.scale
@@ -154,11 +163,6 @@ class TableInputs:
             for warning in unseen_warnings(new):
                 log.warn(warning)
         return x
-
-
-def flat_labels(cells: Array) -> Array:
-    """Return labels of shape (n, 1) as (n,)."""
-    return cells[:, 0] if cells.shape[1:] == (1,) else cells
 
 
 class ClassTargets:
@@ -216,11 +220,11 @@ class ClassTargets:
 
 
 class NumberTargets:
-    """The regression targets of a label's column, in the unit of a spec."""
+    """The regression targets of a label's columns, in the unit of a spec."""
 
     def __init__(self, name: str, spec: DataSpec):
         self.name = name
-        self.label = spec.label
+        self.scaler = Scaler({"label": spec.output_label})
         self.outputs = num_outputs(spec.encoding)
 
     def __call__(self, batch: Columns) -> Array:
@@ -228,17 +232,10 @@ class NumberTargets:
 
         Raises: DataError unless they are as many finite numbers.
         """
-        cells = _column(batch, self.name)
-        if not len(cells):
+        if not len(next(iter(batch.values()))):
             return np.zeros((0, self.outputs))
-        values = stacked({self.name: cells}, [self.name]).reshape(len(cells), -1)
-        if values.shape[1] != self.outputs or not np.isfinite(values).all():
-            expected = counted(self.outputs, "finite number")
-            raise DataError(
-                f"column {self.name!r}: expected {expected} for each sample, got "
-                f"{short_repr(cells[0])}"
-            )
-        return encoded(values, self.label) if self.label else values.astype(np.float64)
+        values = stacked(batch, label_names(self.name, [*batch]))
+        return self.scaler.targets(f"column {self.name!r}", values)
 
 
 def without_missing_labels(
@@ -248,7 +245,7 @@ def without_missing_labels(
 
     Raises: DataError for a label that is one of the marks of --missing-values.
     """
-    cells = _column(batch, name).reshape(-1)
+    cells = np.ravel([_column(batch, part) for part in label_names(name, [*batch])])
     if len(cells) and isinstance(cells[0], Decimal):
         cells = cells.astype(np.float64)
     if cells.dtype.kind in "uif":

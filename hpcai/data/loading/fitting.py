@@ -12,10 +12,11 @@ import numpy as np
 
 from hpcai.core.text import counted, name_list, short_repr
 from hpcai.core.xp import Array
-from hpcai.data import arrays
+from hpcai.data import array_scales, arrays
+from hpcai.data.arrays import flat_labels
 from hpcai.data.loading import columns as columnar
 from hpcai.data.loading.columns import FileColumn, Rows
-from hpcai.data.loading.encoders import ADDED_COLUMNS, flat_labels, input_columns, stacked
+from hpcai.data.loading.encoders import ADDED_COLUMNS, Columns, input_columns, label_names, stacked
 from hpcai.data.loading.feed import Share
 from hpcai.data.loading.file_source import FileSource
 from hpcai.data.loading.index import SourceIndex
@@ -24,9 +25,12 @@ from hpcai.data.options import DataOptions
 from hpcai.data.preprocessing import (
     MAX_ENCODED_COLUMNS,
     MAX_REQUESTED_CLASSES,
+    UNSCALED,
     are_classes,
     is_number,
+    joined_label,
     make_targets,
+    require_finite,
 )
 from hpcai.data.spec import (
     DataSpec,
@@ -34,8 +38,10 @@ from hpcai.data.spec import (
     classes_like,
     column_positions,
     has_other_target,
-    scale_fields,
+    label_like,
+    match_columns,
 )
+from hpcai.data.table.indices import fill_warning
 from hpcai.errors import DataError, UsageError
 from hpcai.ops import random
 
@@ -55,14 +61,14 @@ MAX_FITTED_BLOCKS = 512
 FITTING_STREAM = 2**63 + 2
 """The random stream that draws those rows."""
 
-LARGE = 100.0
-"""Inputs beyond this get a warning unless they are standardized."""
-
 BYTE_SCALE = 2 / 255
 BYTE_SHIFT = -1.0
 
 INPUTS = "input_columns"
 """The field of an encoding with the columns of numbers that the model takes."""
+
+ARRAYS = "input_arrays"
+"""The field with the columns of arrays."""
 
 MAX_CLASSES = MAX_REQUESTED_CLASSES
 
@@ -138,7 +144,7 @@ class FittedLabel(NamedTuple):
 
     Attributes:
         outputs: the number of regression targets; 0 for classes.
-        encoding: of one regression target; for classes see `with_classes`.
+        encoding: of a regression; for classes see `with_classes`.
         is_transformed: whether the transforms make or change the label, so that the files do not
             tell its classes.
     """
@@ -159,7 +165,8 @@ class TrainingRows:
 
     def __init__(self, source: FileSource):
         self.source = source
-        self.first = source.values(np.arange(min(PROBED, len(source))))
+        self.first_ids = np.arange(min(PROBED, len(source)))
+        self.first = source.values(self.first_ids)
 
     @functools.cached_property
     def ids(self) -> Array:
@@ -183,21 +190,22 @@ class TrainingRows:
         """Whether all training samples are drawn."""
         return len(self.ids) == len(self.source)
 
-    def stacked(self, names: Sequence[str]) -> Array:
-        """Return some columns of the drawn samples as one array.
+    def stacked(self, names: Sequence[str], impute: Any = None, can_impute: bool = True) -> Array:
+        """Return some columns of the drawn samples as one array; of fields, fewer samples.
 
         Raises: DataError, which names the sample.
         """
 
         def finite(batch: dict[str, Array]) -> Array:
             values = stacked(batch, names)
-            if not np.isfinite(values).all():
-                raise DataError(
-                    f"expected finite numbers in {name_list(names)}, got NaN or infinity"
-                )
+            require_finite(name_list(names), values, impute, can_impute)
             return values
 
-        return self.source.encoded(finite, self.drawn, self.ids)
+        shape = self.source.encoded(finite, self.first, self.first_ids).shape
+        if not array_scales.grid_axes(shape[1:]):
+            return self.source.encoded(finite, self.drawn, self.ids)
+        ids = self.ids[:: array_scales.stride(len(self.ids), shape[1:])]
+        return self.source.encoded(finite, self.source.values(ids), ids)
 
 
 def _random_samples(index: SourceIndex, count: int) -> Array:
@@ -225,22 +233,29 @@ def fit_label(rows: TrainingRows, options: FileOptions) -> FittedLabel:
     model = options.model
     columns = [*rows.first]
     requested = options.reading.label
-    if not requested and model.target and column_positions([model.target], columns) != [-1]:
+    if not requested and model.target and has_label(model.target, columns):
         requested = model.target
     if requested is not None and not isinstance(requested, str):
         requested = ",".join(requested)
+    if len(names := label_names(requested or "", columns)) > 1:
+        names = [choose_label(columns, name, options.name).name for name in names]
+        if options.reading.task == "classification" or len({*names}) < len(names):
+            raise UsageError(
+                f"--label-column: expected different columns of a regression, got {requested}"
+            )
+        return _regression_label(rows, names, options)
     name, notes = choose_label(columns, requested, options.name)
     cells = rows.first[name]
     if isinstance(cells[0], Decimal):
         cells = cells.astype(np.float64)
     if _is_regression(cells, name, options):
         _require_numbers(rows, name, cells)
-        return _regression_label(rows, name, cells, notes, options)
+        return _regression_label(rows, [name], options)._replace(notes=notes)
 
     if flat_labels(cells).ndim > 1 or cells.dtype.kind not in "buifOU":
         raise DataError(
             f"column {name!r}: expected one class for each sample, got {cells.dtype} of shape "
-            f"{cells.shape[1:]}"
+            f"{cells.shape[1:]}; for numbers give --task regression"
         )
     encoding: dict[str, Any] = {"name": name, "kind": "classes"}
     if cells.dtype == bool:
@@ -250,9 +265,14 @@ def fit_label(rows: TrainingRows, options: FileOptions) -> FittedLabel:
     )
 
 
+def has_label(label: str, columns: Sequence[str]) -> bool:
+    """Return whether all columns of a label are among these."""
+    return -1 not in column_positions(label_names(label, columns), columns)
+
+
 def _require_numbers(rows: TrainingRows, name: str, cells: Array) -> None:
     """Raise DataError or UsageError unless a column can be a regression target."""
-    if cells.ndim > 2 or cells.dtype.kind not in "buif":
+    if cells.dtype.kind not in "buif":
         if cells.dtype == object:
             found = short_repr(cells[0])
         else:
@@ -270,30 +290,34 @@ def _require_numbers(rows: TrainingRows, name: str, cells: Array) -> None:
         )
 
 
-def _regression_label(
-    rows: TrainingRows, name: str, cells: Array, notes: tuple[str, ...], options: FileOptions
-) -> FittedLabel:
+def _regression_label(rows: TrainingRows, names: list[str], options: FileOptions) -> FittedLabel:
     """Return a regression label, with the checkpoint's scale if it applies, else a fitted one."""
-    model = options.model
-    if cells[0].size > 1:
-        return FittedLabel(name, outputs=cells[0].size, encoding=None, notes=notes)
-    encoding: dict[str, Any] = {"name": name, "kind": "number"}
-    is_same_target = not has_other_target(model, DataSpec.parse({"label": encoding}))
-    if options.for_own_model and not model.label:
-        return FittedLabel(name, outputs=1, encoding=encoding | scale_fields({}), notes=notes)
-    if model.shape and not model.classes and is_same_target:
-        encoding |= scale_fields(model.label)
-        return FittedLabel(name, outputs=1, encoding=encoding, notes=notes)
-    values = rows.stacked([name]).reshape(-1)
-    targets = make_targets(values, values[:1], "regression")
-    warnings = targets.warnings if rows.is_complete else ()
-    if not options.reading.task and are_classes(np.unique(values), len(values)):
+    name = ",".join(names)
+    is_array = np.size(rows.first[names[0]][0]) > 1
+    impute = options.reading.impute if is_array else None
+    values = rows.stacked(names, impute, can_impute=is_array)
+    is_scaled = not options.for_own_model or bool(options.model.label or impute)
+    warnings = fill_warning(name, values)
+    if is_array:
+        label = array_scales.unscaled_label(values.shape[1:])
+        if is_scaled:
+            label = array_scales.array_label(values, impute)
+        label |= {"name": name, "values": names} if names[1:] else {"name": name}
+    else:
+        columns = []
+        for column, numbers in zip(names, values.reshape(len(values), -1).T, strict=True):
+            targets = make_targets(numbers, numbers[:1], "regression")
+            scale = targets.encoding if is_scaled else UNSCALED
+            columns.append({"name": column, "kind": "number", **scale})
+            warnings += targets.warnings if rows.is_complete else ()
+        label = joined_label(columns)
+    is_guessed = is_scaled and not options.reading.task and not options.model.shape
+    if is_guessed and values[0].size == 1 and are_classes(np.unique(values), len(values)):
         warnings += (
             f"column {name!r} has floats, so this is a regression; --task classification takes "
             "its values as classes",
         )
-    encoding |= targets.encoding
-    return FittedLabel(name, outputs=1, encoding=encoding, notes=notes, warnings=warnings)
+    return FittedLabel(name, values[0].size, label_like(options.model, label), warnings=warnings)
 
 
 def _is_regression(cells: Array, name: str, options: FileOptions) -> bool:
@@ -483,15 +507,21 @@ def fit_inputs(rows: TrainingRows, label: str, options: FileOptions) -> FittedIn
     Raises: UsageError, DataError.
     """
     model = options.model
-    others = [name for name in rows.first if name not in (label, *ADDED_COLUMNS)]
+    unused = (*label_names(label, [*rows.first]), *ADDED_COLUMNS)
+    others = [name for name in rows.first if name not in unused]
     has_models_columns = bool(model.inputs) and min(column_positions(model.inputs, others)) >= 0
-    names = model.inputs if has_models_columns else input_columns(rows.first, label, options.name)
+    names = (
+        model.inputs
+        if has_models_columns
+        else unnamed_inputs(model, rows.first, label, options.name)
+    )
     has_arrays = not has_models_columns and any(
         isinstance(rows.first[name][0], np.ndarray) for name in names
     )
-    if has_arrays and options.has_table_options:
+    without_impute = options._replace(reading=options.reading._replace(impute=None))
+    if has_arrays and without_impute.has_table_options:
         raise UsageError(
-            f"{options.name}: options such as --columns and --impute are for tables, but the "
+            f"{options.name}: options such as --columns and --decimal are for tables, but the "
             f"column {names[0]!r} has arrays; leave them out"
         )
     if has_models_columns:
@@ -499,7 +529,7 @@ def fit_inputs(rows: TrainingRows, label: str, options: FileOptions) -> FittedIn
     else:
         is_by_position = bool(model.shape) and not model.inputs
         is_table = not has_arrays and not is_by_position and not options.for_own_model
-    if is_table or options.has_table_options:
+    if is_table or (options.has_table_options and not has_arrays):
         as_numbers = (
             options.numbers_only and not options.has_table_options and not has_models_columns
         )
@@ -509,6 +539,14 @@ def fit_inputs(rows: TrainingRows, label: str, options: FileOptions) -> FittedIn
     follows_model = has_models_columns or not model.inputs or has_arrays
     inputs = _array_inputs(rows, names, has_arrays, options, follows_model)
     return inputs._replace(notes=(*inputs.notes, *_unused_note(others, names)))
+
+
+def unnamed_inputs(model: DataSpec, batch: Columns, label: str | None, where: str) -> list[str]:
+    """Return the arrays on which a model was trained. A single one may have another name here."""
+    names: list[str] = model.encoding.get(ARRAYS, [])
+    if names[1:] or (names and names[0] in batch and names[0] != label):
+        return match_columns(names, [*batch], where)
+    return input_columns(batch, label, where)
 
 
 def _no_inputs(options: FileOptions) -> UsageError:
@@ -539,11 +577,10 @@ def _array_inputs(
 
     They have the checkpoint's scales if `follows_model` and the shapes agree.
     """
-    probed_ids = np.arange(min(PROBED, len(rows.source)))
-    x = rows.source.encoded(functools.partial(stacked, names=names), rows.first, probed_ids)
+    x = rows.source.encoded(functools.partial(stacked, names=names), rows.first, rows.first_ids)
     model = options.model
     follows_model = follows_model and model.is_numeric and x[0].size == np.prod(model.shape or (0,))
-    inputs = FittedInputs(names, x.shape[1:], {} if has_arrays else {INPUTS: names}, x.dtype)
+    inputs = FittedInputs(names, x.shape[1:], {ARRAYS if has_arrays else INPUTS: names}, x.dtype)
     if x.dtype.kind == "f" and (x % 1).any():
         # Not all values are integers. Predictions then refuse bytes that have missed the transforms
         inputs.encoding["whole"] = False
@@ -554,35 +591,20 @@ def _array_inputs(
         return inputs._replace(scale=model.scale, shift=model.shift, notes=(note,))
     if x.dtype == np.uint8:
         return inputs._replace(scale=BYTE_SCALE, shift=BYTE_SHIFT, notes=(f"x: {arrays.SCALED}",))
-    if follows_model and model.scales and x.ndim == 2:
-        inputs.encoding["scales"] = model.scales
+    if follows_model and model.scales and (x.ndim == 2 or "scale_shape" in model.encoding):
+        inputs.encoding.update(model.input_scales)
         return inputs._replace(notes=("x: each feature is standardized as in the checkpoint",))
-    is_tabular = x.ndim == 2 and x.shape[1] <= MAX_ENCODED_COLUMNS
-    if is_tabular and not follows_model and not options.for_own_model:
-        fitted_rows = rows.stacked(names).astype(np.float32)
-        if arrays.far_features(fitted_rows).any():
-            inputs.encoding["scales"] = _without_zero_std(arrays.fit_scales(fitted_rows), rows)
-            note = "x: each feature is standardized by the training rows, in predictions too"
-            return inputs._replace(notes=(note,))
+    impute = options.reading.impute
+    is_prepared = options.for_own_model or (x.ndim > 2 and rows.source.plain.steps)
+    if not follows_model and (impute or not is_prepared):
+        x = rows.stacked(names, impute)
+        fields = array_scales.input_scales(x, impute, rows.is_complete)
+        inputs.encoding.update(fields)
+        notes = (array_scales.STANDARDIZED,) if fields else ()
+        return inputs._replace(notes=notes, warnings=fill_warning(name_list(names), x))
     if options.for_own_model and x.dtype.kind in "iu":
         return inputs  # probably ids for an embedding
-    largest = float(np.abs(x, dtype=np.float64).max(initial=0))
-    if largest > LARGE:
-        warning = (
-            f"inputs reach {largest:.3g}, and are not standardized; models learn best from values "
-            "near 1"
-        )
-        return inputs._replace(warnings=(warning,))
-    return inputs
-
-
-def _without_zero_std(scales: list[dict[str, Any]], rows: TrainingRows) -> list[dict[str, Any]]:
-    """Replace a std of 0, which silences a feature, by 1 unless all rows were seen."""
-    if rows.is_complete:
-        return scales
-    return [
-        scale | {"deviation": 1.0} if scale.get("deviation") == 0 else scale for scale in scales
-    ]
+    return inputs._replace(warnings=arrays.far_warning(x))
 
 
 def _table_inputs(
@@ -609,8 +631,8 @@ def _table_inputs(
             f"{where}: expected at most {MAX_ENCODED_COLUMNS:,} columns, got {fitted.width:,}; "
             "store them as one column of arrays"
         )
-    if encoding["columns"] != options.model.columns:
-        encoding["columns"] = _without_zero_std(encoding["columns"], rows)
+    if encoding["columns"] != options.model.columns and not rows.is_complete:
+        encoding["columns"] = array_scales.without_zero_deviation(encoding["columns"])
     spec = DataSpec.parse(encoding)
     notes = (*fitted.notes, *_unused_note(others, [*frame]))
     if not rows.is_complete and not options.model.shape:
@@ -621,7 +643,10 @@ def _table_inputs(
     are_plain = all(name in frame and frame[name].dtype.kind in "buif" for name in spec.inputs)
     needs_table = options.has_table_options or encoding.get("missing")
     if spec.is_numeric and are_plain and not needs_table:
-        if not options.model.shape and _are_near_one(rows, spec.inputs):
+        if (
+            not options.model.shape
+            and not array_scales.far_features(rows.stacked(spec.inputs)).any()
+        ):
             # Small numbers stay unscaled, as they do in arrays.
             unscaled = _array_inputs(
                 rows, spec.inputs, has_arrays=False, options=options, follows_model=False
@@ -634,8 +659,3 @@ def _table_inputs(
     return FittedInputs(
         spec.inputs, (fitted.width,), encoding, notes=notes, warnings=fitted.warnings
     )
-
-
-def _are_near_one(rows: TrainingRows, names: Sequence[str]) -> bool:
-    """Return whether these columns are all of a magnitude that needs no scaling."""
-    return not arrays.far_features(rows.stacked(names).astype(np.float32)).any()

@@ -24,6 +24,7 @@ from hpcai.data.loading.encoders import (
 from hpcai.data.loading.file_source import FileSource
 from hpcai.data.loading.fitting import FileOptions, FittedInputs, FittedLabel, TrainingRows
 from hpcai.data.loading.formats.npy import TOKENS
+from hpcai.data.preprocessing import label_unit
 from hpcai.data.spec import DataSpec
 from hpcai.data.text import Tokens
 
@@ -185,18 +186,14 @@ def _target_encoder(
 
 def _dataset_without_samples(inputs: FittedInputs, label: FittedLabel, name: str) -> Dataset:
     """Return the data set without its samples."""
-    classes = (label.encoding or {}).get("values", [])
-    unit: Any = 1.0
-    if label.outputs > 1:
-        unit = (1.0,) * label.outputs
-    elif label.outputs and label.encoding:
-        unit = float(np.ldexp(label.encoding["deviation"], label.encoding.get("exponent", 0)))
+    encoding = label.encoding or {}
+    classes = [] if label.outputs else encoding["values"]
     task = "regression" if label.outputs else counted(len(classes), "class", "classes")
     num_classes = max(2, len(classes)) if classes else 0
     return _empty_dataset(name, inputs.shape, num_classes)._replace(
         scale=inputs.scale,
         shift=inputs.shift,
-        target_unit=unit,
+        target_unit=label_unit(encoding) if label.outputs else 1.0,
         encoding={"label": label.encoding} | inputs.encoding,
         notes=(
             f"x: {name_list(inputs.names)}; y: {label.name}, {task}",

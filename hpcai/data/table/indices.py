@@ -114,3 +114,28 @@ def number_warning(name: str, values: Array, is_guessed: bool) -> str:
     if has_default_name and (np.diff(values) >= 1).all() and not (values % 1).any():
         return f"its numbers rise from row to row; if it is an index, give --columns {name}=ignore"
     return ""
+
+
+def fill_warning(name: str, x: Array) -> tuple[str, ...]:
+    """Return a warning if an array of floats seems to have a fill value."""
+    if x.dtype.kind != "f" or not (fill := _sentinel(x.reshape(-1))):
+        return ()
+    return (
+        f"{name}: {fill:g} lies far from all other numbers; if it means missing, mask it or store "
+        "NaN, and give --impute mean",
+    )
+
+
+def _sentinel(values: Array) -> float:
+    """Return the number that seems to stand for a missing value; 0 if there is none."""
+    for extreme in map(float, (np.fmin.reduce(values), np.fmax.reduce(values))):
+        is_huge = abs(extreme) > 1e19
+        if not is_huge and extreme not in _SENTINELS:
+            continue
+        ratios = values / extreme
+        others = ratios[abs(ratios - 1) > 1e-5]
+        # Densities are huge too, so a fill value needs a wider gap.
+        is_far = abs(others) < 1e-6 if is_huge else others < 0.5
+        if len(others) and is_far.all():
+            return extreme
+    return 0

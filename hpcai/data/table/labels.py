@@ -17,7 +17,7 @@ from hpcai.data.preprocessing import (
     MAX_REQUESTED_CLASSES,
     Targets,
     class_targets,
-    encoded,
+    encoded_targets,
     is_number,
     make_targets,
     parse_integer,
@@ -233,12 +233,8 @@ def encode_labels(
     Raises: DataError.
     """
     if labels.numbers is not None and options.task == "regression" and like.get("kind") == "number":
-        scale = scale_of([like])
-        encoding = {"kind": "number"} | scale.described(0)
-        unit = float(np.ldexp(scale.deviation[0], scale.exponent[0]))
-        train_targets = encoded(labels.numbers[train], like)
-        other_targets = encoded(labels.numbers[others], like)
-        return Targets(train_targets, other_targets, 0, unit, encoding, "regression")
+        encoding = {"kind": "number"} | scale_of([like]).described(0)
+        return encoded_targets(labels.numbers[train], labels.numbers[others], encoding)
     if labels.numbers is not None:
         task = options.task
         if like.get("kind") == "classes" and not task:

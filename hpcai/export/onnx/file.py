@@ -43,7 +43,7 @@ def content(weights: Weights, cached: bool = False) -> bytes:
     encoding = restored.encoding
     # None marks a description that was too large to store. Token files have no label anyway.
     lacks_columns = encoding.get("columns", ()) is None
-    lacks_label = encoding.get("label", ()) is None and "files" not in encoding
+    lacks_label = encoding.get("label", ()) is None and not {"files", "sampled"} & {*encoding}
     if lacks_columns or lacks_label:
         raise UsageError(
             f"{weights.path} does not describe the columns of its data, which were too many; take "

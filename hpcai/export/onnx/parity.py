@@ -11,10 +11,11 @@ from importlib.util import find_spec
 import numpy as np
 
 from hpcai.core.xp import Array
-from hpcai.data.preprocessing import encoded, scale_of
+from hpcai.data.preprocessing import array_scale, encoded
+from hpcai.data.spec import DataSpec
 from hpcai.errors import CheckpointError
 from hpcai.export.onnx import graph
-from hpcai.export.onnx.samples import Encoding
+from hpcai.export.onnx.samples import Encoding, input_dtype
 from hpcai.inference.columns import input_reader
 from hpcai.inference.model import Restored
 from hpcai.inference.scores import scores
@@ -112,8 +113,8 @@ def example(encoding: Encoding, rows: int, rng: np.random.Generator) -> dict[str
     if not encoding.get("columns"):
         shape = (rows, *encoding["shape"])
         if "scales" in encoding:  # each feature is standardized
-            mean, std, _ = scale_of(encoding["scales"])
-            return {"input": (mean + std * rng.standard_normal(shape)).astype(np.float32)}
+            x = array_scale(encoding).restore(rng.standard_normal(shape))
+            return {"input": x.astype(input_dtype(encoding))}
         takes_bytes = encoding["scale"] != 1
         if takes_bytes:
             return {"input": rng.integers(0, 256, shape, np.uint8)}
@@ -153,7 +154,9 @@ def answer(encoding: Encoding, outputs: Arrays) -> Array:
     first_output = next(
         iter(outputs.values())
     )  # the logits or the regression output, under any name
-    return first_output if encoding["classes"] else encoded(first_output, encoding["label"])
+    if encoding["classes"]:
+        return first_output
+    return encoded(first_output, DataSpec.parse(encoding).output_label)
 
 
 def _in_two_parts(run: RunFile, tokens: Array, empty_cache: Arrays) -> Array:

@@ -8,7 +8,15 @@ from typing import Any
 import numpy as np
 
 from hpcai.core.xp import Array
-from hpcai.data.preprocessing import is_number, label_columns, scale_of
+from hpcai.data.preprocessing import (
+    Scale,
+    array_scale,
+    is_number,
+    label_scale,
+    label_shape,
+    scale_of,
+)
+from hpcai.data.spec import DataSpec
 from hpcai.export.onnx.graph import Graph
 
 Encoding = Mapping[str, Any]
@@ -24,7 +32,7 @@ def read(graph: Graph, encoding: Encoding) -> str:
 
     A table has one input per column, (batch,): f64 or strings; a date has one per part, such as
     when:year. Other data have the single input `input`, (batch, *shape): uint8 if training read
-    bytes, else f32.
+    bytes, else f32, or f64 if f32 would lose their differences.
     """
     columns = encoding.get("columns")
     if columns:
@@ -32,10 +40,10 @@ def read(graph: Graph, encoding: Encoding) -> str:
         return _read_columns(graph, columns, "impute" in encoding, marks)
     scale = encoding["scale"]
     shift = encoding["shift"]
-    x = graph.input("input", np.float32 if scale == 1 else np.uint8, "batch", *encoding["shape"])
+    x = graph.input("input", input_dtype(encoding), "batch", *encoding["shape"])
     if "scales" in encoding:
-        mean, std, _ = scale_of(encoding["scales"])
-        x = _standardize(graph, graph.add("Cast", x, to=_F64), mean, std)
+        x = graph.add("Cast", x, to=_F64)
+        x = _standardize(graph, x, array_scale(encoding), "impute" in encoding)
     if scale != 1:
         x = graph.add("Cast", x, to=_F32)
         x = graph.add("Mul", x, graph.constant(np.float32(scale)))
@@ -44,8 +52,23 @@ def read(graph: Graph, encoding: Encoding) -> str:
     return x
 
 
-def _standardize(graph: Graph, x: str, mean: Array, std: Array) -> str:
+def input_dtype(encoding: Encoding) -> Any:
+    """Return the dtype of the input `input`."""
+    if "scale_shape" in encoding:
+        scale = array_scale(encoding)
+        with np.errstate(all="ignore"):
+            steps = np.spacing((np.abs(scale.restore(0)) + 10 * scale.unit).astype(np.float32))
+        if not (steps < scale.unit / 100)[scale.unit > 0].all():
+            return np.float64
+    return np.float32 if encoding["scale"] == 1 else np.uint8
+
+
+def _standardize(graph: Graph, x: str, scale: Scale, imputes: bool) -> str:
     """Return (x - mean) / std in f32, computed in f64 as in training; 0 for a constant column."""
+    mean, std, exponent = scale
+    x = _ldexp(graph, x, -exponent)
+    if imputes:
+        x = graph.add("Where", graph.add("IsNaN", x), graph.constant(mean), x)
     x = graph.add("Sub", x, graph.constant(mean))
     x = graph.add("Div", x, graph.constant(np.where(std > 0, std, np.inf)))
     return graph.add("Cast", x, to=_F32)
@@ -74,18 +97,13 @@ def _read_columns(
     if numbers:
         inputs = [column_input(column, np.float64) for column in numbers]
         x = graph.add("Concat", *inputs, axis=1)
-        mean = np.array([column["mean"] for column in numbers])
-        std = np.array([column["deviation"] for column in numbers])
         if imputes:
             for mark in marks:
                 # Nothing equals NaN, so the parts of dates stay.
                 marked = np.array([np.nan if "date" in column else mark for column in numbers])
                 is_missing = graph.add("Equal", x, graph.constant(marked))
                 x = graph.add("Where", is_missing, graph.constant(np.float64(np.nan)), x)
-        x = _ldexp(graph, x, [-column.get("exponent", 0) for column in numbers])
-        if imputes:
-            x = graph.add("Where", graph.add("IsNaN", x), graph.constant(mean), x)
-        features.append(_standardize(graph, x, mean, std))
+        features.append(_standardize(graph, x, scale_of(numbers), imputes))
     for column in columns:
         if column["kind"] != "number":
             text = column_input(column, object)
@@ -95,14 +113,14 @@ def _read_columns(
     return graph.add("Concat", *features, axis=1)
 
 
-def _ldexp(graph: Graph, x: str, exponents: Sequence[int]) -> str:
+def _ldexp(graph: Graph, x: str, exponents: Array) -> str:
     """Return x * 2^exponent, for columns of huge or tiny numbers.
 
     It takes two steps, since the factor may overflow f64.
     """
-    if any(exponents):
-        first_half = np.array(exponents) // 2
-        second_half = np.array(exponents) - first_half
+    if exponents.any():
+        first_half = exponents // 2
+        second_half = exponents - first_half
         for half in (first_half, second_half):
             x = graph.add("Mul", x, graph.constant(np.ldexp(1.0, half)))
     return x
@@ -111,26 +129,20 @@ def _ldexp(graph: Graph, x: str, exponents: Sequence[int]) -> str:
 def write(graph: Graph, encoding: Encoding, scores: str) -> None:
     """Declare the outputs: `logits` and `probabilities`, or for regression `quantity`.
 
-    `quantity` is f64 in the unit of the data: (batch,), or (batch, labels) for several targets.
+    `quantity` is f64 in the unit of the data: (batch,), or the shape of several targets.
     """
     classes = encoding["classes"]
-    label = encoding.get("label") or {}
     if classes:
         graph.output("logits", scores, np.float32, "batch", classes)
         probabilities = graph.add("Softmax", scores, axis=1)
         graph.output("probabilities", probabilities, np.float32, "batch", classes)
         return
 
-    columns = label_columns(label) if label else []
-    dims: list[int | str] = ["batch"]
-    if len(columns) > 1:
-        dims.append(len(columns))
-    else:
-        scores = graph.add("Squeeze", scores, graph.constant(np.array([1])))
+    label = DataSpec.parse(encoding).output_label
+    mean, std, exponent = label_scale(label)
+    shape = label_shape(label) if len(mean) > 1 else ()
     x = graph.add("Cast", scores, to=_F64)
-    if columns:
-        mean, std, exponent = scale_of(columns)
-        x = graph.add("Mul", x, graph.constant(std))
-        x = graph.add("Add", x, graph.constant(mean))
-        x = _ldexp(graph, x, exponent.tolist())
-    graph.output("quantity", x, np.float64, *dims)
+    x = graph.add("Mul", x, graph.constant(std))
+    x = graph.add("Add", x, graph.constant(mean))
+    x = graph.add("Reshape", _ldexp(graph, x, exponent), graph.constant(np.array([-1, *shape])))
+    graph.output("quantity", x, np.float64, "batch", *shape)

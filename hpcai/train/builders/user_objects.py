@@ -26,7 +26,7 @@ from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.core.text import counted, did_you_mean
 from hpcai.core.xp import Array, namespace, to_host, to_library
-from hpcai.data.arrays import from_arrays, from_samples, is_table
+from hpcai.data.arrays import from_samples, is_table, user_dataset
 from hpcai.data.dataset import Dataset
 from hpcai.data.options import DataOptions
 from hpcai.data.validation import Validation, split
@@ -411,7 +411,7 @@ def data(
             classes = getattr(built[0], "classes", 0)
             dataset = from_samples(*built, classes=classes, name=short_name(name))
             return split(dataset, validation)
-        return from_arrays(*built, task=options.task, name=short_name(name), validation=held_out)
+        return user_dataset(short_name(name), options, held_out, *built)
     raise UsageError(
         f"--data {name} gave {type(built).__name__}; expected (x, y), (x, y, x_test, y_test), "
         "(DataFrame, LABEL), a pair of objects with __len__ and take(index) for training and "

@@ -18,6 +18,7 @@ import numpy as np
 
 from hpcai.core.xp import Array
 from hpcai.data import arrays, npz, sources, text
+from hpcai.data.array_scales import Scaler
 from hpcai.data.dataset import Dataset
 from hpcai.data.options import DataOptions
 from hpcai.data.preprocessing import encoded
@@ -154,24 +155,18 @@ def _dataset_from_arrays(
             "give others"
         )
     # The test samples stand in for the training samples, so that all is learned from them.
-    public = arrays.from_arrays(
-        parts["x_test"],
-        parts["y_test"],
-        parts["x_test"],
-        parts["y_test"],
-        task=settings.reading.task,
-        name=name,
-    )
+    pair = parts["x_test"], parts["y_test"]
+    public = arrays.user_dataset(name, DataOptions(task=settings.reading.task), None, *pair, *pair)
     if data_options.like is None and not settings.for_own_model:
         public = arrays.standardize_if_needed(public)
     assert public.encoding is not None
     try:
-        targets = encoded(y.reshape(-1), public.encoding["label"])
+        targets = encoded(y, public.encoding["label"])
     except DataError as error:
         raise DataError(
             f"{name}: y: {error}; with --private the classes are those of y_test, so give it a "
             "row of each"
         ) from None
     notes = tuple(note.replace("training rows", "test rows") for note in public.notes)
-    rows = arrays.apply_scales(arrays.flat_rows(name, "x", x), public.encoding)
-    return public._replace(x_train=rows, y_train=targets, notes=notes)
+    rows = Scaler(public.inputs | public.encoding).inputs("x", np.ascontiguousarray(x))
+    return public._replace(x_train=rows.reshape(len(x), -1), y_train=targets, notes=notes)

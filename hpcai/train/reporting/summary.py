@@ -148,7 +148,7 @@ def _quality_rows(summary: dict[str, Any], target: str) -> list[Row]:
     output_names: list[str] = []
     if "outputs" in summary:
         label = (summary.get("encoding") or {}).get("label") or {}
-        output_names = label.get("values", ())
+        output_names = label.get("values") or [f"y[{i}]" for i in range(MAX_SHOWN)]
     for name, errors in zip(output_names[:MAX_SHOWN], summary.get("outputs", ()), strict=False):
         rows.append(("", format_regression(errors, name)))
     if "test_rmse" in summary and not output_names:

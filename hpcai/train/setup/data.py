@@ -17,7 +17,7 @@ from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
 from hpcai.comm.watchdog import liveness
 from hpcai.core import progress
-from hpcai.data import arrays, chat, conversations, old_checkpoints, sources
+from hpcai.data import arrays, chat, conversations, old_checkpoints, scaled_samples, sources
 from hpcai.data.dataset import Dataset
 from hpcai.data.fingerprint import Contents, contents, describe_change, with_old_class_numbers
 from hpcai.data.like import load_like
@@ -94,7 +94,8 @@ def load_local(settings: DataSettings, origins: Origins) -> Dataset:
         if settings.own:
             waiting = progress.waiting_for(function_of(settings))
         with waiting:
-            return load_like(lambda options: _load(settings, options), data_options)
+            dataset = load_like(lambda options: _load(settings, options), data_options)
+        return arrays.as_f32(dataset)
 
     reading = _Reading(template_time)
     if resumed.get("data") and (template or tokenizer(settings, origins)):
@@ -150,18 +151,19 @@ def _load(settings: DataSettings, reading: DataOptions) -> Dataset:
         return private_data.load(settings, reading)
     if settings.own is not None:
         dataset = user_objects.data(settings.own, reading.validation, reading)
-        if settings.table_flags and "columns" not in (dataset.encoding or {}):
+        flags = [flag for flag in settings.table_flags if flag != "--impute"]
+        if flags and "columns" not in (dataset.encoding or {}):
             raise UsageError(
-                f"{settings.table_flags[0]} is for tables, but --data {settings.source} gave "
+                f"{flags[0]} is for tables, but --data {settings.source} gave "
                 "arrays or samples; give (DataFrame, LABEL)"
             )
     else:
         folder = Path(settings.folder) if settings.folder else None
         dataset = sources.load_dataset(settings.source, folder, reading)
-    if settings.for_own_model:
+    if settings.for_own_model and not reading.impute:
         return dataset
-    dataset = arrays.with_flat_labels(dataset)
-    return arrays.standardize_if_needed(dataset) if reading.like is None else dataset
+    dataset = scaled_samples.fit_encoding(arrays.with_flat_labels(dataset), reading)
+    return dataset if reading.like else arrays.standardize_if_needed(dataset, reading.impute)
 
 
 def load_tokens(
@@ -341,7 +343,8 @@ def broadcast_dataset(
     elif has_samples:
         with liveness.waiting_for(function, comm):
             samples = _samples(comm, lambda: loaded[0] if loaded else (elsewhere or load)())
-    return described._replace(samples=samples, **received)
+    # Rank 0's scales hold on all ranks.
+    return scaled_samples.with_encoding(described._replace(samples=samples, **received))
 
 
 def _samples(comm: Communicator, load: Callable[[], Dataset]) -> tuple[Any, ...] | None:

@@ -1,0 +1,207 @@
+"""Whether and how arrays are standardized: one rule for inputs and targets, in every container.
+
+An encoding, or its label, stores the result as "scales" and "scale_shape"; see `array_scale`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import cached_property
+from math import ceil, prod
+from typing import Any
+
+import numpy as np
+
+from hpcai.core.xp import Array
+from hpcai.data.preprocessing import (
+    MAX_ENCODED_COLUMNS,
+    UNSCALED,
+    Scale,
+    array_scale,
+    column_groups,
+    fit_scale,
+    flat_targets,
+    label_scale,
+    require_finite,
+)
+
+LARGE = 10
+"""A feature is hard to learn from if its mean magnitude is above this, or this many deviations."""
+
+SMALL = 0.01
+"""A feature is hard to learn from if its values differ by less than this."""
+
+TARGET_FACTOR = 4
+"""Targets stay unscaled if their deviations are within this factor of 1, and their means below it.
+
+They need closer limits than inputs, since their sizes are their weights in the loss.
+"""
+
+MIN_GRID = 8
+"""A shorter dim of a field holds channels."""
+
+INSPECTED_ROWS = 1024
+"""The most samples that decide whether to standardize, or on which a field's scales are fitted."""
+
+INSPECTED_CELLS = 1 << 21
+MIN_INSPECTED_FIELDS = 16
+
+STANDARDIZED = "x: each feature is standardized by the training rows, in predictions too"
+
+
+def stride(samples: int, shape: tuple[int, ...]) -> int:
+    """Return the distance between the samples that are inspected."""
+    count = INSPECTED_ROWS
+    if grid_axes(shape):
+        count = min(count, max(MIN_INSPECTED_FIELDS, INSPECTED_CELLS // prod(shape)))
+    return ceil(samples / count)
+
+
+def grid_axes(shape: tuple[int, ...]) -> tuple[int, ...]:
+    """Return the axes of a batch along which a sample of this shape has one quantity.
+
+    The other axes hold channels, each with a unit of its own. They are short, or less than half
+    as long as all others.
+
+    >>> grid_axes((100,)), grid_axes((32, 64)), grid_axes((32, 64, 3)), grid_axes((12, 500))
+    ((), (1, 2), (1, 2), (2,))
+    """
+    lengths = sorted(length for length in shape if length > 1)
+    second_shortest = min(lengths[1:], default=np.inf)
+    return tuple(
+        axis
+        for axis, length in enumerate(shape, 1)
+        if length > MAX_ENCODED_COLUMNS or length >= max(MIN_GRID, second_shortest / 2)
+    )
+
+
+def far_features(x: Array) -> Array:
+    """Return for each feature or channel of samples whether it is far from 1 in size or spread."""
+    axes = (0, *grid_axes(x.shape[1:]))
+    x = x[:: stride(len(x), x.shape[1:])].astype(np.float64)
+    with np.errstate(all="ignore"):
+        size = np.abs(x).mean(axes)
+        extent = np.ptp(x, axes)
+        distance = np.abs(x - x.mean(0))
+        deviation = np.sqrt(np.square(distance).mean(axes))
+        # A pixel that is rarely set has a small deviation too, and is learned well.
+        varies_often = distance.mean(axes) > deviation / 2
+    # Many small features, as those of an embedding, add up to enough.
+    is_narrow = LARGE * deviation < np.maximum(size, size.size**-0.5)
+    return (size > LARGE) | ((extent > 0) & ((extent < 2 * SMALL) | (is_narrow & varies_often)))
+
+
+def fit_scales(x: Array) -> dict[str, Any]:
+    """Return the fields of an encoding that standardize samples, (n, ...). NaN is left out.
+
+    Each number has its own mean, unless a sample has more than MAX_ENCODED_COLUMNS. The cells of
+    a channel share their deviation, since some hardly vary, as at a boundary.
+    """
+    shape = x.shape[1:]
+    axes = grid_axes(shape)
+    if not axes:
+        scale = _fit_along(x)
+    elif prod(shape) > MAX_ENCODED_COLUMNS:
+        scale = _fit_along(x[:: stride(len(x), shape)], axes)
+    else:
+        mean = _fit_along(x).restore(0)
+        scale = _fit_along(x[:: stride(len(x), shape)] - mean, axes)
+        scale = scale._replace(mean=np.ldexp(mean, -scale.exponent))
+    flat = scale.flat(scale.mean.shape)
+    return {
+        "scales": [flat.described(i) for i in range(scale.mean.size)],
+        "scale_shape": [*scale.mean.shape],
+    }
+
+
+def _fit_along(x: Array, axes: tuple[int, ...] = ()) -> Scale:
+    """Fit a scale over the samples and these axes, in a shape that broadcasts to a sample's."""
+    shape = [1 if axis in axes else length for axis, length in enumerate(x.shape[1:], 1)]
+    rows = np.moveaxis(x, axes, range(len(axes))).reshape(-1, prod(shape))
+    parts = [fit_scale(rows[:, group]) for group in column_groups(*rows.shape)]
+    return Scale(*(np.concatenate(field).reshape(shape) for field in zip(*parts, strict=True)))
+
+
+def input_scales(x: Array, impute: str | None, is_complete: bool = True) -> dict[str, Any]:
+    """Return the fields of an encoding that standardize inputs; none if they need no scales.
+
+    is_complete: whether x are all training samples.
+    """
+    if not impute and not far_features(x).any():
+        return {}
+    fields = fit_scales(x)
+    if not is_complete or grid_axes(x.shape[1:]):
+        fields["scales"] = without_zero_deviation(fields["scales"])
+    return fields | ({"impute": impute} if impute else {})
+
+
+def without_zero_deviation(scales: list[Any], default: float = 1.0) -> list[dict[str, Any]]:
+    """Replace each deviation of 0, which would silence a number that varies in other samples."""
+    return [
+        scale | {"deviation": default} if scale.get("deviation") == 0 else scale for scale in scales
+    ]
+
+
+def array_label(y: Array, impute: str | None = None) -> dict[str, Any]:
+    """Return the encoding of regression targets, (n, ...), that are predicted in their shape."""
+    label = unscaled_label(y.shape[1:])
+    fields = fit_scales(y)
+    scale = array_scale(fields)
+    units = scale.unit[scale.unit > 0]
+    sizes = np.concatenate([units, np.abs(scale.restore(0)).ravel()])
+    are_near_one = sizes.max() < TARGET_FACTOR and units.min(initial=1) > 1 / TARGET_FACTOR
+    if impute:
+        label["impute"] = impute
+    elif are_near_one or ((y == 0) | (y == 1)).all():
+        return label
+    fields["scales"] = without_zero_deviation(fields["scales"], float(units.min(initial=1)))
+    return label | fields
+
+
+def unscaled_label(shape: tuple[int, ...]) -> dict[str, Any]:
+    """Return the encoding of targets of this shape that a model predicts as they are."""
+    return {"kind": "array", "shape": [*shape], "scales": [UNSCALED], "scale_shape": []}
+
+
+class Scaler:
+    """Applies the scales of an encoding to batches.
+
+    encoding: with the fields of Dataset.inputs.
+    """
+
+    def __init__(self, encoding: Mapping[str, Any]):
+        self.encoding = encoding
+
+    @cached_property
+    def _input_scale(self) -> Scale:
+        return array_scale(self.encoding)
+
+    @cached_property
+    def _target_scale(self) -> Scale:
+        return label_scale(self.encoding["label"])
+
+    def inputs(self, where: str, x: Array) -> Array:
+        """Return samples, flat or not, in their shape; as f32 if there are scales.
+
+        Raises: DataError for numbers that are not finite.
+        """
+        encoding = self.encoding
+        require_finite(where, x, "impute" in encoding)
+        if "scales" not in encoding:
+            return x
+        scale = self._input_scale
+        shape = scale.mean.shape if scale.mean.size == prod(x.shape[1:]) else encoding["shape"]
+        z = np.empty((len(x), *shape), np.float32)
+        # Released versions rounded arrays to f32 first, and their runs resume with the same bits.
+        is_exact = "scale_shape" in encoding or "input_columns" in encoding
+        with np.errstate(over="ignore"):
+            for rows in column_groups(prod(shape), len(z)):
+                samples = x[rows].reshape(-1, *shape)
+                z[rows] = scale.apply(samples if is_exact else samples.astype(np.float32))
+        return z.reshape(x.shape)
+
+    def targets(self, where: str, y: Array) -> Array:
+        """Return regression targets as (n, outputs) f64. Raises: DataError."""
+        label = self.encoding["label"]
+        require_finite(where, y, "impute" in label, can_impute=label["kind"] == "array")
+        return self._target_scale.apply(flat_targets(y, label))
