@@ -28,6 +28,7 @@ from hpcai.data.spec import DataSpec, match_columns
 from hpcai.data.table.indices import fill_warning, index_reason, is_identifier
 from hpcai.data.validation import Validation, split_off_validation, validation_split
 from hpcai.errors import DataError
+from hpcai.ops import foreign
 
 NamedArrays = dict[str, Array]
 
@@ -559,7 +560,7 @@ def user_dataset(
         )
     for key, value in parts.items():
         order = (columns or ()) if key in ("x_test", "x_validation") else None
-        parts[key] = as_array(name, key.removesuffix("_train"), value, order)
+        parts[key] = as_array(name, key.removesuffix("_train"), value, order, options.impute)
     return _with_column_names(raw_dataset(name, parts, options), columns)
 
 
@@ -585,7 +586,7 @@ def as_samples(name: str, x: Any, encoding: dict[str, Any]) -> Array:
             "DataFrame",
             stacklevel=5,
         )
-    return as_array(name, "x", x, DataSpec.parse(encoding).inputs)
+    return as_array(name, "x", x, DataSpec.parse(encoding).inputs, encoding.get("impute"))
 
 
 def as_frame(value: Any) -> Any:
@@ -704,14 +705,17 @@ def _default_names(columns: Sequence[Any]) -> list[str]:
     return [str(i) for i in range(len(columns))]
 
 
-def as_array(name: str, key: str, value: Any, columns: Sequence[str] | None = None) -> Array:
-    """Return the value as an array, with NaN for masked numbers.
+def as_array(
+    name: str, key: str, value: Any, columns: Sequence[str] | None = None, impute: Any = None
+) -> Array:
+    """Return the value as an array.
 
     Args:
         name, key: the data set and the argument, for messages.
         value: anything array-like.
         columns: for a DataFrame, the columns to take, in order; () for columns that are only
             numbered; None for all columns as they are.
+        impute: see `unmasked`.
 
     Raises: DataError for rows of different lengths, missing columns, and values that numpy cannot
         convert.
@@ -720,8 +724,9 @@ def as_array(name: str, key: str, value: Any, columns: Sequence[str] | None = No
         value = as_frame(value)
     if columns is not None and is_frame(value):
         value = _select_columns(value, columns, f"{name}: {key}")
+    value = unmasked(f"{name}: {key}", value, impute)
     try:
-        array = unmasked(value)
+        array = foreign.as_numpy(value)
         return array if array.dtype.kind != "O" else _from_objects(array)
     except (TypeError, ValueError, RuntimeError) as error:
         raise DataError(

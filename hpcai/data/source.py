@@ -276,15 +276,16 @@ def batch_into(out: Array, rows: Array, index: Array, dataset: Any) -> Array:
     return out[: len(index)].reshape(len(index), *dataset.shape)
 
 
-def unmasked(value: Any) -> Array:
-    """Return a value as an array, with NaN for masked numbers."""
-    if _is_masked(value):
-        value = value.astype(np.float64).filled(np.nan)
-    return foreign.as_numpy(value)
-
-
-def _is_masked(value: Any) -> bool:
-    return hasattr(value, "recordmask") and bool(np.ma.is_masked(value))
+def unmasked(where: str, value: Any, impute: Any) -> Any:
+    """Replace masked numbers by NaN. Raises: DataError for such numbers without `impute`."""
+    if not hasattr(value, "recordmask") or not np.ma.is_masked(value):
+        return value
+    if not impute or value.dtype.kind not in "buif":
+        raise DataError(
+            f"{where} has masked values; fill them, leave their rows out, or train with --impute "
+            "mean"
+        )
+    return value.astype(np.float64).filled(np.nan)
 
 
 def take_samples(
@@ -303,12 +304,8 @@ def take_samples(
     source = samples[0 if train else 1]
     # a shard may be empty, which few objects expect
     requested = index if len(index) else np.zeros(1, np.int64)
-    x, target = source.take(requested)
-    if not allows_masks and (_is_masked(x) or _is_masked(target)):
-        raise DataError(
-            "take() returned masked values; expected numbers: fill them, or give --impute mean"
-        )
-    x, target = unmasked(x), unmasked(target)
+    batch = (unmasked("a batch of take()", array, allows_masks) for array in source.take(requested))
+    x, target = map(foreign.as_numpy, batch)
     if len(x) != len(requested) or len(target) != len(requested) or x.ndim < 2:
         raise DataError(
             f"take() returned x of shape {x.shape} and targets of shape {target.shape} for "

@@ -265,7 +265,7 @@ def _open_in_memory(data: Any, restored: Restored, selection: RowSelection) -> P
     _require_no_table_options(selection)
     named = {"x": as_samples("data", x, restored.encoding)}
     if y is not None:
-        named["y"] = as_array("data", "y", y)
+        named["y"] = as_array("data", "y", y, impute=restored.encoding.get("impute"))
     count, take = _open_arrays("data", named, restored, selection)
     return PartedData(_split_into_parts(count, take, restored))
 

@@ -212,7 +212,10 @@ REFUSED = {
         r"x_train of shape \(12, 2, 3\) and y_train of shape \(11,\) do not belong",
     ),
     "more test labels": ({"y_test": Y}, r"x_test of shape \(6, 2, 3\) and y_test of shape \(12,\)"),
-    "one-hot": ({"y_train": np.eye(3)[Y]}, r"if rows are one-hot, give y_train.argmax\(1\)"),
+    "one-hot": (
+        {"y_train": np.eye(3)[Y], "y_test": np.eye(3)[Y[:6]]},
+        r"if rows are one-hot, give y_train.argmax\(1\)",
+    ),
     "a test row alone": (
         {"x_test": X[:1], "y_test": Y[:1]},
         "x_test has 1 row; expected at least 2",
@@ -343,7 +346,7 @@ def test_features_that_32_bits_do_not_tell_apart_are_named(x):
 def test_features_from_which_models_learn_badly_are_counted(scale, shift, far):
     x = RNG.normal(size=(3000, 3)) * [1, 1, scale] + [0, 0, shift]
     messages = load(x_train=x, y_train=np.arange(3000) % 3, x_test=x[:6]).warnings
-    assert [f"({far} of 3; the first is " in line for line in messages] == [True] * far
+    assert [f"({far} of 3)" in line for line in messages] == [True] * far
 
 
 def test_integer_training_labels_with_fractional_test_labels_need_a_task():

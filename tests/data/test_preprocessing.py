@@ -220,7 +220,7 @@ def test_labels_of_another_kind_or_number_than_in_training_are_refused():
     with pytest.raises(DataError, match="labels are <U1, but those of training were int64"):
         encoded(np.array(["1"]), {"kind": "classes", "values": [0, 1]})
     column = {"kind": "number", "mean": 0.0, "deviation": 1.0}
-    with pytest.raises(DataError, match="expected 2 labels for each row, got 3 in all"):
+    with pytest.raises(DataError, match=r"expected targets of the shape \(2,\), got \(\)"):
         encoded(np.zeros(3), {"kind": "numbers", "columns": [column, column]})
 
 

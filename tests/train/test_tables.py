@@ -114,8 +114,8 @@ def test_a_frame_may_come_beside_its_labels_and_with_its_own_test_rows(homes):
     assert trained.summary["test_mae"] == pytest.approx(
         np.abs(trained.predict(x[100:]) - y[100:]).mean(), rel=1e-4
     )
-    with pytest.raises(UsageError, match="--impute is for tables"):
-        fit((np.eye(20), np.arange(20) % 2), impute="mean")
+    with pytest.raises(UsageError, match="--decimal is for tables"):
+        fit((np.eye(20), np.arange(20) % 2), decimal=",")
 
 
 def test_a_table_that_a_program_saved_again_predicts_the_same(tmp_path):

@@ -138,7 +138,7 @@ def test_columns_of_numbers_and_a_label_of_floats_are_regression(tmp_path):
 @pytest.mark.parametrize(
     "options, message",
     [
-        ({"impute": "mean"}, "are for tables, but the column 'x' has arrays"),
+        ({"decimal": ","}, "are for tables, but the column 'x' has arrays"),
         ({"label_column": "y"}, "expected a column 'y', got x, label"),
         ({"ignore_columns": ("x",)}, "got no numbers"),
         ({"ignore_columns": ("z",)}, "has no column 'z'"),
@@ -221,7 +221,7 @@ def test_weights_find_their_columns_by_name_and_an_index_is_no_input(tmp_path):
         ({"a": ["x", "y"]}, "test.parquet, sample 0: column 'a': expected numbers, got 'x'"),
         (
             {"a": [0.5, np.nan]},
-            "test.parquet, sample 1: expected finite numbers in a, got NaN or infinity",
+            "test.parquet, sample 1: a has nan; expected finite numbers",
         ),
         ({"label": [-1, -1]}, "a split with none of them"),
     ],

@@ -96,16 +96,16 @@ def test_the_task_is_passed_on(tmp_path):
         assert (dataset.classes > 0) == (task == "classification")
 
 
-@pytest.mark.parametrize("name", ["x_train", "x_test"])
-def test_features_that_f16_does_not_hold_are_refused(tmp_path, name):
+def test_features_that_f16_does_not_hold_are_refused(tmp_path):
+    """Among the training rows such a number would be standardized."""
     arrays = {part: np.ones((20, 3, 1), np.float32) for part in ("x_train", "x_test")} | {
         part: np.arange(20) % 2 for part in ("y_train", "y_test")
     }
     flags = ["--data", f"npz:{tmp_path / 'a.npz'}", "--run-dir", str(tmp_path / "run"), "--dtype"]
-    arrays[name][3, 1] = -65504
+    arrays["x_test"][3, 1] = -65504
     np.savez(tmp_path / "a.npz", **arrays)
     planned.prepare(read_options([*flags, "f16"]), 1)
-    arrays[name][3, 1] = -65536
+    arrays["x_test"][3, 1] = -65536
     np.savez(tmp_path / "a.npz", **arrays)
     planned.prepare(read_options([*flags, "bf16"]), 1)
     with pytest.raises(
