@@ -7,7 +7,7 @@ import hashlib
 import math
 import zlib
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -110,6 +110,38 @@ MAX_NAMED_RANKS = 8
 """The maximum number of ranks that an error message lists."""
 
 _ALGORITHMS_OF_ALL_KINDS = [name for name in ALGORITHMS if name in ("auto", "node", "ring")]
+
+
+class CallRecord(NamedTuple):
+    """A collective call, as the ranks compare it.
+
+    Attributes:
+        x: its array; only dtype, shape, order and device count.
+        choice: the root, or the description of a compressed call; else 0.
+        problem: the error in this rank's arguments, if any.
+    """
+
+    kind: str
+    x: Any = None
+    op: str = ""
+    choice: Any = 0
+    algorithm: str = "auto"
+    problem: Exception | None = None
+
+    def key(self, rank: int = 0, thread: int = 0) -> Key:
+        """See `key`."""
+        return key(rank, *self, thread)
+
+    def describe(self, calls: int) -> str:
+        """See `describe`."""
+        if self.problem:
+            return f"{self.kind}, which failed there: {self.problem}"
+        return describe(self.kind, self.x, self.op, self.choice, calls, self.algorithm)
+
+
+def template(shape: Any, dtype: Any) -> Array:
+    """Return an array of this shape and dtype that takes no memory, for a `CallRecord`."""
+    return np.broadcast_to(np.empty((), dtype), shape)
 
 
 def key(

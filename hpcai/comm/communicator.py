@@ -1,6 +1,6 @@
 """The communicator: a group of ranks and its collectives.
 
-Each call is checked here and then handed to an algorithm.
+A call tries the kernels' fast path. Otherwise calls/ checks it, and executors/dispatch.py runs it.
 
 Every collective first compares the calls of the ranks (kind, shape, dtype, operation, root and
 algorithm). A difference is an error on all ranks that shows both sides, where plain MPI would hang
@@ -10,12 +10,11 @@ or return garbage.
 from __future__ import annotations
 
 import contextlib
-import threading
 import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import lru_cache, partial
-from typing import Any, NamedTuple, NoReturn, TypeVar, cast
+from functools import partial
+from typing import Any, NamedTuple, TypeVar, cast
 
 import numpy as np
 
@@ -25,13 +24,11 @@ from hpcai.comm import (
     descriptors,
     habits,
     message,
-    mismatch,
     objects,
     operands,
     patience,
     pickles,
     pipelined,
-    plans,
     rooted_calls,
     sameness,
     scalars,
@@ -41,46 +38,27 @@ from hpcai.comm import (
 from hpcai.comm.algorithms import schedule
 from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.background import Background, Deferred, Request, of_this_thread
-from hpcai.comm.borrowed import BorrowedRequest, BufferedReceive
-from hpcai.comm.executors.native import NativeExecutor
+from hpcai.comm.borrowed import BorrowedRequest
+from hpcai.comm.calls import arrays
+from hpcai.comm.checks import CallRecord
+from hpcai.comm.executors.dispatch import BARRIER, Dispatch
 from hpcai.comm.gpu import device
 from hpcai.comm.gpu.messages import GpuMessages
-from hpcai.comm.guard import CallGuard, exclusive, nested_error
+from hpcai.comm.guard import CallGuard, exclusive
 from hpcai.comm.launch import identity
 from hpcai.comm.levels import Levels, split_levels
-from hpcai.comm.plan_cache import PlanCache
 from hpcai.comm.protocols import Pending, Transport
-from hpcai.comm.runner import NOTHING, Runner
-from hpcai.comm.transport import splitting
-from hpcai.comm.transport.mpi import handles, ulfm
+from hpcai.comm.runner import Runner
 from hpcai.comm.transport.mpi.transport import MpiTransport
-from hpcai.comm.transport.shared_memory import node, staging
-from hpcai.comm.transport.threads import ThreadTransport
+from hpcai.comm.transport.shared_memory import staging
+from hpcai.comm.transport.shared_memory.node import NOT_HERE
 from hpcai.comm.watchdog import stacks, timeouts
 from hpcai.core import eager
-from hpcai.core.environment import ALGORITHMS, host_algorithm
-from hpcai.core.xp import FOLD_CODES, Array, gpu_of, namespace
-from hpcai.errors import HpcaiError, LaunchError, RankFailed, RankMismatch, StallError, UsageError
+from hpcai.core.xp import Array, gpu_of, namespace
+from hpcai.errors import HpcaiError, LaunchError, RankMismatch, UsageError
 from hpcai.ops import foreign
 
 T = TypeVar("T")
-
-
-BARRIER_KEY = checks.key(0, "barrier", None, "", 0, "auto", None)
-"""The key of a barrier inside a call."""
-
-COPIED_BYTES = 1 << 16
-"""Below this size, copying an array to use the fast path is cheaper than the checked path."""
-
-
-_chunk_slice = lru_cache(maxsize=256)(schedule.split)
-"""`schedule.split` with a cache, which takes a third of the time."""
-
-
-def _no_fast_path(kind: str, x: Any, op: str, root: int) -> int:
-    """Stand in for the fast path where the Python executor runs."""
-    return node.NOT_HERE
-
 
 eager.methods()(Background)
 eager.methods()(Request)
@@ -126,57 +104,43 @@ class Communicator:
     [[3.0, 3.0, 3.0], [3.0, 3.0, 3.0]]
     """
 
-    def __init__(
-        self, transport: Transport, parent: Communicator | None = None, number: int | None = None
-    ):
+    def __init__(self, transport: Transport, parent: Communicator | None = None, number: int = 0):
         """Make a communicator on a transport. Collective.
 
         Args:
             transport: moves the bytes between its ranks.
             parent: the communicator from which this one is split.
-            number: identifies this one among the children of `parent`. Default: its split count.
+            number: identifies this one among the children of `parent`.
         """
         self.transport = transport
         self.rank = transport.rank
         self.size = transport.size
-        self._calls = 0
         self._splits = 0
-        self.plans = PlanCache()
-        self._memory: node.Node | None = None
-        self._runner: Runner | None = None
-        self._native: Any = None  # the kernels' object with the fast path
+        self.dispatch: Dispatch = Dispatch(
+            transport, None if parent is None else parent.guard.owner
+        )
         self.path: tuple[int, ...] = ()
         self.family: weakref.WeakSet[Communicator]  # all communicators split from the same world
         if parent is None:
             self.family = weakref.WeakSet()
         else:
-            child_number = parent._splits if number is None else number
-            self.path = (*parent.path, child_number, transport.ranks[0])
+            self.path = (*parent.path, number, transport.ranks[0])
             self.family = parent.family
         self.family.add(self)
         if self.size > 1:
             _require_file_descriptors(transport, is_world=parent is None)
-        self.layout = splitting.find_layout(transport)
-        if len(self.layout.nodes) == 1:
-            self._memory = node.attach(transport)
-        if self._memory is not None:
-            self._native = self._memory.native
-        elif self.size > 1:
-            self._native = self.runner.executor.native
-        owner = None if parent is None else parent.guard.owner
-        ranks_are_threads = isinstance(transport, ThreadTransport)
-        self.guard: CallGuard = CallGuard(self._native, owner, ranks_are_threads)
-        self._messages: list[message.Message] = []
+        self.dispatch.connect()
+        self.layout = self.dispatch.layout
+        self.guard: CallGuard = self.dispatch.guard
+        self.messages: list[message.Message] = []
         self.gpu_messages = GpuMessages(transport, self.layout)
-        self._divisors = {"mean": transport.size}
+        self.program_mpi: Any = None  # see `mpi`
         self._node: Communicator | None = None
         self._levels: Levels | None = None
         self._selection: cost_model.Selection | None = None
-        self._device: device.Device | None = None
-        self._mpi: Any = None
-        self._mixes_gpu_and_host = False  # some ranks pass GPU arrays, and others host arrays
-        self._preferred = host_algorithm()
-        self._fast_path = _no_fast_path if self._native is None else self._native.try_fast_path
+        self._memory = self.dispatch.memory
+        self._preferred = self.dispatch.algorithm
+        self._fast_path = self.dispatch.fast_path
 
     def __repr__(self) -> str:
         # Programs print this text, so it keeps the released word for a transport.
@@ -185,13 +149,8 @@ class Communicator:
 
     @property
     def runner(self) -> Runner:
-        """Internal: runs the collectives that need messages.
-
-        Ranks that share memory create it only when a call asks for such an algorithm by name.
-        """
-        if self._runner is None:
-            self._runner = Runner(self.transport, self.layout, self._memory, self.plans)
-        return self._runner
+        """Internal: see Dispatch.runner."""
+        return self.dispatch.runner
 
     # Groups and memory.
 
@@ -215,14 +174,14 @@ class Communicator:
                 "comm.mpi",
                 "use the communicator's own calls, or take mpi4py's MPI.COMM_WORLD yourself",
             )
-        if self._mpi is None:
-            self._mpi = self._duplicate(self.transport)
+        if self.program_mpi is None:
+            self.program_mpi = self._duplicate(self.transport)
         self.transport.family.serve_host()
-        return self._mpi
+        return self.program_mpi
 
     @exclusive
     def _duplicate(self, transport: MpiTransport) -> Any:
-        self._agree("mpi")
+        self.dispatch.agree(CallRecord("mpi"))
         return transport.duplicate()
 
     def split_by_node(self) -> Communicator:
@@ -234,7 +193,7 @@ class Communicator:
 
     @exclusive
     def _split_by_node(self) -> Communicator:
-        self._agree("split_by_node")
+        self.dispatch.agree(CallRecord("split_by_node"))
         self._node = self._split(self.layout.node_of(self.rank), self.rank)
         assert self._node is not None
         return self._node
@@ -261,7 +220,7 @@ class Communicator:
         Raises: ValueError (color or key is out of range).
         """
         problem = checks.split_problem(color, key)
-        self._agree("split", problem=problem)
+        self.dispatch.agree(CallRecord("split", problem=problem))
         color = None if color is None else int(color)
         key = self.rank if key is None else int(key)
         return self._split(color, key)
@@ -269,7 +228,7 @@ class Communicator:
     def _split(self, color: int | None, key: int) -> Communicator | None:
         self._splits += 1
         transport = self.transport.split(color, key)
-        return None if transport is None else Communicator(transport, self)
+        return None if transport is None else Communicator(transport, self, self._splits)
 
     def group(self, ranks: Sequence[int], tag: int = 0) -> Communicator:
         """Make a communicator of some ranks.
@@ -315,13 +274,13 @@ class Communicator:
         problem = checks.empty_problem(shape, dtype) or checks.library_problem(xp)
         template = None
         if problem is None:
-            template = np.broadcast_to(np.empty((), dtype), shape)  # allocates nothing
+            template = checks.template(shape, dtype)
             if xp is not np:
                 on_gpu = device.symmetric_empty(self, xp, template.shape, dtype)
                 if on_gpu is not None:
                     return on_gpu
-        self._agree("symmetric_empty", template, problem=problem)
-        memory = self._memory if self._runner is None else self._runner.memory
+        self.dispatch.agree(CallRecord("symmetric_empty", template, problem=problem))
+        memory = self.dispatch.node_memory
         shared = None if memory is None else memory.empty(shape, dtype)
         if shared is None or xp is not np:
             return xp.empty(shape, dtype)
@@ -438,12 +397,12 @@ class Communicator:
     @property
     def calls(self) -> int:
         """The number of collectives that this rank has called on this communicator."""
-        return self._calls + (self._native.fast_calls if self._native is not None else 0)
+        return self.dispatch.calls
 
     @property
     def waiting_since(self) -> float:
         """The time.monotonic() at which this rank's current wait began; 0 if it is not waiting."""
-        return max(part.waiting_since for part in self._waiting_parts())
+        return max(part.waiting_since for part in self.dispatch.waiting_parts)
 
     @property
     def waited_s(self) -> float:
@@ -452,19 +411,15 @@ class Communicator:
         Only this communicator counts. The first microseconds of a wait do not, nor does the
         transfer of data by messages. The slowest rank waits least.
         """
-        return sum(part.waited_s for part in self._waiting_parts())
-
-    def _waiting_parts(self) -> list[Any]:
-        """Return the objects that time this rank's waits: transport, shared memory and runner."""
-        node_native = self._memory and self._memory.native
-        return [part for part in (self.transport, node_native, self._runner) if part is not None]
+        return sum(part.waited_s for part in self.dispatch.waiting_parts)
 
     def missing(self) -> list[int] | None:
         """Return the ranks that this rank is waiting for. May be called on any thread.
 
         Returns: None without shared memory, where only watchdog/watch.py can find them.
         """
-        return None if self._memory is None else self._memory.native.missing()
+        memory = self.dispatch.memory
+        return None if memory is None else memory.native.missing()
 
     def set_timeout(self, seconds: float) -> None:
         """Set how long this rank waits for other ranks in a call before StallError ends the job.
@@ -482,11 +437,7 @@ class Communicator:
 
     def limit_waits(self, seconds: float) -> None:
         """Set the timeout of this communicator only."""
-        self.transport.timeout_s = seconds
-        if self._memory is not None:
-            self._memory.native.timeout_s = seconds
-        if self._runner is not None:
-            self._runner.limit_waits(seconds)
+        self.dispatch.limit_waits(seconds)
 
     # Collectives on arrays.
 
@@ -521,24 +472,47 @@ class Communicator:
             through the cache for others, 1 barrier for short messages, else 2. Between N nodes:
             2(N-1)/N n elements leave each node.
         """
-        if out is not None:
-            x = self._copy_to_out("allreduce", out, x)
-        if algorithm != "auto" or self._preferred != "auto":
-            if algorithm == "auto":
-                algorithm = self._preferred
-            return self._collective("allreduce", x, op, 0, algorithm)
-        # `_collective` is inlined: one more Python call would add a sixth to a short all-reduce.
+        if algorithm == "auto":
+            algorithm = self._preferred
+        if algorithm != "auto" or out is not None:
+            return self.collective("allreduce", x, op, 0, algorithm, out)
+        # `collective` is inlined: one more Python call would add a sixth to a short all-reduce.
         try:
             status = self._fast_path("allreduce", x, op, 0)
         except BaseException as error:
-            self._note_interruption(error)
+            self.dispatch.note_interruption(error)
             raise
         if status:
-            is_vector = isinstance(x, np.ndarray) and x.ndim == 1
-            if is_vector and out is None and checks.needs_c_order("allreduce", x):
-                self._refuse("allreduce", ValueError(checks.STRIDED_VECTOR))  # programs catch it
-            return self._leave_fast_path(status, "allreduce", x, op, 0)
+            if isinstance(x, np.ndarray) and x.ndim == 1 and checks.needs_c_order("allreduce", x):
+                # Programs catch this error.
+                self.dispatch.refuse("allreduce", ValueError(checks.STRIDED_VECTOR))
+            return self._checked(status, "allreduce", x, op, 0, algorithm, out)
         return x
+
+    def collective(self, kind: str, x: T, op: Any, root: int, algorithm: str, out: Any = None) -> T:
+        """Internal: run an ordinary collective, by the fast path if possible."""
+        try:
+            status = self._fast_path(kind, x, op, root, out) if algorithm == "auto" else NOT_HERE
+        except BaseException as error:
+            self.dispatch.note_interruption(error)
+            raise
+        if status:
+            return self._checked(status, kind, x, op, root, algorithm, out)
+        return x if out is None else out
+
+    def _checked(
+        self, status: int, kind: str, x: T, op: Any, root: int, algorithm: str, out: Any
+    ) -> T:
+        """Handle a call that the fast path did not complete: raise, or run it with all checks."""
+        if status != NOT_HERE:
+            whole = x if out is None or kind == "reduce_scatter" else out
+            self.dispatch.fail(status, CallRecord(kind, whole, op, root))
+        result: T = out
+        if out is None:
+            result = arrays.in_place(self, kind, x, op, root, algorithm)
+        else:
+            arrays.to_out(self, kind, x, op, root, algorithm, out)
+        return result
 
     def iallreduce(self, x: Array, op: Any = "sum", *, algorithm: str = "auto") -> Request:
         """Start an `allreduce` on a background thread, so that this thread can compute meanwhile.
@@ -575,22 +549,15 @@ class Communicator:
             key: of stochastic rounding; 32 bits, which should differ between ranks and calls.
         Returns: the seconds for which this rank has coded; 0 on a GPU.
         """
-        kind = checks.COMPRESSED
-        x = runs[0]
-        if problem := checks.bucket_problem(call, runs, residual):
-            self._agree(kind, problem=problem)  # raises on all ranks
-        if namespace(x) is not np:
+        self.dispatch.check(checks.COMPRESSED, checks.bucket_problem(call, runs, residual))
+        if namespace(runs[0]) is not np:
             device.compressed_mean(self, call, runs, residual, key)
             return 0.0
-        self._calls += 1
-        compared = checks.key(
-            self.rank, kind, x, "", call.description, "auto", None, self.guard.thread
-        )
-        coded_before_s = self.runner.executor.coding_s
-        while status := self.runner.run_compressed(compared, call, (residual, *runs), key):
-            # It returns only if other ranks passed GPU arrays. They retry through host memory.
-            self._handle_failure(status, kind, x, "", call.description, "auto", None)
-        return self.runner.executor.coding_s - coded_before_s
+        executor = self.dispatch.runner.executor
+        coded_before_s = executor.coding_s
+        record = CallRecord(checks.COMPRESSED, runs[0], "", call.description)
+        self.dispatch.run_compressed(record, call, (residual, *runs), key)
+        return executor.coding_s - coded_before_s
 
     def reduce_scatter(
         self, x: Array, op: Any = "sum", *, out: Any = None, algorithm: str = "auto"
@@ -611,97 +578,11 @@ class Communicator:
         Cost: half of `allreduce`.
         """
         if out is not None:
-            return self._reduce_scatter_to_out(out, x, op, algorithm)
-        if type(x) is not np.ndarray and (borrowed := foreign.borrow(x)):
-            with borrowed.using() as view:
-                if not foreign.is_torch(x):
-                    return self.reduce_scatter(view, op, algorithm=algorithm)
-                self._collective("reduce_scatter", view, op, 0, algorithm)
-        else:
-            x = view = self._collective("reduce_scatter", x, op, 0, algorithm)
-        own_slice = _chunk_slice(view.size, self.size, self.rank)
-        axes = view.ndim
-        if axes == 1:
-            return x[own_slice]
-        if axes == 0 and self.size > 1:
-            x = self.broadcast(x, self.size - 1)  # completes the sum, which `allgather` will not
-            operands.warn(
-                "reduce_scatter got a value without axes, which allgather does not change in "
-                "place; pass x.reshape(1) to both"
-            )
-        chunk = x.reshape(-1)[own_slice]
-        if not hasattr(view, "flags") or view.flags.c_contiguous:  # JAX has none
-            return chunk
-        if isinstance(chunk, np.ndarray):
-            # a change of the copy would never reach `allgather`
-            chunk.flags.writeable = False
-        else:
-            operands.warn(
-                "reduce_scatter returns a copy of the chunk, since x is not in C order, so changes "
-                "of it will not reach allgather(x); pass out=, or first write x = x.flatten()"
-            )
-        return chunk
-
-    def _reduce_scatter_to_out(self, out: T, x: Any, op: Any, algorithm: str) -> T:
-        """Run `reduce_scatter` with `out`, in the cheapest way that the arrays allow."""
-        target: Any = out
-        # A short numpy vector is copied, so that it can take the fast path.
-        if (
-            type(x) is type(target) is np.ndarray
-            and x.ndim == 1
-            and x.nbytes < COPIED_BYTES
-            and target.flags.writeable
-        ):
-            chunk = _chunk_slice(x.size, self.size, self.rank)
-            if target.shape == (chunk.stop - chunk.start,) and target.dtype == x.dtype:
-                target[...] = self._collective("reduce_scatter", x.copy(), op, 0, algorithm)[chunk]
-                return out
-
-        try:
-            source = operands.readable("reduce_scatter", x)
-            chunk = _chunk_slice(source.size, self.size, self.rank)
-            shape = operands.chunk_shape(out, source, chunk)
-        except operands.PROBLEMS as problem:
-            self._refuse("reduce_scatter", problem)
-
-        is_sum_or_mean = type(op) is str and op in ("sum", "mean")
-        is_plain = algorithm == "auto" and is_sum_or_mean and source.dtype in FOLD_CODES
-        if is_plain and operands.is_plain_pair(out, source):
-            self._reduce_scatter_into(target, source, op)
-            return out
-
-        with gpu_of(source):
-            copy = source.copy()
-        operands.release(x)
-        reduced = self.reduce_scatter(copy, op, algorithm=algorithm)
-        operands.store(out, reduced.reshape(shape))
-        return out
-
-    def _reduce_scatter_into(self, out: Array, x: Array, op: str) -> None:
-        """As `reduce_scatter`, but write this rank's chunk to `out` and only read `x`.
-
-        The caller checks the arrays.
-
-        Args:
-            out: flat array of the chunk's length and dtype, which does not overlap `x`.
-            x: flat numpy array of a dtype that the kernels fold.
-        """
-        is_integer_mean = op == "mean" and x.dtype.kind in "iu"  # its sum may overflow
-        if self._memory is None or x.nbytes < COPIED_BYTES or is_integer_mean:
-            out[:] = self.reduce_scatter(x.copy(), op)
-        else:
-            self._reduce_scatter_in_memory(out, x, op)
-
-    def _reduce_scatter_in_memory(self, out: Array, x: Array, op: str) -> None:
-        """Reduce-scatter in shared memory, reading `x` and writing this rank's chunk to `out`."""
-        self.guard.enter("reduce_scatter")
-        try:
-            self._run("reduce_scatter", x, x, op, 0, "auto", out.ctypes.data)
-        except BaseException as error:
-            self.guard.failed(error)
-            raise
-        finally:
-            self.guard.leave()
+            return self.collective("reduce_scatter", x, op, 0, algorithm, out)
+        if type(x) is not np.ndarray or x.ndim != 1:
+            return cast(Array, arrays.reduce_scatter(self, x, op, algorithm))
+        self.collective("reduce_scatter", x, op, 0, algorithm)
+        return x[arrays.chunk_slice(x.size, self.size, self.rank)]
 
     def allgather(self, x: Array, out: Any = None, *, algorithm: str = "auto") -> Array:
         """Gather all ranks' chunks of `x`, in place.
@@ -722,26 +603,9 @@ class Communicator:
         Raises: as `allreduce`.
         Cost: between N nodes, n(N-1)/N elements leave each node.
         """
-        if out is not None:
-            x = self._copy_to_chunk(out, x)
-        elif getattr(x, "ndim", 1) == 0 and not scalars.is_number(x):
-            return self._allgather_value(x, algorithm)
-        if algorithm != "auto":
-            return self._checked_collective("allgather", x, "", 0, algorithm)
-        try:  # `_collective` is inlined, as in `allreduce`
-            status = self._fast_path("allgather", x, "", 0)
-        except BaseException as error:
-            self._note_interruption(error)
-            raise
-        return self._leave_fast_path(status, "allgather", x, "", 0) if status else x
-
-    def _allgather_value(self, x: Any, algorithm: str) -> Any:
-        """Return all ranks' values of an array without axes, in its library."""
-        try:
-            values = operands.on_host("allgather", x).repeat(self.size)
-        except operands.PROBLEMS as problem:
-            self._refuse("allgather", problem)
-        return operands.like(self.allgather(values, algorithm=algorithm), x)
+        if out is None and getattr(x, "ndim", 1) == 0 and not scalars.is_number(x):
+            return cast(Array, arrays.allgather_value(self, x, algorithm))
+        return self.collective("allgather", x, "", 0, algorithm, out)
 
     def allgather_each(self, arrays: Iterable[Array]) -> Iterator[Array]:
         """Run `allgather` on several arrays in turn.
@@ -784,9 +648,7 @@ class Communicator:
         Raises: as `allreduce`; ValueError (root is not a rank).
         Cost: between nodes, at most 2n elements leave a node.
         """
-        if out is not None:
-            x = self._copy_to_out("broadcast", out, x)
-        return self._collective("broadcast", x, "", root, algorithm)
+        return self.collective("broadcast", x, "", root, algorithm, out)
 
     def alltoall(self, x: Array, out: Any = None) -> Array:
         """Send row r of `x` to rank r and replace it by the row that rank r sends here, in place.
@@ -799,9 +661,7 @@ class Communicator:
         Raises: as `allreduce`; ValueError (not one row per rank).
         Cost: x.nbytes (P-1)/P moved per rank; between nodes, one message from each other node.
         """
-        if out is not None:
-            x = self._copy_to_out("alltoall", out, x)
-        return self._collective("alltoall", x, "", 0, "auto")
+        return self.collective("alltoall", x, "", 0, "auto", out)
 
     def reduce(self, x: T, op: Any = "sum", root: int = 0, *, out: Any = None) -> T | None:
         """Reduce `x` over all ranks, for rank `root` only. `x` is only read.
@@ -822,10 +682,12 @@ class Communicator:
         """
         if type(x) is not np.ndarray and out is None and scalars.is_number(x):
             if problem := checks.root_problem("reduce", root, self.size):
-                self._refuse("reduce", problem)
-            total = self._on_number("reduce", x, op, int(root))
+                self.dispatch.refuse("reduce", problem)
+            total = scalars.collective(self, "reduce", x, op, int(root))
             return cast(T, total) if self.rank == root else None
-        result: T | None = self._guarded("reduce", rooted_calls.reduce, x, op, root, out)
+        result: T | None = self.dispatch.guarded(
+            "reduce", rooted_calls.reduce, self.dispatch, self.allreduce, x, op, root, out
+        )
         return result
 
     def gather(self, x: Any, root: int = 0, *, out: Any = None) -> Any:
@@ -843,7 +705,7 @@ class Communicator:
         """
         if type(x) is not np.ndarray and out is None and scalars.is_number(x):
             return self.gather_object(x, root)
-        return self._guarded("gather", rooted_calls.gather, x, root, out)
+        return self.dispatch.guarded("gather", rooted_calls.gather, self.dispatch, x, root, out)
 
     def scatter(self, x: Any, root: int = 0, *, out: Any = None) -> Any:
         """Give row r of the root's `x` to rank r. `x` is only read.
@@ -863,7 +725,7 @@ class Communicator:
         >>> threads.run(2, lambda comm: comm.scatter(x if comm.rank == 0 else None))
         [array([0, 1]), array([2, 3])]
         """
-        return self._guarded("scatter", rooted_calls.scatter, x, root, out)
+        return self.dispatch.guarded("scatter", rooted_calls.scatter, self.dispatch, x, root, out)
 
     def allgatherv(self, x: Any, *, out: Any = None, return_counts: bool = False) -> Any:
         """Concatenate all ranks' `x` along the first axis. `x` is only read.
@@ -887,7 +749,9 @@ class Communicator:
         >>> threads.run(3, program)[0]
         (array([1, 2, 2]), array([0, 1, 2]))
         """
-        return self._guarded("allgatherv", uneven_calls.allgatherv, x, out, return_counts)
+        return self.dispatch.guarded(
+            "allgatherv", uneven_calls.allgatherv, self.dispatch, x, out, return_counts
+        )
 
     def alltoallv(
         self, x: Any, counts: Any, *, out: Any = None, return_counts: bool = False
@@ -907,21 +771,9 @@ class Communicator:
         >>> threads.run(2, lambda comm: comm.alltoallv(np.arange(3) + 10 * comm.rank, [1, 2]))
         [array([ 0, 10]), array([ 1,  2, 11, 12])]
         """
-        return self._guarded("alltoallv", uneven_calls.alltoallv, x, counts, out, return_counts)
-
-    def _guarded(self, kind: str, call: Callable[..., Any], *arguments: Any) -> Any:
-        """Return `call(self, *arguments)`, as `exclusive` would, but under the name `kind`."""
-        if self.size == 1:
-            return call(self, *arguments)
-        guard = self.guard
-        guard.enter(kind)
-        try:
-            return call(self, *arguments)
-        except BaseException as error:
-            guard.failed(error)
-            raise
-        finally:
-            guard.leave()
+        return self.dispatch.guarded(
+            "alltoallv", uneven_calls.alltoallv, self.dispatch, x, counts, out, return_counts
+        )
 
     def isend(self, x: Array, to: int, lane: int = 0) -> Pending:
         """Start to send `x` to rank `to`. Messages are not compared with other ranks' calls.
@@ -935,7 +787,7 @@ class Communicator:
         Raises: ValueError (no other rank, no lane, too long), TypeError (dtype of
             objects, no plain array).
         """
-        return self._start_message(message.isend, x, to, lane)
+        return message.begin(self, message.isend, x, to, lane)
 
     def irecv(self, x: Array, source: int, lane: int = 0) -> Pending:
         """Start to receive into `x` from rank `source`.
@@ -949,7 +801,7 @@ class Communicator:
         Raises: as `isend`; ValueError (read-only); by `wait`, RankMismatch if the sender's array
             has another dtype or shape.
         """
-        return self._start_message(message.irecv, x, source, lane)
+        return message.begin(self, message.irecv, x, source, lane)
 
     def send(self, x: Array, to: int, lane: int = 0) -> Pending:
         """Send a copy of `x` to rank `to`, and return at once.
@@ -961,7 +813,7 @@ class Communicator:
         Returns: the message in flight; you need not wait for it.
         Raises: as `isend`.
         """
-        return self._start_message(message.send, x, to, lane)
+        return message.begin(self, message.send, x, to, lane)
 
     def recv(self, x: Array, source: int, lane: int = 0) -> Array:
         """Receive into `x` from rank `source`, and return `x`; for JAX, a new array.
@@ -977,38 +829,7 @@ class Communicator:
 
         `source` may be this rank.
         """
-        return self._start_message(message.receive, x, source, lane)
-
-    def _start_message(
-        self, start: Callable[..., message.Message], x: Array, peer: int, lane: int
-    ) -> Pending:
-        """Start a message, and keep it until it ends: nothing else may keep its array alive."""
-        if type(x) is not np.ndarray:
-            is_receive = start in (message.irecv, message.receive)
-            if not is_receive:
-                x = operands.detached(start.__name__, x)
-            borrowed = foreign.borrow(x, writable=is_receive)
-            if borrowed:
-                on_view = self._start_message(start, borrowed.view, peer, lane)
-                if not is_receive:
-                    # a copy may be queued, and the caller may drop the array
-                    borrowed.give_back()
-                return BorrowedRequest(on_view, borrowed)
-            if foreign.is_jax(x):
-                copy = operands.readable(start.__name__, x).copy()
-                on_copy = self._start_message(start, copy, peer, lane)
-                if is_receive:
-                    return BufferedReceive(on_copy, partial(operands.like, copy, x))
-                return on_copy
-        self.guard.admit(start.__name__)
-        message.drop_ended(self._messages)
-        if type(x) is np.ndarray:
-            started = start(self, x, peer, lane)
-        else:
-            with gpu_of(x):
-                started = start(self, x, peer, lane)
-        self._messages.append(started)
-        return started
+        return message.begin(self, message.receive, x, source, lane)
 
     @exclusive
     def barrier(self) -> None:
@@ -1016,7 +837,7 @@ class Communicator:
 
         Raises: RankMismatch, StallError and RankFailed, as `allreduce`.
         """
-        self._agree("barrier")
+        self.dispatch.agree(BARRIER)
 
     # Collectives on Python values.
 
@@ -1030,12 +851,7 @@ class Communicator:
         Raises: UsageError (not picklable, too long, or cannot be unpickled here).
         Cost: every rank holds P values. `allreduce_object` and `gather_object` avoid that.
         """
-        raw = b""
-        try:
-            raw = pickles.pickled(value, "allgather_object")
-        except UsageError as problem:
-            self._agree("allgather_object", problem=problem)  # raises on all ranks
-        return objects.allgather(self.transport, self._collective_of("allgather_object"), raw)
+        return objects.allgather(self.dispatch, value)
 
     @exclusive
     def broadcast_object(self, value: T, root: int = 0) -> T:
@@ -1049,8 +865,7 @@ class Communicator:
             is not a rank).
         Cost: one `broadcast` for a pickle of up to 248 bytes, else two.
         """
-        collective = self._collective_of("broadcast_object", root)
-        return self._unless_failed(objects.broadcast(self.transport, collective, value, int(root)))
+        return cast(T, objects.broadcast(self.dispatch, value, root))
 
     @exclusive
     def gather_object(self, value: T, root: int = 0) -> list[T] | None:
@@ -1063,8 +878,7 @@ class Communicator:
         Raises: as `broadcast_object`.
         Cost: a rank receives from at most log2 P ranks, and passes their pickles on.
         """
-        collective = self._collective_of("gather_object", root)
-        return self._unless_failed(objects.gather(self.transport, collective, value, int(root)))
+        return cast("list[T] | None", objects.gather(self.dispatch, value, root))
 
     @exclusive
     def allreduce_object(self, value: T, combine: Callable[[T, T], T]) -> T:
@@ -1087,57 +901,7 @@ class Communicator:
         >>> threads.run(3, lambda comm: comm.allreduce_object({comm.rank % 2}, set.union))
         [{0, 1}, {0, 1}, {0, 1}]
         """
-        if not callable(combine):
-            problem = TypeError(
-                f"allreduce_object expected a function of two values, such as max, got {combine!r}"
-            )
-            self._agree("allreduce_object", problem=problem)  # raises on all ranks
-        collective = self._collective_of("allreduce_object")
-        return self._unless_failed(objects.allreduce(self.transport, collective, value, combine))
-
-    def _collective_of(self, call: str, root: int = 0) -> objects.Collective:
-        """Begin a call on Python values, and return the function that runs its array collectives.
-
-        This checks the root and counts the call.
-        """
-        if problem := checks.root_problem(call, root, self.size):
-            self._agree(call, problem=problem)  # raises on all ranks
-        self._calls += 1
-        return partial(self._run_part, call, int(root))
-
-    def _run_part(
-        self,
-        call: str,
-        call_root: int,
-        kind: str,
-        x: Array,
-        op: str = "",
-        root: int = 0,
-        opens: bool = False,
-    ) -> None:
-        """Run one array collective of a call on Python values (objects.Collective).
-
-        Args:
-            call, call_root: the name and root of the call on Python values.
-            kind, x, op, root: of the array collective.
-            opens: whether it is the call's first collective, which compares `call` across ranks.
-        """
-        if self.size == 1:
-            return
-        if opens:
-            key = checks.key(self.rank, call, None, "", call_root, "auto", None, self.guard.thread)
-        else:
-            key = checks.key(self.rank, kind, x, op, root, "auto", None, self.guard.thread)
-        status = self._execute(key, kind, x, op, root, "auto")
-        if status != node.DONE:
-            self._handle_failure(status, call, None, "", call_root, "auto", None)
-
-    def _unless_failed(self, result: Any) -> Any:
-        """Return the result of a call on Python values, or raise the error that replaced it."""
-        if type(result) is pickles.Failure:
-            self.guard.mark_collective_error(result.error)
-            raise result.error
-        return result
+        return cast(T, objects.allreduce(self.dispatch, value, combine))
 
     def on_root(self, work: Callable[[], T], *, slow: bool = False) -> T:
         """Run `work` on rank 0 only, as to read or write a file once. Collective.
@@ -1232,260 +996,7 @@ class Communicator:
 
         Raises: RankMismatch if another rank still calls one.
         """
-        self._agree("leave")
-
-    def _leave_after_interruption(self) -> bool:
-        """If a signal handler interrupted a shared-memory call, wait for all programs to end.
-
-        The call may have been on any rank. The wait uses messages. It lets the handlers finish
-        their checkpoints, and the job end with the program's exit code.
-
-        Returns: whether there was such an interruption and all ranks have ended.
-        """
-        if self._memory is None:
-            return False
-        _, reason = self._memory.native.first_to_leave()
-        if reason != node.INTERRUPTED:
-            return False
-        self.limit_waits(timeouts.timeout_s())
-        with contextlib.suppress(StallError, RankFailed):
-            return self.transport.agree(BARRIER_KEY)
-        return False
-
-    # Checks, and the dispatch to an algorithm.
-
-    def _copy_to_out(self, kind: str, out: Any, x: Any) -> Any:
-        """Copy the input to `out`, and return that."""
-        if (
-            type(x) is type(out) is np.ndarray
-            and x.shape == out.shape
-            and x.dtype == out.dtype
-            and out.flags.writeable
-        ):
-            out[...] = x
-            return out
-        try:
-            operands.copy_to_out(kind, out, x)
-        except operands.PROBLEMS as problem:
-            self._refuse(kind, problem)
-        return out
-
-    def _copy_to_chunk(self, out: Any, x: Any) -> Any:
-        """Copy the input of an all-gather to this rank's chunk of `out`, and return `out`."""
-        is_plain = type(x) is type(out) is np.ndarray and x.dtype == out.dtype and out.flags.carray
-        if is_plain and out.shape == (self.size, *x.shape):
-            out[self.rank] = x
-            return out
-        try:
-            operands.copy_to_chunk(out, x, self.rank, self.size)
-        except operands.PROBLEMS as problem:
-            self._refuse("allgather", problem)
-        return out
-
-    def _refuse(self, kind: str, problem: Exception) -> NoReturn:
-        """Raise this rank's problem with the arguments of a call that has not begun.
-
-        The other ranks raise RankMismatch.
-        """
-        self._guarded(kind, partial(Communicator._agree, problem=problem), kind)
-        raise problem
-
-    def _collective(self, kind: str, x: T, op: str, root: int, algorithm: str) -> T:
-        """Run a collective by one native call if the fast path takes it, else with all checks."""
-        if algorithm != "auto":
-            return self._checked_collective(kind, x, op, root, algorithm)
-        try:
-            status = self._fast_path(kind, x, op, root)
-        except BaseException as error:
-            self._note_interruption(error)
-            raise
-        if status:
-            return self._leave_fast_path(status, kind, x, op, root)
-        return x
-
-    def _note_interruption(self, error: BaseException) -> None:
-        """Close the guard if a signal handler raised `error` inside the fast path, not after it."""
-        if self._native is not None and self._native.interrupted:
-            self.guard.failed(error)
-
-    def _leave_fast_path(self, status: int, kind: str, x: T, op: str, root: int) -> T:
-        """Handle a call that the fast path did not complete: raise, or run it with all checks."""
-        if status != node.NOT_HERE:
-            self._handle_failure(status, kind, cast(Array, x), op, root, "auto", None)
-        return self._checked_collective(kind, x, op, root, "auto")
-
-    def _checked_collective(self, kind: str, x: T, op: str, root: int, algorithm: str) -> T:
-        """Run the collective on a number or on an array of any library, and return the result."""
-        result: Any = x
-        if type(x) is np.ndarray:
-            self._on_array(kind, result, op, root, algorithm)
-        elif kind in ("allreduce", "broadcast", "allgather") and scalars.is_number(x):
-            result = self._on_number(kind, x, op, root, algorithm)
-        elif foreign.is_jax(x):
-            try:
-                copy = operands.readable(kind, x).copy()
-            except TypeError as problem:
-                self._refuse(kind, problem)
-            result = operands.like(self._collective(kind, copy, op, root, algorithm), x)
-        elif borrowed := foreign.borrow(x):
-            with borrowed.using() as view:
-                self._collective(kind, view, op, root, algorithm)
-        else:
-            with gpu_of(x):
-                self._on_array(kind, result, op, root, algorithm)
-        return cast(T, result)
-
-    def _on_number(self, kind: str, x: Any, op: Any, root: int, algorithm: str = "auto") -> Any:
-        """Run a collective on a number. The algorithm is validated, but has no effect.
-
-        All ranks get the result of a reduction.
-        """
-        if algorithm not in ALGORITHMS:
-            known = ", ".join(ALGORITHMS)
-            unknown = ValueError(f"{kind}: unknown algorithm {algorithm!r}; there are {known}")
-            self._refuse(kind, unknown)
-        if kind == "broadcast":
-            return self.broadcast_object(x, root)
-        if kind == "allgather":
-            return self.allgather_object(x)
-        if type(op) is not str:
-            op = handles.operation(op, None) or op
-        if problem := checks.op_problem(kind, op) or scalars.problem(kind, x, op):
-            self._refuse(kind, problem)
-        slots = scalars.to_slots(x, op, self.size)
-        self._guarded(kind, Communicator._reduce_slots, kind, slots, op, root)
-        result = scalars.from_slots(slots, x, op, self.size)
-        if result is None:
-            return scalars.combine(self.allreduce_object, x, op, self.size)
-        return result
-
-    def _reduce_slots(self, kind: str, slots: Array, op: str, root: int) -> None:
-        """All-reduce the array that encodes a number (scalars.py), in place."""
-        key = ("number", kind, op, root, self.guard.thread)
-        plan = self.plans.get(key)
-        if plan is None:
-            build = plans.in_place(schedule.Call("allreduce", slots.size, slots.itemsize))
-            signature = plans.Signature(kind, op=op, root=root)
-            folds = (slots.dtype, scalars.fold_of(op))
-            plan = plans.make(self, signature, plans.HEADER, build, folds=folds)
-            self.plans.keep(key, plan)
-        self._calls += 1
-        plans.run(self, plan, slots, NOTHING)
-
-    def _on_array(self, kind: str, x: Array, op: str, root: int, algorithm: str) -> None:
-        """Check the arguments, compare the call with the other ranks', and run it in place."""
-        if type(op) is not str:
-            op_name = handles.operation(op, x)  # of an mpi4py operation
-            if op_name:
-                self._collective(kind, x, op_name, root, algorithm)
-                return
-        if checks.needs_c_order(kind, x) and not checks.chunk_problem(kind, x):
-            in_c_order = x.copy()
-            self._collective(kind, in_c_order, op, root, algorithm)
-            x[...] = in_c_order
-            return
-        if self.size > 1:
-            self.guard.enter(kind)
-        try:
-            xp = namespace(x)
-            on_gpu = xp is not np
-            in_memory = self._memory is not None
-            problem = (
-                checks.chunk_problem(kind, x)
-                or checks.array_problem(kind, x, op)
-                or checks.rows_problem(kind, x, self.size)
-                or checks.choice_problem(kind, root, algorithm, self.transport, in_memory, on_gpu)
-            )
-            if problem is not None:
-                self._agree(kind, x, op, root, problem, algorithm)  # raises the problem
-                return
-            if self.size == 1 and op in checks.LOGICAL:
-                x[...] = x != 0
-            if on_gpu:
-                device.collective(self, xp, kind, x, op, root, algorithm)
-                return
-            if self.size == 1:
-                self._agree(kind, x, op, root, None, algorithm)
-                return
-            # Narrower integers are widened by `reducible_copy`.
-            may_overflow = op == "mean" and x.dtype.kind in "iu" and x.itemsize >= 4
-            if may_overflow and self._mean_of_large_integers(kind, x, root, algorithm):
-                return
-            flat = checks.flat(x)
-            reducible = checks.reducible_copy(flat, op)
-            self._run(kind, x, reducible, op, root, algorithm)
-            if reducible is not flat:
-                flat[...] = reducible
-        except BaseException as error:
-            if self.size > 1:
-                self.guard.failed(error)
-            raise
-        finally:
-            if self.size > 1:
-                self.guard.leave()
-
-    def _mean_of_large_integers(self, kind: str, x: Array, root: int, algorithm: str) -> bool:
-        """Take the mean by quotients and remainders if the plain sum may overflow on any rank.
-
-        Returns: whether it did; otherwise `x` is unchanged.
-        """
-        self._agree(kind, x, "mean", root, None, algorithm)
-        with self.guard.nested():
-            may_overflow = np.array([checks.may_overflow(x, self.size)], np.int32)
-            if not self.allreduce(may_overflow, "max")[0]:
-                return False
-            sum_up = partial(self._collective, kind, op="sum", root=root, algorithm=algorithm)
-            checks.integer_mean_into(checks.flat(x), self.size, sum_up)
-            return True
-
-    def _meet(self, kind: str) -> None:
-        """Run a host barrier of this node's ranks, inside a call that they have compared."""
-        memory = self._memory or self.runner.memory
-        assert memory is not None
-        status = memory.native.agree(BARRIER_KEY)
-        if status == node.DONE:
-            return
-        if self._memory is None:
-            memory.raise_failure(status, kind)
-        self._handle_failure(status, kind, None, "", 0, "auto", None)
-
-    def _run(
-        self, kind: str, x: Array, flat: Array, op: str, root: int, algorithm: str, out: int = 0
-    ) -> None:
-        """Compare the call with the other ranks' calls, and run it on `flat`, the elements of `x`.
-
-        out: the address for the result of a reduce-scatter in shared memory; 0 for in place.
-        """
-        self._calls += 1
-        key = checks.key(self.rank, kind, x, op, root, algorithm, None, self.guard.thread)
-        status = self._execute(key, kind, flat, op, root, algorithm, out)
-        if status != node.DONE:
-            self._handle_failure(status, kind, x, op, root, algorithm, None)
-            # It has not raised, so other ranks passed GPU arrays. They retry through host memory.
-            self._run(kind, x, flat, op, root, algorithm, out)
-
-    def _execute(
-        self,
-        key: checks.Key,
-        kind: str,
-        flat: Array,
-        op: str,
-        root: int,
-        algorithm: str,
-        out: int = 0,
-    ) -> int:
-        """Run a collective in shared memory or as a schedule, if all ranks have this key.
-
-        Return its status.
-        """
-        if self._memory is not None and algorithm in ("auto", "node"):
-            kind_code = checks.KINDS.index(kind)
-            dtype_code = FOLD_CODES.get(flat.dtype, checks.BYTES)
-            divisor = self._divisors.get(op, 1)
-            return self._memory.native.collective(
-                kind_code, dtype_code, checks.FOLDS[op], divisor, root, flat, key, self.size, out
-            )
-        return self.runner.run(key, kind, flat, op, root, algorithm)
+        self.dispatch.agree(CallRecord("leave"))
 
     def selection(self) -> cost_model.Selection:
         """Return the shape and constants by which "auto" chooses an algorithm over messages.
@@ -1493,88 +1004,9 @@ class Communicator:
         The first call is collective.
         """
         if self._selection is None:
-            known = None if self._runner is None else self._runner.selection
+            known = None if self._memory or self.size == 1 else self.runner.selection
             self._selection = known or cost_model.agree(self.transport, self.layout)
         return self._selection
-
-    def _agree(
-        self,
-        kind: str,
-        x: Array | None = None,
-        op: str = "",
-        choice: int | str = 0,
-        problem: Exception | None = None,
-        algorithm: str = "auto",
-    ) -> None:
-        """Compare this call with the other ranks' calls.
-
-        All ranks raise if the calls differ or if any rank has a `problem`.
-
-        Args:
-            choice: as for `checks.key`.
-            problem: the error in this rank's arguments, if any.
-        """
-        self._calls += 1
-        if self.size > 1:
-            key = checks.key(self.rank, kind, x, op, choice, algorithm, problem, self.guard.thread)
-            if self._memory is not None:
-                status = self._memory.native.agree(key)
-            else:
-                status = self.runner.agree(key, kind)
-            if status != node.DONE:
-                self._handle_failure(status, kind, x, op, choice, algorithm, problem)
-                if problem is None and namespace(x) is np:
-                    # Other ranks passed GPU arrays. They compare again, with host copies.
-                    self._agree(kind, x, op, choice, problem, algorithm)
-        if problem is not None:
-            self.guard.mark_collective_error(problem)
-            raise problem
-
-    def _handle_failure(
-        self,
-        status: int,
-        kind: str,
-        x: Array | None,
-        op: str,
-        choice: int | str,
-        algorithm: str,
-        problem: Exception | None,
-    ) -> None:
-        """Raise the error of a call that ended with this status.
-
-        It returns in two cases. If this rank has a `problem`, the caller raises that. If all ranks
-        make the same call, but only some on GPUs, arrays go through host memory from then on,
-        including this call's array.
-        """
-        if status == node.NESTED:
-            self._calls -= 1
-            raise nested_error(kind, "a collective")
-        if status != node.MISMATCH:
-            failed_executor = self._memory or self.runner.executor
-            assert isinstance(failed_executor, node.Node | NativeExecutor)
-            try:
-                failed_executor.raise_failure(status, kind)
-            except BaseException as error:
-                # the fast path has not entered the guard, so record the failure here
-                self.guard.failed(error)
-                raise
-        if problem:
-            description = f"{kind}, which failed there: {problem}"
-        else:
-            description = checks.describe(kind, x, op, choice, self.calls, algorithm)
-        if self.guard.thread:
-            description += f" on thread {threading.current_thread().name!r}"
-        key = checks.key(0, kind, x, op, choice, algorithm, problem, self.guard.thread)
-        calls = mismatch.collect(self.transport, description, key)
-        self._mixes_gpu_and_host = calls.differ_only_in_devices
-        if self._mixes_gpu_and_host or problem is not None:
-            return
-        if ulfm.enabled() and len(calls.sides) == 1:
-            raise RankFailed(
-                "all ranks make the same call, but their comparison came out wrong: a rank failed "
-                "in it"
-            )
-        raise RankMismatch(mismatch.report(calls, self.size) + habits.mismatch_advice(calls.sides))
 
     # Deprecated members that released.txt cannot express, since they differ in more than the name.
 

@@ -340,16 +340,9 @@ def exclusive(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[
     @functools.wraps(method)
     def guarded_method(self: Any, /, *arguments: P.args, **named: P.kwargs) -> T:
         """Call the method inside the guard, and tell the guard of any error."""
-        if self.size == 1:
-            return method(self, *arguments, **named)
-        self.guard.enter(call_name)
-        try:
-            return method(self, *arguments, **named)
-        except BaseException as error:
-            self.guard.failed(error)
-            raise
-        finally:
-            self.guard.leave()
+        call = functools.partial(method, **named) if named else method
+        result: T = self.dispatch.guarded(call_name, call, self, *arguments)
+        return result
 
     return guarded_method
 

@@ -75,7 +75,7 @@ def make(mpi_comm: Any) -> Communicator:
     path = transport.broadcast_object(secrets.randbits(40))
     comm = Communicator(transport)
     comm.path = (path,)
-    comm._mpi = mpi_comm
+    comm.program_mpi = mpi_comm
     timeouts.start_guest_watchdog(comm, job_ranks)
     alive = [family for family in _families if family() is not None]
     _families[:] = [*alive, weakref.ref(comm.family)]

@@ -290,7 +290,7 @@ def _start(program: str) -> Communicator:
             duplicate = MPI.COMM_WORLD.Dup()
             _adopt_node(MPI, duplicate)
             world = Communicator(first_transport(duplicate))
-            world._mpi = MPI.COMM_WORLD
+            world.program_mpi = MPI.COMM_WORLD
             timeouts.start_watchdog(world)
     _install_hooks(world)
     _prepare_process(world.rank)
@@ -309,7 +309,7 @@ def _start_program(MPI: Any, name: str) -> Communicator:
         transport = first_transport(named_comm.Dup())
         transport.family.serve_host()
         world = Communicator(transport)
-        world._mpi = named_comm
+        world.program_mpi = named_comm
         timeouts.start_watchdog(world)
     found[index : index + 1] = by_name(found[index], names)
     _job.programs = found
@@ -523,7 +523,7 @@ def _install_hooks(world: Communicator) -> None:
             if survives_failures():
                 is_expected = isinstance(error, RankFailed)  # the others may be in a recovery
             else:
-                is_expected = init()._leave_after_interruption()
+                is_expected = init().dispatch.leave_after_interruption()
             if not is_expected:
                 abort(type(error), error, None)
             return

@@ -15,12 +15,13 @@ import os
 import struct
 import time
 import zlib
+from collections.abc import Callable
 from typing import Protocol
 
 import numpy as np
 
-from hpcai.comm import checks
-from hpcai.comm.borrowed import BufferedReceive
+from hpcai.comm import checks, operands
+from hpcai.comm.borrowed import BorrowedRequest, BufferedReceive
 from hpcai.comm.gpu import messages as gpu
 from hpcai.comm.guard import CallGuard
 from hpcai.comm.protocols import Pending, Transport, start_channel, start_expected
@@ -29,8 +30,9 @@ from hpcai.comm.transport.mpi.requests import NAP_S, YIELD_S
 from hpcai.comm.watchdog import stacks, timeouts
 from hpcai.core import eager
 from hpcai.core.text import counted
-from hpcai.core.xp import Array, copy_into, namespace
+from hpcai.core.xp import Array, copy_into, gpu_of, namespace
 from hpcai.errors import RankMismatch
+from hpcai.ops import foreign
 
 MESSAGE_BYTES = 1 << 30
 """The longest message, in bytes."""
@@ -72,6 +74,7 @@ class MessageComm(Protocol):
     transport: Transport
     guard: CallGuard
     gpu_messages: gpu.GpuMessages
+    messages: list[Message]
 
 
 @eager.methods()
@@ -351,6 +354,38 @@ class GpuReceiveRequest:
 
 
 Message = SendRequest | ReceiveRequest | GpuSendRequest | GpuReceiveRequest | BufferedReceive
+
+
+def begin(
+    comm: MessageComm, start: Callable[..., Message], x: Array, peer: int, lane: int
+) -> Pending:
+    """Start a message, and keep it until it ends: nothing else may keep its array alive."""
+    if type(x) is not np.ndarray:
+        is_receive = start in (irecv, receive)
+        if not is_receive:
+            x = operands.detached(start.__name__, x)
+        borrowed = foreign.borrow(x, writable=is_receive)
+        if borrowed:
+            on_view = begin(comm, start, borrowed.view, peer, lane)
+            if not is_receive:
+                # a copy may be queued, and the caller may drop the array
+                borrowed.give_back()
+            return BorrowedRequest(on_view, borrowed)
+        if foreign.is_jax(x):
+            copy = operands.readable(start.__name__, x).copy()
+            on_copy = begin(comm, start, copy, peer, lane)
+            if is_receive:
+                return BufferedReceive(on_copy, functools.partial(operands.like, copy, x))
+            return on_copy
+    comm.guard.admit(start.__name__)
+    drop_ended(comm.messages)
+    if type(x) is np.ndarray:
+        started = start(comm, x, peer, lane)
+    else:
+        with gpu_of(x):
+            started = start(comm, x, peer, lane)
+    comm.messages.append(started)
+    return started
 
 
 def drop_ended(messages: list[Message]) -> None:

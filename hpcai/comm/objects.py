@@ -10,12 +10,13 @@ from __future__ import annotations
 import operator
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Protocol, cast
+from typing import Any, cast
 
 import numpy as np
 
-from hpcai.comm import pickles
-from hpcai.comm.protocols import Transport
+from hpcai.comm import checks, pickles
+from hpcai.comm.checks import CallRecord
+from hpcai.comm.executors.dispatch import Dispatch
 from hpcai.comm.transport import tree
 from hpcai.comm.transport.tree import LENGTH_BYTES
 from hpcai.core.integers import round_up
@@ -47,83 +48,102 @@ MAX_EXTREME = 1 << 62
 """Integers from this magnitude on are pickled."""
 
 
-class Collective(Protocol):
-    """Runs the array collectives of which one call on Python values consists."""
-
-    def __call__(
-        self, kind: str, x: Array, op: str = "", root: int = 0, *, opens: bool = False
-    ) -> None:
-        """Run a collective on the flat array x.
-
-        opens: it is the first, and compares the ranks' calls.
-        """
+def _begin(dispatch: Dispatch, kind: str, root: int = 0) -> CallRecord:
+    """Check the root, count the call, and return what its first collective compares."""
+    dispatch.check(kind, checks.root_problem(kind, root, dispatch.size))
+    dispatch.checked_calls += 1
+    return CallRecord(kind, choice=int(root))
 
 
-def broadcast(transport: Transport, collective: Collective, value: Any, root: int) -> Any:
-    """Return the root's value, or its `Failure`."""
+def _run(
+    dispatch: Dispatch, kind: str, x: Array, op: str = "", root: int = 0, outer: Any = None
+) -> None:
+    dispatch.run(CallRecord(kind, x, op, int(root)), x, outer)
+
+
+def _unless_failed(dispatch: Dispatch, result: Any) -> Any:
+    """Return a result, or raise the error that has replaced it on all ranks."""
+    if type(result) is pickles.Failure:
+        dispatch.guard.mark_collective_error(result.error)
+        raise result.error
+    return result
+
+
+def broadcast(dispatch: Dispatch, value: Any, root: int, kind: str = "broadcast_object") -> Any:
+    """Return the root's value. kind: the call that needs it."""
+    call = _begin(dispatch, kind, root)
     raw: bytes | memoryview
-    raw = pickles.pickled_or_failure(value, "broadcast_object") if transport.rank == root else b""
-    raw = _broadcast_bytes(collective, raw, root, opens=True)
-    return pickles.unpickled(raw, "broadcast_object", transport.ranks[root])
+    raw = pickles.pickled_or_failure(value, "broadcast_object") if dispatch.rank == root else b""
+    raw = _broadcast_bytes(dispatch, raw, root, outer=call)
+    value = pickles.unpickled(raw, "broadcast_object", dispatch.transport.ranks[root])
+    return _unless_failed(dispatch, value)
 
 
-def gather(transport: Transport, collective: Collective, value: Any, root: int) -> Any:
+def gather(dispatch: Dispatch, value: Any, root: int) -> Any:
     """Return the values on the root, and None elsewhere.
 
-    If a rank cannot pickle its value, all ranks return the `Failure` of the lowest such rank.
+    If a rank cannot pickle its value, all ranks raise the error of the lowest such rank.
     """
-    failed_rank = np.array([transport.size], np.int64)  # `size` stands for none
+    call = _begin(dispatch, "gather_object", root)
+    failed_rank = np.array([dispatch.size], np.int64)  # `size` stands for none
     try:
         raw = pickles.pickled(value, "gather_object")
     except UsageError as error:
         raw = pickles.pickled(pickles.Failure(error), "gather_object")
-        failed_rank[0] = transport.rank
-    collective("allreduce", failed_rank, "min", opens=True)
+        failed_rank[0] = dispatch.rank
+    _run(dispatch, "allreduce", failed_rank, "min", outer=call)
     lowest_failed_rank = int(failed_rank[0])
-    if lowest_failed_rank < transport.size:
-        return pickles.unpickled(
-            _broadcast_bytes(collective, raw, lowest_failed_rank), "gather_object"
-        )
-    parts = tree.gather_bytes(transport, raw, root)
+    if lowest_failed_rank < dispatch.size:
+        failure = _broadcast_bytes(dispatch, raw, lowest_failed_rank)
+        return _unless_failed(dispatch, pickles.unpickled(failure, "gather_object"))
+    parts = tree.gather_bytes(dispatch.transport, raw, int(root))
     if parts is None:
         return None
     return [
         pickles.unpickled(part, "gather_object", rank)
-        for rank, part in zip(transport.ranks, parts, strict=True)
+        for rank, part in zip(dispatch.transport.ranks, parts, strict=True)
     ]
 
 
-def allreduce(
-    transport: Transport, collective: Collective, value: Any, combine: Callable[[Any, Any], Any]
-) -> Any:
-    """Return the combined value, or a `Failure`.
+def allreduce(dispatch: Dispatch, value: Any, combine: Callable[[Any, Any], Any]) -> Any:
+    """Return the combined value.
 
     Rank 0 computes it and sends it to all, so it is the same on all. Votes need only the opening,
     which finds the maximum and the minimum of bools and integers.
     """
+    if not callable(combine):
+        expected = "allreduce_object expected a function of two values, such as max"
+        dispatch.check("allreduce_object", TypeError(f"{expected}, got {combine!r}"))
+    call = _begin(dispatch, "allreduce_object")
     row = _row_of_extremes(value, combine)
     number = 0 if row < 0 else int(value)
     # The maximum of the negated values gives the minimum, so one all-reduce finds both.
     maxima = np.array([row, -row, number, -number], np.int64)
-    collective("allreduce", maxima, "max", opens=True)
+    _run(dispatch, "allreduce", maxima, "max", outer=call)
     max_row, negated_min_row, largest, negated_smallest = maxima.tolist()
     all_have_this_row = max_row == -negated_min_row
     if all_have_this_row and row >= 0:
         is_minimum = row % 2
         return type(value)(-negated_smallest if is_minimum else largest)
     raw = pickles.pickled_or_failure(value, "allreduce_object")
-    raw = tree.reduce_bytes(transport, raw, partial(pickles.combined, combine))
-    return pickles.unpickled(_broadcast_bytes(collective, raw, 0), "allreduce_object")
+    raw = tree.reduce_bytes(dispatch.transport, raw, partial(pickles.combined, combine))
+    value = pickles.unpickled(_broadcast_bytes(dispatch, raw, 0), "allreduce_object")
+    return _unless_failed(dispatch, value)
 
 
-def allgather(transport: Transport, collective: Collective, raw: bytes) -> list[Any]:
-    """Return the values of all ranks' pickles.
+def allgather(dispatch: Dispatch, value: Any) -> list[Any]:
+    """Return the values of all ranks.
 
     Raises: UsageError on all ranks if together they are too long.
     """
-    heads = np.zeros(transport.size, HEAD)
-    heads[transport.rank] = len(raw), raw[:INLINE_BYTES].ljust(INLINE_BYTES)
-    collective("allgather", heads, opens=True)
+    try:
+        raw = pickles.pickled(value, "allgather_object")
+    except UsageError as problem:
+        dispatch.check("allgather_object", problem)
+    call = _begin(dispatch, "allgather_object")
+    heads = np.zeros(dispatch.size, HEAD)
+    heads[dispatch.rank] = len(raw), raw[:INLINE_BYTES].ljust(INLINE_BYTES)
+    _run(dispatch, "allgather", heads, outer=call)
     lengths = heads["length"].tolist()
     total = sum(lengths)
     if total >= MAX_GATHERED_BYTES:
@@ -132,8 +152,8 @@ def allgather(transport: Transport, collective: Collective, raw: bytes) -> list[
             "use arrays, gather_object or broadcast_object"
         )
     rest_lengths = [max(0, length - INLINE_BYTES) for length in lengths]
-    rests = _gather_rests(collective, transport.rank, raw[INLINE_BYTES:], rest_lengths)
-    parts = zip(transport.ranks, lengths, heads["inline"].tolist(), rests, strict=True)
+    rests = _gather_rests(dispatch, dispatch.rank, raw[INLINE_BYTES:], rest_lengths)
+    parts = zip(dispatch.transport.ranks, lengths, heads["inline"].tolist(), rests, strict=True)
     return [
         pickles.unpickled(inline[:length] + rest, "allgather_object", rank)
         for rank, length, inline, rest in parts
@@ -150,7 +170,7 @@ def _row_of_extremes(value: Any, combine: Callable[[Any, Any], Any]) -> int:
 
 
 def _broadcast_bytes(
-    collective: Collective, raw: bytes, root: int, opens: bool = False
+    dispatch: Dispatch, raw: bytes, root: int, outer: CallRecord | None = None
 ) -> memoryview:
     """Return the root's bytes.
 
@@ -158,19 +178,19 @@ def _broadcast_bytes(
     """
     inline = raw[:ROOT_INLINE_BYTES].ljust(ROOT_INLINE_BYTES)
     head = bytearray(len(raw).to_bytes(LENGTH_BYTES, "little") + inline)
-    collective("broadcast", np.frombuffer(head, np.uint8), root=root, opens=opens)
+    _run(dispatch, "broadcast", np.frombuffer(head, np.uint8), root=root, outer=outer)
     length = int.from_bytes(head[:LENGTH_BYTES], "little")
     if length <= ROOT_INLINE_BYTES:
         return memoryview(head)[LENGTH_BYTES : LENGTH_BYTES + length]
     buffer = _padded_zeros(length)
     if len(raw) == length:  # true on the root, and harmless elsewhere
         buffer[:length] = np.frombuffer(raw, np.uint8)
-    collective("broadcast", buffer, root=root)
+    _run(dispatch, "broadcast", buffer, root=root)
     return buffer.data[:length]
 
 
 def _gather_rests(
-    collective: Collective, rank: int, local_rest: bytes, lengths: list[int]
+    dispatch: Dispatch, rank: int, local_rest: bytes, lengths: list[int]
 ) -> list[bytes]:
     """Return every rank's bytes.
 
@@ -184,9 +204,9 @@ def _gather_rests(
     joined = _padded_zeros(starts[-1])
     joined[starts[rank] : starts[rank + 1]] = np.frombuffer(local_rest, np.uint8)
     if len(holders) == 1:
-        collective("broadcast", joined, root=holders[0])
+        _run(dispatch, "broadcast", joined, root=holders[0])
     else:
-        collective("allreduce", joined.view(np.uint64), "sum")
+        _run(dispatch, "allreduce", joined.view(np.uint64), "sum")
     return [
         joined[start : start + length].tobytes()
         for start, length in zip(starts, lengths, strict=False)

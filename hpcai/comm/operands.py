@@ -24,7 +24,7 @@ def warn(message: str) -> None:
     """Warn at the line that called the communicator."""
     frame = sys._getframe()
     level = 1
-    while frame.f_back and frame.f_globals.get("__package__") == __package__:
+    while frame.f_back and frame.f_globals.get("__name__", "").startswith("hpcai.comm."):
         frame = frame.f_back
         level += 1
     warnings.warn(message, stacklevel=level)
@@ -132,18 +132,6 @@ def chunk_shape(out: Any, source: Array, chunk: slice) -> tuple[int, ...]:
     return view.shape
 
 
-def is_plain_pair(out: Any, x: Any) -> bool:
-    """Return whether both are flat, aligned and contiguous numpy arrays that do not overlap."""
-    if type(x) is not np.ndarray or type(out) is not np.ndarray or x.ndim != 1 or out.ndim != 1:
-        return False
-    return (
-        x.flags.c_contiguous
-        and x.flags.aligned
-        and out.flags.carray
-        and not np.may_share_memory(x, out)
-    )
-
-
 def store(out: Any, values: Array) -> None:
     """Write the values to an `out` that has been checked."""
     if borrowed := foreign.borrow(out):
@@ -158,6 +146,8 @@ def copy_to_out(kind: str, out: Any, x: Any) -> None:
 
     Raises: TypeError, ValueError.
     """
+    if x is out and type(x) is np.ndarray and x.flags.writeable:
+        return
     source = readable(kind, x)
     checked_out(kind, out, source.shape, source.dtype)
     store(out, source)

@@ -1,21 +1,21 @@
 """The input and the result of out-of-place calls (rooted_calls.py, uneven_calls.py).
 
-Those calls run as plans (plans.py) on host memory. They check arguments when they make a plan, so a
+Those calls run as plans on host memory. They check arguments when they make a plan, so a
 cached plan proves them valid.
 """
 
 from __future__ import annotations
 
-from typing import Any, NoReturn
+from typing import Any
 
 import numpy as np
 
 from hpcai.comm import operands
-from hpcai.comm.plans import PlanningComm
+from hpcai.comm.executors.dispatch import Dispatch
 from hpcai.core.xp import Array
 
 
-def source_of(comm: PlanningComm, kind: str, x: Any) -> Array:
+def source_of(dispatch: Dispatch, kind: str, x: Any) -> Array:
     """Return the input as a numpy array that a schedule can read."""
     if type(x) is np.ndarray:
         flags = x.flags
@@ -24,11 +24,12 @@ def source_of(comm: PlanningComm, kind: str, x: Any) -> Array:
     try:
         return operands.on_host(kind, x)
     except operands.PROBLEMS as problem:
-        refuse(comm, kind, problem)
+        dispatch.check(kind, problem)
+        raise
 
 
 def result_for(
-    comm: PlanningComm,
+    dispatch: Dispatch,
     kind: str,
     shape: tuple[int, ...],
     source: Array,
@@ -49,7 +50,7 @@ def result_for(
         try:
             view = operands.checked_out(kind, out, shape, dtype)
         except operands.PROBLEMS as problem:
-            refuse(comm, kind, problem)
+            dispatch.check(kind, problem)
     if type(view) is np.ndarray and view.flags.carray:
         # This test takes a tenth of the time of `may_share_memory`.
         are_apart = view.base is None and source.base is None and view is not source
@@ -65,15 +66,3 @@ def as_returned(result: Array, x: Any, out: Any) -> Any:
     if result is not out and result.flags.owndata:  # else it is a view of `out`
         operands.store(out, result)
     return out
-
-
-def check(comm: PlanningComm, kind: str, problem: Exception | None) -> None:
-    """Refuse the call if there is a problem."""
-    if problem is not None:
-        refuse(comm, kind, problem)
-
-
-def refuse(comm: PlanningComm, kind: str, problem: Exception) -> NoReturn:
-    """Raise this rank's problem. The other ranks raise RankMismatch."""
-    comm._agree(kind, problem=problem)
-    raise problem

@@ -12,11 +12,10 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from hpcai.comm import plans
 from hpcai.comm.algorithms.schedule import Call
+from hpcai.comm.executors.dispatch import PADDED, Dispatch
 from hpcai.comm.plan_cache import Plan
-from hpcai.comm.plans import PlanningComm
-from hpcai.comm.runner import NOTHING
+from hpcai.comm.runner import NOTHING, ordinary
 from hpcai.core.xp import Array
 
 TAG_SHIFT = 55
@@ -34,21 +33,21 @@ def tag(largest_count: int, has_changed: bool) -> int:
     return largest_count.bit_length() << TAG_SHIFT | (CHANGED if has_changed else 0)
 
 
-def capacity(comm: PlanningComm, tagged: list[int], row_bytes: int) -> int:
+def capacity(dispatch: Dispatch, tagged: list[int], row_bytes: int) -> int:
     """Return the rows of a padded part; 0 if the parts travel as they are.
 
     tagged: a count from each rank.
     """
-    if comm.size == 1 or max(tagged) < CHANGED:
+    if dispatch.size == 1 or max(tagged) < CHANGED:
         return 0
     max_bit_length = max(count & ~CHANGED for count in tagged) >> TAG_SHIFT
     rows = 1 << max_bit_length
-    limit = min(MAX_BYTES, BYTES_PER_NODE * len(comm.runner.layout.nodes))
-    return rows if comm.size * rows * row_bytes <= limit else 0
+    limit = min(MAX_BYTES, BYTES_PER_NODE * len(dispatch.runner.layout.nodes))
+    return rows if dispatch.size * rows * row_bytes <= limit else 0
 
 
 def allgather(
-    comm: PlanningComm,
+    dispatch: Dispatch,
     opening: Plan,
     rows: int,
     source: Array,
@@ -56,13 +55,13 @@ def allgather(
     result: Array,
 ) -> None:
     """Concatenate all ranks' sources in `result`. rows: the capacity."""
-    slots = np.zeros((comm.size, rows, *source.shape[1:]), source.dtype)
-    slots[comm.rank, : len(source)] = source
-    _exchange(comm, opening, "allgather", slots, received, result)
+    slots = np.zeros((dispatch.size, rows, *source.shape[1:]), source.dtype)
+    slots[dispatch.rank, : len(source)] = source
+    _exchange(dispatch, opening, "allgather", slots, received, result)
 
 
 def alltoall(
-    comm: PlanningComm,
+    dispatch: Dispatch,
     opening: Plan,
     rows: int,
     source: Array,
@@ -71,16 +70,16 @@ def alltoall(
     result: Array,
 ) -> None:
     """Concatenate all ranks' parts for this rank in `result`. rows: the capacity."""
-    slots = np.zeros((comm.size, rows, *source.shape[1:]), source.dtype)
+    slots = np.zeros((dispatch.size, rows, *source.shape[1:]), source.dtype)
     start = 0
     for rank, count in enumerate(sent):
         slots[rank, :count] = source[start : start + count]
         start += count
-    _exchange(comm, opening, "alltoall", slots, received, result)
+    _exchange(dispatch, opening, "alltoall", slots, received, result)
 
 
 def _exchange(
-    comm: PlanningComm,
+    dispatch: Dispatch,
     opening: Plan,
     kind: str,
     slots: Array,
@@ -95,11 +94,11 @@ def _exchange(
         received: the true number of rows from each rank.
     """
     key = ("padded", opening.digest, slots.shape[1])
-    plan = comm.plans.get(key)
+    plan = dispatch.plans.get(key)
     if plan is None:
-        build = plans.in_place(Call(kind, math.prod(slots.shape), slots.itemsize))
-        plan = comm.plans.keep(key, plans.make(comm, opening.signature, plans.PADDED, build))
-    plans.run(comm, plan, slots, NOTHING)
+        build = ordinary(Call(kind, math.prod(slots.shape), slots.itemsize))
+        plan = dispatch.plans.keep(key, dispatch.plan(opening.call, PADDED, build))
+    dispatch.run_plan(plan, slots, NOTHING)
     start = 0
     for rank, count in enumerate(received):
         result[start : start + count] = slots[rank, :count]

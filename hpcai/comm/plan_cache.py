@@ -27,19 +27,19 @@ class RoutineCompiler(Protocol):
 
 
 class Plan(NamedTuple):
-    """One rank's part in a call, or in a phase of one (plans.py).
+    """One rank's part in a call, or in a phase of one (dispatch.py).
 
     Attributes:
         routine: what the executor runs; None if there is nothing to send.
         steps: how many it has.
-        signature, digest: what the ranks compare in a phase, and its hash.
+        call, digest: what the ranks compare in a phase, and its hash.
         details: anything else that the call caches.
         extra_steps: the steps that would take as much memory as its tables of all ranks.
     """
 
     routine: Any
     steps: int = 0
-    signature: Any = None
+    call: Any = None
     digest: int = 0
     details: Any = None
     extra_steps: int = 0

@@ -9,13 +9,14 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.comm import checks, objects, plans
+from hpcai.comm import checks, objects
 from hpcai.comm.algorithms import rooted
 from hpcai.comm.algorithms.schedule import Call
-from hpcai.comm.out_of_place import as_returned, check, result_for, source_of
+from hpcai.comm.checks import CallRecord, template
+from hpcai.comm.executors.dispatch import DATA, HEADER, Dispatch
+from hpcai.comm.out_of_place import as_returned, result_for, source_of
 from hpcai.comm.plan_cache import Plan
-from hpcai.comm.plans import DATA, HEADER, PlanningComm, Signature
-from hpcai.comm.runner import NOTHING, call_of
+from hpcai.comm.runner import NOTHING, built_by, call_of, ordinary
 from hpcai.comm.transport.mpi import handles
 from hpcai.core.xp import Array
 from hpcai.ops import foreign
@@ -27,29 +28,35 @@ MAX_DESCRIPTIONS = 1024
 """A communicator's cache of those descriptions is cleared at this size."""
 
 
-def reduce(comm: PlanningComm, x: Any, op: Any, root: int, out: Any) -> Any:
-    """As Communicator.reduce, for arrays."""
-    source = source_of(comm, "reduce", x)
+def reduce(dispatch: Dispatch, allreduce: Any, x: Any, op: Any, root: int, out: Any) -> Any:
+    """As Communicator.reduce, for arrays. allreduce: the communicator's."""
+    source = source_of(dispatch, "reduce", x)
     if type(op) is not str:
         op = handles.operation(op, source) or op
-        check(comm, "reduce", checks.op_problem("reduce", op))
+        dispatch.check("reduce", checks.op_problem("reduce", op))
     if type(root) is not int:
-        root = _checked_root(comm, "reduce", root)
-    key = ("reduce", source.shape, source.dtype, op, root, comm.guard.thread)
-    plan = comm.plans.get(key) or comm.plans.keep(key, _plan_reduce(comm, source, op, root))
-    result = result_for(comm, "reduce", source.shape, source, out) if comm.rank == root else NOTHING
-    comm._calls += 1
-    plans.run(comm, plan, result, source, source)
+        root = _checked_root(dispatch, "reduce", root)
+    key = ("reduce", source.shape, source.dtype, op, root, dispatch.guard.thread)
+    plan = dispatch.plans.get(key) or dispatch.plans.keep(
+        key, _plan_reduce(dispatch, source, op, root)
+    )
+    result = (
+        result_for(dispatch, "reduce", source.shape, source, out)
+        if dispatch.rank == root
+        else NOTHING
+    )
+    dispatch.checked_calls += 1
+    dispatch.run_plan(plan, result, source, source)
     needs_conversion = plan.details
     if needs_conversion:
-        with comm.guard.nested():
-            total = comm.allreduce(source.copy(), op)
-        if comm.rank == root:
+        with dispatch.guard.nested():
+            total = allreduce(source.copy(), op)
+        if dispatch.rank == root:
             result[...] = total
-    return as_returned(result, x, out) if comm.rank == root else None
+    return as_returned(result, x, out) if dispatch.rank == root else None
 
 
-def _plan_reduce(comm: PlanningComm, source: Array, op: str, root: int) -> Plan:
+def _plan_reduce(dispatch: Dispatch, source: Array, op: str, root: int) -> Plan:
     """Return the plan of a reduce, whose details say whether the values must be converted.
 
     If so, the plan only compares the calls, and an all-reduce follows.
@@ -59,39 +66,43 @@ def _plan_reduce(comm: PlanningComm, source: Array, op: str, root: int) -> Plan:
         checks.type_problem("reduce", source)
         or checks.op_problem("reduce", op)
         or checks.fold_problem("reduce", dtype, op)
-        or checks.root_problem("reduce", root, comm.size)
+        or checks.root_problem("reduce", root, dispatch.size)
     )
-    check(comm, "reduce", problem)
-    call = call_of("reduce", source, op, root, comm.size)
+    dispatch.check("reduce", problem)
+    call = call_of("reduce", source, op, root, dispatch.size)
     is_logical = dtype.kind == "b" or op in checks.LOGICAL
     is_integer_mean = op == "mean" and dtype.kind in "iu"
     needs_conversion = call.widens or is_logical or is_integer_mean
-    build = plans.in_place(Call("agree")) if needs_conversion else plans.by(rooted.reduce, call)
-    signature = Signature("reduce", source.shape, dtype, op, root)
+    build = ordinary(Call("agree")) if needs_conversion else built_by(rooted.reduce, call)
+    record = CallRecord("reduce", template(source.shape, dtype), op, root)
     folds = (dtype, checks.FOLD_NAMES[op])
-    return plans.make(comm, signature, DATA, build, details=needs_conversion, folds=folds)
+    return dispatch.plan(record, DATA, build, details=needs_conversion, folds=folds)
 
 
-def gather(comm: PlanningComm, x: Any, root: int, out: Any) -> Any:
+def gather(dispatch: Dispatch, x: Any, root: int, out: Any) -> Any:
     """As Communicator.gather, for arrays."""
-    source = source_of(comm, "gather", x)
+    source = source_of(dispatch, "gather", x)
     if type(root) is not int:
-        root = _checked_root(comm, "gather", root)
-    key = ("gather", source.shape, source.dtype, root, comm.guard.thread)
-    plan = comm.plans.get(key) or comm.plans.keep(key, _plan_gather(comm, source, root))
-    result = result_for(comm, "gather", plan.details, source, out) if comm.rank == root else NOTHING
-    comm._calls += 1
-    plans.run(comm, plan, result, source, source)
-    return as_returned(result, x, out) if comm.rank == root else None
+        root = _checked_root(dispatch, "gather", root)
+    key = ("gather", source.shape, source.dtype, root, dispatch.guard.thread)
+    plan = dispatch.plans.get(key) or dispatch.plans.keep(key, _plan_gather(dispatch, source, root))
+    result = (
+        result_for(dispatch, "gather", plan.details, source, out)
+        if dispatch.rank == root
+        else NOTHING
+    )
+    dispatch.checked_calls += 1
+    dispatch.run_plan(plan, result, source, source)
+    return as_returned(result, x, out) if dispatch.rank == root else None
 
 
-def _plan_gather(comm: PlanningComm, source: Array, root: int) -> Plan:
+def _plan_gather(dispatch: Dispatch, source: Array, root: int) -> Plan:
     """Return the plan of a gather, whose details are the shape of the result."""
-    check(comm, "gather", checks.type_problem("gather", source))
-    check(comm, "gather", checks.root_problem("gather", root, comm.size))
-    signature = Signature("gather", source.shape, source.dtype, root=root)
-    build = plans.by(rooted.gather, source.nbytes, root)
-    return plans.make(comm, signature, DATA, build, details=(comm.size, *source.shape))
+    dispatch.check("gather", checks.type_problem("gather", source))
+    dispatch.check("gather", checks.root_problem("gather", root, dispatch.size))
+    record = CallRecord("gather", template(source.shape, source.dtype), choice=root)
+    build = built_by(rooted.gather, source.nbytes, root)
+    return dispatch.plan(record, DATA, build, details=(dispatch.size, *source.shape))
 
 
 class Part(NamedTuple):
@@ -102,31 +113,35 @@ class Part(NamedTuple):
     library: str
 
 
-def scatter(comm: PlanningComm, x: Any, root: int, out: Any) -> Any:
+def scatter(dispatch: Dispatch, x: Any, root: int, out: Any) -> Any:
     """As Communicator.scatter."""
     if type(root) is not int:
-        root = _checked_root(comm, "scatter", root)
-    key = ("scatter", root, comm.guard.thread)
-    opening = comm.plans.get(key) or comm.plans.keep(key, _plan_description(comm, root))
+        root = _checked_root(dispatch, "scatter", root)
+    key = ("scatter", root, dispatch.guard.thread)
+    opening = dispatch.plans.get(key) or dispatch.plans.keep(key, _plan_description(dispatch, root))
     source = NOTHING
     part = None
     header = opening.details  # one int64, in which the root broadcasts its description's digest
-    if comm.rank == root:
-        source = source_of(comm, "scatter", x)
-        if source.shape[:1] != (comm.size,) or source.dtype.hasobject:
-            check(comm, "scatter", checks.type_problem("scatter", source))
-            check(comm, "scatter", checks.rows_problem("scatter", source, comm.size))
+    if dispatch.rank == root:
+        source = source_of(dispatch, "scatter", x)
+        if source.shape[:1] != (dispatch.size,) or source.dtype.hasobject:
+            dispatch.check("scatter", checks.type_problem("scatter", source))
+            dispatch.check("scatter", checks.rows_problem("scatter", source, dispatch.size))
         library = "numpy" if x is source else foreign.library_of(x)
         part, header[0] = _describe_part(source.shape, source.dtype, library)
-    comm._calls += 1
-    plans.run(comm, opening, header, NOTHING)
+    dispatch.checked_calls += 1
+    dispatch.run_plan(opening, header, NOTHING)
     digest = header.item()
-    part = comm.plans.descriptions.get(digest) or _learn_description(comm, digest, part, root)
+    part = dispatch.plans.descriptions.get(digest) or _learn_description(
+        dispatch, digest, part, root
+    )
     data_key = (key, digest)
-    plan = comm.plans.get(data_key) or comm.plans.keep(data_key, _plan_scatter(comm, part, root))
-    result = result_for(comm, "scatter", part.shape, source, out, part.dtype)
-    plans.run(comm, plan, result, source)
-    if out is None and comm.rank != root:
+    plan = dispatch.plans.get(data_key) or dispatch.plans.keep(
+        data_key, _plan_scatter(dispatch, part, root)
+    )
+    result = result_for(dispatch, "scatter", part.shape, source, out, part.dtype)
+    dispatch.run_plan(plan, result, source)
+    if out is None and dispatch.rank != root:
         return foreign.in_library(result, part.library)
     return as_returned(result, x, out)
 
@@ -139,32 +154,32 @@ def _describe_part(shape: tuple[int, ...], dtype: np.dtype, library: str) -> tup
     return part, int.from_bytes(digest, "little", signed=True)
 
 
-def _learn_description(comm: PlanningComm, digest: int, part: Part | None, root: int) -> Part:
+def _learn_description(dispatch: Dispatch, digest: int, part: Part | None, root: int) -> Part:
     """Broadcast, cache and return the root's `part`, which is None on the other ranks.
 
     All ranks have seen the same digests, so all lack it.
     """
-    known = comm.plans.descriptions
+    known = dispatch.plans.descriptions
     if len(known) >= MAX_DESCRIPTIONS:
         known.clear()
-    collective = comm._collective_of("scatter", root)
-    learned: Part = objects.broadcast(comm.transport, collective, part, root)
+    learned: Part = objects.broadcast(dispatch, part, root, "scatter")
     known[digest] = learned
     return learned
 
 
-def _plan_description(comm: PlanningComm, root: int) -> Plan:
+def _plan_description(dispatch: Dispatch, root: int) -> Plan:
     """Return the plan that broadcasts a description's digest, whose details are its buffer."""
-    _checked_root(comm, "scatter", root)  # raises if it is invalid
-    build = plans.in_place(Call("broadcast", 1, DIGEST_BYTES, root=root))
-    return plans.make(comm, Signature("scatter", root=root), HEADER, build, np.zeros(1, np.int64))
+    _checked_root(dispatch, "scatter", root)  # raises if it is invalid
+    build = ordinary(Call("broadcast", 1, DIGEST_BYTES, root=root))
+    return dispatch.plan(CallRecord("scatter", choice=root), HEADER, build, np.zeros(1, np.int64))
 
 
-def _plan_scatter(comm: PlanningComm, part: Part, root: int) -> Plan:
-    build = plans.by(rooted.scatter, math.prod(part.shape) * part.dtype.itemsize, root)
-    return plans.make(comm, Signature("scatter", part.shape, part.dtype, root=root), DATA, build)
+def _plan_scatter(dispatch: Dispatch, part: Part, root: int) -> Plan:
+    build = built_by(rooted.scatter, math.prod(part.shape) * part.dtype.itemsize, root)
+    record = CallRecord("scatter", template(part.shape, part.dtype), choice=root)
+    return dispatch.plan(record, DATA, build)
 
 
-def _checked_root(comm: PlanningComm, kind: str, root: Any) -> int:
-    check(comm, kind, checks.root_problem(kind, root, comm.size))
+def _checked_root(dispatch: Dispatch, kind: str, root: Any) -> int:
+    dispatch.check(kind, checks.root_problem(kind, root, dispatch.size))
     return int(root)

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import Any
 
 import numpy as np
 
 from hpcai.comm import checks, cost_model, links
-from hpcai.comm.algorithms import compressed, table
+from hpcai.comm.algorithms import compressed, out_of_place, table
 from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.algorithms.lossless import LinkCoder
-from hpcai.comm.algorithms.schedule import Call, Pacing, Schedule
+from hpcai.comm.algorithms.schedule import Builder, Call, Pacing, Schedule, split
 from hpcai.comm.executors import native as native_executor
 from hpcai.comm.executors import on_node
 from hpcai.comm.executors.native import NativeExecutor
@@ -31,6 +32,9 @@ F32 = np.dtype(np.float32)
 
 ONLY_COMPARED = 2
 """Added to the first number of a key, so that a call that is only compared has its own digest."""
+
+WITH_OUT = 1
+"""Changes the digest under which the fast path finds a call, as in network/python.cpp."""
 
 CODED_DIGEST = 0x636F_6465_645F_5F5F
 """Changes the digest of a coded call, so that no rank can mistake a frame for plain bytes."""
@@ -269,10 +273,28 @@ class Runner:
             schedule = self.schedule(call, algorithm, pacing)
             assert arrays[-1] is not None
             routine = Routine(schedule, arrays[-1].dtype, checks.FOLD_NAMES[op], way.link)
-            plan = self._plans.keep(digest, Plan.of(executor, routine))
+            plan = Plan.of(executor, routine)
             if way.has_fast_path and isinstance(call, Call) and executor.native is not None:
                 executor.native.add_fast_path(digest, plan.routine)
+                plan = plan._replace(details=(call, algorithm, pacing, routine[1:]))
+            self._plans.keep(digest, plan)
         return executor.run(plan.routine, digest, arrays, name, random_key)
+
+    def plan_out(self, key: checks.Key) -> None:
+        """Give a call that has the fast path in place one with `out` too."""
+        digest = checks.digest(key)
+        in_place = self._plans.get(digest)
+        if in_place is None or not in_place.details or (digest, "out") in self._plans:
+            return
+        call, algorithm, pacing, folds = in_place.details
+        chunk = split(call.length, self.layout.size, self.transport.rank)
+        built = self.schedule(call._replace(has_source=True), algorithm, pacing)
+        rewritten = out_of_place.rewrite(built, call, call.array.elements(chunk, call.itemsize))
+        plan = Plan(None)
+        if rewritten is not None:
+            plan = Plan.of(self.executor, Routine(rewritten, *folds))
+            self.executor.native.add_fast_path(digest ^ WITH_OUT, plan.routine)
+        self._plans.keep((digest, "out"), plan)
 
     def _run_library(self, x: Array, op: str) -> None:
         """Run MPI_Allreduce, and unify NaNs.
@@ -283,3 +305,32 @@ class Runner:
         native.in_default_float_mode(self.transport.library_allreduce, x, op)
         if op in ("sum", "mean", "prod") and x.dtype.kind not in "iu":
             native.unify_nans(x)
+
+
+Build = Callable[[Runner], Schedule]
+
+
+def built_by(algorithm: Callable[..., None], *arguments: Any) -> Build:
+    """Return a `Build` that calls `algorithm(builder, layout, rank, *arguments)`."""
+
+    def build(runner: Runner) -> Schedule:
+        builder = Builder(runner.pacing)
+        algorithm(builder, runner.layout, runner.transport.rank, *arguments)
+        return builder.finish(widens=False)
+
+    return build
+
+
+def ordinary(call: Call) -> Build:
+    """Return the `Build` of an ordinary collective."""
+
+    def on_one_node(builder: Builder, layout: NodeLayout, rank: int) -> None:
+        builder.on_node(call.kind, call.array, call.itemsize, layout.size, call.root)
+        builder.check()
+
+    def build(runner: Runner) -> Schedule:
+        if len(runner.layout.nodes) == 1:
+            return built_by(on_one_node)(runner)
+        return runner.schedule(call, "auto", runner.pacing)
+
+    return build

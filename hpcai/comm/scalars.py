@@ -13,6 +13,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.comm import checks
+from hpcai.comm.algorithms.schedule import Call
+from hpcai.comm.executors.dispatch import HEADER, Dispatch
+from hpcai.comm.runner import NOTHING, ordinary
+from hpcai.comm.transport.mpi import handles
+from hpcai.core.environment import ALGORITHMS
 from hpcai.core.xp import Array, bfloat16
 
 EXACT_LIMIT = 1 << 53
@@ -70,6 +76,42 @@ COMBINE: dict[str, Callable[[Any, Any], Any]] = {
 def is_number(x: Any) -> bool:
     """Return whether `x` is a number or a bool, of Python or numpy."""
     return isinstance(x, _TYPES) and not isinstance(x, np.timedelta64)
+
+
+def collective(comm: Any, kind: str, x: Any, op: Any, root: int, algorithm: str = "auto") -> Any:
+    """Run a communicator's collective on a number. The algorithm is checked, but has no effect.
+
+    All ranks get the result of a reduction.
+    """
+    dispatch = comm.dispatch
+    if algorithm not in ALGORITHMS:
+        known = ", ".join(ALGORITHMS)
+        unknown = ValueError(f"{kind}: unknown algorithm {algorithm!r}; there are {known}")
+        dispatch.refuse(kind, unknown)
+    if kind == "broadcast":
+        return comm.broadcast_object(x, root)
+    if kind == "allgather":
+        return comm.allgather_object(x)
+    if type(op) is not str:
+        op = handles.operation(op, None) or op
+    if error := checks.op_problem(kind, op) or problem(kind, x, op):
+        dispatch.refuse(kind, error)
+    slots = to_slots(x, op, comm.size)
+    dispatch.guarded(kind, _reduce_slots, dispatch, kind, slots, op, root)
+    result = from_slots(slots, x, op, comm.size)
+    return combine(comm.allreduce_object, x, op, comm.size) if result is None else result
+
+
+def _reduce_slots(dispatch: Dispatch, kind: str, slots: Array, op: str, root: int) -> None:
+    key = ("number", kind, op, root, dispatch.guard.thread)
+    plan = dispatch.plans.get(key)
+    if plan is None:
+        build = ordinary(Call("allreduce", slots.size, slots.itemsize))
+        call = checks.CallRecord(kind, None, op, root)
+        plan = dispatch.plan(call, HEADER, build, folds=(slots.dtype, fold_of(op)))
+        dispatch.plans.keep(key, plan)
+    dispatch.checked_calls += 1
+    dispatch.run_plan(plan, slots, NOTHING)
 
 
 def problem(kind: str, x: Any, op: str) -> Exception | None:

@@ -12,14 +12,15 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpcai.comm import checks, padded, plans
+from hpcai.comm import checks, padded
 from hpcai.comm.algorithms import uneven
 from hpcai.comm.algorithms.hierarchical import Place, short_offer_bytes
 from hpcai.comm.algorithms.schedule import ARRAY, DIGEST, Call, Check, OnNode, Schedule, Span
-from hpcai.comm.out_of_place import as_returned, check, refuse, result_for, source_of
+from hpcai.comm.checks import CallRecord, template
+from hpcai.comm.executors.dispatch import DATA, HEADER, Dispatch
+from hpcai.comm.out_of_place import as_returned, result_for, source_of
 from hpcai.comm.plan_cache import Plan
-from hpcai.comm.plans import DATA, HEADER, PlanningComm, Signature
-from hpcai.comm.runner import NOTHING, Runner
+from hpcai.comm.runner import NOTHING, Runner, built_by, ordinary
 from hpcai.comm.transport.shared_memory.node import DONE
 from hpcai.core.text import counted
 from hpcai.core.xp import Array
@@ -72,62 +73,62 @@ class LengthsHeader:
         self.previous = -1
 
 
-def allgatherv(comm: PlanningComm, x: Any, out: Any, return_counts: bool) -> Any:
+def allgatherv(dispatch: Dispatch, x: Any, out: Any, return_counts: bool) -> Any:
     """As Communicator.allgatherv."""
-    source = source_of(comm, "allgatherv", x)
+    source = source_of(dispatch, "allgatherv", x)
     if not source.ndim:
         source = source[None]
-    key = ("allgatherv", source.shape[1:], source.dtype, comm.guard.thread)
-    opening = comm.plans.get(key) or comm.plans.keep(key, _plan_lengths(comm, source))
+    key = ("allgatherv", source.shape[1:], source.dtype, dispatch.guard.thread)
+    opening = dispatch.plans.get(key) or dispatch.plans.keep(key, _plan_lengths(dispatch, source))
     header = opening.details
     rows = len(source)
-    comm._calls += 1
-    if comm._memory is not None:
-        header.array[comm.rank] = rows
-        plans.run(comm, opening, header.array, NOTHING, source)
-        result = _concatenate_on_node(comm, opening, header.on_node, source, out)
+    dispatch.checked_calls += 1
+    if dispatch.memory is not None:
+        header.array[dispatch.rank] = rows
+        dispatch.run_plan(opening, header.array, NOTHING, source)
+        result = _concatenate_on_node(dispatch, opening, header.on_node, source, out)
         counts = header.array
     else:
         tag = 0 if rows == header.previous else padded.tag(rows, has_changed=True)
-        header.array[comm.rank] = rows + tag
+        header.array[dispatch.rank] = rows + tag
         header.previous = rows
-        plans.run(comm, opening, header.array, NOTHING, source)
-        result, counts = _allgather_between_nodes(comm, key, opening, source, out)
+        dispatch.run_plan(opening, header.array, NOTHING, source)
+        result, counts = _allgather_between_nodes(dispatch, key, opening, source, out)
     returned = as_returned(result, x, out)
     return (returned, np.array(counts, np.int64)) if return_counts else returned
 
 
-def _plan_lengths(comm: PlanningComm, source: Array) -> Plan:
+def _plan_lengths(dispatch: Dispatch, source: Array) -> Plan:
     """Return the plan that gathers the counts, whose details are the `LengthsHeader`."""
-    signature = _uneven_signature(comm, "allgatherv", source)
-    build = plans.in_place(Call("allgather", comm.size, COUNT_BYTES))
-    return plans.make(comm, signature, HEADER, build, LengthsHeader(comm.size, _row_bytes(source)))
+    record = _uneven_record(dispatch, "allgatherv", source)
+    build = ordinary(Call("allgather", dispatch.size, COUNT_BYTES))
+    return dispatch.plan(record, HEADER, build, LengthsHeader(dispatch.size, _row_bytes(source)))
 
 
 def _allgather_between_nodes(
-    comm: PlanningComm, key: Hashable, opening: Plan, source: Array, out: Any
+    dispatch: Dispatch, key: Hashable, opening: Plan, source: Array, out: Any
 ) -> tuple[Array, Any]:
     """Move the data, and return the result and its counts."""
     header = opening.details
     with_counts = (key, header.array.tobytes())
-    plan = comm.plans.get(with_counts)
+    plan = dispatch.plans.get(with_counts)
     if plan is None:
         tagged = header.array.tolist()
         counts = [count & padded.COUNT_MASK for count in tagged]
         shape = _joined_shape(opening, counts)
         row_bytes = header.on_node.row_bytes
         summary = padded.tag(max(counts), has_changed=max(tagged) >= padded.CHANGED)
-        rows = padded.capacity(comm, [summary], row_bytes)
+        rows = padded.capacity(dispatch, [summary], row_bytes)
         if rows:
-            result = result_for(comm, "allgatherv", shape, source, out)
-            padded.allgather(comm, opening, rows, source, counts, result)
+            result = result_for(dispatch, "allgatherv", shape, source, out)
+            padded.allgather(dispatch, opening, rows, source, counts, result)
             return result, counts
         received = Received(shape, np.array(counts, np.int64))
-        build = plans.by(uneven.allgatherv, received.counts * row_bytes)
-        plan = plans.make(comm, opening.signature, DATA, build, details=received)
-        comm.plans.keep(with_counts, plan)
-    result = result_for(comm, "allgatherv", plan.details.shape, source, out)
-    plans.run(comm, plan, result, source, source)
+        build = built_by(uneven.allgatherv, received.counts * row_bytes)
+        plan = dispatch.plan(opening.call, DATA, build, details=received)
+        dispatch.plans.keep(with_counts, plan)
+    result = result_for(dispatch, "allgatherv", plan.details.shape, source, out)
+    dispatch.run_plan(plan, result, source, source)
     return result, plan.details.counts
 
 
@@ -177,7 +178,7 @@ class CountsHeader:
         on_node = OnNode("alltoall", rows, COUNT_BYTES, self._place.local_size, 0)
         if len(layout.nodes) == 1:
             return Schedule([on_node, Check()], DIGEST.stop, widens=False)
-        between = plans.in_place(Call("alltoall", layout.size, COUNT_BYTES))(runner)
+        between = ordinary(Call("alltoall", layout.size, COUNT_BYTES))(runner)
         if self._place.local_size == 1:
             return between
         return between._replace(steps=[*between.steps, on_node])
@@ -239,83 +240,85 @@ def _checked_counts(counts: Sequence[Any], rows: int, size: int) -> Sequence[int
     return counts
 
 
-def alltoallv(comm: PlanningComm, x: Any, counts: Any, out: Any, return_counts: bool) -> Any:
+def alltoallv(dispatch: Dispatch, x: Any, counts: Any, out: Any, return_counts: bool) -> Any:
     """As Communicator.alltoallv."""
-    source = source_of(comm, "alltoallv", x)
-    key = ("alltoallv", source.shape[1:], source.ndim, source.dtype, comm.guard.thread)
-    opening = comm.plans.get(key) or comm.plans.keep(key, _plan_counts(comm, source))
+    source = source_of(dispatch, "alltoallv", x)
+    key = ("alltoallv", source.shape[1:], source.ndim, source.dtype, dispatch.guard.thread)
+    opening = dispatch.plans.get(key) or dispatch.plans.keep(key, _plan_counts(dispatch, source))
     header = opening.details
     try:
         header.write(counts, len(source))
     except (TypeError, ValueError) as problem:
-        refuse(comm, "alltoallv", problem)
-    comm._calls += 1
-    plans.run(comm, opening, header.array, NOTHING, source)
-    if comm._memory is not None:
-        result = _concatenate_on_node(comm, opening, header.on_node, source, out)
+        dispatch.check("alltoallv", problem)
+    dispatch.checked_calls += 1
+    dispatch.run_plan(opening, header.array, NOTHING, source)
+    if dispatch.memory is not None:
+        result = _concatenate_on_node(dispatch, opening, header.on_node, source, out)
         received = header.received
     else:
-        result, received = _alltoall_between_nodes(comm, key, opening, source, out)
+        result, received = _alltoall_between_nodes(dispatch, key, opening, source, out)
     returned = as_returned(result, x, out)
     return (returned, np.array(received, np.int64)) if return_counts else returned
 
 
-def _plan_counts(comm: PlanningComm, source: Array) -> Plan:
+def _plan_counts(dispatch: Dispatch, source: Array) -> Plan:
     """Return the plan that exchanges the counts, whose details are the `CountsHeader`."""
-    signature = _uneven_signature(comm, "alltoallv", source)
-    layout = comm.layout if comm.size == 1 else comm.runner.layout
-    header = CountsHeader(Place(layout, comm.rank), _row_bytes(source))
-    return plans.make(comm, signature, HEADER, header.schedule, details=header)
+    record = _uneven_record(dispatch, "alltoallv", source)
+    layout = dispatch.layout if dispatch.size == 1 else dispatch.runner.layout
+    header = CountsHeader(Place(layout, dispatch.rank), _row_bytes(source))
+    return dispatch.plan(record, HEADER, header.schedule, details=header)
 
 
 def _alltoall_between_nodes(
-    comm: PlanningComm, key: Hashable, opening: Plan, source: Array, out: Any
+    dispatch: Dispatch, key: Hashable, opening: Plan, source: Array, out: Any
 ) -> tuple[Array, Any]:
     """Move the data, and return the result and its counts."""
     header = opening.details
     with_counts = (key, header.array.tobytes())
-    plan = comm.plans.get(with_counts)
+    plan = dispatch.plans.get(with_counts)
     if plan is None:
         tagged = header.received.tolist()
         counts = [count & padded.COUNT_MASK for count in tagged]
         shape = _joined_shape(opening, counts)
-        rows = padded.capacity(comm, tagged, header.on_node.row_bytes)
+        rows = padded.capacity(dispatch, tagged, header.on_node.row_bytes)
         if rows:
-            result = result_for(comm, "alltoallv", shape, source, out)
-            padded.alltoall(comm, opening, rows, source, header.sent, counts, result)
+            result = result_for(dispatch, "alltoallv", shape, source, out)
+            padded.alltoall(dispatch, opening, rows, source, header.sent, counts, result)
             return result, counts
         received = Received(shape, np.array(counts, np.int64))
-        build = plans.by(uneven.alltoallv, source.nbytes, header.read())
-        plan = plans.make(comm, opening.signature, DATA, build, details=received)
-        comm.plans.keep(with_counts, plan)
-    result = result_for(comm, "alltoallv", plan.details.shape, source, out)
-    plans.run(comm, plan, result, source, source)
+        build = built_by(uneven.alltoallv, source.nbytes, header.read())
+        plan = dispatch.plan(opening.call, DATA, build, details=received)
+        dispatch.plans.keep(with_counts, plan)
+    result = result_for(dispatch, "alltoallv", plan.details.shape, source, out)
+    dispatch.run_plan(plan, result, source, source)
     return result, plan.details.counts
 
 
 def _concatenate_on_node(
-    comm: PlanningComm, opening: Plan, lengths: Lengths, source: Array, out: Any
+    dispatch: Dispatch, opening: Plan, lengths: Lengths, source: Array, out: Any
 ) -> Array:
     """Move the data among ranks that share memory.
 
     The kernels read the counts, so new counts need no new plan.
     """
-    assert comm._memory is not None
-    kind = opening.signature.kind
-    result = result_for(comm, kind, _joined_shape(opening, lengths.counts.tolist()), source, out)
-    status = comm._memory.native.concatenate(result, source, *lengths, opening.digest ^ DATA)
+    assert dispatch.memory is not None
+    kind = opening.call.kind
+    result = result_for(
+        dispatch, kind, _joined_shape(opening, lengths.counts.tolist()), source, out
+    )
+    status = dispatch.memory.native.concatenate(result, source, *lengths, opening.digest ^ DATA)
     if status != DONE:
-        comm._handle_failure(status, kind, source, "", 0, "auto", None)
+        dispatch.fail(status, CallRecord(kind, source))
     return result
 
 
-def _uneven_signature(comm: PlanningComm, kind: str, source: Array) -> Signature:
+def _uneven_record(dispatch: Dispatch, kind: str, source: Array) -> CallRecord:
     """Check the source, and return what the ranks compare: all but the length of its first axis."""
-    check(comm, kind, checks.type_problem(kind, source))
+    dispatch.check(kind, checks.type_problem(kind, source))
     if source.ndim == 0:
         message = f"{kind} expected an array with a first axis, got shape (); pass x[None]"
-        refuse(comm, kind, ValueError(message))
-    return Signature(kind, source.shape[1:], source.dtype)
+        dispatch.check(kind, ValueError(message))
+    return CallRecord(kind, template(source.shape[1:], source.dtype))
 
 
 def _row_bytes(source: Array) -> int:
@@ -323,4 +326,4 @@ def _row_bytes(source: Array) -> int:
 
 
 def _joined_shape(opening: Plan, counts: list[int]) -> tuple[int, ...]:
-    return (sum(counts), *(opening.signature.shape or ()))
+    return (sum(counts), *opening.call.x.shape)

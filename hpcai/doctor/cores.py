@@ -47,7 +47,7 @@ def findings(comm: Communicator) -> Iterator[tuple[str, str, bool]]:
 
 def _node_findings(node: Communicator) -> list[tuple[str, str, bool]]:
     """Return the findings on the node's first rank, and none on the others. Collective."""
-    memory = node._memory
+    memory = node.dispatch.memory
     if memory is None:
         return []
     gathered = node.gather_object((topology.location(), memory.numa_node()))
@@ -111,7 +111,7 @@ def tune(comm: Communicator) -> int:
 
     Returns: the number of failures: 1 if the cache cannot be written, else 0.
     """
-    if comm._memory is None or comm.size <= FEW:
+    if comm.dispatch.memory is None or comm.size <= FEW:
         return 0
     locations = comm.allgather_object(topology.location())
     default = barriers.untuned(comm.size)
@@ -145,7 +145,7 @@ def tune(comm: Communicator) -> int:
 
 def plan_times(comm: Communicator, plans: Sequence[BarrierPlan], nbytes: int) -> list[float]:
     """Return the median seconds of an all-reduce under each plan, interleaved. Collective."""
-    memory = comm._memory
+    memory = comm.dispatch.memory
     call = partial(comm.allreduce, np.zeros(nbytes // 4, np.float32))
     assert memory is not None
     previous = memory.plan

@@ -66,7 +66,7 @@ def measure(comm: Communicator) -> LinkUse:
         allreduce_call()  # connects
         if tuning.seconds_of(comm, allreduce_call, 1) > LONG_S:
             break
-    algorithm = comm._preferred
+    algorithm = comm.dispatch.algorithm
     if algorithm == "auto":
         algorithm = cost_model.choose(nbytes, shape, constants)
     senders = table.rails(comm.layout, Call("allreduce", x.size, x.itemsize), algorithm)

@@ -578,7 +578,7 @@ class ProcessGroupHpcai(ProcessGroupIdentity):
         source = x if is_viewable(x) else contiguous(x)
         is_direct = is_viewable(output) and not overlap(output, source)
         part = output if is_direct else empty(output.shape, output.dtype)
-        self.enter()._reduce_scatter_into(array(part), array(source), kernel_op)
+        self.enter().reduce_scatter(array(source), kernel_op, out=array(part))
         if not is_direct:
             overwrite(output, part)
         increment_version(output)

@@ -398,7 +398,7 @@ def test_across_nodes(name, size, per_node, monkeypatch):
     cut_finely(monkeypatch, 400)
 
     def program(comm):
-        assert comm._memory is None
+        assert comm.dispatch.memory is None
         out = {}
         for n, op in itertools.product(SIZES, OPS):
             out[n, op] = comm.allreduce(

@@ -267,7 +267,7 @@ def test_wait_statistics_come_from_shared_memory_and_else_from_the_transport(mon
         None,
     )
     native = SimpleNamespace(waiting_since=5.0, waited_s=0.5, missing=lambda: [1], timeout_s=1.0)
-    comm._memory = SimpleNamespace(
+    comm.dispatch.memory = SimpleNamespace(
         has_cross_memory_attach=True,
         notices_ends=False,
         native=native,
@@ -285,8 +285,8 @@ def test_wait_statistics_come_from_shared_memory_and_else_from_the_transport(mon
         [3],
     )
     native.waiting_since = 0.0
-    comm._memory.has_cross_memory_attach = False
-    comm._memory.notices_ends = True
+    comm.dispatch.memory.has_cross_memory_attach = False
+    comm.dispatch.memory.notices_ends = True
     assert (comm.waiting_since, comm.has_cross_memory_attach, comm.notices_ends) == (
         3.0,
         False,
@@ -394,7 +394,7 @@ def test_a_repeated_collective_counts_once_and_keeps_its_plan(hosts):
             call(comm)
             call(comm)
             calls = comm.calls
-            with patch.object(comm.plans, "keep", None):
+            with patch.object(comm.dispatch.plans, "keep", None):
                 call(comm)
             assert comm.calls == calls + 1, name
 
@@ -430,8 +430,8 @@ def test_a_collective_begins_within_no_other_and_is_the_last_if_interrupted(name
     with comm.guard.closed_for("on_root"), pytest.raises(UsageError, match="while on_root"):
         COLLECTIVES[name](comm)
     interrupt = Mock(side_effect=TimeoutError("late\nby far"))
-    comm._fast_path = comm._execute = comm.runner.executor.run = interrupt
-    comm._native = SimpleNamespace(interrupted=True)
+    comm._fast_path = comm.dispatch.run = comm.runner.executor.run = interrupt
+    comm.dispatch.native = SimpleNamespace(interrupted=True)
     with pytest.raises(TimeoutError):
         COLLECTIVES[name](comm)
     with pytest.raises(UsageError, match="group after TimeoutError: late; that ended"):
@@ -448,12 +448,12 @@ def test_a_collective_begins_within_no_other_and_is_the_last_if_interrupted(name
 )
 def test_after_an_interruption_in_shared_memory_ranks_end_by_messages(reason, vote, have_ended):
     comm = threads.alone()
-    comm._memory = None
-    assert comm._leave_after_interruption() is False
-    comm._memory = Mock(native=Mock(first_to_leave=lambda: (1, reason)))
+    comm.dispatch.memory = None
+    assert comm.dispatch.leave_after_interruption() is False
+    comm.dispatch.memory = Mock(native=Mock(first_to_leave=lambda: (1, reason)))
     comm.transport.agree = Mock(side_effect=[vote])
     comm.limit_waits(1e7)
-    assert comm._leave_after_interruption() is have_ended
+    assert comm.dispatch.leave_after_interruption() is have_ended
     assert (comm.transport.timeout_s < 1e7) == comm.transport.agree.called
 
 

@@ -87,7 +87,7 @@ def test_threads_on_several_gpus(xp, monkeypatch, fault):
 
     def program(comm):
         xp.cuda.Device(comm.rank % 2).use()
-        return all_are_right(comm), comm._device.why
+        return all_are_right(comm), comm.dispatch.device.why
 
     assert (
         threads.run(3, program)
@@ -138,7 +138,7 @@ def test_the_events_of_a_dropped_communicator_last_until_all_ranks_have_dropped_
     def program(comm):
         part = comm.split(0)
         part.allreduce(xp.asarray(np.ones(4, np.float32))).get()
-        finished = weakref.ref(part._device.peers.finished.own)
+        finished = weakref.ref(part.dispatch.device.peers.finished.own)
         for turn in range(2):
             comm.barrier()
             if comm.rank == turn:
@@ -147,7 +147,7 @@ def test_the_events_of_a_dropped_communicator_last_until_all_ranks_have_dropped_
                 streams.run_cleanups()
             comm.barrier()
             if (turn, comm.rank) == (0, 1):
-                part._device.peers.finished.wait_on_stream()
+                part.dispatch.device.peers.finished.wait_on_stream()
         if comm.rank == 0:
             streams.run_cleanups()
         comm.barrier()
@@ -175,7 +175,7 @@ def test_where_ranks_outlive_each_other_no_gpu_waits_for_another(xp, monkeypatch
 
     def program(comm):
         total = comm.allreduce(xp.asarray(np.ones(2, np.float32))).get().tolist()
-        return total, comm._device.peers, comm.gpu_messages.way_to(1 - comm.rank)
+        return total, comm.dispatch.device.peers, comm.gpu_messages.way_to(1 - comm.rank)
 
     assert threads.run(2, program) == [([2, 2], None, messages.PIECES)] * 2
 

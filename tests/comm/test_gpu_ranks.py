@@ -52,7 +52,7 @@ def all_are_right(comm):
             ).all()
             came = comm.alltoall(make(whole + 1000 * comm.rank)).get()
             assert (came == whole[comm.rank] + 1000 * np.arange(comm.size)[:, None]).all()
-    return comm._device.peers is not None
+    return comm.dispatch.device.peers is not None
 
 
 @pytest.mark.mpi

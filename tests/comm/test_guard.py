@@ -64,7 +64,7 @@ def test_after_a_call_that_ended_half_way_there_are_no_more(monkeypatch):
         def late(*arguments):
             raise Late("by 3 s")
 
-        comm._execute = late
+        comm.dispatch.run = late
         with pytest.raises(Late):
             comm.allgather_object(1)
         for call in (

@@ -223,7 +223,7 @@ def hooks(monkeypatch):
         guard=SimpleNamespace(take_over=lambda: None),
         leave=lambda: None,
         limit_waits=lambda seconds: None,
-        _leave_after_interruption=lambda: False,
+        dispatch=SimpleNamespace(leave_after_interruption=lambda: False),
     )
     done.closed = []
     monkeypatch.setattr(job, "init", lambda: done.world)
@@ -534,7 +534,7 @@ def test_survivors_abort_their_own_communicator_and_the_last_exits(
     [
         ("", None, [call.limit_waits(timeouts.ENDLESS_S), call.leave()]),
         ("ending", None, [call.leave()]),
-        ("ending", RankFailed, [call.leave(), call._leave_after_interruption()]),
+        ("ending", RankFailed, [call.leave(), call.dispatch.leave_after_interruption()]),
         ("replaced", None, [call.leave(), call.transport.all_agree(True)]),
         ("replaced", RankFailed, [call.leave()]),
     ],

@@ -220,7 +220,7 @@ def test_ended_messages_do_not_pile_up_behind_receives_that_wait():
             comm.send(np.ones(1), 0)
             comm.receive(np.zeros(1), 0)
         assert not any(request.done() for request in waiting)
-        return len(comm._messages)
+        return len(comm.messages)
 
     assert threads.run(1, program)[0] <= 25
 

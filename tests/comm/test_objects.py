@@ -196,12 +196,16 @@ def test_what_cannot_be_unpickled_names_its_rank_or_keeps_its_text():
     "pickle_bytes, gathered, broadcast",
     [(120, [], []), (121, [8], []), (248, [128], []), (249, [144], [256]), (4097, [4096], [4608])],
 )
-def test_a_long_pickle_takes_a_second_padded_collective(pickle_bytes, gathered, broadcast):
+def test_a_long_pickle_takes_a_second_padded_collective(
+    pickle_bytes, gathered, broadcast, monkeypatch
+):
     raw = pickles.pickled(1, "a test").ljust(pickle_bytes)
-    collective = Mock()
-    assert objects.allgather(threads.alone().transport, collective, raw) == [1]
-    assert objects._broadcast_bytes(collective, raw, 0) == raw
-    calls = [(call.args[0], call.args[1].nbytes) for call in collective.mock_calls]
+    dispatch = threads.alone().dispatch
+    collective = dispatch.run = Mock()
+    monkeypatch.setattr(pickles, "pickled", lambda value, kind: raw)
+    assert objects.allgather(dispatch, 1) == [1]
+    assert objects._broadcast_bytes(dispatch, raw, 0) == raw
+    calls = [(call.args[0].kind, call.args[1].nbytes) for call in collective.mock_calls]
     assert calls == [("allgather", 128), *(("broadcast", n) for n in [*gathered, 256, *broadcast])]
 
 
@@ -210,6 +214,7 @@ def test_a_long_pickle_takes_a_second_padded_collective(pickle_bytes, gathered, 
     [(True, operator.or_, 1), (2**62 - 1, max, 1), (2**62, max, 2), (-(2**62), min, 2)],
 )
 def test_votes_and_extremes_of_short_integers_take_one_collective(value, combine, collectives):
-    collective = Mock()
-    assert objects.allreduce(threads.alone().transport, collective, value, combine) == value
+    dispatch = threads.alone().dispatch
+    collective = dispatch.run = Mock()
+    assert objects.allreduce(dispatch, value, combine) == value
     assert collective.call_count == collectives

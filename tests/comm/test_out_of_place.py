@@ -265,8 +265,8 @@ def test_plans_and_descriptions_are_bounded(monkeypatch):
         for length in [*range(9), *range(9)]:
             assert len(comm.allgatherv(np.ones(length))) == 2 * length
             assert len(comm.scatter(np.ones((2, length)))) == length
-        assert len(comm.plans) == 4
-        assert len(comm.plans.descriptions) <= 3
+        assert len(comm.dispatch.plans) == 4
+        assert len(comm.dispatch.plans.descriptions) <= 3
 
     threads.run(2, program)
 
@@ -283,7 +283,7 @@ def test_counts_that_change_on_any_rank_need_few_schedules(monkeypatch):
             )
             got = comm.alltoallv(x, [0, 0, len(x)])
             assert got.tolist() == ([*range(40), *range(step)] if comm.rank == 2 else [])
-        assert len(comm.plans) == 4
+        assert len(comm.dispatch.plans) == 4
 
     threads.run(3, program)
 
@@ -293,7 +293,7 @@ def test_ranks_that_a_leader_releases():
 
     def program(comm):
         if comm.shares_memory:
-            comm._memory.native.leader = 0
+            comm.dispatch.memory.native.leader = 0
         check_cases(comm, range(4), [30, 30_000], functools.partial(by_numpy, comm.rank))
         with pytest.raises(RankMismatch):
             comm.gather(ONES) if comm.rank == 1 else comm.allreduce(np.ones(3))
@@ -471,10 +471,10 @@ def test_repeated_counts_get_an_exact_schedule():
             lambda: comm.allgatherv(ONES[:1]),
             lambda: comm.alltoallv(ONES, [np.int8(2), 0]),
         ):
-            comm.plans.clear()
+            comm.dispatch.plans.clear()
             for _ in range(3):
                 call()
-                plans.append(len(comm.plans))
+                plans.append(len(comm.dispatch.plans))
         return plans
 
     assert on_nodes("ab", program) == [[2, 3, 3] * 2] * 2

@@ -45,14 +45,14 @@ def test_only_a_clearly_faster_plan_is_kept(factor, expected, monkeypatch, tmp_p
     local = threading.local()
 
     def seconds(comm, call, count):
-        plan = comm._memory.plan
+        plan = comm.dispatch.memory.plan
         nbytes = call.args[0].nbytes
         fold = 1 if plan.unshared_bytes else factor if nbytes > 1024 else 1.5
         return fold * {"flat": 1, "cache": factor, "one": 1.2}[plan.groups]
 
     def program(comm):
         local.location = Location(comm.rank // 2, 0)
-        return cores.tune(comm), comm._memory.plan
+        return cores.tune(comm), comm.dispatch.memory.plan
 
     monkeypatch.setenv("HPCAI_CACHE", str(tmp_path))
     monkeypatch.setattr(topology, "location", lambda: getattr(local, "location", Location(0, 0)))

@@ -96,7 +96,7 @@ def test_the_short_way_compares_the_same_numbers_as_the_long_way(monkeypatch):
     """Rank 0 goes the short way, where C++ makes the key, and rank 1 the long way, where Python
     does.
     """
-    long_way = Communicator._checked_collective
+    long_way = Communicator._checked
     went = set()
 
     def noted(comm, *arguments):
@@ -126,8 +126,8 @@ def test_the_short_way_compares_the_same_numbers_as_the_long_way(monkeypatch):
                 comm.allgather(x, algorithm=algorithm)
                 comm.broadcast(x, 1, algorithm=algorithm)
                 if shape[:1] == (2,):
-                    comm._collective("alltoall", x, "", 0, algorithm)
+                    comm.collective("alltoall", x, "", 0, algorithm)
 
-    monkeypatch.setattr(Communicator, "_checked_collective", noted)
+    monkeypatch.setattr(Communicator, "_checked", noted)
     threads.run(2, program)
     assert went == {1}

@@ -30,12 +30,14 @@ import numpy as np
 from hpcai.comm import communicator, objects
 from hpcai.comm.algorithms import schedule
 from hpcai.comm.communicator import Communicator
+from hpcai.comm.executors.dispatch import Dispatch
 from hpcai.comm.executors.native import NativeExecutor
 from hpcai.comm.layout import NodeLayout
 from hpcai.comm.transport import splitting, tree
 from hpcai.comm.transport.mpi import abi, library
 from hpcai.comm.transport.mpi.transport import Family, MpiTransport
 from hpcai.comm.transport.shared_memory import node
+from hpcai.comm.transport.shared_memory.node import NOT_HERE
 from hpcai.core.xp import Array
 from hpcai.ops import native
 
@@ -135,7 +137,7 @@ class StubJob:
             (NativeExecutor, "compile", self._compile),
             (Communicator, "compressed_mean", self._compressed_mean),
             (Communicator, "__init__", self._make_communicator),
-            (Communicator, "_execute", self._execute),
+            (Dispatch, "run", self._execute),
             (communicator, "split_levels", self._split_levels),
         ]
         with contextlib.ExitStack() as stack:
@@ -184,25 +186,20 @@ class StubJob:
         make(comm, *arguments, **keywords)
         fast_path = comm._fast_path
 
-        def with_values(kind: str, x: Array, op: str, root: int) -> int:
+        def with_values(kind: str, x: Array, op: str, root: int, out: Any = None) -> int:
+            if out is not None:
+                return NOT_HERE
             return self._run(comm, lambda: fast_path(kind, x, op, root), kind, x, op, root)
 
         comm._fast_path = with_values
 
     def _execute(
-        self,
-        execute: Callable[..., int],
-        comm: Communicator,
-        key: Any,
-        kind: str,
-        x: Array,
-        op: str,
-        root: int,
-        *rest: Any,
-    ) -> int:
-        return self._run(
-            comm, lambda: execute(comm, key, kind, x, op, root, *rest), kind, x, op, root
-        )
+        self, run: Callable[..., None], comm: Any, call: Any, x: Array, *rest: Any
+    ) -> None:
+        if comm.size > 1:
+            self._run(
+                comm, lambda: run(comm, call, x, *rest) or 0, call.kind, x, call.op, call.choice
+            )
 
     def _compressed_mean(
         self, mean: Callable[..., float], comm: Communicator, call: Any, runs: Any, *rest: Any

@@ -17,6 +17,7 @@ from hpcai.comm.algorithms.hierarchical import BLOCK_BYTES, Place
 from hpcai.comm.algorithms.ring import Arrival, stream
 from hpcai.comm.algorithms.schedule import (
     MAX_IN_FLIGHT,
+    SOURCE,
     Builder,
     Call,
     ChunkPieces,
@@ -43,7 +44,7 @@ def alltoall(builder: Builder, place: Place, call: Call, bundled: bool) -> None:
         if call.array.nbytes <= builder.pacing.block_bytes:
             _send_from_copy(builder, Rail(range(size), place.rank), call.array)
         else:
-            _swap_in_place(builder, place.rank, call.array.cut(size, 1))
+            _swap(builder, place.rank, call.array.cut(size, 1), call.has_source)
         return
     # Exchange the same piece of every row at a time, so that scratch memory stays bounded.
     row_bytes = call.array.nbytes // size
@@ -74,10 +75,10 @@ def _send_from_copy(builder: Builder, rail: Rail, array: Span) -> None:
             builder.send(to, sent)
 
 
-def _swap_in_place(builder: Builder, rank: int, rows: Sequence[Span]) -> None:
+def _swap(builder: Builder, rank: int, rows: Sequence[Span], has_source: bool) -> None:
     """Swap a row with each other rank, as in a tournament.
 
-    A segment arrives in scratch memory, while its place is being sent.
+    Without a source, a segment arrives in scratch memory, while its place is being sent.
     """
     buffer_bytes = min(rows[0].nbytes, builder.pacing.segment_bytes)
     bytes_in_flight = builder.pacing.depth * builder.pacing.segment_bytes
@@ -91,13 +92,15 @@ def _swap_in_place(builder: Builder, rank: int, rows: Sequence[Span]) -> None:
 
     def receive_buffer(index: int) -> Span:
         _, segment = swaps[index]
+        if has_source:
+            return segment
         return builder.scratch(("segment", index % window), buffer_bytes).at(0, segment.nbytes)
 
     for start_index in range(len(swaps) + window - 1):
         if start_index < len(swaps):
             peer, segment = swaps[start_index]
             builder.receive(peer, receive_buffer(start_index))
-            builder.send(peer, segment)
+            builder.send(peer, segment._replace(buffer=SOURCE) if has_source else segment)
         finish_index = start_index - window + 1
         if finish_index >= 0:
             _, segment = swaps[finish_index]

@@ -328,6 +328,8 @@ class Call(NamedTuple):
         widens: whether the array has 16-bit floats that are folded as f32.
         divisor: of a mean.
         buffer: the one that holds the array.
+        has_source: whether SOURCE has the input too (out_of_place.py). This alone may differ
+            between ranks.
     """
 
     kind: str
@@ -337,6 +339,7 @@ class Call(NamedTuple):
     divisor: int = 1
     root: int = 0
     buffer: int = ARRAY
+    has_source: bool = False
 
     @property
     def array(self) -> Span:

@@ -158,6 +158,7 @@ class NativeExecutor:
             is_oversubscribed,
             host.has_spare_core(),
         )
+        self.native.rank = transport.rank
         self.native.timeout_s = transport.timeout_s
         self.native.serve_python(
             threading.main_thread().ident, transport.expected, _progress_of(transport)

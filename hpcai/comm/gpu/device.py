@@ -21,6 +21,8 @@ from hpcai.comm import checks, votes
 from hpcai.comm.algorithms import node_messages, schedule
 from hpcai.comm.algorithms.compressed import CompressedCall
 from hpcai.comm.algorithms.schedule import Builder, Call, Rail, Schedule
+from hpcai.comm.checks import CallRecord
+from hpcai.comm.executors.dispatch import Dispatch
 from hpcai.comm.executors.gpu import GpuExecutor
 from hpcai.comm.executors.python import Buffers, Routine
 from hpcai.comm.gpu import memory, mpi_aware, peers, pinned, streams, winners
@@ -28,9 +30,9 @@ from hpcai.comm.gpu.direct import NodeCall
 from hpcai.comm.gpu.nccl import Nccl
 from hpcai.comm.gpu.node import ELEMENTWISE, NodeGpus
 from hpcai.comm.guard import CallGuard
-from hpcai.comm.plan_cache import Plan, PlanCache
+from hpcai.comm.plan_cache import Plan
 from hpcai.comm.protocols import SplittableComm
-from hpcai.comm.runner import Runner, call_of
+from hpcai.comm.runner import call_of
 from hpcai.comm.transport.mpi import ulfm
 from hpcai.core import log
 from hpcai.core.text import counted
@@ -48,35 +50,15 @@ class DeviceComm(SplittableComm, Protocol):
 
     family: Any
     guard: CallGuard
-    plans: PlanCache
-    _device: Device | None
-    _mixes_gpu_and_host: bool
-
-    @property
-    def runner(self) -> Runner:
-        """As Communicator.runner."""
+    dispatch: Dispatch
 
     def compressed_mean(
         self, call: CompressedCall, runs: Sequence[Array], residual: Array | None, key: int = ...
     ) -> float:
         """As Communicator.compressed_mean."""
 
-    def _meet(self, kind: str) -> None:
-        """Wait for the ranks of this node: a barrier inside a call of this kind."""
-
-    def _collective(self, kind: str, x: Array, op: str, root: int, algorithm: str) -> Array:
-        """Run a collective on a host array."""
-
-    def _agree(
-        self,
-        kind: str,
-        x: Array,
-        op: str = ...,
-        choice: int | str = ...,
-        problem: None = ...,
-        algorithm: str = ...,
-    ) -> None:
-        """Compare this call with the other ranks'."""
+    def collective(self, kind: str, x: Any, op: str, root: int, algorithm: str) -> Any:
+        """As Communicator.collective."""
 
     def symmetric_empty(self, shape: int | Sequence[int], dtype: Any = ...) -> Array:
         """As Communicator.symmetric_empty."""
@@ -100,8 +82,8 @@ class Device:
         self.xp = xp
         self.gpu = xp.cuda.Device()
         # Of many small groups, only that of the job's first rank gives notices.
-        family = [other for other in list(comm.family) if hasattr(other, "_device")]
-        is_large = all(2 * comm.size >= other.size and not other._device for other in family)
+        family = [other.dispatch for other in list(comm.family) if hasattr(other, "layout")]
+        is_large = all(2 * comm.size >= other.size and not other.device for other in family)
         job_ranks = comm.transport.ranks
         self.speaks = job_ranks[comm.rank] == (min(job_ranks) if is_large else 0)
         neighbors = comm.layout.nodes[comm.layout.node_of(comm.rank)]
@@ -113,7 +95,7 @@ class Device:
         staged: Sequence[int] = neighbors if self.peers is None else ()  # MPI would need IPC too
         if not self.mpi_takes_gpus:
             staged = range(comm.size)
-        self._node = None if self.peers is None else NodeGpus(self.peers, comm._meet)
+        self._node = None if self.peers is None else NodeGpus(self.peers, comm.dispatch.meet)
         self._last_work = streams.WatchedWork(comm.transport, xp.cuda.Event(disable_timing=True))
         self._executor = GpuExecutor(comm.transport, xp, self._node, staged, self._last_work.event)
         self._bounce: pinned.BounceBuffer | None = None
@@ -158,8 +140,8 @@ class Device:
         comm = self.comm
         if os.environ.get("HPCAI_REACH") == "0":
             return None, TURNED_OFF
-        node = comm.transport if comm.shares_memory else comm.runner.node_transport
-        if node is None or not (comm.shares_memory or comm.runner.memory is not None):
+        node = comm.transport if comm.shares_memory else comm.dispatch.runner.node_transport
+        if node is None or not (comm.shares_memory or comm.dispatch.runner.memory is not None):
             return None, NOT_SHARED
         if ulfm.enabled():  # nothing ends a stream's wait for an event whose process has died
             return None, "under ULFM a GPU might wait forever for a failed rank"
@@ -184,7 +166,9 @@ class Device:
     def _warn_of_idle_gpus(self, job_ranks_per_node: int) -> None:
         """Tell if the ranks of a node share a GPU although they see more. Collective."""
         comm = self.comm
-        node = comm.transport if len(comm.layout.nodes) == 1 else comm.runner.node_transport
+        node = (
+            comm.transport if len(comm.layout.nodes) == 1 else comm.dispatch.runner.node_transport
+        )
         if node is not None:
             used = set(node.exchange(self.gpu.pci_bus_id))
             visible = self.xp.cuda.runtime.getDeviceCount()
@@ -267,12 +251,12 @@ class Device:
     ) -> Any:
         """Return what the GPU executor runs for a call."""
         key = ("gpu", call, algorithm, dtype, op)
-        plan = self.comm.plans.get(key)
+        plan = self.comm.dispatch.plans.get(key)
         if plan is None:
             if self.speaks and len(self.comm.layout.nodes) > 1 and not self.mpi_takes_gpus:
                 mpi_aware.announce_staging(self.comm.transport)
             routine = Routine(self._schedule(call, algorithm), dtype, op)
-            plan = self.comm.plans.keep(key, Plan.of(self._executor, routine))
+            plan = self.comm.dispatch.plans.keep(key, Plan.of(self._executor, routine))
         return plan.routine
 
     def _run_on_node(self, kind: str, flat: Array, op: str, root: int, is_published: bool) -> bool:
@@ -301,7 +285,7 @@ class Device:
         """Return this rank's schedule, by the algorithm that a host array would take."""
         rank = self.comm.rank
         pacing = self._executor.pacing
-        runner = self.comm.runner
+        runner = self.comm.dispatch.runner
         built = runner.schedule(call, algorithm, pacing, opens=False)
         if self._node is not None:
             return built
@@ -323,7 +307,7 @@ class Device:
         shape = (self.comm.size, -1) if kind == "alltoall" else (-1,)
 
         def work(x: Array) -> None:
-            self.comm._collective(kind, x.reshape(shape), op, root, algorithm)
+            self.comm.collective(kind, x.reshape(shape), op, root, algorithm)
 
         parts = 1 if kind in ELEMENTWISE else self.comm.size
         pieces = list(schedule.pieces(flat.size, parts, pinned.HALF_BYTES // flat.itemsize))
@@ -341,36 +325,35 @@ def _real_dtype(dtype: np.dtype) -> np.dtype:
 
 def device_of(comm: DeviceComm, xp: Any) -> Device:
     """Return the Device of a communicator. The first call is collective."""
-    if comm._device is None:
+    if comm.dispatch.device is None:
         with comm.guard.nested():
-            comm._device = Device(comm, xp)
-    return comm._device
+            comm.dispatch.device = Device(comm, xp)
+    device: Device = comm.dispatch.device
+    return device
 
 
-def collective(
-    comm: DeviceComm, xp: Any, kind: str, x: Array, op: str, root: int, algorithm: str
-) -> None:
+def collective(comm: DeviceComm, call: CallRecord) -> None:
     """Compare a call, whose arguments are valid on this rank, with the others', and run it.
 
-    The GPU of `x` is current. op: the reduction; empty for a collective that only moves data.
+    The GPU of its array is current, and there are several ranks.
     """
-    if comm.size == 1:
-        return
+    kind, x, op, root, algorithm, _ = call
+    xp = namespace(x)
     if op in checks.BIT_OPERATIONS or (x.dtype.kind == "c" and op == "prod"):
         # no kernel has these folds
         _on_host_copy(comm, xp, kind, x, op, root, "auto" if algorithm == "nccl" else algorithm)
         return
-    # `_agree` sets `_mixes_gpu_and_host` if other ranks pass host arrays. The first call compares
+    # `agree` sets `mixes_gpu_and_host` if other ranks pass host arrays. The first call compares
     # twice, since all ranks must have GPU arrays before they make the Device together.
-    if comm._device is None and not comm._mixes_gpu_and_host:
-        comm._agree(kind, x, op, root, None, algorithm)
-    if not comm._mixes_gpu_and_host:
+    if comm.dispatch.device is None and not comm.dispatch.mixes_gpu_and_host:
+        comm.dispatch.agree(call)
+    if not comm.dispatch.mixes_gpu_and_host:
         device = device_of(comm, xp)
         aligned = _aligned(xp, checks.flat(x))
         with device.holding([aligned]) as (flat,):
             device.begin(flat)  # so that the node's ranks see the array after the comparison
-            comm._agree(kind, x, op, root, None, algorithm)
-            if flat.size and not comm._mixes_gpu_and_host:
+            comm.dispatch.agree(call)
+            if flat.size and not comm.dispatch.mixes_gpu_and_host:
                 with comm.guard.nested():  # the device makes further calls on `comm`
                     if op and flat.dtype.kind in "biu":  # only two integer types have kernels
                         _reduce_integers(device, kind, flat, op, algorithm)
@@ -378,7 +361,7 @@ def collective(
                         device.run(kind, flat, op, int(root), algorithm, is_published=True)
         if address(aligned) != address(x):
             memory.copy(xp, address(x), address(aligned), x.nbytes)
-    if comm._mixes_gpu_and_host:
+    if comm.dispatch.mixes_gpu_and_host:
         _on_host_copy(comm, xp, kind, x, op, root, algorithm)
 
 
@@ -386,9 +369,9 @@ def compressed_mean(
     comm: DeviceComm, call: CompressedCall, runs: Sequence[Array], residual: Array | None, key: int
 ) -> None:
     """As Communicator.compressed_mean, for valid GPU arrays."""
-    if not comm._mixes_gpu_and_host:
-        comm._agree(checks.COMPRESSED, runs[0], "", call.description)
-    if comm._mixes_gpu_and_host:
+    if not comm.dispatch.mixes_gpu_and_host:
+        comm.dispatch.agree(CallRecord(checks.COMPRESSED, runs[0], "", call.description))
+    if comm.dispatch.mixes_gpu_and_host:
         with comm.guard.nested(), on_host([residual, *runs]) as (host_residual, *host_runs):
             comm.compressed_mean(call, host_runs, host_residual, key)
         return
@@ -446,7 +429,7 @@ def _on_host_copy(
 
     copy(raw, x)
     with comm.guard.nested():
-        comm._collective(kind, host_copy, op, root, algorithm)
+        comm.collective(kind, host_copy, op, root, algorithm)
     copy(x, raw)
 
 
@@ -455,13 +438,13 @@ def symmetric_empty(comm: DeviceComm, xp: Any, shape: tuple[int, ...], dtype: An
 
     Return None, with nothing done, if other ranks ask for a host array.
     """
-    if comm._mixes_gpu_and_host:
+    if comm.dispatch.mixes_gpu_and_host:
         return None
     if comm.size > 1:
         element = xp.empty(1, dtype)
         template = xp.ndarray(shape, dtype, element.data, (0,) * len(shape))  # allocates nothing
-        comm._agree("symmetric_empty", template)
-        if comm._mixes_gpu_and_host:
+        comm.dispatch.agree(CallRecord("symmetric_empty", template))
+        if comm.dispatch.mixes_gpu_and_host:
             return None
         device = device_of(comm, xp)
         if device.peers is not None and comm.shares_memory:

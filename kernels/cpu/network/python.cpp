@@ -18,6 +18,8 @@ namespace {
 
 using Address = std::uintptr_t;
 
+constexpr std::uint64_t kWithOut = 1;  // as WITH_OUT in hpcai/comm/runner.py
+
 // A routine that Python owns, in its cache of plans.
 struct Compiled {
     std::shared_ptr<const Routine> routine;
@@ -26,7 +28,7 @@ struct Compiled {
 // These members are read and written under the GIL.
 struct PythonExecutor : Executor {
     using Executor::Executor;
-    int size = 0;  // of the communicator
+    int rank = 0, size = 0;  // in the communicator
     // the thread that may take the fast path, as Python numbers it; 0: none
     unsigned long caller = 0;
     std::uint64_t fast_calls = 0;  // calls that took it
@@ -39,14 +41,16 @@ std::uint64_t call_digest(const std::int64_t* key) {
     return std::max<std::uint64_t>(1, digest_of(key));
 }
 
-// Run the routine without the GIL. owner: keeps the buffers alive.
+// Run the routine without the GIL. owners: keep the buffers alive.
 Status run(PythonExecutor& executor, const Routine& routine, std::uint64_t digest,
-           unsigned char** buffers, PyObject* owner, std::uint32_t key = 0) {
+           unsigned char** buffers, std::initializer_list<PyObject*> owners,
+           std::uint32_t key = 0) {
     PyThreadState* state = PyEval_SaveThread();
     const Status status = executor.run(routine, digest, buffers, key);
     PyEval_RestoreThread(state);
     if (status == DONE) return status;
-    if (std::exchange(executor.must_keep_array, false)) Py_INCREF(owner);
+    if (std::exchange(executor.must_keep_array, false))
+        for (PyObject* owner : owners) Py_INCREF(owner);
     if (status == INTERRUPTED) throw nb::python_error();
     return status;
 }
@@ -54,15 +58,17 @@ Status run(PythonExecutor& executor, const Routine& routine, std::uint64_t diges
 // NOT_HERE: nothing was done, and Python must check the call, or make its schedule.
 Status try_fast_path(PythonExecutor& executor, PyObject* const* arguments) {
     PlainCall call;
-    if (!read_plain_call(executor.caller, executor.size, arguments, call)) return NOT_HERE;
+    if (!read_plain_call(executor.caller, executor.rank, executor.size, arguments, call))
+        return NOT_HERE;
     const std::uint64_t digest = call_digest(call.key);
-    const auto found = executor.fast_routines.find(digest);
+    const auto found = executor.fast_routines.find(call.source ? digest ^ kWithOut : digest);
     if (found == executor.fast_routines.end()) return NOT_HERE;
     const auto routine = found->second.lock();
     if (!routine) return NOT_HERE;
     ++executor.fast_calls;
-    unsigned char* buffers[kBuffers] = {call.work.x};
-    return run(executor, *routine, digest, buffers, arguments[1]);
+    unsigned char* buffers[kBuffers] = {call.work.out ? call.work.out : call.work.x, nullptr,
+                                        const_cast<unsigned char*>(call.source)};
+    return run(executor, *routine, digest, buffers, {arguments[1], arguments[4]});
 }
 
 void construct(PythonExecutor* self, const std::array<Address, 5>& library, int handle_bytes,
@@ -121,7 +127,7 @@ int run_compiled(PythonExecutor& executor, const Compiled& compiled, std::uint64
         buffers[i ? i + 1 : 0] = static_cast<unsigned char*>(data);
     }
     executor.reserve(compiled.routine->scratch_bytes);
-    return run(executor, *compiled.routine, digest, buffers.data(), arrays.ptr(), key);
+    return run(executor, *compiled.routine, digest, buffers.data(), {arrays.ptr()}, key);
 }
 
 // expected: a dict that is not empty while the program awaits headers of messages. A wait reads
@@ -159,6 +165,7 @@ void add_executor(nb::module_& module) {
                      })
         .def_prop_ro("is_on_connections", &E::is_on_connections)
         .def("serve_python", &serve_python)
+        .def_rw("rank", &E::rank)
         .def_rw("caller", &E::caller)
         .def_ro("fast_calls", &E::fast_calls)
         .def_ro("coding_s", &E::coding_s)

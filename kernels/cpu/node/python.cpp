@@ -7,6 +7,8 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
+#include <cstring>
+
 #define NPY_NO_DEPRECATED_API NPY_1_7_API_VERSION
 #include <numpy/arrayobject.h>
 
@@ -97,9 +99,14 @@ void serve_python(PythonNode& node, unsigned long main_thread, nb::object counte
     node.barrier.on_wait = serving_python(main_thread, counter, progress);
 }
 
-// Run the work on the memory of `array`, without the GIL.
-Status run(PythonNode& node, const Work& work, const std::int64_t* key, PyObject* array) {
+// Run the work on the memory of `array`, without the GIL. source: the input, if it lies elsewhere.
+Status run(PythonNode& node, const Work& work, const std::int64_t* key, PyObject* array,
+           const unsigned char* source = nullptr) {
     PyThreadState* state = PyEval_SaveThread();
+    if (source && (work.kind != BROADCAST || work.rank == work.root)) {
+        const auto [from, to] = work.kind == ALLGATHER ? work.part(work.rank) : Range{0, work.bytes()};
+        std::memcpy(work.x + from, source, to - from);
+    }
     const Status status = node.collective(work, key);
     PyEval_RestoreThread(state);
     if (status == DONE) return status;
@@ -111,10 +118,11 @@ Status run(PythonNode& node, const Work& work, const std::int64_t* key, PyObject
 // NOT_HERE: nothing was done, and Python must check the call.
 Status try_fast_path(PythonNode& node, PyObject* const* arguments) {
     PlainCall call;
-    if (!read_plain_call(node.caller, node.size, arguments, call)) return NOT_HERE;
-    call.work.rank = node.rank;
+    if (!read_plain_call(node.caller, node.rank, node.size, arguments, call)) return NOT_HERE;
     ++node.fast_calls;
-    return run(node, call.work, call.key, arguments[1]);
+    const bool works_in_out = call.source && !call.work.out;
+    return run(node, call.work, call.key, arguments[works_in_out ? 4 : 1],
+               works_in_out ? call.source : nullptr);
 }
 
 // A call that Python has checked, on a contiguous numpy array. out: the address for Work::out, or
@@ -203,6 +211,22 @@ int agree(PythonNode& node, std::vector<std::int64_t> key) {
                key.data(), Py_None);
 }
 
+unsigned char* data_of(PyArrayObject* x) { return static_cast<unsigned char*>(PyArray_DATA(x)); }
+
+// Whether a call can read x and write `out` as they are.
+bool is_plain_pair(int kind, int rank, int size, PyArrayObject* x, PyArrayObject* out) {
+    if (Py_TYPE(out) != &PyArray_Type || !PyArray_ISCARRAY(out) || !PyArray_ISCARRAY_RO(x) ||
+        PyArray_TYPE(out) != PyArray_TYPE(x) || PyArray_NDIM(x) == 0)
+        return false;
+    if (data_of(x) < data_of(out) + PyArray_NBYTES(out) &&
+        data_of(out) < data_of(x) + PyArray_NBYTES(x))
+        return false;
+    if (kind == ALLGATHER) return PyArray_SIZE(out) == size * PyArray_SIZE(x);
+    if (kind != REDUCE_SCATTER) return PyArray_SAMESHAPE(x, out);
+    const auto [from, to] = chunk(std::size_t(PyArray_SIZE(x)), size, rank);
+    return std::size_t(PyArray_SIZE(out)) == to - from;
+}
+
 // The NUMA node of the page at this address; -1 if Linux does not tell.
 int numa_node_of(Address address) {
     constexpr unsigned long kNodeOfAddress = 3;  // MPOL_F_NODE | MPOL_F_ADDR
@@ -216,7 +240,8 @@ int numa_node_of(Address address) {
 Node& node_of(nb::handle node) { return nb::cast<PythonNode&>(node); }
 
 // A subclass of numpy's array may mean something else by its elements.
-bool read_plain_call(unsigned long caller, int size, PyObject* const* arguments, PlainCall& call) {
+bool read_plain_call(unsigned long caller, int rank, int size, PyObject* const* arguments,
+                     PlainCall& call) {
     PyObject* kind_name = arguments[0];
     PyObject* object = arguments[1];
     PyObject* op = arguments[2];
@@ -227,7 +252,13 @@ bool read_plain_call(unsigned long caller, int size, PyObject* const* arguments,
     const int operation = operations.find(op);
     const std::int64_t code = dtype_code(x);
     if (kind <= AGREE || operation < 0 || code < 0) return false;
-    const bool is_fortran = !PyArray_ISCARRAY(x);  // aligned, writeable, native bytes
+    auto* out = arguments[4] == Py_None ? nullptr : reinterpret_cast<PyArrayObject*>(arguments[4]);
+    if (out) {
+        if (!is_plain_pair(kind, rank, size, x, out)) return false;
+        call.source = data_of(x);
+        if (kind != REDUCE_SCATTER) x = out;  // the ranks compare the whole array
+    }
+    const bool is_fortran = !out && !PyArray_ISCARRAY(x);  // aligned, writeable, native bytes
     if (is_fortran && !(PyArray_ISFARRAY(x) && (kind == ALLREDUCE || kind == BROADCAST)))
         return false;
     const bool reduces = kind == ALLREDUCE || kind == REDUCE_SCATTER;
@@ -258,12 +289,13 @@ bool read_plain_call(unsigned long caller, int size, PyObject* const* arguments,
                  kFolds[operation],
                  operation == kMean ? size : 1,
                  int(root_rank),
-                 0,
+                 rank,
                  size,
-                 static_cast<unsigned char*>(PyArray_DATA(x)),
+                 data_of(x),
                  n,
                  itemsize,
-                 size};
+                 size,
+                 out && kind == REDUCE_SCATTER ? data_of(out) : nullptr};
     return true;
 }
 

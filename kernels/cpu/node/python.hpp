@@ -16,16 +16,18 @@ constexpr int kShapeBits = 61;
 void add_node(nanobind::module_& module);
 Node& node_of(nanobind::handle node);
 
-// A call that needs no checks in Python. The work lacks `rank`.
+// A call that needs no checks in Python.
 struct PlainCall {
     std::int64_t key[kKey] = {};
     Work work;
+    const unsigned char* source = nullptr;  // with `out`, the input; else null
 };
 
-// Read the arguments kind, x, op and root of a call among `size` ranks. False: Python must check
-// it.
+// Read the arguments kind, x, op, root and out of a call among `size` ranks. False: Python must
+// check it.
 // caller: the thread that may take the fast path.
-bool read_plain_call(unsigned long caller, int size, PyObject* const* arguments, PlainCall& call);
+bool read_plain_call(unsigned long caller, int rank, int size, PyObject* const* arguments,
+                     PlainCall& call);
 
 // The `on_wait` of long waits. It runs the signal handlers and `progress` on the main thread, where
 // the program may have MPI requests of its own, and on any thread if it is called with true. An
@@ -39,11 +41,13 @@ template <class T, Status (*kTry)(T&, PyObject* const*)>
 nanobind::object bind_fast_path(nanobind::handle_t<T> owner) {
     const auto call =
         +[](PyObject* self, PyObject* const* arguments, Py_ssize_t count) -> PyObject* {
-        if (count != 4)
+        if (count != 4 && count != 5)
             return PyErr_Format(PyExc_TypeError, "expected kind, x, op and root, got %zd arguments",
                                 count);
+        PyObject* const all[] = {arguments[0], arguments[1], arguments[2], arguments[3],
+                                 count == 5 ? arguments[4] : Py_None};
         try {
-            return PyLong_FromLong(kTry(*nanobind::inst_ptr<T>(self), arguments));
+            return PyLong_FromLong(kTry(*nanobind::inst_ptr<T>(self), all));
         } catch (nanobind::python_error& error) {
             error.restore();
             return nullptr;

@@ -107,7 +107,7 @@ def test_neither_pacing_nor_verification_changes_a_bit(on_hosts, hosts):
     def program(comm):
         expected = steps_of(Verified(comm), call)
         for pacing in (Pacing(1, 1), Pacing(600, 2, overlaps=True), DEVICE_PACING):
-            comm.plans.clear()
+            comm.dispatch.plans.clear()
             comm.runner.pacing = pacing
             assert np.array_equal(steps_of(comm, call), expected)
 

@@ -323,7 +323,7 @@ def test_calls_whose_routines_were_dropped_are_planned_again(monkeypatch):
     def program(comm):
         for n in (1, 2, 3, 1, 4, 2):
             assert comm.allreduce(np.full(n, comm.rank + 1.0)).tolist() == [3] * n
-            assert 1 <= len(comm.plans) <= 2
+            assert 1 <= len(comm.dispatch.plans) <= 2
 
     threads.run(2, program)
 

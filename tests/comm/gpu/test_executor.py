@@ -313,7 +313,7 @@ def test_a_rank_that_fails_within_a_schedule_releases_the_others(monkeypatch):
     def program(comm):
         x = comm.allreduce(xp.asarray(np.ones(9, np.float32)))
         if comm.rank == 2:
-            comm._device._executor._staging.download = None
+            comm.dispatch.device._executor._staging.download = None
         try:
             comm.allreduce(x)
         except RankFailed:

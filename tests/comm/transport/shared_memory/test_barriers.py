@@ -58,9 +58,9 @@ def test_all_plans_give_the_same_bytes(size, here):
         expected = results(comm, symmetric)
         leaders = []
         for groups, nbytes in zip(BARRIERS, (0, 512, 8192, 32), strict=True):
-            comm._memory.follow(BarrierPlan(groups, nbytes))
+            comm.dispatch.memory.follow(BarrierPlan(groups, nbytes))
             assert results(comm, symmetric) == expected
-            leaders.append(comm._memory.native.leader)
+            leaders.append(comm.dispatch.memory.native.leader)
         return leaders
 
     assert threads.run(size, program) == [
@@ -113,9 +113,9 @@ def test_a_tuned_plan_holds_for_its_number_of_ranks_and_the_variable_overrides_i
 ):
     def program(comm):
         return (
-            comm._memory.native.leader,
-            comm._memory.native.unshared_bytes,
-            comm._memory.planned_by,
+            comm.dispatch.memory.native.leader,
+            comm.dispatch.memory.native.unshared_bytes,
+            comm.dispatch.memory.planned_by,
         )
 
     barriers.save(BarrierPlan("one", 256), 5)

@@ -105,7 +105,7 @@ def test_the_pool_gives_back_what_it_cannot_keep(monkeypatch):
         for size in range(1, 9):
             comm.symmetric_empty(size * pool.PAGE, np.uint8)
             comm.barrier()
-        return len(comm._memory.blocks)
+        return len(comm.dispatch.memory.blocks)
 
     assert max(threads.run(2, program)) <= 3
 
@@ -133,7 +133,7 @@ def test_two_ranks_gather_segments_both_ways_in_turn_or_not(n, both_ways, monkey
     monkeypatch.setenv("HPCAI_STAGED_BYTES", str(1 << 30))
 
     def program(comm):
-        comm._memory.native.both_ways = both_ways
+        comm.dispatch.memory.native.both_ways = both_ways
         for start in (3, 5):
             x = np.full(n, 255, np.uint8)
             x[comm.chunk(n)] = (np.arange(n) * start % 251)[comm.chunk(n)]
@@ -229,7 +229,7 @@ def test_a_rank_that_waits_soon_sees_that_others_have_given_up_though_its_core_i
             thread = waiting.get()
             time.sleep(0.05)
             before = taken_away(thread)
-            comm._memory.revoke()
+            comm.dispatch.memory.revoke()
             return before
         allowed = os.sched_getaffinity(0)
         os.sched_setaffinity(0, {core})

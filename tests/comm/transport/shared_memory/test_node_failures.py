@@ -112,8 +112,8 @@ def test_access_that_is_denied_to_one_rank_is_an_error_on_all(kind, monkeypatch)
 @pytest.mark.parametrize("size", [5, pytest.param(33, marks=pytest.mark.slow)])
 def test_many_ranks_get_results_and_mismatches_through_rank_0(size):
     def program(comm):
-        assert comm._memory.native.leader == (0 if size > 32 else -1)
-        comm._memory.native.leader = comm._memory.native.unshared_bytes = 0
+        assert comm.dispatch.memory.native.leader == (0 if size > 32 else -1)
+        comm.dispatch.memory.native.leader = comm.dispatch.memory.native.unshared_bytes = 0
         for kind, n in [
             *((kind, 20 * size) for kind in KINDS),
             *(("allreduce", n) for n in (1, 8, 9, 17, 2048, 40_001)),
@@ -237,7 +237,7 @@ import signal, sys, hpcai
 from tests.comm.transport.shared_memory.test_node_failures import signal_in_wait, wait_for
 comm = hpcai.init()
 if comm.rank == 0:
-    wait_for(lambda: comm._memory.native.first_to_leave()[0] > 0)
+    wait_for(lambda: comm.dispatch.memory.native.first_to_leave()[0] > 0)
     print("a checkpoint")
     sys.exit(85)
 signal_in_wait(comm, signal.SIGTERM, lambda: sys.exit(85))

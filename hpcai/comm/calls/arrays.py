@@ -1,0 +1,168 @@
+"""The five ordinary collectives, where the fast path has not taken them as they came."""
+
+from __future__ import annotations
+
+from functools import lru_cache, partial
+from typing import Any
+
+import numpy as np
+
+from hpcai.comm import checks, operands, scalars
+from hpcai.comm.algorithms import schedule
+from hpcai.comm.checks import CallRecord
+from hpcai.comm.gpu import device
+from hpcai.comm.gpu.device import DeviceComm
+from hpcai.comm.transport.mpi import handles
+from hpcai.core.xp import gpu_of, namespace
+from hpcai.ops import foreign
+
+chunk_slice = lru_cache(maxsize=256)(schedule.split)
+"""`schedule.split` with a cache, which takes a third of the time."""
+
+
+def in_place(comm: DeviceComm, kind: str, x: Any, op: Any, root: int, algorithm: str) -> Any:
+    """Run the collective on a number or on an array of any library, and return the result."""
+    if type(x) is np.ndarray:
+        _on_array(comm, CallRecord(kind, x, op, root, algorithm))
+    elif kind in ("allreduce", "broadcast", "allgather") and scalars.is_number(x):
+        return scalars.collective(comm, kind, x, op, root, algorithm)
+    elif foreign.is_jax(x):
+        try:
+            copy = operands.readable(kind, x).copy()
+        except TypeError as problem:
+            comm.dispatch.refuse(kind, problem)
+        return operands.like(comm.collective(kind, copy, op, root, algorithm), x)
+    elif borrowed := foreign.borrow(x):
+        with borrowed.using() as view:
+            comm.collective(kind, view, op, root, algorithm)
+    else:
+        with gpu_of(x):
+            _on_array(comm, CallRecord(kind, x, op, root, algorithm))
+    return x
+
+
+def _on_array(comm: DeviceComm, call: CallRecord) -> None:
+    """Give the call an operation's name and a contiguous array, and run it."""
+    kind, x, op, root, algorithm, _ = call
+    if type(op) is not str and (op_name := handles.operation(op, x)):
+        comm.collective(kind, x, op_name, root, algorithm)
+    elif checks.needs_c_order(kind, x) and not checks.chunk_problem(kind, x):
+        x[...] = comm.collective(kind, x.copy(), op, root, algorithm)
+    else:
+        comm.dispatch.guarded(kind, _check_and_run, comm, call)
+
+
+def _check_and_run(comm: DeviceComm, call: CallRecord) -> None:
+    """Check the arguments, and run the call on the GPU or on a dtype that the kernels fold."""
+    kind, x, op, root, algorithm, _ = call
+    dispatch = comm.dispatch
+    on_gpu = namespace(x) is not np
+    problem = (
+        checks.chunk_problem(kind, x)
+        or checks.array_problem(kind, x, op)
+        or checks.rows_problem(kind, x, comm.size)
+        or checks.choice_problem(kind, root, algorithm, comm.transport, comm.shares_memory, on_gpu)
+    )
+    dispatch.check(kind, problem)
+    if comm.size == 1:
+        dispatch.agree(call)
+        if op in checks.LOGICAL:
+            x[...] = x != 0
+        return
+    if on_gpu:
+        device.collective(comm, call)
+        return
+    # Narrower integers are widened by `reducible_copy`.
+    may_overflow = op == "mean" and x.dtype.kind in "iu" and x.itemsize >= 4
+    if may_overflow and _mean_of_large_integers(comm, call):
+        return
+    flat = checks.flat(x)
+    reducible = checks.reducible_copy(flat, op)
+    dispatch.checked_calls += 1
+    dispatch.run(call, reducible)
+    if reducible is not flat:
+        flat[...] = reducible
+
+
+def _mean_of_large_integers(comm: DeviceComm, call: CallRecord) -> bool:
+    """Take the mean by quotients and remainders if the plain sum may overflow on any rank.
+
+    Returns: whether it did; otherwise the array is unchanged.
+    """
+    comm.dispatch.agree(call)
+    with comm.guard.nested():
+        may_overflow = np.array([checks.may_overflow(call.x, comm.size)], np.int32)
+        if not comm.allreduce(may_overflow, "max")[0]:
+            return False
+        sum_up = partial(comm.collective, call.kind, op="sum", root=0, algorithm=call.algorithm)
+        checks.integer_mean_into(checks.flat(call.x), comm.size, sum_up)
+        return True
+
+
+def to_out(
+    comm: DeviceComm, kind: str, x: Any, op: Any, root: int, algorithm: str, out: Any
+) -> None:
+    """Run a collective with `out` on a copy of the input, and prepare its fast path."""
+    dispatch = comm.dispatch
+    try:
+        if kind == "reduce_scatter":
+            whole = operands.readable(kind, x)
+            chunk = chunk_slice(whole.size, comm.size, comm.rank)
+            shape = operands.chunk_shape(out, whole, chunk)
+        elif kind == "allgather":
+            operands.copy_to_chunk(out, x, comm.rank, comm.size)
+        else:
+            operands.copy_to_out(kind, out, x)
+    except operands.PROBLEMS as problem:
+        dispatch.refuse(kind, problem)
+    if kind == "reduce_scatter":
+        with gpu_of(whole):
+            whole = whole.copy()
+        operands.release(x)
+        operands.store(out, comm.reduce_scatter(whole, op, algorithm=algorithm).reshape(shape))
+    else:
+        whole = comm.collective(kind, out, op, root, algorithm)
+    is_plain = type(x) is type(out) is np.ndarray and x is not out and type(op) is str
+    if is_plain and dispatch.native is not None and dispatch.memory is None:
+        dispatch.runner.plan_out(CallRecord(kind, whole, op, root, algorithm).key())
+
+
+def reduce_scatter(comm: DeviceComm, x: Any, op: Any, algorithm: str) -> Any:
+    """As Communicator.reduce_scatter in place."""
+    if borrowed := foreign.borrow(x):
+        with borrowed.using() as view:
+            if not foreign.is_torch(x):
+                return comm.reduce_scatter(view, op, algorithm=algorithm)
+            comm.collective("reduce_scatter", view, op, 0, algorithm)
+    else:
+        x = view = comm.collective("reduce_scatter", x, op, 0, algorithm)
+    own_slice = chunk_slice(view.size, comm.size, comm.rank)
+    if view.ndim == 1:
+        return x[own_slice]
+    if view.ndim == 0 and comm.size > 1:
+        x = comm.broadcast(x, comm.size - 1)  # completes the sum, which `allgather` will not
+        operands.warn(
+            "reduce_scatter got a value without axes, which allgather does not change in place; "
+            "pass x.reshape(1) to both"
+        )
+    chunk = x.reshape(-1)[own_slice]
+    if not hasattr(view, "flags") or view.flags.c_contiguous:  # JAX has none
+        return chunk
+    if isinstance(chunk, np.ndarray):
+        # a change of the copy would never reach `allgather`
+        chunk.flags.writeable = False
+    else:
+        operands.warn(
+            "reduce_scatter returns a copy of the chunk, since x is not in C order, so changes of "
+            "it will not reach allgather(x); pass out=, or first write x = x.flatten()"
+        )
+    return chunk
+
+
+def allgather_value(comm: DeviceComm, x: Any, algorithm: str) -> Any:
+    """Return all ranks' values of an array without axes, in its library."""
+    try:
+        values = operands.on_host("allgather", x).repeat(comm.size)
+    except operands.PROBLEMS as problem:
+        comm.dispatch.refuse("allgather", problem)
+    return operands.like(comm.allgather(values, algorithm=algorithm), x)

@@ -1,0 +1,314 @@
+"""The dispatch, where every collective is compared with the other ranks', planned, run and failed.
+
+A call takes one of three ways, and ranks need not agree on the first:
+
+    fast_path   the kernels make the record of a call on plain numpy arrays, and run it
+    run         an ordinary collective, in shared memory or by the runner's choice of schedule
+    run_plan    a schedule that the caller has chosen, for a *phase* such as counts or data
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Callable
+from typing import Any, NoReturn, TypeVar
+
+import numpy as np
+
+from hpcai.comm import checks, habits, mismatch
+from hpcai.comm.algorithms.compressed import CompressedCall
+from hpcai.comm.algorithms.schedule import Schedule
+from hpcai.comm.checks import CallRecord
+from hpcai.comm.executors.native import NativeExecutor
+from hpcai.comm.executors.python import Buffers, Routine
+from hpcai.comm.guard import CallGuard, nested_error
+from hpcai.comm.plan_cache import Plan, PlanCache
+from hpcai.comm.protocols import Transport
+from hpcai.comm.runner import NOTHING, Runner
+from hpcai.comm.transport import splitting
+from hpcai.comm.transport.mpi import ulfm
+from hpcai.comm.transport.shared_memory import node
+from hpcai.comm.transport.threads import ThreadTransport
+from hpcai.comm.watchdog import timeouts
+from hpcai.core.environment import host_algorithm
+from hpcai.core.xp import FOLD_CODES, Array, namespace
+from hpcai.errors import RankFailed, RankMismatch, StallError
+
+T = TypeVar("T")
+
+BARRIER = CallRecord("barrier")
+BARRIER_KEY = BARRIER.key()
+
+RANKS_PER_STEP = 4
+"""The counts and pieces of this many ranks take about as much memory as a step."""
+
+# The phases of a call.
+HEADER = 1
+DATA = 2
+PADDED = 3
+
+
+def _no_fast_path(kind: str, x: Any, op: str, root: int, out: Any = None) -> int:
+    """Stand in for the fast path where the Python executor runs."""
+    return node.NOT_HERE
+
+
+class Dispatch:
+    """The state that the calls of one communicator share.
+
+    Args:
+        owner: the thread that makes the calls; by default this one.
+
+    Attributes:
+        memory: the memory that all ranks share, or None.
+        native: the kernels' object that has the fast path, or None.
+        fast_path: fast_path(kind, x, op, root[, out]) returns a status; NOT_HERE if it did nothing.
+        checked_calls: the number of calls that did not take the fast path.
+        algorithm: what "auto" stands for in an all-reduce: $HPCAI_ALGORITHM, or "auto".
+        device: exchanges GPU arrays, once there have been any (gpu/device.py).
+        mixes_gpu_and_host: whether some ranks pass GPU arrays, and others host arrays.
+    """
+
+    def __init__(self, transport: Transport, owner: threading.Thread | None):
+        self.transport = transport
+        self.rank = transport.rank
+        self.size = transport.size
+        self.plans = PlanCache()
+        self.checked_calls = 0
+        self.device: Any = None
+        self.mixes_gpu_and_host = False
+        self.algorithm = host_algorithm()
+        self.memory: node.Node | None = None
+        self.native: Any = None
+        self._runner: Runner | None = None
+        self._owner = owner
+
+    def connect(self) -> None:
+        """Find the nodes, and attach their memory. Collective; the watchdog may look meanwhile."""
+        self.layout = splitting.find_layout(self.transport)
+        if len(self.layout.nodes) == 1:
+            self.memory = node.attach(self.transport)
+        if self.memory is not None:
+            self.native = self.memory.native
+        elif self.size > 1:
+            self.native = self.runner.executor.native
+        ranks_are_threads = isinstance(self.transport, ThreadTransport)
+        self.guard = CallGuard(self.native, self._owner, ranks_are_threads)
+        self.fast_path = _no_fast_path if self.native is None else self.native.try_fast_path
+
+    @property
+    def runner(self) -> Runner:
+        """Runs schedules. Ranks that share memory create it only when a call needs one."""
+        if self._runner is None:
+            self._runner = Runner(self.transport, self.layout, self.memory, self.plans)
+        return self._runner
+
+    @property
+    def node_memory(self) -> node.Node | None:
+        """The memory that this rank shares with the others on its node."""
+        return self.memory if self._runner is None else self._runner.memory
+
+    @property
+    def calls(self) -> int:
+        """As Communicator.calls."""
+        return self.checked_calls + (self.native.fast_calls if self.native is not None else 0)
+
+    @property
+    def waiting_parts(self) -> list[Any]:
+        """The objects that time this rank's waits: transport, shared memory and runner."""
+        parts = (self.transport, self.memory and self.memory.native, self._runner)
+        return [part for part in parts if part is not None]
+
+    def limit_waits(self, seconds: float) -> None:
+        """Set the timeout."""
+        self.transport.timeout_s = seconds
+        if self.memory is not None:
+            self.memory.native.timeout_s = seconds
+        if self._runner is not None:
+            self._runner.limit_waits(seconds)
+
+    def guarded(self, kind: str, call: Callable[..., T], *arguments: Any) -> T:
+        """Return `call(*arguments)`, during which the guard refuses other calls."""
+        if self.size == 1:
+            return call(*arguments)
+        guard = self.guard
+        guard.enter(kind)
+        try:
+            return call(*arguments)
+        except BaseException as error:
+            guard.failed(error)
+            raise
+        finally:
+            guard.leave()
+
+    # Comparing.
+
+    def agree(self, call: CallRecord) -> None:
+        """Compare a call with the other ranks'. All raise if they differ, or one has a problem."""
+        self.checked_calls += 1
+        if self.size > 1:
+            key = call.key(self.rank, self.guard.thread)
+            if self.memory is not None:
+                status = self.memory.native.agree(key)
+            else:
+                status = self.runner.agree(key, call.kind)
+            if status:
+                self.fail(status, call)
+                if call.problem is None and namespace(call.x) is np:
+                    self.agree(call)  # the other ranks now have host copies of their GPU arrays
+        if call.problem is not None:
+            self.guard.mark_collective_error(call.problem)
+            raise call.problem
+
+    def check(self, kind: str, problem: Exception | None) -> None:
+        """Within the guard, raise this rank's problem, if any. The others raise RankMismatch."""
+        if problem is not None:
+            self.agree(CallRecord(kind, problem=problem))
+
+    def refuse(self, kind: str, problem: Exception) -> NoReturn:
+        """As `check`, for a call that has not entered the guard."""
+        self.guarded(kind, self.check, kind, problem)
+        raise problem
+
+    def meet(self, kind: str) -> None:
+        """Run a barrier of this node's ranks, inside a call that they have compared."""
+        memory = self.node_memory
+        assert memory is not None
+        if status := memory.native.agree(BARRIER_KEY):
+            if self.memory is None:
+                memory.raise_failure(status, kind)
+            self.fail(status, CallRecord(kind))
+
+    # Running.
+
+    def run(self, call: CallRecord, flat: Array, outer: CallRecord | None = None) -> None:
+        """Compare an ordinary collective, and run it in place on `flat`, its array's elements.
+
+        outer: a call that begins with this one, and is compared in its place.
+        """
+        if self.size == 1:
+            return
+        kind, _, op, root, algorithm, _ = call
+        compared = outer or call
+        key = compared.key(self.rank, self.guard.thread)
+        if self.memory is not None and algorithm in ("auto", "node"):
+            kind_code = checks.KINDS.index(kind)
+            dtype_code = FOLD_CODES.get(flat.dtype, checks.BYTES)
+            divisor = self.size if op == "mean" else 1
+            status = self.memory.native.collective(
+                kind_code, dtype_code, checks.FOLDS[op], divisor, root, flat, key, self.size
+            )
+        else:
+            status = self.runner.run(key, kind, flat, op, root, algorithm)
+        if status:
+            self.fail(status, compared)
+            self.checked_calls += 1
+            self.run(call, flat, outer)
+
+    def run_compressed(
+        self, call: CallRecord, bucket: CompressedCall, arrays: Buffers, random_key: int
+    ) -> None:
+        """As `run`, in a wire format."""
+        self.checked_calls += 1
+        key = call.key(self.rank, self.guard.thread)
+        while status := self.runner.run_compressed(key, bucket, arrays, random_key):
+            self.fail(status, call)
+
+    def plan(
+        self,
+        call: CallRecord,
+        phase: int,
+        build: Callable[[Runner], Schedule],
+        details: Any = None,
+        folds: tuple[Any, str] = (NOTHING.dtype, "sum"),
+    ) -> Plan:
+        """Return a new plan, which the caller keeps in `plans` under its arguments.
+
+        Args:
+            call: what the ranks compare. Its array is a `checks.template`.
+            build: makes the schedule. It is called only if there are several ranks.
+            details: see `Plan`.
+            folds: the dtype and the operation, if the schedule reduces.
+        """
+        if self.size == 1:
+            return Plan(None, call=call, details=details)
+        return Plan.of(self.runner.executor, Routine(build(self.runner), *folds))._replace(
+            call=call,
+            digest=checks.digest((*call.key(self.rank, self.guard.thread), phase)),
+            details=details,
+            extra_steps=self.size // RANKS_PER_STEP,
+        )
+
+    def run_plan(self, plan: Plan, array: Array, source: Array, shown: Array | None = None) -> None:
+        """Compare a plan's call, and run it.
+
+        Args:
+            array: the array that the plan writes.
+            source: the array that it only reads; NOTHING if it works in place.
+            shown: the array that an error message describes.
+        """
+        if self._runner is None or plan.routine is None:
+            if source is not NOTHING:
+                array[...] = source.reshape(array.shape)
+            return
+        executor = self._runner.executor
+        if status := executor.run(plan.routine, plan.digest, (array, source), plan.call.kind):
+            self.fail(status, plan.call._replace(x=shown))
+
+    # Failing.
+
+    def fail(self, status: int, call: CallRecord) -> None:
+        """Raise the error of a call that ended with this status.
+
+        It returns in two cases. If the call has a problem, the caller raises that. If all ranks
+        make the same call, but only some on GPUs, their arrays go through host memory from then
+        on, and the caller tries again.
+        """
+        if status == node.NESTED:
+            self.checked_calls -= 1
+            raise nested_error(call.kind, "a collective")
+        if status != node.MISMATCH:
+            failed_executor = self.memory or self.runner.executor
+            assert isinstance(failed_executor, node.Node | NativeExecutor)
+            try:
+                failed_executor.raise_failure(status, call.kind)
+            except BaseException as error:
+                self.guard.failed(error)  # the fast path has not entered the guard
+                raise
+        description = call.describe(self.calls)
+        if self.guard.thread:
+            description += f" on thread {threading.current_thread().name!r}"
+        calls = mismatch.collect(self.transport, description, call.key(0, self.guard.thread))
+        self.mixes_gpu_and_host = calls.differ_only_in_devices
+        if self.mixes_gpu_and_host or call.problem is not None:
+            return
+        if ulfm.enabled() and len(calls.sides) == 1:
+            raise RankFailed(
+                "all ranks make the same call, but their comparison came out wrong: a rank failed "
+                "in it"
+            )
+        raise RankMismatch(mismatch.report(calls, self.size) + habits.mismatch_advice(calls.sides))
+
+    def note_interruption(self, error: BaseException) -> None:
+        """Close the guard if a signal handler raised `error` inside the fast path, not after it."""
+        if self.native is not None and self.native.interrupted:
+            self.guard.failed(error)
+
+    def leave_after_interruption(self) -> bool:
+        """If a signal handler interrupted a shared-memory call, wait for all programs to end.
+
+        The call may have been on any rank. The wait uses messages. It lets the handlers finish
+        their checkpoints, and the job end with the program's exit code.
+
+        Returns: whether there was such an interruption and all ranks have ended.
+        """
+        if self.memory is None:
+            return False
+        _, reason = self.memory.native.first_to_leave()
+        if reason != node.INTERRUPTED:
+            return False
+        self.limit_waits(timeouts.timeout_s())
+        with contextlib.suppress(StallError, RankFailed):
+            return self.transport.agree(BARRIER_KEY)
+        return False
