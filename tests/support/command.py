@@ -110,7 +110,8 @@ def run(ranks, *arguments, limit=150, **more):
     try:
         out, err = process.communicate(timeout=limit)
     except subprocess.TimeoutExpired:
-        end(process)
+        with process:  # closes its pipes, whose warnings would fail a later test
+            end(process)
         raise
     return process.returncode, out, err
 
