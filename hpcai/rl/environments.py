@@ -27,10 +27,10 @@ MAX_COUNT = 1 << 16
 class Environments(gymnasium.vector.VectorEnv):
     """A gymnasium vector environment that is spread over the ranks of a communicator.
 
-    `reset` and `step` are collective: all ranks give the actions of all environments, and get all
-    results. Results equal those of gymnasium's SyncVectorEnv on any number of ranks. The step after
-    an episode's end ignores its action and resets the environment. If a solver group fails, its
-    episode is truncated, and `infos["dropped"]` has the reason.
+    `reset` and `step` are collective: all ranks give the same actions, for all environments, and
+    get all results. Results equal those of gymnasium's SyncVectorEnv on any number of ranks. The
+    step after an episode's end ignores its action and resets the environment. If a solver group
+    fails, its episode is truncated, and `infos["dropped"]` has the reason.
 
     Args:
         source: the name of a registered environment, a function that returns a gymnasium.Env, or a
@@ -86,6 +86,8 @@ class Environments(gymnasium.vector.VectorEnv):
         self.single_action_space = first_env.action_space
         self.observation_space = batch_space(first_env.observation_space, self.num_envs)
         self.action_space = batch_space(first_env.action_space, self.num_envs)
+        # So that `action_space.sample()` gives the same actions on all ranks.
+        self.action_space = copy.deepcopy(comm.broadcast_object(self.action_space))
         self.metadata = {
             **first_env.metadata,
             "autoreset_mode": gymnasium.vector.AutoresetMode.NEXT_STEP,
@@ -128,6 +130,7 @@ class Environments(gymnasium.vector.VectorEnv):
         if options is not None:
             options = dict(options)
             mask = np.asarray(options.pop("reset_mask", mask))
+        self._require_same("reset_mask", mask)
         if len(seeds) != self.num_envs or mask.shape != (self.num_envs,):
             raise UsageError(
                 f"expected seeds and a reset_mask of length {self.num_envs}, got {len(seeds)} and "
@@ -146,6 +149,7 @@ class Environments(gymnasium.vector.VectorEnv):
         """Step all environments. Collective.
 
         Returns: observations, rewards, terminations, truncations and infos.
+        Raises: UsageError, on all ranks, if their actions differ.
         """
         self.require_free()
         if self._observations is None:
@@ -154,6 +158,7 @@ class Environments(gymnasium.vector.VectorEnv):
             env_actions = list(gymnasium.vector.utils.iterate(self.action_space, actions))
         except (TypeError, KeyError, IndexError):
             env_actions = []
+        self._require_same("actions", env_actions)
         if len(env_actions) != self.num_envs:
             raise UsageError(
                 f"expected a batch of {counted(self.num_envs, 'action')}, got {short_repr(actions)}"
@@ -173,6 +178,22 @@ class Environments(gymnasium.vector.VectorEnv):
             env.close()
         if self.channel is not None:
             self.channel.close()
+
+    def _require_same(self, name: str, batch: Any) -> None:
+        """Raise UsageError unless all ranks give this batch, up to rounding. Collective."""
+        if self.comm.size == 1:
+            return
+        values = np.array(_flatten(batch))
+        expected = self.comm.broadcast_object(values)
+        if values.shape == expected.shape and values.dtype.kind == expected.dtype.kind == "f":
+            is_same = np.allclose(values, expected, rtol=1e-4, atol=1e-5, equal_nan=True)
+        else:
+            is_same = np.array_equal(values, expected)
+        if rank := votes.first(self.comm, None if is_same else self.comm.rank):
+            raise UsageError(
+                f"expected the same {name} on all ranks, got a difference between ranks 0 and "
+                f"{rank}; seed all ranks alike, or pass envs.comm.broadcast_object({name})"
+            )
 
     def _gather_results(self) -> tuple[Any, Array, Array, Array, dict[str, Any]]:
         """Wait for this rank's steps, and return the results of all ranks, as `step` does."""
@@ -284,6 +305,15 @@ class Environments(gymnasium.vector.VectorEnv):
             chunk = self.comm.chunk(self.num_envs, rank)
             unpadded.append(rows[: chunk.stop - chunk.start])
         return np.concatenate(unpadded)
+
+
+def _flatten(batch: Any) -> list[Any]:
+    """Return the scalars in nested dicts, sequences and arrays."""
+    if isinstance(batch, dict):
+        batch = [*batch.values()]
+    if isinstance(batch, (list, tuple)):
+        return [value for part in batch for value in _flatten(part)]
+    return batch.reshape(-1).tolist() if hasattr(batch, "reshape") else [batch]
 
 
 def _env_factory(

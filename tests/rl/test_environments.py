@@ -121,3 +121,23 @@ def test_each_environment_is_closed_once_when_it_is_replaced_or_all_are_closed()
     assert closed == first
     envs.close()
     assert closed == first + envs.envs
+
+
+@pytest.mark.parametrize("name", ["CartPole-v1", "Pendulum-v1"])
+def test_ranks_sample_the_same_actions_and_other_ones_are_refused(name):
+    def program(comm):
+        envs = rl.Environments(name, 8, comm)
+        alone = gymnasium.make_vec(name, 8, "sync")
+        envs.reset(seed=0)
+        alone.reset(seed=0)
+        actions = envs.action_space.sample()
+        own = np.full_like(actions, comm.rank)
+        for wrong in (own, actions[comm.rank :]):
+            with pytest.raises(UsageError, match="the same actions on all ranks"):
+                envs.step(wrong)
+        with pytest.raises(UsageError, match="the same reset_mask on all ranks"):
+            envs.reset(options={"reset_mask": np.arange(8) == comm.rank})
+        for right in (actions, envs.comm.broadcast_object(own)):
+            assert data_equivalence(envs.step(right), alone.step(right), exact=True)
+
+    threads.run(2, program)
