@@ -8,6 +8,8 @@ from __future__ import annotations
 import codecs
 import functools
 import io
+import itertools
+import re
 import warnings
 import zlib
 from collections.abc import Callable
@@ -35,6 +37,13 @@ RATINGS_FILES = ("ratings.csv", "ratings.dat", "u.data")
 """The names of the ratings in the folders of MovieLens."""
 
 RECORD = np.dtype([("user", "i8"), ("item", "i8"), ("rating", "f4")])
+
+_FIELD_NAMES = (
+    rb"uid|(user|customer|client|member|reviewer|visitor)(id|idx|index)?",
+    rb"iid|(item|movie|film|product|article|book|song|track|game|anime|business)(id|idx|index)?",
+    rb"(user|book|movie)?ratings?|stars?|score",
+)
+"""What a header may call each field of RECORD, in lower-case letters."""
 
 READING_COST = 10
 """The bytes of memory that rank 0 may need for a byte of the ratings."""
@@ -137,16 +146,16 @@ def read_ratings(path: Path) -> Array:
         path = found
     raw = files.read_bytes(path, available() // READING_COST)
     raw = raw.removeprefix(codecs.BOM_UTF8).replace(b"::", b",").replace(b"\t", b",")
-    first_character = raw[:2].lstrip(b'"')[:1]
-    header_lines = 1 if first_character.isalpha() else 0
+    first_line = io.BytesIO(raw).readline()
+    has_header = first_line.lstrip(b'"#, ')[:1].isalpha()
     try:
         with warnings.catch_warnings(action="ignore"):  # about an empty file
             ratings = np.loadtxt(
                 io.BytesIO(raw),
                 RECORD,
                 delimiter=",",
-                skiprows=header_lines,
-                usecols=(0, 1, 2),
+                skiprows=int(has_header),
+                usecols=_field_positions(first_line if has_header else b""),
                 ndmin=1,
             )
     except ValueError as error:
@@ -159,9 +168,22 @@ def read_ratings(path: Path) -> Array:
     wrong = stars[~is_valid]
     if wrong.size:
         raise DataError(
-            f"{path}: expected ratings from 0 to 5 in the third column, got {wrong[0]:g}"
+            f"{path}: expected ratings from 0 to 5 in the column 'rating' or else the third, "
+            f"got {wrong[0]:g}"
         )
     return ratings
+
+
+def _field_positions(header: bytes) -> list[int]:
+    """Return the columns of user, item and rating: by name, and the unnamed ones in this order."""
+    names = re.sub(rb"[^a-z,]", b"", header.lower()).split(b",")
+    named = [
+        next((i for i, name in enumerate(names) if re.fullmatch(pattern, name)), None)
+        for pattern in _FIELD_NAMES
+    ]
+    first = 1 if header.startswith((b",", b'"",')) else 0  # after the index of pandas or R
+    others = (i for i in itertools.count(first) if i not in named)
+    return [next(others) if position is None else position for position in named]
 
 
 class IndexedRatings(NamedTuple):

@@ -269,3 +269,18 @@ def test_a_resumed_run_has_the_metrics_of_each_step_and_a_report(recommend, tmp_
     assert summary["options"]["batch"] == 1001
     assert report.main(["many"]) == 0
     assert "test_auc" in (tmp_path / "many/report.html").read_text()
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        "movieId,userId,rating\n20,10,3",
+        '"Stars","time","Item ID","user_id"\r\n3,99,20,10',
+        ",userId,movieId,rating\n0,10,20,3",
+        "# wine\tuser\tgrade\n20\t10\t3",
+        "a,b,c\n10,20,3",
+    ],
+)
+def test_a_header_gives_the_order_of_the_columns(content, tmp_path):
+    (tmp_path / "ratings.csv").write_text(content)
+    assert clicks.read_ratings(tmp_path).tolist() == [(10, 20, 3)]
