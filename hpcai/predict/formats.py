@@ -106,11 +106,18 @@ def _format_lines(
     return "".join([template % row for row in zip(*cells_by_column, strict=True)])
 
 
-_FORMULA = re.compile(r"\s*[=+\-@].*(\w\(|['\w\]]![$\w]|'#)", re.DOTALL)
-"""A formula that calls a function or refers to another file or program.
-
-A spreadsheet would run it, quoted or not.
-"""
+_FORMULA = re.compile(
+    r"""\s*(
+        =\s*\S
+        | [-+@].*(\w\( | ['\w\]]![$\w] | '\#)  # a function, or another file or program
+        | [-+@][-+(\s]*(
+            \$?[a-z]{1,3}\$?\d+\b  # another cell
+            | ([\d.,]+(e[-+]?\d+)? | "[^"]*")[%)\s]*[-+*/^&=<>]\s*\S  # an operator
+        )
+    )""",
+    re.DOTALL | re.IGNORECASE | re.VERBOSE,
+)
+"""A text that a spreadsheet would compute, quoted or not."""
 
 
 def _csv_cell(delimiter: str, value: Any) -> str:

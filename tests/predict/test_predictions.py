@@ -336,6 +336,7 @@ def test_a_spreadsheet_runs_no_class_and_programs_find_the_others_unchanged(tmp_
         "\t+SUM(1)",
         "-[b.xls]c!$A$1",
         "='file:///a'#$b.A1",
+        *("=1+1", "=A1", " =x", "+1+1", "-A1", "@$B$2", "-(2)*3"),
     ]
     others = [
         "+",
@@ -348,7 +349,7 @@ def test_a_spreadsheet_runs_no_class_and_programs_find_the_others_unchanged(tmp_
         "+1 (555) 3",
         "a=SUM(1)",
         "'",
-        "-1.5",
+        *("-1.5", "-1e-5", "-5%"),
         "\tx",
     ]
     names = np.array(run + others)
