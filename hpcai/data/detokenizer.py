@@ -20,7 +20,7 @@ PROMPT_TAIL = 8
 MAX_CHARACTER_BYTES = 4
 REPLACEMENT = "\ufffd"
 
-_BYTE_TOKEN = re.compile("<0x([0-9A-Fa-f]{2})>")
+BYTE_TOKEN = re.compile("<0x([0-9A-Fa-f]{2})>")
 
 
 class Utf8Detokenizer:
@@ -92,7 +92,7 @@ class IncrementalDetokenizer:
         spoil the new ones.
         """
         for length in range(1, min(len(prompt), MAX_CHARACTER_BYTES) + 1):
-            byte = _BYTE_TOKEN.fullmatch(self._tokenizer.id_to_token(prompt[-length]) or "")
+            byte = BYTE_TOKEN.fullmatch(self._tokenizer.id_to_token(prompt[-length]) or "")
             if byte is None:
                 break
             is_continuation = int(byte[1], 16) >> 6 == 0b10

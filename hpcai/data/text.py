@@ -74,6 +74,7 @@ class Tokens(NamedTuple):
         begin: the special tokens with which the tokenizer begins each text.
         special: all special tokens.
         source: the content of the tokenizer.json; empty for bytes.
+        piece: piece(token) returns its spelling in the vocabulary; None for a gap.
     """
 
     encode: Callable[[str], tuple[int, ...]]
@@ -82,6 +83,7 @@ class Tokens(NamedTuple):
     begin: tuple[int, ...] = ()
     special: frozenset[int] = frozenset()
     source: bytes = b""
+    piece: Callable[[int], str | None] = "<0x{:02X}>".format
 
     def prompt(self, text: str) -> tuple[int, ...]:
         """Tokenize a text that a model is to continue: with leading special tokens, but no EOS."""
@@ -197,6 +199,7 @@ def parse_tokenizer(
         begin=_leading_special_tokens(tokenizer, path),
         special=special,
         source=raw,
+        piece=tokenizer.id_to_token,
     )
 
 

@@ -16,7 +16,7 @@ from hpcai.data.chat import MAX_CHARACTERS
 from hpcai.errors import UsageError
 from hpcai.inference.sampling import MAX_TOP_LOGPROBS
 from hpcai.serve import completions, texts
-from hpcai.serve.completions import CompletionChunk, CompletionRequest, GenerationFields
+from hpcai.serve.completions import CompletionChunk, CompletionRequest, GenerationFields, TokenText
 from hpcai.serve.errors import HttpError, context_exceeded
 from hpcai.serve.texts import LanguageModel, TokenizedRequest
 
@@ -303,8 +303,8 @@ class ChatReply:
 def _logprobs(chunk: CompletionChunk) -> list[dict[str, Any]]:
     """Return OpenAI's chat logprobs of a chunk: an entry for each token, with its alternatives."""
 
-    def entry(token: str, logprob: float) -> dict[str, Any]:
-        return {"token": token, "logprob": logprob, "bytes": [*token.encode()]}
+    def entry(token: TokenText, logprob: float) -> dict[str, Any]:
+        return {"token": token, "logprob": logprob, "bytes": [*token.raw]}
 
     alternatives = chunk.likeliest or [()] * len(chunk.tokens)
     entries = []

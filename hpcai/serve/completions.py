@@ -208,6 +208,12 @@ def stops(body: CompletionRequest) -> list[str]:
     return [body.stop] if isinstance(body.stop, str) else body.stop or []
 
 
+class TokenText(str):
+    """A token's text, with the token's own bytes, which may be a part of a character."""
+
+    raw: bytes
+
+
 class CompletionChunk(NamedTuple):
     """A piece of one generated text.
 
@@ -224,11 +230,11 @@ class CompletionChunk(NamedTuple):
 
     choice: int
     text: str
-    tokens: Sequence[str] = ()
+    tokens: Sequence[TokenText] = ()
     logprobs: Sequence[float] = ()
     offsets: Sequence[int] = ()
     ended: str = ""
-    likeliest: Sequence[Sequence[tuple[str, float]]] = ()
+    likeliest: Sequence[Sequence[tuple[TokenText, float]]] = ()
 
 
 def response(

@@ -7,12 +7,13 @@ from typing import Any, NamedTuple
 
 from hpcai.core.text import one_line
 from hpcai.data.chat import ChatTemplate
-from hpcai.data.detokenizer import PROMPT_TAIL
+from hpcai.data.detokenizer import BYTE_TOKEN, PROMPT_TAIL, REPLACEMENT
 from hpcai.data.text import Tokens
+from hpcai.data.tokenizer.bpe import ALPHABET, ALPHABET_BYTES
 from hpcai.errors import UsageError
 from hpcai.inference.stopping import StopChecker
 from hpcai.serve import completions
-from hpcai.serve.completions import CompletionChunk, CompletionRequest
+from hpcai.serve.completions import CompletionChunk, CompletionRequest, TokenText
 from hpcai.serve.errors import HttpError, context_exceeded
 from hpcai.serve.mailbox import Mailbox, Ticket
 
@@ -24,6 +25,8 @@ CUT_TOKENS = 1024
 
 Only the words at the cut are tokenized differently.
 """
+
+_BYTE_OF = dict(zip(ALPHABET, ALPHABET_BYTES, strict=True))
 
 
 class LanguageModel(NamedTuple):
@@ -223,14 +226,38 @@ class _Detokenizer:
         return CompletionChunk(
             choice=index,
             text=text,
-            tokens=[decoded],
+            tokens=[_token_text(decoded, self._bytes_of(output.token, decoded))],
             logprobs=[output.logprob],
             offsets=[text_offset],
             ended=finish_reason,
             likeliest=[likeliest] if likeliest else (),
         )
 
-    def _text_of(self, token: int) -> str:
+    def _text_of(self, token: int) -> TokenText:
         """Return the text that a token would have at this position, with its leading space."""
         decoder = self._tokens.decoder(self._previous)
-        return decoder.add(token) + decoder.end()
+        text = decoder.add(token) + decoder.end()
+        raw = self._bytes_of(token, text)
+        if REPLACEMENT in text:  # OpenAI's spelling, which tells parts of characters apart
+            text = "bytes:" + "".join(f"\\x{byte:02x}" for byte in raw)
+        return _token_text(text, raw)
+
+    def _bytes_of(self, token: int, text: str) -> bytes:
+        """Return a token's own bytes. text: the characters that it completes."""
+        if text and text.isascii():
+            return text.encode()
+        piece = self._tokens.piece(token) or ""
+        if byte := BYTE_TOKEN.fullmatch(piece):
+            return bytes.fromhex(byte[1])
+        alone = self._tokens.decode([token])
+        if REPLACEMENT not in alone:  # any such mark in the text is from the tokens before
+            return text.rpartition(REPLACEMENT)[2].encode()
+        if not _BYTE_OF.keys() >= set(piece):
+            return alone.encode()
+        return bytes(_BYTE_OF[character] for character in piece)
+
+
+def _token_text(text: str, raw: bytes) -> TokenText:
+    token = TokenText(text)
+    token.raw = raw
+    return token

@@ -68,7 +68,7 @@ def plain_merges(text, most, min_frequency):
     tokens = list(bpe.ALPHABET)
     merges = []
     counts = [
-        ([bpe._BYTES.index(byte) for byte in word.encode()], count)
+        ([bpe.ALPHABET_BYTES.index(byte) for byte in word.encode()], count)
         for word, count in Counter(plain_words(text)).items()
     ]
     while len(merges) < most:

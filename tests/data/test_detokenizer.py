@@ -111,3 +111,21 @@ def test_the_servers_likeliest_tokens_are_decoded_after_whole_characters():
         ("", "stop"),
     ]
     assert chunks[0].likeliest == chunks[3].likeliest == [[("\n", 0.0)]]
+
+
+@pytest.mark.parametrize("build", [None, byte_fallback, byte_level])
+def test_the_server_gives_each_token_its_own_bytes(build):
+    chat = pytest.importorskip("hpcai.serve.chat", exc_type=ImportError)
+    from hpcai.inference.engine import TokenOutput
+
+    known, _ = loaded(build)
+    written = " 猫猫 a\n🙂é\ufffd b<s>í"
+    first, *tokens = known.encode("a" + written)
+    detokenizer = chat.texts._Detokenizer(known, [first], [], frozenset())
+    pieces = []
+    for token in tokens:
+        (entry,) = chat._logprobs(detokenizer.add(0, TokenOutput(0, token, "", 0, ((token, 0),))))
+        assert entry["bytes"] == entry["top_logprobs"][0]["bytes"] != []
+        assert "\ufffd" not in entry["top_logprobs"][0]["token"]
+        pieces += entry["bytes"]
+    assert bytes(pieces).decode() == written

@@ -48,9 +48,9 @@ MERGING_COST = 100
 COUNTING = "counting the words"
 
 _PRINTABLE = [*range(0x21, 0x7F), *range(0xA1, 0xAD), *range(0xAE, 0x100)]
-_BYTES = _PRINTABLE + sorted({*range(256)} - {*_PRINTABLE})
+ALPHABET_BYTES = _PRINTABLE + sorted({*range(256)} - {*_PRINTABLE})
 ALPHABET = [*map(chr, _PRINTABLE), *map(chr, range(256, 512 - len(_PRINTABLE)))]
-"""The characters by which GPT-2 writes the bytes `_BYTES`, in the order of their tokens."""
+"""The characters by which GPT-2 writes ALPHABET_BYTES, in the order of their tokens."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -235,7 +235,7 @@ def _learn(counts: Counter[str], max_merges: int, min_frequency: int) -> list[li
 
     text, numbers = _as_arrays(counts)
     counts.clear()
-    tokens = np.argsort(_BYTES).astype(np.int32)  # the token of each byte
+    tokens = np.argsort(ALPHABET_BYTES).astype(np.int32)  # the token of each byte
     tokens[0] = merges.NONE  # a null byte ends each word
     chunks = merges.learn(tokens[text], numbers, max_merges, min_frequency)
     return [pair for chunk in chunks for pair in chunk.tolist()]
