@@ -25,6 +25,7 @@ from hpcai.core.arguments import Parser, integer, local_path, number
 from hpcai.core.options import option, positional
 from hpcai.core.text import counted, format_bytes, name_list, printable
 from hpcai.data import text
+from hpcai.data.loading.columns import label_classes
 from hpcai.data.tokenizer import bpe
 from hpcai.errors import DataError, UsageError
 
@@ -188,8 +189,8 @@ def _description(feed: Feed) -> Iterator[str]:
         yield f"column   {printable(column.name)}: {column}"
     if len(index.columns) > LISTED:
         yield f"and {counted(len(index.columns) - LISTED, 'more column')}"
-    if classes := next((column.classes for column in index.columns if column.classes), None):
-        yield f"classes  {name_list([*classes])}"
+    if classes := label_classes(index.columns):
+        yield f"classes  {name_list(classes)}"
     yield from index.warnings
 
 

@@ -20,6 +20,7 @@ from hpcai.core.integers import round_up
 from hpcai.core.text import name_list, one_line
 from hpcai.core.xp import Array
 from hpcai.data.loading import lazy_arrow as pa
+from hpcai.data.spec import LABELS
 from hpcai.data.transforms import as_column as as_column
 from hpcai.data.transforms import is_exact
 from hpcai.errors import DataError, HpcaiError
@@ -133,6 +134,13 @@ def class_names(schema: pa.Schema) -> dict[str, tuple[str, ...]]:
         for name, feature in _features(schema).items()
         if feature.get("_type") == "ClassLabel"
     }
+
+
+def label_classes(columns: Sequence[FileColumn]) -> list[str]:
+    """Return the class names of the label; without a column of such a name, the first ones."""
+    classes = {column.name.lower(): column.classes for column in columns}
+    names = ["label"] if "label" in classes else [*LABELS, *classes]
+    return [*next(filter(None, map(classes.get, names)), ())]
 
 
 def _features(schema: pa.Schema) -> dict[str, dict[str, Any]]:

@@ -20,6 +20,7 @@ from hpcai.data import sharding, transforms
 from hpcai.data.loading import index as indexing
 from hpcai.data.loading import listing, media, splits
 from hpcai.data.loading.batches import Decoded, Decoder, UserFunction
+from hpcai.data.loading.columns import label_classes
 from hpcai.data.loading.feed import Feed, ShareBounds
 from hpcai.data.loading.formats.format import ReadOptions
 from hpcai.data.loading.index import Broken, describe_broken
@@ -306,11 +307,12 @@ class Loader:
 
     @property
     def classes(self) -> list[str]:
-        """The class names of the integer labels, if the source has any, as image folders do."""
-        for column in self.feed.index.columns:
-            if column.classes:
-                return list(column.classes)
-        return []
+        """The class names of the integer labels, if the source has any, as image folders do.
+
+        Of several columns with classes, the one named label counts, else y, target, cls or labels,
+        else the first.
+        """
+        return label_classes(self.feed.index.columns)
 
     @property
     def cached(self) -> bool:

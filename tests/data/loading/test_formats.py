@@ -819,3 +819,17 @@ def test_an_mds_offset_beyond_the_file_is_damage(tmp_path):
     (tmp_path / "shard.00000.mds").write_bytes(raw)
     with pytest.raises(DataError, match="is broken: expected bytes 14 to 23, but the file has 22"):
         files.whole(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("name", "kind", "expected"),
+    [("label", "ClassLabel", "label"), ("Target", "ClassLabel", "Target"), ("label", "Value", "")],
+)
+def test_the_classes_are_those_of_the_label(tmp_path, name, kind, expected):
+    features = {
+        "place": {"_type": "ClassLabel", "names": ["in"]},
+        name: {"_type": kind, "names": [name]},
+    }
+    notes = {"huggingface": json.dumps({"info": {"features": features}})}
+    pq.write_table(pa.table({"place": [0], name: [0]}, metadata=notes), tmp_path / "a.parquet")
+    assert files.alone(tmp_path).classes == expected.split()
