@@ -52,7 +52,8 @@ class DataOptions(NamedTuple):
             order of columns, their kinds, scales and categories, its class numbers and its target's
             scale.
         template: turns a conversation into text; None: a plain template.
-        as_released: read conversations as old checkpoints expect (see `conversations.load`).
+        as_released: read conversations (see `conversations.load`) and the comments of tables as
+            old checkpoints expect.
     """
 
     label: str | Sequence[str] | None = None

@@ -98,6 +98,8 @@ def _tables_at(path: Path) -> tuple[dict[str, list[Path]], list[str]]:
 
     suffixes = [suffix + codec for suffix in SOURCES["csv:PATH"].suffixes for codec in _CODECS]
     found, warnings = files_by_split(str(path), suffixes)
+    if not found:  # beside other tables, such files are notes and logs
+        found, warnings = files_by_split(str(path), [".txt", ".out"])
     if not found:
         raise DataError(f"{path}: expected a table or a folder of tables, got a folder without any")
     return {split: [*map(Path, paths)] for split, paths in found.items()}, warnings

@@ -606,7 +606,7 @@ def _table_inputs(
     encoding = fitted.encoding
     if encoding["columns"] is None:
         raise DataError(
-            f"{where}: expected at most {MAX_ENCODED_COLUMNS:,} columns, got {fitted.width:,}; "
+            f"{where}: expected up to about 80,000 columns, got {fitted.width:,}; "
             "store them as one column of arrays"
         )
     if encoding["columns"] != options.model.columns:

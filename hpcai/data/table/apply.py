@@ -30,9 +30,10 @@ from hpcai.data.table import cells, columns, featurize, formats, guess, parts, s
 from hpcai.data.table.cells import Cells, CodedTexts, Notation, quote_cell
 from hpcai.data.table.formats import OpenTable, TableReading
 from hpcai.data.table.guess import DecimalMark, Guess
-from hpcai.data.table.layout import CHECKED_TOTAL, RowBlock
+from hpcai.data.table.layout import CHECKED_TOTAL, COMMENT, RowBlock
 from hpcai.data.table.names import (
     find_columns,
+    has_class_names,
     header_scorer,
     list_columns,
     match_names,
@@ -61,7 +62,7 @@ Unseen = dict[str, list[str]]
 
 
 class _BlockSurvey(NamedTuple):
-    """A block's length, and for each of its rows what decides the split.
+    """What decides the split, for each row of a block.
 
     Attributes:
         targets: None unless the split depends on them.
@@ -69,7 +70,6 @@ class _BlockSurvey(NamedTuple):
         signatures: see `split_record.signatures`.
     """
 
-    rows: int
     has_label: Array
     targets: Array | None
     keys: Any
@@ -118,8 +118,7 @@ class RowEncoder:
             cell = where(int(row), source_name(self.numeric[column]))
             raise DataError(f"{cell}: {raw[row, column]} is beyond any scale of the training rows")
         if "hash_bits" in self.encoding:
-            sparse_cells = self.hashed(by_name, standardized)
-            return sparse_cells.__getitem__, {}
+            return self.hashed(by_name, standardized).__getitem__, {}
         features, width, unseen = self.one_hot(by_name)
 
         def inputs(index: Any) -> Array:
@@ -242,17 +241,14 @@ class RowEncoder:
             return encoded(np.nan_to_num(values), label), ~np.isnan(values).any(1)
         coded = cells.texts(by_name[label["name"]])
         index = self._classes(label, coded)
-        is_missing = np.array(
-            [not cells.canonical_form(value, self.missing) for value in coded.values], bool
-        )
-        unknown = np.flatnonzero((index < 0) & ~is_missing)
-        if len(unknown):
-            cell = where(int(np.argmax(coded.codes == unknown[0])), label["name"])
+        unknown = (coded.values[code] for code in np.flatnonzero(index < 0))
+        if text := next((text for text in unknown if cells.canonical_form(text, self.missing)), ""):
+            cell = where(coded.first_row(text), label["name"])
             classes = list_columns([str(value) for value in label["values"][:5]])
             if len(label["values"]) > 5:
                 classes += ", ..."
             raise DataError(
-                f"{cell}: {quote_cell(coded.values[unknown[0]])} is none of the model's classes "
+                f"{cell}: {quote_cell(text)} is none of the model's classes "
                 f"({classes}); correct it, or {SKIP_LABELS}"
             )
         return index[coded.codes], (index >= 0)[coded.codes]
@@ -260,11 +256,10 @@ class RowEncoder:
     def _classes(self, label: Encoding, coded: CodedTexts) -> Array:
         """Return the class of each distinct label, or -1."""
         known = label["values"]
-        if any(isinstance(value, str) for value in known):
-            is_absent = np.array(
-                [value not in known and not cells.canonical_form(value) for value in coded.values],
-                bool,
-            )
+        if has_class_names(label):
+            is_absent = [
+                value not in known and not cells.canonical_form(value) for value in coded.values
+            ]
             index = cells.match(coded.values, [*map(str, known)])
             unknown = np.flatnonzero(index < 0)
             index[unknown] = class_positions([coded.values[code] for code in unknown], known)
@@ -385,8 +380,7 @@ class Table:
             """Open one file or DataFrame, with the column and class names of training."""
             table = _open(one, name, encoding, expected, subset, bool(keep), text_encoding)
             table = table.named_like(expected)
-            label = encoding["label"]
-            has_names = label["kind"] == "classes" and not _holds_numbers(label)
+            has_names = has_class_names(encoding["label"])
             return table.with_class_names(labels[0]) if has_names else table
 
         if isinstance(source, Mapping):
@@ -448,10 +442,13 @@ class Table:
         numeric = {
             name: head[name]
             for name, column in read.items()
-            if name not in dates and _holds_numbers(column)
+            if name not in dates
+            and column["kind"] in ("number", "classes")
+            and not has_class_names(column)
         }
-        delimiter = self.table.dialect.delimiter if self.table.dialect else ""
-        marks = guess.decimal_marks(numeric, delimiter, {name: trained[name] for name in numeric})
+        marks = guess.decimal_marks(
+            numeric, self.table.delimiter, {name: trained[name] for name in numeric}
+        )
         if decimal:
             marks = dict.fromkeys(marks, DecimalMark(decimal))
         notations = {
@@ -494,7 +491,7 @@ class Table:
 
     def _selected_rows(self) -> tuple[list[int], Array]:
         """Return each block's length, and the sorted rows that training put into the subset."""
-        lengths, present, targets, keys, row_signatures = zip(
+        present, targets, keys, row_signatures = zip(
             *(self._survey(read()) for read in self.table.blocks()), strict=True
         )
         split = self.encoding.get("split")
@@ -506,7 +503,7 @@ class Table:
         all_targets = np.concatenate(targets) if self.split_labels else None
         selected = self.record.select(self.subset, np.concatenate(present), by, all_targets)
         self._require_same_rows(checksum(np.concatenate(row_signatures)[selected]))
-        return [*lengths], selected
+        return [*map(len, present)], selected
 
     def _survey(self, block: RowBlock) -> _BlockSurvey:
         """Collect what is needed to repeat the split of training."""
@@ -527,7 +524,7 @@ class Table:
             signatures(inputs(slice(begin, begin + _SIGNED_ROWS)))
             for begin in range(0, block.rows or 1, _SIGNED_ROWS)
         ]
-        return _BlockSurvey(block.rows, has_label, targets, keys, np.concatenate(pieces))
+        return _BlockSurvey(has_label, targets, keys, np.concatenate(pieces))
 
     def _require_same_rows(self, actual: Sequence[float]) -> None:
         """Raise DataError unless the rows with this checksum can be those of training."""
@@ -583,13 +580,6 @@ class Table:
         return Chunk(block.rows, take, unseen, numbers, kept, block.notes)
 
 
-def _holds_numbers(column: Encoding) -> bool:
-    """Return whether a column of an encoding, or its label, is read as numbers."""
-    if column["kind"] == "classes":
-        return not any(isinstance(value, str) for value in column["values"])
-    return bool(column["kind"] == "number")
-
-
 def _holds_dates(column: Encoding) -> bool:
     return "date" in column or column["kind"] == "date"
 
@@ -621,8 +611,14 @@ def _open(
         expected: the names of the columns that the model needs.
         keeps_columns: whether other columns are copied to the output.
     """
+    marked = [
+        column["name"]
+        for column in encoding["columns"]
+        if any(str(value).startswith(COMMENT) for value in column.get("values", ()))
+    ]
     reading = TableReading(
         expected=expected,
+        marked_columns=marked,
         encoding=text_encoding,
         has_header=not encoding.get("no_header"),
         rows="empty" if "impute" in encoding else "data",

@@ -21,6 +21,7 @@ import pyarrow.compute as pc
 
 from hpcai.core.xp import Array
 from hpcai.data.preprocessing import is_number, parse_integer
+from hpcai.data.table.indices import MIN_FILL_VALUE
 
 Cells = Any
 """The cells of one column: an Arrow array of any type."""
@@ -74,6 +75,12 @@ _NUMBER = {".": _number_pattern(".", ","), ",": _number_pattern(",", ".")}
 
 Accountants write -5 as (5).
 """
+
+FORTRAN_NUMBER = r"^([-+]?(?:\d*[.,]\d+|\d\.))(?:[dDqQ]([-+]?\d+)|([-+][1-3]\d\d))$"
+"""A number such as 0.15D+04, or 1.500-104: an exponent of three digits displaces its letter."""
+
+_FORTRAN_EVIDENCE = r"[.,]\d*[eEdDqQ][-+]?\d+$|^[-+]?\d?[.,]\d{3,}[-+]\d{3}$"
+"""A column without such a cell may hold versions or ranges, such as 5.15-101."""
 
 _TIME = (
     r"^(?:(?:Mon|Tue|Wed|Thu|Fri|Sat|Sun)[a-z]*,? )?(?P<date>.*?)"
@@ -199,11 +206,10 @@ def _is_numeric(kind: Any) -> bool:
 
 def as_strings(cells: Cells) -> Cells:
     """Return the cells as strings; a null or NaN becomes the empty string."""
-    if pa.types.is_dictionary(cells.type):
-        cells = cells.dictionary_decode()
-    if pa.types.is_boolean(cells.type):
+    cells = decode_dictionary(cells)
+    if is_boolean(cells):
         cells = pc.if_else(cells, "True", "False")
-    elif pa.types.is_floating(cells.type):
+    elif is_float(cells):
         cells = pc.if_else(pc.is_nan(cells), None, cells)
     if cells.type != pa.string():
         try:
@@ -275,9 +281,10 @@ def numbers(cells: Cells, notation: Notation, needs_unit: bool = False) -> Parse
     [1234.5, -3.0, nan, 1.0, nan]
     """
     (values, invalid), units = numbers_and_units(cells, notation)
+    unit = notation.unit
     if units is not None:
-        invalid = invalid | ~_to_mask(pc.is_in(units, pa.array(["", notation.unit])))
-    if needs_unit and notation.unit and not _is_currency(notation.unit):
+        invalid = invalid | ~_to_mask(pc.is_in(units, pa.array(["", unit])))
+    if needs_unit and unit and not matches(pa.array([unit]), f"^(?:{_CURRENCY})$")[0]:
         lacks_unit = True if units is None else equals(units, "")
         invalid = invalid | (lacks_unit & (np.nan_to_num(values) != 0))
     if invalid.any():
@@ -285,20 +292,21 @@ def numbers(cells: Cells, notation: Notation, needs_unit: bool = False) -> Parse
     return ParsedCells(values, invalid)
 
 
-def _is_currency(unit: str) -> bool:
-    return bool(matches(pa.array([unit]), f"^(?:{_CURRENCY})$")[0])
+def with_each_mark(cells: Cells) -> list[ParsedCells]:
+    """Return the cells as numbers of any unit: with a decimal point, and with a decimal comma."""
+    return [numbers_and_units(cells, Notation(decimal))[0] for decimal in ".,"]
 
 
 def numbers_and_units(cells: Cells, notation: Notation) -> tuple[ParsedCells, Cells | None]:
     """Return the cells as numbers of any unit, and each cell's unit (None if all are plain)."""
-    cells = cells.dictionary_decode() if pa.types.is_dictionary(cells.type) else cells
+    cells = decode_dictionary(cells)
     units = None
     invalid = np.zeros(len(cells), bool)
     # Arrow's decimals are rounded correctly only by way of their digits.
     if _is_numeric(cells.type) and not pa.types.is_decimal(cells.type):
         floats = cells.cast(pa.float64(), safe=False)
     else:
-        # Try ever slower parsers: plain numbers, then with missing values, then with units.
+        # Try ever slower parsers: plain numbers, missing values, Fortran's exponents, units.
         if not is_text(cells):
             notation = notation._replace(decimal=".")
         texts = as_strings(cells)
@@ -306,6 +314,9 @@ def numbers_and_units(cells: Cells, notation: Notation) -> tuple[ParsedCells, Ce
         if floats is None:
             texts = pc.utf8_trim_whitespace(texts)
             texts = pc.if_else(_is_missing(texts, notation.missing), "nan", texts)
+            floats = _plain_numbers(texts, notation.decimal)
+        if floats is None and matches(texts, _FORTRAN_EVIDENCE).any():
+            texts = pc.replace_substring_regex(texts, FORTRAN_NUMBER, r"\1e\2\3")
             floats = _plain_numbers(texts, notation.decimal)
         if floats is None:
             floats, units = _decorated_numbers(texts, notation.decimal)
@@ -316,8 +327,10 @@ def numbers_and_units(cells: Cells, notation: Notation) -> tuple[ParsedCells, Ce
 
 def finite_numbers(values: Array, missing: Collection[str]) -> ParsedCells:
     """Replace declared-missing and infinite values by NaN. The infinite ones count as invalid."""
-    if declared := [float(mark) for mark in missing if is_number(mark)]:
-        values = np.where(np.isin(values, declared), np.nan, values)
+    for mark in map(float, filter(is_number, missing)):
+        # The last digits of a fill value depend on its dtype and on the format that printed it.
+        tolerance = 1e-5 if abs(mark) > MIN_FILL_VALUE else 0
+        values = np.where(np.isclose(values, mark, tolerance, atol=0), np.nan, values)
     infinite = np.isinf(values)
     return ParsedCells(np.where(infinite, np.nan, values) if infinite.any() else values, infinite)
 
@@ -457,9 +470,17 @@ class CodedTexts(NamedTuple):
     values: list[str]
 
     @property
-    def counts(self) -> Array:
-        """The number of rows with each value."""
-        return np.bincount(self.codes, minlength=len(self.values))
+    def present(self) -> Array:
+        """Whether each row has a text that is not empty."""
+        return np.array([*map(bool, self.values)], bool)[self.codes]
+
+    def counts(self, rows: Array) -> Array:
+        """Return how many of these rows have each value."""
+        return np.bincount(self.codes[rows], minlength=len(self.values))
+
+    def first_row(self, value: str) -> int:
+        """Return the first row that has this value."""
+        return int(np.argmax(self.codes == self.values.index(value)))
 
     def renamed(self, names: Sequence[str]) -> CodedTexts:
         """Return the texts with a new name for each value. Values with equal names merge."""
@@ -625,7 +646,7 @@ def encode_texts(cells: Cells) -> Cells:
 
 
 def decode_dictionary(cells: Cells) -> Cells:
-    """Return cells for an output file, in a type that does not depend on their values."""
+    """Return the cells in a type that does not depend on their values."""
     return cells.dictionary_decode() if pa.types.is_dictionary(cells.type) else cells
 
 

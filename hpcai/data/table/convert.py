@@ -19,7 +19,6 @@ from hpcai.data.table.formats import OpenTable
 from hpcai.data.table.guess import (
     IMPUTE,
     MAX_CATEGORIES,
-    MAX_NAME_CHARS,
     DecimalMark,
     Guess,
     Problem,
@@ -51,10 +50,8 @@ def column_guesser(table: OpenTable, roles: ColumnRoles, options: DataOptions) -
 
     The first rows of all columns count for the decimal marks.
     """
-    delimiter = table.dialect.delimiter if table.dialect else ""
     head = dict[str, Cells]()
-    described = [*roles.like["columns"], roles.like["label"]] if roles.like else []
-    trained = {column["name"]: Notation.of(column, ()) for column in described}
+    trained = {name: Notation.of(column, ()) for name, column in roles.saved_columns.items()}
 
     def guess_column(name: str, column: Cells, mark: DecimalMark) -> Guess:
         """Guess how to read one column, by its role and by any kind that is prescribed for it."""
@@ -64,8 +61,6 @@ def column_guesser(table: OpenTable, roles: ColumnRoles, options: DataOptions) -
         if name in (roles.group, roles.weight):
             role_kind = "category" if name == roles.group else "number"
             return guess.guess_feature(name, column, mark, options, role_kind)
-        if kind == "declared":
-            return guess.guess_declared(column, options)
         if kind == "ignore":  # it is read only as the time column
             kind = ""
         return guess.guess_feature(name, column, mark, options, kind, reason)
@@ -78,7 +73,7 @@ def column_guesser(table: OpenTable, roles: ColumnRoles, options: DataOptions) -
             maybe_numeric = {
                 name: column for name, column in head.items() if roles.kind_of(name) != "category"
             }
-            marks = guess.decimal_marks(maybe_numeric, delimiter, trained)
+            marks = guess.decimal_marks(maybe_numeric, table.delimiter, trained)
         default = DecimalMark(options.decimal or ".")
         return {
             name: guess_column(name, column, marks.get(name, default))
@@ -95,17 +90,10 @@ def convert_columns(
 
     The columns are removed from `full`, so that their memory can be freed.
     """
-    guesses = {}
-    for name in table.names:
-        if name in full.guesses:
-            guesses[name] = full.guesses[name]
-        else:  # it was not read
-            _, reason = roles.kinds[name]
-            guesses[name] = Guess("ignore", reason)
+    unread = {name: Guess("ignore", reason) for name, (_, reason) in roles.kinds.items()}
+    guesses = {name: full.guesses.get(name) or unread[name] for name in table.names}
     problems = [entry.problem for entry in guesses.values() if entry.problem]
-    like = {}
-    if roles.like:
-        like = {column["name"]: column for column in (*roles.like["columns"], roles.like["label"])}
+    like = roles.saved_columns
     values = full.values
     coded = dict[str, CodedTexts]()
     by_label = dict[str, Labels]()
@@ -140,8 +128,12 @@ def convert_columns(
     weights = _weights(roles, guesses, values, problems)
     _leave_out_indices(guesses, values, roles, has_categories=bool(coded))
     problems = _with_joined_headers(table, problems) + _missing_cells(values, by_label, options)
-    _add_label_warnings(guesses, by_label)
-    _add_spelling_warnings(guesses, named, roles)
+    numeric = values | {
+        name: label.numbers
+        for name, label in by_label.items()
+        if label.numbers is not None and label.numbers.dtype != object
+    }
+    _add_warnings(guesses, numeric, named, roles)
 
     numbers = []
     for name in table.names:
@@ -159,23 +151,23 @@ def convert_columns(
     return ConvertedTable(guesses, numbers, categories, in_order, keys, weights), problems
 
 
-def _add_label_warnings(guesses: dict[str, Guess], by_label: Mapping[str, Labels]) -> None:
-    """Add a warning to the guess of each numeric label that seems to have a missing-value code."""
-    for name, label in by_label.items():
-        if label.numbers is None or label.numbers.dtype == object or guesses[name].warning:
-            continue
-        warning = indices.number_warning(name, label.numbers, is_guessed=False)
-        guesses[name] = guesses[name]._replace(warning=warning)
-
-
-def _add_spelling_warnings(
-    guesses: dict[str, Guess], named: Mapping[str, CodedTexts], roles: ColumnRoles
+def _add_warnings(
+    guesses: dict[str, Guess],
+    numeric: Mapping[str, Array],
+    named: Mapping[str, CodedTexts],
+    roles: ColumnRoles,
 ) -> None:
-    """Add a warning to the guess of each column that has values spelled almost alike."""
-    for name, texts in named.items():
-        key = str.casefold if name == roles.group else cells.spelling_key  # 1 and 1.0 are one group
-        warnings = (guesses[name].warning, _spelling_warning(texts.values, key))
-        guesses[name] = guesses[name]._replace(warning="; ".join(filter(None, warnings)))
+    """Add warnings about numbers that are no quantities, and about texts spelled almost alike."""
+    for name, entry in guesses.items():
+        warnings = [entry.warning]
+        if name in named:
+            # 1 and 1.0 are one group.
+            key = str.casefold if name == roles.group else cells.spelling_key
+            warnings.append(_spelling_warning(named[name].values, key))
+        elif name in numeric and entry.kind == "number" and not entry.warning:
+            is_guessed = name not in roles.kinds and name not in roles.labels
+            warnings.append(indices.number_warning(name, numeric[name], is_guessed))
+        guesses[name] = entry._replace(warning="; ".join(filter(None, warnings)))
 
 
 def _spelling_warning(values: list[str], key: Callable[[str], str]) -> str:
@@ -215,10 +207,8 @@ def _category_problems(name: str, coded: CodedTexts, options: DataOptions) -> li
             "logistic takes them"
         )
         return [Problem(name, f"{text}, or leave the column out", options=leave_out)]
-    if long := next((value for value in coded.values if len(value) > MAX_NAME_CHARS), ""):
-        row = int(np.argmax(coded.codes == coded.values.index(long)))
-        text = f"{cells.quote_cell(long)} is too long for a name; leave the column out"
-        return [Problem(name, text, row, leave_out)]
+    if problem := guess.long_name_problem(name, coded):
+        return [problem._replace(options=leave_out)]
     return []
 
 
@@ -237,9 +227,8 @@ def _split_keys(
     if roles.group:
         groups = coded.pop(roles.group)
         if "" in groups.values:
-            row = int(np.argmax(groups.codes == groups.values.index("")))
             text = "expected a group, got a missing value; fill it, or leave its row out"
-            problems.append(Problem(roles.group, text, row))
+            problems.append(Problem(roles.group, text, groups.first_row("")))
         guesses[roles.group] = Guess(
             "ignore", f"{counted(len(groups.values), 'group')}, each on one side of the split"
         )
@@ -289,16 +278,13 @@ def _leave_out_indices(
     reasons = {
         name: reason for name in guessed if (reason := indices.index_reason(name, values[name]))
     }
-    if len(reasons) < len(values) or has_categories:
-        for name, reason in reasons.items():
+    has_other_features = len(reasons) < len(values) or has_categories
+    for name, reason in reasons.items():
+        if has_other_features:
             guesses[name] = Guess("ignore", reason)
             del values[name]
-    for name in values:
-        if guesses[name].kind == "number" and not guesses[name].warning:
-            if name in reasons:
-                warning = f"{reasons[name]}; it is kept, since the table has no other feature"
-            else:
-                warning = indices.number_warning(name, values[name], name in guessed)
+        elif not guesses[name].warning:
+            warning = f"{reason}; it is kept, since the table has no other feature"
             guesses[name] = guesses[name]._replace(warning=warning)
 
 

@@ -25,10 +25,11 @@ import pyarrow.csv
 
 from hpcai.core.text import counted, printable
 from hpcai.data.files import kind_of, opened
+from hpcai.data.spec import LABELS
 from hpcai.data.table import layout
-from hpcai.data.table.cells import MISSING_TEXT, is_blank, quote_cell
+from hpcai.data.table.cells import MISSING_TEXT, is_blank, is_missing, is_text, matches, quote_cell
 from hpcai.data.table.layout import COMMENT, TOP_ROWS, Header, PendingBlock, RowBlock
-from hpcai.data.table.names import header_scorer
+from hpcai.data.table.names import header_scorer, list_columns
 from hpcai.errors import DataError
 
 BLOCK_BYTES = 1 << 20
@@ -59,6 +60,7 @@ Excel writes it in western Europe and the Americas, and it extends Latin-1.
 _WINDOWS_NOTE = (
     "its text is not UTF-8 and is read as Windows-1252; --encoding names another encoding"
 )
+_COMMENTS_NOTE = "lines of comments are left out"
 _TOP_BYTES = 1 << 18
 _MAX_FOOTER_ROWS = 20
 _DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "bars", SPACES: "spaces"}
@@ -68,6 +70,11 @@ _SEP_LINE = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)
 _ATTRIBUTE = re.compile(
     r"""\s*@attribute\s+('(?:[^'\\]|\\.)*'|"[^"]*"|[^\s{]+)\s*(\{?)""", re.IGNORECASE
 )
+_BEFORE_NAMES = re.compile(r"^[#%/!\s]+((columns|fields|variables) ?[:=]\s*)?", re.IGNORECASE)
+# The surest first. A unit in brackets belongs to the name before it.
+_BETWEEN_NAMES = (r"\s*[,;|\t]\s*", r"\s\s+", r"\s++(?![\[(])")
+# A number, a date, or the stars of an overflow in Fortran.
+_MEASUREMENT = re.compile(r"[-+.,:/*\s\d]+([eEdDqQ][-+]?\d+\s*)?")
 
 
 class Dialect(NamedTuple):
@@ -90,6 +97,8 @@ class TextTable(NamedTuple):
     Attributes:
         lines: the number of lines above the first row of data.
         categorical: the columns that the file declares as categorical.
+        has_comments: whether a row that begins with a comment mark is a comment even if it has a
+            cell for each column.
     """
 
     path: Path
@@ -97,6 +106,7 @@ class TextTable(NamedTuple):
     header: Header
     lines: int
     categorical: tuple[str, ...] = ()
+    has_comments: bool = False
 
 
 def open_text(
@@ -113,13 +123,10 @@ def open_text(
     Raises: DataError.
     """
     lines, encoding, notes = _read_first_lines(path, encoding)
-    if lines and "\0" in lines[0]:
-        raise DataError(f"{path} line 1 has a null character; is it a table?")
-    if _is_arff(lines):
+    statements = (line for line in lines if line.strip() and not line.startswith("%"))
+    if next(statements, "").lower().lstrip().startswith("@relation"):
         return _open_arff(path, encoding)
-    for line in lines:
-        if len(line) > MAX_COLUMNS and max(map(line.count, _DELIMITERS)) >= MAX_COLUMNS:
-            raise DataError(f"{path} has more than {MAX_COLUMNS:,} columns; leave some out")
+    _require_few_cells(path, lines, _DELIMITERS)
 
     declared = ""
     skipped_lines = 0
@@ -136,7 +143,14 @@ def open_text(
     if header.rows:
         last_header_line, _ = rows[header.rows - 1]
         skipped_lines += last_header_line
-    return TextTable(path, Dialect(delimiter, encoding), header, skipped_lines)
+
+    # A text such as #12 or #ff0000 may be a value, but not among numbers or between spaces.
+    starts = [row[0] for _, row in rows[header.rows :] if len(row) >= len(header.names)]
+    values = [cell for cell in starts if not cell.startswith(COMMENT) and not is_missing(cell)]
+    has_comments = any(values) and (delimiter == SPACES or all(map(_MEASUREMENT.fullmatch, values)))
+    return TextTable(
+        path, Dialect(delimiter, encoding), header, skipped_lines, has_comments=has_comments
+    )
 
 
 def _read_first_lines(path: Path, encoding: str) -> tuple[list[str], str, list[str]]:
@@ -150,6 +164,7 @@ def _read_first_lines(path: Path, encoding: str) -> tuple[list[str], str, list[s
                 "mark: --encoding utf-16-le reads that"
             )
         top = _read_top(path, _utf8_reader(path, file, encoding))
+    _require_no_null(path, top, lines_before=0)
     notes = []
     utf8 = _as_utf8(path, top, lines_before=0)
     if utf8 is not top:
@@ -165,12 +180,10 @@ def _split_lines(text: str) -> list[str]:
     return io.StringIO(text, newline="").readlines()
 
 
-def _is_arff(lines: list[str]) -> bool:
-    """Return whether the first line that is not blank or a % comment starts with @relation."""
+def _require_few_cells(path: Path, lines: list[str], delimiters: Collection[str]) -> None:
     for line in lines:
-        if line.strip() and not line.startswith("%"):
-            return line.lower().lstrip().startswith("@relation")
-    return False
+        if len(line) > MAX_COLUMNS and max(map(line.count, delimiters)) >= MAX_COLUMNS:
+            raise DataError(f"{path} has more than {MAX_COLUMNS:,} columns; leave some out")
 
 
 def _codec_name(encoding: str) -> str:
@@ -260,15 +273,14 @@ class _DelimiterScore(NamedTuple):
         is_plausible: false for spaces unless they give a very regular table, since any text has
             spaces.
         header_matches: how well the best row matches the expected column names; 0 for no match.
-        is_regular: whether most rows have the same number of cells, and more than one.
-        regularity: the fraction of such rows, rounded to tenths; 0 unless `is_regular`.
+        regularity: the fraction of rows with the usual number of cells, rounded to tenths; 0 unless
+            that is most rows, and more than one cell.
         is_punctuation: false for spaces, which lose a tie.
         wins_tie: decides a tie between commas and other punctuation.
     """
 
     is_plausible: bool
     header_matches: int
-    is_regular: bool
     regularity: float
     is_punctuation: bool
     wins_tie: bool
@@ -286,7 +298,7 @@ def _choose_delimiter(
         expected: column names that the header probably has.
 
     Returns: the delimiter, and the first rows as it splits them.
-    Raises: DataError if a candidate cannot parse the lines and no other finds an expected name.
+    Raises: DataError if a candidate cannot parse the lines and no other finds a table.
     """
     if declared:
         candidates = [declared]
@@ -304,29 +316,64 @@ def _choose_delimiter(
         except csv.Error as error:
             parse_error = parse_error or error
             continue
+        _uncomment_header(path, rows[delimiter], lines, expected)
         cells = [row for _, row in rows[delimiter]]
-        matches = max((score_header(layout.names_in(row, expected)) for row in cells), default=0)
-        scores[delimiter] = _score_delimiter(delimiter, cells, matches)
+        hits = max((score_header(layout.names_in(row, expected)) for row in cells), default=0)
+        scores[delimiter] = _score_delimiter(delimiter, cells, hits)
 
-    found_header = any(score.header_matches for score in scores.values())
-    if parse_error and not found_header:
+    found_table = any(score.header_matches or score.regularity == 1 for score in scores.values())
+    if parse_error and not found_table:
         raise DataError(
             f"{path} does not begin with names of columns: {printable(str(parse_error))}; is a "
             "quote missing?"
         )
-    best = max(scores, key=lambda delimiter: scores[delimiter])
+    best = max(scores, key=scores.__getitem__)
     return best, rows[best]
 
 
 def _first_rows(lines: list[str], delimiter: str) -> NumberedRows:
-    """Return the first TOP_ROWS rows that are not blank. Raises: csv.Error."""
+    """Return the first TOP_ROWS rows that are not blank, and their comments. Raises: csv.Error."""
     rows = _split_rows(lines, Dialect(delimiter))
-    non_blank = ((number, row) for number, row in rows if not _is_blank_row(row))
-    return list(islice(non_blank, TOP_ROWS))
+    non_blank = ((number, row) for number, row in rows if not layout.is_blank_row(row))
+    comments = sum(line.startswith(COMMENT) for line in lines)
+    return list(islice(non_blank, TOP_ROWS + comments))
 
 
-def _is_blank_row(cells: list[str]) -> bool:
-    return not "".join(cells).strip()
+def _uncomment_header(
+    path: Path, rows: NumberedRows, lines: list[str], expected: Collection[str]
+) -> None:
+    """Replace the comment that names the columns, above rows with numbers, by those names.
+
+    numpy.savetxt writes its header as given, so the names need not have the rows' delimiter.
+
+    Raises: DataError if several comments fit equally well.
+    """
+    grid = [row for _, row in rows]
+    start = next((i for i, row in enumerate(grid) if not row[0].startswith(COMMENT)), 0)
+    score = header_scorer(expected or LABELS)
+    if not start or score(grid[start]) or not any(map(layout.is_numeric, grid[start])):
+        return
+    width, _ = layout.usual_width(grid)
+    for separator in _BETWEEN_NAMES:
+        positions = {}
+        for position, (number, row) in enumerate(rows[:start]):
+            if expected and len(row) == width and row[0] not in COMMENT and score(row):
+                return  # it is a header as it stands
+            text = _BEFORE_NAMES.sub("", lines[number - 1]).replace('"', "")
+            names = tuple(re.split(separator, text.strip()))
+            if len(names) == width and score(names):
+                positions[names] = position, number
+        if positions:
+            best, *others = sorted(positions, key=score, reverse=True)
+            if others and score(others[0]) == score(best):
+                raise DataError(
+                    f"{path}: expected one comment that names the columns, got "
+                    f"{list_columns(best)} and also {list_columns(others[0])}; remove the other, "
+                    "or name a further column, as in --columns NAME=number"
+                )
+            position, number = positions[best]
+            rows[position] = number, [*best]
+            return
 
 
 def _score_delimiter(delimiter: str, rows: list[list[str]], header_matches: int) -> _DelimiterScore:
@@ -339,7 +386,6 @@ def _score_delimiter(delimiter: str, rows: list[list[str]], header_matches: int)
     return _DelimiterScore(
         is_plausible=is_punctuation or (is_regular and fraction > 0.9),
         header_matches=header_matches,
-        is_regular=is_regular,
         regularity=round(fraction, 1) if is_regular else 0.0,
         is_punctuation=is_punctuation,
         wins_tie=is_favored or width < 2,
@@ -357,8 +403,8 @@ def _split_rows(lines: list[str], dialect: Dialect) -> Iterator[tuple[int, list[
         terminator = "," if dialect.is_arff else ""
         for number, line in enumerate(lines, 1):
             # A pattern has a group for each way to quote a cell, and only one of them matches.
-            matches = pattern.findall(line.strip() + terminator)
-            yield number, ["".join(groups).replace("\\'", "'") for groups in matches]
+            found = pattern.findall(line.strip() + terminator)
+            yield number, ["".join(groups).replace("\\'", "'") for groups in found]
         return
     reader = csv.reader(
         lines, delimiter=dialect.delimiter, skipinitialspace=dialect.delimiter != "\t"
@@ -394,7 +440,7 @@ def read_blocks(table: TextTable) -> Iterator[PendingBlock]:
     width = len(table.header.names)
     size = min(BLOCK_BYTES * max(1, width // 100), MAX_ROW_BYTES)
     for block in _split_blocks(table.path, table.dialect, table.lines, size):
-        yield PendingBlock(partial(_parse_block, table, block), block.is_last)
+        yield PendingBlock(partial(_read_block, table, block), block.is_last)
 
 
 class _TextBlock(NamedTuple):
@@ -535,6 +581,18 @@ def count_lines(text: bytes) -> int:
     return int(np.count_nonzero(ends))
 
 
+def _read_block(table: TextTable, text: _TextBlock, numeric: tuple[int, ...]) -> RowBlock:
+    """Return the result of `_parse_block` without the rows that are commented out."""
+    block = _parse_block(table, text, numeric)
+    if table.has_comments and is_text(starts := block.columns[0]):
+        is_excel_error = matches(starts, r"^\s*#(N/?[ADV]|[A-Z]\S+[!?])\s*$")
+        is_data = is_excel_error | ~matches(starts, r"^\s*([#%!]|//)")
+        if not is_data.all():
+            notes = (*block.notes, _COMMENTS_NOTE)
+            return block.select(np.flatnonzero(is_data))._replace(notes=notes)
+    return block
+
+
 def _parse_block(table: TextTable, block: _TextBlock, numeric: tuple[int, ...]) -> RowBlock:
     """Parse a block into columns: with Arrow if it can, else row by row in Python.
 
@@ -552,11 +610,14 @@ def _parse_block(table: TextTable, block: _TextBlock, numeric: tuple[int, ...]) 
         text = text.rstrip(b"\r\n")
         if text:
             text += b"\n"
-            if is_plain_csv:
-                _require_closed_quotes(table, text, block.lines_before)
+        has_odd_quotes = is_plain_csv and text.count(b'"') % 2
+        if has_odd_quotes and (end := _complete_rows_length(text, delimiter)) < len(text):
+            line = block.lines_before + count_lines(text[:end]) + 1
+            raise DataError(f"{table.path} line {line}: a cell does not end; is a quote missing?")
 
-    # Arrow takes a quote after a space literally.
-    if is_plain_csv and text and not _has_space_before_quote(text, delimiter):
+    # Arrow takes a quote after a space literally. The first test is much faster than the second.
+    has_space_before_quote = b'"' in text and delimiter.encode() + b' "' in text
+    if is_plain_csv and text and not has_space_before_quote:
         columns = _arrow_columns(text, delimiter, width, numeric)
         if not columns and numeric:
             columns = _arrow_columns(text, delimiter, width, numeric=())
@@ -566,10 +627,7 @@ def _parse_block(table: TextTable, block: _TextBlock, numeric: tuple[int, ...]) 
 
     rows, row_notes = _parse_irregular_rows(table, block.lines_before, text, block.is_last)
     line_numbers = [number for number, _ in rows]
-    transposed = zip(*(cells for _, cells in rows), strict=True)
-    columns = [pa.array(column, pa.string()) for column in transposed]
-    if not columns:
-        columns = [pa.array([], pa.string())] * width
+    columns = [pa.array([cells[i] for _, cells in rows], pa.string()) for i in range(width)]
     return RowBlock(
         columns,
         len(rows),
@@ -577,20 +635,6 @@ def _parse_block(table: TextTable, block: _TextBlock, numeric: tuple[int, ...]) 
         (*notes, *row_notes),
         block.progress,
     )
-
-
-def _has_space_before_quote(text: bytes, delimiter: str) -> bool:
-    return b'"' in text and delimiter.encode() + b' "' in text  # the first test is much faster
-
-
-def _require_closed_quotes(table: TextTable, text: bytes, lines_before: int) -> None:
-    """Raise DataError if the last block of a file ends inside a quoted cell."""
-    if text.count(b'"') % 2 == 0:
-        return
-    end = _complete_rows_length(text, table.dialect.delimiter)
-    if end < len(text):
-        line = lines_before + count_lines(text[:end]) + 1
-        raise DataError(f"{table.path} line {line}: a cell does not end; is a quote missing?")
 
 
 @lru_cache(maxsize=4)
@@ -661,12 +705,7 @@ def _parse_irregular_rows(
     # A row may lack the unnamed columns at the end.
     min_width = max((i + 1 for i, name in enumerate(names) if name), default=width)
     lines = _split_lines(text.decode())
-    for line in lines:
-        if len(line) > MAX_COLUMNS and line.count(dialect.delimiter) >= MAX_COLUMNS:
-            raise DataError(
-                f"{table.path} has a line of more than {MAX_COLUMNS:,} cells where the header has "
-                "fewer"
-            )
+    _require_few_cells(table.path, lines, [dialect.delimiter])
 
     rows: NumberedRows = []
     footer: NumberedRows = []  # the first row of a wrong width, and all after it
@@ -679,16 +718,19 @@ def _parse_irregular_rows(
                     f"{table.path} is sparse ARFF; expected a cell for each attribute: save it as "
                     "dense ARFF"
                 )
-            if len(row) != width and width > 1 and _is_blank_row(row):
+            if len(row) != width and width > 1 and layout.is_blank_row(row):
                 continue
             if row and row[0].startswith(COMMENT):
-                if dialect.is_arff:
+                if dialect.is_arff and row[0][0] != "!":
                     continue
                 if len(row) != width:
-                    notes = ["lines of comments are left out"]
+                    notes = [_COMMENTS_NOTE]
                     continue
+            if table.has_comments and "".join(row[width:]).startswith(("#", "!")):
+                notes = [_COMMENTS_NOTE]
+                del row[width:]
             has_enough_cells = len(row) >= min_width or width == 1
-            if has_enough_cells and not "".join(row[width:]).strip() and not footer:
+            if has_enough_cells and layout.is_blank_row(row[width:]) and not footer:
                 padding = [""] * (width - len(row))
                 rows.append((lines_before + number, row[:width] + padding))
             else:
@@ -700,22 +742,15 @@ def _parse_irregular_rows(
         ) from None
 
     if footer:
-        _require_footnotes(table, footer, is_last)
+        number, row = footer[0]
+        is_short_tail = is_last and len(footer) <= _MAX_FOOTER_ROWS
+        _, last_row = footer[-1]
+        if not is_short_tail or not layout.is_note(row, width) or len(last_row) == width:
+            hint = "; a cell that contains the delimiter needs quotes" if len(row) > width else ""
+            raise DataError(
+                f"{table.path} line {number}: {counted(len(row), 'cell')} where the header has "
+                f"{width}{hint}"
+            )
     for number, row in footer:
         notes.append(f"line {number} is a note and is left out: {quote_cell(row[0])}")
     return rows, notes
-
-
-def _require_footnotes(table: TextTable, footer: NumberedRows, is_last: bool) -> None:
-    """Raise DataError unless these rows of a wrong width are notes at the end of the file."""
-    width = len(table.header.names)
-    number, first_row = footer[0]
-    _, last_row = footer[-1]
-    is_short_tail = is_last and len(footer) <= _MAX_FOOTER_ROWS
-    if is_short_tail and layout.is_note(first_row, width) and len(last_row) != width:
-        return
-    hint = "; a cell that contains the delimiter needs quotes" if len(first_row) > width else ""
-    raise DataError(
-        f"{table.path} line {number}: {counted(len(first_row), 'cell')} where the header has "
-        f"{width}{hint}"
-    )

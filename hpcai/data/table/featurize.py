@@ -23,7 +23,6 @@ from hpcai.core.text import counted, name_list, quoted
 from hpcai.core.xp import Array
 from hpcai.data.preprocessing import (
     MAX_DEVIATIONS,
-    MAX_ENCODED_COLUMNS,
     Scale,
     column_groups,
     fit_scale,
@@ -61,8 +60,9 @@ GUESSED_FEATURES = 2_000
 GUESSED_CELLS = 1 << 29
 """The limit for those features times the number of rows."""
 
-_MAX_ENCODING_BYTES = 4 << 20
-"""The limit for a table's encoding in a manifest."""
+_MAX_ENCODING_BYTES = 10 << 20
+_MAX_ENCODING_VALUES = 700_000
+"""The limits for a table's encoding, which leave room in a manifest. A number column takes 8."""
 
 _COMPARED_CELLS = 1 << 21
 """Features are compared with the label in about this many cells."""
@@ -112,7 +112,7 @@ class TableFeatures(NamedTuple):
     test: Array
     names: list[str]
     columns: list[str]
-    encoding: list[dict[str, Any]] | None
+    encoding: list[dict[str, Any]]
     description: str
     reasons: dict[str, str]
     warnings: tuple[str, ...]
@@ -167,10 +167,10 @@ def dense_features(
         unseen = _without_feature(category.texts, rows.others, index)
         if unseen and "rare" not in column:
             reasons[name] += f"; not in the training rows: {name_list(unseen)}"
-    stored = encoding + one_hot if len(encoding) + len(one_hot) <= MAX_ENCODED_COLUMNS else None
+    encoding += one_hot
     train, others = x
     description = counted(width, "feature")
-    return TableFeatures(train, others, names, columns, stored, description, reasons, warnings)
+    return TableFeatures(train, others, names, columns, encoding, description, reasons, warnings)
 
 
 def _without_feature(texts: CodedTexts, rows: Array, feature_index: Array) -> list[str]:
@@ -184,10 +184,7 @@ def _one_hot_columns(categories: Sequence[CategoryColumn], rows: RowSplit) -> li
 
     The key "rare" marks a column whose rare values have no feature.
     """
-    counts = [
-        np.bincount(column.texts.codes[rows.train], minlength=len(column.texts.values))
-        for column in categories
-    ]
+    counts = [column.texts.counts(rows.train) for column in categories]
     guessed_sizes = [
         np.count_nonzero(count)
         for column, count in zip(categories, counts, strict=True)
@@ -258,7 +255,7 @@ def hashed_features(
         test=hashed[:0],
         names=[],
         columns=[],
-        encoding=encoding if len(encoding) <= MAX_ENCODED_COLUMNS else None,
+        encoding=encoding,
         description=description,
         reasons=reasons,
         warnings=warnings,
@@ -363,7 +360,9 @@ def table_encoding(columns: list[dict[str, Any]] | None, label: dict[str, Any]) 
     """Return the encoding that predictions need. A part too long for a manifest becomes None."""
     encoding: dict[str, Any] = {"columns": columns, "label": label}
     for part in ("columns", "label"):
-        if len(json.dumps(encoding)) > _MAX_ENCODING_BYTES:
+        text = json.dumps(encoding)
+        values = text.count(",") + text.count(":")
+        if len(text) > _MAX_ENCODING_BYTES or values > _MAX_ENCODING_VALUES:
             encoding[part] = None
     return encoding
 

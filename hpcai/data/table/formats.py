@@ -52,6 +52,8 @@ class TableReading(NamedTuple):
         rows: "data" leaves out empty rows, totals, notes and units; "empty" keeps empty rows; "all"
             keeps every row.
         totals_by_name: see `layout.without_footer`.
+        keeps_comments: whether rows that are commented out are data, as some checkpoints expect.
+        marked_columns: those in which a model knows values such as #12, which begin no comment.
     """
 
     expected: Collection[str] = ()
@@ -59,6 +61,8 @@ class TableReading(NamedTuple):
     has_header: bool = True
     rows: Literal["data", "empty", "all"] = "data"
     totals_by_name: bool = False
+    keeps_comments: bool = False
+    marked_columns: Collection[str] = ()
 
 
 class OpenTable(NamedTuple):
@@ -88,6 +92,11 @@ class OpenTable(NamedTuple):
     def names(self) -> list[str]:
         """A unique name for each column."""
         return [self.aliases.get(name, name) for name in unique_names(self.header.names)]
+
+    @property
+    def delimiter(self) -> str:
+        """The character between the cells of a text; "" for other formats."""
+        return self.dialect.delimiter if self.dialect else ""
 
     def named_like(self, wanted: Iterable[str]) -> OpenTable:
         """Return the table with the wanted names for the columns that have them in another case."""
@@ -203,6 +212,8 @@ def _open_file(path: Path, reading: TableReading) -> OpenTable:
     text = csv_text.open_text(
         path, reading.expected, reading.encoding, reading.has_header, tidy=reading.rows != "all"
     )
+    if reading.keeps_comments or match_names(reading.marked_columns, text.header.names[:1]):
+        text = text._replace(has_comments=False)
     return OpenTable(
         str(path), text.header, partial(csv_text.read_blocks, text), text.dialect, text.categorical
     )
@@ -230,12 +241,12 @@ def _in_memory(
         )
         return _pending_blocks(batches, rows, first_row)
 
+    header = Header([*map(normalize_name, names)], rows=0)
     categorical = [
-        normalize_name(name)
-        for name, column in zip(names, columns, strict=True)
+        name
+        for name, column in zip(header.names, columns, strict=True)
         if pa.types.is_dictionary(column.type)
     ]
-    header = Header([normalize_name(name) for name in names], rows=0)
     return OpenTable(name, header, blocks, categorical=categorical)
 
 
@@ -626,13 +637,9 @@ def _read_sheet(book: Any, name: str, reading: TableReading) -> _SheetTable:
     """Read a workbook's sheet, find its header, and score how well that fits the expected names."""
     sheet = book.get_sheet_by_name(name)
     rows = sheet.to_python()
-    top_rows = []  # the first rows that are not blank, as texts
-    positions = []
-    for position, row in enumerate(rows[: layout.TOP_ROWS]):
-        texts = [str(_sheet_cell(cell, empty="")) for cell in row]
-        if "".join(texts).strip():
-            top_rows.append(texts)
-            positions.append(position)
+    top = [[str(_sheet_cell(cell, empty="")) for cell in row] for row in rows[: layout.TOP_ROWS]]
+    positions = [i for i, row in enumerate(top) if not layout.is_blank_row(row)]
+    top_rows = [top[i] for i in positions]
     tidy = reading.rows != "all"
     header = layout.find_header(top_rows, reading.expected, reading.has_header, tidy)
     rows_above_data = positions[header.rows - 1] + 1 if header.rows else 0

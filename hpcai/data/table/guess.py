@@ -17,7 +17,7 @@ from hpcai.core.xp import Array
 from hpcai.data.options import ADVICE, DataOptions
 from hpcai.data.preprocessing import FEW_CLASSES, MAX_EXACT
 from hpcai.data.table import cells
-from hpcai.data.table.cells import Cells, Notation, ParsedCells, quote_cell
+from hpcai.data.table.cells import Cells, CodedTexts, Notation, ParsedCells, quote_cell
 from hpcai.data.table.indices import ROW_NAME
 from hpcai.data.table.layout import TOTAL
 from hpcai.errors import DataError
@@ -168,11 +168,8 @@ def _mark_evidence(column: Cells) -> _MarkEvidence:
     has_mark = cells.matches(column, "[.,].*[0-9]")
     if not has_mark.any():
         return _MarkEvidence()
-    marked = column.take(np.flatnonzero(has_mark))
-    with_point, _ = cells.numbers_and_units(marked, Notation("."))
-    with_comma, _ = cells.numbers_and_units(marked, Notation(","))
-    point_fails = with_point.invalid
-    comma_fails = with_comma.invalid
+    marked = column.filter(has_mark)
+    point_fails, comma_fails = (parsed.invalid for parsed in cells.with_each_mark(marked))
     if 2 * np.count_nonzero(point_fails & comma_fails) > len(marked):
         return _MarkEvidence()  # most of them are not numbers
     point_lead = np.count_nonzero(comma_fails) - np.count_nonzero(point_fails)
@@ -191,10 +188,7 @@ def decimal_problem(name: str, mark: DecimalMark) -> Problem | None:
     if not mark.needs_option:
         return None
     cell = cells.from_objects([mark.ambiguous_cell])
-    with_point, _ = cells.numbers_and_units(cell, Notation("."))
-    with_comma, _ = cells.numbers_and_units(cell, Notation(","))
-    point = with_point.values[0]
-    comma = with_comma.values[0]
+    point, comma = (parsed.values[0] for parsed in cells.with_each_mark(cell))
     text = (
         f"{quote_cell(mark.ambiguous_cell)} may have decimals or a separator of thousands; check "
         f"the file, and give --decimal . if it is {point:.12g}, or --decimal , if it is "
@@ -224,13 +218,13 @@ def read_numbers(column: Cells, notation: Notation) -> NumberCells:
     (values, invalid), units = cells.numbers_and_units(column, notation)
     if units is not None:
         coded = cells.texts(units)
-        counts = coded.counts * np.array([bool(unit) for unit in coded.values])
+        counts = coded.counts(coded.present)
         unit = coded.values[int(counts.argmax())]
         # A unit that few numbers have is not the column's, and makes those cells invalid.
         is_common = 2 * counts.max() >= np.count_nonzero(np.nan_to_num(values))
         notation = notation._replace(unit=unit if is_common else "")
         values, invalid = cells.numbers(column, notation, needs_unit=True)
-        thousands = ".,".replace(notation.decimal, "")
+        thousands = _other_mark(notation.decimal)
         is_grouped = bool(cells.matches(column, rf"\d[{thousands}]\d\d").any())
         notation = notation._replace(grouped=is_grouped)
     valid = int(np.count_nonzero(~np.isnan(values)))
@@ -252,11 +246,12 @@ def as_number(
     cell = mark.ambiguous_cell
     warning = ""
     if cell and not mark.needs_option:
-        if mark.mark in cell:
-            warning = f"{cell!r} is read with decimals; if that mark separates thousands"
-        else:
-            warning = f"{cell!r} is read with thousands; if that mark begins decimals"
-        warning += f", give --decimal {_other_mark(mark.mark)}"
+        reading = (
+            "decimals; if that mark separates thousands"
+            if mark.mark in cell
+            else "thousands; if that mark begins decimals"
+        )
+        warning = f"{cell!r} is read with {reading}, give --decimal {_other_mark(mark.mark)}"
     return Guess(
         "number",
         reason,
@@ -278,7 +273,10 @@ def _invalid_cells_problem(name: str, column: Cells, invalid: Array, expected: s
     text = f"expected {expected}, got {quote_cell(cells.cell_at(column, first_row))}"
     if len(rows) > 1:
         text += f" ({len(rows):,} such cells)"
-    if len(strays) > 5 or not all(map(_may_mark_missing, strays)):
+    are_marks = all(
+        stray.isprintable() and re.fullmatch(r"[^\d,]{0,40}", stray) for stray in strays
+    )
+    if len(strays) > 5 or not are_marks:
         text += "; correct it, or leave the column out"
         return Problem(name, text, first_row, options=(("--columns", f"{name}=ignore"),))
     if "-" in strays or "\u2013" in strays:
@@ -286,11 +284,6 @@ def _invalid_cells_problem(name: str, column: Cells, invalid: Array, expected: s
     text += "; correct it, or declare it missing"
     declarations = [("--missing-values", stray) for stray in strays]
     return Problem(name, text, first_row, options=(*declarations, IMPUTE))
-
-
-def _may_mark_missing(text: str) -> bool:
-    """Return whether a text can be a mark of missing values: short, without digits or commas."""
-    return len(text) <= 40 and text.isprintable() and not re.search(r"[\d,]", text)
 
 
 def as_date(
@@ -402,6 +395,8 @@ def guess_feature(
     notation = Notation(
         mark.mark, order=kind.partition(":")[2], missing=tuple(options.missing or ())
     )
+    if kind == "declared":  # as categorical, by its file or DataFrame
+        return _guess_text(column, Notation(), options)
     if kind == "category":
         return Guess("category", reason, notation)
     if kind.startswith("date") or (not kind and cells.is_time(column)):
@@ -439,7 +434,7 @@ def _is_plainly_text(column: Cells, notation: Notation) -> bool:
     parsed, _ = cells.numbers_and_units(sample, notation)
     invalid = parsed.invalid
     has_few_words = cells.count_distinct(sample.filter(invalid)) <= 5
-    if has_few_words and cells.matches(column, r"^\s*[-+]?[\d.,]+\s*$").any():
+    if has_few_words and cells.matches(column, r"^\s*[-+]?[\d.,]+([eEdD][-+]\d+)?\s*$").any():
         return False  # perhaps numbers, most of which are marked missing
     if invalid.mean() < 0.8:
         return False
@@ -451,9 +446,16 @@ def _is_plainly_text(column: Cells, notation: Notation) -> bool:
     )
 
 
-def guess_declared(column: Cells, options: DataOptions) -> Guess:
-    """Return how to read a column that its file or DataFrame declares as categorical."""
-    return _guess_text(column, Notation(), options)
+def long_name_problem(name: str, coded: CodedTexts) -> Problem | None:
+    """Return the problem of a text that is too long for a class or a category."""
+    for value in coded.values:
+        if len(value) > MAX_NAME_CHARS:
+            text = (
+                f"{quote_cell(value)} is too long for a name; expected at most {MAX_NAME_CHARS} "
+                "characters"
+            )
+            return Problem(name, text, coded.first_row(value))
+    return None
 
 
 def missing_texts(options: DataOptions, is_label: bool = False) -> frozenset[str]:
@@ -485,8 +487,8 @@ def are_strays(column: Cells, read: NumberCells) -> bool:
     """
     if not read.valid or not read.invalid.any():
         return False
-    strays = cells.texts(column.take(np.flatnonzero(read.invalid))).values
-    invalid_fraction = int(np.count_nonzero(read.invalid)) / len(column)
+    strays = cells.texts(column.filter(read.invalid)).values
+    invalid_fraction = float(read.invalid.mean())
     is_mostly_numbers = read.valid > invalid_fraction * len(column)
     if cells.count_distinct(column) > FEW_CLASSES:
         return bool(len(strays) <= 5 or (invalid_fraction < 0.1 and is_mostly_numbers))
@@ -508,7 +510,7 @@ def _guess_text(column: Cells, notation: Notation, options: DataOptions) -> Gues
     if not hashes and cells.count_distinct(column) > 2 * MAX_CATEGORIES:
         return Guess("ignore", too_many)
     coded = cells.categories(column, missing_texts(options))
-    counts = coded.counts * np.array([bool(value) for value in coded.values])
+    counts = coded.counts(coded.present)
     distinct = int(np.count_nonzero(counts))
     present = int(counts.sum())
     if max(map(len, coded.values)) > MAX_NAME_CHARS:
@@ -518,6 +520,8 @@ def _guess_text(column: Cells, notation: Notation, options: DataOptions) -> Gues
     warning = ""
     if total := next(filter(TOTAL.fullmatch, coded.values), None):
         warning = f"a row has {quote_cell(total)} here; if it sums other rows, remove it"
+    elif 0 < sum(value.startswith("#") for value in coded.values) < distinct:
+        warning = "some texts begin with #; if their rows are commented out, remove them"
     exceeds_limit = distinct > MAX_CATEGORIES and not hashes
     is_mostly_unique = 2 * distinct > present and distinct > 5
     can_hash_repeats = hashes and distinct < present

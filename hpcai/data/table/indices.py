@@ -39,6 +39,7 @@ _SENTINELS = (
     -200.0,
     -999.0,
     -9999.0,
+    -32767.0,
     -99999.0,
     -999.9,
     -99.9,
@@ -51,6 +52,9 @@ _SENTINELS = (
     999.9,
 )
 """Numbers by which instruments and surveys mark a missing value."""
+
+MIN_FILL_VALUE = 1e19
+"""NetCDF and solvers mark gaps by larger numbers, such as 1e20 and 9.96921e36."""
 
 
 def is_identifier(name: str) -> bool:
@@ -87,9 +91,15 @@ def number_warning(name: str, values: Array, is_guessed: bool) -> str:
     """Return a warning if a numeric column seems to hold identifiers or a missing-value code."""
     low = np.fmin.reduce(values)
     high = np.fmax.reduce(values)
-    for extreme in {low, high} & {*_SENTINELS}:
-        others = values[np.isfinite(values) & (values != extreme)] * np.sign(extreme)
-        if len(others) and others.max() < abs(extreme) / 2:
+    for extreme in (low, high):
+        is_huge = abs(extreme) > MIN_FILL_VALUE
+        if not is_huge and extreme not in _SENTINELS:
+            continue
+        ratios = values / extreme
+        others = ratios[abs(ratios - 1) > 1e-5]
+        # Densities are huge too, so a fill value needs a wider gap.
+        is_far = abs(others) < 1e-6 if is_huge else others < 0.5
+        if len(others) and is_far.all():
             return (
                 f"{extreme:g} lies far from all other numbers; if it means missing, give "
                 f"--missing-values={extreme:g} --impute mean"

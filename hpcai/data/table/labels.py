@@ -28,7 +28,7 @@ from hpcai.data.spec import DataSpec, class_positions, classes_like
 from hpcai.data.table import cells, guess
 from hpcai.data.table.cells import Cells, CodedTexts, Notation, quote_cell
 from hpcai.data.table.featurize import sort_codes
-from hpcai.data.table.guess import MAX_NAME_CHARS, DecimalMark, Guess, Problem
+from hpcai.data.table.guess import DecimalMark, Guess, Problem
 
 CODE = re.compile(r"\s*[+-]?(?:0[0-9]+|[0-9]+E[0-9]+)\s*")
 """Digits that are a code rather than a number if they name classes: 007 is not 7, and 12E4 is not
@@ -53,7 +53,6 @@ class Labels(NamedTuple):
     @property
     def strata(self) -> Array:
         """A value for each row that is equal within a class."""
-        assert self.numbers is not None or self.names is not None
         if self.numbers is None and self.names is not None:
             return self.names.codes
         return np.asarray(self.numbers)
@@ -75,8 +74,12 @@ def guess_label(
     keeps_spelling = kind == "category" or (wants_classes and mark.mark == ",")
     if all_plain_numbers and not keeps_spelling:
         number = guess.as_number(name, column, read, mark)
-        is_settled = not wants_classes and _is_surely_quantity(read.values, options)
-        return number._replace(is_settled=number.is_settled and is_settled)
+        known = read.values[~np.isnan(read.values)]
+        is_quantity = not wants_classes and (
+            options.task == "regression" or (known % 1).any() or len(np.unique(known)) > MAX_CLASSES
+        )
+        is_exact = (np.abs(known) < MAX_EXACT).all()
+        return number if is_quantity and is_exact else number._replace(is_settled=False)
 
     coded = cells.categories(column, guess.missing_texts(options, is_label=True))
     distinct = sum(map(bool, coded.values))
@@ -107,15 +110,6 @@ def guess_label(
     )
 
 
-def _is_surely_quantity(values: Array, options: DataOptions) -> bool:
-    """Return whether numeric labels are a regression target that f64 holds exactly."""
-    known = values[~np.isnan(values)]
-    is_quantity = (
-        options.task == "regression" or (known % 1).any() or len(np.unique(known)) > MAX_CLASSES
-    )
-    return bool(is_quantity and (np.abs(known) < MAX_EXACT).all())
-
-
 def _placeholder_warning(classes: list[str]) -> str:
     """Return a warning if a dot or a dash is a class among words."""
     marks = [value for value in classes if value in (".", "-", "--")]
@@ -130,10 +124,7 @@ def _placeholder_warning(classes: list[str]) -> str:
 def _as_target(number: Guess) -> Guess:
     """Return the guess for a label of numbers, without any advice to leave its column out."""
     problem = number.problem
-    if problem is None or not problem.options:
-        return number._replace(is_settled=False)
-    first_flag, _ = problem.options[0]
-    if first_flag != "--columns":
+    if problem is None or "--columns" not in dict(problem.options or ()):
         return number._replace(is_settled=False)
     text = problem.text.replace(
         ", or leave the column out", "; --task classification takes every text as a class"
@@ -147,18 +138,12 @@ def _class_problem(
     """Return why these texts cannot be classes; None if they can."""
     values = [value for value in coded.values if value]
     limit = MAX_REQUESTED_CLASSES if is_requested else MAX_CLASSES
-    if long := next((value for value in values if len(value) > MAX_NAME_CHARS), ""):
-        row = int(np.argmax(coded.codes == coded.values.index(long)))
-        return Problem(
-            name,
-            f"{quote_cell(long)} is too long for a name; expected at most {MAX_NAME_CHARS} "
-            "characters",
-            row,
-        )
+    if problem := guess.long_name_problem(name, coded):
+        return problem
     if is_requested and len(values) <= limit:
         return None
     distinct = len(values)
-    present = int(np.count_nonzero(np.array([*map(bool, coded.values)])[coded.codes]))
+    present = np.count_nonzero(coded.present)
     has_digits = distinct > FEW_CLASSES and all(
         re.match(r"\W{0,3}\d(?!\d*\s*-\s*\d+$)", value) for value in values
     )
@@ -192,8 +177,7 @@ def read_labels(
         names = cells.categories(
             column, guess.missing_texts(options, is_label=True), {*kept, *codes}
         )
-        present = np.array([*map(bool, names.values)], bool)[names.codes]
-        return Labels(numbers=None, names=names, present=present)
+        return Labels(numbers=None, names=names, present=names.present)
     values = cells.numbers(column, label.notation).values
     present = ~np.isnan(values)
     is_large = bool((np.abs(values) >= MAX_EXACT).any())

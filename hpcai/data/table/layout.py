@@ -14,13 +14,13 @@ from hpcai.core.text import counted
 from hpcai.core.xp import Array
 from hpcai.data.preprocessing import is_number
 from hpcai.data.table import cells
-from hpcai.data.table.cells import Cells, Notation, quote_cell
+from hpcai.data.table.cells import Cells, quote_cell
 from hpcai.data.table.names import header_scorer, normalize_name
 
 TOP_ROWS = 300
 """The header must be among this many rows."""
 
-COMMENT = ("#", "%", "//")
+COMMENT = ("#", "%", "//", "!")
 
 _MAX_FOOTER_ROWS = 20
 
@@ -43,7 +43,9 @@ A checkpoint without it drops such a row by its name alone.
 _STATISTIC = re.compile(
     r"mean|average|avg|median|std\w*|sd|min\w*|max\w*|count|n|mittelwert", re.IGNORECASE
 )
-_NUMERIC = re.compile(r"[-+($€£]{0,2}[.,]?[0-9][0-9.,]*([eE][-+]?[0-9]+)?[%)]?")
+_NUMERIC = re.compile(
+    r"[-+($€£]{0,2}[.,]?[0-9][0-9.,]*([eE][-+]?[0-9]+)?[%)]?|" + cells.FORTRAN_NUMBER
+)
 
 Grid = Sequence[Sequence[str]]
 """The first rows of a file or sheet that are not empty, as texts."""
@@ -106,6 +108,11 @@ class Header(NamedTuple):
     is_data: bool = False
 
 
+def is_blank_row(row: Sequence[str]) -> bool:
+    """Return whether some cells hold nothing but spaces."""
+    return not "".join(row).strip()
+
+
 def usual_width(grid: Grid) -> tuple[int, float]:
     """Return the most common number of cells per row, and the fraction of rows that have it.
 
@@ -116,8 +123,7 @@ def usual_width(grid: Grid) -> tuple[int, float]:
         widths = Counter(map(len, grid))
     # The most frequent width wins, and among equally frequent ones the largest.
     width = max(widths, key=lambda candidate: (widths[candidate], candidate), default=0)
-    count = widths[width]
-    return width, count / max(1, widths.total())
+    return width, widths[width] / max(1, widths.total())
 
 
 def names_in(row: Sequence[str], expected: Collection[str]) -> list[str]:
@@ -149,7 +155,7 @@ def find_header(
         return Header([], rows=0)
     width, _ = usual_width(grid)
     filled = [sum(bool(cell.strip()) for cell in row) for row in grid]
-    median_filled = sorted(filled)[len(filled) // 2]
+    median_filled = min(sorted(filled)[len(filled) // 2], width)
     # A title is narrower than the table, or mostly blank.
     wide_rows = [
         i for i, row in enumerate(grid) if len(row) >= width - 1 and 2 * filled[i] > median_filled
@@ -206,7 +212,8 @@ def _skipped_note(grid: Grid, count: int) -> tuple[str, ...]:
     return (f"{counted(count, 'line')} above the table left out, from {first} on",)
 
 
-def _is_numeric(cell: str) -> bool:
+def is_numeric(cell: str) -> bool:
+    """Return whether a cell looks like a number in any notation."""
     return _NUMERIC.fullmatch(cell.strip()) is not None
 
 
@@ -226,9 +233,9 @@ def _is_data(names: Sequence[str], below: Grid, above: Grid = ()) -> bool:
     numeric = [
         name.strip()
         for name, cell in zip(names, rows[0], strict=True)
-        if _is_numeric(cell) and name.strip()
+        if is_numeric(cell) and name.strip()
     ]
-    if numeric and all(_is_numeric(name) or cells.is_missing(name) for name in numeric):
+    if numeric and all(is_numeric(name) or cells.is_missing(name) for name in numeric):
         rising = [float(name) for name in numeric if is_number(name)]
         # 10 wavelengths, not 3 measurements
         are_counted = all(name.isdigit() for name in numeric) or len(numeric) >= 10
@@ -247,13 +254,13 @@ def _rows_of_units(below: Grid) -> int:
     """Count the rows of units or types at the top: those with texts in the numeric columns."""
     if len(below) < 10 or any(len(row) != len(below[0]) for row in below[:10]):
         return 0
-    numeric = [i for i in range(len(below[0])) if all(_is_numeric(row[i]) for row in below[3:10])]
+    numeric = [i for i in range(len(below[0])) if all(is_numeric(row[i]) for row in below[3:10])]
     count = 0
     while count < 3 and len(numeric) >= 2:
         row = [below[count][i] for i in numeric]
         is_mostly_filled = 2 * sum(not cells.is_missing(cell) for cell in row) >= len(row)
         has_units = is_mostly_filled and (len({*row}) > 1 or row[0].isalpha())
-        if any(map(_is_numeric, row)) or not (has_units or count):
+        if any(map(is_numeric, row)) or not (has_units or count):
             break
         count += 1
     return count
@@ -286,10 +293,7 @@ def without_empty_rows(
 
 def is_note(row: Sequence[str], width: int) -> bool:
     """Return whether a row below a table is a footnote: a text in its first cell, and no other."""
-    filled = [cell for cell in row if cell.strip()]
-    if width <= 1 or len(filled) != 1:
-        return False
-    return bool(row[0].strip()) and any(map(str.isalpha, filled[0]))
+    return width > 1 and any(map(str.isalpha, row[0])) and is_blank_row(row[1:])
 
 
 def without_footer(
@@ -348,13 +352,13 @@ def _may_be_total(block: RowBlock, row: int, name_position: int, keeps_empty: bo
         cell = cells.cell_at(column, row)
         if position == name_position:
             differs = all(
-                _is_numeric(cells.cell_at(column, above))
+                is_numeric(cells.cell_at(column, above))
                 for above in range(row - _MIN_ROWS_ABOVE_TOTAL, row)
             )
         elif not cell:
             differs = not keeps_empty and not cells.is_blank(column[:row]).any()
         else:
-            differs = _is_numeric(cell) and _has_size_of_sum(column[: row + 1])
+            differs = is_numeric(cell) and _has_size_of_sum(column[: row + 1])
         if differs:
             return True
     return False
@@ -365,14 +369,18 @@ def _has_size_of_sum(column: Cells) -> bool:
 
     Half of their sum suffices, since they may include subtotals.
     """
-    for decimal in ".,":
-        (values, _invalid), _units = cells.numbers_and_units(column, Notation(decimal))
-        above = np.abs(values[:-1][~np.isnan(values[:-1])])
-        last = abs(values[-1])
-        with np.errstate(over="ignore"):
-            if last > above.max(initial=0) and 2.01 * last >= above.sum() > 0:
-                return True
-    return False
+    with np.errstate(over="ignore"):
+        return any(
+            abs(last) > abs(above).max(initial=0) and 2.01 * abs(last) >= abs(above).sum() > 0
+            for above, last in _above_and_last(column)
+        )
+
+
+def _above_and_last(column: Cells) -> Iterator[tuple[Array, float]]:
+    """Yield, for each decimal mark, the numbers above the last cell, and the number in it."""
+    for values, _ in cells.with_each_mark(column):
+        above = values[:-1]
+        yield above[~np.isnan(above)], values[-1]
 
 
 def _summarizes(block: RowBlock, row: int, may_be_mean: bool) -> bool:
@@ -383,20 +391,16 @@ def _summarizes(block: RowBlock, row: int, may_be_mean: bool) -> bool:
     hits = 0
     numbers = 0
     for column in block.columns[:TOP_ROWS]:
-        if not _is_numeric(cells.cell_at(column, row)):
+        if not is_numeric(cells.cell_at(column, row)):
             continue
         numbers += 1
-        for decimal in ".,":
-            parsed, _ = cells.numbers_and_units(column[: row + 1], Notation(decimal))
-            values = parsed.values
-            above = values[:-1][~np.isnan(values[:-1])]
-            last = abs(values[-1])
+        for above, last in _above_and_last(column[: row + 1]):
             with np.errstate(over="ignore", invalid="ignore"):
                 total = above.sum()
-                exceeds_all = last > 2 * abs(above).max(initial=0)
-                is_sum = exceeds_all and abs(total - values[-1]) <= 1e-4 * last
+                exceeds_all = abs(last) > 2 * abs(above).max(initial=0)
+                is_sum = exceeds_all and abs(total - last) <= 1e-4 * abs(last)
                 mean = total / max(1, len(above))
-                is_mean = may_be_mean and abs(mean - values[-1]) <= 2e-3 * last
+                is_mean = may_be_mean and abs(mean - last) <= 2e-3 * abs(last)
             if is_sum or is_mean:
                 hits += 1
                 break

@@ -144,6 +144,12 @@ def source_name(column: Mapping[str, Any]) -> str:
     return str(column.get("date", column["name"]))
 
 
+def has_class_names(label: Mapping[str, Any]) -> bool:
+    """Return whether an encoding's label has classes that are texts, not numbers."""
+    classes = label.get("values", ()) if label.get("kind") == "classes" else ()
+    return any(isinstance(value, str) for value in classes)
+
+
 def list_columns(names: Sequence[str]) -> str:
     """Return the first column names, for a message."""
     text = ", ".join(printable(name[:_SHOWN_OF_NAME]) or "(no name)" for name in names[:_SHOWN])

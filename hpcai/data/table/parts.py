@@ -57,10 +57,12 @@ def join(name: str, parts: Sequence[TablePart], needed: Collection[str]) -> Open
     if len(parts) == 1:
         return first
     tables = [part.table.named_like(first.names) for part in parts]
-    notes = list[str]()
+    notes = [*first.header.notes]
     for table in tables:
         _require_fit(table, first, needed)
-        notes += [f"{table.name}: {note}" for note in table.header.notes]
+        notes += [
+            f"{table.name}: {note}" for note in table.header.notes if note not in first.header.notes
+        ]
         if extra := sorted({*table.names} - {*first.names}):
             notes.append(
                 f"{table.name}: columns that {first.name} lacks are left out: {list_columns(extra)}"
@@ -102,12 +104,8 @@ def _require_fit(table: OpenTable, first: OpenTable, needed: Collection[str]) ->
             f"{table.name} has no column {printable(absent[0])!r}, which {first.name} has; "
             f"its columns are {list_columns(table.names)}"
         )
-    if _has_semicolons(table) != _has_semicolons(first):
+    if (table.delimiter == ";") != (first.delimiter == ";"):
         raise DataError(
             f"expected one delimiter in {first.name} and {table.name}, got semicolons in only "
             "one, whose decimal mark may differ too; save both alike"
         )
-
-
-def _has_semicolons(table: OpenTable) -> bool:
-    return table.dialect is not None and table.dialect.delimiter == ";"

@@ -152,6 +152,7 @@ def table_reading(options: DataOptions) -> TableReading:
         has_header=options.has_header,
         rows="all" if takes_all_rows else "data",
         totals_by_name=like is not None and CHECKED_TOTAL not in like,
+        keeps_comments=options.as_released,
     )
 
 
@@ -219,15 +220,14 @@ def table_dataset(
     notes = (*table.header.notes, *full.notes, *roles.notes)
     dataset = _build_dataset(name, table.name, converted, split, roles, options)
     summary, *column_notes = dataset.notes
-    dataset = dataset._replace(notes=(summary, *dict.fromkeys(notes), *column_notes))
+    encoding = dict(dataset.encoding or {})
     if any(note.endswith(NO_TOTAL) for note in notes):
-        dataset = dataset._replace(encoding=(dataset.encoding or {}) | {CHECKED_TOTAL: True})
+        encoding[CHECKED_TOTAL] = True
     name_counts = Counter(table.header.names)
-    repeated = [column for column, count in name_counts.items() if column and count > 1]
-    if repeated:
-        encoding = (dataset.encoding or {}) | {"repeated": repeated[:MAX_ENCODED_COLUMNS]}
-        dataset = dataset._replace(encoding=encoding)
-    return dataset
+    if repeated := [column for column, count in name_counts.items() if column and count > 1]:
+        encoding["repeated"] = repeated[:MAX_ENCODED_COLUMNS]
+    notes = (summary, *dict.fromkeys(notes), *column_notes)
+    return dataset._replace(encoding=encoding, notes=notes)
 
 
 class FittedColumns(NamedTuple):
@@ -279,7 +279,8 @@ def fit_columns(name: str, frame: Mapping[str, Array], options: DataOptions) -> 
         raise guess.combined_error(name, problems, {}, options)
     all_for_training = RowSplit(train=np.arange(full.rows), others=np.arange(0), held=0)
     x = featurize.dense_features(converted.numbers, converted.categories, all_for_training)
-    encoding = {"columns": x.encoding} | _reading_fields(None, roles, options)
+    described = featurize.table_encoding(x.encoding, {})["columns"]
+    encoding = {"columns": described} | _reading_fields(None, roles, options)
     notes = _list_columns(converted.guesses, x.reasons, roles)
     warnings = (*_column_warnings(converted.guesses), *x.warnings)
     return FittedColumns(encoding, len(x.names), tuple(notes), warnings)
@@ -488,9 +489,16 @@ def _build_dataset(
     notes += _list_columns(converted.guesses, x.reasons, roles)
     warnings = [*_changed_split_warning(roles), *_column_warnings(converted.guesses)]
     encoding = featurize.table_encoding(x.encoding, y.encoding)
+    if options.like and options.like.get("columns", ()) is None:
+        encoding["columns"] = None  # a run keeps its encoding
     encoding |= _reading_fields(converted.keys, roles, options)
     if encoding["columns"]:
         encoding[ROWS] = _split_record(split, x, y, bool(options.hash_bits))._asdict()
+    else:
+        warnings.append(
+            "the columns are too many for the checkpoint to describe, so predictions cannot read "
+            "a table; train on fewer columns, or on arrays"
+        )
     weights = None
     if converted.weights is not None:
         weights = _normalize_weights(table, converted.weights[rows.train])

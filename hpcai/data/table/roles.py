@@ -13,6 +13,7 @@ from hpcai.data.spec import DataSpec, choose_label
 from hpcai.data.table.formats import OpenTable
 from hpcai.data.table.names import (
     find_columns,
+    has_class_names,
     list_columns,
     match_names,
     normalize_name,
@@ -41,6 +42,12 @@ class ColumnRoles(NamedTuple):
     notes: tuple[str, ...] = ()
     classes: Sequence[str] = ()
 
+    @property
+    def saved_columns(self) -> dict[str, Any]:
+        """The checkpoint's encoding of each feature and of the label, by name."""
+        columns = [*self.like["columns"], self.like["label"]] if self.like else []
+        return {column["name"]: column for column in columns}
+
     def kind_of(self, column: str) -> str:
         """Return the prescribed kind of a column; "" if it is to be guessed."""
         kind, _ = self.kinds.get(column, ("", ""))
@@ -54,7 +61,7 @@ class ColumnRoles(NamedTuple):
 
 def expected_names(options: DataOptions) -> set[str]:
     """Return the names by which the header is recognized."""
-    labels = _label_parts(options)
+    labels = _label_parts(options) or checkpoint_labels(options)
     named = (
         ",".join(labels),
         *labels,
@@ -210,9 +217,7 @@ def _require_unique_label(table: OpenTable, label: str) -> None:
 def _listed_classes(table: OpenTable, labels: Sequence[str], options: DataOptions) -> Sequence[str]:
     """Return the file's names of the classes, unless this run or the checkpoint uses numbers."""
     model = DataSpec.parse(options.like or {})
-    took_numbers = options.like is not None and not any(
-        isinstance(name, str) for name in model.class_names
-    )
+    took_numbers = options.like is not None and not has_class_names(model.label)
     if len(labels) != 1 or options.task == "regression" or took_numbers:
         return ()
     return table.classes.get(table.names.index(labels[0]), ())
@@ -253,7 +258,6 @@ def _kinds_like(
 ) -> dict[str, tuple[str, str]]:
     """Return the kinds that the columns have in a checkpoint's encoding."""
     kinds = dict.fromkeys(names, "ignore")
-    label = like["label"]
     for column in like["columns"]:
         if "date" in column:
             kind = f"date:{column.get('order', '')}"
@@ -262,9 +266,6 @@ def _kinds_like(
         else:
             kind = "category"
         kinds[source_name(column)] = kind
-    has_names = label["kind"] == "classes" and any(
-        isinstance(value, str) for value in label["values"]
-    )
     for name in labels:
-        kinds[name] = "category" if has_names else ""
+        kinds[name] = "category" if has_class_names(like["label"]) else ""
     return {name: (kind, "as in the checkpoint") for name, kind in kinds.items() if kind}

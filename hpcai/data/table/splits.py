@@ -47,13 +47,6 @@ def group_keys(column: str, groups: CodedTexts) -> SplitKeys:
     return SplitKeys("group", column, key_of_code[groups.codes])
 
 
-def split_for_testing(rows: int, keys: SplitKeys | None) -> tuple[Array, Array]:
-    """Return (train, test) rows. The test rows are a fixed fifth, or the latest fifth."""
-    if keys is None:
-        return hold_out(rows, TEST_FRACTION)
-    return _split_by_keys(keys, np.arange(rows), TEST_FRACTION, random.generator(0, STREAM + 1))
-
-
 def split_rows(
     present: Array,
     keys: SplitKeys | None,
@@ -61,7 +54,7 @@ def split_rows(
     strata: Array | None,
     given: Sequence[int] = (),
 ) -> RowSplit:
-    """Split the rows that have a label.
+    """Split the rows that have a label. The test rows are a fixed fifth, or the latest fifth.
 
     Args:
         present: (rows,) bool, whether a row has a label.
@@ -73,23 +66,24 @@ def split_rows(
     Raises: DataError for an empty part.
     """
     rows = len(present)
+    held = np.arange(0)
     if given:
         train, test, held = np.split(np.arange(rows), given)
+    elif keys is None:
+        train, test = hold_out(rows, TEST_FRACTION)
     else:
-        train, test = split_for_testing(rows, keys)
-        held = np.arange(0)
+        rng = random.generator(0, STREAM + 1)
+        train, test = _split_by_keys(keys, np.arange(rows), TEST_FRACTION, rng)
     if not present.all():  # keep only the rows that have a label
-        train = train[present[train]]
-        test = test[present[test]]
-        held = held[present[held]]
+        train, test, held = (part[present[part]] for part in (train, test, held))
     if not len(train) or not len(test):
         raise DataError(
             f"{np.count_nonzero(present):,} of {len(present):,} rows have a label, too few to "
             "learn from and to test"
         )
     if validation is None:
-        return RowSplit(train, np.concatenate([test, held]), len(held))
-    if keys is None:
+        kept = train
+    elif keys is None:
         train_strata = None if strata is None else strata[train]
         kept_positions, held_positions = validation_split(len(train), validation, train_strata)
         kept = train[kept_positions]

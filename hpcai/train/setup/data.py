@@ -44,12 +44,12 @@ Only checkpoints that do not record this date need the search.
 
 
 class _Reading(NamedTuple):
-    """What the tokens of a file depend on, besides the settings.
+    """What the samples of a file depend on, besides the settings.
 
     Attributes:
         time: the time for a chat template that reads the clock, in ISO format; else empty.
-        as_released: whether to read tokenizers and conversations as released versions did, for
-            the checkpoints that those wrote.
+        as_released: whether to read tokenizers, conversations and tables as released versions
+            did, for the checkpoints that those wrote.
         with_settings: see data.text.of_content.
     """
 
@@ -100,6 +100,10 @@ def load_local(settings: DataSettings, origins: Origins) -> Dataset:
     if resumed.get("data") and (template or tokenizer(settings, origins)):
         candidates = [reading, *_legacy_readings(settings, origins, resumed, template_time)]
         reading, dataset = _match_fingerprint(resumed["data"], read, candidates)
+    elif resumed.get("data") and settings.source.startswith("csv:"):
+        _, dataset = _match_fingerprint(
+            resumed["data"], read, [reading, _Reading(as_released=True)]
+        )
     else:
         dataset = read(reading)
     if reading.time:
@@ -134,7 +138,7 @@ def _match_fingerprint(
     for reading in readings:
         with contextlib.suppress(DataError):
             dataset = read(reading)
-            if dataset.samples is not None:  # such data have no fingerprint
+            if dataset.samples is not None and not dataset.features:  # they have no fingerprint
                 return reading, dataset
             if not describe_change(expected, dataset.contents or contents(dataset)):
                 return reading, dataset

@@ -98,7 +98,7 @@ def choose(
             expected = "tokens in .npy or .bin files"
         actual = name_list([file.name for file in listed]) or "no files"
         message = f"{source}: expected {expected}, got {actual}"
-        if ending_in((".csv", ".tsv")):
+        if ending_in((".csv", ".tsv", ".dat", ".txt", ".out")):
             message += "; for CSV tables give --data csv:PATH, with a file or a folder"
         raise DataError(message)
     return found.popitem()
