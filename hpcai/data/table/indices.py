@@ -91,19 +91,11 @@ def number_warning(name: str, values: Array, is_guessed: bool) -> str:
     """Return a warning if a numeric column seems to hold identifiers or a missing-value code."""
     low = np.fmin.reduce(values)
     high = np.fmax.reduce(values)
-    for extreme in (low, high):
-        is_huge = abs(extreme) > MIN_FILL_VALUE
-        if not is_huge and extreme not in _SENTINELS:
-            continue
-        ratios = values / extreme
-        others = ratios[abs(ratios - 1) > 1e-5]
-        # Densities are huge too, so a fill value needs a wider gap.
-        is_far = abs(others) < 1e-6 if is_huge else others < 0.5
-        if len(others) and is_far.all():
-            return (
-                f"{extreme:g} lies far from all other numbers; if it means missing, give "
-                f"--missing-values={extreme:g} --impute mean"
-            )
+    if fill := _sentinel(values):
+        return (
+            f"{fill:g} lies far from all other numbers; if it means missing, give "
+            f"--missing-values={fill:g} --impute mean"
+        )
     if not is_guessed:
         return ""
     patterns = (_IDENTIFIER, _PERHAPS_IDENTIFIER, _CODE_NAME)
@@ -139,7 +131,7 @@ def fill_warning(name: str, x: Array) -> tuple[str, ...]:
 def _sentinel(values: Array) -> float:
     """Return the number that seems to stand for a missing value; 0 if there is none."""
     for extreme in map(float, (np.fmin.reduce(values), np.fmax.reduce(values))):
-        is_huge = abs(extreme) > 1e19
+        is_huge = abs(extreme) > MIN_FILL_VALUE
         if not is_huge and extreme not in _SENTINELS:
             continue
         ratios = values / extreme
