@@ -11,7 +11,7 @@ import importlib
 import os
 import sys
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial, reduce, wraps
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import CodeType, ModuleType
@@ -137,6 +137,33 @@ def _with_old_keywords(function: Callable[..., Any], new_names: dict[str, str]) 
     return wrapper
 
 
+class _Fields(dict[str, Any]):
+    """The result of a tuple's `_asdict`. It lists today's names, and answers to old ones too."""
+
+    new_names: Mapping[Any, str] = {}
+
+    def __getitem__(self, name: str) -> Any:
+        return super().__getitem__(self.new_names.get(name, name))
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        super().__setitem__(self.new_names.get(name, name), value)
+
+    def __contains__(self, name: object) -> bool:
+        return super().__contains__(self.new_names.get(name, name))
+
+    def get(self, name: str, default: Any = None) -> Any:
+        return super().get(self.new_names.get(name, name), default)
+
+    def pop(self, name: str, *default: Any) -> Any:
+        return super().pop(self.new_names.get(name, name), *default)
+
+
+def _asdict(record: Any) -> _Fields:
+    fields = _Fields(zip(record._fields, record, strict=True))
+    fields.new_names = record._replace.old_keywords
+    return fields
+
+
 def _add_old_members(module: ModuleType) -> None:
     """Give the module's classes and functions the old names of their members and arguments."""
     keywords: dict[str, dict[str, str]] = {}
@@ -157,6 +184,8 @@ def _add_old_members(module: ModuleType) -> None:
         else:
             wrapper = _with_old_keywords(function, new_names)
         setattr(owner, name, wrapper)
+        if name == "_replace":
+            owner._asdict = _asdict  # type: ignore[attr-defined]
 
 
 class _MovedModule(ModuleType):

@@ -23,6 +23,7 @@ from hpcai.checkpoint.schema import SchemaError
 from hpcai.checkpoint.shards import ArrayRun
 from hpcai.comm import votes
 from hpcai.comm.communicator import Communicator
+from hpcai.core import log
 from hpcai.core.integers import ceil_div
 from hpcai.core.text import counted, format_bytes, one_line
 from hpcai.core.xp import Array, copy_into
@@ -147,7 +148,7 @@ class CheckpointWriter:
 
         Args:
             manifest: without shards; only that of rank 0 is used.
-            count: for how many checkpoints the store must have room; 0 if their size is unknown.
+            count: for how many checkpoints the store should have room; 0 if of unknown size.
         Raises: CheckpointError, on all ranks.
         """
         store = self.retention.store
@@ -164,12 +165,15 @@ class CheckpointWriter:
             free = store.free_bytes()
             if free is not None and free < count * checkpoint_bytes:
                 keep_advice = "lower --keep-checkpoints, " if count > 2 else ""
-                raise CheckpointError(
+                message = (
                     f"expected room for {counted(count, 'checkpoint')} of "
                     f"{format_bytes(checkpoint_bytes)} in {store.path('').rstrip('/')}, got "
                     f"{format_bytes(free)} free; make room, {keep_advice}or give another "
                     "--checkpoint-dir"
                 )
+                if free < checkpoint_bytes:
+                    raise CheckpointError(message)
+                log.warn(message)  # the run may end sooner, or room may be made in time
 
         self.comm.on_root(check)
         if count and isinstance(store, local.LocalStore):

@@ -32,6 +32,9 @@ from hpcai.core.xp import Array
 FILE = "collectives"
 """The name of the constants' file in the tuning cache."""
 
+OLD_FILE = "allreduce"
+"""Its name in version 0.1."""
+
 RING_LATENCIES = 4
 """The ring is chosen once a node's bytes of one step take this many latencies to send.
 
@@ -292,4 +295,4 @@ def _read() -> dict[str, Constants]:
     def parse(entry: Mapping[str, Any]) -> Constants:
         return Constants(**{name: float(value) for name, value in entry.items()})
 
-    return tuning_cache.read(FILE, parse)
+    return tuning_cache.read(OLD_FILE, parse) | tuning_cache.read(FILE, parse)

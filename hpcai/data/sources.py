@@ -76,28 +76,35 @@ def _read_table(spec: str, paths: list[Path], options: DataOptions) -> Dataset:
     """Read the table or the folder of tables of csv:PATH as a data set."""
     from hpcai.data.table.reader import read_tables  # here, since it imports Arrow
 
-    files, warnings = _tables_at(paths[0])
+    files, warnings = _tables_at(paths[0], options.like)
     dataset = read_tables(f"csv:{paths[0]}", files, options)
+    if paths[0].is_dir() and dataset.encoding:
+        from hpcai.data.loading.listing import listing_like
+
+        dataset.encoding["listing"] = listing_like(options.like)
     return dataset._replace(warnings=(*warnings, *dataset.warnings))
 
 
-def table_files(spec: str, folder: Path | None) -> tuple[dict[str, list[Path]], list[str]]:
+def table_files(
+    spec: str, folder: Path | None, like: dict[str, Any] | None = None
+) -> tuple[dict[str, list[Path]], list[str]]:
     """Return the files of csv:PATH by split (or under "all"), and warnings about other files.
 
+    like: the encoding of a model, to get the files in the order of its run.
     Raises: DataError.
     """
-    return _tables_at(files(spec, folder)[0])
+    return _tables_at(files(spec, folder)[0], like)
 
 
-def _tables_at(path: Path) -> tuple[dict[str, list[Path]], list[str]]:
+def _tables_at(path: Path, like: dict[str, Any] | None) -> tuple[dict[str, list[Path]], list[str]]:
     """Return the tables of a file or folder by split, and warnings; see `table_files`."""
     if not path.is_dir():
         return {"all": [path]}, []
     # here, since one file needs none of the loader's modules
-    from hpcai.data.loading.listing import files_by_split
+    from hpcai.data.loading.listing import files_by_split, listing_like
 
     suffixes = [suffix + codec for suffix in SOURCES["csv:PATH"].suffixes for codec in _CODECS]
-    found, warnings = files_by_split(str(path), suffixes)
+    found, warnings = files_by_split(str(path), suffixes, listing_like(like))
     if not found:
         raise DataError(f"{path}: expected a table or a folder of tables, got a folder without any")
     return {split: [*map(Path, paths)] for split, paths in found.items()}, warnings

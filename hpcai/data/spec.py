@@ -302,7 +302,7 @@ def require_match(model: DataSpec, data: DataSpec, where: str, transfer: bool = 
     Args:
         where: names the model in messages.
         transfer: whether the model is trained further, so that it may learn other classes, another
-            target or wholly other columns. Its parameters then decide which shapes fit.
+            target or renamed columns. Its parameters then decide which shapes fit.
     Returns: warnings about what is transferred or cannot be checked.
     """
     warnings = []
@@ -395,7 +395,10 @@ def _compare_columns(model: DataSpec, data: DataSpec) -> _Mismatch | None:
             f"{summary}; give the same names to columns that mean the same", can_be_learned=True
         )
     if missing := _unmatched(model.inputs, positions):
-        return _Mismatch(f"{summary}, without {name_list(missing)}; add or rename these")
+        is_in_place = all(position in (-1, i) for i, position in enumerate(positions))
+        is_renamed = is_in_place and len(positions) == len(data.inputs)
+        text = f"{summary}, without {name_list(missing)}; add or rename these"
+        return _Mismatch(text, can_be_learned=is_renamed)
     if extra := _unmatched(data.inputs, column_positions(data.inputs, model.inputs)):
         return _Mismatch(f"{summary}; leave out {name_list(extra)}")
     expected = _feature_fields(model)

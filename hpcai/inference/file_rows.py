@@ -55,7 +55,8 @@ def find_rows(place: str, restored: Restored, subset: str, ranks: LoaderRanks) -
     Raises: UsageError, DataError, on all ranks.
     """
     memory = memory_limit(None, ranks)
-    options = ReadOptions(memory // 2, as_table=True)
+    rule = listing.listing_like(None if subset == "all" else restored.encoding)
+    options = ReadOptions(memory // 2, as_table=True, listing=rule, is_ordered=True)
     context = restored.inputs.context
     if context:
         token_dtype = encoders.token_dtype(restored.inputs.classes)

@@ -22,6 +22,7 @@ from hpcai.data.sparse import CsrMatrix, SparseRows
 from hpcai.data.spec import DataSpec
 from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.inference.model import Restored
+from hpcai.inference.number_columns import with_all_inputs
 from hpcai.inference.tokens import load_tokenizer
 
 PART_SIZE = 1 << 13
@@ -231,7 +232,8 @@ def open_data(data: Any, restored: Restored, selection: RowSelection) -> PartedD
     file_identities = [_file_identity(path) for path in paths]
     identity = [spec, selection.subset, selection.labeled, file_identities]
     if source.form == "table":
-        files, warnings = sources.table_files(spec, folder)
+        like = None if selection.subset == "all" else restored.encoding
+        files, warnings = sources.table_files(spec, folder, like)
         if restored.mesh.world.rank == 0:
             for warning in warnings:
                 log.warn(warning)
@@ -254,6 +256,7 @@ def _open_in_memory(data: Any, restored: Restored, selection: RowSelection) -> P
     """Open x or a pair (x, y), where x is an array or a DataFrame."""
     is_pair = isinstance(data, tuple) and len(data) == 2
     x, y = data if is_pair else (data, None)
+    x = with_all_inputs(x, restored.encoding)
     if restored.encoding.get("columns"):
         frame = as_frame(x)
         if is_frame(frame):
@@ -297,6 +300,8 @@ def _file_identity(path: Path) -> list[Any]:
 
 def _require_form(kind: str, form: sources.Form, restored: Restored) -> None:
     """Raise UsageError if the model cannot take the samples of a source of this kind and form."""
+    if form == "arrays" and "number_columns" in restored.encoding:
+        return
     trained_on = sources.forms_for(restored.encoding)
     if form not in trained_on:
         all_kinds = sources.kinds(sources.names_with_form(*trained_on))
@@ -416,6 +421,7 @@ def _open_archive(
     elif selection.subset != "all":
         selected = _selected_rows(len(named["x"]), selection)
         named = {key: array[selected] for key, array in named.items()}
+    named = named | {"x": with_all_inputs(named["x"], restored.encoding)}
     return _open_arrays(name, named, restored, selection)
 
 

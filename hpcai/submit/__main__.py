@@ -188,7 +188,7 @@ def _program(args: SubmitOptions, command: list[str]) -> _Submission:
 def _with_gpus(job: Job, program: Sequence[str]) -> tuple[Job, list[str]]:
     """Return the job with a reservation and a device that agree, and notes on what was changed.
 
-    program: the words before the job's arguments. Raises: UsageError if they contradict each other.
+    program: the words before the job's arguments.
     """
     command = [*program, *job.arguments]
     if not gpus.takes_device(command):
@@ -202,9 +202,10 @@ def _with_gpus(job: Job, program: Sequence[str]) -> tuple[Job, list[str]]:
         reserved = gpus.Reservation(1, "the device cuda")
     if not reserved.source:  # a site may give GPUs unasked, so the job decides
         return job, notes
-    flags = [gpus.device_flags(device, reserved) for device in devices]
-    if devices == {None} and flags[0]:
-        job = job._replace(arguments=[*job.arguments, *flags[0]])
+    notes += sorted({line for device in devices for line in gpus.warnings(device, reserved)})
+    flags = gpus.device_flags(None, reserved)
+    if devices == {None} and flags:
+        job = job._replace(arguments=[*job.arguments, *flags])
         notes.append(f"{reserved.source} reserves GPUs: --device cuda is added")
     return job, notes
 

@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from hpcai.core.commands import module_of
-from hpcai.errors import UsageError
 
 MODULES = ("hpcai.train", "hpcai.bench")
 """The programs that take --device and use one GPU per rank. Of other programs nothing is known."""
@@ -107,27 +106,27 @@ def device_flags(device: str | None, reservation: Reservation) -> list[str]:
 
     >>> device_flags(None, Reservation(1, "--gres=gpu:4")), device_flags("auto", Reservation())
     (['--device', 'cuda'], ['--device', 'cpu'])
-
-    Raises: UsageError if the device that the user named contradicts the reservation.
     """
-    if reservation.per_rank > 1:
-        raise UsageError(
-            f"expected at most one GPU per rank, got {reservation.per_rank:g} by "
-            f"{reservation.source}; a rank uses one GPU, so start more ranks per node, or reserve "
-            "fewer GPUs"
-        )
-    if reservation.per_rank:
-        if device == "cpu":
-            raise UsageError(
-                f"expected the device cuda, since {reservation.source} reserves GPUs, got cpu; "
-                "give --device cuda, or reserve no GPUs"
-            )
-        return [] if device == "cuda" else ["--device", "cuda"]  # auto could leave the GPUs idle
-    if reservation.whole_nodes:
+    if device in ("cpu", "cuda"):
         return []
-    if device == "cuda":
-        raise UsageError(
-            "expected a job with GPUs for --device cuda, got "
+    if reservation.per_rank:
+        return ["--device", "cuda"]  # auto could leave the GPUs idle
+    return ["--device", "cpu"] if device == "auto" and not reservation.whole_nodes else []
+
+
+def warnings(device: str | None, reservation: Reservation) -> Iterator[str]:
+    """Yield a warning if GPUs stay idle, or are used without a reservation."""
+    if reservation.per_rank and device == "cpu":
+        yield f"warning: {reservation.source} reserves GPUs, which stay idle with --device cpu"
+    elif reservation.per_rank > 1:
+        yield (
+            f"warning: {reservation.source} reserves {reservation.per_rank:g} GPUs per rank, but a "
+            "rank uses one and the others stay idle; start more ranks per node, or reserve fewer"
+        )
+    elif reservation.present and device in (None, "cpu"):
+        yield "warning: the job's nodes have GPUs, which stay idle without --device cuda"
+    elif device == "cuda" and not reservation.per_rank and not reservation.whole_nodes:
+        yield (
+            "warning: expected a job with GPUs for --device cuda, got "
             f"{reservation.source or 'one without'}; reserve one GPU per rank, or whole nodes"
         )
-    return ["--device", "cpu"] if device == "auto" else []

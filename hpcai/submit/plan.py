@@ -72,10 +72,7 @@ def statements(
     if job_allocation.reservation is not None and gpus.takes_device(command):
         given_device = gpus.given_device(command)
         device_flags = gpus.device_flags(given_device, job_allocation.reservation)
-        if job_allocation.reservation.present and given_device in (None, "cpu"):
-            notes.append(
-                "warning: the job's nodes have GPUs, which stay idle without --device cuda"
-            )
+        notes += gpus.warnings(given_device, job_allocation.reservation)
 
     yield f"launcher={shlex.quote(launcher)}"
     yield f"launch=({shlex.join(planned.command)})"

@@ -8,6 +8,7 @@ from __future__ import annotations
 import copy
 import functools
 import socket
+import warnings
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, TypeVar
 
@@ -471,14 +472,19 @@ class StatefulDataLoader(torch_data.DataLoader):
     def state_dict(self) -> dict[str, Any]:
         """Return the position after the latest batch, as a small JSON value.
 
-        It includes the states of the data set and the sampler, if they have any.
-
-        Raises: UsageError for a data set with state in workers.
+        It includes the states of the data set and the sampler, if they have any. That of a data set
+        in workers is left out, with a warning.
         """
-        self._require_reachable_state()
         state = dict(self._order.state())
         for name, part in self._stateful.items():
-            state[name] = copy.deepcopy(part.state_dict())
+            if name != "dataset" or not self.num_workers:
+                state[name] = copy.deepcopy(part.state_dict())
+            elif self._order.rank == 0:
+                warnings.warn(
+                    f"the state_dict of {type(part).__name__} is not saved, since each worker has "
+                    "its own; if it changes during training, give num_workers=0",
+                    stacklevel=2,
+                )
         return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -488,26 +494,18 @@ class StatefulDataLoader(torch_data.DataLoader):
         """
         position = state
         if isinstance(state, Mapping):
-            if "dataset" in state:
-                self._require_reachable_state()
             position = {name: value for name, value in state.items() if name not in self._stateful}
         self._order.from_state(position)
         for name, part in self._stateful.items():
             if name in state:
                 part.load_state_dict(copy.deepcopy(state[name]))
+                self._iterator = None  # persistent workers have copies with the earlier state
             elif self._order.rank == 0:
                 log.warn(
                     f"the loader's state lacks the state_dict of {type(part).__name__}, which "
                     "stays as it is"
                 )
         self._resumes = True
-
-    def _require_reachable_state(self) -> None:
-        if "dataset" in self._stateful and self.num_workers:
-            raise UsageError(
-                f"expected num_workers=0 with {type(self.dataset).__name__}, whose state_dict "
-                f"differs in each worker, got {self.num_workers}; {samplers.ADVICE}"
-            )
 
 
 def _refuse_with_loader(**arguments: Any) -> None:

@@ -28,6 +28,7 @@ from hpcai.data.dataset import Dataset, unseen_warnings
 from hpcai.data.preprocessing import decode_labels
 from hpcai.data.rank_rows import require_no_shards
 from hpcai.errors import CheckpointError, HpcaiError, RankFailed, StallError, UsageError
+from hpcai.inference.number_columns import with_all_inputs
 from hpcai.inference.predictor import Predictor
 from hpcai.monitor import Sink, event, functions
 from hpcai.nn import quantized, untrained
@@ -253,7 +254,7 @@ class Trained:
             )
         dtype = np.float64 if self.options.dtype == "f64" else np.float32
         encoding = self.data.encoding or {}
-        samples = as_frame(samples)
+        samples = as_frame(with_all_inputs(samples, encoding))
         if encoding.get("columns") and is_frame(samples):
             from hpcai.data.table.apply import frame_chunk  # here, since it imports Arrow
 

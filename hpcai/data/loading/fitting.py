@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from hpcai.core import log
 from hpcai.core.text import counted, name_list, short_repr
 from hpcai.core.xp import Array
 from hpcai.data import arrays
@@ -29,6 +30,7 @@ from hpcai.data.preprocessing import (
     make_targets,
 )
 from hpcai.data.spec import (
+    LABELS,
     DataSpec,
     choose_label,
     classes_like,
@@ -229,6 +231,12 @@ def fit_label(rows: TrainingRows, options: FileOptions) -> FittedLabel:
         requested = model.target
     if requested is not None and not isinstance(requested, str):
         requested = ",".join(requested)
+    usual = [name for name in LABELS if name in columns]
+    if not requested and len(usual) > 1 and "label" not in map(str.lower, columns):
+        inputs = input_columns(rows.first, usual[0], options.name)
+        if not {*usual} & {*inputs}:  # else the true label might become an input
+            requested = usual[0]
+            log.warn(f"the label is {requested!r}, not {usual[1]!r}; --label-column names another")
     name, notes = choose_label(columns, requested, options.name)
     cells = rows.first[name]
     if isinstance(cells[0], Decimal):
@@ -477,7 +485,9 @@ def _look_like_classes(values: list[Any], samples: int) -> bool:
     return counts_from_zero or are_classes(np.array(sorted(values), np.float64), samples)
 
 
-def fit_inputs(rows: TrainingRows, label: str, options: FileOptions) -> FittedInputs:
+def fit_inputs(
+    rows: TrainingRows, label: str, options: FileOptions, held_out: Sequence[FileSource] = ()
+) -> FittedInputs:
     """Return the inputs: a table's columns, or else a column of arrays.
 
     Raises: UsageError, DataError.
@@ -503,12 +513,49 @@ def fit_inputs(rows: TrainingRows, label: str, options: FileOptions) -> FittedIn
         as_numbers = (
             options.numbers_only and not options.has_table_options and not has_models_columns
         )
-        return _table_inputs(rows, names if as_numbers else others, others, options)
+        chosen = names if as_numbers else others
+        if names and not has_models_columns and not options.has_table_options:
+            splits = [rows, *map(TrainingRows, held_out)]
+            chosen = [
+                name for name in chosen if name in names or _is_usable(name, label, splits, options)
+            ]
+        return _table_inputs(rows, chosen, others, options)
     if not names:
         raise _no_inputs(options)
     follows_model = has_models_columns or not model.inputs or has_arrays
     inputs = _array_inputs(rows, names, has_arrays, options, follows_model)
     return inputs._replace(notes=(*inputs.notes, *_unused_note(others, names)))
+
+
+def _is_usable(name: str, label: str, splits: list[TrainingRows], options: FileOptions) -> bool:
+    """Return whether a column of texts or dates can be an input; else warn."""
+    from hpcai.data.table import apply, reader  # here, since they import Arrow
+
+    if name.lower() in LABELS and label in LABELS[1:] and not options.reading.label:
+        return False  # it may spell out the label, and `fit_label` has warned
+    try:
+        fitted = reader.fit_columns(options.name, {name: splits[0].drawn[name]}, DataOptions())
+        if fitted.encoding["columns"]:
+            for rows in splits[1:]:
+                apply.feature_encoder(fitted.encoding)(rows.drawn)
+    except DataError as error:
+        log.warn(f"column {name!r} is left out: {error}")
+        return False
+    return True
+
+
+def number_columns(rows: TrainingRows, label: str) -> list[str]:
+    """Return the columns of single numbers that the files themselves store, without the label."""
+    skipped = {
+        label,
+        *ADDED_COLUMNS,
+        *(column.name for column in rows.source.feed.index.partitions),
+    }
+    return [
+        name
+        for name, cells in rows.first.items()
+        if name not in skipped and cells.ndim == 1 and cells.dtype.kind in "buif"
+    ]
 
 
 def _no_inputs(options: FileOptions) -> UsageError:

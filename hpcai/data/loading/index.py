@@ -24,6 +24,7 @@ from hpcai.core.xp import Array
 from hpcai.data.loading import changes, partitions, records
 from hpcai.data.loading import columns as columnar
 from hpcai.data.loading.columns import FileColumn, MissingValues, Rows
+from hpcai.data.loading.formats.arrow import Parquet
 from hpcai.data.loading.formats.folders import ImageFolder
 from hpcai.data.loading.formats.format import FileFormat, FileShard, ReadOptions
 from hpcai.data.loading.formats.mds import Mds
@@ -104,6 +105,7 @@ class SourceIndex:
     """
 
     name: str
+    places: Sequence[str]
     format: FileFormat
     shards: ShardList
     columns: tuple[FileColumn, ...]
@@ -461,7 +463,14 @@ def _check_recorded_count(
             reason = (
                 f"expected {counted(count, 'sample')}, as {record} says, got {sum(shard.rows):,}"
             )
-            return _skip_or_raise(reader, Broken(shard.files[0].path, reason, samples=None))
+            path = shard.files[0].path
+            if (
+                reader.options.verify
+                or reader.options.skip_broken
+                or not isinstance(reader, Parquet)
+            ):
+                return _skip_or_raise(reader, Broken(path, reason, samples=None))
+            listing.doubts.append(f"{path}: {reason}")  # its footer shows that it is not cut
     return shard
 
 
@@ -582,6 +591,7 @@ def _merge_shards(
     filled = rows > 0
     index = SourceIndex(
         name,
+        listing.places,
         reader,
         ShardList.of(shard._replace(sizes=()) for shard in shards),
         columns,

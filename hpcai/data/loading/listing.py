@@ -6,15 +6,26 @@ import bisect
 import collections
 import fnmatch
 import glob
+import itertools
 import os
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from hpcai.core.text import counted, name_list, printable, short_repr
 from hpcai.data.loading import partitions, records
+from hpcai.data.loading.columns import FileColumn
 from hpcai.data.loading.formats import folders, table
-from hpcai.data.loading.formats.format import FileFormat, ReadOptions, unpacked_name
+from hpcai.data.loading.formats.arrow import Parquet
+from hpcai.data.loading.formats.format import (
+    ALPHABETICAL,
+    BY_NUMBER,
+    UNFILTERED,
+    FileFormat,
+    ReadOptions,
+    unpacked_name,
+)
+from hpcai.data.loading.formats.mds import Mds
 from hpcai.data.loading.formats.npy import Npy
 from hpcai.data.loading.splits import ALL, CHOICES, NAMED, OTHER, SPLITS, splits_named, with_splits
 from hpcai.data.loading.storage import DataFile, FoundFile, Storage, location
@@ -37,6 +48,13 @@ _UNDERSCORED = re.compile(r"/(_[^/=]*((?=/)|\.(parquet|arrow|feather)$))")
 
 _TABLE_LOG = re.compile(r"/(_delta_log/|\.hoodie(/|$)|metadata/[^/]*\.metadata\.json$)")
 _RANGE = re.compile(r"\{(\d+)\.\.(\d+)\}")
+_NUMBER = re.compile(r"[0-9a-f]{20,}|(\d+)(\.\d+|)")
+"""A hash, or else a number's integer part and its fraction."""
+
+
+def listing_like(encoding: Mapping[str, Any] | None) -> str:
+    """Return the listing that holds out the same rows as the run of a model, if there is one."""
+    return BY_NUMBER if not encoding or encoding.get("listing") == BY_NUMBER else ALPHABETICAL
 
 
 def source_paths(source: Any) -> tuple[str, ...]:
@@ -63,6 +81,7 @@ class Listing:
         notes: the left-out files that may be a format's metadata.
         missing: by name, those of `files` that do not exist, each with the reason to expect it.
         counts: by name, a file's number of samples, and the metadata file that states it.
+        doubts: warnings about files that are read although they may be stale.
         partitions: the columns whose values are in folder names.
     """
 
@@ -79,6 +98,8 @@ class Listing:
         self.counts: dict[str, tuple[int, str]] = {}
         self._options = options
         self._gaps: list[DataFile] = []
+        self.places = places
+        self.doubts: list[str] = []
         self._root, found = _find(places, storage)
         self._places = {entry.path: place for place, entries in found for entry in entries}
         entries = [entry for _, group in found for entry in group]
@@ -88,18 +109,28 @@ class Listing:
             self.files.append(DataFile(entry.path, name, entry.size, version=entry.version))
         self._drop_runs()
         self._choose_format(storage, format_class)
+        by_folder = self.format_class.splits_by_folder
+        self.partitions: tuple[FileColumn, ...] = ()
+        if options.listing == UNFILTERED:
+            if self.format_class is Mds:
+                self._follow_records(storage)
+            self.files = with_splits(self.files, by_folder)
+            return
         self._drop_links({entry.path: entry.real for entry in entries if entry.real})
-        if self.format_class.splits_by_folder:
-            self.files = folders.at_class_level(with_splits(self.files, by_folder=True))
-        else:
+        if by_folder:
+            self.files = folders.at_class_level(with_splits(self.files, by_folder))
+            return
+        try:
             self._follow_records(storage)
-            self._drop_packed_copies()
-            self._follow_totals()
-            self.files = with_splits(self.files, by_folder=False)
-            self._gaps += self._in_scope(records.absent_by_number(self.files))
-        self.partitions = (
-            () if self.format_class.splits_by_folder else partitions.columns_of(self.files)
-        )
+        except DataError as error:
+            if options.verify or self.format_class is not Parquet:  # its _metadata is optional
+                raise
+            self.doubts.append(str(error))
+        self._drop_packed_copies()
+        self._follow_totals()
+        self.files = with_splits(self.files, by_folder)
+        self._gaps += self._in_scope(records.absent_by_number(self.files))
+        self.partitions = partitions.columns_of(self.files)
 
     def _drop(self, reason: str, applies: Callable[[DataFile], object]) -> None:
         """Move the files to which a test applies from `files` to `left_out`."""
@@ -160,11 +191,15 @@ class Listing:
         else:
             matching = [
                 file
-                for file in self.files
-                if file.name.lower().endswith(format_class.suffixes)
-                and not table.is_note(file, format_class)
+                for file in _ending_in(self.files, format_class.suffixes)
+                if not table.is_note(file, format_class)
             ]
         self.format_class = format_class
+        if self._options.listing == UNFILTERED:
+            underscored.clear()
+            matching = _ending_in(self.files, format_class.suffixes) or _ending_in(
+                self.files, (".json",)
+            )
         names = {file.name for file in matching}
         if self.format_class.splits_by_folder:
             # a class may be named _silence_, so only copies are left out
@@ -259,10 +294,10 @@ class Listing:
     def _follow_totals(self) -> None:
         """Note the shards that a series such as 00003-of-00008 lacks.
 
-        They count as missing from a folder, but only cause a warning if the source is a pattern.
+        They can be missing only from a folder, since a pattern may choose a part.
         """
         unnamed = [file for file in self.files if self._places[file.path] != location(file.path)]
-        for file in self._in_scope(records.absent_by_total(unnamed)):
+        for file in self._in_scope(records.absent_by_total(unnamed, self._doubt)):
             if file.path.startswith(f"{self._places[file.path]}/"):
                 advice = "a pattern such as FOLDER/* takes a part of a series"
                 self._add_missing(
@@ -287,8 +322,16 @@ class Listing:
                 files.append(DataFile(path, name, size=0))
         return files
 
+    def _doubt(self, message: str) -> None:
+        if self._options.verify:
+            raise DataError(message)
+        self.doubts.append(message)
+
     def _add_missing(self, file: DataFile, reason: str) -> None:
-        if file.name not in self.missing:
+        """Note an absent shard. A user may want only a part, so usually this is just a warning."""
+        if not (self._options.verify or self._options.skip_broken or self.format_class is Mds):
+            self._gaps.append(file)
+        elif file.name not in self.missing:
             self.missing[file.name] = reason
             self.files.append(file)
 
@@ -304,10 +347,19 @@ class Listing:
         return [split for split in self.splits if split in NAMED]
 
     def of_split(self, split: str | None) -> list[DataFile]:
-        """Return the files of a split.
+        """Return the files of a split, in the order of their samples.
 
-        Raises: DataError if there are none, or if None would mix splits.
+        Raises: DataError if there are none, or if None would mix training data with other splits.
         """
+        files = self._select(split)
+        return self._by_number(files) if self._options.listing == BY_NUMBER else files
+
+    def _by_number(self, files: list[DataFile]) -> list[DataFile]:
+        """Sort the files of each place so that x_2 comes before x_10."""
+        by_place = itertools.groupby(files, lambda file: self._places[file.path])
+        return [file for _, group in by_place for file in sorted(group, key=_padded_name)]
+
+    def _select(self, split: str | None) -> list[DataFile]:
         if split == ALL:
             return self.files
         for file in self.files:
@@ -317,10 +369,10 @@ class Listing:
                     "its folder as the source"
                 )
         named = self.named_splits
-        if split is None and len(named) > 1:
+        if split is None and {*named} > {"train"}:
             raise DataError(
                 f"{self.name} has the splits {name_list(self.splits)}; expected one: name it, as "
-                f"in split='{named[0]}', or 'all'"
+                "in split='train', or 'all'"
             )
         if split is None:
             return self.files
@@ -339,7 +391,9 @@ class Listing:
         named = self.named_splits
         unmarked = [file for file in self.files if named and not file.split]
         wanted = {SPLITS.get(split or "", split) for split in splits}
-        if unmarked and None in wanted:
+        if len(named) > 1 and None in wanted:
+            yield f"took the splits {name_list(self.splits)} together; give a split, or 'all'"
+        elif unmarked and None in wanted:
             others = describe(unmarked, "of no split")
             yield f"took the split {named[0]} together with {others}; give a split, or 'all'"
         elif unmarked and named[0] in wanted and OTHER not in wanted:
@@ -348,7 +402,12 @@ class Listing:
             if reason != NOTES:
                 yield f"skipped {describe(group, reason)}"
         if self._gaps:
-            yield f"did not find {describe(self._gaps, 'that the numbers of the others imply')}"
+            gaps = [*dict.fromkeys(self._gaps)]
+            yield f"did not find {describe(gaps, 'that the others imply')}"
+        yield from self.doubts[:NAMED_FILES]
+        if self._options.is_ordered and self._by_number(self.files) != self.files:
+            order = "2 before 10" if self._options.listing == BY_NUMBER else "10 before 2"
+            yield f"took numbered files in the order {order}; other programs may differ"
         if self.partitions and self.format_class.skips_unwanted:
             keys = name_list([column.name for column in self.partitions])
             yield (
@@ -356,12 +415,25 @@ class Listing:
                 f"{self.format_class.name} cannot have"
             )
         if self.format_class.splits_by_folder and self._options.wants("label"):
-            used = {file.split for chosen in splits for file in self.of_split(chosen)}
+            used = {file.split for chosen in splits for file in self._select(chosen)}
             for split in sorted(used):
                 yield from folders.class_warnings(self.files, split)
 
 
-def files_by_split(place: str, suffixes: Sequence[str]) -> tuple[dict[str, list[str]], list[str]]:
+def _ending_in(files: list[DataFile], suffixes: tuple[str, ...]) -> list[DataFile]:
+    return [file for file in files if file.name.lower().endswith(suffixes)]
+
+
+def _padded_name(file: DataFile) -> str:
+    """Return a file's name with zeros before its numbers, so that they sort by value."""
+    return _NUMBER.sub(
+        lambda match: match[1].zfill(20) + match[2] if match[1] else match[0], file.name
+    )
+
+
+def files_by_split(
+    place: str, suffixes: Sequence[str], rule: str = BY_NUMBER
+) -> tuple[dict[str, list[str]], list[str]]:
     """Return the tables with these suffixes by split (or under "all"), and warnings about others.
 
     Raises: UsageError, DataError.
@@ -371,10 +443,8 @@ def files_by_split(place: str, suffixes: Sequence[str]) -> tuple[dict[str, list[
         (FileFormat,),
         {"name": "tables", "suffixes": tuple(suffixes), "skips_unwanted": True},
     )
-    listing = Listing([place], ReadOptions(block_limit=0), Storage(), format_class)
-    for file in listing.files:
-        if file.name in listing.missing:
-            raise DataError(f"{file.path}: {listing.missing[file.name]}")
+    options = ReadOptions(block_limit=0, listing=rule, is_ordered=True)
+    listing = Listing([place], options, Storage(), format_class)
     splits = each_split(listing) if listing.files else []
     paths = {split or ALL: [file.path for file in listing.of_split(split)] for split in splits}
     return paths, list(listing.warnings(splits))

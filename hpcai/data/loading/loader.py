@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import operator
 import os
 import re
@@ -21,7 +22,7 @@ from hpcai.data.loading import index as indexing
 from hpcai.data.loading import listing, media, splits
 from hpcai.data.loading.batches import Decoded, Decoder, UserFunction
 from hpcai.data.loading.feed import Feed, ShareBounds
-from hpcai.data.loading.formats.format import ReadOptions
+from hpcai.data.loading.formats.format import LISTINGS, ReadOptions
 from hpcai.data.loading.index import Broken, describe_broken
 from hpcai.data.loading.order import MAX_EPOCH
 from hpcai.data.loading.ranks import CommunicatorRanks, LoaderRanks
@@ -149,6 +150,7 @@ def loader(
         image_mode=image_mode,
         skip_broken=bool(skip_broken),
         ignore=_column_names(ignore or None) or (),
+        is_ordered=not shuffle,
     )
     index = indexing.build(listing.source_paths(source), options, Storage(timeout), ranks)
     feed_memory = _unclaimed_memory(limit, ranks) if memory is None else limit
@@ -480,10 +482,33 @@ class Loader:
             for the state of other files.
         """
         ranks = self.feed.ranks
+        files = str(state.get("files", "")) if isinstance(state, Mapping) else ""
+        self.find_files(ranks.broadcast_object(files), ranks)
         position = ranks.on_all(lambda: self.position_in(state))
         sameness.require(ranks, {"state": position})
         self.go_to(position)
         return self
+
+    def listed(self, rule: str, ranks: LoaderRanks) -> indexing.SourceIndex:
+        """Return the source's index by one of LISTINGS. Collective over `ranks`."""
+        index = self.feed.index
+        if rule == index.format.options.listing:
+            return index
+        options = index.format.options._replace(listing=rule)
+        return indexing.build(index.places, options, index.format.storage, ranks)
+
+    def find_files(self, fingerprint: str, ranks: LoaderRanks) -> None:
+        """Take the files and order of a state, if a release lists them so. As `listed`."""
+        for rule in LISTINGS:
+            if fingerprint in ("", self.feed.index.fingerprint):
+                return
+            with contextlib.suppress(DataError, UsageError):
+                index = self.listed(rule, ranks)
+                if index.fingerprint == fingerprint:
+                    self._close()
+                    self.feed = self.feed.replace(index, self.feed.ranks)
+                    self.decoder = Decoder(index, self.decoder.steps)
+                    self._broken_samples = {}
 
     def go_to(self, position: dict[str, int]) -> None:
         """Continue from a result of `position_in`, the same on all ranks. Not collective."""

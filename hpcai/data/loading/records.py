@@ -136,12 +136,14 @@ def read(
     return (record for record in map(record_of, found) if record.entries)
 
 
-def absent_by_total(files: Iterable[DataFile]) -> Iterator[tuple[DataFile, str]]:
+def absent_by_total(
+    files: Iterable[DataFile], report: Callable[[str], None]
+) -> Iterator[tuple[DataFile, str]]:
     """Yield (a file of the series, name) for each name that a series like a-00000-of-00008 lacks.
 
-    Raises: DataError for a series that was written twice.
+    report: gets a message for a series that seems to be written twice.
     """
-    all_series = _series_with_totals(files)
+    all_series = _series_with_totals(files, report)
     base_counts = collections.Counter(
         os.path.basename(match[0]) for members in all_series for _, match in members.values()
     )
@@ -166,8 +168,8 @@ _Series = dict[int, tuple[DataFile, re.Match[str]]]
 """The files of a series by number, each with the match of its name."""
 
 
-def _series_with_totals(files: Iterable[DataFile]) -> list[_Series]:
-    """Group the files with names like a-00000-of-00008 into series. Raises: DataError."""
+def _series_with_totals(files: Iterable[DataFile], report: Callable[[str], None]) -> list[_Series]:
+    """Group the files with names like a-00000-of-00008 into series."""
     series: dict[tuple[str, str], _Series] = collections.defaultdict(dict)
     for file in files:
         match = _OF_TOTAL.fullmatch(unpacked_name(file.name))
@@ -183,11 +185,12 @@ def _series_with_totals(files: Iterable[DataFile]) -> list[_Series]:
             if int(first_match["total"]) != int(match["total"]):
                 other = first_file
         if other is not None:
-            raise DataError(
+            report(
                 f"expected the shards of one series, got {other.path} and {file.path}; delete the "
                 "older series, or choose one by a pattern"
             )
-        members[number] = (file, match)
+        else:
+            members[number] = (file, match)
     return list(series.values())
 
 

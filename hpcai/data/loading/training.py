@@ -71,7 +71,9 @@ def dataset_of(
             "transformed": bool(train.plain.steps),
         }
         encoding = dataset.encoding or {"label": None}
-        dataset = dataset._replace(encoding=encoding | {held_out.FILES: record})
+        dataset = dataset._replace(
+            encoding=encoding | {held_out.FILES: record, "listing": index.format.options.listing}
+        )
     return dataset._replace(
         samples=tuple(sources),
         notes=(
@@ -138,7 +140,11 @@ def _column_dataset(sources: Sequence[FileSource], options: FileOptions) -> Data
     def fit() -> tuple[FittedInputs, FittedLabel]:
         rows = TrainingRows(sources[0])
         label = fitting.fit_label(rows, options)
-        return fitting.fit_inputs(rows, label.name, options), label
+        inputs = fitting.fit_inputs(rows, label.name, options, sources[1:])
+        numbers = fitting.number_columns(rows, label.name)
+        if DataSpec.parse(inputs.encoding).inputs and {*numbers} != {*inputs.names}:
+            inputs.encoding["number_columns"] = numbers  # see inference/number_columns.py
+        return inputs, label
 
     inputs, label = ranks.on_root(fit)
     if not label.outputs:

@@ -243,8 +243,16 @@ def _generator_kind(generator: GeneratorType) -> StateKind:
     )
 
 
+def loader_position(loader: Loader, state: Members) -> dict[str, int]:
+    """Give a loader the files of a state, and return the position in them. Not collective."""
+    from hpcai.data.loading.ranks import LoaderRanks  # here, since only loaders need it
+
+    loader.find_files(state.get("files", ""), LoaderRanks())
+    return loader.position_in(state)
+
+
 def _join_loader(source: Loader, content: None, members: Members) -> Loader:
-    source.go_to(source.position_in(members))
+    source.go_to(loader_position(source, members))
     return source
 
 

@@ -16,7 +16,7 @@ from hpcai.core.text import counted, short_repr
 from hpcai.errors import CheckpointError, UsageError
 from hpcai.run.tracked import arrays, kinds, merging
 from hpcai.run.tracked.declarations import ShardedObject
-from hpcai.run.tracked.kinds import KEY, KINDS, LOADER, OBJECT, PARAMETERS
+from hpcai.run.tracked.kinds import KEY, KINDS, LOADER, OBJECT, PARAMETERS, loader_position
 from hpcai.run.tracked.tree import (
     ARRAY,
     PLAIN,
@@ -229,9 +229,8 @@ class RestoreCheck:
     def _require_loadable(self, current: StateNode, saved: StateNode, path: str) -> None:
         """Check that a loader or an object with parameters can take its saved state."""
         if saved.kind == LOADER:
-            current.source.position_in(  # raises if the loader cannot go to that position
-                {key: member.content for key, member in saved.members.items()}
-            )
+            state = {key: member.content for key, member in saved.members.items()}
+            loader_position(current.source, state)  # raises if the loader cannot go there
         if saved.kind == OBJECT and PARAMETERS in current.members and PARAMETERS in saved.members:
             saved_shapes = _list_items(saved.members[PARAMETERS])
             current_shapes = _list_items(current.members[PARAMETERS])

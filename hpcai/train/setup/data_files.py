@@ -16,9 +16,10 @@ from hpcai.checkpoint import finding
 from hpcai.comm.communicator import Communicator
 from hpcai.data import old_checkpoints, sources
 from hpcai.data.dataset import Dataset
+from hpcai.data.fingerprint import FILE_CHECKSUMS, Contents
 from hpcai.data.loading.ranks import CommunicatorRanks
 from hpcai.data.text import BYTES, FILE, Tokens, require_one_vocabulary
-from hpcai.errors import CheckpointError, UsageError
+from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.train.checkpoints.origins import Origins
 from hpcai.train.groups import DataSettings
 from hpcai.train.options import own_name
@@ -88,7 +89,7 @@ def dataset(
     Raises: UsageError, DataError, on all ranks.
     """
     # Imported here, since other runs need none of these modules.
-    from hpcai.data.loading import fitting, training
+    from hpcai.data.loading import fitting, listing, training
 
     loaders = loaders_in(settings.own and settings.own.value)
     tokenizer = functools.cache(tokens) if sources.form_of(settings.source) == "text" else None
@@ -99,23 +100,48 @@ def dataset(
         lambda: (origins.readable_resumed_meta(), origins.readable_parent_meta())
     )
     warnings: list[str] = []
-    if loaders:
-        parts = _sources_of_loaders(loaders, settings, comm, warnings)
-    else:
-        parts = _open(settings, comm, vocabulary, warnings)
-    resumed_window = (resumed.get("data") or {}).get(training.WINDOW)
+
+    def open_splits(rule: str) -> list[FileSource]:
+        warnings.clear()
+        if loaders:
+            return _sources_of_loaders(loaders, settings, comm, rule, warnings)
+        return _open(settings, comm, vocabulary, rule, warnings)
+
+    like = old_checkpoints.encoding_of(resumed or parent)
+    stored = resumed.get("data") or {}
+    rule = loaders[0].feed.index.format.options.listing if loaders else listing.listing_like(like)
+    parts = _with_stored_files(open_splits, rule, stored)
+    resumed_window = stored.get(training.WINDOW)
     train_source = parts[0]
     if resumed_window and train_source.window:
         train_source.window = resumed_window
     options = fitting.FileOptions(
         name=own_name.short_name(settings.source),
         dtype=settings.loader.dtype,
-        reading=settings.reading._replace(like=old_checkpoints.encoding_of(resumed or parent)),
+        reading=settings.reading._replace(like=like),
         for_own_model=settings.for_own_model,
         numbers_only=bool(loaders),
     )
     result = training.dataset_of(parts, options, tokenizer)
     return result._replace(warnings=(*warnings, *result.warnings))
+
+
+def _with_stored_files(
+    open_splits: Callable[[str], list[FileSource]], rule: str, stored: Contents
+) -> list[FileSource]:
+    """Open the splits by the listing that gives a resumed run's files, or else by `rule`."""
+    from hpcai.data.loading.formats.format import LISTINGS, UNFILTERED
+    from hpcai.data.loading.training import SPLIT_NAMES
+
+    expected = [stored[key] for split in SPLIT_NAMES if (key := f"{split} files") in stored]
+    if expected:
+        likeliest = rule if FILE_CHECKSUMS in stored else UNFILTERED
+        for candidate in dict.fromkeys((likeliest, *LISTINGS)):
+            with contextlib.suppress(DataError, UsageError):
+                parts = open_splits(candidate)
+                if [part.feed.index.fingerprint for part in parts] == expected:
+                    return parts
+    return open_splits(rule)
 
 
 def _vocabulary(settings: DataSettings, weights: str | None, tokens: Tokens) -> int:
@@ -141,12 +167,13 @@ def _vocabulary(settings: DataSettings, weights: str | None, tokens: Tokens) -> 
 
 
 def _open(
-    settings: DataSettings, comm: Communicator, vocabulary: int, warnings: list[str]
+    settings: DataSettings, comm: Communicator, vocabulary: int, rule: str, warnings: list[str]
 ) -> list[FileSource]:
     """Open the splits of --data KIND:PATH, within one memory limit. Collective.
 
     Args:
         vocabulary: for token files, the size of the tokenizer; else 0.
+        rule: how files are listed; one of LISTINGS.
         warnings: the warnings about skipped files are appended to it.
     Returns: the sources for training, testing and maybe validation.
     """
@@ -168,7 +195,11 @@ def _open(
     memory_bytes = loader.memory_limit(settings.loader.memory, ranks)
     ignored = tuple(settings.reading.ignore)
     reading = ReadOptions(
-        memory_bytes // 2, skip_broken=settings.loader.skip_broken, ignore=ignored, as_table=True
+        memory_bytes // 2,
+        skip_broken=settings.loader.skip_broken,
+        ignore=ignored,
+        as_table=True,
+        listing=rule,
     )
     if vocabulary:
         reading = reading._replace(
@@ -190,7 +221,11 @@ def _open(
 
 
 def _sources_of_loaders(
-    loaders: Sequence[Loader], settings: DataSettings, comm: Communicator, warnings: list[str]
+    loaders: Sequence[Loader],
+    settings: DataSettings,
+    comm: Communicator,
+    rule: str,
+    warnings: list[str],
 ) -> list[FileSource]:
     """Return the sources of a user's loaders, as `_open` does for files."""
     from hpcai.data.loading import feed, held_out, splits, survey
@@ -207,15 +242,14 @@ def _sources_of_loaders(
             "for token files give fit data='token-files:PATH', with tokenizer= and context=, in "
             "place of loaders"
         )
-    parts = [
-        FileSource(
-            survey.drop_broken(loader.feed, warnings),
-            loader.decoder.steps,
-            loader.workers,
-            loader.window,
-        )
-        for loader in loaders
-    ]
+    parts = []
+    for loader in loaders:
+        listed = loader.feed
+        index = loader.listed(rule, listed.ranks)
+        if index is not listed.index:
+            listed = listed.replace(index, listed.ranks)
+        intact = survey.drop_broken(listed, warnings)
+        parts.append(FileSource(intact, loader.decoder.steps, loader.workers, loader.window))
     if settings.reading.validation is None:
         return parts
     # Hold out the validation samples from the training loader's.

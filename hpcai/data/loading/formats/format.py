@@ -32,6 +32,13 @@ CODECS = {
 }
 
 
+LISTINGS = BY_NUMBER, ALPHABETICAL, UNFILTERED = "by number", "alphabetical", "unfiltered"
+"""The rules by which releases list files, the newest first. A stored run keeps its own.
+
+Version 0.2 put x_10 before x_2. So did 0.1, which also took every file with the format's suffix.
+"""
+
+
 class ReadOptions(NamedTuple):
     """How files are read. See `loader` for the other fields.
 
@@ -39,6 +46,8 @@ class ReadOptions(NamedTuple):
         block_limit: the maximum bytes of a block.
         verify: whether to also run the checks that read entire files at the start.
         as_table: whether times are read as for tables; see `columns.times_as_in_tables`.
+        listing: one of LISTINGS.
+        is_ordered: whether the user sees the samples in the order of the files.
     """
 
     block_limit: int
@@ -51,6 +60,8 @@ class ReadOptions(NamedTuple):
     ignore: tuple[str, ...] = ()
     verify: bool = False
     as_table: bool = False
+    listing: str = BY_NUMBER
+    is_ordered: bool = False
 
     def wants(self, column: str) -> bool:
         """Return whether a column is to be read."""

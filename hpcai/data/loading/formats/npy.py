@@ -72,7 +72,11 @@ class Npy(FileFormat):
                 groups.setdefault((folder, file.split, number), []).append(file)
         if not groups:
             return super().shards(files, listed)
-        return [FileShard(tuple(group)) for group in groups.values()]
+        # Only shards follow their numbers. Models may know the columns x1, x10, x2 by position.
+        position = {file: i for i, file in enumerate(listed)}
+        return [
+            FileShard(tuple(sorted(group, key=position.__getitem__))) for group in groups.values()
+        ]
 
     def scan(self, shard: FileShard) -> FileShard:
         """See FileFormat."""
