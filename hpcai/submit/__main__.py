@@ -233,6 +233,9 @@ def _submit(args: SubmitOptions, words: list[str]) -> int:
             "submit from another folder"
         )
     if args.dry_run:
+        for note in submission.notes:
+            if note.startswith("warning:"):
+                _say(note)
         _print(submission.text)
         return 0
 

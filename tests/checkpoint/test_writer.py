@@ -322,6 +322,15 @@ def test_room_is_needed_for_the_checkpoints_that_exist_at_once(tmp_path, flags, 
     assert ("lower --keep-checkpoints" in str(refusal.value)) == (count >= 3)
 
 
+def test_room_for_only_some_checkpoints_gives_a_warning(tmp_path, monkeypatch):
+    lines = []
+    monkeypatch.setattr("hpcai.core.log.warn", lambda line, *_: lines.append(line))
+    monkeypatch.setattr(LocalStore, "free_bytes", lambda store: 30_000)
+    flags = "--hidden 16 --steps 8 --checkpoint-steps 1 --keep-checkpoints 8"
+    train(1, options(tmp_path, *flags.split()))
+    assert any("expected room for 8 checkpoints" in line for line in lines)
+
+
 def test_a_resumed_run_needs_room_for_one_more_checkpoint_and_none_if_no_step_is_left(
     tmp_path, monkeypatch
 ):

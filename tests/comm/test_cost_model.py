@@ -299,3 +299,10 @@ def test_the_library_must_be_faster_and_only_all_reduces(factor, algorithm):
     constants = IN_UNITS._replace(library_byte_s=byte_s)
     assert cost_model.choose(64, SHAPE, constants) == algorithm
     assert cost_model.choose_for(Call("broadcast", 16, 4), SHAPE, constants) == "short"
+
+
+def test_the_file_of_version_0_1_counts_until_the_next_tuning():
+    tuning_cache.write("allreduce", {cost_model.key("MPI", SHAPE): TRUE._asdict()})
+    assert cost_model.load("MPI", SHAPE) == (TRUE, "tuned")
+    cost_model.save(Constants(), "MPI", SHAPE)
+    assert cost_model.load("MPI", SHAPE) == (Constants(), "tuned")

@@ -74,7 +74,7 @@ def test_the_label_is_not_guessed_among_several():
     ("changes", "message"),
     [
         ({"names": ["b", "a"], "scales": SCALES[::-1]}, "has b, a; give them in the model's order"),
-        ({"names": ["a", "c"]}, "without b"),
+        ({"names": ["c", "a"]}, "without b"),
         ({"names": ["a", "b", "c"], "scales": []}, "leave out c"),
         ({"scales": []}, "column 'a' as numbers with mean 5 and std 2"),
         (classes("v", "u"), "has v, u; give them in the model's order"),

@@ -100,3 +100,13 @@ def test_an_old_field_of_a_named_tuple_is_also_taken_by_replace():
         for old, new in entries.items():
             if ".__new__(" in old:
                 assert entries.get(old.replace("__new__", "_replace")) == new, f"{path}: {old}"
+
+
+def test_the_dict_of_a_tuple_answers_to_old_names():
+    from hpcai.inference.engine import GenerationRequest
+
+    fields = GenerationRequest([1], max_tokens=5)._asdict()
+    assert "most" in fields
+    assert fields["most"] == fields.get("most") == fields["max_tokens"] == 5
+    fields["most"] = 7
+    assert GenerationRequest(**fields).max_tokens == fields.pop("most") == 7

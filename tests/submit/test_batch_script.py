@@ -408,13 +408,13 @@ def test_a_script_that_is_submitted_by_hand_uses_its_gpus(monkeypatch, tmp_path)
     assert (tmp_path / "bin" / "launched").read_text().endswith("--resume auto --device cuda\n")
 
 
-def test_a_job_whose_site_file_leaves_its_gpus_idle_is_refused(monkeypatch, tmp_path):
+def test_a_job_whose_site_file_leaves_its_gpus_idle_gets_a_warning(monkeypatch, tmp_path):
     (tmp_path / "site.sh").write_text("export HPCAI_DEVICE=cpu")
     code, out, requeued = script_run(
         monkeypatch, tmp_path, "exit 0", HPCAI_SITE="site.sh", **GPU_JOB
     )
-    assert (code, requeued, out.count("\n")) == (2, "", 1)
-    assert "SLURM_GPUS_PER_NODE=2 reserves GPUs, got cpu" in out
+    assert (code, requeued) == (0, "")
+    assert "SLURM_GPUS_PER_NODE=2 reserves GPUs, which stay idle" in out
 
 
 @pytest.mark.parametrize(

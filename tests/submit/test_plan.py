@@ -4,7 +4,6 @@ import shlex
 
 import pytest
 
-from hpcai.errors import UsageError
 from hpcai.submit import launchers, plan
 from hpcai.submit.allocation import Processors
 from tests.submit.test_submit import run
@@ -177,8 +176,8 @@ def test_the_launchers_under_pbs(facts, launch):
     "seen, more, flags, outcome",
     [
         (CONFINED, {"GPUS_ON_NODE": "2"}, "", "(--device cuda)"),
-        (CONFINED, {"JOB_GPUS": "0,3"}, "--device=cpu", "--gres reserves GPUs, got cpu"),
-        (CONFINED, {"GPUS_ON_NODE": "4"}, "", "at most one GPU per rank, got 2"),
+        (CONFINED, {"JOB_GPUS": "0,3"}, "--device=cpu", "--gres reserves GPUs, which stay idle"),
+        (CONFINED, {"GPUS_ON_NODE": "4"}, "", "reserves 2 GPUs per rank"),
         (CONFINED, {"TRES_PER_TASK": "cpu=8,gres/gpu=1"}, "--device auto", "(--device cuda)"),
         (CONFINED, {}, "--device cuda", "expected a job with GPUs"),
         (CONFINED, {}, "--device auto", "(--device cpu)"),
@@ -195,8 +194,7 @@ def test_a_job_uses_the_gpus_that_it_asked_for(seen, more, flags, outcome):
         assert result["device"] == outcome
         assert ("say" in result) == (more == {"GPUS_ON_NODE": "8"})
     else:
-        with pytest.raises(UsageError, match=outcome):
-            planned(seen, variables, command)
+        assert outcome in str(planned(seen, variables, command))
 
 
 def submitted(capsys, monkeypatch, tmp_path, line):
@@ -235,8 +233,8 @@ def test_reserved_gpus_are_used(capsys, monkeypatch, tmp_path, reserving):
         in submitted(capsys, monkeypatch, tmp_path, f"{reserving} -- --steps=1")[1]
     )
     code, _, err = submitted(capsys, monkeypatch, tmp_path, f"{reserving} -- --device=cpu")
-    assert (code, err.count("\n")) == (2, 1)
-    assert "reserves GPUs, got cpu" in err
+    assert code == 0
+    assert "reserves GPUs, which stay idle" in err
 
 
 @pytest.mark.long_except(
@@ -288,11 +286,11 @@ def test_a_model_of_the_users_may_choose_its_own_device():
 @pytest.mark.parametrize(
     "line, words",
     [
-        ("--gpus-per-rank=2 --", "at most one GPU per rank, got 2 by --gpus-per-rank"),
-        ("--sbatch=--gpus=16 --", "got 2 by --sbatch=--gpus=16"),
-        ("--gpus-per-rank=1 -- --config cpu.yaml", "got cpu"),
-        ("HPCAI_DEVICE=cpu --gpus-per-rank=1 --", "got cpu"),
-        ("--sweep=device=cpu,cuda --", "got cpu"),
+        ("--gpus-per-rank=2 --", "--gpus-per-rank reserves 2 GPUs per rank"),
+        ("--sbatch=--gpus=16 --", "--gpus=16 reserves 2 GPUs"),
+        ("--gpus-per-rank=1 -- --config cpu.yaml", "idle with --device cpu"),
+        ("HPCAI_DEVICE=cpu --gpus-per-rank=1 --", "idle with --device cpu"),
+        ("--sweep=device=cpu,cuda --", "idle with --device cpu"),
         (
             "--sbatch=--gres=none -- --device cuda",
             "expected a job with GPUs for --device cuda, got --sbatch=--gres=none",
@@ -300,9 +298,9 @@ def test_a_model_of_the_users_may_choose_its_own_device():
         ("--scheduler=pbs --select=ngpus=0 -- --device cuda", "expected a job with GPUs"),
     ],
 )
-def test_gpus_and_a_device_that_contradict_each_other_are_refused(
+def test_gpus_and_a_device_that_contradict_each_other_get_a_warning(
     capsys, monkeypatch, tmp_path, line, words
 ):
     code, out, err = submitted(capsys, monkeypatch, tmp_path, line)
-    assert (code, out, err.count("\n")) == (2, "", 1)
+    assert (code, out[:2], err.count("warning")) == (0, "#!", 1)
     assert words in err

@@ -119,6 +119,15 @@ def test_an_earlier_state_without_that_of_the_data_set_loads_with_a_warning(monk
     assert "lacks the state_dict of Visits" in lines[0]
 
 
+def test_with_workers_the_position_is_saved_without_the_state_of_the_data_set():
+    loader = StatefulDataLoader(Visits(), 4, num_workers=1)
+    next(iter(loader))
+    with pytest.warns(UserWarning, match="state_dict of Visits is not saved"):
+        state = loader.state_dict()
+    assert state["position"] == 4
+    assert "dataset" not in state
+
+
 def test_state_that_hpcai_cannot_resume_is_refused_by_name():
     class Backwards(plain.SequentialSampler):
         def __iter__(self):
@@ -137,7 +146,5 @@ def test_state_that_hpcai_cannot_resume_is_refused_by_name():
             StatefulDataLoader(NUMBERS, sampler=sampler)
     with pytest.raises(UsageError, match="got Stream"):
         StatefulDataLoader(Stream())
-    with pytest.raises(UsageError, match="expected num_workers=0 with Visits"):
-        StatefulDataLoader(Visits(), num_workers=1).state_dict()
     with pytest.raises(UsageError, match="for such a data set"):
         StatefulDataLoader(range(10)).load_state_dict(StatefulDataLoader(Visits()).state_dict())

@@ -54,7 +54,7 @@ _NUMBER = re.compile(r"[0-9a-f]{20,}|(\d+)(\.\d+|)")
 
 def listing_like(encoding: Mapping[str, Any] | None) -> str:
     """Return the listing that holds out the same rows as the run of a model, if there is one."""
-    return BY_NUMBER if not encoding or encoding.get("listing") == BY_NUMBER else ALPHABETICAL
+    return str(encoding.get("listing", ALPHABETICAL)) if encoding else BY_NUMBER
 
 
 def source_paths(source: Any) -> tuple[str, ...]:
@@ -405,7 +405,8 @@ class Listing:
             gaps = [*dict.fromkeys(self._gaps)]
             yield f"did not find {describe(gaps, 'that the others imply')}"
         yield from self.doubts[:NAMED_FILES]
-        if self._options.is_ordered and self._by_number(self.files) != self.files:
+        present = [file for file in self.files if file.name not in self.missing]
+        if self._options.is_ordered and self._by_number(present) != present:
             order = "2 before 10" if self._options.listing == BY_NUMBER else "10 before 2"
             yield f"took numbered files in the order {order}; other programs may differ"
         if self.partitions and self.format_class.skips_unwanted:

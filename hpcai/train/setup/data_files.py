@@ -90,6 +90,7 @@ def dataset(
     """
     # Imported here, since other runs need none of these modules.
     from hpcai.data.loading import fitting, listing, training
+    from hpcai.data.loading.formats.format import ALPHABETICAL, UNFILTERED
 
     loaders = loaders_in(settings.own and settings.own.value)
     tokenizer = functools.cache(tokens) if sources.form_of(settings.source) == "text" else None
@@ -110,6 +111,8 @@ def dataset(
     like = old_checkpoints.encoding_of(resumed or parent)
     stored = resumed.get("data") or {}
     rule = loaders[0].feed.index.format.options.listing if loaders else listing.listing_like(like)
+    if parent and not resumed and rule == UNFILTERED:  # a new run takes no stale files
+        rule = ALPHABETICAL
     parts = _with_stored_files(open_splits, rule, stored)
     resumed_window = stored.get(training.WINDOW)
     train_source = parts[0]

@@ -282,13 +282,12 @@ def test_a_series_with_a_total_is_complete_and_of_one_run(tmp_path, first):
     assert ids(write(tmp_path, *names)) == [0, 1, 2]
     assert ids(tmp_path / f"a-0000{first}-*") == ids(tmp_path / names[0]) == [0]
     (tmp_path / names[1]).unlink()
-    with pytest.raises(DataError, match=f"{names[1]} is broken: expected this file"):
-        ids(tmp_path)
-    for source, skip_broken in ((tmp_path, True), (tmp_path / "*", False)):
+    assert files.command("verify", tmp_path) == 1
+    for source, skip_broken in ((tmp_path, True), (tmp_path, False), (tmp_path / "*", False)):
         with pytest.warns(UserWarning, match=names[1]):
             assert ids(source, skip_broken=skip_broken) == [0, 2]
-    with pytest.raises(DataError, match="expected the shards of one series"):
-        ids(write(tmp_path, "a-00007-of-00009.parquet"))
+    with pytest.warns(UserWarning, match="expected the shards of one series"):
+        ids(write(tmp_path, *names, "a-00007-of-00009.parquet"))
 
 
 def test_splits_may_divide_a_series(tmp_path):
@@ -311,12 +310,16 @@ def test_the_metadata_of_parquet_is_believed(tmp_path):
     pq.write_metadata(table.select(["id"]).schema, tmp_path / "_metadata", footers)
     with pytest.warns(UserWarning, match="_metadata does not list.*part=c"):
         assert ids(write(tmp_path, "part=c/0.parquet")) == [5, 6]
+    shutil.rmtree(tmp_path / "part=c")
     pq.write_table(table.select(["id"]), tmp_path / "part=b/0.parquet")
-    with pytest.raises(DataError, match="expected 1 sample, as .*_metadata says, got 2"):
+    with pytest.warns(UserWarning, match="expected 1 sample, as .*_metadata says, got 2"):
         ids(tmp_path)
     shutil.rmtree(tmp_path / "part=b")
-    with pytest.raises(DataError, match="part=b/0.parquet is broken: expected this file"):
-        ids(tmp_path)
+    with pytest.warns(UserWarning, match="did not find .*part=b/0.parquet"):
+        assert ids(tmp_path) == [5]
+    (tmp_path / "_metadata").write_bytes(b"")
+    with pytest.warns(UserWarning, match="_metadata: expected the index"):
+        assert ids(tmp_path) == [5]
 
 
 def hashed_mds(folder, numbers):

@@ -211,8 +211,12 @@ def test_weights_find_their_columns_by_name_and_an_index_is_no_input(tmp_path):
         1, tables(tmp_path / "ba", {"b": b, "a": a} | rest), tmp_path / "second", **options
     )
     assert second.summary["test_accuracy"] == first.summary["test_accuracy"] > 0.9
-    with pytest.raises(CheckpointError, match="the columns a, b, but this run has a, c, without b"):
-        fit(1, tables(tmp_path / "ac", {"a": a, "c": b} | rest), tmp_path / "third", **options)
+    renamed = fit(
+        1, tables(tmp_path / "ac", {"a": a, "c": b} | rest), tmp_path / "third", **options
+    )
+    assert renamed.summary["test_accuracy"] > 0.9
+    with pytest.raises(CheckpointError, match="the columns a, b, but this run has c, a, without b"):
+        fit(1, tables(tmp_path / "ca", {"c": b, "a": a} | rest), tmp_path / "fourth", **options)
 
 
 @pytest.mark.parametrize(
