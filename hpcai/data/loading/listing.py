@@ -356,6 +356,8 @@ class Listing:
 
     def _by_number(self, files: list[DataFile]) -> list[DataFile]:
         """Sort the files of each place so that x_2 comes before x_10."""
+        if self.format_class.splits_by_folder:  # as in torchvision; a column names each file
+            return files
         by_place = itertools.groupby(files, lambda file: self._places[file.path])
         return [file for _, group in by_place for file in sorted(group, key=_padded_name)]
 
@@ -405,8 +407,8 @@ class Listing:
             gaps = [*dict.fromkeys(self._gaps)]
             yield f"did not find {describe(gaps, 'that the others imply')}"
         yield from self.doubts[:NAMED_FILES]
-        present = [file for file in self.files if file.name not in self.missing]
-        if self._options.is_ordered and self._by_number(present) != present:
+        by_split = ([file for file in self._select(split) if file.size] for split in splits)
+        if self._options.is_ordered and any(self._by_number(files) != files for files in by_split):
             order = "2 before 10" if self._options.listing == BY_NUMBER else "10 before 2"
             yield f"took numbered files in the order {order}; other programs may differ"
         if self.partitions and self.format_class.skips_unwanted:
