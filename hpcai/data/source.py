@@ -38,7 +38,7 @@ class Samples(Protocol):
 
         Returns:
             x: (b, ...) floats, which become the run's dtype, or integers.
-            target: (b,) integers below `classes`, (b, context) tokens, or (b, k) regression
+            target: (b,) integers below `classes`, (b, context) tokens, or (b, ...) regression
                 targets.
         """
 
@@ -276,17 +276,36 @@ def batch_into(out: Array, rows: Array, index: Array, dataset: Any) -> Array:
     return out[: len(index)].reshape(len(index), *dataset.shape)
 
 
+def unmasked(where: str, value: Any, impute: Any) -> Any:
+    """Replace masked numbers by NaN. Raises: DataError for such numbers without `impute`."""
+    if not hasattr(value, "recordmask") or not np.ma.is_masked(value):
+        return value
+    if not impute or value.dtype.kind not in "buif":
+        raise DataError(
+            f"{where} has masked values; fill them, leave their rows out, or train with --impute "
+            "mean"
+        )
+    return value.astype(np.float64).filled(np.nan)
+
+
 def take_samples(
-    samples: tuple[Samples, ...], index: Array, dtype: Any, train: bool = True
+    samples: tuple[Samples, ...],
+    index: Array,
+    dtype: Any,
+    train: bool = True,
+    allows_masks: bool = False,
 ) -> tuple[Array, Array]:
     """Return (x, target) of the samples `index`: x in `dtype` or i64, target in f64 or i64.
+
+    With `allows_masks`, masked numbers become NaN.
 
     Raises: DataError unless the object returns numbers with a row for each sample.
     """
     source = samples[0 if train else 1]
     # a shard may be empty, which few objects expect
     requested = index if len(index) else np.zeros(1, np.int64)
-    x, target = (foreign.as_numpy(array) for array in source.take(requested))
+    batch = (unmasked("a batch of take()", array, allows_masks) for array in source.take(requested))
+    x, target = map(foreign.as_numpy, batch)
     if len(x) != len(requested) or len(target) != len(requested) or x.ndim < 2:
         raise DataError(
             f"take() returned x of shape {x.shape} and targets of shape {target.shape} for "

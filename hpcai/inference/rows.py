@@ -15,6 +15,7 @@ from hpcai.comm.communicator import Communicator
 from hpcai.core import log
 from hpcai.core.xp import Array
 from hpcai.data import arrays, sources, text
+from hpcai.data.array_scales import Scaler
 from hpcai.data.arrays import as_array, as_frame, as_samples, is_frame
 from hpcai.data.dataset import Chunk, Dataset, ReadChunk, batch_into, hold_out, windows
 from hpcai.data.preprocessing import encoded, label_columns
@@ -23,8 +24,10 @@ from hpcai.data.spec import DataSpec
 from hpcai.errors import CheckpointError, DataError, UsageError
 from hpcai.inference.model import Restored
 from hpcai.inference.number_columns import with_all_inputs
+from hpcai.inference.predictor import MAX_ELEMENTS
 from hpcai.inference.tokens import load_tokenizer
 
+MIN_PART_SIZE = 32
 PART_SIZE = 1 << 13
 """The number of samples in a part; for text, the number of tokens.
 
@@ -184,7 +187,8 @@ def _encode_unnamed(restored: Restored, selection: RowSelection, x: Array) -> Ar
 
 def _part_size(restored: Restored) -> int:
     """Return the number of samples in a part; those of a language model are windows."""
-    return max(1, PART_SIZE // (restored.inputs.context or 1))
+    size = min(PART_SIZE, max(MIN_PART_SIZE, MAX_ELEMENTS // max(1, restored.inputs.targets)))
+    return max(1, size // (restored.inputs.context or 1))
 
 
 def _is_listed(place: str, suffixes: tuple[str, ...], path: Path) -> bool:
@@ -264,7 +268,7 @@ def _open_in_memory(data: Any, restored: Restored, selection: RowSelection) -> P
     _require_no_table_options(selection)
     named = {"x": as_samples("data", x, restored.encoding)}
     if y is not None:
-        named["y"] = as_array("data", "y", y)
+        named["y"] = as_array("data", "y", y, impute=restored.encoding.get("impute"))
     count, take = _open_arrays("data", named, restored, selection)
     return PartedData(_split_into_parts(count, take, restored))
 
@@ -452,11 +456,9 @@ def _open_arrays(
     arrays.require_scale(f"{name}: x", x, encoding["scale"], encoding)
     target = None
     if "y" in named and selection.labeled:
-        arrays.check_pair(name, named, min_rows=0)
-        target = _encode_targets(name, named["y"].reshape(-1), encoding)
-    rows = arrays.flat_rows(name, "x", x)
-    if "scales" in encoding:
-        rows = arrays.apply_scales(x.reshape(rows.shape), encoding)
+        arrays.check_pair(name, named, min_rows=0, impute=encoding.get("impute"))
+        target = _encode_targets(name, named["y"], encoding)
+    rows = arrays.flat_rows(name, "x", Scaler(encoding).inputs(f"{name}: x", x))
     # `batch_into` reads only the shape and the scaling of this data set.
     dataset = Dataset(name, rows, rows, rows, rows, shape, 0, encoding["scale"], encoding["shift"])
 
@@ -469,9 +471,8 @@ def _open_arrays(
 
 
 def _encode_targets(name: str, y: Array, encoding: dict[str, Any]) -> Array:
-    label = encoding.get("label") or {"kind": "classes", "values": list(range(encoding["classes"]))}
     try:
-        return encoded(y, label)
+        return encoded(y, DataSpec.parse(encoding).output_label)
     except DataError as error:
         raise DataError(f"{name}: y: {error}") from None
 
