@@ -137,7 +137,7 @@ def _with_old_keywords(function: Callable[..., Any], new_names: dict[str, str]) 
     return wrapper
 
 
-class _Fields(dict[str, Any]):
+class _FieldsWithOldNames(dict[str, Any]):
     """The result of a tuple's `_asdict`. It lists today's names, and answers to old ones too."""
 
     new_names: Mapping[Any, str] = {}
@@ -158,8 +158,8 @@ class _Fields(dict[str, Any]):
         return super().pop(self.new_names.get(name, name), *default)
 
 
-def _asdict(record: Any) -> _Fields:
-    fields = _Fields(zip(record._fields, record, strict=True))
+def _asdict(record: Any) -> _FieldsWithOldNames:
+    fields = _FieldsWithOldNames(zip(record._fields, record, strict=True))
     fields.new_names = record._replace.old_keywords
     return fields
 
