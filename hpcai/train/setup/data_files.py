@@ -136,7 +136,7 @@ def _with_stored_files(
     from hpcai.data.loading.formats.format import LISTINGS, UNFILTERED
     from hpcai.data.loading.training import SPLIT_NAMES
 
-    expected = [stored[key] for split in SPLIT_NAMES if (key := f"{split} files") in stored]
+    expected = [stored[key] for split in SPLIT_NAMES if (key := split + " files") in stored]
     if expected:
         likeliest = rule if FILE_CHECKSUMS in stored else UNFILTERED
         for candidate in dict.fromkeys((likeliest, *LISTINGS)):
