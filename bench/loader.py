@@ -3,6 +3,7 @@
     mpirun -n 1 python -m bench.loader FOLDER PART
 
 speed   samples a second against pyarrow, Hugging Face `datasets` and litData, if installed (1 rank)
+hdf5    bytes a second against h5py, which reads the same file in order (1 rank)
 start   the time to the first batch over 10,000 shards
 step    the share of a training step that a cached batch takes
 large   the peak memory of training on 50 GB of sparse files
@@ -15,9 +16,10 @@ import os
 import resource
 import statistics
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
-from time import perf_counter
+from time import perf_counter, process_time
 from typing import Any
 
 import numpy as np
@@ -27,7 +29,7 @@ import pyarrow.parquet as pq
 
 import hpcai
 from bench.harness.cli import new_parser
-from bench.harness.output import print_row
+from bench.harness.output import print_header, print_row
 from bench.harness.timing import seconds_per_call
 from hpcai.comm.communicator import Communicator
 from hpcai.core.integers import ceil_div
@@ -161,6 +163,52 @@ def speed(folder: Path, comm: Communicator, only: str | None) -> None:
                 print_row(name, side, f"{statistics.median(values) / 1e3:,.0f}")
 
 
+HDF5_LAYOUTS: dict[str, tuple[int, dict[str, Any]]] = {
+    "contiguous": (32_768, {}),
+    "chunked": (32_768, {"chunks": (16, 64, 64)}),
+    "gzip": (4096, {"chunks": (16, 64, 64), "compression": "gzip"}),
+}
+"""The samples of a file, each two fields of 64 x 64, and h5py's options."""
+
+HDF5_BATCH = 64
+
+
+def hdf5(folder: Path, comm: Communicator, _: str | None) -> None:
+    import h5py
+
+    def by_h5py(path: Path) -> Iterator[dict[str, Any]]:
+        with h5py.File(path) as file:
+            arrays = dict(file)
+            for first in range(0, len(file["x"]), HDF5_BATCH):
+                yield {name: array[first : first + HDF5_BATCH] for name, array in arrays.items()}
+
+    streamed = partial(hpcai.data.loader, batch=HDF5_BATCH, comm=comm, cache=False)
+    sides: dict[str, Callable[[Path], Iterable[dict[str, Any]]]] = {
+        "h5py": by_h5py,
+        "hpcai in order": partial(streamed, shuffle=False),
+        "hpcai shuffled": streamed,
+    }
+    folder.mkdir(parents=True, exist_ok=True)
+    fields = np.random.default_rng(0).random((1024, 64, 64), np.float32).round(3)
+    print_header("layout", "reader", "MB/s", "of h5py", "of h5py, by CPU time")
+    for layout, (samples, options) in HDF5_LAYOUTS.items():
+        path = folder / f"{layout}.h5"
+        if not path.exists():
+            with h5py.File(path, "w") as file:
+                for name in "xy":
+                    file.create_dataset(name, data=np.resize(fields, (samples, 64, 64)), **options)
+        seconds: dict[str, list[Any]] = {side: [] for side in sides}
+        for _round in range(1 + REPEATS):
+            for side, read in sides.items():
+                begin = (perf_counter(), process_time())
+                size = sum(batch["x"].nbytes + batch["y"].nbytes for batch in read(path))
+                seconds[side].append(np.subtract((perf_counter(), process_time()), begin))
+        medians = {side: np.median(values[1:], 0) for side, values in seconds.items()}
+        for side, median in medians.items():
+            ratios = (f"{ratio:.2f}" for ratio in medians["h5py"] / median)
+            print_row(layout, side, f"{size / median[0] / 1e6:,.0f}", *ratios)
+
+
 def start(folder: Path, comm: Communicator, _: str | None) -> None:
     def table() -> pa.Table:
         return pa.table({"id": np.arange(100), "text": ["a"] * 100})
@@ -276,7 +324,7 @@ def fetch(folder: Path, comm: Communicator, _: str | None) -> None:
         )
 
 
-PARTS = {"speed": speed, "start": start, "step": step, "large": large, "fetch": fetch}
+PARTS = {"speed": speed, "hdf5": hdf5, "start": start, "step": step, "large": large, "fetch": fetch}
 
 
 def main() -> None:

@@ -120,6 +120,14 @@ def npy(stem: Path, columns: int, rows: int) -> None:
     np.save(stem, RNG.random((rows, columns)))
 
 
+def hdf5(stem: Path, columns: int, rows: int, **options: Any) -> None:
+    import h5py
+
+    with h5py.File(f"{stem}.h5", "w") as file:
+        file.create_dataset("x", data=RNG.random((rows, columns), np.float32), **options)
+        file["y"] = RNG.random(rows)
+
+
 def tokens(stem: Path, columns: int, rows: int) -> None:
     np.save(stem, RNG.integers(50_000, size=rows * columns + 1, dtype=np.uint16))
 
@@ -139,7 +147,7 @@ def sound(stem: Path, columns: int, rows: int) -> None:
 class MemoryCase(NamedTuple):
     """write: makes a file with these columns and rows.
 
-    action: "epoch", "resume", "one column", or one of `hpcai data`.
+    action: "epoch", "resume", "one column", "train", or one of `hpcai data`.
     """
 
     write: Callable[[Path, int, int], None]
@@ -194,6 +202,10 @@ CASES = {
     ),
     "npy: a full cache": MemoryCase(npy, 120, 20, 20_000, 500),
     "npy: narrow rows": MemoryCase(npy, 4, 1, 3_000_000),
+    "HDF5: 1 GB, contiguous": MemoryCase(hdf5, 1, 1000, 250_000, 100, "train"),
+    "HDF5: 1 GB, h5py's chunks": MemoryCase(
+        partial(hdf5, chunks=True), 1, 1000, 250_000, 100, "train"
+    ),
 }
 
 
@@ -213,6 +225,17 @@ def use(folder: Path, case: MemoryCase) -> None:
         target = [f"{folder}-shards"] if case.action == "shard" else []
         if commands.main([case.action, str(folder), *target, "--memory", memory], threads.alone()):
             sys.exit(1)
+        return
+    if case.action == "train":
+        hpcai.fit(
+            "mlp",
+            str(folder),
+            threads.alone(),
+            hidden=(8,),
+            epochs=1,
+            data_memory=memory,
+            run_dir=f"{folder}-run",
+        )
         return
     columns = ["c0"] if case.action == "one column" else None
     batch = 64 if case.write in (tar, mds, image, sound) else 512
@@ -241,7 +264,9 @@ def growth_mb(folder: Path, case: MemoryCase) -> float:
 def in_fresh_process(parent: Path, name: str) -> float:
     case = CASES[name]
     with tempfile.TemporaryDirectory(dir=parent) as folder:
-        make(Path(folder, "tiny"), case._replace(files=1, rows=3))
+        make(
+            Path(folder, "tiny"), case._replace(files=1, rows=200 if case.action == "train" else 3)
+        )
         make(Path(folder, "real"), case)
         command = python_module("bench.loader_memory", folder, "--child", name)
         return float(subprocess.check_output(command, text=True).split()[-1])

@@ -5,7 +5,8 @@
     mpirun -n 8 hpcai data shard photos photo-shards --test 0.1
 
 A source is a folder, a file, a pattern or a URL with Parquet, Arrow, JSON lines, WebDataset's tar,
-Mosaic's MDS, images, sounds, .npy arrays or tokens. The ranks divide the files among them.
+Mosaic's MDS, images, sounds, HDF5, NetCDF, Zarr, .npy arrays or tokens. The ranks divide the files
+among them.
 """
 
 from __future__ import annotations

@@ -197,11 +197,11 @@ SOURCES = {
         options=("context", "tokenizer"),
     ),
     "data-files:PATH": Source(
-        "files of any size, as a folder, a pattern or a URL: Parquet, images, WebDataset and more",
+        "files of any size, as a folder, a pattern or a URL: Parquet, HDF5, images and more",
         _refuse_in_memory,
         _refuse_in_memory,
         "arrays",
-        suffixes=(".tar", ".tgz"),
+        suffixes=(".tar", ".tgz", ".h5", ".hdf5", ".nc", ".nc4", ".zarr"),
         options=(
             "label_column",
             "ignore_columns",

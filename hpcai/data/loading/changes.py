@@ -13,7 +13,7 @@ import xxhash
 
 from hpcai.core.text import printable
 from hpcai.data.loading.formats.format import FileShard
-from hpcai.data.loading.storage import DataFile, Storage, StorageError
+from hpcai.data.loading.storage import ZARR, DataFile, Storage, StorageError
 
 SOURCE_BYTES = 8 << 20
 """The bytes that are read for the checksums of a source, in equal parts from its shards."""
@@ -35,6 +35,11 @@ def checksum_budget(shards: int) -> int:
 
 def checksum(storage: Storage, files: Sequence[DataFile], budget: int) -> int:
     """Hash the files' sizes and `budget` bytes of each, sampled evenly from its end backward."""
+    if files[0].path.endswith(ZARR):  # some of its chunks stand for a store
+        found = storage.find(files[0].path)
+        chunks = [DataFile(path, "", size) for path, size, *_ in found if path[-1].isdigit()]
+        files = chunks[:: len(chunks) // MAX_PIECES + 1]
+        budget //= MAX_PIECES
     state = xxhash.xxh3_64()
     for file in files:
         state.update(file.size.to_bytes(8, "little"))

@@ -372,8 +372,20 @@ def build_splits(
         indexes[split or ALL] = _build_split(listing, reader, ranks)
     first_index = next(iter(indexes.values()))
     duplicate_warnings = _duplicate_warnings(list(indexes.values()), ranks)
-    first_index.left_out = ranks.on_root(lambda: [*listing.warnings(splits), *duplicate_warnings])
+    first_index.left_out = ranks.on_root(
+        lambda: [*listing.warnings(splits), *duplicate_warnings, *_unused_arrays(listing, indexes)]
+    )
     return indexes
+
+
+def _unused_arrays(listing: Listing, indexes: dict[str, SourceIndex]) -> Iterator[str]:
+    """Yield a warning about the arrays that are not columns, if there are any."""
+    names = {name for index in indexes.values() for shard in index.shards for name in shard.unused}
+    if names:
+        yield (
+            f"{listing.name}: left out coordinates and arrays without numbers for each sample: "
+            f"{name_list(sorted(names))}"
+        )
 
 
 def _build_split(listing: Listing, reader: FileFormat, ranks: LoaderRanks) -> SourceIndex:

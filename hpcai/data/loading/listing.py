@@ -15,9 +15,10 @@ from hpcai.core.text import counted, name_list, printable, short_repr
 from hpcai.data.loading import partitions, records
 from hpcai.data.loading.formats import folders, table
 from hpcai.data.loading.formats.format import FileFormat, ReadOptions, unpacked_name
+from hpcai.data.loading.formats.named_arrays import NamedArrays
 from hpcai.data.loading.formats.npy import Npy
 from hpcai.data.loading.splits import ALL, CHOICES, NAMED, OTHER, SPLITS, splits_named, with_splits
-from hpcai.data.loading.storage import DataFile, FoundFile, Storage, location
+from hpcai.data.loading.storage import DataFile, FoundFile, Storage, join_stores, location
 from hpcai.errors import DataError, UsageError
 
 MAX_RANGE = 1_000_000
@@ -97,6 +98,8 @@ class Listing:
             self._follow_totals()
             self.files = with_splits(self.files, by_folder=False)
             self._gaps += self._in_scope(records.absent_by_number(self.files))
+        if self.format_class is NamedArrays:
+            self.files = NamedArrays(storage, options).with_inner_splits(self.files)
         self.partitions = (
             () if self.format_class.splits_by_folder else partitions.columns_of(self.files)
         )
@@ -401,7 +404,7 @@ def _find(places: Sequence[str], storage: Storage) -> tuple[str, list[tuple[str,
     roots = []
     for place in (expanded for pattern in places for expanded in _expand_range(pattern)):
         place = place.rstrip("/") if "://" in place else os.path.abspath(os.path.expanduser(place))
-        entries = storage.find(place)
+        entries = join_stores(place, storage.find(place))
         paths = [
             entry.path
             for entry in entries

@@ -71,8 +71,8 @@ def loader(
 
     Args:
         source: a folder, a file, a pattern or a URL, or a list of these. The files are Parquet,
-            Arrow, JSON lines, WebDataset's tar, Mosaic's MDS, images, sounds, .npy arrays or
-            tokens.
+            Arrow, JSON lines, WebDataset's tar, Mosaic's MDS, images, sounds, HDF5, NetCDF, Zarr,
+            .npy arrays or tokens.
         batch: the number of samples in a global batch. Each rank gets its share.
         comm: the ranks that share the batches, as for `hpcai.fit`.
         seed: with the epoch it decides the order and the random transforms.

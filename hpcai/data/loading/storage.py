@@ -49,6 +49,9 @@ So a rank checks after each of its first CHECKED_FIRST reads, then after one in 
 ARCHIVES_KEPT = 16
 """The maximum number of archives of chained URLs that a rank keeps open."""
 
+ZARR = ".zarr"
+"""The suffix of a folder that counts as one file."""
+
 _FILE = "file://"
 
 _CHAIN = re.compile(r"((?:\w+::)*)(.*?)(::(?![0-9a-f:]*\]).*)?", re.DOTALL)
@@ -141,6 +144,18 @@ def location(path: str) -> str:
     if is_http(inner_url):
         inner_url = inner_url.partition("?")[0]
     return caches + inner_url
+
+
+def join_stores(place: str, entries: list[FoundFile]) -> list[FoundFile]:
+    """Return the files found at a place, with one entry for all files of each Zarr store."""
+    joined: dict[str, FoundFile] = {}
+    for entry in entries:
+        stem, is_inside, _ = entry.path.partition(f"{ZARR}/")
+        if is_inside and f"{ZARR}/" not in place:
+            store = stem + ZARR
+            entry = FoundFile(store, entry.size + (joined[store].size if store in joined else 0))
+        joined[entry.path] = entry
+    return [*joined.values()]
 
 
 def require_within(start: int, stop: int, size: int) -> None:

@@ -65,6 +65,7 @@ class FileShard(NamedTuple):
         sizes: the bytes in memory of each block.
         layout: whatever the format needs to find a block.
         skipped: for each sample that the scan has left out, the reason.
+        unused: the names of arrays that are not columns.
     """
 
     files: tuple[DataFile, ...]
@@ -73,6 +74,7 @@ class FileShard(NamedTuple):
     sizes: Sequence[int] = ()
     layout: Any = None
     skipped: Sequence[str] = ()
+    unused: Sequence[str] = ()
 
 
 class FileFormat:
@@ -202,11 +204,13 @@ def compressed(*suffixes: str) -> tuple[str, ...]:
     return tuple(suffix + codec for suffix in suffixes for codec in ("", *CODECS))
 
 
-def even_blocks(count: int, width: float) -> list[int]:
+def even_blocks(count: int, width: float, multiple: int = 1) -> list[int]:
     """Return the rows of each block, for `count` rows of `width` bytes.
+
+    multiple: the rows of a chunk, which no block divides.
 
     >>> even_blocks(5, BLOCK_BYTES / 2)
     [2, 2, 1]
     """
-    step = max(1, int(BLOCK_BYTES / max(width, 1)))
+    step = max(1, int(BLOCK_BYTES / max(width, 1)) // multiple) * multiple
     return [min(step, count - start) for start in range(0, count, step)]

@@ -11,6 +11,7 @@ from hpcai.data.loading.formats.folders import ImageFolder, SoundFolder
 from hpcai.data.loading.formats.format import FileFormat, ReadOptions
 from hpcai.data.loading.formats.json_lines import JsonLines
 from hpcai.data.loading.formats.mds import Mds
+from hpcai.data.loading.formats.named_arrays import NamedArrays
 from hpcai.data.loading.formats.npy import Npy, TokenFiles
 from hpcai.data.loading.formats.webdataset import WebDataset
 from hpcai.data.loading.storage import DataFile, Storage
@@ -25,6 +26,7 @@ FORMATS: tuple[type[FileFormat], ...] = (
     ImageFolder,
     SoundFolder,
     Npy,
+    NamedArrays,
 )
 
 _PEEK_BYTES = 1 << 16
@@ -67,6 +69,8 @@ def choose(
         for format_class in formats
         if (files := ending_in(format_class.suffixes))
     }
+    # These count only without other samples, beside which an .h5 file is often a model.
+    array_files = found.pop(NamedArrays, None)
     if not options.context:
         if found.keys() == {JsonLines}:
             found[JsonLines] = _by_content(JsonLines, listed, storage)
@@ -79,6 +83,8 @@ def choose(
             for file in ending_in((".json",))
             if not is_note(file, JsonLines) or _has_lines(file, storage)
         ]
+        if array_files and not any(_has_lines(file, storage) for file in json_files):
+            return NamedArrays, array_files
         if bin_files := ending_in((".bin",)):
             found[TokenFiles] = bin_files
         if json_files:
