@@ -12,6 +12,7 @@ fetch   samples from another node, by the loader's messages and by MPI_Get (2 no
 
 from __future__ import annotations
 
+import itertools
 import os
 import resource
 import statistics
@@ -190,8 +191,9 @@ def hdf5(folder: Path, comm: Communicator, _: str | None) -> None:
     }
     folder.mkdir(parents=True, exist_ok=True)
     fields = np.random.default_rng(0).random((1024, 64, 64), np.float32).round(3)
-    print_header("layout", "reader", "MB/s", "of h5py", "of h5py, by CPU time")
-    for layout, (samples, options) in HDF5_LAYOUTS.items():
+    print_header("layout", "from", "reader", "MB/s", "of h5py", "of h5py, by CPU time")
+    for layout, origin in itertools.product(HDF5_LAYOUTS, ("disk", "page cache")):
+        samples, options = HDF5_LAYOUTS[layout]
         path = folder / f"{layout}.h5"
         if not path.exists():
             with h5py.File(path, "w") as file:
@@ -200,13 +202,17 @@ def hdf5(folder: Path, comm: Communicator, _: str | None) -> None:
         seconds: dict[str, list[Any]] = {side: [] for side in sides}
         for _round in range(1 + REPEATS):
             for side, read in sides.items():
+                if origin == "disk":
+                    with path.open() as cached:
+                        os.fsync(cached)
+                        os.posix_fadvise(cached.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
                 begin = (perf_counter(), process_time())
                 size = sum(batch["x"].nbytes + batch["y"].nbytes for batch in read(path))
                 seconds[side].append(np.subtract((perf_counter(), process_time()), begin))
         medians = {side: np.median(values[1:], 0) for side, values in seconds.items()}
         for side, median in medians.items():
             ratios = (f"{ratio:.2f}" for ratio in medians["h5py"] / median)
-            print_row(layout, side, f"{size / median[0] / 1e6:,.0f}", *ratios)
+            print_row(layout, origin, side, f"{size / median[0] / 1e6:,.0f}", *ratios)
 
 
 def start(folder: Path, comm: Communicator, _: str | None) -> None:

@@ -202,9 +202,9 @@ CASES = {
     ),
     "npy: a full cache": MemoryCase(npy, 120, 20, 20_000, 500),
     "npy: narrow rows": MemoryCase(npy, 4, 1, 3_000_000),
-    "HDF5: 1 GB, contiguous": MemoryCase(hdf5, 1, 1000, 250_000, 100, "train"),
+    "HDF5: 1 GB, contiguous": MemoryCase(hdf5, 1, 4096, 62_000, 100, "train"),
     "HDF5: 1 GB, h5py's chunks": MemoryCase(
-        partial(hdf5, chunks=True), 1, 1000, 250_000, 100, "train"
+        partial(hdf5, chunks=True), 1, 4096, 62_000, 100, "train"
     ),
 }
 

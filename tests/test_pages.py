@@ -18,6 +18,7 @@ RUN = {
     "mpi4py_host": ((), "2 ranks: the wave function has norm 1.000"),
     "jax_gradients": ((), "2 ranks: energy 0.50"),
     "own_model": ((), "[0 1 2] "),
+    "diffusion": ((), "a new plate of (16, 16): mean error 0."),
     "own_codec": ((), "true sum of means 0.150, delivered 0.150"),
     "own_gradients": ((), "[3. 4.] "),
     "torch_gradients": ((), "loss "),
@@ -59,6 +60,7 @@ def test_a_page_runs(path, tmp_path):
     "allreduce",
     "mpi4py_host",
     "own_model",
+    "diffusion",
     "own_codec",
     "own_gradients",
     "torch_ddp",
@@ -72,6 +74,8 @@ def test_an_example_runs_on_two_ranks(name, tmp_path, monkeypatch):
         pytest.skip(f"{library} is not installed")
     if name.startswith("jax") and importlib.util.find_spec("jax") is None:
         pytest.skip("jax is not installed")
+    if name == "diffusion":
+        pytest.importorskip("h5py")
     monkeypatch.chdir(tmp_path)
     (tmp_path / "text.txt").write_text("the quick brown fox jumps over the lazy dog. " * 200)
     words, expected = RUN[name]

@@ -174,8 +174,6 @@ class Feed:
         if self.caches:
             return self.index.size + 1
         per_rank = max(ORDERED_BYTES, int(self.index.sizes.mean()))
-        if self.ranks.size == 1:
-            per_rank = TASK_BYTES // 2  # a window of one task is not copied into the store
         return max(1, min(per_rank, self._budget // 4)) * self.ranks.size
 
     def cache(self) -> SampleStore | None:
@@ -370,8 +368,15 @@ class Feed:
         )
         if rank_bytes > limit:
             return
+        if rank_bytes > max(self._budget // 8, SLACK_BYTES):
+            release_freed_memory()  # the reading threads cannot reuse what this one has freed
         store = SampleStore(
-            self.ranks, stored_columns(self.index), rank_bytes, limit + SLACK_BYTES, is_reused=True
+            self.ranks,
+            stored_columns(self.index),
+            rank_bytes,
+            limit + SLACK_BYTES,
+            is_reused=True,
+            in_order=windows[0].stream is None,
         )
         blocks = (window.blocks for window in windows)
         reader = ReadAhead(self.index, blocks, self.ranks.rank, self.ranks.size, prefetch_bytes)

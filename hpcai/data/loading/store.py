@@ -49,6 +49,7 @@ class SampleStore:
         bytes_per_rank: an estimate of the most that a rank will hold.
         limit: a rank that reads more bytes than this raises StoreFull.
         is_reused: whether it is filled several times. A rank then needs more than twice the limit.
+        in_order: whether each row is fetched at most once, in ranges. One rank then copies none.
     """
 
     def __init__(
@@ -58,6 +59,7 @@ class SampleStore:
         bytes_per_rank: int,
         limit: int,
         is_reused: bool = False,
+        in_order: bool = False,
     ):
         self._ranks = ranks
         self._columns = columns
@@ -67,6 +69,8 @@ class SampleStore:
         """Whether only some rows of a window are kept, each with its number."""
         self._skips_broken = INTACT in columns
         self._is_reused = is_reused
+        self._keeps_pieces = in_order and ranks.size == 1
+        self._pieces: list[Rows] = []
         self._headroom = 0
         """The bytes that this rank may hold twice while it moves its rows into the store."""
         self.row_bytes = 0.0
@@ -97,6 +101,7 @@ class SampleStore:
         Collective.
         """
         self._rows = {}
+        self._pieces = []
         plan = self._plan = reader.next_window()
         pieces, broken = self._read(reader, plan)
         is_local = self._servers == self._ranks.rank
@@ -104,7 +109,9 @@ class SampleStore:
         self._local_starts = plan.row_starts[local_tasks]
         counts, lengths = self._measure(pieces, local_tasks)
         self._slots = np.cumsum(counts) - counts
-        if self._ranks.size == 1 and len(pieces) == 1 and len(pieces[0]) == 1:
+        if self._keeps_pieces:
+            self._pieces = [rows for parts in pieces.values() for rows in parts]
+        elif self._ranks.size == 1 and len(pieces) == 1 and len(pieces[0]) == 1:
             self._rows = pieces[0][0]  # a single piece needs no copy
         else:
             arrays = self._allocate(int(counts.sum()), lengths.sum(0))
@@ -261,14 +268,17 @@ class SampleStore:
     def close(self) -> None:
         """Free the memory, whoever still refers to this store."""
         self._rows = {}
+        self._pieces = []
         self._numbers = None
         del self._memory
 
     def fetch(self, numbers: Array) -> Rows:
-        """Return a copy of these rows.
+        """Return these rows, which the caller may change.
 
         Collective unless `is_shared`; each rank asks for its own rows.
         """
+        if self._keeps_pieces:
+            return self._fetch_range(numbers)
         if self.is_shared:
             return self._fetch_local(numbers)
         # Group the requested rows by the rank that serves them.
@@ -301,6 +311,20 @@ class SampleStore:
         return columnar.take_rows(
             columnar.concat_rows(parts or [self._fetch_local(numbers)]), inverse
         )
+
+    def _fetch_range(self, numbers: Array) -> Rows:
+        """Return consecutive rows, as views if they lie in one piece of writable arrays."""
+        parts = []
+        for rows in self._pieces:
+            inside = numbers[slice(*numbers.searchsorted((0, num_rows(rows))))]
+            numbers = numbers - num_rows(rows)
+            if not len(inside):
+                continue
+            if all(isinstance(cells, np.ndarray) and cells.flags.carray for cells in rows.values()):
+                parts.append({name: rows[name][inside[0] : inside[-1] + 1] for name in rows})
+            else:
+                parts.append(columnar.take_rows(rows, inside))
+        return columnar.concat_rows(parts or [columnar.blank_rows(self._columns, 0)])
 
     def _fetch_local(self, numbers: Array) -> Rows:
         """Return a copy of rows that this rank's memory holds, by their numbers in the window."""

@@ -244,9 +244,9 @@ def test_the_suffixes_name_the_loader():
 
 @pytest.mark.parametrize("kind", ["test.h5", "3.nc", "3.zarr"])
 def test_named_arrays_train_and_are_predicted(tmp_path, kind):
-    path = str(write(tmp_path / kind, u=X, drag=X.sum((1, 2)), case=Y))
+    path = str(write(tmp_path / kind, u=X, drag=X.sum((1, 2)), case=Y, v=-X))
     run = str(tmp_path / "run")
-    options = {"label_column": "drag", "ignore_columns": ["case"], "epochs": 1, "batch": 8}
+    options = {"label_column": "drag", "ignore_columns": ["case", "v"], "epochs": 1, "batch": 8}
     trained = hpcai.fit("mlp", path, threads.alone(), hidden=(4,), run_dir=run, **options)
     output = tmp_path / "out.jsonl"
     assert not predict([run, "--data", path, "--output", str(output)], threads.alone())

@@ -295,10 +295,25 @@ def _open_netcdf3(file: DataFile) -> Iterator[tuple[str, Variable]]:
 def _open_zarr(file: DataFile) -> Iterator[tuple[str, Variable]]:
     import zarr
 
+    class BloscStore(zarr.storage.LocalStore):
+        """Checks the length that a chunk states, since Blosc would read beyond a cut one."""
+
+        async def get(self, key: str, *arguments: Any, **options: Any) -> Any:
+            chunk = await super().get(key, *arguments, **options)
+            if chunk and key[-1].isdigit():
+                size = max(16, int.from_bytes(chunk[12:16].to_bytes(), "little"))
+                if len(chunk) < size:
+                    raise ValueError(f"expected {size:,} bytes in {key}, got {len(chunk):,}")
+            return chunk
+
     root = zarr.open(file.path, mode="r")
     members = root.members(max_depth=None) if isinstance(root, zarr.Group) else [("x", root)]
     for path, array in members:
         if isinstance(array, zarr.Array):
+            if "Blosc" in str(array.compressors[-1:]) and not array.shards:
+                array = zarr.open_array(
+                    BloscStore(file.path, read_only=True), path=array.path, mode="r"
+                )
             attributes = dict(array.attrs)
             fill = attributes.get("_FillValue")
             if isinstance(fill, str) and array.dtype.kind == "f":  # as xarray writes it
