@@ -203,6 +203,10 @@ CASES = {
     "npy: a full cache": MemoryCase(npy, 120, 20, 20_000, 500),
     "npy: narrow rows": MemoryCase(npy, 4, 1, 3_000_000),
     "HDF5: 1 GB, contiguous": MemoryCase(hdf5, 1, 4096, 62_000, 100, "train"),
+    "HDF5: 2 GB, contiguous": MemoryCase(hdf5, 1, 4096, 124_000, 200, "train"),
+    "HDF5: 2 GB, h5py's chunks": MemoryCase(
+        partial(hdf5, chunks=True), 1, 4096, 124_000, 200, "train"
+    ),
     "HDF5: 1 GB, h5py's chunks": MemoryCase(
         partial(hdf5, chunks=True), 1, 4096, 62_000, 100, "train"
     ),
@@ -274,7 +278,7 @@ def in_fresh_process(parent: Path, name: str) -> float:
 
 def main() -> None:
     parser = new_parser("loader_memory", __doc__)
-    parser.add_argument("folder", type=Path, help="with 1 GB of room")
+    parser.add_argument("folder", type=Path, help="with 2 GB of room")
     parser.add_argument("--only", default="", metavar="REGEX", help="the names of the cases to run")
     parser.add_argument("--child", help=argparse.SUPPRESS)
     arguments = parser.parse_args()

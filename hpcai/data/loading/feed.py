@@ -159,14 +159,14 @@ class Feed:
         """Return how many bytes a rank reads ahead while it holds `rank_bytes` of a window.
 
         That is the next window or a few blocks, within the memory that is free, but at least a
-        sixteenth and at most a quarter of the budget.
+        sixteenth and at most an eighth of the budget.
         """
         budget = self._budget
         wanted = max(rank_bytes, 4 * ORDERED_BYTES, 4 * int(self.index.sizes.mean()))
         free = int((budget - rank_bytes) / ALLOCATOR_FACTOR) - rank_bytes
         if self._has_media:
             free -= budget // 4  # for the batches that are decoded ahead
-        allowed = min(budget // 4, max(free, budget // 16))
+        allowed = min(budget // 8, max(free, budget // 16))
         return min(wanted, allowed, self.index.size)
 
     def _unshuffled_window_bytes(self) -> int:
@@ -369,6 +369,7 @@ class Feed:
         if rank_bytes > limit:
             return
         if rank_bytes > max(self._budget // 8, SLACK_BYTES):
+            self._cursor = BlockCursor(self.index)
             release_freed_memory()  # the reading threads cannot reuse what this one has freed
         store = SampleStore(
             self.ranks,
@@ -446,6 +447,8 @@ class Feed:
             return self._cache.fetch(ids)
         by_id = np.argsort(ids, kind="stable")
         rows = self._cursor.take(ids[by_id], self._budget // 2 if keep else 0)
+        if np.array_equal(ids[by_id], ids):
+            return rows
         return columnar.take_rows(rows, np.argsort(by_id))
 
 

@@ -19,6 +19,7 @@ from hpcai.data.loading.batches import Decoded, Decoder, UserFunction
 from hpcai.data.loading.feed import Feed, Share, ShareBounds
 from hpcai.data.loading.index import SourceIndex
 from hpcai.data.loading.ranks import CommunicatorRanks, LoaderRanks
+from hpcai.data.loading.store import release_freed_memory
 from hpcai.data.source import BatchDivision, SampleSource, take_samples
 from hpcai.data.transforms import Transform
 from hpcai.errors import DataError
@@ -151,6 +152,9 @@ class FileSource(SampleSource):
         self._next = None  # an error ends the generator
         decoded = next(self._batches)
         self._next = (step + 1, division)
+        if start + division.batch >= len(self) and not self.feed.caches:
+            self._close()  # the evaluation needs the last window's memory
+            release_freed_memory()
         return decoded
 
     def _fetch_alone(

@@ -262,7 +262,9 @@ def _open_hdf5(file: DataFile) -> Iterator[tuple[str, Variable]]:
 
     # Many shared file systems have no locks. With the default driver, HDF5 would refuse to open
     # a file both with and without locks, so the user's program could not open it too.
-    root = _closing.enter_context(h5py.File(file.path, driver="stdio", locking=False))
+    root = _closing.enter_context(
+        h5py.File(file.path, driver="stdio", locking=False, rdcc_nbytes=1 << 20)
+    )
     paths: list[str] = []
     root.visit_links(paths.append)
     for path in paths:
