@@ -17,7 +17,7 @@ from hpcai.core import progress
 from hpcai.core.xp import Array
 from hpcai.data.loading import columns as columnar
 from hpcai.data.loading.columns import FileColumn, Rows
-from hpcai.data.loading.formats.format import BLOCK_BYTES, even_blocks
+from hpcai.data.loading.formats.format import even_blocks
 from hpcai.data.loading.index import REMOTE_THREADS, Broken, SourceIndex
 from hpcai.data.loading.order import run_bounds
 from hpcai.data.node_cache import once_per_node
@@ -187,8 +187,8 @@ def _coalesce(pieces: Iterable[Piece]) -> Iterator[Piece]:
 def working_bytes(index: SourceIndex) -> int:
     """Estimate the peak memory of reading one block."""
     size = int(index.sizes.max())
-    if index.format.streams_blocks:  # each column has a page and a dictionary in memory
-        size = min(size, len(index.columns) * BLOCK_BYTES)
+    if index.format.streams_blocks:
+        size = min(size, index.format.part_bytes(index.columns))
     return 2 * size
 
 

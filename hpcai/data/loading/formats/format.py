@@ -127,6 +127,10 @@ class FileFormat:
         """Yield a block's values in consecutive parts. A format implements this or `read`."""
         yield self.read(shard, block, columns)
 
+    def part_bytes(self, columns: Sequence[FileColumn]) -> int:
+        """Return about the memory of a part, if the format `streams_blocks`."""
+        return len(columns) * BLOCK_BYTES  # each column has a page and a dictionary
+
     def common(self, first: FileColumn, second: FileColumn) -> FileColumn | None:
         """Return a type for two columns that have no `common_column`; None if not allowed."""
         return None

@@ -39,14 +39,14 @@ _NETCDF_FILLS = {
 _lock = threading.Lock()
 """Guards `_latest` and all calls of the libraries, since netCDF4 is not thread-safe."""
 
-_latest: dict[Any, dict[str, Variable]] = {}
+_latest: dict[Any, dict[str, FileVariable]] = {}
 """The arrays of the one file that stays open, since opening costs as much as reading a block."""
 
 _closing = contextlib.ExitStack()
 """Closes that file."""
 
 
-class Variable(NamedTuple):
+class FileVariable(NamedTuple):
     """An array of an open file.
 
     Attributes:
@@ -61,7 +61,7 @@ class Variable(NamedTuple):
     fill: Any
     chunks: Sequence[int] | None = None
 
-    def is_along(self, other: Variable) -> bool:
+    def is_along(self, other: FileVariable) -> bool:
         """Return whether both have a first axis of one length and, if both name it, one name."""
         names = {item.dimensions[0] for item in (self, other) if item.dimensions} - {None}
         return len(names) < 2 and self.array.shape[0] == other.array.shape[0]
@@ -117,7 +117,7 @@ class NamedArrays(FileFormat):
     streams_blocks = True
     uses_arrow = False
 
-    def _variables(self, file: DataFile) -> dict[str, Variable]:
+    def _variables(self, file: DataFile) -> dict[str, FileVariable]:
         """Return a file's arrays by name. The caller holds `_lock`. Raises: UsageError."""
         key = (self.storage, file.path)
         if key not in _latest:
@@ -197,13 +197,17 @@ class NamedArrays(FileFormat):
             shard.files, (*columns.values(),), rows, sizes, paths, unused=[*filter(wants, unused)]
         )
 
+    def part_bytes(self, columns: Sequence[FileColumn]) -> int:
+        """See FileFormat. Parts are as large as memory allows, since each unpacks whole chunks."""
+        return self.options.block_limit // 4
+
     def read_parts(
         self, shard: FileShard, block: int, columns: Sequence[FileColumn]
     ) -> Iterator[dict[str, Any]]:
-        """See FileFormat. Parts are as large as memory allows, since each unpacks whole chunks."""
+        """See FileFormat."""
         start = block * shard.rows[0]
         stop = start + shard.rows[block]
-        step = math.ceil(self.options.block_limit / 4 / sum(column.width for column in columns))
+        step = math.ceil(self.part_bytes(columns) / sum(column.width for column in columns))
         for first in range(start, stop, step):
             last = min(first + step, stop)
             with _lock:
@@ -234,7 +238,7 @@ def _by_split(paths: Iterable[str]) -> dict[str, dict[str, str]]:
     return splits
 
 
-def _coordinates(variables: dict[str, Variable]) -> set[str]:
+def _coordinates(variables: dict[str, FileVariable]) -> set[str]:
     """Return the arrays that the file declares as coordinates, or as their bounds."""
     names: set[str] = set()
     for variable in variables.values():
@@ -249,7 +253,7 @@ def _has_rows(array: Any) -> bool:
     return bool(array.shape) and array.dtype.kind in ("buifc" if array.ndim > 1 else "buifcOSTU")
 
 
-def _main_variable(variables: dict[str, Variable]) -> Variable:
+def _main_variable(variables: dict[str, FileVariable]) -> FileVariable:
     """Return the array whose first axis is that of the samples: x, or else the largest."""
     largest = max(variables.values(), key=lambda item: (item.array.size, item.array.ndim))
     x = variables.get("x", largest)
@@ -257,7 +261,7 @@ def _main_variable(variables: dict[str, Variable]) -> Variable:
     return largest if is_grid else x
 
 
-def _open_hdf5(file: DataFile) -> Iterator[tuple[str, Variable]]:
+def _open_hdf5(file: DataFile) -> Iterator[tuple[str, FileVariable]]:
     import h5py
 
     # Many shared file systems have no locks. With the default driver, HDF5 would refuse to open
@@ -275,10 +279,10 @@ def _open_hdf5(file: DataFile) -> Iterator[tuple[str, Variable]]:
                 continue  # a dimension without values
             scales = [[array]] if array.is_scale else array.dims
             dimensions = [axis[0].name.rpartition("/")[2] if axis else None for axis in scales]
-            yield path, Variable(array, attributes, dimensions, array.fillvalue, array.chunks)
+            yield path, FileVariable(array, attributes, dimensions, array.fillvalue, array.chunks)
 
 
-def _open_netcdf3(file: DataFile) -> Iterator[tuple[str, Variable]]:
+def _open_netcdf3(file: DataFile) -> Iterator[tuple[str, FileVariable]]:
     import netCDF4
 
     try:
@@ -289,12 +293,12 @@ def _open_netcdf3(file: DataFile) -> Iterator[tuple[str, Variable]]:
     size = 0
     for name, array in root.variables.items():
         size += array.size * array.dtype.itemsize
-        yield name, Variable(array, vars(array), array.dimensions, array.get_fill_value())
+        yield name, FileVariable(array, vars(array), array.dimensions, array.get_fill_value())
     if file.size < size:  # the library would read zeros
         raise ValueError(f"expected more than {size:,} bytes, got {file.size:,}")
 
 
-def _open_zarr(file: DataFile) -> Iterator[tuple[str, Variable]]:
+def _open_zarr(file: DataFile) -> Iterator[tuple[str, FileVariable]]:
     import zarr
 
     class BloscStore(zarr.storage.LocalStore):
@@ -323,4 +327,4 @@ def _open_zarr(file: DataFile) -> Iterator[tuple[str, Variable]]:
             if "_ARRAY_DIMENSIONS" in attributes and array.fill_value:  # xarray's, in Zarr 2
                 attributes["_FillValue"] = array.fill_value
             names = getattr(array.metadata, "dimension_names", attributes.get("_ARRAY_DIMENSIONS"))
-            yield path, Variable(array, attributes, names, array.fill_value, array.chunks)
+            yield path, FileVariable(array, attributes, names, array.fill_value, array.chunks)
