@@ -159,14 +159,14 @@ class Feed:
         """Return how many bytes a rank reads ahead while it holds `rank_bytes` of a window.
 
         That is the next window or a few blocks, within the memory that is free, but at least a
-        sixteenth and at most a quarter of the budget.
+        sixteenth and at most an eighth of the budget.
         """
         budget = self._budget
         wanted = max(rank_bytes, 4 * ORDERED_BYTES, 4 * int(self.index.sizes.mean()))
         free = int((budget - rank_bytes) / ALLOCATOR_FACTOR) - rank_bytes
         if self._has_media:
             free -= budget // 4  # for the batches that are decoded ahead
-        allowed = min(budget // 4, max(free, budget // 16))
+        allowed = min(budget // 8, max(free, budget // 16))
         return min(wanted, allowed, self.index.size)
 
     def _unshuffled_window_bytes(self) -> int:
@@ -174,8 +174,6 @@ class Feed:
         if self.caches:
             return self.index.size + 1
         per_rank = max(ORDERED_BYTES, int(self.index.sizes.mean()))
-        if self.ranks.size == 1:
-            per_rank = TASK_BYTES // 2  # a window of one task is not copied into the store
         return max(1, min(per_rank, self._budget // 4)) * self.ranks.size
 
     def cache(self) -> SampleStore | None:
@@ -370,8 +368,16 @@ class Feed:
         )
         if rank_bytes > limit:
             return
+        if rank_bytes > max(self._budget // 8, SLACK_BYTES):
+            self._cursor = BlockCursor(self.index)
+            release_freed_memory()  # the reading threads cannot reuse what this one has freed
         store = SampleStore(
-            self.ranks, stored_columns(self.index), rank_bytes, limit + SLACK_BYTES, is_reused=True
+            self.ranks,
+            stored_columns(self.index),
+            rank_bytes,
+            limit + SLACK_BYTES,
+            is_reused=True,
+            in_order=windows[0].stream is None,
         )
         blocks = (window.blocks for window in windows)
         reader = ReadAhead(self.index, blocks, self.ranks.rank, self.ranks.size, prefetch_bytes)
@@ -441,6 +447,8 @@ class Feed:
             return self._cache.fetch(ids)
         by_id = np.argsort(ids, kind="stable")
         rows = self._cursor.take(ids[by_id], self._budget // 2 if keep else 0)
+        if np.array_equal(ids[by_id], ids):
+            return rows
         return columnar.take_rows(rows, np.argsort(by_id))
 
 

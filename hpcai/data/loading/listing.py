@@ -26,9 +26,10 @@ from hpcai.data.loading.formats.format import (
     unpacked_name,
 )
 from hpcai.data.loading.formats.mds import Mds
+from hpcai.data.loading.formats.named_arrays import NamedArrays
 from hpcai.data.loading.formats.npy import Npy
 from hpcai.data.loading.splits import ALL, CHOICES, NAMED, OTHER, SPLITS, splits_named, with_splits
-from hpcai.data.loading.storage import DataFile, FoundFile, Storage, location
+from hpcai.data.loading.storage import DataFile, FoundFile, Storage, join_stores, location
 from hpcai.errors import DataError, UsageError
 
 MAX_RANGE = 1_000_000
@@ -130,6 +131,8 @@ class Listing:
         self._follow_totals()
         self.files = with_splits(self.files, by_folder)
         self._gaps += self._in_scope(records.absent_by_number(self.files))
+        if self.format_class is NamedArrays:
+            self.files = NamedArrays(storage, options).with_inner_splits(self.files)
         self.partitions = partitions.columns_of(self.files)
 
     def _drop(self, reason: str, applies: Callable[[DataFile], object]) -> None:
@@ -474,7 +477,7 @@ def _find(places: Sequence[str], storage: Storage) -> tuple[str, list[tuple[str,
     roots = []
     for place in (expanded for pattern in places for expanded in _expand_range(pattern)):
         place = place.rstrip("/") if "://" in place else os.path.abspath(os.path.expanduser(place))
-        entries = storage.find(place)
+        entries = join_stores(place, storage.find(place))
         paths = [
             entry.path
             for entry in entries

@@ -76,6 +76,7 @@ class FileShard(NamedTuple):
         sizes: the bytes in memory of each block.
         layout: whatever the format needs to find a block.
         skipped: for each sample that the scan has left out, the reason.
+        unused: the names of arrays that are not columns.
     """
 
     files: tuple[DataFile, ...]
@@ -84,6 +85,7 @@ class FileShard(NamedTuple):
     sizes: Sequence[int] = ()
     layout: Any = None
     skipped: Sequence[str] = ()
+    unused: Sequence[str] = ()
 
 
 class FileFormat:
@@ -135,6 +137,10 @@ class FileFormat:
     ) -> Iterator[dict[str, Any]]:
         """Yield a block's values in consecutive parts. A format implements this or `read`."""
         yield self.read(shard, block, columns)
+
+    def part_bytes(self, columns: Sequence[FileColumn]) -> int:
+        """Return about the memory of a part, if the format `streams_blocks`."""
+        return len(columns) * BLOCK_BYTES  # each column has a page and a dictionary
 
     def common(self, first: FileColumn, second: FileColumn) -> FileColumn | None:
         """Return a type for two columns that have no `common_column`; None if not allowed."""
@@ -213,11 +219,13 @@ def compressed(*suffixes: str) -> tuple[str, ...]:
     return tuple(suffix + codec for suffix in suffixes for codec in ("", *CODECS))
 
 
-def even_blocks(count: int, width: float) -> list[int]:
+def even_blocks(count: int, width: float, multiple: int = 1) -> list[int]:
     """Return the rows of each block, for `count` rows of `width` bytes.
+
+    multiple: the rows of a chunk, which no block divides.
 
     >>> even_blocks(5, BLOCK_BYTES / 2)
     [2, 2, 1]
     """
-    step = max(1, int(BLOCK_BYTES / max(width, 1)))
+    step = max(1, int(BLOCK_BYTES / max(width, 1)) // multiple) * multiple
     return [min(step, count - start) for start in range(0, count, step)]
