@@ -12,6 +12,8 @@ from hpcai.errors import DataError
 
 pd = pytest.importorskip("pandas")
 
+pytestmark = pytest.mark.slow
+
 Z = np.random.default_rng(0).uniform(-1, 1, (600, 3))
 X = [0.96, 2.5e25, -25_000] + Z * [0.01, 1e24, 1e-3]
 Y = [101_325, 300, 0.21] + np.c_[Z[:, 0] + Z[:, 1], Z[:, 1] * Z[:, 2], Z[:, 2]] * [800, 15, 1e-4]
@@ -58,6 +60,19 @@ def store(container, x, y):
     if container == "npz":
         np.savez(path, x=x, y=y)
         return path
+    if container == "h5":
+        with pytest.importorskip("h5py").File(path, "w") as file:
+            file.update(x=x, y=y)
+        return path
+    if container == "zarr":
+        pytest.importorskip("zarr").save(path, x=x, y=y)
+        return path
+    if container == "nc":
+        with pytest.importorskip("netCDF4").Dataset(path, "w") as file:
+            dims = [file.createDimension(*dim) for dim in zip("nk", x.shape, strict=True)]
+            for name, array in {"x": x, "y": y}.items():
+                file.createVariable(name, "f8", dims)[:] = array
+        return path
     frame = pd.DataFrame(np.c_[x, y], columns=["a", "b", "c", *TARGETS])
     if container == "csv":
         frame.to_csv(path, index=False)
@@ -93,7 +108,7 @@ def r2(y, predicted, axis=None):
     return 1 - np.square(y - predicted).sum(axis) / np.square(y - y.mean(0)).sum(axis)
 
 
-@pytest.mark.parametrize("container", ARRAYS + TABLES)
+@pytest.mark.parametrize("container", [*ARRAYS, "h5", "nc", "zarr", *TABLES])
 def test_three_targets_in_their_units(container):
     data = store(container, X, Y)
     is_table = container in TABLES
@@ -221,7 +236,6 @@ def test_a_transposed_field_is_refused():
         predict((X, PRESSURE.transpose(0, 2, 1)))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("x, y", [(X, Y), (HEAT, PRESSURE)], ids=["numbers", "field"])
 def test_onnx_gives_the_same_units_and_shape(x, y):
     runtime = pytest.importorskip("onnxruntime")
@@ -233,7 +247,6 @@ def test_onnx_gives_the_same_units_and_shape(x, y):
     assert_alike(actual, expected)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("container", ["arrays", "npy", "take"])
 def test_a_module_and_its_loss_see_the_field(container):
     torch = pytest.importorskip("torch")

@@ -24,7 +24,6 @@ from hpcai.data.loading.index import SourceIndex
 from hpcai.data.loading.survey import DECODED_AT_ONCE, survey
 from hpcai.data.options import DataOptions
 from hpcai.data.preprocessing import (
-    MAX_ENCODED_COLUMNS,
     MAX_REQUESTED_CLASSES,
     UNSCALED,
     are_classes,
