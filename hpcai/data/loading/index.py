@@ -24,6 +24,7 @@ from hpcai.core.xp import Array
 from hpcai.data.loading import changes, partitions, records
 from hpcai.data.loading import columns as columnar
 from hpcai.data.loading.columns import FileColumn, MissingValues, Rows
+from hpcai.data.loading.formats.arrow import Parquet
 from hpcai.data.loading.formats.folders import ImageFolder
 from hpcai.data.loading.formats.format import FileFormat, FileShard, ReadOptions
 from hpcai.data.loading.formats.mds import Mds
@@ -104,6 +105,7 @@ class SourceIndex:
     """
 
     name: str
+    places: Sequence[str]
     format: FileFormat
     shards: ShardList
     columns: tuple[FileColumn, ...]
@@ -372,8 +374,20 @@ def build_splits(
         indexes[split or ALL] = _build_split(listing, reader, ranks)
     first_index = next(iter(indexes.values()))
     duplicate_warnings = _duplicate_warnings(list(indexes.values()), ranks)
-    first_index.left_out = ranks.on_root(lambda: [*listing.warnings(splits), *duplicate_warnings])
+    first_index.left_out = ranks.on_root(
+        lambda: [*listing.warnings(splits), *duplicate_warnings, *_unused_arrays(listing, indexes)]
+    )
     return indexes
+
+
+def _unused_arrays(listing: Listing, indexes: dict[str, SourceIndex]) -> Iterator[str]:
+    """Yield a warning about the arrays that are not columns, if there are any."""
+    names = {name for index in indexes.values() for shard in index.shards for name in shard.unused}
+    if names:
+        yield (
+            f"{listing.name}: left out coordinates and arrays without numbers for each sample: "
+            f"{name_list(sorted(names))}"
+        )
 
 
 def _build_split(listing: Listing, reader: FileFormat, ranks: LoaderRanks) -> SourceIndex:
@@ -461,7 +475,14 @@ def _check_recorded_count(
             reason = (
                 f"expected {counted(count, 'sample')}, as {record} says, got {sum(shard.rows):,}"
             )
-            return _skip_or_raise(reader, Broken(shard.files[0].path, reason, samples=None))
+            path = shard.files[0].path
+            if (
+                reader.options.verify
+                or reader.options.skip_broken
+                or not isinstance(reader, Parquet)
+            ):
+                return _skip_or_raise(reader, Broken(path, reason, samples=None))
+            listing.doubts.append(f"{path}: {reason}")  # its footer shows that it is not cut
     return shard
 
 
@@ -582,6 +603,7 @@ def _merge_shards(
     filled = rows > 0
     index = SourceIndex(
         name,
+        listing.places,
         reader,
         ShardList.of(shard._replace(sizes=()) for shard in shards),
         columns,

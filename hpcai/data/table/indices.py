@@ -39,6 +39,7 @@ _SENTINELS = (
     -200.0,
     -999.0,
     -9999.0,
+    -32767.0,
     -99999.0,
     -999.9,
     -99.9,
@@ -51,6 +52,9 @@ _SENTINELS = (
     999.9,
 )
 """Numbers by which instruments and surveys mark a missing value."""
+
+MIN_FILL_VALUE = 1e19
+"""NetCDF and solvers mark gaps by larger numbers, such as 1e20 and 9.96921e36."""
 
 
 def is_identifier(name: str) -> bool:
@@ -87,13 +91,11 @@ def number_warning(name: str, values: Array, is_guessed: bool) -> str:
     """Return a warning if a numeric column seems to hold identifiers or a missing-value code."""
     low = np.fmin.reduce(values)
     high = np.fmax.reduce(values)
-    for extreme in {low, high} & {*_SENTINELS}:
-        others = values[np.isfinite(values) & (values != extreme)] * np.sign(extreme)
-        if len(others) and others.max() < abs(extreme) / 2:
-            return (
-                f"{extreme:g} lies far from all other numbers; if it means missing, give "
-                f"--missing-values={extreme:g} --impute mean"
-            )
+    if fill := _sentinel(values):
+        return (
+            f"{fill:g} lies far from all other numbers; if it means missing, give "
+            f"--missing-values={fill:g} --impute mean"
+        )
     if not is_guessed:
         return ""
     patterns = (_IDENTIFIER, _PERHAPS_IDENTIFIER, _CODE_NAME)
@@ -129,7 +131,7 @@ def fill_warning(name: str, x: Array) -> tuple[str, ...]:
 def _sentinel(values: Array) -> float:
     """Return the number that seems to stand for a missing value; 0 if there is none."""
     for extreme in map(float, (np.fmin.reduce(values), np.fmax.reduce(values))):
-        is_huge = abs(extreme) > 1e19
+        is_huge = abs(extreme) > MIN_FILL_VALUE
         if not is_huge and extreme not in _SENTINELS:
             continue
         ratios = values / extreme
