@@ -51,7 +51,7 @@ from hpcai.comm.protocols import Pending, Transport
 from hpcai.comm.runner import Runner
 from hpcai.comm.transport.mpi.transport import MpiTransport
 from hpcai.comm.transport.shared_memory import staging
-from hpcai.comm.transport.shared_memory.node import NOT_HERE
+from hpcai.comm.transport.shared_memory.node import NOT_HERE, Node
 from hpcai.comm.watchdog import stacks, timeouts
 from hpcai.core import eager
 from hpcai.core.xp import Array, gpu_of, namespace
@@ -138,7 +138,6 @@ class Communicator:
         self._node: Communicator | None = None
         self._levels: Levels | None = None
         self._selection: cost_model.Selection | None = None
-        self._memory = self.dispatch.memory
         self._preferred = self.dispatch.algorithm
         self._fast_path = self.dispatch.fast_path
 
@@ -153,6 +152,10 @@ class Communicator:
         return self.dispatch.runner
 
     # Groups and memory.
+
+    @property
+    def _memory(self) -> Node | None:
+        return self.dispatch.memory
 
     @property
     def mpi(self) -> Any:
@@ -418,8 +421,7 @@ class Communicator:
 
         Returns: None without shared memory, where only watchdog/watch.py can find them.
         """
-        memory = self.dispatch.memory
-        return None if memory is None else memory.native.missing()
+        return None if self._memory is None else self._memory.native.missing()
 
     def set_timeout(self, seconds: float) -> None:
         """Set how long this rank waits for other ranks in a call before StallError ends the job.

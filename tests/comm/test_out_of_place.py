@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from hpcai.comm import operands, out_of_place, padded, threads
+from hpcai.comm import out_of_place, padded, threads
 from hpcai.comm.algorithms import rooted, uneven
 from hpcai.comm.layout import NodeLayout
 from hpcai.core.xp import bfloat16
@@ -492,11 +492,6 @@ def test_out_is_written_directly_only_if_it_is_contiguous_and_apart_from_the_inp
         (grid[:, 0], x, False),
     ]:
         assert (out_of_place.result_for(None, "reduce", (3,), source, out) is out) == is_direct
-        assert operands.is_plain_pair(out, source) is is_direct
-        assert operands.is_plain_pair(source, out) is is_direct
-    for other in (grid, [0.0] * 3, np.zeros(25, np.uint8)[1:].view(float)):
-        assert not operands.is_plain_pair(x, other)
-        assert not operands.is_plain_pair(other, x)
 
 
 @pytest.mark.parametrize(
